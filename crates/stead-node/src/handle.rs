@@ -146,7 +146,7 @@ impl Handle {
     pub fn warn(&self, warning: impl Into<String>) {
         self.add_warning(warning.into(), |state| &mut state.warnings);
     }
-    /// Records a warning that a requested setting is not in effect. These also appear in the cluster's status.
+    /// Records a warning that a requested setting is not in effect. Such warnings also appear in the cluster's status.
     pub fn warn_unmet(&self, warning: impl Into<String>) {
         self.add_warning(warning.into(), |state| &mut state.unmet);
     }

@@ -7,7 +7,7 @@
 //! - [`init`] is the init system: boot, disks, network, services and power.
 //! - [`engine`] drives Incus, LXD or Kubernetes.
 //! - [`api`] is the agent's server.
-//! - [`handle`] and [`sys`] hold the state and the system helpers that all three share.
+//! - [`handle`] and [`sys`] hold the state and the system helpers that the modules above share.
 
 pub mod api;
 pub mod engine;

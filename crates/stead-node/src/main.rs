@@ -159,8 +159,9 @@ fn load_boot_state() -> BootState {
     })
 }
 
-/// Runs as PID 1 and never returns, because the kernel would panic or the namespace would silently disappear. A Rust
-/// panic leads to rescue mode, and repeated panics to waiting for a reset.
+/// Runs as PID 1. This never returns, because if PID 1 exits, the kernel panics or the namespace silently disappears.
+/// After a Rust panic, the node enters rescue mode. After repeated panics, it waits to be reset, or reboots into the
+/// previous image if the current image is on trial.
 fn run_as_init(mode: Mode, stage: impl FnOnce() -> BootState) -> ExitCode {
     let mut state = catch_unwind(AssertUnwindSafe(stage)).unwrap_or_else(|_| {
         let mut state = BootState::new(mode);

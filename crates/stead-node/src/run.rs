@@ -51,8 +51,8 @@ const UNMOUNT_RESERVE: Duration = Duration::from_secs(2);
 /// Maximum time for an engine to save its state before shutdown.
 const ENGINE_SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Runs the node until a stop is requested, then stops it. Returns only outside PID 1, if reboot(2) fails, or if the
-/// runtime cannot be created.
+/// Runs the node until a stop is requested, then stops it. Returns only if this process is not PID 1, if reboot(2)
+/// fails, or if the async runtime cannot be created.
 pub fn node(state: BootState) -> io::Result<()> {
     if state.mode == Mode::Namespace {
         // The clock is shared with the host, so prevent child processes from setting it.
@@ -108,7 +108,7 @@ fn new_handle(state: &BootState, reaper: Reaper) -> io::Result<Handle> {
     Ok(handle)
 }
 
-/// What the boot has started.
+/// The result of the boot: the supervisor and engine that were started, and any failure.
 #[derive(Default)]
 struct Booted {
     supervisor: Option<Supervisor>,
@@ -143,7 +143,8 @@ async fn boot(state: &BootState, handle: &Handle) -> Booted {
     for (key, value) in &system.sysctl {
         match sysctl::set(key, &value.0, in_namespace) {
             Err(e) if spec.system.sysctl.contains_key(key) => handle.warn_unmet(crate::chain(&e)),
-            // An image's sysctls may not apply to every kind of machine, so this is only a plain warning.
+            // A sysctl from the image may not apply to every kind of machine, so it is not reported as an unmet
+            // setting.
             Err(e) => handle.warn(crate::chain(&e)),
             Ok(()) => {}
         }
@@ -175,7 +176,7 @@ async fn boot(state: &BootState, handle: &Handle) -> Booted {
         instance_sysctls::apply(Path::new(facts.directory), in_namespace, handle).await;
     }
     if let Some(engine) = &engine {
-        // This must follow the mount of the engine's directory.
+        // The engine's directory must be mounted before this call.
         Arc::clone(engine).prepare().await;
     }
     warn_of_lost_state(state, &outcomes, handle);
@@ -324,8 +325,8 @@ fn load_modules(facts: &EngineFacts, handle: &Handle) {
     }
 }
 
-/// Mounts the engine's directory from the root's data disk, or as tmpfs, unless a disk is already mounted there.
-/// Engines cannot store instances on overlayfs.
+/// Mounts a filesystem on the engine's directory, because engines cannot store instances on overlayfs. Uses the root's
+/// data disk if there is one, and tmpfs otherwise. Does nothing if a disk is already mounted there.
 async fn keep_engine_off_overlay(state: &BootState, facts: &'static EngineFacts, handle: &Handle) {
     let upper = state.upper.clone();
     let mounted = blocking(move || mount_engine_dir(Path::new(facts.directory), upper.as_ref()));
@@ -358,8 +359,8 @@ fn bind_from_data_disk(device: &Path, dir: &Path) -> io::Result<()> {
     Ok(mount_bind(&source, dir)?)
 }
 
-/// Returns an error message if the disk with the engine's state is present but unusable. Starting without it would form
-/// a new cluster.
+/// Returns an error message if the disk with the engine's state is present but unusable. An engine that started without
+/// that disk would form a new cluster.
 fn unusable_state(rules: &[DiskRule], outcomes: &[DiskStatus], directory: &str) -> Option<String> {
     let holds_state = |rule: &DiskRule| {
         rule.mount.as_deref() == Some(directory) || rule.binds.values().any(|bound| bound == directory)
@@ -395,7 +396,7 @@ async fn shut_down(handle: &Handle, stop: Stop, Booted { supervisor, engine, .. 
     if let Some(supervisor) = supervisor {
         let until = Instant::now() + deadline.saturating_sub(UNMOUNT_RESERVE).max(deadline / 2);
         if let Some(engine) = engine {
-            // An engine without quorum never responds.
+            // Use a timeout, because an engine without quorum never responds.
             let ends =
                 tokio::time::timeout(ENGINE_SHUTDOWN_TIMEOUT.min(deadline / 4), engine.before_shutdown());
             if let Ok(Err(e)) = ends.await {

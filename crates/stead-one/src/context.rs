@@ -1,5 +1,5 @@
-//! Describes how the binary was invoked, and derives the driver name, the remotes directory and the configuration path
-//! from that.
+//! Describes how the binary was invoked. The driver name, the remotes directory (where OpenNebula keeps its host
+//! scripts) and the configuration path are derived from the invocation.
 //!
 //! The caller fills in a [`Context`]. This module does not read environment variables.
 
@@ -41,7 +41,8 @@ impl Context {
     pub fn lxdrc(&self) -> PathBuf {
         self.remotes().join("etc/vmm").join(self.driver().name()).join("lxdrc")
     }
-    /// Returns true if OpenNebula calls `reboot` and `reset` twice, as 5.10 to 6.8 do for a driver named `lxd`.
+    /// Returns true if OpenNebula calls the `reboot` and `reset` scripts twice. Releases 5.10 to 6.8 do so for a driver
+    /// named `lxd`.
     ///
     /// The release is read from `VERSION` in the remotes directory. If that file is missing, two calls are assumed.
     pub fn restarts_twice(&self) -> bool {

@@ -1,7 +1,7 @@
 //! Connects to the local Incus or LXD daemon and wraps the requests that several scripts share.
 //!
-//! In a cluster, the driver manages only instances on the local member. An instance's disks are mounted on its own
-//! member's host, so other members cannot access them.
+//! In a cluster, the driver manages only the instances on the local member. An instance's disks are mounted on the host
+//! that runs it, so other members cannot access them.
 
 use crate::{
     context::Context,
@@ -35,10 +35,11 @@ const DELETE_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long to wait for the engine to start or for its cluster to elect a new leader. An election takes 35 s if the old
 /// leader disappears without closing its connections.
 const READY_TIMEOUT: Duration = Duration::from_secs(90);
-/// While a request for an instance is pending, check at this interval whether the instance's member is offline.
+/// How often to check whether an instance's cluster member has gone offline, while a request for that instance is
+/// pending.
 const MEMBER_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// Read limit for an instance's log, which covers a single start.
+/// Maximum number of bytes to read from an instance's log. The log covers only one start of the instance.
 const MAX_LOG_BYTES: u64 = 1 << 20;
 /// How many log errors to report. The first few usually show the cause.
 const MAX_LOG_ERRORS: usize = 5;
@@ -113,8 +114,8 @@ pub struct Engine {
     known: MemberList,
 }
 
-/// A marker file in the runtime directory. It records, until the next reboot, that idmapped mounts failed although the
-/// engine claims to support them. This happens with LXD 5.0 on newer kernels.
+/// A marker file that records that idmapped mounts failed although the engine claims to support them. This happens with
+/// LXD 5.0 on newer kernels. The file is in the runtime directory, so a reboot removes it.
 pub const NO_SHIFT_MARKER: &str = "unshifted";
 
 impl Engine {
@@ -214,8 +215,8 @@ impl Engine {
             }
         }
     }
-    /// Returns the name of the instance's member if that member is offline. This lists all instances, because fetching
-    /// one does not work while its member is down.
+    /// Returns the name of the instance's cluster member if that member is offline. This lists all instances, because a
+    /// request for a single instance does not work while its member is down.
     async fn offline_member_of(&self, name: &InstanceName) -> Option<String> {
         self.member.as_ref()?;
         let members = self.client.members().await.ok()?;
@@ -224,15 +225,16 @@ impl Engine {
         let holder = all.into_iter().find(|i| i.name == name.as_str())?.location;
         members.iter().any(|m| m.server_name == holder && m.status == "Offline").then_some(holder)
     }
-    /// Waits for the engine's running operations on an instance to finish. An operation outlives a killed script and
-    /// can still change the instance's state. Gives up without an error after the shutdown timeout plus
-    /// [`BUSY_TIMEOUT`].
+    /// Waits for the engine's running operations on an instance to finish. An operation continues after the script that
+    /// started it is killed, and can still change the instance's state. Returns without an error if operations are
+    /// still running after the shutdown timeout plus [`BUSY_TIMEOUT`].
     pub async fn wait_for_operations(&self, name: &InstanceName) -> Result<(), EngineError> {
         let poller = Poller::new(self.shutdown_timeout + BUSY_TIMEOUT, POLL_INTERVAL);
         let path = format!("/1.0/instances/{name}");
         loop {
             let all = self.with_quorum(self.client.operations(Scope::Project(PROJECT))).await??;
-            // Consider only tasks. Exec sessions have a different class and can run indefinitely.
+            // Consider only operations of the task class. Exec sessions have a different class and can run
+            // indefinitely.
             let is_pending = |o: &OperationStatus| {
                 let mut paths = o.resources.values().flatten().flatten();
                 o.class == "task"

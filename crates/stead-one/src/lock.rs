@@ -1,6 +1,7 @@
 //! Per-instance lock files, which ensure that only one script at a time changes a VM.
 //!
-//! Monitoring also checks these locks, so that it does not report an instance's transient state during a script.
+//! Monitoring also checks these locks, so that it does not report an instance's transient state while a script is
+//! running.
 
 use crate::ids::InstanceName;
 use rustix::{

@@ -23,7 +23,7 @@ pub struct Lxdrc {
     pub datastore_location: PathBuf,
     /// The default filesystem type for volatile disks.
     pub filesystem: String,
-    /// The `dir` storage pool for new instances. Defaults to the profile's pool, then to the first `dir` pool.
+    /// The `dir` storage pool for new instances. Defaults to the profile's pool or, failing that, the first `dir` pool.
     pub storage_pool: Option<String>,
     /// The engine's socket. By default, the standard locations are searched.
     pub socket: Option<PathBuf>,

@@ -6,8 +6,9 @@
 use base64::Engine as _;
 use std::{io, io::Read};
 
-/// Maximum size of a decoded document. A typical one is a few dozen KiB. Context scripts and a long history add to
-/// that, but OpenNebula must fit the document into a database column and a command argument.
+/// Maximum size of a decoded document. A typical document is a few dozen KiB, and context scripts or a long history
+/// make it larger. Its size is still bounded, because OpenNebula must fit it into a database column and a command
+/// argument.
 pub const MAX_DOCUMENT_BYTES: usize = 8 << 20;
 
 #[derive(Debug, thiserror::Error)]

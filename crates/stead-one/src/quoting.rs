@@ -2,13 +2,14 @@
 
 use std::{borrow::Cow, path::Path};
 
-/// Quotes text as one word of a POSIX shell, unless it needs no quotes.
+/// Quotes text as a single POSIX shell word. Text that needs no quotes is returned unchanged.
 pub(crate) fn shell_word(text: &str) -> String {
     // shlex rejects only NUL bytes. Those fail later anyway, because no command can take them as an argument.
     shlex::try_quote(text).map_or_else(|_| single_quoted(text), Cow::into_owned)
 }
 
-/// Quotes text even if it is a plain word. Installed stubs use this form, and are compared byte for byte.
+/// Quotes text even if it needs no quotes. The installed script stubs use this form, and they are compared byte for
+/// byte.
 pub(crate) fn single_quoted(text: &str) -> String {
     format!("'{}'", text.replace('\'', r"'\''"))
 }

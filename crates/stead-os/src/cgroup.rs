@@ -1,4 +1,4 @@
-//! Helpers for cgroup v1, v2 and hybrid hosts: finding hierarchies, moving processes into cgroups and signaling them.
+//! Helpers for cgroup v1, v2 and hybrid hosts: finding hierarchies, moving processes into cgroups and signalling them.
 //!
 //! Callers choose the cgroup names and set the limits.
 
@@ -13,8 +13,8 @@ use std::{
     process::Command,
 };
 
-/// The cgroup v1 controllers, used to distinguish them from other mount options. The list is final, because new
-/// controllers are added only to v2.
+/// The names of the cgroup v1 controllers, used to distinguish them from other mount options. The list will not grow,
+/// because new controllers are added only to v2.
 pub const V1_CONTROLLERS: [&str; 14] = [
     "cpu",
     "cpuacct",
@@ -47,7 +47,8 @@ pub struct Hierarchy {
 /// The cgroup version of a hierarchy.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Version {
-    /// A v1 hierarchy with its controllers in mount option order, or with its name, such as `name=systemd`.
+    /// A v1 hierarchy. Holds its controllers in the order of the mount options or, for a named hierarchy, an entry such
+    /// as `name=systemd`.
     V1(Vec<String>),
     /// The unified hierarchy.
     V2,
@@ -60,8 +61,8 @@ impl Hierarchy {
     }
 }
 
-/// Returns the distinct cgroup hierarchies in a mount table. If a hierarchy is mounted more than once, the first
-/// writable mount is used, or else the first mount.
+/// Returns the distinct cgroup hierarchies in a mount table. If a hierarchy is mounted more than once, its first
+/// writable mount is used. If none is writable, its first mount is used.
 pub fn hierarchies(mounts: &[Mount]) -> Vec<Hierarchy> {
     let mut found: Vec<Hierarchy> = Vec::new();
     for mount in mounts {
@@ -108,8 +109,8 @@ impl CgroupHandles {
         Ok(Self { groups, best_effort: false })
     }
 
-    /// Like [`CgroupHandles::open`], but skips cgroups that cannot be opened or joined, such as an unconfigured v1
-    /// controller.
+    /// Like [`CgroupHandles::open`], but skips cgroups that cannot be opened or joined, such as a cgroup of an
+    /// unconfigured v1 controller.
     pub fn open_best_effort(groups: impl IntoIterator<Item = impl AsRef<Path>>) -> Self {
         let open = |group: &Path| File::options().write(true).open(group.join("cgroup.procs")).ok();
         Self { groups: groups.into_iter().filter_map(|g| open(g.as_ref())).collect(), best_effort: true }
@@ -144,15 +145,16 @@ impl CgroupHandles {
 
 /// Enables the selected controllers for the children of a v2 cgroup. Does nothing on v1.
 ///
-/// The kernel may reject a controller that is bound to v1, or if the cgroup has processes. That does not affect the
-/// other controllers.
+/// The kernel may reject a controller if it is bound to a v1 hierarchy or if the cgroup has processes. The other
+/// controllers are not affected by that rejection.
 pub fn enable_controllers(group: &Path, select: impl Fn(&str) -> bool) {
     let Ok(controllers) = fs::read_to_string(group.join("cgroup.controllers")) else { return };
     let control = group.join("cgroup.subtree_control");
     let enabled = fs::read_to_string(&control).unwrap_or_default();
     for controller in controllers.split_whitespace().filter(|c| select(c)) {
         if !enabled.split_whitespace().any(|e| e == controller) {
-            // Write them one at a time, because the kernel applies a line atomically.
+            // Enable one controller per write, because one rejected controller would make the kernel reject the whole
+            // line.
             let _ = fs::write(&control, format!("+{controller}"));
         }
     }
@@ -185,7 +187,8 @@ pub fn move_processes_to_leaf(group: &Path) -> Result<(), PathError> {
 /// Returns the v2 cgroup that belongs to this host or container, given the contents of `/proc/1/cgroup`. The path is
 /// relative to the hierarchy's root, and is empty on a host or inside a cgroup namespace.
 ///
-/// This matters for privileged containers, to which runtimes such as containerd expose the host's entire hierarchy.
+/// This matters in privileged containers, because runtimes such as containerd expose the host's entire hierarchy to
+/// them.
 pub fn container_root(init_cgroups: &str) -> PathBuf {
     let path = init_cgroups.lines().find_map(|line| line.strip_prefix("0::/")).unwrap_or_default();
     let path = Path::new(path);
@@ -197,8 +200,8 @@ pub fn container_root(init_cgroups: &str) -> PathBuf {
     own.to_owned()
 }
 
-/// Returns the memory limit files of a process's cgroup and all its visible ancestors, given its `/proc/PID/cgroup` and
-/// mount table. The smallest value applies; on v2, `max` means no limit.
+/// Returns the memory limit files of a process's cgroup and of all its visible ancestors. `groups` is the content of
+/// the process's `/proc/PID/cgroup`. The smallest limit in these files applies. On v2, `max` means no limit.
 pub fn memory_limit_files(groups: &str, mounts: &[Mount]) -> Vec<PathBuf> {
     let mut files = Vec::new();
     for line in groups.lines() {

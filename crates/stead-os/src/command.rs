@@ -21,10 +21,10 @@ use std::{
     time::{Duration, Instant},
 };
 
-/// Makes the child ignore SIGINT if this process handles or ignores it, so that this process decides when the child
-/// exits after Ctrl-C.
+/// Makes the child ignore SIGINT if this process handles or ignores that signal. After Ctrl-C, this process then
+/// decides when the child exits.
 ///
-/// Unlike moving the child to its own process group, this still lets it prompt on the terminal, as ssh does.
+/// The child can still prompt on the terminal, as ssh does. Moving it to its own process group would prevent that.
 pub fn share_ctrl_c(command: &mut Command) {
     // SAFETY: `signal` is async-signal-safe and installs no handler here. Until exec, the child has its parent's signal
     // handlers.
@@ -332,7 +332,7 @@ impl Program {
         }
     }
 
-    /// Builds the error for a failed run that the caller managed itself.
+    /// Builds the error for a failed run, for callers that manage the process themselves.
     pub fn failed(&self, status: impl fmt::Display, stderr: &[u8], stdout: &[u8]) -> CommandError {
         CommandError::Failed {
             command: self.line(),
@@ -356,8 +356,8 @@ pub fn find(name: impl AsRef<OsStr>) -> Option<PathBuf> {
     find_in(None, name.as_ref())
 }
 
-/// Like [`find`], but searches this process's `PATH` first. Use it for programs of which users install a newer version
-/// than the system's.
+/// Like [`find`], but searches this process's `PATH` first. Use it when users commonly install a newer version of the
+/// program than the system provides.
 pub fn find_preferring_user_path(name: impl AsRef<OsStr>) -> Option<PathBuf> {
     let own = std::env::var_os("PATH").unwrap_or_default();
     let mut dirs = std::env::split_paths(&own).filter(|dir| dir.is_absolute());
@@ -473,7 +473,7 @@ fn pipes(child: &Child) -> [Option<BorrowedFd<'_>>; 2] {
 }
 
 /// Appends the available data to `into`, up to `most` bytes in total, and sets `pipe` to `None` at EOF. Reads at most
-/// one pipe buffer per call, so that a program with endless output cannot stall the timeout check.
+/// one pipe buffer per call, so that a program with endless output cannot delay the timeout check.
 fn read_available(pipe: &mut Option<BorrowedFd<'_>>, into: &mut Vec<u8>, most: usize) -> io::Result<()> {
     /// The default maximum capacity of a pipe on Linux.
     const PIPE_BYTES: usize = 1 << 20;
@@ -574,8 +574,8 @@ mod tests {
         assert_eq!(missing.to_string(), "sh is not installed; install the package dash");
     }
 
-    /// Runs a script that never exits and returns the timeout and the error. Retries with a longer timeout if a busy
-    /// host killed the script before it printed anything.
+    /// Runs a script that never exits, and returns the timeout that was used and the resulting error. On a busy host
+    /// the script may time out before it prints anything, in which case it is run again with a longer timeout.
     fn time_out_after_output(script: &str) -> (f64, CommandError) {
         let run = |seconds| sh(script).timeout(Duration::from_secs_f64(seconds)).run().unwrap_err();
         [0.5, 4.5, 60.5]

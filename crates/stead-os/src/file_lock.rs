@@ -1,4 +1,4 @@
-//! Tests for byte-range locks held by other processes.
+//! Detects byte-range locks held by other processes.
 
 #![allow(unsafe_code)] // rustix does not wrap F_OFD_GETLK
 

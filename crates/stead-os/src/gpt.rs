@@ -1,4 +1,4 @@
-//! Parses and serializes GUID partition tables (UEFI specification, chapter 5). Does no I/O, and supports only 512-byte
+//! Parses and serialises GUID partition tables (UEFI specification, chapter 5). Does no I/O, and supports only 512-byte
 //! sectors.
 //!
 //! The `gpt` crate is not used because it renumbers partitions when writing and does not move the backup table after a
@@ -126,7 +126,7 @@ impl Table {
         self.sectors.saturating_sub(2 + ENTRY_SECTORS)
     }
 
-    /// Serializes the primary GPT, which starts at LBA 1.
+    /// Serialises the primary GPT, which starts at LBA 1.
     pub fn primary(&self) -> Vec<u8> {
         let entries = self.entries();
         let mut copy = self.header(&entries, 1, self.sectors.saturating_sub(1), 2);
@@ -134,7 +134,7 @@ impl Table {
         copy
     }
 
-    /// Serializes the backup GPT at the end of the disk. Also returns its starting LBA.
+    /// Serialises the backup GPT at the end of the disk. Also returns its starting LBA.
     pub fn backup(&self) -> (u64, Vec<u8>) {
         let mut copy = self.entries();
         let at = self.last_usable() + 1;
@@ -172,7 +172,7 @@ impl Table {
         entries
     }
 
-    /// Serializes a header, padded to one sector.
+    /// Serialises a header, padded to one sector.
     fn header(&self, entries: &[u8], my_lba: u64, alternate_lba: u64, entries_at: u64) -> Vec<u8> {
         let mut header = vec![0; SECTOR as usize];
         let mut put = |at: usize, bytes: &[u8]| header[at..at + bytes.len()].copy_from_slice(bytes);

@@ -1,8 +1,8 @@
 //! The [`Engine`] trait, through which the node drives Incus, LXD or Kubernetes.
 //!
-//! Only this module names the implementations, `incus` (which also covers LXD) and `kubernetes`. Static facts such
-//! as directories, sockets and kernel modules are in [`stead_model::engine`]. The Incus and LXD daemons are services of
-//! the image, whereas Kubernetes adds its services at run time, depending on the node's role.
+//! No other module refers to the implementations, `incus` (which also covers LXD) and `kubernetes`. Static facts such
+//! as directories, sockets and kernel modules are in [`stead_model::engine`]. The Incus and LXD daemons are services
+//! defined in the image, whereas Kubernetes adds its services at run time, depending on the node's role.
 //!
 //! ```text
 //!            API answers        journal written     bootstrap done, own member online
@@ -52,8 +52,8 @@ impl EngineError {
 /// Methods may be called concurrently. An implementation serialises operations that must not overlap, and keeps serving
 /// [`Engine::status`] meanwhile. Several nodes may join at the same time, each with its own token.
 ///
-/// Requests are the agent's messages. An option that only one engine needs, such as whether a node joins as a control
-/// plane, is a field of the message rather than a separate method.
+/// Each request type is a message of the agent API. An option that only one engine needs, such as whether a node joins
+/// as a control plane, is a field of the message rather than a separate method.
 pub trait Engine: Send + Sync {
     /// Prepares for the daemon's start. Call this once, after the engine's directory is mounted and before services
     /// start.
@@ -66,25 +66,26 @@ pub trait Engine: Send + Sync {
     /// Returns the last observed status without blocking.
     fn status(&self) -> EngineStatus;
 
-    /// Queries the engine for its current status. Returns the last observed one while it is forming or joining.
+    /// Queries the engine for its current status. While the node is forming or joining a cluster, returns the last
+    /// observed status instead.
     fn status_now(&self) -> EngineFuture<'_, EngineStatus>;
 
-    /// Creates a one-time token for another node to join with, after removing any leftovers of that node's interrupted
-    /// join.
+    /// Creates a one-time token with which another node can join. If an earlier join of that node was interrupted, its
+    /// leftovers are removed first.
     fn join_token<'a>(
         &'a self,
         request: &'a JoinTokenRequest,
     ) -> EngineFuture<'a, Result<Token, EngineError>>;
 
-    /// Joins the cluster and returns once the node is an online member. Succeeds if it already is one. After a failure
-    /// the node can accept another token.
+    /// Joins the cluster and returns once the node is an online member. Succeeds if the node is already a member. After
+    /// a failure, the node can accept another token.
     fn join<'a>(&'a self, request: &'a JoinRequest) -> EngineFuture<'a, Result<EngineStatus, EngineError>>;
 
     /// Removes another member, evacuating it first unless forced. Succeeds if the member does not exist.
     fn remove<'a>(&'a self, request: &'a RemoveMemberRequest) -> EngineFuture<'a, Result<(), EngineError>>;
 
-    /// Restores a member whose removal was started but not finished, waiting for a removal still running on this node.
-    /// Succeeds if the member no longer exists.
+    /// Restores a member whose removal was started but not finished. If the removal is still running on this node,
+    /// waits for it first. Succeeds if the member no longer exists.
     fn restore<'a>(&'a self, request: &'a RestoreMemberRequest) -> EngineFuture<'a, Result<(), EngineError>>;
 
     /// Writes everything needed to restore the cluster to [`stead_model::agent::BACKUP`] in the engine's directory,
@@ -93,14 +94,14 @@ pub trait Engine: Send + Sync {
         Box::pin(std::future::ready(Err(EngineError::unsupported("back up its cluster"))))
     }
 
-    /// Either discards this node's membership without contacting the cluster and waits for a token, or restores the
-    /// cluster from the backup with this node as its only member.
+    /// Resets the node in one of two ways. Either the node discards its membership, without contacting the cluster, and
+    /// waits for a token; or it restores the cluster from the backup and becomes the only member.
     fn reset<'a>(&'a self, _: &'a ResetRequest) -> EngineFuture<'a, Result<(), EngineError>> {
         Box::pin(std::future::ready(Err(EngineError::unsupported("be reset"))))
     }
 
-    /// Stops this node's workloads so that they restart with the engine. This is called before a cluster-wide shutdown,
-    /// while the cluster still has quorum.
+    /// Stops this node's workloads in such a way that they start again when the engine does. This is called before a
+    /// cluster-wide shutdown, while the cluster still has quorum.
     fn stop_workloads(&self) -> EngineFuture<'_, Result<(), EngineError>> {
         Box::pin(std::future::ready(Ok(())))
     }

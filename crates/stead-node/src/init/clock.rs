@@ -1,7 +1,8 @@
-//! Corrects the system clock after a VM was paused, saved, or on a suspended host.
+//! Corrects the system clock after the VM was paused or saved, or its host was suspended.
 //!
-//! The guest kernel does not notice a pause, so its clock would stay behind. The RTC follows the host's clock, which
-//! reveals the gap. Other time adjustments, such as those of an NTP service, are left untouched.
+//! The guest kernel does not notice a pause, so its clock would stay behind. The RTC follows the host's clock, so
+//! comparing the two reveals the length of the pause. Other time adjustments, such as those of an NTP service, are left
+//! untouched.
 
 use crate::handle::Handle;
 use rustix::time::{ClockId, Timespec, clock_gettime, clock_settime};
@@ -15,9 +16,11 @@ use stead_model::agent::EventKind;
 /// The RTC's time, in seconds since the Unix epoch.
 const RTC_PATH: &str = "/sys/class/rtc/rtc0/since_epoch";
 const POLL_INTERVAL: Duration = Duration::from_secs(5);
-/// Smallest gap that counts as a pause, in seconds. Both clocks are read in whole seconds, so a gap of one is noise.
+/// Smallest clock difference that counts as a pause, in seconds. Both clocks are read in whole seconds, so a difference
+/// of one second can be a rounding error.
 const MIN_PAUSE_S: i64 = 2;
-/// Shorter pauses accumulate over this many seconds. Over longer periods the clocks may drift apart naturally.
+/// Pauses shorter than [`MIN_PAUSE_S`] are added up within a window of this many seconds. A longer window could mistake
+/// natural clock drift for a pause.
 const WINDOW_S: i64 = 600;
 
 /// A simultaneous reading of both clocks, in seconds.
@@ -34,7 +37,7 @@ impl Sample {
         Some(Self { rtc, boottime: clock_gettime(ClockId::Boottime).tv_sec })
     }
 
-    /// Returns how many seconds the machine was paused since `before`, if it was.
+    /// Returns for how many seconds the machine has been paused since `before`, or `None` if it was not paused.
     fn paused_since(self, before: Self) -> Option<i64> {
         let missed = (self.rtc - before.rtc) - (self.boottime - before.boottime);
         (missed >= MIN_PAUSE_S).then_some(missed)

@@ -13,7 +13,7 @@ use stead_os::Program;
 
 /// The sysfs directory that lists buses and their devices.
 pub const BUSES: &str = "/sys/bus";
-/// Generous, because network cards may load firmware.
+/// Timeout for `modprobe`. It is long because network card drivers may load firmware.
 const MODPROBE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Returns the modalias of every device that the kernel has detected.
@@ -40,7 +40,7 @@ impl Loader {
         Self { drivers: Drivers::parse(&list), tried: BTreeSet::new() }
     }
 
-    /// Loads the drivers for the present devices that have not been tried yet. Returns the errors.
+    /// Loads drivers for the detected devices, skipping those already tried. Returns the errors.
     pub fn load(&mut self) -> Vec<String> {
         let devices = modaliases(Path::new(BUSES));
         let files: Vec<String> = self.drivers.files_for(&devices).into_iter().map(str::to_owned).collect();

@@ -16,7 +16,7 @@ use stead_os::{Program, chain};
 const OWNER: &str = "/var/lib/stead/owner";
 const MACHINE_ID: &str = "/etc/machine-id";
 const SSH: &str = "/etc/ssh";
-/// Generating keys takes a second, or much longer under emulation.
+/// Timeout for generating SSH host keys, which takes a second, or much longer under emulation.
 const KEYGEN_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The result of checking a disk's owner.

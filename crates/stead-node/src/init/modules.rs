@@ -52,9 +52,9 @@ pub fn parse_order(text: &str) -> Vec<&str> {
     text.lines().map(str::trim).filter(|l| !l.is_empty() && !l.starts_with('#')).collect()
 }
 
-/// Modules that the root filesystem, the network and the agent do not need. They are loaded after the agent is
-/// listening, because verifying a signature takes up to 0.1 s under emulation. A root on disk loads them earlier, for
-/// ext4.
+/// Modules that the root filesystem, the network and the agent do not need. They are loaded after the agent starts
+/// listening, because verifying a module's signature takes up to 0.1 s under emulation. If the root is on a disk, they
+/// are loaded earlier, because it needs ext4.
 const DEFERRED: [&str; 13] = [
     "af_packet",
     "button",
@@ -74,8 +74,9 @@ const DEFERRED: [&str; 13] = [
 /// The virtio transport of microVMs, which have no PCI.
 const VIRTIO_MMIO: &str = "virtio_mmio";
 
-/// Splits the initrd's modules into immediate and deferred ones, preserving their order. Unknown modules, such as a
-/// recipe's own drivers, are immediate. The MMIO transport is deferred if `virtio_devices` already lists PCI devices.
+/// Splits the initrd's modules into those to load immediately and those to defer, preserving their order. Unknown
+/// modules, such as a recipe's own drivers, are loaded immediately. The MMIO transport is deferred if `virtio_devices`
+/// already lists PCI devices.
 pub fn split(modules: Vec<Module>, virtio_devices: &Path) -> (Vec<Module>, Vec<Module>) {
     let by_pci = fs::read_dir(virtio_devices).is_ok_and(|mut devices| devices.next().is_some());
     modules.into_iter().partition(|module| {

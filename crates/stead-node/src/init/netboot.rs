@@ -33,7 +33,7 @@ use tokio_rustls::TlsConnector;
 
 /// Name of the interface used for the request.
 const INTERFACE: &str = "eth0";
-/// How long to keep retrying. A switch port may not forward for half a minute after the link comes up.
+/// How long to keep retrying. A switch port can take half a minute to start forwarding after the link comes up.
 const TOTAL_TIMEOUT: Duration = Duration::from_secs(90);
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(10);
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
@@ -47,7 +47,7 @@ enum FetchError {
     Netlink(#[from] NetworkError),
     #[error("cannot get random bytes")]
     Random(#[source] rustix::io::Errno),
-    /// The server did not respond, and these steps of the network setup had failed.
+    /// The server did not respond. Holds the errors from setting up the network, which may be the cause.
     #[error("{}", .0.join(", "))]
     NetworkSetup(Vec<String>),
     #[error("no response within {} s", TOTAL_TIMEOUT.as_secs())]
@@ -76,8 +76,8 @@ pub async fn acquire_spec_and_disk(state: &mut BootState, reaper: &Reaper) {
     data_disk::select(state, scanner, reaper).await;
 }
 
-/// Returns the spec from the data disk or, failing that, from the server. Disks are checked first because the token
-/// works only once.
+/// Returns the spec from the data disk or, failing that, from the server. Disks are checked first because the token for
+/// the server can be used only once.
 async fn obtain(
     state: &mut BootState,
     ticket: &Ticket,

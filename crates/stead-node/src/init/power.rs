@@ -19,8 +19,8 @@ use std::{
 use stead_model::agent::EventKind;
 use tokio::signal::unix::{SignalKind, signal};
 
-/// Time for services to stop after a signal or the power button. It is shorter than the supervisors' kill timeout, so
-/// that disks get unmounted.
+/// Time allowed for services to stop after a signal or a power button press. It is shorter than the timeout after which
+/// the machine's supervisor kills the node, which leaves time to unmount the disks.
 pub const DEADLINE: Duration = Duration::from_secs(25);
 /// Grace period after SIGTERM for processes that belong to no service.
 const STRAGGLER_GRACE: Duration = Duration::from_millis(500);
@@ -64,8 +64,8 @@ fn is_power_button(event: &[u8; EVENT_BYTES]) -> bool {
     (kind, code, value) == KEY_POWER
 }
 
-/// Turns the power button into a stop request. Call this after its driver is loaded. All input devices are watched,
-/// since only a button sends the event.
+/// Turns a power button press into a stop request. Call this after the button's driver is loaded. Watching all input
+/// devices is safe, because only a power button sends this event.
 pub fn watch_buttons(handle: &Handle) {
     for entry in fs::read_dir("/dev/input").into_iter().flatten().flatten() {
         if !entry.file_name().to_string_lossy().starts_with("event") {
@@ -95,11 +95,11 @@ pub fn watch_buttons(handle: &Handle) {
 
 /// Kills the remaining processes, syncs and unmounts disks, and powers off or reboots. Returns only if reboot(2) fails.
 ///
-/// In a PID namespace the kernel kills init with SIGHUP for a reboot or SIGINT for a power-off, which the machine's
-/// supervisor interprets.
+/// In a PID namespace, the kernel instead kills init with SIGHUP for a reboot or SIGINT for a power-off. The machine's
+/// supervisor uses the signal to tell the two apart.
 pub async fn halt(stop: Stop, mode: Mode) {
     kill_stragglers().await;
-    // This can take long on a slow disk, so keep the agent responsive.
+    // Syncing and unmounting can take a long time on a slow disk, so use another thread to keep the agent responsive.
     blocking(move || {
         rustix::fs::sync();
         unmount_all(mode);

@@ -59,7 +59,7 @@ pub struct Slots {
     pub other: PathBuf,
 }
 
-/// An A/B slot operation failed. After a failed install, the running image boots next.
+/// An A/B slot operation failed. After a failed install, the next boot uses the currently running image.
 #[derive(Debug, thiserror::Error)]
 pub enum SlotError {
     #[error("this node has no A/B slots: it was not booted from a disk created by `stead image disk`")]
@@ -130,14 +130,16 @@ impl Slots {
     /// Writes an image to the inactive slot and selects it for a trial at the next boot.
     ///
     /// # Errors
-    /// A rejected image changes nothing. After a failed transfer, the running image boots next.
+    /// If the image is rejected before the transfer, nothing changes. After a failed transfer, the next boot uses the
+    /// currently running image.
     pub fn install(&self, image: &mut impl Read, size: u64, digest: &Digest) -> Result<(), SlotError> {
         let at = |what| {
             let device = self.other.clone();
             move |source| SlotError::Device { what, device, source }
         };
         let mut device = File::options().write(true).open(&self.other).map_err(at("open"))?;
-        // The digest covers the received bytes, so it would not reveal a second writer.
+        // Lock the slot. The digest is computed from the received bytes, so it would not detect a second process
+        // writing to the slot.
         match flock(&device, FlockOperation::NonBlockingLockExclusive) {
             Err(Errno::WOULDBLOCK) => return Err(SlotError::Refused("another image is being installed")),
             locked => locked.map_err(io::Error::from).map_err(at("lock"))?,
@@ -188,12 +190,12 @@ enum Verdict {
     /// Mark the image good.
     Good,
     Wait,
-    /// Reboot into the old image, for this reason.
+    /// Reboot into the old image. Holds the reason.
     RollBack(String),
 }
 
-/// Decides on a trial image. A healthy node must also have been contacted, because a broken network would otherwise
-/// leave it permanently unreachable.
+/// Decides whether to keep an image that is on trial. The node must be healthy, and a client must have contacted it.
+/// Without the second condition, an image with broken networking would leave the node permanently unreachable.
 fn verdict(phase: NodePhase, was_contacted: bool, since_boot: Duration) -> Verdict {
     match phase {
         NodePhase::Rescue => Verdict::RollBack("the boot failed".to_owned()),
@@ -207,7 +209,7 @@ fn verdict(phase: NodePhase, was_contacted: bool, since_boot: Duration) -> Verdi
     }
 }
 
-/// Marks the running image good or rolls it back, if it is on trial.
+/// If the running image is on trial, either marks it good or rolls it back.
 pub async fn supervise_trial(slots: Slots, handle: Handle) {
     let probe = slots.clone();
     match blocking(move || probe.status()).await {
@@ -270,7 +272,7 @@ mod tests {
         install(&image, image.len() as u64).unwrap();
         assert!(fs::read(dir.path().join("other")).unwrap()[..image.len()] == image[..]);
         assert_eq!(slots.status().unwrap().choice, BootChoice { good: Slot::A, once: Some(Slot::B) });
-        // A rejected image leaves the installed one pending.
+        // Rejecting an image does not cancel the pending trial of the image installed before it.
         assert!(matches!(install(&image, 2 << 20), Err(SlotError::TooLarge { .. })));
         let writer = File::open(dir.path().join("other")).unwrap();
         flock(&writer, FlockOperation::LockExclusive).unwrap();

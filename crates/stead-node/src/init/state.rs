@@ -1,4 +1,5 @@
-//! The state that the first boot stage passes to the second: as a value in a VM, and through a file in a namespace.
+//! The state that the first boot stage passes to the second. In a VM it stays in memory, and in a namespace machine it
+//! is passed through a file.
 
 use crate::{
     handle::print_console,
@@ -48,7 +49,7 @@ pub enum Upper {
 pub struct MetalState {
     /// The A/B slots, if the machine booted from disk.
     pub slots: Option<Slots>,
-    /// The netboot ticket and DHCP lease with which to fetch the node spec.
+    /// The netboot ticket and the DHCP lease that are needed to fetch the node spec.
     pub ticket: Option<(Ticket, Lease)>,
     /// The data disk or partition.
     pub data: Option<PathBuf>,
@@ -80,7 +81,7 @@ pub struct BootState {
     pub warnings: Vec<String>,
     /// `None` until the root is mounted.
     pub upper: Option<Upper>,
-    /// Pairs of current and new MAC address, for a fork.
+    /// For a machine restored from a boot snapshot: each interface's current MAC address and its replacement.
     #[serde(skip)]
     pub macs: Vec<(MacAddress, MacAddress)>,
     /// Permanent neighbour entries to add.

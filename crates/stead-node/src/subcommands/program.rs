@@ -51,7 +51,7 @@ enum UserError {
 
 impl User {
     /// Resolves `NAME` or `UID`, optionally followed by `:GROUP`. An empty string means root. As in container runtimes,
-    /// an unlisted user gets group 0, and an explicit group disables supplementary groups.
+    /// a user who is not listed in /etc/passwd gets group 0, and an explicit group disables supplementary groups.
     fn find(wanted: &str, passwd: &str, group: &str) -> Result<Self, UserError> {
         let (name, own_group) = match wanted.split_once(':') {
             Some((name, group)) => (name, Some(group).filter(|group| !group.is_empty())),
@@ -107,7 +107,8 @@ pub fn exec_as(user: &str, directory: &str, command: &[&str]) -> ExitCode {
         return fail(format!("cannot change directory to {directory}: {e}"));
     }
     let (uid, gid) = (Uid::from_raw(user.uid), Gid::from_raw(user.gid));
-    // Let the user reopen its streams, as `/dev/stdout` for example. The null device is already world-writable.
+    // Let the user reopen the standard streams, for example through `/dev/stdout`. The null device is already
+    // world-writable.
     for stream in [stdin().as_fd(), stdout().as_fd(), stderr().as_fd()] {
         let is_null = fstat(stream).is_ok_and(|stat| stat.st_rdev == makedev(1, 3));
         if user.uid != 0 && !is_null {
@@ -169,7 +170,8 @@ fn has_console() -> bool {
     Path::new(CONSOLE).exists()
 }
 
-/// Makes the serial console the controlling terminal and stdio. Without one, output goes to init's stdout.
+/// Makes the serial console the controlling terminal and stdio. If there is no serial console, output goes to init's
+/// stdout.
 pub fn take_console() -> io::Result<()> {
     setsid()?;
     if !has_console() {

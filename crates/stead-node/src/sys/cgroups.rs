@@ -74,12 +74,13 @@ impl Layout {
         layout
     }
 
-    /// Returns a v1 hierarchy's directory under [`ROOT`]: its comma-separated controllers, or its name.
+    /// Returns the name of a v1 hierarchy's directory under [`ROOT`]. This is its comma-separated list of controllers
+    /// or, for a named hierarchy, its name.
     pub fn v1_dir(group: &[String]) -> String {
         group.iter().map(|o| o.strip_prefix("name=").unwrap_or(o)).collect::<Vec<_>>().join(",")
     }
 
-    /// Returns the v2 hierarchy's directory under [`ROOT`], which is empty if there is no v1 hierarchy.
+    /// Returns the name of the v2 hierarchy's directory under [`ROOT`]. The name is empty if there is no v1 hierarchy.
     pub fn unified_dir(&self) -> Option<&'static str> {
         self.v2.then_some(if self.v1.is_empty() { "" } else { "unified" })
     }
@@ -101,15 +102,15 @@ const SKIPPED_CONTROLLERS: [&str; 2] = ["cpuset", "net_prio"];
 /// The node's cgroup hierarchies, prepared for creating service cgroups.
 #[derive(Debug, Clone, Default)]
 pub struct Tree {
-    /// Roots of the hierarchies in which services get cgroups. The first is used to list a cgroup's processes.
+    /// Roots of the hierarchies in which services get cgroups. The first root is used to list a cgroup's processes.
     roots: Vec<PathBuf>,
 }
 
 impl Tree {
-    /// Prepares the hierarchies mounted under [`ROOT`]. For v2, it moves the root's processes to `init.scope`, a name
-    /// that liblxc strips, and enables all controllers.
+    /// Prepares the hierarchies mounted under [`ROOT`]. For v2, moves the processes in the root cgroup to `init.scope`
+    /// and enables all controllers. That name is used because liblxc strips it from cgroup paths.
     ///
-    /// The tree is returned even on error, prepared as far as possible.
+    /// After an error, the partly prepared tree is returned along with the error.
     pub fn prepare(mounts: &[Mount]) -> (Self, Option<PathError>) {
         let node_mounts: Vec<Mount> = mounts.iter().filter(|m| m.at.starts_with(ROOT)).cloned().collect();
         let mut error = None;

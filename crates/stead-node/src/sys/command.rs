@@ -17,10 +17,10 @@ use std::{
 use stead_os::{CommandError, Program, command::PATH};
 use tokio::io::AsyncReadExt;
 
-/// How long to wait for a killed process. One in uninterruptible sleep can take longer.
+/// How long to wait for a killed process to exit. A process in uninterruptible sleep can take longer.
 pub(crate) const KILL_GRACE: Duration = Duration::from_secs(2);
 
-/// Builds a command with the base environment of all processes on the node.
+/// Builds a command with the base environment that every process on the node gets.
 pub(crate) fn base_command(argv: &[String], environment: &BTreeMap<String, String>) -> Command {
     let (program, arguments) = argv.split_first().map_or(("", &[][..]), |(p, a)| (p.as_str(), a));
     let mut command = Command::new(program);
@@ -70,7 +70,7 @@ pub(crate) async fn run_with_input(
     wait(program, command, timeout, reaper).await
 }
 
-/// Like [`run`], but returns about the first 64 KiB of the command's stdout.
+/// Like [`run`], but returns the command's stdout, truncated to about 64 KiB.
 pub(crate) async fn output(
     program: &Program,
     timeout: Duration,

@@ -22,7 +22,8 @@ pub enum Exit {
 }
 
 impl Exit {
-    /// Returns the exit code as a shell reports it, which is 128 plus the number for a signal.
+    /// Returns the exit code as a shell reports it. For a process killed by a signal, that is 128 plus the signal
+    /// number.
     pub fn shell_code(self) -> i32 {
         match self {
             Self::Code(c) => c,
@@ -62,7 +63,7 @@ pub struct Reaper {
 
 impl Reaper {
     /// Starts reaping on the current tokio runtime. PID 1 sets `orphans` to reap every child. Tests leave it unset, so
-    /// that children of other code are not affected.
+    /// that processes started by other code are not reaped.
     pub fn start(orphans: bool) -> io::Result<Self> {
         let table = Table::default();
         let mut signals = tokio::signal::unix::signal(SignalKind::child())?;
@@ -76,7 +77,7 @@ impl Reaper {
         Ok(Self { table })
     }
 
-    /// Starts a process. The table stays locked meanwhile, so that an immediate exit is not missed.
+    /// Starts a process. The process table stays locked during the spawn, so that an immediate exit is not missed.
     pub fn spawn(&self, command: &mut Command) -> io::Result<Running> {
         let mut table = self.table.lock().unwrap_or_else(PoisonError::into_inner);
         let child = command.spawn()?;

@@ -27,8 +27,8 @@ pub fn is_namespaced(key: &str) -> bool {
 /// Directory of the shadow copies in a namespace node.
 pub const SHADOWS: &str = "/run/stead/sysctl";
 
-/// Bind-mounts `copy` over `path`, filled with `value` or else the current contents. Does nothing if `path` does not
-/// exist.
+/// Creates the file `copy` and bind-mounts it over `path`. The copy contains `value` or, if that is `None`, the current
+/// contents of `path`. Does nothing if `path` does not exist.
 pub fn shadow(path: &Path, copy: &Path, value: Option<&str>) -> io::Result<()> {
     let now = match fs::read(path) {
         Ok(now) => now,
@@ -56,7 +56,8 @@ pub enum SysctlError {
     HostWide { key: String, value: String, host_value: String },
 }
 
-/// Sets a sysctl. In a namespace node, a host-wide sysctl is only shadowed, and the host's value must be sufficient.
+/// Sets a sysctl. In a namespace node, a host-wide sysctl is shadowed instead of changed, and the call fails unless the
+/// host's value already satisfies `value`.
 pub fn set(key: &str, value: &str, in_namespace: bool) -> Result<(), SysctlError> {
     let path = path(key);
     let failed = |source| SysctlError::Write { key: key.into(), value: value.into(), source };
@@ -83,7 +84,7 @@ pub fn set(key: &str, value: &str, in_namespace: bool) -> Result<(), SysctlError
     }
 }
 
-/// Returns whether the host's value is equal to the desired one, or is a higher limit.
+/// Returns whether the host's value equals the desired value. If the sysctl is a limit, a higher value is accepted too.
 fn satisfies(key: &str, host_value: &str, desired: &str) -> bool {
     let (host_value, desired) = (normalize(host_value), normalize(desired));
     let number = |text: &str| text.parse::<u64>().ok();

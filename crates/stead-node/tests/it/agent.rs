@@ -20,7 +20,7 @@ async fn a_service_that_dies_every_200_ms_does_not_count_as_settled() {
     node.wait_for("agent listening");
     let agent = trust.client(&mut node);
     let until = Instant::now() + TIMEOUT;
-    // Counts polls in which a restarted service is ready but has not settled.
+    // Counts the polls in which a restarted service is ready but has run for less than `SETTLED_MS`.
     let mut unsettled_reruns = 0;
     let status = loop {
         let status = agent.status().await.unwrap();
@@ -29,7 +29,7 @@ async fn a_service_that_dies_every_200_ms_does_not_count_as_settled() {
             let started = last_start(&status);
             assert!(flap.since_ms >= started, "{flap:?} was started at {started} ms");
             if status.phase == NodePhase::Running && status.settled() {
-                // On a busy machine, one run can last long enough to settle.
+                // On a busy machine, a single run can last longer than `SETTLED_MS`.
                 assert!(started + SETTLED_MS <= status.uptime_ms, "{status:?}");
             } else if flap.restarts > 0 {
                 unsettled_reruns += 1;

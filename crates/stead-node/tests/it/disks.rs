@@ -140,7 +140,7 @@ fn the_first_blank_disk_is_taken_unless_one_has_the_label() {
     node.wait_for("] running");
     assert!(node.console().contains("disk any formatted"), "{}", node.console());
     node.shut_down();
-    // The labelled disk is chosen again, although a blank one now comes first.
+    // The labelled disk is chosen again, although a blank disk now comes first.
     let node = Node::boot(&layers, spec, &[("a", &spare), ("b", &blank)]);
     node.wait_for("] running");
     assert!(node.console().contains("disk any found"), "{}", node.console());
@@ -256,7 +256,7 @@ async fn the_agent_answers_while_a_mount_replays_a_journal() {
     let trust = Trust::new();
     let spec = format!(r#"{},"system":{{"disks":[{}]}}"#, trust.spec(), rule("data", "mine"));
     host.freeze();
-    // The node is declared after the host, so it is dropped first and a failure leaves no mount behind.
+    // `node` is declared after `host`, so it is dropped first. A failed test therefore leaves no mount behind.
     let mut node = Node::boot_with_devices(&layers, &spec, &[("data", &disk)]);
     node.wait_for("agent listening");
     let agent = trust.client(&mut node);

@@ -11,10 +11,10 @@ use stead_testkit::{
     stead_test, wait,
 };
 
-/// Longer than the 45 s that an interrupted engine gets to make progress.
+/// Timeout for these tests. It must exceed the 45 s that an interrupted engine is given to make progress.
 const TIMEOUT: Duration = Duration::from_secs(120);
 
-/// Skips the test unless the root file system with this engine can be built.
+/// Skips the test unless a root filesystem containing this engine can be built.
 fn require_engine(kind: Kind) {
     if let Err(reason) = tree(kind) {
         skip(Skip::Other(reason));
@@ -93,7 +93,7 @@ fn three_incus_nodes_form_a_cluster() {
     let t = token(nodes[1].request("join-token node3"));
     assert_eq!(nodes[2].request(&format!("join {t}")).unwrap()["state"], "online");
 
-    // With two of three members down, the third reports that it is offline.
+    // With two of the three members down, the remaining member reports itself as offline.
     nodes[1].power_off();
     nodes[2].power_off();
     nodes[0].await_state("offline", TIMEOUT);
@@ -162,8 +162,8 @@ fn a_disk_with_data_is_left_unchanged() {
     assert!(std::fs::read(disk.device()).unwrap() == before, "the disk was written to");
 }
 
-/// After a power cut at any point of initialisation, the node becomes the only member, online, with its pool on the
-/// storage disk.
+/// After a power cut at any point during initialisation, the node still comes online as the only member, and its pool
+/// is on the storage disk.
 #[stead_test(engine, extended)]
 fn power_cuts_while_initialising() {
     require_engine(Kind::Incus);
@@ -191,8 +191,8 @@ fn power_cuts_while_initialising() {
     }
 }
 
-/// After a power cut or daemon kill at any point of a join, the node comes online, either directly or with a new token.
-/// The failed attempt leaves nothing in the cluster.
+/// If the power is cut or the daemon is killed at any point during a join, the node still comes online, either directly
+/// or with a new token. The failed attempt leaves nothing behind in the cluster.
 #[stead_test(engine, extended)]
 fn a_joiner_dies_at_any_moment() {
     require_engine(Kind::Incus);

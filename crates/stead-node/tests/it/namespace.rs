@@ -113,7 +113,7 @@ fn a_service_that_does_not_stop_is_killed_with_its_children() {
 #[stead_test(host, programs("unshare", "busybox"))]
 fn leftover_processes_of_a_service_end_before_its_next_start() {
     let layers = Layers::new();
-    // A surviving child could hold a port, for example.
+    // A child process that outlives its service could keep a port in use, for example.
     let spec = services(&[sh(
         "leaver",
         "test -e /run/child && kill -0 $(cat /run/child) && echo LEFTOVER; (exec sleep 1000) & echo $! > /run/child; exit 1",
@@ -200,7 +200,7 @@ fn the_root_is_the_layers_and_nothing_of_the_host() {
 /// settings can be changed.
 #[stead_test(host, programs("unshare", "busybox"))]
 fn what_a_node_writes_to_the_kernel_stays_its_own() {
-    /// Host-wide files, a value to write, and whether the write appears to succeed.
+    /// Each entry is a host-wide file, a value to write to it, and whether the write appears to succeed.
     const HOSTS: [(&str, &str, bool); 10] = [
         ("/proc/sys/kernel/panic", "17", true),
         ("/proc/sys/kernel/panic_on_oops", "0", true),

@@ -142,7 +142,7 @@ fn a_lease_is_obtained_kept_and_used() {
     assert_eq!(node.read("/etc/resolv.conf"), "nameserver 10.99.0.9\nsearch lan\n");
     let lease = || fs::read_to_string(&leases).unwrap_or_default();
     assert!(lease().contains("02:00:00:00:99:04") && lease().contains(" n1 "), "{}", lease());
-    // The client renews after its minimum of 15 s, which changes the expiry time in the lease file.
+    // The client renews the lease after its minimum interval of 15 s, which changes the expiry time in the lease file.
     let (first, until) = (lease(), Instant::now() + Duration::from_secs(90));
     while lease() == first {
         assert!(Instant::now() < until, "not renewed: {first}");

@@ -1,9 +1,9 @@
 //! A VM's console: a VNC server that shows a terminal running a command in the instance.
 //!
-//! This module starts and stops the console. The server ([`serve`]) is a separate process because it outlives the
-//! script that starts it, and it exits when its instance stops. It holds a lock file while it runs; a PID file alone
-//! could be stale. See [`rfb`] for the protocol, [`screen`] for terminal emulation and rendering, and [`keys`] for
-//! keyboard input.
+//! This module starts and stops the console. The server ([`serve`]) is a separate process, because it must outlive the
+//! script that starts it. It exits when its instance stops. A running server is detected by the file lock that it
+//! holds, because a PID file could be stale. See [`rfb`] for the protocol, [`screen`] for terminal emulation and
+//! rendering, and [`keys`] for keyboard input.
 
 mod keys;
 mod rfb;
@@ -143,8 +143,8 @@ fn spec(
 
 /// Starts the console of a running instance, replacing any existing console.
 ///
-/// Returns warnings for the VM's log. A console that is disabled for lack of a password is only a warning, because the
-/// VM can run without it.
+/// Returns warnings for the VM's log. If the console is disabled because it has no password, that is a warning rather
+/// than an error, because the VM can run without a console.
 pub fn start(
     context: &Context,
     paths: &HostPaths,

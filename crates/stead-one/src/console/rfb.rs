@@ -1,8 +1,8 @@
 //! The server side of the RFB (VNC) protocol, versions 3.3, 3.7 and 3.8 (RFC 6143).
 //!
 //! This module parses and encodes messages, and implements authentication, pixel formats and the raw and zlib
-//! encodings. It does no I/O and no terminal emulation. It does not use a crate because the only maintained RFB server
-//! accepts clients that request "no authentication" even when a password is set.
+//! encodings. It does no I/O and no terminal emulation. The protocol is implemented here because the only maintained
+//! RFB server crate accepts clients that request "no authentication" even when a password is set.
 
 use super::screen::{CELL_HEIGHT, CELL_WIDTH, Font, Frame};
 use des::{
@@ -19,7 +19,8 @@ pub const SECURITY_NONE: u8 = 1;
 pub const SECURITY_VNC: u8 = 2;
 /// Maximum number of encodings that a client may list.
 const MAX_ENCODINGS: usize = 256;
-/// Maximum size of a clipboard message. Smaller ones are ignored; a larger one closes the connection.
+/// Maximum size of a clipboard message. Messages within the limit are ignored, and a larger message closes the
+/// connection.
 pub const MAX_CUT_TEXT_BYTES: usize = 1 << 20;
 
 const ENCODING_RAW: i32 = 0;
@@ -102,8 +103,8 @@ impl PixelFormat {
         }
         bytes
     }
-    /// Parses the wire representation. A request for a colour map gets 8-bit true colour, which is the best fit for
-    /// such clients.
+    /// Parses the wire representation. A client that requests a colour map gets 8-bit true colour instead, which is the
+    /// closest supported format.
     pub fn from_bytes(bytes: &[u8; 16]) -> Option<Self> {
         if bytes[3] == 0 {
             return Some(Self { bits: 8, big_endian: false, channels: [(7, 0), (7, 3), (3, 6)] });

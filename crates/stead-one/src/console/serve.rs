@@ -41,11 +41,11 @@ const FRAME_INTERVAL: Duration = Duration::from_millis(20);
 /// Each failed login adds this much delay to the next attempt, up to [`MAX_PENALTY`].
 const PENALTY: Duration = Duration::from_secs(1);
 const MAX_PENALTY: Duration = Duration::from_secs(8);
-/// How often to poll the instance's state. The console exits after [`MAX_MISSES`] consecutive polls find it stopped, so
-/// it survives an instance restart.
+/// How often to poll the instance's state. The console exits only after [`MAX_MISSES`] consecutive polls find the
+/// instance stopped, so a restart of the instance does not end it.
 const POLL_INTERVAL: Duration = Duration::from_secs(5);
 const MAX_MISSES: u32 = 3;
-/// The width and height that a client may request, in pixels.
+/// The range of widths and heights that a client may request, in pixels.
 const SIZES: std::ops::RangeInclusive<u16> = 80..=4096;
 
 /// An event that a client task sends to the terminal task.

@@ -1,6 +1,6 @@
 //! Exposes a qcow2 image as a raw file through a qemu-storage-daemon FUSE export.
 //!
-//! This module starts, controls and stops the daemon. The plan chooses the paths of the daemon's files.
+//! This module starts, controls and stops the daemon. [`super::plan`] chooses the paths of the daemon's files.
 
 use super::{DiskError, mounts, program, step::Cache};
 use rustix::process::{Pid, Signal, kill_process};
@@ -23,7 +23,7 @@ const STOP_TIMEOUT: Duration = Duration::from_secs(10);
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// Timeout for connecting to the control socket. The daemon is already listening by the time it daemonises.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
-/// Timeout for growing an image. Only metadata is written, so it does not depend on the size.
+/// Timeout for growing an image. Only metadata is written, so the duration does not depend on the image size.
 const GROW_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Returns true if this host has qemu-storage-daemon and FUSE.

@@ -11,8 +11,9 @@ pub(super) fn create(filesystem: &str, device: &Path) -> Result<(), DiskError> {
     Ok(())
 }
 
-/// Assigns a new UUID to an unmounted filesystem, so that two clones of an image can be mounted on one host. With
-/// `grow`, also grows filesystems that support offline resizing. Returns a warning if the UUID could not be changed.
+/// Assigns a new UUID to an unmounted filesystem, so that two clones of an image can be mounted on one host. If `grow`
+/// is set and the filesystem supports offline resizing, it is also grown. Returns a warning if the UUID could not be
+/// changed.
 pub(super) fn prepare(filesystem: &str, device: &Path, grow: bool) -> Result<Option<String>, DiskError> {
     match filesystem {
         "xfs" => {

@@ -44,8 +44,8 @@ impl Journal {
     /// Fails on I/O errors, and if the journal is corrupt or was written by a newer release.
     pub fn open(directory: &Path) -> Result<Self, DiskError> {
         fs::create_dir_all(directory).at("create", directory)?;
-        // The VM's disks are mounted under this directory. Keep other host users away from their files and setuid
-        // binaries.
+        // The VM's disks are mounted under this directory. Prevent other users on the host from accessing the files and
+        // setuid binaries on those disks.
         fs::set_permissions(directory, fs::Permissions::from_mode(0o700))
             .at("set permissions on", directory)?;
         let path = directory.join("journal");

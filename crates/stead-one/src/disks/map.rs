@@ -135,8 +135,8 @@ impl<'a> Mapper<'a> {
         }
     }
 
-    /// Finds out how this host can expose an image, and reserves an nbd device for `program` if one is free. Hold the
-    /// returned lock until the device is connected.
+    /// Detects the ways in which this host can expose an image as a file or device. Also reserves an nbd device for
+    /// `program` if one is free. Hold the returned lock until the device is connected.
     fn reserve_device(&self, program: nbd::Server) -> Result<(HostSupport, Option<fs::File>), DiskError> {
         let export = export::is_available();
         if program == nbd::Server::Qemu && command::find("qemu-nbd").is_none() {
@@ -222,7 +222,8 @@ impl<'a> Mapper<'a> {
     ) -> Result<(), DiskError> {
         let mut errors = Vec::new();
         let mut undone = Vec::new();
-        // After a failed undo, skip the disk's earlier steps: a filesystem that is still mounted must keep its device.
+        // If an undo action fails, do not undo the disk's earlier steps: a filesystem that is still mounted must keep
+        // its device.
         let mut stuck = BTreeSet::new();
         for (index, entry) in self.journal.entries().iter().enumerate() {
             if let (true, Undo::Unmount { at }) = (chosen(index, entry), &entry.undo)
@@ -345,7 +346,8 @@ fn filesystem_type(steps: &[Step]) -> String {
 /// The device or file that a step operates on.
 enum Device {
     Path(PathBuf),
-    /// Kept open until it is mounted, so that no other process can detach it and reuse its number for another file.
+    /// The loop device is kept open until it is mounted, so that no other process can detach it and reuse its number
+    /// for another file.
     Loop(LoopDevice),
 }
 
@@ -384,8 +386,8 @@ fn require_unused(bytes: &Path, offset_bytes: u64) -> Result<(), DiskError> {
     }
 }
 
-/// Detaches the loop devices that map a file at an offset. If the file was deleted they cannot be found, and the kernel
-/// detaches them on unmount.
+/// Detaches the loop devices that map a file at an offset. If the file was deleted, the devices cannot be found, but
+/// the kernel detaches them on unmount.
 fn detach(bytes: &Path, offset_bytes: u64) -> Result<(), DiskError> {
     if !bytes.exists() {
         return Ok(());

@@ -1,8 +1,8 @@
-//! Mounts a VM's disks on its host, starting from a file, block device or Ceph image in a datastore.
+//! Mounts a VM's disks on its host. Each disk is a file, a block device or a Ceph image in a datastore.
 //!
 //! A disk is mapped in steps ([`step::Step`]) that [`plan`] chooses from the disk's contents. Each step's undo action
-//! is written to the VM's [`journal`] before the step runs. After a failure or a kill at any point, the journal is
-//! enough to undo everything, and the next deploy starts by doing so. [`paths`] restricts which files a disk may refer
+//! is written to the VM's [`journal`] before the step runs. If the script fails or is killed at any point, the journal
+//! is enough to undo everything, and the next deploy does that first. [`paths`] restricts which files a disk may refer
 //! to.
 //!
 //! The instance's devices are defined in [`crate::instance`]. OpenNebula's transfer drivers create and move the disk
@@ -50,8 +50,8 @@ pub fn is_mounted(at: &std::path::Path) -> bool {
 
 /// Fails with [`DiskError::Busy`] if any process has files open on the disk.
 ///
-/// The engine would detach a busy disk anyway, and the process would keep writing to it while OpenNebula copies the
-/// disk or assigns it to another VM.
+/// Without this check, the engine would detach a busy disk, and the process would keep writing to it while OpenNebula
+/// copies the disk or assigns it to another VM.
 pub fn require_idle(at: &std::path::Path) -> Result<(), DiskError> {
     let poller = Poller::new(IDLE_TIMEOUT, POLL_INTERVAL);
     loop {
@@ -65,8 +65,8 @@ pub fn require_idle(at: &std::path::Path) -> Result<(), DiskError> {
     }
 }
 
-/// Bind-mounts a root filesystem onto itself, because LXD 5.0 unmounts an instance's root once during start. Undoing
-/// the original mount removes both mounts.
+/// Bind-mounts a root filesystem onto itself. LXD 5.0 unmounts an instance's root once during start, and then removes
+/// this extra mount instead of the real one. Undoing the original mount removes both mounts.
 pub fn add_guard_mount(at: &std::path::Path) -> Result<(), DiskError> {
     mounts::add_guard_mount(at)
 }

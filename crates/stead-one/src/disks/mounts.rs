@@ -32,8 +32,8 @@ pub(super) fn attach(device: &Path, filesystem: &str, at: &Path, readonly: bool)
     let data = match filesystem {
         // Clones of an image share a UUID, and XFS rejects duplicates unless nouuid is set.
         "xfs" => Some(c"nouuid"),
-        // The owner of the files on a context CD is not mapped in the instance. Make them world-readable so that the
-        // instance's root can read them.
+        // The files on a context CD belong to a user that is not mapped in the instance. Make the files world-readable
+        // so that root in the instance can read them.
         "iso9660" => Some(c"overriderockperm,mode=0555,dmode=0555"),
         _ => None,
     };
@@ -159,7 +159,7 @@ pub(super) fn read_in_root(root: &Path, inside: &Path, limit: usize) -> Option<S
     Some(String::from_utf8_lossy(&bytes).into_owned())
 }
 
-/// Resolves a directory in an image to its host path, keeping symlinks inside the image. Returns `None` if the
+/// Resolves a directory in an image to its host path. Symlinks cannot lead out of the image. Returns `None` if the
 /// directory does not exist.
 pub(super) fn resolve_dir_in_root(root: &Path, inside: &Path) -> Option<PathBuf> {
     let fd = open_in_root(root, inside, OFlags::PATH | OFlags::DIRECTORY).ok()?;

@@ -1,7 +1,7 @@
 //! Selects network block devices and connects them with qemu-nbd or rbd-nbd.
 //!
-//! A device looks free until the connection is established, which takes a while, so a script holds a lock on the device
-//! until then. This module does not create or delete images.
+//! Connecting a device takes a while, and the device appears free until the connection is established. A script
+//! therefore holds a lock on the device until then. This module does not create or delete images.
 
 use super::{DiskError, program, step::Cache};
 use std::{
@@ -39,9 +39,12 @@ pub struct FreeDevice {
 /// Returns the devices that `program` may use, in order of preference.
 ///
 /// Once a server that supports WRITE_ZEROES, such as qemu-nbd, has used a device, the kernel keeps sending that command
-/// on it (observed with 6.12). rbd-nbd (observed with 18.2) logs it as unsupported and stops responding, and writers
-/// then hang until the host is reset. rbd-nbd therefore gets only devices that qemu-nbd has never used, lowest first,
-/// matching its own choice. qemu-nbd prefers devices that it has used before, then the highest numbers.
+/// on the device (observed with Linux 6.12). rbd-nbd logs the command as unsupported and stops responding (observed
+/// with Ceph 18.2). Writers then hang until the host is reset.
+///
+/// rbd-nbd therefore gets only devices that qemu-nbd has never used. They are ordered lowest number first, as rbd-nbd
+/// itself would choose them. qemu-nbd gets the devices that it has used before first, then the remaining devices,
+/// highest number first.
 pub fn candidates(program: Server, free: &[FreeDevice]) -> Vec<PathBuf> {
     let devices =
         |zeroes: bool| free.iter().filter(move |f| f.write_zeroes == zeroes).map(|f| f.device.clone());
@@ -153,7 +156,8 @@ fn device_size(device: &Path) -> u64 {
 /// Disconnects `device` if it is connected to `image`. A connection to any other image is left alone.
 pub(super) fn disconnect(device: &Path, image: &Path) -> Result<(), DiskError> {
     let Ok(pid) = fs::read_to_string(device_sysfs_dir(device).join("pid")) else { return Ok(()) };
-    // sysfs names the nbd client thread, which exits before its process closes the image. Wait for the process instead.
+    // sysfs reports the ID of the nbd client thread, which exits before its process closes the image. Wait for the
+    // process instead.
     let status = fs::read_to_string(format!("/proc/{}/status", pid.trim())).unwrap_or_default();
     let Some(process) = parse_tgid(&status) else { return Ok(()) };
     let serves_image = || {

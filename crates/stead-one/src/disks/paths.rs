@@ -62,14 +62,16 @@ impl HostPaths {
         Ok(self.datastores.join(datastore.to_string()).join(vm.to_string()))
     }
 
-    /// Returns the mount point that contains a datastore. If it changes later, the datastore has been unmounted.
+    /// Returns the mount point that contains a datastore. If a later call returns a different mount point, the
+    /// datastore has been unmounted.
     pub fn datastore_mount(&self, datastore: Option<DatastoreId>) -> Option<PathBuf> {
         let directory = fs::canonicalize(self.datastores.join(datastore?.to_string())).ok()?;
         Some(mountinfo::containing(&mountinfo::read().ok()?, &directory)?.at.clone())
     }
 
-    /// Returns true if OpenNebula has deleted or moved the VM's directory. A missing directory counts only if the
-    /// datastore is still on `mount`, where it was at deploy time.
+    /// Returns true if OpenNebula has deleted or moved the VM's directory. `mount` is the mount point that contained
+    /// the datastore at deploy time. If the datastore is no longer there, a missing directory does not count as
+    /// deleted.
     pub fn is_deleted(&self, vm: VmId, datastore: Option<DatastoreId>, mount: &Path) -> bool {
         let Ok(directory) = self.vm_dir(vm, datastore) else { return false };
         let is_gone =
@@ -77,8 +79,8 @@ impl HostPaths {
         is_gone(&directory) && self.datastore_mount(datastore).is_some_and(|now| now == mount)
     }
 
-    /// Resolves a disk to its file or block device. Also returns the files and directories in which its backing files
-    /// may be.
+    /// Resolves a disk to its file or block device. Also returns the paths at which the disk's backing files are
+    /// allowed.
     pub fn source(&self, vm_directory: &Path, disk: &Disk) -> Result<(PathBuf, Vec<PathBuf>), LocationError> {
         let path = vm_directory.join(format!("disk.{}", disk.id));
         let vm_dir = canonicalize(vm_directory)?;

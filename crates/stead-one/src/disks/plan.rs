@@ -1,4 +1,4 @@
-//! Chooses the steps that mount a disk, based on its contents. This module does no I/O.
+//! Chooses the steps that mount a disk, based on the disk's contents. This module does no I/O.
 
 use super::{
     fstab::{Entry, Tag},

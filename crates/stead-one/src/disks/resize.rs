@@ -8,8 +8,8 @@ use stead_os::{PathContext, loop_device};
 impl Mapper<'_> {
     /// Grows the disk mounted at `at`, and its filesystem, to `size_mib`.
     ///
-    /// OpenNebula's transfer drivers grow LVM volumes, but leave the files and Ceph images of a running VM to this
-    /// driver.
+    /// OpenNebula's transfer drivers grow LVM volumes. For a running VM, this driver must grow files and Ceph images
+    /// itself.
     ///
     /// # Errors
     /// Fails without modifying the disk if it is partitioned.
@@ -23,13 +23,14 @@ impl Mapper<'_> {
         let Some(mount) = mounts::topmost(at)? else {
             return Err(DiskError::NotMounted(disk));
         };
-        // Check this first, so that the disk is not grown when its filesystem cannot be.
+        // Check this first, so that the disk is not grown if its filesystem cannot be grown too.
         if let Some(reason) = filesystem::online_resize_blocker(&mount.filesystem) {
             return Err(DiskError::OnlineResizeUnsupported { disk, reason });
         }
         for undo in self.undos(disk) {
             match undo {
-                // Compare sizes first: QEMU would also shrink the image and truncate its filesystem.
+                // Compare the sizes first. Given a smaller size, QEMU would shrink the image and truncate its
+                // filesystem.
                 Undo::EndExport { pidfile, at }
                     if fs::metadata(at).at("stat", at)?.len() < size_mib << 20 =>
                 {

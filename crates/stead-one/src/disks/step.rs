@@ -53,7 +53,8 @@ pub enum Step {
     Format {
         filesystem: String,
     },
-    /// Assigns a new UUID to the filesystem. With `grow`, also grows it if it supports offline resizing.
+    /// Assigns a new UUID to the filesystem. If `grow` is set and the filesystem supports offline resizing, it is also
+    /// grown.
     Prepare {
         filesystem: String,
         grow: bool,
@@ -70,8 +71,8 @@ pub enum Step {
     },
 }
 
-/// The action that undoes a step. It identifies its target even if the step did not finish. Running it twice, or for a
-/// step that never ran, is not an error.
+/// The action that undoes a step. It holds enough information to find its target even if the step did not finish. It is
+/// safe to run twice, or for a step that never ran.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "undo", rename_all = "snake_case")]
 pub enum Undo {

@@ -27,8 +27,8 @@ pub enum DiskKind {
     },
 }
 
-/// The only directory in which CEPH_CONF may be. A Ceph configuration can load libraries, so it must be a file that
-/// root controls.
+/// The directory that must contain the CEPH_CONF file. A Ceph configuration can load libraries, so it must be a file
+/// that root controls.
 const CEPH_DIRECTORY: &str = "/etc/ceph";
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]

@@ -7,7 +7,7 @@ use super::{
 use crate::ids::{DatastoreId, DiskId, IdError, InstanceName, VmId};
 use serde::Serialize;
 
-/// Upper bound for the CPU attribute. It exceeds any real host, so a larger value must be a mistake.
+/// Upper bound for the CPU attribute. No real host has this many cores, so a larger value must be a mistake.
 const MAX_CPU: f64 = 100_000.0;
 
 /// The validated contents of a VM document.
@@ -208,8 +208,8 @@ fn pinned_cpus(template: Element<'_>) -> Result<Vec<u32>, DocumentError> {
     Ok(cpus)
 }
 
-/// Selects the root disk: the first disk in OS/BOOT (a list such as `disk10,nic0,disk2`), or else the first disk that
-/// is not swap.
+/// Selects the root disk. This is the first disk in OS/BOOT, which is a list such as `disk10,nic0,disk2`. If OS/BOOT
+/// names no disk, the first non-swap disk is used.
 fn root_disk(template: Element<'_>, disks: &[Disk]) -> Result<Option<DiskId>, DocumentError> {
     let boot = template.child("OS").text("BOOT").unwrap_or_default();
     for entry in boot.split(',').map(str::trim) {

@@ -5,7 +5,8 @@ use crate::ids::IdError;
 use roxmltree::{Document, Node, ParsingOptions};
 use std::str::FromStr;
 
-/// Node limit for a document. For comparison, an 8 MiB document with a hundred disks, NICs and rules has 20,000 nodes.
+/// Maximum number of XML nodes in a document. For comparison, an 8 MiB document with a hundred disks, NICs and rules
+/// has 20,000 nodes.
 const MAX_NODES: u32 = 200_000;
 
 /// Parses XML. DTDs are rejected, which also rules out entity definitions.

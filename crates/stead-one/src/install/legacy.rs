@@ -9,14 +9,15 @@ use std::{
 };
 use stead_os::PathContext;
 
-/// The directories under `im` that the first release linked shared files to. They come from OpenNebula's source tree.
+/// The directories under `im` in which the first release expected OpenNebula's shared files. Its symlinks point into
+/// these directories, which come from OpenNebula's source tree.
 pub(super) const SOURCES: [&str; 2] = ["common.d", "node-probes.d"];
-/// A probe that is no longer linked.
+/// A probe that the first release linked and the current release does not.
 const SHEPHERD: &str = "host/beacon/monitord-client-shepherd.sh";
 /// The part of [`LXDRC`] that the first release did not have.
 const ADDED_TO_LXDRC: &str = "# Seconds that an instance has to shut down.\n:shutdown_timeout: 120\n\n";
 
-/// Returns the first release's steps that differ from the current ones.
+/// Returns the installation steps of the first release that differ from the current steps.
 pub(super) fn steps() -> Vec<Step> {
     let steps = [Driver::Lxd, Driver::Incus].into_iter().flat_map(|driver| {
         let path = PathBuf::from(format!("im/{}-probes.d/{SHEPHERD}", driver.name()));

@@ -2,8 +2,8 @@
 //!
 //! OpenNebula copies the remotes to its hosts and follows symlinks when it does. Each script is therefore a three-line
 //! stub that runs the `stead` binary installed on the host. Replaced files are moved to a separate backup directory,
-//! because OpenNebula runs every executable in a probe directory, and [`uninstall`] restores them. Files that were
-//! edited after installation are left alone.
+//! because OpenNebula runs every executable in a probe directory. [`uninstall`] restores them. Files that were edited
+//! after installation are left alone.
 //!
 //! The directory layouts follow `install.sh` from OpenNebula 5.8 to 7.4, which gives each hypervisor its own copy of
 //! the shared files.
@@ -64,8 +64,8 @@ pub enum Step {
     },
     /// An empty probe directory. OpenNebula's monitoring client exits if it is missing.
     Directory { path: PathBuf },
-    /// Moves an OpenNebula probe that Stead replaces to the backup directory. If both ran, every value would be
-    /// reported twice, and the original would fail its probe group on a host without LXD.
+    /// Moves an OpenNebula probe to the backup directory because a Stead probe replaces it. If both probes ran, every
+    /// value would be reported twice. On a host without LXD, the original would also make its whole probe group fail.
     #[serde(rename = "aside")]
     Backup { path: PathBuf },
     /// A configuration file. An existing file is not overwritten.
@@ -135,8 +135,8 @@ pub enum InstallError {
     NoRemotes(PathBuf),
     /// A shared probe that monitoring requires is missing.
     #[error(
-        "the remotes in {} lack {file}, which the driver links to, in im/{{{}}}{suffix}: reinstall the \
-         remotes of OpenNebula's KVM driver (package opennebula)",
+        "the remotes in {} are incomplete: the driver needs {file}, which was not found in \
+         im/{{{}}}{suffix}. Reinstall the remotes of OpenNebula's KVM driver (package opennebula)",
         .remotes.display(), REFERENCES.join(",")
     )]
     Missing {
@@ -190,10 +190,10 @@ impl Layout {
             Self::Grouped => "im/run_monitord_client",
         }
     }
-    /// Returns the OpenNebula files to link for data that this driver does not report itself.
+    /// Returns the OpenNebula files to link. They collect the data that this driver does not report itself.
     ///
-    /// The shepherd script of 5.12 and later is omitted, because it stops a hypervisor's clients based on a file that
-    /// nothing writes.
+    /// In 5.12 and later, the shepherd script is omitted. It decides which of a hypervisor's monitoring clients to stop
+    /// by reading a file that nothing writes.
     fn shared(self) -> &'static [SharedFile] {
         match self {
             Self::Flat => {
@@ -284,7 +284,7 @@ impl SharedFile {
 ///
 /// # Errors
 /// Fails if the layout is unknown or a required file is missing. These checks are relaxed for an existing installation,
-/// because Stead's first release did not make them and must remain upgradable.
+/// because Stead's first release did not perform them and its installations must remain upgradable.
 pub fn inspect(remotes: &Path) -> Result<Inspection, InstallError> {
     let installed = LAYOUTS.into_iter().find(|layout| {
         let probes = remotes.join("im/lxd-probes.d");
@@ -355,7 +355,7 @@ pub fn plan(program: &Path, found: &Inspection) -> Vec<Step> {
         for (shared, to) in &found.sources {
             steps.push(Step::Link { path: shared.path_for(driver.name()), to: to.clone() });
         }
-        // OpenNebula's PCI probe fails without this file, and that fails its entire probe group.
+        // OpenNebula's PCI probe fails without this file, which makes the entire probe group fail.
         let path = Path::new("etc/im").join(format!("{}-probes.d", driver.name())).join("pci.conf");
         steps.push(Step::Configuration { path, text: PCI.to_owned() });
         let path = Path::new("etc/vmm").join(driver.name()).join("lxdrc");
@@ -672,7 +672,7 @@ mod tests {
             let root = remotes.path();
             let layout = release(root, version);
             for shared in layout.shared() {
-                // A copy in any one hypervisor's directory is sufficient.
+                // The file only needs to exist in one hypervisor's directory.
                 fs::remove_file(root.join(shared.path_for("kvm"))).unwrap_or_default();
                 let other = root.join(shared.path_for("lxc"));
                 assert_eq!(

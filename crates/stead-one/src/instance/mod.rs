@@ -3,8 +3,9 @@
 //! The result depends only on the document and on the observed host and server state ([`Facts`]). Mounting the disks is
 //! left to [`crate::disks`].
 //!
-//! RAW takes precedence over the template, and the template over the profile. Template values become instance-level
-//! settings, which override the profile's, and RAW then overwrites them.
+//! RAW takes precedence over the template, and the template takes precedence over the profile. Template values become
+//! instance-level settings, which override the profile's settings. Values from RAW then overwrite the instance-level
+//! settings.
 
 mod pci;
 pub mod raw;
@@ -63,7 +64,7 @@ pub const DATASTORE_KEY: &str = "user.one_datastore";
 pub const IDMAP_KEY: &str = "volatile.last_state.idmap";
 /// The configuration key for the ID map that the next start will use.
 const NEXT_IDMAP_KEY: &str = "volatile.idmap.next";
-/// UIDs from this value up are treated as shifted. Lower UIDs are the image's own users.
+/// UIDs at or above this value are treated as shifted by an ID map. Lower UIDs belong to the image's own users.
 const FIRST_SHIFTED: u64 = 65536;
 /// The default size of an instance's ID range in both engines.
 const SHIFTED_IDS: u64 = 1_000_000_000;
@@ -241,7 +242,8 @@ pub fn host_root(config: &Config) -> Option<u32> {
 /// Infers the ID map of a root filesystem from `owner`, the host UID that owns its top directory. Returns `None` if
 /// [`IDMAP_KEY`] is already correct.
 ///
-/// On start, the engine shifts all file owners from that map to the next one, so a wrong value would corrupt ownership.
+/// On start, the engine shifts all file owners from the map in that key to the map in `volatile.idmap.next`, so a wrong
+/// value would corrupt file ownership.
 pub fn infer_idmap(config: &Config, owner: u32) -> Option<String> {
     let owner = u64::from(owner);
     let assumed = idmap(config, IDMAP_KEY);
@@ -254,7 +256,7 @@ pub fn infer_idmap(config: &Config, owner: u32) -> Option<String> {
     }
     let mut map = idmap(config, NEXT_IDMAP_KEY);
     if !map.iter().any(|r| r.contains_uid(owner)) {
-        // The files were shifted with another host's map, and only its root UID is known.
+        // The files were shifted with another host's map. Only the root UID of that map is known.
         map = vec![IdRange { isuid: true, isgid: true, hostid: owner, nsid: 0, maprange: SHIFTED_IDS }];
     }
     serde_json::to_string(&map).ok()
@@ -337,8 +339,8 @@ pub fn disk_device(disk: &Disk, facts: &Facts, privileged: bool) -> Option<Confi
         ("source".to_owned(), source.display().to_string()),
         ("path".to_owned(), path.display().to_string()),
     ]);
-    // Without `recursive`, the engines omit submounts. They reject it together with `readonly`, but a read-only disk is
-    // already mounted read-only on the host.
+    // Without `recursive`, the engines omit submounts. The engines reject `recursive` together with `readonly`, but a
+    // read-only disk is already mounted read-only on the host and does not need that option.
     if facts.nested.contains(&disk.id) {
         device.insert("recursive".into(), "true".into());
     } else if disk.readonly {

@@ -1,8 +1,9 @@
 //! Reads the resource usage of instances directly from the kernel: from cgroup v1 or v2, and from the host side of
 //! their network interfaces.
 //!
-//! The engines report the same data but enter each instance to collect it, which takes Incus 6.0 about 9 ms per running
-//! instance on two cores. The caller falls back to the engine only if a counter cannot be read reliably.
+//! The engines report the same data, but they enter each instance to collect it. With Incus 6.0 on two cores, that
+//! takes about 9 ms per running instance. The caller falls back to the engine only if a counter cannot be read
+//! reliably.
 
 use std::{fs, path::Path};
 use stead_incus::types::{Instance, InstanceCpu, InstanceMemory, InstanceNetwork, InstanceState, Traffic};
@@ -25,8 +26,8 @@ fn state(sys: &Path, instance: &Instance, names: &[String]) -> Option<InstanceSt
         Some(cpu_ns) => (cpu_ns, root.join("memory").join(&group).join("memory.usage_in_bytes")),
         None => (cpu_ns(&root.join(&group).join("cpu.stat"))?, root.join(&group).join("memory.current")),
     };
-    // If a stale cgroup has this name, LXC appends `-1` to the new one. In that case the counters above are from the
-    // stale cgroup.
+    // If a stale cgroup already has this name, LXC appends `-1` to the name of the new cgroup. In that case the
+    // counters above came from the stale cgroup.
     let other = format!("{name}-1");
     let others = [root.join("memory"), root].map(|r| r.join(format!("lxc.payload.{other}")));
     if !names.contains(&other) && others.iter().any(|o| o.exists()) {

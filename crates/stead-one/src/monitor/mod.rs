@@ -1,8 +1,8 @@
 //! Reports instance and host metrics to OpenNebula, through `poll` (5.8 and 5.10) or probes (5.12 and later).
 //!
 //! All instances are listed with a single request. Their usage is read from the kernel ([`counters`]), with a second
-//! request to the engine as the fallback. CPU usage is a rate, so the previous reading is saved in a file. Two readings
-//! are taken only if there is no usable saved one.
+//! request to the engine as the fallback. CPU usage is computed from the difference between two readings, so each run
+//! saves its reading in a file for the next run. A run takes two readings only if there is no usable saved reading.
 
 mod counters;
 mod host;
@@ -41,8 +41,8 @@ pub enum Probe {
     Status,
     /// Reports the resource usage of each instance.
     Monitor,
-    /// Removes the leftovers of terminated VMs and reports nothing. This can be slow, so it is in a group that the
-    /// monitoring client runs independently.
+    /// Removes the leftovers of terminated VMs and reports nothing. This can be slow, so the probe is in a group that
+    /// the monitoring client runs independently of the others.
     Cleanup,
 }
 
@@ -66,7 +66,7 @@ impl Probe {
     }
 }
 
-/// Returns the output of a probe. [`Probe::Cleanup`] has none, and its work is done in [`crate::scripts`].
+/// Returns the output of a probe. [`Probe::Cleanup`] has no output, and is implemented in [`crate::scripts`].
 ///
 /// # Errors
 /// Fails if the engine is unavailable. OpenNebula then discards the output of the entire probe group.

@@ -4,7 +4,8 @@ use serde::{Deserialize, Serialize};
 use std::{collections::BTreeMap, fs, io, path::Path, time::Duration};
 use stead_incus::types::Instance;
 
-/// Older readings are discarded, because they would average over too long a period.
+/// Maximum age of a saved reading. An older reading is discarded, because it would average usage over too long a
+/// period.
 const MAX_AGE: Duration = Duration::from_secs(900);
 /// Readings closer together than this are too noisy to use.
 const MIN_INTERVAL: Duration = Duration::from_millis(100);

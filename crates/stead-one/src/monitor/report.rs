@@ -79,8 +79,8 @@ pub struct InstanceReport {
 impl InstanceReport {
     pub fn from_instance(instance: &Instance) -> Self {
         let name: Option<InstanceName> = instance.name.parse().ok();
-        // An instance belongs to OpenNebula only if it has an exact `one-<id>` name or a stored document. `one-7-copy`
-        // does not.
+        // An instance belongs to OpenNebula only if its name is exactly `one-<id>` or it has a stored VM document. A
+        // name such as `one-7-copy` does not count.
         let by_document = || {
             instance.config.get(DOCUMENT_KEY).filter(|d| !d.is_empty())?;
             Some(stored_document(instance, name.as_ref()?).ok()??.0.id)
@@ -147,7 +147,8 @@ pub fn poll_line(report: &InstanceReport) -> String {
     line
 }
 
-/// Formats the output of `poll`. With `templates` (`poll -t`), includes import templates for wild instances.
+/// Formats the output of `poll`. If `templates` is set (`poll -t`), includes import templates for the instances that
+/// OpenNebula does not manage.
 pub(super) fn poll_all(reports: &[InstanceReport], driver: Driver, templates: bool) -> String {
     let mut out = String::from("VM_POLL=YES");
     for s in reports.iter().filter(|s| s.visibility == Visibility::Visible) {
@@ -163,9 +164,9 @@ pub(super) fn poll_all(reports: &[InstanceReport], driver: Driver, templates: bo
 
 /// Formats the output of the status probe.
 ///
-/// SYNC_STATE makes OpenNebula treat unlisted VMs as powered off. It is omitted while a script is changing an instance
-/// that is not running (see `busy`), because that instance is hidden. Saved instances are also hidden, but OpenNebula
-/// does not expect them.
+/// SYNC_STATE makes OpenNebula treat unlisted VMs as powered off. It is omitted if any instance in `busy` is not
+/// running, because such an instance is left out of the list while a script changes it. Saved instances are left out
+/// too, but that is harmless because OpenNebula does not expect them.
 pub fn status(reports: &[InstanceReport], busy: &BTreeSet<String>) -> String {
     let mut out = String::new();
     let runs = |name: &String| reports.iter().any(|s| s.name == *name && s.is_active());
@@ -215,8 +216,8 @@ pub(super) fn wild_lines(reports: &[InstanceReport], driver: Driver) -> String {
     out
 }
 
-/// Builds the template that OpenNebula uses to import an instance. OpenNebula requires CPU and memory values, so
-/// unlimited instances get the same defaults as in its own driver.
+/// Builds the template that OpenNebula uses to import an instance. OpenNebula requires CPU and memory values, so an
+/// instance without limits gets the same defaults as in OpenNebula's own driver.
 pub fn import_template(report: &InstanceReport, driver: Driver) -> String {
     let setting = |key: &str| report.config.get(key).map(String::as_str).filter(|v| !v.is_empty());
     let cpu = setting("limits.cpu.allowance").and_then(allowance).unwrap_or(0.5);
@@ -341,7 +342,8 @@ mod tests {
         seen[3].visibility = Visibility::Saved;
         let lines = status(&seen, &no_scripts);
         assert!(lines.contains("SYNC_STATE") && !lines.contains("one-9\""), "{lines}");
-        // A script that changes a running instance has no effect. A deploy does, even before its instance exists.
+        // A script that changes a running instance does not suppress SYNC_STATE. A deploy does, even before its
+        // instance exists.
         assert_eq!(status(&seen, &["one-7".to_owned()].into()), lines);
         for elsewhere in ["one-8", "one-99"] {
             assert!(!status(&seen, &[elsewhere.to_owned()].into()).contains("SYNC_STATE"), "{elsewhere}");

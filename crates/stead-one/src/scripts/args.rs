@@ -23,8 +23,8 @@ pub enum CallError {
     Argument(#[from] IdError),
 }
 
-/// A script's arguments, whose count has been validated. Scripts parse only the arguments they need, since values such
-/// as the bridge, model and index are also in the document.
+/// A script's arguments, after their number has been checked. Scripts parse only the arguments they need, because
+/// values such as the bridge, model and index are also in the VM document.
 #[derive(Debug, Clone, Copy)]
 pub struct ScriptArgs<'w> {
     values: &'w [&'w str],

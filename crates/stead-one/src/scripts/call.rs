@@ -60,7 +60,8 @@ impl<'l> Call<'_, 'l> {
         })
         .await
     }
-    /// Like [`Self::with_local_instance`], but `work` must also handle an instance that is on another member.
+    /// Like [`Self::with_local_instance`], but `work` also runs if the instance is on another cluster member and must
+    /// handle that case.
     pub(super) async fn with_instance<T>(
         mut self,
         name: InstanceName,

@@ -1,7 +1,8 @@
 //! Cleans up after VMs that OpenNebula terminated without calling the driver.
 //!
 //! This happens when a guest powers itself off and the VM is terminated later: OpenNebula deletes the VM's directory,
-//! but the stopped instance and its mounts remain. This module detects such VMs, and [`Job::tear_down`] removes them.
+//! but the stopped instance and its mounts remain. This module detects such instances, and [`Job::tear_down`] removes
+//! them.
 
 use super::{Job, ScriptError};
 use crate::{
@@ -19,8 +20,8 @@ use crate::{
 use std::{fs, path::Path, time::Duration};
 use stead_incus::types::Instance;
 
-/// The directory under `/run/stead-one` with one marker file per missing VM directory. A marker's mtime is when the
-/// directory was first found missing.
+/// The directory under `/run/stead-one` with one marker file per missing VM directory. A marker's mtime records when
+/// the VM directory was first found to be missing.
 const MARKER_DIR: &str = "gone";
 /// How long a VM's directory must be missing before cleanup. A restarting file server can briefly show an empty
 /// datastore.
@@ -87,7 +88,7 @@ impl Job<'_, '_> {
     async fn remove_if_stateless(&mut self, vm: &Vm) -> Result<(), ScriptError> {
         let Some(instance) = self.find().await? else { return Ok(()) };
         let snapshots = self.engine.client.snapshots(PROJECT, self.name.as_str()).await;
-        // Keep an instance that has saved state or snapshots, because its VM may have been stopped for a move.
+        // Keep an instance that has saved state or snapshots, because its VM may have been stopped in order to move it.
         if instance.stateful || !snapshots.map_err(EngineError::from)?.is_empty() {
             return Ok(());
         }

@@ -85,7 +85,7 @@ impl Job<'_, '_> {
         let mut mapper = self.mapper()?;
         self.map_context(vm, context.disk, &mut mapper)?;
         let device = instance::context_device(&self.paths.mountpoint(&self.name, context.disk));
-        // Update the stored document too, because the VM may not have had a context before.
+        // Update the stored document too, because the previous document may have had no context.
         let kept = instance::encode(document);
         let changed = self
             .engine

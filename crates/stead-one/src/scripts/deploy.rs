@@ -47,8 +47,8 @@ impl Action for Deploy {
 }
 
 impl Job<'_, '_> {
-    /// If an earlier migration sent the VM to another host, fails unless that host confirms that it does not have the
-    /// VM.
+    /// Checks whether an earlier migration sent the VM to another host. If so, the other host must confirm that it does
+    /// not have the VM, or this call fails.
     fn require_not_migrated(&mut self, vm: &Vm, here: &str) -> Result<(), ScriptError> {
         let Ok(directory) = self.paths.vm_dir(vm.id, vm.datastore) else { return Ok(()) };
         let Some((host, checkpoint)) = save::migration_destination(&directory)? else { return Ok(()) };
@@ -132,7 +132,7 @@ impl Job<'_, '_> {
             return self.remove_stale_remote(vm.id, &instance.location).await;
         }
         if instance.status != "Stopped" {
-            // A running instance that is still marked busy is from a deploy that was killed.
+            // If a running instance is still marked busy, the deploy that started it was killed.
             if Visibility::from_config(&instance.config) != Visibility::Busy {
                 return Err(ScriptError::Running(self.name.clone()));
             }
@@ -142,8 +142,8 @@ impl Job<'_, '_> {
         self.tear_down(Some(&vm)).await
     }
 
-    /// Like [`Self::remove_stale`], for an instance on another cluster member. The instance must be stopped, and that
-    /// member's host performs the removal.
+    /// Like [`Self::remove_stale`], but for an instance on another cluster member. The instance must be stopped. The
+    /// removal runs on that member's host.
     async fn remove_stale_remote(&mut self, vm: VmId, member: &str) -> Result<(), ScriptError> {
         self.wait_until_stopped().await?;
         self.release_on_member(vm, member).await
@@ -213,8 +213,8 @@ impl Job<'_, '_> {
         Ok(())
     }
 
-    /// Starts a new instance. If the engine rejects idmapped mounts, retries without them: LXD 5.0 claims to support
-    /// them, but fails on newer kernels.
+    /// Starts a new instance, and retries without idmapped mounts if the engine rejects them. LXD 5.0 claims to support
+    /// them, but they fail on newer kernels.
     async fn first_start(&mut self, vm: &Vm) -> Result<(), ScriptError> {
         if !self.engine.supports_shift {
             self.chown_disks(vm).await?;
@@ -236,8 +236,8 @@ impl Job<'_, '_> {
         }
     }
 
-    /// Builds the error for a failed start. The engine's own error gives no cause, so it is taken from the instance's
-    /// log.
+    /// Builds the error for a failed start. The engine's own error gives no cause, so the cause is read from the
+    /// instance's log.
     async fn start_error(&mut self, source: EngineError) -> ScriptError {
         let lines = self.engine.start_errors(&self.name).await;
         let Some(cause) = lines.first().map(|line| cause(line).to_owned()) else { return source.into() };
@@ -264,7 +264,8 @@ impl Job<'_, '_> {
 
     async fn disable_shift(&mut self, vm: &Vm, error: &EngineError) -> Result<(), ScriptError> {
         self.log.debug(error);
-        // Ignore write errors. Without the marker, the next start just fails and retries like this one.
+        // Ignore write errors. Without the marker, the next start also fails once and is then retried without idmapped
+        // mounts.
         let _ = std::fs::write(self.context.run.join(engine::NO_SHIFT_MARKER), "");
         self.engine
             .change(&self.name, |_, devices| {
@@ -355,8 +356,8 @@ impl Job<'_, '_> {
         result
     }
 
-    /// Rolls back a failed deploy. The instance is deleted only if this deploy `created` it. Errors are only logged, so
-    /// that the script reports the original failure.
+    /// Rolls back a failed deploy. The instance is deleted only if this deploy created it, as `created` indicates.
+    /// Errors are only logged, so that the script reports the original failure.
     async fn roll_back(&mut self, mapper: &mut Mapper<'_>, created: bool) {
         let mut errors: Vec<ScriptError> = Vec::new();
         let mut instance = None;

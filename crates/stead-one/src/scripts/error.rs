@@ -97,7 +97,7 @@ pub enum ScriptError {
         /// The instance's status in lower case, such as `running`.
         status: String,
     },
-    /// The instance is stopped on another member, and that member's host did not remove it.
+    /// The instance is stopped on another cluster member, and the attempt to remove it on that member's host failed.
     #[error(
         "instance {name} is stopped on cluster member {member}, where its disks may still be mounted, and \
          releasing it there failed ({reason}). To delete the instance and its snapshots but keep its disks, \
@@ -136,7 +136,7 @@ pub enum ScriptError {
     UnsafePath(String),
     #[error("bridge {0} not found on this host")]
     NoBridge(String),
-    /// A `release` reached the wrong host. `actual` is `None` if this host is not clustered.
+    /// The `release` script ran on the wrong host. `actual` is `None` if this host is not clustered.
     #[error(
         "expected to reach cluster member {expected:.80}, but this host is {}",
         .actual.as_ref().map_or("not in a cluster".to_owned(), |name| format!("member {name}"))

@@ -60,7 +60,7 @@ impl Job<'_, '_> {
         let instance = self.instance().await?;
         let at = self.paths.mountpoint(&self.name, disk.id);
         if instance.devices.contains_key(&instance::disk_name(disk.id)) && is_mounted(&at) {
-            // Do not remount it. The instance would lose the disk, because the engine propagates a mount only when a
+            // Do not remount the disk. The instance would lose it, because the engine propagates a mount only when a
             // device is added.
             self.log.info(format_args!("disk {} is already attached", disk.id));
             return Ok(());
@@ -96,7 +96,7 @@ impl Job<'_, '_> {
             mapper.unmap(disk.id)?;
             return Err(error.into());
         }
-        // The engines hotplug only the top filesystem, even with `recursive`.
+        // The engines hotplug only the top-level filesystem and not its submounts, even with `recursive`.
         if !mapped.submounts.is_empty() {
             self.log.info(format_args!(
                 "disk {}: its other partitions will appear in the instance after the next {}",

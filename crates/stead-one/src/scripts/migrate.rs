@@ -2,7 +2,7 @@
 //!
 //! Both hosts share OpenNebula's datastores, so disks are not copied. The instance is saved on this host, and the
 //! destination's `restore` script is then run over SSH. An imported instance has its root filesystem in a storage pool,
-//! so the engine moves it instead, which works only within a cluster.
+//! so the engine moves it instead. That works only within a cluster.
 
 use super::{
     Action, Call, Job, ParseResult, ScriptArgs, ScriptError, ScriptFuture, local_action, no_output,

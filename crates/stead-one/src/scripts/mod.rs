@@ -48,8 +48,8 @@ const PEER_LOCK_TIMEOUT: Duration = Duration::from_secs(30);
 /// How a script uses standard input.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Stdin {
-    /// Does not read stdin. OpenNebula 5.8 sends these scripts no input, so reading would consume later commands on the
-    /// same SSH connection.
+    /// Does not read stdin. OpenNebula 5.8 sends these scripts no input, so reading stdin would consume the commands
+    /// that follow on the same SSH connection.
     Ignored,
     /// Parses the VM document from stdin.
     Document,
@@ -72,7 +72,7 @@ pub struct Script {
     /// True if the script is called by the driver on other hosts, not by OpenNebula.
     pub peer_only: bool,
     parse: fn(&ScriptArgs<'_>) -> ParseResult,
-    /// The action to run if there are no arguments, or only `-t`.
+    /// The action to run if the script is called without arguments, or with `-t` only.
     all: Option<fn(bool) -> Box<dyn Action>>,
 }
 
@@ -294,8 +294,8 @@ type ScriptFuture<'c> = Pin<Box<dyn Future<Output = ScriptResult> + 'c>>;
 /// The result of parsing a script's arguments.
 type ParseResult = Result<Box<dyn Action>, CallError>;
 
-/// A script whose arguments have been parsed. Most scripts build one with [`local_action`]. A script needs its own type
-/// only if it does not start by locking the instance named in its arguments.
+/// A script whose arguments have been parsed. Most scripts start by locking the instance named in their arguments, and
+/// build their action with [`local_action`]. Only the other scripts need their own type.
 trait Action: fmt::Debug {
     fn run<'c, 'l: 'c>(self: Box<Self>, call: Call<'c, 'l>) -> ScriptFuture<'c>;
 }
@@ -575,7 +575,7 @@ mod tests {
         insta::assert_snapshot!(help());
     }
 
-    /// Contributors rely on this page, so keep it in step with the code.
+    /// Contributors rely on this documentation page, so it must match the code.
     #[test]
     fn docs_explain_how_to_add_a_script() {
         let page = include_str!("../../../../docs/extending.md");

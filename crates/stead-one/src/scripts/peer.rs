@@ -22,8 +22,8 @@ use stead_os::{CommandError, Program};
 
 /// The exit code of ssh when the connection or authentication fails.
 const SSH_FAILED: i32 = 255;
-/// Fail if the host does not accept the connection within 15 s or stops responding later. By default ssh would wait for
-/// minutes, or indefinitely.
+/// Options that make ssh fail if the host does not accept the connection within 15 s, or stops responding afterwards.
+/// By default ssh would wait for minutes, or indefinitely.
 const SSH_OPTIONS: [&str; 4] =
     ["BatchMode=yes", "ConnectTimeout=15", "ServerAliveInterval=15", "ServerAliveCountMax=4"];
 /// The member argument of [`release`] when the caller does not know the host's member name.
@@ -135,8 +135,8 @@ pub(super) fn ready(args: &ScriptArgs<'_>) -> ParseResult {
 /// Parses the arguments of `release`, which removes a stopped local instance and its mounts so that another host can
 /// deploy the VM.
 ///
-/// The caller names the cluster member that it expects. This catches a host name that resolves to the wrong host, where
-/// the release would succeed without doing anything.
+/// The caller passes the name of the cluster member that it expects to reach. This catches a host name that resolves to
+/// the wrong host, where the release would succeed without doing anything.
 pub(super) fn release(args: &ScriptArgs<'_>) -> ParseResult {
     local_action(args.instance(0)?, args.text(1).to_owned(), async |job, member| {
         job.release(&member).await.map(no_output)

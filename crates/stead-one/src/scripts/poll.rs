@@ -25,7 +25,7 @@ impl Action for Poll {
 /// Reports all instances on the host.
 #[derive(Debug)]
 struct PollAll {
-    /// Set by `-t`. Includes import templates for wild instances.
+    /// Set by `-t`. Includes import templates for the instances that OpenNebula does not manage.
     templates: bool,
 }
 

@@ -10,8 +10,8 @@ use std::{fs, path::PathBuf, time::Duration};
 use stead_incus::requests::instances::StateAction;
 use stead_os::PathContext;
 
-/// The maximum time between the two calls of a reboot. Only the network drivers' scripts run in between, and they take
-/// seconds.
+/// OpenNebula may call the script twice for one reboot. This is the maximum time between the two calls. Only the
+/// network drivers' scripts run in between, and they take seconds.
 const SECOND_CALL_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Parses the arguments of `reboot`, or of `reset` if `force` is set.
@@ -55,7 +55,7 @@ impl Job<'_, '_> {
             fs::create_dir_all(self.paths.runtime_dir(&self.name)).and_then(|()| fs::write(&path, ""));
         Ok(marked.at("write", path)?)
     }
-    /// Removes the restart marker and returns true if it is recent. An old marker is left over from an interrupted
+    /// Removes the restart marker and returns true if it was recent. An old marker is left over from an interrupted
     /// reboot.
     fn take_restart_marker(&self) -> Result<bool, ScriptError> {
         let path = self.restart_marker();

@@ -54,7 +54,8 @@ struct Checkpoint {
 pub(super) enum Purpose<'h> {
     /// The VM will be restored later. Process state is saved if the engine supports it.
     Suspend,
-    /// The VM is migrating to this host. Process state is not saved, because it could not leave the source host.
+    /// The VM is migrating to the given host. Process state is not saved, because it cannot be transferred to another
+    /// host.
     Migrate(&'h HostName),
 }
 
@@ -160,7 +161,8 @@ impl Job<'_, '_> {
         if let Some(instance) = existing.filter(|i| i.status == "Stopped" && self.engine.is_local(i))
             && stored_document(&instance, &self.name)?.is_some()
         {
-            // The instance was kept for its state or snapshots. Clear its saved status before mounting the disks.
+            // The instance was kept because it has process state or snapshots. Stop marking it as saved before mounting
+            // the disks.
             self.engine.set_visibility(&self.name, Visibility::Busy).await?;
             let mapped = self.remount_disks(&vm, &instance);
             let mut config = Config::from([(DOCUMENT_KEY.to_owned(), instance::encode(&document))]);
@@ -225,7 +227,7 @@ fn write(path: &Path, checkpoint: &Checkpoint) -> Result<(), ScriptError> {
 
 fn read(path: &Path) -> Result<Checkpoint, ScriptError> {
     let failed = |e: io::Error| PathError::new("read", path)(e);
-    // Only OpenNebula writes to the VM's directory, but do not follow a symlink there regardless.
+    // As a precaution, do not follow a symlink, even though only OpenNebula writes to the VM's directory.
     let flags = (rustix::fs::OFlags::NOFOLLOW | rustix::fs::OFlags::NONBLOCK).bits();
     let file = File::options().read(true).custom_flags(flags as i32).open(path).map_err(failed)?;
     let mut bytes = Vec::new();

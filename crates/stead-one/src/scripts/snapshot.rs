@@ -1,10 +1,11 @@
 //! Implements snapshots of an instance's root filesystem, using engine snapshots.
 //!
-//! An engine snapshot also contains settings and devices. A revert keeps the current ones, to match OpenNebula's view:
-//! a disk attached since the snapshot stays attached, and a detached disk stays detached.
+//! An engine snapshot also contains settings and devices. A revert keeps the current settings and devices, so that they
+//! still match OpenNebula's records: a disk attached since the snapshot stays attached, and a detached disk stays
+//! detached.
 //!
-//! Snapshots belong to the instance. They survive reboots and are deleted when the VM is powered off, as is
-//! OpenNebula's record of them (KEEP_SNAPSHOTS = "no").
+//! Snapshots belong to the instance. They survive reboots, but are deleted when the VM is powered off. OpenNebula
+//! deletes its record of them at the same time (KEEP_SNAPSHOTS = "no").
 
 use super::{Job, ParseResult, ScriptArgs, ScriptError, local_action, no_output};
 use crate::{
@@ -73,12 +74,14 @@ impl Job<'_, '_> {
         self.engine.guard_rootfs(&self.name).await?;
         let client = &self.engine.client;
         let restored = client.restore_snapshot(PROJECT, self.name.as_str(), snapshot.as_str(), false).await;
-        // Put the previous settings back even if the restore failed, because it may already have replaced them.
+        // Reapply the settings from before the revert. Do so even if the restore failed, because it may already have
+        // replaced them.
         let is_volatile = |key: &str| key.starts_with("volatile.");
         let changed = self
             .engine
             .change(&self.name, |config, devices| {
-                // Keep the snapshot's volatile keys. They describe its files, in particular their ID map.
+                // Keep the snapshot's volatile keys. They describe the restored files, in particular the ID map of
+                // those files.
                 config.retain(|key, _| is_volatile(key));
                 let previous = before.config.iter().filter(|(key, _)| !is_volatile(key));
                 config.extend(previous.map(|(key, value)| (key.clone(), value.clone())));

@@ -71,8 +71,9 @@ impl Job<'_, '_> {
 
     /// Handles `shutdown` or `cancel` for an instance on another cluster member.
     ///
-    /// Fails if the instance is running, because after a success OpenNebula assumes that the VM is stopped and may
-    /// delete its disks. OpenNebula's CLEANUP action, which cancels on every candidate host, ignores the failure.
+    /// Fails if the instance is running. If the script succeeded, OpenNebula would assume that the VM is stopped and
+    /// might delete its disks. OpenNebula's CLEANUP action, which runs `cancel` on every candidate host, ignores the
+    /// failure.
     async fn stop_on_other_member(&mut self, instance: &Instance) -> Result<(), ScriptError> {
         console::stop(self.paths, &self.name);
         self.mapper()?.unmap_all()?;
@@ -86,8 +87,8 @@ impl Job<'_, '_> {
 
     /// Stops the instance if it is not already stopped.
     ///
-    /// The script's lock keeps monitoring from reporting the stop as a crash. A configuration key could not do that,
-    /// because the engine rejects updates while a stop is hanging.
+    /// The script's lock keeps monitoring from reporting the stop as a crash. A configuration key cannot serve that
+    /// purpose, because the engine rejects configuration updates while a stop is hanging.
     pub(super) async fn halt(&mut self, instance: &Instance, force: bool) -> Result<(), ScriptError> {
         if instance.status == "Stopped" {
             return Ok(());
@@ -123,7 +124,7 @@ impl Job<'_, '_> {
     /// Waits briefly for the instance to be stopped, and returns it. The engine can still report it as running just
     /// after the guest powers off.
     ///
-    /// Fails if it keeps running, because the caller is about to unmount its disks.
+    /// Fails if the instance keeps running, because the caller is about to unmount its disks.
     pub(super) async fn wait_until_stopped(&self) -> Result<Instance, ScriptError> {
         let poller = Poller::new(STOP_TIMEOUT, POLL_INTERVAL);
         loop {
@@ -179,7 +180,8 @@ impl Job<'_, '_> {
 
     pub(super) fn remove_directory(&self) {
         let _ = fs::remove_file(self.restart_marker());
-        // This fails if the journal still has entries that could not be undone, which is intended.
+        // If the journal still has entries that could not be undone, the removal fails and the directory is
+        // deliberately kept.
         let _ = fs::remove_dir(self.paths.runtime_dir(&self.name));
     }
 }

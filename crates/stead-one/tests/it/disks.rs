@@ -142,8 +142,8 @@ fn busy_disk_is_neither_unmounted_nor_mounted_twice() {
     let w = Datastores::new(&["mkfs.ext4", "unshare"]);
     image(&w, &w.disk(0), "ext4", 32);
     let vm = vm("<DISK><DISK_ID>0</DISK_ID><SIZE>32</SIZE><DRIVER>raw</DRIVER></DISK>");
-    // Create the mount point up front so that it persists, like an instance's rootfs. Removing it would unmount it in
-    // all mount namespaces.
+    // Create the mount point in advance so that unmapping keeps it, like an instance's rootfs directory. Removing the
+    // directory would unmount the disk in all mount namespaces.
     fs::create_dir_all(w.at(0)).unwrap();
     let mut mapper = w.mapper(&vm);
     mapper.map(&vm, &vm.disks[0], &w.at(0)).unwrap();
@@ -377,7 +377,7 @@ fn qcow2_images_with_backing_files() {
         w.assert_clean();
     }
     // Reproduce the layout that OpenNebula's qcow2 driver uses for a clone with a snapshot. The snapshot directory
-    // contains a symlink to itself, through which each image refers to the previous one.
+    // contains a symlink to itself. Each image refers to the previous image through that symlink.
     fs::remove_file(&disk).unwrap();
     let snapshots = w.dir.join("ds/0/7/disk.0.snap");
     fs::create_dir(&snapshots).unwrap();

@@ -58,7 +58,7 @@ async fn five_hundred_instances_need_one_request() {
         }
         let context = context(run.path());
         let rc = Lxdrc { socket: Some(socket(&fake)), ..Lxdrc::default() };
-        // The first call has no saved CPU reading, so it takes two.
+        // The first call has no saved CPU reading, so it takes two readings.
         run_probe(Probe::Monitor, &context, &rc).await;
         fake.set_usage("default", "one-7", Usage { memory_mib: 7, disk_mib: 1, cpu_ns: 1_200_000_000 });
         write_counters(run.path(), 7, 1200);

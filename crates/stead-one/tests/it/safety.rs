@@ -1,4 +1,4 @@
-//! Tests that scripts do not damage instances, disks or files that only appear to be theirs.
+//! Tests that scripts do not damage instances, disks or files that appear to belong to their VM but do not.
 
 use super::host::{Host, VM};
 use std::{
@@ -36,7 +36,8 @@ fn failed_deploy_removes_only_what_it_created() {
     assert!(!output.stderr.contains("cannot"), "{}", output.stderr);
 }
 
-/// OpenNebula repeats an action if it misses the result. Remounting the disk would remove it from the instance.
+/// OpenNebula repeats an action if it does not receive the result. Remounting the disk would remove it from the
+/// instance.
 #[stead_test(host, programs("mkfs.ext4"))]
 fn attach_disk_is_idempotent() {
     require_device("/dev/loop-control");

@@ -44,7 +44,7 @@ pub enum ManifestError {
 }
 
 impl ManifestError {
-    /// Returns whether the API server did not respond.
+    /// Returns whether the failure was caused by an unreachable API server.
     pub fn is_unreachable(&self) -> bool {
         matches!(self, Self::Apply(_, ApiError::NoResponse { .. }))
     }

@@ -1,5 +1,5 @@
-//! Records the node's cluster membership in a file in the Kubernetes state directory, so that it persists exactly as
-//! long as that state.
+//! Records the node's cluster membership in a file. The file is in the Kubernetes state directory, so the record and
+//! the state are always kept or lost together.
 
 use crate::sys::files;
 use serde::{Deserialize, Serialize};
@@ -15,7 +15,7 @@ use stead_model::{
 
 const FILE: &str = "stead.json";
 
-/// Progress of the node's membership.
+/// How far the node has progressed in forming or joining a cluster.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, Default)]
 #[serde(rename_all = "lowercase")]
 pub enum Phase {
@@ -60,8 +60,8 @@ impl MembershipFile {
         Self(directory.join(FILE))
     }
 
-    /// Reads the record, which is [`Phase::Fresh`] if the file does not exist. A damaged file is an error, because the
-    /// state next to it may be in use.
+    /// Reads the record. If the file does not exist, the phase is [`Phase::Fresh`]. A damaged file is an error, because
+    /// the Kubernetes state in the same directory may still be in use.
     pub fn read(&self) -> io::Result<Membership> {
         match fs::read(&self.0) {
             Ok(text) => Ok(format::decode(text)?),

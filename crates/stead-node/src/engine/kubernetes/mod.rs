@@ -98,8 +98,8 @@ struct Member {
     directory: PathBuf,
     membership: MembershipFile,
     can_adjust_oom: bool,
-    /// Clients of the local API server as administrator, of any API server for reading Nodes and Services, and of the
-    /// local etcd member.
+    /// An administrator client for the local API server. `viewer` reads Nodes and Services from any API server, and
+    /// `etcd` connects to the local etcd member.
     administrator: ApiClient,
     viewer: ApiClient,
     etcd: ApiClient,
@@ -109,7 +109,7 @@ struct Member {
     /// Held while etcd membership changes or a node is drained.
     changing: Arc<AsyncMutex<()>>,
     services: OnceLock<Supervisor>,
-    /// The known API servers, the local one first.
+    /// The known API server addresses, starting with the local API server.
     control_planes: watch::Sender<Vec<SocketAddr>>,
     /// Whether the bundled container images have been imported.
     imported: watch::Sender<bool>,

@@ -36,7 +36,7 @@ pub const CONTAINERS: &str = "/usr/lib/stead/containers";
 pub const MANIFESTS: &str = "/usr/lib/stead/kubernetes";
 /// Static pod manifests.
 pub const STATIC_PODS: &str = "/etc/kubernetes/manifests";
-/// The kubelet configuration that kubeadm writes. If it exists, the node is never set up again.
+/// The kubelet configuration that kubeadm writes. Once this file exists, the node is not set up again.
 pub const KUBELET_CONFIG: &str = "/var/lib/kubelet/config.yaml";
 /// The kubelet flags that kubeadm writes.
 pub const KUBELET_FLAGS: &str = "/var/lib/kubelet/kubeadm-flags.env";

@@ -1,8 +1,8 @@
 //! Creates a Kubernetes cluster's keys and issues certificates with them.
 //!
 //! The first control plane creates the keys, and other control planes receive them in their join tokens. Certificates
-//! are valid for 90 days. A control plane reissues its own at each boot and after half of that time. Storing them is
-//! left to `credentials`.
+//! are valid for 90 days. A control plane reissues its own certificates at each boot and halfway through their
+//! lifetime. The `credentials` module stores them.
 
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use rcgen::{
@@ -14,7 +14,7 @@ use std::net::IpAddr;
 use stead_model::format::{Format, Stored};
 use time::{Duration, OffsetDateTime};
 
-/// Longer than any cluster is expected to live.
+/// Validity of CA certificates, which is longer than any cluster is expected to exist.
 const CA_VALIDITY: Duration = Duration::days(3650);
 /// Validity of leaf certificates, which are renewed automatically.
 pub const LEAF_VALIDITY: Duration = Duration::days(90);
@@ -41,7 +41,7 @@ fn failed(action: &'static str, subject: &str) -> impl FnOnce(rcgen::Error) -> P
 #[serde(deny_unknown_fields)]
 pub struct Pair {
     pub certificate: String,
-    /// PKCS #8.
+    /// The private key, in PKCS #8 format.
     pub key: String,
 }
 

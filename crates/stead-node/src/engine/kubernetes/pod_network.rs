@@ -26,7 +26,7 @@ use stead_os::{CommandError, Program};
 
 /// Path of the generated nftables ruleset.
 const RULES: &str = "/run/stead/pods.nft";
-/// Generous; nft normally takes milliseconds.
+/// Timeout for `nft`, which normally takes only milliseconds.
 const NFT_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// The pod network could not be configured.
@@ -45,22 +45,23 @@ pub enum PodNetworkError {
 pub struct PodNetworkPlan {
     /// This node's pod CIDRs, one per family. Empty until the controller manager allocates them.
     pub own: Vec<IpNet>,
-    /// Routes to other nodes' pod CIDRs, with a gateway, and to the service CIDRs, without one.
+    /// Routes as pairs of destination and gateway. Routes to other nodes' pod CIDRs have a gateway; routes to the
+    /// service CIDRs do not.
     pub routes: BTreeSet<(IpNet, Option<IpAddr>)>,
     /// The addresses of all nodes. Traffic to them is not masqueraded, because they have routes to the pods.
     pub nodes: BTreeSet<IpAddr>,
 }
 
 impl PodNetworkPlan {
-    /// Drops routes whose gateway is outside `networks`. An empty list keeps all routes, because a DHCP interface has
-    /// no addresses in its spec.
+    /// Drops routes whose gateway is outside `networks`. If `networks` is empty, all routes are kept, because the spec
+    /// lists no addresses for a DHCP interface.
     pub fn retain_on_link(&mut self, networks: &[IpNet]) {
         let is_on_link = |via: IpAddr| networks.is_empty() || networks.iter().any(|n| n.contains(&via));
         self.routes.retain(|(_, via)| via.is_none_or(is_on_link));
     }
 
-    /// Adds routes to the service CIDRs, which a control plane needs for webhooks. Without a default route, packets
-    /// would be rejected before kube-proxy can rewrite them.
+    /// Adds routes to the service CIDRs, which a control plane needs to call webhooks. On a node without a default
+    /// route, the packets would otherwise be rejected before kube-proxy can rewrite them.
     pub fn add_service_routes(&mut self, spec: &KubernetesSpec) {
         if spec.proxy != ProxyMode::None {
             self.routes.extend(spec.service_cidrs.iter().map(|range| (*range, None)));
@@ -92,8 +93,8 @@ fn list<T>(value: &Value, read: impl Fn(&Value) -> Option<T>) -> Vec<T> {
     value.as_array().into_iter().flatten().filter_map(read).collect()
 }
 
-/// Returns the ruleset that masquerades pod traffic to destinations other than pods and nodes, which have no route
-/// back.
+/// Returns the ruleset that masquerades pod traffic to destinations other than pods and nodes. Such destinations have
+/// no route back to the pods.
 fn rules(spec: &KubernetesSpec, plan: &PodNetworkPlan) -> String {
     let mut text =
         String::from("table inet stead-pods\ndelete table inet stead-pods\ntable inet stead-pods {\n");
@@ -136,7 +137,8 @@ impl PodNetworkState {
         {
             let file = |source| PodNetworkError::File(path.clone(), source);
             if fs::read(&path).is_ok_and(|old| old != text.as_bytes()) {
-                // The bridge keeps the address from its first pod, and would reject pods from a new CIDR.
+                // Delete the bridge. It keeps the address it got when the first pod started, and would reject pods from
+                // a new CIDR.
                 let remove =
                     Program::new("ip").package("iproute2").args(["link", "delete", components::BRIDGE]);
                 let _ = run(&remove, NFT_TIMEOUT, handle.reaper()).await;
@@ -179,8 +181,9 @@ impl PodNetworkState {
     }
 }
 
-/// Returns the CNI file for the previous boot's pod CIDRs, which [`PodNetworkState::apply`] updates if they changed. A
-/// kubelet that starts without one reports NotReady and only rechecks after ten seconds.
+/// Returns the CNI file for the pod CIDRs of the previous boot. A kubelet that starts without a CNI file reports
+/// NotReady and only checks again after ten seconds. [`PodNetworkState::apply`] updates the file if the CIDRs have
+/// changed.
 pub fn previous_cni_file(context: &Context<'_>) -> Option<ConfigFile> {
     let ranges: Vec<IpNet> = serde_json::from_slice(&fs::read(paths::POD_RANGES).ok()?).ok()?;
     context.pod_network_file(&ranges, host_setup::has_br_netfilter())

@@ -176,7 +176,7 @@ impl Member {
         let user = pki::common_name(&request.certificate_pem).filter(|name| name != PROXY_USER);
         let user = user.unwrap_or_else(|| request.client.clone());
         match manifests::apply(&api, &manifests::administrator(&user)).await {
-            // Existing users keep their access, and need the kubeconfig to debug the API server.
+            // Return the kubeconfig anyway. Existing users still have access, and need it to debug the API server.
             Err(e) if e.is_unreachable() => {}
             applied => applied?,
         }

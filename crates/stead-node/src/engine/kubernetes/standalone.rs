@@ -1,11 +1,11 @@
 //! Runs kubeadm on a standalone machine, which is not part of a Stead cluster.
 //!
-//! Two files request a run: `/run/kubeadm.yaml` holds kubeadm's configuration in any API version, and
-//! `/run/kubeadm-run` holds `init` or `join`. kubeadm runs once, and never after the kubelet is configured. Running it
-//! manually also works.
+//! To request a run, write two files: kubeadm's configuration, in any API version, to `/run/kubeadm.yaml`, and `init`
+//! or `join` to `/run/kubeadm-run`. kubeadm runs once, and never after the kubelet is configured. You can also run
+//! kubeadm manually.
 //!
-//! If the cluster has kubeadm's kube-proxy addon disabled, as Stead's clusters do, the machine then runs its own
-//! kube-proxy and joins the pod network.
+//! If kubeadm's kube-proxy addon is disabled, as it is in Stead's clusters, the machine then runs its own kube-proxy
+//! and joins the pod network.
 
 use super::{
     FAST_POLL_INTERVAL, IMPORT_TIMEOUT, Kubernetes, Member, POLL_INTERVAL,
@@ -45,7 +45,7 @@ const COMMANDS: [&str; 2] = ["init", "join"];
 /// Default pod subnet.
 const POD_SUBNET: &str = "10.244.0.0/16";
 
-/// What the two files request.
+/// The kubeadm run that [`CONFIG_FILE`] and [`COMMAND_FILE`] request.
 #[derive(Debug, Clone, PartialEq, Eq)]
 enum KubeadmRequest {
     /// At least one file is missing or incomplete.
@@ -79,7 +79,7 @@ fn apply_defaults(all: &mut Translated, command: &str, version: &str, addresses:
         }
     }
     if let Some(cluster) = all.find("ClusterConfiguration")
-        // Images from another repository contain their own binaries.
+        // Images from a custom repository contain their own binaries, so they do not need the node's.
         && cluster["imageRepository"].is_null()
     {
         kubeadm::use_node_binaries(cluster);
@@ -103,7 +103,7 @@ fn apply_defaults(all: &mut Translated, command: &str, version: &str, addresses:
         if registration["criSocket"].is_null() {
             registration["criSocket"] = format!("unix://{}", paths::RUNTIME).into();
         }
-        // This check rejects cgroup v1 hosts, which the kubelet is configured to accept.
+        // Skip the preflight check that rejects cgroup v1 hosts. The kubelet is configured to accept them.
         match &mut registration["ignorePreflightErrors"] {
             Value::Array(ignored) => ignored.push("SystemVerification".into()),
             none => *none = json!(["SystemVerification"]),
@@ -137,7 +137,8 @@ fn apply_defaults(all: &mut Translated, command: &str, version: &str, addresses:
     }
 }
 
-/// Returns the kubeadm patches for this machine: the etcd pod's binary mount and the kubelet's host settings.
+/// Returns the kubeadm patches for this machine. One mounts the etcd binary into the etcd pod, and the other adapts the
+/// kubelet's settings to the host.
 fn patches(may_protect: bool) -> [(&'static str, Value); 2] {
     let program = kubeadm::binary_mount(components::ETCD);
     let mount = json!({ "name": program["name"], "mountPath": program["mountPath"], "readOnly": true });
@@ -154,7 +155,7 @@ fn patches(may_protect: bool) -> [(&'static str, Value); 2] {
     [("etcd0+strategic.json", etcd), ("kubeletconfiguration0+strategic.json", kubelet)]
 }
 
-/// Settings that a joined machine reads from its cluster.
+/// Settings that a machine reads from the cluster after joining it.
 #[derive(Debug, Clone, PartialEq, Default)]
 struct ClusterSettings {
     pods: Vec<ipnet::IpNet>,
@@ -171,7 +172,7 @@ fn cluster_settings(cluster: &Value) -> ClusterSettings {
     }
 }
 
-/// Returns the server in a kubeconfig, if it is an IP address.
+/// Returns the server address from a kubeconfig, or `None` if it is not an IP address.
 fn server(config: &Value) -> Option<SocketAddr> {
     let address = config["clusters"][0]["cluster"]["server"].as_str()?.strip_prefix("https://")?;
     let address = address.trim_end_matches('/');
@@ -336,7 +337,7 @@ impl Member {
         self.write_files(patches.into()).await
     }
 
-    /// Starts kube-proxy and joins the pod network, if the cluster leaves that to its nodes.
+    /// Starts kube-proxy and joins the pod network, if the cluster expects each node to do so itself.
     async fn join_pod_network(self: Arc<Self>) {
         loop {
             match self.try_join_pod_network().await {
@@ -376,7 +377,7 @@ impl Member {
         };
         let me = Arc::new(Self { spec: settings, ..Self::clone(self) });
         if Path::new(&format!("{}/kube-apiserver.yaml", paths::STATIC_PODS)).exists() {
-            // On a control plane, run the CSR approver, since nothing else approves the nodes' requests.
+            // On a control plane, run the CSR approver, because nothing else approves the nodes' certificate requests.
             let administrator = self.kubeconfig("admin.conf").await?;
             self.write_files(credentials::admin_from_kubeconfig(&administrator)).await?;
             let (me, api) = (Arc::clone(&me), ApiClient::new(server, credentials::admin));

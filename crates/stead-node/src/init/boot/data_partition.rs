@@ -1,4 +1,5 @@
-//! Creates the data partition in the free space after the image slots of a bare-metal boot disk, on first boot.
+//! On the first boot of a bare-metal machine, creates the data partition in the free space after the boot disk's image
+//! slots.
 //!
 //! The partition table is updated in an order that always leaves one valid copy. Formatting is left to the image's disk
 //! rules.
@@ -63,8 +64,8 @@ pub(super) fn ensure_exists(disk: &Path, table: &Table) -> io::Result<Option<Str
     Ok(None)
 }
 
-/// Returns whether the space is blank or holds node state. Damaged state counts, so that it gets a partition and can be
-/// repaired.
+/// Returns whether the space is blank or holds node state. Damaged state is accepted too, so that it gets a partition
+/// and can be repaired.
 fn is_usable(content: &Content) -> bool {
     matches!(content, Content::Filesystem { label, .. } if label == DATA_LABEL)
         || decide(content, Filesystem::Ext4, DATA_LABEL) != Decision::Refuse
@@ -83,7 +84,7 @@ fn with_data(table: &Table, sectors: u64) -> Option<Table> {
         return None;
     }
     let Guid(mut id) = table.disk;
-    // Derive a unique GUID from the disk's. The other partitions' GUIDs come from a digest.
+    // Derive a unique partition GUID from the disk GUID. The other partitions' GUIDs come from a digest.
     id[0] ^= 0xff;
     grown.partitions.push(gpt::Partition {
         number: Partition::Data.number(),
@@ -96,8 +97,8 @@ fn with_data(table: &Table, sectors: u64) -> Option<Table> {
     Some(grown)
 }
 
-/// Replaces a disk's partition table so that a power loss leaves a valid copy. The backup GPT is synced before the
-/// primary changes, and the `gpt` kernel argument makes the kernel fall back to the backup.
+/// Replaces a disk's partition table in such a way that a valid copy survives a power loss. The backup GPT is synced
+/// before the primary GPT is changed, and the `gpt` kernel argument makes the kernel fall back to the backup.
 fn write(disk: &Path, table: &Table) -> io::Result<()> {
     let file = File::options().read(true).write(true).open(disk)?;
     let (at, second) = table.backup();
@@ -109,7 +110,8 @@ fn write(disk: &Path, table: &Table) -> io::Result<()> {
     loop_device::reread_partitions(disk).map_err(io::Error::other)
 }
 
-/// Probes the free space. It is also sampled, because it may hold data without a known signature.
+/// Probes the free space for known signatures. Also reads samples from it, because it may hold data that has no known
+/// signature.
 fn probe_region(region: &mut Region) -> io::Result<Content> {
     let size = region.size;
     let content = probe::probe(region, size)?;

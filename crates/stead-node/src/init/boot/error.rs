@@ -10,7 +10,7 @@ use stead_model::{
 };
 use stead_os::PathError;
 
-/// The node cannot boot. The message becomes its rescue reason.
+/// The node cannot boot. The error message is reported as the reason for rescue mode.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum BootError {
     #[error(transparent)]

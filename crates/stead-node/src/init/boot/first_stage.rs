@@ -103,7 +103,7 @@ fn vm_root(state: &mut BootState) -> Result<(), BootError> {
     }
     let (spec, layers) = read_vm_spec(state, &spec_drive)?;
     let upper = match spec.root {
-        // The template has already mounted the root.
+        // The root was already mounted before the boot snapshot was taken.
         RootUpper::Tmpfs if template.is_some_and(|layers| layers > 0) => return Ok(()),
         RootUpper::Tmpfs => Upper::Tmpfs(None),
         RootUpper::Disk(serial) => {
@@ -124,7 +124,7 @@ fn read_vm_spec(state: &mut BootState, spec_drive: &Path) -> Result<(NodeSpec, u
         fork::reset_clock_and_rng(fork).map_err(BootError::ForkIdentity)?;
         state.macs.clone_from(&fork.macs);
     }
-    // The kernel generates the boot ID on first read, so a template must not read it.
+    // The kernel generates the boot ID on first read, so it must not be read before a boot snapshot is taken.
     state.boot_id = read_line("/proc/sys/kernel/random/boot_id");
     // The spec holds the agent's certificates, so from here on a node in rescue mode can serve the API.
     let spec = read_spec(&node)?;
@@ -184,14 +184,14 @@ fn metal_root(state: &mut BootState, location: &ImageLocation, command_line: &st
     let (mut machine, mut warnings) = (MetalState::default(), Vec::new());
     let found = metal::find(location, command_line, &mut machine, &mut |warning| warnings.push(warning));
     warnings.into_iter().for_each(|warning| state.warn(warning));
-    // Record this even if no image was found, so that the node can fall back to the other slot.
+    // Record the machine's details even if no image was found, so that the node can fall back to the other A/B slot.
     state.metal = Some(machine.clone());
     let found = found?;
     state.event("image found");
     let spec = found.spec.as_deref().map(read_spec).transpose()?;
     state.spec.clone_from(&spec);
     let is_from_disk = matches!(location, ImageLocation::Disk { .. });
-    // A persistent root needs the data disk now. Otherwise the second stage selects it.
+    // A persistent root needs the data disk now. For any other root, the second stage selects the data disk.
     if let Some(spec) = spec.as_ref().filter(|spec| !is_from_disk && spec.root != RootUpper::Tmpfs) {
         machine.data = data_disk::select_for_root(spec)?;
         state.metal = Some(machine.clone());
@@ -276,8 +276,8 @@ fn close_inherited() -> io::Result<()> {
         .filter(|fd| *fd > 2)
         .collect();
     for fd in open {
-        // SAFETY: the descriptor is borrowed only to set a flag. If it is already closed, like the one used to list the
-        // directory, the call fails with EBADF and has no effect.
+        // SAFETY: the descriptor is borrowed only to set a flag. If it is already closed, the call fails with EBADF and
+        // has no effect. That happens for the descriptor that was used to list the directory.
         #[allow(unsafe_code)]
         let fd = unsafe { std::os::fd::BorrowedFd::borrow_raw(fd) };
         let _ = rustix::io::fcntl_setfd(fd, rustix::io::FdFlags::CLOEXEC);
@@ -328,7 +328,8 @@ pub fn namespace(file: &Path) -> BootState {
     exec_second_stage(state)
 }
 
-/// Mounts the root of a namespace machine. Updates `staging` once a better directory for a rescue root is known.
+/// Mounts the root of a namespace machine. Updates `staging`, the directory in which a rescue root would be built, as
+/// soon as a better location is known.
 fn namespace_root(state: &mut BootState, file: &Path, staging: &mut PathBuf) -> Result<(), BootError> {
     let text = fs::read_to_string(file).at("read", file)?;
     let boot: NamespaceBoot = text::from_json(&file.display().to_string(), &text)?;

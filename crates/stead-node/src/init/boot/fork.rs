@@ -1,7 +1,8 @@
-//! Resumes a fork: a machine restored from a boot snapshot that was taken before it had an identity.
+//! Resumes a fork, which is a machine restored from a boot snapshot. The snapshot is taken before the machine has an
+//! identity.
 //!
-//! On restore, the drives have new contents and other forks have the same memory. Cached disk data must therefore be
-//! dropped, and the random number generator must be reseeded.
+//! After the restore, the drives have new contents, so cached disk data must be dropped. All forks start with the same
+//! memory, so the random number generator must be reseeded.
 #![allow(unsafe_code)]
 
 use crate::{handle::print_console, init::disks};

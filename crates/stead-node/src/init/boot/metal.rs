@@ -32,8 +32,8 @@ use stead_os::{
 /// How long to wait for disks. USB sticks and controllers with many drives can be slow to appear.
 const DISK_TIMEOUT: Duration = Duration::from_secs(60);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// Rounds of driver loading when there is no particular disk to wait for. Each round can reveal more devices: a
-/// controller, then its ports, then their disks. The extra rounds cover slow devices.
+/// Number of driver loading rounds when there is no particular disk to wait for. Each round can reveal more devices:
+/// first a controller, then its ports, then the disks. Additional rounds allow for slow devices.
 const DRIVER_ROUNDS: u32 = 10;
 /// Mount point of the image's files.
 const IMAGE: &str = "/image";
@@ -86,7 +86,7 @@ fn on_disk(
             .collect();
         match with_id.len() {
             0 | 1 => Ok(with_id.pop()),
-            // There is no way to find out which copy was booted, and any of them may hold data.
+            // There is no way to find out which of the identical disks was booted, and any of them may hold data.
             _ => Err(BootError::DuplicateBootDisks(
                 with_id.iter().map(|(disk, _)| disk.display().to_string()).collect::<Vec<_>>().join(" and "),
             )),
@@ -95,7 +95,7 @@ fn on_disk(
     .ok_or_else(|| BootError::BootDiskMissing(id.to_owned()))?;
     // The kernel may have just detected the disk and still be reading its partition table.
     until_found(loader, || Ok(partition(&disk, Partition::B)))?;
-    // Do this before any partition is in use, because the kernel cannot reread the table afterwards.
+    // Create the data partition before any partition is in use, because the kernel cannot reread the table afterwards.
     match data_partition::ensure_exists(&disk, &table) {
         Ok(taken) => taken.into_iter().for_each(&mut *warn),
         Err(e) => warn(format!("cannot create a data partition on {}: {e}", disk.display())),

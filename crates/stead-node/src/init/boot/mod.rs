@@ -101,7 +101,7 @@ pub enum Step {
         /// An existing mount point.
         target: PathBuf,
     },
-    /// Bind-mounts `source` if `target` exists, which depends on the kernel.
+    /// Bind-mounts `source` on `target`, unless this kernel does not provide `target`.
     Expose {
         source: PathBuf,
         target: PathBuf,
@@ -143,8 +143,8 @@ pub enum Step {
     Unmount {
         path: PathBuf,
     },
-    /// Bind-mounts this binary read-only into the new root, so that all nodes on the host share its pages. Falls back
-    /// to copying it.
+    /// Bind-mounts this binary read-only into the new root, so that all nodes on the host share its memory pages. If
+    /// the mount fails, the binary is copied instead.
     InstallSelf {
         /// The path in the new root.
         path: PathBuf,
@@ -155,7 +155,7 @@ pub enum Step {
     PivotRoot {
         root: PathBuf,
     },
-    /// Switches to the new root in a VM. The initramfs cannot be pivoted, so the new root is moved over it.
+    /// Switches to the new root in a VM. pivot_root does not work on the initramfs, so the new root is moved over it.
     MoveRoot {
         root: PathBuf,
     },
@@ -368,12 +368,12 @@ fn plan_kernel_filesystems(facts: &Facts, root: &Path, plan: &mut BootPlan) {
 /// Path under /dev of a fully visible sysfs. LXC uses the same path for nested containers.
 const UNMASKED_SYSFS: &str = ".lxc/sys";
 
-/// Hides the host's memory blocks in a namespace's sysfs. An engine reads three files per 128 MiB block whenever it
-/// reports its resources, and every member queries every other. Without the blocks it uses the total from
-/// /proc/meminfo.
+/// Hides the host's memory blocks in a namespace machine's sysfs, because listing them is slow. An engine reads three
+/// files per 128 MiB block whenever it reports its resources, and every member requests that report from every other
+/// member. When the blocks are hidden, the engine uses the total from /proc/meminfo.
 ///
-/// A second, unmasked sysfs is mounted too, because the kernel only lets an unprivileged container mount sysfs if one
-/// is fully visible.
+/// A second, unmasked sysfs is mounted too, because the kernel only lets an unprivileged container mount sysfs if a
+/// fully visible sysfs mount exists.
 fn hide_memory_blocks(root: &Path, flags: &[Flag], plan: &mut BootPlan) {
     plan.required(Step::Private { path: root.join(UNMASKED_DIR) });
     plan.mount("sysfs", root.join("dev").join(UNMASKED_SYSFS), "sysfs", flags, "");
@@ -389,8 +389,9 @@ fn hide_memory_blocks(root: &Path, flags: &[Flag], plan: &mut BootPlan) {
 }
 
 /// Directory for unmasked proc and sysfs mounts. The kernel only lets an unprivileged container mount proc or sysfs if
-/// a fully visible one exists (`mount_too_revealing` in fs/namespace.c), and the regular mounts are partly masked. The
-/// name is the one LXC uses, which container runtimes skip when they list devices for a privileged container.
+/// a fully visible mount exists (`mount_too_revealing` in fs/namespace.c), and the regular mounts are partly masked.
+/// The directory has the same name as in LXC, because container runtimes skip that name when they list devices for a
+/// privileged container.
 const UNMASKED_DIR: &str = "dev/.lxc";
 /// Entries of /proc that affect the entire host and are not namespaced.
 const HOST_PROC: [&str; 8] = ["acpi", "bus", "dynamic_debug", "fs", "irq", "mtrr", "scsi", "sysrq-trigger"];
@@ -413,8 +414,8 @@ const NAMESPACED_SYSCTLS: [&str; 16] = [
     "kernel/sem",
     "kernel/sem_next_id",
 ];
-/// Host-wide sysctls that the kubelet, kube-proxy or an engine must be able to write, or else it exits. Includes the
-/// limits of the user namespace, which the node shares with the host.
+/// Host-wide sysctls that the kubelet, kube-proxy or an engine writes. These programs exit if the write fails. The list
+/// includes the user namespace limits, because the node shares its user namespace with the host.
 const SHADOWED_SYSCTLS: [&str; 27] = [
     "fs/aio-max-nr",
     "fs/inotify/max_queued_events",
@@ -445,8 +446,8 @@ const SHADOWED_SYSCTLS: [&str; 27] = [
     "vm/swappiness",
 ];
 
-/// Prevents a namespace node from changing the host's kernel settings. Host-wide settings become read-only, namespaced
-/// ones stay writable, and those that services insist on writing are replaced by copies.
+/// Prevents a namespace node from changing the host's kernel settings. Host-wide settings become read-only, and
+/// namespaced settings stay writable. Host-wide settings that a service must write are replaced by writable copies.
 fn protect_host_settings(root: &Path, plan: &mut BootPlan) {
     use Flag::{Nodev, Noexec, Nosuid};
     let (proc, sys, unmasked) = (root.join("proc"), root.join("sys"), root.join(UNMASKED_DIR));

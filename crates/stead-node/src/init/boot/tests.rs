@@ -1,4 +1,4 @@
-//! Checks that a boot plan never uses a path before creating it, for arbitrary facts.
+//! Checks for arbitrary inputs that a boot plan never uses a path before creating it.
 
 use super::*;
 use proptest::prelude::*;
@@ -29,7 +29,7 @@ fn facts(mode: Mode, layers: usize, disk: bool, v1: bool, serials: &[String]) ->
     }
 }
 
-/// Simulates a plan against the set of existing paths, as strictly as the kernel would.
+/// Simulates a plan while tracking which paths exist. A missing path is an error, as it would be in the kernel.
 fn check(facts: &Facts, plan: &BootPlan) -> Result<(), String> {
     let mut existing: BTreeSet<PathBuf> = [facts.staging.clone(), "/dev".into(), "/".into()].into();
     let mut cwd = PathBuf::from("/");

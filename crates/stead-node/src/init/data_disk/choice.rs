@@ -34,7 +34,7 @@ impl std::fmt::Display for Disk {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Content {
     Blank,
-    /// An interrupted format of a data disk.
+    /// The disk was being formatted as a data disk, and the format was interrupted.
     Unfinished,
     /// A data filesystem, possibly damaged.
     State(Owner),
@@ -43,7 +43,8 @@ pub enum Content {
     Unreadable,
 }
 
-/// The node whose spec is stored on a data disk, ordered from worst to best match.
+/// Identifies which node a data disk belongs to, based on the spec stored on it. The variants are ordered from worst to
+/// best match with this node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Owner {
     OtherNode,
@@ -149,8 +150,8 @@ pub fn choose(disks: &[Disk], required: &Requirements, detection: Detection) -> 
     }
 }
 
-/// Finds the disk that already holds the node's state. It may be a reserved disk, because earlier releases chose one
-/// before reading the spec.
+/// Finds the disk that already holds the node's state. That disk may be reserved for another purpose, because earlier
+/// releases chose the data disk before reading the spec.
 fn existing(disks: &[Disk], required: &Requirements) -> Option<Choice> {
     let rank = |disk: &Disk| {
         let Content::State(owner) = disk.content else { return None };
@@ -167,7 +168,7 @@ fn existing(disks: &[Disk], required: &Requirements) -> Option<Choice> {
     })
 }
 
-/// Chooses a new data disk, given that no present disk holds the node's state.
+/// Chooses a new data disk. Called when none of the detected disks holds the node's state.
 fn new_disk(disks: &[Disk], required: &Requirements) -> Choice {
     let is_new = required.history == InstallState::New;
     let absent = required.absent(disks).next();
@@ -178,7 +179,8 @@ fn new_disk(disks: &[Disk], required: &Requirements) -> Choice {
     let candidate = match (named, &required.data) {
         (Some(disk), _) if is_free(&disk) && is_empty(&disk) => Some(disk),
         (Some(disk), _) => return Choice::Refuse(Refusal::Occupied(disk.clone())),
-        // Other backends treat a data disk's name as a mere label, so a new machine may use any disk.
+        // Other backends treat the data disk's name as a label rather than a serial number. If no disk matches it, only
+        // a new machine may use another disk.
         (None, Some(serial)) if !is_new => return Choice::Refuse(Refusal::Absent(serial.clone())),
         (None, _) => (disks.iter().filter(is_free).filter(is_empty))
             .min_by_key(|disk| (disk.content != Content::Unfinished, !disk.is_large_enough(required.size))),
@@ -190,13 +192,13 @@ fn new_disk(disks: &[Disk], required: &Requirements) -> Choice {
     };
     let pool = disks.iter().find(|disk| disk.has_serial(required.pool.as_ref()));
     if let (None, Some(serial)) = (pool, &required.pool) {
-        // If the serial number is misspelt, the candidate may be the pool's disk.
+        // If the serial number is misspelt, the candidate may be the disk intended for the storage pool.
         return Choice::Refuse(Refusal::Absent(serial.clone()));
     }
     if is_new || candidate.content == Content::Unfinished {
         return Choice::Format(candidate);
     }
-    // The pool is created after the data disk, so its presence proves that the node has booted before.
+    // The storage pool is created after the data disk, so an existing pool proves that the node has booted before.
     let has_pool = named.is_none() && pool.is_some_and(|disk| disk.content == Content::Other);
     if required.history == InstallState::Existing || has_pool {
         return Choice::Refuse(Refusal::Missing(candidate));
@@ -329,7 +331,7 @@ mod tests {
             }
         }
 
-        /// Provisions a machine, then boots it without its data disk, and with its disks in a different order.
+        /// Provisions a machine, then boots it once without its data disk and once with its disks in a different order.
         #[test]
         fn later_boots_keep_the_first_choice(mut disks in any_disks(), required in any_requirements(), turn in 0usize..5) {
             disks.retain(|disk| disk.content != Unfinished);

@@ -41,7 +41,7 @@ pub fn arguments() -> Result<DiskArguments, CmdlineError> {
     DiskArguments::parse(&fs::read_to_string("/proc/cmdline").unwrap_or_default())
 }
 
-/// Returns the image's disk rules, merged with the spec's if it is known.
+/// Returns the image's disk rules. If the node spec is known, its rules are merged in.
 pub fn rules(spec: Option<&NodeSpec>) -> Vec<DiskRule> {
     let image = fs::read_to_string(SYSTEM_SPEC_PATH).ok();
     let image: SystemSpec =
@@ -155,7 +155,7 @@ pub fn select_for_root(spec: &NodeSpec) -> Result<Option<PathBuf>, SelectError> 
     }
 }
 
-/// Waits one poll interval, scans, and loads drivers for any new devices from the root filesystem.
+/// Waits for one poll interval and scans again. If new devices appeared, loads their drivers from the root filesystem.
 pub async fn rescan(scanner: &mut Scanner, reaper: &Reaper) {
     tokio::time::sleep(POLL_INTERVAL).await;
     let mut moved = std::mem::replace(scanner, Scanner::new());

@@ -38,7 +38,7 @@ pub struct Scanner {
     changed: Instant,
     devices: Vec<String>,
     probed: Vec<Probed>,
-    /// The data filesystem's label in the image's rule.
+    /// The label of the data filesystem, as given in the image's disk rule.
     label: String,
 }
 
@@ -105,7 +105,7 @@ impl Scanner {
         self.probed.iter().filter_map(|known| known.spec.as_ref())
     }
 
-    /// Returns the disks sorted by name, with each owner determined relative to `node`.
+    /// Returns the disks sorted by name. Each disk's owner is determined by comparing its stored spec with `node`.
     pub fn disks(&self, node: &NodeSpec) -> Vec<Disk> {
         let resolve = |Probed { disk, spec }: &Probed| match spec {
             Some(stored) => Disk { content: Content::State(owner(stored, node)), ..disk.clone() },
@@ -115,7 +115,7 @@ impl Scanner {
     }
 }
 
-/// Classifies progress. While devices keep appearing, the wait is extended to at most twice its length.
+/// Returns the progress of device detection. While devices keep appearing, the timeout is extended, up to twice `wait`.
 fn detection(elapsed: Duration, quiet: Duration, wait: Duration) -> Detection {
     match quiet >= SETTLE_TIME {
         _ if elapsed >= wait * 2 => Detection::TimedOut,

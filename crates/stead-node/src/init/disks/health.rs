@@ -1,4 +1,5 @@
-//! Warns when a filesystem fills up or the kernel remounts it read-only, since engines report both poorly.
+//! Warns when a filesystem fills up or the kernel remounts it read-only. The engines do not report either problem
+//! clearly.
 //!
 //! This covers every filesystem mounted from a block device, including an engine's storage pool.
 

@@ -99,8 +99,8 @@ pub enum Decision {
     Refuse,
 }
 
-/// Decides what to do with a device. It is only formatted if it is blank, or was blank when Stead started an
-/// interrupted format.
+/// Decides what to do with a device. A device is only formatted if it is blank, or if Stead was interrupted while
+/// formatting it as a blank device.
 pub fn decide(content: &Content, filesystem: Filesystem, label: &str) -> Decision {
     match content {
         Content::Blank => Decision::Format,
@@ -114,8 +114,8 @@ pub fn decide(content: &Content, filesystem: Filesystem, label: &str) -> Decisio
     }
 }
 
-/// Builds the mkfs command for a device of `size` bytes, leaving space for the marker at its end. No force flag is
-/// passed, so that mkfs's own signature check acts as a second safeguard.
+/// Builds the mkfs command for a device of `size` bytes, leaving space at the end for the format-in-progress marker. No
+/// force flag is passed, so that mkfs's own signature check acts as a second safeguard.
 pub fn format_command(filesystem: Filesystem, label: &str, device: &Path, size: u64) -> Program {
     let device = device.to_string_lossy().into_owned();
     // Round down to KiB, which every mkfs accepts.
@@ -144,7 +144,7 @@ fn set_mark(device: &Path, label: Option<&str>) -> Result<(), DiskError> {
     file.write_all(&mark).and_then(|()| file.sync_all()).map_err(failed)
 }
 
-/// Writes the marker, then clears the remains of any earlier attempt.
+/// Writes the format-in-progress marker, then clears the remains of any interrupted format.
 fn begin_format(device: &Path, content: &Content, label: &str) -> Result<(), DiskError> {
     set_mark(device, Some(label))?;
     if matches!(content, Content::Unfinished { .. }) {
@@ -195,8 +195,9 @@ fn occupied(device: &Path, content: &Content, filesystem: Filesystem, label: &st
     }
 }
 
-/// Mounts the root's data disk on `target`, first formatting it if it is blank with the `mkfs.ext4` under `tools`. This
-/// runs in the first stage, before the reaper exists, so it waits for mkfs directly.
+/// Mounts the data disk that backs the root filesystem on `target`. A blank disk is first formatted with the
+/// `mkfs.ext4` under `tools`. This runs in the first stage, before the process reaper exists, so it waits for mkfs
+/// directly.
 pub fn prepare_root_disk(
     device: &Path,
     target: &Path,
@@ -256,8 +257,9 @@ pub fn is_machine_drive(serial: &str) -> bool {
             .is_some_and(|n| !n.is_empty() && n.bytes().all(|b| b.is_ascii_digit()))
 }
 
-/// Returns the drives with their serials. They come from the kernel command line if it lists them, and otherwise from
-/// sysfs: `serial` for virtio, `device/serial` for NVMe, and VPD page 0x80 after its 4-byte header for SCSI and SATA.
+/// Returns the drives with their serials. The serials come from the kernel command line if it lists them, and otherwise
+/// from sysfs: `serial` for virtio, `device/serial` for NVMe, and VPD page 0x80 (after its 4-byte header) for SCSI and
+/// SATA.
 pub fn serials(sys_block: &Path) -> Vec<(String, PathBuf)> {
     let command_line = fs::read_to_string("/proc/cmdline").unwrap_or_default();
     if let Some(names) = VmBoot::drives(&command_line) {
@@ -402,7 +404,8 @@ async fn set_up_one(
     Ok((outcome, blocking(move || mount_rule(&owned_rule, &path, content)).await?))
 }
 
-/// Probes a device and, if it is blank, marks it for formatting and also returns its size. Blocks on I/O.
+/// Probes a device. If it is blank, writes the format-in-progress marker and also returns the device size. Blocks on
+/// I/O.
 fn probe_and_mark(rule: &DiskRule, device: &Path) -> Result<(Content, Option<u64>), DiskError> {
     let content = probe_device(device)?;
     match decide(&content, rule.filesystem, &rule.label) {
@@ -415,8 +418,8 @@ fn probe_and_mark(rule: &DiskRule, device: &Path) -> Result<(Content, Option<u64
     }
 }
 
-/// Mounts the filesystem and the rule's bind mounts, and returns a description for the status. The device is probed
-/// again if `content` is `None`. Can block for a long time while the kernel replays a journal.
+/// Mounts the filesystem, creates the rule's bind mounts, and returns a description for the status. The device is
+/// probed again if `content` is `None`. Can block for a long time while the kernel replays a journal.
 fn mount_rule(rule: &DiskRule, device: &Path, content: Option<Content>) -> Result<String, DiskError> {
     let content = content.map_or_else(|| probe_device(device), Ok)?;
     mount_as(rule, &content.to_string(), |target| mount_device(device, target, rule.filesystem, &content))
@@ -484,7 +487,7 @@ mod tests {
             named(&["spec", "layer0"]),
             [("layer0".into(), "/dev/vdb".into()), ("spec".into(), "/dev/vda".into())]
         );
-        // The kernel has not found all of them yet.
+        // The kernel has not detected all of the drives yet.
         assert_eq!(named(&["layer0", "spec", "data"]), []);
     }
 

@@ -53,13 +53,13 @@ pub fn name(kind: Filesystem) -> &'static str {
     }
 }
 
-/// Number of bytes at the start that must be zero. Known signatures reach to 512 KiB (ZFS labels); 4 MiB also covers 1
-/// MiB-aligned partitions whose table was wiped.
+/// Number of bytes at the start of a blank device that must be zero. Known signatures, such as ZFS labels, lie within
+/// the first 512 KiB. Checking 4 MiB also detects partitions that are aligned to 1 MiB and whose table was wiped.
 const HEAD: u64 = 4 << 20;
 /// Number of bytes at the start that are searched for known signatures. The last field needed is the btrfs label.
 const IDENTIFIED: u64 = 128 << 10;
-/// Number of bytes at the end that must be zero: backup GPT (last sector), md 0.90 and 1.0 (last 128 KiB), ZFS (last
-/// 512 KiB).
+/// Number of bytes at the end of a blank device that must be zero. This covers the backup GPT (last sector), md RAID
+/// 0.90 and 1.0 metadata (last 128 KiB) and ZFS labels (last 512 KiB).
 const TAIL: u64 = 1 << 20;
 /// Offset of the second btrfs superblock, which survives wiping the start of the device.
 const BTRFS_MIRROR: u64 = 64 << 20;
@@ -102,7 +102,8 @@ pub fn probe(device: &mut (impl Read + Seek), size: u64) -> io::Result<Content> 
     let head = read_at(device, 0, IDENTIFIED.min(size))?;
     let mark_start = size.saturating_sub(MARK_BYTES);
     if let Some(label) = parse_mark(&read_at(device, mark_start, size - mark_start)?) {
-        // An interrupted mkfs leaves the marker's label or none. Anything else was written later.
+        // After an interrupted mkfs, the filesystem has either the label recorded in the marker or no label. Any other
+        // content was written after the interruption.
         match identify(&head) {
             Some(Content::Filesystem { label: found, .. }) if found == label || found.is_empty() => {}
             None => {}

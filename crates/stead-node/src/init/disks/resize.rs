@@ -22,9 +22,9 @@ use stead_os::{Program, mountinfo::Mount};
 const POLL_INTERVAL: Duration = Duration::from_secs(10);
 /// Unused space below this size is ignored, because filesystems are created slightly smaller than their disk.
 const SLACK: u64 = 16 << 20;
-/// A resize writes little, but can be slow on a busy disk.
+/// Timeout for a resize, which writes little but can be slow on a busy disk.
 const RESIZE_TIMEOUT: Duration = Duration::from_secs(300);
-/// Number of superblock bytes needed to reach the last field read here.
+/// Number of bytes to read from a superblock, enough for all the fields that this module uses.
 const SUPERBLOCK_BYTES: usize = 0x160;
 
 /// A mounted filesystem that is smaller than its disk.
@@ -35,7 +35,7 @@ struct Growable {
     size: u64,
 }
 
-/// Polls forever and grows filesystems. A namespace node also sees the host's disks, and skips them.
+/// Polls forever and grows filesystems. A namespace node skips the host's disks, although they are visible to it.
 pub async fn monitor(handle: Handle, in_namespace: bool) {
     // A disk is only checked again after its size changes.
     let mut seen = BTreeMap::new();

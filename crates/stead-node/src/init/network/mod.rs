@@ -37,7 +37,7 @@ pub enum Step {
     /// Creates a bridge.
     Bridge {
         name: String,
-        /// A fixed MAC address. Otherwise it would change with the bridge's ports.
+        /// A fixed MAC address. Without it, the bridge's address would change as ports are added or removed.
         mac: Option<MacAddress>,
     },
     /// Creates a bond. Its links are attached with [`Step::Port`] while they are down.
@@ -74,11 +74,12 @@ pub enum Step {
 const FORWARDING: [(&str, &str); 3] = [
     ("net/ipv4/ip_forward", "1"),
     ("net/ipv6/conf/all/forwarding", "1"),
-    // Allow asymmetric routing. The kernel uses the larger of this value and the interface's own.
+    // Allow asymmetric routing. The kernel uses the larger of this value and the per-interface value.
     ("net/ipv4/conf/all/rp_filter", "0"),
 ];
-/// Sysctls for ECMP. Hashing on addresses, protocol and ports spreads connections even between the same two nodes.
-/// Policy 1 hashes the same fields, but namespaces on one kernel would all reuse the sender's hash.
+/// Sysctls for ECMP. Hashing on addresses, protocol and ports spreads connections over the paths, even between the same
+/// two nodes. Hash policy 1 uses the same fields, but is avoided because namespaces that share a kernel would all reuse
+/// the hash computed by the sender.
 const MULTIPATH: [(&str, &str); 4] = [
     ("net/ipv4/fib_multipath_hash_policy", "3"),
     ("net/ipv4/fib_multipath_hash_fields", "55"),
@@ -96,8 +97,8 @@ pub struct NetworkPlan {
     pub missing: Vec<String>,
 }
 
-/// Plans the network. Links are matched by MAC address, or by name if the spec gives none. Links that swap names pass
-/// through a temporary one.
+/// Plans the network. Links are matched by MAC address, or by name if the spec gives no address. Links that swap names
+/// are given a temporary name first.
 pub fn plan(spec: &NetworkSpec, links: &[Link]) -> NetworkPlan {
     let mut plan = NetworkPlan::default();
     let mut current: Vec<Link> = links.to_vec();
@@ -159,8 +160,8 @@ pub fn plan(spec: &NetworkSpec, links: &[Link]) -> NetworkPlan {
     plan
 }
 
-/// Derives a per-node ECMP seed. With a shared seed, all nodes would make the same choice and some paths would stay
-/// unused.
+/// Derives a per-node ECMP hash seed. With a shared seed, all nodes would choose the same next hop for a connection,
+/// and some paths would stay unused.
 fn seed(spec: &NetworkSpec) -> u32 {
     let first = spec.interfaces.iter().find_map(|interface| interface.addresses.first());
     let number = match first.map(IpNet::addr) {
@@ -202,7 +203,8 @@ fn plan_addresses(interface: &Interface, forwards: bool, plan: &mut NetworkPlan)
         // IPv6 may be disabled by a default inherited from the host.
         sysctl("disable_ipv6", "0");
     }
-    // The value 2 accepts router advertisements even with forwarding, which engines enable.
+    // With the value 2, the kernel accepts router advertisements even when forwarding is on. Engines turn forwarding
+    // on.
     sysctl("accept_ra", if interface.accept_ra { "2" } else { "0" });
     if !interface.accept_ra {
         sysctl("autoconf", "0");

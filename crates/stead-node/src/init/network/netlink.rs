@@ -27,8 +27,8 @@ use stead_model::{
 const BOND_MONITOR_MS: u32 = 100;
 /// Maximum number of ARP targets per bond (BOND_MAX_ARP_TARGETS in the kernel).
 const MAX_ARP_TARGETS: usize = 16;
-/// Metric of topology routes, chosen so that all other routes take precedence, including a routing daemon's. FRR reads
-/// the top byte of a kernel metric as the administrative distance.
+/// Metric of the routes generated from the network topology. It is high so that all other routes take precedence,
+/// including those of a routing daemon. FRR reads the top byte of a kernel metric as the administrative distance.
 const TOPOLOGY_METRIC: u32 = 250 << 24;
 
 /// A netlink operation failed.
@@ -217,8 +217,8 @@ impl Netlink {
         self.put_address(address, address_message(index, address)).await
     }
 
-    /// Adds a load balancer address, marked as deprecated so that outgoing connections do not use it. The kernel would
-    /// otherwise prefer it as the longest match (RFC 6724, rules 3 and 8).
+    /// Adds a load balancer address, marked as deprecated so that outgoing connections do not use it as their source.
+    /// The kernel would otherwise prefer it as the longest prefix match (RFC 6724, rules 3 and 8).
     pub async fn add_service_address(&self, index: u32, address: IpAddr) -> Result<(), NetworkError> {
         let address = IpNet::from(address);
         let mut message = address_message(index, address);
@@ -326,7 +326,8 @@ impl Netlink {
     }
 }
 
-/// Builds a bond that monitors its links by ARP if it has targets, and by carrier otherwise.
+/// Builds the message that creates a bond. The bond monitors its links by ARP if it has ARP targets, and by carrier
+/// state otherwise.
 fn bond_message(name: &str, bond: &Bond) -> LinkMessage {
     let mode = match bond.mode {
         BondMode::ActiveBackup => Mode::ActiveBackup,

@@ -151,7 +151,7 @@ fn file_name(name: &str) -> String {
     name.chars().map(|c| if c.is_ascii_alphanumeric() || "-_.".contains(c) { c } else { '_' }).collect()
 }
 
-/// A service's progress, which other services wait on.
+/// A service's start and stop progress, which other services wait for.
 #[derive(Debug, Clone, Copy, Default)]
 struct Progress {
     /// The service has been ready at least once, or has exited successfully.
@@ -176,7 +176,7 @@ struct Shared {
 #[derive(Debug, Default)]
 struct Entries {
     all: Vec<Entry>,
-    /// The deadline of the node's shutdown, once it has begun. Services added afterwards do not start.
+    /// The deadline of the node's shutdown, set when the shutdown begins. Services added after that do not start.
     stopping: Option<Instant>,
 }
 
@@ -285,7 +285,7 @@ impl Entries {
             })
             .collect()
     }
-    /// Returns the dependents of `name` that are also stopping, which must stop first.
+    /// Returns the services that depend on `name` and are also being stopped. They must stop before `name` does.
     fn stopping_before(&self, name: &str) -> Vec<watch::Receiver<Progress>> {
         let dependents = self.all.iter().filter(|e| e.after.iter().any(|a| a == name));
         dependents.filter(|e| e.stop.borrow().is_some()).map(|e| e.progress.clone()).collect()
@@ -392,7 +392,7 @@ impl Task {
         }
     }
 
-    /// Waits until all dependencies are ready. Returns the deadline if a stop is requested first.
+    /// Waits until all dependencies are ready. If a stop is requested in the meantime, returns its deadline.
     async fn wait_for_dependencies(&mut self) -> Option<Instant> {
         let needs = &mut self.dependencies;
         let ready = async {
@@ -515,7 +515,7 @@ impl Task {
         self.shared.handle.event(kind, format!("service {} {what}", self.service.name));
     }
 
-    /// Sets and publishes the state. Every call is a transition, so it also updates `since_ms`.
+    /// Sets and publishes the state. Every call counts as a state change, so `since_ms` is updated too.
     fn set_state(&mut self, state: ServiceState, pid: Option<u32>) {
         // A passed readiness check only holds for the current run.
         self.status.checked &= state == ServiceState::Ready;

@@ -12,11 +12,11 @@ use std::{
 use stead_model::recipe::Readiness;
 use tokio::net::{TcpStream, UnixStream};
 
-/// Short, because a check takes microseconds and all dependents are waiting.
+/// Poll interval for most checks. It is short because a check takes microseconds and dependent services are waiting.
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
-/// Longer, because each check starts a process.
+/// Poll interval for command checks. It is longer because each check starts a process.
 const COMMAND_POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// A check command that runs longer is killed and counts as not ready.
+/// Timeout for a check command. When it expires, the command is killed and the service counts as not ready.
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Resolves once the service is ready. The caller drops the future if the service exits.

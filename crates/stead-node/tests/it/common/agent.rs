@@ -61,7 +61,7 @@ impl Dial for NetnsDialer {
     fn dial(&self, address: SocketAddr) -> DialFuture<'_> {
         let netns = Arc::clone(&self.0);
         Box::pin(async move {
-            // Use a dedicated thread, because entering the namespace affects the thread until it exits.
+            // Use a dedicated thread, because the thread stays in the namespace until it exits.
             let dialled = tokio::task::spawn_blocking(move || {
                 std::thread::spawn(move || {
                     move_into_link_name_space(netns.as_fd(), Some(LinkNameSpaceType::Network))?;

@@ -1,4 +1,5 @@
-//! Starts `stead-node` as PID 1 of new namespaces, as the machine supervisor does, on small test roots.
+//! Starts `stead-node` as PID 1 in new namespaces, as the machine supervisor does, but with a small root filesystem for
+//! testing.
 
 pub mod agent;
 
@@ -82,7 +83,7 @@ impl Disk {
     pub fn blank(mib: u64) -> Self {
         Self::prepared(mib, |_| {})
     }
-    /// Creates a disk whose backing file `work` modifies before it is attached.
+    /// Creates a disk and lets `work` modify its backing file before it is attached.
     pub fn prepared(mib: u64, work: impl FnOnce(&Path)) -> Self {
         let dir = Scratch::new("stead-node-disk");
         let file = dir.join("disk");

@@ -67,7 +67,7 @@ impl Request {
         for option in options {
             bytes.extend(option.to_vec().ok()?);
         }
-        // Some servers drop messages that are shorter than BOOTP's.
+        // Some servers drop messages that are shorter than a BOOTP message.
         bytes.resize(bytes.len().max(MIN_PACKET_SIZE), 0);
         Some(bytes)
     }

@@ -129,8 +129,8 @@ impl Client {
         }
     }
 
-    /// Renews the lease with its server, or with any server after 7/8 of its duration (T2). Returns `None` if it is
-    /// lost.
+    /// Renews the lease with the server that granted it. After 7/8 of the lease duration (T2), any server may renew it.
+    /// Returns `None` if the lease is lost.
     async fn renew(&self, lease: &Lease, end: Instant) -> Option<Lease> {
         let rebind = end - lease.duration / 8;
         let mut wait = Duration::from_secs(1);
