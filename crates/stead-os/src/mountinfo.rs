@@ -56,8 +56,8 @@ pub fn read() -> Result<Vec<Mount>, PathError> {
     Ok(parse(&text))
 }
 
-/// Returns the mount that contains `path`: the most recent one on the longest matching mount point. Symlinks are not
-/// resolved.
+/// Returns the mount that contains `path`, which is the mount with the longest matching mount point. If several mounts
+/// share that mount point, the most recent one is returned. Symlinks are not resolved.
 pub fn containing<'m>(mounts: &'m [Mount], path: &Path) -> Option<&'m Mount> {
     mounts.iter().filter(|m| path.starts_with(&m.at)).max_by_key(|m| m.at.components().count())
 }
@@ -99,7 +99,8 @@ fn text(field: &[u8]) -> String {
     String::from_utf8_lossy(&unescape(field)).into_owned()
 }
 
-/// Splits a list of options. Splitting comes before unescaping, because a comma within an option is escaped.
+/// Splits a comma-separated list of options. Each option is unescaped only after splitting, because it may contain an
+/// escaped comma.
 fn words(field: &[u8]) -> Vec<String> {
     field.split(|b| *b == b',').filter(|w| !w.is_empty()).map(text).collect()
 }

@@ -1,6 +1,6 @@
 //! Captures the frames that an interface sends and receives, with timestamps and VLAN tags, using packet(7) sockets.
 //!
-//! This wraps the system calls, which rustix lacks. Callers parse the frames.
+//! This module wraps the necessary system calls, because rustix does not provide them. Callers parse the frames.
 
 #![allow(unsafe_code)] // one unsafe block per system call that has no safe wrapper
 
@@ -38,7 +38,7 @@ pub struct Packet<'b> {
     pub link: u32,
     /// Whether the interface sent the frame rather than received it.
     pub is_outgoing: bool,
-    /// The capture time since the Unix epoch.
+    /// The capture time, measured from the Unix epoch.
     pub at: Duration,
     /// The frame including its VLAN tag, possibly truncated.
     pub bytes: &'b [u8],
@@ -85,7 +85,7 @@ impl PacketSocket {
         let socket = Self(unsafe { OwnedFd::from_raw_fd(fd) });
         socket.set(libc::SOL_PACKET, PACKET_AUXDATA, &1_i32)?;
         socket.set(libc::SOL_SOCKET, libc::SO_TIMESTAMPNS, &1_i32)?;
-        // This is not permitted in a user namespace, where the default size applies.
+        // Forcing the buffer size is not permitted in a user namespace. The socket then keeps the default size.
         let _ = socket.set(libc::SOL_SOCKET, libc::SO_RCVBUFFORCE, &QUEUE_BYTES);
         if !filter.is_empty() {
             let step = |s: &BpfInstruction| libc::sock_filter { code: s.code, jt: s.jt, jf: s.jf, k: s.k };

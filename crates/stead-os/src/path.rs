@@ -1,4 +1,4 @@
-//! Path normalization for comparing paths that may not exist yet.
+//! Path normalisation for comparing paths that may not exist yet.
 
 use std::{
     fs,

@@ -36,7 +36,7 @@ pub fn poll_until_blocking<T>(
     }
 }
 
-/// The timer behind [`poll_until`], for loops that keep state or report their last error.
+/// The timer that [`poll_until`] uses. Use it directly in a loop that needs to keep state or report its last error.
 #[derive(Debug, Clone, Copy)]
 pub struct Poller {
     started: Instant,
@@ -45,7 +45,7 @@ pub struct Poller {
 }
 
 impl Poller {
-    /// Starts the timeout now.
+    /// Creates a timer whose timeout starts to run immediately.
     pub fn new(timeout: Duration, interval: Duration) -> Self {
         Self { started: Instant::now(), timeout, interval }
     }

@@ -1,7 +1,8 @@
 //! Resets the process state inherited from the caller (umask, resource limits, ignored signals, niceness and so on), so
 //! that it does not leak into machines and services.
 //!
-//! The values match those that the kernel gives PID 1 in a VM, with limits high enough for the engines.
+//! The values match those that the kernel gives PID 1 in a VM. The resource limits are set high enough for the cluster
+//! engines.
 
 #![allow(unsafe_code)] // one unsafe block per system call that has no safe wrapper
 
@@ -14,9 +15,11 @@ use rustix::{
 /// The umask, which removes write permission for group and others.
 pub const UMASK: u32 = 0o022;
 
-/// The open file limit. The soft limit stays at 1024 for programs that use select(2); others raise it themselves.
+/// The open file limit. The soft limit stays at 1024 for the sake of programs that use select(2). Programs that need
+/// more files raise the soft limit themselves.
 const NOFILE: Rlimit = Rlimit { current: Some(1024), maximum: Some(1 << 20) };
-/// All other resource limits. `None` means unlimited. Engines pass these on to instances, which cgroups limit instead.
+/// All other resource limits. `None` means unlimited. Instances inherit these limits from their engine, and are
+/// constrained by cgroups instead.
 const LIMITS: [(Resource, Rlimit); 13] = [
     (Resource::Cpu, UNLIMITED),
     (Resource::Fsize, UNLIMITED),
@@ -34,7 +37,7 @@ const LIMITS: [(Resource, Rlimit); 13] = [
     (Resource::Rttime, UNLIMITED),
 ];
 const UNLIMITED: Rlimit = Rlimit { current: None, maximum: None };
-/// Allows neither real-time priority nor negative niceness.
+/// A limit of zero, which is used to forbid real-time priority and negative niceness.
 const ZERO: Rlimit = Rlimit { current: Some(0), maximum: Some(0) };
 
 /// Resets only the umask, for commands that should otherwise keep the user's process state.
@@ -52,7 +55,7 @@ pub fn raise_open_file_limit() {
 /// directories, and all child processes should find the same programs.
 ///
 /// # Safety
-/// No other thread may be running, because libc's environment is not synchronized.
+/// No other thread may be running, because access to libc's environment is not synchronised.
 pub unsafe fn extend_path() {
     let own = std::env::var_os("PATH").unwrap_or_default();
     let mut directories: Vec<_> = std::env::split_paths(&own).filter(|d| d.is_absolute()).collect();
@@ -69,8 +72,8 @@ pub unsafe fn extend_path() {
 
 /// Resets the inherited state of this process, and thereby of its future children.
 ///
-/// Call this before starting any thread, because some settings are per thread. Settings that require privileges or that
-/// the kernel lacks are skipped.
+/// Call this before starting any thread, because some settings are per thread. A setting is skipped if the process
+/// lacks the privileges to change it, or if the kernel does not support it.
 pub fn reset() {
     set_umask();
     for (resource, limit_value) in LIMITS.into_iter().chain([

@@ -333,7 +333,7 @@ pub struct Screendump {
     pub format: &'static str,
 }
 
-/// Completes capability negotiation. QEMU accepts no other command before this one.
+/// Completes capability negotiation. QEMU rejects all other commands until negotiation is complete.
 #[derive(Debug, Serialize)]
 struct Capabilities {}
 
@@ -358,7 +358,7 @@ pub enum Message {
         result: Result<Value, ErrorResponse>,
     },
     Event(Event),
-    /// An unrecognized line, which the protocol requires clients to ignore.
+    /// An unrecognised line, which the protocol requires clients to ignore.
     Unknown,
 }
 
@@ -391,7 +391,7 @@ pub fn parse(line: &[u8]) -> Message {
     }
 }
 
-/// A QMP connection. A background task reads from it until QEMU closes it or this value is dropped.
+/// A QMP connection. A background task reads from the socket until QEMU closes the connection or the `Qmp` is dropped.
 #[derive(Debug)]
 pub struct Qmp {
     writer: tokio::sync::Mutex<OwnedWriteHalf>,
@@ -618,7 +618,7 @@ mod tests {
         fn arbitrary_lines_do_not_panic(line: Vec<u8>) { let _ = parse(&line); }
     }
 
-    /// A fake QEMU that the test scripts.
+    /// A fake QEMU whose responses are controlled by the test.
     struct Peer {
         lines: BufReader<OwnedReadHalf>,
         writer: OwnedWriteHalf,
@@ -645,13 +645,13 @@ mod tests {
         std::os::unix::fs::symlink(&deep, &short).unwrap();
         let (socket, bound) = (deep.join("qmp"), short.join("qmp"));
         let connecting = tokio::spawn(async move { Qmp::connect(&socket, TIMEOUT).await });
-        // Let the client try first, as it does when QEMU has only just started.
+        // Let the client try to connect before the socket exists, as happens when QEMU has only just started.
         tokio::task::yield_now().await;
         let listener = UnixListener::bind(bound).unwrap();
         let (stream, _) = listener.accept().await.unwrap();
         let (reading, writer) = stream.into_split();
         let mut peer = Peer { lines: BufReader::new(reading), writer };
-        // Split the greeting, as a socket may.
+        // Send the greeting in two pieces, because a socket may deliver it that way.
         let (first, second) = GREETING.split_at(11);
         peer.send(first).await;
         tokio::task::yield_now().await;
@@ -720,7 +720,7 @@ mod tests {
         for n in 0..MAX_EVENTS + 10 {
             peer.send(&format!("{{\"event\": \"E{n}\"}}\n")).await;
         }
-        // The response follows the events, so they have all been read when it arrives.
+        // The response is sent after the events, so the client has read all events by the time the response arrives.
         let (done, ()) = tokio::join!(qmp.execute(&SystemPowerdown {}, TIMEOUT), async {
             let id = peer.receive().await["id"].clone();
             peer.send(&format!("{}\n", json!({"return": {}, "id": id}))).await;

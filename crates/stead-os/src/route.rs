@@ -1,7 +1,9 @@
-//! The rule for connections to node addresses: the address must be on-link, or the user must have named a route to it.
+//! Checks whether it is safe to connect to a node address. The address must be on-link, be matched by a specific route,
+//! or be in a network that the user has listed as routed.
 //!
-//! Node addresses are usually private. If only the default route matches one, a connection reaches an unrelated host that
-//! happens to have the same address. This module asks the kernel which route matches (rtnetlink(7)); it sends no packet.
+//! Node addresses are usually private. If only the default route matches such an address, a connection would reach an
+//! unrelated host that happens to have the same address. This module asks the kernel which route matches
+//! (rtnetlink(7)); it sends no packet.
 
 use ipnet::IpNet;
 use rustix::{
@@ -18,12 +20,13 @@ use std::{
 /// The environment variable that lists prefixes or addresses which may be reached through the default route.
 pub const ROUTED_NETWORKS: &str = "STEAD_ROUTED_NETWORKS";
 
-/// Routes with shorter prefixes count as default routes: VPN clients install `0.0.0.0/1` and `128.0.0.0/1`, or `2000::/3`.
+/// A route with a prefix shorter than this counts as a default route. This covers VPN clients, which install
+/// `0.0.0.0/1` and `128.0.0.0/1`, or `2000::/3`, in place of a default route.
 const SHORTEST_PREFIX: u8 = 7;
 /// Lengths of `struct nlmsghdr` and `struct rtmsg`.
 const HEADER: usize = 16;
 const RTMSG: usize = 12;
-/// Return the matching table entry instead of a host route (linux/rtnetlink.h).
+/// Asks the kernel to return the matching routing table entry instead of a host route (linux/rtnetlink.h).
 const RTM_F_FIB_MATCH: u32 = 0x2000;
 
 /// The reason why a connection was not attempted.
@@ -48,7 +51,8 @@ pub enum RouteError {
 }
 
 impl RouteError {
-    /// Returns a hint on how to allow the connection from the host's network namespace.
+    /// Returns a hint that explains how to allow the connection. The hint assumes that the connection is made from the
+    /// host's network namespace.
     pub fn hint(&self) -> Option<String> {
         match self {
             Self::DefaultRoute(address) => Some(format!(
@@ -102,7 +106,7 @@ pub fn check(address: IpAddr, routed: &[IpNet]) -> Result<(), RouteError> {
     Routes::open().map_err(|source| RouteError::Lookup { address, source })?.check(address, routed)
 }
 
-/// The routing table of the network namespace in which it was opened. Usable from any thread.
+/// A handle to the routing table of the network namespace in which the handle was opened. Any thread can use it.
 #[derive(Debug)]
 pub struct Routes(Mutex<OwnedFd>);
 
@@ -142,7 +146,8 @@ impl Routes {
         let code = i32::from_ne_bytes([reply[16], reply[17], reply[18], reply[19]]);
         let error = io::Error::from_raw_os_error(code.saturating_neg());
         match Errno::from_io_error(&error) {
-            // No route, and routes of the types unreachable, prohibit and blackhole.
+            // The kernel returns these errors if there is no route, or if the route's type is unreachable, prohibit or
+            // blackhole.
             Some(Errno::NETUNREACH | Errno::HOSTUNREACH | Errno::ACCESS | Errno::INVAL) => Ok(None),
             _ => Err(error),
         }
@@ -229,7 +234,7 @@ mod tests {
         for address in ["10.9.0.2", "192.168.0.2", "fd09::2", "::ffff:10.9.0.2"] {
             let refused = check(address, "10.8.0.0/24").unwrap_err();
             assert!(matches!(refused, RouteError::DefaultRoute(_)), "{address}: {refused}");
-            // Following the hint must allow the address.
+            // The setting that the hint suggests must make the check accept the address.
             let hint = refused.hint().unwrap();
             let routed = parse_networks(hint.rsplit_once('=').unwrap().1).unwrap();
             routes.check(address.parse().unwrap(), &routed).unwrap();

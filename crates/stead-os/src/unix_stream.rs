@@ -15,7 +15,7 @@ const RETRY_DELAY: Duration = Duration::from_millis(10);
 pub async fn connect(socket: &Path, deadline: Instant) -> io::Result<UnixStream> {
     let name = socket.file_name().ok_or(io::ErrorKind::InvalidInput)?;
     let dir = socket.parent().filter(|d| !d.as_os_str().is_empty()).unwrap_or(Path::new("."));
-    // Going through /proc/self/fd keeps the path short.
+    // Refer to the socket's directory through /proc/self/fd, which keeps the path short.
     let dir = rustix::fs::open(dir, OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC, Mode::empty())?;
     let path = Path::new("/proc/self/fd").join(dir.as_raw_fd().to_string()).join(name);
     let poller = Poller::new(deadline.saturating_duration_since(Instant::now()), RETRY_DELAY);

@@ -1,11 +1,11 @@
 //! Computes where instances should run on an Incus or LXD cluster, given a snapshot and a policy.
 //!
 //! The priorities are, in order: hard constraints, group preferences, balance, and the cost of moves. The crate
-//! provides a planner ([`plan()`]), an independent plan checker ([`check()`]), placement for new instances
+//! provides a planner ([`plan()`]), an independent plan checker ([`check()`]), a function that places new instances
 //! ([`place()`]), and a [`scriptlet`] that applies the same rules inside the server.
 //!
-//! It does no I/O and reads no clock, so taking snapshots and performing moves is up to the caller. Results do not
-//! depend on the order of the snapshot's lists.
+//! The crate does no I/O and reads no clock, so the caller must take the snapshots and perform the moves. Results do
+//! not depend on the order of the snapshot's lists.
 
 pub mod check;
 pub mod load;

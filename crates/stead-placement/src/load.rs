@@ -10,7 +10,7 @@ use crate::{
 use serde::Serialize;
 use std::collections::BTreeMap;
 
-/// A member's commitment and capacity for one resource, in that resource's unit.
+/// How much of one resource is committed on a member, and the member's capacity. Amounts are in that resource's unit.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct Load {
     /// The resource that the amounts refer to.

@@ -19,12 +19,12 @@ use crate::{
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, HashMap};
 
-/// The step budget of the exhaustive search that runs when the greedy pass cannot place every instance. It takes at
-/// most about a second.
+/// Maximum number of steps for the exhaustive search, which runs when the greedy pass cannot place every instance. This
+/// many steps take about a second at most.
 const MAX_SEARCH_STEPS: u32 = 300_000;
 
-/// Larger batches skip the exhaustive search, because it would exhaust its budget before revisiting the first few
-/// units.
+/// The exhaustive search is skipped if the batch has more than this many [`Unit`]s. It would run out of steps before it
+/// backtracked to its first few choices.
 const MAX_SEARCH_UNITS: usize = 64;
 
 /// The member chosen for a new instance.
@@ -46,8 +46,8 @@ pub struct Placed {
 pub struct Refused {
     /// The new instance.
     pub instance: InstanceId,
-    /// Whether the instance cannot be placed at all, cannot be placed with the rest of the batch, or the search gave
-    /// up.
+    /// Distinguishes three cases: the instance cannot be placed at all, it cannot be placed together with the rest of
+    /// the batch, or the search gave up.
     pub verdict: Verdict,
     /// A human-readable explanation, including the relevant amounts.
     pub why: String,
@@ -234,7 +234,7 @@ impl<'p> Batch<'p> {
         self.units.sort_by_key(|unit| (std::cmp::Reverse(size(unit)), unit.instances[0]));
     }
 
-    /// Returns true if the unit can be placed on member `m` now.
+    /// Returns true if the instances in `unit` can be placed on member `m` now.
     fn takes(&self, unit: &Unit, m: usize) -> bool {
         unit.eligible.contains(m) && self.has_capacity(unit, m) && self.group_allows(unit, m)
     }
@@ -267,8 +267,8 @@ impl<'p> Batch<'p> {
         group_state.on.iter().filter(|(at, _)| self.p.domain[**at] == domain).map(|(_, n)| n).sum()
     }
 
-    /// Scores a candidate member; lower is better. Compares group preference, the most used resource, total utilisation
-    /// and then the name.
+    /// Scores a candidate member; lower is better. The criteria are, in order: group preference, utilisation of the
+    /// most used resource, total utilisation, and member name.
     fn score(&self, unit: &Unit, m: usize) -> (PairsChange, u64, u64, usize) {
         let pairs = unit.group.map_or((0, 0), |g| {
             let group_state = &self.groups[g];
@@ -282,8 +282,9 @@ impl<'p> Batch<'p> {
         (pairs, scarcest, all, m)
     }
 
-    /// Returns the maximum and the sum of a member's weighted utilisations with the unit added. Pools that the unit
-    /// does not use are ignored.
+    /// Computes the weighted utilisation that each resource of member `m` would have if the instances in `unit` were
+    /// placed there. Returns the highest of these values and their sum. Pools that the instances do not use are
+    /// ignored.
     fn level(&self, unit: &Unit, m: usize) -> (u64, u64) {
         let (p, base) = (self.p, m * self.p.width());
         let w = p.policy.weight_percent;
@@ -324,7 +325,7 @@ impl<'p> Batch<'p> {
 
     fn run(mut self) -> Placement {
         let members = self.p.members.len();
-        // Check whether each unit fits individually, ignoring the rest of the batch.
+        // Check whether each `Unit` would fit on its own, ignoring the rest of the batch.
         let fits_individually: Vec<bool> =
             self.units.iter().map(|unit| (0..members).any(|m| self.takes(unit, m))).collect();
         let placeable: Vec<usize> = (0..self.units.len()).filter(|n| fits_individually[*n]).collect();
@@ -391,11 +392,12 @@ impl<'p> Batch<'p> {
 
     fn result(mut self, at: &[Option<usize>], fits_individually: &[bool], together: Verdict) -> Placement {
         let (mut placed, mut refused) = (Vec::new(), Vec::new());
-        // Save the usage including the batch. Units that do not fit even individually are explained without it.
+        // Save the usage that includes the placed batch. If a `Unit` does not fit even on its own, its explanation uses
+        // the usage without the batch instead.
         let with_batch = self.used.clone();
         for (n, unit) in self.units.iter().enumerate() {
             if let Some(m) = at[n] {
-                // The unit is already included in the member's usage, so pass a zero demand.
+                // The member's usage already includes these instances, so pass a zero demand.
                 let level_ppm = self
                     .level(
                         &Unit {
@@ -434,7 +436,7 @@ impl<'p> Batch<'p> {
         Placement { placed, refused, findings: self.findings }
     }
 
-    /// Explains why no member can accept the unit when `used` is committed.
+    /// Explains why no member can accept the instances in `unit`, given the committed amounts in `used`.
     fn explain(&self, unit: &Unit, used: &[u64], fits_individually: bool) -> String {
         let p = self.p;
         let (w, roles) = (self.new[unit.instances[0]], &self.settings_of[unit.instances[0]].roles);

@@ -135,7 +135,7 @@ pub enum Violation {
         /// The reasons that the member is not suitable.
         why: Vec<FilterReason>,
     },
-    /// A member's commitments exceed its capacity for a resource.
+    /// More of a resource is committed on a member than its capacity allows.
     Overload {
         /// The overloaded member.
         member: MemberName,
@@ -146,13 +146,14 @@ pub enum Violation {
         /// The member's capacity including overcommit, in the same unit.
         usable: u64,
     },
-    /// A strict group violates its spread or compact mode.
+    /// A strict group is not placed as required. Either instances of a spread group share a member, or instances of a
+    /// compact group are on different members.
     Group {
         /// The affected group.
         group: GroupId,
         /// The mode that the group requires.
         mode: GroupMode,
-        /// The number of instance pairs that violate the mode.
+        /// The number of instance pairs that are placed against the required mode.
         pairs: u64,
     },
     /// Instances share a failure domain although their group requires separate domains.
@@ -247,7 +248,7 @@ pub enum Reason {
     Misplaced,
     /// The source member is overcommitted on this resource.
     Overload(Resource),
-    /// The move brings a group closer to its spread or compact mode.
+    /// The move spreads a spread group over more members, or brings the instances of a compact group together.
     Group(GroupId),
     /// The move spreads a group across failure domains.
     Domains(GroupId),
@@ -297,18 +298,19 @@ pub struct Move {
     pub from_level_ppm: (u64, u64),
     /// The utilisation of the target member's most used resource before and after the move, in parts per million.
     pub to_level_ppm: (u64, u64),
-    /// The zero-based indices of the moves that must finish before this one starts. All other moves may run
-    /// concurrently. A move reserves capacity on its target when it starts, and frees capacity on its source when it
+    /// The zero-based indices of the moves that must finish before this move starts. It may run concurrently with all
+    /// other moves. A move reserves capacity on its target when it starts, and frees capacity on its source when it
     /// finishes.
     pub after: Vec<usize>,
 }
 
 /// A measure of how unevenly load is distributed. A value of 1 (1,000,000 ppm) is perfectly balanced.
 ///
-/// A member's fair share of a resource is the utilisation that it would have if all movable load were spread evenly on
-/// top of the immovable load. Its excess is its utilisation above that share. The imbalance is 1 plus the highest
-/// excess divided by the mean utilisation of the most used resource. Large instances can make perfect balance
-/// impossible, so `bound_ppm` gives a proven lower bound.
+/// A member's fair share of a resource is the utilisation that the member would have if all movable load were spread
+/// evenly on top of the immovable load. The member's excess is how far its utilisation is above that share.
+///
+/// The imbalance is `1 + E / T`, where `E` is the highest excess and `T` is the mean utilisation of the most used
+/// resource. Large instances can make perfect balance impossible, so `bound_ppm` gives a proven lower bound.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Imbalance {
@@ -320,7 +322,7 @@ pub struct Imbalance {
     pub bound_ppm: u64,
 }
 
-/// A group that violates its mode before or after the plan.
+/// A group whose instances are not spread out or kept together as configured, either before or after the plan.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct GroupReport {
@@ -433,7 +435,8 @@ pub struct Report {
     pub violations: Vec<Violation>,
     /// The violations that remain after the plan.
     pub refusals: Vec<Refusal>,
-    /// The strict and preferred groups that violate their mode before or after the plan.
+    /// The groups, strict or preferred, whose instances are not spread out or kept together as configured, either
+    /// before or after the plan.
     pub groups: Vec<GroupReport>,
     /// Warnings about instance settings and members.
     pub findings: Vec<Finding>,

@@ -1,7 +1,7 @@
 //! The placement policy: overcommit ratios, balance weights, tolerance and limits on moves.
 //!
-//! This module defines the policy file's format, defaults and validation, and computes how much of each resource an
-//! instance is committed.
+//! This module defines the policy file's format, defaults and validation. It also computes how much of each resource is
+//! reserved for an instance.
 
 use crate::snapshot::{Amounts, Instance, InstanceKind, Member, MemberName, Workload};
 use serde::{Deserialize, Serialize};
@@ -51,7 +51,8 @@ pub enum Stopped {
     Ignore,
 }
 
-/// The downtime that a move causes. The values are ordered, so allowing one also allows the shorter ones.
+/// The downtime that a move causes. The values are ordered, so a policy that allows one value also allows all shorter
+/// downtimes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Downtime {
@@ -118,11 +119,11 @@ pub struct Policy {
     pub stopped: Stopped,
     /// The default group settings.
     pub group: GroupDefaults,
-    /// Cluster groups to treat as failure domains for members that do not set their own. A member's domain is the first
-    /// listed group that it belongs to.
+    /// Cluster groups to treat as failure domains. They apply to members that have no failure domain configured. Such a
+    /// member's domain is the first listed group that it belongs to.
     pub domain_groups: Vec<String>,
-    /// How far a member may exceed its fair share before instances are moved for balance, as a percentage of the
-    /// cluster's mean utilisation.
+    /// How far a member may exceed its fair share before instances are moved to improve balance. The value is a
+    /// percentage of the cluster's mean utilisation.
     pub tolerance_percent: u32,
     /// The minimum improvement for a balancing move or swap, in the same unit as `tolerance_percent`. It does not apply
     /// to a move that brings a member within the tolerance.
@@ -132,7 +133,7 @@ pub struct Policy {
     pub max_moves: Option<usize>,
     /// The maximum downtime that a move may cause for a running instance.
     pub downtime: Downtime,
-    /// The members to move all instances off.
+    /// The members to drain, by moving all of their instances to other members.
     pub drain: BTreeSet<MemberName>,
     /// Members with any of these roles do not accept instances.
     pub avoid_roles: BTreeSet<String>,

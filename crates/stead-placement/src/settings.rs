@@ -47,8 +47,8 @@ pub struct InstanceSettings {
     pub pinned: bool,
     /// The roles that the instance's member must have.
     pub roles: BTreeSet<String>,
-    /// The keys that have invalid values, with those values. They are treated as unset, except that [`PIN`] is treated
-    /// as true.
+    /// The keys that have invalid values, each with its value. These keys are treated as unset, except that an invalid
+    /// [`PIN`] is treated as true.
     pub bad: Vec<(&'static str, String)>,
 }
 

@@ -11,15 +11,15 @@ use std::{
 pub use stead_model::instance::Evacuation;
 use stead_model::{Failure, FailureKind, SpecError, text};
 
-/// The maximum for any memory, disk or CPU amount; 2^40 MiB is one exbibyte. It keeps cluster-wide sums in parts per
-/// million well within 128 bits.
+/// The maximum for any memory, disk or CPU amount; 2^40 MiB is one exbibyte. With this limit, a sum over the whole
+/// cluster fits easily in 128 bits, even when it is scaled to parts per million.
 pub const MAX_AMOUNT: u64 = 1 << 40;
 /// The maximum number of members in a snapshot. It is far above what the engines can handle.
 pub const MAX_MEMBERS: usize = 10_000;
 /// The maximum number of instances in a snapshot.
 pub const MAX_INSTANCES: usize = 1_000_000;
-/// The maximum size of a snapshot in JSON. `stead fleet snapshot` prints 45 MiB for 3,000 members and 60,000 instances,
-/// plus any settings and per-member exclusions.
+/// The maximum size of a snapshot in JSON. For comparison, `stead fleet snapshot` prints 45 MiB for 3,000 members and
+/// 60,000 instances. Instance settings and lists of excluded members add to that.
 const MAX_JSON_BYTES: usize = 128 << 20;
 /// The maximum length of a name, in bytes. The engines allow 63 for instances and members.
 const MAX_NAME_BYTES: usize = 255;
@@ -78,7 +78,7 @@ pub enum MemberState {
     Online,
     /// The member is unreachable, so no instance can be moved to or from it.
     Offline,
-    /// The member was evacuated. Any remaining instances stay on it until it is restored.
+    /// The member was evacuated. Any instances that remain on it stay there until the member is restored.
     Evacuated,
     /// The member is reachable but accepts no work, for example while it waits for other members to be upgraded.
     Blocked,
@@ -92,7 +92,7 @@ pub enum Schedulable {
     All,
     /// Accepts only instances that target one of the member's cluster groups.
     Group,
-    /// Accepts only manually placed instances. The planner does not move them.
+    /// Accepts only manually placed instances. The planner does not move instances that are on such a member.
     Manual,
 }
 
@@ -124,8 +124,8 @@ pub struct Member {
     pub memory_mib: u64,
     /// The CPU capacity in millicores (1000 per hardware thread).
     pub cpu_milli: u64,
-    /// The member's storage pools and their sizes in MiB. A null size marks a pool that is shared or of unknown size,
-    /// and its space is not tracked.
+    /// The member's storage pools and their sizes in MiB. A null size means that the pool is shared or its size is
+    /// unknown. Space in such a pool is not tracked.
     #[serde(default)]
     pub pools_mib: BTreeMap<PoolName, Option<u64>>,
     /// The networks that instances on this member can attach to.
@@ -204,7 +204,7 @@ impl fmt::Display for Constraint {
     }
 }
 
-/// An instance's placement requirements. It describes both existing and new instances.
+/// The placement requirements of an existing or a new instance.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Workload {
@@ -278,7 +278,8 @@ pub struct Instance {
     pub migration: Migration,
     /// The amount of data that a move copies in MiB, or `None` if unknown.
     pub size_mib: Option<u64>,
-    /// A lower bound on that amount in MiB, used if `size_mib` is `None`. It is 0 if no bound is known.
+    /// A lower bound on the amount of data that a move copies in MiB, used if `size_mib` is `None`. It is 0 if no bound
+    /// is known.
     #[serde(default)]
     pub at_least_mib: u64,
     /// The instance's measured memory and CPU usage.
@@ -296,8 +297,8 @@ pub struct Snapshot {
     pub instances: Vec<Instance>,
 }
 
-/// An invalid snapshot counts as bad input. Code that builds a snapshot from engine responses overrides this
-/// classification.
+/// An invalid snapshot is classified as bad input. Code that builds a snapshot from the engine's responses overrides
+/// this classification.
 impl Failure for SnapshotError {
     fn failure_kind(&self) -> FailureKind {
         FailureKind::BadInput

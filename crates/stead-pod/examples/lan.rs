@@ -1,7 +1,7 @@
 //! Benchmarks the LAN between two pods against plain TCP, with sockets in place of machines.
 //!
 //! Measures round-trip time, and one-way throughput of 1500-byte frames with at most 0.5 MB in flight. Also prints each
-//! thread's CPU time per megabyte; the thread `lan` is the receiver.
+//! thread's CPU time per megabyte. The thread named `lan` is the receiver.
 //!
 //! Run with `cargo run --profile release -p stead-pod --example lan`.
 

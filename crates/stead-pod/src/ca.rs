@@ -36,7 +36,7 @@ pub fn ensure(dir: &Path, cluster: &ClusterName) -> Result<(ClusterCa, bool), Po
     if exists() {
         return Ok((read(dir, cluster)?, false));
     }
-    // Keep a key without a certificate: it was left by a crash or put there by the user.
+    // If a key exists without a certificate, keep the key. It was either left by a crash or put there by the user.
     let key = dir.join(FILES[1]);
     if key.exists() {
         fs::rename(&key, key.with_extension("key.old")).at("rename", &key)?;

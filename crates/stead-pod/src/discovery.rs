@@ -1,4 +1,4 @@
-//! Discovers peers by resolving DNS names, such as that of a headless Service.
+//! Discovers peers by resolving DNS names, such as the name of a headless Service.
 
 use crate::log::Log;
 use hickory_resolver::{TokioResolver, net::NetError};
@@ -12,8 +12,8 @@ use tokio::{sync::watch, time::sleep};
 
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
 
-/// Resolves `names` periodically and publishes changes to `found`. Keeps the last addresses if resolution fails or
-/// returns none. Never returns.
+/// Resolves `names` periodically and publishes changes to `found`. Keeps the previous addresses if resolution fails or
+/// returns no addresses. Never returns.
 pub async fn watch_dns(names: &[String], found: &watch::Sender<BTreeSet<SocketAddr>>, log: Log<'_>) {
     let mut last = None;
     loop {

@@ -17,10 +17,10 @@ const NET_ADMIN: u64 = 1 << 12;
 pub struct Facts {
     /// The host name, which ends in the pod's ordinal.
     pub hostname: String,
-    /// Has CAP_SYS_ADMIN, which is needed to mount and to create namespaces.
+    /// Whether the pod has CAP_SYS_ADMIN, which is needed to mount and to create namespaces.
     #[serde(rename = "is_administrator")]
     pub has_sys_admin: bool,
-    /// Has CAP_NET_ADMIN.
+    /// Whether the pod has CAP_NET_ADMIN.
     #[serde(rename = "changes_network")]
     pub has_net_admin: bool,
     /// The cgroup file system is writable.
@@ -36,7 +36,7 @@ pub struct Facts {
     /// Access to `/dev/net/tun`.
     pub tun: Access,
     pub seccomp: Seccomp,
-    /// Missing requirements for kernel networking.
+    /// The requirements for kernel networking that the pod does not meet.
     pub network_obstacles: Vec<String>,
     pub host: HostFacts,
 }
@@ -76,11 +76,11 @@ impl Access {
 /// The system calls that a node needs and that the pod's seccomp filter blocks.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize)]
 pub struct Seccomp {
-    /// unshare(2).
+    /// Whether the filter blocks unshare(2).
     #[serde(rename = "refuses_namespaces")]
     pub blocks_unshare: bool,
-    /// pivot_root(2). Detectable only with CAP_SYS_ADMIN, because otherwise the kernel returns the same error as the
-    /// filter.
+    /// Whether the filter blocks pivot_root(2). This can be detected only with CAP_SYS_ADMIN. Without that capability,
+    /// the kernel returns the same error as the filter would.
     #[serde(rename = "refuses_new_root")]
     pub blocks_pivot_root: bool,
 }

@@ -1,5 +1,5 @@
-//! Serves the pod's Kubernetes probes and Prometheus metrics. Losing its peers never makes a pod fail its liveness
-//! probe.
+//! Serves the pod's Kubernetes probes and Prometheus metrics. A pod never fails its liveness probe because it has lost
+//! contact with its peers.
 //!
 //! Each probe returns 204 on success, or 500 with the reason.
 //!
@@ -10,8 +10,9 @@
 //! | `/readyz` | the engine is online with its instances restored, was online recently, or is waiting for its peers to be upgraded |
 //! | `/quorumz` | the engine is an online member right now |
 //!
-//! Readiness tolerates a recent loss of quorum because Kubernetes 1.37 replaces all unready pods of an old revision at
-//! the same time. Otherwise a member waiting for the first replaced pod would be replaced too, and then the rest.
+//! A member stays ready for a while after it loses quorum, because Kubernetes 1.37 replaces all unready pods of an old
+//! revision at the same time. Without this grace period, a member that is only waiting for the first replaced pod to
+//! return would be replaced too, followed by all other members.
 //!
 //! `/metrics` exposes the same information to Prometheus.
 
@@ -33,10 +34,12 @@ use tokio::{
 const AGENT_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long a member stays ready after losing quorum.
 const QUORUM_GRACE_PERIOD: Duration = Duration::from_secs(600);
-/// How long a pause counts as current. A machine paused on a full disk resumes briefly every 3 s to retry.
+/// How long a machine still counts as paused after it was last seen paused. A machine that is paused on a full disk
+/// resumes briefly every 3 s to retry.
 const PAUSE_WINDOW: Duration = Duration::from_secs(5);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
-/// The port is unauthenticated, and each connection uses a file descriptor and a buffer.
+/// Limits concurrent connections, because the port is unauthenticated and each connection uses a file descriptor and a
+/// buffer.
 const MAX_CONNECTIONS: usize = 128;
 /// The smallest buffer size that hyper accepts.
 const MAX_HEADER_BYTES: usize = 8192;
@@ -46,15 +49,16 @@ const MAX_HEADER_BYTES: usize = 8192;
 pub(crate) struct NodeHealth {
     /// The time of the agent's last response.
     pub last_response: Option<Instant>,
-    /// The engine status in that response.
+    /// The engine status in the agent's last response.
     pub engine: Option<EngineStatus>,
-    /// The engine has been a member or has waited for peers at least once.
+    /// Whether the engine has ever been seen as a cluster member or waiting for its peers.
     pub has_started: bool,
     /// The last time that the engine was an online member.
     pub last_online: Option<Instant>,
     /// The member's instances may still be on other members, so a rolling update must wait.
     pub is_restoring: bool,
-    /// The engine was upgraded and is waiting for the other members, which are only upgraded once this pod is ready.
+    /// The engine was upgraded and is waiting for the other members to be upgraded too. Kubernetes upgrades them only
+    /// once this pod is ready.
     pub awaits_peer_upgrade: bool,
     /// The last time that the machine was seen paused on a full volume.
     pub last_paused: Option<Instant>,
@@ -117,7 +121,8 @@ enum Unhealthy {
 }
 
 fn evaluate(probe: Probe, health: &NodeHealth, now: Instant) -> Result<(), Unhealthy> {
-    // Time spent paused does not count: a restart would not free space and would lose pending writes.
+    // Time spent paused does not count towards the agent timeout. A restart would not free any space, and would lose
+    // pending writes.
     let last_seen = health.last_response.map(|at| health.last_paused.map_or(at, |paused| paused.max(at)));
     let silence = last_seen.map(|at| now.saturating_duration_since(at));
     match (probe, silence) {
@@ -282,7 +287,7 @@ mod tests {
         assert_eq!([Started, Alive].map(|probe| evaluate(probe, &health, at(3601))), [Ok(()), Ok(())]);
         assert_eq!(evaluate(Ready, &health, at(3601)), Err(Unhealthy::VolumeFull));
         assert!(metrics(&health, at(3601)).contains("stead_pod_waits_for_room 1\n"));
-        // After resuming, the agent has a full minute to respond.
+        // After the machine resumes, the agent has a full minute to respond.
         assert!(evaluate(Alive, &health, at(3630)).is_ok() && evaluate(Alive, &health, at(3661)).is_err());
     }
 

@@ -1,7 +1,8 @@
 //! Distributes instance names to the DNS server of every pod.
 //!
-//! Each pod's DNS server knows only its own DHCP leases. The connected pod with the lowest name lists all instances and
-//! writes a hosts file to every node, so the engine answers one query regardless of the number of pods.
+//! Each pod's DNS server knows only its own DHCP leases. Of the connected pods, the one whose name sorts first lists
+//! all instances and writes a hosts file to every node. The engine therefore answers only one query, regardless of the
+//! number of pods.
 
 use crate::membership::Peers;
 use ipnet::IpNet;
@@ -21,16 +22,17 @@ use tokio::{
 /// The directory on the node where dnsmasq reads hosts files.
 pub const HOSTS_DIR: &str = "/run/lan/hosts";
 const HOSTS_FILE: &str = "instances";
-/// Minimum interval between instance listings, each of which involves every member.
+/// Minimum interval between requests to list the instances. Each such request involves every member.
 const POLL_INTERVAL: Duration = Duration::from_secs(5);
-/// The interval grows to this multiple of the last listing's duration.
+/// If listing the instances is slow, the interval grows to this multiple of the time that the last request took.
 const BACKOFF_FACTOR: u32 = 5;
-/// A request can hang if the engine restarts or a member disappears.
+/// Limits each request, because a request can hang if the engine restarts or a member disappears.
 const TIMEOUT: Duration = Duration::from_secs(60);
 /// An unchanged hosts file is sent again at this interval, in case the node has restarted.
 const RESEND_INTERVAL: Duration = Duration::from_secs(60);
 
-/// Keeps the hosts file on all nodes up to date whenever this pod has the lowest name. Never returns.
+/// Keeps the hosts file on all nodes up to date whenever this pod's name sorts first among the connected pods. Never
+/// returns.
 pub async fn sync(own: &Client, lan: &[IpNet], peers: &watch::Receiver<Peers>) {
     let (mut sent, mut pause) = (BTreeMap::new(), POLL_INTERVAL);
     loop {

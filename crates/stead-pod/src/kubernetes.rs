@@ -1,7 +1,7 @@
 //! The pod's Kubernetes API client: discovers peers, records membership, detects scale-down and publishes events.
 //!
-//! Membership is recorded in a ConfigMap with one key per member. The engine has its own member list, but that is
-//! unavailable to a first pod that has lost its disk while all other pods are down.
+//! Membership is recorded in a ConfigMap with one key per member. The engine has its own member list, but the first pod
+//! cannot read that list if it has lost its disk while all other pods are down.
 
 use crate::{error::PodError, log::Log};
 use futures_util::StreamExt as _;
@@ -47,7 +47,7 @@ const NAME_VAR: &str = "POD_NAME";
 const MEMBER: &str = "member";
 /// ConfigMap value for a pod that is about to join.
 const JOINING: &str = "joins";
-/// ConfigMap value for a member whose instances were evacuated until it returns.
+/// ConfigMap value for a member whose instances have been moved to other members until the member returns.
 const EVACUATED: &str = "evacuated";
 
 /// A Kubernetes API client that authenticates as the current pod.
@@ -77,8 +77,8 @@ impl MemberRecords {
     pub fn others(&self, name: &NodeName) -> Vec<String> {
         self.0.keys().filter(|other| *other != name.as_str()).cloned().collect()
     }
-    /// Fails if a newer release recorded a state for `name` that this release does not recognize and so must not
-    /// overwrite.
+    /// Fails if the state recorded for `name` is unknown to this release. Such a state was written by a newer release
+    /// and must not be overwritten.
     pub fn check(&self, name: &NodeName) -> Result<(), NewerFormat> {
         match self
             .0
@@ -107,7 +107,7 @@ impl MemberRecords {
 pub enum MemberState {
     Joining,
     Member,
-    /// A member whose instances run on other members until it returns.
+    /// A member whose instances run on other members until this member returns.
     Evacuated,
     /// Not a member; the key is removed.
     None,
@@ -202,8 +202,8 @@ impl Kubernetes {
         Api::default_namespaced(self.client.clone())
     }
 
-    /// Returns the new size if the StatefulSet was scaled down to exclude ordinal `replica`. Deleting the StatefulSet
-    /// does not count as a scale-down.
+    /// Returns the new size if the StatefulSet was scaled down so far that it no longer includes the pod with ordinal
+    /// `replica`. Deleting the StatefulSet does not count as a scale-down.
     pub async fn scale_down(&self, replica: u32) -> Result<Option<ScaleDown>, PodError> {
         let sets: Api<StatefulSet> = Api::default_namespaced(self.client.clone());
         let set = sets.get_opt(&self.set).await.map_err(api_error("read this pod's StatefulSet"))?;
@@ -268,7 +268,8 @@ fn api_error(what: &'static str) -> impl Fn(kube::Error) -> PodError {
     move |source| PodError::Kubernetes { what, source: Box::new(source) }
 }
 
-/// Returns one address per pod. For dual-stack pods, prefers the IP family that more pods have.
+/// Returns one address per pod. For a dual-stack pod, picks the address from the IP family that is most common among
+/// the pods.
 fn addresses<'a>(slices: impl Iterator<Item = &'a EndpointSlice>) -> BTreeSet<SocketAddr> {
     let mut families = [BTreeMap::new(), BTreeMap::new()];
     for endpoint in slices.flat_map(|slice| &slice.endpoints) {

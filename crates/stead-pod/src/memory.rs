@@ -1,8 +1,8 @@
 //! Keeps the VM within the pod's cgroup memory limit.
 //!
-//! The guest cannot see that limit, and the kernel kills QEMU when it is exceeded. Near the limit (`memory.high` or
-//! `memory.max`), a balloon reclaims memory from the guest. Reacting to the resulting memory pressure inside the guest
-//! is left to `stead-node`.
+//! The guest cannot see that limit, and the kernel kills QEMU when the limit is exceeded. When usage approaches the
+//! limit (`memory.high` or `memory.max`), a balloon device reclaims memory from the guest. Reacting to the resulting
+//! memory pressure inside the guest is left to `stead-node`.
 
 use std::{
     fs,
@@ -12,7 +12,7 @@ use stead_model::Bytes;
 
 /// Headroom below the limit for QEMU's code and for pages under writeback.
 const RESERVE: Bytes = Bytes::mib(64);
-/// Granularity of the balloon size, so that it does not track every allocation.
+/// The balloon is resized in steps of this size, so that it does not change with every allocation.
 const STEP: Bytes = Bytes::mib(32);
 /// cgroup v1 reports "no limit" as a value near 2^63.
 const NO_LIMIT: u64 = 1 << 62;
@@ -49,7 +49,8 @@ impl Usage {
             Some((root.join(path.trim_start_matches('/')), root))
         };
         let groups: Vec<_> = own.lines().filter_map(group).collect();
-        // If a container has its own cgroup mounted as the root, only that one is found.
+        // If a container has its own cgroup mounted as the root, the cgroups above it are not visible and only its own
+        // is found.
         let enclosing = groups
             .iter()
             .flat_map(|(group, root)| group.ancestors().take_while(move |at| at.starts_with(root)));
@@ -83,8 +84,8 @@ impl Usage {
 
     /// Returns the balloon size that keeps the pod under its limit even if the guest uses all its remaining memory.
     ///
-    /// `memory` is the VM's size and `resident` is its current share of this usage. The result is at most half of
-    /// `memory`, so that the engine can still run.
+    /// `memory` is the VM's configured memory, and `resident` is the part of it that currently counts towards this
+    /// cgroup's usage. The result is at most half of `memory`, so that the engine can still run.
     pub fn balloon(&self, memory: Bytes, resident: Bytes) -> Bytes {
         let others = self.used.0.saturating_sub(resident.0);
         let allowed = self.limit.0.saturating_sub(others + RESERVE.0);
@@ -98,7 +99,8 @@ pub fn limit() -> Option<Bytes> {
     Usage::enclosing().iter().map(|usage| usage.limit).min()
 }
 
-/// Returns whether to resize the balloon. It shrinks only by two steps or more, to avoid flapping.
+/// Returns whether to resize the balloon. To avoid flapping, the balloon shrinks only if it is at least two [`STEP`]s
+/// too large.
 pub fn should_resize(current: Bytes, target: Bytes) -> bool {
     target > current || target.0 + STEP.0 < current.0
 }
@@ -116,8 +118,8 @@ pub fn resident(smaps: &str, memory: Bytes) -> Option<Bytes> {
         } else if let Some(resident) = bytes(line, "Rss:").filter(|_| is_memory) {
             return Some(resident);
         } else {
-            // Check the permissions in the mapping's header line, because the translation cache may be as large as
-            // guest memory.
+            // QEMU's translation cache may be as large as guest memory, so size alone does not identify the mapping.
+            // Also check the permissions in the mapping's header line.
             is_data = line.split(' ').nth(1).is_some_and(|permissions| permissions.starts_with("rw-"));
         }
     }

@@ -22,7 +22,8 @@ use tokio::{
 };
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
-/// A machine paused on a full disk retries every 3 s. After this long without a pause, the disk has free space again.
+/// If the machine has not paused for this long, the disk is assumed to have free space again. A machine that is paused
+/// on a full disk retries every 3 s.
 const SPACE_RECOVERY_DELAY: Duration = Duration::from_secs(10);
 const VOLUME_POLL_INTERVAL: Duration = Duration::from_secs(15);
 const MEMORY_POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -91,7 +92,7 @@ impl Monitor<'_> {
     fn volume_full_message(self, is_paused: bool) -> String {
         let full = self.disks.iter().filter(|disk| volume::is_full(disk));
         let full: Vec<String> = full.map(|disk| disk.display().to_string()).collect();
-        // With thin provisioning or quotas, no volume appears full.
+        // With thin provisioning or quotas, writes can fail although no volume appears full.
         let disks = if full.is_empty() { "a disk".to_owned() } else { full.join(" and ") };
         let consequence = match is_paused {
             true => "the node is paused until space is freed",
@@ -136,7 +137,8 @@ impl Monitor<'_> {
         Ok(self.machine.adjust(&Adjustment { disks: vec![word], ..Adjustment::default() }).await?)
     }
 
-    /// Inflates the balloon to keep the pod under its memory limit, and deflates it when possible. Never returns.
+    /// Inflates the balloon to keep the pod under its memory limit, and deflates the balloon when possible. Never
+    /// returns.
     async fn watch_memory(self) {
         if !self.plan.has_balloon {
             return pending().await;

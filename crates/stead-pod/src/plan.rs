@@ -22,7 +22,7 @@ use stead_model::{
 };
 use stead_network::{kernel_net, passt};
 
-/// The serials that the image expects for its two disks.
+/// The serial numbers that the image expects its two disks to have.
 pub const SERIALS: [&str; 2] = ["data", "storage"];
 /// Minimum size of a pod's DHCP range.
 const MIN_LEASES: u32 = 16;
@@ -36,12 +36,12 @@ const RESERVED_NETWORKS: [(Ipv4Net, &str); 5] = [
     (Ipv4Net::new_assert(Ipv4Addr::new(169, 254, 0, 0), 16), "which is link-local"),
     (Ipv4Net::new_assert(Ipv4Addr::new(224, 0, 0, 0), 3), "which is multicast or reserved"),
 ];
-/// Memory for QEMU and the pod's own processes, including the balloon's reserve. Excludes guest memory and the
-/// translation cache.
+/// Memory for QEMU and the pod's own processes, including the headroom that the balloon keeps below the limit. It
+/// excludes guest memory and QEMU's translation cache.
 const MEMORY_OVERHEAD: Bytes = Bytes::mib(192);
-/// The minimum that an engine needs.
+/// The minimum amount of memory that an engine needs.
 const MIN_MEMORY: Bytes = Bytes::mib(256);
-/// Number of DHCP ranges that the upper half of a large LAN is divided into. The last one contains the broadcast
+/// Number of DHCP ranges that the upper half of a large LAN is divided into. The last range contains the broadcast
 /// address and is unused.
 pub(crate) const PODS: u32 = 512;
 
@@ -54,7 +54,7 @@ pub struct Plan {
     pub replica: u32,
     pub cluster: ClusterName,
     pub image: ImageName,
-    /// Never `auto`.
+    /// The chosen mode. It is never `auto`.
     pub mode: PodMode,
     /// Preferred modes that were rejected, with the reasons.
     #[serde(rename = "passed_over")]
@@ -70,12 +70,12 @@ pub struct Plan {
     pub address_v6: Ipv6Net,
     /// The first and last address of this pod's DHCP range.
     pub leases: [Ipv4Addr; 2],
-    /// The engine port and the agent port. The same ports of the pod are forwarded to them.
+    /// The engine port and the agent port. The pod's ports with the same numbers are forwarded to them.
     pub ports: [u16; 2],
 }
 
-/// Where a machine with user-mode networking publishes its engine port. A relay forwards the pod's port here, so that
-/// clients never see a connection reset.
+/// The address at which a machine with user-mode networking publishes its engine port. A relay forwards the pod's
+/// engine port to this address, so that clients never see a connection reset.
 pub(crate) const RELAY_TARGET: (Ipv4Addr, u16) = (Ipv4Addr::LOCALHOST, 8486);
 
 /// A mode that the pod cannot use.
@@ -135,7 +135,7 @@ pub fn plan(file: &PodFile, facts: &Facts, image: ImageName) -> Result<Plan, Pod
     })
 }
 
-/// Returns the first usable mode, and the modes that were rejected before it.
+/// Returns the first usable mode, and the modes that were tried before it and rejected.
 fn choose_mode(requested: PodMode, facts: &Facts) -> Result<(PodMode, Vec<RejectedMode>), PodError> {
     let mut rejected_modes = Vec::new();
     let candidates = match requested {
@@ -153,13 +153,14 @@ fn choose_mode(requested: PodMode, facts: &Facts) -> Result<(PodMode, Vec<Reject
     Err(PodError::NoUsableMode(reasons))
 }
 
-/// Resolves the node's memory. A percentage refers to the pod's limit, and is capped to leave memory for QEMU.
+/// Resolves the node's memory size. A percentage is relative to the pod's memory limit, and the resulting size is
+/// capped to leave memory for QEMU.
 fn memory(requested: Memory, mode: PodMode, limit: Option<Bytes>) -> Memory {
     let (Memory::Percent(_), Some(limit)) = (requested, limit) else { return requested };
     let available_mib = limit.0.saturating_sub(MEMORY_OVERHEAD.0) >> 20;
     let fits = match mode {
         PodMode::Nested => limit,
-        // The translation cache can grow to a quarter of guest memory.
+        // Under emulation, QEMU's translation cache can grow to a quarter of guest memory.
         _ if mode.is_emulated() => Bytes::mib(available_mib * 4 / 5),
         _ => Bytes::mib(available_mib),
     };
@@ -224,7 +225,7 @@ impl Plan {
             memory: Some(self.memory),
             disks: volumes.map(|path| DiskArg { path, ..DiskArg::default() }).to_vec(),
             nics: Some(vec![egress, lan]),
-            // With taps, the kernel's NAT rules forward the ports.
+            // With tap devices, the kernel's NAT rules forward the ports.
             publish: if has_taps { Vec::new() } else { published },
             grace: Some(file.grace),
             balloon: self.has_balloon.then_some(Bytes(0)),

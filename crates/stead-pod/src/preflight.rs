@@ -1,5 +1,5 @@
-//! Lists the requirements of a mode that a pod does not meet, naming the layer that blocks each one and the fix. This
-//! module does no I/O.
+//! Checks whether a pod meets the requirements of a mode. For each unmet requirement, it names the layer that is
+//! responsible and how to fix it. This module does no I/O.
 //!
 //! The runtime versions in the messages come from opencontainers/runc#3468 and #4555, containers/crun#916 and #1637,
 //! and containerd/containerd#11078.
@@ -8,11 +8,11 @@ use crate::facts::{Access, Facts};
 use stead_machine::backend;
 use stead_model::{cluster::Backend, pod::PodMode};
 
-/// The fix that makes the pod's user the owner of its devices.
+/// A hint that explains how to make the pod's user the owner of the pod's devices.
 pub(crate) const DEVICE_OWNERSHIP_HINT: &str =
     "set device_ownership_from_security_context = true in containerd or CRI-O";
 
-/// Returns the backend for `mode`. It must support forwarding the pod's ports to the node.
+/// Returns the backend for `mode`. The backend must support forwarding the pod's ports to the node.
 pub(crate) fn backend_for(mode: PodMode) -> Option<Backend> {
     let has_kernel = mode != PodMode::Nested;
     backend::ALL
@@ -27,7 +27,8 @@ pub(crate) fn unmet_requirements(mode: PodMode, facts: &Facts) -> Vec<String> {
         return vec!["this build of Stead has no backend for this mode".to_owned()];
     };
     if mode == PodMode::Nested {
-        // Report only the root cause if there is one, because the backend's own checks fail as a result of it.
+        // If a pod restriction blocks nested mode, report only that restriction. The backend's own checks would fail as
+        // a result of it.
         return nested_blocker(facts).map_or_else(
             || backend::unmet_requirements(backend, &facts.host),
             |reason| vec![reason.to_owned()],

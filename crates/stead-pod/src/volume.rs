@@ -1,5 +1,5 @@
-//! Maps a pod's volumes to disks, either block devices or disk images in a directory, and grows the disks with their
-//! volumes.
+//! Turns a pod's volumes into disks for the node. A disk is either a block device or a disk image in a directory. Disks
+//! grow when their volumes are expanded.
 
 use crate::{error::PodError, facts::Access, preflight::DEVICE_OWNERSHIP_HINT};
 use ipnet::Ipv4Net;
@@ -25,7 +25,8 @@ use stead_os::PathContext;
 /// The file on the data volume that records that the node has been a member.
 const RECORD_FILE: &str = "member.json";
 
-/// A file system with less free space than this counts as full. Some reject writes before the last block is used.
+/// A file system with less free space than this counts as full. Some file systems reject writes before the last block
+/// is used.
 const MIN_FREE_SPACE: Bytes = Bytes::mib(1);
 
 /// Records that the node has been a member, and the sizes of its disks at that time.
@@ -33,7 +34,7 @@ const MIN_FREE_SPACE: Bytes = Bytes::mib(1);
 pub struct Record {
     data: u64,
     storage: u64,
-    /// Missing in records written by older releases.
+    /// The member that the disks belong to. Records written by older releases lack this field.
     #[serde(default)]
     owner: Option<Owner>,
 }
@@ -53,7 +54,7 @@ pub struct Owner {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum History {
     Member,
-    /// The data volume is a formatted block device, which cannot hold a record.
+    /// Membership is unknown, because the data volume is a formatted block device and cannot hold a record file.
     Unknown,
     /// The node has never been a member.
     None,
@@ -140,7 +141,8 @@ pub struct Disk {
     pub is_ephemeral: bool,
 }
 
-/// Returns the disk for a volume. In a directory, creates the disk image or grows it to `size`, keeping its contents.
+/// Returns the disk for a volume. If the volume is a directory, creates the disk image there or grows the existing
+/// image to `size`, keeping its contents.
 fn prepare_disk(volume: &Volume, name: &str, size: Bytes) -> Result<Disk, PodError> {
     let found = fs::metadata(&volume.path);
     if found.as_ref().is_ok_and(|found| found.file_type().is_block_device() || found.is_file()) {
@@ -170,8 +172,8 @@ fn prepare_disk(volume: &Volume, name: &str, size: Bytes) -> Result<Disk, PodErr
     Ok(Disk { path, is_ephemeral: volume.ephemeral || found.is_err() })
 }
 
-/// Makes a file group-writable, because the pod runs as a different user in other modes. Errors are ignored: if another
-/// user owns the file, it is already shared.
+/// Makes a file group-writable, because the pod's user depends on the mode and the mode may change. Errors are ignored:
+/// if another user owns the file, it is already shared.
 fn make_group_writable(file: &Path) {
     let _ = fs::set_permissions(file, fs::Permissions::from_mode(0o660));
 }
@@ -231,7 +233,8 @@ impl DiskWatcher {
         let (mut size, volume) = sizes(&self.path)?;
         let more = volume.saturating_sub(self.volume) / 10 * 9 / Bytes::mib(1).0 * Bytes::mib(1).0;
         if more > 0 {
-            // Save first: growing twice for one expansion could make the disk larger than its volume.
+            // Save the new volume size before growing the disk. If the disk grew twice for one expansion, it could
+            // become larger than its volume.
             Self { path: self.path.clone(), size, volume }.save_volume_size()?;
             size += more;
             resize(&self.path, size)?;

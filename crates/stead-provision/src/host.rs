@@ -38,15 +38,15 @@ pub struct AnsibleHost {
     /// The path of the `stead-ssh` symlink. `instance` is the connection file that it reads.
     link: PathBuf,
     instance: PathBuf,
-    /// The instance is on a Stead cluster's private network, which this host cannot reach directly.
+    /// Whether the instance is on a Stead cluster's private network, which this host cannot reach directly.
     needs_proxy: bool,
 }
 
 impl AnsibleHost {
     /// Creates the instance's directory and connection file.
     ///
-    /// `cluster` names the directory's parent. `connection` is saved for the ssh emulator, which reads it back. Set
-    /// `needs_proxy` if the instance is on a private network.
+    /// The directory is created under a parent directory named `cluster`. `connection` is saved in the connection file,
+    /// which the ssh emulator (`stead-ssh`) reads. Set `needs_proxy` if the instance is on a private network.
     pub fn new(
         user_dir: &Path,
         exe: &Path,
@@ -66,7 +66,8 @@ impl AnsibleHost {
         Ok(Self { name: host_name(&id.name), directory, link, instance, needs_proxy })
     }
 
-    /// Returns variables that run commands through the engine's exec API, so the instance needs no SSH server.
+    /// Returns the variables that make Ansible run commands through the engine's exec API, so that the instance needs
+    /// no SSH server.
     pub(crate) fn exec_variables(&self) -> Variables {
         variables(json!({
             "ansible_connection": "ssh",
@@ -77,8 +78,8 @@ impl AnsibleHost {
         }))
     }
 
-    /// Waits until root can log in over SSH, and returns the connection variables. Host keys are verified against those
-    /// read from the instance through the engine.
+    /// Waits until root can log in over SSH, and returns the connection variables. The instance's host keys are read
+    /// through the engine, and the SSH server is verified against them.
     pub(crate) async fn wait_for_ssh(&self, task: &Task<'_>, key: Option<&Path>) -> Result<Variables> {
         let poller = Poller::new(task.timeout, POLL_INTERVAL);
         let known_hosts = self.directory.join("known_hosts");

@@ -12,7 +12,7 @@ pub fn group(name: &str) -> String {
 
 /// Escapes a host name so that Ansible and ssh do not interpret it as a template, pattern or option.
 ///
-/// Special ASCII characters and control characters become `_` followed by their hex code.
+/// Each special ASCII character or control character is replaced by `_` followed by its hex code.
 pub fn host_name(name: &str) -> String {
     let escaped = |(at, c): (usize, char)| {
         let is_plain = c.is_ascii_alphanumeric()

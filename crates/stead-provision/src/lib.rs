@@ -1,4 +1,5 @@
-//! Configures a placed instance: runs its bootstrap script, waits for SSH, and runs Ansible against it.
+//! Configures an instance after it has been placed on a member: runs its bootstrap script, waits for SSH, and runs
+//! Ansible against it.
 //!
 //! Planning the steps, placing the instance and calling the engine are left to `stead_fleet::provision`.
 

@@ -1,6 +1,7 @@
 //! The `stead-ssh` symlink, which inventories set as `ansible_ssh_executable`.
 //!
-//! When invoked through it, `stead` emulates ssh and runs the command through a node's agent or the engine's exec API.
+//! When invoked through this link, `stead` emulates ssh and runs the command through a node's agent or the engine's
+//! exec API.
 
 use crate::error::{Result, StepError};
 use std::{
@@ -12,7 +13,7 @@ use std::{
 pub const LINK_NAME: &str = "stead-ssh";
 /// The link's directory under the state directory. The emulator derives the state directory from the link's path.
 const DIRECTORY: &str = "ansible";
-/// The name of the file, passed with ssh's `-F` option, that identifies an instance.
+/// The name of the file that identifies an instance. Its path is passed with ssh's `-F` option.
 pub const CONNECTION_FILE: &str = "instance.json";
 
 /// Creates or updates the `stead-ssh` symlink, and returns its path.
@@ -23,7 +24,7 @@ pub fn ensure(user_dir: &Path, exe: &Path) -> Result<PathBuf> {
         return Ok(path);
     }
     fs::create_dir_all(&directory).map_err(StepError::io("create the Ansible state directory"))?;
-    // Create and rename, because several processes may do this concurrently.
+    // Create the link under a temporary name and then rename it, because several processes may do this concurrently.
     let new = directory.join(format!("{LINK_NAME}.{}", std::process::id()));
     symlink(exe, &new)
         .and_then(|()| fs::rename(&new, &path))

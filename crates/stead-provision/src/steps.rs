@@ -11,13 +11,13 @@ use stead_model::instance::GROUP;
 pub struct AnsibleOptions<'a> {
     /// The identity file to log in with.
     pub identity: Option<&'a Path>,
-    /// Groups for the instance, in addition to its `user.stead.group`.
+    /// Ansible groups to put the instance in, in addition to the group named by its `user.stead.group`.
     pub groups: &'a [String],
     /// Extra arguments for `ansible-playbook`.
     pub arguments: &'a [String],
 }
 
-/// Waits until the instance is ready, and runs those of `steps` that [`Task::place`] has not already run.
+/// Waits until the instance is ready, then runs the `steps` that [`Task::place`] has not already run.
 ///
 /// `on_step` is called before each step, and `on_output` with the output of the bootstrap script.
 pub async fn configure(

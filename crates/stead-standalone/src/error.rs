@@ -183,7 +183,7 @@ pub enum StandaloneError {
     #[error("cannot serialize the machine file")]
     Serialize(#[source] Box<dyn Error + Send + Sync>),
 
-    // Errors that classify themselves.
+    // Wrapped errors that provide their own exit code classification.
     #[error(transparent)]
     State(#[from] StateError),
     #[error(transparent)]
@@ -227,7 +227,7 @@ pub enum DiskProblem {
     ExternalFiles,
 }
 
-/// The reason that a metadata file is invalid. It never quotes the contents, which may be secret.
+/// The reason that a metadata file is invalid. The message never quotes the file's contents, which may be secret.
 #[derive(Debug, thiserror::Error)]
 pub enum MetadataProblem {
     #[error("not a regular file")]

@@ -16,7 +16,7 @@ use stead_model::{
 /// The result of a conversion.
 #[derive(Debug)]
 pub struct Imported {
-    /// Paths are copied unchanged.
+    /// The converted machine file. Its paths are copied unchanged from the Firecracker configuration.
     pub file: MachineFile,
     /// Human-readable descriptions of the settings that were not converted.
     pub unsupported: Vec<String>,
@@ -146,7 +146,7 @@ const GUEST_CID: u32 = 3;
 /// The address of the metadata service.
 const MMDS: Ipv4Addr = Ipv4Addr::new(169, 254, 169, 254);
 
-/// 64 TiB: more than Linux can use (`MAXMEM`).
+/// The maximum memory size, 64 TiB, which is more than Linux can use (`MAXMEM`).
 const MAX_MIB: u64 = 64 << 20;
 
 /// Converts the Firecracker configuration in `json`. `name` is the file name used in errors.
@@ -197,7 +197,7 @@ pub fn import(name: &str, json: &str) -> Result<Imported, SpecError> {
         let read_only = drive.is_read_only.unwrap_or_default();
         if drive.is_root_device && !words.iter().any(|word| word.starts_with("root=")) {
             let root = drive.partuuid.map_or("/dev/vda".to_owned(), |id| format!("PARTUUID={id}"));
-            // Prepend, because anything after `--` is passed to init.
+            // Put these arguments first, because anything after `--` is passed to init.
             words.splice(0..0, [format!("root={root}"), if read_only { "ro" } else { "rw" }.to_owned()]);
         }
         let is_async = drive.io_engine.is_some_and(|engine| engine == "Async");
@@ -259,7 +259,7 @@ fn is_set(value: &Value) -> bool {
     }
 }
 
-/// Serializes a machine file as YAML.
+/// Serialises a machine file as YAML.
 pub fn to_yaml(file: &MachineFile) -> Result<String, StandaloneError> {
     serde_saphyr::to_string(file).map_err(|e| StandaloneError::Serialize(e.into()))
 }

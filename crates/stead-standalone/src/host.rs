@@ -32,15 +32,15 @@ impl Host {
         Ok(Store::open(&self.state_dir.join("images"))?)
     }
 
-    /// Opens the store for images built from containers. Only its owner can read it, because the source images may be
-    /// private.
+    /// Opens the store for images built from containers. Only the store's owner can read it, because the container
+    /// images may be private.
     pub fn container_store(&self) -> Result<Store> {
         let dir = self.user_dir.join("containers");
         state::private_dir(&dir)?;
         Ok(Store::open(&dir)?)
     }
 
-    /// Copies `image` into a rootless user's own store, so that the machine does not depend on the shared one.
+    /// Copies `image` into a rootless user's own store, so that the machine does not depend on the shared store.
     pub(crate) fn import_to_user_store(&self, image: &Digest) -> Result<()> {
         let shared = self.store()?;
         if self.user_dir != self.state_dir {

@@ -19,8 +19,8 @@ use stead_model::{Digest, ImageName, MachineFile, recipe::OciBase};
 const DEFAULT_KERNEL_IMAGE: &str = "base";
 /// Offset and value of the magic number in a tar header (`tar(5)`).
 const TAR_MAGIC: (usize, &[u8]) = (257, b"ustar");
-/// Magic numbers of gzip, xz and zstd. Such files count as archives, so that the OCI reader can explain how to use
-/// them.
+/// Magic numbers of gzip, xz and zstd. Compressed files are treated as image archives, so that the user gets the OCI
+/// reader's error, which explains how to use them.
 const COMPRESSION_MAGICS: [&[u8]; 3] = [b"\x1f\x8b", b"\xfd7zXZ", b"\x28\xb5\x2f\xfd"];
 
 /// The image and main program that a machine file resolves to.
@@ -29,7 +29,7 @@ const COMPRESSION_MAGICS: [&[u8]; 3] = [b"\x1f\x8b", b"\xfd7zXZ", b"\x28\xb5\x2f
 pub struct BootSource {
     /// The image digest at the time the machine was created. `None` if the machine boots a plain kernel.
     pub image: Option<Digest>,
-    /// The main program. Without one, a Stead image runs a shell on its console.
+    /// The main program. If there is none, a Stead image runs a shell on its console.
     pub program: Option<Program>,
 }
 
@@ -64,7 +64,7 @@ impl BootSource {
     }
 }
 
-/// The main program of a machine. The machine stops when it exits.
+/// The main program of a machine. The machine stops when this program exits.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Program {
@@ -88,7 +88,7 @@ impl Program {
     }
 }
 
-/// Validates the keys of a machine file against each other.
+/// Checks that the keys of a machine file are consistent with each other.
 pub(crate) fn check_file(file: &MachineFile) -> Result<()> {
     file.check().map_err(|stead_model::KeyError { key, reason }| StandaloneError::InvalidKey { key, reason })
 }
@@ -136,7 +136,7 @@ fn prepare(
     let config = oci::config(&path, &selector)?;
     let store = host.container_store()?;
     let source = OciBase { path: path.display().to_string(), reference: container.reference.clone() };
-    // The name depends only on the path, so concurrent builds of the same file are serialized.
+    // The name depends only on the path, so concurrent builds of the same file run one after another.
     let name = format!("container-{}", &stead_image::digest::of_bytes(source.path.as_bytes()).hex()[..12]);
     let name = ImageName::new(name)?;
     let recipe = serde_json::json!({
@@ -150,7 +150,8 @@ fn prepare(
     let mut request = BuildRequest::new(file, host.exe.with_file_name("stead-node"));
     request.kernels = Some(host.store()?.dir().to_owned());
     let built = stead_image::build(&store, &request, progress)?;
-    // The image is referenced by digest. A concurrent run may already have removed the name.
+    // Remove the name, because the machine refers to the image by digest. Ignore errors, because a concurrent run may
+    // already have removed the name.
     let _ = store.remove(&name);
     let program = Program {
         command: config.entrypoint.into_iter().chain(config.command).collect(),

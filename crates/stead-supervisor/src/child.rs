@@ -32,8 +32,8 @@ impl SupervisedChild {
 
     /// Like [`Self::start`], but the child ignores termination signals, so that only its supervisor can stop it.
     ///
-    /// A host shutdown or service manager signals all processes at once, which would power off a VM without shutting it
-    /// down.
+    /// During a host shutdown, or when a service manager stops a service, all processes are signalled at once. That
+    /// would power off a VM without a clean shutdown.
     pub async fn start_shielded(
         command: Command,
         netns: Option<OwnedFd>,

@@ -27,13 +27,13 @@ use stead_os::{
 
 /// The size at which a supervisor's log is rotated. Each start adds a few lines.
 const MAX_LOG_BYTES: u64 = 1 << 20;
-/// How many bytes of the log an error includes.
+/// How many bytes from the end of the log are included in an error message.
 const TAIL_BYTES: u64 = 2000;
 /// A killed process that still holds its lock after this long is stuck in the kernel.
 const KILL_TIMEOUT: Duration = Duration::from_secs(10);
 /// The environment variable that holds the PID of the command that started the supervisor.
 const STARTER: &str = "STEAD_STARTER";
-/// A marker file next to the lock that records a pending stop. It is ignored while the lock is free.
+/// A marker file next to the lock that records a pending stop. The marker is ignored if no process holds the lock.
 const ENDING: &str = "ending";
 const POLL_INTERVAL: Duration = Duration::from_millis(3);
 
@@ -98,14 +98,15 @@ pub enum DaemonError {
     Unkillable { path: PathBuf, pid: i32 },
 }
 
-/// Starts `exe args…` as a detached supervisor and waits until `is_up` accepts its PID. Output goes to
+/// Starts `exe args…` as a detached supervisor and waits until `is_up` returns true for its PID. Output goes to
 /// `<dir>/supervisor.log`.
 ///
-/// `<dir>/lock` must be free. The new process dies with the caller until it takes that lock (see [`hold`]), so a
-/// supervisor left by a killed command can never take a lock that the next command found free.
+/// `<dir>/lock` must be free. Until the new process has taken that lock (see [`hold`]), it is killed if the caller
+/// exits. This prevents a race in which the caller is killed, the next command finds the lock free, and the leftover
+/// process then takes the lock.
 ///
 /// The process detaches itself in [`hold`], not between fork and exec. A pre-exec hook would force a copy of the
-/// caller's memory, which makes the last of a thousand starts ten times slower than the first.
+/// caller's memory. When a thousand supervisors are started, that makes the last start ten times slower than the first.
 pub fn start(
     exe: &Path,
     args: &[&OsStr],
@@ -171,16 +172,16 @@ pub fn start(
 /// The supervisor's side of [`start`]: leaves the caller's session and working directory, and takes `<dir>/lock`.
 /// Returns `None` if another process holds the lock.
 ///
-/// From then on the process outlives its caller, unless `tied` is set, in which case it gets SIGTERM when the caller
-/// exits. Call this before changing anything.
+/// Once it holds the lock, the process keeps running after the command that started it exits. If `tied` is set, it gets
+/// SIGTERM at that point instead. Call this function before changing anything.
 pub fn hold(dir: &Path, tied: bool) -> io::Result<Option<Lock>> {
-    // This fails for a process group leader, such as a command started from a shell.
+    // Ignore errors, because setsid(2) fails for a process group leader, such as a command started from a shell.
     let _ = setsid();
     std::env::set_current_dir("/")?;
     let starter = starter();
     if starter.is_some() {
         set_parent_process_death_signal(Some(Signal::KILL))?;
-        // No signal arrives if the parent died before the call above.
+        // The parent-death signal is not sent if the parent exited before the signal was set above.
         if getppid() != starter {
             return Err(io::Error::other("the command that started this process has exited"));
         }
@@ -204,8 +205,8 @@ pub fn has_starter() -> bool {
     starter().is_some() && getppid() == starter()
 }
 
-/// Records that the holder of `<dir>/lock` is about to be stopped. If the command is killed before the stop completes,
-/// the next command sees the marker and does not rely on that supervisor.
+/// Records that the supervisor holding `<dir>/lock` is about to be stopped. If the current command is killed before the
+/// stop completes, the next command sees the marker and does not rely on that supervisor.
 pub fn mark_stopping(dir: &Path, how: StopMode) -> io::Result<()> {
     if !files::is_supervised(dir) {
         return Ok(());
@@ -213,14 +214,14 @@ pub fn mark_stopping(dir: &Path, how: StopMode) -> io::Result<()> {
     files::write(&dir.join(ENDING), how.as_str().as_bytes(), Durability::Volatile)
 }
 
-/// Returns the pending stop of the holder of `<dir>/lock`, if any.
+/// Returns the stop that was requested for the holder of `<dir>/lock` but has not completed, if any.
 pub fn pending_stop(dir: &Path) -> Option<StopMode> {
     let content = fs::read(dir.join(ENDING)).ok()?;
     Some(if content == StopMode::Kill.as_str().as_bytes() { StopMode::Kill } else { StopMode::Stop })
 }
 
-/// Sends each signal in turn to the holder of `<dir>/lock`, waiting its timeout for the lock to be released. Sends
-/// SIGKILL last.
+/// Sends the `signals` one by one to the holder of `<dir>/lock`. After each signal, waits up to that signal's timeout
+/// for the lock to be released. If the lock is still held at the end, sends SIGKILL.
 pub fn stop(dir: &Path, how: StopMode, signals: &[(Signal, Duration)]) -> Result<(), DaemonError> {
     Lock::is_held(&dir.join("lock")).map_err(|source| DaemonError::Lock { path: dir.to_owned(), source })?;
     // Stopping must work even when the disk is full.
@@ -228,7 +229,7 @@ pub fn stop(dir: &Path, how: StopMode, signals: &[(Signal, Duration)]) -> Result
     for (signal, timeout) in signals.iter().copied().chain([(Signal::KILL, KILL_TIMEOUT)]) {
         let poller = Poller::new(timeout, POLL_INTERVAL);
         let mut signalled = None;
-        // A zero timeout skips its signal.
+        // A signal with a zero timeout is not sent.
         while poller.elapsed() < timeout {
             if !files::is_supervised(dir) {
                 return Ok(());
@@ -280,7 +281,8 @@ pub fn kill_all(dirs: &[&Path]) -> Vec<Result<(), DaemonError>> {
     results
 }
 
-/// Returns the supervisors of directories under `top` that no longer hold their lock because the directory was deleted.
+/// Returns the PIDs of orphaned supervisors under `top`. A supervisor is orphaned if it no longer holds its directory's
+/// lock because the directory was deleted.
 pub fn orphans(top: &Path) -> Vec<i32> {
     let holders = Holders::now();
     let real_top = resolved(top);
@@ -290,8 +292,8 @@ pub fn orphans(top: &Path) -> Vec<i32> {
     supervisors().filter(|(pid, file)| is_orphan(*pid, file)).map(|(pid, _)| pid).collect()
 }
 
-/// Lists the running supervisors with the spec file of each. Skips other user namespaces, which have their own networks
-/// and network names.
+/// Lists the running supervisors, each with its spec file. Supervisors in other user namespaces are skipped, because
+/// those namespaces have their own networks and network names.
 fn supervisors() -> impl Iterator<Item = (i32, PathBuf)> {
     let namespace = |process: &Path| fs::read_link(process.join("ns/user")).ok();
     let own = namespace(Path::new("/proc/self"));
@@ -320,8 +322,8 @@ fn supervised_by(arguments: &[u8]) -> Option<PathBuf> {
     is_supervisor.then(|| words.next()).flatten().map(|file| PathBuf::from(OsStr::from_bytes(file)))
 }
 
-/// Stops orphaned supervisors, which tear down what they supervise. Returns the PIDs that survive both `timeout` and
-/// SIGKILL.
+/// Stops orphaned supervisors, each of which tears down its machine or network. A supervisor that is still running
+/// after `timeout` gets SIGKILL. Returns the PIDs that survive SIGKILL.
 pub fn stop_orphans(top: &Path, timeout: Duration) -> Vec<i32> {
     // On SIGQUIT, a machine's supervisor kills its machine and a network's supervisor exits.
     for (signal, timeout) in [(Signal::QUIT, timeout), (Signal::KILL, KILL_TIMEOUT)] {

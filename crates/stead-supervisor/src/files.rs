@@ -15,7 +15,8 @@ use std::{
 pub use stead_files::{Durability, Lock, private_dir, write, write_json};
 use stead_model::format::Stored;
 
-/// How long a supervisor tries to take its lock. A process that merely tests the lock holds it for microseconds.
+/// How long a supervisor tries to take its lock. Retrying is needed because a process that merely tests the lock holds
+/// it for a few microseconds.
 pub const LOCK_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Returns whether a supervisor holds `<dir>/lock`. An unreadable lock counts as held, so that a machine that may be
@@ -24,7 +25,8 @@ pub fn is_supervised(dir: &Path) -> bool {
     Lock::is_held(&dir.join("lock")).unwrap_or(true)
 }
 
-/// Returns the PID that holds `<dir>/lock`, according to the kernel. A PID stored in a file could have been reused.
+/// Returns the PID that holds `<dir>/lock`. It asks the kernel, because a PID stored in a file could have been reused
+/// by another process.
 pub fn supervisor(dir: &Path) -> Option<i32> {
     Holders::now().of(dir)
 }
@@ -46,7 +48,7 @@ impl Holders {
             [only] => Some(*only),
             // Different filesystems can share an inode number, so use the state file to disambiguate.
             several => {
-                // Every version of the file has this key.
+                // Every version of the state file has the `supervisor_pid` key.
                 let state: serde_json::Value =
                     serde_json::from_slice(&fs::read(dir.join("state.json")).ok()?).ok()?;
                 let recorded = state.get("supervisor_pid")?.as_i64()? as i32;

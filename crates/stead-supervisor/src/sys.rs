@@ -1,4 +1,5 @@
-//! System calls that have no safe wrapper: child setup between fork and exec, and unsharing single threads.
+//! System calls that have no safe wrapper. They set up a child between fork and exec, and move a single thread into new
+//! namespaces.
 //!
 //! All `unsafe` code in this crate is in this module.
 #![allow(unsafe_code)]
@@ -32,7 +33,7 @@ pub fn unshare_thread(flags: UnshareFlags) -> io::Result<()> {
 /// The setup that a child performs between fork and exec.
 #[derive(Debug, Default)]
 pub struct ChildSetup {
-    /// Get SIGKILL when the thread that spawned the child exits.
+    /// Send the child SIGKILL when the thread that spawned it exits.
     pub die_with_parent: bool,
     /// Start a new session.
     pub new_session: bool,
@@ -60,7 +61,7 @@ pub fn prepare(command: &mut Command, setup: ChildSetup) -> io::Result<()> {
 fn setup_child(setup: &ChildSetup, parent: Option<&OwnedFd>) -> io::Result<()> {
     if let Some(parent) = parent {
         report(set_parent_process_death_signal(Some(Signal::KILL)), b"cannot set the parent-death signal\n")?;
-        // No signal arrives if the supervisor died before the call above.
+        // The parent-death signal is not sent if the supervisor exited before the signal was set above.
         let mut fds = [PollFd::new(parent, PollFlags::IN)];
         if poll(&mut fds, Some(&Timespec { tv_sec: 0, tv_nsec: 0 }))? > 0 {
             return Err(Errno::SRCH.into());
@@ -98,7 +99,7 @@ fn report(result: Result<(), Errno>, failed: &[u8]) -> io::Result<()> {
 }
 
 /// Marks all inherited descriptors close-on-exec, so that they do not leak into children. Descriptors that this process
-/// opens already are.
+/// opens itself already have that flag.
 pub(crate) fn close_inherited_on_exec() {
     static ONCE: Once = Once::new();
     ONCE.call_once(|| {

@@ -1,4 +1,4 @@
-//! Benchmarks a switch between two sockets in one process against a direct socket pair.
+//! Benchmarks a switch that connects two sockets in one process, and compares it with a direct socket pair.
 //!
 //! Measures round-trip time, and one-way throughput of 1500-byte frames written singly and in batches.
 //!
@@ -15,7 +15,8 @@ use stead_switch::{Options, Server, control, frame::length_prefix};
 
 const FRAME_BYTES: usize = 1500;
 const ONE_WAY: Duration = Duration::from_secs(2);
-/// Frames per write: one, like QEMU, and a full socket buffer, which shows the switch's peak throughput.
+/// The numbers of frames per write to test. QEMU writes one frame at a time. The larger batch fills the socket buffer
+/// and shows the switch's peak throughput.
 const BATCH_SIZES: [usize; 2] = [1, 64];
 const ROUND_TRIPS: u32 = 20_000;
 

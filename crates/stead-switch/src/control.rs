@@ -59,16 +59,16 @@ pub enum Request {
     Fault {
         /// A port number or machine name.
         port: String,
-        /// Empty means both directions.
+        /// The directions to change. An empty list means both directions.
         #[serde(default)]
         directions: Vec<Direction>,
         change: Change,
     },
-    /// Connects to a machine that listens on its own socket. QEMU listens again after a switch exits, so this also
-    /// reconnects.
+    /// Connects the switch to a machine that listens on its own socket. This request also reconnects a machine, because
+    /// QEMU listens again after its previous switch has exited.
     Plug {
         socket: PathBuf,
-        /// Older switches support only the default.
+        /// The transport to use. Older switches support only the default, `stream`.
         #[serde(default, skip_serializing_if = "is_stream")]
         transport: Transport,
     },
@@ -107,7 +107,7 @@ pub fn handle_request(
             change_faults(switch, &port, &directions, &change, now).map(Response::Port)
         }
         Ok(Request::Transports {}) => Ok(Response::Transports(vec![Transport::Stream, Transport::VhostUser])),
-        // Reject now, or QEMU would wait forever for a vhost-user back-end.
+        // Reject the request now. Otherwise QEMU would wait forever for a vhost-user back-end.
         Ok(Request::Plug { transport: Transport::VhostUser, .. }) if switch.is_full() => Err(Refusal {
             message: "the switch has no free port".to_owned(),
             hint: Some("restart the switch with a larger `stead switch run --size`".to_owned()),
@@ -227,7 +227,7 @@ fn exchange(mut control: &UnixStream, request: &Request) -> io::Result<Response>
     Ok(serde_json::from_str(&response)?)
 }
 
-/// Serializes `value` as one JSON line.
+/// Serialises `value` as one JSON line.
 pub(crate) fn line(value: &impl Serialize) -> io::Result<Vec<u8>> {
     let mut line = serde_json::to_vec(value)?;
     line.push(b'\n');

@@ -7,11 +7,12 @@ pub use stead_model::faults::{Change, FaultError, Faults, parse_percent, parse_r
 
 use std::time::Duration;
 
-/// On a rate-limited link, frames that would queue for longer than this are dropped, like in a router's buffer.
+/// On a rate-limited link, a frame is dropped if it would have to queue for longer than this, as when a router's buffer
+/// is full.
 const RATE_QUEUE: Duration = Duration::from_millis(200);
 /// Extra delay for a reordered frame, so that later frames overtake it.
 const REORDER_DELAY: Duration = Duration::from_millis(5);
-/// Limit on delayed bytes per direction: 20 ms at 3 Gbit/s.
+/// Maximum number of bytes that may be delayed in each direction. This is 20 ms of traffic at 3 Gbit/s.
 const MAX_HELD_BYTES: usize = 8 << 20;
 /// Bookkeeping overhead counted for each delayed frame.
 const HELD_OVERHEAD_BYTES: usize = 128;
@@ -43,7 +44,7 @@ impl Random {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Delivery {
     Arrives {
-        /// Never earlier than the current time.
+        /// The arrival time, which is never earlier than the current time.
         at: Duration,
         /// 1, or 2 if the frame is duplicated.
         copies: usize,
@@ -82,8 +83,8 @@ impl Link {
         self.faults == Faults::default()
     }
 
-    /// Replaces the faults. Returns whether frames that are already delayed should stay queued. If not, the caller
-    /// delivers them now, or drops them if the link is down.
+    /// Replaces the faults. Returns whether frames that are already delayed should stay queued. If it returns false,
+    /// the caller must deliver those frames now, or drop them if the link is down.
     pub fn change(&mut self, faults: Faults, now: Duration) -> bool {
         self.faults = faults;
         let keeps = faults.delays() && !faults.down;

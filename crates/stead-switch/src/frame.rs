@@ -1,4 +1,5 @@
-//! Splits a byte stream into Ethernet frames, each preceded by a 4-byte big-endian length, and parses Ethernet headers.
+//! Splits a byte stream into Ethernet frames and parses their headers. In the stream, each frame is preceded by its
+//! length as a 4-byte big-endian number.
 
 use stead_model::MacAddress;
 
@@ -11,7 +12,7 @@ const HEADER_BYTES: usize = 14;
 /// The EtherTypes of 802.1Q and 802.1ad VLAN tags.
 const VLAN_ETHERTYPES: [[u8; 2]; 2] = [[0x81, 0x00], [0x88, 0xa8]];
 
-/// An invalid length prefix. The stream cannot be resynchronized afterwards.
+/// An invalid length prefix. The stream cannot be resynchronised afterwards.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("frame length {0} exceeds the maximum of {MAX_FRAME_BYTES} bytes")]
 pub struct TooLong(pub u32);
@@ -27,7 +28,8 @@ impl FrameReader {
     /// Consumes the next chunk and calls `on_frame` for each frame that it completes.
     ///
     /// # Errors
-    /// Fails on an invalid length, after delivering the frames before it. The stream is unusable afterwards.
+    /// Fails on an invalid length prefix. The frames that precede it are still delivered, but the stream is unusable
+    /// afterwards.
     pub fn read(&mut self, mut bytes: &[u8], mut on_frame: impl FnMut(&[u8])) -> Result<(), TooLong> {
         while !self.partial.is_empty() && !bytes.is_empty() {
             let whole = length(&self.partial)?.map_or(LENGTH_BYTES, |n| LENGTH_BYTES + n);
@@ -102,7 +104,7 @@ fn length(bytes: &[u8]) -> Result<Option<usize>, TooLong> {
 /// Returns the length prefix for `frame`.
 ///
 /// # Panics
-/// Panics if the frame is longer than [`MAX_FRAME_BYTES`]. Frames from a [`FrameReader`] never are.
+/// Panics if the frame is longer than [`MAX_FRAME_BYTES`]. This cannot happen for a frame from a [`FrameReader`].
 pub fn length_prefix(frame: &[u8]) -> [u8; LENGTH_BYTES] {
     assert!(frame.len() <= MAX_FRAME_BYTES, "frame of {} bytes is too long", frame.len());
     (frame.len() as u32).to_be_bytes()

@@ -15,7 +15,8 @@ const VIRTIO_NET_HDR_GSO_TCPV6: u8 = 4;
 /// Flag in `gso_type`: the TCP CWR bit is set, and only the first segment may carry it.
 const VIRTIO_NET_HDR_GSO_ECN: u8 = 0x80;
 
-/// Matches Linux's `TCP_MIN_GSO_SIZE`. Every segment repeats all headers, so tiny ones are expensive.
+/// The minimum segment size, which matches Linux's `TCP_MIN_GSO_SIZE`. Every segment repeats all headers, so tiny
+/// segments are expensive.
 const MIN_SEGMENT_BYTES: usize = 8;
 /// Limit on the headers copied into each segment. Linux reserves 320 bytes (MAX_TCP_HEADER).
 const MAX_HEADERS_BYTES: usize = 512;
@@ -33,15 +34,17 @@ const FIN: u8 = 0x01;
 const PSH: u8 = 0x08;
 const CWR: u8 = 0x80;
 
-/// The pending offloads of a frame, validated against that frame. The default is none.
+/// The offloads that are still pending for a frame. They have been validated against that frame. The default value has
+/// no offloads.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Offload {
     checksum: Option<Checksum>,
-    /// Segmentation requires checksum offload.
+    /// The pending segmentation, if any. It can be set only together with a checksum offload.
     segments: Option<Segments>,
 }
 
-/// A partial checksum whose field holds the pseudo-header sum. Offsets are from the start of the frame.
+/// A checksum that still has to be completed. So far, its field holds only the sum of the pseudo-header. Offsets are
+/// from the start of the frame.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct Checksum {
     /// `csum_start`. The checksum covers everything from here to the end of the frame.
@@ -132,7 +135,8 @@ impl Offload {
         segments && (accepted.checksum || self.checksum.is_none())
     }
 
-    /// Returns the number of packets and total bytes that a frame of `bytes` bytes has after segmentation.
+    /// Returns the number of packets, and their total size in bytes, that result from segmenting a frame of size
+    /// `bytes`.
     pub fn on_wire(&self, bytes: usize) -> (u64, u64) {
         let Some(Segments { data, size, .. }) = self.segments else { return (1, bytes as u64) };
         let packets = (bytes - data).div_ceil(size);

@@ -3,7 +3,8 @@
 use crate::frame::LENGTH_BYTES;
 use std::io::{self, Write};
 
-/// Capacity that an empty outbox retains, enough for the typical traffic between two writes.
+/// The buffer capacity that an outbox keeps when it becomes empty. It is enough for the typical traffic between two
+/// writes.
 const RETAINED_BYTES: usize = 256 << 10;
 
 /// A write buffer for a non-blocking socket. It batches several frames into one system call.
@@ -47,8 +48,8 @@ impl Outbox {
         self.compact();
     }
 
-    /// Moves the queued bytes to the front once more than half the buffer is consumed, so each byte is moved once on
-    /// average.
+    /// Moves the queued bytes to the front of the buffer once more than half of the buffer has been consumed. On
+    /// average, each byte is therefore moved only once.
     fn compact(&mut self) {
         if self.is_empty() {
             self.clear();

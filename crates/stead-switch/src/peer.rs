@@ -25,10 +25,11 @@ const TRUNK_PREFIX: &str = "stead-trunk/";
 
 /// How much of a command line is read. QEMU's `-name` option is near the start.
 const COMMAND_LINE_BYTES: u64 = 16 << 10;
-/// Longer names are truncated.
+/// Maximum length of a machine name. Longer names are truncated.
 const MAX_NAME_CHARS: usize = 64;
 
-/// Connects to a switch as `machine`, regardless of the name of the calling process. The socket is non-blocking.
+/// Connects to a switch and announces the name `machine`, which overrides the name of the calling process. The socket
+/// is non-blocking.
 pub fn connect(switch: &Path, machine: &str) -> io::Result<UnixStream> {
     connect_as(MACHINE_PREFIX, switch, machine)
 }
@@ -69,7 +70,7 @@ fn socket() -> rustix::io::Result<OwnedFd> {
     socket_with(AddressFamily::UNIX, SocketType::STREAM, SocketFlags::CLOEXEC | SocketFlags::NONBLOCK, None)
 }
 
-/// Identifies the connected process and its machine name. Falls back to the process name.
+/// Identifies the connected process and its machine name. If no machine name is found, the process name is used.
 pub fn identify(socket: &UnixStream) -> Machine {
     let Ok(credentials) = socket_peercred(socket) else { return Machine::default() };
     let pid = credentials.pid.as_raw_nonzero().get().unsigned_abs();

@@ -1,7 +1,8 @@
 //! The switch's single-threaded event loop.
 //!
-//! Reads and writes are batched, so there are fewer system calls per frame as traffic grows. It uses epoll directly:
-//! with tokio, each frame takes 25% more CPU time, and timers have only millisecond resolution.
+//! Reads and writes are batched, so there are fewer system calls per frame as traffic grows. The loop uses epoll
+//! directly instead of tokio. With tokio, each frame takes 25% more CPU time, and timers have only millisecond
+//! resolution.
 
 use crate::{
     control,
@@ -35,8 +36,8 @@ use std::{
     time::{Duration, Instant},
 };
 
-/// Maximum number of ports. A vhost-user port uses up to eleven file descriptors, so a large switch needs more than the
-/// default limit of 1024.
+/// Maximum number of ports. A vhost-user port uses up to eleven file descriptors, so a large switch needs an open file
+/// limit above the default of 1024.
 pub const MAX_SIZE: usize = 512;
 /// Matches the socket buffer under the default Linux limits.
 const READ_BYTES: usize = 256 << 10;
@@ -64,7 +65,7 @@ pub enum Event {
     },
     Disconnected {
         port: usize,
-        /// `None` if the machine closed the connection.
+        /// The reason for the disconnect, or `None` if the machine closed the connection.
         reason: Option<String>,
     },
     /// A machine was rejected because all ports are in use.
@@ -122,7 +123,8 @@ enum Link {
     /// Frames are exchanged through virtqueues.
     VhostUser {
         guest: Box<Guest>,
-        /// The control connection that requested the plug. Closing it notifies the client of the disconnect.
+        /// The control connection on which this machine's plug request arrived. Closing it tells the control client
+        /// that the machine has disconnected.
         _control: Option<UnixStream>,
     },
 }
@@ -490,8 +492,8 @@ impl Server {
 }
 
 impl Client {
-    /// Handles requests in order, starting each only after the previous response is written. Adds newly connected
-    /// machines to `machines`. Returns `false` if the connection should be closed.
+    /// Handles a client's requests in order. Each request is started only after the previous response has been written.
+    /// Adds newly connected machines to `machines`. Returns `false` if the connection should be closed.
     fn process(
         &mut self,
         epoll: impl AsFd,
@@ -555,6 +557,6 @@ fn accept(listener: &UnixListener, notify: &mut impl FnMut(Event)) -> Option<Uni
 fn random_seed() -> io::Result<u64> {
     let mut seed = [0; 4];
     getrandom(&mut seed, GetRandomFlags::empty())?;
-    // 32 bits are short enough to type, and exact in every JSON parser.
+    // A 32-bit seed is short enough to type, and every JSON parser reads it without losing precision.
     Ok(u32::from_ne_bytes(seed).into())
 }

@@ -17,7 +17,7 @@ use std::{
 use stead_files::Lock;
 use stead_os::{PathContext, PathError, unix_listener};
 
-/// Large enough for many machines starting at the same time.
+/// The listen backlog. It is large enough for many machines that start at the same time.
 const BACKLOG: i32 = 128;
 
 /// The listening sockets. Their files are removed on drop.
@@ -28,7 +28,7 @@ pub struct Sockets {
     files: Files,
 }
 
-/// Removes the socket files on drop, and then the lock.
+/// On drop, removes the socket files and then the lock.
 #[derive(Debug)]
 struct Files {
     sockets: [PathBuf; 2],
@@ -79,7 +79,8 @@ impl Sockets {
     }
 }
 
-/// Removes a stale socket. The lock rules out another switch, but not an unrelated process listening there.
+/// Removes a stale socket. Holding the lock proves that no other switch uses the path, but an unrelated process may
+/// still be listening there.
 fn remove_stale(path: &Path) -> Result<(), SwitchError> {
     let found = match fs::symlink_metadata(path) {
         Ok(found) => found,

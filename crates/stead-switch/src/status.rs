@@ -11,7 +11,7 @@ pub struct Status {
     pub seed: u64,
     /// The number of ports.
     pub size: usize,
-    /// Only ports that have been used or have faults.
+    /// The ports that have been used or have faults. All other ports are omitted.
     pub ports: Vec<PortStatus>,
     /// The learned MAC addresses.
     pub addresses: Vec<LearnedAddress>,
@@ -50,7 +50,7 @@ pub struct DirectionStatus {
     pub bytes: u64,
     /// Frames discarded by injected faults.
     pub lost: u64,
-    /// Frames discarded because a queue was full or they were malformed.
+    /// Frames discarded because they were malformed or because a queue was full.
     pub dropped: u64,
     pub faults: Faults,
 }

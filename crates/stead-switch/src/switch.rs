@@ -14,8 +14,8 @@ use std::{collections::BTreeMap, fmt, mem, time::Duration};
 
 /// Queue limit of a stream port: about 10 ms at 1 Gbit/s, enough for entire TCP windows. Further frames are dropped.
 pub const QUEUE_BYTES: usize = 1 << 20;
-/// Queue limit of a vhost-user port, which has no socket buffer. It matches Linux's default maximum TCP send buffer, so
-/// a single connection never loses frames.
+/// Queue limit of a vhost-user port, which has no socket buffer. The limit matches Linux's default maximum TCP send
+/// buffer, so a single TCP connection never loses frames.
 pub const VHOST_QUEUE_BYTES: usize = 4 << 20;
 
 /// A direction on a port's link.
@@ -83,7 +83,7 @@ struct Held {
 #[derive(Debug)]
 struct Port {
     machine: Option<Machine>,
-    /// The name of the most recent machine, which gets this port again when it reconnects.
+    /// The name of the machine that used this port most recently. That machine gets the same port when it reconnects.
     name: Option<String>,
     /// Whether the most recent connection was a trunk.
     is_trunk: bool,
@@ -104,7 +104,7 @@ struct PortDirection {
     dropped: u64,
 }
 
-/// The identity of whatever is connected to a port.
+/// Identifies the machine or trunk that is connected to a port.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Machine {
     pub name: Option<String>,
@@ -157,8 +157,8 @@ impl Switch {
 
     /// Assigns a port to a machine, or returns `None` if all ports are in use.
     ///
-    /// Prefers the port that a machine with the same name had before, then a port that was never used, then any free
-    /// port.
+    /// The first choice is the port that a machine with the same name used last. The second is a port that has never
+    /// been used, and the last is any free port.
     pub fn plug(&mut self, machine: Machine) -> Option<usize> {
         let free = self.ports.iter().enumerate().filter(|(_, port)| port.machine.is_none());
         let is_its_own = |port: &Port| {
@@ -241,8 +241,8 @@ impl Switch {
 
     /// Sends a frame through one direction of a port's link.
     ///
-    /// Offloads are completed first if the link has faults, which apply per packet, or if the receiver does not support
-    /// them.
+    /// Pending offloads are completed first in two cases: if the link has faults, because faults apply to individual
+    /// packets, and if the receiver does not support the offloads.
     fn enter(&mut self, port: usize, direction: Direction, frame: Frame<'_>, now: Duration) {
         let format = self.ports[port].format;
         let side = self.ports[port].direction_mut(direction);
@@ -291,7 +291,8 @@ impl Switch {
             Route::Flood => 0..self.ports.len(),
             Route::Filter => return,
         };
-        // Split horizon: in a full mesh, a frame from a trunk has already been sent to the other switches.
+        // Split horizon: a frame from a trunk is not sent to other trunks. In a full mesh, the originating switch has
+        // already sent it to the other switches.
         let can_leave_by_trunk = !self.ports[port].is_trunk && !trunk::is_local(&header, frame.bytes);
         for to in targets {
             let target = &self.ports[to];

@@ -7,10 +7,10 @@ use stead_model::MacAddress;
 
 /// Entries expire after this long without traffic, as in a Linux bridge.
 pub const AGEING: Duration = Duration::from_secs(300);
-/// Enough for a machine full of containers. The limit is per port, so that MAC flooding on one port does not affect the
-/// others.
+/// Maximum number of learned addresses per port, which is enough for a machine full of containers. Because the limit is
+/// per port, MAC flooding on one port does not affect the others.
 pub const ADDRESSES_PER_PORT: usize = 1024;
-/// Minimum interval between scans for expired entries of a port that is at its limit.
+/// When a port is at its address limit, its entries are scanned for expired ones at most once per this interval.
 const SWEEP_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The forwarding decision for a frame.
@@ -92,7 +92,8 @@ impl Table {
         if self.ports[port].addresses >= ADDRESSES_PER_PORT {
             self.sweep(port, now);
         }
-        // If the port is still at its limit, frames to this address are flooded and still arrive.
+        // If the port is still at its limit, the address is not learned. Frames to that address are then flooded, so
+        // they still arrive.
         if self.ports[port].addresses < ADDRESSES_PER_PORT {
             self.ports[port].addresses += 1;
             self.entries.insert(key, Entry { port, seen: now });
@@ -184,7 +185,8 @@ mod tests {
     }
 
     proptest! {
-        /// The table agrees with a trivial model: forward to the port that last sent from the address.
+        /// The table agrees with a trivial model, which forwards a frame to the port where its destination was last
+        /// seen as a source address.
         #[test]
         fn frames_go_where_their_destination_was_last_seen(
             frames in vec((0u32..5, 0u32..5, 0u16..2, 0usize..4, 0u64..200), 0..60)

@@ -1,4 +1,5 @@
-//! Identifies frames that must not cross trunks. Each pod is the DHCP server and router for its own instances.
+//! Identifies frames that must not cross trunks. DHCP and router discovery must stay local, because each pod is the
+//! DHCP server and router for its own instances.
 
 use crate::frame::{Header, is_multicast};
 
@@ -16,8 +17,9 @@ const DHCPV6_PORTS: [u16; 2] = [546, 547];
 /// Router solicitations and advertisements.
 const ROUTER_TYPES: [u8; 2] = [133, 134];
 
-/// Returns whether a frame must stay in its pod: multicast or broadcast DHCP, DHCPv6, and router solicitations and
-/// advertisements. VLAN traffic is never filtered, because pods provide no services there.
+/// Returns whether a frame must stay in its pod. This applies to multicast and broadcast frames that carry DHCP,
+/// DHCPv6, router solicitations or router advertisements. VLAN traffic is never filtered, because pods provide no
+/// services on VLANs.
 pub fn is_local(header: &Header, frame: &[u8]) -> bool {
     is_multicast(header.destination) && header.vlan == 0 && is_service(frame).unwrap_or(false)
 }
@@ -32,7 +34,7 @@ fn is_service(frame: &[u8]) -> Option<bool> {
     Some(match *kind {
         IPV4 => {
             let header_bytes = usize::from(packet.first()? & 0xf) * 4;
-            // Only the first fragment has ports.
+            // Only the first fragment of a packet contains the port numbers.
             let offset = u16::from_be_bytes([*packet.get(6)?, *packet.get(7)?]) & 0x1fff;
             *packet.get(9)? == UDP
                 && offset == 0
@@ -137,8 +139,8 @@ mod tests {
             Self { switches: (0..switches).map(make).collect(), machines }
         }
 
-        /// Sends a frame from a machine. Returns the number of copies that each machine receives, and the number sent
-        /// over trunks.
+        /// Sends a frame from a machine. Returns the number of copies that each machine receives, and the number of
+        /// copies sent over trunks.
         fn send(&mut self, from: usize, frame: &[u8]) -> (Vec<usize>, usize) {
             let (count, now) = (self.switches.len(), Duration::ZERO);
             let (mut got, mut carried) = (vec![0; count * self.machines], 0);
@@ -171,8 +173,8 @@ mod tests {
     }
 
     proptest! {
-        /// Machines also move between ports. Unicast may miss a machine that has been silent since it moved, but
-        /// broadcast reaches every machine.
+        /// In this test, machines also move between ports. A unicast frame may miss a machine that has sent nothing
+        /// since it moved, but a broadcast must reach every machine.
         #[test]
         fn any_mesh_is_one_lan_without_loops(
             (switches, machines) in (1usize..6, 1usize..4),

@@ -2,7 +2,7 @@
 
 use proc_macro::{Delimiter, Group, TokenStream, TokenTree};
 
-/// Declares a test together with what it needs and the run that it belongs to.
+/// Declares a test, its requirements, and the test run (such as `long`) that it belongs to.
 ///
 /// `#[stead_test(engine, programs("incus"), long)] fn name() { .. }` expands to an ignored `#[test]` that passes its
 /// body and `Needs::engine().programs(&["incus"]).long()` to `stead_testkit::needs::run`. An `async fn` runs on a

@@ -1,4 +1,4 @@
-//! Conformance checks that the fake, real Incus and real LXD must all pass.
+//! Conformance checks that must pass against the fake server, real Incus and real LXD.
 //!
 //! Each function checks one area of the API, panics on failure and removes what it creates. The cluster needs at least
 //! two members, a storage pool `default`, and a default profile with a root disk in that pool.
@@ -24,7 +24,8 @@ pub struct Env {
     pub members: [String; 2],
     /// An image that can start on the cluster.
     pub image: TinyImage,
-    /// Whether instances can start; Incus 7 requires cgroup v2. If not, all other checks still run.
+    /// Whether instances can start on this cluster. For example, Incus 7 requires cgroup v2. If they cannot, the checks
+    /// that need no running instance still run.
     pub starts: bool,
 }
 
@@ -69,7 +70,7 @@ fn changed<T: std::fmt::Debug>(answer: Result<T, Error>) {
     assert!(matches!(answer, Err(Error::Changed { .. })), "{answer:?}");
 }
 
-/// Checks the server's info, and that errors name a missing API extension.
+/// Checks the server's info. Also checks that, if an API extension is missing, the error names that extension.
 pub async fn server(env: &Env) {
     let c = &env.client;
     let server = c.server_info().await.unwrap();
@@ -110,7 +111,8 @@ pub async fn server(env: &Env) {
     let Tagged { value, etag } = c.server().await.unwrap();
     assert_eq!(value.config["user.stead-test"], "1");
     let mut config = value.config;
-    // Omitting the key would keep it, because the servers reset only the keys that they know.
+    // Set the key to an empty value to remove it. Omitting it would not work, because the servers reset only the keys
+    // that they know.
     config.insert("user.stead-test".into(), String::new());
     c.send(&stead_incus::requests::server::put_config(&config, etag)).await.unwrap();
     assert!(!c.server().await.unwrap().value.config.contains_key("user.stead-test"));
@@ -455,7 +457,7 @@ pub async fn moves(env: &Env) {
     c.send(&projects::delete("stead-y")).await.unwrap();
 }
 
-/// Expects `stead-m1` on the second member, and leaves it stopped.
+/// Checks moves of a running instance. Expects `stead-m1` to be on the second member, and leaves the instance stopped.
 async fn moves_of_a_running_instance(env: &Env) {
     let c = &env.client;
     let [first, second] = &env.members;
@@ -518,7 +520,7 @@ pub async fn operations_and_events(env: &Env) {
         }
     }
     drop(events);
-    // Waiting on a finished operation returns its result. Waiting on an unknown one returns `OutcomeUnknown`.
+    // Waiting on a finished operation returns its result. Waiting on an unknown operation returns `OutcomeUnknown`.
     c.wait(&operation, SOON).await.unwrap();
     let unknown = Operation::new("POST /1.0/x", "/1.0/operations/11111111-1111-4111-8111-111111111111");
     match c.wait(&unknown, SOON).await.unwrap_err() {
@@ -530,7 +532,7 @@ pub async fn operations_and_events(env: &Env) {
     refused(c.operation(&unknown).await, &[404]);
     refused(c.cancel(&unknown).await, &[404]);
 
-    // Waiting on a failed operation returns the server's message, however the server reports it.
+    // Waiting on a failed operation returns the server's message, regardless of how the server reports the failure.
     let failing = instances::set_state(PROJECT, "stead-o1", StateAction::Stop, STOP);
     let operation = c.begin(&failing).await.unwrap().expect("an operation");
     match c.wait(&operation, SOON).await.unwrap_err() {

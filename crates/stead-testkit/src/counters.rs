@@ -2,7 +2,8 @@
 
 use std::{fs, io, path::Path};
 
-/// Writes a running instance's counters under `sys`, which replaces `/sys`. `interface` is the host side of its NIC.
+/// Writes a running instance's counters under the directory `sys`, which stands in for `/sys`. `interface` is the host
+/// side of the instance's NIC.
 pub fn write(sys: &Path, instance: &str, interface: &str, cpu_ms: u64, memory_mib: u64) -> io::Result<()> {
     let group = sys.join("fs/cgroup").join(format!("lxc.payload.{instance}"));
     fs::create_dir_all(&group)?;

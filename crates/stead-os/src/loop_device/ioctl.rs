@@ -16,10 +16,10 @@ const LOOP_SET_STATUS64: Opcode = 0x4C04;
 const LOOP_GET_STATUS64: Opcode = 0x4C05;
 const LOOP_SET_CAPACITY: Opcode = 0x4C07;
 const LOOP_SET_DIRECT_IO: Opcode = 0x4C08;
-/// Linux 5.8 and later.
+/// This ioctl requires Linux 5.8 or later.
 const LOOP_CONFIGURE: Opcode = 0x4C0A;
 const LOOP_CTL_GET_FREE: Opcode = 0x4C82;
-/// Applies to any block device (linux/fs.h).
+/// This ioctl is defined in linux/fs.h and works on any block device.
 const BLKRRPART: Opcode = 0x125F;
 
 /// `LO_FLAGS_READ_ONLY`.
@@ -51,10 +51,10 @@ pub(super) struct Info {
 }
 
 impl Info {
-    /// Builds a request. The kernel fills in the remaining fields.
+    /// Builds the structure for configuring a device. The kernel fills in the remaining fields.
     pub(super) fn request(offset: u64, size_limit: u64, flags: u32, name: &[u8]) -> Self {
         let mut file_name = [0; 64];
-        // Keep the terminating NUL.
+        // Leave room for the terminating NUL.
         let shown = name.len().min(63);
         file_name[..shown].copy_from_slice(&name[..shown]);
         Self {
@@ -115,7 +115,7 @@ pub(super) fn configure(device: &File, backing: BorrowedFd<'_>, info: &Info) -> 
     unsafe { ioctl(device, Setter::<LOOP_CONFIGURE, Config>::new(config)) }
 }
 
-/// Attaches all of `backing`.
+/// Attaches the whole of the file `backing` to the device.
 pub(super) fn set_fd(device: &File, backing: BorrowedFd<'_>) -> Result<()> {
     // SAFETY: LOOP_SET_FD takes a descriptor as its argument.
     unsafe { ioctl(device, IntegerSetter::<LOOP_SET_FD>::new_usize(backing.as_raw_fd() as usize)) }
@@ -140,7 +140,7 @@ pub(super) fn set_direct_io(device: &File, on: bool) -> Result<()> {
     unsafe { ioctl(device, IntegerSetter::<LOOP_SET_DIRECT_IO>::new_usize(usize::from(on))) }
 }
 
-/// Detaches the device. If it is still open elsewhere, this happens on the last close.
+/// Detaches the device. If the device is still open elsewhere, the kernel detaches it on the last close.
 pub(super) fn clear(device: &File) -> Result<()> {
     // SAFETY: LOOP_CLR_FD takes no argument.
     unsafe { ioctl(device, NoArg::<LOOP_CLR_FD>::new()) }

@@ -45,8 +45,8 @@ pub struct Options {
     pub autoclear: bool,
     /// Whether the kernel should scan for a partition table; see [`partitions`].
     pub partition_scan: bool,
-    /// Whether to bypass the file's page cache, which avoids double caching. This is ignored if the filesystem lacks
-    /// direct I/O; check [`Attached::direct_io`].
+    /// Whether to bypass the file's page cache, which avoids double caching. The option is ignored if the filesystem
+    /// does not support direct I/O. [`Attached::direct_io`] reports whether it took effect.
     pub direct_io: bool,
 }
 
@@ -66,8 +66,8 @@ impl Options {
 
 /// An open handle to an attached loop device.
 ///
-/// With [`Options::autoclear`], keep the handle until the device is mounted. Without it, the device stays attached
-/// after the handle is dropped.
+/// With [`Options::autoclear`], keep the handle until the device is mounted. Without that option, the device stays
+/// attached after the handle is dropped.
 #[derive(Debug)]
 pub struct LoopDevice {
     path: PathBuf,
@@ -199,8 +199,8 @@ pub struct Attached {
 }
 
 impl Attached {
-    /// Marks the device to be detached after its last use. Does nothing if it has since been detached or reused for
-    /// another file.
+    /// Marks the device to be detached after its last use. Does nothing if the device has been detached, or reused for
+    /// another file, since this configuration was read.
     pub fn release(&self) -> Result<(), PathError> {
         // Holding the device open prevents it from being reused between the check and the detach.
         let device = File::open(&self.device).at("open", &self.device)?;
@@ -230,7 +230,7 @@ impl Attached {
     }
 }
 
-/// Detaches the device now, or after its last use.
+/// Detaches the device immediately if it is not in use, and otherwise after its last use.
 fn clear(device: &File, path: &Path) -> Result<(), PathError> {
     match ioctl::clear(device) {
         Err(Errno::NXIO) => Ok(()),

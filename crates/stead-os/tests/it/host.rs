@@ -1,4 +1,4 @@
-//! Loop devices, mounts, cgroups and QEMU's storage daemon on this host.
+//! Tests loop devices, mounts, cgroups and QEMU's storage daemon on this host.
 
 use rustix::mount::{MountFlags, UnmountFlags, mount, unmount};
 use std::{
@@ -76,7 +76,7 @@ fn file_range_is_attached_and_found_by_inode() {
     assert!(found[0].read_only && found[0].autoclear && !found[1].read_only && !found[1].autoclear);
     assert!(!found[1].direct_io);
 
-    // The autoclear device detaches on drop. The other one stays until it is released.
+    // The device with autoclear detaches on drop. The device without it stays attached until it is released.
     drop(second);
     drop(device);
     let left = loop_device::find(&file).unwrap();

@@ -15,8 +15,9 @@ use crate::{
 };
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
-/// Counts the instance pairs that violate a group's mode, most important first: pairs that share a failure domain, then
-/// pairs that share a member (or, for a compact group, that do not).
+/// The numbers of instance pairs that are placed against their group's rule. The first and more important number counts
+/// the pairs that share a failure domain. The second counts the pairs that share a member or, for a compact group, the
+/// pairs that are on different members.
 pub type Pairs = (u64, u64);
 
 /// The cluster during replay. Members are indexed in name order, and instances in project and name order.
@@ -190,7 +191,8 @@ impl<'a> Cluster<'a> {
         self.rule_of[i].map(|g| &self.rules[g])
     }
 
-    /// Counts the other instances of `i`'s group on member `m`, and in `m`'s failure domain.
+    /// Counts the other instances of instance `i`'s group. Returns how many are on member `m`, and how many are in the
+    /// failure domain of `m`.
     pub fn peers(&self, i: usize, m: usize) -> (u64, u64) {
         let Some(rule) = self.rule(i) else { return (0, 0) };
         let at = self.place[i];
@@ -212,8 +214,8 @@ impl<'a> Cluster<'a> {
         self.resources.iter().map(of).collect()
     }
 
-    /// Returns an instance's commitment: its limit if set, otherwise its measured usage if the policy uses that,
-    /// otherwise the policy's default.
+    /// Returns the memory and CPU reserved for an instance. The instance's limits are used if they are set. Otherwise
+    /// its measured usage is used if the policy allows that. The last fallback is the policy's default.
     fn commitment(&self, i: &Instance) -> Commitment {
         let measured =
             self.policy.unlimited == Unlimited::Measured && i.workload.kind == InstanceKind::Container;
@@ -341,8 +343,8 @@ impl<'a> Cluster<'a> {
         let (instance, m) = (self.instances[i], self.start[i]);
         let (member, drained) = (self.members[m], self.drained(m));
         let pin = instance.workload.settings.get(settings::PIN).map_or("", String::as_str);
-        // A move that stops the instance would delete it if it is ephemeral, and is forbidden if it allows only live
-        // migration.
+        // Stopping an ephemeral instance for a move would delete it. Stopping is also forbidden if the instance allows
+        // only live migration.
         let live = instance.migration == Migration::Live;
         let harmed =
             instance.running && !live && (instance.ephemeral || instance.evacuation == Evacuation::LiveOnly);
@@ -403,7 +405,8 @@ impl<'a> Cluster<'a> {
         }
     }
 
-    /// Returns all violations: misplaced instances, then overloads by member and resource, then groups.
+    /// Returns all violations in this order: misplaced instances, overloads (sorted by member and resource), and group
+    /// violations.
     pub fn violations(&self) -> Vec<Violation> {
         let mut all = Vec::new();
         for (i, place) in self.place.iter().enumerate() {
@@ -440,8 +443,8 @@ impl<'a> Cluster<'a> {
     }
 }
 
-/// Assigns a failure domain index to each member. The member's own domain comes first, then the first of the policy's
-/// `domain_groups` that it belongs to. A member with neither forms its own domain.
+/// Assigns a failure domain index to each member. A member's own domain setting takes precedence. Otherwise its domain
+/// is the first of the policy's `domain_groups` that it belongs to. A member with neither is in a domain by itself.
 fn domains(members: &[&Member], policy: &Policy) -> Vec<usize> {
     let mut number: HashMap<&str, usize> = HashMap::new();
     let mut next = 0..;

@@ -10,7 +10,8 @@ use std::collections::{BTreeMap, HashMap};
 
 /// The fair shares of all members.
 pub struct FairShares {
-    /// For each participating member: the mean utilisation of its balancing set, and its fair share of each resource.
+    /// For each member that takes part in balancing: the mean utilisation of its balancing set, and the member's fair
+    /// share of each resource. A balancing set is a set of members that can exchange load.
     shares: Vec<Option<(u128, Vec<Option<u128>>)>>,
 }
 
@@ -32,8 +33,8 @@ impl FairShares {
                 && member.roles.is_disjoint(&cluster.policy.avoid_roles)
         };
         let receiving: Vec<usize> = (0..count).filter(receives).collect();
-        // An instance with only one possible member counts as fixed load there. Otherwise, all its possible members
-        // join one balancing set.
+        // An instance that can run on only one member counts as fixed load on that member. If it can run on several
+        // members, they are all merged into one balancing set.
         let mut set_of: Vec<usize> = (0..count).collect();
         let mut held: Vec<Loads> = vec![vec![0; width]; count];
         let mut free: Vec<(usize, usize)> = Vec::new();
@@ -41,7 +42,8 @@ impl FairShares {
         let mut known = HashMap::new();
         let mut held_on = Vec::new();
         for (i, start) in cluster.start.iter().enumerate() {
-            // Instances with the same requirements have the same eligible members, so compute those once.
+            // Instances with the same requirements have the same eligible members, so compute each list of members only
+            // once.
             let w = &cluster.instances[i].workload;
             let pools: Vec<_> = w.disk_mib.keys().collect();
             let alike =
@@ -146,8 +148,9 @@ fn column(
     (u128::from(weight(cluster, r)) * (total * MILLION / capacity) / 100, share)
 }
 
-/// Computes the water-filling level: the lowest integer utilisation at which the members hold `total`, given that none
-/// can go below its fixed load. Each round drops the members whose fixed load is above the current level.
+/// Computes the water-filling level: the lowest integer utilisation at which the members together hold the load
+/// `total`. No member can hold less than its fixed load, so each round drops the members whose fixed load is above the
+/// current level.
 fn water_level(rows: &[(u128, u128)], total: u128) -> u128 {
     let mut under: Vec<(u128, u128)> = rows.to_vec();
     let mut rest = total;
@@ -168,8 +171,8 @@ fn water_level(rows: &[(u128, u128)], total: u128) -> u128 {
             if holds(0) {
                 return 0;
             }
-            // Rounding up may have crossed another member's fixed load, so step down to the lowest level that still
-            // holds the total.
+            // Rounding up may have raised the level past another member's fixed load. Step down to the lowest level at
+            // which the members still hold the total.
             return (0..=level).rev().take_while(|level| holds(*level)).last().unwrap_or(level);
         }
         rest -= out.iter().map(|(_, fixed)| fixed).sum::<u128>();

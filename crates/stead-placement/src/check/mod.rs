@@ -176,7 +176,7 @@ fn check_move(
 
 /// The moves checked so far, indexed for verifying the dependencies of later moves.
 struct MoveHistory {
-    /// The moves that left each member.
+    /// For each member, the moves that took an instance off it.
     left: Vec<Vec<usize>>,
     /// The latest move of each instance.
     last: HashMap<usize, usize>,
@@ -331,7 +331,8 @@ fn report(
     }
 }
 
-/// Splits a violation into its identity (with the amount zeroed) and its amount.
+/// Separates a violation from its amount. Returns the violation with its amount set to zero, which serves as a key, and
+/// the amount.
 fn measured(v: &Violation) -> (Violation, u64) {
     let mut what = v.clone();
     let amount = match &mut what {

@@ -38,8 +38,8 @@ pub fn amounts(p: &Problem<'_>, demand: &[u64]) -> String {
     if parts.is_empty() { "nothing".to_owned() } else { parts.join(" and ") }
 }
 
-/// Explains why no member has capacity for instance `i`, naming the scarcest resource and the member that has the most
-/// of it free. If `immovable` is set, only immovable instances count as load.
+/// Explains why no member has capacity for instance `i`. The text names the scarcest resource, and the member with the
+/// largest free amount of that resource. If `immovable` is set, only immovable instances count as load.
 pub fn no_capacity(state: &State<'_>, i: usize, immovable: bool) -> String {
     let p = state.p;
     let eligible: Vec<usize> = p.classes[p.class[i] as usize].eligible.iter().collect();
@@ -61,8 +61,8 @@ pub fn no_capacity(state: &State<'_>, i: usize, immovable: bool) -> String {
         + &ineligible_members(p, i)
 }
 
-/// Describes the resource that `members` lack and the member that has the most of it free. Returns `None` if any member
-/// has enough of every resource.
+/// Describes the resource that `members` lack, and names the member with the largest free amount of that resource.
+/// Returns `None` if any member has enough of every resource.
 pub fn shortage(
     p: &Problem<'_>,
     members: &[usize],
@@ -77,7 +77,7 @@ pub fn shortage(
     if without.len() < members.len() || members.is_empty() {
         return None;
     }
-    // Pick the resource that the most members lack. Ties go to the first resource.
+    // Pick the resource that is short on the largest number of members. Ties go to the first resource.
     let (r, _) = (0..p.width())
         .map(|r| (r, without.iter().filter(|m| demand[r] > 0 && free(**m, r) < demand[r]).count()))
         .max_by_key(|(r, n)| (*n, std::cmp::Reverse(*r)))?;

@@ -10,12 +10,13 @@ use crate::{
 
 /// Utilisation is expressed in parts per million of a member's capacity.
 pub const PPM: u128 = 1_000_000;
-/// How many of the largest instances the lower bound considers. Any number gives a valid bound, and more rarely improve
-/// it.
+/// How many of the largest instances the lower bound considers. The bound is valid for any number, and a higher number
+/// rarely improves it.
 const LARGEST: usize = 16;
 /// The pigeonhole bound considers up to this many instances per member.
 const MAX_PER_MEMBER: usize = 8;
-/// Maximum number of instance classes that the class bound considers.
+/// Maximum number of instance classes that `class_bound` considers. A class is a set of instances with identical
+/// requirements.
 const CLASSES: usize = 64;
 
 /// A set of members that can exchange load with each other, but not with any member outside the set.
@@ -36,18 +37,18 @@ pub struct FairShares {
     pub set_of: Vec<Option<u32>>,
     /// Each member's fair share of each resource, in parts per million.
     pub share_ppm: Vec<u64>,
-    /// The load per member and resource that ends up on that member under any plan.
+    /// The load that every possible plan leaves or puts on a member, per member and resource.
     fixed: Vec<u64>,
     /// The part of `fixed` that is already on the member and cannot be moved.
     pub immovable: Vec<u64>,
-    /// For each instance, the member that it ends up on under any plan, if there is only one possibility.
+    /// For each instance that can end up on only one member, that member.
     home: Vec<Option<u32>>,
     /// The weight of each resource, in percent.
     weight: Vec<u64>,
 }
 
 impl FairShares {
-    /// Computes the fair shares. They stay the same as a plan is applied.
+    /// Computes the fair shares. They do not change while the moves of a plan are applied.
     pub fn new(p: &Problem<'_>) -> Self {
         let (n, width) = (p.members.len(), p.width());
         let home: Vec<Option<u32>> = (0..p.instances.len()).map(|i| home(p, i)).collect();
@@ -137,8 +138,9 @@ impl FairShares {
         }
     }
 
-    /// Returns a member's weighted excess over its fair share when `used` is committed, in parts per million. This is
-    /// the maximum over all resources, and is never negative.
+    /// Returns how far a member's utilisation exceeds its fair share if the amounts in `used` are committed, in parts
+    /// per million. The excess of each resource is multiplied by that resource's weight, and the largest result is
+    /// returned. It is never negative.
     pub fn excess_ppm(&self, p: &Problem<'_>, m: usize, used: &[u64]) -> u64 {
         let width = p.width();
         (0..width)
@@ -150,8 +152,8 @@ impl FairShares {
             .unwrap_or(0)
     }
 
-    /// Returns a member's imbalance when `used` is committed. A member outside all balancing sets has the neutral value
-    /// [`PPM`].
+    /// Returns a member's imbalance if the amounts in `used` are committed. A member that is in no balancing set gets
+    /// [`PPM`], which means perfectly balanced.
     pub fn imbalance_ppm(&self, p: &Problem<'_>, m: usize, used: &[u64]) -> u64 {
         self.set_of[m].map_or(PPM as u64, |d| self.in_scale(d as usize, self.excess_ppm(p, m, used)))
     }
@@ -175,7 +177,7 @@ impl FairShares {
         }
     }
 
-    /// Returns a lower bound on the imbalance of every reachable placement.
+    /// Returns a lower bound on the imbalance. No sequence of moves can achieve a lower value.
     pub fn bound_ppm(&self, p: &Problem<'_>) -> u64 {
         let movable: Vec<usize> = (0..p.instances.len())
             .filter(|i| {
@@ -199,7 +201,8 @@ impl FairShares {
             .unwrap_or(PPM as u64)
     }
 
-    /// Computes the bound that follows from each large instance having to be on some member.
+    /// Computes a lower bound from the largest instances. Each must run somewhere, so it causes at least the excess
+    /// that it would cause on its most favourable member.
     fn large_instance_bound(&self, p: &Problem<'_>, inside: &[usize]) -> u64 {
         let width = p.width();
         let mut most = 0;
@@ -229,7 +232,8 @@ impl FairShares {
         most
     }
 
-    /// Computes the pigeonhole bound: with more instances than members, some instances must share a member.
+    /// Computes a lower bound from the pigeonhole principle: if there are more instances than members, some instances
+    /// must share a member.
     fn pigeonhole_bound(&self, p: &Problem<'_>, d: usize, inside: &[usize]) -> u64 {
         let (width, members) = (p.width(), &self.sets[d].members);
         let mut most = 0;
@@ -256,7 +260,8 @@ impl FairShares {
         most
     }
 
-    /// Computes the bound that follows from instances that are restricted to a subset of the members.
+    /// Computes a lower bound from the instances that can run on only some of the members. Those members must hold all
+    /// of that load.
     fn class_bound(&self, p: &Problem<'_>, inside: &[usize]) -> u64 {
         let width = p.width();
         let mut seen: Vec<usize> = inside.iter().map(|i| p.class[*i] as usize).collect();
@@ -287,7 +292,7 @@ impl FairShares {
                 if capacity == 0 {
                     continue;
                 }
-                // The highest excess is at least the mean. Subtract one because utilisation is rounded down.
+                // The highest excess is at least the mean excess. Subtract one because utilisation is rounded down.
                 let mean = ((total * PPM).saturating_sub(even) / capacity).saturating_sub(1);
                 most = most.max(self.over(r, u64::try_from(mean).unwrap_or(u64::MAX), 0));
             }
@@ -309,8 +314,8 @@ pub fn utilisation_ppm(used: u64, usable: u64) -> u64 {
     }
 }
 
-/// Returns the member that an instance ends up on under any plan: its current member if it cannot move, or its only
-/// target if it must leave.
+/// Returns the only member on which an instance can end up, if there is just one. That is the current member if the
+/// instance cannot move, or the only possible target if the instance must leave.
 fn home(p: &Problem<'_>, i: usize) -> Option<u32> {
     if p.fixed[i].is_some() {
         return Some(p.start[i]);
@@ -322,8 +327,8 @@ fn home(p: &Problem<'_>, i: usize) -> Option<u32> {
     }
 }
 
-/// Computes the water-filling level: the lowest utilisation, in parts per million, at which the `(capacity, fixed
-/// load)` pairs hold `total` with no member below its fixed load.
+/// Computes the water-filling level: the lowest utilisation, in parts per million, at which the members together hold
+/// the load `total`. Each member is given as `(capacity, fixed load)`, and cannot hold less than its fixed load.
 fn water_level_ppm(members: &[(u64, u64)], total: u128) -> u64 {
     let holds = |level: u64| {
         members
@@ -332,7 +337,7 @@ fn water_level_ppm(members: &[(u64, u64)], total: u128) -> u64 {
             .sum::<u128>()
             >= total * PPM
     };
-    // Double until the level holds the load, then bisect. This takes about 40 steps in total.
+    // Double the level until the members can hold the load, then bisect. This takes about 40 steps in total.
     let (mut low, mut high) = (0u64, 1u64);
     while !holds(high) {
         low = high;

@@ -1,5 +1,5 @@
-//! The indexed model of a cluster that planning and the placement of new instances share. It makes no placement
-//! decisions.
+//! The indexed model of a cluster, which is used both for planning moves and for placing new instances. The model makes
+//! no placement decisions.
 
 pub(crate) mod explain;
 pub(crate) mod fair_share;

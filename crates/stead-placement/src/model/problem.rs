@@ -17,8 +17,8 @@ use crate::{
 };
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
-/// The capacity value for a resource that is not tracked: on an offline member, in a shared pool, or in a pool that the
-/// member lacks. A missing pool makes the member ineligible instead of full.
+/// The capacity value that marks a resource as not tracked. It applies to all resources of an offline member, to shared
+/// pools, and to pools that the member lacks. A member that lacks a pool is treated as ineligible rather than as full.
 pub const UNTRACKED: u64 = u64::MAX;
 
 /// A bit set of member indices.
@@ -77,12 +77,13 @@ pub struct Group {
     pub instances: Vec<u32>,
 }
 
-/// Counts the instance pairs that violate a group's mode. In comparisons, failure domains take precedence over members.
+/// The numbers of instance pairs that are placed against their group's mode (spread or compact). When two values are
+/// compared, the `domain` count takes precedence over the `member` count.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default)]
 pub struct Pairs {
     /// Pairs that share a failure domain. Always 0 for a compact group.
     pub domain: u64,
-    /// Pairs that share a member or, for a compact group, pairs that do not.
+    /// Pairs that share a member or, for a compact group, pairs that are on different members.
     pub member: u64,
 }
 
@@ -103,8 +104,8 @@ impl Group {
     pub fn strictly_compact(&self) -> bool {
         self.strength == GroupStrength::Strict && self.mode == GroupMode::Compact
     }
-    /// Counts the violating pairs. `counts` yields the failure domain and the number of group instances for each
-    /// member.
+    /// Counts the instance pairs that are placed against the group's mode. For each member, `counts` yields its failure
+    /// domain and the number of the group's instances on it.
     pub fn violating_pairs(&self, counts: impl Iterator<Item = (u32, u64)>) -> Pairs {
         let pairs = |n: u64| n * n.saturating_sub(1) / 2;
         let (mut within, mut together) = (BTreeMap::<u32, u64>::new(), 0);
@@ -125,11 +126,11 @@ pub struct Problem<'a> {
     pub policy: &'a Policy,
     /// The members, sorted by name.
     pub members: Vec<&'a Member>,
-    /// Each member's failure domain index. A member without a known domain gets its own.
+    /// Each member's failure domain index. A member without a known domain gets an index of its own.
     pub domain: Vec<u32>,
     /// The instances, sorted by project and name.
     pub instances: Vec<&'a Instance>,
-    /// Memory, CPU, and every pool that is local to at least one member.
+    /// The tracked resources: memory, CPU, and every pool that is local to at least one member.
     pub resources: Vec<Resource>,
     /// The capacity per member and resource, including overcommit, or [`UNTRACKED`].
     pub usable: Vec<u64>,
@@ -356,11 +357,11 @@ impl<'a> Problem<'a> {
     }
 }
 
-/// Resolves a group setting to the lowest value that any instance sets, so spread overrides compact and strict
-/// overrides preferred.
+/// Resolves a group setting from the values that the group's instances set. The lowest value wins, so spread overrides
+/// compact and strict overrides preferred.
 ///
-/// Returns the value, an instance that sets it, and an instance that disagrees (the same instance if none does).
-/// Returns `None` if no instance sets a value.
+/// Returns the winning value, an instance that sets it, and an instance that sets a different value. If all instances
+/// agree, the same instance is returned twice. Returns `None` if no instance sets a value.
 fn resolve_group_setting<T: Ord + Copy>(
     settings_of: &[InstanceSettings],
     instances: &[u32],
@@ -372,8 +373,8 @@ fn resolve_group_setting<T: Ord + Copy>(
     Some((least, one, other))
 }
 
-/// The cost penalty for stopping an instance. The real cost of downtime is unknown. Rating it like a 64 GiB copy makes
-/// the planner prefer a move without downtime when the gain is equal.
+/// The cost penalty for stopping an instance. The real cost of downtime is unknown, so it is counted as a 64 GiB copy.
+/// Between two moves with equal gain, the planner therefore prefers the one without downtime.
 const STOP_MIB: u64 = 64 << 10;
 /// The cost penalty for a short interruption.
 const PAUSE_MIB: u64 = 1 << 10;

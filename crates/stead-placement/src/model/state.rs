@@ -12,8 +12,8 @@ use crate::{
 };
 use std::collections::BTreeSet;
 
-/// The change in violating pairs that a move causes, as `(failure domain, member)`. Negative values are improvements.
-/// It is ordered like [`Pairs`].
+/// How a move changes the number of instance pairs that violate their group's rule, as `(failure domain, member)`.
+/// Negative values are improvements. Values are compared in the same way as [`Pairs`].
 pub type PairsChange = (i64, i64);
 
 /// A move, as `(instance, source, target)` indices.
@@ -26,8 +26,8 @@ pub struct State<'p> {
     pub shares: &'p FairShares,
     /// Each instance's current member.
     pub at: Vec<u32>,
-    /// The instances on each member. They are kept sorted, so that decisions depend on the placement and not on how it
-    /// was reached.
+    /// The instances on each member. Each list is kept sorted, so that decisions depend only on the current placement
+    /// and not on the order of earlier moves.
     pub on: Vec<Vec<u32>>,
     /// The committed amount per member and resource.
     pub used: Vec<u64>,
@@ -45,12 +45,12 @@ pub struct State<'p> {
     pub journal: Vec<Step>,
     /// The number of instances that are not on their initial member.
     pub displaced: usize,
-    /// The remaining budget of attempts to free capacity by moving other instances.
+    /// How many more times the planner may try to free capacity by moving other instances.
     pub fuel: u32,
 }
 
-/// The per-round budget of attempts to free capacity. With 1,000 members it takes about a second if nothing fits
-/// anywhere.
+/// How many times per round the planner may try to free capacity. With 1,000 members, using up this budget takes about
+/// a second if no instance fits anywhere.
 const FUEL: u32 = 20_000;
 
 impl<'p> State<'p> {
@@ -109,7 +109,8 @@ impl<'p> State<'p> {
         &self.used[m * self.p.width()..][..self.p.width()]
     }
 
-    /// Returns the excess that member `m` would have after removing the demand `less` and adding `more`.
+    /// Returns the excess that member `m` would have if the demand `less` were removed from it and the demand `more`
+    /// added.
     pub fn excess_with(&self, m: usize, less: Option<&[u64]>, more: Option<&[u64]>) -> f64 {
         let width = self.p.width();
         let base = m * width;
@@ -127,7 +128,8 @@ impl<'p> State<'p> {
         most
     }
 
-    /// Returns, for each resource, the excess added per committed unit and the current excess.
+    /// Returns two values for each resource of member `m`: how much the excess grows per committed unit, and the
+    /// current excess.
     pub fn slopes(&self, m: u32) -> impl Iterator<Item = (f64, f64)> {
         let base = m as usize * self.p.width();
         (base..base + self.p.width())
@@ -151,7 +153,8 @@ impl<'p> State<'p> {
         }
     }
 
-    /// Returns true if `more` fits on member `m` after removing `less`. Resources with zero demand are not checked.
+    /// Returns true if the demand `more` fits on member `m` once the demand `less` has been removed. Resources with
+    /// zero demand are not checked.
     pub fn has_capacity(&self, m: usize, less: Option<&[u64]>, more: &[u64]) -> bool {
         let base = m * self.p.width();
         more.iter().enumerate().all(|(r, more)| {
@@ -179,14 +182,14 @@ impl<'p> State<'p> {
         &self.group_counts[g as usize]
     }
 
-    /// Counts the pairs that violate group `g`'s mode.
+    /// Counts the instance pairs in group `g` that are placed against its spread or compact mode.
     pub fn violating_pairs(&self, g: u32) -> Pairs {
         let counts =
             self.group_counts[g as usize].iter().map(|(m, n)| (self.p.domain[*m as usize], u64::from(*n)));
         self.p.groups[g as usize].violating_pairs(counts)
     }
 
-    /// Counts the violating pairs of all groups.
+    /// Counts the instance pairs, over all groups, that are placed against their group's mode.
     pub fn all_violating_pairs(&self) -> Pairs {
         (0..self.p.groups.len() as u32).map(|g| self.violating_pairs(g)).sum()
     }
@@ -196,7 +199,8 @@ impl<'p> State<'p> {
         self.p.group[i as usize].map(|g| (g, &self.p.groups[g as usize]))
     }
 
-    /// Returns the change in violating pairs if instance `i` moves to member `to`. Negative values are improvements.
+    /// Returns how moving instance `i` to member `to` would change the number of instance pairs that violate their
+    /// group's mode. Negative values are improvements.
     pub fn pairs_change(&self, i: u32, to: u32) -> PairsChange {
         let Some((g, group)) = self.group_of(i) else { return (0, 0) };
         let from = self.at[i as usize];

@@ -1,9 +1,9 @@
 //! Balances load by moving and swapping instances between the most and least loaded members, then removes unnecessary
 //! moves.
 //!
-//! A member's excess is its load above its fair share, as defined in [`crate::model::fair_share`]. The loop terminates
-//! because every step lowers the larger of two members' excesses, so the sorted list of excesses decreases
-//! lexicographically.
+//! A member's excess is its load above its fair share, as defined in [`crate::model::fair_share`]. Every step involves
+//! two members and lowers the larger of their excesses. The sorted list of all excesses therefore decreases
+//! lexicographically, which guarantees that the balancing loop terminates.
 
 use crate::{
     model::state::{State, sort_key},
@@ -15,18 +15,19 @@ use crate::{
 };
 use std::{cmp::Ordering, collections::BTreeSet};
 
-/// How many of a member's items are considered at a time.
+/// How many of a member's [`Item`]s are considered at a time.
 const WINDOW: usize = 64;
 /// How many of the least loaded members are tried first as move targets.
 const MOVE_TARGETS: usize = 12;
 /// How many of the least loaded members are tried first as swap partners.
 const SWAP_TARGETS: usize = 6;
-/// How many of the least loaded members take part in a multi-move search. [`MULTI_MOVE_STEPS`] limits that search.
+/// How many of the least loaded members take part in a search for a combination of moves. [`MULTI_MOVE_STEPS`] limits
+/// the length of that search.
 const MULTI_MOVE_MEMBERS: usize = 5;
 const MULTI_MOVE_STEPS: u32 = 200;
 /// The minimum gain of a step if the policy sets none. It is much larger than floating-point rounding error.
 const MIN_GAIN: f64 = 1e-6;
-/// How many of the other member's items are considered for a swap.
+/// How many items on the partner member are considered for a swap.
 const MAX_SWAP_ITEMS: usize = 256;
 
 /// A candidate move or swap.
@@ -44,7 +45,8 @@ struct Candidate {
 /// The items that may leave a member, and the reusable buffers for matching them.
 type MatchInput<'a> = (&'a Leaving<'a>, &'a mut Matcher);
 
-/// Balancing state. A member for which no step was found is skipped until its load changes.
+/// The state of the balancing phase. If no useful move or swap is found for a member, the member is skipped until its
+/// load changes.
 #[derive(Debug)]
 pub struct Balancer {
     goal: f64,
@@ -124,8 +126,8 @@ impl Balancer {
     }
 
     /// Tries to bring member `m` within the tolerance with a combination of moves, and returns true on success. The
-    /// search includes the members with the most spare capacity in `m`'s scarcest resource, and keeps them within the
-    /// tolerance too.
+    /// search involves the members that have the most spare capacity in the resource that is scarcest on `m`. Those
+    /// members must stay within the tolerance too.
     fn relieve_with_multi_move(&mut self, state: &mut State<'_>, d: usize, m: u32) -> bool {
         if self.max_displaced != usize::MAX {
             return false;
@@ -143,8 +145,8 @@ impl Balancer {
         let members: Vec<u32> = std::iter::once(m).chain(coldest[..count].iter().map(|(_, b)| *b)).collect();
         let before = state.excess[m as usize];
         let search = Search::new(state, &self.items, &members, |_| self.goal);
-        // Verify the gain. Limits are rounded to integer units, so a member can satisfy its limit while still being
-        // above the goal.
+        // Verify that the moves really help. The search rounds its limits to whole units, so a member can meet its
+        // limit and still be above the tolerance.
         let found = search.find_any(state, &self.items, MULTI_MOVE_STEPS)
             && state.excess[m as usize] <= before - MIN_GAIN;
         if found {
@@ -191,7 +193,7 @@ impl Balancer {
         }
     }
 
-    /// Tries all members, least loaded first, and returns the first step that helps.
+    /// Tries all other members as partners, least loaded first, and returns the first move or swap that relieves `m`.
     fn first_improvement(&mut self, state: &State<'_>, d: usize, m: u32) -> Option<Candidate> {
         let tried = self.tried[m as usize];
         let again = self.changed[m as usize] <= tried;
@@ -258,8 +260,8 @@ impl Balancer {
         });
     }
 
-    /// Searches for swaps between `m` and `to` and updates `best`. The incoming item only adds load to `m`, so the
-    /// outgoing move must help on its own.
+    /// Searches for swaps between members `m` and `to`, and updates `best`. The incoming item can only add load to `m`,
+    /// so an item is a candidate to leave only if removing it relieves `m` enough.
     fn swaps(
         &self,
         state: &State<'_>,
@@ -282,7 +284,7 @@ impl Balancer {
         });
     }
 
-    /// Returns true if a swap is allowed and there is capacity for at least one of its moves to go first.
+    /// Returns true if a swap is allowed and at least one of its two moves fits before the other has been made.
     fn can_swap(&self, state: &State<'_>, m: u32, item: Item, to: u32, other: Item) -> bool {
         let p = state.p;
         let (out, back) = (self.items.demand(p, item), self.items.demand(p, other));
@@ -329,8 +331,8 @@ impl Balancer {
         }
     }
 
-    /// Returns the highest resulting excess for which a step is worthwhile. The step must either achieve the policy's
-    /// minimum gain or bring the member within the tolerance.
+    /// Returns the highest excess that a step may leave on member `m` and still be worthwhile. The step must either
+    /// achieve the policy's minimum gain or bring the member within the tolerance.
     fn threshold(&self, state: &State<'_>, m: u32) -> f64 {
         let now = state.excess[m as usize];
         (now - self.least_gain).max(self.goal.min(now - MIN_GAIN))
@@ -360,8 +362,8 @@ impl Balancer {
         best.as_ref().is_none_or(|b| self.order(found, b) == Ordering::Less)
     }
 
-    /// Orders candidates from best to worst. Within the goal, lower cost wins; otherwise lower excess wins. Ties are
-    /// broken by index.
+    /// Orders candidates from best to worst. Candidates that bring both members within the tolerance come first,
+    /// ordered by cost. The rest are ordered by the resulting excess. Ties are broken by index.
     fn order(&self, a: &Candidate, b: &Candidate) -> Ordering {
         let within = |c: &Candidate| c.over <= self.goal;
         // Compare rounded values so that floating-point error does not affect the order.
@@ -375,9 +377,9 @@ impl Balancer {
         }
     }
 
-    /// Removes unnecessary moves by returning instances to their initial members and by merging a move into a member
-    /// with a move out of it. A change is kept only if both members end up within the tolerance or the more loaded one
-    /// improves.
+    /// Removes unnecessary moves in two ways. It returns instances to their initial members, and it replaces a move
+    /// onto a member and a move off that member with a single move. A change is kept only if both affected members end
+    /// up within the tolerance, or the higher of their excesses decreases.
     pub fn prune(&mut self, state: &mut State<'_>) {
         let mark = state.journal.len();
         self.revert_moves(state);
@@ -411,8 +413,8 @@ impl Balancer {
             if at == home || p.fixed[j as usize].is_some() || !p.is_eligible(j as usize, home as usize) {
                 continue;
             }
-            // `j` moved from `home` to `at`. If some `i` moved onto `home`, send `i` to `at` instead and leave `j`
-            // where it was.
+            // Instance `j` moved from `home` to `at`. If another instance `i` moved onto `home`, send `i` to `at`
+            // instead and return `j` to `home`.
             let substitute = came[home as usize]
                 .iter()
                 .copied()
@@ -441,7 +443,8 @@ impl Balancer {
         self.no_worse(state, (home, at), after)
     }
 
-    /// Returns true if the excesses in `after` are within the tolerance, or if the larger one is lower than it is now.
+    /// Returns true if both excesses in `after` are within the tolerance, or if the larger of them is below the larger
+    /// of the two members' current excesses.
     fn no_worse(&self, state: &State<'_>, members: (u32, u32), after: (f64, f64)) -> bool {
         let clip = |over: f64| over.max(self.goal);
         let now = clip(state.excess[members.0 as usize]).max(clip(state.excess[members.1 as usize]));

@@ -1,9 +1,9 @@
 //! A branch-and-bound search for a combination of moves that brings a small set of members within given limits. It
 //! finds solutions that single moves and swaps miss.
 //!
-//! Each step branches on the member that is furthest over its limit, trying each item that could leave it and each
-//! target for that item. An item that has been tried is fixed in the later branches, so no placement is visited twice.
-//! The search uses its own compact tables. The caller supplies the limits and a step budget.
+//! Each step picks the member that is furthest over its limit, and tries each item that could leave that member with
+//! each target for the item. Once an item has been tried, later branches keep it in place, so no placement is visited
+//! twice. The search uses its own compact tables. The caller supplies the limits and the maximum number of steps.
 
 use crate::{
     model::state::{State, sort_key},
@@ -23,12 +23,12 @@ struct Unit {
     /// A bit mask of the members that the item may move to.
     allowed: u64,
     home: Option<usize>,
-    /// The cost of moving the item off its initial member. It is at least 1, so that fewer moves win even if they copy
-    /// no data.
+    /// The cost of moving the item off its initial member. The cost is at least 1, so that a solution with fewer moves
+    /// wins even if the moves copy no data.
     price: u64,
     /// Units with the same key, cost and demand are interchangeable. `None` if the unit is unique.
     symmetry_key: Option<(u32, u32)>,
-    /// True if the current branch has already moved or fixed this unit.
+    /// True if the current branch has already moved this item or decided to keep it in place.
     decided: bool,
 }
 
@@ -55,8 +55,8 @@ pub struct Search {
 }
 
 impl Search {
-    /// Prepares a search over `members`, where `limit` gives each member's maximum excess. At most one instance per
-    /// spread group is movable, so the result cannot make a group worse.
+    /// Prepares a search over `members`, where `limit` gives each member's maximum excess. The search may move at most
+    /// one instance of each spread group, so the result cannot make a group less well spread.
     pub fn new(state: &State<'_>, items: &Items, members: &[u32], limit: impl Fn(u32) -> f64) -> Self {
         let (p, width) = (state.p, state.p.width());
         let mut search = Self {
@@ -119,8 +119,8 @@ impl Search {
         search
     }
 
-    /// Searches for a cheaper set of moves than the current one, and applies it if found within `steps` steps. The
-    /// search starts with the moved items back on their initial members. Returns true on success.
+    /// Searches for a set of moves that is cheaper than the moves made so far, starting with the moved items back on
+    /// their initial members. If it finds such a set within `steps` steps, it applies the set and returns true.
     pub fn find_cheaper(mut self, state: &mut State<'_>, items: &Items, steps: u32) -> bool {
         for u in 0..self.units.len() {
             if let Some(home) = self.units[u].home.filter(|home| self.units[u].allowed >> home & 1 == 1) {
@@ -133,8 +133,8 @@ impl Search {
         self.cost_bound > 0 && self.run(state, items, steps, false)
     }
 
-    /// Applies the first solution found within `steps` steps, in an order in which each move fits. Returns true on
-    /// success.
+    /// Searches for up to `steps` steps and applies the first solution found. The moves are ordered so that each one
+    /// fits on its target. Returns true on success.
     pub fn find_any(mut self, state: &mut State<'_>, items: &Items, steps: u32) -> bool {
         self.cost_bound = u64::MAX;
         self.run(state, items, steps, true)
@@ -197,7 +197,8 @@ impl Search {
         }
         let demand_of = |u: usize| self.demand[u * self.width + r];
         let free = self.on[m].iter().copied().filter(|u| !self.units[*u].decided && demand_of(*u) > 0);
-        // Try the smallest units that remove the excess on their own first, then the others from largest to smallest.
+        // First try the items that are large enough to remove the excess on their own, smallest first. Then try the
+        // remaining items, largest first.
         let mut leaving: Vec<(bool, u64, u64, usize)> = free
             .map(|u| match demand_of(u) {
                 enough if enough >= excess => (false, enough, self.price(u), u),
@@ -233,14 +234,14 @@ impl Search {
         decided.into_iter().for_each(|u| self.units[u].decided = false);
     }
 
-    /// Returns the cost of moving a unit off its current member. It is 0 if the unit has already left its initial
-    /// member.
+    /// Returns the cost of moving item `u` off its current member. The cost is 0 if the item has already left its
+    /// initial member.
     fn price(&self, u: usize) -> u64 {
         let unit = &self.units[u];
         if unit.home == Some(self.at[u]) { unit.price } else { 0 }
     }
 
-    /// Returns true if moving either unit leads to equivalent placements.
+    /// Returns true if moving item `a` and moving item `b` lead to equivalent placements.
     fn interchangeable(&self, a: usize, b: usize) -> bool {
         let (x, y) = (&self.units[a], &self.units[b]);
         let demand = |u: usize| &self.demand[u * self.width..][..self.width];
@@ -302,7 +303,8 @@ impl Search {
         Some(all)
     }
 
-    /// Returns the best targets for a unit. Members that would stay within their limits come first, least loaded first.
+    /// Returns the best target members for item `u`. Members that would stay within their limits come first, ordered
+    /// from least to most loaded.
     fn targets(&self, u: usize) -> Vec<usize> {
         let demand = &self.demand[u * self.width..][..self.width];
         let may = self.units[u].allowed & !self.closed;

@@ -9,7 +9,7 @@ use crate::{
 };
 use std::collections::{HashMap, HashSet, VecDeque};
 
-/// Maximum number of placements to search, which takes about half a second.
+/// Maximum number of placements to search. Searching this many takes about half a second.
 const MAX_PLACEMENTS: usize = 100_000;
 /// A placement is encoded in a `u64` with four bits per instance, which limits both instances and members to 16.
 const MAX_INSTANCES: usize = 16;
@@ -25,10 +25,11 @@ pub struct ExhaustiveResult {
     pub repairable: HashSet<ViolationId>,
 }
 
-/// Visits every reachable placement in breadth-first order. Returns `None` if there could be too many.
+/// Visits every reachable placement in breadth-first order. Returns `None` if the estimated number of placements is too
+/// large.
 ///
-/// The size estimate ignores where instances currently are, so that replanning after a plan cannot find a repair that
-/// the first plan skipped.
+/// The estimate does not depend on where the instances currently are. Otherwise the search could be skipped for one
+/// plan but run for the next, and find a repair that the first plan missed.
 pub fn search(state: &mut State<'_>) -> Option<ExhaustiveResult> {
     let p = state.p;
     let movable: Vec<u32> =
@@ -55,8 +56,8 @@ pub fn search(state: &mut State<'_>) -> Option<ExhaustiveResult> {
         arrange(state, &movable, now);
         let left = find_violations(state);
         repairable.extend(begin.iter().filter(|v| !left.contains(v)).cloned());
-        // The first placement found with a given severity needs the fewest moves. It must not add or worsen a
-        // violation.
+        // In breadth-first order, the first placement found with a given severity is the one that needs the fewest
+        // moves. A placement is accepted only if it neither adds nor worsens a violation.
         let no_worse = |v: &ViolationId| before.get(v).is_some_and(|amount| v.amount(state) <= *amount);
         if left.iter().all(no_worse) && severity(state, &left) < best.0 {
             best = (severity(state, &left), now, left);

@@ -14,7 +14,8 @@ use crate::{
 /// How many of the least loaded members to try before scanning all members.
 const NEAREST: usize = 12;
 
-/// An instance index, or a group index offset by the number of instances.
+/// Identifies an item. For a single instance, this is the instance index. For a group, it is the group index plus the
+/// number of instances.
 pub type Item = u32;
 
 /// Records which groups move as a unit, and their total demand.
@@ -106,7 +107,8 @@ impl Items {
         self.is_allowed(state, item, to) && state.has_capacity(to as usize, None, self.demand(state.p, item))
     }
 
-    /// Returns the change in violating pairs that a move would cause. It is zero for a group that moves as a unit.
+    /// Returns how a move would change the number of instance pairs that violate their group's mode. The change is zero
+    /// if the item is a whole group.
     pub fn pairs_change(&self, state: &State<'_>, item: Item, to: u32) -> PairsChange {
         match self.parts(state.p, item) {
             Parts::One(i) => state.pairs_change(i, to),
@@ -140,8 +142,8 @@ impl Items {
         }
     }
 
-    /// Returns the best target for an item other than `not`, ranked by group preference and then by load. Never splits
-    /// a strictly compact group.
+    /// Returns the best target member for an item, excluding the member `not`. Members are ranked by group preference
+    /// and then by load. The result never splits a strictly compact group.
     pub fn best_target(&self, state: &State<'_>, item: Item, not: Option<u32>) -> Option<u32> {
         let p = state.p;
         let first = self.parts(p, item).first()?;

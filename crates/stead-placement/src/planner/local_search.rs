@@ -1,7 +1,8 @@
-//! Improves a placement with multi-move local search. It lowers peaks that single moves and swaps cannot, and finds
-//! cheaper ways to reach an equally good result.
+//! Improves a placement by searching for combinations of moves. The search can lower the highest excess where single
+//! moves and swaps cannot, and finds cheaper ways to reach an equally good result.
 //!
-//! This module chooses the neighbourhoods and step budgets. The search itself is in [`super::branch_and_bound`].
+//! This module chooses the neighbourhoods (small sets of members that are searched together) and the step budgets. The
+//! search itself is in [`super::branch_and_bound`].
 
 use crate::{
     model::state::State,
@@ -12,10 +13,10 @@ use crate::{
     },
 };
 
-/// The step budget for searching an entire balancing set, to be divided by its member count. This takes a few tens of
-/// milliseconds.
+/// The step budget for searching an entire balancing set. It is divided by the number of members in the set. Such a
+/// search takes a few tens of milliseconds.
 const FULL_SEARCH_BUDGET: u32 = 200_000;
-/// The step budget for searching one neighbourhood, in a small and in a large balancing set.
+/// The step budgets for searching one neighbourhood: the first for a small balancing set, the second for a large one.
 const NEIGHBOURHOOD_STEPS: [u32; 2] = [1_000, 100];
 /// The number of members in a neighbourhood.
 const NEIGHBOURHOOD_SIZE: usize = 4;
@@ -23,7 +24,7 @@ const NEIGHBOURHOOD_SIZE: usize = 4;
 const MAX_MEMBERS_FOR_TRIPLES: usize = 12;
 /// Maximum number of neighbourhood searches per balancing set.
 const MAX_NEIGHBOURHOODS: usize = 2_000;
-/// The number of bisection steps between the current peak and the goal.
+/// How many times the search bisects the range between the current highest excess and the tolerance.
 const PEAK_BISECTIONS: usize = 6;
 
 /// Lowers the highest excess in each balancing set that is small enough to search in full.
@@ -83,8 +84,8 @@ pub fn reduce_cost(state: &mut State<'_>) {
     }
 }
 
-/// Returns the maximum excess for each member. This is the peak of its balancing set, capped at the larger of the
-/// acceptable excess and the member's current excess.
+/// Returns the excess that each member must stay within. A member may rise to the acceptable excess, or keep its
+/// current excess if that is higher. It may never exceed the highest excess in its balancing set.
 fn limits(state: &State<'_>) -> Vec<f64> {
     let policy = state.p.policy;
     let goal = f64::from(policy.tolerance_percent) / 100.0;
@@ -101,8 +102,8 @@ fn limits(state: &State<'_>) -> Vec<f64> {
     state.shares.set_of.iter().enumerate().map(of).collect()
 }
 
-/// Returns the neighbourhoods to search. Each has one member that instances left, plus the members that received most
-/// of them.
+/// Returns the neighbourhoods to search. Each consists of a member that instances were moved off, and the members that
+/// received most of those instances.
 fn neighbourhoods(state: &State<'_>, items: &Items, members: &[u32]) -> Vec<Vec<u32>> {
     let mut went: std::collections::BTreeMap<u32, Vec<u32>> = std::collections::BTreeMap::new();
     for (item, home) in members.iter().flat_map(|m| displaced(state, items, *m)) {

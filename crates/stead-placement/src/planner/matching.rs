@@ -23,7 +23,8 @@ fn lanes(values: impl IntoIterator<Item = f64>, rest: f64, to: &mut Vec<Lanes>) 
     }
 }
 
-/// A member's excess as a linear function of each resource: the slope per committed unit, and the current value.
+/// Models a member's excess as a linear function of the amount committed. For each resource, it holds the increase per
+/// committed unit and the current excess.
 #[derive(Debug, Default)]
 struct Slopes {
     slope: Vec<Lanes>,
@@ -50,7 +51,8 @@ impl Slopes {
         most.into_iter().fold(f64::NEG_INFINITY, f64::max)
     }
 
-    /// Returns the excess after a swap. With `sign` -1, `out` leaves and `back` arrives; with +1, the reverse.
+    /// Returns the excess after a swap. If `sign` is -1, the demand `out` leaves the member and `back` arrives. If it
+    /// is +1, `out` arrives and `back` leaves.
     fn excess_after(&self, sign: f64, out: &[Lanes], back: &[Lanes]) -> f64 {
         let mut most = f64::NEG_INFINITY;
         for (c, (out, back)) in out.iter().zip(back).enumerate() {
@@ -147,7 +149,7 @@ pub struct Leaving<'a> {
 }
 
 impl<'a> Leaving<'a> {
-    /// Selects from the first `limit` items of member `m`.
+    /// Selects the qualifying items among the first `limit` items of member `m`.
     pub fn new(state: &State<'_>, m: u32, table: &'a ItemTable, limit: usize, threshold: f64) -> Self {
         let mut here = Slopes::default();
         here.set(state, m);
@@ -166,19 +168,19 @@ impl<'a> Leaving<'a> {
     }
 }
 
-/// Finds moves and swaps that keep both members' excess within the threshold. It is reused across searches, because
-/// allocating its buffers costs more than a search does.
+/// Finds moves and swaps that keep both members' excesses within the threshold. One matcher is reused across searches,
+/// because allocating its buffers costs more than a search does.
 #[derive(Debug, Default)]
 pub struct Matcher {
     there: Slopes,
-    /// `least` and `most` bound the incoming demand minus the outgoing demand.
+    /// `least` and `most` are the lower and upper bounds on the incoming demand minus the outgoing demand.
     least: Vec<Lanes>,
     most: Vec<Lanes>,
 }
 
 impl Matcher {
-    /// Calls `found` for each item that fits on member `to` without a swap, passing the larger of the two resulting
-    /// excesses.
+    /// Calls `found` for each item that fits on member `to` without a swap. The callback also receives the larger of
+    /// the two members' excesses after the move.
     pub fn singles(
         &mut self,
         state: &State<'_>,
@@ -198,8 +200,9 @@ impl Matcher {
         }
     }
 
-    /// Calls `found` for each swap that fits, passing the outgoing item, the incoming item and the larger of the two
-    /// resulting excesses. If `found` returns false, the remaining swaps for that outgoing item are skipped.
+    /// Calls `found` for each swap that fits. The callback receives the outgoing item, the incoming item, and the
+    /// larger of the two members' excesses after the swap. If it returns false, the remaining swaps for that outgoing
+    /// item are skipped.
     pub fn pairs(
         &mut self,
         state: &State<'_>,
@@ -250,7 +253,7 @@ impl Matcher {
         }
     }
 
-    /// Returns true if no incoming demand between `least` and `most` can be swapped for `out`.
+    /// Returns true if the outgoing demand `out` cannot be swapped for any incoming demand between `least` and `most`.
     fn outside(&self, out: &[Lanes], most: &[Lanes], least: &[Lanes]) -> bool {
         let mut outside = false;
         for (c, out) in out.iter().enumerate() {

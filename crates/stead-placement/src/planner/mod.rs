@@ -1,8 +1,8 @@
 //! Computes a plan from a snapshot and a policy.
 //!
 //! This module runs the phases in order: repair violations, apply group preferences, balance, and reduce the cost of
-//! moves. It repeats them until nothing improves, which guarantees that planning again after a plan is applied yields
-//! no moves. Each phase is implemented in a submodule.
+//! moves. It repeats them until nothing improves. This guarantees that, once a plan has been applied, a second plan is
+//! empty. Each phase is implemented in a submodule.
 
 mod balance;
 mod branch_and_bound;
@@ -33,11 +33,12 @@ use crate::{
 };
 use std::collections::BTreeSet;
 
-/// Maximum number of rounds through all phases. Each round starts from the previous result, and the second one usually
-/// changes nothing.
+/// Maximum number of rounds through all phases. Each round starts from the previous round's result. The second round
+/// usually changes nothing.
 const MAX_ROUNDS: usize = 32;
 
-/// When a plan is truncated to `max_moves`, each of the last this many moves is considered as the end of the plan.
+/// How many possible end points are compared when a plan is truncated to `max_moves`. They are the last moves within
+/// that limit.
 const TRUNCATION_CANDIDATES: usize = 64;
 
 /// Computes the moves that repair violations and balance the cluster.
@@ -68,7 +69,8 @@ impl<'p> Planner<'p> {
         self.initial_violations = find_violations(&State::new(p, self.shares, &p.start));
         let (mut at, mut steps) = (p.start.clone(), Vec::new());
         for round in 0..MAX_ROUNDS {
-            // Plan as if from scratch, because a moved instance may not be movable from its new member.
+            // Treat the current placement as the initial one, because an instance that was moved may not be movable
+            // from its new member.
             let here = p.with_initial_placement(&at);
             let Some(more) = run_round(&here, self.shares, (round == 0).then_some(&mut self.exact)) else {
                 break;
@@ -95,8 +97,8 @@ impl<'p> Planner<'p> {
         let mut state = State::new(p, self.shares, &at);
         let score = Score::new(&state);
         local_search::reduce_cost(&mut state);
-        // If no direct order exists, fall back to the order in which the planner found the moves, which is always
-        // valid.
+        // If the instances cannot be moved directly to their final members in any order, use the moves in the order in
+        // which the planner found them. That order is always valid.
         let steps =
             schedule::schedule(&mut begin(), &at).unwrap_or_else(|| schedule::shorten(&mut begin(), steps));
         let after = Score::new(&state);
@@ -110,7 +112,8 @@ impl<'p> Planner<'p> {
         (at, steps)
     }
 
-    /// Truncates the plan to the best prefix of at most `max` moves, preferring the shorter of equally good prefixes.
+    /// Truncates the plan to its best prefix of at most `max` moves. If two prefixes are equally good, the shorter one
+    /// wins.
     fn truncate(&self, steps: &mut Vec<Step>, max: usize) {
         if steps.len() <= max {
             return;
@@ -132,7 +135,7 @@ impl<'p> Planner<'p> {
     }
 
     /// Returns true if no violation is new or larger than in the initial placement. A strictly compact group may be
-    /// split during a plan, but not at its end.
+    /// split temporarily between moves, but must not be left split when the plan ends.
     fn is_no_worse(&self, state: &State<'_>) -> bool {
         let begin = State::new(self.p, self.shares, &self.p.start);
         find_violations(state)
@@ -266,8 +269,8 @@ impl<'p> Planner<'p> {
 
 /// Runs all phases once. Returns the moves to a better placement, or `None` if none was found.
 ///
-/// If `exact` is given and the heuristics leave violations in a small cluster, the exhaustive search also runs and its
-/// result is stored there.
+/// If `exact` is given and the heuristics leave violations in a small cluster, the exhaustive search also runs. Its
+/// result is stored in `exact`.
 fn run_round(
     p: &Problem<'_>,
     shares: &FairShares,

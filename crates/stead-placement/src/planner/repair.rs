@@ -15,7 +15,7 @@ use std::cmp::Reverse;
 const DEPTH: u32 = 3;
 /// How many members or instances are tried at each recursion level.
 const WIDTH: usize = 8;
-/// Maximum number of passes over the violations. Repairing one can free capacity for another.
+/// Maximum number of passes over the violations. Several passes help because one repair can free capacity for another.
 const PASSES: usize = 4;
 
 /// Repairs as many violations as the heuristics can.
@@ -55,8 +55,8 @@ fn misplaced(state: &mut State<'_>) {
     }
 }
 
-/// Returns an instance's demand relative to the largest member, in parts per million. Large instances are the hardest
-/// to fit, so they are placed first.
+/// Returns an instance's demand relative to the capacity of the largest member, in parts per million. Large instances
+/// are the hardest to fit, so they are placed first.
 fn size(state: &State<'_>, i: u32) -> u64 {
     let p = state.p;
     let demand = p.demand_of(i as usize);
@@ -69,7 +69,7 @@ fn size(state: &State<'_>, i: u32) -> u64 {
         .unwrap_or(0)
 }
 
-/// Moves an item to any member except `not`, freeing capacity there if necessary. Returns true on success.
+/// Moves an item to any member except `not`, freeing capacity on the target if necessary. Returns true on success.
 fn relocate(state: &mut State<'_>, items: &Items, item: Item, not: Option<u32>, depth: u32) -> bool {
     if let Some(to) = items.best_target(state, item, not) {
         items.move_to(state, item, to);
@@ -101,7 +101,7 @@ fn relocate(state: &mut State<'_>, items: &Items, item: Item, not: Option<u32>, 
     false
 }
 
-/// Returns true if the item would fit on member `to` after all movable instances were moved off it.
+/// Returns true if the item would fit on member `to` once all movable instances had been moved off that member.
 fn could_fit(state: &State<'_>, items: &Items, item: Item, to: u32) -> bool {
     let p = state.p;
     let is_eligible = match items.parts(p, item) {
@@ -140,8 +140,8 @@ fn free_capacity(state: &mut State<'_>, items: &Items, item: Item, to: u32, dept
         if items.can_move(state, item, to) {
             return true;
         }
-        // First move the instances that conflict with the item's group rules. If there are none, move the item that
-        // reduces the shortfall most, preferring the cheapest.
+        // First move the instances that conflict with the group rules of `item`. If there are none, move whichever
+        // other item reduces the shortfall most. Ties go to the cheapest move.
         let demand = items.demand(p, item);
         let now = shortfall(state, to, demand);
         let mut others: Vec<(u64, u64, Item)> =
@@ -220,7 +220,7 @@ fn overloads(state: &mut State<'_>) {
             }
             let at = m as usize * p.width() + r;
             let excess = state.used[at] - p.usable[at];
-            // Prefer the smallest item that removes the overload on its own, otherwise the largest item.
+            // Prefer the smallest item that removes the overload on its own. If no item does, prefer the largest.
             let enough = leaving.1.partition_point(|o| demand_of(o) < excess);
             let order: Vec<usize> =
                 (enough..leaving.1.len()).take(WIDTH).chain((0..enough).rev().take(2 * WIDTH)).collect();
@@ -377,7 +377,8 @@ pub fn apply_preferences(state: &mut State<'_>) {
     }
 }
 
-/// Swaps instance `i` with a smaller item on a member that suits its group better but is too full.
+/// Moves instance `i` to a member that suits its group better but is too full. To make room, an item from that member
+/// moves in the opposite direction.
 fn swap(state: &mut State<'_>, items: &Items, i: u32) {
     let (p, from) = (state.p, state.at[i as usize]);
     let out = p.demand_of(i as usize);
@@ -408,7 +409,8 @@ fn swap(state: &mut State<'_>, items: &Items, i: u32) {
     }
 }
 
-/// Moves a group to one member, but only if that reduces the total number of violating pairs.
+/// Moves a group to one member, but only if that reduces the total number of instance pairs that violate their group's
+/// mode.
 fn gather_if_better(state: &mut State<'_>, g: u32) -> bool {
     let (mark, before) = (state.journal.len(), state.all_violating_pairs());
     if gather(state, g) && state.all_violating_pairs() < before {

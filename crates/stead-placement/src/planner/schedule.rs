@@ -1,4 +1,4 @@
-//! Orders the moves to a goal placement so that each one is valid once the earlier ones have finished.
+//! Orders the moves that lead to a goal placement, so that each move is valid once the earlier moves have finished.
 //!
 //! If two members are too full to swap instances directly, one instance takes a detour through a third member. This
 //! module also shortens an existing sequence of moves and computes the dependencies between moves.
@@ -9,8 +9,8 @@ use crate::{
 };
 use std::collections::BinaryHeap;
 
-/// A move's priority. Misplaced instances go first, then instances on overloaded members, then those on the most loaded
-/// members. Ties go to the lowest index.
+/// A move's priority. Misplaced instances go first, then instances on overloaded members, then instances on the most
+/// loaded members. Ties go to the lowest index.
 type Priority = (bool, bool, i64, std::cmp::Reverse<u32>);
 
 /// Returns a valid sequence of moves from the initial placement in `state` to `goal`, or `None` if none was found.
@@ -55,8 +55,8 @@ pub fn schedule(state: &mut State<'_>, goal: &[u32]) -> Option<Vec<Step>> {
     Some(std::mem::take(&mut state.journal))
 }
 
-/// Breaks a deadlock. Returns the cheapest waiting instance that blocks another one, and a third member that can hold
-/// it temporarily.
+/// Breaks a deadlock between moves. Of the waiting instances that block another instance, returns the one that is
+/// cheapest to move, together with a third member that can hold it temporarily.
 fn detour(state: &State<'_>, goal: &[u32], waiting: impl Iterator<Item = u32>) -> Option<(u32, u32)> {
     let p = state.p;
     let mut cheapest: Vec<u32> = waiting.collect();
@@ -77,11 +77,11 @@ fn detour(state: &State<'_>, goal: &[u32], waiting: impl Iterator<Item = u32>) -
     })
 }
 
-/// Maximum number of moves to simulate while shortening a plan, which takes a few tens of milliseconds.
+/// Maximum number of moves to simulate while shortening a plan. Simulating this many takes a few tens of milliseconds.
 const MAX_SIMULATED_MOVES: usize = 300_000;
 
-/// Shortens a sequence of moves by sending an instance that moves several times directly to its final member, where
-/// possible. `state` must hold the initial placement and is left unchanged.
+/// Shortens a sequence of moves. Where possible, an instance that moves several times is sent directly to its final
+/// member instead. `state` must hold the initial placement and is left unchanged.
 pub fn shorten(state: &mut State<'_>, mut steps: Vec<Step>) -> Vec<Step> {
     let mut tried = 0;
     loop {
@@ -101,7 +101,8 @@ pub fn shorten(state: &mut State<'_>, mut steps: Vec<Step>) -> Vec<Step> {
     }
 }
 
-/// Merges all moves of instance `i` into one, placed at its last move if `late` is set and at its first otherwise.
+/// Merges all moves of instance `i` into a single move. The merged move takes the position of the instance's last move
+/// if `late` is set, and of its first move otherwise.
 fn merge_moves(steps: &[Step], i: u32, late: bool) -> Vec<Step> {
     let of_it = || steps.iter().enumerate().filter(|(_, (j, ..))| *j == i);
     let (Some((first, (_, from, _))), Some((last, (_, _, to)))) = (of_it().next(), of_it().next_back())
@@ -129,8 +130,8 @@ fn is_possible(state: &mut State<'_>, steps: &[Step]) -> bool {
     possible
 }
 
-/// Returns the earlier moves that each move must wait for: the moves off its target member, which free capacity there,
-/// and the previous move of the same instance.
+/// Returns, for each move, the earlier moves that it must wait for. These are the moves that free capacity on its
+/// target member, and the previous move of the same instance.
 pub fn dependencies(steps: &[Step]) -> Vec<Vec<usize>> {
     let mut out_of: std::collections::HashMap<u32, Vec<usize>> = std::collections::HashMap::new();
     let mut last: std::collections::HashMap<u32, usize> = std::collections::HashMap::new();

@@ -8,8 +8,8 @@ use crate::{
     planner::violations::find_violations,
 };
 
-/// If the peak excess cannot be lowered, members with an excess up to this value are left alone. Relieving them would
-/// not be worth the cost of a move.
+/// If the highest excess cannot be lowered, members with an excess up to this value are left alone. Reducing their load
+/// would not be worth the cost of a move.
 pub const ACCEPTABLE_EXCESS: f64 = 0.5;
 
 /// Excesses are compared at a resolution of 0.0001, so smaller differences never cause a move.
@@ -18,10 +18,10 @@ const RESOLUTION: i64 = 100_000;
 /// The quality of a placement. Lower values are better.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Score {
-    /// The number of violations, their total amount, and the number of pairs that violate group modes.
+    /// The number of violations, their total amount, and the number of instance pairs that violate their group's mode.
     rules: (usize, u64, Pairs),
-    /// Two descending lists: the peak excess of each balancing set (raised to at least the tolerance), and all excesses
-    /// above the acceptable level.
+    /// Two lists, each in descending order. The first has the highest excess of each balancing set, or the tolerance if
+    /// that is higher. The second has every member's excess that is above the acceptable level.
     balance: (Vec<i64>, Vec<i64>),
     /// The imbalance that the plan reports.
     imbalance_ppm: u64,
@@ -54,7 +54,8 @@ impl Score {
         }
     }
 
-    /// Returns true if this placement is strictly better than `than` and is a valid successor to it.
+    /// Returns true if this placement is strictly better than `than`, and [`Self::may_follow`] allows a plan from
+    /// `than` to end here.
     pub fn is_better(&self, than: &Self) -> bool {
         (&self.rules, &self.balance) < (&than.rules, &than.balance) && self.may_follow(than)
     }
@@ -64,8 +65,8 @@ impl Score {
         (&self.rules, &self.balance) <= (&other.rules, &other.balance)
     }
 
-    /// Returns true if a plan that starts at `begin` may end here. Unless violations or groups change, the imbalance
-    /// must not increase at all.
+    /// Returns true if a plan that starts at `begin` may end at this placement. A plan may increase the imbalance only
+    /// if it also changes the violations or how well groups are placed.
     pub fn may_follow(&self, begin: &Self) -> bool {
         self.rules != begin.rules || self.imbalance_ppm <= begin.imbalance_ppm
     }

@@ -1,6 +1,7 @@
 //! Finds the violations in a placement and explains why each one remains.
 //!
-//! This includes the proofs of impossibility that need no search. Searching for repairs is left to [`super::repair`].
+//! This module also proves that a violation cannot be repaired, in the cases where that needs no search. Searching for
+//! repairs is left to [`super::repair`].
 
 use crate::{
     model::{
@@ -21,9 +22,10 @@ pub enum ViolationId {
     Misplaced(u32),
     /// A member is overcommitted on a resource.
     Overload(u32, u32),
-    /// A strict group violates its spread or compact mode.
+    /// A strict group is not placed as required. Either instances of a spread group share a member, or instances of a
+    /// compact group are on different members.
     Group(u32),
-    /// A group that must be spread across failure domains shares one.
+    /// Instances share a failure domain although their group requires separate domains.
     Domains(u32),
 }
 
@@ -144,7 +146,8 @@ impl ViolationId {
                     ));
                 }
                 let excess = state.used[at] - p.usable[at];
-                // Another member may stay as overloaded as it initially was, so count that as available capacity.
+                // A member that was overloaded initially may stay equally overloaded, so treat its initial usage as its
+                // capacity.
                 let begin = initial_usage(p, r);
                 let free: u128 = (0..p.members.len())
                     .filter(|other| *other != m as usize)
@@ -168,7 +171,7 @@ impl ViolationId {
         }
     }
 
-    /// Describes the obstacle in the current placement.
+    /// Describes what prevents the violation from being repaired in the current placement.
     fn hint(self, state: &State<'_>) -> String {
         match self {
             Self::Misplaced(i) => explain::no_capacity(state, i as usize, false),
@@ -224,7 +227,7 @@ fn initial_usage(p: &Problem<'_>, r: u32) -> Vec<u64> {
     committed
 }
 
-/// Returns true if the member could hold `demand` after all movable instances were moved off it.
+/// Returns true if the member could hold `demand` once all movable instances had been moved off the member.
 fn fits(state: &State<'_>, m: usize, demand: &[u64]) -> bool {
     let base = m * state.p.width();
     demand.iter().enumerate().all(|(r, d)| {

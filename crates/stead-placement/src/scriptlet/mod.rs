@@ -1,8 +1,8 @@
 //! Generates a Starlark scriptlet for `instances.placement.scriptlet` that applies the rules of [`crate::place()`]
 //! inside the server. Instances from any client are then placed as `stead fleet place` would place them.
 //!
-//! The scriptlet embeds the policy and, optionally, the members' sizes. The caller must install it, and reinstall it
-//! when those change.
+//! The scriptlet embeds the policy and, optionally, the members' sizes. The caller must install the scriptlet, and
+//! reinstall it when the policy or the sizes change.
 //!
 //! Servers expose different functions to scriptlets, and reject a scriptlet that uses an unknown one:
 //!
@@ -40,8 +40,8 @@ pub enum View {
 
 /// Generates the scriptlet for a policy.
 ///
-/// If a snapshot is given, its members' sizes are embedded. The scriptlet queries any other member for its size, which
-/// costs one request per member for each new instance.
+/// If a snapshot is given, the sizes of its members are embedded. The scriptlet queries the size of every member that
+/// is not in the snapshot. That costs one request per such member for each new instance.
 pub fn generate(policy: &Policy, snapshot: Option<&Snapshot>, view: View) -> String {
     let mut members: Vec<&Member> = snapshot.iter().flat_map(|s| &s.members).collect();
     members.sort_by(|a, b| a.name.cmp(&b.name));

@@ -1,5 +1,6 @@
-//! Compares plans with an exact solver on thousands of small, seeded clusters. It measures how far each plan's peak is
-//! from the optimum, and how many more moves the plan uses than the minimum for that peak.
+//! Compares plans with an exact solver on thousands of small, seeded clusters. The tests measure how far each plan's
+//! peak imbalance is from the optimum. They also measure how many more moves the plan uses than are needed to reach
+//! that peak.
 
 use crate::common::{instance, member};
 use stead_placement::{

@@ -11,7 +11,7 @@ use stead_placement::{
     snapshot::{Amounts, Evacuation, Instance, Migration, Workload},
 };
 
-/// Adds the batch to the cluster's first member, so that the oracle can index it.
+/// Adds the batch to the cluster's first member, so that the oracle assigns an index to each new instance.
 fn with_batch(s: &Snapshot, batch: &[Workload]) -> Snapshot {
     let mut all = s.clone();
     all.instances.extend(batch.iter().map(|w| Instance {
@@ -31,8 +31,8 @@ fn with_batch(s: &Snapshot, batch: &[Workload]) -> Snapshot {
     all
 }
 
-/// Returns true if the `chosen` new instances may be on the members given in `at`, which covers the entire cluster. The
-/// rest of the batch is ignored.
+/// Returns true if the new instances in `chosen` are allowed on the members that `at` assigns to them. `at` has an
+/// entry for every instance in the cluster. The rest of the batch is ignored.
 fn allowed(oracle: &Oracle<'_>, at: &[usize], old: usize, chosen: &[usize]) -> bool {
     let there = |i: usize| i < old || chosen.contains(&i);
     let used = |m: usize| {

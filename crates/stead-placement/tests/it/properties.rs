@@ -51,7 +51,7 @@ proptest! {
         prop_assert!(result.moves.len() <= most);
     }
 
-    /// Running moves concurrently, as far as `after` allows, never exceeds a member's capacity.
+    /// No member's capacity is exceeded when moves run with as much concurrency as their `after` lists allow.
     #[test]
     fn concurrent_moves_never_exceed_capacity(s in snapshot(2..=6, 4..=30), p in policy(), order in any::<u64>()) {
         let result = planned(&s, &p);
@@ -128,8 +128,8 @@ proptest! {
         let least = reachable
             .keys()
             .map(|at| {
-                // A misplaced instance is already counted on its target, so the fair shares stay the same after it
-                // moves.
+                // A misplaced instance already counts as load on its target member, so moving it does not change the
+                // fair shares.
                 plan(&oracle.snapshot(at), &p).unwrap().report.imbalance.before_ppm
             })
             .min()
@@ -138,8 +138,8 @@ proptest! {
     }
 }
 
-/// The property tests show that the search-free proofs are sound. This test shows that they are applied in a cluster
-/// that is too large for exhaustive search.
+/// The property tests show that the planner is right when it proves a repair impossible without searching. This test
+/// shows that the planner uses those proofs in a cluster that is too large for exhaustive search.
 #[test]
 fn large_clusters_report_impossible_repairs() {
     let mut s = Snapshot {

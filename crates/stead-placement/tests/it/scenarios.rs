@@ -142,8 +142,8 @@ fn immovable_load_does_not_count_as_imbalance() {
     insta::assert_snapshot!(lines(&planned(&s, &Policy::default())), @"imbalance 1.01 -> 1.01, bound 1.01");
 }
 
-/// The overload on n1 could be repaired with the capacity that draining n0 uses, so it must not be reported as
-/// impossible.
+/// Draining n0 and repairing the overload on n1 compete for the same capacity. The overload could be repaired on its
+/// own, so it must not be reported as impossible.
 #[test]
 fn competing_repairs_are_not_reported_as_impossible() {
     let s = cluster(&[8, 8, 12], &[(0, 9), (1, 7), (1, 7), (0, 9), (0, 9)]);
@@ -309,7 +309,8 @@ fn groups_are_spread_across_failure_domains_first() {
     ");
 }
 
-/// Thirty two-instance groups all start in one of two racks, and every one ends up spanning both.
+/// There are two racks, and thirty groups of two instances each all start in the first rack. Every group must end up
+/// spanning both racks.
 #[test]
 fn no_pair_is_left_in_one_rack() {
     let mut s = cluster(&[16; 10], &[]);
@@ -339,7 +340,7 @@ fn full_members_swap_instances_to_spread_a_group() {
     }
     group(&mut s.instances[0], "web", "spread", "strict");
     group(&mut s.instances[1], "web", "spread", "strict");
-    // Fill each member until 2 GiB is free.
+    // Fill each member until only 2 GiB is free.
     for (n, gib) in [(0, 10), (1, 10), (2, 12), (3, 12)] {
         let mut full = instance(10 + n, n, gib << 10, 0);
         full.pinned = true;

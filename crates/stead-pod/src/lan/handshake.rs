@@ -18,7 +18,7 @@ pub struct Hello {
     pub verdict: Verdict,
 }
 
-/// The index of a verdict is its wire encoding.
+/// A verdict is encoded on the wire as its index in this array.
 const VERDICTS: [Verdict; 7] = [
     Verdict::Accepted,
     Verdict::SelfConnection,

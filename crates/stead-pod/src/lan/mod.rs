@@ -5,9 +5,9 @@
 //!            └───── pod ─────┘                    └───── pod ─────┘
 //! ```
 //!
-//! Each pair of pods has one tunnel, dialled by the pod with the lower name. Pods are identified by their certificates,
-//! not their addresses. One task per peer address redials it ([`Lan::dial_loop`]), one task serves each incoming
-//! connection ([`Lan::serve_incoming`]), and they share a [`PeerTable`].
+//! Each pair of pods has one tunnel, dialled by the pod whose name sorts first. Pods are identified by their
+//! certificates, not their addresses. Each peer address has a task that keeps dialling it ([`Lan::dial_loop`]), and
+//! each incoming connection has a task that serves it ([`Lan::serve_incoming`]). All tasks share a [`PeerTable`].
 //!
 //! Frame forwarding is left to the switch, and peer discovery to the caller.
 
@@ -49,8 +49,8 @@ use tunnel::Keepalive;
 /// Initial delay before redialling. It doubles up to [`MAX_BACKOFF`].
 const INITIAL_BACKOFF: Duration = Duration::from_millis(250);
 const MAX_BACKOFF: Duration = Duration::from_secs(4);
-/// An address whose pod already has a tunnel is still redialled at this interval, in case another pod has taken the
-/// address.
+/// An address is redialled at this interval even if there is already a tunnel to its pod, because another pod may have
+/// taken over the address.
 const RECHECK_INTERVAL: Duration = Duration::from_secs(30);
 /// Timeout for connecting, and for each step of the handshake.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -73,8 +73,8 @@ pub struct Options {
 
 /// Accepts connections and maintains a tunnel to each peer until the future is dropped.
 ///
-/// `peers` may include this pod's own address. A peer's tunnel is closed when its addresses are removed, so callers
-/// should keep the old set during a DNS outage. `on_event` must not block.
+/// `peers` may include this pod's own address. A peer's tunnel is closed when the peer's addresses are removed from
+/// `peers`, so callers should keep the previous addresses during a DNS outage. `on_event` must not block.
 ///
 /// # Errors
 /// Fails if a certificate is invalid or the listen address is in use.
@@ -104,13 +104,14 @@ struct Lan {
 enum DialOutcome {
     /// The address belongs to this pod.
     Itself,
-    /// The peer already has a tunnel, or is the side that should dial.
+    /// No tunnel was opened, because one to this peer already exists or because the peer is the side that should dial.
     Busy(NodeName),
     /// A tunnel was established and has since closed.
     Tunnel,
 }
 
-/// Reserves the single tunnel to a peer, from the handshake until it is dropped.
+/// Reserves the one tunnel that may exist to a peer. The reservation lasts from the handshake until this value is
+/// dropped.
 struct Claim<'l> {
     lan: &'l Lan,
     peer: Peer,
@@ -175,8 +176,8 @@ impl Lan {
             match self.dial(address).await {
                 Ok(DialOutcome::Itself) => return self.address_removed(address).await,
                 Ok(DialOutcome::Busy(name)) if self.table().has_tunnel(&name) => backoff = RECHECK_INTERVAL,
-                // Reset the backoff only after a tunnel that lasted, so that one that closes immediately is not retried
-                // in a tight loop.
+                // Reset the backoff only if the tunnel stayed open for a while. Otherwise a tunnel that closes
+                // immediately would be redialled in a tight loop.
                 Ok(DialOutcome::Tunnel) if started.elapsed() > MAX_BACKOFF => backoff = INITIAL_BACKOFF,
                 Ok(DialOutcome::Busy(_) | DialOutcome::Tunnel) => {}
                 Err(reason) => self.report_failure(address, address, reason),
@@ -254,7 +255,7 @@ impl Lan {
         let mut stream =
             match self.certificates.accept(configure_socket(tcp).map_err(ConnectError::Handshake)?).await {
                 Ok(stream) => stream,
-                // A port check, such as a Kubernetes TCP probe.
+                // The connection was only a check that the port is open, such as a Kubernetes TCP probe.
                 Err(e)
                     if matches!(e.kind(), io::ErrorKind::UnexpectedEof | io::ErrorKind::ConnectionReset) =>
                 {
@@ -283,7 +284,7 @@ impl Lan {
         }
     }
 
-    /// Decides whether to accept a tunnel with `peer`, and reserves it if so.
+    /// Decides whether to accept a tunnel with `peer`. If it is accepted, also reserves the tunnel.
     fn claim(&self, peer: &Peer, has_dialled: bool) -> (Verdict, Option<Claim<'_>>) {
         let verdict = self.table().claim(peer, has_dialled, &self.peers.borrow());
         let claim = (verdict == Verdict::Accepted).then(|| Claim { lan: self, peer: peer.clone() });

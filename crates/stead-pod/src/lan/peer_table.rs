@@ -6,11 +6,11 @@ use std::{
 };
 use stead_model::NodeName;
 
-/// A random ID for each run of a pod. It distinguishes one pod reachable at several addresses from two pods with the
-/// same name.
+/// A random ID for each run of a pod. It shows whether two connections with the same pod name come from one pod with
+/// several addresses, or from two different pods.
 pub type SessionId = [u8; 16];
 
-/// Bounds the memory used for rejections, since any address can connect.
+/// Maximum number of recorded rejections. It limits memory use, because connections can come from any address.
 const MAX_REFUSALS: usize = 1024;
 
 /// A pod at the other end of a connection.
@@ -30,7 +30,7 @@ pub enum Verdict {
     Accepted,
     /// The pod connected to itself.
     SelfConnection,
-    /// The connection goes in the wrong direction: the pod with the lower name dials.
+    /// The wrong pod opened the connection. The pod whose name sorts first must dial.
     WrongDirection,
     /// The two pods already have a tunnel.
     AlreadyConnected,
@@ -104,20 +104,22 @@ impl PeerTable {
         self.tunnels.get(name).map(|(_, address)| *address)
     }
 
-    /// Records that `name` answered at `address`, and forgets its addresses that are no longer in `set`.
+    /// Records that the peer `name` answered at `address`. Also forgets any earlier addresses of that peer that are no
+    /// longer in `set`.
     pub fn record_address(&mut self, address: SocketAddr, name: &NodeName, set: &BTreeSet<SocketAddr>) {
         self.peers_by_address.retain(|known, at| at != name || set.contains(known));
         self.peers_by_address.insert(address, name.clone());
     }
 
-    /// Returns whether a peer was removed from the peer set. A peer that was never in it has not left: other pods may
-    /// have discovered it first.
+    /// Returns whether a peer was removed from the peer set. Returns false for a peer that was never in the set,
+    /// because this pod may simply not have discovered it yet.
     pub fn has_left(&self, name: &NodeName, set: &BTreeSet<SocketAddr>) -> bool {
         let mut places = self.peers_by_address.iter().filter(|(_, at)| *at == name).peekable();
         places.peek().is_some() && !places.any(|(known, _)| set.contains(known))
     }
 
-    /// Records a rejection, and returns whether its reason differs from the last one for that address.
+    /// Records a rejection. Returns whether its reason differs from that of the previous rejection for the same
+    /// address.
     pub fn record_refusal(&mut self, known: SocketAddr, reason: String) -> bool {
         if self.refusals.len() >= MAX_REFUSALS {
             self.refusals.clear();
@@ -184,7 +186,7 @@ mod tests {
         table.record_address(at(2), &name("n1"), &set(&[1, 2]));
         assert!(!table.has_left(&name("n1"), &set(&[2])));
         assert!(table.has_left(&name("n1"), &set(&[3])));
-        // The peer returns at a new address, and another pod takes its old one.
+        // The peer returns at a new address, and another pod takes over the old address.
         table.record_address(at(3), &name("n1"), &set(&[2, 3]));
         table.record_address(at(2), &name("n3"), &set(&[2, 3]));
         assert!(!table.has_left(&name("n1"), &set(&[2, 3])));

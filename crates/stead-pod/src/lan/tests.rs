@@ -15,7 +15,7 @@ use tokio::{
     task::JoinHandle,
 };
 
-/// Far longer than any step takes on an idle host.
+/// This timeout is far longer than any step takes on an idle host.
 const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The CA and the peer set that the pods share.
@@ -44,7 +44,7 @@ fn options(ca: &ClusterCa, name: &str, client: &str, switch: PathBuf, listen: So
     Options { name, switch, listen, server, client: ca.issue_client(client, now).unwrap() }
 }
 
-/// A simulated pod. Dropping it kills it.
+/// A simulated pod. It is killed on drop.
 struct Pod {
     address: SocketAddr,
     lan: JoinHandle<()>,
@@ -146,7 +146,7 @@ async fn pods_form_one_lan() {
     }
     let mut machines: Vec<Machine> = pods.iter().map(Pod::machine).collect();
     for from in 1..=3 {
-        // A duplicate broadcast would be read in place of the next frame and fail the test.
+        // If the broadcast arrived twice, the duplicate would be read in place of the next frame and fail the test.
         let all = frame(from, 0, b"to all");
         machines[from - 1].send(&all).await;
         for to in (1..=3).filter(|to| *to != from) {
@@ -167,7 +167,7 @@ async fn pods_form_one_lan() {
 
 #[stead_test(files, long)]
 async fn a_pod_has_more_than_255_peers() {
-    // Opens thousands of file descriptors.
+    // This test opens thousands of file descriptors.
     stead_os::process_state::raise_open_file_limit();
     let cluster = Cluster::new();
     let mut first = cluster.pod("a", None).await;
@@ -241,7 +241,7 @@ async fn first_pod_keeps_a_duplicate_name() {
     assert!(text.contains(&format!("named n2 is already connected from {}", first.address)), "{text}");
     first.expect_event("same name as this pod (n2)").await;
     second.expect_event("n1 is already connected to another pod with this pod's name").await;
-    // Once the first pod is gone, the second one takes over.
+    // Once the first pod is gone, the second pod takes over.
     drop(first);
     second.expect_event("n1 is connected (").await;
     other.expect_event("n2 is connected").await;

@@ -1,8 +1,8 @@
 //! Copies frames between a peer connection and the local switch.
 //!
 //! Both sides use the same length-prefixed format, so bytes are copied in bulk without reframing. If the connection is
-//! slow, the switch drops frames for this tunnel only. An idle tunnel sends empty frames as keepalives, which switches
-//! ignore.
+//! slow, the switch drops frames for this tunnel only. An idle tunnel sends empty frames as keepalives, and the
+//! switches ignore those frames.
 
 use super::DisconnectReason;
 use std::{convert::Infallible, future::poll_fn, io, pin::Pin, task::Poll, time::Duration};
@@ -23,7 +23,7 @@ pub struct Keepalive {
     pub timeout: Duration,
 }
 
-/// Tolerates two late keepalives.
+/// The timeout is long enough to tolerate two late keepalives.
 pub const KEEPALIVE: Keepalive =
     Keepalive { interval: Duration::from_secs(5), timeout: Duration::from_secs(15) };
 
@@ -77,7 +77,7 @@ async fn send(
             Ok(Ok(n @ 1..)) => &buffer[..n],
             Ok(_) => return Err(DisconnectReason::Switch),
             Err(_) if watch.is_at_boundary() => &empty,
-            // The switch is in the middle of a frame.
+            // Only part of a frame has arrived from the switch, so a keepalive cannot be inserted here.
             Err(_) => continue,
         };
         watch.advance(piece)?;

@@ -1,5 +1,5 @@
-//! Joins a pod's node to the cluster with a one-time token from a peer, records its membership, and removes it on
-//! scale-down.
+//! Manages the cluster membership of a pod's node. The node joins with a one-time token from a peer, its membership is
+//! recorded, and it is removed from the cluster on scale-down.
 
 mod upgrade;
 
@@ -33,7 +33,7 @@ use tokio::{
 };
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// Generous, to allow for an overloaded host.
+/// The timeout for agent requests. It is generous, to allow for an overloaded host.
 const AGENT_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long pod 0 waits for its peers to report whether a cluster already exists.
 const PEER_TIMEOUT: Duration = Duration::from_secs(600);
@@ -47,8 +47,8 @@ pub type Peers = BTreeMap<NodeName, IpAddr>;
 
 /// Decides whether the node bootstraps or joins the cluster, using the membership ConfigMap.
 ///
-/// Only pod 0 ever bootstraps, and only if no other recorded pod can have a cluster, since pod 0 may have lost its
-/// disk. Retries for as long as the API server is unavailable.
+/// Only pod 0 ever bootstraps. Because pod 0 may have lost its disk, it does so only if none of the other recorded pods
+/// can already belong to a cluster. Retries for as long as the API server is unavailable.
 pub async fn role_from_configmap(
     replica: u32,
     history: History,
@@ -63,7 +63,8 @@ pub async fn role_from_configmap(
         History::None => false,
         History::Unknown => match timeout(CONFIGMAP_TIMEOUT, retry(|| kubernetes.member_records())).await {
             Ok(recorded) => recorded.is_member(name),
-            // An existing member ignores its role, and a pod that was about to join must not bootstrap.
+            // Joining is the safe choice. A node that is already a member ignores the role, and a pod that was about to
+            // join must not bootstrap.
             Err(_) => return EngineRole::Join,
         },
     };
@@ -109,12 +110,13 @@ pub async fn role_from_configmap(
     }
 }
 
-/// Decides the role of pod 0 with a new disk, from the other recorded pods and the states of those that responded.
+/// Decides the role of pod 0 when its disk is new. The inputs are the other pods in the membership ConfigMap, and the
+/// engine states of the pods that responded.
 ///
 /// Pods are recorded before they join, so a recorded pod may just be waiting for pod 0.
 ///
 /// # Errors
-/// Returns the pods that may have a cluster if the role cannot be decided yet.
+/// If the role cannot be decided yet, returns the pods that may already belong to a cluster.
 fn first_role<'n>(
     recorded: &'n [String],
     states: &BTreeMap<String, EngineState>,
@@ -147,7 +149,8 @@ pub fn is_member(state: EngineState) -> bool {
 
 /// Decides whether the node bootstraps or joins the cluster, by querying its peers.
 ///
-/// Only pod 0 ever bootstraps, and only if no peer has a cluster, since pod 0 may have lost its disk.
+/// Only pod 0 ever bootstraps. Because pod 0 may have lost its disk, it does so only if no peer already belongs to a
+/// cluster.
 ///
 /// # Errors
 /// Fails if some peers do not report their state in time.
@@ -161,7 +164,8 @@ pub async fn role_from_peers(
     if replica != 0 {
         return Ok(EngineRole::Join);
     }
-    // Only a recorded membership counts: a formatted disk may belong to a pod that was killed before it joined.
+    // Only a membership that is recorded on the disk counts. A disk that is merely formatted may belong to a pod that
+    // was killed before it joined.
     if history == History::Member {
         return Ok(EngineRole::Init);
     }
@@ -192,7 +196,7 @@ pub async fn role_from_peers(
             log(format!("waiting for {}, which may already have a cluster", unknown.join(" and ")));
         }
         if !poller.wait().await {
-            // An existing member ignores its role, so joining is safe.
+            // Joining is safe, because a node that is already a member ignores the role.
             if history == History::Unknown {
                 return Ok(EngineRole::Join);
             }
@@ -216,12 +220,12 @@ pub struct Member<'a> {
     /// The pod's disk is ephemeral, so this member replaces any earlier member with the same name.
     pub is_ephemeral: bool,
     pub peers: &'a watch::Receiver<Peers>,
-    /// `None` outside Kubernetes.
+    /// The Kubernetes API client, or `None` if the pod does not run in Kubernetes.
     pub kubernetes: Option<&'a Kubernetes>,
     pub log: Log<'a>,
 }
 
-/// Watches the engine, and joins the cluster when the engine is ready to. Never returns.
+/// Watches the engine, and joins the cluster as soon as the engine is ready to join. Never returns.
 pub async fn maintain(member: Member<'_>, health: &watch::Sender<NodeHealth>) {
     health.send_modify(|health| health.is_restoring = member.kubernetes.is_some());
     // Run concurrently: a join takes minutes under emulation, and the health probes must stay up to date.
@@ -270,7 +274,7 @@ async fn watch_engine(Member { own, kubernetes, log, .. }: Member<'_>, health: &
     }
 }
 
-/// Returns the memory pressure events after `reported_until`, and advances it.
+/// Returns the memory pressure events that happened after `reported_until`, and advances `reported_until` past them.
 fn pressure_after<'t>(
     timeline: &'t [TimelineEvent],
     reported_until: &mut Option<u64>,
@@ -294,8 +298,8 @@ async fn reconcile_membership(member: Member<'_>, health: &watch::Sender<NodeHea
         sleep(POLL_INTERVAL).await;
         let Some(state) = health.borrow().engine.as_ref().map(|engine| engine.state) else { continue };
         let is_waiting = state == EngineState::Waiting;
-        // Record the pod before it joins. A needless record only delays pod 0, but a missing one could make it
-        // bootstrap a second cluster.
+        // Record the pod before it joins. An unnecessary record only delays pod 0, but a missing record could make pod
+        // 0 bootstrap a second cluster.
         let note = match state {
             EngineState::Waiting => Some(MemberState::Joining),
             state => is_member(state).then_some(MemberState::Member),
@@ -325,8 +329,8 @@ async fn reconcile_membership(member: Member<'_>, health: &watch::Sender<NodeHea
     }
 }
 
-/// Records this pod's state, first restoring its instances if it was evacuated. Returns `false` if that has to wait for
-/// quorum.
+/// Records this pod's state. If the member was evacuated, its instances are restored first. Returns `false` if this
+/// cannot be done until the cluster has quorum.
 async fn record_state(
     own: &Client,
     state: EngineState,
@@ -340,7 +344,8 @@ async fn record_state(
         if state == EngineState::Offline {
             return Ok(false);
         }
-        // Restore even if the member appears online: a failed or interrupted restore can leave it in that state.
+        // Restore the member even if it appears online, because a failed or interrupted restore can leave it marked as
+        // online.
         let restore = RestoreMemberRequest { member: name.clone(), address: None };
         own.restore_member(&restore).await.map_err(|e| PodError::Restore(Box::new(e)))?;
     }
@@ -356,8 +361,8 @@ async fn join(member: Member<'_>, peer: &NodeName, address: IpAddr) -> Result<bo
         return Ok(false);
     }
     log(format!("joining through {peer}"));
-    // Only an ephemeral pod replaces an existing member. A persistent volume may come back, so its member must be
-    // removed manually.
+    // Only an ephemeral pod replaces an existing member of the same name. A lost persistent volume may become available
+    // again, so the member that used it must be removed manually.
     let request = JoinTokenRequest {
         member: own.node().clone(),
         address: Some(engine),
@@ -372,9 +377,9 @@ async fn join(member: Member<'_>, peer: &NodeName, address: IpAddr) -> Result<bo
 /// How a member leaves the cluster when its pod terminates.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum LeaveMode {
-    /// Moves its instances to other members until it returns.
+    /// The member's instances move to other members until the member returns.
     Evacuate,
-    /// Moves its instances to other members and removes the member.
+    /// The member's instances move to other members, and the member is removed from the cluster.
     Remove,
 }
 
@@ -404,8 +409,8 @@ pub async fn leave(own: &Client, engine: SocketAddr, peers: &Peers, mode: LeaveM
     Err(error)
 }
 
-/// Removes the member after a scale-down to `staying` replicas, retrying until `timeout`. Returns whether it was
-/// removed.
+/// Removes the member after a scale-down to `staying` replicas, retrying until `timeout`. Returns whether the member
+/// was removed.
 ///
 /// Pods leave one at a time, highest ordinal first, because each removal takes a voter out of the cluster's database.
 /// `on_error` is called whenever the error changes.
@@ -418,7 +423,8 @@ pub async fn remove_after_scale_down(
 ) -> bool {
     let ordinal = |name: &NodeName| pod::replica(name.as_str());
     let (started, mut last_error) = (Instant::now(), None);
-    // Wait at most half the time, so that one stuck pod does not block the others.
+    // Wait for the pods with higher ordinals for at most half of the timeout, so that one stuck pod does not block the
+    // others.
     while peers.borrow().keys().any(|peer| ordinal(peer) > ordinal(own.node()))
         && started.elapsed() < timeout / 2
     {

@@ -1,8 +1,8 @@
 //! Detects that an upgraded engine is waiting for its peers to be upgraded.
 //!
-//! The engine does not serve requests until all members have its version, and Kubernetes upgrades the next pod only
-//! once this one is ready. To break that deadlock, this module asks peers on the old version to read the versions from
-//! the cluster database.
+//! An upgraded engine does not serve requests until all members run its version. Kubernetes, however, upgrades the next
+//! pod only once this pod is ready. To break that deadlock, this module asks peers that still run the old version to
+//! read the members' versions from the cluster database.
 
 use super::Member;
 use crate::health::NodeHealth;
@@ -19,11 +19,11 @@ use tokio::{
     time::{sleep, timeout},
 };
 
-/// Each query runs a process on other nodes.
+/// The interval between queries. It is long because each query runs a process on other nodes.
 const POLL_INTERVAL: Duration = Duration::from_secs(15);
-/// A query hangs if the database has no quorum.
+/// Limits each query, because a query hangs if the database has no quorum.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(60);
-/// Number of peers to query, lowest names first, because pod 0 is upgraded last.
+/// Number of peers to query. The peers whose names sort first are chosen, because pod 0 is upgraded last.
 const MAX_PEERS_QUERIED: usize = 3;
 /// Prefix that marks member names in the query's tabular output.
 const MARK: &str = "older:";

@@ -69,7 +69,7 @@ pub(super) fn image(
     }
 }
 
-/// Creates and starts the machine, replacing one left by an earlier container of this pod.
+/// Creates and starts the machine, replacing any machine that an earlier container of this pod left behind.
 pub(super) fn start(
     host: &Host,
     facts: &Facts,
@@ -87,7 +87,7 @@ pub(super) fn start(
     Ok(machine)
 }
 
-/// Fails if the stopped machine had crashed.
+/// Fails if the machine stopped because it crashed.
 pub(super) fn check_exit(machine: &Detached) -> Result<(), PodError> {
     let summary = machine.summary()?;
     match summary.phase {
@@ -99,7 +99,7 @@ pub(super) fn check_exit(machine: &Detached) -> Result<(), PodError> {
     }
 }
 
-/// Writes the volume record as soon as the node becomes a member. Never returns.
+/// Records the node's membership on the data volume as soon as the node becomes a member. Never returns.
 pub(super) async fn record_membership(
     data: &Volume,
     disks: &[PathBuf; 2],

@@ -115,8 +115,9 @@ impl Pod {
             system: plan.system(engine.bridge.unwrap_or_default()),
             disks: SERIALS.map(str::to_owned).to_vec(),
         };
-        // Require an explicit `ephemeral`, because a missing volume may be a configuration mistake.
-        // The storage volume must be ephemeral too. Otherwise its instances are intact, and their records must be kept.
+        // The data volume counts as ephemeral only if the pod file says so, because a missing volume may be a
+        // configuration mistake. The storage volume must be ephemeral too. Otherwise the instances on it are intact,
+        // and the cluster must keep its records of them.
         let is_ephemeral = file.data.ephemeral && disks[1].is_ephemeral;
         let disks = disks.map(|disk| disk.path);
         let machine = plan.machine(file, &lan, disks.clone());

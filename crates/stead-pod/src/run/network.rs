@@ -119,7 +119,8 @@ impl Pod {
         Ok(Lan::Switch(switch))
     }
 
-    /// Creates the kernel LAN, and keeps its VXLAN peers in sync with the authenticated tunnel peers.
+    /// Creates the LAN with kernel networking. Keeps the list of VXLAN peers in sync with the peers that have an
+    /// authenticated tunnel.
     async fn kernel_lan(
         &self,
         peers: &watch::Receiver<Peers>,

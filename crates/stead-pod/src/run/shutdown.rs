@@ -71,7 +71,8 @@ impl Pod {
                     format!("evacuating {name}; its instances move to other members until it returns"),
                     false,
                 );
-                // Record this first, so that a partial evacuation is also restored.
+                // Record the evacuation before starting it, so that the instances are restored even if it completes
+                // only partly.
                 if let Err(e) = kubernetes.record(name, MemberState::Evacuated).await {
                     return log(stead_os::chain(&e));
                 }

@@ -61,10 +61,10 @@ pub(super) fn free_port() -> Result<u16> {
     Ok(free.map_err(StandaloneError::NoFreePort)?.port())
 }
 
-/// Creates an agent endpoint and a matching client certificate. Each start gets new ones.
+/// Creates an agent endpoint and a matching client certificate. Both are created anew each time the machine starts.
 pub(super) fn new_agent_endpoint(machine: &NodeName) -> Result<(AgentEndpoint, Identity)> {
-    // passt binds the port when the machine starts. If another process takes it first, that start fails and the next
-    // one picks a new port.
+    // passt binds the port only when the machine starts. If another process takes the port first, that start fails and
+    // the next start picks a new port.
     let port = free_port()?;
     let cluster = ClusterName::new(PLACEHOLDER_CLUSTER)?;
     let now = SystemTime::now().into();

@@ -1,4 +1,4 @@
-//! Hotplug and rate limit changes for an existing machine.
+//! Hotplugs devices and changes rate limits on an existing machine.
 //!
 //! Each change is applied to the running machine and saved for later starts. The backend does the actual hotplug.
 
@@ -48,8 +48,8 @@ pub struct Devices {
     pub nics: Vec<NicArg>,
 }
 
-/// Waits for the disk with serial `$1`, prints its device path, and creates the `by-serial` link that disks present at
-/// boot have.
+/// Waits for the disk with serial `$1` and prints its device path. Also creates the disk's `by-serial` link, like the
+/// links of the disks that were present at boot.
 const FIND_DISK_SCRIPT: &str = r#"
 tries=0
 while [ $((tries += 1)) -le 120 ]; do
@@ -178,7 +178,8 @@ impl Detached {
                 continue;
             };
             drive.slot = Some(self.free_slot(spec)?);
-            // Save first, so that an interrupted attach leaves a disk that can be detached.
+            // Save the disk in the machine's configuration first, so that it can still be detached if the attach is
+            // interrupted.
             spec.vm.drives.push(drive.clone());
             self.save(Some(spec), &record)?;
             if let Err(e) = self.hotplug(spec, &Device::Drive(drive.clone())).await {
@@ -235,7 +236,8 @@ impl Detached {
     /// Detaches devices, using hot-unplug if the machine is running. The change persists.
     ///
     /// # Errors
-    /// Fails if the guest does not release a device. Unless `force` is set, also fails if a disk is or may be in use.
+    /// Fails if the guest does not release a device. Unless `force` is set, also fails if a disk is in use or the guest
+    /// cannot confirm that it is unused.
     pub async fn detach(&self, devices: Devices, force: bool) -> Result<()> {
         let missing = |device| StandaloneError::NoDevice { name: self.name().clone(), device };
         let _lock = self.lock()?;
@@ -255,7 +257,8 @@ impl Detached {
                     .map_err(|e| StandaloneError::backend(self.name(), "change", e))?;
                 spec.vm.drives.remove(drive);
             }
-            // Pin the serials of the disks that follow.
+            // Default serials depend on a disk's position, so record the current serials of the disks after the removed
+            // one.
             for later in at + 1..record.file.disks.len() {
                 let (path, serial) = (record.base.join(&record.file.disks[later].path), record.serial(later));
                 record.serials.insert(path, serial);
@@ -280,7 +283,8 @@ impl Detached {
                 }
             }
             nics.remove(at);
-            // Pin the MAC addresses of the NICs that follow.
+            // Default MAC addresses depend on a NIC's position, so record the current addresses of the NICs after the
+            // removed one.
             for (index, nic) in nics.iter_mut().enumerate().skip(at) {
                 nic.mac.get_or_insert_with(|| self.default_mac(index + 1));
             }

@@ -33,8 +33,8 @@ impl Detached {
 
     /// Creates a copy of this machine without starting it.
     ///
-    /// The fork gets its own copy of the root disk; a running source is paused during the copy. Published ports are not
-    /// inherited, because a host port can be forwarded to only one machine.
+    /// The fork gets its own copy of the root disk. If this machine is running, it is paused during the copy. Published
+    /// ports are not inherited, because a host port can be forwarded to only one machine.
     ///
     /// # Errors
     /// Fails if the name is taken, or if the two machines would share a writable disk or a tap device.
@@ -124,7 +124,8 @@ fn check_forkable(name: &NodeName, record: &MachineRecord) -> Result<()> {
     }
 }
 
-/// Pauses a process until dropped. A watchdog child resumes the process if this one is killed first.
+/// Keeps a process paused until the guard is dropped. If the current process is killed first, a watchdog child resumes
+/// the paused process.
 struct PauseGuard {
     pid: Pid,
     watchdog: Child,

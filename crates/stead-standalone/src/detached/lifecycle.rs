@@ -30,8 +30,8 @@ impl Detached {
         Self::create_with(host, facts, name, record, |_| Ok(()))
     }
 
-    /// Like [`Self::create`], but calls `fill` to populate the directory. The machine appears atomically once `fill`
-    /// succeeds.
+    /// Like [`Self::create`], but calls `fill` to populate the machine's directory. The machine becomes visible to
+    /// other commands atomically, once `fill` has succeeded.
     pub(super) fn create_with(
         host: &Host,
         facts: &HostFacts,
@@ -50,7 +50,7 @@ impl Detached {
             return Err(StandaloneError::NoAgentAccess(machine.spec.backend));
         }
         if new.dir.exists() {
-            // The machine's state files were deleted by hand, but it may still be running.
+            // The machine's state files were deleted by hand, but the machine may still be running.
             if new.root_disk_file().exists() {
                 return Err(StandaloneError::StaleDirectory { name: name.clone(), dir: new.dir });
             }
@@ -89,7 +89,7 @@ impl Detached {
     /// Starts the machine if it is not running. Returns once the supervisor is up; use [`Detached::wait`] to wait for
     /// the boot.
     pub fn start(&self, host: &Host, facts: &HostFacts) -> Result<()> {
-        // Do this before taking the lock, because a clean shutdown can be slow.
+        // Finish any pending stop before taking the lock, because a clean shutdown can be slow.
         supervise::finish_stop(&self.dir).map_err(|e| self.failed("stop", e))?;
         let _lock = self.lock()?;
         let record = self.record()?;
@@ -174,7 +174,7 @@ impl Detached {
     /// Removes the machine and its writable layer, but not the user's disks.
     ///
     /// # Errors
-    /// Fails if the machine is running, unless `force` is set, which kills it first.
+    /// Fails if the machine is running. If `force` is set, a running machine is killed and removed instead.
     pub fn remove(self, force: bool) -> Result<()> {
         if force {
             self.terminate(true)?;

@@ -35,7 +35,7 @@ use stead_files::{Lock, state, state::StateError};
 use stead_machine::{MachineError, MachineState, supervise, vm::VmSpec};
 use stead_model::{Digest, NodeName};
 
-/// Long enough for another command that holds the lock to start a supervisor.
+/// How long to wait for the lock. This is long enough for another command that holds the lock to start a supervisor.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(30);
 /// Name prefix of machine directories that are being deleted.
 const TRASH_PREFIX: &str = ".removed-";
@@ -57,8 +57,8 @@ pub struct Detached {
 }
 
 impl Detached {
-    /// Lists all machines, sorted by name. Includes temporary machines that run a foreground program, but not partially
-    /// created or removed ones.
+    /// Lists all machines, sorted by name. The list includes temporary machines that run a foreground program. It
+    /// excludes machines that are only partly created or partly removed.
     pub fn list(host: &Host) -> Result<Vec<Self>> {
         Self::list_in(&host.machines())
     }
@@ -153,7 +153,8 @@ impl Detached {
         Ok(lock)
     }
 
-    /// Locks the root disk for copying, which blocks starts and other copies.
+    /// Locks the root disk for copying. While the lock is held, the machine cannot be started and its disk cannot be
+    /// copied by another command.
     fn lock_root_disk(&self) -> Result<Lock> {
         let path = self.dir.join(COPY_LOCK);
         let held = Lock::wait(&path).map_err(StateError::io("lock", &path))?;
@@ -176,8 +177,8 @@ impl Detached {
             && supervise::observe(&self.dir).is_none()
     }
 
-    /// Renames the machine's directory, so that the machine disappears atomically, and then deletes it. The caller must
-    /// hold the lock.
+    /// Deletes the machine's directory. The directory is renamed first, so that the machine disappears atomically. The
+    /// caller must hold the lock.
     fn delete(&self) -> Result<()> {
         if let Some(spec) = self.spec().ok().flatten() {
             // Unmount first, so that the contents of mounted file systems are not deleted.
@@ -187,7 +188,7 @@ impl Detached {
         state::check_unmounted(&self.dir)?;
         let trash = self.dir.with_file_name(format!("{TRASH_PREFIX}{}", self.name));
         match fs::rename(&self.dir, &trash) {
-            // Another command removed it first.
+            // Another command has already removed the machine.
             Err(e) if e.kind() == io::ErrorKind::NotFound => return Ok(()),
             renamed => renamed.map_err(StateError::io("remove", &self.dir))?,
         }

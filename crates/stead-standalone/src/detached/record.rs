@@ -20,16 +20,19 @@ pub struct MachineRecord {
     pub file: MachineFile,
     /// The directory that relative paths in `file` are resolved against.
     pub base: PathBuf,
-    /// Pins the image, because the writable layer is only valid on top of the image it was created with.
+    /// The image that the machine boots. It is pinned, because the writable layer is only valid on top of the image
+    /// that the layer was created with.
     pub origin: BootSource,
-    /// The machine exists only to run one program through the agent, and stops when the command that started it exits.
-    /// Its writable layer is in memory.
+    /// Whether the machine exists only to run one program through the agent. Such a machine keeps its writable layer in
+    /// memory, and stops when the command that started it exits.
     #[serde(default)]
     pub attended: bool,
-    /// Cluster membership. A member persists data only on its disks.
+    /// The machine's cluster membership, if any. A member has no persistent writable layer, so only the data on its
+    /// disks persists.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub member: Option<Box<Member>>,
-    /// Serials of disks whose position in `file` no longer determines their serial, because of hotplug.
+    /// Explicit disk serials, by path. A disk's serial normally follows from its position in `file`, but hotplug can
+    /// change that position.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub serials: BTreeMap<PathBuf, String>,
 }

@@ -1,6 +1,6 @@
-//! Creates, starts and waits for machines, and removes them again if that fails.
+//! Creates and starts machines and waits for them, removing the machines again on failure.
 //!
-//! The caller supplies the wait, so that it can show progress and handle Ctrl-C.
+//! The caller supplies the function that waits, so that it can show progress and handle Ctrl-C.
 
 use super::{Detached, record::MachineRecord};
 use crate::{
@@ -71,7 +71,8 @@ impl Detached {
         if has_panicked { Ok(Completion::Panicked) } else { result.map(Completion::Finished) }
     }
 
-    /// Creates and starts a fork for each name, and calls `wait` on each. If anything fails, all forks are removed.
+    /// Creates and starts a fork for each name, and calls `wait` for each fork. If anything fails, all forks are
+    /// removed.
     pub fn launch_forks<E: From<StandaloneError>>(
         &self,
         host: &Host,

@@ -17,7 +17,7 @@ pub enum Phase {
     Stopping,
     /// Shut down normally.
     Stopped,
-    /// Its state is saved, and the next start resumes from it.
+    /// The machine's state is saved, and the next start resumes from that state.
     Suspended,
     /// Crashed or failed to start.
     Failed,
@@ -34,9 +34,9 @@ pub struct Summary {
     #[serde(skip_serializing_if = "Option::is_none")]
     #[serde(rename = "why")]
     pub reason: Option<String>,
-    /// The image name, container path or kernel path.
+    /// What the machine boots: an image name, a container path or a kernel path.
     pub boots: String,
-    /// `None` before the first start.
+    /// The machine's backend, or `None` before the first start.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub backend: Option<Backend>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -45,7 +45,7 @@ pub struct Summary {
     pub memory: Option<Bytes>,
     /// Host ports forwarded to the machine.
     pub publish: Vec<PublishArg>,
-    /// PID of the hypervisor, or of the machine's init in a namespace.
+    /// PID of the hypervisor or, if the machine runs in namespaces, of its init process.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub pid: Option<i32>,
     /// PID of the supervisor. Send signals to this process.
@@ -101,7 +101,8 @@ impl Detached {
     }
 }
 
-/// Derives the phase and its reason from whether the supervisor is alive and the last state that it recorded.
+/// Derives the phase and the reason for it. The inputs are whether the supervisor is alive, and the last state that the
+/// supervisor recorded.
 fn phase(supervised: bool, last: Option<&MachineState>, host_boot: Option<&str>) -> (Phase, Option<String>) {
     let Some(last) = last else { return (Phase::Stopped, None) };
     match (supervised, last.phase) {

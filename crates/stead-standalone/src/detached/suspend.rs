@@ -44,7 +44,8 @@ impl Detached {
         self.terminate(true)
     }
 
-    /// Resumes a suspended machine. Only the host port that is forwarded to the agent changes.
+    /// Resumes a suspended machine. Its configuration stays the same, except for the host port that is forwarded to the
+    /// agent.
     pub(super) fn resume(&self, host: &Host, mut spec: VmSpec) -> Result<()> {
         let Plain::<Vec<DiskFingerprint>>(before) =
             state::read_json(&self.fingerprints_file())?.unwrap_or_default();
@@ -83,8 +84,8 @@ struct DiskFingerprint {
     modified_ns: i128,
 }
 
-/// Fingerprints the machine's disk images. Skips missing files, and block devices, whose metadata does not reflect
-/// writes.
+/// Fingerprints the machine's disk images. Missing files are skipped. Block devices are skipped too, because their
+/// metadata does not reflect writes.
 fn disk_fingerprints(spec: &VmSpec) -> Vec<DiskFingerprint> {
     let images = spec
         .vm

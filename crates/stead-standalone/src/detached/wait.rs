@@ -25,7 +25,8 @@ const CONSOLE_LINES: usize = 15;
 impl Detached {
     /// Waits until all of the node's services are running. Returns immediately if the machine has no agent.
     ///
-    /// `progress` receives the phases `agent` and `running`, each with the uptime.
+    /// `progress` is called when the machine reaches the phases `agent` and `running`. It receives the phase and the
+    /// machine's uptime.
     ///
     /// # Errors
     /// Fails if the machine stops or does not become ready in time.
@@ -48,7 +49,7 @@ impl Detached {
         let on_agent = |status: &_| progress("agent", health::uptime(status));
         let status =
             match target.until(&agent, on_agent, Instant::now() + timeout, what, health::is_settled).await {
-                // A short main program may already have finished.
+                // A short-lived main program may already have finished.
                 Err(WaitError::NotReady(_)) if self.has_stopped() => return Ok(()),
                 // The supervisor's error is more specific.
                 Err(WaitError::NotReady(_)) if let Some(reason) = self.failure() => {
@@ -90,8 +91,8 @@ impl Detached {
 
 /// Waits until the agent responds.
 ///
-/// The port forwarder accepts connections before the guest is listening and may never answer them, so several attempts
-/// are kept in flight.
+/// The port forwarder accepts connections before the guest is listening, and may never answer those connections.
+/// Several attempts therefore run concurrently.
 async fn wait_for_agent(agent: &Client) {
     let mut answers = FuturesUnordered::new();
     loop {

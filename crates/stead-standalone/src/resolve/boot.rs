@@ -24,7 +24,7 @@ use stead_model::{
     node::{DATA_LABEL, NodeRevision, RootUpper},
 };
 
-/// Number of bytes needed to recognize a kernel image (`Documentation/arch/x86/boot.rst`).
+/// Number of bytes needed to recognise a kernel image (`Documentation/arch/x86/boot.rst`).
 const BOOT_HEADER: u64 = 0x206;
 
 /// The kernel, initrd and root drives of a machine.
@@ -55,7 +55,7 @@ pub(super) fn kernel_boot(file: &MachineFile, base: &Path) -> Result<BootConfig>
     let mut arguments = file.cmdline.clone().unwrap_or_default();
     let names_root = arguments.split_whitespace().any(|word| word.starts_with("root="));
     if let Some(root) = file.disks.first().filter(|_| file.initrd.is_none() && !names_root) {
-        // The last argument wins, so the user's arguments go last.
+        // If an argument is repeated, the kernel uses the last value, so put the user's arguments last.
         let mode = if root.read_only { "ro" } else { "rw" };
         arguments = format!("root=/dev/vda {mode} {arguments}").trim_end().to_owned();
     }

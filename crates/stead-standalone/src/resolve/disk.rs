@@ -1,4 +1,4 @@
-//! Validates the user's disks: their format, and that nothing else is using them.
+//! Validates the user's disks by checking their format and checking that nothing else is using them.
 
 use crate::error::{DiskProblem, Result, StandaloneError};
 use std::{
@@ -21,8 +21,8 @@ const QCOW2_HEADER: usize = 80;
 pub(super) const DISK_SERIAL_PREFIX: &str = "disk";
 /// Serial of the root disk, which holds the image's persistent writable layer.
 pub(crate) const ROOT_DISK_SERIAL: &str = "root";
-/// Byte offsets that QEMU locks in a disk image when it writes to the image, and when it denies writes to others
-/// (RAW_LOCK_PERM_BASE and RAW_LOCK_SHARED_BASE plus BLK_PERM_WRITE, in block/file-posix.c).
+/// QEMU locks one byte of a disk image while it writes to the image, and another to deny writes to other processes. The
+/// two offsets are RAW_LOCK_PERM_BASE and RAW_LOCK_SHARED_BASE, each plus BLK_PERM_WRITE (block/file-posix.c).
 const QEMU_WRITE_LOCK: i64 = 101;
 const QEMU_DENY_WRITE_LOCK: i64 = 201;
 
@@ -92,7 +92,7 @@ pub(crate) fn check_disk_unlocked(drive: &Drive) -> Result<()> {
     Ok(())
 }
 
-/// Fails if the file is attached to a loop device, by the host or by a namespace machine.
+/// Fails if the file is attached to a loop device, either by the host or by a machine that runs in namespaces.
 pub(super) fn check_no_loop_device(path: &Path) -> Result<()> {
     match disks::loop_device_of(path) {
         Some(device) => {

@@ -1,5 +1,5 @@
-//! Configures a standalone machine as a member of an engine cluster whose members are started independently, as in
-//! pods.
+//! Configures a standalone machine as a member of an Incus or LXD cluster. This is for clusters whose members are
+//! started independently of each other, as they are in pods.
 
 use super::disk::DISK_SERIAL_PREFIX;
 use ipnet::IpNet;
@@ -25,9 +25,9 @@ pub struct Member {
     pub engine: EngineSpec,
     /// The machine's addresses on the engine's bridge.
     pub addresses: Vec<IpNet>,
-    /// Services and sysctls added to the image's own.
+    /// Services and sysctls to add to those that the image defines.
     pub system: SystemSpec,
-    /// Serials for the machine's disks, in order. The image's disk rules match on them.
+    /// Serials for the machine's disks, in order. The image's disk rules identify the disks by these serials.
     pub disks: Vec<String>,
 }
 

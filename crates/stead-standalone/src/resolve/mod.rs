@@ -32,7 +32,8 @@ use stead_model::{
     node::DATA_LABEL,
 };
 
-/// Lower bound for memory given as a percentage of the host's: enough for a kernel and a few processes.
+/// The minimum size for memory that is specified as a percentage of the host's memory. It is enough for a kernel and a
+/// few processes.
 const MIN_MEMORY_SHARE: Bytes = Bytes::mib(64);
 /// Minimum memory for booting an image. With less, the initrd does not fit and the kernel fails silently.
 const MIN_IMAGE_MEMORY: Bytes = Bytes::mib(96);
@@ -100,8 +101,8 @@ impl ResolvedMachine {
         for (key, value, min, max) in [
             // With many more vCPUs than host CPUs, the guest livelocks.
             ("cpus", u64::from(cpus), 1, u64::from(MAX_CPUS.min((4 * usable).max(8)))),
-            // Allow some overcommit, since guests rarely touch all their memory. More than twice the host's is probably
-            // a typo.
+            // Allow some overcommit, since guests rarely touch all their memory. A size of more than twice the host's
+            // memory is probably a typo.
             (
                 "memory",
                 memory.0,

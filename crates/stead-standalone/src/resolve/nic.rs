@@ -40,7 +40,7 @@ pub(crate) fn resolve_link(kind: &NicKind, base: &Path, publish: &[PublishArg]) 
             Link::Socket(socket)
         }
         NicKind::Tap(tap) => {
-            // Opening a tap that does not exist would create an unconnected one.
+            // Check first, because opening a tap device that does not exist would create a new, unconnected device.
             if !Path::new("/sys/class/net").join(tap).join("tun_flags").exists() {
                 return Err(StandaloneError::NoTap(tap.clone()));
             }
@@ -51,7 +51,7 @@ pub(crate) fn resolve_link(kind: &NicKind, base: &Path, publish: &[PublishArg]) 
 
 /// Returns the management NIC, which lets the host reach the guest regardless of its other networks.
 ///
-/// It carries the agent port, and any published ports whose connections passt would drop.
+/// The NIC carries the agent port. It also takes over any published ports whose connections passt would drop.
 pub(super) fn management_nic(
     backend: Backend,
     nics: &mut [Nic],
@@ -66,7 +66,8 @@ pub(super) fn management_nic(
         PublishArg { listen, port: AGENT_PORT, udp: false }
     });
     let mut ports = Vec::from_iter(to_agent);
-    // Only loopback ports can move: replies to other hosts leave through the default route.
+    // Only ports published on the loopback address can move to the management NIC, because the guest sends replies to
+    // other hosts through its default route.
     let is_loopback_tcp =
         |port: &PublishArg| !port.udp && port.listen.is_ipv4() && port.listen.ip().is_loopback();
     for nic in nics.iter_mut() {
@@ -82,8 +83,8 @@ pub(super) fn management_nic(
     (!ports.is_empty()).then(|| Nic::new(mac, Link::Management(ports)))
 }
 
-/// Returns the seed for a machine's MAC addresses. It includes the host ID and state directory, because machines with
-/// the same name from other hosts or users may share the network.
+/// Returns the seed for a machine's MAC addresses. The seed includes the host ID and the state directory, because other
+/// hosts or users may have a machine with the same name on the same network.
 pub(crate) fn mac_seed(machines: &Path, name: &NodeName) -> String {
     let host = fs::read_to_string("/etc/machine-id").unwrap_or_default();
     format!("{}{}/{name}", host.trim(), machines.display())

@@ -13,7 +13,8 @@ use stead_model::{
 };
 use stead_network::{kernel_net, passt};
 
-/// A node spec and its certificates always name a cluster. Machines that are not members use this name.
+/// The cluster name for machines that are not cluster members. It is needed because a node spec and its certificates
+/// always name a cluster.
 pub(crate) const PLACEHOLDER_CLUSTER: &str = "machine";
 
 /// Builds the node spec of a standalone machine: its network configuration and console service.

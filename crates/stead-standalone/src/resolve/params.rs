@@ -17,9 +17,9 @@ pub struct MachineParams<'a> {
     pub name: &'a NodeName,
     /// The machine's state directory. Resolving does not create or modify it.
     pub dir: &'a Path,
-    /// `None` if the machine boots a plain kernel.
+    /// The image to boot, or `None` if the machine boots a plain kernel.
     pub image: Option<&'a Digest>,
-    /// Applies only to images.
+    /// What runs on the serial console. This applies only to machines that boot an image.
     pub console: Console<'a>,
     /// `None` disables the agent.
     pub agent: Option<&'a AgentEndpoint>,
@@ -35,7 +35,7 @@ pub enum Console<'a> {
     Shell(Option<TerminalSize>),
     /// The machine's main program.
     Program(&'a Program),
-    /// Only kernel and init messages.
+    /// Nothing runs on the console. It shows only kernel and init messages.
     Nothing,
 }
 

@@ -81,7 +81,7 @@ impl Channel {
         }
     }
 
-    /// Sends a reply. The socket has space for it unless the front-end has stopped reading.
+    /// Sends a reply. The socket always has buffer space for the reply, unless the front-end has stopped reading.
     pub fn reply(&self, header: &Header, body: &[u8]) -> Result<(), VhostError> {
         let reply = header.reply(body);
         match send(&self.stream, &reply, SendFlags::DONTWAIT | SendFlags::NOSIGNAL) {

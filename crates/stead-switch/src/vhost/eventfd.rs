@@ -1,4 +1,5 @@
-//! The kick and call eventfds, which notify the switch and the guest driver of new virtqueue entries.
+//! The eventfds that signal new virtqueue entries. A kick eventfd notifies the switch, and a call eventfd notifies the
+//! guest driver.
 
 use super::VhostError;
 use rustix::{
@@ -52,7 +53,8 @@ impl WatchedEventFd {
 }
 
 impl Drop for WatchedEventFd {
-    /// Closing the descriptor does not deregister it, because QEMU also has it open.
+    /// Deregisters the eventfd explicitly. Closing the descriptor would not remove it from epoll, because QEMU also has
+    /// the eventfd open.
     fn drop(&mut self) {
         let _ = epoll::delete(&self.epoll, self.event.0.as_fd());
     }

@@ -48,7 +48,7 @@ pub fn loopback(content: &[u8], has_all_features: bool) -> Result<(Frames, Vec<u
         return Ok((Frames::new(), Vec::new()));
     };
     let (mut space, mut frames, mut waiting) = (vec![0; 2 * MAX_FRAME_BYTES], Vec::new(), Outbox::default());
-    // More batches than the queue has entries, to expose a guest that transmits endlessly.
+    // Process more batches than the queue has entries, so that a guest that transmits endlessly is noticed.
     for _ in 0..=RING_SIZE {
         guest.process_tx(&mut space, |header, frame| {
             let whole = [&header[..header_bytes], frame].concat();
@@ -96,7 +96,8 @@ mod tests {
             let first = buffer_size as usize - VIRTIO_NET_HDR_SIZE;
             assert_eq!(memory[0x1000 + VIRTIO_NET_HDR_SIZE..][..first.min(1000)], frame[..first.min(1000)]);
         }
-        // The frame is dropped if all buffers together are too small, or if it needs several and merging is disabled.
+        // The frame is dropped if all buffers together are too small for it. It is also dropped if it needs several
+        // buffers and mergeable receive buffers are disabled.
         assert_eq!(used(&loopback(&guest(126, &frame), true).unwrap().1), 0);
         assert_eq!(used(&loopback(&guest(300, &frame), false).unwrap().1), 0);
         let (_, memory) = loopback(&guest(1024, &frame), false).unwrap();

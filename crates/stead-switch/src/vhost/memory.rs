@@ -26,7 +26,7 @@ pub struct GuestMemory {
     map: GuestMemoryMmap,
     regions: Vec<Region>,
     log: Option<MmapRegion>,
-    /// VHOST_F_LOG_ALL is negotiated, so all writes are logged.
+    /// Whether VHOST_F_LOG_ALL was negotiated, in which case all writes are logged.
     pub log_all: bool,
 }
 
@@ -104,7 +104,7 @@ impl GuestMemory {
     pub fn mark_dirty(&self, address: u64, bytes: usize) -> Result<(), VhostError> {
         let Some(log) = self.log.as_ref().filter(|_| bytes > 0) else { return Ok(()) };
         for page in address / VHOST_LOG_PAGE..=address.saturating_add(bytes as u64 - 1) / VHOST_LOG_PAGE {
-            // QEMU grows the log before it grows the memory.
+            // The log should cover this page, because QEMU grows the log before it grows guest memory.
             let byte = log.get_atomic_ref::<AtomicU8>((page / 8) as usize);
             byte.map_err(|_| VhostError::Memory("dirty log is too short"))?
                 .fetch_or(1 << (page % 8), Ordering::SeqCst);

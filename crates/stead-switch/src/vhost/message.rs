@@ -94,7 +94,8 @@ pub enum Request {
     GetVringBase(usize),
     /// Sets the eventfd that signals new available buffers, and starts the vring.
     SetVringKick(usize),
-    /// Sets the eventfd that signals used buffers. The flag is false if none is attached because the driver polls.
+    /// Sets the eventfd that signals used buffers. The flag is false if no eventfd is attached, which means that the
+    /// driver polls.
     SetVringCall(usize, bool),
     /// Ignored: the switch reports errors by closing the connection.
     SetVringErr,

@@ -83,7 +83,8 @@ const VIRTIO_F_VERSION_1: u64 = 1 << 32;
 const VHOST_F_LOG_ALL: u64 = 1 << 26;
 const VHOST_USER_F_PROTOCOL_FEATURES: u64 = 1 << 30;
 
-/// The offered features. Never remove one: a suspended machine can only resume if all its features are still offered.
+/// The features that the switch offers. Never remove a feature, because a suspended machine can resume only if all the
+/// features that it uses are still offered.
 const FEATURES: u64 = VIRTIO_NET_F_CSUM
     | VIRTIO_NET_F_HOST_TSO4
     | VIRTIO_NET_F_HOST_TSO6
@@ -129,8 +130,8 @@ pub struct Guest {
     /// The negotiated features.
     features: u64,
     queues: [Vring; 2],
-    /// Reusable scratch space: the buffers of one frame, and for each descriptor chain its head index and its end in
-    /// `buffers`.
+    /// Reusable scratch space for one frame. `buffers` holds the frame's buffers. For each descriptor chain, `chains`
+    /// holds its head index and the position in `buffers` where the chain ends.
     buffers: Vec<Buffer>,
     chains: Vec<(u16, usize)>,
 }
@@ -177,10 +178,11 @@ impl Vring {
         Ok(())
     }
 
-    /// Sends an unconditional used buffer notification if the vring is started.
+    /// Sends a used buffer notification whether or not the driver asked for one, provided that the vring is started.
     ///
-    /// A driver that missed one does not request another. That happens if frames arrived before the call eventfd was
-    /// set, or if the previous switch was killed between delivering a frame and notifying.
+    /// A driver that has missed a notification does not request another. A notification is missed if frames arrive
+    /// before the call eventfd is set, or if the previous switch was killed between delivering a frame and notifying
+    /// the driver.
     fn force_notify(&self) {
         if let (Some(_), Some(call)) = (&self.ring, &self.call) {
             call.signal();
@@ -337,7 +339,7 @@ impl Guest {
     }
 
     /// Processes one batch from the transmit queue, calling `on_frame` with each header and frame. Returns whether more
-    /// may be pending.
+    /// frames may be pending.
     pub fn process_tx(
         &mut self,
         space: &mut [u8],
@@ -388,8 +390,8 @@ impl Guest {
         }
     }
 
-    /// Copies queued frames into the receive queue until it runs out of buffers. Returns the number of frames dropped
-    /// because they cannot fit.
+    /// Copies queued frames into the receive queue until that queue runs out of buffers. Returns the number of frames
+    /// that were dropped because they are too large for the buffers.
     pub fn process_rx(&mut self, waiting: &mut Outbox) -> Result<u64, VhostError> {
         let merges = self.features & VIRTIO_NET_F_MRG_RXBUF != 0;
         let has_count = header_bytes(self.features) == VIRTIO_NET_HDR_SIZE;
@@ -407,7 +409,8 @@ impl Guest {
                         notify(ring, &self.memory, call)?;
                         return Ok(dropped);
                     }
-                    // Each retry must find at least one more buffer, unless the driver moves its index backwards.
+                    // A correct driver provides at least one more buffer for each retry. More retries than the queue
+                    // size mean that the driver moved its index backwards.
                     retries += 1;
                     if retries > ring.size {
                         return Err(VhostError::Virtqueue("available index moved backwards"));

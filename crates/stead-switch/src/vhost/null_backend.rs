@@ -1,4 +1,5 @@
-//! A placeholder vhost-user back-end for when no switch is running. QEMU does not start until a back-end has connected.
+//! A placeholder vhost-user back-end that is used while no switch is running. It is needed because QEMU does not start
+//! until a back-end has connected.
 
 use super::{Guest, KickTokens};
 use crate::peer;

@@ -34,7 +34,7 @@ pub struct Virtqueue {
     pub used_ring: u64,
     /// The used ring's address in the dirty log, if writes to it are logged.
     pub log: Option<u64>,
-    /// VIRTIO_F_EVENT_IDX is negotiated.
+    /// Whether VIRTIO_F_EVENT_IDX was negotiated.
     pub event_idx: bool,
     /// The next index to read from the available ring. Indexes wrap at 65536.
     pub next_avail: u16,
@@ -51,7 +51,7 @@ pub struct Virtqueue {
 pub struct Buffer {
     pub address: u64,
     pub length: u32,
-    /// Device-writable, as opposed to device-readable.
+    /// Whether the buffer is device-writable, as opposed to device-readable.
     pub is_writable: bool,
 }
 
@@ -94,8 +94,8 @@ impl Virtqueue {
         }
     }
 
-    /// Appends the buffers of the descriptor chain at `head`. One frame may use at most as many buffers as the queue
-    /// size.
+    /// Appends the buffers of the descriptor chain that starts at `head`. The number of buffers in one frame is limited
+    /// to the queue size.
     pub fn read_chain(
         &self,
         memory: &GuestMemory,
@@ -133,8 +133,8 @@ impl Virtqueue {
         Err(VhostError::Virtqueue("too many descriptors for one frame"))
     }
 
-    /// Adds a chain to the used ring with `filled` bytes written. The driver sees it after
-    /// [`Virtqueue::advance_used_idx`].
+    /// Adds a chain to the used ring, and records that `filled` bytes were written to it. The driver sees the entry
+    /// only after [`Virtqueue::advance_used_idx`].
     pub fn add_used(&mut self, memory: &GuestMemory, head: u16, filled: usize) -> Result<(), VhostError> {
         let entry = [u32::from(head), filled as u32].map(u32::to_le_bytes);
         self.write_used(
@@ -167,7 +167,8 @@ impl Virtqueue {
         if old == self.next_used {
             return Ok(false);
         }
-        // The used index must be visible to the driver before its suppression state is read.
+        // The driver must see the new used index before this code reads whether the driver has suppressed
+        // notifications.
         fence(Ordering::SeqCst);
         if !self.event_idx {
             return Ok(memory.load(self.avail_ring)? & VIRTQ_AVAIL_F_NO_INTERRUPT == 0);

@@ -1,5 +1,5 @@
-//! A vhost-user front-end written from the specification. Depending on the `vhost` crate would change the Cargo
-//! features of the shipped binaries.
+//! A vhost-user front-end written from the specification. The `vhost` crate is not used, because depending on it would
+//! change the Cargo features of the shipped binaries.
 
 use rustix::net::{SendAncillaryBuffer, SendAncillaryMessage, SendFlags, sendmsg};
 use std::{

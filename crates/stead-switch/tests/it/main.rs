@@ -112,7 +112,7 @@ fn frames_of_all_sizes_are_forwarded() {
         b.0.write_all(piece).unwrap();
     }
     assert_eq!(a.receive(), long);
-    // The third machine did not get the unicast frame, so this is its next one.
+    // The third machine did not receive the unicast frame, so the next frame that it receives is the one sent here.
     let tagged =
         [&[0xff; 6][..], &[2, 0, 0, 0, 0, 1], &[0x81, 0x00, 0x00, 0x2a, 0x08, 0x00], b"in VLAN 42"].concat();
     a.send(&tagged);
@@ -140,7 +140,7 @@ fn malformed_stream_disconnects_only_its_sender() {
     assert!(event.to_string().starts_with("port 3: disconnected: frame length 4294967295"), "{event}");
     a.send(&frame(1, 0, b"still here"));
     assert_eq!([b.receive(), b.receive()], [frame(3, 0, b"last words"), frame(1, 0, b"still here")]);
-    // The port is free again. After that the switch is full.
+    // The port is free again. Once another machine takes it, the switch is full.
     let _third = switch.machine();
     let mut fourth = UnixStream::connect(switch.socket()).unwrap();
     assert!(matches!(switch.events.recv_timeout(SOON).unwrap(), Event::NoFreePort(_)));

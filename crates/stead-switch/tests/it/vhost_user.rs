@@ -23,7 +23,7 @@ use stead_testkit::wait::{SOON, eventually};
 use vm_memory::{Bytes, FileOffset, GuestAddress, GuestMemoryBackend, GuestMemoryMmap, GuestMemoryRegion};
 
 const MEMORY_BYTES: usize = 16 << 20;
-/// Guest memory starts at a non-zero address, so that confusing address spaces fails the tests.
+/// Guest memory starts at a non-zero address, so that the tests fail if the switch mixes up address spaces.
 const BASE: u64 = 1 << 20;
 const SIZE: u16 = 64;
 /// Size of each receive buffer.
@@ -240,8 +240,8 @@ fn tso_frame(from: u8, to: u8, data: usize) -> ([u8; HEADER_BYTES], Vec<u8>) {
     (header, frame(from, to, &[&ip[..], &tcp, &data].concat()))
 }
 
-/// The driver may be waiting for a notification that a killed switch never sent, or that was due before the call
-/// eventfd was set.
+/// The driver may still be waiting for a notification. Either the previous switch was killed before sending it, or it
+/// was due before the call eventfd was set.
 #[test]
 fn a_driver_gets_an_interrupt_when_its_rings_are_taken_over() {
     let switch = Running::new(4);
@@ -274,7 +274,7 @@ fn tso_frames_pass_unsegmented_between_capable_machines() {
             (HEADER_BYTES + sent.len()).div_ceil(RX_BUFFER_BYTES as usize)
         );
     }
-    // Counters count segments, and machines without offloads receive segments.
+    // The port counters count individual segments, and machines without offloads receive individual segments.
     let packets = 60_000_usize.div_ceil(1460);
     let count = switch.status().ports[1].to.frames;
     assert_eq!(count, 5 * packets as u64);
@@ -333,9 +333,11 @@ fn writes_are_recorded_in_the_dirty_log() {
     };
     a.send(&[0; HEADER_BYTES], &frame(1, 0, b"logged"));
     b.receive();
-    // Pages are logged after they are written. A status request returns only once the switch has finished the frame.
+    // The switch marks pages as dirty after writing them. Wait for that with a status request, which returns only once
+    // the switch has finished with the frame.
     switch.status();
-    // Expect the second buffer and both used rings, where the switch also writes `avail_event`.
+    // The dirty pages must be those of the second buffer and of both used rings. The used rings also hold
+    // `avail_event`, which the switch writes.
     let mut expected = vec![Guest::rx_buffer_address(1) >> 12, ring(0)[2].0 >> 12, ring(1)[2].0 >> 12];
     expected.sort_unstable();
     assert_eq!(pages(), expected);

@@ -29,7 +29,7 @@ pub enum Fault {
         operation: String,
         by: Duration,
     },
-    /// Let an operation succeed even if a later injected fault matches it.
+    /// Let an operation succeed, even if it also matches a `Fail` fault that was injected after this fault.
     Spare {
         /// A substring of the operation's description, or the name of its instance.
         operation: String,
@@ -65,7 +65,7 @@ impl Faults {
             Fault::Delay { .. } | Fault::Spare { .. } | Fault::Fail { .. } => false,
         })
     }
-    /// Returns the delay to apply to an operation, and its error message if it must fail.
+    /// Returns the delay to apply to an operation and, if the operation must fail, its error message.
     pub fn for_operation(
         &self,
         description: &str,

@@ -308,7 +308,7 @@ impl Fake {
         });
         inner.world.warnings.insert(uuid, warning);
     }
-    /// Returns the MAC addresses that two running instances have used at the same time.
+    /// Returns the MAC addresses that were in use by two running instances at the same time.
     pub fn collisions(&self) -> Vec<String> {
         self.shared.lock().world.collisions.clone()
     }
