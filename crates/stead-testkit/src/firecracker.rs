@@ -1,7 +1,8 @@
 //! A fake Firecracker that serves the real API but runs the guest in QEMU, so it needs no KVM.
 //!
-//! Like Firecracker, it gives drives no serials, cannot power off, supports snapshots and rejects invalid requests. The
-//! backend's crate also tests against the real program.
+//! Like Firecracker, the fake supports snapshots, rejects invalid requests, gives drives no serial numbers and does not
+//! exit when the guest powers off. The crate that implements the Firecracker backend also tests against the real
+//! Firecracker.
 
 use bytes::Bytes;
 use futures_util::future::pending;
@@ -24,11 +25,11 @@ use tokio::net::UnixListener;
 /// A Firecracker version as (major, minor).
 pub type Version = (u32, u32);
 
-/// The version that [`main`] reports. Its devices are always on a PCI bus, because QEMU's `microvm` machine does not
-/// boot under emulation.
+/// The Firecracker version that [`main`] reports. The fake always puts devices on a PCI bus, because QEMU's `microvm`
+/// machine does not boot under emulation.
 const VERSION: Version = (1, 16);
 
-/// A field of a request body, as (name, type, required, first version).
+/// A field of a request body, as (name, type, required, first Firecracker version that supports it).
 type Field = (&'static str, Kind, bool, Version);
 
 /// The type of a field.
@@ -40,12 +41,13 @@ enum Kind {
     Number,
     /// An object described by the named entry of [`DEFINITIONS`].
     Body(&'static str),
-    /// An array of such objects.
+    /// An array of objects, each described by the named entry of [`DEFINITIONS`].
     List(&'static str),
 }
 use Kind::{Body, Flag, List, Number, Text, Texts, Word};
 
-/// The body definitions that Stead uses from the API specifications of versions 1.8 to 1.16.
+/// The definitions of the request bodies that Stead sends, taken from the API specifications of Firecracker 1.8 to
+/// 1.16.
 const DEFINITIONS: &[(&str, &[Field])] = &[
     (
         "InstanceActionInfo",
@@ -188,7 +190,7 @@ const DEFINITIONS: &[(&str, &[Field])] = &[
     ("VsockOverride", &[("uds_path", Text, true, (1, 16))]),
 ];
 
-/// The API's routes, as (method, path, body definition, first version).
+/// The API's routes, as (method, path, body definition, first Firecracker version that supports the route).
 const PATHS: &[(&str, &str, &str, Version)] = &[
     ("PUT", "/actions", "InstanceActionInfo", (1, 8)),
     ("PUT", "/balloon", "Balloon", (1, 8)),
@@ -212,7 +214,7 @@ const PATHS: &[(&str, &str, &str, Version)] = &[
     ("PUT", "/vsock", "Vsock", (1, 8)),
 ];
 
-/// Validates a request, and returns the error message with which `version` would reject it, if any.
+/// Validates a request. If Firecracker `version` would reject the request, returns the error message.
 pub fn validate(version: Version, method: &str, path: &str, body: &Value) -> Option<String> {
     let is_it = |known: &str| path == known || known.ends_with('/') && path.starts_with(known);
     let known = PATHS.iter().find(|(m, p, _, since)| *m == method && is_it(p) && *since <= version);
@@ -284,7 +286,7 @@ async fn serve(socket: &Path) -> ExitCode {
         let word = |name: &str| body[name].as_str().unwrap_or_default().to_owned();
         match (path.as_str(), word("action_type").as_str()) {
             _ if fault.is_some() => {}
-            // A jail contains no QEMU, so no guest runs there.
+            // QEMU is not available inside a jail, so a jailed fake does not start the guest.
             (_, "InstanceStart") if !Path::new("/usr").exists() => {}
             (_, "InstanceStart") => drop(end.send(start(&config.lock().expect("no panic"), None))),
             (_, "SendCtrlAltDel") => send_keys().await,
@@ -351,7 +353,8 @@ async fn serve(socket: &Path) -> ExitCode {
 const QMP: &str = "behind.sock";
 const KEYS: &str = "keys.sock";
 
-/// Starts QEMU with the given configuration, or paused from the saved state in `memory`. QEMU dies with this process.
+/// Starts QEMU with the given configuration. If `memory` is set, QEMU loads the saved state from that file and starts
+/// paused. QEMU is killed when this process exits.
 fn start(config: &[(String, Value)], memory: Option<&str>) -> std::process::Child {
     let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
     let set = |path: &str| {
@@ -426,8 +429,8 @@ impl qmp::Command for QueryStatus {
     type Response = Value;
 }
 
-/// Runs a QMP command, then waits while QEMU's status is one of `busy`, because migration continues after the command
-/// returns.
+/// Runs a QMP command, then waits until QEMU's status is not one of `busy`. The wait is needed because a migration
+/// continues after its command has returned.
 async fn execute(command: &impl qmp::Command, busy: &[&str]) {
     let timeout = Duration::from_secs(20);
     let Ok(qmp) = Qmp::connect(Path::new(KEYS), timeout).await else { return };

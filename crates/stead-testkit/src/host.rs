@@ -1,5 +1,5 @@
-//! Helpers for the host that tests run on: required programs, scratch directories, loop devices and checks for
-//! leftovers.
+//! Helpers for the host that tests run on: running programs, creating scratch directories and loop devices, and
+//! checking for leaked resources.
 
 use crate::wait;
 use std::{
@@ -58,8 +58,8 @@ impl Drop for Scratch {
     }
 }
 
-/// A file that is attached to a loop device until this value is dropped. It uses losetup, so it can also test Stead's
-/// own loop device code.
+/// A file that is attached to a loop device until this value is dropped. The file is attached with losetup rather than
+/// with Stead's own loop device code, so that tests of that code can use this type too.
 #[derive(Debug)]
 pub struct LoopDisk {
     pub device: PathBuf,
@@ -96,7 +96,7 @@ pub fn traces(needle: &str) -> BTreeSet<String> {
     traces_matching(|_, text| text.contains(needle))
 }
 
-/// Like [`traces`], but returns everything whose kind and text satisfy `matches`.
+/// Like [`traces`], but returns every resource for which `matches(kind, text)` is true.
 pub fn traces_matching(matches: impl Fn(&str, &str) -> bool) -> BTreeSet<String> {
     let mut found = BTreeSet::new();
     let mut keep = |kind: &str, text: String| {
@@ -138,7 +138,8 @@ pub fn assert_no_traces(needle: &str) {
     assert_gone(|| traces(needle));
 }
 
-/// Waits until `left` returns nothing, because the kernel removes some resources asynchronously. Panics on timeout.
+/// Waits until `left` returns an empty set, and panics on timeout. The wait is needed because the kernel removes some
+/// resources asynchronously.
 #[track_caller]
 pub fn assert_gone(mut left: impl FnMut() -> BTreeSet<String>) {
     let poller = Poller::new(wait::SOON, Duration::from_millis(20));

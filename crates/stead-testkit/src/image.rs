@@ -20,7 +20,7 @@ const BUSYBOX: &str = "/bin/busybox";
 /// An init that exits on SIGPWR, the signal that the engines use to shut a container down.
 const INIT: &str = "#!/bin/sh\ntrap 'exit 0' PWR TERM\necho tiny > /dev/console\nwhile true; do sleep 86400 & wait $!; done\n";
 
-/// Like [`INIT`], but also requests an address by DHCP under its hostname.
+/// Like [`INIT`], but also requests an address by DHCP and sends the container's hostname in the request.
 const NETWORKED: &str = r#"#!/bin/sh
 trap 'exit 0' PWR TERM
 ip link set lo up
@@ -43,8 +43,8 @@ const APPLETS: &[&str] = &[
     "stat", "hostname", "ip", "nslookup", "ping", "udhcpc",
 ];
 
-/// Creates an image's files in `directory`. `flavour` is written into the image so that fingerprints differ. Requires
-/// busybox.
+/// Creates an image's files in `directory`. `flavour` is written into the image, so that each flavour has a different
+/// fingerprint. Requires busybox.
 pub fn tiny(directory: &Path, flavour: &str) -> io::Result<TinyImage> {
     with_init(directory, flavour, INIT)
 }

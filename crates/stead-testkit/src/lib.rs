@@ -9,8 +9,8 @@
 //! - [`wait`], [`kill`] and [`parts`]: polling, simulated kills and multi-part tests.
 //! - [`released`]: the recorded interfaces of earlier releases.
 //!
-//! The fake is fast and deterministic and can inject faults, which suits tests of code that uses the engines' API. It
-//! never replaces a real engine in a test that makes a claim about one.
+//! The fake is fast and deterministic and can inject faults, which suits tests of code that uses the engines' API. A
+//! test that verifies the behaviour of a real engine must never use the fake instead.
 
 pub mod conformance;
 pub mod counters;

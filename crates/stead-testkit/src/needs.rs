@@ -1,4 +1,4 @@
-//! Declares what a test needs and which run it belongs to.
+//! Declares what a test needs from the host, and which test runs include it.
 //!
 //! A test that needs only the compiler is a plain `#[test]`. Every other test uses [`stead_test`](crate::stead_test):
 //!
@@ -90,7 +90,8 @@ enum Length {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Needs {
     pub tier: Tier,
-    /// Tests that share one of these names never run at the same time.
+    /// The names of host resources that the test needs exclusively. Tests that list the same name never run at the same
+    /// time.
     pub exclusive: Vec<String>,
     programs: Vec<String>,
     length: Length,
@@ -129,12 +130,13 @@ impl Needs {
         self
     }
 
-    /// Puts the test in the long run only.
+    /// Includes the test in the long run only.
     pub fn long(self) -> Self {
         Self { length: Length::Long, ..self }
     }
 
-    /// Puts the test in both runs. It uses [`is_long_run`] to do more in the long one.
+    /// Includes the test in both the standard run and the long run. The test calls [`is_long_run`] to do more work in
+    /// the long run.
     pub fn extended(self) -> Self {
         Self { length: Length::Extended, ..self }
     }
@@ -148,7 +150,7 @@ impl Needs {
     }
 }
 
-/// Runs a declared test, which must be on a thread named after it, as libtest arranges.
+/// Runs a declared test. The current thread must be named after the test, which is what libtest does.
 pub fn run(needs: Needs, test: impl FnOnce()) {
     run_named(std::thread::current().name().unwrap_or_default(), needs, test);
 }
@@ -156,7 +158,8 @@ pub fn run(needs: Needs, test: impl FnOnce()) {
 /// Runs a declared test and reports a skip to the runner.
 ///
 /// # Panics
-/// Panics if the test fails. Without the runner a skip also panics, because libtest would count it as a pass.
+/// Panics if the test fails. If the test was not started by the runner, a skip also panics, because libtest would
+/// otherwise count the skip as a pass.
 pub fn run_named(name: &str, needs: Needs, test: impl FnOnce()) {
     let run = env::var(RUN_VARIABLE).ok();
     if run.as_deref() == Some(DESCRIBE) {
@@ -179,10 +182,11 @@ pub fn run_named(name: &str, needs: Needs, test: impl FnOnce()) {
     }
 }
 
-/// Returns whether this is `make test-long`.
+/// Returns whether the current test run is `make test-long`.
 ///
 /// # Panics
-/// Panics unless the test is declared `extended` or `long`, because its long variant would never run.
+/// Panics unless the test is declared `extended` or `long`. Other tests are not part of the long run, so their long
+/// variant would never run.
 #[track_caller]
 pub fn is_long_run() -> bool {
     assert!(IN_LONG_RUN.load(Ordering::Relaxed), "declare this test as `extended` or `long`");

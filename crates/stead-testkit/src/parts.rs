@@ -31,8 +31,8 @@ impl Parts {
         Self::default()
     }
 
-    /// Runs a part and reports it. Returns its result, or `None` if it panicked. Later parts see the shared state as
-    /// the panic left it.
+    /// Runs a part and reports the outcome. Returns the part's result, or `None` if it panicked. The shared state is
+    /// not reset after a panic, so later parts see any incomplete changes.
     pub fn run<T>(&mut self, name: &str, part: impl FnOnce() -> T) -> Option<T> {
         let began = Instant::now();
         let outcome = catch_unwind(AssertUnwindSafe(part));

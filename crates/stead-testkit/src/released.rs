@@ -33,7 +33,8 @@ pub fn commits() -> Vec<String> {
     commits
 }
 
-/// A release that is being recorded. While it is, the tests write its record instead of checking this checkout.
+/// A release that is being recorded. During a recording, the tests write the release's record instead of checking this
+/// checkout against earlier releases.
 #[derive(Debug)]
 pub struct Recording {
     /// The release's source tree, with its binaries in `build/`.
@@ -58,8 +59,8 @@ impl Recording {
     }
 }
 
-/// Returns the lines of a list from all releases, each with its commit. Lines in a release's `<list>.replaced` are
-/// omitted.
+/// Returns the lines of `list` from all releases, each paired with the commit of its release. Lines that also appear in
+/// the release's `<list>.replaced` file are omitted.
 pub fn recorded(list: &str) -> Vec<(String, String)> {
     let mut all = Vec::new();
     for (commit, directory) in releases() {
@@ -73,8 +74,8 @@ pub fn recorded(list: &str) -> Vec<(String, String)> {
     all
 }
 
-/// Asserts that `now` contains every line that any release had in this list. When recording a release, writes the list
-/// instead.
+/// Asserts that `now` contains every line that any release recorded in `list`. While a release is being recorded,
+/// writes `now` as that release's list instead.
 #[track_caller]
 pub fn assert_only_grows(list: &str, now: &BTreeSet<String>) {
     if let Some(recording) = Recording::requested() {
@@ -108,8 +109,8 @@ pub fn fixtures(prefix: &str) -> Vec<(PathBuf, String)> {
     found
 }
 
-/// Asserts that every fixture with this prefix loads as `T` without losing a value, and would be rejected if it had a
-/// newer format version.
+/// Asserts that every fixture with this prefix loads as `T` without losing a value. Also asserts that the fixture is
+/// rejected if its format version is raised.
 #[track_caller]
 pub fn assert_opens<T: Stored>(prefix: &str) {
     for (path, text) in fixtures(prefix) {
@@ -125,7 +126,8 @@ pub fn assert_opens<T: Stored>(prefix: &str) {
     }
 }
 
-/// Returns the path of the first value in `old` that is missing or different in `new`. Empty values may be omitted.
+/// Returns the path of the first value in `old` that is missing or different in `new`. A value that is `null` or
+/// `false` in `old` may be missing from `new`.
 fn first_loss(old: &Value, new: &Value) -> Option<String> {
     let below = |key: &dyn std::fmt::Display, old, new| Some(format!(".{key}{}", first_loss(old, new)?));
     match old {

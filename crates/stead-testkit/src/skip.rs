@@ -1,4 +1,4 @@
-//! Reasons why a test cannot run on a host, and checks that skip a test for them.
+//! The reasons why a test may be unable to run on a host, and functions that skip a test if a requirement is not met.
 //!
 //! [`skip`] unwinds to the enclosing [`Parts::run`](crate::parts::Parts::run) or `#[stead_test]`, so it works from
 //! helper functions and runs destructors. In CI, every skip fails the run unless [`Skip::allowed_in_ci`] lists it.
@@ -27,12 +27,12 @@ pub enum Skip {
     Unreachable(String),
     NoCgroupV2,
     NoCapSysResource,
-    /// Any other requirement, in words.
+    /// Any other unmet requirement, described as free text.
     Other(String),
 }
 
 impl Skip {
-    /// Returns why CI accepts this skip, or `None` if it fails the run.
+    /// Returns the reason why this skip is allowed in CI, or `None` if the skip fails the CI run.
     pub fn allowed_in_ci(&self) -> Option<&'static str> {
         match self {
             Self::NoCgroupV2 => Some("the CI host boots with cgroup v1, and a test cannot change that"),
@@ -94,7 +94,8 @@ pub fn require_device(path: &str) {
     }
 }
 
-/// Returns the image store (`$STEAD_TEST_STORE`, or that of `make images`). Skips the test if an image is missing.
+/// Returns the path of the image store: `$STEAD_TEST_STORE` if set, otherwise the store that `make images` fills. Skips
+/// the test if one of `images` is missing.
 #[track_caller]
 pub fn require_images(images: &[&str]) -> PathBuf {
     assert_declared();

@@ -63,7 +63,7 @@ pub struct App {
 }
 
 impl App {
-    /// Returns the paths that standalone machines use, which are those of this user's clusters.
+    /// Returns the host paths for standalone machines. They are the same as the paths for this user's clusters.
     pub fn standalone_host(&self) -> stead_standalone::Host {
         let Host { state_dir, user_dir, exe } = self.host.clone();
         stead_standalone::Host { state_dir, user_dir, exe }
@@ -84,8 +84,8 @@ impl App {
     }
 }
 
-/// Joins the rootless user's session in `own`, starting it if necessary. Does nothing for root, or if there are no
-/// clusters and none is being created.
+/// Joins the rootless session of a non-root user, and starts the session if necessary. `own` is the user's state
+/// directory. Does nothing for root, or if the user has no clusters and is not creating one.
 pub fn join_session(context: &Context, own: &Path, is_new: bool) -> Result<()> {
     let has_clusters = || Layout::list(own).is_ok_and(|clusters| !clusters.is_empty());
     if context.is_root || !(is_new || has_clusters()) {
@@ -100,7 +100,7 @@ pub fn join_session(context: &Context, own: &Path, is_new: bool) -> Result<()> {
     })
 }
 
-/// Returns the host paths, with this user's state under `own`.
+/// Returns the host paths. `own` is the directory for this user's state.
 pub fn host(state_dir: PathBuf, own: &Path, context: &Context) -> Host {
     Host { state_dir, exe: context.exe.clone(), user_dir: own.to_owned() }
 }

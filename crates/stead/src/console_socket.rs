@@ -38,7 +38,7 @@ struct ScreenState {
 }
 
 impl ConsoleSocket {
-    /// Creates the socket with owner-only access, replacing a stale one.
+    /// Creates the socket, which only its owner can access. A stale socket at `path` is replaced.
     pub fn listen(path: &Path) -> Result<Self, PathError> {
         let is_dead = path.symlink_metadata().is_ok_and(|about| about.file_type().is_socket())
             && UnixStream::connect(path).is_err_and(|e| e.kind() == io::ErrorKind::ConnectionRefused);

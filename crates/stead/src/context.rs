@@ -1,4 +1,4 @@
-//! Captures the process environment as a value. No other file in this crate reads it.
+//! Captures the process environment as a value. No other file in this crate reads the environment directly.
 
 use std::{
     io,
@@ -77,8 +77,8 @@ impl Context {
         })
     }
 
-    /// Makes a user-supplied path absolute and removes `.` components. Also expands `~`, which shells leave alone in
-    /// `--option=~/file`.
+    /// Makes a user-supplied path absolute and removes `.` components. Also expands `~`, because shells do not expand
+    /// it in `--option=~/file`.
     pub fn absolute(&self, path: &Path) -> PathBuf {
         let mut path = path.to_owned();
         if let Some(home) = self.tilde(&self.directory) {
@@ -87,8 +87,8 @@ impl Context {
         self.directory.join(path).components().collect()
     }
 
-    /// Returns the expansion of `~` for paths relative to `base`, or `None` if `HOME` is unset or `base` contains an
-    /// entry named `~`.
+    /// Returns the home directory with which to expand `~` in paths that are relative to `base`. Returns `None` if
+    /// `HOME` is unset, or if `base` contains a file or directory that is literally named `~`.
     pub fn tilde(&self, base: &Path) -> Option<Home<'_>> {
         self.home.as_deref().filter(|_| !base.join("~").exists()).map(Home)
     }

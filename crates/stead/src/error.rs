@@ -22,7 +22,8 @@ pub enum Error {
     Failed {
         /// Context messages, outermost first.
         context: Vec<String>,
-        /// Overrides the source's classification, for example when the file was named by the user.
+        /// Overrides the kind of the source error. For example, an error about a file that the user named counts as bad
+        /// input.
         kind: Option<FailureKind>,
         source: Box<dyn Failure + Send + Sync>,
     },
@@ -36,7 +37,7 @@ impl<E: Failure + Send + Sync + 'static> From<E> for Error {
     }
 }
 
-/// An error that consists only of a message, for failures that have no type in a lower crate.
+/// An error that consists only of a message. Used for failures that have no error type in a library crate.
 #[derive(Debug, thiserror::Error)]
 #[error("{text}")]
 struct Message {

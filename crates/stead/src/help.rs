@@ -3,7 +3,8 @@
 use clap::{Command, builder::StyledStr};
 use std::fmt::Write;
 
-/// The first command of each group, with its heading. A group runs up to the next one, in the order of `cli`.
+/// The first command of each group, and the group's heading. A group contains all commands up to the start of the next
+/// group, in the order in which the subcommands are declared.
 const GROUPS: [(&str, &str); 7] = [
     ("image", "Getting started"),
     ("status", "Manage clusters"),
@@ -14,7 +15,8 @@ const GROUPS: [(&str, &str); 7] = [
     ("doctor", "Tools"),
 ];
 
-/// Returns the top-level command, which must be built, with a help template that has the groups.
+/// Adds a help template that lists the subcommands in groups. `command` is the top-level command, and clap must already
+/// have built it.
 pub fn with_groups(command: Command) -> Command {
     let (header, literal) = (*command.get_styles().get_header(), *command.get_styles().get_literal());
     let visible = || command.get_subcommands().filter(|subcommand| !subcommand.is_hide_set());

@@ -26,7 +26,8 @@ pub fn init(verbose: bool, filter: Option<&str>, output: &Output) -> Result<()> 
 }
 
 fn parse(filter: &str) -> Result<Targets> {
-    // `Targets` would read a misspelled level as the name of a crate, and log nothing.
+    // Reject unknown crate names. Otherwise `Targets` would treat a misspelled log level as a crate name and log
+    // nothing.
     let is_ours = |targets: &Targets| targets.iter().all(|(target, _)| target.starts_with("stead"));
     filter.replace('-', "_").parse().ok().filter(is_ours).ok_or_else(|| {
         Error::bad_input_hint(

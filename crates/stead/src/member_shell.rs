@@ -1,4 +1,4 @@
-//! The `--shell` argument of the commands that run commands on cluster members.
+//! The `--shell` argument, shared by the subcommands that run shell commands on cluster members.
 
 use crate::{cli::App, error::Result};
 use clap::Args;
@@ -10,8 +10,8 @@ use stead_model::ClusterName;
 /// Shell access to the members.
 #[derive(Debug, Args)]
 pub struct ShellArgument {
-    /// Command prefix for running commands on a member, such as 'ssh root@{member}' [default: the node agents with
-    /// --cluster, or this host for a local engine]
+    /// Command prefix for running commands on a member, such as 'ssh root@{member}' [default: with --cluster, commands
+    /// run through the node agents; for a local engine, they run directly on this host]
     #[arg(long, value_name = "COMMAND")]
     shell: Option<String>,
 }
@@ -26,7 +26,7 @@ impl ShellArgument {
         }
     }
 
-    /// Returns the best available shell for the cluster.
+    /// Returns the best available way to run commands on the cluster's members.
     pub async fn resolve(
         &self,
         app: &App,

@@ -139,7 +139,7 @@ impl ErrorSink for Output {
     }
 }
 
-/// Maximum aligned column width, in characters. A longer cell only shifts its own row.
+/// The maximum width to which a column is padded, in characters. A longer cell misaligns only its own row.
 const MAX_COLUMN_WIDTH: usize = 1000;
 
 /// Formats a table with aligned columns. Each row stays on one line, whatever its cells contain.

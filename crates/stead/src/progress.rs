@@ -1,4 +1,4 @@
-//! The live progress display. It shows one line per node on a terminal, and only warnings otherwise.
+//! The live progress display. On a terminal it shows one line per node. Without a terminal it prints only warnings.
 
 use crate::cli::App;
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
@@ -15,7 +15,8 @@ use tokio::{
     task::JoinHandle,
 };
 
-/// Waits for SIGINT, SIGHUP or SIGTERM. A signal that the parent process ignored, as nohup does, stays ignored.
+/// Waits for SIGINT, SIGHUP or SIGTERM. If the parent process set a signal to be ignored, as nohup does, that signal
+/// stays ignored.
 pub async fn interrupted() -> io::Result<()> {
     let ignored = ignored_signals();
     let ends = [SignalKind::interrupt(), SignalKind::hangup(), SignalKind::terminate()];
@@ -66,7 +67,7 @@ impl Display {
     /// Waits until all pending events have been shown.
     pub async fn end(self, events: Events) {
         drop(events);
-        // A failed task may hold a sender a little longer, so do not wait indefinitely.
+        // A failed task may not have dropped its sender yet, so do not wait indefinitely.
         let _ = tokio::time::timeout(Duration::from_millis(200), self.task).await;
     }
 }

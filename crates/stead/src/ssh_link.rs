@@ -1,7 +1,8 @@
 //! An ssh emulator that lets Ansible reach nodes and instances without an SSH server, a key or a network route.
 //!
-//! Inventories set `ansible_ssh_executable` to a symlink to this executable named [`LINK_NAME`]. When invoked through
-//! that link, Stead parses ssh's command line and runs the command through a node's agent or the engine's exec API.
+//! Inventories set `ansible_ssh_executable` to a symlink that is named [`LINK_NAME`] and points to this executable.
+//! When invoked through that link, Stead parses ssh's command line and runs the command through a node's agent or the
+//! engine's exec API.
 //!
 //! Creating the link and the inventories is left to `stead-provision` and `stead inventory`.
 
@@ -151,7 +152,7 @@ impl<'a> SshArgs<'a> {
                 return Some(line);
             };
             let Some(at) = options.find(|o| WITH_ARGUMENT.contains(o)) else { continue };
-            // The argument is either attached to the option or the next word.
+            // The option's argument either follows the option letter directly or is the next word.
             let (option, rest) = options[at..].split_at(1);
             let argument = if rest.is_empty() { words.next()? } else { rest };
             match option {

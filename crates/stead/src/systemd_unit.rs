@@ -3,7 +3,7 @@
 use crate::{Context, cli::App};
 use std::path::Path;
 
-/// How long clusters may take to stop. Engines stop their instances first.
+/// How long clusters may take to stop. This includes the time that the engines need to stop their instances.
 const STOP_SECONDS: u32 = 600;
 
 /// Returns the unit for this executable, state directory and user.

@@ -159,7 +159,8 @@ pub fn run(options: &Options) -> Result<ExitCode> {
     ensure!(options.runs > 0, "--runs must be at least 1");
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("..").canonicalize()?;
     let stead = std::path::absolute(&options.stead)?;
-    // These two do not need the binary: `placement` runs in xtask, and `ci` reads recorded timings.
+    // The `placement` and `ci` benchmarks do not need the binary: `placement` runs in xtask, and `ci` reads recorded
+    // timings.
     ensure!(
         stead.exists() || selected.iter().all(|b| ["placement", "ci"].contains(&b.name)),
         "{} not found; run `make build` first",

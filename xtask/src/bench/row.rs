@@ -78,7 +78,7 @@ impl Row {
     }
 }
 
-/// Rounds to three decimal places, which is the most precision that a run provides.
+/// Rounds to three decimal places, because the measurements are not more precise than that.
 fn rounded(x: f64) -> f64 {
     (x * 1000.0).round() / 1000.0
 }

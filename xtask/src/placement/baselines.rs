@@ -1,8 +1,8 @@
 //! Baseline placement rules to compare the planner with: the engines' default scheduler, random placement, and Incus'
 //! automatic rebalancing.
 //!
-//! Like the originals, they ignore free capacity and groups. They never do anything that a server would reject, such as
-//! placing an instance on a member without its pool.
+//! Like the real implementations, these rules ignore free capacity and placement groups. They never do anything that a
+//! server would reject, such as placing an instance on a member that lacks the instance's storage pool.
 
 use super::workloads::Random;
 use std::collections::BTreeMap;
@@ -66,9 +66,10 @@ const RUNS: usize = 5000;
 
 /// Simulates Incus' automatic rebalancing until it stops moving instances.
 ///
-/// The real task moves only live-migratable VMs, but here every instance qualifies, and its usage is its commitment.
-/// Two quirks of the original are reproduced: an instance's memory is added to the CPU load and vice versa, and scores
-/// have eight bits. Each instance moves at most once (`cluster.rebalance.cooldown`).
+/// The real Incus task moves only VMs that support live migration. Here every instance can move, and an instance's
+/// usage is taken to be the resources committed to it. Two quirks of Incus are reproduced. First, an instance's memory
+/// is added to the CPU load and vice versa. Second, scores are truncated to eight bits. Each instance moves at most
+/// once (`cluster.rebalance.cooldown`).
 fn incus(s: &Snapshot, policy: &Policy) -> Snapshot {
     let mut after = s.clone();
     let mut moved = vec![false; s.instances.len()];
@@ -77,7 +78,7 @@ fn incus(s: &Snapshot, policy: &Policy) -> Snapshot {
         ((c.memory_mib << 20) as f64, c.cpu_milli as f64 / 1000.0)
     };
     let score = |m: &Member, (memory, cpu): (f64, f64)| -> u8 {
-        // On overflow, keep the low eight bits, as the original does.
+        // On overflow, keep the low eight bits, as Incus does.
         let eight_bits = |x: f64| x as i64 as u8;
         let memory = eight_bits(memory * 100.0 / (m.memory_mib << 20) as f64);
         let cpu = eight_bits(cpu * 100.0 / (m.cpu_milli / 1000) as f64);

@@ -17,9 +17,10 @@ pub struct Outcome {
     pub rule: String,
     /// The imbalance divided by its proven lower bound, so 1 is optimal.
     pub over_bound: f64,
-    /// The number of violations that remain.
+    /// The number of placement rule violations that remain.
     pub violations: usize,
-    /// The number of instance pairs that violate their group's mode.
+    /// The number of instance pairs that break their placement group's rule, such as two instances of a spread group
+    /// that share a member.
     pub pairs: u64,
     pub moves: usize,
 }
@@ -53,7 +54,8 @@ pub struct Measured {
     pub comparisons: Vec<Comparison>,
 }
 
-/// Returns a policy whose tolerance matches the imbalance goal, so that the search is exercised.
+/// Returns a policy whose imbalance tolerance is as tight as the benchmark's goal, so that the planner has to search
+/// for improvements.
 fn policy() -> Policy {
     Policy { tolerance_percent: 2, least_gain_percent: 0, ..Policy::default() }
 }

@@ -100,8 +100,8 @@ fn even_members(n: usize) -> Vec<Member> {
     (0..n).map(|n| member(n, 128, 32)).collect()
 }
 
-/// Generates the cluster that the timing goals apply to. It has 20 randomly placed instances per member, racks of 20
-/// members, and a fifth of the instances in spread groups of three.
+/// Generates the cluster that the timing goals apply to. It has 20 randomly placed instances per member, and 20 members
+/// per rack. A fifth of the instances are in spread groups of three instances each.
 pub fn large(members: usize) -> Snapshot {
     let random = &mut Random(1);
     let mut s =
@@ -115,8 +115,8 @@ pub fn large(members: usize) -> Snapshot {
     s
 }
 
-/// Generates empty members in racks of 20, and the machines to place on them. Each Stead cluster's machines form one
-/// group, as with `backend: incus`.
+/// Generates empty members in racks of 20, and the machines to place on them. The machines of each Stead cluster form
+/// one placement group, as they do with `backend: incus`.
 pub fn tenants(members: usize, clusters: usize, machines: usize) -> (Snapshot, Vec<Workload>) {
     let snapshot = Snapshot { instances: Vec::new(), ..large(members) };
     let machine = |n: usize| {

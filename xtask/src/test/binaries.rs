@@ -1,4 +1,5 @@
-//! Builds the test binaries with cargo, and lists their tests and declarations.
+//! Builds the test binaries with cargo, and lists their tests and the needs that each test declares with
+//! `#[stead_test]`.
 
 use anyhow::{Context, Result, bail, ensure};
 use serde::Deserialize;
@@ -122,7 +123,8 @@ fn list(binary: Arc<Binary>) -> Result<Vec<Test>> {
         ensure!(output.status.success(), "{} {} failed", binary.file.display(), arguments.join(" "));
         Ok(String::from_utf8(output.stdout)?)
     };
-    // Declared tests are the ignored ones. In this mode they print their needs and return.
+    // libtest lists `#[stead_test]` tests as ignored. When run in describe mode, each of them prints its needs and
+    // returns.
     let mut declared = BTreeMap::new();
     for line in stdout(&["--ignored", "--nocapture"])?.lines() {
         if let Some((name, needs)) = line.strip_prefix(NEEDS_PREFIX).and_then(|line| line.split_once(' ')) {

@@ -7,13 +7,14 @@ use stead_testkit::needs::{Needs, Run, Tier};
 #[derive(Debug, Clone, PartialEq)]
 pub struct Budget {
     pub tier: Tier,
-    /// Memory for its machines and engines.
+    /// The memory for the test's machines and engines.
     pub memory_mib: u64,
-    /// Tests that share one of these names never run at the same time.
+    /// The names of host resources that the test needs exclusively. Tests that list the same name never run at the same
+    /// time.
     pub exclusive: Vec<String>,
     /// The test is killed after this time, which is many times its duration on an idle host.
     pub timeout: Duration,
-    /// Expected duration in seconds, until a run has measured it.
+    /// The expected duration in seconds. It is used only until the test's real duration has been measured.
     pub expected_s: f64,
 }
 

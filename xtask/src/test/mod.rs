@@ -1,4 +1,5 @@
-//! The test runner. It runs each test in its own process, longest first, and keeps tests that share a resource apart.
+//! The test runner. It runs each test in its own process, longest first. Tests that need the same exclusive resource
+//! never run at the same time.
 //!
 //! Tests declare their needs with `#[stead_test]`. There are no retries: a flaky test is a failing test.
 
@@ -35,7 +36,7 @@ pub struct Options {
     /// Profile to build the tests in.
     #[arg(long, default_value = "dev")]
     profile: String,
-    /// Workspaces whose tests are run, by their manifests.
+    /// The Cargo manifests of the workspaces whose tests are run.
     #[arg(long = "manifest-path", default_value = "Cargo.toml")]
     manifests: Vec<PathBuf>,
     /// List the tests with their tiers and expected durations, without running them.
@@ -63,9 +64,9 @@ struct Ran {
     plan: Arc<Planned>,
     seconds: f64,
     outcome: Outcome,
-    /// The file that holds its output.
+    /// The file that holds the test's output.
     output: PathBuf,
-    /// Its parts, each of which counts as a test.
+    /// The test's parts, each of which counts as a test.
     parts: Vec<Part>,
 }
 

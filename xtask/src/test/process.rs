@@ -1,4 +1,4 @@
-//! Runs one test in its own process group with its output in a file, and kills the group on timeout.
+//! Runs one test in its own process group and writes its output to a file. Kills the process group on timeout.
 
 use super::binaries::Test;
 use rustix::process::{Pid, Signal, kill_process_group};
@@ -41,7 +41,7 @@ pub struct Part {
     pub name: String,
     pub seconds: f64,
     pub outcome: Outcome,
-    /// The zero-based range of its lines in the test's output.
+    /// The zero-based range of the part's lines in the test's output.
     pub lines: std::ops::Range<usize>,
 }
 
@@ -90,7 +90,8 @@ async fn try_run(test: &Test, run: Run, timeout: Duration, output: &Path) -> io:
         .args(["--exact", &test.name, "--include-ignored", "--nocapture"])
         .env(RUN_VARIABLE, run.name())
         .current_dir(dir)
-        // Cargo sets the first variable. Without the second, insta would run cargo in every process.
+        // Set `CARGO_MANIFEST_DIR` as cargo does. Without the next variable, insta would run cargo in every test
+        // process.
         .env("CARGO_MANIFEST_DIR", dir)
         .env("INSTA_WORKSPACE_ROOT", &test.binary.workspace)
         .stdin(Stdio::null())
@@ -167,7 +168,8 @@ mod tests {
         use std::os::unix::fs::PermissionsExt;
         let dir = tempfile::tempdir().unwrap();
         let file = dir.path().join("binary");
-        // Write it from a child process, so that a concurrent fork cannot inherit a writable descriptor (ETXTBSY).
+        // Write the script from a child process. Otherwise a concurrent fork could inherit the writable descriptor, and
+        // running the script would fail with ETXTBSY.
         let written = std::process::Command::new("sh")
             .args(["-c", "printf '%s' \"$1\" >\"$0\""])
             .arg(&file)
@@ -207,7 +209,7 @@ mod tests {
         assert!(matches!(outcome, Outcome::Failed(reason) if reason.starts_with("not done")));
         assert_eq!(output.split_whitespace().count(), 2, "{output}");
         for pid in output.split_whitespace() {
-            // It dies a moment after the signal, and stays a zombie until init reaps it.
+            // The process exits shortly after the signal, and stays a zombie until init reaps it.
             let runs = || {
                 fs::read_to_string(format!("/proc/{pid}/stat"))
                     .is_ok_and(|stat| stat.rsplit_once(") ").is_some_and(|(_, s)| !s.starts_with(['Z', 'X'])))

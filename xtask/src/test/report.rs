@@ -19,7 +19,7 @@ const PROGRESS_THRESHOLD_S: f64 = 1.0;
 /// Tests shorter than this many seconds are left out of `tools/durations.json`.
 const KEEP_THRESHOLD_S: f64 = 2.0;
 
-/// Returns the path of the file in which a run leaves its durations for the next one.
+/// Returns the path of the file in which a run saves the test durations for the next run.
 fn durations_file(out: &Path) -> PathBuf {
     out.with_file_name("durations.json")
 }
@@ -89,7 +89,8 @@ struct Counted<'r> {
     ran: &'r Ran,
 }
 
-/// Returns the parts of each test, followed by the test itself with its remaining time.
+/// Returns the parts of each test, followed by the test itself. The test's own duration excludes the time spent in its
+/// parts.
 fn counted(ran: &[Ran]) -> impl Iterator<Item = Counted<'_>> {
     ran.iter().flat_map(|ran| {
         let name = &ran.plan.test.name;
@@ -110,7 +111,8 @@ fn counted(ran: &[Ran]) -> impl Iterator<Item = Counted<'_>> {
     })
 }
 
-/// Writes `junit.xml`, the durations, and the counts with a line for each test that did not pass (`counts`).
+/// Writes `junit.xml`, the duration files and the file `counts`. `counts` holds the totals and a line for each test
+/// that did not pass.
 pub fn write(out: &Path, ran: &[Ran]) -> Result<()> {
     let mut durations = expected(out)?;
     durations.extend(ran.iter().map(|r| (r.plan.test.full_name(), (r.seconds * 1000.0).round() / 1000.0)));

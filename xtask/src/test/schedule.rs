@@ -1,4 +1,4 @@
-//! Schedules tests: the next one is the longest that fits into the free CPUs and memory.
+//! Schedules tests. The next test to start is the longest one for which enough CPUs and memory are free.
 
 use super::budget::Budget;
 use std::collections::BTreeSet;
@@ -7,7 +7,7 @@ use stead_testkit::needs::Tier;
 /// The machine's resources.
 #[derive(Debug, Clone, Copy)]
 pub struct Limits {
-    /// CPUs: at most this many tests that compute run at once.
+    /// The number of CPUs. At most this many CPU-bound tests run at once.
     pub cpus: usize,
     /// Memory that the tests' engines and machines may use together, in MiB.
     pub memory_mib: u64,
@@ -60,7 +60,7 @@ impl Queue {
         Self { budgets, waiting, running: BTreeSet::new(), limits }
     }
 
-    /// Takes the next test that fits now.
+    /// Removes and returns the next test for which enough resources are free.
     pub fn next(&mut self) -> Option<usize> {
         let at = self.waiting.iter().rposition(|n| self.fits(&self.budgets[*n]))?;
         let n = self.waiting.remove(at);

@@ -1,4 +1,4 @@
-//! docs/dependencies.md gives a reason for each dependency, and lists no others.
+//! Checks that docs/dependencies.md gives a reason for each dependency, and lists no unused dependencies.
 
 use std::{collections::BTreeSet, fs, path::Path};
 
@@ -58,7 +58,8 @@ fn resolved(arguments: &[&str]) -> BTreeSet<String> {
     text.lines().map(|l| l.trim_end_matches(" (*)").to_owned()).filter(|l| !l.is_empty()).collect()
 }
 
-/// Otherwise `make build` and the tests would each compile these crates and all their dependents.
+/// If the tests enabled extra features of a dependency, that dependency and all its dependents would be compiled twice:
+/// once for `make build` and once for the tests.
 #[test]
 fn tests_add_no_features_to_what_ships() {
     let ships = resolved(&["--edges", "normal,build", "-p", "stead", "-p", "stead-node"]);

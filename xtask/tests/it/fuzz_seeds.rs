@@ -1,4 +1,4 @@
-//! Runs every fuzz target's function over its seeds, and over pieces of them, without libFuzzer.
+//! Runs every fuzz target's function on its seed inputs, and on truncated copies of them, without libFuzzer.
 
 #[path = "../../../fuzz/src/lib.rs"]
 mod fuzz;

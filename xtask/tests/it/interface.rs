@@ -1,4 +1,4 @@
-//! The agent's routes and the public items of the library crates may only grow. See `releases/README.md`.
+//! Checks that no released agent route or public library item is removed. See `releases/README.md`.
 
 mod public_items;
 

@@ -1,4 +1,4 @@
-//! Holds the allowed dependencies between crates, and forbids import cycles between sibling modules.
+//! Checks that crates have only the allowed dependencies on each other, and that sibling modules have no import cycles.
 
 use proc_macro2::{Delimiter, TokenStream, TokenTree};
 use std::{
@@ -7,8 +7,9 @@ use std::{
     path::{Path, PathBuf},
 };
 
-/// For each crate, the other crates of Stead that it may depend on outside tests, without the prefix `stead-`. Every
-/// crate may use `model`, `os`, `files` and `http`, apart from those four. A crate may only use crates above it.
+/// For each crate, the other Stead crates that it may depend on outside tests. Names omit the prefix `stead-`. The four
+/// base crates `model`, `os`, `files` and `http` may use only what their own rows list. Every other crate may also use
+/// all four base crates. A row may list only crates from earlier rows.
 const ALLOWED: &[(&str, &[&str])] = &[
     ("model", &[]),
     ("os", &[]),
@@ -51,7 +52,7 @@ fn crates_depend_only_on_what_is_allowed() {
         let table = manifest.split("\n[").find(|table| table.starts_with("dependencies]")).unwrap_or("");
         let used = table.lines().filter_map(|line| line.strip_prefix("stead-")?.split(['.', ' ']).next());
         let forbidden: Vec<&str> = match name.strip_prefix("stead-") {
-            // The command line may use every library, but not the node or test support.
+            // The command-line crate may use every library except `stead-node` and the test support crates.
             None => used.filter(|used| *used == "node" || used.starts_with("test")).collect(),
             Some(name) => {
                 let (_, allowed) = ALLOWED.iter().find(|(row, _)| *row == name).expect(name);
@@ -65,7 +66,7 @@ fn crates_depend_only_on_what_is_allowed() {
 
 type Module = Vec<String>;
 
-/// The paths that a crate's modules mention outside tests, all relative to the crate's root.
+/// The paths that a crate's modules refer to outside tests. All paths are relative to the crate's root.
 #[derive(Default)]
 struct Imports {
     paths: BTreeMap<Module, Vec<Module>>,
@@ -131,7 +132,8 @@ impl Imports {
         }
     }
 
-    /// Returns the modules that are on a cycle with a sibling. A module's children count as part of it.
+    /// Returns the modules that are part of an import cycle with a sibling module. A module's submodules count as part
+    /// of that module.
     fn cycles(&self) -> Vec<String> {
         let mut edges: BTreeMap<&[String], BTreeSet<&[String]>> = BTreeMap::new();
         for (from, paths) in &self.paths {

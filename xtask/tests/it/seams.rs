@@ -99,7 +99,7 @@ fn test_modules_are_distinguished_from_shipped_ones() {
 #[test]
 fn nothing_else_matches_on_a_backend() {
     let found = naming(&ALL.iter().map(|b| format!("Backend::{b:?}")).collect::<Vec<_>>());
-    // The table's macro in that directory names every backend.
+    // Files in `BACKENDS` are exempt, because the macro that defines the backend table there names every backend.
     let elsewhere: Vec<_> = found.iter().filter(|path| !path.starts_with(BACKENDS)).collect();
     assert!(elsewhere.is_empty(), "{elsewhere:?} name a backend");
 }
@@ -107,7 +107,7 @@ fn nothing_else_matches_on_a_backend() {
 #[test]
 fn nothing_else_matches_on_an_engine() {
     let found = naming(&EngineFacts::all().map(|f| format!("EngineKind::{:?}", f.kind)).collect::<Vec<_>>());
-    // Each backend has its own directory next to the table.
+    // Files in stead-node/src/engine/ are exempt, because that directory holds the engine implementations.
     let elsewhere: Vec<_> = found
         .iter()
         .filter(|path| !ENGINES.contains(&path.as_str()) && !path.starts_with("stead-node/src/engine/"))

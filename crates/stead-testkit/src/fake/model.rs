@@ -1,4 +1,4 @@
-//! The state of the fake cluster, and its JSON in the form that the real servers use.
+//! The state of the fake cluster, and its serialisation to the JSON that real servers return.
 
 use serde_json::{Map, Value, json};
 use sha2::{Digest, Sha256};
@@ -8,7 +8,7 @@ use stead_incus::{
     types::{Config, Devices},
 };
 
-/// A member's capacity. Its usage is the sum over its instances.
+/// A member's capacity. The member's resource usage is the sum of its instances' usage.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct MemberSize {
     /// The number of CPU threads.
@@ -221,7 +221,7 @@ impl World {
         self.members.len() > 1 || self.config.contains_key("cluster.https_address")
     }
 
-    /// Adds the volatile keys that the servers set on every new instance.
+    /// Adds the `volatile.*` config keys that real servers set on every new instance.
     pub fn identify(&mut self, config: &mut Config) {
         let id = self.uuid();
         let octets: Vec<&str> = (0..3).map(|n| &id[id.len() - 6 + n * 2..id.len() - 4 + n * 2]).collect();
@@ -245,7 +245,7 @@ impl World {
             self.collisions.push(address);
         }
     }
-    /// Updates `last_used_at`. The engines do this before a start, even if the start then fails.
+    /// Updates `last_used_at`. Real servers do this before starting an instance, even if the start then fails.
     pub fn note_use(&mut self, project: &str, name: &str) {
         let now = self.now();
         if let Some(i) = self.projects.get_mut(project).and_then(|p| p.instances.get_mut(name)) {
@@ -278,7 +278,8 @@ impl World {
         }
     }
 
-    /// Returns the project that holds `project`'s profiles or images: either itself or the default project.
+    /// Returns the project that stores the profiles or images of `project`. This is `project` itself or the default
+    /// project.
     pub fn home<'p>(&self, project: &'p str, feature: &str) -> &'p str {
         let own = self
             .projects
@@ -292,7 +293,8 @@ impl World {
     fn instances_on<'a>(&'a self, member: &'a str) -> impl Iterator<Item = &'a Instance> {
         self.instances().map(|(_, _, i)| i).filter(move |i| i.location == member)
     }
-    /// Returns the member with the fewest instances, which is how the servers place an instance without a scriptlet.
+    /// Returns the member with the fewest instances. Real servers place a new instance there if no placement scriptlet
+    /// is installed.
     pub fn emptiest(&self, group: Option<&str>, except: Option<&str>) -> Option<String> {
         self.members
             .iter()

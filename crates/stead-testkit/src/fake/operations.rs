@@ -18,7 +18,7 @@ pub(super) struct Work {
     pub project: String,
     /// The paths of the affected resources, by kind.
     pub resources: BTreeMap<&'static str, Vec<String>>,
-    /// The instances that the operation locks. Other operations on them fail until it finishes.
+    /// The instances that this operation locks. Until it finishes, other operations on those instances fail.
     pub claims: Vec<(String, String)>,
     pub may_cancel: bool,
     pub effect: Effect,
@@ -78,7 +78,7 @@ pub(super) fn begin(shared: &Arc<Shared>, work: Work) -> Value {
     let task = {
         let (shared, id) = (Arc::clone(shared), id.clone());
         tokio::spawn(async move {
-            // Keeps the channel open for operations that cannot be cancelled.
+            // Keep the cancellation channel open, even if the operation cannot be cancelled.
             let _cancel = cancel;
             let outcome = if let Some(failure) = failure {
                 Err((400, failure))

@@ -78,9 +78,9 @@ fn split_all_nodes(text: &str) -> Option<(&str, &str)> {
 
 /// The syntax for the remote side of a copy.
 pub struct RemoteSyntax<'a> {
-    /// The part before the colon as shown in errors, such as `CLUSTER/NODE`.
+    /// The form of the part before the colon, such as `CLUSTER/NODE`. Used in error messages.
     pub form: &'static str,
-    /// Resolves that part to a node. Returns `None` if the text has a different form.
+    /// Resolves the part before the colon to a node. Returns `None` if the text does not have the expected form.
     pub find: &'a dyn Fn(&str) -> Result<Option<Node>>,
 }
 
@@ -165,7 +165,8 @@ fn place(text: &str, places: &RemoteSyntax<'_>) -> Result<Place> {
     Ok(Place::Local(text.into()))
 }
 
-/// Returns the last component of a source path, or `None` for `.`, `..` and `/`, which mean the directory's contents.
+/// Returns the last component of a source path. Returns `None` for `.`, `..` and `/`, which select the contents of the
+/// directory.
 fn base_name(path: &Path) -> Option<OsString> {
     let bytes = path.as_os_str().as_bytes();
     let bare = bytes.iter().rposition(|b| *b != b'/').map_or(&b""[..], |end| &bytes[..=end]);
@@ -178,7 +179,7 @@ fn base_name(path: &Path) -> Option<OsString> {
 /// Where a source is copied to.
 #[derive(Debug, Clone, PartialEq, Eq)]
 enum Destination {
-    /// Into this directory, under this name.
+    /// The source is copied into this directory, with this name.
     Under(PathBuf, OsString),
     /// The source's contents go into this directory.
     Into(PathBuf),
@@ -211,7 +212,7 @@ fn resolve_destination(
     }
 }
 
-/// Converts a client error. A broken pipe on our side is not reported as a node failure.
+/// Converts a client error. A broken pipe on this host is not reported as a failure of the node.
 fn failed(e: ClientError) -> Error {
     match &e {
         ClientError::Local { source, .. } if source.kind() == io::ErrorKind::BrokenPipe => Error::BrokenPipe,
@@ -257,7 +258,8 @@ fn spool(app: &App) -> Result<File> {
     .context(format!("cannot create a temporary file in {}", dir.display()))
 }
 
-/// Unpacks the archive of `source` at `to`, whose absolute path is `local`. The inner error reports skipped entries.
+/// Unpacks the archive of `source` to the destination `to`. `local` is the absolute form of `to`. The inner result is
+/// an error if some entries were skipped.
 fn unpack(mut tar: File, source: &Path, to: &Path, local: &Path, several: bool) -> Result<Result<()>> {
     let refuse = |reason: &str| Error::bad_input(format!("{} {reason}", to.display()));
     if local.metadata().is_ok_and(|m| !m.is_file() && !m.is_dir()) {
@@ -340,7 +342,8 @@ async fn put(client: &Client, dir: &Path, spool: File) -> Result<()> {
     client.put_files(&dir, &mut tokio::fs::File::from_std(spool)).await.map_err(failed)
 }
 
-/// Returns whether a trailing symlink in the path is followed, which is the case if it ends in `/`, `.` or `..`.
+/// Returns whether a symlink in the last component of the path is followed. This is the case if the path ends in `/`,
+/// `.` or `..`.
 fn follows(path: &Path) -> bool {
     path.as_os_str().as_bytes().ends_with(b"/") || base_name(path).is_none()
 }
@@ -364,7 +367,7 @@ mod tests {
         );
     }
 
-    /// The behaviour of cp(1). `-` marks a rejected combination.
+    /// The expected results are those of cp(1). `-` marks a combination that is rejected.
     #[test]
     fn destinations_match_cp() {
         for (source, is_dir, to, to_dir, several, want) in [

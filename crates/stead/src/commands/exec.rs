@@ -33,7 +33,7 @@ use tokio::{
 
 /// 128 + SIGPIPE: the reader of our stdout has exited.
 const BROKEN_PIPE: i32 = 141;
-/// The connection closed without an exit code.
+/// The exit code to use if the connection closes before the node has sent one.
 const NO_EXIT_CODE: i32 = 255;
 /// Maximum number of nodes that `--all` runs on concurrently.
 const MAX_CONCURRENT: usize = 50;
@@ -243,8 +243,8 @@ impl Drop for RawMode {
 
 /// After this many signals, exit without waiting for the remote command.
 const MAX_SIGNALS: u32 = 3;
-/// How long to wait for the command to exit after SIGTERM or SIGHUP. It does not apply to SIGINT, which the command may
-/// handle without exiting.
+/// How long to wait for the command to exit after SIGTERM or SIGHUP. There is no timeout after SIGINT, because the
+/// command may handle that signal without exiting.
 const GRACE: Duration = Duration::from_secs(30);
 const INTERRUPT: u8 = 2;
 /// Signals that are forwarded to a command without a terminal.
@@ -329,7 +329,8 @@ async fn forward_input(mut input: ExecInput, tty: bool, give_up: mpsc::Sender<u8
                     // Do not block: the signal must be counted even if the node has stopped reading.
                     let _ = sender.try_send(Input::Signal(number));
                     let is_last = times.fetch_add(1, Ordering::Relaxed) + 1 >= MAX_SIGNALS;
-                    // An interactive shell ignores SIGTERM and SIGHUP, but the sender wants this session to end.
+                    // An interactive shell ignores SIGTERM and SIGHUP, so end the session directly, as the signal's
+                    // sender intends.
                     if is_last || tty && number != INTERRUPT {
                         let _ = give_up.send(number).await;
                     } else if number != INTERRUPT {

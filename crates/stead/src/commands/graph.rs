@@ -129,7 +129,7 @@ async fn follow(
     }
 }
 
-/// Collects the lab's current state. Rates are averaged since `last`.
+/// Collects the lab's current state. Traffic rates are averages over the time since the previous sample, `last`.
 fn sample(
     app: &App,
     lab: &Lab,

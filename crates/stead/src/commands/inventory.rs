@@ -24,8 +24,8 @@ const INSTANCES: &str = "instances";
 /// Print an Ansible dynamic inventory of nodes and Incus or LXD instances.
 ///
 /// Ansible needs an executable: put `exec stead inventory "$@"` in a script and pass that script with `-i`. Hosts are
-/// named NODE.CLUSTER and INSTANCE.CLUSTER. There is a group for each cluster and engine, plus control_plane, worker,
-/// nodes and instances.
+/// named NODE.CLUSTER and INSTANCE.CLUSTER. The inventory has one group per cluster and one per engine, as well as the
+/// groups control_plane, worker, nodes and instances.
 #[derive(Debug, Args)]
 pub struct Inventory {
     /// Include only this cluster.
@@ -107,7 +107,7 @@ impl Hosts {
         let mut variables = json!({
             "ansible_connection": "ssh",
             "ansible_ssh_executable": ssh,
-            // Transfer files through the emulator, since there is no SFTP server.
+            // Pipe files through Stead's ssh emulator, because there is no SFTP server.
             "ansible_ssh_transfer_method": "piped",
             "stead_cluster": cluster,
         });

@@ -52,7 +52,8 @@ impl Part {
                 match chunks.next_chunk().await {
                     Ok(Some(bytes)) => app.output.print_raw(&bytes)?,
                     Ok(None) => break,
-                    // With --follow, losing the node is the normal end of the stream.
+                    // With --follow, the stream normally ends when the node becomes unreachable, so this is not an
+                    // error.
                     Err(e) if self.follow && e.is_unreachable() => {
                         app.output.print_err(format!("node {} has stopped or is rebooting", agent.node()));
                         break;

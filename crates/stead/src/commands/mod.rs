@@ -104,8 +104,8 @@ subcommands! {
 }
 
 impl Subcommand {
-    /// Returns whether the command may access cluster nodes. A rootless user then joins a session, whose user namespace
-    /// allows creating networks.
+    /// Returns whether the command may access cluster nodes. For such a command, a non-root user first joins a rootless
+    /// session: a user namespace in which the user can create networks.
     fn needs_session(&self) -> bool {
         if let Self::Image(image) = self {
             return image.is_for_cluster();
@@ -166,7 +166,8 @@ pub fn run(arguments: &[OsString], context: Context, output: Output) -> u8 {
         Ok(parsed) => parsed,
         Err(error) => return usage(&error, arguments, context.terminals, &output),
     };
-    // `status --verbose` predates the global flag and only adds details to the table.
+    // For `status`, `--verbose` only adds details to the table and does not enable logging. This keeps the flag
+    // compatible with earlier releases.
     if let Subcommand::Status(status) = &mut cli.subcommand {
         status.details |= std::mem::take(&mut cli.verbose);
     }
@@ -176,7 +177,7 @@ pub fn run(arguments: &[OsString], context: Context, output: Output) -> u8 {
     let state_dir = cli.state_dir.as_ref().or(context.state_dir.as_ref());
     let state_dir = context.absolute(state_dir.map_or(STATE_DIR.as_ref(), PathBuf::as_path));
     let own = match &context.home {
-        // A rootless user cannot write to the default directory, so their state goes into their home.
+        // A non-root user cannot write to the default state directory, so store their state in their home directory.
         Some(home) if !context.is_root && state_dir == Path::new(STATE_DIR) => home.join(STATE_AT_HOME),
         _ => state_dir.clone(),
     };
@@ -209,7 +210,7 @@ fn usage(error: &clap::Error, arguments: &[OsString], terminals: Terminals, outp
         return output.print_raw(text).map_or(1, |()| 0);
     }
     let text = match error.kind() {
-        // This text is the help page and quotes no user input.
+        // This text is the help page. It quotes no user input, so it does not need to be truncated.
         ErrorKind::DisplayHelpOnMissingArgumentOrSubcommand => text.to_string(),
         _ => reword_number_errors(&excerpt(&text.to_string(), error::MAX_INPUT_MESSAGE_BYTES)),
     };

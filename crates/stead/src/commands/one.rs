@@ -121,12 +121,12 @@ struct Call {
     arguments: Vec<OsString>,
 }
 
-/// Returns the script to run if the binary was invoked through a link named after one.
+/// If the binary was invoked through a symlink that is named after a driver script, returns that script.
 pub fn called_as(argument: &Path) -> Option<&'static Script> {
     Script::find(argument.file_name()?.to_str()?)
 }
 
-/// Runs the script that the binary was invoked as, and returns the exit code.
+/// Runs the driver script under whose name the binary was invoked, and returns the exit code.
 pub fn run_as(
     script: &Script,
     path: PathBuf,
@@ -214,8 +214,8 @@ fn print_changes(app: &App, mut text: String, fallback: &str) -> Result<Exit> {
     Ok(Exit::SUCCESS)
 }
 
-/// Resolves the remotes directory, which must already exist. OpenNebula creates it, so a missing directory is probably
-/// a typo.
+/// Resolves the remotes directory, which must already exist. OpenNebula creates the directory, so if it is missing, the
+/// path probably contains a typo.
 fn remotes(context: &Context, given: &Path) -> Result<PathBuf> {
     let remotes = context.absolute(given);
     match remotes.is_dir() {
@@ -247,13 +247,15 @@ fn run_script(context: &Context, output: &Output, call: Call) -> Result<Exit> {
         Log::new(script.map_or("stead one", |s| s.name), output.err()).failure(&NoSudo(error));
         return Ok(Exit::FAILURE);
     }
-    // A lossy conversion is safe: no valid argument contains invalid UTF-8, so the script rejects it.
+    // A lossy conversion is safe. Valid arguments are always UTF-8, so the script rejects any argument that the
+    // conversion changes.
     let arguments: Vec<String> = call.arguments.iter().map(|a| a.to_string_lossy().into_owned()).collect();
     let status = scripts::run_named(&call.name, &arguments, &caller, io::stdin(), output.out(), output.err());
     Ok(Exit(status.code()))
 }
 
-/// Builds the sudo arguments that rerun this call as root. Environment values that sudo drops are passed as options.
+/// Builds the sudo arguments that rerun this call as root. sudo drops some environment variables, so their values are
+/// passed as options.
 fn sudo_arguments(caller: &Caller, name: &str, arguments: &[OsString]) -> Vec<OsString> {
     let mut words: Vec<OsString> = vec!["-n".into(), "--".into(), caller.program.clone().into()];
     words.extend(["one", "run"].map(OsString::from));

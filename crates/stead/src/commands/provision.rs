@@ -32,9 +32,9 @@ use tokio::sync::watch;
 /// so a second run repeats only Ansible. Exit codes: 0 on success, 1 if a step failed and retrying may help, 2 if
 /// retrying cannot help.
 ///
-/// By default Ansible connects through the engine, so the instance needs Python but no SSH server. With --wait-ssh it
-/// connects over SSH, and verifies the host keys against those read through the engine. Arguments after `--` are passed
-/// to ansible-playbook.
+/// By default Ansible connects through the engine's API, so the instance needs Python but no SSH server. With
+/// --wait-ssh, Ansible connects over SSH instead. It verifies the SSH host keys against the keys that Stead reads from
+/// the instance through the engine's API. Arguments after `--` are passed to ansible-playbook.
 ///
 /// Example: stead provision web1 --remote lab --create debian-12-managed --ansible site.yml
 #[derive(Debug, Args)]
@@ -57,20 +57,20 @@ pub struct Provision {
     /// Run the bootstrap script even if it has already run.
     #[arg(long, requires = "bootstrap")]
     again: bool,
-    /// Authorize this SSH key for root: installs FILE.pub in the instance and logs in with FILE. Keys are never
+    /// Authorise this SSH key for root. Stead installs FILE.pub in the instance and logs in with FILE. Keys are never
     /// downloaded.
     #[arg(long, value_name = "FILE", value_hint = ValueHint::FilePath)]
     ssh_key: Option<PathBuf>,
-    /// Wait until root can log in over SSH, and connect Ansible that way.
+    /// Wait until root can log in over SSH, and make Ansible connect over SSH.
     #[arg(long)]
     wait_ssh: bool,
     /// Run this Ansible playbook against the instance.
     #[arg(long, value_name = "PLAYBOOK", value_hint = ValueHint::FilePath)]
     ansible: Option<PathBuf>,
-    /// Add the instance to this Ansible group, in addition to its `user.stead.group`; may be repeated.
+    /// Add the instance to this Ansible group, in addition to the group in its `user.stead.group` key; may be repeated.
     #[arg(long, value_name = "NAME", requires = "ansible")]
     group: Vec<String>,
-    /// Seconds to wait for the instance to start, and again for its SSH server.
+    /// Seconds to wait for the instance to start. The same timeout then applies to its SSH server.
     #[arg(long, value_name = "SECONDS", alias = "patience", default_value_t = 300)]
     timeout: u32,
     #[command(flatten)]
@@ -88,7 +88,8 @@ pub struct Provision {
     arguments: Vec<String>,
 }
 
-/// Identifies an instance on any cluster. The file is passed to the ssh emulator with ssh's `-F` option.
+/// Identifies an instance on any cluster. This value is saved in a file, which is passed to Stead's ssh emulator with
+/// ssh's `-F` option.
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct InstanceConnection {
@@ -222,7 +223,7 @@ impl Key {
     }
 }
 
-/// Returns the metadata and rootfs files of an instance image, if the local store has one by that name.
+/// Returns the metadata and rootfs files of the instance image named `image`, if that image is in the local store.
 fn local_image_files(app: &App, image: &str) -> Option<(PathBuf, PathBuf)> {
     let store = app.host.store().ok()?;
     let instance = store.manifest(&image.parse().ok()?).ok()?.1.instance?;

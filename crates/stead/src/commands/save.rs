@@ -12,8 +12,8 @@ use stead_model::ClusterName;
 
 /// Save a stopped cluster, with its disks and images, to one file.
 ///
-/// Start it on this or another host with `stead up --from`. The file contains the cluster's private keys, so keep it
-/// secret.
+/// Start the saved cluster on this or another host with `stead up --from`. The file contains the cluster's private
+/// keys, so keep it secret.
 ///
 /// Example: stead down lab --keep-disks && stead save lab lab.stead
 #[derive(Debug, Args)]

@@ -29,7 +29,8 @@ use tokio::sync::mpsc;
 ///
 /// Pass a cluster file whose nodes have a `mac`, or a directory with one node spec per machine,
 /// named like `52-54-00-12-34-56.json`. Point the machines' firmware or iPXE at
-/// http://THIS-HOST:8080/boot.ipxe, or use --tftp and --proxy-dhcp so that they find it automatically.
+/// http://THIS-HOST:8080/boot.ipxe, or use --tftp and --proxy-dhcp so that the machines find this
+/// server automatically.
 ///
 /// Each machine receives its spec once, over TLS, and stores it on its disk. See docs/metal.md for
 /// what other hosts on the network can see and do.
@@ -59,7 +60,8 @@ pub struct Serve {
     /// Ignore unknown machines.
     #[arg(long)]
     strict: bool,
-    /// Deliver this machine's spec once more, and let it format a blank disk if its data disk is gone; can be repeated.
+    /// Deliver the spec again, once, to the machine with this MAC address. If the machine's data disk is gone, the
+    /// machine may format a blank disk. Can be repeated.
     #[arg(long, alias = "again", value_name = "MAC")]
     reissue: Vec<MacAddress>,
     /// Deliver specs on every boot, for diskless machines. Any host on the network can then obtain their keys.
@@ -125,8 +127,8 @@ fn source(app: &App, args: &Serve) -> Result<Source> {
     let (name, text) = super::read_text(app, &args.what)?;
     let spec = crate::input::cluster_file(app, &name, &text)?;
     for unsupported in check::cluster(&name, &text, &spec)? {
-        // Only warn for an existing rack: earlier releases accepted these keys, and its machines need this server to
-        // boot.
+        // For an existing bare-metal cluster, print a warning instead of failing. Earlier releases accepted these keys,
+        // and the cluster's machines cannot boot without this server.
         if !app.host.is_bare_metal(&spec.name)? {
             return Err(unsupported.into());
         }

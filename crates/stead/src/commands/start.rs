@@ -10,7 +10,8 @@ use stead_cluster::power::Power;
 
 /// Start stopped nodes with their previous configuration.
 ///
-/// A node without a disk has lost its engine state; run `stead up FILE` to rejoin it.
+/// A node without a disk loses its engine state when it stops. Run `stead up FILE` to rejoin such a node to the
+/// cluster.
 #[derive(Debug, Args)]
 pub struct Start {
     #[command(flatten)]

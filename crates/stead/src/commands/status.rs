@@ -24,7 +24,7 @@ pub struct Status {
     /// Print JSON.
     #[arg(long)]
     json: bool,
-    /// Also show each node's boot timeline and services. Here, --verbose does the same.
+    /// Also show each node's boot timeline and services. For this command, --verbose has the same effect.
     #[arg(short = 'v')]
     pub details: bool,
 }

@@ -143,12 +143,13 @@ async fn up(app: &App, request: UpRequest, json: bool) -> Result<Exit> {
     }
 }
 
-/// Warns if the host kernel's limits allow only a few containers. Applies to new clusters whose instances share that
-/// kernel.
+/// Warns if the host kernel's limits allow only a few containers. The warning is printed only for a cluster that has no
+/// instances yet and whose containers would share the host's kernel.
 fn warn_of_few_containers(app: &App, status: &ClusterStatus) {
     let check = doctor::containers(host::containers());
     let holds_containers = |node: &NodeLine| {
-        // Kubernetes pods are exempt: they run no init system, which is what uses up these limits.
+        // Kubernetes clusters are exempt. It is the init system in each container that uses up these limits, and pods
+        // do not run one.
         matches!(node.backend, BackendChoice::Fixed(backend) if !backend.has_kernel())
             && node.engine.kind.facts().is_some_and(|engine| !engine.control_planes)
     };

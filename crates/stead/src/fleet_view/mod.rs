@@ -15,7 +15,7 @@ const BAR_WIDTH: usize = 10;
 /// Shown for a value that is unknown or absent.
 const PLACEHOLDER: &str = "-";
 
-/// Renders the members as a table, followed by the quorum, problems and balance.
+/// Renders the members as a table, followed by the quorum status, any problems, and how well the load is balanced.
 pub fn text(overview: &Overview) -> String {
     let rows: Vec<Vec<String>> = overview.members.iter().map(row).collect();
     let mut text = match rows.is_empty() {
@@ -87,7 +87,7 @@ fn load<'a>(member: &'a MemberView, resource: &Resource) -> Option<&'a Load> {
     member.loads.iter().find(|load| load.resource == *resource)
 }
 
-/// Returns usage as a percentage. Any usage of a resource with no capacity counts as 100.
+/// Returns usage as a percentage. If the capacity is zero, any non-zero usage counts as 100%.
 fn share(used: u64, usable: u64) -> u64 {
     match (used, usable) {
         (0, 0) => 0,

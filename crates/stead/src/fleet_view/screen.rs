@@ -45,7 +45,7 @@ impl Drop for TerminalGuard {
     }
 }
 
-/// Displays the result of `refresh` and repeats it after each `pause`, until the user quits.
+/// Calls `refresh` and displays the result, then waits for `pause` and repeats, until the user quits.
 pub async fn watch(refresh: impl AsyncFn() -> Result<Overview>, pause: Duration) -> Result<Exit> {
     let mut terminal = ratatui::try_init().context("cannot initialize the terminal")?;
     let _restored = TerminalGuard;

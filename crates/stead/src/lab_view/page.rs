@@ -6,7 +6,7 @@ use maud::{DOCTYPE, PreEscaped, html};
 use serde::Serialize;
 use std::collections::BTreeMap;
 
-/// Applies each event, which maps element IDs to their text and class.
+/// The script that applies server-sent events to the page. Each event maps element IDs to their new text and CSS class.
 const SCRIPT: &str = r#"
 const events = new EventSource("events");
 events.onmessage = event => {
@@ -119,7 +119,7 @@ mod tests {
         let event = serde_json::to_string(&elements(&picture, &seen)).unwrap();
         let browser = "chromium-headless-shell";
         require_programs(&[browser]);
-        // Feed the page one event and have it report the result in its title.
+        // Send one event to the page, and make the page report the result in its title.
         let page = text("diamond", &picture).replace(
             r#"new EventSource("events")"#,
             &format!(

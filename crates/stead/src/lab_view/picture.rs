@@ -19,7 +19,7 @@ const MARGIN: usize = 20;
 /// How many times rows are re-sorted by their neighbours' positions, to reduce line crossings.
 const ROUNDS: usize = 8;
 
-/// A box or an ellipse, identified by its index among the groups or networks.
+/// A box (a group of nodes) or an ellipse (a network), identified by its index in the list of groups or networks.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Shape {
     Nodes(usize),
@@ -33,12 +33,13 @@ pub struct Picture<'a> {
     networks: Vec<&'a Segment>,
     /// Column and row of each shape. Rows are counted in half steps.
     places: BTreeMap<Shape, (usize, usize)>,
-    /// The lines, as pairs of group and network index.
+    /// The lines to draw, as (group index, network index).
     pub wires: Vec<(usize, usize)>,
 }
 
 impl<'a> Picture<'a> {
-    /// Lays out a topology. The management network is omitted if there are others, because every node is on it.
+    /// Lays out a topology. Every node is on the management network, so that network is drawn only if it is the only
+    /// one.
     pub fn new(topology: &'a Topology) -> Self {
         let skipped = usize::from(topology.networks.len() > 1);
         let networks: Vec<&Segment> = topology.networks.iter().skip(skipped).collect();
@@ -62,7 +63,7 @@ impl<'a> Picture<'a> {
         (MARGIN + WIDTH / 2 + column * COLUMN, MARGIN + HEIGHT / 2 + row * ROW / 2)
     }
 
-    /// Renders the SVG. Boxes have the IDs `g0`, `g1`, …, and lines `w0`, `w1`, …
+    /// Renders the SVG. Boxes have the IDs `g0`, `g1` and so on. Lines have the IDs `w0`, `w1` and so on.
     pub fn svg(&self) -> Markup {
         let all = || self.places.keys().map(|shape| self.at(*shape));
         let width = all().map(|(x, _)| x).max().unwrap_or(0) + WIDTH / 2 + MARGIN;
@@ -128,7 +129,8 @@ impl<'a> Picture<'a> {
     }
 }
 
-/// Assigns shapes to columns by their distance from the first group, and to rows close to their neighbours.
+/// Assigns a column and a row to each shape. The column is the shape's distance from the first group. The row is chosen
+/// to keep the shape close to its neighbours.
 fn arrange(groups: usize, networks: usize, wires: &[(usize, usize)]) -> BTreeMap<Shape, (usize, usize)> {
     let neighbours = |shape: Shape| -> Vec<Shape> {
         let other = |&(group, network): &(usize, usize)| match shape {

@@ -68,7 +68,7 @@ fn respond(
     let headers = response.headers_mut();
     headers.insert(header::CONTENT_TYPE, header::HeaderValue::from_static(kind));
     headers.insert(header::CACHE_CONTROL, header::HeaderValue::from_static("no-store"));
-    // Keep the URL, and with it the token, from leaking to other sites.
+    // The URL contains the secret token, so prevent it from leaking to other sites.
     headers.insert(header::REFERRER_POLICY, header::HeaderValue::from_static("no-referrer"));
     response
 }

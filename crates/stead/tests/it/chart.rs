@@ -55,7 +55,8 @@ fn lines(path: &str, value: &Value) -> Vec<String> {
     }
 }
 
-/// Diffs a rendering against the defaults. A removed object is one line; an added object is shown in full.
+/// Diffs rendered objects against those rendered with the default values. A removed object is shown as one line, and an
+/// added object is shown in full.
 fn differences(defaults: &BTreeMap<String, Value>, rendered: &BTreeMap<String, Value>) -> String {
     let all = |objects: &BTreeMap<String, Value>| -> BTreeSet<String> {
         objects.iter().flat_map(|(name, object)| lines(name, object)).collect()

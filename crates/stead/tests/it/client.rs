@@ -1,7 +1,7 @@
 //! Tests the Incus and LXD client against real engines.
 //!
-//! This runs the checks that are shared with the fake engine (`stead_testkit::conformance`), and those that need a real
-//! engine: commands, files, metrics, copies between servers and restarts.
+//! This runs the conformance checks that the fake engine also passes (`stead_testkit::conformance`). It also runs the
+//! checks that need a real engine: commands, files, metrics, copies between servers and restarts.
 
 use crate::{
     common::{World, eventually},
@@ -69,7 +69,7 @@ fn check_engine(image: &str, dialect: Dialect, network: u8, no_instances: Option
     w.down(&name);
 }
 
-/// Kills the server during an operation wait and an event stream.
+/// Kills the server while the client is waiting for an operation and reading the event stream.
 fn check_restart(w: &World, runtime: &tokio::runtime::Runtime, env: &Env, cluster: &str, dialect: Dialect) {
     let c = unix_client(w, cluster, "node1", dialect);
     let (daemon, sleeping) = runtime.block_on(async {

@@ -39,7 +39,7 @@ fn check_suspend_with_hotplug(machine_type: &str) {
     let options = ["--metadata", &metadata, "--screen", "--machine-type", machine_type, "--disk", &first];
     w.ok(&[&["machine", "run", "-d", "base", "--name", "plug"], &options[..]].concat());
     let exec = |command: &str| w.ok(&["machine", "exec", "-T", "plug", "--", "bash", "-c", command]);
-    // Leave a gap in the slots, which later devices must not shift into on resume.
+    // Detach a disk to leave a device slot empty. The devices in later slots must not move into that slot on resume.
     w.ok(&["machine", "detach", "plug", "--disk", &first, "--force"]);
     let disk = w.state.join("a,b.img");
     fs::File::create(&disk).unwrap().set_len(16 << 20).unwrap();
@@ -175,7 +175,8 @@ fn qemu_accepts_random_machine_files() {
         let shown: Value = serde_json::from_str(&shown.stdout).unwrap();
         let words = shown["commands"].as_array().unwrap().last().unwrap().as_array().unwrap();
         let words = words.iter().map(|word| match word.as_str().unwrap() {
-            // Replace the inherited file descriptors, which this QEMU does not get.
+            // Replace the options that refer to inherited file descriptors, because this QEMU process does not inherit
+            // them.
             console if console.starts_with("socket,id=console,fd=") => "null,id=console".to_owned(),
             network if network.starts_with("stream,") => {
                 let id = network.split(',').nth(1).unwrap();
@@ -209,7 +210,7 @@ fn qemu_accepts_random_machine_files() {
 #[stead_test(vm, extended)]
 fn killed_suspend_preserves_memory() {
     let (w, _) = prepared();
-    // Start from a boot snapshot, whose format differs from that of a suspended state.
+    // Start from a boot snapshot, because its format differs from the state that `suspend` saves.
     w.ok(&["machine", "run", "-d", "base", "--name", "web", "--fork"]);
     let exec = |command: &str| w.stead(&["machine", "exec", "-T", "web", "--", "sh", "-c", command]);
     assert_eq!(exec("echo mine >/run/file").code, 0);

@@ -22,7 +22,7 @@ const INHERITED: &str = "umask; ulimit -a; stat -c '%a %n' / /etc /run /tmp /var
     /proc/1/personality; cut -d' ' -f18,19,41 /proc/1/stat; readlink /proc/1/cwd; ls /proc/1/fd | wc -l; \
     tr '\\0' '\\n' </proc/1/environ; env | sort";
 
-/// Hard limits are not lowered, because they cannot be raised again if root lacks CAP_SYS_RESOURCE.
+/// The test does not lower hard limits, because root cannot raise them again without CAP_SYS_RESOURCE.
 #[stead_test(host)]
 fn nodes_inherit_nothing_from_the_caller() {
     let w = World::new(&["base"]);
@@ -58,7 +58,7 @@ fn nodes_inherit_nothing_from_the_caller() {
     assert!(!seen[0].contains("SECRET"), "{}", seen[0]);
 }
 
-/// Returns a world whose state directory has the given name.
+/// Returns a test environment whose state directory has the given name.
 fn within(w: &World, name: &str) -> World {
     let state = w.state.join("odd").join(name);
     fs::create_dir_all(&state).unwrap();
@@ -120,7 +120,7 @@ fn interrupted_first_up_is_rolled_back() {
     }
 }
 
-/// This is how nohup(1) runs a command.
+/// nohup(1) starts commands with SIGHUP ignored.
 #[stead_test(host)]
 fn ignored_sighup_does_not_interrupt_up() {
     let w = World::new(&["base"]);

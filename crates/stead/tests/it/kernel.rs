@@ -25,7 +25,7 @@ use stead_testkit::{
 
 /// Tools required to configure a kernel.
 const TOOLS: &[&str] = &["make", "gcc", "flex", "bison", "bc"];
-/// The purposes that each shipped configuration must support.
+/// Each shipped kernel configuration, and the purposes that it must support, as accepted by `stead kernel check --for`.
 const PURPOSES: [(&str, &str); 2] = [
     ("minimal", "node,qemu,firecracker"),
     ("full", "node,qemu,firecracker,incus,lxd,kubernetes,proxy-nftables,proxy-iptables,proxy-ipvs"),
@@ -64,7 +64,7 @@ fn shipped_configurations_meet_their_requirements() {
             .collect();
         assert_eq!(off, ["# CONFIG_MITIGATION_CALL_DEPTH_TRACKING is not set"]);
     }
-    // The minimized fragment must reproduce the complete configuration.
+    // The minimised fragment must reproduce the complete configuration.
     let part = config(&w, &["full"], &["--smallest"]).stdout;
     assert!((50..300).contains(&part.lines().count()), "{part}");
     let complete = fs::read_to_string(w.state.join("full.yaml")).unwrap();
@@ -129,7 +129,7 @@ fn machines_of_an_ordinary_user_boot_a_kernel_and_a_disk() {
     assert!(done.code == 0 && done.stdout.contains("root is /dev/root / ext4"), "{done:?}");
 }
 
-/// This guest sends no traffic of its own, so a restarted passt cannot learn its address by listening.
+/// This guest never sends traffic unprompted, so a restarted passt cannot learn the guest's address from its packets.
 #[stead_test(vm, long)]
 fn machines_are_reached_again_after_passt_was_killed() {
     let (w, kernel) = with_kernel();

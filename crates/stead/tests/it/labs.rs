@@ -21,7 +21,8 @@ use stead_testkit::{
 /// Connections per trace. With 64, one of four equal-cost paths goes unused once in twenty million runs.
 const CONNECTIONS: &str = "64";
 
-/// Returns an example's name and text, renamed so that it does not clash with a running copy of the example.
+/// Returns the cluster name and file contents of an example. The cluster is renamed so that it does not clash with a
+/// running copy of the example.
 fn example(name: &str) -> (String, String) {
     let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../examples/labs");
     let text = fs::read_to_string(dir.join(format!("{name}.yaml"))).unwrap();
@@ -32,7 +33,7 @@ fn example(name: &str) -> (String, String) {
     (own, renamed + backend)
 }
 
-/// Returns the paths between two nodes, each as its intermediate nodes.
+/// Returns the paths between two nodes. Each path is given as its intermediate nodes.
 #[track_caller]
 fn traced_paths(w: &World, lab: &str, from: &str, to: &str) -> BTreeSet<String> {
     let text = w.ok(&["net", "trace", lab, from, to, "--connections", CONNECTIONS, "--json"]);
@@ -291,7 +292,7 @@ fn routers_are_switched_off_and_on_in_two_labs_with_equal_addresses() {
     w.ok(&["reset", "t-power", "router2"]);
     assert!(is_new());
     assert!(!arrives("t-power"));
-    // It also survives renaming its link.
+    // The fault also survives when its link is renamed.
     w.ok(&[
         "up",
         &w.file("t-power", &text.replacen(&lab, "t-power", 1).replace("name: first", "name: other")),
@@ -312,7 +313,7 @@ fn clusters_are_kept_and_reached_as_a_whole() {
     let text = "name: t-held\nimage: base\nnodes: 2\nmachine:\n  backend: namespace\n  persistent_root: true\n  \
                 disks: [{name: data, size: 128MiB, role: data}]\n";
     w.ok(&["up", &w.file("t-held", text)]);
-    // Copy to and run on all nodes.
+    // Copy a file to all nodes, and run a command on all nodes.
     let here = w.state.join("word");
     fs::write(&here, "kept\n").unwrap();
     w.ok(&["cp", here.to_str().unwrap(), "t-held/:/root/word"]);

@@ -140,9 +140,9 @@ fn foreground_image_has_a_shell_network_and_published_port() {
     let port = free();
     let mut machine =
         ConsoleSession::start(&w, &["base", "--name", "alone", "--publish", &format!("{port}:7")]);
-    // Input before the prompt is lost.
+    // Wait for the prompt, because any input that is sent before it is lost.
     machine.read_until(":~# ");
-    // Use arithmetic, so that the echo of the command does not match.
+    // Use shell arithmetic, so that the terminal's echo of the command does not match the expected output.
     machine.type_line("echo \"$(hostname)-$((40 + 2))\"");
     machine.read_until("alone-42");
     machine.type_line("ip -c=never -4 -o address show eth0; echo address-$((1 + 1))");
@@ -152,7 +152,7 @@ fn foreground_image_has_a_shell_network_and_published_port() {
     machine.read_until("listens-3");
     within(EMULATED, "the published port answers", || {
         let mut text = String::new();
-        // The client sends first, because Debian 12's passt hangs if the server does.
+        // The client sends first, because Debian 12's passt hangs if the server sends first.
         let answer = TcpStream::connect(("127.0.0.1", port)).and_then(|mut socket| {
             socket.write_all(b"hello\n")?;
             socket.read_to_string(&mut text)
@@ -181,7 +181,7 @@ fn a_machine_dies_with_its_command() {
             kill_process(Pid::from_child(&machine.child), *signal).unwrap();
             std::thread::sleep(std::time::Duration::from_millis(200));
         }
-        // Signal again if needed: two signals merge if the process was not scheduled in between.
+        // Send the signal again if necessary. Two signals are delivered as one if the process did not run between them.
         within(EMULATED, "the command exits", || {
             std::thread::sleep(std::time::Duration::from_secs(1));
             let ended = machine.child.try_wait().unwrap().is_some();
@@ -268,7 +268,7 @@ fn a_machine_has_metadata_and_limits() {
     let disk = w.state.join("a.img");
     fs::write(&disk, vec![b'x'; 4 << 20]).unwrap();
     let disk = format!("{}:ro:bytes=1MiB/s:async", disk.display());
-    // The read takes about 4 s, minus a burst of up to one second.
+    // At this rate limit the read takes about 4 s. The initial burst allowance can shorten that by up to one second.
     let script = "modprobe qemu_fw_cfg; cat /sys/firmware/qemu_fw_cfg/by_name/opt/stead/metadata/raw; echo; \
         cat /sys/class/net/eth0/mtu; a=$(date +%s); dd if=/dev/disk/by-serial/disk0 of=/dev/null bs=1M count=4 iflag=direct; \
         b=$(date +%s); test $((b - a)) -ge 2 && echo slow";
@@ -312,7 +312,7 @@ fn a_machine_in_the_background_keeps_its_changes() {
     let shown: Value = serde_json::from_str(&w.ok(&["machine", "inspect", "kept"])).unwrap();
     let qemu = Pid::from_raw(shown["pid"].as_i64().unwrap() as i32).unwrap();
     kill_process(qemu, Signal::TERM).unwrap();
-    // Stop cleanly first. Later, kill the supervisor, which takes the machine with it.
+    // First stop the machine cleanly. After restarting it, kill the supervisor, which also kills the machine.
     w.ok(&["machine", "stop", "kept"]);
     assert_eq!(phase(&w, "kept"), "stopped");
     assert_eq!(exec("true").code, 1);

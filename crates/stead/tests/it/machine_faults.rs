@@ -1,4 +1,4 @@
-//! Injects host-side faults around a QEMU machine, and checks that it recovers or reports the reason.
+//! Injects faults on the host of a QEMU machine, and checks that the machine recovers or that the cause is reported.
 
 use crate::{
     common::{World, decode_output},
@@ -241,7 +241,7 @@ fn terminal_is_raw_until_the_machine_exits() {
 #[stead_test(vm)]
 fn passt_carries_bidirectional_bulk_traffic() {
     let (w, _) = prepared();
-    // Use a private network namespace whose only address runs an echo server.
+    // Use a private network namespace with a single address, on which an echo server listens.
     let host = "ip link set lo up; ip link add d0 type veth peer name d1; ip address add 192.0.2.2/24 dev d0
         ip link set d0 up; ip link set d1 up; ip route add default via 192.0.2.1
         perl -MIO::Socket::INET -e '$c = IO::Socket::INET->new(LocalPort => 7, Listen => 1, Timeout => 600)->accept;

@@ -135,7 +135,8 @@ fn container_image_runs_in_a_namespace() {
     assert_no_traces(w.state.to_str().unwrap());
 }
 
-/// Returns a process's lowest resource usage over one second, since finished connections are closed with a delay.
+/// Returns a process's lowest resource usage over one second. A single sample could be too high, because finished
+/// connections are closed with a delay.
 fn settled(pid: i64) -> (usize, u64) {
     let samples = (0..20).map(|_| {
         std::thread::sleep(std::time::Duration::from_millis(50));

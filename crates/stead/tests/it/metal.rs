@@ -359,12 +359,12 @@ fn a_refused_server_changes_nothing() {
     assert!(second.stderr.contains("another `stead serve`"), "{second:?}");
     assert!(fs::read(&spec).unwrap() == before, "the second server replaced the node's spec");
 
-    // An existing rack only gets a warning for an unsupported key.
+    // For an existing bare-metal cluster, an unsupported key causes only a warning.
     drop(server);
     let file = rack("machine: {cpus: 2, kernel_arguments: [quiet], disks: [{name: WD-1, size: 1GiB}]}");
     drop(Server::start(&w, w.command(&["serve", &file, "--listen", "127.0.0.1:0"])));
 
-    // Boot media get the same arguments from the file next to the spec.
+    // Boot media get the same kernel arguments, which are read from the `node.cmdline` file next to the spec.
     let pxe = w.state.join("pxe");
     let image =
         ["image", "pxe", "base", "-o", pxe.to_str().unwrap(), "--spec", spec.to_str().unwrap(), "--cmdline"];
@@ -373,7 +373,8 @@ fn a_refused_server_changes_nothing() {
     assert!(fs::read_to_string(pxe.join("boot.ipxe")).unwrap().contains(arguments));
 }
 
-/// The gateway does not exist. A neighbour entry for it shows that a packet was routed through it.
+/// The default gateway in this test does not exist. A neighbour table entry for its address shows that a packet was
+/// routed towards it.
 #[stead_test(vm, programs("ip"))]
 fn nodes_are_not_dialled_through_the_default_route() {
     let w = World::new(&["base"]);
@@ -444,7 +445,7 @@ impl Lan {
         Self::with(name, &[&format!("--dhcp-boot=http://{}/boot.ipxe", Self::SERVER)])
     }
 
-    /// Creates a network whose DHCP server has these options instead.
+    /// Like [`Lan::new`], but starts the DHCP server with the given options.
     fn with(name: &'static str, options: &[&str]) -> Self {
         ip(&format!("netns add {name}"));
         ip(&format!("-n {name} link set lo up"));

@@ -109,7 +109,8 @@ fn form(mode: &str) {
     );
 }
 
-/// Upgrades the engine of two pods as a StatefulSet would: highest ordinal first, and the next one when it is ready.
+/// Upgrades the engine of two pods as a StatefulSet would. The pod with the highest ordinal is upgraded first, and the
+/// other pod follows once the first is ready.
 const VERSIONS: &str = r#"
 "$STEAD" pod authority "$STATE/authority"
 declare -a pids
@@ -204,8 +205,8 @@ launch() {
 }
 "#;
 
-/// Kills a pod at various moments during startup. `KILLS` lists the delays in seconds, for the first start and then,
-/// after `;`, for later starts.
+/// Kills a pod at various moments during startup. `KILLS` holds two lists of delays in seconds, separated by `;`. The
+/// first list applies to the pod's first start, and the second to later starts.
 const KILLED: &str = r#"
 # Wait for all of the pod's processes, as a container runtime does.
 killed() {
@@ -339,7 +340,7 @@ fn pod_reports_and_survives_a_full_volume_and_memory_pressure() {
 }
 
 /// Runs compose.yaml with Debian 12's podman and private storage. Starts a member and an instance, and checks that both
-/// return after `down` and `up`.
+/// are running again after `down` and `up`.
 const COMPOSE: &str = r#"
 set -eu
 mount -t tmpfs none /run

@@ -1,7 +1,7 @@
 //! Tests `stead provision` by following the README of examples/ha-registry.
 //!
-//! A client pushes to and pulls from the shared address of two registries while they are rebalanced, members are
-//! rebooted, and one member loses power.
+//! Two registries share a virtual IP address, and a client continuously pushes to and pulls from that address.
+//! Meanwhile the registries are rebalanced, members are rebooted, and one member loses power.
 
 use crate::{
     common::{CommandOutput, World, decode_output, eventually},
@@ -56,9 +56,10 @@ const NETNS: &str = "stead-fl-registry";
 
 /// The longest outage that a client may see during a planned move.
 const RETRY: Duration = Duration::from_secs(2);
-/// The connect timeout. The kernel accepts connections even if the registry is busy.
+/// The connect timeout. It can be short, because the kernel accepts connections even if the registry is busy.
 const CONNECT: Duration = Duration::from_millis(500);
-/// The TCP keepalive interval, at the minimum that TCP allows. A probe resets the connection if the address has moved.
+/// The TCP keepalive interval, set to the minimum that TCP allows. If the shared address has moved to the other
+/// registry, a keepalive probe causes the connection to be reset.
 const PROBE: Duration = Duration::from_secs(1);
 /// The delay between requests.
 const PAUSE: Duration = Duration::from_millis(100);
@@ -72,7 +73,7 @@ fn example(file: &str) -> String {
 #[stead_test(engine, programs("ansible-playbook"), extended)]
 fn a_registry_outlives_its_hosts() {
     let w = World::new(&["incus-node", "ha-registry"]);
-    // Use a random host port, because another test may use the example's.
+    // Use a random host port, because another test may be using the example's port.
     let cluster = fs::read_to_string(example("cluster.yaml")).unwrap().replace(":8443:any", ":0:any");
     let cluster = cluster.replace(&format!("name: {NAME}"), &format!("name: {CLUSTER}"));
     assert!(cluster.contains("127.0.0.1:0:any:8443"), "{cluster}");
@@ -110,8 +111,9 @@ fn steps(output: &CommandOutput) -> Vec<String> {
     steps.map(|step| step["step"].as_str().unwrap().to_owned()).collect()
 }
 
-/// Provisions both registries. The first is created and reached over SSH. The second already exists, stopped and on the
-/// wrong member as after `terraform apply`, and is reached through the engine.
+/// Provisions both registries. The command creates the first registry and connects to it over SSH. The second registry
+/// already exists, but is stopped and on the wrong member, as after `terraform apply`. The command connects to it
+/// through the engine.
 fn provisioned(f: &Fleet) {
     let playbook = example("registry.yml");
     let key = f.w.state.join("key").to_str().unwrap().to_owned();
@@ -181,8 +183,8 @@ fn paired(f: &Fleet) {
     eventually("a registry holds the shared address", || holder(f).is_some());
 }
 
-/// Moves the shared address to the registry on `member`, waits until the client has followed, and returns that
-/// registry.
+/// Moves the shared address to the registry on `member`, and waits until the client reaches that registry. Returns the
+/// registry's name.
 fn holder_on(f: &Fleet, traffic: &Traffic, member: &str) -> &'static str {
     let places = f.places(&REGISTRIES);
     let at = places.iter().position(|place| place == member).unwrap_or_else(|| panic!("{places:?}"));
@@ -195,8 +197,8 @@ fn holder_on(f: &Fleet, traffic: &Traffic, member: &str) -> &'static str {
     REGISTRIES[at]
 }
 
-/// Installs the generated keepalived and HAProxy configurations in the registries, which gives the members a shared
-/// address.
+/// Installs the generated keepalived and HAProxy configurations in the registry instances. This provides a shared
+/// address for the members' API.
 fn frontend(f: &Fleet) {
     let address = format!("{MEMBERS}/24");
     let printed = |program: &str| f.run_fleet(&["frontend", program, "--address", &address]).stdout;
@@ -233,7 +235,7 @@ fn members_answer(f: &Fleet) -> bool {
 
 /// Moves the active registry to another member.
 fn rebalance(f: &Fleet, traffic: &Traffic) {
-    // Never drain node1, so that the next part finds a registry there.
+    // Never drain node1, because the next part of the test needs a registry there.
     let places = f.places(&REGISTRIES);
     let from = places.iter().find(|place| *place != "node1").unwrap();
     let moved = holder_on(f, traffic, from);
@@ -263,7 +265,8 @@ fn death(f: &Fleet, traffic: &Traffic) {
     let died = SystemTime::now();
     let ((), gap) = traffic.measure("a member's power loss", || f.cut_power("node1"));
     eventually("the API client fails over", || f.runtime.block_on(f.client.members()).is_ok());
-    // keepalived waits for three missed advertisements at one per second, and longer on a busy host.
+    // keepalived fails over after three missed advertisements, which are sent once per second. This takes longer on a
+    // busy host.
     let failover = became_master(f, other).duration_since(died).unwrap();
     println!("keepalived took over after {failover:?}");
     assert!(gap <= failover + RETRY, "nothing could be pushed or pulled for {gap:?}");
@@ -284,8 +287,8 @@ fn became_master(f: &Fleet, name: &str) -> SystemTime {
 
 /// A client on the cluster's network that continuously pushes a layer, pulls it, and pulls an older one.
 ///
-/// A gap is the time spent on consecutive failed requests. Slow successes and scheduling delays on a busy host do not
-/// count; they only show in the printed time between successes.
+/// A gap is the time spent on consecutive failed requests. Slow but successful requests and scheduling delays on a busy
+/// host do not count as gaps. They appear only in the longest time between two successes, which the test prints.
 struct Traffic {
     shared: Arc<Shared>,
     thread: Option<JoinHandle<()>>,
@@ -332,7 +335,7 @@ impl Traffic {
         self.shared.seen()
     }
 
-    /// Waits for an exchange that starts after this call and succeeds.
+    /// Waits for a successful push and pull that started after this call.
     fn wait_for_success(&self) {
         let before = self.now().layers;
         within(BOOT, "the client completes an exchange", || self.now().layers > before + 1);
@@ -421,8 +424,8 @@ impl Shared {
     }
 }
 
-/// Returns the longest time that the address can have been unresponsive before `error`. Any earlier time counts as
-/// slowness, not as a gap.
+/// Returns the longest time for which the shared address can have been unresponsive before `error` occurred. If the
+/// request took longer than this, the extra time counts as slowness, not as a gap.
 fn silence_before(error: &io::Error) -> Duration {
     match (error.kind(), error.raw_os_error()) {
         // The registry accepted the request but never responded.

@@ -50,7 +50,8 @@ fn forks_have_their_own_identity() {
     let time: i64 = w.exec("t-forks", "one", &["date", "+%s"]).trim().parse().unwrap();
     let now = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH).unwrap().as_secs();
     assert!((now as i64 - time).abs() < 60, "{time} is not {now}");
-    // The template's disk was blank. A fork that trusted its cached view of the disk would format this one.
+    // The disk was blank when the boot snapshot was taken. A fork that trusted its cached view of that blank disk would
+    // format its own disk again.
     w.exec("t-forks", "kept", &["sh", "-c", "echo mine > /root/file"]);
     w.ok(&["reboot", "t-forks", "kept"]);
     assert_eq!(w.exec("t-forks", "kept", &["cat", "/root/file"]), "mine\n");
@@ -128,7 +129,7 @@ fn memory_pressure_stops_the_right_instance() {
     let boot_id = agent()["boot_id"].as_str().unwrap().to_owned();
     assert_eq!(states(), ["kept,RUNNING", "old,RUNNING", "young,RUNNING"]);
 
-    // An instance fills a tmpfs in small steps, stopping short of triggering the OOM killer.
+    // Makes an instance fill a tmpfs in small steps, but not far enough to trigger the kernel's OOM killer.
     let eat = |name: &str, until: &[&str]| {
         incus(&w, cluster, &["exec", name, "--", "mount", "-t", "tmpfs", "-o", "size=100%", "none", "/mnt"]);
         wait::within(wait::EMULATED * 3, "an instance to be stopped for memory pressure", || {
@@ -144,7 +145,8 @@ fn memory_pressure_stops_the_right_instance() {
             states() == until
         });
     };
-    // The timeline entry is written last, after the instance has stopped and its reason is recorded.
+    // The timeline entry is written last, after the instance has stopped and the reason for stopping it has been
+    // recorded.
     let await_timeline =
         |what: &str| wait::within(wait::EMULATED, what, || agent()["timeline"].to_string().contains(what));
     eat("old", &["kept,RUNNING", "old,STOPPED", "young,RUNNING"]);

@@ -1,4 +1,5 @@
-//! Tests `backend: incus`, where a cluster's machines are instances on another real cluster, which Stead also runs.
+//! Tests `backend: incus`, where a cluster's machines are instances on a host cluster. The host cluster is a real
+//! cluster that Stead also runs.
 
 use crate::{
     common::{World, decode_output, eventually, faults::kill_after},
@@ -266,7 +267,7 @@ fn kubernetes_survives_losing_a_remote_member() {
         kube.replicas("hello").iter().filter(|replica| output.contains(*replica)).count() == 2
     });
 
-    // Power off the member that hosts the node that clients try first.
+    // Clients try one node first. Power off the member that hosts this node.
     let lost = f.places(&["t-awayk-node1"]).remove(0);
     f.cut_power(&lost);
     let writes = ["--request-timeout=10s", "create", "configmap", "written"];

@@ -159,7 +159,7 @@ fn traffic_survives_suspends_and_a_killed_switch() {
     within(EMULATED, "all data has arrived", || ["one", "two"].iter().all(|name| digest(name).len() > 32));
     assert_eq!(digest("one"), digest("two"));
 
-    // A machine resumes without its switch, and all machines reconnect when the switch restarts.
+    // A machine can resume while its switch is down, and all machines reconnect when the switch restarts.
     w.ok(&["machine", "suspend", "one"]);
     assert_eq!(switch.stop_with(Signal::KILL), None);
     w.ok(&["machine", "start", "one"]);

@@ -4,9 +4,9 @@ use crate::bench::{Bench, row::Row};
 use anyhow::{Context, Result};
 use std::fs;
 
-/// The goal for the agent's memory, which every node pays for.
+/// The goal for the agent's memory usage, which adds to the memory usage of every node.
 const MEMORY_GOAL_MIB: f64 = 10.0;
-/// The goal for the binary's size, which is part of every initrd.
+/// The goal for the size of the `stead-node` binary, which is included in every initrd.
 const SIZE_GOAL_MIB: f64 = 8.0;
 const MIB: f64 = 1048576.0;
 
@@ -18,7 +18,7 @@ pub fn run(bench: &Bench) -> Result<Vec<Row>> {
     let cluster = bench.cluster("bench-agent", CLUSTER)?;
     bench.image("incus-node")?;
     cluster.up()?;
-    // Serve a few connections first, so that retained memory is included.
+    // Make a few connections to the agent first, so that the measurement includes memory that it keeps afterwards.
     for _ in 0..10 {
         cluster.status()?;
     }

@@ -13,7 +13,8 @@ use stead_model::{
     recipe::{Base, Debian},
 };
 
-/// The maximum ratio. The margin covers the kernel, initrd, manifest and overlays.
+/// The maximum ratio of the `image build` time to that of the manual commands. The margin covers the kernel, initrd,
+/// manifest and overlays, which only `image build` produces.
 const GOAL: f64 = 1.2;
 const IMAGE: &str = "incus-node";
 

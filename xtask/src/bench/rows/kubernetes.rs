@@ -1,5 +1,5 @@
-//! Benchmarks Kubernetes clusters: `up` compared with a script that starts the same components, adding a node,
-//! rebooting all nodes, and idle resource usage.
+//! Benchmarks Kubernetes clusters. It compares `up` with a baseline script (the floor) that starts the same components.
+//! It also measures adding a node, rebooting all nodes, and idle resource usage.
 
 use crate::bench::{
     Bench,
@@ -17,9 +17,9 @@ use std::{
     time::{Duration, Instant},
 };
 
-/// The maximum ratio of `up` to the floor.
+/// The maximum ratio of the time for `up` to the time for the baseline script.
 const UP_GOAL: f64 = 1.25;
-/// The maximum ratio of `up` with kubeadm to `up` without it.
+/// The maximum ratio of the time for `up` with kubeadm to the time without kubeadm.
 const KUBEADM_GOAL: f64 = 2.0;
 /// The goals for adding a worker and for rebooting all nodes, in seconds.
 const WORKER_GOAL_S: f64 = 3.0;
@@ -88,7 +88,7 @@ pub fn run(bench: &Bench) -> Result<Vec<Row>> {
     Ok(rows)
 }
 
-/// Compares `up` with the floor and with kubeadm.
+/// Compares `up` with the baseline script and with kubeadm.
 fn up(bench: &Bench) -> Result<Vec<Row>> {
     let layers = bench.layers("kubernetes-node")?;
     let (in_image, script) =
@@ -122,7 +122,8 @@ fn up(bench: &Bench) -> Result<Vec<Row>> {
     ])
 }
 
-/// Records the nodes' configuration and the cluster's objects, so that the floor script can start an identical cluster.
+/// Records the nodes' configuration and the cluster's objects, so that the baseline script can start an identical
+/// cluster.
 fn record(bench: &Bench, files: &Path) -> Result<()> {
     for n in 1..=NODES {
         let node = format!("node{n}");
@@ -185,7 +186,8 @@ fn idle(bench: &Bench) -> Result<Vec<Row>> {
     ])
 }
 
-/// Waits until CoreDNS responds through its Service. Pods keep starting after `up` returns, and would compete for CPU.
+/// Waits until CoreDNS responds through its Service. Pods are still starting when `up` returns, and they would compete
+/// with the next measurement for CPU time.
 fn wait_for_dns(bench: &Bench) -> Result<()> {
     let metrics_path = "/api/v1/namespaces/kube-system/services/kube-dns:metrics/proxy/metrics";
     let deadline = Instant::now() + DNS_TIMEOUT;

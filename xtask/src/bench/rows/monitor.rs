@@ -17,7 +17,7 @@ use stead_testkit::{
     fake::{Fake, Usage},
 };
 
-/// The goal in seconds. oned polls its hosts every few seconds.
+/// The goal for one probe run, in seconds. OpenNebula's daemon (oned) polls its hosts every few seconds.
 const GOAL_S: f64 = 1.0;
 const INSTANCES: usize = 500;
 
@@ -53,7 +53,7 @@ pub fn run(bench: &Bench) -> Result<Vec<Row>> {
         );
         Ok(())
     };
-    // Warm up: the first call has no saved CPU reading, so it takes two.
+    // Warm up. The first call has no saved CPU reading, so it has to take two readings.
     run_probe()?;
     std::thread::sleep(std::time::Duration::from_millis(200));
     let measured = repeated(bench.runs, || {

@@ -1,5 +1,5 @@
-//! Measures a container's downtime by ping while `stead fleet rebalance` moves it, compared with a manual stop, move
-//! and start. Also checks the downtime that `stead` reports.
+//! Pings a container to measure its downtime while `stead fleet rebalance` moves it. The baseline is a manual stop,
+//! move and start. Also checks the downtime that `stead` reports.
 
 use crate::bench::{
     Bench,
@@ -16,7 +16,8 @@ use std::{
 };
 use stead_testkit::image;
 
-/// The maximum ratio to the manual move. Most of the data is copied while the container is still running.
+/// The maximum ratio of Stead's downtime to that of the manual move. Stead copies most of the data while the container
+/// is still running.
 const GOAL: f64 = 0.35;
 /// The maximum ratio of measured to reported downtime. `stead` polls for the container's address every 100 ms.
 const REPORTED_GOAL: f64 = 1.1;

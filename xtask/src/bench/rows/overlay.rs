@@ -6,7 +6,8 @@ use crate::bench::{Bench, measure::interleaved, row::Row};
 use anyhow::{Context, Result};
 use std::{cell::Cell, fs};
 
-/// The maximum ratio to the manual restarts. Nodes restart one at a time, so that the cluster keeps its quorum.
+/// The maximum ratio of the time for `up` to the time for the manual restarts. Nodes restart one at a time, so that the
+/// cluster keeps its quorum.
 const GOAL: f64 = 1.0;
 const CLUSTER: &str = "image: incus-node\nnodes: 3\nmachine:\n  backend: namespace\n  \
                        disks: [{ name: data, size: 2GiB, role: data }]\nengine: incus\noverlays: [overlay]\n";

@@ -1,5 +1,6 @@
-//! Benchmarks the planner: planning and checking time for large clusters, the resulting imbalance, and a comparison
-//! with baselines on ten synthetic clusters and the recorded ones.
+//! Benchmarks the placement planner. It measures the time to plan and check large clusters, and the resulting
+//! imbalance. It also compares the planner with baseline rules on ten synthetic clusters and on recorded snapshots of
+//! clusters.
 
 use crate::{
     bench::{Bench, measure::median, measure::output, row::Row},
@@ -8,9 +9,10 @@ use crate::{
 use anyhow::{Context, Result, ensure};
 use std::process::Command;
 
-/// The goals for planning and checking 1,000 and 3,000 members. Both run interactively.
+/// The goals for planning and checking clusters of 1,000 and 3,000 members, in seconds. Users wait for these steps
+/// interactively.
 const SECONDS_GOALS: [f64; 2] = [1.0, 5.0];
-/// The maximum imbalance, as a multiple of the lower bound.
+/// The maximum imbalance, as a multiple of the proven lower bound on the imbalance.
 const IMBALANCE_GOAL: f64 = 1.02;
 
 pub fn run(bench: &Bench) -> Result<Vec<Row>> {

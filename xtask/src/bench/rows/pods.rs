@@ -1,4 +1,5 @@
-//! Benchmarks emulated Incus pods against a plain machine with the same image, and against the pods' own network.
+//! Benchmarks emulated Incus pods. Startup is compared with a plain machine that runs the same image. Throughput
+//! between the pods' nodes is compared with the pod network itself.
 
 use crate::bench::{
     Bench,
@@ -9,7 +10,7 @@ use crate::bench::{
 use anyhow::{Context, Result};
 use std::{collections::BTreeMap, process::Command};
 
-/// The maximum ratio of a pod's time to an online member to that of a plain machine.
+/// The maximum ratio of the time until the member is online in a pod to the same time on a plain machine.
 const ONLINE_GOAL: f64 = 1.15;
 /// The goal for the memory of a pod's processes other than QEMU, in MiB.
 const MEMORY_GOAL_MIB: f64 = 24.0;

@@ -24,9 +24,9 @@ use std::{
 };
 use stead_model::{Recipe, recipe::Base};
 
-/// The maximum ratio to an init that does nothing.
+/// The maximum ratio of Stead's boot time to that of a busybox init that does nothing.
 const BUSYBOX_GOAL: f64 = 1.05;
-/// The maximum ratio to systemd.
+/// The maximum ratio of Stead's boot time to that of Debian with systemd.
 const SYSTEMD_GOAL: f64 = 0.18;
 const IMAGE: &str = "base";
 const CLUSTER_NAME: &str = "bench-qemu";
@@ -40,7 +40,7 @@ const TIMEOUT: Duration = Duration::from_secs(300);
 const PANIC: &str = "Kernel panic - not syncing";
 /// How many times to retry a boot that ends in a kernel panic.
 const RETRIES: usize = 2;
-/// The size of the placeholder for the node spec drive, which is deleted with the machine.
+/// The size of the placeholder that replaces the node spec drive. The real drive is deleted with the machine.
 const SPEC_DRIVE_BYTES: u64 = 64 << 10;
 /// The free space to leave in the Debian filesystem.
 const SLACK_BYTES: u64 = 256 << 20;
@@ -107,13 +107,13 @@ pub fn run(bench: &Bench) -> Result<Vec<Row>> {
     Ok(rows.collect())
 }
 
-/// Returns how long a cluster's QEMU has been running, in seconds. Called right after `up`, this is the time to a ready
-/// agent.
+/// Returns how long a cluster's QEMU has been running, in seconds. If called right after `up`, the result is the time
+/// until the agent was ready.
 pub fn age_s(cluster: &str) -> Result<f64> {
     Ok(Qemu::running(cluster, Path::new(""))?.age_s)
 }
 
-/// The options of a Stead machine's QEMU, which the baselines reuse, and the age of its process.
+/// The options and process age of the QEMU that runs a Stead machine. The baselines reuse these options.
 #[derive(Debug)]
 pub struct Qemu {
     program: String,
@@ -175,8 +175,8 @@ impl Qemu {
         Ok(Self { program, options, devices, parameters, age_s: 0.0 })
     }
 
-    /// Boots a baseline and returns the seconds until it prints [`READY`]. Retries after a kernel panic, which happens
-    /// once in a few dozen boots under multi-CPU emulation and is not what is being measured.
+    /// Boots a baseline and returns the seconds until it prints [`READY`]. Retries after a kernel panic. With several
+    /// emulated CPUs, about one boot in a few dozen panics, which is unrelated to the measurement.
     pub fn boot(&self, kernel: &Path, initrd: &Path, more: &[String], parameters: &str) -> Result<f64> {
         let mut last = self.boot_once(kernel, initrd, more, parameters);
         for _ in 0..RETRIES {
@@ -250,8 +250,8 @@ fn replace_resources(value: &str, spec_drive: &Path) -> String {
     }
 }
 
-/// Returns a process's start time in seconds since boot. This is field 22 of its stat file, counted from the end of the
-/// name because the name may contain spaces.
+/// Returns a process's start time in seconds since boot. This is field 22 of /proc/PID/stat. Fields are counted from
+/// the end of the command name, because the name may contain spaces.
 fn started_s(stat: &str) -> Result<f64> {
     let (_, rest) = stat.rsplit_once(')').context("the stat file has no process name")?;
     let ticks: f64 = rest.split_whitespace().nth(19).context("the stat file is truncated")?.parse()?;
@@ -283,7 +283,8 @@ fn busybox_initrd() -> Result<Vec<u8>> {
     Ok(archive.finish())
 }
 
-/// A Debian system with the image's packages, systemd, and the image's kernel package for modules and an initrd.
+/// A Debian system that has the same packages as the image, plus systemd. It also has the image's kernel package, which
+/// provides the modules and an initrd.
 #[derive(Debug)]
 struct Debian {
     disk: PathBuf,

@@ -26,7 +26,7 @@ const START_GOAL_S: f64 = 0.005;
 /// The goal for the supervisor's private memory, in MiB. The binary's pages are shared between supervisors.
 const MEMORY_GOAL_MIB: f64 = 4.0;
 const TIMEOUT: Duration = Duration::from_secs(20);
-/// Each run takes only a few milliseconds, so use many.
+/// The number of runs. It can be high, because each run takes only a few milliseconds.
 const RUNS: usize = 21;
 
 pub fn run(bench: &Bench) -> Result<Vec<Row>> {

@@ -10,9 +10,10 @@ use crate::bench::{
 use anyhow::{Context, Result};
 use std::{path::Path, process::Command};
 
-/// The maximum ratio of `up` to the floor, which is the daemons' own work without any unnecessary waiting.
+/// The maximum ratio of the time for `up` to the time for the baseline script. The baseline contains only the daemons'
+/// own work, without unnecessary waiting.
 const GOAL: f64 = 0.75;
-// The nodes have no disks, because the floor script also uses directory storage.
+// The nodes have no disks, because the baseline script also uses directory storage.
 const CLUSTER: &str = "image: incus-node\nnodes: 3\nmachine: { backend: namespace }\nengine: incus\n";
 
 pub fn run(bench: &Bench) -> Result<Vec<Row>> {
@@ -33,8 +34,8 @@ pub fn run(bench: &Bench) -> Result<Vec<Row>> {
     Ok(vec![Row::against("warm up, 3 Incus nodes", "s", measured, floor, GOAL)])
 }
 
-/// Runs the floor script and returns its seconds. If a `state` directory is given, it measures restarting the daemons
-/// instead.
+/// Runs the baseline script and returns its duration in seconds. If a `state` directory is given, the script measures
+/// restarting the daemons instead.
 pub(super) fn floor(bench: &Bench, state: Option<&Path>) -> Result<f64> {
     let script = bench.root.join("bench/floor-incus.sh");
     let mut command = Command::new(bench.root.join("bench/in-image.sh"));

@@ -1,4 +1,4 @@
-//! Lists the paths under which a crate's items, methods, fields and variants can be used, from its source.
+//! Parses a crate's source and lists the public paths of its items, methods, fields and variants.
 //!
 //! A function is listed with its number of parameters. Types in signatures are not compared.
 
@@ -18,7 +18,7 @@ struct Declared {
     members: BTreeMap<String, BTreeSet<String>>,
     /// Parameter counts of free functions, by path.
     functions: BTreeSet<String>,
-    /// Type aliases: the old name, and the type.
+    /// Maps the name of each type alias to the type that it refers to.
     aliases: BTreeMap<String, String>,
 }
 

@@ -113,7 +113,7 @@ fn create(shared: &Arc<Shared>, request: &ParsedRequest, project: &str) -> Reply
             let Some(fingerprint) = images::find(world, home, prefix) else {
                 let alias = source["alias"].as_str();
                 return match alias {
-                    // This is the real servers' response.
+                    // Real servers return this same error.
                     Some(_) => refuse(500, "No fingerprint prefix specified for the image"),
                     None => refuse(404, format!("Image {prefix:?} not found")),
                 };
@@ -157,7 +157,7 @@ fn create(shared: &Arc<Shared>, request: &ParsedRequest, project: &str) -> Reply
             let existing = world.projects.get_mut(&owner).and_then(|p| p.instances.get_mut(&new_name));
             if let (Some(copy), Some((original, without_snapshots))) = (existing, &copied) {
                 copy.usage = original.usage;
-                // Snapshots that the source does not send are deleted.
+                // Delete the copy's snapshots that the source does not send.
                 copy.snapshots =
                     if *without_snapshots { BTreeMap::new() } else { original.snapshots.clone() };
                 copy.config.insert(TEMPLATE.into(), "copy".into());

@@ -32,7 +32,7 @@ pub(super) struct ParsedRequest {
     pub boundary: Option<String>,
 }
 
-/// A response that has not been serialized yet.
+/// A response that has not been serialised yet.
 pub(super) enum Reply {
     Done(Value),
     Tagged(Value, String),
@@ -90,7 +90,7 @@ impl ParsedRequest {
     }
 }
 
-/// The writable keys of each kind of object, from which ETags are computed.
+/// The writable keys of each kind of object. An object's ETag is computed from these keys.
 pub(super) mod writable {
     pub const INSTANCE: &[&str] =
         &["architecture", "config", "devices", "ephemeral", "profiles", "stateful", "description"];
@@ -105,7 +105,7 @@ pub(super) mod writable {
     pub const SERVER: &[&str] = &["config"];
 }
 
-/// Returns whether Debian's version of the engine has this feature. These are the fake's defaults.
+/// Returns whether Debian's version of the engine has this feature. The fake has the same features by default.
 pub(super) fn debian_has(dialect: Dialect, feature: Feature) -> bool {
     match dialect {
         Dialect::Incus => !matches!(feature, Feature::RefreshMigration),
@@ -127,7 +127,7 @@ pub(super) fn debian_has(dialect: Dialect, feature: Feature) -> bool {
 
 pub(super) fn handle(shared: &Arc<Shared>, request: &ParsedRequest) -> Reply {
     let segments: Vec<&str> = request.segments.iter().map(String::as_str).collect();
-    // A missing project is reported before any other error, except by routes that return an empty list.
+    // Report a missing project before any other error. Some routes return an empty list for a missing project instead.
     match (request.method.as_str(), segments.as_slice()) {
         (_, ["events"]) => Reply::Events {
             kinds: request
@@ -243,7 +243,7 @@ pub(super) fn tagged(object: Option<Value>, keys: &[&str], missing: &str) -> Rep
         None => refuse(404, missing),
     }
 }
-/// Responds with a list of paths or, with recursion, of objects.
+/// Responds with a list of paths, or with a list of full objects if the request asks for recursion.
 pub(super) fn listed(recursion: u8, objects: impl Iterator<Item = (String, Option<Value>)>) -> Reply {
     if recursion == 0 {
         return Reply::Done(objects.map(|(path, _)| Value::from(path)).collect());

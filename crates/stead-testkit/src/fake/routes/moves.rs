@@ -13,7 +13,8 @@ use stead_incus::Dialect;
 /// The config key in which the servers record an evacuated instance's original member.
 const ORIGIN: &str = "volatile.evacuate.origin";
 
-/// Resolves a target to a member: either by name, or the emptiest member of an `@group`.
+/// Resolves a target to a member. A target is either a member name or `@group`, which selects the group's member with
+/// the fewest instances.
 pub(super) fn resolve(world: &World, target: &str) -> Result<String, Reply> {
     if let Some(group) = target.strip_prefix('@') {
         if !world.groups.contains_key(group) {
@@ -137,7 +138,7 @@ pub(super) fn relocate(shared: &Arc<Shared>, request: &ParsedRequest, project: &
     )
 }
 
-/// Moves a member's instances to other members, or stops them if none is available.
+/// Moves a member's instances to other members. An instance is stopped instead if no other member is available.
 pub(super) fn evacuate(world: &mut World, member: &str, mode: &str) -> Result<Value, String> {
     if world.members.get(member).is_some_and(|m| m.status == "Evacuated") {
         return Err("Cluster member is already evacuated".into());

@@ -15,7 +15,7 @@ use stead_placement::snapshot::MemberName;
 /// Back up a cluster's database and its members' keys to this host.
 ///
 /// Every archive is verified after it is downloaded. Instances and images are not included. The backup is readable only
-/// by you, because its keys allow joining the cluster as a member.
+/// by you, because anyone who has its keys can join the cluster as a member.
 ///
 /// Example: stead fleet backup --remote lab --shell 'ssh root@{member}'
 #[derive(Debug, Args)]

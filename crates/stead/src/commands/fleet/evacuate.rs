@@ -20,9 +20,9 @@ use stead_placement::snapshot::MemberName;
 
 /// Move all instances off a member for maintenance.
 ///
-/// The placement policy chooses the targets, and an instance is stopped only if it can start on its target. The member
-/// is then marked as evacuated and receives no instances until `stead fleet restore` moves them back. Rerun an
-/// interrupted command to resume it.
+/// The placement policy chooses a target member for each instance. An instance is stopped only if it can start on its
+/// target. After the moves, the member is marked as evacuated and receives no instances until you run `stead fleet
+/// restore`, which moves its instances back. Rerun an interrupted command to resume it.
 ///
 /// Example: stead fleet evacuate node2 --remote lab
 #[derive(Debug, Args)]

@@ -10,8 +10,9 @@ use stead_fleet::frontend::{Frontend as Configuration, IpNet};
 
 /// Print a keepalived or HAProxy configuration that puts a virtual IP address in front of a cluster.
 ///
-/// Hosts that run both services with these files share the address and forward connections to a healthy member. For
-/// clusters that `stead up` creates, use `publish: ["127.0.0.1:8443:any:8443"]` instead.
+/// Run both services with the generated files on each frontend host. These hosts share the virtual IP address and
+/// forward connections to a healthy member. For clusters that `stead up` creates, use `publish:
+/// ["127.0.0.1:8443:any:8443"]` instead.
 ///
 /// Example: stead fleet frontend haproxy --remote lab --address 10.0.0.100/24 >/etc/haproxy/haproxy.cfg
 #[derive(Debug, Args)]
@@ -21,7 +22,7 @@ pub struct Frontend {
     program: Program,
     #[command(flatten)]
     target: Target,
-    /// An unused IP address to share, with its prefix length.
+    /// The virtual IP address, with its prefix length. The address must be unused.
     #[arg(long, value_name = "ADDRESS/PREFIX")]
     address: IpNet,
     /// For haproxy: the port to listen on [default: 8443]

@@ -109,7 +109,8 @@ pub struct PolicyFile {
 }
 
 impl Target {
-    /// Returns the flag that selects this cluster, with a leading space, for use in hints. Empty for the local engine.
+    /// Returns the command-line flag that selects this cluster, with a leading space, for use in hints. Returns an
+    /// empty string for this host's own Incus or LXD.
     pub fn flags(&self) -> String {
         match (&self.remote, &self.cluster, &self.socket) {
             (Some(remote), ..) => format!(" --remote {remote}"),
@@ -155,7 +156,7 @@ impl Target {
         }
     }
 
-    /// Returns a name for this cluster's files that does not require contacting the cluster.
+    /// Returns a label for the cluster, for use in file names. The cluster is not contacted.
     fn label(&self) -> String {
         match (&self.remote, &self.cluster, &self.socket) {
             (Some(remote), ..) => remote.to_string(),
@@ -165,7 +166,8 @@ impl Target {
         }
     }
 
-    /// Awaits a request, but fails early if a local cluster has lost its quorum.
+    /// Awaits a request. If the target is a cluster that `stead up` started and it has lost its quorum, fails instead
+    /// of hanging.
     pub async fn with_quorum<T, E>(&self, app: &App, request: impl Future<Output = Result<T, E>>) -> Result<T>
     where
         Error: From<E>,

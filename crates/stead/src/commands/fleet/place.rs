@@ -20,8 +20,8 @@ use stead_placement::{place::Placement, snapshot::InstanceKind};
 
 /// Choose members for new instances without creating them.
 ///
-/// Describe the instances as for `incus launch`. They are placed together as one batch. The exit code is 1 if an
-/// instance cannot be placed.
+/// Describe the instances with the same options as for `incus launch`. They are placed together as one batch. The exit
+/// code is 1 if an instance cannot be placed.
 ///
 /// Example: stead fleet place web1 web2 web3 -c limits.memory=2GiB -c user.stead.group=web
 #[derive(Debug, Args)]
@@ -42,7 +42,7 @@ pub struct Place {
     json: bool,
 }
 
-/// The options of new instances, as for `incus launch`.
+/// The options that describe new instances. They match those of `incus launch`.
 #[derive(Debug, Args)]
 pub struct LaunchArgs {
     /// A profile to apply. May be repeated; later profiles override earlier ones.
@@ -57,7 +57,7 @@ pub struct LaunchArgs {
     /// Place virtual machines instead of containers.
     #[arg(long)]
     vm: bool,
-    /// Architecture of the instances [default: that of the member that handles the request]
+    /// Architecture of the instances [default: the architecture of the member that handles the request]
     #[arg(long, value_name = "NAME")]
     architecture: Option<String>,
     /// Project of the instances.
@@ -69,7 +69,7 @@ pub struct LaunchArgs {
 }
 
 impl LaunchArgs {
-    /// Returns the first given option that applies only to a new instance.
+    /// Returns the name of the first option that is set and applies only to new instances.
     pub fn option_for_new(&self) -> Option<&'static str> {
         let options = [
             ("--profile", self.profile != ["default"]),

@@ -99,7 +99,7 @@ impl Run for Plan {
     }
 }
 
-/// Reads the rejections that earlier runs recorded in the journal.
+/// Reads from the journal which members rejected which instances in earlier runs.
 pub async fn recorded_rejections(app: &App, client: &Client) -> Result<Rejections> {
     let fingerprint = client.server_info().await?.environment.certificate_fingerprint.clone();
     let now_s = Timestamp::now().as_second().try_into().unwrap_or(0);

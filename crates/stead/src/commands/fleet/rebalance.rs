@@ -20,8 +20,8 @@ use stead_placement::plan::Move;
 
 /// Move instances to balance the load and satisfy the placement rules.
 ///
-/// Every step is written to a journal first, so rerunning an interrupted command finishes its moves and continues.
-/// Ctrl-C stops after the running moves.
+/// Every step is written to a journal before it runs. If the command is interrupted, rerun it to finish the interrupted
+/// moves and continue. Ctrl-C stops the command once the moves in progress have finished.
 #[derive(Debug, Args)]
 pub struct Rebalance {
     #[command(flatten)]

@@ -20,13 +20,13 @@ use stead_placement::snapshot::MemberName;
 
 /// Recover a cluster that has permanently lost its quorum.
 ///
-/// Without --lost, show which members are reachable. With --lost, print the recovery plan, and with --yes, run it. The
-/// cluster restarts from the surviving member with the newest database, the other survivors rejoin, and the lost
-/// members are removed.
+/// Without --lost, the command shows which members are reachable. With --lost, it prints the recovery plan; add --yes
+/// to run the plan. The cluster restarts from the surviving member that has the newest database. The other survivors
+/// then rejoin, and the lost members are removed.
 ///
 /// Instances on surviving members keep running, except with the LXD snap, which shuts them down. Instances on lost
 /// members are moved if their disks are on shared storage; otherwise their records are deleted. The plan lists each of
-/// them. Never start a lost member again: lost members could form a quorum of the old cluster.
+/// these instances. Never start a lost member again, because the lost members could form a quorum of the old cluster.
 ///
 /// Example: stead fleet recover --remote lab --shell 'ssh root@{member}' --lost node2 --lost node3
 #[derive(Debug, Args)]
@@ -67,7 +67,7 @@ async fn run(app: &App, args: Recover) -> Result<Exit> {
     let copies = back_up(shell.as_ref(), &survivors, &dir, false).await?;
     let inventory = read_inventory(shell.as_ref(), &observed, &copies, &dir).await;
     if !args.yes {
-        // A dry run needs the backup only to read the databases.
+        // A dry run takes the backup only to read the databases, so delete it again.
         let _ = fs::remove_dir_all(&dir);
     }
     let plan = Plan::new(&observed, &lost, &copies, inventory?.as_ref())?;
@@ -106,7 +106,7 @@ async fn run(app: &App, args: Recover) -> Result<Exit> {
     Ok(Exit::success_if(stopped.is_empty()))
 }
 
-/// Returns a shell for the members, even if the engine does not respond.
+/// Returns a shell for running commands on the members. This works even if the engine does not respond.
 async fn member_shell(app: &App, args: &Recover, hostname: &str) -> Result<Box<dyn Shell>> {
     let cluster = args.target.cluster.as_ref();
     if cluster.is_none()

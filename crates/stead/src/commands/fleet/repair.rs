@@ -22,9 +22,10 @@ use stead_placement::snapshot::{InstanceId, MemberName};
 
 /// Remove volumes and directories left behind by interrupted moves.
 ///
-/// If a member's daemon or network fails while it receives an instance, the member may keep a leftover volume and
-/// reject that instance from then on. A killed daemon may also leave its transfer directory behind. With shell access,
-/// both are removed. Without it, the commands to remove them are printed.
+/// If a member's daemon or network fails while the member is receiving an instance, a partial volume may be left
+/// behind. The member then rejects that instance until the volume is removed. A killed daemon may also leave its
+/// transfer directory behind. With shell access to the members, this command removes both kinds of leftover. Without
+/// shell access, it prints the commands that remove them.
 ///
 /// Example: stead fleet repair --remote lab --shell 'ssh root@{member}'
 #[derive(Debug, Args)]
@@ -57,7 +58,7 @@ async fn run(app: &App, args: Repair) -> Result<Exit> {
     }
     // Fail early if the cluster has no quorum, because the lock request would hang.
     args.target.with_quorum(app, client.members()).await?;
-    // Take the lock, because the volume of another operator's move would look like a leftover.
+    // Take the cluster lock, because a volume that another operator is moving would look like a leftover.
     with_lock(app, &client, "repair", args.take_over, async |_| remove(app, &args, &client).await).await
 }
 
@@ -66,7 +67,7 @@ async fn remove(app: &App, args: &Repair, client: &Client) -> Result<Exit> {
     let (cache_dir, on_wait) = (directory(app), |message: String| app.output.print_err(message));
     let gather = GatherOptions { cache_dir: Some(&cache_dir), on_wait: &on_wait };
     let facts = args.target.with_quorum(app, observe::gather(client, gather)).await?;
-    // The journal's lock excludes a rebalance that might be using these volumes.
+    // Locking the journal prevents a concurrent rebalance, which might be using these volumes.
     let (mut journal, state) = Journal::open(&directory(app), &facts.fingerprint)?;
     let is_selected = |id: &InstanceId| {
         args.names.is_empty()
@@ -121,8 +122,8 @@ async fn remove(app: &App, args: &Repair, client: &Client) -> Result<Exit> {
     Ok(Exit::success_if(left == 0 || args.dry_run))
 }
 
-/// Describes a leftover that was not removed. The commands are included only for a dry run or if Stead cannot run them,
-/// because after a failed check they could delete live data.
+/// Describes a leftover that was not removed. The commands that remove it are included only in a dry run, or if Stead
+/// cannot run them itself. They are omitted after a failed check, because they could then delete live data.
 fn not_removed(error: Option<RepairError>, member: &MemberName, commands: &[Command]) -> String {
     let mut text = error.iter().map(|e| format!("not removed: {}\n", stead_os::chain(e))).collect::<String>();
     let is_manual = |e: &RepairError| matches!(e, RepairError::NoShell(_) | RepairError::Driver { .. });

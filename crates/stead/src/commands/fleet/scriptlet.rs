@@ -8,7 +8,7 @@ use crate::{
 use clap::Args;
 use stead_fleet::scriptlet;
 
-/// Print or install a placement scriptlet that makes the server place new instances as `place` does.
+/// Print or install a placement scriptlet, so that the server places new instances like `stead fleet place`.
 #[derive(Debug, Args)]
 #[command(group = clap::ArgGroup::new("change").args(["install", "remove"]))]
 pub struct Scriptlet {

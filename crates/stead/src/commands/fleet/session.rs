@@ -70,7 +70,7 @@ impl MoveArgs {
 }
 
 impl Session {
-    /// Returns a rebalance request. Evacuations and upgrades replace its goal.
+    /// Returns a request to balance the cluster. Evacuations and upgrades override its `goal` field.
     pub fn request(&self) -> Request<'_> {
         Request {
             client: &self.client,
@@ -95,8 +95,8 @@ impl Session {
     }
 }
 
-/// Runs `action` under the cluster lock. The first Ctrl-C asks it to stop, and the second aborts it for the next run to
-/// resume.
+/// Runs `action` under the cluster lock. The first Ctrl-C asks `action` to stop. A second Ctrl-C aborts it, and the
+/// next run resumes the unfinished work.
 pub async fn with_lock<T>(
     app: &App,
     client: &Client,
@@ -127,7 +127,7 @@ pub fn clock() -> Zoned {
     Zoned::now()
 }
 
-/// Sets `stop` on the first Ctrl-C or SIGTERM, and returns on the second.
+/// Sets `stop` on the first Ctrl-C or SIGTERM, and returns when a second signal arrives.
 async fn second_ctrl_c(app: &App, stop: watch::Sender<bool>) -> Result<()> {
     let listen = |kind| signal(kind).context("cannot install the Ctrl-C handler");
     let (mut interrupt, mut terminate) = (listen(SignalKind::interrupt())?, listen(SignalKind::terminate())?);

@@ -66,7 +66,7 @@ async fn load_overview(
     on_wait: &dyn Fn(String),
 ) -> Result<Overview> {
     let health = how.target.health(app, &how.shell).await?;
-    // Without a quorum, only the health is available.
+    // Without a quorum, only the health report is available, so no plan is computed.
     let planned = match health.quorum.holds {
         Some(true) => Some(how.compute(app, &how.target.client(app).await?, policy, on_wait).await?),
         _ => None,

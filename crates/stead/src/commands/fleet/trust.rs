@@ -18,8 +18,8 @@ const MAX_TOKEN_BYTES: u64 = 64 << 10;
 
 /// Add a cluster as a remote, using a one-time trust token.
 ///
-/// Create the token on a member with `incus config trust add NAME` or `lxc config trust add --name NAME`. It is read
-/// from a file or from stdin.
+/// Create the token on a member with `incus config trust add NAME` or `lxc config trust add --name NAME`. This command
+/// reads the token from a file or from stdin.
 ///
 /// Example: ssh node1 incus config trust add stead | stead fleet trust lab
 #[derive(Debug, Args)]
@@ -29,7 +29,7 @@ pub struct Trust {
     /// The file that contains the token [default: standard input]
     #[arg(long, value_name = "FILE", default_value = "-", hide_default_value = true, value_hint = ValueHint::FilePath)]
     token: PathBuf,
-    /// A member's address, if those in the token are unreachable from this host. May be repeated.
+    /// The address of a member, for when the addresses in the token are unreachable from this host. May be repeated.
     #[arg(long, value_name = "HOST[:PORT]")]
     address: Vec<String>,
 }

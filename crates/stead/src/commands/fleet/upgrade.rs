@@ -25,15 +25,15 @@ use stead_model::ImageName;
 use stead_os::poll::Poller;
 use stead_placement::snapshot::MemberName;
 
-/// Retry interval while resuming an upgrade whose current member is down.
+/// How often to retry when resuming an upgrade while the member being upgraded is down.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Upgrade or reboot a cluster's hosts one at a time while its instances run on the other members.
 ///
-/// Before each member, the cluster must be healthy, keep its quorum without that member, and have capacity for its
-/// instances. The member is then evacuated, upgraded, and restored once it is healthy and has rejoined the database.
-/// Any failure stops the upgrade before the next member. Rerun a failed or interrupted command to resume it. Ctrl-C
-/// stops after the current member.
+/// A member is upgraded only if the cluster is healthy, keeps its quorum without that member, and has capacity for the
+/// member's instances. The member is evacuated and upgraded, and is restored once it is healthy and has rejoined the
+/// database. Any failure stops the upgrade before the next member. Rerun a failed or interrupted command to resume it.
+/// Ctrl-C stops the upgrade after the current member.
 ///
 /// Example: stead fleet upgrade --remote lab --shell 'ssh root@{member}' --run 'apt-get update && apt-get -y dist-upgrade' --reboot
 #[derive(Debug, Args)]
@@ -56,11 +56,11 @@ pub struct Upgrade {
     /// Skip members that already run their newest installed kernel.
     #[arg(long)]
     only_needed: bool,
-    /// A shell command to run on this host before each member, with {member} replaced by its name. A failure stops the
-    /// upgrade.
+    /// A shell command to run on this host before each member is upgraded. {member} is replaced by the member's name.
+    /// If the command fails, the upgrade stops.
     #[arg(long, value_name = "COMMAND")]
     before: Option<String>,
-    /// Like --before, but runs after each member.
+    /// Like --before, but runs after each member is upgraded.
     #[arg(long, value_name = "COMMAND")]
     after: Option<String>,
     /// Time to pause between members.
@@ -69,8 +69,8 @@ pub struct Upgrade {
     /// Stop instances that cannot be moved. They are started again when their member is restored.
     #[arg(long)]
     stop: bool,
-    /// Start on a member only in this maintenance window, in this host's time zone. May be repeated. Outside a window,
-    /// the command waits.
+    /// Start a member's upgrade only in this maintenance window, in this host's time zone. May be repeated. Outside a
+    /// window, the command waits.
     #[arg(long, value_name = "HH:MM-HH:MM")]
     window: Vec<Window>,
     /// Exit instead of waiting when no window is open.
@@ -97,7 +97,7 @@ impl Run for Upgrade {
 }
 
 async fn upgrade(app: &App, args: Upgrade) -> Result<Exit> {
-    // Check the image now, because it is booted only after the evacuation and after --run, which cannot be undone.
+    // Check the image now. It is not booted until after the evacuation and --run, and --run cannot be undone.
     if let Some(image) = &args.image {
         check_image(&args.moving.target.resolve(app), image)?;
     }
@@ -166,8 +166,8 @@ async fn attempt(app: &App, args: &Upgrade, options: &UpgradeOptions, has_lock: 
     print_report(app, &report, args.json)
 }
 
-/// Checks that every affected member has shell access and keeps its state across a reboot, and that this host is not
-/// among those to reboot.
+/// Checks that Stead has shell access to every selected member. If the upgrade reboots members, also checks that they
+/// keep their state across a reboot and that this host is not one of them.
 async fn check_prerequisites(session: &Session, hosts: &Hosts<'_>, options: &UpgradeOptions) -> Result<()> {
     let concerns = |member: &str| options.members.is_empty() || options.members.iter().any(|m| m.0 == member);
     let members = session.client.members().await?;

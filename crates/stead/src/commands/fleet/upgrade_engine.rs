@@ -19,15 +19,15 @@ use stead_fleet::{
 use stead_incus::Client;
 use stead_model::ImageName;
 
-/// A cluster that takes longer than this to list its members counts as blocked.
+/// If listing the members takes longer than this, the cluster's API is considered blocked.
 const API_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Upgrade Incus or LXD to a new version on all members of a cluster.
 ///
 /// Upgraded members wait until all members have the new version, and the API is unavailable during that time. The
 /// command therefore requires a healthy cluster, backs up its database, and prepares the new version on all members
-/// (--stage). One member is upgraded first. Once it has started, the others follow in parallel. The total API downtime
-/// is reported at the end. Rerun a failed or interrupted command to resume it.
+/// (--stage). One member is upgraded first. Once that member has started the new version, the others are upgraded in
+/// parallel. The total API downtime is reported at the end. Rerun a failed or interrupted command to resume it.
 ///
 /// Example: stead fleet upgrade-engine --remote lab --shell 'ssh root@{member}' --stage 'apt-get update && apt-get -y
 /// --download-only install incus' --run 'apt-get -y install incus'
@@ -45,7 +45,8 @@ pub struct UpgradeEngine {
     /// Boot each member from this Stead image. Requires --cluster.
     #[arg(long, value_name = "NAME", requires = "cluster")]
     image: Option<ImageName>,
-    /// A shell command to run on all members first to prepare the new version, such as a download.
+    /// A shell command that prepares the new version, for example by downloading it. It runs on all members before any
+    /// member is upgraded.
     #[arg(long, value_name = "COMMAND", requires = "run")]
     stage: Option<String>,
     /// Time allowed for the members to become healthy again.
@@ -79,7 +80,8 @@ async fn upgrade(app: &App, args: UpgradeEngine) -> Result<Exit> {
     let options = upgrade_options(app, &args)?;
     let label = args.target.label();
     let progress = directory(app).join(format!("{label}.version"));
-    // While members wait for each other the API is blocked, and only an unfinished upgrade can be resumed.
+    // The API is blocked while upgraded members wait for the others. In that state, this command can only resume an
+    // unfinished upgrade.
     let client = match args.target.client(app).await {
         Ok(client) => is_responding(&client).await.then_some(client),
         Err(e) if e.is_bad_input() => return Err(e),
@@ -101,7 +103,7 @@ async fn upgrade(app: &App, args: UpgradeEngine) -> Result<Exit> {
         }
     };
     let hosts = args.target.hosts(app, &args.shell, shell.as_ref());
-    // Skip this check when resuming: the first run has done it, and some members may be down now.
+    // Skip this check when resuming. The first run has already done it, and some members may be down now.
     if let Some(client) = client.as_ref().filter(|_| args.image.is_some() && !is_begun) {
         for member in client.members().await? {
             hosts.check_persistent(&member.server_name).await?;
@@ -134,7 +136,7 @@ async fn upgrade(app: &App, args: UpgradeEngine) -> Result<Exit> {
             upgraded().await
         });
         match locked.await {
-            // A member was upgraded by accident and is waiting for the others.
+            // The lock cannot be written because a member was upgraded by accident and is waiting for the others.
             Err(e) if !has_lock.get() && e.source_as().is_some_and(LockError::is_unwritable) => {
                 app.output.print_err(
                     "continuing without the cluster lock, which cannot be acquired while a member is starting",

@@ -18,9 +18,9 @@ use stead_model::{
 
 /// Write a bootable disk image for a bare-metal machine (BIOS and UEFI).
 ///
-/// Attach it to a VM, or copy it to a disk with `dd bs=4M conv=fsync of=/dev/…`, which overwrites that disk. On first
-/// boot the node uses the remaining space for data, provided that it is blank. Install later images with `stead reboot
-/// --image`.
+/// Attach the image to a VM, or copy it to a disk with `dd bs=4M conv=fsync of=/dev/…`, which overwrites that disk. On
+/// first boot, the node uses the remaining disk space for data if that space is blank. Install later images with `stead
+/// reboot --image`.
 #[derive(Debug, Args)]
 pub struct Disk {
     #[command(flatten)]
@@ -44,8 +44,8 @@ pub struct Common {
     /// File or directory to create; existing paths are never overwritten [default: derived from the image name]
     #[arg(short, long, value_name = "PATH", value_hint = ValueHint::AnyPath)]
     output: Option<PathBuf>,
-    /// Node spec to embed (`node.json`). It contains private keys, which anyone with the output can read. Kernel
-    /// arguments in a `node.cmdline` file next to it are added.
+    /// Node spec to embed (`node.json`). The spec contains private keys, so anyone who has the output can read them. If
+    /// there is a `node.cmdline` file next to the spec, its kernel arguments are added.
     #[arg(long, value_name = "FILE", value_hint = ValueHint::FilePath)]
     spec: Option<PathBuf>,
     /// Kernel command-line arguments, such as the console.
@@ -54,14 +54,14 @@ pub struct Common {
 }
 
 impl Common {
-    /// Returns the output path as the user typed it, and as an absolute path.
+    /// Returns the output path in two forms: as the user typed it, and as an absolute path.
     pub fn output(&self, app: &App, extension: &str) -> (PathBuf, PathBuf) {
         let typed = self.output.clone().unwrap_or_else(|| format!("{}{extension}", self.name).into());
         let absolute = app.context.absolute(&typed);
         (typed, absolute)
     }
 
-    /// Returns the node spec as a tar, if `--spec` was given.
+    /// Returns the node spec as a tar archive, if `--spec` was given.
     pub fn spec(&self, app: &App) -> Result<Option<Vec<u8>>> {
         let Some(path) = &self.spec else { return Ok(None) };
         let (spec, tar) = boot_media::spec_tar(&app.context.absolute(path))?;
@@ -74,7 +74,7 @@ impl Common {
         Ok(Some(tar))
     }
 
-    /// Returns the kernel arguments from the file next to the spec, followed by `--cmdline`.
+    /// Returns the kernel arguments from the `node.cmdline` file next to the spec, followed by those from `--cmdline`.
     pub fn arguments(&self, app: &App) -> Result<String> {
         let from_file = self
             .spec

@@ -12,13 +12,13 @@ use stead_model::ImageName;
 
 /// Export a container image as an OCI archive or directory.
 ///
-/// The archive is a tar of an OCI layout. `docker load` and `podman load` accept it, including older versions. In
-/// skopeo, use `oci-archive:FILE` for the archive and `oci:DIR` for the directory.
+/// The archive is a tar file of an OCI layout. Both current and older versions of `docker load` and `podman load`
+/// accept it. In skopeo, use `oci-archive:FILE` for the archive and `oci:DIR` for the directory.
 #[derive(Debug, Args)]
 pub struct Export {
     /// Name of an image built from a recipe with `kind: container`.
     name: ImageName,
-    /// Output file, a new directory if it ends in a slash, or `-` for stdout [default: NAME.tar]
+    /// Output file, or `-` for stdout. A path that ends in a slash creates a new directory [default: NAME.tar]
     #[arg(short, long, value_name = "FILE|DIR/|-", value_hint = ValueHint::AnyPath)]
     output: Option<PathBuf>,
 }

@@ -10,8 +10,8 @@ use stead_image::boot_media::iso;
 
 /// Write a bootable ISO image for a CD or USB stick (BIOS and UEFI).
 ///
-/// The node stores its persistent data on one of the machine's disks, provided that it is blank. The CD or USB stick
-/// must stay in the machine.
+/// The node stores its persistent data on one of the machine's disks, but only if that disk is blank. The CD or USB
+/// stick must stay in the machine.
 #[derive(Debug, Args)]
 pub struct Iso {
     #[command(flatten)]

@@ -33,7 +33,7 @@ pub struct Push {
     /// PEM file with additional CA certificates to trust.
     #[arg(long, value_name = "FILE", value_hint = ValueHint::FilePath)]
     ca: Vec<PathBuf>,
-    /// Use HTTP instead of HTTPS, which also exposes credentials. Not needed for a registry on localhost.
+    /// Use HTTP instead of HTTPS. Credentials are then also sent unencrypted. Not needed for a registry on localhost.
     #[arg(long)]
     plain_http: bool,
     /// Print JSON.
@@ -76,7 +76,8 @@ impl Run for Push {
 }
 
 impl Push {
-    /// Resolves the image argument. A valid image name refers to the store; use `./NAME` for a directory.
+    /// Resolves the image argument. If the argument is a valid image name, it refers to an image in the store. A
+    /// directory with such a name must be written as `./NAME`.
     fn image(&self, app: &App) -> Result<RawImage> {
         let (path, reference) = match self.image.parse::<ImageName>() {
             Ok(name) => (super::archive(app, &name)?.0, None),

@@ -13,7 +13,8 @@ use stead_image::kernel::{
 
 /// Check a kernel for the options that nodes, hypervisors and engines need.
 ///
-/// Without `--for`, reports on every purpose and exits 0. With `--for`, exits 1 if a required option is missing.
+/// Without `--for`, the command checks the kernel for every purpose that `--for` accepts, and exits with 0. With
+/// `--for`, it exits with 1 if a required option is missing.
 #[derive(Debug, Args)]
 pub struct Check {
     /// A configuration or kernel file, an image name, or CLUSTER/NODE [default: this host's kernel]

@@ -20,11 +20,11 @@ use stead_image::kernel::{build, build::Draft};
 pub struct Config {
     #[command(flatten)]
     kernel: KernelArgs,
-    /// Print only the smallest fragment that reproduces the configuration on top of `minimal`.
+    /// Print only the smallest config fragment that produces this configuration when applied on top of `minimal`.
     #[arg(long)]
     smallest: bool,
-    /// Edit the configuration in menuconfig and save the smallest fragment to this file. An existing file is loaded
-    /// first.
+    /// Edit the configuration in menuconfig, and save the changes to this file as the smallest possible config
+    /// fragment. If the file exists, it is loaded first.
     #[arg(long, value_name = "FILE", value_hint = ValueHint::FilePath)]
     edit: Option<PathBuf>,
     /// With --edit, use the text editor in VISUAL or EDITOR instead of menuconfig.
@@ -62,7 +62,7 @@ impl Run for Config {
     }
 }
 
-/// Opens the draft in menuconfig or a text editor.
+/// Opens the draft configuration in menuconfig or a text editor.
 fn edit(app: &App, draft: &Draft, as_text: bool) -> Result<()> {
     let mut command = if as_text {
         let editor = app.context.editor.as_deref().unwrap_or("editor");

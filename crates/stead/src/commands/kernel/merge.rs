@@ -6,7 +6,7 @@ use crate::{
 };
 use clap::Args;
 
-/// Merge kernel config fragments. If several set an option, the last one wins.
+/// Merge kernel config fragments. If several fragments set the same option, the last one wins.
 ///
 /// Prints the merged configuration, and reports overridden options on stderr.
 #[derive(Debug, Args)]

@@ -101,7 +101,8 @@ fn boot_config_path(release: &str) -> String {
     format!("/boot/config-{release}")
 }
 
-/// Reads the configuration that an argument refers to, trying a file, CLUSTER/NODE and an image name in that order.
+/// Reads the configuration that an argument refers to. The argument is tried as a file, then as CLUSTER/NODE, and then
+/// as an image name.
 fn read_config(app: &App, name: &str) -> Result<Config> {
     let path = app.context.absolute(name.as_ref());
     if name == "-" || path.exists() {

@@ -13,8 +13,8 @@ use stead_model::ClusterName;
 
 /// Restore a running cluster from a backup, discarding all later changes.
 ///
-/// The backup may come from a different cluster, such as one that was lost. One control plane is restored from it, and
-/// the other nodes then rejoin.
+/// The backup may come from a different cluster, such as one that was lost. One control plane node is restored from the
+/// backup, and the other nodes then rejoin.
 #[derive(Debug, Args)]
 pub struct Restore {
     /// Cluster name.

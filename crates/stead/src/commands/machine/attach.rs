@@ -13,8 +13,9 @@ use stead_standalone::Devices;
 
 /// Hotplug disks or NICs (QEMU only); the change persists.
 ///
-/// Devices use the same syntax as in `stead machine run`. NICs must be taps or switches. For each disk, prints its
-/// device path in the guest. The path may change at the next start, so mount the disk by file system label or UUID.
+/// Devices use the same syntax as in `stead machine run`. A NIC must connect to a tap device or a switch. The command
+/// prints each disk's device path in the guest. The path may change at the next start, so mount the disk by file system
+/// label or UUID.
 ///
 /// Example: stead machine attach web --disk data.img
 #[derive(Debug, Args)]
@@ -48,7 +49,7 @@ impl DeviceArgs {
     }
 }
 
-/// Expands `~` in the path of a NIC's switch.
+/// Expands `~` in the socket path of the switch that a NIC connects to.
 pub fn expand_nic(app: &App, mut nic: NicArg) -> NicArg {
     if let (NicKind::Switch(socket), Some(home)) = (&mut nic.kind, app.context.tilde(&app.context.directory))
     {

@@ -34,7 +34,7 @@ const SCROLLBACK_LINES: usize = 10;
 
 /// Attach to a machine's serial console. Press Ctrl-] to detach.
 ///
-/// Without a terminal, or with --follow or --tail, only prints the console log.
+/// Without a terminal, or with --follow or --tail, the command prints the console log instead of attaching.
 #[derive(Debug, Args)]
 pub struct Console {
     /// Name of the machine.

@@ -12,8 +12,9 @@ use stead_model::NodeName;
 
 /// Clone a machine, including its root disk, and start the clones.
 ///
-/// Each fork gets its own copy of the disk, and its own name, addresses, clock and random seed. Forks are restored from
-/// a boot snapshot of the image instead of booting. They do not inherit the source machine's memory or published ports.
+/// Each clone (a fork) gets its own copy of the disk, and its own name, addresses, clock and random seed. Instead of
+/// booting, forks are restored from a boot snapshot of the image. They do not inherit the source machine's memory or
+/// published ports.
 ///
 /// Example: stead machine fork web -n 10
 #[derive(Debug, Args)]

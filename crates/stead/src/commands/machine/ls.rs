@@ -9,7 +9,7 @@ use clap::Args;
 use stead_os::chain;
 use stead_standalone::{Detached, Summary};
 
-/// Reasons in the table are truncated to this many characters.
+/// The reason for a machine's state is truncated to this many characters in the table.
 const MAX_REASON_CHARS: usize = 50;
 
 /// List background machines.
@@ -45,7 +45,7 @@ impl Run for Ls {
     }
 }
 
-/// Truncates a reason for the table. `inspect` shows the full text.
+/// Truncates the reason for a machine's state to fit the table. `stead machine inspect` shows the full text.
 fn truncate(reason: &str) -> String {
     let short: String = reason.chars().take(MAX_REASON_CHARS).collect();
     if short.len() < reason.len() { format!("{short}…") } else { short }

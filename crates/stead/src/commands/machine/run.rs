@@ -51,8 +51,8 @@ const ESCAPE: u8 = 0x1d;
 /// Run an image, a container image or a kernel as a machine.
 ///
 /// By default the serial console is attached to this terminal. Ctrl-] or SIGTERM shuts the machine
-/// down cleanly; a second one kills it. With -d the machine runs in the background and its root
-/// disk persists. VM backends do not need root.
+/// down cleanly; a second Ctrl-] or SIGTERM kills it. With -d the machine runs in the background and
+/// its root disk persists. VM backends do not need root.
 ///
 /// Exit codes: 0 if the machine powered off or was stopped, 1 if it could not be run, 2 for invalid
 /// arguments, 3 if its kernel panicked.
@@ -65,8 +65,8 @@ const ESCAPE: u8 = 0x1d;
 #[derive(Debug, Args)]
 #[command(verbatim_doc_comment)]
 pub struct Start {
-    /// An image name, a container image (an OCI layout directory or tar, or `docker save` output; append `:TAG` if it
-    /// holds several), or a kernel file (vmlinux or bzImage).
+    /// An image name, a kernel file (vmlinux or bzImage), or a container image. A container image is an OCI layout
+    /// (directory or tar) or the output of `docker save`; append `:TAG` if it holds several images.
     #[arg(value_name = "IMAGE|CONTAINER|KERNEL", required_unless_present = "spec", value_parser = NonEmptyStringValueParser::new())]
     what: Option<String>,
     /// Read settings from a machine file. Command-line options extend or override it.
@@ -78,14 +78,14 @@ pub struct Start {
     /// Name and hostname of the machine [default: generated]
     #[arg(long)]
     name: Option<NodeName>,
-    /// Backend: auto, qemu, firecracker or namespace. namespace needs root and starts in under a second, without VM
-    /// isolation
+    /// Backend: auto, qemu, firecracker or namespace. The namespace backend needs root and starts in under a second,
+    /// without VM isolation
     #[arg(long, value_parser = backend_choice)]
     backend: Option<BackendChoice>,
-    /// Number of CPUs, or a percentage of the host's, such as 50% [default: 1]
+    /// Number of CPUs, or a percentage of the host's CPUs, such as 50% [default: 1]
     #[arg(long, value_name = "N|P%")]
     cpus: Option<Cpus>,
-    /// Memory size, or a percentage of the host's (at least 64MiB) [default: 512MiB]
+    /// Memory size, or a percentage of the host's memory; at least 64MiB [default: 512MiB]
     #[arg(long, value_name = "SIZE|P%")]
     memory: Option<Memory>,
     /// Attach a disk image or block device; may be repeated. The format is raw, or qcow2 if the name ends in .qcow2.
@@ -93,8 +93,8 @@ pub struct Start {
     /// Append `:bytes=10MiB/s` or `:ops=500/s` to set a rate limit, or `:async` for asynchronous I/O.
     #[arg(long = "disk", value_name = "PATH[:ro][:OPTION]", value_hint = ValueHint::FilePath)]
     disks: Vec<DiskArg>,
-    /// Persist changes to the image in this root disk file, which is created if missing [default: a managed file with
-    /// -d, otherwise memory]
+    /// Store changes to the root file system in this disk file, which is created if missing [default: with -d, a file
+    /// that Stead manages; otherwise changes are kept in memory]
     #[arg(long, value_name = "FILE", value_hint = ValueHint::FilePath)]
     keep: Option<PathBuf>,
     /// Size of a new root disk; the file is sparse [default: 20GiB]
@@ -150,11 +150,11 @@ pub struct Start {
     /// Restore from a boot snapshot instead of booting. The snapshot is created on first use.
     #[arg(long)]
     fork: bool,
-    /// A command to run in the machine, replacing a container's own. Standard streams, signals and the exit code are
-    /// passed through.
+    /// A command to run in the machine. For a container image, it replaces the image's default command. Standard
+    /// streams, signals and the exit code are passed through.
     #[arg(last = true, value_name = "PROGRAM")]
     command: Vec<String>,
-    /// Print the resolved machine and the commands that would run it as JSON, without starting it.
+    /// Print JSON with the machine's resolved settings and the commands that would run it. The machine is not started.
     #[arg(long)]
     dry_run: bool,
 }
@@ -253,8 +253,8 @@ impl Run for Start {
         let console = Console::open(app, &machine, console.as_deref())?;
         if machine.root_disk_has_other_image() {
             app.output.print_err(
-                "warning: the root disk was created from a different build of the image; files modified on \
-                 it hide their newer versions",
+                "warning: the root disk was created from a different build of the image; files that were \
+                 modified on the root disk hide their newer versions in the image",
             );
         }
         machine.write()?;
@@ -275,7 +275,7 @@ fn run_detached(app: &App, facts: &HostFacts, name: &NodeName, record: &MachineR
         }
         Startup::Interrupted => Err(Error::interrupted(format!("interrupted; removed machine {name}"))),
         Startup::Failed(error) => Err(error),
-        // The hint would refer to a machine that no longer exists.
+        // Drop the hint, because it refers to a machine that no longer exists.
         Startup::NeverRan(error) => Err(error.without_hint()),
     }
 }
@@ -398,7 +398,7 @@ impl Start {
                 return Err(Error::bad_input(format!("{} is a named pipe, not a file", path.display())));
             }
         }
-        // Skip this for an invalid file, whose error is reported later and is more important.
+        // Skip these warnings if the file is invalid. The validation error is reported later and is more important.
         for unused in file.unused_keys(self.detach).into_iter().filter(|_| file.check().is_ok()) {
             match flags.iter().find(|(key, _, is_given)| *is_given && *key == unused.key) {
                 Some((_, flag, _)) => {
@@ -411,7 +411,7 @@ impl Start {
     }
 }
 
-/// Returns the archive of the container image `what`, if the store has one by that name.
+/// Returns the archive of the container image named `what`, if that image is in the store.
 fn archive(app: &App, what: &str) -> Option<OciBase> {
     let store = app.host.store().ok()?;
     let (_, manifest) = store.manifest(&what.parse().ok()?).ok()?;

@@ -20,8 +20,9 @@ const SSH_PORT: u16 = 22;
 
 /// Print an ssh configuration for a machine.
 ///
-/// With it, ssh, scp, rsync and editors can connect by the machine's name. No published port, password or personal key
-/// is needed, because the agent starts an SSH server for each connection. The image must include openssh-server.
+/// With this configuration, ssh, scp, rsync and editors can connect by the machine's name. No published port, password
+/// or personal key is needed, because the agent starts an SSH server for each connection. The image must include
+/// openssh-server.
 ///
 /// Example: stead machine ssh-config web >> ~/.ssh/config; ssh web
 #[derive(Debug, Args)]
@@ -48,7 +49,8 @@ impl Run for SshConfig {
                     check_ssh_path(path)?;
                 }
                 let ([exe, state_dir], key) = (words.map(for_shell), ssh_quote(&key));
-                // Host key checking adds nothing here, because the agent connection uses mutual TLS.
+                // Host key checking is unnecessary, because the connection to the agent is already authenticated with
+                // mutual TLS.
                 let _ = writeln!(
                     text,
                     "    ProxyCommand {exe} --state-dir {state_dir} machine ssh-server {}\n    IdentityFile {key}\n    IdentitiesOnly yes\n    StrictHostKeyChecking no\n    UserKnownHostsFile /dev/null\n    LogLevel ERROR",

@@ -1,4 +1,4 @@
-//! `stead machine start`, and the wait for readiness that other subcommands share.
+//! `stead machine start`, and the code that waits for a machine to become ready, which other subcommands also use.
 
 use crate::{
     cli::{App, Exit, Run},

@@ -21,7 +21,7 @@ use stead_standalone::{Detached, Summary};
 
 /// The period over which CPU usage is measured.
 const SAMPLE_PERIOD: Duration = Duration::from_millis(500);
-/// CPU times in /proc are in `USER_HZ` ticks, which is always 100 (proc_pid_stat(5)).
+/// CPU times in /proc are in `USER_HZ` ticks, and there are always 100 ticks per second (proc_pid_stat(5)).
 const TICKS_PER_S: f64 = 100.0;
 /// The unit of `st_blocks`, in bytes (stat(2)).
 const BLOCK: u64 = 512;
@@ -40,7 +40,7 @@ pub struct Stats {
 #[derive(Serialize)]
 struct Usage {
     name: NodeName,
-    /// 100 means one full CPU.
+    /// CPU usage, where 100 means one fully used CPU.
     cpu_percent: f64,
     /// Resident memory of the machine's process.
     memory: Bytes,

@@ -12,8 +12,8 @@ use stead_model::ClusterName;
 
 /// Inject faults into a link until `stead net heal`.
 ///
-/// Faults apply in both directions, so a delay of 20ms adds 40ms to a round trip. The output shows whether the host
-/// kernel applies them, or Stead's userspace fallback.
+/// Faults apply in both directions, so a delay of 20ms adds 40ms to a round trip. The output shows whether the faults
+/// are applied by the host kernel or by Stead's userspace fallback.
 ///
 /// Example: stead net fault lab router1:eth2 --delay 20ms --loss 1%
 #[derive(Debug, Args)]
@@ -23,7 +23,7 @@ pub struct Fault {
     cluster: ClusterName,
     /// Link name, `NODE:INTERFACE` or `NODE:NETWORK`.
     link: String,
-    /// Only affect frames that the node sends. For a named link, that is its first node.
+    /// Affect only the frames that the node sends. If the link is given by name, this means the link's first node.
     #[arg(long)]
     one_way: bool,
     #[command(flatten)]

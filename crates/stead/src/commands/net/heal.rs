@@ -9,7 +9,7 @@ use clap::Args;
 use stead_cluster::lab::Lab;
 use stead_model::ClusterName;
 
-/// Clear the faults of one link, or all of a cluster's faults and their timeline.
+/// Clear the faults of one link, or clear all of a cluster's faults and stop its fault timeline.
 #[derive(Debug, Args)]
 pub struct Heal {
     /// Cluster name.

@@ -38,7 +38,7 @@ impl Run for Net {
     }
 }
 
-/// Formats a link's faults, per direction if the directions differ.
+/// Formats a link's faults. The two directions are listed separately if their faults differ.
 pub fn faults(of: &WireFaults) -> String {
     match (of.from.is_none(), of.to.is_none()) {
         _ if of.from == of.to => of.from.to_string(),
@@ -48,7 +48,7 @@ pub fn faults(of: &WireFaults) -> String {
     }
 }
 
-/// Prints links with their faults and what applies them. Fails if a fault could not be applied.
+/// Prints each link with its faults and the backend that applies them. Fails if a fault could not be applied.
 fn show(app: &App, wires: &[WireState]) -> Result<Exit> {
     let row = |wire: &WireState| vec![wire.wire.name.clone(), faults(&wire.faults), wire.backend.to_string()];
     let rows: Vec<Vec<String>> = wires.iter().map(row).collect();

@@ -9,7 +9,7 @@ use clap::Args;
 use stead_cluster::lab;
 use stead_model::ClusterName;
 
-/// Replay the fault timeline from the cluster file, which `stead up` first started.
+/// Replay the cluster file's fault timeline. `stead up` plays it the first time.
 #[derive(Debug, Args)]
 pub struct Play {
     /// Cluster name.

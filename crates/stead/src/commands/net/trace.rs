@@ -11,8 +11,8 @@ use stead_model::{ClusterName, faults::parse_time};
 
 /// Trace a packet from one node to another, and show the return path if it differs.
 ///
-/// Sends a real packet and follows it across every link. With `--connections`, sends several from different ports and
-/// counts them per path. Exits with 1 if a packet is lost.
+/// The command sends a real packet and follows it across every link. With `--connections`, it sends several packets
+/// from different ports and counts how many take each path. It exits with 1 if a packet is lost.
 ///
 /// Example: stead net trace diamond node1 tester1 --connections 16
 #[derive(Debug, Args)]

@@ -11,7 +11,8 @@ use stead_pod::{ca, kubernetes};
 
 /// Create the certificate authority (CA) for a cluster of pods, if it does not exist.
 ///
-/// The CA consists of `tls.crt` and `tls.key`. Mount it into every pod of the cluster, and keep it private otherwise.
+/// The CA consists of `tls.crt` and `tls.key`. Mount it into every pod of the cluster, and do not share it with
+/// anything else.
 #[derive(Debug, Args)]
 pub struct Authority {
     /// Directory to store the CA in.

@@ -11,7 +11,7 @@ use stead_os::poll::Poller;
 use tokio::time::timeout;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// A booting machine may accept a connection and never respond.
+/// Timeout for agent requests. A machine that is still booting may accept a connection and never respond.
 const AGENT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Wait until this pod's cluster member is online.

@@ -12,9 +12,9 @@ use stead_switch::{control, switch::Direction};
 
 /// Inject or clear faults on a machine's link while the switch is running.
 ///
-/// Faults that you omit are unchanged. Set a fault to 0 to remove it, or use --clear to remove all. Without --to or
-/// --from, both directions change, so a delay of 20ms adds 40ms to a round trip. Only --jitter and --reorder change the
-/// order of frames.
+/// Faults that you omit are unchanged. Set a fault to 0 to remove it, or use --clear to remove all faults. Without --to
+/// or --from, the change applies to both directions, so a delay of 20ms adds 40ms to a round trip. Only --jitter and
+/// --reorder change the order of frames.
 #[derive(Debug, Args)]
 #[command(override_usage = "stead switch fault <SOCKET> <PORT> [--to|--from] <FAULTS>")]
 pub struct Fault {

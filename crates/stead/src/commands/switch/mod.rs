@@ -33,7 +33,7 @@ impl Run for Switch {
     }
 }
 
-/// Describes a port's faults, such as `delay 20ms`, per direction if they differ.
+/// Describes a port's faults, such as `delay 20ms`. The two directions are listed separately if their faults differ.
 fn faults(port: &PortStatus) -> String {
     let (from, to) = (port.from.faults, port.to.faults);
     let is_good = |faults| faults == Faults::default();

@@ -40,7 +40,7 @@ impl Run for Start {
         stead_os::process_state::raise_open_file_limit();
         app.block_on(async {
             let signal = tokio::spawn(interrupted());
-            // Let the signal handler install before creating files that need cleanup.
+            // Yield so that the signal handler is installed before any files that need cleanup are created.
             yield_now().await;
             let server = Server::bind(
                 &app.context.absolute(&self.socket),

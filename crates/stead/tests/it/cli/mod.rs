@@ -194,7 +194,7 @@ fn usage_mistakes_exit_with_2() {
     }
 }
 
-/// Values that only a server could supply are shown as unknown.
+/// The plan shows values as unknown if only a server could supply them.
 #[test]
 fn a_plan_from_a_snapshot_needs_no_server() {
     let member = |name: &str| {

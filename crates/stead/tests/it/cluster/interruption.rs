@@ -33,8 +33,8 @@ fn rounds(w: &World, cluster: &str, file: &str, kills: u32, assert_healthy: impl
         );
         let exists = !w.stead(&["status", cluster]).stderr.contains("not found on this host");
         let command = random.below(if exists { 4 } else { 1 });
-        // Kill sooner after each consecutive miss, because the host may have been busier when the durations were
-        // measured.
+        // A miss means that the command exited before the kill. Kill sooner after each consecutive miss, because the
+        // host may have been busier when the durations were measured.
         let mut moment = |takes: u64| Duration::from_micros(random.below(takes) >> misses.min(10));
         let hit = match command {
             0 => kill_after(w, &["up", file], moment(up_takes)),
@@ -45,12 +45,12 @@ fn rounds(w: &World, cluster: &str, file: &str, kills: u32, assert_healthy: impl
         landed += u32::from(hit);
         misses = if hit { 0 } else { misses + 1 };
         match random.below(3) {
-            // Resume from the current state,
+            // Resume from the current state.
             0 => {
                 w.ok(&["up", file]);
                 assert_healthy(w);
             }
-            // clean up,
+            // Clean up.
             1 => {
                 let result = w.stead(&["down", cluster]);
                 assert!(
@@ -60,7 +60,7 @@ fn rounds(w: &World, cluster: &str, file: &str, kills: u32, assert_healthy: impl
                 );
                 w.assert_nothing_left(cluster);
             }
-            // or kill the next command too.
+            // Leave the state as it is, so that the next command is killed too.
             _ => {}
         }
     }
@@ -104,8 +104,8 @@ fn child_with(parent: &mut Child, words: &str) -> Option<Pid> {
     None
 }
 
-/// A supervisor only outlives its command once it holds its lock. Otherwise it could take the lock after the next
-/// command has found it free.
+/// A supervisor may outlive the command that started it only after it has acquired its lock. Otherwise the supervisor
+/// could acquire the lock after the next command has already found the lock free.
 #[stead_test(host)]
 fn what_a_killed_command_was_starting_dies_with_it() {
     const ROUNDS: u32 = 24;
@@ -184,8 +184,8 @@ fn incus_cluster_survives_kills() {
     rounds(&w, "t-killi", &file, repetitions(8, 100), |w| assert_stays_online(w, "t-killi"));
 }
 
-/// The engine continues a removal after the command is killed, so the next `up` can find it at any stage: not started,
-/// evacuating, leaving the database, resetting, or done.
+/// The engine continues to remove a member after the command is killed. The next `up` can therefore find the removal at
+/// any stage: not started, evacuating, leaving the database, resetting, or done.
 #[stead_test(engine, extended)]
 fn a_removal_cut_short_at_any_moment_is_taken_back() {
     let w = World::new(&["incus-node"]);
@@ -204,7 +204,7 @@ fn a_removal_cut_short_at_any_moment_is_taken_back() {
         if kill_after(&w, &["scale", "t-killr", "1"], after) {
             landed += 1;
         } else {
-            // The command has become faster than it was when measured.
+            // The command finished before the kill, so lower the estimate of its duration.
             takes = after;
         }
     }

@@ -132,8 +132,8 @@ fn copies_as_cp_does(w: &World) {
     std::os::unix::fs::symlink("one", here.join("link.txt")).unwrap();
     std::os::unix::fs::symlink("tree", here.join("linked")).unwrap();
     on_node("mkdir -p /tmp/cp/dir; ln -s dir /tmp/cp/linked");
-    // Copy into an existing directory (with or without a slash, or through a symlink), to a new name, and from several
-    // sources.
+    // Copy into an existing directory, named with a trailing slash, without one, and through a symlink. Then copy to a
+    // new name, and copy several sources at once.
     w.ok(&["cp", &local("one"), &remote("/tmp/cp/dir")]);
     w.ok(&["cp", &local("one"), &local("two"), &local("link.txt"), &remote("/tmp/cp/linked")]);
     w.ok(&["cp", &local("two"), &remote("/tmp/cp/dir/new")]);
@@ -243,7 +243,7 @@ fn scaling_and_overlays_converge() {
     };
     let before = boots(&w);
     w.ok(&["scale", "t-scale", "2"]);
-    // Neither scale command restarted a remaining node.
+    // Neither `scale` command restarted the nodes that stayed in the cluster.
     assert_eq!(boots(&w), before[..2]);
     // Changing an overlay restarts the nodes that use it.
     freeze(&w, "t-scale", "node2");

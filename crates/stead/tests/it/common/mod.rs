@@ -19,12 +19,13 @@ use stead_testkit::{
     skip::{Skip, require_images, skip},
 };
 
-/// Parent of the tests' state directories. It is fixed so that the leftover check finds the clusters of failed tests.
+/// The parent of the tests' state directories. The path is fixed, so that the check for leftovers finds the clusters of
+/// failed tests.
 const TESTS: &str = "/var/lib/stead/tests";
 
 static COUNT: AtomicU32 = AtomicU32::new(0);
 
-/// A private state directory that shares the host's image store.
+/// A test environment: a private state directory that shares the host's image store.
 pub struct World {
     pub state: PathBuf,
 }
@@ -38,7 +39,7 @@ pub struct CommandOutput {
 }
 
 impl World {
-    /// Creates the state directory. Skips the test if clusters of `images` cannot run on this host.
+    /// Creates the state directory. Skips the test if this host cannot run clusters that use `images`.
     pub fn new(images: &[&str]) -> Self {
         let store = require_images(images);
         sweep();
@@ -177,7 +178,7 @@ impl World {
                 println!("--- machine {name}\n{}", self.stead(&["machine", "console", name]).stdout);
             }
             let said = self.stead(&["machine", "rm", "--force", name]);
-            // A machine whose command has just exited removes itself.
+            // A machine removes itself when its command exits, so it may already be gone.
             if said.code != 0 && !said.stderr.contains("not found") {
                 errors.push(format!("cannot remove machine {name}: {}", said.stderr));
             }
@@ -225,8 +226,8 @@ fn sweep() {
     }
 }
 
-/// Returns the host's helm, or builds the version pinned in charts/helm/go.mod once. Skips the test if
-/// neither is possible.
+/// Returns the path of helm. If the host has none, the version pinned in charts/helm/go.mod is built once and then
+/// reused. Skips the test if helm is not installed and cannot be built.
 pub fn helm() -> PathBuf {
     if let Some(helm) = find_preferring_user_path("helm") {
         return helm;

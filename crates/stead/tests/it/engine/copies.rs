@@ -1,5 +1,5 @@
-//! Tests copies between servers. Both ends are the same cluster, which makes no difference to the engines, because each
-//! side identifies the other only by address, certificate and secrets.
+//! Tests copies between servers. The source and the target are the same cluster. This makes no difference to the
+//! engines, because each side identifies the other only by address, certificate and secrets.
 
 use super::real::remove;
 use stead_incus::{

@@ -50,7 +50,7 @@ pub async fn remove(c: &Client, name: &str) {
     c.delete_instance(PROJECT, name).await.unwrap();
 }
 
-/// Runs commands on both members. Requests for the second member are forwarded by the first.
+/// Runs commands on both members. The client connects to the first member, which forwards requests to the second.
 async fn commands(env: &Env) {
     let c = &env.client;
     for (member, name) in env.members.iter().zip(["stead-e1", "stead-e2"]) {

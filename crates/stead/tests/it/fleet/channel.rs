@@ -39,7 +39,8 @@ impl Fleet {
         assert_eq!(output.code, 0, "{args:?}: {}", output.stderr);
         output.stdout
     }
-    /// Returns the name and lag of each instance that follows a channel.
+    /// Returns the name of each instance that follows a channel, and how its image compares with the channel's current
+    /// image.
     fn lags(&self) -> Vec<(String, Value)> {
         let status: Value = serde_json::from_str(&self.channel_ok(&["status", "--json"])).unwrap();
         let followers = status["followers"].as_array().unwrap();
@@ -104,7 +105,8 @@ fn rebuild(f: &Fleet) {
     assert!(!c2.config.contains_key("user.stead.rebuilding"));
 }
 
-/// An image that cannot be unpacked harms no instance, and an instance that has lost its root disk is restored.
+/// Checks that an image that cannot be unpacked damages no instance, and that an instance that has lost its root disk
+/// is restored.
 fn bad_image(f: &Fleet) {
     let files = image::tiny(&f.w.state, "truncated").unwrap();
     let rootfs = std::fs::File::options().write(true).open(&files.rootfs).unwrap();
@@ -121,7 +123,7 @@ fn bad_image(f: &Fleet) {
     assert!(output.code == 1 && output.stderr.contains("cannot create a test instance"), "{output:?}");
     assert_eq!((c2().state.unwrap().pid, f.instances().len()), (before.state.as_ref().unwrap().pid, 2));
 
-    // Recreate the state of a run that was killed while the engine's rebuild failed.
+    // Simulate a run that was killed at the moment when the engine failed to rebuild the instance.
     let from = &before.config["volatile.base_image"];
     let record = serde_json::json!({ "from": from, "channel": STABLE, "ran": true, "had_address": false, "copied": true });
     incus(&["stop", "--force", "c2"]);
@@ -135,7 +137,7 @@ fn bad_image(f: &Fleet) {
     assert_eq!(incus(&["exec", "c2", "--", "cat", "/root/file"]).trim(), "kept");
     let settings = |instance: &stead_incus::types::Instance| {
         let mut settings = instance.writable();
-        // The engine rewrites these at a start, a stop or a rebuild.
+        // The engine rewrites these keys when an instance starts, stops or is rebuilt.
         let is_transient =
             |key: &str| [".host_name", ".idmap.", ".last_state."].iter().any(|part| key.contains(part));
         settings.config.retain(|key, _| !is_transient(key));

@@ -1,7 +1,8 @@
-//! A differential test of moves on real engines. Each generated instance is created twice. The engine's own client moves one
-//! twin and Stead moves the other, and both moves must change the same facts in the same way.
+//! A differential test of moves on real engines. Each generated instance is created twice, as a pair of twins. The
+//! engine's own client moves one twin and Stead moves the other. The test records facts about each twin, such as its
+//! settings and files, and both moves must change these facts in the same way.
 //!
-//! `STEAD_TEST_SEED` repeats a run.
+//! Set `STEAD_TEST_SEED` to repeat a run.
 
 use super::{
     Fleet,
@@ -33,9 +34,10 @@ const SEED: u64 = 0x5eed;
 /// Number of pairs that exist at the same time.
 const BATCH: usize = 6;
 
-/// Gets an address by DHCP, and writes a file during shutdown, which a move must not lose.
+/// An init that gets an address by DHCP and writes to a file during shutdown. A move must not lose that write.
 ///
-/// It sleeps for a long time, to avoid forks: LXD forbids forks just before a forced stop, and reports an error if that ends init first.
+/// The script uses one long sleep so that it rarely forks. LXD blocks forks just before a forced stop, and reports an
+/// error if a failed fork makes init exit first.
 const INIT: &str = r#"#!/bin/sh
 trap 'echo shutdown >> /root/log; exit 0' PWR TERM
 ip link set eth0 up && udhcpc -f -t 30 -T 1 -A 1 -i eth0 -x "hostname:$(hostname)" -s /etc/lease &
@@ -59,7 +61,7 @@ echo "etc="$(ls /etc)
 stat -c '%n=%F %a %u:%g %h %s %Y' data hard soft fifo
 "#;
 
-/// Settings that Stead's copy-and-refresh move accepts.
+/// Instance settings that Stead's copy-and-refresh move supports.
 const COPIED_SETTINGS: [(&str, &str); 13] = [
     ("boot.autostart", "true"),
     ("boot.autostart.priority", "5"),
@@ -128,8 +130,8 @@ impl Spec {
             && self.settings.iter().all(|setting| COPIED_SETTINGS.contains(setting))
     }
 
-    /// Each property gets an unusual value with probability 1/4, so many instances differ from a copyable one in just
-    /// one property.
+    /// Each property gets an unusual value with probability 1/4. Many instances therefore have just one property that
+    /// rules out a copy-and-refresh move.
     fn random(random: &mut Random, dialect: Dialect) -> Self {
         fn pick<T: Copy>(random: &mut Random, usual: &[T], unusual: &[T]) -> T {
             let from = if random.below(4) == 0 { unusual } else { usual };
@@ -186,7 +188,7 @@ impl Twin<'_> {
         if spec.nic == Nic::Unmanaged && spec.pool == "default" && !spec.profiles.is_empty() {
             devices = json!({});
         }
-        // A restricted project forbids these.
+        // A restricted project forbids some of the settings.
         let allowed = |key: &str| {
             spec.project != "restricted"
                 || !["boot.host_shutdown_timeout", "raw.lxc", "security.privileged", "security.nesting"]
@@ -329,14 +331,16 @@ fn flatten(path: &str, value: &Value, facts: &mut Facts) {
     }
 }
 
-/// Each argument is a twin's facts before and after its move. Facts that the twins shared must still be equal. Others, such as
-/// UUIDs, must be kept, changed or removed in both.
+/// Returns the differences between the two moves. Each argument holds one twin's facts before and after its move. A
+/// fact that was equal for both twins must still be equal. Any other fact, such as a UUID, must be treated alike by
+/// both moves: both keep it, both change it, or both remove it.
 fn differences(engine: [&Facts; 2], stead: [&Facts; 2]) -> Vec<String> {
     let keys: BTreeSet<&String> = engine.iter().chain(&stead).flat_map(|facts| facts.keys()).collect();
     let differs = |key: &String| {
         let ([e0, e1], [s0, s1]) = (engine.map(|facts| facts.get(key)), stead.map(|facts| facts.get(key)));
         let alike = (e0 == e1) == (s0 == s1) && e1.is_some() == s1.is_some();
-        // Two instances can be created in the same second, and the names of host interfaces are random.
+        // Timestamps and host interface names do not count as shared, even if they are equal. Two instances can be
+        // created in the same second, and host interface names are random.
         let shared = e0 == s0 && !key.ends_with("_at") && !key.ends_with(".host_name");
         (!alike || shared && e1 != s1)
             .then(|| format!("{key}: engine {e0:?} -> {e1:?}, Stead {s0:?} -> {s1:?}"))
@@ -411,7 +415,8 @@ fn compare_generated_instances(f: &Fleet) {
         Spec { nic: Nic::FixedAddress, ..Spec::plain() },
         Spec { profiles: &[], ..Spec::plain() },
     ];
-    // Few random instances qualify for copy and refresh, which is the method that can differ from the engine's.
+    // Add instances that qualify for a copy-and-refresh move, because few random ones do. This is the method whose
+    // result can differ from the engine's move.
     let copies = if dialect == Dialect::Incus { repetitions(0, 14) } else { 0 };
     let candidates = std::iter::repeat_with(|| Spec::random(&mut random, dialect));
     specs.extend(candidates.filter(Spec::is_copyable).take(copies as usize));

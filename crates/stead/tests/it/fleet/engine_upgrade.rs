@@ -29,7 +29,7 @@ const NODES: [&str; 3] = ["node1", "node2", "node3"];
 
 /// A shell expression for the PID of a node's daemon.
 pub const DAEMON: &str = r#"$(ss -xlpH | sed -n 's|.*/unix.socket .*(("incusd",pid=\([0-9]*\),.*|\1|p')"#;
-/// Together with [`INSTALL`], imitates a package manager installing the files from [`download`].
+/// Together with [`INSTALL`], simulates a package manager that installs the files copied by [`download`].
 pub const UNPACK: &str =
     "unsquashfs -q -n -f -d /srv/next /srv/next.squashfs usr/libexec/incus usr/bin/incus";
 pub const INSTALL: &str = "cp -a --remove-destination /srv/next/usr /";
@@ -43,8 +43,8 @@ pub fn download(f: &Fleet, node: &str) {
     assert!(copy.stdin(layer).status().unwrap().success());
 }
 
-/// Returns the PID of an instance's init, which changes on a restart. Uses the client on the member, so it works
-/// without the published API.
+/// Returns the PID of an instance's init process, which changes when the instance restarts. Runs the engine's client on
+/// the member, so it works even if the published API port is unavailable.
 fn process_of(f: &Fleet, client: &str, member: &str, name: &str) -> String {
     let on = f.w.exec(f.name, member, &[client, "info", name]);
     on.lines().find_map(|line| line.trim().strip_prefix("PID: ")).unwrap_or_else(|| panic!("{on}")).to_owned()
@@ -65,7 +65,8 @@ pub fn upgrade_to_next_version(f: &Fleet) {
     let before = versions(f);
     assert!(before.iter().all(|version| version.starts_with("6.")), "{before:?}");
 
-    // `up` must refuse: it restarts members one at a time, and they would wait for each other.
+    // `up` must refuse to upgrade the engine. It restarts members one at a time, but an upgraded member waits for all
+    // the others.
     let file = fs::read_to_string(f.w.state.join(format!("{}.yaml", f.name))).unwrap();
     let next = f.w.file("next", &file.replace("image: incus-node", &format!("image: {NEXT}")));
     let output = f.w.stead(&["up", &next, "--dry-run"]);
@@ -122,8 +123,8 @@ fn take_backup(f: &Fleet) -> (PathBuf, Value) {
     (dir, report["manifest"].clone())
 }
 
-/// Restores the backup on all members, as docs/fleet-maintenance.md describes. Later changes must be gone and
-/// everything else intact.
+/// Restores the backup on all members, as docs/fleet-maintenance.md describes. Changes made after the backup must be
+/// gone, and everything else must be intact.
 fn restore_backup(f: &Fleet, backup: &Path) {
     let since = projects::create("since", &Config::new(), "");
     f.runtime.block_on(f.client.run(&since, SOON)).unwrap();
@@ -165,8 +166,8 @@ fn lose(f: &Fleet, nodes: &[&str]) {
     }
 }
 
-/// Loses two of three members and recovers. The survivor keeps its instance running, and `up` with the cluster file
-/// `file` replaces the lost members.
+/// Kills two of three members and recovers the cluster. The surviving member keeps its instance running. Running `up`
+/// with the cluster file `file` then replaces the lost members.
 pub fn recover_from_quorum_loss(f: &Fleet, client: &str, survivor: &str, file: &str) {
     let lost: Vec<&str> = NODES.into_iter().filter(|node| *node != survivor).collect();
     f.create("web", survivor, &[]);
@@ -197,7 +198,7 @@ pub fn recover_from_quorum_loss(f: &Fleet, client: &str, survivor: &str, file: &
     let named = ["--lost", lost[0], "--lost", lost[1]];
     let output = recover(&named);
     assert!(output.code == 0 && output.stdout.contains("recover-from-quorum-loss"), "{}", output.stdout);
-    // Without a quorum, these come from the survivor's raft log.
+    // Without a quorum, the plan reads these objects from the surviving member's raft log.
     for item in [format!("instance gone on {}", lost[0]), format!("custom volume data on {}", lost[1])] {
         assert!(output.stdout.contains(&format!("{item} (project default): deleted")), "{}", output.stdout);
     }
@@ -216,8 +217,8 @@ pub fn recover_from_quorum_loss(f: &Fleet, client: &str, survivor: &str, file: &
     f.delete("web");
 }
 
-/// An instance in a pool with an unknown driver is never deleted. The engine is asked to move it, and no member is
-/// removed if it refuses. The database is large enough to have a raft snapshot.
+/// Recovery never deletes an instance whose pool has an unknown driver. It asks the engine to move the instance, and
+/// removes no member if the engine refuses. The test makes the database large enough to have a raft snapshot.
 #[stead_test(engine, long)]
 fn recovery_keeps_an_instance_that_may_be_on_shared_storage() {
     let f = Fleet::with_disks("fl-shared", "incus-node", 83, DISKS);
@@ -226,7 +227,7 @@ fn recovery_keeps_an_instance_that_may_be_on_shared_storage() {
         let command = ["exec", f.name, "node1", "--", "incus", "admin", "sql", "global", query];
         eventually("the database is not locked", || f.w.stead(&command).code == 0);
     };
-    // Each statement is a transaction, and the engine takes a snapshot after 1024.
+    // Each statement is a transaction, and the engine takes a raft snapshot after 1024 transactions.
     let updates: String = (0..50).map(|n| format!("UPDATE nodes SET description='{n}';")).collect();
     (0..24).for_each(|_| sql(&updates));
     assert!(f.w.exec(f.name, "node1", &["ls", "/var/lib/incus/database/global"]).contains("snapshot-"));

@@ -45,7 +45,8 @@ fn run_in_instance(f: &Fleet, name: &str, script: &str) -> String {
     String::from_utf8(done.stdout).unwrap()
 }
 
-/// Asserts that exactly these instances exist, that they run, and that each has one volume, on its own member.
+/// Asserts that exactly these instances exist and that they are running. Each must have exactly one volume, on the
+/// member that hosts it.
 #[track_caller]
 fn assert_only(f: &Fleet, names: &[&str]) {
     let mut all: Vec<_> = f.instances().into_iter().map(|i| (i.name, i.location, i.status)).collect();
@@ -85,7 +86,8 @@ fn a_move_survives_links_pools_and_daemons() {
     f.w.down(f.name);
 }
 
-/// Returns the member of `big`, its next target among node2 and node3, and a policy that moves it there.
+/// Returns the member that hosts the instance `big`, the member to move it to (node2 or node3), and a policy file that
+/// causes this move.
 fn next_move(f: &Fleet) -> (String, &'static str, String) {
     let from = f.places(&["big"]).remove(0);
     let to = if from == "node2" { "node3" } else { "node2" };
@@ -127,8 +129,8 @@ fn full_pool(f: &Fleet) {
     assert_eq!(pid(), before, "the instance was stopped needlessly");
 }
 
-/// Injects `fault(source, target)` while the target receives the instance. The instance must be running afterwards, and
-/// after `repair` the same command must move it.
+/// Injects `fault(source, target)` while the target member is receiving the instance. The instance must still be
+/// running afterwards. After `repair`, rerunning the interrupted command must move the instance.
 fn fault_during_move(f: &Fleet, fault: impl FnOnce(&str, &str)) {
     f.await_members();
     let (from, to, policy) = next_move(f);
@@ -177,8 +179,8 @@ fn snapshots_and_backups(f: &Fleet) {
     assert_eq!((now().state.unwrap().pid, now().backups.unwrap().len()), (pid, 1));
 }
 
-/// An instance in a `dir` pool is stopped before it is copied, because a live copy would freeze it. The reason is
-/// reported.
+/// An instance in a `dir` pool is stopped before it is copied, because copying it while it runs would freeze it. The
+/// command reports this reason.
 fn not_frozen(f: &Fleet) {
     f.delete("big");
     let incus = |args: &[&str]| f.w.exec(f.name, "node1", &[&["incus"], args].concat());
@@ -206,7 +208,8 @@ fn host_upgrade_survives_kills() {
     let mut random = Random::new();
     let (mut kills, mut upgrades) = (0, 0);
     while kills < KILLS {
-        // Time the kill by output lines, so that a busy machine makes as much progress as an idle one.
+        // Kill after a number of output lines instead of after a delay, so that the upgrade makes as much progress on a
+        // busy host as on an idle one.
         let mut child = f.w.command(&upgrade).stdout(Stdio::null()).stderr(Stdio::piped()).spawn().unwrap();
         let mut lines = BufReader::new(child.stderr.take().unwrap()).lines().map_while(Result::ok);
         let mut printed: Vec<String> = lines.by_ref().take(random.below(7) as usize).collect();
@@ -268,7 +271,8 @@ fn low_key_quota(f: &Fleet) {
     f.w.down("fl-room");
 }
 
-/// A failed configuration change, like writing the lock while a member is starting, leaves the other settings intact.
+/// A failed change to the server configuration leaves the other settings intact. Such a failure happens, for example,
+/// when the cluster lock is written while a member is starting.
 fn refused_setting(f: &Fleet) {
     let all = || NODES.map(|node| f.runtime.block_on(f.client.member_server(node)).unwrap().config);
     let before = all();
@@ -278,7 +282,7 @@ fn refused_setting(f: &Fleet) {
     assert_eq!(all(), before);
 }
 
-/// Builds `incus-next`, which is `incus-node` with /etc/next, in a copy of the store.
+/// Builds the image `incus-next` in a copy of the store. It is `incus-node` plus the file /etc/next.
 fn next_image(f: &Fleet) {
     let images = f.w.state.join("images");
     let store = fs::read_link(&images).unwrap();
@@ -340,8 +344,8 @@ fn upgrade_through_shell(f: &Fleet) {
     f.assert_clean();
 }
 
-/// Upgrades to Incus 7 with commands that unpack it and restart the daemons, as a package would. First checks that
-/// ineffective commands fail.
+/// Upgrades to Incus 7 with shell commands that unpack it and restart the daemons, as a package would. First checks
+/// that the upgrade fails if a command fails or does not install a working new version.
 fn upgrade_engine_by_commands(f: &Fleet) {
     NODES.into_iter().for_each(|node| engine_upgrade::download(f, node));
     let pid = || f.runtime.block_on(f.client.instance_state(PROJECT, "web")).unwrap().pid;

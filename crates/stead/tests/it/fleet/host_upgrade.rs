@@ -1,5 +1,6 @@
-//! Tests of `stead fleet health`, `evacuate`, `restore` and `upgrade` on real clusters: a dead member is distinguished
-//! from a lost quorum, instances leave and return, and an instance stays available while all members reboot.
+//! Tests of `stead fleet health`, `evacuate`, `restore` and `upgrade` on real clusters. They check that a dead member
+//! is distinguished from a lost quorum, that evacuated instances return, and that an instance stays available while all
+//! members reboot in turn.
 
 use crate::{
     common::{
@@ -126,7 +127,8 @@ fn healthy(f: &Fleet) {
     assert!(metrics.contains("stead_fleet_member_up{member=\"node2\"} 1"), "{metrics}");
 }
 
-/// An evacuation moves or stops every running instance and marks the member. A restore brings them all back.
+/// An evacuation moves or stops every running instance and marks the member as evacuated. A restore brings all of these
+/// instances back.
 fn evacuate_and_restore(f: &Fleet) {
     for name in ["web", "db"] {
         f.create(name, "node2", &[("limits.memory", "256MiB")]);
@@ -171,7 +173,7 @@ fn killed_evacuations(f: &Fleet) {
     for verb in ["evacuate", "restore"].into_iter().cycle().take(2 * repetitions(3, 20) as usize) {
         let run = ["fleet", verb, "node2", "--cluster", f.name];
         landed += u32::from(kill_after(&f.w, &run, Duration::from_millis(300 + random.below(latest_ms))));
-        // Kill earlier and earlier until a kill lands, because a run is short on an idle machine.
+        // A run is short on an idle host, so shorten the delay until the kill arrives before the command exits.
         latest_ms = if landed == 0 { latest_ms / 4 + 1 } else { 3000 };
         assert_eq!(f.run_fleet(&[verb, "node2"]).code, 0);
         let away = f.places(&["a", "b"]).iter().all(|at| at != "node2");
@@ -290,7 +292,8 @@ fn upgraded(f: &Fleet) {
     f.delete("web");
 }
 
-/// One dead member is reported as a member problem and two as a lost quorum. Either blocks an upgrade.
+/// One dead member is reported as a problem with that member. Two dead members are reported as a lost quorum. Both
+/// cases block an upgrade.
 fn lost_members(f: &Fleet) {
     f.cut_power("node3");
     let (code, health) = f.health();

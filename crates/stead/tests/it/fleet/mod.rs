@@ -88,7 +88,8 @@ impl Fleet {
         Self { w, name, runtime, client }
     }
 
-    /// Removes the members' own addresses from a remote, because from this host they would be routed to the outside.
+    /// Removes all addresses except the loopback address from a remote. Connections from this host to the members' own
+    /// addresses would be routed to an external network.
     pub fn keep_to_loopback(&self, remote: &str) {
         let file = self.w.state.join(format!("fleet/remotes/{remote}.json"));
         let mut known: Value = serde_json::from_slice(&fs::read(&file).unwrap()).unwrap();
@@ -366,7 +367,7 @@ fn spread(f: &Fleet) {
     assert!(f.fleet_ok(&["rebalance"]).contains("nothing to move"));
 }
 
-/// Relaxes the strict groups to preferred ones, so that any member can be drained.
+/// Changes the strict placement groups to preferred ones, so that any member can be drained.
 fn preferred(f: &Fleet) {
     let config = Config::from([("user.stead.group.strength".into(), "preferred".into())]);
     f.runtime.block_on(async {
@@ -376,7 +377,7 @@ fn preferred(f: &Fleet) {
     });
 }
 
-/// An instance that fits on no member is reported with both its size and the largest capacity.
+/// If an instance fits on no member, the report shows both its size and the largest member's capacity.
 fn too_small(f: &Fleet) {
     let has = f.runtime.block_on(f.client.resources(Some("node2"))).unwrap().memory.total >> 20;
     f.create("big", "node2", &[("limits.memory", &format!("{}MiB", has + 1024))]);
@@ -484,8 +485,8 @@ fn new_instances(f: &Fleet) {
     }
 }
 
-/// With two members in one rack and one in another, a pair is spread over both racks. An offline plan from the snapshot
-/// agrees.
+/// With two members in one rack and one member in another, two instances of a group are placed in different racks. An
+/// offline plan from a snapshot of the cluster gives the same result.
 fn racks(f: &Fleet) {
     for (member, rack) in [("node1", "rack1"), ("node2", "rack1"), ("node3", "rack2")] {
         let setting = format!("user.stead.domain={rack}");
@@ -504,7 +505,7 @@ fn racks(f: &Fleet) {
     }
 }
 
-/// Outside its window, a rebalance starts no move.
+/// A rebalance starts no move outside its maintenance window.
 fn windows(f: &Fleet) {
     let drain = f.w.file("drain", "drain: [node1]\n");
     let now = jiff::Zoned::now();
@@ -539,7 +540,7 @@ fn drains(f: &Fleet) -> [String; 3] {
 
 const KILLS_PER_DRAIN: usize = 3;
 
-/// After a killed run and its successor, no instance is lost, duplicated or left stopped.
+/// After a rebalance is killed and rerun, no instance is lost, duplicated or left stopped.
 fn killed_runs(f: &Fleet) {
     let drains = drains(f);
     let mut random = Random::new();
@@ -584,11 +585,11 @@ fn killed_runs(f: &Fleet) {
     println!("{landed} kills in {drained} drains, of which {unfinished} resumed a move");
 }
 
-/// Moving the large instance takes at least a second, so this lands in the middle of the copy.
+/// A delay that ends in the middle of the copy, because moving the large instance takes at least a second.
 const INTO_THE_MOVE: Duration = Duration::from_millis(600);
 
-/// Restarts the daemon of the target, the source and the entry member during a move. The run must report the outage,
-/// wait and resume.
+/// Restarts a daemon during a move: first on the target, then on the source, and then on the member that the client is
+/// connected to. The rebalance must report the outage, wait and resume.
 fn restarted_daemons(f: &Fleet) {
     // Make the instance large enough that a restart lands in the middle of its copy.
     let fill = ["exec", "c5", "--", "sh", "-c", "head -c 200000000 /dev/urandom > /root/large"];
@@ -596,13 +597,13 @@ fn restarted_daemons(f: &Fleet) {
     assert_eq!(filled.code, 0, "{}", filled.stderr);
     let drains = drains(f);
     let mut outages = 0;
-    // Stop a daemon that may be receiving the instance gracefully. After a kill, Incus keeps the record of the
+    // Use SIGTERM for any daemon that may be receiving the instance. After SIGKILL, Incus keeps the record of the
     // incomplete volume and rejects the instance from then on (docs/fleet-moves.md).
     for (role, how) in [("to", "TERM"), ("from", "KILL"), ("asked", "TERM")] {
         let at = f.places(&["c5"]).remove(0);
         let n: usize = at.trim_start_matches("node").parse().unwrap();
         let drain = &drains[n - 1];
-        // A member that missed a heartbeat during a restart is briefly offline 20 s later.
+        // A member that missed a heartbeat while it was restarting is briefly marked offline 20 s later.
         let mut plan = f.planned(&["--policy", drain]);
         while !moves(&plan).iter().any(|m| m["instance"]["name"] == "c5") {
             assert!(plan.to_string().contains("offline"), "the plan does not move c5: {plan}");
@@ -637,10 +638,11 @@ fn restarted_daemons(f: &Fleet) {
         stderr.extend(lines);
         let (out, stderr) = (decode_output(child.wait_with_output().unwrap()), stderr.join("\n"));
         println!("{role} ({victim}), {how}, {:?}:\n{stderr}\n{}", began.elapsed(), out.stdout);
-        // Requests to the entry member (node1) are retried silently.
+        // Requests to the member that the client is connected to (node1) are retried without a message.
         outages += u32::from(stderr.contains("waiting for the server"));
         assert_eq!(out.code, 0, "the run failed after the daemon of {victim} got SIG{how}");
-        // A run that no longer needs the member does not wait for its heartbeat.
+        // If the rebalance no longer needed the restarted member, it did not wait for that member's heartbeat, so wait
+        // here.
         f.await_members();
         assert_eq!(f.places(&["c5"]), [planned["to"].as_str().unwrap()]);
         f.assert_intact();

@@ -1,5 +1,6 @@
-//! Tests on real clusters that moves never harm an instance: ephemeral instances stay, failed starts are moved back,
-//! evacuated instances run again, and leftovers of interrupted moves are found and removed.
+//! Tests on real clusters that moves never damage an instance. Ephemeral instances are not moved, an instance that
+//! fails to start on its target is moved back, evacuated instances run again, and leftovers of interrupted moves are
+//! found and removed.
 
 use crate::{
     common::{CommandOutput, decode_output, eventually},
@@ -103,8 +104,8 @@ fn no_instance_of_lxd_5_is_harmed() {
     f.w.down(f.name);
 }
 
-/// A btrfs pool without quotas reports no usage. With only the API, the size is unknown and a bandwidth limit is
-/// refused. With shell access, `du` measures it.
+/// A btrfs pool without quotas reports no usage. With only API access, an instance's size is therefore unknown and a
+/// bandwidth limit is rejected. With shell access, `du` measures the size.
 fn sizes(f: &Fleet) {
     f.create("sized", "node1", &[]);
     let drain = f.w.file("drain-sized", "drain: [node1]\n");
@@ -253,7 +254,7 @@ fn moved_back_and_restarted(f: &Fleet) {
     );
     f.assert_at("picky", "node1", "Running");
 
-    // Now it starts nowhere. Every run reports that until one can start it.
+    // Now the instance cannot start on any member. Every run reports this until a run succeeds in starting it.
     f.on("node1", &["rmdir", NEEDED]);
     let output = f.drain("node1", &[]);
     assert!(
@@ -309,7 +310,8 @@ fn evacuated(f: &Fleet) {
     }
 }
 
-/// Simulates the leftovers of a move whose link was cut: a database row on one member and a volume on another's disk.
+/// Simulates the leftovers of moves that were interrupted by a network failure: a database row on one member, and a
+/// volume on another member's disk.
 fn leftover_volumes(f: &Fleet, pool: &str, make: &[&str]) {
     let lxd = f.client.dialect() == stead_incus::Dialect::Lxd;
     let sql: &[&str] = if lxd { &["lxd", "sql", "global"] } else { &["incus", "admin", "sql", "global"] };
@@ -331,7 +333,8 @@ fn leftover_volumes(f: &Fleet, pool: &str, make: &[&str]) {
     let path = format!("{}/storage-pools/{pool}/containers/torn", f.client.dialect().facts().directory);
     f.on("node3", &[make, &[&path]].concat());
 
-    // The leftover on node2 is known. node3 is tried once, and after that the instance is not stopped again.
+    // Stead can see the leftover on node2 in advance, but finds the one on node3 only by attempting the move. After
+    // that attempt, it does not stop the instance again.
     let output = f.drain("node1", &[]);
     let left = format!("has a leftover volume with the instance's name in pool {pool}");
     assert!(output.stdout.contains(&left), "{}", output.stdout);
@@ -389,7 +392,8 @@ fn stale_transfer_directory(f: &Fleet) {
     f.on("node3", &["rmdir", &busy]);
 }
 
-/// A plan avoids one dead member and names it. With two dead members, the error explains the lost quorum.
+/// With one dead member, the plan avoids that member and names it. With two dead members, the error explains that the
+/// quorum is lost.
 fn offline(f: &Fleet) {
     // Run as if from another machine on the members' network.
     let within = |args: &[&str], input: &str| {

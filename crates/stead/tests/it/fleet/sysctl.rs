@@ -1,6 +1,6 @@
-//! Tests of `stead fleet sysctl` on a real cluster. Namespace nodes never change their host's kernel, and instances
-//! that need more are not placed on them. Hosts with their own kernel get the required values, which are later
-//! reverted.
+//! Tests of `stead fleet sysctl` on a real cluster. Namespace nodes never change their host's kernel, so an instance is
+//! not placed on them if that kernel does not meet its requirements. Hosts with their own kernel get the required
+//! values, which are later reverted.
 
 use crate::{
     common::{CommandOutput, World},
@@ -72,7 +72,7 @@ fn shared_kernel(f: &Fleet) {
     assert_eq!(number(file), has, "the host was changed");
     let output = f.sysctl(&["plan"]);
     assert!(output.stdout.contains(&format!("c1 should not be on node1, which {reason}")), "{output:?}");
-    // Clients without shell access read the limit from the member's configuration.
+    // Clients without shell access read the kernel's current value from the member's configuration.
     let members = f.runtime.block_on(f.client.members()).unwrap();
     assert!(members.iter().all(|m| m.config["user.stead.kernel"].contains(&has.to_string())), "{members:?}");
 
@@ -139,7 +139,7 @@ fn separate_kernels(f: &Fleet) {
         let kept = host.run("cat /etc/sysctl.d/60-stead.conf");
         assert!(kept.ends_with(&format!("# before: {has}\nkernel.shmmni = {want}")), "{kept}");
     }
-    // Drift is detected and corrected.
+    // A manual change to the value is detected and corrected.
     hosts[1].run(&format!("echo {has} >{file}"));
     let output = sysctl("status");
     assert!(output.code == 1 && output.stdout.matches("will be").count() == 1, "{output:?}");

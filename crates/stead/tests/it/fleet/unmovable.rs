@@ -1,5 +1,5 @@
-//! Tests instances that cannot leave their member, on a real engine. Each is reported with its reason, is stopped only
-//! on request, and runs again after `restore` even if another one fails to start.
+//! Tests instances that cannot leave their member, on a real engine. Each instance is reported with the reason why it
+//! cannot move, and is stopped only on request. It runs again after `restore`, even if another instance fails to start.
 
 use super::{
     Fleet,
@@ -20,7 +20,7 @@ pub fn tied_instances_stay_and_start_again(f: &Fleet) {
         all.into_iter().filter(|i| i.status == "Running").map(|i| i.name).collect::<Vec<_>>().join(" ")
     };
     let is_lxd = f.client.dialect() == Dialect::Lxd;
-    // The engine restores instances by name or by age, so this one comes first either way.
+    // The engine restores instances in order of name or of age. This instance comes first in both orders.
     f.create("a-broken", "node1", &[("cluster.evacuate", "stop")]);
     for name in ["backup", "proxy", "volume"] {
         f.create(name, "node1", &[]);
@@ -38,7 +38,8 @@ pub fn tied_instances_stay_and_start_again(f: &Fleet) {
     run(f, "config device set forward eth0 ipv4.address=10.77.0.50");
     run(f, "network forward create managed 192.0.2.1 target_address=10.77.0.50 --target node1");
     run(f, "start forward");
-    // Shorten the default 30 s after which the engine kills an instance that ignores the shutdown signal.
+    // By default, the engine waits 30 s before it kills an instance that ignores the shutdown signal. Shorten that
+    // timeout.
     run(f, "profile set default boot.host_shutdown_timeout=2");
     let all = running();
 

@@ -60,7 +60,8 @@ impl Scenario {
         said.stdout
     }
 
-    /// Records the keys of all JSON that a command prints. A release without the command prints none.
+    /// Records the keys of all JSON that a command prints. If a release does not have the command, no keys are
+    /// recorded.
     fn json(&mut self, words: &str) {
         let said = self.run(words);
         let command = words.replace(&format!(" --cluster {CLUSTER}"), "").replace(" --json", "");

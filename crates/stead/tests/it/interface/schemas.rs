@@ -5,7 +5,7 @@ use std::{collections::BTreeSet, fs, path::Path};
 use stead_testkit::released::assert_only_grows;
 
 /// Adds a line for each key (`PATH`), each optional key (`PATH optional`) and each enum value (`PATH = VALUE`). `open`
-/// holds the references being followed, to stop at recursive types.
+/// holds the schema references that are currently being followed, which prevents endless recursion on recursive types.
 fn walk<'s>(
     root: &'s Value,
     schema: &'s Value,

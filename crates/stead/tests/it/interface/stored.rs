@@ -101,7 +101,7 @@ fn a_cluster_of_a_newer_release_is_refused_and_not_changed() {
     for (newer, _) in files {
         for (key, value) in [("schema", 99), ("added_later", 1)] {
             let state = tempfile::tempdir().unwrap();
-            // Use a different name from the fixtures', which another test's cluster uses.
+            // Do not use the cluster name from the fixtures, because another test's cluster has that name.
             let name = "newer";
             for (fixture, path) in files {
                 let text = fixtures(fixture).remove(0).1.replace("released", name);

@@ -39,8 +39,11 @@ const SHARED: [&str; 8] = [
     "net/netfilter/nf_conntrack_max",
 ];
 
-/// Cases that users of similar tools have hit: a pod in a user namespace behind a Service with a local traffic policy,
-/// a Service that claims the host's and a node's addresses, and a pod that needs a second to terminate.
+/// Manifests for three cases that have caused problems in similar tools:
+///
+/// - a pod in a user namespace, behind a Service with a local traffic policy
+/// - a Service that claims the addresses of the host and of a node
+/// - a pod that needs a second to terminate
 const MORE: &str = r#"
 apiVersion: v1
 kind: Pod
@@ -119,7 +122,7 @@ fn a_control_plane_and_two_workers() {
         let replicas = kube.replicas("hello");
         assert_eq!(replicas.len(), 2);
         for address in kube.addresses("hello") {
-            // A Ready pod is not known to every node's proxy yet.
+            // A pod can be Ready before the kube-proxy on every node has learned about it.
             eventually("all replicas respond", || {
                 kube.answers(address, 40).into_keys().collect::<BTreeSet<_>>() == replicas
             });
@@ -274,7 +277,7 @@ fn one_of_three_control_planes_is_lost() {
     kube.ok(&["create", "configmap", "kept", "--from-literal=a=b"]);
     rolling_restart_under_load(&w, &file, &kube);
     assert_eq!(kube.ready(), all);
-    // Kill the control plane that the published port uses first.
+    // Kill the control plane that the published port tries first when it forwards a connection.
     let status = fs::read_to_string(w.state.join("clusters/t-kube3/nodes/node1/state.json")).unwrap();
     let status: Value = serde_json::from_str(&status).unwrap();
     let pid = status["supervisor_pid"].as_i64().unwrap();
@@ -312,7 +315,7 @@ fn rolling_restart_under_load(w: &World, file: &str, kube: &Kube) {
     let changed = "components: {apiserver: {arguments: {max-requests-inflight: 401}}}";
     fs::write(file, text.replace("control_planes: 3", &format!("control_planes: 3, {changed}"))).unwrap();
     let over = AtomicBool::new(false);
-    // Returns the number of requests, and the retry counts of those that needed retries.
+    // Returns the number of requests, and the retry count of each request that needed retries.
     let ask = |answers: &dyn Fn() -> bool| {
         let (mut count, mut repeated) = (0, Vec::new());
         while !over.load(Ordering::Relaxed) {
@@ -384,7 +387,7 @@ fn clusters_by_kubeadm() {
     let mut parts = Parts::new();
     w.ok(&["up", &bare]);
     parts.run("the trigger files initialise a cluster exactly once", || {
-        // The minimal configuration that old kubeadm versions accepted.
+        // The minimal configuration that old kubeadm versions accepted must still work.
         ask(
             "bare1",
             "/run/kubeadm.yaml",
@@ -413,7 +416,7 @@ fn clusters_by_kubeadm() {
             ok(&["kubectl", "-n", "kube-system", "get", "configmap", "kubeadm-config", "-o", "yaml"])
                 .contains("clusterName: t-kubeadm")
         );
-        // This starts a pod, and looks for newer versions without finding any.
+        // `kubeadm upgrade plan` starts a pod and checks for newer versions, but finds none.
         ok(&["kubeadm", "upgrade", "plan", "v1.37.2", "--ignore-preflight-errors=SystemVerification"]);
     });
     parts.run("another machine joins with a token and runs pods", || {

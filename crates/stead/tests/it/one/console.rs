@@ -69,8 +69,8 @@ fn screenshot(cluster: &str, port: u16, password: &str, keys: &str, wait_s: u32)
     Ok(format!("{}x{}\n{}", size[0], size[1], rows.collect::<Vec<_>>().join("\n").trim_end()))
 }
 
-/// Sends raw RFB messages and returns the server's output. Net::VNC cannot select an unoffered security type or request
-/// a resize.
+/// Sends raw RFB messages and returns the server's output. This is needed because Net::VNC cannot request a resize, or
+/// select a security type that the server did not offer.
 fn raw_vnc(cluster: &str, port: u16, input: &[u8]) -> Vec<u8> {
     let script = r#"use IO::Socket::INET; my ($port) = @ARGV; local $/; my $say = <STDIN>;
         my $s = IO::Socket::INET->new(PeerAddr => "10.88.0.2", PeerPort => $port, Timeout => 5) or exit 3;
@@ -96,8 +96,8 @@ fn raw_vnc(cluster: &str, port: u16, input: &[u8]) -> Vec<u8> {
     child.wait_with_output().unwrap().stdout
 }
 
-/// Encodes messages for [`raw_vnc`], which sends each one after the server has written something. A final empty message
-/// makes it keep requesting updates until they stop.
+/// Encodes messages for [`raw_vnc`], which sends each message after it has received data from the server. If the last
+/// message is empty, `raw_vnc` keeps requesting screen updates until the server sends no more.
 fn messages(parts: &[&[u8]]) -> Vec<u8> {
     parts.iter().flat_map(|p| [&(p.len() as u16).to_be_bytes()[..], p].concat()).collect()
 }
@@ -164,7 +164,8 @@ fn a_console_for_a_stock_vnc_client() {
         host.call_ok("cancel", &of_one7, None);
         host.assert_clean();
 
-        // A client can resize the terminal. The new size is sent to that client, to other clients and to later ones.
+        // A client can resize the terminal. The new size is sent to that client, to the other connected clients, and to
+        // clients that connect later.
         host.run(
             &["sh", "-c", "cat >/var/tmp/one/etc/vmm/incus/lxdrc"],
             ":vnc:\n  :command: /bin/sh\n  :allow_no_password: true\n",

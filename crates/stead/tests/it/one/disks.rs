@@ -14,8 +14,8 @@ const PACKAGES: [&str; 8] =
 /// A script that starts a Ceph cluster on a node. It takes the node's address as its argument.
 const CEPH: &str = include_str!("ceph.sh");
 
-/// Builds the node image from the shipped recipe plus [`PACKAGES`]. Reports a skip and returns `None` if the packages
-/// are unavailable.
+/// Builds the node image from the shipped recipe plus [`PACKAGES`], and returns its name. Skips the test if the Debian
+/// mirror is unreachable.
 pub fn build(w: &World, driver: &str) -> String {
     let base = format!("{driver}-node");
     let shown: serde_json::Value = serde_json::from_str(&w.ok(&["image", "show", &base, "--json"])).unwrap();
@@ -47,8 +47,8 @@ pub fn every_kind(host: &Host<'_>) {
     parts.end();
 }
 
-/// Tests a VM with a qcow2 root that has a backing file in the image datastore, an LVM volume, a partitioned qcow2
-/// image and a context CD.
+/// Tests a VM with four disks: a qcow2 root disk whose backing file is in the image datastore, an LVM volume, a
+/// partitioned qcow2 image and a context CD.
 fn images_volumes_and_context(host: &Host<'_>) {
     // Create each disk the way OpenNebula's transfer drivers do: qcow2's `clone` and `resize`, fs_lvm's `mkimage`, and
     // `context`.
@@ -100,8 +100,8 @@ fn images_volumes_and_context(host: &Host<'_>) {
     };
     host.call_ok("deploy", &["/x", "host", "7", "host"], Some(&document("")));
 
-    // Each image has its own nbd device with the requested cache mode, and the root filesystem is mounted from the
-    // first.
+    // Each image has its own nbd device with the requested cache mode. The root filesystem is mounted from the first
+    // nbd device.
     let nbds = connected(host);
     assert_eq!(nbds.len(), 2, "{nbds:?}");
     let of = |disk: &str| {
@@ -121,8 +121,8 @@ fn images_volumes_and_context(host: &Host<'_>) {
     mounted(&format!("/dev/{root}"), "/one-7/rootfs ext4 rw");
     mounted("/dev/mapper/vg--one--0-lv--one--7--2", " /run/stead-one/one-7/disk.2 ext4 rw");
 
-    // In the guest, the root filesystem has grown, the partitions follow their fstab, and the CD is readable but
-    // read-only.
+    // In the guest, the root filesystem has grown, the partitions are mounted as their fstab specifies, and the CD is
+    // mounted read-only.
     assert!(
         kib(host, "one-7", "/") > 30 << 10,
         "the root filesystem did not grow: {} KiB",
@@ -139,7 +139,8 @@ fn images_volumes_and_context(host: &Host<'_>) {
         "echo kept >/kept && touch /data/written && ls -ln /data/written | grep -q ' 0  *0 '",
     );
 
-    // An LVM volume can grow online after the transfer driver's lvextend. An image served by qemu-nbd cannot.
+    // An LVM volume can grow while the VM runs, once the transfer driver has run lvextend. An image that qemu-nbd
+    // serves cannot grow while the VM runs.
     let before = kib(host, "one-7", "/data");
     host.ok(&["sh", "-c", "DM_DISABLE_UDEV=1 lvextend -q -L 64M vg-one-0/lv-one-7-2"]);
     let running = action("one-7", &document("one-7"));
@@ -223,8 +224,8 @@ fn ceph(host: &Host<'_>) {
         let text = cluster.ok(&["cat", &format!("/etc/ceph/{from}")]);
         host.run(&["sh", "-c", &format!("umask 077; mkdir -p /etc/ceph; cat >/etc/ceph/{to}")], &text);
     }
-    // Create the images the way the Ceph transfer driver does. Use /dev/nbd0 with qemu-nbd first, so that rbd-nbd must
-    // avoid it.
+    // Create the images the way the Ceph transfer driver does. Occupy /dev/nbd0 with qemu-nbd first, so that rbd-nbd
+    // has to choose another device.
     let make = "
         set -e
         qemu-nbd --connect=/dev/nbd0 --format=qcow2 /var/lib/one/datastores/0/7/disk.0
@@ -252,7 +253,8 @@ fn ceph(host: &Host<'_>) {
     };
     let deploy = ["/x", "host", "8", "host"];
 
-    // A user without a key and a missing rbd-nbd each produce a clear error and leave nothing behind.
+    // The deploy fails if the Ceph user has no key, or if rbd-nbd is missing. In both cases the error is clear and
+    // nothing is left behind.
     let refused = host.call("deploy", &deploy, Some(&document("", "nobody")));
     assert!(refused.code == 1 && refused.stderr.contains(" --id nobody one/"), "{}", refused.stderr);
     assert!(!refused.stderr.contains("disk cleanup is incomplete"), "{}", refused.stderr);

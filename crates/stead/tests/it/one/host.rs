@@ -51,7 +51,8 @@ pub struct CommandOutput {
 }
 
 impl Host<'_> {
-    /// A command that lists the remotes. Its output from before installation is saved in /var/lib/one/remotes.
+    /// A command that lists the files in OpenNebula's remotes directory. Before the driver is installed, the output is
+    /// saved in /var/lib/one/remotes.
     pub const REMOTES: &'static str = "find /var/tmp/one -mindepth 1 ! -name VERSION | sort";
 
     /// Runs a command on the node with `input` on stdin.
@@ -81,7 +82,8 @@ impl Host<'_> {
         output.stdout
     }
     /// Calls a script the way one_vmm_exec does over SSH, by sending `cat << EOT | script arguments` to a shell's
-    /// stdin. The shell's next command follows the document, so this also detects a script that reads too much.
+    /// stdin. Another shell command follows the document on stdin, so this also detects a script that reads past the
+    /// end of the document.
     pub fn call(&self, script: &str, arguments: &[&str], document: Option<&str>) -> CommandOutput {
         let quoted: Vec<String> = arguments.iter().map(|a| format!("'{a}'")).collect();
         let path = format!("/var/tmp/one/vmm/{}/{script}", self.driver);
@@ -127,8 +129,8 @@ impl Host<'_> {
     }
     /// Runs a shell command once in an instance and returns its output.
     ///
-    /// On a busy machine the engine can lose the end of the output (canonical/lxd#11422), so the output is saved to a
-    /// file and read again if necessary.
+    /// On a busy machine the engine can lose the end of the output (canonical/lxd#11422). The output is therefore also
+    /// saved to a file, which is read if necessary.
     #[track_caller]
     pub fn inside(&self, instance: &str, command: &str) -> String {
         const END: &str = "that was all";
@@ -156,7 +158,8 @@ impl Host<'_> {
     }
     /// Lists the mounts, loop devices and runtime files that VMs have left on the host.
     pub fn leftovers(&self) -> String {
-        // Loop devices are shared by all nodes on this kernel, so skip them if another node uses the same datastores.
+        // All nodes on this kernel share the loop devices, so do not list them if another node uses the same
+        // datastores.
         let loops = if self.cluster.starts_with("one-move") { "" } else { "/var/lib/one/datastores" };
         let script = &format!(
             "cat /proc/self/mountinfo | cut -d' ' -f5 | grep -E '^/run/stead-one|/rootfs' ; \
@@ -192,7 +195,8 @@ impl Host<'_> {
             "-c",
             "mkdir -p /var/lib/one/datastores/0 /var/lib/one/datastores/1 /var/tmp/one /usr/local/bin",
         ]);
-        // Namespace nodes have no devtmpfs and need device nodes. QEMU nodes need the modules loaded.
+        // QEMU nodes need these modules to be loaded. Namespace nodes have no devtmpfs, so their device nodes must be
+        // created.
         self.run(&["modprobe", "--all", "loop", "squashfs", "dm_mod", "isofs"], "");
         self.ok(&[
             "sh",

@@ -87,7 +87,8 @@ impl TestVm<'_> {
         assert_eq!(host.setting("one-7", "user.mine"), "kept");
         assert_eq!(host.setting("one-7", "limits.memory"), "64MiB");
         assert_eq!(host.inside("one-7", "cat /context/context.sh"), "ETH0_IP=10.0.0.7\n");
-        // Root in the instance is shifted on the host, but still owns the files on all its disks.
+        // The instance's root user is mapped to another UID on the host, but still owns the files on all of the
+        // instance's disks.
         host.inside("one-7", "touch /written /data/written && ls -ln /data/written | grep -q ' 0  *0 '");
         assert!(host.inside("one-7", "cat /sys/class/net/eth0/address").contains("02:00:c0:a8:00:01"));
         let port = host.ok(&["ip", "-o", "link", "show", "one-7-0"]);
@@ -140,7 +141,7 @@ impl TestVm<'_> {
         // OpenNebula repeats an action if it does not receive the result.
         host.call_ok("attach_disk", &attach_disk, Some(&with_disk));
         assert_eq!(host.inside("one-7", "cat /media/4/file"), "x\n");
-        // The transfer drivers do not extend the disk file of a running VM, so the driver must.
+        // The transfer drivers do not extend the disk file of a running VM, so Stead's driver must extend it.
         host.call_ok(
             "resize_disk",
             &["one-7", "4", "420", "PFZNLz4=", "host", "7", "host"],
@@ -212,7 +213,8 @@ impl TestVm<'_> {
         assert_eq!(ports_dropped(host), "--if-exists del-port onebr0 one-7-1\n");
         assert!(host.inside("one-7", "ls /sys/class/net").contains("eth1"));
 
-        // A reboot starts an instance that had stopped on its own, whether the script is called once or twice.
+        // A reboot starts an instance that had stopped on its own. This works whether the script is called once or
+        // twice.
         host.ok(&[host.client(), "stop", "-f", "one-7"]);
         for _ in 0..if host.driver == "lxd" { 2 } else { 1 } {
             host.call_ok("reboot", &VM7_ARGS, None);
@@ -225,7 +227,8 @@ impl TestVm<'_> {
         let Self { host, running, .. } = self;
         host.inside("one-7", "touch /data/written; echo before >/state");
         assert_eq!(host.call_ok("snapshot_create", &["one-7", "0", "7", "host"], None), "snap-0\n");
-        // A VM with snapshots stays on this host when saved. Monitoring hides it without suppressing SYNC_STATE.
+        // When a VM with snapshots is saved, its stopped instance stays on this host. The status probe omits that
+        // instance, but still prints SYNC_STATE.
         host.call_ok("save", &["one-7", CHECKPOINT, "host", "7", "host"], None);
         assert_eq!(host.status("one-7"), "STOPPED");
         let status = probe(host, "vm/status/stead-vm-status.sh");
@@ -252,7 +255,7 @@ impl TestVm<'_> {
             elsewhere.stderr
         );
 
-        // Without process state, the guest's files are still preserved on its disks.
+        // If the process state cannot be saved, the guest's files are still preserved on its disks.
         let saved = host.call("save", &["one-7", CHECKPOINT, "host", "7", "host"], None);
         assert_eq!(saved.code, 0, "{}", saved.stderr);
         assert!(saved.stderr.contains("cannot save the process state"), "{}", saved.stderr);
@@ -264,7 +267,7 @@ impl TestVm<'_> {
     }
 
     /// Tests a guest that ignores shutdown requests. The shutdown fails and monitoring still reports the VM as running.
-    /// A cancel succeeds both after and during the shutdown.
+    /// Cancelling the VM succeeds, both after the failed shutdown and while a shutdown is in progress.
     fn unresponsive_guest(&self) {
         let host = &self.host;
         let freeze_init = || {
@@ -311,11 +314,11 @@ impl TestVm<'_> {
         host.assert_clean();
         host.ok(&["test", "-s", &format!("{DIRECTORY}/idmaps.lxd")]);
 
-        // Test cancel, also on an instance that no longer exists. A stale host interface from the last run must not
-        // block the deploy.
+        // Test `cancel`, including for an instance that no longer exists. A stale host interface from the VM's previous
+        // run must not block the deploy.
         host.ok(&["ip", "link", "add", "one-7-0", "type", "veth", "peer", "name", "left"]);
         self.deploy();
-        // After the redeploy, root still owns its files, so the owners were not shifted twice.
+        // After the redeploy, root still owns its files. This shows that the file owners were not remapped twice.
         host.inside("one-7", "touch /again && ls -ln /written | grep -q ' 0  *0 '");
         host.call_ok("cancel", &VM7_ARGS, None);
         self.cancelled();
@@ -325,8 +328,8 @@ impl TestVm<'_> {
     }
 }
 
-/// Tests that root owns the files of a persistent image reused from another VM, and of a disk replaced by a fresh
-/// image.
+/// Tests that root in the guest owns the files in two cases: a persistent image that another VM used before, and a disk
+/// that was replaced by a fresh image.
 fn reused_images(host: &Host<'_>) {
     let of_one9 = ["one-9", "host", "9", "host"];
     let deployed = |file: &str| {
@@ -358,8 +361,8 @@ pub fn devices(host: &Host<'_>) {
     let more = format!("{limited}<NUMA_NODE><CPUS>1</CPUS></NUMA_NODE>");
     let deploy = ["/x", "host", "8", "host"];
     host.call_ok("deploy", &deploy, Some(&vm(8, "", &more, "")));
-    // A single number would be read as a CPU count, so expect a range. LXD 5.0 does not apply pinning on these nodes,
-    // so only its setting is checked.
+    // The engine would read a single number as a CPU count, so expect a range. LXD 5.0 does not apply pinning on these
+    // nodes, so for LXD only the setting is checked.
     assert_eq!(host.setting("one-8", "limits.cpu"), "1-1");
     if host.driver == "incus" {
         eventually("the instance runs on its pinned CPU", || {

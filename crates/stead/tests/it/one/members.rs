@@ -1,13 +1,13 @@
-//! Tests two members of one engine cluster with shared datastores. Neither may damage or leak an instance on the other
-//! member.
+//! Tests two members of one engine cluster with shared datastores. The driver on one member must not damage or leak an
+//! instance on the other member.
 
 use super::{host::*, migration::NAMES};
 use crate::common::eventually;
 
 const ROOT: &str = "/var/lib/incus/storage-pools/default/containers/one-8/rootfs";
 
-/// Calls every script on the wrong host for a running VM. Then the guest powers itself off, which OpenNebula does not
-/// pass to the driver, and the other host must deploy, cancel or clean up the VM.
+/// Calls every script for a running VM on the host that does not run it. Then the guest powers itself off, and
+/// OpenNebula does not notify the driver. The other host must then be able to deploy, cancel or clean up the VM.
 pub fn another_members_instance(hosts: &[Host<'_>; 2]) {
     let [one, two] = hosts;
     let [a, b] = NAMES;
@@ -50,7 +50,7 @@ pub fn another_members_instance(hosts: &[Host<'_>; 2]) {
     two.call_ok("restore", &[checkpoint, b, "one-8", "8", b], Some(&running));
     assert_eq!(two.inside("one-8", "cat /precious"), "precious\n");
 
-    // Cancelling a stopped instance from another host releases it on its member.
+    // Cancelling a stopped instance from another host releases its resources on the member that holds it.
     power_off(two);
     one.call_ok("cancel", &["one-8", a, "8", a], None);
     assert_eq!(one.status("one-8"), "absent");
@@ -63,7 +63,7 @@ pub fn another_members_instance(hosts: &[Host<'_>; 2]) {
     two.ok(&["rm", "-r", "/var/lib/one/datastores/0/8"]);
     let run_cleanup = || hosts.iter().map(|host| host.ok(&["sh", "-c", cleanup])).collect::<String>();
     assert_eq!((run_cleanup(), two.status("one-8").as_str()), (String::new(), "STOPPED"));
-    // Backdate the marker to skip the grace period.
+    // Backdate the file that records when the VM disappeared, so that the grace period has expired.
     two.ok(&["touch", "-d", "1 hour ago", "/run/stead-one/gone/one-8"]);
     assert_eq!((run_cleanup(), two.status("one-8").as_str()), (String::new(), "absent"));
     two.assert_clean();
@@ -72,8 +72,8 @@ pub fn another_members_instance(hosts: &[Host<'_>; 2]) {
 /// Powers off the instance from inside the guest. The signal is repeated because init may not have a handler yet, and
 /// the exec may fail as the guest exits.
 fn power_off(host: &Host<'_>) {
-    // During shutdown the engine reports stopped, running and stopped again. Only `volatile.last_state.power` shows the
-    // final state.
+    // During shutdown, the engine reports the instance as stopped, then as running, and then as stopped again. Only
+    // `volatile.last_state.power` shows the final state.
     let is_off = || {
         host.run(&[host.client(), "exec", "one-8", "--", "/bin/sh", "-c", "kill -PWR 1"], "");
         host.setting("one-8", "volatile.last_state.power") == "STOPPED" && host.status("one-8") == "STOPPED"

@@ -50,9 +50,10 @@ fn with_two_hosts(places: [(&'static str, &'static str); 2], work: impl Fn(&[Hos
     for host in &hosts {
         host.ok(&["mount", &device, "/var/lib/one/datastores"]);
     }
-    // The fake ssh takes `-o OPTION … -- HOST SCRIPT ARGUMENT…` and exchanges the call and its result through the
-    // shared filesystem. If the file `down` exists, all hosts are unreachable. If `lost` exists, it is sourced after a
-    // restore and the connection then fails. The agent socket is recorded in `agent`.
+    // The fake ssh takes `-o OPTION … -- HOST SCRIPT ARGUMENT…`, and exchanges the call and its result through the
+    // shared filesystem. If the file `down` exists, all hosts are unreachable. If the file `lost` exists, the fake
+    // sources it after a restore and then simulates a lost connection. The path of the SSH agent's socket is written to
+    // the file `agent`.
     let ssh = "#!/bin/sh\nwhile [ \"$1\" != -- ]; do shift; done; shift\ncd /var/lib/one/datastores/ssh\necho $SSH_AUTH_SOCK >agent\n\
                [ ! -e down ] || { echo \"ssh: connect to host $1 port 22: No route to host\" >&2; exit 255; }\n\
                d=$(mktemp -d /var/lib/one/datastores/ssh/XXXXXX)\ncat >$d/input\necho \"$@\" >$d/new\n\
@@ -120,8 +121,8 @@ fn moves(hosts: &[Host<'_>; 2]) {
     };
     assert!(runs_on(two) && !runs_on(one));
     assert_eq!(two.inside("one-7", "cat /state"), "moved\n");
-    // OpenNebula's CLEANUP cancels the VM on the source host, which must not affect it. Within a cluster the cancel
-    // fails, which CLEANUP ignores.
+    // OpenNebula's CLEANUP action cancels the VM on the source host. This must not affect the migrated VM. If both
+    // hosts are in the same cluster, the cancel fails, and CLEANUP ignores the failure.
     let left = one.call("cancel", &["one-7", a, "7", a], None);
     assert_eq!(left.code == 0, one.cluster != two.cluster, "{}", left.stderr);
     assert!(runs_on(two));
@@ -159,8 +160,8 @@ fn moves(hosts: &[Host<'_>; 2]) {
     assert_eq!(two.inside("one-7", "cat /state; ls /tmp"), "moved\nnot-restarted\n");
     one.assert_clean();
     one.ok(&["rm", e2fsck]);
-    // Migrate back through the frontend, which delegates to the VM's host. The first restore result is lost, so the
-    // call is retried. Then save the VM on one host and restore it on the other.
+    // Migrate back through the frontend, which delegates to the VM's host. The result of the first `restore` call is
+    // lost, so the call is retried. Then save the VM on one host and restore it on the other.
     one.ok(&["touch", "/var/lib/one/datastores/ssh/lost"]);
     let frontend = Host { local: true, ..*one };
     frontend.call_ok("migrate_local", &["one-7", a, b, "7", b], Some(&document));
@@ -173,8 +174,8 @@ fn moves(hosts: &[Host<'_>; 2]) {
     assert!(runs_on(two) && !runs_on(one));
     assert_eq!(two.inside("one-7", "cat /state"), "moved\n");
 
-    // The destination becomes unreachable after it starts the VM. The source cannot confirm that, and must not start a
-    // second copy.
+    // The destination becomes unreachable after it starts the VM. The source cannot find out whether the VM started, so
+    // it must not start a second copy.
     one.ok(&["sh", "-c", "echo 'touch down' >/var/lib/one/datastores/ssh/lost"]);
     let lost = two.call("migrate", &["one-7", a, b, "7", b], Some(&document));
     let assert_not_started = |output: &CommandOutput, what: &str| {

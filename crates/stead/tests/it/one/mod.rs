@@ -175,7 +175,7 @@ fn killed_deploy_can_be_retried() {
         let of_one7 = ["one-7", "host", "7", "host"];
         let mut killed = 0;
         for tenths in 0.. {
-            // Use 40 ms steps, so that some kills land while the disks are being mapped.
+            // Use 40 ms steps, so that some kills happen while the disks are being mapped.
             let seconds = format!("{:.2}", f64::from(tenths) * 0.04);
             let script = format!(
                 "/var/tmp/one/vmm/incus/deploy /x host 7 host </run/document >/dev/null 2>&1 & p=$!; sleep {seconds}; \
@@ -227,7 +227,8 @@ fn wild_instances_are_imported_and_never_deleted() {
     });
 }
 
-/// Imports an unmanaged instance with a VM-like name as VM 42, then stops it, starts it, hotplugs a NIC and cancels it.
+/// Imports an existing instance that OpenNebula does not manage, but whose name looks like that of an OpenNebula VM, as
+/// VM 42. Then stops it, starts it, hotplugs a NIC and cancels it.
 fn imported(host: &Host<'_>) {
     host.ok(&["incus", "init", "--empty", "one-9-copy", "-c", "limits.memory=128MiB", "-c", "limits.cpu=1"]);
     let root = "/var/lib/incus/storage-pools/default/containers/one-9-copy/rootfs";
@@ -264,7 +265,7 @@ fn imported(host: &Host<'_>) {
     host.assert_clean();
 }
 
-/// Tests that a second install changes nothing and that uninstall restores the remotes.
+/// Tests that a second install changes nothing, and that uninstall restores OpenNebula's remotes directory.
 fn installed_and_uninstalled(host: &Host<'_>) {
     let one = ["/usr/local/bin/stead", "one"];
     let remotes = ["--remotes", "/var/tmp/one"];
@@ -277,7 +278,7 @@ fn installed_and_uninstalled(host: &Host<'_>) {
         assert!(check.lines().any(|l| l.starts_with(line)), "{line} is missing:\n{check}");
     }
     assert!(check.contains("oneadmin ALL=(root) NOPASSWD: /usr/local/bin/stead one run *"), "{check}");
-    // OpenNebula's network drivers run lxc for the lxd driver, but this node has only Incus.
+    // With the lxd driver, OpenNebula's network drivers run `lxc`, but this node has only Incus.
     let check = host.run(&[&one[..], &["check", "--driver", "lxd"], &remotes].concat(), "").stdout;
     assert!(check.lines().any(|l| l.starts_with("networks") && l.contains("limited")), "{check}");
     host.ok(&[&one[..], &["uninstall"], &remotes].concat());
@@ -286,7 +287,7 @@ fn installed_and_uninstalled(host: &Host<'_>) {
     assert_eq!(host.ok(&["sh", "-c", Host::REMOTES]), host.ok(&["cat", "/var/lib/one/remotes"]));
 }
 
-/// Runs the scripts as oneadmin through real sudo, with only the rule that `stead one check` prints.
+/// Runs the scripts as oneadmin through the real sudo, with only the sudoers rule that `stead one check` prints.
 #[stead_test(engine, exclusive("one"))]
 fn oneadmin_runs_scripts_through_sudo() {
     with_host("one-sudo", "incus", "6.6.0", |host| {
@@ -351,7 +352,8 @@ fn disks_of_every_kind(cluster: &'static str, driver: &'static str) {
 
 #[stead_test(vm, long)]
 fn disks_of_every_kind_of_datastore_on_incus() {
-    // This takes seven minutes under emulation. CI covers raw disks in namespaces, and LVM in the cgroup v2 test below.
+    // This takes seven minutes under emulation. CI instead tests raw disks on namespace nodes, and tests LVM in the
+    // cgroup v2 test below.
     disks_of_every_kind("one-disks", "incus");
 }
 

@@ -1,5 +1,5 @@
-//! Tests deploys after cluster members fail. They must succeed while a quorum remains, and name the missing members
-//! once it is lost.
+//! Tests deploys after cluster members fail. A deploy must succeed while the cluster has a quorum. Once the quorum is
+//! lost, the error must name the missing members.
 
 use super::host::*;
 use crate::common::{World, eventually};
@@ -43,8 +43,9 @@ fn member_failure_does_not_block_deploys() {
     };
     deployed(1);
 
-    // Long runs leave the leader's connections open, as after a power loss. The engine normally notices within 30 s,
-    // but can take over two minutes on a busy machine. Short runs reset the connections, as after a daemon crash.
+    // The long test run leaves the leader's connections open, as after a power loss. The engine normally detects this
+    // within 30 s, but can take over two minutes on a busy machine. The standard run resets the connections, as after a
+    // daemon crash.
     leader.ok(&["nft", "table ip gone { chain in { type filter hook input priority 0; }; }"]);
     signal(leader, "STOP");
     if !is_long_run() {

@@ -16,8 +16,8 @@ use stead_testkit::{
 pub struct Release(PathBuf);
 
 impl Release {
-    /// Finds or builds the release in `$STEAD_TEST_RELEASES/<commit>`, by default below the user's cache directory.
-    /// Skips the test if it is not built and the clone lacks the commit.
+    /// Finds or builds the release in `$STEAD_TEST_RELEASES/<commit>`. By default, this directory is in the user's
+    /// cache directory. Skips the test if the release is not built yet and this Git clone does not have the commit.
     pub fn get(commit: &str) -> Self {
         let cache = env::var_os("STEAD_TEST_RELEASES").map(PathBuf::from).unwrap_or_else(|| {
             let home = || env::home_dir().unwrap().join(".cache");

@@ -1,4 +1,5 @@
-//! Upgrade tests: this build operates and then upgrades a running Incus cluster created by each release.
+//! Upgrade tests. Each earlier release creates an Incus cluster, and the current build then operates and upgrades that
+//! cluster while it is running.
 
 mod build;
 

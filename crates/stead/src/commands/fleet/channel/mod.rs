@@ -23,8 +23,8 @@ use stead_model::RemoteName;
 
 /// Manage image channels: aliases such as alpine/stable that stay on the version you choose.
 ///
-/// `incus launch alpine/stable` and Terraform use a channel like any other image alias. Its version history is stored
-/// in the cluster.
+/// `incus launch alpine/stable` and Terraform use a channel like any other image alias. Each channel's version history
+/// is stored in the cluster.
 #[derive(Debug, Args)]
 pub struct Channel {
     #[command(subcommand)]
@@ -71,7 +71,7 @@ impl ChannelArgs {
     }
 }
 
-/// Connects to a source cluster by name, preferring a remote over a local cluster.
+/// Connects to a source cluster by name. If a remote and a local cluster have the same name, the remote is used.
 async fn connect_to_source(app: &App, name: &RemoteName) -> Result<Client> {
     match remotes(app).get(name) {
         Ok(remote) => Ok(remote.connect().await?),
@@ -91,7 +91,7 @@ fn now() -> Timestamp {
     Timestamp::from_second(Timestamp::now().as_second()).unwrap_or_default()
 }
 
-/// Prints the result of moving a channel.
+/// Prints the result of pointing a channel at another image.
 fn print_moved(app: &App, moved: &Moved, json: bool) -> Result<Exit> {
     if json {
         app.output.json(moved)?;

@@ -17,9 +17,9 @@ use stead_fleet::channel::{
 /// Rebuild instances from their channel's current image, one at a time.
 ///
 /// Only instances with user.stead.rebuild=true are rebuilt, because a rebuild erases the root disk. Settings, addresses
-/// and attached volumes are kept. The image is tested first, and a copy of each instance is kept until it is running
-/// again, with an address if it had one. If an instance fails, it is rolled back to its old image and the command
-/// stops. Rerun an interrupted command to resume it.
+/// and attached volumes are kept. The image is tested first. A copy of each instance is kept until the rebuilt instance
+/// is running and, if the original had an IP address, has an address again. If an instance fails, it is rolled back to
+/// its old image and the command stops. Rerun an interrupted command to resume it.
 ///
 /// Example: stead fleet channel rebuild alpine/stable --remote lab
 #[derive(Debug, Args)]

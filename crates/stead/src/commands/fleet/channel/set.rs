@@ -13,18 +13,19 @@ use stead_model::{ImageName, RemoteName};
 
 /// Point a channel at an image, creating the channel if needed.
 ///
-/// The alias is moved only after the image is complete. Auto-update is disabled for the image, so that only channel
-/// commands move the alias.
+/// The channel's alias is updated only after the image has been transferred completely. Auto-update is disabled for the
+/// image, so that only channel commands change the alias.
 ///
 /// Example: stead fleet channel set alpine/stable images:alpine/3.21 --remote lab
 #[derive(Debug, Args)]
 pub struct Set {
     /// The channel to set.
     channel: ChannelName,
-    /// An alias or fingerprint on the cluster, images:ALIAS or https://SERVER:ALIAS for an image server, or store:NAME
-    /// for a Stead image on this host.
+    /// The image: an alias or fingerprint on the cluster, images:ALIAS or https://SERVER:ALIAS for an image on an image
+    /// server, or store:NAME for a Stead image on this host.
     image: String,
-    /// Copy the image through this host from another cluster, which may be a remote or a local cluster.
+    /// Copy the image from another cluster, which may be a remote or a local cluster. The data passes through this
+    /// host.
     #[arg(long, value_name = "NAME")]
     from: Option<RemoteName>,
     /// Download the virtual machine variant from the image server.

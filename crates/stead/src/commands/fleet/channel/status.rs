@@ -14,7 +14,8 @@ use stead_fleet::{
 
 /// List the channels and the instances that are not on their channel's current image.
 ///
-/// An instance follows the channel named in `user.stead.channel`, or else the channel that contains its base image.
+/// An instance follows the channel named in `user.stead.channel`. If that key is not set, the instance follows the
+/// channel that contains its base image.
 ///
 /// Example: stead fleet channel status --remote lab
 #[derive(Debug, Args)]

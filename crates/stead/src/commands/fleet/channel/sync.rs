@@ -12,8 +12,8 @@ use stead_model::RemoteName;
 
 /// Update channels to match another cluster.
 ///
-/// Missing images are copied through this host, so the clusters do not need to reach each other. Each channel is moved
-/// only after its image is complete.
+/// Missing images are copied through this host, so the clusters do not need to reach each other. Each channel is
+/// updated only after its image has been copied completely.
 ///
 /// Example: stead fleet channel sync --from lab --remote prod
 #[derive(Debug, Args)]

@@ -16,9 +16,9 @@ use stead_fleet::{
 
 /// Apply the required kernel parameters and modules persistently, and revert those that are no longer required.
 ///
-/// A value is lowered only if an instance requires an exact one. Only values that `apply` set are reverted. Members in
-/// namespaces or containers share their host's kernel, which is never changed; the commands to run on that host are
-/// printed instead.
+/// A value is lowered only if an instance requires an exact value. Only values that `apply` set are reverted. Members
+/// that run in namespaces or containers share their host's kernel, which this command never changes. For these members,
+/// it prints the commands to run on the host instead.
 ///
 /// Example: stead fleet sysctl apply --remote lab --shell 'ssh root@{member}'
 #[derive(Debug, Args)]

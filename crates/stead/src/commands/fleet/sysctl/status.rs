@@ -9,7 +9,7 @@ use clap::Args;
 
 /// Show the instances' kernel requirements and whether each member meets them.
 ///
-/// The exit code is 1 if a requirement is not met, or will not be after the next reboot.
+/// The exit code is 1 if a requirement is not met now, or will no longer be met after the next reboot.
 ///
 /// Example: stead fleet sysctl status --remote lab --shell 'ssh root@{member}'
 #[derive(Debug, Args)]

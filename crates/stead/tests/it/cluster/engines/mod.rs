@@ -93,8 +93,9 @@ fn assert_preseed_applied(w: &World, cluster: &str) {
     assert_eq!(result.stdout.trim(), "30", "{}", result.stderr);
 }
 
-/// Asserts that a nesting instance can mount proc and sysfs in its own user namespace. The kernel only allows that if
-/// unobscured mounts are visible, and those of a namespace node are partly covered.
+/// Asserts that an instance with nesting enabled can mount proc and sysfs in its own user namespace. The kernel allows
+/// this only if a fully visible mount of each already exists. On a namespace node, other mounts cover parts of proc and
+/// sysfs.
 #[track_caller]
 fn assert_nesting_works(w: &World, cluster: &str, instance: &str) {
     let run = |args: &[&str]| {
@@ -174,8 +175,8 @@ fn three_incus_nodes_run_instances() {
     w.down("t-incus");
 }
 
-/// Scaling in is rejected, before anything is stopped, if it would lose data. Otherwise instances move to members that
-/// they are allowed on.
+/// Scaling in is rejected before anything is stopped if it would lose data. Otherwise, each instance on a removed node
+/// moves to a member on which it is allowed to run.
 #[stead_test(engine)]
 fn nodes_leave_without_harm() {
     let w = World::new(&["incus-node", "debian-12"]);
@@ -307,7 +308,7 @@ fn an_instance_outlives_the_reboot_of_its_node() {
     w.ok(&["down", "t-keep", "--keep-disks"]);
     w.ok(&["up", &file]);
     eventually("both instances are running again", both_run);
-    // Kill `down` after it has stopped one instance. `up` finishes the shutdown and restarts both.
+    // Kill `down` after it has stopped one instance. `up` finishes the shutdown and restarts both instances.
     let mut down = w.command(&["down", "t-keep", "--keep-disks"]).stderr(Stdio::null()).spawn().unwrap();
     while both_run() && down.try_wait().unwrap().is_none() {}
     let _ = (down.kill(), down.wait());
@@ -361,8 +362,8 @@ fn a_changed_overlay_file_costs_no_quorum() {
     w.down("t-roll");
 }
 
-/// Clusters with five or more members get event hubs. Launching on other members checks that events still arrive,
-/// because the client waits for them.
+/// In a cluster with five or more members, some members act as event hubs. The client waits for events when it launches
+/// an instance, so a launch on another member shows that events still arrive.
 #[stead_test(engine)]
 fn five_incus_nodes_have_event_hubs() {
     let w = World::new(&["incus-node", "debian-12"]);

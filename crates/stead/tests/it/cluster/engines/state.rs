@@ -58,8 +58,8 @@ impl Lab {
         assert!(self.run("storage volume show default extra --target node2").contains("location: node2"));
     }
 
-    /// Restarts nodes without their automatic data disk, as earlier releases ran them, so that they lose their engine
-    /// state.
+    /// Restarts nodes without their automatic data disk, so that they lose their engine state. Earlier releases ran
+    /// nodes this way.
     fn lose_state(&self, nodes: &[&str]) {
         self.w.ok(&[&["stop", "--kill", self.name], nodes].concat());
         for node in nodes {
@@ -80,7 +80,7 @@ impl Lab {
     fn survives_the_loss_of_the_database(&self) {
         self.lose_state(&["node1", "node2"]);
         self.up();
-        // Whether c1 was running was only recorded in the lost database.
+        // Start c1 manually, because only the lost database recorded that it was running.
         self.w.stead(&["exec", "-T", self.name, "node1", "--", self.client, "start", "c1"]);
         self.assert_intact("the loss of the whole database");
     }

@@ -23,7 +23,7 @@ service: {type: LoadBalancer}
 engine: {kind: incus, preseed: {config: {user.note: mine}}, pressure: {free: 300MiB}}
 ";
 
-/// LXD members without volumes. The test scales them up.
+/// Chart values for LXD members without volumes. The test later adds more members.
 const LXD: &str = "
 replicas: 0
 image: {repository: localhost/stead-pod-lxd}
@@ -96,7 +96,7 @@ impl Pods<'_> {
     }
 }
 
-/// Creates the test environment, or returns `None` if the test must be skipped.
+/// Creates the test environment. Skips the test if a required program or image is missing.
 fn world(image: &str) -> World {
     require_programs(&["incus"]);
     World::new(&[IMAGE, image])
@@ -169,7 +169,8 @@ fn check_examples_and_preflight(pods: &Pods<'_>, parts: &mut Parts) {
                 (spec["hostUsers"], spec["runtimeClassName"]) = (json!(false), json!("crun"));
             }
             if name == "tun" {
-                // Mount a different device, because some runtimes allow the real one.
+                // Mount another device in place of the tun device, because some runtimes allow access to the real tun
+                // device.
                 spec["volumes"] = json!([{ "name": "tun", "hostPath": { "path": "/dev/loop-control" } }]);
                 spec["containers"][0]["volumeMounts"] = json!([tun]);
             }
