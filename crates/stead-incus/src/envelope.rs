@@ -28,7 +28,7 @@ pub enum Envelope {
 #[derive(Debug, thiserror::Error)]
 pub enum EnvelopeError {
     /// The response is not JSON, or lacks the envelope's fields.
-    #[error("the response is not a valid JSON envelope")]
+    #[error("invalid JSON envelope")]
     Json(#[source] serde_json::Error),
     /// `type` is not `sync`, `async` or `error`.
     #[error("unknown response type {0:?}")]

@@ -129,7 +129,7 @@ impl JsonSchema for OciBase {
 /// A fully qualified container image reference. `nginx:1.27` is normalized to `docker.io/library/nginx:1.27`.
 ///
 /// ```
-/// let name: stead_model::images::Reference = "nginx:1.27".parse().unwrap();
+/// let name: stead_model::oci::Reference = "nginx:1.27".parse().unwrap();
 /// assert_eq!(name.to_string(), "docker.io/library/nginx:1.27");
 /// ```
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]

@@ -54,7 +54,7 @@ pub enum PodError {
     #[error("storage: {0} is already used as the data disk")]
     SameDisk(PathBuf),
     #[error(
-        "{name}: permission denied on {path}; add the pod's user to group {group}, or for a block device {hint}"
+        "{name}: permission denied on {path}; add the pod's user to group {group} or, for a block device, {hint}"
     )]
     VolumeDenied { name: String, path: PathBuf, group: u32, hint: &'static str },
     #[error(
@@ -69,9 +69,9 @@ pub enum PodError {
         own_lan: Ipv4Net,
     },
     #[error(
-        "{path} is {}, but was {recorded} when this node was a cluster member; restore it. If it cannot be \
-         restored, also empty {data}, which deletes this member's database and starts the pod without its \
-         instances",
+        "{path} is {}, but was {recorded} when this node was a cluster member; restore it. If that is not \
+         possible, empty {data} as well. That deletes this member's database, and the pod then starts \
+         without its instances",
         if *.size == Bytes(0) { "missing or empty".to_owned() } else { format!("only {}", .size) }
     )]
     DiskShrank { path: PathBuf, size: Bytes, recorded: Bytes, data: PathBuf },

@@ -157,7 +157,7 @@ fn evaluate(probe: Probe, health: &NodeHealth, now: Instant) -> Result<(), Unhea
 pub fn describe(engine: &EngineStatus) -> String {
     let state = match engine.state {
         EngineState::Starting => "is starting",
-        EngineState::Waiting => "is waiting for a member to join through",
+        EngineState::Waiting => "is waiting to join through an existing member",
         EngineState::Forming => "is joining the cluster",
         EngineState::Serving | EngineState::Online => "is online",
         EngineState::Offline => "has no quorum or is not responding",

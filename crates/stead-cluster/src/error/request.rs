@@ -29,9 +29,9 @@ pub enum RequestError {
 
     #[error("cluster {0} has no engine, so there is nothing for a client to connect to")]
     NoEngine(ClusterName),
-    #[error("cluster {cluster} runs {engine}, which is neither Incus nor LXD")]
+    #[error("this command requires Incus or LXD, but cluster {cluster} has `engine: {engine}`")]
     NotIncusOrLxd { cluster: ClusterName, engine: EngineKind },
-    #[error("cluster {cluster} runs {engine}; {feature} are only supported for Kubernetes")]
+    #[error("{feature} require Kubernetes, but cluster {cluster} has `engine: {engine}`")]
     NotKubernetes { cluster: ClusterName, engine: EngineKind, feature: &'static str },
     #[error("cluster {cluster} requires engine {engine}, but image {image} contains {found}")]
     EngineMismatch { cluster: ClusterName, engine: EngineKind, image: ImageName, found: EngineKind },

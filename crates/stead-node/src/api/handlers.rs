@@ -181,7 +181,7 @@ impl Api {
         if !names.contains(service) {
             let names: Vec<&str> = names.iter().map(String::as_str).collect();
             return Err(ApiError::new(StatusCode::NOT_FOUND, format!("service {service:?} not found"))
-                .hint(format!("logs: {}", names.join(", "))));
+                .hint(format!("available logs: {}", names.join(", "))));
         }
         let (dir, service) = (self.handle.log_dir().to_owned(), service.to_owned());
         let reader = blocking(move || logs::Reader::open(&dir, &service, tail)).await.map_err(|e| {

@@ -26,7 +26,7 @@ const SSH_FAILED: i32 = 255;
 /// By default ssh would wait for minutes, or indefinitely.
 const SSH_OPTIONS: [&str; 4] =
     ["BatchMode=yes", "ConnectTimeout=15", "ServerAliveInterval=15", "ServerAliveCountMax=4"];
-/// The member argument of [`release`] when the caller does not know the host's member name.
+/// Pass this to [`release`] as the member if the host's member name is unknown.
 const ANY_MEMBER: &str = "-";
 /// An error includes at most this many trailing characters of the remote output.
 const TAIL_CHARS: usize = 1000;

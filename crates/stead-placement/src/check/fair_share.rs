@@ -10,8 +10,8 @@ use std::collections::{BTreeMap, HashMap};
 
 /// The fair shares of all members.
 pub struct FairShares {
-    /// For each member that takes part in balancing: the mean utilisation of its balancing set, and the member's fair
-    /// share of each resource. A balancing set is a set of members that can exchange load.
+    /// Members that can exchange load form a balancing set. Each entry holds the mean utilisation of a member's set and
+    /// the member's fair share of each resource. It is `None` for a member that is not balanced.
     shares: Vec<Option<(u128, Vec<Option<u128>>)>>,
 }
 

@@ -448,7 +448,7 @@ pub async fn remove_after_scale_down(
 fn describe_state(state: EngineState) -> &'static str {
     match state {
         EngineState::Starting => "starting",
-        EngineState::Waiting => "waiting for a member to join through",
+        EngineState::Waiting => "waiting to join through an existing member",
         EngineState::Forming => "forming or joining its cluster",
         EngineState::Serving => "serving",
         EngineState::Online => "online",

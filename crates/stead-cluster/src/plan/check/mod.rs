@@ -337,8 +337,8 @@ impl<'a> Check<'a> {
         }
     }
 
-    /// Checks that a desired node ends up as a member, and that its steps are appropriate for whether it has kept its
-    /// engine state.
+    /// Checks that a node in the cluster file ends up as a member. The required steps depend on whether the node has
+    /// kept its engine state.
     fn membership(&self, want: &DesiredNode) -> Result<(), Flaw> {
         let node = &want.machine.name;
         let waits = self.state(node) == Some(EngineState::Waiting);

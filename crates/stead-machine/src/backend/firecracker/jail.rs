@@ -423,7 +423,7 @@ mod tests {
         assert!(Jail::plan(&Vm { extras: Extras::default(), ..vm() }, program, None).is_none());
     }
 
-    #[test]
+    #[stead_testkit::stead_test(host)]
     fn jail_user_needs_access_to_the_disks() {
         let dir = tempfile::tempdir().unwrap();
         let disk = dir.path().join("d.img");
@@ -432,9 +432,6 @@ mod tests {
         let mut vm = vm();
         vm.drives.truncate(1);
         vm.drives[0].path = disk;
-        if !rustix::process::geteuid().is_root() {
-            return;
-        }
         let check = |vm: &Vm| Jail::plan(vm, Path::new("/f"), None).unwrap().check(vm);
         check(&vm).unwrap();
         vm.drives[0].read_only = false;

@@ -35,7 +35,7 @@ async fn only_services_have_logs() {
     for name in ["nosuch", "../secret", "", "/etc/passwd", "ntp.log", "ntp.log.1", "."] {
         let error = node.client.logs(Some(name), None, false).await.unwrap_err();
         assert_eq!(code(&error), 404, "{name:?}");
-        assert_eq!(error.hint().as_deref(), Some("logs: node, ntp"));
+        assert_eq!(error.hint().as_deref(), Some("available logs: node, ntp"));
     }
 }
 

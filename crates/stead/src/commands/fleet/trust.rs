@@ -75,6 +75,13 @@ impl Run for Trust {
 
 /// Reads the token from the last non-empty line, because the engines print a heading before it.
 fn token(app: &App, file: &Path) -> Result<String> {
+    // Tokens are base64-encoded JSON. The usual error for a missing file would print the secret.
+    if file.to_string_lossy().starts_with("eyJ") && !app.context.absolute(file).exists() {
+        return Err(Error::bad_input_hint(
+            "--token takes the path of a file, not the token itself",
+            "pipe the token to standard input, so that other users cannot see it in the process list",
+        ));
+    }
     let stdin = file == Path::new("-");
     let what = match stdin {
         true => "cannot read the token from standard input".to_owned(),

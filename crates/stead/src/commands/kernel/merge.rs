@@ -11,7 +11,7 @@ use clap::Args;
 /// Prints the merged configuration, and reports overridden options on stderr.
 #[derive(Debug, Args)]
 pub struct Merge {
-    /// Configuration or kernel files, image names, or CLUSTER/NODE, in merge order.
+    /// The configurations to merge, in order. Each is a config file, a kernel, an image name or CLUSTER/NODE.
     #[arg(required = true)]
     parts: Vec<String>,
 }
