@@ -1,8 +1,8 @@
 //! Versioning for stored formats: state files, journal entries, image manifests and the records in `user.stead.*` keys.
 //!
-//! A stored document is JSON, and its top-level `schema` key holds its version. A document without that key has version
-//! 1. [`decode`] migrates older versions and rejects newer ones with [`FormatError::Newer`]. A caller that gets this
-//! error must not overwrite or delete the document, or treat it as missing.
+//! A stored document is JSON, and its top-level `schema` key holds its version. A document without that key has
+//! version 1. [`decode`] migrates older versions and rejects newer ones with [`FormatError::Newer`]. A caller that gets
+//! this error must not overwrite or delete the document, or treat it as missing.
 //!
 //! To change a format, either add an optional key, or append a [`Migration`]. Each migration increments the version.
 //! `docs/formats.md` lists all formats. File I/O is left to `stead-files`.

@@ -253,7 +253,7 @@ impl Program {
     /// # Errors
     /// Returns [`CommandError::Missing`] if the program is not installed.
     pub fn command(&self) -> Result<Command, CommandError> {
-        tracing::debug!("running {}", self.argv().join(" "));
+        tracing::debug!("running {}", redact_urls(&self.argv().join(" ")));
         let root = self.root.as_deref();
         let missing = || CommandError::Missing { program: self.name(), package: self.package };
         let mut command = Command::new(find_in(root, &self.name).ok_or_else(missing)?);
@@ -498,6 +498,17 @@ fn read_available(pipe: &mut Option<BorrowedFd<'_>>, into: &mut Vec<u8>, most: u
     Ok(())
 }
 
+/// Removes the credentials and the query from every URL in a command line.
+fn redact_urls(line: &str) -> String {
+    let redact = |word: &str| {
+        let Some((scheme, rest)) = word.split_once("://") else { return word.to_owned() };
+        let authority = rest.split(['/', '?']).next().unwrap_or(rest);
+        let rest = &rest[authority.rfind('@').map_or(0, |at| at + 1)..];
+        format!("{scheme}://{}", rest.split('?').next().unwrap_or(rest))
+    };
+    line.split(' ').map(redact).collect::<Vec<_>>().join(" ")
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -633,5 +644,11 @@ mod tests {
         });
         let out = out.unwrap();
         assert_eq!(out.text(), "zero one\n");
+    }
+
+    #[test]
+    fn logged_urls_have_no_credentials_or_queries() {
+        let line = "get https://me:p@ss@host/a@b?token=1 docker://host/app@sha256:1 a@b";
+        assert_eq!(redact_urls(line), "get https://host/a@b docker://host/app@sha256:1 a@b");
     }
 }

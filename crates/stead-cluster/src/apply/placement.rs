@@ -87,7 +87,10 @@ async fn place(machines: &[&MachineSpec]) -> Result<BTreeMap<NodeName, String>, 
         return Ok(members);
     }
     let options = GatherOptions { cache_dir: Some(&hosting.fleet), on_wait: &|member| note(member) };
-    let facts = observe::gather(&client, options).await.map_err(|e| PlacementError::Facts(Box::new(e)))?;
+    let mut facts =
+        observe::gather(&client, options).await.map_err(|e| PlacementError::Facts(Box::new(e)))?;
+    // A restart deletes the old instance before it creates the new one.
+    facts.instances.retain(|old| old.project != backend::REMOTE_PROJECT || !nodes.contains_key(&old.name));
     let placement =
         new_instances::place_each(&client, facts, &Policy::default(), &batch, &hosting.fleet, &NoShell)
             .await?;

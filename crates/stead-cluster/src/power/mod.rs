@@ -17,6 +17,7 @@ use crate::{
     state::{files, identities},
 };
 use futures_util::future::join_all;
+use std::collections::{BTreeMap, BTreeSet};
 use stead_files::Lock;
 use stead_machine::{MachineSpec, supervise};
 use stead_model::{ClusterName, NodeName, NodeSpec};
@@ -47,17 +48,27 @@ pub async fn switch(
     events: &Events,
 ) -> Result<(), ClusterError> {
     let nodes = names.iter().map(|name| remote::require_node(host, cluster, name));
-    let nodes = nodes.collect::<Result<std::collections::BTreeSet<_>, _>>()?;
+    let nodes = nodes.collect::<Result<BTreeSet<_>, _>>()?;
     let (layout, _lock) = lock_running(host, cluster)?;
     down::finish_pending_stops(&layout).await?;
+    // Place all nodes together, so that they are spread across the members of a remote.
+    let will_start = |machine: &MachineSpec| match power {
+        Power::Off(_) => false,
+        Power::On => {
+            supervise::observe(&machine.dir).is_none_or(|state| state.absence.is_some_and(|a| a.is_off))
+        }
+        Power::Reset | Power::Restart => true,
+    };
+    let starting = nodes.iter().filter_map(|node| remote::machine(&layout, node).ok()).filter(will_start);
+    let members = placement::choose(&starting.collect::<Vec<_>>().iter().collect::<Vec<_>>()).await?;
     let switched = nodes.iter().map(|node| async {
         match power {
             Power::Off(mode) => stop(&layout, node, mode, events).await,
-            Power::On => start(host, &layout, node, events).await,
+            Power::On => start(host, &layout, node, &members, events).await,
             Power::Reset | Power::Restart => {
                 let mode = if power == Power::Reset { StopMode::Kill } else { StopMode::Clean };
                 stop(&layout, node, mode, events).await?;
-                start(host, &layout, node, events).await
+                start(host, &layout, node, &members, events).await
             }
         }
     });
@@ -103,7 +114,13 @@ async fn stop(layout: &Layout, node: &NodeName, mode: StopMode, events: &Events)
     Ok(())
 }
 
-async fn start(host: &Host, layout: &Layout, node: &NodeName, events: &Events) -> Result<(), ClusterError> {
+async fn start(
+    host: &Host,
+    layout: &Layout,
+    node: &NodeName,
+    members: &BTreeMap<NodeName, String>,
+    events: &Events,
+) -> Result<(), ClusterError> {
     let machine: MachineSpec = remote::machine(layout, node)?;
     if supervise::observe(&machine.dir).and_then(|state| state.absence).is_some_and(|absence| absence.is_off)
     {
@@ -114,7 +131,7 @@ async fn start(host: &Host, layout: &Layout, node: &NodeName, events: &Events) -
         let spec: Option<NodeSpec> = files::read_json(&layout.node_spec_dir(node).join("node.json"))?;
         let spec = spec.ok_or_else(|| remote::never_started(node))?;
         events.node(node, "starting", machine.backend.to_string());
-        placement::record(&machine, &placement::choose(&[&machine]).await?)?;
+        placement::record(&machine, members)?;
         machines::start(host.exe.clone(), machine.clone(), &spec).await?;
     }
     let agent = remote::agent(layout, &identities::operator(layout)?, node)?;

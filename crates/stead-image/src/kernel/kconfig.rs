@@ -120,8 +120,7 @@ impl Options {
                 "config" | "menuconfig" => {
                     let needs = outer.iter().flat_map(|block| block.depends_on.clone()).collect();
                     let in_choice = outer.last().is_some_and(|block| block.is_choice);
-                    let definition =
-                        Definition { has_prompt: false, in_choice: in_choice, depends_on: needs };
+                    let definition = Definition { has_prompt: false, in_choice, depends_on: needs };
                     self.known.entry(rest.into()).or_default().push(definition);
                     option = Some(rest.to_owned());
                 }

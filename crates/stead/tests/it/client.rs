@@ -118,7 +118,7 @@ fn the_client_on_incus_7() {
     check_engine("incus7-node", Dialect::Incus, 94, reason);
 }
 
-#[stead_test(engine)]
+#[stead_test(engine, long)]
 fn the_client_on_lxd_5() {
     check_engine("lxd-node", Dialect::Lxd, 95, None);
 }

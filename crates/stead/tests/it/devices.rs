@@ -27,7 +27,7 @@ fn suspend_keeps_hotplugged_devices_on_pc() {
 }
 
 /// q35 is the default machine type with KVM. Here it is emulated.
-#[stead_test(vm)]
+#[stead_test(vm, long)]
 fn suspend_keeps_hotplugged_devices_on_q35() {
     check_suspend_with_hotplug("q35");
 }
@@ -207,7 +207,7 @@ fn qemu_accepts_random_machine_files() {
 }
 
 /// Killing `suspend` at a random moment leaves the machine running or suspended, with its memory intact.
-#[stead_test(vm, extended)]
+#[stead_test(vm, long)]
 fn killed_suspend_preserves_memory() {
     let (w, _) = prepared();
     // Start from a boot snapshot, because its format differs from the state that `suspend` saves.
@@ -230,7 +230,7 @@ fn killed_suspend_preserves_memory() {
     assert_no_leftovers(&w);
 }
 
-#[stead_test(vm, extended)]
+#[stead_test(vm, long)]
 fn killed_fork_leaves_no_partial_or_paused_machine() {
     let (w, _) = prepared();
     w.ok(&["machine", "run", "-d", "base", "--name", "web"]);

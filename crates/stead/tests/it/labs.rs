@@ -107,7 +107,7 @@ fn packets_keep_to_their_way() {
 }
 
 /// Uses VMs, because their kernel supports bonds and VLANs.
-#[stead_test(vm)]
+#[stead_test(vm, long)]
 fn machines_make_bonds_and_tags() {
     let w = World::new(&["base"]);
     let (lab, text) = example("tagged");

@@ -389,7 +389,7 @@ fn forks_have_a_copy_of_the_disk() {
     assert_no_leftovers(&w);
 }
 
-#[stead_test(vm, programs("ssh", "ssh-keygen", "mmdebstrap"))]
+#[stead_test(vm, programs("ssh", "ssh-keygen", "mmdebstrap"), long)]
 fn ssh_reaches_a_machine_without_a_server() {
     let (w, _) = prepared();
     let recipe = w.file(

@@ -67,7 +67,7 @@ impl Drop for SmallTmpfs {
     }
 }
 
-#[stead_test(vm)]
+#[stead_test(vm, long)]
 fn machine_survives_host_faults() {
     let (w, _) = prepared();
     use_private_store(&w);
@@ -238,7 +238,7 @@ fn terminal_is_raw_until_the_machine_exits() {
 }
 
 /// Guards against a deadlock in which QEMU and passt each wait for the other to read.
-#[stead_test(vm)]
+#[stead_test(vm, long)]
 fn passt_carries_bidirectional_bulk_traffic() {
     let (w, _) = prepared();
     // Use a private network namespace with a single address, on which an echo server listens.

@@ -59,12 +59,12 @@ until health 1 quorumz | grep -q quorum; do sleep 1; done
 health 1 livez
 "#;
 
-#[stead_test(vm)]
+#[stead_test(vm, long)]
 fn pods_form_a_cluster_over_their_lan() {
     form("emulate");
 }
 
-#[stead_test(vm)]
+#[stead_test(vm, long)]
 fn pods_form_a_cluster_over_the_kernels_lan() {
     form("emulate-tap");
 }
@@ -373,7 +373,7 @@ compose down -t 60
 umount "$STATE/podman/overlay" 2>/dev/null || true
 "#;
 
-#[stead_test(vm, programs("podman", "podman-compose", "runc"))]
+#[stead_test(vm, programs("podman", "podman-compose", "runc"), long)]
 fn compose_brings_a_member_up_and_back() {
     let w = World::new(&["pod"]);
     w.ok(&["image", "export", "pod", "-o", w.state.join("pod.tar").to_str().unwrap()]);

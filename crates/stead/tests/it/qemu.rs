@@ -71,7 +71,7 @@ fn forks_form_a_cluster() {
     w.down("t-twins");
 }
 
-#[stead_test(vm, programs(QEMU, "incus"))]
+#[stead_test(vm, programs(QEMU, "incus"), long)]
 fn an_engine_in_qemu_runs_instances() {
     let w = World::new(&["incus-node", "debian-12"]);
     let file = w.file(

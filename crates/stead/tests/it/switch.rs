@@ -124,7 +124,7 @@ const RECEIVE: &str = "perl -MIO::Socket::INET -e '
     close D; rename \"/root/sum\", \"/root/digest\"' >/dev/null 2>&1 </dev/null & sleep 0.5";
 
 /// Two machines use vhost-user. The third uses the stream transport because it has metadata.
-#[stead_test(vm, programs("qemu-system-x86_64"))]
+#[stead_test(vm, programs("qemu-system-x86_64"), long)]
 fn traffic_survives_suspends_and_a_killed_switch() {
     let w = World::new(&["base"]);
     let path = w.state.join("lan");

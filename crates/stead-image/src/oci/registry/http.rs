@@ -121,7 +121,13 @@ impl Client {
         let mut roots = RootCertStore::empty();
         // Skip system certificates that cannot be read or parsed. If a skipped certificate was needed, the TLS
         // handshake fails with an error.
-        roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
+        let system = rustls_native_certs::load_native_certs();
+        if let Some(error) = system.errors.first().filter(|_| system.certs.is_empty()) {
+            stead_os::note(format!(
+                "cannot load any system CA certificate (check SSL_CERT_FILE and SSL_CERT_DIR): {error}"
+            ));
+        }
+        roots.add_parsable_certificates(system.certs);
         for path in ca_files {
             let found = certificates(path)?;
             if found.is_empty() {

@@ -15,7 +15,7 @@ use stead_os::PathContext;
 /// Where a machine can start on a clustered remote.
 #[derive(Debug)]
 pub enum Whereabouts {
-    /// The machine must start on this member, which holds its instance or one of its local volumes.
+    /// The machine has a local volume on this member.
     On(String),
     /// Any member can host the machine. The value is the definition of its instance, without the volumes.
     Unplaced(Box<NewInstance>),
@@ -37,10 +37,7 @@ pub async fn locate(
                 let path = disk.path.with_extension("volume");
                 names.extend(stead_files::read_json(&path).at("read", &path)?.map(|Plain(name)| name));
             }
-            let member = match member_of_volumes(&volumes, &names) {
-                Some(member) => Some(member),
-                None => remote.instance(&objects::instance_name(machine)).await?.map(|found| found.location),
-            };
+            let member = member_of_volumes(&volumes, &names);
             let unplaced = || Box::new(objects::instance(machine, hosting, &pool, &unwanted, &[]));
             let whereabouts = member.map_or_else(|| Whereabouts::Unplaced(unplaced()), Whereabouts::On);
             located.push((machine.name.clone(), whereabouts));

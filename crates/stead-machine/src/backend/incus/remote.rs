@@ -207,7 +207,7 @@ impl<'a> RemoteClient<'a> {
         }
     }
 
-    pub(super) async fn instance(&self, name: &str) -> Result<Option<Instance>> {
+    async fn instance(&self, name: &str) -> Result<Option<Instance>> {
         match self.client.instance(PROJECT, name).await {
             Ok(found) => Ok(Some(found.value)),
             Err(e) if e.is_not_found() => Ok(None),

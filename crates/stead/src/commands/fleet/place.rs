@@ -149,7 +149,10 @@ fn render(placement: &Placement) -> String {
     text
 }
 
-fn device(text: &str) -> Result<(String, Vec<(String, String)>), Box<dyn std::error::Error + Send + Sync>> {
+/// The name of a device and its settings.
+type Device = (String, Vec<(String, String)>);
+
+fn device(text: &str) -> Result<Device, Box<dyn std::error::Error + Send + Sync>> {
     let mut parts = text.split(',');
     let name = parts.next().filter(|n| !n.is_empty() && !n.contains('='));
     let settings: Vec<_> = parts.map(parse_key_value).collect::<Result<_, _>>()?;

@@ -93,7 +93,7 @@ fn incus_6_cluster_is_upgraded_while_in_service() {
     f.w.down(f.name);
 }
 
-#[stead_test(engine, extended)]
+#[stead_test(engine, long)]
 fn a_member_of_lxd_5_is_evacuated_and_restored() {
     let f = Fleet::with_disks("fl-uplxd", "lxd-node", 92, DISKS);
     let mut parts = Parts::new();
@@ -156,7 +156,7 @@ fn evacuate_and_restore(f: &Fleet) {
     f.runtime.block_on(f.client.create_instance(PROJECT, Some("node2"), &new)).unwrap();
     f.runtime.block_on(f.client.set_instance_state(PROJECT, "job", StateAction::Start, SOON)).unwrap();
     let output = f.run_fleet(&["evacuate", "node2", "--stop"]);
-    assert!(output.code == 1 && output.stderr.contains("it is ephemeral"), "{}", output.stderr);
+    assert!(output.code == 1 && output.stderr.contains("is ephemeral"), "{}", output.stderr);
     f.assert_runs_on("job", "node2");
     f.assert_clean();
     f.runtime.block_on(f.client.set_instance_state(PROJECT, "job", StateAction::Kill, SOON)).unwrap();

@@ -90,7 +90,7 @@ fn dead_incus_6_members_are_cleaned_up_and_reported() {
     f.w.down(f.name);
 }
 
-#[stead_test(engine, extended)]
+#[stead_test(engine, long)]
 fn no_instance_of_lxd_5_is_harmed() {
     let f = Fleet::up("fl-slxd", "lxd-node", 95);
     ephemeral(&f);

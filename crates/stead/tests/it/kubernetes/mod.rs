@@ -262,7 +262,7 @@ fn a_control_plane_and_two_workers() {
     w.down("t-kube");
 }
 
-#[stead_test(engine, exclusive("kubernetes"))]
+#[stead_test(engine, exclusive("kubernetes"), long)]
 fn one_of_three_control_planes_is_lost() {
     let w = World::new(&[IMAGE]);
     let file = w.file(
@@ -360,7 +360,7 @@ fn plug_together(one: &str, other: &str) {
 
 /// Covers the three uses of kubeadm: `bootstrap: kubeadm`, trigger files on machines without an engine, and `stead
 /// token`.
-#[stead_test(engine, exclusive("kubernetes"))]
+#[stead_test(engine, exclusive("kubernetes"), long)]
 fn clusters_by_kubeadm() {
     let w = World::new(&[IMAGE]);
     let file = w.file(

@@ -16,7 +16,7 @@ fn vms_move_between_members_of_a_cluster() {
     });
 }
 
-#[stead_test(engine, exclusive("one"))]
+#[stead_test(engine, exclusive("one"), long)]
 fn vms_move_between_hosts_that_share_datastores_only() {
     with_two_hosts([("one-move-a", "node1"), ("one-move-b", "node1")], moves);
 }

@@ -36,12 +36,12 @@ fn every_script_on_incus() {
     with_host("one-incus", "incus", "6.6.0", every_script);
 }
 
-#[stead_test(engine, exclusive("one"))]
+#[stead_test(engine, exclusive("one"), long)]
 fn every_script_on_lxd() {
     with_host("one-lxd", "lxd", "6.6.0", every_script);
 }
 
-#[stead_test(engine, exclusive("one"))]
+#[stead_test(engine, exclusive("one"), long)]
 fn twenty_concurrent_deploys_with_some_failures() {
     with_host("one-many", "incus", "6.6.0", |host| {
         let mut parts = Parts::new();
@@ -288,7 +288,7 @@ fn installed_and_uninstalled(host: &Host<'_>) {
 }
 
 /// Runs the scripts as oneadmin through the real sudo, with only the sudoers rule that `stead one check` prints.
-#[stead_test(engine, exclusive("one"))]
+#[stead_test(engine, exclusive("one"), long)]
 fn oneadmin_runs_scripts_through_sudo() {
     with_host("one-sudo", "incus", "6.6.0", |host| {
         // The image does not include sudo, so download Debian's package.
@@ -364,7 +364,7 @@ fn disks_of_every_kind_of_datastore_on_lxd() {
 }
 
 /// Runs on Debian's kernel, because namespace nodes may lack pure cgroup v2 and device mapper.
-#[stead_test(vm, programs("qemu-system-x86_64"))]
+#[stead_test(vm, programs("qemu-system-x86_64"), long)]
 fn values_of_cgroup_v2_and_logical_volumes_on_a_kernel_of_its_own() {
     with_machine("one-qemu", "incus", "6.6.0", "backend: qemu, memory: 1GiB", |host| {
         host.ok(&["test", "-e", "/sys/fs/cgroup/cgroup.controllers"]);

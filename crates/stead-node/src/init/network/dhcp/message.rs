@@ -1,16 +1,28 @@
 //! Builds the client's DHCPv4 messages and interprets the server's replies, using `dhcproto` for the wire format.
 
 use dhcproto::{
-    Decodable, Decoder, Encodable,
+    Decodable, Encodable,
     v4::{DhcpOption, Flags, HType, MAGIC, MIN_PACKET_SIZE, Message, MessageType, Opcode, OptionCode},
 };
 use ipnet::Ipv4Net;
-use std::{net::Ipv4Addr, panic::catch_unwind, time::Duration};
+use std::{net::Ipv4Addr, time::Duration};
 
 /// Size of the fixed fields and the magic cookie, which precede the options.
 const HEADER_BYTES: usize = 240;
 /// Shorter leases are extended to this, so that a misconfigured server cannot cause a busy loop.
 const MIN_LEASE: Duration = Duration::from_secs(30);
+
+/// Only these options are decoded, because `dhcproto` can panic on others that have the wrong length.
+const USED_OPTIONS: [OptionCode; 8] = [
+    OptionCode::MessageType,
+    OptionCode::ServerIdentifier,
+    OptionCode::SubnetMask,
+    OptionCode::Router,
+    OptionCode::DomainNameServer,
+    OptionCode::DomainName,
+    OptionCode::AddressLeaseTime,
+    OptionCode::Renewal,
+];
 
 /// Returns a reference to the value of a message's option, if it is present.
 macro_rules! option {
@@ -83,26 +95,30 @@ pub fn decode_reply(packet: &[u8], transaction: u32, mac: [u8; 6]) -> Option<Mes
     {
         return None;
     }
-    // With debug assertions or overflow checks, `dhcproto` panics on some options that have the wrong length.
-    for option in catch_unwind(|| decode_options(options)).ok()? {
-        reply.opts_mut().insert(option);
+    for option in split_options(options) {
+        let code = OptionCode::from(option[0]);
+        if USED_OPTIONS.contains(&code)
+            && reply.opts().get(code).is_none()
+            && let Ok(option) = DhcpOption::from_bytes(option)
+        {
+            reply.opts_mut().insert(option);
+        }
     }
     Some(reply)
 }
 
-/// Decodes the options and skips invalid ones. `Message` would discard everything after the first invalid option.
-fn decode_options(bytes: &[u8]) -> Vec<DhcpOption> {
-    let (mut decoder, mut options) = (Decoder::new(bytes), Vec::new());
-    loop {
-        let remaining = decoder.buffer().len();
-        match DhcpOption::decode(&mut decoder) {
-            Ok(DhcpOption::End) => return options,
-            Ok(DhcpOption::Pad) => {}
-            Ok(option) => options.push(option),
-            Err(_) if decoder.buffer().len() < remaining => {}
-            Err(_) => return options,
+/// Splits the options field, so that each option is decoded separately. `Message` would concatenate an option that a
+/// server repeats, and discard everything after the first invalid option.
+fn split_options(mut bytes: &[u8]) -> impl Iterator<Item = &[u8]> {
+    std::iter::from_fn(move || {
+        while let [0, rest @ ..] = bytes {
+            bytes = rest;
         }
-    }
+        let [1..=254, length, ..] = *bytes else { return None };
+        let (option, rest) = bytes.split_at_checked(usize::from(length) + 2)?;
+        bytes = rest;
+        Some(option)
+    })
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -193,6 +209,29 @@ mod tests {
         assert_eq!((found.routers, found.domain), (vec![[10, 0, 0, 254].into()], Some("lan".into())));
         assert_eq!((found.duration.as_secs(), found.renew.as_secs()), (120, 60));
         assert_eq!(lease(&reply(&[ACK, b"\x0f\x17demo\nnameserver 6.6.6.6"])).unwrap().domain, None);
+    }
+
+    #[test]
+    fn the_first_copy_of_a_repeated_option_is_used() {
+        let packet = reply(&[
+            &[1, 4, 255, 255, 0, 0],
+            &[1, 4, 255, 0, 0, 0],
+            &[54, 4, 10, 0, 0, 1],
+            &[54, 4, 10, 0, 0, 1],
+            ACK,
+        ]);
+        let lease = lease(&packet).unwrap();
+        assert_eq!((lease.address.prefix_len(), lease.server), (16, Ipv4Addr::new(10, 0, 0, 1)));
+    }
+
+    #[test]
+    fn no_option_of_any_length_panics() {
+        for code in 1..=254 {
+            for length in 0..10 {
+                let packet = reply(&[&[code, length], &vec![255; length.into()]]);
+                assert!(decode_reply(&packet, 1, MAC).is_some(), "option {code} of length {length}");
+            }
+        }
     }
 
     #[test]

@@ -364,7 +364,7 @@ fn a_changed_overlay_file_costs_no_quorum() {
 
 /// In a cluster with five or more members, some members act as event hubs. The client waits for events when it launches
 /// an instance, so a launch on another member shows that events still arrive.
-#[stead_test(engine)]
+#[stead_test(engine, long)]
 fn five_incus_nodes_have_event_hubs() {
     let w = World::new(&["incus-node", "debian-12"]);
     let file = w.file(
