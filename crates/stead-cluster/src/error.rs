@@ -102,6 +102,8 @@ pub enum ClusterError {
         #[source]
         source: Box<dyn std::error::Error + Send + Sync>,
     },
+    #[error("cannot place the nodes on the remote")]
+    Placement(#[source] Box<dyn std::error::Error + Send + Sync>),
     #[error("cannot create certificates for cluster {cluster}")]
     Pki {
         cluster: ClusterName,

@@ -37,11 +37,7 @@ pub(crate) async fn add_to(plan: &mut Plan, desired: &Desired) -> Result<(), Clu
 
 /// Returns a member for each machine, or nothing if the machines do not run on a clustered remote.
 pub(crate) async fn choose(machines: &[&MachineSpec]) -> Result<BTreeMap<NodeName, String>, ClusterError> {
-    place(machines).await.map_err(|source| ClusterError::Machine {
-        action: "place",
-        node: machines[0].name.clone(),
-        source: Box::new(source),
-    })
+    place(machines).await.map_err(|source| ClusterError::Placement(Box::new(source)))
 }
 
 /// Writes the chosen member to a file that the machine's supervisor reads.
@@ -50,11 +46,7 @@ pub(crate) fn record(
     members: &BTreeMap<NodeName, String>,
 ) -> Result<(), ClusterError> {
     let Some(member) = members.get(&machine.name) else { return Ok(()) };
-    backend::assign_member(machine, member).map_err(|source| ClusterError::Machine {
-        action: "place",
-        node: machine.name.clone(),
-        source: Box::new(source),
-    })
+    backend::assign_member(machine, member).map_err(|source| ClusterError::Placement(Box::new(source)))
 }
 
 async fn place(machines: &[&MachineSpec]) -> Result<BTreeMap<NodeName, String>, PlacementError> {

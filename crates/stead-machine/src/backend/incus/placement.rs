@@ -17,7 +17,8 @@ use stead_os::PathContext;
 pub enum Whereabouts {
     /// The machine has a local volume on this member.
     On(String),
-    /// Any member can host the machine. The value is the definition of its instance, without the volumes.
+    /// Any member can host the machine. The value is the definition of its instance, without the volumes and NICs.
+    /// Those are left out because the volumes and networks may not exist yet.
     Unplaced(Box<NewInstance>),
 }
 
@@ -38,7 +39,11 @@ pub async fn locate(
                 names.extend(stead_files::read_json(&path).at("read", &path)?.map(|Plain(name)| name));
             }
             let member = member_of_volumes(&volumes, &names);
-            let unplaced = || Box::new(objects::instance(machine, hosting, &pool, &unwanted, &[]));
+            let unplaced = || {
+                let mut instance = objects::instance(machine, hosting, &pool, &unwanted, &[]);
+                instance.devices.retain(|_, device| !device.contains_key("network"));
+                Box::new(instance)
+            };
             let whereabouts = member.map_or_else(|| Whereabouts::Unplaced(unplaced()), Whereabouts::On);
             located.push((machine.name.clone(), whereabouts));
         }
