@@ -335,8 +335,8 @@ fn clusters_are_kept_and_reached_as_a_whole() {
     w.ok(&["up", "--all"]);
     assert_eq!(
         w.status("t-held")["nodes"][0]["phase"],
-        "a deliberately stopped cluster must stay stopped",
-        "it was stopped on purpose"
+        "stopped",
+        "a deliberately stopped cluster must stay stopped"
     );
     // Save the cluster and load it elsewhere.
     let archive = w.state.join("keep.stead");

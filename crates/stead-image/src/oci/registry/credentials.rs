@@ -232,9 +232,6 @@ mod tests {
         assert!(config.lookup("bad.example/a").is_err());
         let empty: Config = serde_json::from_str(r#"{"auths":null}"#).unwrap();
         assert_eq!(empty.lookup("reg.example/app"), Ok(Lookup::Missing));
-        assert!(
-            !format!("{config:?}").contains(&auth("Debug output leaks a secret")),
-            "secrets are not shown"
-        );
+        assert!(!format!("{config:?}").contains(&auth("all")), "Debug output leaks a secret");
     }
 }

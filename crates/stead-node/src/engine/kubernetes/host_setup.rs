@@ -42,7 +42,7 @@ pub fn prepare(directory: &Path) -> Vec<String> {
         check(write_machine_id().at("write", Path::new("/etc/machine-id")));
     }
     if !Path::new(KMSG).exists() {
-        check(symlink("create", KMSG).at("make", Path::new(KMSG)));
+        check(symlink("/dev/null", KMSG).at("create", Path::new(KMSG)));
     }
     for (key, value) in FORWARDING {
         let path = sysctl::path(key);
