@@ -56,7 +56,8 @@ test: ## what CI runs: lint, images, and the main path of every area on real eng
 	@tools/test.sh
 
 test-fast: ## the tests that need no root, including the command-line snapshots
-	@$(CARGO) run --quiet --locked --profile ci --package xtask -- test --profile ci --run fast
+	@$(CARGO) build --locked --profile ci -p stead -p stead-node -p xtask
+	@$(XTASK:/release/xtask=/ci/xtask) test --profile ci --run fast
 
 test-long: ## all other tests, with many more injected faults, on release binaries (root; takes hours)
 	@tools/test.sh long
