@@ -278,6 +278,10 @@ impl Twin<'_> {
             // Each member's DHCP server assigns dynamic addresses independently.
             facts.remove("guest/address");
         }
+        if [Nic::Unmanaged, Nic::FixedMac].contains(&self.spec.nic) {
+            // These NICs inherit the bridge's MTU, which Linux lowers while a `SmallMtu` instance is attached.
+            facts.remove("guest/mtu");
+        }
         facts
     }
 
