@@ -28,7 +28,7 @@ pub fn open(path: &Path) -> io::Result<impl Read + use<>> {
                 ready => break ready?,
             }
         };
-        // Only a read can tell whether the pipe has a writer that has not written yet (EAGAIN) or no writer at all (end
+        // Only a read shows whether the pipe has a writer that has not written yet (EAGAIN) or no writer at all (end
         // of file); see pipe(7).
         if ready == 0 && matches!((&mut file).take(1).read_to_end(&mut first), Ok(0)) {
             return Err(io::Error::new(io::ErrorKind::TimedOut, "the named pipe has no writer"));

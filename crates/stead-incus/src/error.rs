@@ -227,7 +227,7 @@ const NOT_READY_MESSAGES: [&str; 5] = [
     "Failed to begin transaction",
 ];
 
-/// A client error is never classified as bad input, because the client cannot tell whether a value came from the user
+/// A client error is never classified as bad input, because the client does not know if a value came from the user
 /// or from Stead.
 impl Failure for Error {}
 

@@ -123,7 +123,7 @@ enum Link {
     /// Frames are exchanged through virtqueues.
     VhostUser {
         guest: Box<Guest>,
-        /// The control connection on which this machine's plug request arrived. Closing it tells the control client
+        /// The control connection on which this machine's plug request arrived. Closing it notifies the control client
         /// that the machine has disconnected.
         _control: Option<UnixStream>,
     },

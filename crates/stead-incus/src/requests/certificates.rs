@@ -14,7 +14,7 @@ pub fn trust_token(name: &str) -> Request {
 /// Uses a token to add the certificate of the current TLS connection to the trust store.
 ///
 /// The token is sent both as `trust_token` and as `password`, the field that LXD 5.0 expects. An untrusted client
-/// cannot always tell which engine it is connected to.
+/// cannot always detect which engine it is connected to.
 pub fn add_own(name: &str, token: &str) -> Request {
     let body = json!({ "name": name, "type": "client", "trust_token": token, "password": token });
     Request::post("/1.0/certificates", &body)

@@ -96,7 +96,7 @@ pub fn watch_buttons(handle: &Handle) {
 /// Kills the remaining processes, syncs and unmounts disks, and powers off or reboots. Returns only if reboot(2) fails.
 ///
 /// In a PID namespace, the kernel instead kills init with SIGHUP for a reboot or SIGINT for a power-off. The machine's
-/// supervisor uses the signal to tell the two apart.
+/// supervisor uses the signal to distinguish the two.
 pub async fn halt(stop: Stop, mode: Mode) {
     kill_stragglers().await;
     // Syncing and unmounting can take a long time on a slow disk, so use another thread to keep the agent responsive.

@@ -61,7 +61,7 @@ pub(super) fn free_port() -> Result<u16> {
     Ok(free.map_err(StandaloneError::NoFreePort)?.port())
 }
 
-/// Creates an agent endpoint and a matching client certificate. Both are created anew each time the machine starts.
+/// Creates an agent endpoint and a matching client certificate. Both are recreated each time the machine starts.
 pub(super) fn new_agent_endpoint(machine: &NodeName) -> Result<(AgentEndpoint, Identity)> {
     // passt binds the port only when the machine starts. If another process takes the port first, that start fails and
     // the next start picks a new port.

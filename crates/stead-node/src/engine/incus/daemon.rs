@@ -19,7 +19,7 @@ use tokio::time::{sleep, timeout};
 const EXIT_TIMEOUT: Duration = Duration::from_secs(10);
 /// The daemon is in a crash loop if it exits this many times without its API ever responding.
 const MAX_CRASHES: usize = 3;
-/// The interval for polling the daemon's processes. It is well below the supervisor's shortest restart delay, so that
+/// The interval for polling the daemon's processes. It is far below the supervisor's shortest restart delay, so that
 /// no restart is missed.
 const POLL_INTERVAL: Duration = Duration::from_millis(25);
 
