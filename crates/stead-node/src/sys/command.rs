@@ -6,19 +6,23 @@ use crate::sys::{
     log::MAX_LINE_BYTES,
     reaper::{Exit, Reaper, Running},
 };
+use futures_util::FutureExt as _;
 use rustix::process::{Signal, kill_process, kill_process_group};
 use std::{
     collections::BTreeMap,
+    future::pending,
     io,
     os::fd::OwnedFd,
     process::{Command, Stdio},
     time::Duration,
 };
 use stead_os::{CommandError, Program, command::PATH};
-use tokio::io::AsyncReadExt;
+use tokio::{io::AsyncReadExt, net::unix::pipe::Receiver};
 
 /// How long to wait for a killed process to exit. A process in uninterruptible sleep can take longer.
 pub(crate) const KILL_GRACE: Duration = Duration::from_secs(2);
+/// How long to wait for the rest of a failed command's stderr.
+const EOF_GRACE: Duration = Duration::from_secs(2);
 
 /// Builds a command with the base environment that every process on the node gets.
 pub(crate) fn base_command(argv: &[String], environment: &BTreeMap<String, String>) -> Command {
@@ -92,34 +96,63 @@ async fn wait(
     let mut running = reaper.spawn(&mut command).map_err(|e| program.io_error("start", e))?;
     // `command` holds the write end of the pipe, which would prevent EOF.
     drop(command);
-    let output = running.child.stderr.take().map(read_limited);
-    match wait_with_timeout(running, timeout).await {
+    let mut pipe = running.child.stderr.take().and_then(receiver);
+    let mut stderr = Vec::new();
+    // Read while waiting, because the command blocks once the pipe is full.
+    let exit = tokio::select! {
+        exit = wait_with_timeout(running, timeout) => exit,
+        never = read_tail(&mut pipe, &mut stderr).then(|()| pending()) => never,
+    };
+    match exit {
         None => {
             let (command, output) = (program.line(), String::new());
             Err(CommandError::TimedOut { command, after: timeout, output })
         }
         Some(exit) if exit.success() => Ok(()),
         Some(exit) => {
-            let output = match output {
-                Some(text) => text.await,
-                None => String::new(),
-            };
-            Err(program.failed(exit, output.as_bytes(), b""))
+            // A process that the command left running may keep the pipe open.
+            let _ = tokio::time::timeout(EOF_GRACE, read_tail(&mut pipe, &mut stderr)).await;
+            Err(program.failed(exit, &stderr, b""))
         }
     }
 }
 
-/// Reads a pipe until EOF or about 64 KiB.
+fn receiver(pipe: impl Into<OwnedFd>) -> Option<Receiver> {
+    Receiver::from_owned_fd(pipe.into()).ok()
+}
+
+/// Reads a pipe until EOF and keeps the last 64 KiB in `tail`. No data is lost if the future is dropped.
+async fn read_tail(pipe: &mut Option<Receiver>, tail: &mut Vec<u8>) {
+    let Some(pipe) = pipe else { return };
+    while let Ok(1..) = pipe.read_buf(tail).await {
+        tail.drain(..tail.len().saturating_sub(MAX_LINE_BYTES));
+    }
+}
+
+/// Reads a pipe until EOF or 64 KiB.
 async fn read_limited(pipe: impl Into<OwnedFd>) -> String {
     let mut output = Vec::new();
-    if let Ok(mut pipe) = tokio::net::unix::pipe::Receiver::from_owned_fd(pipe.into()) {
-        let mut buffer = [0u8; 4096];
-        while let Ok(n @ 1..) = pipe.read(&mut buffer).await {
-            output.extend_from_slice(&buffer[..n]);
-            if output.len() > MAX_LINE_BYTES {
-                break;
-            }
-        }
+    if let Some(pipe) = receiver(pipe) {
+        let _ = pipe.take(MAX_LINE_BYTES as u64).read_to_end(&mut output).await;
     }
     String::from_utf8_lossy(&output).into_owned()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn a_command_may_print_more_on_stderr_than_a_pipe_holds() {
+        let (reaper, timeout) = (Reaper::start(false).unwrap(), Duration::from_secs(60));
+        let noisy = |end: &str| Program::new("sh").args(["-c", &format!("seq 100000 >&2 && {end}")]);
+        assert_eq!(
+            output(&noisy("echo done"), timeout, &reaper).await.unwrap(),
+            "done
+"
+        );
+        let error = run(&noisy("exit 3"), timeout, &reaper).await.unwrap_err();
+        let CommandError::Failed { status, output, .. } = error else { panic!("{error}") };
+        assert_eq!((status.as_str(), output.lines().last().map(str::trim)), ("exit 3", Some("100000")));
+    }
 }
