@@ -10,9 +10,10 @@ use crate::handle::Handle;
 use dhcproto::v4::{CLIENT_PORT, Message, MessageType, SERVER_PORT};
 use ipnet::{IpNet, Ipv4Net};
 use message::{Lease, Request, decode_reply};
+use rustix::net::{AddressFamily, SocketFlags, SocketType, bind, socket_with};
 use std::{
     io,
-    net::{IpAddr, Ipv4Addr},
+    net::{IpAddr, Ipv4Addr, SocketAddrV4},
     path::Path,
     time::Duration,
 };
@@ -71,8 +72,12 @@ impl Client {
             .find(|l| l.name == interface)
             .ok_or_else(|| io::Error::new(io::ErrorKind::NotFound, "the interface does not exist"))?;
         let mac = link.mac.ok_or_else(|| io::Error::other("the interface has no MAC address"))?;
-        let socket = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, CLIENT_PORT)).await?;
+        let flags = SocketFlags::CLOEXEC | SocketFlags::NONBLOCK;
+        let socket = socket_with(AddressFamily::INET, SocketType::DGRAM, flags, None)?;
+        let socket = UdpSocket::from_std(socket.into())?;
+        // Bind to the device first. Sockets can share the port only if they are bound to different devices.
         socket.bind_device(Some(interface.as_bytes()))?;
+        bind(&socket, &SocketAddrV4::new(Ipv4Addr::UNSPECIFIED, CLIENT_PORT))?;
         socket.set_broadcast(true)?;
         let hostname = rustix::system::uname().nodename().to_string_lossy().into_owned();
         Ok(Self { interface: interface.to_owned(), index: link.index, mac: mac.0, socket, hostname })
@@ -202,4 +207,30 @@ fn transaction_id() -> u32 {
     let mut bytes = [0u8; 4];
     let _ = rustix::rand::getrandom(&mut bytes, rustix::rand::GetRandomFlags::empty());
     u32::from_ne_bytes(bytes)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use rustix::thread::{UnshareFlags, unshare_unsafe};
+    use stead_testkit::{host, stead_test};
+
+    #[stead_test(host, programs("ip"))]
+    #[allow(unsafe_code)]
+    fn two_interfaces_each_get_a_client() {
+        let in_own_namespace = || {
+            // SAFETY: The file descriptor table stays shared. Only this thread's network namespace changes.
+            unsafe { unshare_unsafe(UnshareFlags::NEWNET) }.unwrap();
+            host::run("ip", &["link", "add", "first", "type", "veth", "peer", "name", "second"]);
+            let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+            runtime.block_on(async {
+                let netlink = Netlink::open().unwrap();
+                let _first = Client::open("first", &netlink).await.unwrap();
+                let second = Client::open("second", &netlink).await.unwrap();
+                assert_eq!(second.socket.local_addr().unwrap().port(), CLIENT_PORT);
+                assert_eq!(second.socket.device().unwrap().unwrap(), b"second");
+            });
+        };
+        std::thread::spawn(in_own_namespace).join().unwrap();
+    }
 }
