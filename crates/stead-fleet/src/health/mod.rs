@@ -9,6 +9,7 @@ pub mod probe;
 
 pub use probe::{ProbeOptions, probe};
 
+use crate::maintenance::record;
 use jiff::{Timestamp, fmt::rfc2822, tz::TimeZone};
 use serde::Serialize;
 use std::{
@@ -293,6 +294,8 @@ pub fn evaluate(observation: &Observation) -> Health {
         problems: Vec::new(),
     };
     health.problems = problems(&health, observation.at);
+    let listed = observation.members.iter().filter_map(|m| m.listed.as_ref());
+    health.problems.extend(listed.filter(|m| record::is_unfinished(m)).map(unfinished_evacuation));
     health.problems.sort_by_key(|p| std::cmp::Reverse(p.level));
     health.level = health.problems.iter().map(|p| p.level).max().unwrap_or(Level::Healthy);
     health
@@ -382,6 +385,15 @@ fn problems(health: &Health, now: Timestamp) -> Vec<Problem> {
     found
 }
 
+fn unfinished_evacuation(member: &Member) -> Problem {
+    let name = &member.server_name;
+    let text = format!(
+        "has an unfinished evacuation or restore; if no command is still running, run `stead fleet evacuate \
+         {name}` to take it out of service or `stead fleet restore {name}` to return it to service"
+    );
+    Problem { level: Level::Warning, member: Some(name.clone()), text }
+}
+
 /// Checks a certificate that expires at the time `at`. If the expiry should be reported, returns the problem's level
 /// and description.
 fn expiry(at: Timestamp, now: Timestamp) -> Option<(Level, String)> {
@@ -439,7 +451,7 @@ pub fn format_date(at: Timestamp) -> String {
 mod tests {
     use super::*;
     use std::time::{Duration, SystemTime};
-    use stead_incus::types::{Environment, Server};
+    use stead_incus::types::{Environment, MemberPut, Server};
 
     const NOW: i64 = 1_800_000_000;
 
@@ -549,6 +561,24 @@ mod tests {
             describe(false, &[("a", &[]), ("b", &[]), ("c", &[])])
                 .contains("although a majority of its voters is")
         );
+    }
+
+    #[test]
+    fn reports_an_evacuation_only_while_it_is_unfinished() {
+        let mut observed = observation(true, &[("a", &["leader"]), ("b", &[]), ("c", &[])]);
+        let mut after = |status: &str, change: fn(&Member) -> MemberPut| {
+            let member = observed.members[1].listed.as_mut().unwrap();
+            (member.config, member.status) = (change(member).config, status.into());
+            evaluate(&observed)
+        };
+        let begun = after("Online", |member| record::begin(member, &BTreeSet::new(), &[]));
+        assert_eq!(begun.level, Level::Warning);
+        assert!(begun.problems[0].sentence().starts_with("b has an unfinished evacuation"), "{begun:?}");
+        assert_eq!(after("Evacuating", Member::writable).problems, begun.problems);
+        assert_eq!(after("Evacuated", Member::writable).problems, []);
+        // A restore that was killed after the engine's part leaves automatic placement disabled.
+        assert_eq!(after("Online", Member::writable).problems, begun.problems);
+        assert_eq!(after("Online", record::restore_scheduler).problems, []);
     }
 
     #[test]

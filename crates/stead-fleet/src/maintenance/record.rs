@@ -52,6 +52,13 @@ impl EvacuationRecord {
     }
 }
 
+/// Returns whether an evacuation has disabled automatic placement on a member that is not marked as evacuated. In that
+/// state, an evacuation or a restore is still running, has failed or was killed.
+pub(crate) fn is_unfinished(member: &Member) -> bool {
+    member.status != "Evacuated"
+        && EvacuationRecord::of(member).is_some_and(|record| record.scheduler.is_some())
+}
+
 /// Disables automatic placement on the member and adds the instances in `here` to its record. Instances that already
 /// belong to another evacuated member are not added.
 pub fn begin(member: &Member, here: &BTreeSet<InstanceId>, others: &[Member]) -> MemberPut {
