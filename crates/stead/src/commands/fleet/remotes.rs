@@ -6,6 +6,9 @@ use crate::{
     output,
 };
 use clap::Args;
+use serde_json::json;
+use stead_fleet::remote::Remote;
+use stead_model::Failure;
 
 /// Length of an abbreviated fingerprint, as in the `incus` and `lxc` clients.
 const FINGERPRINT_DIGITS: usize = 12;
@@ -21,28 +24,26 @@ pub struct Remotes {
 impl Run for Remotes {
     fn run(self, app: &App) -> Result<Exit> {
         let remotes = super::remotes(app);
-        let mut all = Vec::new();
+        let (mut rows, mut list) = (Vec::new(), Vec::new());
         for name in remotes.names()? {
-            let remote = remotes.get(&name)?;
-            all.push((name, remote));
+            match remotes.get(&name) {
+                Ok(Remote { addresses, fingerprint, .. }) => {
+                    let short = fingerprint.chars().take(FINGERPRINT_DIGITS).collect();
+                    rows.push(vec![name.to_string(), addresses.join(" "), short]);
+                    list.push(json!({ "name": name, "addresses": addresses, "fingerprint": fingerprint }));
+                }
+                Err(error) => {
+                    let reason = stead_os::chain(&error);
+                    let hint = error.hint().map(|hint| format!("; {hint}")).unwrap_or_default();
+                    app.output.print_err(format!("warning: remote {name}: {reason}{hint}"));
+                    rows.push(vec![name.to_string(), "?".into(), "unreadable".into()]);
+                    list.push(json!({ "name": name, "addresses": [], "fingerprint": "", "error": reason }));
+                }
+            }
         }
-        if self.json {
-            let all: Vec<_> = all
-                .iter()
-                .map(|(name, r)| {
-                    serde_json::json!({ "name": name, "addresses": r.addresses, "fingerprint": r.fingerprint })
-                })
-                .collect();
-            app.output.json(&all)?;
-        } else {
-            let rows: Vec<Vec<String>> = all
-                .iter()
-                .map(|(name, r)| {
-                    let fingerprint = r.fingerprint.chars().take(FINGERPRINT_DIGITS).collect();
-                    vec![name.to_string(), r.addresses.join(" "), fingerprint]
-                })
-                .collect();
-            app.output.print(output::table(&["NAME", "ADDRESSES", "CERTIFICATE"], &rows))?;
+        match self.json {
+            true => app.output.json(&list)?,
+            false => app.output.print(output::table(&["NAME", "ADDRESSES", "CERTIFICATE"], &rows))?,
         }
         Ok(Exit::SUCCESS)
     }
