@@ -1,5 +1,6 @@
 //! Errors from running or controlling a switch.
 
+use rustix::io::Errno;
 use serde::{Deserialize, Serialize};
 use std::{fmt, io, path::PathBuf};
 use stead_model::{Failure, FailureKind};
@@ -41,10 +42,19 @@ impl fmt::Display for Refusal {
     }
 }
 
+/// Returns whether the host ran out of disk space, memory or file descriptors.
+fn is_exhausted(error: &io::Error) -> bool {
+    let errno = Errno::from_io_error(error);
+    matches!(errno, Some(Errno::NOSPC | Errno::DQUOT | Errno::NOMEM | Errno::MFILE | Errno::NFILE))
+}
+
 impl Failure for SwitchError {
     fn failure_kind(&self) -> FailureKind {
         match self {
             Self::InvalidResponse(..) | Self::Run(_) => FailureKind::Failed,
+            // The socket exists, so its switch has crashed.
+            Self::NotRunning(_, e) if e.kind() == io::ErrorKind::ConnectionRefused => FailureKind::Failed,
+            Self::Bind(e) if is_exhausted(&e.source) => FailureKind::Failed,
             // These are caused by the socket path or request that the user gave.
             Self::AlreadyRunning(_)
             | Self::PathExists(_)
@@ -61,12 +71,13 @@ impl Failure for SwitchError {
                 path.display()
             )),
             Self::PathExists(_) => Some("choose a path that does not exist".to_owned()),
-            Self::Bind(e)
-                if e.source.raw_os_error() == Some(rustix::io::Errno::NAMETOOLONG.raw_os_error()) =>
-            {
-                Some("use a shorter path: socket paths are limited to 107 bytes, including the `.control` suffix".to_owned())
+            Self::Bind(e) if Errno::from_io_error(&e.source) == Some(Errno::NAMETOOLONG) => Some(
+                "use a shorter path: socket paths are limited to 107 bytes, including the `.control` suffix"
+                    .to_owned(),
+            ),
+            Self::NotRunning(path, _) => {
+                Some(format!("start one with `stead switch run {}`", path.display()))
             }
-            Self::NotRunning(path, _) => Some(format!("start one with `stead switch run {}`", path.display())),
             Self::Refused(refusal) => refusal.hint.clone(),
             Self::Bind(_) | Self::InvalidResponse(..) | Self::Run(_) => None,
         }

@@ -74,9 +74,8 @@ pub enum SlotError {
     },
     #[error("no boot slot selection found on {0}")]
     NoChoice(PathBuf),
-    /// An image cannot be installed right now.
-    #[error("{0}")]
-    Refused(&'static str),
+    #[error("another image is being installed")]
+    Busy,
     #[error(transparent)]
     OnTrial(#[from] stead_model::metal::SlotOnTrial),
     #[error("the image ({size} bytes) does not fit in the slot ({capacity} bytes)")]
@@ -141,7 +140,7 @@ impl Slots {
         // Lock the slot. The digest is computed from the received bytes, so it would not detect a second process
         // writing to the slot.
         match flock(&device, FlockOperation::NonBlockingLockExclusive) {
-            Err(Errno::WOULDBLOCK) => return Err(SlotError::Refused("another image is being installed")),
+            Err(Errno::WOULDBLOCK) => return Err(SlotError::Busy),
             locked => locked.map_err(io::Error::from).map_err(at("lock"))?,
         }
         let (_, choice) = self.read_choice()?;
@@ -276,7 +275,7 @@ mod tests {
         assert!(matches!(install(&image, 2 << 20), Err(SlotError::TooLarge { .. })));
         let writer = File::open(dir.path().join("other")).unwrap();
         flock(&writer, FlockOperation::LockExclusive).unwrap();
-        assert!(matches!(install(&image, image.len() as u64), Err(SlotError::Refused(_))));
+        assert!(matches!(install(&image, image.len() as u64), Err(SlotError::Busy)));
         flock(&writer, FlockOperation::Unlock).unwrap();
         assert_eq!(slots.status().unwrap().choice.once, Some(Slot::B));
         // A truncated transfer overwrites the pending image and cancels its trial.
