@@ -197,15 +197,10 @@ pub async fn with_lock<T, E: From<LockError>>(
 /// Updates the server configuration, retrying while a member shuts down. This can happen if an interrupted upgrade has
 /// just started to reboot that member.
 async fn write(client: &Client, changed: impl Fn(&Config) -> Option<Config>) -> Result<(), Error> {
+    let is_shutting_down =
+        |e: &Error| matches!(e, Error::Api { message, .. } if message.contains(PEER_NOTIFY_FAILED));
     let poller = Poller::new(MEMBER_SHUTDOWN_TIMEOUT, SETTLE_DELAY);
-    loop {
-        let result = client.change_config(&changed).await;
-        let is_shutting_down =
-            matches!(&result, Err(Error::Api { message, .. }) if message.contains(PEER_NOTIFY_FAILED));
-        if !is_shutting_down || !poller.wait().await {
-            return result;
-        }
-    }
+    poller.retry(|| client.change_config(&changed), is_shutting_down).await
 }
 
 /// Writes the lock key and reads it back, retrying while the key is missing. Fails if the key shows that another

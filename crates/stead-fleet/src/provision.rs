@@ -80,7 +80,7 @@ pub struct Script {
 impl Script {
     /// Creates a script. Without a `#!` line it runs under `/bin/sh`.
     pub fn new(contents: Vec<u8>) -> Self {
-        let digest = Sha256::digest(&contents).iter().map(|byte| format!("{byte:02x}")).collect();
+        let digest = stead_os::hex(&Sha256::digest(&contents));
         Self { contents, digest }
     }
 }

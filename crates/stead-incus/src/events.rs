@@ -126,17 +126,10 @@ impl Events {
     }
 
     async fn reconnect(&mut self) -> Result<(), Error> {
+        let (client, request) = (&self.client, &self.request);
         let poller = Poller::new(self.reconnect_timeout, RECONNECT_DELAY);
-        loop {
-            match self.client.websocket(&self.request, "events").await {
-                Ok(socket) => {
-                    self.socket = Some(socket);
-                    return Ok(());
-                }
-                Err(e) if is_retryable(&e) && poller.wait().await => {}
-                Err(e) => return Err(e),
-            }
-        }
+        self.socket = Some(poller.retry(|| client.websocket(request, "events"), is_retryable).await?);
+        Ok(())
     }
 }
 

@@ -14,7 +14,7 @@ use tokio::net::TcpStream;
 
 /// Returns the SHA-256 fingerprint of a DER certificate in lowercase hexadecimal, the format that the engines use.
 pub fn fingerprint(der: &[u8]) -> String {
-    Sha256::digest(der).iter().map(|b| format!("{b:02x}")).collect()
+    stead_os::hex(&Sha256::digest(der))
 }
 
 /// Parses the first certificate in PEM text.

@@ -11,7 +11,6 @@ use hyper::{
     header,
     header::HeaderValue,
 };
-use rustix::rand::{GetRandomFlags, getrandom};
 use std::{
     collections::BTreeMap,
     fs::File,
@@ -417,9 +416,7 @@ fn retry_script(mac: MacAddress) -> String {
 
 /// Returns 32 random bytes as hex.
 fn token() -> io::Result<String> {
-    let mut bytes = [0; 32];
-    getrandom(&mut bytes, GetRandomFlags::empty())?;
-    Ok(bytes.iter().map(|byte| format!("{byte:02x}")).collect())
+    Ok(stead_os::hex(&stead_os::random::<32>()?))
 }
 
 fn text(status: StatusCode, text: String) -> Response<Body> {

@@ -230,17 +230,15 @@ async fn is_free(port: &PublishArg) -> io::Result<()> {
     if port.listen.ip() == IpAddr::from(Ipv6Addr::UNSPECIFIED) {
         return Ok(());
     }
-    let poller = Poller::new(PORT_RELEASE_TIMEOUT, POLL_INTERVAL);
-    loop {
-        let tried = match port.udp {
+    let bind = || async {
+        match port.udp {
             true => UdpSocket::bind(port.listen).map(drop),
             false => TcpListener::bind(port.listen).map(drop),
-        };
-        match tried {
-            Err(e) if e.kind() == io::ErrorKind::AddrInUse && poller.wait().await => {}
-            other => return other,
         }
-    }
+    };
+    Poller::new(PORT_RELEASE_TIMEOUT, POLL_INTERVAL)
+        .retry(bind, |e| e.kind() == io::ErrorKind::AddrInUse)
+        .await
 }
 
 fn log(dir: &Path) -> Result<(PathBuf, File), PathError> {

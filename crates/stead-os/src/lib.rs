@@ -4,6 +4,7 @@
 //! This crate provides mechanisms and leaves policy to its callers. It keeps no state and depends on no other Stead
 //! crate.
 
+mod bytes;
 pub mod cgroup;
 pub mod command;
 mod error;
@@ -22,6 +23,7 @@ pub mod unix_listener;
 #[cfg(feature = "qmp")]
 pub mod unix_stream;
 
+pub use bytes::{hex, random};
 pub use command::{CommandError, Output, Program};
 pub use error::{Chain, PathContext, PathError, chain, note};
 pub use loop_device::LoopDevice;

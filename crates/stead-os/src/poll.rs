@@ -68,6 +68,20 @@ impl Poller {
         self.next_delay().map(std::thread::sleep).is_some()
     }
 
+    /// Repeats `attempt` while it fails with a transient error. After the timeout, returns the last error.
+    pub async fn retry<T, E, F: Future<Output = Result<T, E>>>(
+        self,
+        mut attempt: impl FnMut() -> F,
+        is_transient: impl Fn(&E) -> bool,
+    ) -> Result<T, E> {
+        loop {
+            let result = attempt().await;
+            if !result.as_ref().is_err_and(&is_transient) || !self.wait().await {
+                return result;
+            }
+        }
+    }
+
     fn next_delay(&self) -> Option<Duration> {
         let remaining = self.timeout.saturating_sub(self.elapsed());
         (!remaining.is_zero()).then(|| remaining.min(self.interval))
@@ -93,5 +107,17 @@ mod tests {
         let mut values = [None, Some(7)].into_iter();
         let check = || std::future::ready(values.next().flatten());
         assert_eq!(poll_until(Duration::from_secs(1), Duration::MAX, check).await, Some(7));
+    }
+
+    #[tokio::test]
+    async fn only_transient_errors_are_retried_and_only_until_the_timeout() {
+        for (timeout, expected) in [(Duration::MAX, "fatal"), (Duration::ZERO, "busy")] {
+            let mut results = [Err("busy"), Err("busy"), Err("fatal"), Ok(())].into_iter();
+            let attempt = || std::future::ready(results.next().unwrap());
+            assert_eq!(
+                Poller::new(timeout, Duration::ZERO).retry(attempt, |e| *e == "busy").await,
+                Err(expected)
+            );
+        }
     }
 }

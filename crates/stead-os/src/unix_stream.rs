@@ -19,10 +19,5 @@ pub async fn connect(socket: &Path, deadline: Instant) -> io::Result<UnixStream>
     let dir = rustix::fs::open(dir, OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC, Mode::empty())?;
     let path = Path::new("/proc/self/fd").join(dir.as_raw_fd().to_string()).join(name);
     let poller = Poller::new(deadline.saturating_duration_since(Instant::now()), RETRY_DELAY);
-    loop {
-        let result = UnixStream::connect(&path).await;
-        if result.is_ok() || !poller.wait().await {
-            return result;
-        }
-    }
+    poller.retry(|| UnixStream::connect(&path), |_| true).await
 }

@@ -18,7 +18,6 @@ use crate::{
 use rustix::{
     buffer::spare_capacity,
     event::{EventfdFlags, epoll, eventfd},
-    rand::{GetRandomFlags, getrandom},
     time::{
         Itimerspec, TimerfdClockId, TimerfdFlags, TimerfdTimerFlags, Timespec, timerfd_create,
         timerfd_settime,
@@ -555,8 +554,6 @@ fn accept(listener: &UnixListener, notify: &mut impl FnMut(Event)) -> Option<Uni
 }
 
 fn random_seed() -> io::Result<u64> {
-    let mut seed = [0; 4];
-    getrandom(&mut seed, GetRandomFlags::empty())?;
     // A 32-bit seed is short enough to type, and every JSON parser reads it without losing precision.
-    Ok(u32::from_ne_bytes(seed).into())
+    Ok(u32::from_ne_bytes(stead_os::random()?).into())
 }

@@ -220,5 +220,5 @@ pub async fn fingerprint(files: impl Iterator<Item = &Path>) -> Result<String, E
             }
         }
     }
-    Ok(digest.finalize().iter().map(|b| format!("{b:02x}")).collect())
+    Ok(stead_os::hex(&digest.finalize()))
 }

@@ -129,7 +129,7 @@ pub enum NetworkError {
 fn digest(spec: &HostNetworkSpec) -> String {
     // Serializing a spec cannot fail.
     let json = serde_json::to_vec(spec).unwrap_or_default();
-    Sha256::digest(json).iter().map(|b| format!("{b:02x}")).collect()
+    stead_os::hex(&Sha256::digest(json))
 }
 
 /// Creates or updates the network to match the spec, and returns once dnsmasq responds and the published ports are

@@ -5,7 +5,6 @@
 use serde_json::{Map, Value};
 use std::{
     fmt::Write,
-    io,
     time::{Duration, Instant},
 };
 
@@ -17,13 +16,6 @@ const MAX_TOKENS: usize = 64;
 /// The accepted header names for a token's lifetime and for the token itself.
 const TTL: [&str; 2] = ["x-metadata-token-ttl-seconds", "x-aws-ec2-metadata-token-ttl-seconds"];
 const TOKEN: [&str; 2] = ["x-metadata-token", "x-aws-ec2-metadata-token"];
-
-/// Returns cryptographically random bytes. For requests of up to 256 bytes, the kernel never returns a short read.
-pub(super) fn random<const N: usize>() -> io::Result<[u8; N]> {
-    let mut bytes = [0; N];
-    rustix::rand::getrandom(&mut bytes[..], rustix::rand::GetRandomFlags::empty())?;
-    Ok(bytes)
-}
 
 /// The metadata and the session tokens that grant access to it.
 #[derive(Debug)]
@@ -110,8 +102,8 @@ impl Service {
             );
             return text_response("400 Bad Request", reason);
         };
-        let token: String = match random::<32>() {
-            Ok(bytes) => bytes.iter().map(|byte| format!("{byte:02x}")).collect(),
+        let token = match stead_os::random::<32>() {
+            Ok(bytes) => stead_os::hex(&bytes),
             Err(e) => {
                 return text_response("500 Internal Server Error", format!("Cannot generate a token: {e}."));
             }

@@ -56,7 +56,7 @@ impl Metadata {
     /// Loads the metadata from a JSON file.
     pub fn read(path: &Path) -> io::Result<Self> {
         let data: Value = serde_json::from_slice(&fs::read(path)?)?;
-        Ok(Self { service: http::Service::new(data), seed: u64::from_ne_bytes(http::random()?) })
+        Ok(Self { service: http::Service::new(data), seed: u64::from_ne_bytes(stead_os::random()?) })
     }
 
     /// Handles incoming frames until the `incoming` channel is closed.

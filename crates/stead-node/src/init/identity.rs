@@ -4,7 +4,6 @@
 
 use crate::{handle::Handle, sys::command};
 use std::{
-    fmt::Write,
     fs, io,
     path::{Path, PathBuf},
     time::Duration,
@@ -76,12 +75,7 @@ fn host_keys(ssh: &Path) -> Vec<PathBuf> {
 }
 
 fn random_id() -> io::Result<String> {
-    let mut bytes = [0; 16];
-    rustix::rand::getrandom(&mut bytes, rustix::rand::GetRandomFlags::empty())?;
-    Ok(bytes.iter().fold(String::new(), |mut text, byte| {
-        let _ = write!(text, "{byte:02x}");
-        text
-    }))
+    Ok(stead_os::hex(&stead_os::random::<16>()?))
 }
 
 #[cfg(test)]

@@ -15,7 +15,6 @@ use crate::{
 };
 use http_body_util::Full;
 use hyper::{Request, StatusCode, body::Bytes, header};
-use rustix::rand::{GetRandomFlags, getrandom};
 use rustls_pki_types::ServerName;
 use sha2::{Digest as _, Sha256};
 use std::{error::Error, fs, io, path::Path, time::Duration};
@@ -46,7 +45,7 @@ enum FetchError {
     #[error(transparent)]
     Netlink(#[from] NetworkError),
     #[error("cannot get random bytes")]
-    Random(#[source] rustix::io::Errno),
+    Random(#[source] io::Error),
     /// The server did not respond. Holds the errors from setting up the network, which may be the cause.
     #[error("{}", .0.join(", "))]
     NetworkSetup(Vec<String>),
@@ -182,9 +181,7 @@ fn network(lease: Lease) -> NetworkSpec {
 
 async fn fetch(ticket: &Ticket, lease: Lease) -> Result<String, FetchError> {
     let netlink = Netlink::open()?;
-    let mut secret = [0; 32];
-    getrandom(&mut secret, GetRandomFlags::empty()).map_err(FetchError::Random)?;
-    let secret = Digest::from_bytes(&secret);
+    let secret = Digest::from_bytes(&stead_os::random().map_err(FetchError::Random)?);
     let errors = netlink.set_up(&network(lease)).await;
     let response = timeout(TOTAL_TIMEOUT, async {
         loop {

@@ -257,8 +257,7 @@ async fn handshake(socket: &mut TcpStream, spec: &Spec, penalty: &Cell<Duration>
         }
     }
     if let Some(password) = &spec.password {
-        let mut challenge = [0; 16];
-        random(&mut challenge)?;
+        let challenge = stead_os::random::<16>()?;
         socket.write_all(&challenge).await?;
         let mut response = [0; 16];
         socket.read_exact(&mut response).await?;
@@ -280,11 +279,6 @@ async fn handshake(socket: &mut TcpStream, spec: &Spec, penalty: &Cell<Duration>
     }
     // Ignore the shared flag in ClientInit: other clients always stay connected.
     socket.read_u8().await.map(drop)
-}
-
-fn random(bytes: &mut [u8]) -> io::Result<()> {
-    let got = rustix::rand::getrandom(&mut *bytes, rustix::rand::GetRandomFlags::empty())?;
-    if got == bytes.len() { Ok(()) } else { Err(io::Error::other("getrandom returned too few bytes")) }
 }
 
 /// Runs the terminal: starts the command on demand and publishes each new frame to the clients.

@@ -8,8 +8,7 @@ use hyper::{
     body::{Bytes, Frame, Incoming},
     header,
 };
-use rustix::rand::{GetRandomFlags, getrandom};
-use std::{convert::Infallible, future::ready, io, net::Ipv4Addr, sync::Arc};
+use std::{convert::Infallible, future::ready, net::Ipv4Addr, sync::Arc};
 use stead_http::server::{Limits, accept_loop, serve_connection};
 use tokio::{net::TcpListener, sync::watch};
 
@@ -25,9 +24,7 @@ pub struct Server {
 impl Server {
     /// Listens on 127.0.0.1. Port 0 picks a free port.
     pub async fn bind(port: u16) -> Result<Self> {
-        let mut secret = [0; 16];
-        getrandom(&mut secret, GetRandomFlags::empty()).map_err(io::Error::from)?;
-        let token = secret.iter().map(|byte| format!("{byte:02x}")).collect();
+        let token = stead_os::hex(&stead_os::random::<16>()?);
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, port)).await;
         let listener = listener.input_context(format!("cannot listen on port {port}"))?;
         Ok(Self { listener, token })

@@ -427,15 +427,11 @@ impl InstanceRebuild<'_> {
     }
 
     async fn fetch(&self) -> Result<Instance, ChannelError> {
-        let poller = Poller::new(EXIT_GRACE, POLL_INTERVAL);
-        loop {
-            let found = self.client.instance_full(&self.id.project, &self.id.name).await;
-            // The engines report "Invalid PID" while a container is exiting.
-            let is_exiting = found.as_ref().is_err_and(|e| e.code() == Some(500));
-            if !is_exiting || !poller.wait().await {
-                return found.map_err(request_failed("get the instance"));
-            }
-        }
+        let fetch = || self.client.instance_full(&self.id.project, &self.id.name);
+        // The engines report "Invalid PID" while a container is exiting.
+        let is_exiting = |e: &Error| e.code() == Some(500);
+        let found = Poller::new(EXIT_GRACE, POLL_INTERVAL).retry(fetch, is_exiting).await;
+        found.map_err(request_failed("get the instance"))
     }
 
     async fn kill(&self) -> Result<(), Error> {

@@ -198,19 +198,13 @@ pub async fn apply(client: &Client, step: &Step) -> Result<(), ApplyError> {
         return removed.map_err(|source| ApplyError::Leftover { path: path.clone(), source });
     }
     if let Step::WipeDisk { device } = step {
+        let wipe = || {
+            let device = device.clone();
+            blocking(move || disk::wipe(&device))
+        };
         let poller = Poller::new(disk::UNMOUNT_TIMEOUT, disk::UNMOUNT_POLL);
-        loop {
-            let owned = device.clone();
-            let result = blocking(move || disk::wipe(&owned)).await;
-            let is_busy = result.as_ref().is_err_and(|e| e.kind() == ErrorKind::ResourceBusy);
-            if !is_busy || !poller.wait().await {
-                return result.map_err(|source| ApplyError::Disk {
-                    action: "wipe",
-                    device: device.clone(),
-                    source,
-                });
-            }
-        }
+        let wiped = poller.retry(wipe, |e| e.kind() == ErrorKind::ResourceBusy).await;
+        return wiped.map_err(|source| ApplyError::Disk { action: "wipe", device: device.clone(), source });
     }
     if let Step::SetConfig { config } = step {
         // Send the unchanged settings too, because Incus 6.0 drops them when it rolls back a failed change.

@@ -112,7 +112,7 @@ fn btrfs(block: &[u8]) -> Option<Content> {
         b"!BHRfS_M" => return Some(Content::Unfinished),
         _ => return None,
     }
-    let hex: String = block.get(0x20..0x30)?.iter().map(|b| format!("{b:02x}")).collect();
+    let hex = stead_os::hex(block.get(0x20..0x30)?);
     let uuid = [&hex[..8], &hex[8..12], &hex[12..16], &hex[16..20], &hex[20..]].join("-");
     let label = block.get(0x12b..0x12b + 256)?;
     let label = label.split(|b| *b == 0).next().unwrap_or_default();

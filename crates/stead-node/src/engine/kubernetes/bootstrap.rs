@@ -154,10 +154,8 @@ impl Member {
             ..Membership::default()
         };
         self.save_membership(membership.clone()).await?;
-        let mut random = [0; 32];
-        // For a request this small, getrandom(2) never returns fewer bytes than requested.
-        let filled = rustix::rand::getrandom(&mut random, rustix::rand::GetRandomFlags::empty());
-        filled.map_err(|e| KubernetesError::File { path: "/dev/urandom".into(), source: e.into() })?;
+        let random = stead_os::random()
+            .map_err(|source| KubernetesError::File { path: "/dev/urandom".into(), source })?;
         let keys = pki::ClusterKeys::create(random, now())?;
         let context = self.context(true);
         let members = context.etcd_member();

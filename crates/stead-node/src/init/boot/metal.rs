@@ -82,7 +82,7 @@ fn on_disk(
         let mut with_id: Vec<(PathBuf, Table)> = whole_disks()
             .into_iter()
             .filter_map(|disk| Some((disk.clone(), read_table(&disk)?)))
-            .filter(|(_, table)| hex(&table.disk.0) == id)
+            .filter(|(_, table)| stead_os::hex(&table.disk.0) == id)
             .collect();
         match with_id.len() {
             0 | 1 => Ok(with_id.pop()),
@@ -207,10 +207,6 @@ fn read_table(disk: &Path) -> Option<Table> {
     let mut file = File::open(disk).ok()?;
     file.seek(SeekFrom::Start(SECTOR)).and_then(|_| file.read_exact(&mut copy)).ok()?;
     Table::parse(&copy).ok()
-}
-
-fn hex(bytes: &[u8]) -> String {
-    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
 fn mount(device: &Path, filesystem: &'static str) -> Result<(), BootError> {

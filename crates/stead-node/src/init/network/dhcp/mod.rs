@@ -204,9 +204,7 @@ impl Client {
 
 /// Returns a random transaction ID, so that clients do not accept each other's replies.
 fn transaction_id() -> u32 {
-    let mut bytes = [0u8; 4];
-    let _ = rustix::rand::getrandom(&mut bytes, rustix::rand::GetRandomFlags::empty());
-    u32::from_ne_bytes(bytes)
+    u32::from_ne_bytes(stead_os::random().unwrap_or_default())
 }
 
 #[cfg(test)]
