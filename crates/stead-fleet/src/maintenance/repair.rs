@@ -110,7 +110,7 @@ impl VolumeLayout {
 
 /// A temporary transfer directory left by a daemon that was killed ([`copies`]).
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct StaleTransferDir {
+pub(super) struct StaleTransferDir {
     pub member: MemberName,
     pub path: String,
 }
@@ -151,7 +151,7 @@ fn find_stale_dirs_command(dialect: Dialect, pools: &[&str]) -> Command {
 
 /// Finds stale transfer directories on all responding members with shell access. Also returns an error for each member
 /// that could not be searched.
-pub async fn find_stale_dirs(
+pub(super) async fn find_stale_dirs(
     client: &Client,
     shell: &dyn Shell,
     facts: &Facts,
@@ -183,7 +183,7 @@ pub async fn find_stale_dirs(
 }
 
 /// Removes a stale transfer directory unless something is mounted inside it.
-pub async fn remove_stale_dir(
+pub(super) async fn remove_stale_dir(
     client: &Client,
     shell: &dyn Shell,
     cluster: &str,

@@ -17,6 +17,7 @@ use std::{
     collections::{BTreeMap, BTreeSet},
     fmt,
 };
+use stead_incus::types::Instance;
 use stead_placement::snapshot::MemberName;
 
 /// How the command of a [`Step`] is run.
@@ -182,6 +183,21 @@ impl Plan {
         now.into_iter()
             .filter(|item| item.disposition != Disposition::Deleted || !planned.contains(item))
             .collect()
+    }
+
+    /// Returns the items that the recovery moves off the lost members.
+    pub fn moved(&self) -> impl Iterator<Item = &Item> {
+        self.items.iter().flatten().filter(|item| matches!(item.disposition, Disposition::Moved(_)))
+    }
+
+    /// Returns the names of the instances that were running on `survivors` before the recovery and are now stopped.
+    pub fn left_stopped(&self, now: &[Instance], survivors: &[MemberName]) -> Vec<String> {
+        let was_running =
+            |i: &Instance| i.config.get(Instance::LAST_POWER).is_some_and(|power| power == "RUNNING");
+        let is_moved =
+            |i: &Instance| self.moved().any(|item| item.project == i.project && item.name == i.name);
+        let stayed = now.iter().filter(|i| survivors.iter().any(|m| m.0 == i.location) && !is_moved(i));
+        stayed.filter(|i| was_running(i) && i.status != "Running").map(|i| i.name.clone()).collect()
     }
 }
 

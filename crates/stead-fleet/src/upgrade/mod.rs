@@ -9,9 +9,14 @@ mod progress;
 
 use crate::{daemon::DetectError, health::Health, shell::ShellError};
 use futures_util::future::LocalBoxFuture;
+use std::time::Duration;
 use stead_incus::Client;
-use stead_os::chain;
+use stead_os::{chain, poll::Poller};
 use stead_placement::snapshot::MemberName;
+
+const RESUME_HINT: &str = "rerun the command to resume";
+const OPTIONS_DIFFER_HINT: &str =
+    "rerun with the original options to finish it, or pass --restart to start over";
 
 /// A failure to reach the cluster or a host during an upgrade. The message includes all causes.
 #[derive(Debug, thiserror::Error)]
@@ -60,4 +65,26 @@ pub trait World {
     /// Boots several members from another image in parallel and waits for their hosts. Their engines may still be
     /// waiting for other members.
     fn boot_image_on_all<'a>(&'a self, members: &'a [MemberName], image: &'a str) -> WorldFuture<'a, ()>;
+}
+
+/// A polling timer that reports the reason for waiting whenever that reason changes.
+#[derive(Debug)]
+pub struct Wait {
+    poller: Poller,
+    last_reason: String,
+}
+
+impl Wait {
+    pub fn new(timeout: Duration, interval: Duration) -> Self {
+        Self { poller: Poller::new(timeout, interval), last_reason: String::new() }
+    }
+
+    /// Reports `reason` if it is new, and sleeps until the next check is due. Returns `false` after the timeout.
+    pub async fn because(&mut self, reason: &str, report: impl FnOnce(String)) -> bool {
+        if self.last_reason != reason {
+            reason.clone_into(&mut self.last_reason);
+            report(reason.to_owned());
+        }
+        self.poller.wait().await
+    }
 }

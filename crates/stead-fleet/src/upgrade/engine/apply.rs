@@ -17,7 +17,7 @@ use crate::{
         backup::{BackupError, Manifest},
     },
     shell::{CommandOutput, MEMBER, Shell, run_user_command},
-    upgrade::{AccessError, progress::ProgressFile},
+    upgrade::{AccessError, OPTIONS_DIFFER_HINT, RESUME_HINT, Wait, progress::ProgressFile},
 };
 use futures_util::{
     FutureExt,
@@ -91,12 +91,9 @@ pub enum EngineUpgradeError {
     /// A member's copy of the database lags too far behind.
     #[error("the database of {member} is {entries} entries behind")]
     Behind { member: MemberName, entries: u64 },
-    #[error("cannot {step}: {reason}")]
-    Step {
-        step: Step,
-        /// The errors, each prefixed with its member's name.
-        reason: String,
-    },
+    /// A step failed on every member, or staging failed on any. Each failure starts with its member's name.
+    #[error("cannot {step}: {}", failures.join("; "))]
+    Step { step: Step, failures: Vec<String> },
     /// The upgrade command did not change the version.
     #[error("{member} still runs {version}")]
     Unchanged { member: MemberName, version: String },
@@ -120,26 +117,23 @@ impl Failure for EngineUpgradeError {
         }
     }
     fn hint(&self) -> Option<String> {
-        let again = "rerun the command to resume";
         match self {
-            Self::OptionsDiffer => {
-                Some("rerun with the original options to finish it, or pass --restart to start over".into())
-            }
+            Self::OptionsDiffer => Some(OPTIONS_DIFFER_HINT.into()),
             Self::Unsafe(_) | Self::Behind { .. } => {
                 Some("no member was changed; check the cluster with `stead fleet health`".into())
             }
             Self::Backup(source) => source.hint(),
-            Self::Step { .. } => Some(again.into()),
+            Self::Step { .. } => Some(RESUME_HINT.into()),
             Self::Unchanged { .. } => {
                 Some("the --run command must install the new version and restart the engine".into())
             }
             Self::CanaryFailed { member, .. } => Some(format!(
                 "the other members are unchanged and still available. To continue the upgrade, repair \
-                 {member}, then {again}. Alternatively, reinstall its old version so that it rejoins the \
+                 {member}, then {RESUME_HINT}. Alternatively, reinstall its old version so that it rejoins the \
                  cluster"
             )),
             Self::Unhealthy { .. } => Some(format!(
-                "repair the missing members, then {again}, or pass --give-up-after 0 to continue without them"
+                "repair the missing members, then {RESUME_HINT}, or pass --give-up-after 0 to continue without them"
             )),
             Self::Progress(_) | Self::Query(_) => None,
         }
@@ -356,7 +350,7 @@ async fn run_step<'a>(
         Step::Stage { members, line } => {
             let failed = run_on_all(context.shell, members, line).await;
             if !failed.is_empty() {
-                return Err(EngineUpgradeError::Step { step: step.clone(), reason: failed.join("; ") });
+                return Err(EngineUpgradeError::Step { step: step.clone(), failures: failed });
             }
         }
         Step::Switch { members, method: how } => {
@@ -383,14 +377,13 @@ async fn run_step<'a>(
                     .map(ToString::to_string)
                     .collect(),
             };
-            let reason = failed.join("; ");
             // After a partial failure, keep going: the upgraded members may already be waiting for the rest.
             match failed.len() {
                 0 => {}
                 n if n >= members.len() && context.give_up_after.is_none() => {
-                    return Err(EngineUpgradeError::Step { step: step.clone(), reason });
+                    return Err(EngineUpgradeError::Step { step: step.clone(), failures: failed });
                 }
-                _ => (context.emit)(Event::PartialFailure(reason)),
+                _ => (context.emit)(Event::PartialFailure(failed.join("; "))),
             }
         }
         Step::Prove { member } => wait_for_canary(context, member, progress).await?,
@@ -462,32 +455,25 @@ async fn wait_for_all(
     members: &[MemberName],
     progress: &Progress,
 ) -> Result<Completion, EngineUpgradeError> {
-    let poller = Poller::new(context.timeout, POLL_INTERVAL);
-    let (mut last_reason, mut abandoned) = (String::new(), Vec::new());
+    let mut wait = Wait::new(context.timeout, POLL_INTERVAL);
+    let mut abandoned = Vec::new();
     loop {
         let reason = match common_version(context.world, members, &abandoned).await {
             Ok(version) if version != progress.from => {
                 return Ok(Completion { version, remaining: abandoned });
             }
-            Ok(version) if poller.elapsed() > UNCHANGED_TIMEOUT => {
+            Ok(version) if wait.poller.elapsed() > UNCHANGED_TIMEOUT => {
                 let member = members.first().cloned().unwrap_or_else(|| MemberName(String::new()));
                 return Err(EngineUpgradeError::Unchanged { member, version });
             }
             Ok(version) => format!("the members still report {version}"),
             Err(not_ready) => not_ready.to_string(),
         };
-        if abandoned.is_empty() && context.give_up_after.is_some_and(|limit| poller.elapsed() >= limit) {
+        if abandoned.is_empty() && context.give_up_after.is_some_and(|limit| wait.poller.elapsed() >= limit) {
             abandoned = give_up_on_missing(context, members).await?;
         }
-        if last_reason != reason {
-            (context.emit)(Event::Waiting(reason.clone()));
-            last_reason = reason;
-        }
-        if !poller.wait().await {
-            return Err(EngineUpgradeError::Unhealthy {
-                after_s: context.timeout.as_secs(),
-                reason: last_reason,
-            });
+        if !wait.because(&reason, |reason| (context.emit)(Event::Waiting(reason))).await {
+            return Err(EngineUpgradeError::Unhealthy { after_s: context.timeout.as_secs(), reason });
         }
     }
 }

@@ -12,11 +12,14 @@ use super::{
     progress::Progress,
 };
 use crate::{
-    maintenance::{evacuation, evacuation::EvacuationError},
+    maintenance::{
+        evacuation,
+        evacuation::{Evacuation, EvacuationError},
+    },
     rebalance,
     rebalance::{Clock, Request, StartWindow},
     shell::{Shell, check_substitution, run_user_command},
-    upgrade::{AccessError, World, progress::ProgressFile},
+    upgrade::{AccessError, OPTIONS_DIFFER_HINT, RESUME_HINT, Wait, World, progress::ProgressFile},
 };
 use std::{
     collections::BTreeMap,
@@ -24,7 +27,7 @@ use std::{
     process::{ExitStatus, Stdio},
     time::Duration,
 };
-use stead_incus::Feature;
+use stead_incus::{Client, Endpoint, Feature};
 use stead_model::{Failure, FailureKind};
 use stead_os::{PathError, poll::Poller};
 use stead_placement::snapshot::{InstanceId, MemberName};
@@ -66,11 +69,15 @@ pub struct Report {
 pub enum UpgradeError {
     #[error("an unfinished upgrade with different options stopped at {0}")]
     OptionsDiffer(MemberName),
+    #[error("this host is the member {0}, and rebooting it would kill the upgrade")]
+    RebootsOwnHost(MemberName),
+    #[error("no shell access to {0}")]
+    NoShell(MemberName),
     /// The safety checks failed.
     #[error("cannot take {member} out of service: {}", obstacles.join("; "))]
     Unsafe { member: MemberName, obstacles: Vec<String> },
     #[error("{member}: cannot {step}: {reason}")]
-    Step { member: MemberName, step: Step, reason: String },
+    Step { member: MemberName, step: Step, reason: StepError },
     #[error("{member} did not become healthy within {after_s} s: {reason}")]
     Unhealthy { member: MemberName, after_s: u64, reason: String },
     #[error(transparent)]
@@ -81,29 +88,51 @@ pub enum UpgradeError {
     Query(#[from] AccessError),
 }
 
+/// The reason why a step failed.
+#[derive(Debug, thiserror::Error)]
+pub enum StepError {
+    /// The quorum stayed at risk until the timeout. Holds the last reported reason.
+    #[error("{0}")]
+    QuorumAtRisk(String),
+    #[error(transparent)]
+    Access(#[from] AccessError),
+    #[error(transparent)]
+    HookNotStarted(io::Error),
+    #[error("{0}")]
+    HookFailed(ExitStatus),
+    #[error("{}", .0.iter().map(|(id, reason)| format!("{id} was running and is now stopped: {reason}")).collect::<Vec<_>>().join("; "))]
+    LeftStopped(Vec<(InstanceId, String)>),
+    #[error("some of its instances were not moved")]
+    NotEvacuated,
+}
+
 impl Failure for UpgradeError {
     fn failure_kind(&self) -> FailureKind {
         match self {
-            Self::OptionsDiffer(_) => FailureKind::BadInput,
+            Self::OptionsDiffer(_) | Self::RebootsOwnHost(_) | Self::NoShell(_) => FailureKind::BadInput,
             Self::Evacuation(source) => source.failure_kind(),
             _ => FailureKind::Failed,
         }
     }
     fn hint(&self) -> Option<String> {
-        let again = "rerun the command to resume";
         match self {
-            Self::OptionsDiffer(_) => {
-                Some("rerun with the original options to finish it, or pass --restart to start over".into())
+            Self::OptionsDiffer(_) => Some(OPTIONS_DIFFER_HINT.into()),
+            Self::RebootsOwnHost(_) => Some(
+                "run the command from another host with --remote, or select the other members with --member"
+                    .into(),
+            ),
+            Self::NoShell(_) => {
+                Some("provide shell access, for example with --shell 'ssh root@{member}'".into())
             }
             Self::Unsafe { .. } => Some(format!(
-                "no member was taken out of service; check the cluster with `stead fleet health`, then {again}"
+                "no member was taken out of service; check the cluster with `stead fleet health`, then {RESUME_HINT}"
             )),
             Self::Unhealthy { member, .. } => Some(format!(
                 "no other member was changed; repair {member} until `stead fleet health` reports it as \
-                 healthy, then {again}"
+                 healthy, then {RESUME_HINT}"
             )),
             Self::Step { member, .. } => Some(format!(
-                "no other member was changed; {again}, or run `stead fleet restore {member}` to put the \
+                "no other member was changed; {RESUME_HINT}, or run `stead fleet restore {member}` to put the \
                  member back in service"
             )),
             Self::Evacuation(source) => source.hint(),
@@ -134,17 +163,34 @@ impl std::fmt::Debug for Context<'_> {
     }
 }
 
+/// Checks that there is shell access to every selected member, and that the upgrade does not reboot this host. Returns
+/// the selected members.
+pub async fn check_access<E: From<stead_incus::Error> + From<UpgradeError>>(
+    client: &Client,
+    shell: &dyn Shell,
+    options: &UpgradeOptions,
+) -> Result<Vec<MemberName>, E> {
+    let members = client.members().await?.into_iter().map(|m| MemberName(m.server_name));
+    let selected: Vec<MemberName> = members.filter(|m| options.selects(&m.0)).collect();
+    if let Endpoint::Unix(_) = client.endpoint() {
+        let own = MemberName(client.server_info().await?.environment.server_name.clone());
+        if options.reboot && options.selects(&own.0) {
+            return Err(UpgradeError::RebootsOwnHost(own).into());
+        }
+    }
+    match selected.iter().find(|m| !shell.reaches(&m.0)) {
+        Some(member) => Err(UpgradeError::NoShell(member.clone()).into()),
+        None => Ok(selected),
+    }
+}
+
 /// Observes the cluster and plans the upgrade of its hosts.
 pub async fn plan(context: Context<'_>, options: &UpgradeOptions) -> Result<Plan, UpgradeError> {
     let health = context.world.health().await?;
     if let Some(unknown) = options.members.iter().find(|m| health.member(&m.0).is_none()) {
         return Err(EvacuationError::NoMember(unknown.clone()).into());
     }
-    for m in health
-        .members
-        .iter()
-        .filter(|m| options.members.is_empty() || options.members.iter().any(|w| w.0 == m.name))
-    {
+    for m in health.members.iter().filter(|m| options.selects(&m.name)) {
         let mut lines = [&options.before, &options.run, &options.after].into_iter().flatten();
         let checked = lines.try_for_each(|line| check_substitution(line, &m.name));
         checked.map_err(|reason| UpgradeError::Unsafe {
@@ -160,17 +206,26 @@ pub async fn plan(context: Context<'_>, options: &UpgradeOptions) -> Result<Plan
         {
             kernels.insert(member.clone(), found);
         }
-        match evacuation::plan_evacuation(context.request, &member, context.clock, &|_| {}).await {
-            Ok(evacuation) => drop(evacuations.insert(member, evacuation)),
-            // The health check reports offline members.
-            Err(EvacuationError::Offline(_)) => {}
-            Err(e) => return Err(e.into()),
+        if let Some(evacuation) = plan_evacuation(context.request, &member, context.clock).await? {
+            evacuations.insert(member, evacuation);
         }
     }
     let begun = progress_file(context).await?.read()?.filter(|left| left.step > 0);
     let unfinished = begun.and_then(|left| left.turns.into_iter().next());
     let unfinished = unfinished.filter(|turn| turn.steps.contains(&Step::Restore)).map(|turn| turn.member);
     Ok(Plan::new(&Observed { health, kernels, evacuations, unfinished }, options))
+}
+
+/// Returns `None` if the member is offline.
+async fn plan_evacuation(
+    request: Request<'_>,
+    member: &MemberName,
+    clock: Clock<'_>,
+) -> Result<Option<Evacuation>, EvacuationError> {
+    match evacuation::plan_evacuation(request, member, clock, &|_| {}).await {
+        Err(EvacuationError::Offline(_)) => Ok(None),
+        planned => planned.map(Some),
+    }
 }
 
 async fn progress_file(context: Context<'_>) -> Result<ProgressFile<Progress>, UpgradeError> {
@@ -261,16 +316,11 @@ async fn wait_while(
     member: &MemberName,
     obstacle: impl AsyncFn() -> Option<String>,
 ) -> Option<String> {
-    let poller = Poller::new(context.timeout, POLL_INTERVAL);
-    let mut reported = String::new();
+    let mut wait = Wait::new(context.timeout, POLL_INTERVAL);
     loop {
         let reason = obstacle().await?;
-        if reported != reason {
-            (context.emit)(Event::Waiting(member.clone(), reason.clone()));
-            reported = reason;
-        }
-        if !poller.wait().await {
-            return Some(reported);
+        if !wait.because(&reason, |reason| (context.emit)(Event::Waiting(member.clone(), reason))).await {
+            return Some(reason);
         }
     }
 }
@@ -298,29 +348,19 @@ async fn check_before_turn(
         let health = context.world.health().await?;
         let client = context.world.connect().await?;
         let request = Request { client: &client, ..context.request };
-        let evacuation = evacuation::plan_evacuation(request, member, context.clock, &|_| {}).await;
-        let evacuation = match evacuation {
-            Ok(evacuation) => Some(evacuation),
-            Err(EvacuationError::Offline(_)) => None,
-            Err(e) => return Err(e.into()),
-        };
+        let evacuation = plan_evacuation(request, member, context.clock).await?;
         let mut obstacles = blockers(&health, member, evacuation.as_ref(), options.stop_unmovable);
         if evacuation.is_none() {
             obstacles.push(format!("{member} is offline"));
         }
         tries += 1;
-        match obstacles.is_empty() {
-            true => return Ok(health.quorum.voters),
-            false if tries == MAX_CHECK_ATTEMPTS => {
-                return Err(UpgradeError::Unsafe { member: member.clone(), obstacles });
-            }
-            false => {
-                if tries == 1 {
-                    (context.emit)(Event::Waiting(member.clone(), obstacles.join("; ")));
-                }
-                tokio::time::sleep(POLL_INTERVAL).await;
-            }
+        match tries {
+            _ if obstacles.is_empty() => return Ok(health.quorum.voters),
+            MAX_CHECK_ATTEMPTS => return Err(UpgradeError::Unsafe { member: member.clone(), obstacles }),
+            1 => (context.emit)(Event::Waiting(member.clone(), obstacles.join("; "))),
+            _ => {}
         }
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
@@ -335,30 +375,30 @@ async fn take_turn(
     let member = &turn.member;
     while let Some(step) = turn.steps.get(progress.step) {
         let failed = |reason| UpgradeError::Step { member: member.clone(), step: step.clone(), reason };
+        let no_access = |error| failed(StepError::Access(error));
         if step.is_disruptive() {
             file.write(progress)?;
             if let Some(risk) = wait_for_spare_quorum(context, member).await {
-                return Err(failed(risk));
+                return Err(failed(StepError::QuorumAtRisk(risk)));
             }
         }
         if *step == Step::Reboot && progress.boot_id.is_none() {
-            progress.boot_id =
-                Some(context.world.boot_id(&member.0).await.map_err(|e| failed(e.to_string()))?);
+            progress.boot_id = Some(context.world.boot_id(&member.0).await.map_err(no_access)?);
         }
         file.write(progress)?;
         (context.emit)(Event::StepStarted(member.clone(), step.clone()));
         match step {
             Step::Hook { command } => {
-                let status = run_locally(command).await.map_err(|e| failed(e.to_string()))?;
+                let status = run_locally(command).await.map_err(|e| failed(StepError::HookNotStarted(e)))?;
                 if !status.success() {
-                    return Err(failed(status.to_string()));
+                    return Err(failed(StepError::HookFailed(status)));
                 }
             }
             Step::Run { command } => run_user_command(context.request.shell, &member.0, command)
                 .await
-                .map_err(|e| failed(e.to_string()))?,
+                .map_err(|e| no_access(e.into()))?,
             Step::BootImage { image } => {
-                context.world.boot_image(&member.0, image).await.map_err(|e| failed(e.to_string()))?
+                context.world.boot_image(&member.0, image).await.map_err(no_access)?
             }
             Step::Reboot => reboot(context, member, progress.boot_id.as_deref().unwrap_or_default()).await?,
             Step::Await => wait_until_healthy(context, member, progress.voters).await?,
@@ -376,19 +416,11 @@ async fn take_turn(
                     }
                     _ => evacuation::restore(request, member, context.clock, never, &emit).await?,
                 };
-                let stopped: Vec<String> = ended
-                    .summary
-                    .pending_restarts
-                    .iter()
-                    .map(|(id, reason)| format!("{id} was running and is now stopped: {reason}"))
-                    .collect();
-                if !stopped.is_empty() {
-                    return Err(failed(stopped.join("; ")));
+                if !ended.summary.pending_restarts.is_empty() {
+                    return Err(failed(StepError::LeftStopped(ended.summary.pending_restarts)));
                 }
                 match step {
-                    Step::Evacuate if !ended.is_done => {
-                        return Err(failed("some of its instances were not moved".to_owned()));
-                    }
+                    Step::Evacuate if !ended.is_done => return Err(failed(StepError::NotEvacuated)),
                     // Not an error: these instances are running on other members.
                     Step::Restore => report.not_returned.extend(ended.remaining),
                     _ => {}
@@ -471,11 +503,6 @@ async fn retry<T>(
     member: &MemberName,
     request: impl AsyncFn() -> Result<T, AccessError>,
 ) -> Result<T, UpgradeError> {
-    let poller = Poller::new(context.timeout, POLL_INTERVAL);
-    loop {
-        let result = request().await;
-        if result.is_ok() || !poller.wait().await {
-            return result.map_err(|e| unhealthy(context, member, e.to_string()));
-        }
-    }
+    let result = Poller::new(context.timeout, POLL_INTERVAL).retry(|| request(), |_| true).await;
+    result.map_err(|e| unhealthy(context, member, e.to_string()))
 }

@@ -5,6 +5,6 @@ pub mod kernel;
 mod plan;
 mod progress;
 
-pub use apply::{Context, Event, Report, UpgradeError, plan, upgrade};
+pub use apply::{Context, Event, Report, StepError, UpgradeError, check_access, plan, upgrade};
 pub use plan::{Plan, Step, UpgradeOptions};
 pub use progress::member_in_downtime;

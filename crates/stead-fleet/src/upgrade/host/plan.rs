@@ -37,6 +37,12 @@ pub struct UpgradeOptions {
     pub stop_unmovable: bool,
 }
 
+impl UpgradeOptions {
+    pub(super) fn selects(&self, member: &str) -> bool {
+        self.members.is_empty() || self.members.iter().any(|m| m.0 == member)
+    }
+}
+
 /// One step in the upgrade of a member.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "do", rename_all = "kebab-case", deny_unknown_fields)]
@@ -156,12 +162,8 @@ impl Plan {
             obstacles: BTreeMap::new(),
             moves: BTreeMap::new(),
         };
-        let mut members: Vec<&MemberHealth> = observed
-            .health
-            .members
-            .iter()
-            .filter(|m| options.members.is_empty() || options.members.iter().any(|w| w.0 == m.name))
-            .collect();
+        let mut members: Vec<&MemberHealth> =
+            observed.health.members.iter().filter(|m| options.selects(&m.name)).collect();
         members.sort_by_key(|m| (m.role == Some(Role::Leader), m.name.clone()));
         for m in members {
             let member = MemberName(m.name.clone());

@@ -1,6 +1,6 @@
 //! `stead fleet backup`.
 
-use super::{Target, new_backup};
+use super::{Target, new_backup, print_result};
 use crate::{
     cli::{App, Exit, Run},
     error::Result,
@@ -38,16 +38,18 @@ impl Run for Backup {
             let client = self.target.client(app).await?;
             let listed = self.target.with_quorum(app, client.members()).await?;
             let members: Vec<MemberName> = listed.into_iter().map(|m| MemberName(m.server_name)).collect();
-            let shell = self.shell.resolve(app, self.target.cluster.as_ref(), &client).await?;
+            let shell = self.target.shell(app, &self.shell, &client).await?;
             let dir = match &self.to {
                 Some(dir) => app.context.absolute(dir),
                 None => new_backup(app, &self.target),
             };
             let manifest = back_up(shell.as_ref(), &members, &dir, true).await?;
-            match self.json {
-                true => app.output.json(&serde_json::json!({ "folder": dir, "manifest": manifest }))?,
-                false => app.output.print(table(&manifest, &dir))?,
-            }
+            print_result(
+                app,
+                self.json,
+                &serde_json::json!({ "folder": dir, "manifest": manifest }),
+                table(&manifest, &dir),
+            )?;
             Ok(Exit::SUCCESS)
         })
     }

@@ -1,6 +1,7 @@
 //! `stead fleet evacuate`.
 
 use super::{
+    print_result, reasons_json,
     rebalance::{note_cleanup, print_events, result},
     session::{MoveArgs, clock},
 };
@@ -16,7 +17,7 @@ use stead_fleet::maintenance::{
     evacuation::{Evacuation, Report},
 };
 use stead_model::text::one_line;
-use stead_placement::snapshot::MemberName;
+use stead_placement::snapshot::{InstanceId, MemberName};
 
 /// Move all instances off a member for maintenance.
 ///
@@ -51,10 +52,7 @@ impl Run for Evacuate {
                 let on_wait = |message| app.output.print_err(message);
                 let planned = evacuation::plan_evacuation(session.request(), &member, &clock, &on_wait).await?;
                 note_cleanup(app, &session.client).await?;
-                match self.json {
-                    true => app.output.json(&planned)?,
-                    false => app.output.print(table(&planned))?,
-                }
+                print_result(app, self.json, &planned, table(&planned))?;
                 return Ok(Exit::success_if(planned.blockers(self.stop).is_empty()));
             }
             let report = session
@@ -93,25 +91,16 @@ pub fn table(planned: &Evacuation) -> String {
 /// Prints the result of an evacuation or a restore, followed by `end`.
 pub fn print_report(app: &App, report: &Report, end: &str, json: bool) -> Result<Exit> {
     let stopped = &report.summary.pending_restarts;
-    if json {
-        let moves: Vec<_> = report.summary.moves.iter().map(result).collect();
-        let remaining: Vec<_> = report
-            .remaining
-            .iter()
-            .map(|(id, reason)| serde_json::json!({ "instance": id, "why": reason }))
-            .collect();
-        let stopped: Vec<_> =
-            stopped.iter().map(|(id, reason)| serde_json::json!({ "instance": id, "why": reason })).collect();
-        let done = report.is_done;
-        app.output.json(
-            &serde_json::json!({ "done": done, "moves": moves, "staying": remaining, "owed": stopped }),
-        )?;
-    } else {
-        let remaining = report.remaining.iter().map(|(_, text)| format!("{}\n", one_line(text)));
-        let stopped = stopped.iter().map(|(id, reason)| {
-            format!("{} was running and is now stopped: {}\n", one_line(id), one_line(reason))
-        });
-        app.output.print(remaining.chain(stopped).chain([end.to_owned()]).collect::<String>())?;
-    }
+    let moves: Vec<_> = report.summary.moves.iter().map(result).collect();
+    let (staying, owed) = (reasons_json(&report.remaining), reasons_json(stopped));
+    let value =
+        serde_json::json!({ "done": report.is_done, "moves": moves, "staying": staying, "owed": owed });
+    let remaining: String =
+        report.remaining.iter().map(|(_, text)| format!("{}\n", one_line(text))).collect();
+    let describe = |(id, reason): &(InstanceId, String)| {
+        format!("{} was running and is now stopped: {}\n", one_line(id), one_line(reason))
+    };
+    let text = remaining + &stopped.iter().map(describe).collect::<String>() + end;
+    print_result(app, json, &value, text)?;
     Ok(Exit::success_if(report.is_done && stopped.is_empty()))
 }

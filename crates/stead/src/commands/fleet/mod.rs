@@ -36,10 +36,15 @@ use stead_cluster::{
     fleet,
     fleet::{Hosts, Selector},
 };
-use stead_fleet::{health::Health, remote::Remotes, shell::Shell};
+use stead_fleet::{
+    health::Health,
+    observe::{Facts, GatherOptions, gather},
+    remote::Remotes,
+    shell::Shell,
+};
 use stead_incus::Client;
 use stead_model::{ClusterName, RemoteName};
-use stead_placement::Policy;
+use stead_placement::{Policy, snapshot::InstanceId};
 
 /// Operate any Incus or LXD cluster: health, placement, upgrades and backups.
 #[derive(Debug, Args)]
@@ -144,6 +149,24 @@ impl Target {
         Ok(self.resolve(app).any_client().await?)
     }
 
+    /// Like [`Target::client`], but fails early if the cluster has no quorum, because later requests would hang.
+    async fn quorate_client(&self, app: &App) -> Result<Client> {
+        let client = self.client(app).await?;
+        self.with_quorum(app, client.members()).await?;
+        Ok(client)
+    }
+
+    async fn shell(&self, app: &App, argument: &ShellArgument, client: &Client) -> Result<Box<dyn Shell>> {
+        argument.resolve(app, self.cluster.as_ref(), client).await
+    }
+
+    /// Observes the cluster, and prints a notice for each member that is slow to respond.
+    async fn facts(&self, app: &App, client: &Client) -> Result<Facts> {
+        let (cache_dir, on_wait) = (directory(app), |message: String| app.output.print_err(message));
+        let options = GatherOptions { cache_dir: Some(&cache_dir), on_wait: &on_wait };
+        self.with_quorum(app, gather(client, options)).await
+    }
+
     async fn health(&self, app: &App, shell: &ShellArgument) -> Result<Health> {
         Ok(self.resolve(app).health(shell.options(app, self.cluster.as_ref())).await?)
     }
@@ -204,4 +227,18 @@ pub fn directory(app: &App) -> PathBuf {
 
 fn remotes(app: &App) -> Remotes {
     Remotes::of_fleet(&directory(app))
+}
+
+fn hostname() -> String {
+    rustix::system::uname().nodename().to_string_lossy().into_owned()
+}
+
+/// Prints `value` as JSON if `json` is set, and `text` otherwise.
+fn print_result(app: &App, json: bool, value: &impl Serialize, text: impl AsRef<str>) -> Result<()> {
+    if json { app.output.json(value) } else { app.output.print(text) }
+}
+
+/// Converts instances and their reasons into the form that `--json` prints.
+fn reasons_json(all: &[(InstanceId, String)]) -> serde_json::Value {
+    all.iter().map(|(id, reason)| serde_json::json!({ "instance": id, "why": reason })).collect()
 }

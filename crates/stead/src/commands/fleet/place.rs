@@ -1,6 +1,6 @@
 //! `stead fleet place`.
 
-use super::{PolicyFile, Target, directory};
+use super::{PolicyFile, Target, directory, print_result};
 use crate::{
     cli::{App, Exit, Run},
     commands::parse_key_value,
@@ -9,11 +9,7 @@ use crate::{
     output,
 };
 use clap::Args;
-use stead_fleet::{
-    observe,
-    observe::GatherOptions,
-    plan::{new_instances, new_instances::LaunchOptions},
-};
+use stead_fleet::plan::{new_instances, new_instances::LaunchOptions};
 use stead_incus::types::Devices;
 use stead_model::text::one_line;
 use stead_placement::{place::Placement, snapshot::InstanceKind};
@@ -112,17 +108,12 @@ async fn place(app: &App, args: Place) -> Result<Exit> {
     let policy = args.policy.read(app)?;
     let options = args.described.into_options()?;
     let client = args.target.client(app).await?;
-    let (cache_dir, on_wait) = (directory(app), |message: String| app.output.print_err(message));
-    let gather = GatherOptions { cache_dir: Some(&cache_dir), on_wait: &on_wait };
-    let facts = args.target.with_quorum(app, observe::gather(&client, gather)).await?;
-    let shell = args.shell.resolve(app, args.target.cluster.as_ref(), &client).await?;
+    let facts = args.target.facts(app, &client).await?;
+    let shell = args.target.shell(app, &args.shell, &client).await?;
     let placement =
-        new_instances::place(&client, facts, &policy, &args.names, &options, &cache_dir, shell.as_ref())
+        new_instances::place(&client, facts, &policy, &args.names, &options, &directory(app), shell.as_ref())
             .await?;
-    match args.json {
-        true => app.output.json(&placement)?,
-        false => app.output.print(render(&placement))?,
-    }
+    print_result(app, args.json, &placement, render(&placement))?;
     Ok(Exit::success_if(placement.refused.is_empty()))
 }
 

@@ -1,6 +1,6 @@
 //! `stead fleet plan`, and the rendering of plans.
 
-use super::{PolicyFile, Target, directory};
+use super::{PolicyFile, Target, directory, print_result};
 use crate::{
     cli::{App, Exit, Run},
     error::Result,
@@ -64,7 +64,7 @@ impl PlanArgs {
         policy: &Policy,
         on_wait: &dyn Fn(String),
     ) -> Result<plan::ClusterPlan> {
-        let shell = self.shell.resolve(app, self.target.cluster.as_ref(), client).await?;
+        let shell = self.target.shell(app, &self.shell, client).await?;
         let journals = directory(app);
         let rejections = recorded_rejections(app, client).await?;
         let gather = GatherOptions { cache_dir: Some(&journals), on_wait };
@@ -107,10 +107,7 @@ pub async fn recorded_rejections(app: &App, client: &Client) -> Result<Rejection
 }
 
 pub fn show(app: &App, plan: &Planned, json: bool) -> Result<Exit> {
-    match json {
-        true => app.output.json(plan)?,
-        false => app.output.print(table(plan))?,
-    }
+    print_result(app, json, plan, table(plan))?;
     Ok(Exit::SUCCESS)
 }
 

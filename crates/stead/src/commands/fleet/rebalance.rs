@@ -1,6 +1,6 @@
 //! `stead fleet rebalance`, and the rendering of its progress.
 
-use super::{directory, plan, plan::PlanArgs, session::with_lock};
+use super::{directory, plan, plan::PlanArgs, reasons_json, session::with_lock};
 use crate::{
     cli::{App, Exit, Run},
     error::Result,
@@ -73,7 +73,7 @@ async fn rebalance(app: &App, args: Rebalance) -> Result<Exit> {
         stop_timeout: Duration::from_secs(args.stop_timeout.into()),
         ..Limits::default()
     };
-    let shell = args.plan.shell.resolve(app, args.plan.target.cluster.as_ref(), &client).await?;
+    let shell = args.plan.target.shell(app, &args.plan.shell, &client).await?;
     let request = rebalance::Request {
         client: &client,
         policy: &policy,
@@ -186,11 +186,7 @@ fn print_report(app: &App, report: &Report, json: bool) -> Result<Exit> {
     let left = summary.count(|o| *o == Outcome::Skipped);
     if json {
         let results: Vec<MoveResult<'_>> = summary.moves.iter().map(result).collect();
-        let stopped: Vec<_> = summary
-            .pending_restarts
-            .iter()
-            .map(|(instance, reason)| serde_json::json!({ "instance": instance, "why": reason }))
-            .collect();
+        let stopped = reasons_json(&summary.pending_restarts);
         app.output.json(&serde_json::json!({ "moves": results, "owed": stopped, "report": plan.report }))?;
     } else {
         let refusals = plan.report.refusals.iter().map(ToString::to_string);

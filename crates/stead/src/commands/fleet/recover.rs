@@ -11,10 +11,10 @@ use std::{collections::BTreeSet, fs, time::Duration};
 use stead_cluster::lost;
 use stead_fleet::{
     database::backup::back_up,
-    recovery::{Observed, Plan, inventory::Disposition, observe, read_inventory, recover},
+    recovery::{Observed, Plan, observe, read_inventory, recover},
     shell::Shell,
+    upgrade::engine::join_names,
 };
-use stead_incus::types::Instance;
 use stead_model::NodeName;
 use stead_placement::snapshot::MemberName;
 
@@ -53,7 +53,7 @@ impl Run for Recover {
 }
 
 async fn run(app: &App, args: Recover) -> Result<Exit> {
-    let hostname = rustix::system::uname().nodename().to_string_lossy().into_owned();
+    let hostname = super::hostname();
     let health = args.target.health(app, &args.shell).await?;
     let shell = member_shell(app, &args, &hostname).await?;
     let observed = observe(shell.as_ref(), &health, &hostname).await;
@@ -92,16 +92,17 @@ async fn run(app: &App, args: Recover) -> Result<Exit> {
         app.output.print_err(step)
     })
     .await?;
-    let moved =
-        || plan.items.iter().flatten().filter(|item| matches!(item.disposition, Disposition::Moved(_)));
-    let mut stopped = stopped(app, &args.target, &survivors).await;
-    stopped.retain(|i| !moved().any(|item| item.project == i.project && item.name == i.name));
+    let stopped = match args.target.client(app).await {
+        Ok(client) => plan.left_stopped(&client.instances().await.unwrap_or_default(), &survivors),
+        // The recovery does not need the API, which may be unreachable from this host.
+        Err(_) => Vec::new(),
+    };
     let stopped: String =
-        stopped.iter().map(|i| format!("{} was running and is now stopped\n", i.name)).collect();
-    let moved: String = moved().map(|item| format!("{item}\n")).collect();
+        stopped.iter().map(|name| format!("{name} was running and is now stopped\n")).collect();
+    let moved: String = plan.moved().map(|item| format!("{item}\n")).collect();
     app.output.print(format!(
         "{moved}{stopped}the cluster is available again with {}; new members can now join\n",
-        survivors.iter().map(|m| m.0.as_str()).collect::<Vec<_>>().join(", ")
+        join_names(&survivors)
     ))?;
     Ok(Exit::success_if(stopped.is_empty()))
 }
@@ -135,15 +136,4 @@ fn situation(observed: &Observed) -> String {
         }
     };
     text
-}
-
-/// Returns the instances on `members` that were running and are now stopped. Empty if the cluster is unreachable from
-/// this host.
-async fn stopped(app: &App, target: &Target, members: &[MemberName]) -> Vec<Instance> {
-    let Ok(client) = target.client(app).await else { return Vec::new() };
-    let instances = client.instances().await.unwrap_or_default();
-    let was_running =
-        |i: &Instance| i.config.get(Instance::LAST_POWER).is_some_and(|power| power == "RUNNING");
-    let on_survivor = |i: &Instance| members.iter().any(|m| m.0 == i.location);
-    instances.into_iter().filter(|i| on_survivor(i) && was_running(i) && i.status != "Running").collect()
 }

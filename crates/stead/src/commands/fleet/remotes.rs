@@ -1,5 +1,6 @@
 //! `stead fleet remotes`.
 
+use super::print_result;
 use crate::{
     cli::{App, Exit, Run},
     error::Result,
@@ -41,10 +42,7 @@ impl Run for Remotes {
                 }
             }
         }
-        match self.json {
-            true => app.output.json(&list)?,
-            false => app.output.print(output::table(&["NAME", "ADDRESSES", "CERTIFICATE"], &rows))?,
-        }
+        print_result(app, self.json, &list, output::table(&["NAME", "ADDRESSES", "CERTIFICATE"], &rows))?;
         Ok(Exit::SUCCESS)
     }
 }

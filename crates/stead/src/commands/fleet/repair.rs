@@ -7,18 +7,12 @@ use crate::{
     member_shell::ShellArgument,
 };
 use clap::Args;
-use jiff::Timestamp;
-use stead_fleet::{
-    maintenance::repair::{
-        Command, LeftoverVolume, RepairError, find_leftovers, find_stale_dirs, remove_stale_dir, repair,
-    },
-    observe,
-    observe::GatherOptions,
-    rebalance::journal::{Entry, Journal},
+use stead_fleet::maintenance::{
+    repair::RepairError,
+    sweep::{Leftover, sweep},
 };
 use stead_incus::Client;
 use stead_model::text::one_line;
-use stead_placement::snapshot::{InstanceId, MemberName};
 
 /// Remove volumes and directories left behind by interrupted moves.
 ///
@@ -63,71 +57,29 @@ async fn run(app: &App, args: Repair) -> Result<Exit> {
 }
 
 async fn remove(app: &App, args: &Repair, client: &Client) -> Result<Exit> {
-    let shell = args.shell.resolve(app, args.target.cluster.as_ref(), client).await?;
-    let (cache_dir, on_wait) = (directory(app), |message: String| app.output.print_err(message));
-    let gather = GatherOptions { cache_dir: Some(&cache_dir), on_wait: &on_wait };
-    let facts = args.target.with_quorum(app, observe::gather(client, gather)).await?;
-    // Locking the journal prevents a concurrent rebalance, which might be using these volumes.
-    let (mut journal, state) = Journal::open(&directory(app), &facts.fingerprint)?;
-    let is_selected = |id: &InstanceId| {
-        args.names.is_empty()
-            || args.names.iter().any(|n| *n == id.to_string() || *n == format!("{}/{}", id.project, id.name))
-    };
-    let found: Vec<LeftoverVolume> = find_leftovers(&facts, &state, client.dialect())
-        .into_iter()
-        .filter(|l| is_selected(&l.instance))
-        .collect();
-    let mut left = 0;
-    let mut text = String::new();
-    for l in &found {
-        text += &format!("{}\n", one_line(l));
-        let repaired = match args.dry_run {
-            true => None,
-            false => Some(repair(client, shell.as_ref(), &facts.fingerprint, l).await),
-        };
-        if let Some(Ok(())) = repaired {
-            let (instance, member) = (l.instance.clone(), l.member.clone());
-            let at_s = Timestamp::now().as_second().try_into().unwrap_or(0);
-            journal.write(&Entry::Cleared { instance, member, at_s })?;
-            text += &format!("removed from {}\n", l.member);
-            continue;
-        }
-        left += 1;
-        text += &not_removed(repaired.and_then(Result::err), &l.member, &l.removal_commands());
-    }
-    let (copies, unsearched) = match args.names.is_empty() {
-        true => find_stale_dirs(client, shell.as_ref(), &facts).await,
-        false => Default::default(),
-    };
-    for copy in &copies {
-        text += &format!("{}\n", one_line(copy));
-        let removed = match args.dry_run {
-            true => None,
-            false => Some(remove_stale_dir(client, shell.as_ref(), &facts.fingerprint, copy).await),
-        };
-        if let Some(Ok(())) = removed {
-            text += &format!("removed from {}\n", copy.member);
-            continue;
-        }
-        left += 1;
-        text += &not_removed(removed.and_then(Result::err), &copy.member, &copy.removal_commands());
-    }
+    let shell = args.target.shell(app, &args.shell, client).await?;
+    let facts = args.target.facts(app, client).await?;
+    let (found, unsearched) =
+        sweep(client, shell.as_ref(), &facts, &directory(app), &args.names, args.dry_run).await?;
     for error in &unsearched {
         app.output.print_err(format!("warning: {}", stead_os::chain(error)));
     }
-    if found.is_empty() && copies.is_empty() {
-        text += "no leftovers found\n";
-    }
-    app.output.print(text)?;
-    Ok(Exit::success_if(left == 0 || args.dry_run))
+    let text: String = found.iter().map(describe).collect();
+    app.output.print(if found.is_empty() { "no leftovers found\n" } else { &text })?;
+    Ok(Exit::success_if(found.iter().all(|l| matches!(l.removal, Some(Ok(())))) || args.dry_run))
 }
 
-/// Describes a leftover that was not removed. The commands that remove it are included only in a dry run, or if Stead
-/// cannot run them itself. They are omitted after a failed check, because they could then delete live data.
-fn not_removed(error: Option<RepairError>, member: &MemberName, commands: &[Command]) -> String {
-    let mut text = error.iter().map(|e| format!("not removed: {}\n", stead_os::chain(e))).collect::<String>();
-    let is_manual = |e: &RepairError| matches!(e, RepairError::NoShell(_) | RepairError::Driver { .. });
-    if commands.is_empty() || !error.as_ref().is_none_or(is_manual) {
+/// Describes a leftover and its removal. The commands that remove it are included only in a dry run, or if Stead cannot
+/// run them itself. They are omitted after a failed check, because they could then delete live data.
+fn describe(Leftover { description, member, commands, removal }: &Leftover) -> String {
+    let mut text = format!("{}\n", one_line(description));
+    match removal {
+        Some(Ok(())) => text += &format!("removed from {member}\n"),
+        Some(Err(error)) => text += &format!("not removed: {}\n", stead_os::chain(error)),
+        None => {}
+    }
+    let is_manual = matches!(removal, None | Some(Err(RepairError::NoShell(_) | RepairError::Driver { .. })));
+    if commands.is_empty() || !is_manual {
         return text;
     }
     text += &format!(

@@ -56,15 +56,13 @@ pub struct Session {
 impl MoveArgs {
     pub async fn connect(&self, app: &App) -> Result<Session> {
         let policy = self.policy.read(app)?;
-        let client = self.target.client(app).await?;
-        // Fail early if the cluster has no quorum, because later requests would hang.
-        self.target.with_quorum(app, client.members()).await?;
+        let client = self.target.quorate_client(app).await?;
         let limits = Limits {
             parallel: self.parallel as usize,
             stop_timeout: Duration::from_secs(self.stop_timeout.into()),
             ..Limits::default()
         };
-        let shell = self.shell.resolve(app, self.target.cluster.as_ref(), &client).await?;
+        let shell = self.target.shell(app, &self.shell, &client).await?;
         Ok(Session { client, shell, policy, limits, journals: directory(app), take_over: self.take_over })
     }
 }
@@ -119,7 +117,7 @@ pub async fn with_lock<T>(
 /// Returns the current operator as `user@host`.
 pub fn operator(app: &App) -> String {
     let user = app.context.sudo_user.as_deref().unwrap_or(if app.context.is_root { "root" } else { "user" });
-    format!("{user}@{}", rustix::system::uname().nodename().to_string_lossy())
+    format!("{user}@{}", super::hostname())
 }
 
 /// Returns the current time in this host's time zone.

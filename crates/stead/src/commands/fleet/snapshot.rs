@@ -8,8 +8,7 @@ use crate::{
 };
 use clap::Args;
 use stead_fleet::{
-    observe,
-    observe::{GatherOptions, size::Sizes, snapshot::snapshot_with, usage},
+    observe::{size::Sizes, snapshot::snapshot_with, usage},
     sysctl::Kernels,
 };
 use stead_placement::Policy;
@@ -27,12 +26,11 @@ impl Run for Snapshot {
     fn run(self, app: &App) -> Result<Exit> {
         app.block_on(async {
             let client = self.target.client(app).await?;
-            let (cache_dir, on_wait) = (directory(app), |message: String| app.output.print_err(message));
-            let gather = GatherOptions { cache_dir: Some(&cache_dir), on_wait: &on_wait };
-            let mut facts = self.target.with_quorum(app, observe::gather(&client, gather)).await?;
-            let shell = self.shell.resolve(app, self.target.cluster.as_ref(), &client).await?;
+            let mut facts = self.target.facts(app, &client).await?;
+            let shell = self.target.shell(app, &self.shell, &client).await?;
             facts.usage =
-                usage::measure(&client, &facts, &Policy::default(), shell.as_ref(), Some(&cache_dir)).await;
+                usage::measure(&client, &facts, &Policy::default(), shell.as_ref(), Some(&directory(app)))
+                    .await;
             let kernels =
                 Kernels::query(&client, &facts.all_members(), shell.as_ref(), &facts.kernel_requirements())
                     .await;

@@ -1,9 +1,9 @@
 //! `stead fleet upgrade`.
 
 use super::{
-    directory,
+    directory, print_result, reasons_json,
     rebalance::text,
-    session::{MoveArgs, Session, clock},
+    session::{MoveArgs, clock},
 };
 use crate::{
     cli::{App, Exit, Run},
@@ -11,18 +11,16 @@ use crate::{
 };
 use clap::{ArgGroup, Args};
 use std::{cell::Cell, time::Duration};
-use stead_cluster::fleet::{Hosts, check_image};
+use stead_cluster::fleet::check_image;
 use stead_fleet::{
     lock::LockError,
     rebalance::{OutsideWindow, Request, window::Window},
     upgrade::{
-        host,
+        Wait, host,
         host::{Context, Event, Report, UpgradeOptions, member_in_downtime},
     },
 };
-use stead_incus::Endpoint;
 use stead_model::ImageName;
-use stead_os::poll::Poller;
 use stead_placement::snapshot::MemberName;
 
 /// How often to retry when resuming an upgrade while the member being upgraded is down.
@@ -114,8 +112,7 @@ async fn upgrade(app: &App, args: Upgrade) -> Result<Exit> {
     };
     // An interrupted run may have just started rebooting a member, possibly the one that handles our requests.
     let away = member_in_downtime(&directory(app), &options).filter(|_| !args.restart && !args.dry_run);
-    let poller = Poller::new(Duration::from_secs(args.timeout), RETRY_INTERVAL);
-    let mut last_message = String::new();
+    let mut wait = Wait::new(Duration::from_secs(args.timeout), RETRY_INTERVAL);
     loop {
         let has_lock = Cell::new(false);
         let error = match attempt(app, &args, &options, &has_lock).await {
@@ -127,11 +124,8 @@ async fn upgrade(app: &App, args: Upgrade) -> Result<Exit> {
         let Some(member) = away.clone().filter(|_| !is_final) else {
             return Err(error);
         };
-        if last_message != error.message() {
-            last_message = error.message();
-            app.output.print_err(line(Event::Waiting(member, last_message.clone())));
-        }
-        if !poller.wait().await {
+        let report = |reason| app.output.print_err(line(Event::Waiting(member, reason)));
+        if !wait.because(&error.message(), report).await {
             return Err(error);
         }
     }
@@ -140,7 +134,10 @@ async fn upgrade(app: &App, args: Upgrade) -> Result<Exit> {
 async fn attempt(app: &App, args: &Upgrade, options: &UpgradeOptions, has_lock: &Cell<bool>) -> Result<Exit> {
     let session = args.moving.connect(app).await?;
     let hosts = args.moving.target.hosts(app, &args.moving.shell, session.shell.as_ref());
-    check_prerequisites(&session, &hosts, options).await?;
+    let members = host::check_access::<Error>(&session.client, session.shell.as_ref(), options).await?;
+    for member in members.iter().filter(|_| options.reboot || options.image.is_some()) {
+        hosts.check_persistent(&member.0).await?;
+    }
     let request = Request {
         windows: &args.window,
         outside_window: if args.no_wait { OutsideWindow::Exit } else { OutsideWindow::Wait },
@@ -151,10 +148,7 @@ async fn attempt(app: &App, args: &Upgrade, options: &UpgradeOptions, has_lock: 
     let context = Context { world: &hosts, request, timeout, clock: &clock, emit: &emit };
     if args.dry_run {
         let plan = host::plan(context, options).await?;
-        match args.json {
-            true => app.output.json(&plan)?,
-            false => app.output.print(plan.to_string())?,
-        }
+        print_result(app, args.json, &plan, plan.to_string())?;
         return Ok(Exit::success_if(plan.obstacles.is_empty()));
     }
     let report = session
@@ -164,35 +158,6 @@ async fn attempt(app: &App, args: &Upgrade, options: &UpgradeOptions, has_lock: 
         })
         .await?;
     print_report(app, &report, args.json)
-}
-
-/// Checks that Stead has shell access to every selected member. If the upgrade reboots members, also checks that they
-/// keep their state across a reboot and that this host is not one of them.
-async fn check_prerequisites(session: &Session, hosts: &Hosts<'_>, options: &UpgradeOptions) -> Result<()> {
-    let concerns = |member: &str| options.members.is_empty() || options.members.iter().any(|m| m.0 == member);
-    let members = session.client.members().await?;
-    let names = members.iter().map(|m| m.server_name.as_str()).filter(|m| concerns(m));
-    if let Endpoint::Unix(_) = session.client.endpoint() {
-        let own = session.client.server_info().await?.environment.server_name.clone();
-        if options.reboot && concerns(&own) {
-            return Err(Error::bad_input_hint(
-                format!("this host is the member {own}, and rebooting it would kill the upgrade"),
-                "run the command from another host with --remote, or select the other members with --member",
-            ));
-        }
-    }
-    for member in names {
-        if !session.shell.reaches(member) {
-            return Err(Error::bad_input_hint(
-                format!("no shell access to {member}"),
-                "provide shell access, for example with --shell 'ssh root@{member}'",
-            ));
-        }
-        if options.reboot || options.image.is_some() {
-            hosts.check_persistent(member).await?;
-        }
-    }
-    Ok(())
 }
 
 /// Formats an event as one line.
@@ -209,11 +174,7 @@ fn line(event: Event) -> String {
 
 fn print_report(app: &App, report: &Report, json: bool) -> Result<Exit> {
     if json {
-        let not_returned: Vec<_> = report
-            .not_returned
-            .iter()
-            .map(|(id, reason)| serde_json::json!({ "instance": id, "why": reason }))
-            .collect();
+        let not_returned = reasons_json(&report.not_returned);
         app.output.json(
             &serde_json::json!({ "done": report.done, "left": report.remaining, "staying": not_returned }),
         )?;

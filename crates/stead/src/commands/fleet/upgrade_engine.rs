@@ -1,6 +1,6 @@
 //! `stead fleet upgrade-engine`.
 
-use super::{Target, directory, new_backup, session::with_lock};
+use super::{Target, directory, new_backup, print_result, session::with_lock};
 use crate::{
     cli::{App, Exit, Run},
     error::{Error, Result},
@@ -91,10 +91,7 @@ async fn upgrade(app: &App, args: UpgradeEngine) -> Result<Exit> {
     let cluster = args.target.cluster.as_ref();
     let shell = match &client {
         Some(client) => args.shell.resolve(app, cluster, client).await?,
-        None if is_begun => args
-            .shell
-            .options(app, cluster)
-            .resolve_offline(&rustix::system::uname().nodename().to_string_lossy())?,
+        None if is_begun => args.shell.options(app, cluster).resolve_offline(&super::hostname())?,
         None => {
             return Err(Error::failed_hint(
                 "the cluster is not responding",
@@ -122,10 +119,7 @@ async fn upgrade(app: &App, args: UpgradeEngine) -> Result<Exit> {
     };
     if args.dry_run {
         let plan = engine::plan(context, &options).await?;
-        match args.json {
-            true => app.output.json(&plan)?,
-            false => app.output.print(plan.to_string())?,
-        }
+        print_result(app, args.json, &plan, plan.to_string())?;
         return Ok(Exit::success_if(plan.obstacles.is_empty()));
     }
     let upgraded = async || Ok::<_, Error>(engine::upgrade(context, &options, args.restart).await?);

@@ -7,7 +7,7 @@ mod set;
 mod status;
 mod sync;
 
-use super::{Target, remotes};
+use super::{Target, print_result, remotes};
 use crate::{
     cli::{App, Exit, Run, subcommands},
     error::Result,
@@ -93,15 +93,12 @@ fn now() -> Timestamp {
 
 /// Prints the result of pointing a channel at another image.
 fn print_moved(app: &App, moved: &Moved, json: bool) -> Result<Exit> {
-    if json {
-        app.output.json(moved)?;
-        return Ok(Exit::SUCCESS);
-    }
     let Moved { channel, from, to } = moved;
-    app.output.print(match from {
+    let text = match from {
         Some(from) if from == to => format!("{channel} already points to {}\n", short(to)),
         Some(from) => format!("{channel}: {} -> {}\n", short(from), short(to)),
         None => format!("{channel} now points to {}\n", short(to)),
-    })?;
+    };
+    print_result(app, json, moved, text)?;
     Ok(Exit::SUCCESS)
 }

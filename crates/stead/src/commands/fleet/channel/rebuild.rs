@@ -3,7 +3,7 @@
 use super::ChannelArgs;
 use crate::{
     cli::{App, Exit, Run},
-    commands::fleet::session::with_lock,
+    commands::fleet::{print_result, session::with_lock},
     error::Result,
 };
 use clap::Args;
@@ -52,10 +52,7 @@ impl Run for Rebuild {
             let channels = self.place.channels(&client).await?;
             if self.dry_run {
                 let plan = channels.plan_rebuild(&self.channel, &self.instances).await?;
-                match self.place.json {
-                    true => app.output.json(&plan)?,
-                    false => app.output.print(text(&plan))?,
-                }
+                print_result(app, self.place.json, &plan, text(&plan))?;
                 return Ok(Exit::SUCCESS);
             }
             let timing = Timing {
@@ -76,15 +73,9 @@ impl Run for Rebuild {
             })
             .await?;
             let done = &plan.instances[..plan.instances.len() - left.len()];
-            let skipped = &plan.skipped;
-            if self.place.json {
-                let all = serde_json::json!({ "done": done, "left": left, "staying": skipped });
-                app.output.json(&all)?;
-            } else {
-                let skipped = skipped.iter().map(|(id, reason)| format!("{id} is skipped: {reason}\n"));
-                let end = format!("{} rebuilt, {} remaining\n", done.len(), left.len());
-                app.output.print(skipped.chain([end]).collect::<String>())?;
-            }
+            let all = serde_json::json!({ "done": done, "left": left, "staying": plan.skipped });
+            let text = format!("{}{} rebuilt, {} remaining\n", skipped(&plan), done.len(), left.len());
+            print_result(app, self.place.json, &all, text)?;
             Ok(Exit::success_if(left.is_empty()))
         })
     }
@@ -96,11 +87,14 @@ fn text(plan: &Plan) -> String {
         .instances
         .iter()
         .map(|id| format!("{id}: rebuild from {image}, which deletes the contents of its root disk\n"));
-    let skipped = plan.skipped.iter().map(|(id, reason)| format!("{id} is skipped: {reason}\n"));
-    let text: String = rebuilt.chain(skipped).collect();
+    let text: String = rebuilt.chain([skipped(plan)]).collect();
     if text.is_empty() {
         format!("every instance of {} already has image {image}\n", plan.channel)
     } else {
         text
     }
+}
+
+fn skipped(plan: &Plan) -> String {
+    plan.skipped.iter().map(|(id, reason)| format!("{id} is skipped: {reason}\n")).collect()
 }

@@ -3,6 +3,7 @@
 use super::ChannelArgs;
 use crate::{
     cli::{App, Exit, Run},
+    commands::fleet::print_result,
     error::Result,
     output,
 };
@@ -29,10 +30,7 @@ impl Run for Status {
         app.block_on(async {
             let client = self.place.client(app).await?;
             let status = self.place.channels(&client).await?.status().await?;
-            match self.place.json {
-                true => app.output.json(&status)?,
-                false => app.output.print(text(&status))?,
-            }
+            print_result(app, self.place.json, &status, text(&status))?;
             Ok(Exit::SUCCESS)
         })
     }

@@ -3,7 +3,7 @@
 use super::{ChannelArgs, connect_to_source, now};
 use crate::{
     cli::{App, Exit, Run},
-    commands::fleet::directory,
+    commands::fleet::{directory, print_result},
     error::{Result, ResultExt},
 };
 use clap::Args;
@@ -48,12 +48,12 @@ impl Run for Sync {
                 all.push(moved);
             }
             let changed = all.iter().filter(|moved| moved.from.as_ref() != Some(&moved.to)).count();
-            match self.place.json {
-                true => app.output.json(&all)?,
-                false => {
-                    app.output.print(format!("{changed} updated, {} unchanged\n", all.len() - changed))?
-                }
-            }
+            print_result(
+                app,
+                self.place.json,
+                &all,
+                format!("{changed} updated, {} unchanged\n", all.len() - changed),
+            )?;
             Ok(Exit::SUCCESS)
         })
     }

@@ -3,6 +3,7 @@
 use super::{SysctlArgs, text};
 use crate::{
     cli::{App, Exit, Run},
+    commands::fleet::print_result,
     error::Result,
 };
 use clap::Args;
@@ -33,16 +34,9 @@ impl Run for Apply {
             let (client, shell, plan) = self.members.plan(app).await?;
             let emit = |result| line(result).into_iter().for_each(|line| app.output.print_err(line));
             let after = sysctl::apply(&client, shell.as_ref(), &plan, &emit).await?;
-            if self.members.json {
-                app.output.json(&after)?;
-            } else {
-                let text = text(&after, |item| item.state != State::Met);
-                app.output.print(if text.is_empty() {
-                    "all members meet the kernel requirements\n"
-                } else {
-                    &text
-                })?;
-            }
+            let text =
+                text(&after, |item| item.state != State::Met, "all members meet the kernel requirements\n");
+            print_result(app, self.members.json, &after, text)?;
             Ok(Exit::success_if(after.is_satisfied()))
         })
     }

@@ -57,17 +57,15 @@ struct SysctlArgs {
 impl SysctlArgs {
     /// Connects to the cluster and compares its members' kernels with the requirements.
     async fn plan(&self, app: &App) -> Result<(Client, Box<dyn Shell>, Plan)> {
-        let client = self.target.client(app).await?;
-        // Fail early if the cluster has no quorum, because later requests would hang.
-        self.target.with_quorum(app, client.members()).await?;
-        let shell = self.shell.resolve(app, self.target.cluster.as_ref(), &client).await?;
+        let client = self.target.quorate_client(app).await?;
+        let shell = self.target.shell(app, &self.shell, &client).await?;
         let plan = sysctl::plan(&client, shell.as_ref()).await?;
         Ok((client, shell, plan))
     }
 }
 
 /// Renders the items selected by `include`, followed by all problems.
-fn text(plan: &Plan, include: impl Fn(&Item) -> bool) -> String {
+fn text(plan: &Plan, include: impl Fn(&Item) -> bool, if_empty: &str) -> String {
     let row = |m: &MemberPlan, item: &Item| {
         let state = match &item.state {
             State::Met => "ok".to_owned(),
@@ -104,5 +102,5 @@ fn text(plan: &Plan, include: impl Fn(&Item) -> bool) -> String {
         text.extend(m.unknown.iter().map(|reason| format!("cannot inspect {}: {reason}\n", m.member)));
     }
     text.extend(plan.refused.iter().map(|refused| format!("refused: {refused}\n")));
-    text
+    if text.is_empty() { if_empty.to_owned() } else { text }
 }

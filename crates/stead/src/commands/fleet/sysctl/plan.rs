@@ -3,6 +3,7 @@
 use super::{SysctlArgs, text};
 use crate::{
     cli::{App, Exit, Run},
+    commands::fleet::print_result,
     error::Result,
 };
 use clap::Args;
@@ -21,12 +22,8 @@ impl Run for Plan {
     fn run(self, app: &App) -> Result<Exit> {
         app.block_on(async {
             let (_, _, plan) = self.members.plan(app).await?;
-            if self.members.json {
-                app.output.json(&plan)?;
-                return Ok(Exit::SUCCESS);
-            }
-            let text = text(&plan, |item| item.state != State::Met);
-            app.output.print(if text.is_empty() { "nothing to change\n" } else { &text })?;
+            let text = text(&plan, |item| item.state != State::Met, "nothing to change\n");
+            print_result(app, self.members.json, &plan, text)?;
             Ok(Exit::SUCCESS)
         })
     }

@@ -3,6 +3,7 @@
 use super::{SysctlArgs, text};
 use crate::{
     cli::{App, Exit, Run},
+    commands::fleet::print_result,
     error::Result,
 };
 use clap::Args;
@@ -22,16 +23,8 @@ impl Run for Status {
     fn run(self, app: &App) -> Result<Exit> {
         app.block_on(async {
             let (_, _, plan) = self.members.plan(app).await?;
-            if self.members.json {
-                app.output.json(&plan)?;
-            } else {
-                let text = text(&plan, |_| true);
-                app.output.print(if text.is_empty() {
-                    "no instance has kernel requirements\n"
-                } else {
-                    &text
-                })?;
-            }
+            let text = text(&plan, |_| true, "no instance has kernel requirements\n");
+            print_result(app, self.members.json, &plan, text)?;
             Ok(Exit::success_if(plan.is_satisfied()))
         })
     }
