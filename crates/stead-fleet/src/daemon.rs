@@ -243,7 +243,12 @@ fn local(name: &str) -> String {
 
 /// Quotes values as a comma-separated list of SQL strings.
 pub fn sql_list<'a>(values: impl IntoIterator<Item = &'a str>) -> String {
-    values.into_iter().map(|value| format!("'{}'", value.replace('\'', "''"))).collect::<Vec<_>>().join(", ")
+    values.into_iter().map(sql_string).collect::<Vec<_>>().join(", ")
+}
+
+/// Quotes a string for SQL.
+pub fn sql_string(text: &str) -> String {
+    format!("'{}'", text.replace('\'', "''"))
 }
 
 fn to_argv(all: &[&str]) -> Vec<String> {

@@ -29,9 +29,11 @@ pub mod plan;
 pub mod provision;
 pub mod rebalance;
 pub mod recovery;
+mod request;
 pub mod scriptlet;
 pub mod shell;
 pub mod sysctl;
 pub mod upgrade;
 
+pub use request::RequestError;
 pub use stead_incus::remote;

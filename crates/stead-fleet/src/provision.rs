@@ -22,6 +22,7 @@ use crate::{
     },
     rebalance,
     rebalance::{Clock, Event, Limits, OutsideWindow, RebalanceError, Request, journal::JournalError},
+    request::{RequestError, request_failed},
     shell::Shell,
 };
 use serde::Serialize;
@@ -223,12 +224,8 @@ pub enum ProvisionError {
     /// The placement lock file cannot be taken.
     #[error(transparent)]
     File(#[from] PathError),
-    #[error("cannot {action}")]
-    Request {
-        action: &'static str,
-        #[source]
-        source: Box<Error>,
-    },
+    #[error(transparent)]
+    Request(#[from] RequestError),
 }
 
 impl Failure for ProvisionError {
@@ -239,7 +236,7 @@ impl Failure for ProvisionError {
             Self::NewInstance(source) => source.failure_kind(),
             Self::Plan(source) => source.failure_kind(),
             Self::Rebalance(source) => source.failure_kind(),
-            Self::Request { source, .. } => source.failure_kind(),
+            Self::Request(e) => e.source.failure_kind(),
             Self::Lock(source) => source.failure_kind(),
             Self::MoveInProgress(_)
             | Self::NoMember { .. }
@@ -264,14 +261,10 @@ impl Failure for ProvisionError {
             Self::Facts(source) => source.hint(),
             Self::Plan(source) => source.hint(),
             Self::Rebalance(source) => source.hint(),
-            Self::Request { source, .. } => source.hint(),
+            Self::Request(e) => e.source.hint(),
             _ => None,
         }
     }
-}
-
-fn request_failed(action: &'static str) -> impl Fn(Error) -> ProvisionError {
-    move |source| ProvisionError::Request { action, source: Box::new(source) }
 }
 
 /// The provisioning of one instance.
@@ -320,7 +313,7 @@ impl Task<'_> {
         let instance = match self.client.instance(&self.instance.project, &self.instance.name).await {
             Ok(instance) => instance.value,
             Err(e) if e.is_not_found() => return Ok(None),
-            Err(e) => return Err(request_failed("get the instance")(e)),
+            Err(e) => return Err(request_failed("get the instance")(e).into()),
         };
         let running = power::is_running(&instance);
         let memory = if is_virtual_machine(&instance) && !running {
@@ -441,7 +434,8 @@ impl Task<'_> {
         self.client
             .create_instance(project, member, &new)
             .await
-            .map_err(request_failed("create the instance"))
+            .map_err(request_failed("create the instance"))?;
+        Ok(())
     }
 
     /// Resolves the image by alias or fingerprint. If the cluster does not have it, uploads the files under that alias.
@@ -450,7 +444,7 @@ impl Task<'_> {
         match self.client.image_alias(project, image).await {
             Ok(_) => return Ok(InstanceSource::Alias(image.to_owned())),
             Err(e) if e.is_not_found() => {}
-            Err(e) => return Err(request_failed("get the image")(e)),
+            Err(e) => return Err(request_failed("get the image")(e).into()),
         }
         if self.client.image(project, image).await.is_ok() {
             return Ok(InstanceSource::Fingerprint(image.to_owned()));
@@ -527,7 +521,8 @@ impl Task<'_> {
     /// Fetches the instance with its state.
     pub async fn fetch(&self) -> Result<Instance, ProvisionError> {
         let InstanceId { project, name } = self.instance;
-        self.client.instance_full(project, name).await.map_err(request_failed("get the instance's state"))
+        let instance = self.client.instance_full(project, name).await;
+        Ok(instance.map_err(request_failed("get the instance's state"))?)
     }
 
     /// Runs the script in the instance and passes its output to `print`. The script is recorded as completed only if it
@@ -564,11 +559,17 @@ impl Task<'_> {
             let made = self.client.write_file(project, name, directory, &NewFile::Directory, private).await;
             made.map_err(&failed)?;
             let line = format!("{key}\n");
-            return write(self.client, self.instance, file, line.as_bytes(), 0o600).await.map_err(&failed);
+            return Ok(write(self.client, self.instance, file, line.as_bytes(), 0o600)
+                .await
+                .map_err(&failed)?);
         };
         let Some(line) = missing_line(&known, key) else { return Ok(()) };
         let line = NewFile::Append(Source::Bytes(line.into()));
-        self.client.write_file(project, name, file, &line, Attributes::default()).await.map_err(&failed)
+        Ok(self
+            .client
+            .write_file(project, name, file, &line, Attributes::default())
+            .await
+            .map_err(&failed)?)
     }
 
     /// Reads the instance's public SSH host keys, in the form `ssh-ed25519 AAAA…`. The list is empty until the SSH
@@ -580,7 +581,7 @@ impl Task<'_> {
             Ok(FileStat { kind: FileKind::Directory(files), .. }) => files,
             Ok(_) => return Ok(Vec::new()),
             Err(e) if e.is_not_found() => return Ok(Vec::new()),
-            Err(e) => return Err(failed(e)),
+            Err(e) => return Err(failed(e).into()),
         };
         let mut keys = Vec::new();
         for file in files.iter().filter(|f| f.starts_with("ssh_host_") && f.ends_with(".pub")) {
@@ -654,7 +655,7 @@ async fn write_marker(
 ) -> Result<(), ProvisionError> {
     let text: String = scripts.iter().map(|digest| format!("{digest}\n")).collect();
     let written = write(client, id, MARKER_FILE, text.as_bytes(), 0o600).await;
-    written.map_err(request_failed("write the instance's provisioning marker"))
+    Ok(written.map_err(request_failed("write the instance's provisioning marker"))?)
 }
 
 #[cfg(test)]

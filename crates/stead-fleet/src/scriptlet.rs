@@ -5,6 +5,7 @@
 use crate::{
     observe,
     observe::{FactsError, snapshot::snapshot},
+    request::{RequestError, request_failed},
 };
 use stead_incus::{Client, Error, Feature, types::Config};
 use stead_model::{Failure, FailureKind};
@@ -21,12 +22,8 @@ pub enum ScriptletError {
     Unsupported(#[source] Box<Error>),
     #[error("the server has a placement scriptlet that was not written by Stead")]
     Unmanaged,
-    #[error("cannot {action}")]
-    Request {
-        action: &'static str,
-        #[source]
-        source: Box<Error>,
-    },
+    #[error(transparent)]
+    Request(#[from] RequestError),
 }
 
 impl Failure for ScriptletError {
@@ -34,7 +31,7 @@ impl Failure for ScriptletError {
         match self {
             Self::Facts(source) => source.failure_kind(),
             Self::Unsupported(_) | Self::Unmanaged => FailureKind::Failed,
-            Self::Request { source, .. } => source.failure_kind(),
+            Self::Request(e) => e.source.failure_kind(),
         }
     }
     fn hint(&self) -> Option<String> {
@@ -44,13 +41,9 @@ impl Failure for ScriptletError {
                 Some("use `stead fleet place` to choose members for new instances instead".into())
             }
             Self::Unmanaged => Some("pass --force to replace or remove it".into()),
-            Self::Request { source, .. } => source.hint(),
+            Self::Request(e) => e.source.hint(),
         }
     }
-}
-
-fn request_failed(action: &'static str) -> impl Fn(Error) -> ScriptletError {
-    move |e| ScriptletError::Request { action, source: Box::new(e) }
 }
 
 /// Generates the scriptlet for a policy, with the sizes of the cluster's members embedded.
@@ -80,7 +73,7 @@ pub async fn remove(client: &Client, force: bool) -> Result<bool, ScriptletError
 async fn check_supported(client: &Client) -> Result<(), ScriptletError> {
     client.require(Feature::PlacementScriptlet).await.map_err(|e| match e.is_missing_extension() {
         true => ScriptletError::Unsupported(Box::new(e)),
-        false => request_failed("get the server's API extensions")(e),
+        false => request_failed("get the server's API extensions")(e).into(),
     })
 }
 

@@ -68,10 +68,7 @@ pub fn remove(netns: &str) -> io::Result<()> {
     while open(netns).is_ok() {
         rustix::mount::unmount(&file, UnmountFlags::DETACH)?;
     }
-    match fs::remove_file(&file) {
-        Err(e) if e.kind() != io::ErrorKind::NotFound => return Err(e),
-        _ => {}
-    }
+    stead_os::ignore_missing(fs::remove_file(&file))?;
     // Undo `share` once the last name is gone. The unmount fails if other names remain.
     if fs::read_dir(DIR)?.next().is_none() {
         let _ = rustix::mount::unmount(DIR, UnmountFlags::NOFOLLOW);

@@ -73,6 +73,11 @@ pub fn chain(error: &(dyn Error + 'static)) -> String {
     text
 }
 
+/// Treats a missing file as success, which makes a removal idempotent.
+pub fn ignore_missing(result: io::Result<()>) -> io::Result<()> {
+    result.or_else(|e| if e.kind() == io::ErrorKind::NotFound { Ok(()) } else { Err(e) })
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -25,6 +25,6 @@ pub mod unix_stream;
 
 pub use bytes::{hex, random};
 pub use command::{CommandError, Output, Program};
-pub use error::{Chain, PathContext, PathError, chain, note};
+pub use error::{Chain, PathContext, PathError, chain, ignore_missing, note};
 pub use loop_device::LoopDevice;
 pub use path::resolved;

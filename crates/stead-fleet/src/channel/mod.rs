@@ -13,6 +13,7 @@ pub mod rebuild;
 pub mod record;
 
 use crate::instance::id_of;
+use crate::request::{RequestError, request_failed};
 use jiff::Timestamp;
 use rebuild::COPY_OF;
 use record::{Lag, Record, Version};
@@ -117,12 +118,8 @@ pub enum ChannelError {
         #[source]
         source: Box<ChannelError>,
     },
-    #[error("cannot {action}")]
-    Request {
-        action: &'static str,
-        #[source]
-        source: Box<Error>,
-    },
+    #[error(transparent)]
+    Request(#[from] RequestError),
 }
 
 impl Failure for ChannelError {
@@ -133,7 +130,7 @@ impl Failure for ChannelError {
             | Self::Unhealthy { .. }
             | Self::Probe { .. }
             | Self::NotRestored { .. } => FailureKind::Failed,
-            Self::Request { source, .. } => source.failure_kind(),
+            Self::Request(e) => e.source.failure_kind(),
             _ => FailureKind::BadInput,
         }
     }
@@ -153,14 +150,10 @@ impl Failure for ChannelError {
                  (suffix -before), if there is one"
                     .into(),
             ),
-            Self::Request { source, .. } => source.hint(),
+            Self::Request(e) => e.source.hint(),
             _ => None,
         }
     }
-}
-
-fn request_failed(action: &'static str) -> impl Fn(Error) -> ChannelError {
-    move |e| ChannelError::Request { action, source: Box::new(e) }
 }
 
 /// Decodes the record in a setting. An empty value counts as unset, as it does for the engines.
@@ -225,7 +218,7 @@ impl<'a> Channels<'a> {
         match self.client.image(self.image_project, &fingerprint).await {
             Ok(found) => Ok(found.value),
             Err(e) if e.is_not_found() => Err(missing()),
-            Err(e) => Err(request_failed("get the image")(e)),
+            Err(e) => Err(request_failed("get the image")(e).into()),
         }
     }
 
@@ -247,13 +240,13 @@ impl<'a> Channels<'a> {
     /// Uploads a system container image unless it is already present, and returns its fingerprint.
     pub async fn upload(&self, metadata: &Path, rootfs: &Path) -> Result<String, ChannelError> {
         let uploaded = self.client.upload_image(self.image_project, metadata, Some(rootfs)).await;
-        uploaded.map_err(request_failed("upload the image"))
+        Ok(uploaded.map_err(request_failed("upload the image"))?)
     }
 
     /// Makes the server download an image from a public image server, and returns its fingerprint.
     pub async fn fetch(&self, server: &str, alias: &str, kind: InstanceKind) -> Result<String, ChannelError> {
         let fetched = self.client.fetch_public_image(self.image_project, server, alias, kind).await;
-        fetched.map_err(request_failed("download the image to the server"))
+        Ok(fetched.map_err(request_failed("download the image to the server"))?)
     }
 
     /// Points a channel at an image on this server, creating the channel if needed. On failure the channel keeps its
@@ -301,7 +294,7 @@ impl<'a> Channels<'a> {
         match self.client.image_alias(self.image_project, name).await {
             Ok(alias) => Ok(Some(alias.value.target)),
             Err(e) if e.is_not_found() => Ok(None),
-            Err(e) => Err(request_failed("get the image alias")(e)),
+            Err(e) => Err(request_failed("get the image alias")(e).into()),
         }
     }
 
@@ -428,7 +421,7 @@ impl Channels<'_> {
 
     async fn instances(&self) -> Result<Vec<Instance>, ChannelError> {
         let listed = self.client.list_instances(Scope::Project(self.project), Detail::State, None).await;
-        listed.map_err(request_failed("list the project's instances"))
+        Ok(listed.map_err(request_failed("list the project's instances"))?)
     }
 }
 

@@ -159,7 +159,7 @@ impl fmt::Display for Role {
 }
 
 /// The health of a member. Unknown values are `None`.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize)]
 pub struct MemberHealth {
     pub name: String,
     pub api: Option<ApiState>,

@@ -10,6 +10,7 @@
 //! has been checked again.
 
 use crate::{
+    daemon::sql_string,
     instance::{id_of, operations::is_busy, project_of},
     observe::{
         Facts, FactsError,
@@ -339,7 +340,7 @@ impl fmt::Display for Command {
 /// Returns the command that deletes the database record of a volume on a member.
 fn delete_record_command(dialect: Dialect, instance: &Instance, member: &str, pool: &str) -> Command {
     let kind = if instance.kind == "virtual-machine" { 3 } else { 0 };
-    let (name, project) = (sql(&instance.name), sql(project_of(instance)));
+    let [name, project, member, pool] = [&instance.name, project_of(instance), member, pool].map(sql_string);
     // The statement itself checks again that the instance is not on this member.
     let query = format!(
         "DELETE FROM storage_volumes WHERE type={kind} AND name={name} AND \
@@ -348,19 +349,12 @@ fn delete_record_command(dialect: Dialect, instance: &Instance, member: &str, po
          storage_pool_id=(SELECT id FROM storage_pools WHERE name={pool}) AND \
          NOT EXISTS (SELECT 1 FROM instances JOIN nodes ON nodes.id=instances.node_id JOIN projects ON \
          projects.id=instances.project_id WHERE instances.name={name} AND nodes.name={member} AND \
-         projects.name={project})",
-        member = sql(member),
-        pool = sql(pool),
+         projects.name={project})"
     );
     match dialect {
         Dialect::Incus => Command::new(&["incus", "admin", "sql", "global", &query]),
         Dialect::Lxd => Command::new(&["lxd", "sql", "global", &query]),
     }
-}
-
-/// Quotes a string for SQL.
-fn sql(text: &str) -> String {
-    format!("'{}'", text.replace('\'', "''"))
 }
 
 /// Runs commands on one verified member.

@@ -5,12 +5,13 @@
 use crate::{
     instance::units,
     observe::{Facts, snapshot, usage},
+    request::{RequestError, request_failed},
     shell::{NoShell, Shell},
     sysctl,
 };
 use std::path::Path;
 use stead_incus::{
-    Client, Error,
+    Client,
     requests::instances::{InstanceSource, NewInstance},
     types::{Config, Devices, InstanceKind as EngineKind, Profile},
 };
@@ -30,12 +31,8 @@ pub enum NewInstanceError {
     /// The new instances conflict with existing ones, for example because a name is taken.
     #[error(transparent)]
     Snapshot(#[from] SnapshotError),
-    #[error("cannot {action}")]
-    Request {
-        action: &'static str,
-        #[source]
-        source: Box<Error>,
-    },
+    #[error(transparent)]
+    Request(#[from] RequestError),
 }
 
 impl Failure for NewInstanceError {
@@ -43,7 +40,7 @@ impl Failure for NewInstanceError {
         match self {
             Self::NoProfile { .. } | Self::Amount { .. } => FailureKind::BadInput,
             Self::Snapshot(source) => source.failure_kind(),
-            Self::Request { source, .. } => source.failure_kind(),
+            Self::Request(e) => e.source.failure_kind(),
         }
     }
 }
@@ -184,16 +181,12 @@ pub async fn new_instance(
     })
 }
 
-fn request_failed(action: &'static str) -> impl Fn(Error) -> NewInstanceError {
-    move |source| NewInstanceError::Request { action, source: Box::new(source) }
-}
-
 async fn profiles(client: &Client, options: &LaunchOptions) -> Result<Vec<Profile>, NewInstanceError> {
     let mut profiles = Vec::new();
     for name in &options.profiles {
         let profile = client.profile(&options.project, name).await.map_err(|e| match e.is_not_found() {
             true => NewInstanceError::NoProfile { project: options.project.clone(), profile: name.clone() },
-            false => request_failed("get the instances' profiles")(e),
+            false => request_failed("get the instances' profiles")(e).into(),
         })?;
         profiles.push(profile.value);
     }

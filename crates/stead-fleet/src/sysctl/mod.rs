@@ -15,6 +15,7 @@ pub(crate) mod requirements;
 
 use crate::{
     instance::{id_of, project_of},
+    request::{RequestError, request_failed},
     shell::{CommandOutput, Shell, ShellError},
 };
 use futures_util::{StreamExt, stream};
@@ -49,12 +50,8 @@ pub enum SysctlError {
         #[source]
         source: NewerFormat,
     },
-    #[error("cannot {action}")]
-    Request {
-        action: &'static str,
-        #[source]
-        source: Box<Error>,
-    },
+    #[error(transparent)]
+    Request(#[from] RequestError),
 }
 
 impl Failure for SysctlError {
@@ -62,7 +59,7 @@ impl Failure for SysctlError {
         match self {
             Self::NotClustered(_) | Self::Unreachable(_) => FailureKind::BadInput,
             Self::Newer { .. } => FailureKind::Failed,
-            Self::Request { source, .. } => source.failure_kind(),
+            Self::Request(e) => e.source.failure_kind(),
         }
     }
     fn hint(&self) -> Option<String> {
@@ -71,13 +68,9 @@ impl Failure for SysctlError {
             Self::Unreachable(_) => {
                 Some("provide shell access, for example with --shell 'ssh root@{member}'".into())
             }
-            Self::Request { source, .. } => source.hint(),
+            Self::Request(e) => e.source.hint(),
         }
     }
-}
-
-fn request_failed(action: &'static str) -> impl Fn(Error) -> SysctlError {
-    move |e| SysctlError::Request { action, source: Box::new(e) }
 }
 
 /// The known state of each member's kernel, by member name.

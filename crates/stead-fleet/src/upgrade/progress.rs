@@ -44,9 +44,6 @@ impl<T: Stored> ProgressFile<T> {
     }
 
     pub fn remove(&self) -> Result<(), PathError> {
-        match fs::remove_file(&self.path) {
-            Err(e) if e.kind() == io::ErrorKind::NotFound => Ok(()),
-            removed => removed.at("remove", &self.path),
-        }
+        stead_os::ignore_missing(fs::remove_file(&self.path)).at("remove", &self.path)
     }
 }

@@ -1,6 +1,6 @@
 //! Tests that host upgrades abort at the first failure, preserve the quorum, and resume after an interruption.
 
-use crate::safety::{placement_of, unbalanced_cluster};
+use crate::safety::{placement_of, request, unbalanced_cluster};
 use futures_util::future::BoxFuture;
 use jiff::Zoned;
 use std::{
@@ -12,9 +12,8 @@ use std::{
 use stead_fleet::{
     health::{ApiState, Health, Level, MemberHealth, Quorum, Role},
     maintenance::evacuation,
-    plan::goal::Goal,
-    rebalance::{Limits, OutsideWindow, Request, window::Window},
-    shell::{CommandOutput, NoShell, Shell, ShellError},
+    rebalance::{Limits, Request, window::Window},
+    shell::{CommandOutput, Shell, ShellError},
     upgrade::{
         AccessError, World, WorldFuture,
         host::{Context, Event, Report, Step, UpgradeError, UpgradeOptions, kernel::QUERY, upgrade},
@@ -60,11 +59,7 @@ impl World for Hosts<'_> {
                 }),
                 state: Some(m.status.to_lowercase()),
                 role: Some(if n == 0 { Role::Leader } else { Role::Voter }),
-                heartbeat_age_ms: None,
-                clock_ahead_s: None,
-                certificate_expires: None,
-                version: None,
-                kernel: None,
+                ..MemberHealth::default()
             };
             Ok(Health {
                 level: Level::Healthy,
@@ -97,16 +92,7 @@ async fn killed_at_any_moment_no_host_reboots_twice() {
     let (fake, dir) = (unbalanced_cluster(3, |_, _| {}), tempfile::tempdir().unwrap());
     let hosts = Hosts::new(&fake);
     let (client, policy, limits) = (fake.client(), Policy::default(), Limits::default());
-    let request = Request {
-        client: &client,
-        policy: &policy,
-        goal: &Goal::Balance,
-        windows: &[],
-        outside_window: OutsideWindow::Exit,
-        limits: &limits,
-        journals: dir.path(),
-        shell: &NoShell,
-    };
+    let request = request(&client, &policy, &limits, dir.path());
     let timeout = Duration::from_secs(30);
     let has_begun = Cell::new(false);
     let context =
@@ -181,14 +167,9 @@ impl<'a> Operator<'a> {
 
     fn request(&self) -> Request<'_> {
         Request {
-            client: &self.client,
-            policy: &self.policy,
-            goal: &Goal::Balance,
             windows: &self.windows,
-            outside_window: OutsideWindow::Exit,
-            limits: &self.limits,
-            journals: self.dir.path(),
             shell: &FailingShell,
+            ..request(&self.client, &self.policy, &self.limits, self.dir.path())
         }
     }
 

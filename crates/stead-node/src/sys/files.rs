@@ -22,10 +22,7 @@ pub fn replace_with(path: &Path, write: impl FnOnce(&mut File) -> io::Result<()>
     name.push(".new");
     let temporary = dir.join(name);
     // A temporary file left by a power loss may have different permissions.
-    match fs::remove_file(&temporary) {
-        Err(e) if e.kind() != io::ErrorKind::NotFound => return Err(e),
-        _ => {}
-    }
+    stead_os::ignore_missing(fs::remove_file(&temporary))?;
     let mut file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(&temporary)?;
     if let Err(e) = write(&mut file).and_then(|()| file.sync_all()) {
         // Remove the partial file, which would hold on to space on a full disk.

@@ -25,6 +25,7 @@ mod step;
 
 use crate::ids::DiskId;
 pub use map::{Mapped, Mapper};
+pub(crate) use mounts::add_guard_mount;
 pub use paths::HostPaths;
 use std::{io, path::PathBuf, time::Duration};
 use stead_os::{CommandError, PathError, Program, poll::Poller};
@@ -63,12 +64,6 @@ pub fn require_idle(at: &std::path::Path) -> Result<(), DiskError> {
             return Err(DiskError::Busy { at: at.to_owned(), users });
         }
     }
-}
-
-/// Bind-mounts a root filesystem onto itself. LXD 5.0 unmounts an instance's root once during start, and then removes
-/// this extra mount instead of the real one. Undoing the original mount removes both mounts.
-pub fn add_guard_mount(at: &std::path::Path) -> Result<(), DiskError> {
-    mounts::add_guard_mount(at)
 }
 
 fn used_by(users: &[String]) -> String {

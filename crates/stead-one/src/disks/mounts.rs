@@ -45,8 +45,9 @@ pub(super) fn attach(device: &Path, filesystem: &str, at: &Path, readonly: bool)
     })
 }
 
-/// Bind-mounts `at` onto itself, unless that has already been done.
-pub(super) fn add_guard_mount(at: &Path) -> Result<(), DiskError> {
+/// Bind-mounts a root filesystem onto itself, unless that has already been done. LXD 5.0 unmounts an instance's root
+/// once during start, and then removes this extra mount instead of the real one. Undoing the original mount removes both.
+pub(crate) fn add_guard_mount(at: &Path) -> Result<(), DiskError> {
     if mountinfo::read()?.iter().filter(|m| m.at == at).count() != 1 {
         return Ok(());
     }

@@ -145,11 +145,7 @@ fn example() -> Overview {
         api: Some(api),
         state: Some(if api == ApiState::Ready { "online" } else { "offline" }.into()),
         role: Some(role),
-        heartbeat_age_ms: None,
-        clock_ahead_s: None,
-        certificate_expires: None,
-        version: None,
-        kernel: None,
+        ..MemberHealth::default()
     };
     let health = Health {
         level: Level::Critical,

@@ -150,7 +150,7 @@ impl InstanceRebuild<'_> {
         self.remove_helper(&name).await?;
         let copy = helper(instance, name, copy_source(&self.id.name));
         let copied = self.client.create_instance(&self.id.project, member_of(instance), &copy).await;
-        copied.map_err(request_failed("copy the instance before its rebuild"))
+        Ok(copied.map_err(request_failed("copy the instance before its rebuild"))?)
     }
 
     pub(super) async fn find(&self, name: &str) -> Result<Option<Instance>, ChannelError> {
@@ -172,7 +172,8 @@ impl InstanceRebuild<'_> {
         self.client
             .delete_instance(&self.id.project, name)
             .await
-            .map_err(request_failed("delete the instance's copy"))
+            .map_err(request_failed("delete the instance's copy"))?;
+        Ok(())
     }
 
     /// Recreates the instance from its copy. This works even if the instance is missing or has no root disk. Afterwards
@@ -246,6 +247,7 @@ impl InstanceRebuild<'_> {
         let updated = self.client.change_instance(project, name, original).await;
         updated.map_err(request_failed("restore the instance's settings"))?;
         *record = restored;
-        self.set_key(&copy.name, SAVED, None).await.map_err(request_failed("update the instance's copy"))
+        let cleared = self.set_key(&copy.name, SAVED, None).await;
+        Ok(cleared.map_err(request_failed("update the instance's copy"))?)
     }
 }

@@ -355,7 +355,7 @@ impl InstanceRebuild<'_> {
             self.save_record(Some(&copied)).await?;
             *record = copied;
         }
-        self.rebuild_from(image).await.map_err(request_failed("rebuild the instance"))
+        Ok(self.rebuild_from(image).await.map_err(request_failed("rebuild the instance"))?)
     }
 
     /// Shuts the instance down. The guest continues to shut down after the request times out, so this function waits a
@@ -369,7 +369,7 @@ impl InstanceRebuild<'_> {
         let Err(error) = set(StateAction::Stop).await else { return Ok(()) };
         let poller = Poller::new(STOP_GRACE, POLL_INTERVAL);
         while power::is_running(&self.fetch().await?) && poller.wait().await {}
-        Err(request_failed("stop the instance")(error))
+        Err(request_failed("stop the instance")(error).into())
     }
 
     /// Rolls the instance back after `error` and returns the error to report.
@@ -431,7 +431,7 @@ impl InstanceRebuild<'_> {
         // The engines report "Invalid PID" while a container is exiting.
         let is_exiting = |e: &Error| e.code() == Some(500);
         let found = Poller::new(EXIT_GRACE, POLL_INTERVAL).retry(fetch, is_exiting).await;
-        found.map_err(request_failed("get the instance"))
+        Ok(found.map_err(request_failed("get the instance"))?)
     }
 
     async fn kill(&self) -> Result<(), Error> {
@@ -491,7 +491,7 @@ impl InstanceRebuild<'_> {
     /// Stores the rebuild record in the instance's configuration, or removes it if `None`.
     async fn save_record(&self, record: Option<&RebuildRecord>) -> Result<(), ChannelError> {
         let written = self.set_key(&self.id.name, RECORD_KEY, record.map(encode)).await;
-        written.map_err(request_failed("save the rebuild record in the instance's configuration"))
+        Ok(written.map_err(request_failed("save the rebuild record in the instance's configuration"))?)
     }
 
     /// Sets or removes one setting of an instance in the project.

@@ -19,6 +19,7 @@ use crate::{
         journal::{Journal, JournalError},
         now_s,
     },
+    request::{RequestError, request_failed},
 };
 use remaining::Shutdown;
 use serde::Serialize;
@@ -203,12 +204,8 @@ pub enum EvacuationError {
     Rebalance(#[from] RebalanceError),
     #[error(transparent)]
     Journal(#[from] JournalError),
-    #[error("cannot {action}")]
-    Request {
-        action: &'static str,
-        #[source]
-        source: Box<Error>,
-    },
+    #[error(transparent)]
+    Request(#[from] RequestError),
 }
 
 impl Failure for EvacuationError {
@@ -218,7 +215,7 @@ impl Failure for EvacuationError {
             Self::Plan(source) => source.failure_kind(),
             Self::Rebalance(source) => source.failure_kind(),
             Self::Journal(source) => source.failure_kind(),
-            Self::Request { source, .. } => source.failure_kind(),
+            Self::Request(e) => e.source.failure_kind(),
             Self::Offline(_)
             | Self::Blocked { .. }
             | Self::NoEvacuationMode { .. }
@@ -253,14 +250,10 @@ impl Failure for EvacuationError {
             Self::Plan(source) => source.hint(),
             Self::Rebalance(source) => source.hint(),
             Self::Journal(source) => source.hint(),
-            Self::Request { source, .. } => source.hint(),
+            Self::Request(e) => e.source.hint(),
             Self::NoMember(_) | Self::Record { .. } => None,
         }
     }
-}
-
-fn request_failed(action: &'static str) -> impl Fn(Error) -> EvacuationError {
-    move |e| EvacuationError::Request { action, source: Box::new(e) }
 }
 
 /// The result of an evacuation or a restore.
@@ -491,7 +484,7 @@ async fn get_member(client: &Client, member: &MemberName) -> Result<Member, Evac
     match client.member(&member.0).await {
         Ok(member) => check_record(&member.value).map(|()| member.value),
         Err(e) if e.is_not_found() => Err(EvacuationError::NoMember(member.clone())),
-        Err(e) => Err(request_failed("get the member")(e)),
+        Err(e) => Err(request_failed("get the member")(e).into()),
     }
 }
 
@@ -506,7 +499,7 @@ async fn update_member(
     changed: impl Fn(&Member) -> MemberPut,
 ) -> Result<(), EvacuationError> {
     let done = client.change_member(&member.0, changed).await;
-    done.map_err(request_failed("save the evacuation record in the member's configuration"))
+    Ok(done.map_err(request_failed("save the evacuation record in the member's configuration"))?)
 }
 
 #[cfg(test)]

@@ -118,7 +118,7 @@ pub(super) async fn restore_member(client: &Client, member: &MemberName) -> Resu
         Err(e) if e.is_permanent() && !waiting.is_empty() => restore_without_starts(client, member).await?,
         restored => restored,
     };
-    restored.map_err(request_failed("restore the member"))
+    Ok(restored.map_err(request_failed("restore the member"))?)
 }
 
 /// Restores a member without letting the engine start any instance. The restore has to come first, because Stead cannot
@@ -177,5 +177,5 @@ async fn set_last_power(client: &Client, id: &InstanceId, power: &str) -> Result
 
 async fn instances(client: &Client) -> Result<Vec<Instance>, EvacuationError> {
     let all = client.list_instances(Scope::AllProjects, Detail::Settings, None).await;
-    all.map_err(request_failed("list the cluster's instances"))
+    Ok(all.map_err(request_failed("list the cluster's instances"))?)
 }

@@ -292,11 +292,7 @@ mod tests {
                     api: Some(*api),
                     state: Some("online".into()),
                     role: Some(*role),
-                    heartbeat_age_ms: None,
-                    clock_ahead_s: None,
-                    certificate_expires: None,
-                    version: None,
-                    kernel: None,
+                    ..MemberHealth::default()
                 })
                 .collect(),
             problems: down

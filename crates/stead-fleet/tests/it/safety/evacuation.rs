@@ -1,6 +1,6 @@
 //! Tests that an evacuation continues with the other instances when one instance cannot be moved, stopped or started.
 
-use super::{drain, placement_of, rebalance, rebalanced, unbalanced_cluster};
+use super::{drain, placement_of, rebalance, rebalanced, request, unbalanced_cluster};
 use jiff::Zoned;
 use std::{path::Path, time::Duration};
 use stead_fleet::{
@@ -11,10 +11,9 @@ use stead_fleet::{
     },
     plan::{ObserveOptions, for_cluster, goal::Goal},
     rebalance::{
-        Event, Limits, Outcome, OutsideWindow, Request,
+        Event, Limits, Outcome,
         journal::{Entry, Journal},
     },
-    shell::NoShell,
 };
 use stead_incus::requests::{instances, instances::StateAction};
 use stead_placement::Policy;
@@ -28,16 +27,8 @@ enum Command {
 
 async fn on_node1(fake: &Fake, dir: &Path, command: Command) -> Result<Report, EvacuationError> {
     let (_keep, stopping) = watch::channel(false);
-    let request = Request {
-        client: &fake.client(),
-        policy: &Policy::default(),
-        goal: &Goal::Balance,
-        windows: &[],
-        outside_window: OutsideWindow::Exit,
-        limits: &Limits::default(),
-        journals: dir,
-        shell: &NoShell,
-    };
+    let (client, policy, limits) = (fake.client(), Policy::default(), Limits::default());
+    let request = request(&client, &policy, &limits, dir);
     let member = "node1".into();
     match command {
         Command::Evacuate { stop } => {

@@ -62,6 +62,17 @@ pub fn drain(member: &str) -> Policy {
     Policy { drain: [MemberName(member.to_owned())].into(), ..Policy::default() }
 }
 
+/// Returns a request to balance a cluster at any time and without shell access.
+pub fn request<'a>(
+    client: &'a Client,
+    policy: &'a Policy,
+    limits: &'a Limits,
+    journals: &'a Path,
+) -> Request<'a> {
+    let (goal, outside_window) = (&Goal::Balance, OutsideWindow::Exit);
+    Request { client, policy, goal, windows: &[], outside_window, limits, journals, shell: &NoShell }
+}
+
 /// Runs a full rebalance without windows, and returns its result and events.
 pub async fn rebalance(
     client: &Client,
@@ -71,16 +82,7 @@ pub async fn rebalance(
 ) -> (Result<Report, RebalanceError>, Vec<Event>) {
     let (_keep, stop) = watch::channel(false);
     let events = RefCell::new(Vec::new());
-    let request = Request {
-        client,
-        policy,
-        goal: &Goal::Balance,
-        windows: &[],
-        outside_window: OutsideWindow::Exit,
-        limits: &limits,
-        journals: dir,
-        shell: &NoShell,
-    };
+    let request = request(client, policy, &limits, dir);
     let emit = |event| events.borrow_mut().push(event);
     let report = stead_fleet::rebalance::rebalance(request, &Zoned::now, stop, emit).await;
     (report, events.into_inner())
@@ -369,16 +371,7 @@ async fn instance_that_stops_late_is_restarted() {
     fake.inject(slow(), 1);
     let (_keep, stop) = watch::channel(false);
     let (client, policy) = (fake.client(), drain("node1"));
-    let request = Request {
-        client: &client,
-        policy: &policy,
-        goal: &Goal::Balance,
-        windows: &[],
-        outside_window: OutsideWindow::Exit,
-        limits: &limits,
-        journals: dir.path(),
-        shell: &NoShell,
-    };
+    let request = request(&client, &policy, &limits, dir.path());
     let emit = |event: Event| {
         if matches!(&event, Event::Waiting(message) if message.contains("c0 still shuts down")) {
             fake.set_status("default", "c0", "Stopped");
@@ -423,16 +416,7 @@ async fn failures_survive_replanning() {
     fake.inject(Fault::Fail { operation: "c0".into(), message: "no".into() }, 2);
     let (_keep, stop) = watch::channel(false);
     let (client, policy, limits) = (fake.client(), drain("node1"), Limits::default());
-    let request = Request {
-        client: &client,
-        policy: &policy,
-        goal: &Goal::Balance,
-        windows: &[],
-        outside_window: OutsideWindow::Exit,
-        limits: &limits,
-        journals: dir.path(),
-        shell: &NoShell,
-    };
+    let request = request(&client, &policy, &limits, dir.path());
     let emit = |event: Event| {
         if event == Event::Replanning {
             fake.remove_instance("default", "c0");
@@ -568,16 +552,8 @@ async fn nothing_is_stopped_if_the_target_pool_filled_up() {
             fake.put_instance("default", &planned.to.0, &new, true, usage);
         }
     };
-    let request = Request {
-        client: &client,
-        policy: &drain("node1"),
-        goal: &Goal::Balance,
-        windows: &[],
-        outside_window: OutsideWindow::Exit,
-        limits: &Limits::default(),
-        journals: dir.path(),
-        shell: &NoShell,
-    };
+    let (policy, limits) = (drain("node1"), Limits::default());
+    let request = request(&client, &policy, &limits, dir.path());
     let (_keep, stop) = watch::channel(false);
     let summary = stead_fleet::rebalance::rebalance(request, &Zoned::now, stop, fills).await.unwrap().summary;
     let reason = "the target has 100 MiB free in pool default, but the instance needs 300 MiB";

@@ -129,10 +129,7 @@ pub fn link_by_uuid(uuid: &str, device: &Path, dev: &Path) -> io::Result<()> {
     if fs::read_link(&link).is_ok_and(|t| t == target) {
         return Ok(());
     }
-    match fs::remove_file(&link) {
-        Err(e) if e.kind() != io::ErrorKind::NotFound => return Err(e),
-        _ => {}
-    }
+    stead_os::ignore_missing(fs::remove_file(&link))?;
     std::os::unix::fs::symlink(target, link)
 }
 

@@ -114,20 +114,11 @@ fn check_socket_owner(socket: &Path) -> Result<(), ResetError> {
 pub fn discard(directory: &Path) -> Result<(), ResetError> {
     for name in ["cluster.crt", "cluster.key", "cluster.ca"] {
         let path = directory.join(name);
-        match fs::remove_file(&path) {
-            Err(e) if e.kind() != io::ErrorKind::NotFound => return Err(failed("remove", &path)(e)),
-            _ => {}
-        }
+        stead_os::ignore_missing(fs::remove_file(&path)).map_err(failed("remove", &path))?;
     }
     let (database, aside) = (directory.join("database"), directory.join("database.half-formed"));
-    match fs::remove_dir_all(&aside) {
-        Err(e) if e.kind() != io::ErrorKind::NotFound => return Err(failed("remove", &aside)(e)),
-        _ => {}
-    }
-    match fs::rename(&database, &aside) {
-        Err(e) if e.kind() != io::ErrorKind::NotFound => return Err(failed("rename", &database)(e)),
-        _ => {}
-    }
+    stead_os::ignore_missing(fs::remove_dir_all(&aside)).map_err(failed("remove", &aside))?;
+    stead_os::ignore_missing(fs::rename(&database, &aside)).map_err(failed("rename", &database))?;
     let _ = fs::remove_dir_all(&aside);
     Ok(())
 }

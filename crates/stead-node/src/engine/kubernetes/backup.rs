@@ -176,10 +176,7 @@ pub fn set_aside(directory: &Path, keep: bool) -> Result<(), (PathBuf, io::Error
 
 /// Removes a directory tree if it exists.
 fn remove(dir: &Path) -> Result<(), (PathBuf, io::Error)> {
-    match fs::remove_dir_all(dir) {
-        Err(e) if e.kind() != io::ErrorKind::NotFound => Err((dir.to_owned(), e)),
-        _ => Ok(()),
-    }
+    stead_os::ignore_missing(fs::remove_dir_all(dir)).map_err(|e| (dir.to_owned(), e))
 }
 
 /// Replaces a directory with an empty one of mode 0700.

@@ -389,10 +389,7 @@ impl Member {
 /// Deletes the kubelet configuration that kubeadm wrote. Blocks on I/O.
 pub fn remove_kubelet_config() -> Result<(), (PathBuf, io::Error)> {
     for path in [paths::KUBELET_CONFIG, paths::KUBELET_FLAGS] {
-        match fs::remove_file(path) {
-            Err(e) if e.kind() != io::ErrorKind::NotFound => return Err((path.into(), e)),
-            _ => {}
-        }
+        stead_os::ignore_missing(fs::remove_file(path)).map_err(|e| (path.into(), e))?;
     }
     Ok(())
 }

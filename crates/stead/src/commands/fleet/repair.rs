@@ -46,12 +46,10 @@ impl Run for Repair {
 }
 
 async fn run(app: &App, args: Repair) -> Result<Exit> {
-    let client = args.target.client(app).await?;
     if args.dry_run {
-        return remove(app, &args, &client).await;
+        return remove(app, &args, &args.target.client(app).await?).await;
     }
-    // Fail early if the cluster has no quorum, because the lock request would hang.
-    args.target.with_quorum(app, client.members()).await?;
+    let client = args.target.quorate_client(app).await?;
     // Take the cluster lock, because a volume that another operator is moving would look like a leftover.
     with_lock(app, &client, "repair", args.take_over, async |_| remove(app, &args, &client).await).await
 }
