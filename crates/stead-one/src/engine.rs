@@ -403,14 +403,16 @@ async fn require_database(
 
 /// Retries a request for up to [`READY_TIMEOUT`] while the engine is starting or its cluster is electing a leader.
 async fn retry_until_ready<T>(request: impl AsyncFn() -> Result<T, Error>) -> Result<T, EngineError> {
-    let result = Poller::new(READY_TIMEOUT, POLL_INTERVAL).retry(|| request(), Error::is_not_ready).await;
+    let result = Poller::new(READY_TIMEOUT, POLL_INTERVAL)
+        .retry(|| async { request().await }, Error::is_not_ready)
+        .await;
     result.map_err(|e| if e.is_not_ready() { EngineError::NotReady(e) } else { e.into() })
 }
 
 /// Retries a request while the engine reports the instance as busy. That happens shortly after a stop completes and
 /// during cleanup after a failed start. Neither phase is an operation that a client can wait for.
 async fn retry_while_busy<T>(request: impl AsyncFn() -> Result<T, Error>) -> Result<T, Error> {
-    Poller::new(BUSY_TIMEOUT, POLL_INTERVAL).retry(|| request(), Error::is_busy).await
+    Poller::new(BUSY_TIMEOUT, POLL_INTERVAL).retry(|| async { request().await }, Error::is_busy).await
 }
 
 /// Returns the storage pool of an instance's root device.

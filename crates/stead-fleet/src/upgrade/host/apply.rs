@@ -503,6 +503,7 @@ async fn retry<T>(
     member: &MemberName,
     request: impl AsyncFn() -> Result<T, AccessError>,
 ) -> Result<T, UpgradeError> {
-    let result = Poller::new(context.timeout, POLL_INTERVAL).retry(|| request(), |_| true).await;
+    let result =
+        Poller::new(context.timeout, POLL_INTERVAL).retry(|| async { request().await }, |_| true).await;
     result.map_err(|e| unhealthy(context, member, e.to_string()))
 }
