@@ -5,6 +5,7 @@ use std::{
     io::IsTerminal,
     path::{Path, PathBuf},
 };
+use stead_image::transfer::Access;
 use stead_model::Home;
 
 /// The process environment that a command runs in.
@@ -27,9 +28,8 @@ pub struct Context {
     pub sudo_user: Option<String>,
     /// `SSH_AUTH_SOCK`.
     pub ssh_agent: Option<PathBuf>,
-    /// The registry credential files of podman, skopeo and Docker, in order of precedence. `REGISTRY_AUTH_FILE`
-    /// overrides all of them.
-    pub registry_credentials: Vec<PathBuf>,
+    /// The locations of registry credentials, certificates and settings, and the proxy variables.
+    pub registry: Access,
     /// Whether the effective user is root.
     pub is_root: bool,
     /// `STEAD_LOG`: the filter for diagnostic logging.
@@ -62,10 +62,10 @@ impl Context {
             editor: text("VISUAL").or_else(|| text("EDITOR")),
             sudo_user: text("SUDO_USER").filter(|user| user != "root"),
             ssh_agent: text("SSH_AUTH_SOCK").map(PathBuf::from),
-            registry_credentials: match path("REGISTRY_AUTH_FILE") {
-                Some(file) => vec![file],
-                None => credentials(path("XDG_RUNTIME_DIR"), path("DOCKER_CONFIG"), path("HOME")),
-            },
+            registry: Access::from_environment(
+                |name| std::env::var_os(name),
+                rustix::process::geteuid().as_raw(),
+            ),
             is_root: rustix::process::geteuid().is_root(),
             log_filter: text("STEAD_LOG"),
             terminals: Terminals {
@@ -92,15 +92,4 @@ impl Context {
     pub fn tilde(&self, base: &Path) -> Option<Home<'_>> {
         self.home.as_deref().filter(|_| !base.join("~").exists()).map(Home)
     }
-}
-
-/// Returns the default registry credential files: podman's, then Docker's.
-fn credentials(runtime: Option<PathBuf>, docker: Option<PathBuf>, home: Option<PathBuf>) -> Vec<PathBuf> {
-    let podman = match runtime {
-        Some(runtime) => runtime.join("containers"),
-        None => format!("/run/containers/{}", rustix::process::geteuid().as_raw()).into(),
-    };
-    let docker = docker.or_else(|| home.map(|home| home.join(".docker")));
-    let docker = docker.map(|dir| dir.join("config.json"));
-    [podman.join("auth.json")].into_iter().chain(docker).collect()
 }

@@ -21,13 +21,24 @@ const TAR_MAGIC: (usize, &[u8]) = (257, b"ustar");
 
 /// Copies an archive to `to`. An existing file is replaced only if it is empty or is also a tar archive.
 pub fn archive(from: &Path, to: &Path) -> Result<()> {
+    write_archive(to, |file| {
+        io::copy(&mut File::open(from).at("open", from)?, file).map(drop).at("write", to)
+    })
+}
+
+/// Like [`archive`], for an archive that `write` produces.
+pub(crate) fn write_archive<T, E: From<ImageError>>(
+    to: &Path,
+    write: impl FnOnce(&mut File) -> Result<T, E>,
+) -> Result<T, E> {
     // Replace a symlink's target, not the symlink.
     let to = resolved(to)?;
     if fs::symlink_metadata(&to).is_ok() && !is_replaceable(&to).at("read", &to)? {
         return Err(ImageError::input(
             to.display().to_string(),
             "refusing to overwrite a file that is not an archive",
-        ));
+        )
+        .into());
     }
     let parent = to.parent().unwrap_or(Path::new("/"));
     let mut file = tempfile::Builder::new()
@@ -35,9 +46,10 @@ pub fn archive(from: &Path, to: &Path) -> Result<()> {
         .permissions(Permissions::from_mode(0o666))
         .tempfile_in(parent)
         .at("create a file in", parent)?;
-    io::copy(&mut File::open(from).at("open", from)?, file.as_file_mut()).at("write", &to)?;
+    let result = write(file.as_file_mut())?;
+    file.as_file().sync_all().at("write", &to)?;
     file.persist(&to).map_err(|e| e.error).at("write", &to)?;
-    Ok(())
+    Ok(result)
 }
 
 /// Canonicalizes `path` if it exists, and otherwise makes it absolute.

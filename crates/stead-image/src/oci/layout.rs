@@ -25,7 +25,7 @@ use stead_model::{Digest, recipe::ContainerConfig};
 
 /// Size limit for an index, manifest or configuration. The distribution specification requires registries to accept 4
 /// MiB.
-const MAX_JSON_BYTES: u64 = 4 << 20;
+pub(crate) const MAX_JSON_BYTES: u64 = 4 << 20;
 /// Maximum number of files in a layout archive.
 const MAX_ARCHIVE_FILES: usize = 100_000;
 

@@ -1,4 +1,5 @@
-//! OCI container images: reads and writes layouts, pulls with skopeo, and exports or pushes the results.
+//! OCI container images: reads and writes layouts, pulls a recipe's images with skopeo, and has the registry
+//! client.
 
 pub mod export;
 mod layout;
@@ -8,5 +9,6 @@ mod select;
 pub(crate) mod writer;
 
 pub use layout::{Blob, RawImage, config, key_file, layers, raw_image};
-pub(crate) use layout::{Image, Layout, image, with_path};
+pub(crate) use layout::{Image, Layout, MAX_JSON_BYTES, image, with_path};
 pub use select::{BlobRef, Descriptor, Platform, Selected, Selector, choose, choose_docker};
+pub(crate) use select::{CONFIG_TYPES, Document, INDEX_TYPES, MANIFEST_TYPES, MAX_LAYERS, MAX_NESTING};

@@ -14,9 +14,9 @@ use std::{
 };
 
 /// Maximum number of layers in an image. Docker's limit is 127.
-const MAX_LAYERS: usize = 512;
+pub(crate) const MAX_LAYERS: usize = 512;
 /// Maximum nesting depth of indexes.
-const MAX_NESTING: u32 = 4;
+pub(crate) const MAX_NESTING: u32 = 4;
 /// Maximum number of manifests to read while searching for an image.
 const MAX_MANIFESTS: u32 = 1000;
 /// Maximum number of images to list in an error message.
@@ -29,11 +29,11 @@ pub struct Descriptor {
     pub digest: String,
     pub size: u64,
     #[serde(default)]
-    pub(super) media_type: String,
+    pub(crate) media_type: String,
     #[serde(default)]
-    platform: Option<Platform>,
+    pub(crate) platform: Option<Platform>,
     #[serde(default, deserialize_with = "or_default")]
-    annotations: BTreeMap<String, String>,
+    pub(crate) annotations: BTreeMap<String, String>,
     #[serde(default)]
     artifact_type: Option<String>,
 }
@@ -54,7 +54,7 @@ pub struct Platform {
 
 impl Platform {
     /// Converts the OS and architecture to the names that Go uses, and drops the default variant.
-    fn normalized(&self) -> Self {
+    pub(crate) fn normalized(&self) -> Self {
         let architecture = match self.architecture.to_ascii_lowercase().as_str() {
             "x86_64" | "x86-64" => "amd64".to_owned(),
             "aarch64" => "arm64".to_owned(),
@@ -65,7 +65,7 @@ impl Platform {
         let variant = if is_default { String::new() } else { self.variant.clone() };
         Self { os: self.os.to_ascii_lowercase(), architecture, variant }
     }
-    fn is_empty(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         self.os.is_empty() && self.architecture.is_empty()
     }
 }
@@ -80,10 +80,10 @@ impl std::fmt::Display for Platform {
 /// An index or a manifest, distinguished by its fields.
 #[derive(Debug, Deserialize)]
 #[serde(rename_all = "camelCase")]
-pub(super) struct Document {
+pub(crate) struct Document {
     #[serde(default)]
     pub media_type: String,
-    manifests: Option<Vec<Descriptor>>,
+    pub manifests: Option<Vec<Descriptor>>,
     pub config: Option<Descriptor>,
     pub layers: Option<Vec<Descriptor>>,
     artifact_type: Option<String>,
@@ -262,11 +262,11 @@ struct Ancestry {
     depth: u32,
 }
 
-const INDEX_TYPES: [&str; 2] =
+pub(crate) const INDEX_TYPES: [&str; 2] =
     ["application/vnd.oci.image.index.v1+json", "application/vnd.docker.distribution.manifest.list.v2+json"];
-pub(super) const MANIFEST_TYPES: [&str; 2] =
+pub(crate) const MANIFEST_TYPES: [&str; 2] =
     ["application/vnd.oci.image.manifest.v1+json", "application/vnd.docker.distribution.manifest.v2+json"];
-const CONFIG_TYPES: [&str; 2] =
+pub(crate) const CONFIG_TYPES: [&str; 2] =
     ["application/vnd.oci.image.config.v1+json", "application/vnd.docker.container.image.v1+json"];
 
 impl Walk<'_> {

@@ -69,9 +69,9 @@ enum Contents {
 
 /// A layer that has been written to a scratch file.
 pub(crate) struct Layer {
-    media_type: String,
-    artifact: Artifact,
-    path: PathBuf,
+    pub media_type: String,
+    pub artifact: Artifact,
+    pub path: PathBuf,
 }
 
 /// Rewrites an image with uncompressed layers, which a runtime unpacks faster. The manifest changes, but the
@@ -121,12 +121,24 @@ pub(crate) fn write_image(
         })).collect::<Vec<_>>(),
     }))
     .expect("plain data");
-    let manifest_digest = digest::of_bytes(&manifest);
+    write_archive(store, scratch, (manifest, MANIFEST), config, layers, names)
+}
+
+/// Like [`write_image`], for an image that already has a manifest.
+pub(crate) fn write_archive(
+    store: &Store,
+    scratch: &Scratch,
+    (manifest, media_type): (Vec<u8>, &str),
+    config: Vec<u8>,
+    layers: Vec<Layer>,
+    names: Vec<String>,
+) -> Result<ContainerImage> {
+    let (config_digest, manifest_digest) = (digest::of_bytes(&config), digest::of_bytes(&manifest));
     let index = serde_json::to_vec(&json!({
         "schemaVersion": 2,
         "mediaType": "application/vnd.oci.image.index.v1+json",
         "manifests": names.iter().map(|name| json!({
-            "mediaType": MANIFEST,
+            "mediaType": media_type,
             "digest": manifest_digest.as_str(),
             "size": manifest.len(),
             "platform": { "architecture": architecture(), "os": "linux" },

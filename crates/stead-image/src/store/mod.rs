@@ -7,14 +7,16 @@
 //! DIR/cache/<hex>.json      result of a build step, by the hash of its inputs
 //! DIR/stat/<hex>.json       digests of source files, by their stat(2) data
 //! DIR/kernels/              kernel sources and interrupted kernel builds
+//! DIR/partial/<hex>         interrupted downloads, which the next pull resumes
 //! DIR/tmp/<random>/         scratch directories, each locked by its owner
-//! DIR/lock                  shared by builds, exclusive for gc
+//! DIR/lock                  shared by builds and transfers, exclusive for gc
 //! DIR/locks/<key>           serializes builds of the same result
 //! ```
 //!
-//! A blob is written under `tmp`, synced and then renamed, so the store never contains a partial blob.
+//! A blob is written under `tmp` or `partial`, synced and then renamed, so the store never contains a partial blob.
 
 pub(crate) mod inputs;
+pub(crate) mod partial;
 pub mod space;
 pub(crate) mod steps;
 
@@ -170,6 +172,9 @@ impl Store {
     /// Sets the execute bit on a blob. Only `stead-node` is run from the store.
     pub(crate) fn make_executable(&self, digest: &Digest) -> Result<()> {
         let path = self.blob(digest);
+        if self.blob_mode(digest) == 0o555 {
+            return Ok(());
+        }
         fs::set_permissions(&path, fs::Permissions::from_mode(0o555)).at("make executable", &path)
     }
 
@@ -179,6 +184,16 @@ impl Store {
         let pointer = format!("{image}\n");
         let path = self.dir.join("images").join(name.as_str());
         write_if_changed(&self.dir.join("tmp"), &path, pointer.as_bytes())
+    }
+
+    /// Returns the digest that a name points to, even if that manifest is damaged.
+    pub(crate) fn target(&self, name: &ImageName) -> Option<Digest> {
+        read_small(&self.dir.join("images").join(name.as_str())).ok()?.trim().parse().ok()
+    }
+
+    /// Lets gc remove the cached steps of the last build of an image.
+    pub(crate) fn forget_build(&self, name: &ImageName) {
+        let _ = fs::remove_file(self.dir.join("roots").join(name.as_str()));
     }
 
     /// Returns the images that a newer Stead built, each with the error from reading it. [`Store::list`] omits these
@@ -247,7 +262,7 @@ impl Store {
             }
             other => other.at("remove", &path)?,
         }
-        let _ = fs::remove_file(self.dir.join("roots").join(name.as_str()));
+        self.forget_build(name);
         Ok(())
     }
 
@@ -258,7 +273,7 @@ impl Store {
         Ok(flock(&lock, FlockOperation::NonBlockingLockExclusive).is_err())
     }
 
-    /// Removes unreferenced blobs and cache entries, after waiting for running builds to finish.
+    /// Removes unreferenced blobs, cache entries and partial downloads, after waiting for running builds and transfers.
     ///
     /// A blob is kept if it belongs to a named image, or to a cache entry from an image's last build. It is also kept
     /// if it is in `keep`, which lists the layers, kernels and manifests that clusters use.
@@ -317,9 +332,10 @@ impl Store {
             fs::remove_file(&path).at("remove", &path)?;
             report.blobs += 1;
         }
-        let kernels = self.kernels()?;
-        report.freed.0 += tree_bytes(&kernels);
-        remove_tree(&kernels)?;
+        for dir in [self.kernels()?, self.partial_dir()?] {
+            report.freed.0 += tree_bytes(&dir);
+            remove_tree(&dir)?;
+        }
         for dir in ["stat", "locks"] {
             // Skip the lock file `.tmp`. Processes take that lock without holding the store lock, so it may be in use
             // right now.
@@ -435,29 +451,46 @@ impl Store {
     /// Moves a finished file from a scratch directory into the store.
     pub(crate) fn adopt(&self, file: &Path) -> Result<Artifact> {
         let (digest, size) = digest::of_file(file)?;
-        let target = self.blob(&digest);
-        let handle = File::open(file).at("open", file)?;
-        handle.set_permissions(fs::Permissions::from_mode(0o444)).at("change the mode of", file)?;
-        if fs::symlink_metadata(&target).is_ok_and(|m| m.len() == size) {
+        let artifact = Artifact { digest, size: Bytes(size) };
+        if self.is_intact(&artifact) {
             fs::remove_file(file).at("remove", file)?;
         } else {
-            handle.sync_all().at("sync", file)?;
-            fs::rename(file, &target).at("move into the store", file)?;
-            let blobs = self.dir.join("blobs/sha256");
-            stead_files::sync_dir(&blobs).at("sync", blobs)?;
+            self.install(file, &artifact.digest)?;
         }
-        Ok(Artifact { digest, size: Bytes(size) })
+        Ok(artifact)
     }
 
-    /// Writes `bytes` to the store as a blob.
+    /// Returns whether a blob exists and matches its digest. Reads the whole blob.
+    pub(crate) fn is_intact(&self, blob: &Artifact) -> bool {
+        let path = self.blob(&blob.digest);
+        fs::symlink_metadata(&path).is_ok_and(|meta| meta.is_file() && meta.len() == blob.size.0)
+            && digest::of_file(&path).is_ok_and(|(found, _)| found == blob.digest)
+    }
+
+    /// Moves a file whose digest has been verified into the store. It replaces a damaged blob.
+    pub(crate) fn install(&self, file: &Path, digest: &Digest) -> Result<()> {
+        let handle = File::open(file).at("open", file)?;
+        handle.sync_all().at("sync", file)?;
+        let mode = fs::Permissions::from_mode(self.blob_mode(digest));
+        handle.set_permissions(mode).at("change the mode of", file)?;
+        fs::rename(file, self.blob(digest)).at("move into the store", file)?;
+        stead_files::sync_dir(&self.blob_dir()).at("sync", self.blob_dir())
+    }
+
+    /// Returns the mode for a new blob. The replacement of an executable blob is executable too.
+    fn blob_mode(&self, digest: &Digest) -> u32 {
+        let is_executable = fs::metadata(self.blob(digest)).is_ok_and(|meta| meta.mode() & 0o100 != 0);
+        if is_executable { 0o555 } else { 0o444 }
+    }
+
+    /// Writes `bytes` to the store as a blob. It replaces a damaged blob.
     pub(crate) fn put(&self, bytes: &[u8]) -> Result<Artifact> {
-        let digest = digest::of_bytes(bytes);
-        let size = bytes.len() as u64;
-        let target = self.blob(&digest);
-        if !fs::symlink_metadata(&target).is_ok_and(|m| m.len() == size) {
-            write_atomically(&self.dir.join("tmp"), &target, bytes, 0o444)?;
+        let artifact = Artifact { digest: digest::of_bytes(bytes), size: Bytes(bytes.len() as u64) };
+        if !self.is_intact(&artifact) {
+            let (target, mode) = (self.blob(&artifact.digest), self.blob_mode(&artifact.digest));
+            write_atomically(&self.dir.join("tmp"), &target, bytes, mode)?;
         }
-        Ok(Artifact { digest, size: Bytes(size) })
+        Ok(artifact)
     }
 
     /// Copies a file into the store.

@@ -11,6 +11,8 @@ pub(super) enum Challenge {
         realm: String,
         /// The registry's name on the token server.
         service: Option<String>,
+        /// The scopes that the request requires, separated by spaces.
+        scope: String,
     },
 }
 
@@ -28,7 +30,8 @@ impl Challenge {
                 return Some(Self::Basic);
             }
             if let ("bearer", Some(realm)) = (scheme.to_ascii_lowercase().as_str(), value("realm")) {
-                return Some(Self::Bearer { realm, service: value("service") });
+                let scope = value("scope").unwrap_or_default();
+                return Some(Self::Bearer { realm, service: value("service"), scope });
             }
             rest = after;
         }
@@ -85,17 +88,21 @@ mod tests {
 
     #[test]
     fn first_supported_scheme_is_used() {
-        let bearer = |realm: &str, service: Option<&str>| {
-            Some(Challenge::Bearer { realm: realm.into(), service: service.map(str::to_owned) })
+        let bearer = |realm: &str, service: Option<&str>, scope: &str| {
+            Some(Challenge::Bearer {
+                realm: realm.into(),
+                service: service.map(str::to_owned),
+                scope: scope.into(),
+            })
         };
         for (header, expected) in [
             (r#"Basic realm="basic-realm""#, Some(Challenge::Basic)),
             ("basic", Some(Challenge::Basic)),
             (
                 r#"Bearer realm="https://a.example/t?x=1",service="a, \"b\"",scope="repository:x:pull,push""#,
-                bearer("https://a.example/t?x=1", Some("a, \"b\"")),
+                bearer("https://a.example/t?x=1", Some("a, \"b\""), "repository:x:pull,push"),
             ),
-            (r#"Negotiate, Bearer service=s , realm=r"#, bearer("r", Some("s"))),
+            (r#"Negotiate, Bearer service=s , realm=r"#, bearer("r", Some("s"), "")),
             (r#"Digest realm="x", nonce="y", Basic realm="z""#, Some(Challenge::Basic)),
             (r#"Bearer service="s""#, None),
             (r#"Bearer realm="open"#, None),

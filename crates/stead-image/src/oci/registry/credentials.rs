@@ -3,7 +3,7 @@
 //!
 //! The formats are containers-auth.json(5) and Docker's `config.json`.
 
-use super::error::RegistryError;
+use super::{error::RegistryError, files};
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use serde::Deserialize;
 use std::{
@@ -13,11 +13,10 @@ use std::{
     path::{Path, PathBuf},
     time::Duration,
 };
-use stead_files::input;
 use stead_os::{CommandError, Program};
 
-/// Size limit for an auth file.
-const MAX_BYTES: u64 = 4 << 20;
+/// The entry of `credential-helpers` in registries.conf that stands for the auth files.
+const AUTH_FILES: &str = "containers-auth.json";
 /// Timeout for a credential helper. It is long because the helper may prompt the user to unlock a keyring.
 const HELPER_TIMEOUT: Duration = Duration::from_secs(120);
 /// Docker Hub's name in image references. Auth files and helpers use the other names below.
@@ -34,6 +33,8 @@ pub(super) enum Credentials {
     },
     /// An identity token, which is exchanged for access tokens.
     Refresh(String),
+    /// An access token, which is sent to the registry unchanged.
+    Bearer(String),
 }
 
 impl fmt::Debug for Credentials {
@@ -59,6 +60,12 @@ struct Entry {
     auth: String,
     #[serde(default, rename = "identitytoken")]
     identity_token: String,
+    #[serde(default, rename = "registrytoken")]
+    registry_token: String,
+    #[serde(default)]
+    username: String,
+    #[serde(default)]
+    password: String,
 }
 
 impl fmt::Debug for Entry {
@@ -101,11 +108,18 @@ impl Config {
             // With `credsStore`, Docker writes empty entries. Skip them.
             let entries = self.auths.iter().flatten().filter(|(server, _)| normalize_key(server) == name);
             for (_, entry) in entries {
+                if !entry.registry_token.is_empty() {
+                    return Ok(Lookup::Inline(Credentials::Bearer(entry.registry_token.clone())));
+                }
                 if !entry.identity_token.is_empty() {
                     return Ok(Lookup::Inline(Credentials::Refresh(entry.identity_token.clone())));
                 }
                 if !entry.auth.is_empty() {
                     return Ok(Lookup::Inline(password(&entry.auth).ok_or(MalformedAuth)?));
+                }
+                if !entry.password.is_empty() {
+                    let (user, password) = (entry.username.clone(), entry.password.clone());
+                    return Ok(Lookup::Inline(Credentials::Password { user, password }));
                 }
             }
         }
@@ -127,10 +141,26 @@ fn password(auth: &str) -> Option<Credentials> {
     Some(Credentials::Password { user: user.into(), password: password.trim_matches('\0').into() })
 }
 
-/// Returns the credentials for a repository (`registry/path`) from the first file that has any.
-pub(super) fn find(files: &[PathBuf], repository: &str) -> Result<Option<Credentials>, RegistryError> {
-    for path in files {
-        let Some(config) = read(path).map_err(|source| RegistryError::file(path, source))? else { continue };
+/// Returns the credentials for a repository (`registry/path`). `helpers` is the `credential-helpers` list of
+/// registries.conf. If it is empty, only the auth files are searched.
+pub(super) fn find(
+    auth_files: &[PathBuf],
+    helpers: &[String],
+    repository: &str,
+) -> Result<Option<Credentials>, RegistryError> {
+    if helpers.is_empty() {
+        return find_in_files(auth_files, repository);
+    }
+    let search = |helper: &String| match helper.as_str() {
+        AUTH_FILES => find_in_files(auth_files, repository),
+        name => run_helper(name, repository),
+    };
+    helpers.iter().find_map(|helper| search(helper).transpose()).transpose()
+}
+
+fn find_in_files(auth_files: &[PathBuf], repository: &str) -> Result<Option<Credentials>, RegistryError> {
+    for path in auth_files {
+        let Some(config) = read(path)? else { continue };
         let found = match config.lookup(repository).map_err(|reason| RegistryError::file(path, reason))? {
             Lookup::Inline(credentials) => Some(credentials),
             Lookup::Helper(name) => run_helper(&name, repository)?,
@@ -143,16 +173,20 @@ pub(super) fn find(files: &[PathBuf], repository: &str) -> Result<Option<Credent
     Ok(None)
 }
 
-fn read(path: &Path) -> io::Result<Option<Config>> {
-    let file = match input::open(path) {
-        Err(e) if matches!(e.kind(), io::ErrorKind::NotFound | io::ErrorKind::NotADirectory) => {
-            return Ok(None);
-        }
-        other => other?,
+fn read(path: &Path) -> Result<Option<Config>, RegistryError> {
+    let Some(text) = files::read_optional(path)? else { return Ok(None) };
+    // The legacy `.dockercfg` contains only the `auths` map.
+    let config = match path.ends_with(".dockercfg") {
+        true => serde_json::from_str(&text).map(|auths| Config { auths, ..Config::default() }),
+        false => serde_json::from_str(&text),
     };
-    let text = input::decode(input::read_from(file, MAX_BYTES)?)?;
-    // `skopeo logout` may leave an empty file.
-    if text.trim().is_empty() { Ok(None) } else { Ok(Some(serde_json::from_str(&text)?)) }
+    config.map(Some).map_err(|e| match e.is_data() {
+        // The parser's message would quote the value, which may be a password.
+        true => {
+            RegistryError::file(path, format!("unexpected value at line {} column {}", e.line(), e.column()))
+        }
+        false => RegistryError::file(path, e),
+    })
 }
 
 /// The output of a credential helper.
@@ -189,6 +223,9 @@ fn run_helper(name: &str, repository: &str) -> Result<Option<Credentials>, Regis
         other => other.map_err(failed)?,
     };
     let reply: HelperOutput = serde_json::from_slice(&output.stdout).map_err(|e| not_started(e.into()))?;
+    if reply.secret.is_empty() {
+        return Ok(None);
+    }
     Ok(Some(match reply.username.as_str() {
         "<token>" => Credentials::Refresh(reply.secret),
         _ => Credentials::Password { user: reply.username, password: reply.secret },
@@ -201,6 +238,25 @@ mod tests {
 
     fn user(name: &str) -> Lookup {
         Lookup::Inline(Credentials::Password { user: name.into(), password: "p:w".into() })
+    }
+
+    #[test]
+    fn first_file_with_a_match_wins() {
+        let dir = tempfile::tempdir().unwrap();
+        let paths = ["missing.json", "auth.json", ".dockercfg"].map(|name| dir.path().join(name));
+        std::fs::write(&paths[1], r#"{"auths":{"a.example":{"username":"new","password":"p:w"}}}"#).unwrap();
+        let old = serde_json::json!({ "auth": STANDARD.encode("old:p:w") });
+        std::fs::write(&paths[2], serde_json::json!({ "a.example": old, "b.example": old }).to_string())
+            .unwrap();
+        let of =
+            |repository: &str| find(&paths, &[], repository).unwrap().map_or(Lookup::Missing, Lookup::Inline);
+        assert_eq!(
+            [of("a.example/x"), of("b.example/x"), of("c.example/x")],
+            [user("new"), user("old"), Lookup::Missing]
+        );
+        std::fs::write(&paths[1], r#"{"auths":{"a.example":"hunter2"}}"#).unwrap();
+        let error = stead_os::chain(&find(&paths, &[], "a.example/x").unwrap_err());
+        assert!(error.contains("line 1") && !error.contains("hunter2"), "{error}");
     }
 
     #[test]

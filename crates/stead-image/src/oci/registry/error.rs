@@ -1,6 +1,8 @@
-//! Errors from pushing an image to a registry.
+//! Errors from requests to a registry.
 
-use crate::error::ImageError;
+use http::StatusCode;
+use rustls::CertificateError;
+use serde::Deserialize;
 use std::{
     error::Error,
     io,
@@ -9,13 +11,23 @@ use std::{
 use stead_model::{Failure, FailureKind};
 use stead_os::CommandError;
 
-/// An error from pushing an image.
+/// Maximum length of a registry's error message, in characters.
+const SHOWN_CHARS: usize = 500;
+
+pub(super) type Result<T, E = RegistryError> = std::result::Result<T, E>;
+
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum RegistryError {
-    /// The local image cannot be read.
-    #[error(transparent)]
-    Image(#[from] ImageError),
+    #[error("cannot start the HTTP client")]
+    Runtime(#[source] io::Error),
+    #[error("{prefix} is blocked by {file}")]
+    Blocked { prefix: String, file: PathBuf },
+    /// The message omits the value, which may contain a password.
+    #[error("{variable} is not an http:// or https:// URL")]
+    ProxyUrl { variable: &'static str },
+    #[error("{server} requires a valid client certificate")]
+    ClientCertificate { server: String },
     #[error("cannot reach {server}")]
     Connect {
         server: String,
@@ -30,7 +42,7 @@ pub enum RegistryError {
     Tls {
         server: String,
         #[source]
-        source: io::Error,
+        source: rustls::Error,
     },
     /// The connection closed before the response was complete.
     #[error("lost the connection to {server}")]
@@ -51,6 +63,8 @@ pub enum RegistryError {
         status: u16,
         /// The registry's error message.
         reason: String,
+        /// The `Retry-After` header, in seconds.
+        retry_after_s: Option<u64>,
     },
     #[error("{registry} requires authentication, but no credentials were found")]
     NoCredentials { registry: String },
@@ -78,7 +92,7 @@ impl RegistryError {
     }
 
     /// Returns whether retrying the request may succeed.
-    pub(super) fn is_transient(&self) -> bool {
+    pub(crate) fn is_transient(&self) -> bool {
         match self {
             Self::Connect { .. } | Self::ConnectionLost { .. } | Self::TimedOut { .. } => true,
             Self::Rejected { status, .. } => matches!(status, 408 | 429 | 500 | 502..=504),
@@ -90,28 +104,81 @@ impl RegistryError {
 impl Failure for RegistryError {
     fn failure_kind(&self) -> FailureKind {
         match self {
-            Self::Image(source) => source.failure_kind(),
-            Self::File { .. } => FailureKind::BadInput,
+            Self::File { .. } | Self::Blocked { .. } | Self::ProxyUrl { .. } => FailureKind::BadInput,
             _ => FailureKind::Failed,
         }
     }
     fn hint(&self) -> Option<String> {
         match self {
-            Self::Image(source) => source.hint(),
             Self::NotTls { .. } => Some(
-                "pass `--plain-http` to push without encryption; credentials are then sent in clear text too"
+                "pass `--plain-http` to connect without encryption; credentials are then sent in clear text too"
                     .to_owned(),
             ),
-            Self::Tls { .. } => {
-                Some("if the registry uses a private CA, pass its certificate with `--ca FILE`".to_owned())
-            }
+            Self::Tls { source: rustls::Error::InvalidCertificate(problem), .. } => match problem {
+                CertificateError::UnknownIssuer | CertificateError::BadSignature => Some(
+                    "if the registry uses a private CA or a self-signed certificate, pass it with `--ca FILE`, or \
+                     save it as ~/.config/containers/certs.d/HOST[:PORT]/ca.crt"
+                        .to_owned(),
+                ),
+                CertificateError::NotValidForName | CertificateError::NotValidForNameContext { .. } => {
+                    Some("use a host name that is in the certificate's subjectAltName".to_owned())
+                }
+                _ => None,
+            },
+            Self::ClientCertificate { .. } => Some(
+                "put client.cert and client.key in ~/.config/containers/certs.d/HOST[:PORT]/, or pass their \
+                 directory with `--cert-dir DIR`"
+                    .to_owned(),
+            ),
             Self::NoCredentials { registry } => {
                 Some(format!("log in with `skopeo login {registry}` or `docker login {registry}`"))
             }
             Self::Rejected { status: 401 | 403, registry, .. } => Some(format!(
-                "run `skopeo login {registry}` with an account that has push access to the repository"
+                "check the repository's name, and run `skopeo login {}` with an account that has access to it",
+                registry.split(' ').next().unwrap_or_default()
             )),
             _ => None,
         }
     }
+}
+
+/// An error response ("Error Codes" in the distribution specification). Token servers use the fields of OAuth2 or
+/// `details` instead.
+#[derive(Default, Deserialize)]
+struct ErrorResponse {
+    errors: Option<Vec<ErrorInfo>>,
+    error_description: Option<String>,
+    details: Option<String>,
+}
+
+#[derive(Deserialize)]
+struct ErrorInfo {
+    code: Option<String>,
+    message: Option<String>,
+    #[serde(default)]
+    detail: serde_json::Value,
+}
+
+/// Extracts a server's error message, truncated and without control characters.
+pub(super) fn reason(status: StatusCode, body: &[u8]) -> String {
+    let response: ErrorResponse = serde_json::from_slice(body).unwrap_or_default();
+    let one = |info: ErrorInfo| {
+        let parts = [info.message.as_deref(), info.detail.as_str()];
+        let message =
+            parts.into_iter().flatten().filter(|part| !part.is_empty()).collect::<Vec<_>>().join(": ");
+        match info.code.unwrap_or_default() {
+            code if message.is_empty() || code.is_empty() => message + &code,
+            code => format!("{message} ({code})"),
+        }
+    };
+    let all = response
+        .errors
+        .into_iter()
+        .flatten()
+        .map(one)
+        .chain(response.error_description)
+        .chain(response.details);
+    let all: Vec<String> = all.filter(|text| !text.is_empty()).collect();
+    let text = if all.is_empty() { format!("HTTP {status}") } else { all.join("; ") };
+    text.chars().filter(|letter| !letter.is_control()).take(SHOWN_CHARS).collect()
 }

@@ -4,14 +4,18 @@ pub mod build;
 mod disk;
 mod export;
 mod gc;
+mod import;
 mod import_linuxkit;
 mod iso;
 mod load;
 mod ls;
+pub mod pull;
 mod push;
 mod pxe;
 mod rm;
+mod save;
 mod show;
+mod transfer;
 
 use crate::{
     cli::{App, Exit, Run, subcommands},
@@ -39,6 +43,9 @@ subcommands! {
     Load(load::Load),
     Export(export::Export),
     Push(push::Push),
+    Pull(pull::Pull),
+    Save(save::Save),
+    Import(import::Import),
     Disk(disk::Disk),
     Iso(iso::Iso),
     Pxe(pxe::Pxe),
@@ -66,8 +73,8 @@ fn archive(app: &App, name: &ImageName) -> Result<(PathBuf, u64)> {
         Error::bad_input_hint(
             format!("image {name} is not a container image"),
             format!(
-                "container images are built from recipes with `kind: container`; run `stead image show \
-                 {name} --json` to list this image's files"
+                "container images are built from recipes with `kind: container`; `stead image save {name}` writes \
+                 an image of any kind to a file"
             ),
         )
     })?;

@@ -1,5 +1,8 @@
-//! Tests pushing and exporting container images. The registry is Debian's `docker-registry`, on which most other
+//! Tests pushing, pulling and exporting images. The registry is Debian's `docker-registry`, on which most other
 //! registries are based.
+
+mod access;
+mod transfer;
 
 use crate::common::{CommandOutput, decode_output};
 use serde_json::Value;
@@ -26,12 +29,21 @@ const ROBOT: &str = "cm9ib3Q6cGFzczp3b3Jk";
 /// Size of the image's data. It is random, so the compressed layer is just as large.
 const DATA_BYTES: u64 = 4 << 20;
 
-/// A temporary store with the container image `box`.
+/// A temporary home directory and store. [`Fixture::new`] builds the container image `box` in it.
 struct Fixture(tempfile::TempDir);
 
 impl Fixture {
+    fn empty() -> Self {
+        Self(tempfile::tempdir().unwrap())
+    }
+
+    fn write(&self, name: &str, contents: impl AsRef<[u8]>) {
+        fs::create_dir_all(self.path(name).parent().unwrap()).unwrap();
+        fs::write(self.path(name), contents).unwrap();
+    }
+
     fn new() -> Self {
-        let fixture = Self(tempfile::tempdir().unwrap());
+        let fixture = Self::empty();
         let mut data = Vec::new();
         fs::File::open("/dev/urandom").unwrap().take(DATA_BYTES).read_to_end(&mut data).unwrap();
         fs::write(fixture.path("data"), data).unwrap();
@@ -45,11 +57,17 @@ impl Fixture {
         self.0.path().join(name)
     }
 
-    fn stead(&self, args: &[&str]) -> CommandOutput {
+    /// Returns a command that uses only this fixture's store, home directory and auth file.
+    fn command(&self, args: &[&str]) -> Command {
         let mut command = Command::new(env!("CARGO_BIN_EXE_stead"));
         command.arg("--state-dir").arg(self.path("state")).args(args).current_dir(self.0.path());
+        command.env_clear().env("PATH", std::env::var_os("PATH").unwrap()).env("HOME", self.0.path());
         command.env("REGISTRY_AUTH_FILE", self.path("auth.json")).stdin(Stdio::null());
-        decode_output(command.output().unwrap())
+        command
+    }
+
+    fn stead(&self, args: &[&str]) -> CommandOutput {
+        decode_output(self.command(args).output().unwrap())
     }
 
     #[track_caller]

@@ -1,0 +1,183 @@
+//! Pulls an image from a registry. Blobs are downloaded in parallel, hashed as they arrive, and written once.
+
+use super::{
+    error::{Result, TransferError},
+    progress::{self, Event, Events, Outcome},
+    receive::Received,
+    resolve::{self, Resolved, Source},
+};
+use crate::{
+    digest,
+    oci::registry::{Access, Action, Backoff, Config, Endpoint, Registry, with_retries},
+    store::{Store, partial::Partial, space},
+};
+use stead_model::{Artifact, ImageName, oci::Reference};
+
+/// Pulls an image into the store, and repairs those of its blobs that are damaged there. The image gets `name`, or
+/// else the name that it was built with. The name is set only after every blob has been verified.
+///
+/// # Errors
+/// [`TransferError::cause`] classifies the failure. Downloaded data is kept for the next attempt.
+pub fn pull(
+    store: &Store,
+    reference: &Reference,
+    name: Option<&ImageName>,
+    access: &Access,
+    progress: &mut dyn FnMut(Event),
+) -> Result<Received> {
+    progress::run(progress, |events| {
+        let origin = reference.to_string();
+        let _shared = store.lock_shared()?;
+        let (registry, image) = locate(reference, access, events)?;
+        let repository_name = reference.repository.rsplit('/').next().and_then(|last| last.parse().ok());
+        let chosen = name.or(image.name.as_ref()).or(repository_name.as_ref()).cloned();
+        let chosen = chosen.ok_or_else(|| TransferError::NoName { origin: origin.clone() })?;
+        if image.replaces(store, &chosen) {
+            // A registry must not be able to replace an unrelated image by choosing its name.
+            if name.is_none() && repository_name.as_ref() != Some(&chosen) {
+                return Err(TransferError::NameTaken { origin, name: chosen });
+            }
+            events.warn(format!("{origin} will replace a different local image named \"{chosen}\""));
+        }
+        let missing = image.blobs.iter().map(|(_, blob)| blob).filter(|blob| !store.blob(&blob.digest).exists());
+        match missing.map(|blob| blob.size.0.saturating_sub(store.partial_length(&blob.digest))).sum() {
+            0 => {}
+            needed => space::check(store.dir(), needed)?,
+        }
+        let sizes = image.blobs.iter().map(|(label, blob)| (label.clone(), blob.size.0)).collect();
+        let received = progress::each_blob(&registry, sizes, events, |registry, number| {
+            let (label, blob) = &image.blobs[number];
+            BlobPull { registry, events, origin: &origin, number, label, blob }.run(store)
+        })?;
+        image.commit(store, chosen, reference.names(), received)
+    })
+}
+
+/// Resolves the image at the first mirror that has it, or else at the registry itself.
+fn locate(reference: &Reference, access: &Access, events: &Events) -> Result<(Registry, Resolved)> {
+    let config = Config::load(access)?;
+    let (mirrors, primary) = config.pull_endpoints(reference)?;
+    let at = |endpoint: &Endpoint| -> Result<(Registry, Resolved)> {
+        let origin = endpoint.reference.to_string();
+        let mut remote = Remote { registry: Registry::open(endpoint, Action::Pull, access, &config)?, events };
+        let pinned = reference.digest.as_ref().or(endpoint.reference.digest.as_ref());
+        let target = pinned.map(|digest| digest.as_str()).or(endpoint.reference.tag.as_deref()).unwrap_or("latest");
+        let found = with_retries(&|text| events.warn(text), || remote.registry.manifest(target))?;
+        let (root, reported) = found.ok_or_else(|| TransferError::NotFound { reference: origin.clone() })?;
+        let matches = pinned.or(reported.as_ref()).is_none_or(|expected| *expected == digest::of_bytes(&root));
+        if !matches {
+            return Err(TransferError::corrupt(&origin, "the manifest does not match its digest"));
+        }
+        let image = resolve::resolve(&origin, root, &mut remote)?;
+        Ok((remote.registry, image))
+    };
+    for mirror in &mirrors {
+        match at(mirror) {
+            Ok(found) => return Ok(found),
+            Err(TransferError::NotFound { .. }) => {}
+            Err(error) => events.warn(format!("skipping a mirror: {}", stead_os::chain(&error))),
+        }
+    }
+    at(&primary)
+}
+
+struct Remote<'a> {
+    registry: Registry,
+    events: &'a Events,
+}
+
+impl Source for Remote<'_> {
+    fn manifest(&mut self, blob: &Artifact) -> Result<Option<Vec<u8>>> {
+        let found = with_retries(&|text| self.events.warn(text), || self.registry.manifest(blob.digest.as_str()))?;
+        Ok(found.map(|(bytes, _)| bytes))
+    }
+
+    fn config(&mut self, blob: &Artifact) -> Result<Option<Vec<u8>>> {
+        Ok(with_retries(&|text| self.events.warn(text), || {
+            let Some(mut download) = self.registry.blob(&blob.digest, 0)? else { return Ok(None) };
+            let mut bytes = Vec::new();
+            while bytes.len() as u64 <= blob.size.0
+                && let Some(chunk) = self.registry.chunk(&mut download)?
+            {
+                bytes.extend_from_slice(&chunk);
+            }
+            Ok(Some(bytes))
+        })?)
+    }
+}
+
+/// The download of one blob.
+struct BlobPull<'a> {
+    registry: &'a mut Registry,
+    events: &'a Events,
+    origin: &'a str,
+    number: usize,
+    label: &'a str,
+    blob: &'a Artifact,
+}
+
+impl BlobPull<'_> {
+    fn run(mut self, store: &Store) -> Result<Outcome> {
+        let blob = self.blob;
+        let _lock = store.lock_download(&blob.digest)?;
+        if store.is_intact(blob) {
+            return Ok(Outcome::Present);
+        }
+        let is_repair = store.blob(&blob.digest).exists();
+        loop {
+            let mut partial = store.partial(blob)?;
+            let mut reused = partial.length();
+            self.fill(&mut partial, &mut reused)?;
+            match (partial.commit()?, reused) {
+                (true, _) if is_repair => return Ok(Outcome::Repaired),
+                (true, 0) => return Ok(Outcome::Transferred),
+                (true, _) => return Ok(Outcome::Resumed(reused)),
+                (false, 0) => return Err(self.corrupt("does not match its digest")),
+                // `commit` has deleted the data, so the next round reuses nothing.
+                (false, _) => self.events.warn(format!("the partial download of {} is damaged; restarting it", self.label)),
+            }
+        }
+    }
+
+    fn corrupt(&self, problem: &str) -> TransferError {
+        TransferError::corrupt(self.origin, format!("{} ({}) {problem}", self.label, self.blob.digest))
+    }
+
+    /// Downloads the rest of the blob. Attempts that get further than all earlier ones do not count as retries.
+    fn fill(&mut self, partial: &mut Partial<'_>, reused: &mut u64) -> Result<()> {
+        let (mut backoff, mut furthest) = (Backoff::default(), partial.length());
+        while partial.length() < self.blob.size.0 {
+            match self.attempt(partial, reused) {
+                Err(TransferError::Registry(error)) => {
+                    if partial.length() > furthest {
+                        (backoff, furthest) = (Backoff::default(), partial.length());
+                    }
+                    backoff.wait(error, &|text| self.events.warn(text))?;
+                }
+                other => return other,
+            }
+        }
+        Ok(())
+    }
+
+    fn attempt(&mut self, partial: &mut Partial<'_>, reused: &mut u64) -> Result<()> {
+        let download = self.registry.blob(&self.blob.digest, partial.length())?;
+        let mut download = download.ok_or_else(|| self.corrupt("is missing"))?;
+        if download.offset != partial.length() {
+            partial.clear()?;
+            *reused = 0;
+        }
+        while let Some(chunk) = self.registry.chunk(&mut download)? {
+            if chunk.len() as u64 > self.blob.size.0 - partial.length() {
+                partial.clear()?;
+                return Err(self.corrupt("is larger than the manifest says"));
+            }
+            partial.append(&chunk)?;
+            self.events.send(Event::Progress { blob: self.number, bytes: partial.length() });
+        }
+        if partial.length() < self.blob.size.0 {
+            download.check_complete()?;
+        }
+        Ok(())
+    }
+}
