@@ -26,7 +26,7 @@ use std::{
     io::{Read, Write},
     path::Path,
 };
-use stead_model::{Artifact, Digest, ImageName};
+use stead_model::{Artifact, Digest, ImageName, oci::Reference};
 
 const BLOCK_BYTES: u64 = 512;
 const CHUNK_BYTES: usize = 256 << 10;
@@ -167,7 +167,8 @@ pub fn import(
     let mut staged = Staged { scratch: store.scratch()?, sizes: BTreeMap::new() };
     let index = staged.unpack(archive, origin, progress)?;
     let image = resolve::resolve(origin, index, &mut staged)?;
-    let name = name.or(image.name.as_ref()).cloned().ok_or_else(|| TransferError::NoName { origin: origin.to_owned() })?;
+    let name = name.or(image.name.as_ref()).cloned().or_else(|| resolve::repository_name(image.reference.as_ref()?));
+let name = name.ok_or_else(|| TransferError::NoName { origin: origin.to_owned() })?;
     if let Some((label, blob)) = image.blobs.iter().find(|(_, blob)| !staged.contains(blob)) {
         return Err(TransferError::invalid(origin, format!("{label} ({}) is missing", blob.digest)));
     }
@@ -182,7 +183,7 @@ pub fn import(
         store.install(&staged.scratch.path(blob.digest.hex()), &blob.digest)?;
         received += blob.size.0;
     }
-    let references = vec![format!("localhost/{name}:latest")];
+    let references = image.reference.as_ref().map_or_else(|| vec![format!("localhost/{name}:latest")], Reference::names);
     image.commit(store, name, references, received)
 }
 

@@ -29,7 +29,7 @@ pub fn pull(
         let origin = reference.to_string();
         let _shared = store.lock_shared()?;
         let (registry, image) = locate(reference, access, events)?;
-        let repository_name = reference.repository.rsplit('/').next().and_then(|last| last.parse().ok());
+        let repository_name = resolve::repository_name(reference);
         let chosen = name.or(image.name.as_ref()).or(repository_name.as_ref()).cloned();
         let chosen = chosen.ok_or_else(|| TransferError::NoName { origin: origin.clone() })?;
         if image.replaces(store, &chosen) {
@@ -170,7 +170,7 @@ impl BlobPull<'_> {
         while let Some(chunk) = self.registry.chunk(&mut download)? {
             if chunk.len() as u64 > self.blob.size.0 - partial.length() {
                 partial.clear()?;
-                return Err(self.corrupt("is larger than the manifest says"));
+                return Err(self.corrupt("is larger than its size in the manifest"));
             }
             partial.append(&chunk)?;
             self.events.send(Event::Progress { blob: self.number, bytes: partial.length() });

@@ -13,12 +13,14 @@ use std::collections::BTreeSet;
 use stead_model::{
     Artifact, Bytes, Digest, ImageName, Manifest,
     format::{self, FormatError, NewerFormat},
+    oci::Reference,
     recipe::RecipeKind,
 };
 
 /// Size limit for all blobs of an image together.
 pub(super) const MAX_IMAGE_BYTES: u64 = 64 << 30;
 const MAX_LABEL_BYTES: usize = 256;
+const REFERENCE_ANNOTATIONS: [&str; 2] = ["io.containerd.image.name", "org.opencontainers.image.ref.name"];
 
 /// A registry or an archive. Both methods return `None` for missing content, and need not verify it.
 pub(super) trait Source {
@@ -36,6 +38,8 @@ pub(super) struct Resolved {
     pub content: Content,
     /// The name that the source suggests.
     pub name: Option<ImageName>,
+    /// The container image reference in the index of an archive.
+    pub reference: Option<Reference>,
 }
 
 pub(super) enum Content {
@@ -47,13 +51,15 @@ pub(super) enum Content {
 
 /// Follows indexes from `root` to the image for this host.
 pub(super) fn resolve(origin: &str, root: Vec<u8>, source: &mut dyn Source) -> Result<Resolved> {
-    let (mut manifest, mut name) = (root, None);
+    let (mut manifest, mut name, mut reference) = (root, None, None);
     for _ in 0..=MAX_NESTING {
         let document: Document = parse(origin, &manifest, "the manifest")?;
         match (document.manifests, document.config, document.layers) {
             (Some(entries), None, None) => {
                 let entry = choose(origin, &entries)?;
                 name = name.or_else(|| entry.annotations.get(artifact::NAME_ANNOTATION)?.parse().ok());
+                let mut names = REFERENCE_ANNOTATIONS.iter().filter_map(|key| entry.annotations.get(*key));
+                reference = reference.or_else(|| names.find_map(|name| name.parse().ok()));
                 manifest = fetch(origin, entry, |blob| source.manifest(blob))?;
             }
             (None, Some(config), Some(layers)) => {
@@ -69,12 +75,17 @@ pub(super) fn resolve(origin: &str, root: Vec<u8>, source: &mut dyn Source) -> R
                 if let Content::Stead(image) = &content {
                     name.get_or_insert_with(|| image.name.clone());
                 }
-                return Ok(Resolved { manifest, config, blobs, content, name });
+                return Ok(Resolved { manifest, config, blobs, content, name, reference });
             }
             _ => return Err(TransferError::invalid(origin, "the manifest is neither an OCI image manifest nor an index")),
         }
     }
     Err(TransferError::invalid(origin, format!("indexes are nested deeper than {MAX_NESTING}")))
+}
+
+/// Returns the last component of a repository, if it is a valid image name.
+pub(super) fn repository_name(reference: &Reference) -> Option<ImageName> {
+    reference.repository.rsplit('/').next()?.parse().ok()
 }
 
 fn parse<T: DeserializeOwned>(origin: &str, json: &[u8], what: &str) -> Result<T> {
@@ -134,7 +145,7 @@ fn choose<'a>(origin: &str, entries: &'a [Descriptor]) -> Result<&'a Descriptor>
     }
 }
 
-/// Returns whether a configuration's media type is that of Stead's artifact rather than of a container image.
+/// Returns whether a configuration's media type denotes a Stead artifact rather than a container image.
 fn is_artifact(origin: &str, media_type: &str) -> Result<bool> {
     let version = media_type.strip_prefix(artifact::CONFIG_PREFIX).and_then(|rest| rest.strip_suffix("+json"));
     match version.and_then(|version| version.parse::<u64>().ok()) {
@@ -188,6 +199,9 @@ fn stead_image(origin: &str, config: &[u8], layers: &[(String, Artifact)]) -> Re
     let mut names = image.layers.iter().map(|layer| &layer.name);
     if let Some(name) = names.find(|name| name.len() > MAX_LABEL_BYTES || name.contains(char::is_control)) {
         return Err(TransferError::invalid(origin, format!("invalid layer name {name:?}")));
+    }
+    for name in image.container.iter().flat_map(|container| &container.names) {
+        name.parse::<Reference>().map_err(|e| TransferError::invalid(origin, e))?;
     }
     let files = artifact::files(&image);
     if let Some((label, _)) = files.iter().find(|(_, file)| !layers.iter().any(|(_, layer)| layer == file)) {

@@ -43,7 +43,8 @@ fn certs_d_and_credential_helpers_are_used() {
     fixture.fails(&push, "no credentials were found");
 
     fixture.write(".config/containers/auth.json", format!(r#"{{"credHelpers":{{"{host}":"test"}}}}"#));
-    let helper = "#!/bin/sh\necho >>calls\necho '{\"Username\":\"robot\",\"Secret\":\"pass:word\"}'\n";
+    let helper =
+        "#!/bin/sh\necho >>\"$HOME/calls\"\necho '{\"Username\":\"robot\",\"Secret\":\"pass:word\"}'\n";
     fixture.write("bin/docker-credential-test", helper);
     fs::set_permissions(fixture.path("bin/docker-credential-test"), fs::Permissions::from_mode(0o755))
         .unwrap();

@@ -131,6 +131,11 @@ fn container_images_are_pulled_in_both_forms() {
     from.ok(&["image", "export", "box"]);
     let imported = to.json(&["image", "import", from.path("box.tar").to_str().unwrap(), "--name", "copy"]);
     assert_eq!(imported["oci_digest"], from.digest());
+    let fresh = Fixture::empty();
+    fresh.ok(&["image", "import", from.path("box.tar").to_str().unwrap()]);
+    let container =
+        |fixture: &Fixture| fixture.json(&["image", "show", "box"])["manifest"]["container"].clone();
+    assert_eq!(container(&fresh), container(&from));
 }
 
 /// Starts a TCP proxy that passes on at most `limit` bytes of responses on each connection. It then closes the
