@@ -8,7 +8,7 @@ command -v cargo >/dev/null || {
   echo "build: cargo is not on the PATH; install Rust with rustup first" >&2
   exit 1
 }
-what=(-p stead -p stead-node)
+what=(-p stead)
 [ "${1-}" = --tests ] && what+=(-p xtask)
 profile=${PROFILE:-release}
 echo "build: cargo build --profile $profile ${what[*]}"

@@ -1,4 +1,4 @@
-//! Integration tests. Select a module with `cargo test -p stead-node --test it engine::`.
+//! Integration tests. Select a module with `cargo xtask test stead-node::it::engine::`.
 
 mod agent;
 mod common;

@@ -61,7 +61,7 @@ impl Vm {
         let boot = image.manifest.boot.as_ref().unwrap();
         let mut initrd = fs::read(image.blob(&boot.initrd.as_ref().unwrap().digest)).unwrap();
         initrd.resize(initrd.len().next_multiple_of(4), 0);
-        let init = fs::read(env!("CARGO_BIN_EXE_stead-node")).unwrap();
+        let init = fs::read(crate::common::stead_node()).unwrap();
         // Files in a later archive replace those in an earlier one.
         initrd.extend(cpio_entry("init", 0o100_755, &init));
         initrd.extend(cpio_entry("TRAILER!!!", 0, &[]));

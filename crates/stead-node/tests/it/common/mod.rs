@@ -10,7 +10,10 @@ use std::{
     os::unix::{fs::symlink, process::ExitStatusExt},
     path::{Path, PathBuf},
     process::{Child, ExitStatus},
-    sync::atomic::{AtomicU32, Ordering},
+    sync::{
+        LazyLock,
+        atomic::{AtomicU32, Ordering},
+    },
     time::{Duration, Instant},
 };
 use stead_os::cgroup::{CgroupHandles, Hierarchy, hierarchies, subtree};
@@ -24,6 +27,15 @@ use tempfile::TempDir;
 
 /// Timeout for every wait.
 pub const TIMEOUT: Duration = wait::SOON;
+
+/// Returns the path of the `stead-node` binary. It is a target of the `stead` package, so `cargo test --workspace`
+/// builds it and `cargo test -p stead-node` does not.
+pub fn stead_node() -> &'static str {
+    static PATH: LazyLock<PathBuf> =
+        LazyLock::new(|| std::env::current_exe().unwrap().parent().unwrap().with_file_name("stead-node"));
+    assert!(PATH.exists(), "{} not found: run the tests with `cargo xtask test`", PATH.display());
+    PATH.to_str().unwrap()
+}
 
 /// A two-layer root filesystem that contains only busybox.
 pub struct Layers {
@@ -188,11 +200,7 @@ impl Node {
         if netns.is_none() {
             argv.push("--net".into());
         }
-        argv.extend([
-            env!("CARGO_BIN_EXE_stead-node").to_owned(),
-            "namespace".into(),
-            file.display().to_string(),
-        ]);
+        argv.extend([stead_node().to_owned(), "namespace".into(), file.display().to_string()]);
         let arguments: Vec<&str> = argv[1..].iter().map(String::as_str).collect();
         let mut command = command(&argv[0], &arguments);
         command.stdout(log()).stderr(log());

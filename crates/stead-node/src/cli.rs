@@ -1,5 +1,16 @@
-//! Command-line entry point of `stead-node`.
+//! The command line of `stead-node`. The binary target belongs to the `stead` package, so that `cargo install` installs
+//! both programs.
 
+use crate::{
+    handle::print_console,
+    init::{
+        boot::first_stage,
+        slots::{SlotError, Slots},
+        state::{BootState, Mode},
+    },
+    run,
+    subcommands::program,
+};
 use std::{
     panic::{AssertUnwindSafe, catch_unwind},
     path::Path,
@@ -12,16 +23,6 @@ use stead_model::{
     metal::SlotStatus,
     node::{NamespaceBoot, NodeRevision},
 };
-use stead_node::{
-    handle::print_console,
-    init::{
-        boot::first_stage,
-        slots::{SlotError, Slots},
-        state::{BootState, Mode},
-    },
-    run,
-    subcommands::program,
-};
 
 const USAGE: &str =
     "usage: stead-node check FILE | namespace FILE | run | connect ADDRESS:PORT | --version | --revision
@@ -29,7 +30,8 @@ const USAGE: &str =
        stead-node slots | install BYTES DIGEST < IMAGE
 Run as PID 1 without a command, it is the init process of a VM or a system container.";
 
-fn main() -> ExitCode {
+/// Runs the command line of this process, or the init system if the process is PID 1.
+pub fn main() -> ExitCode {
     if is_init() {
         stead_os::process_state::reset();
     }
@@ -93,7 +95,7 @@ fn connect(address: &str) -> ExitCode {
         eprintln!("{USAGE}");
         return ExitCode::from(2);
     };
-    stead_node::subcommands::connect::bridge_stdio(parsed).map_or_else(
+    crate::subcommands::connect::bridge_stdio(parsed).map_or_else(
         |e| {
             eprintln!("stead-node: {address}: {e}");
             ExitCode::FAILURE
