@@ -17,19 +17,24 @@ BUILD_FLAGS ?=
 # Built by `make build BUILD_FLAGS=--tests`.
 XTASK := $(or $(CARGO_TARGET_DIR),target)/$(shell rustc -vV 2>/dev/null | sed -n 's/^host: //p')/release/xtask
 
-.PHONY: help deps deps-dry build images kernel demo demo-down demo-k8s demo-k8s-down test test-fast test-long test-placement faults conformance bench fuzz lint deny man completions clean
+.PHONY: help deps deps-dry build dist images kernel demo demo-down demo-k8s demo-k8s-down test test-fast test-long test-placement faults conformance bench fuzz lint deny man completions clean
 
 help: ## this list
 	@awk -F ':.*## ' '/^[a-z0-9-]+:.*## / { printf "  make %-14s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
 
-deps: ## install the Debian packages of tools/debian-packages.txt (root); DRY=1 only prints
-	@tools/deps.sh $(if $(DRY),--dry)
+deps: ## install the Debian packages of tools/debian-packages.txt (root); DRY=1 only prints; FOR="build run" selects groups
+	@tools/deps.sh $(if $(DRY),--dry) $(FOR)
 
 deps-dry: ## print what `make deps` would install
-	@tools/deps.sh --dry
+	@tools/deps.sh --dry $(FOR)
 
-build: ## build/stead and build/stead-node, both static
+build: ## build/stead and build/stead-node, both static; PROFILE=ci compiles faster
 	@tools/build.sh $(BUILD_FLAGS)
+
+dist: ## a .deb, an .rpm, a tarball and SHA256SUMS, in build/dist (root only if a build tool is missing)
+	@tools/deps.sh --no-upgrade build dist
+	@tools/build.sh
+	@tools/dist.sh
 
 images: build ## the images of images/*.yaml, into the store (root)
 	@for image in $(IMAGES); do echo "images: $$image"; $(STEAD) image build "images/$$image.yaml"; done
@@ -40,13 +45,13 @@ kernel: build ## the kernels of kernels/*.config, base-minimal, and the tests th
 	@$(STEAD) image build images/base-minimal.yaml
 	@$(XTASK) test --profile release --run long --out build/kernel stead::it::kernel::
 
-demo: deps ## a three-node Incus cluster with two containers, from nothing (root)
+demo: ## a three-node Incus cluster with two containers, from nothing (root)
 	@tools/demo.sh
 
 demo-down: ## take the demo's cluster down and check that nothing is left (root)
 	@tools/demo-down.sh
 
-demo-k8s: deps ## a three-node Kubernetes cluster with a service, a volume and a chart, from nothing (root)
+demo-k8s: ## a three-node Kubernetes cluster with a service, a volume and a chart, from nothing (root)
 	@tools/demo-k8s.sh
 
 demo-k8s-down: ## take that cluster down and check that nothing is left (root)
@@ -56,7 +61,7 @@ test: ## what CI runs: lint, images, and the main path of every area on real eng
 	@tools/test.sh
 
 test-fast: ## the tests that need no root, including the command-line snapshots
-	@$(CARGO) build --locked --profile ci -p stead -p stead-node -p xtask
+	@$(CARGO) build --locked --profile ci -p stead -p xtask
 	@$(XTASK:/release/xtask=/ci/xtask) test --profile ci --run fast
 
 test-long: ## all other tests, with many more injected faults, on release binaries (root; takes hours)
@@ -77,7 +82,7 @@ bench: $(if $(filter ci placement,$(ONLY)),,deps) build ## the table of docs/ben
 fuzz: ## each fuzz target for FUZZ_SECONDS (30) seconds, on nightly
 	@tools/fuzz.sh $(FUZZ_SECONDS)
 
-lint: ## cargo fmt --check, clippy without warnings, bash -n, shellcheck, go vet
+lint: ## cargo fmt --check, clippy without warnings, bash -n, shellcheck, go vet, actionlint
 	@tools/lint.sh
 
 deny: ## licences, sources and banned crates, by cargo-deny

@@ -58,6 +58,11 @@ volume() {
 
 chart() { helm upgrade --install greeter examples/kubernetes/chart --wait --timeout "${patience_s}s"; }
 
+echo "The first run compiles Kubernetes, which takes about twenty CPU-minutes. It downloads Go if this host lacks it."
+command -v helm >/dev/null ||
+  echo "helm is not installed, so the last step, which installs a chart, will be skipped. To include it, put helm on the PATH."
+
+step "packages" tools/deps.sh --no-upgrade build run
 step "build" tools/build.sh
 step "image kubernetes-node" "$stead" image build images/kubernetes-node.yaml
 step "up: a control plane and two workers" "$stead" up examples/kubernetes.yaml
@@ -68,7 +73,7 @@ step "a volume" volume
 if command -v helm >/dev/null; then
   step "helm install" chart
 else
-  echo "helm is not installed: no chart"
+  printf '\nSkipped the chart. With helm on the PATH, run: helm install greeter examples/kubernetes/chart\n'
 fi
 
 summary

@@ -78,6 +78,7 @@ client_environment() { # the stock client's settings, for the steps after this o
   echo "the stock client talks to the cluster over TLS"
 }
 
+step "packages" tools/deps.sh --no-upgrade build run demo
 step "build" tools/build.sh
 step "image incus-node" image incus-node
 step "image debian-12" image debian-12

@@ -1,6 +1,8 @@
 #!/usr/bin/env bash
-# Installs the missing Debian packages of tools/debian-packages.txt and prints what it does. With --dry it only prints
-# what it would do. Nothing is upgraded; if nothing is missing, nothing is done.
+# Installs the missing Debian packages of the given groups of tools/debian-packages.txt, or of all groups. It neither
+# enables nor starts their services. If nothing is missing, nothing is done.
+#   --dry         only print what would be done
+#   --no-upgrade  stop if an installed package would have to be upgraded
 set -euo pipefail
 export LC_ALL=C DEBIAN_FRONTEND=noninteractive
 cd "$(dirname "$0")/.."
@@ -11,15 +13,31 @@ readonly pin_file=/etc/apt/preferences.d/stead-backports
 # Package lists older than this may name versions that the mirror no longer has.
 readonly lists_max_age_days=7
 
-dry=0
-case "${1-}" in
-  '') ;;
-  --dry) dry=1 ;;
-  *) echo "usage: tools/deps.sh [--dry]" >&2; exit 2 ;;
-esac
+dry=0 may_upgrade=1 groups=()
+for argument; do
+  case "$argument" in
+    --dry) dry=1 ;;
+    --no-upgrade) may_upgrade=0 ;;
+    *)
+      if ! grep -qxF -e "[$argument]" "$list"; then
+        echo "usage: tools/deps.sh [--dry] [--no-upgrade] [GROUP...]" >&2
+        echo "groups: $(sed -n 's/^\[\(.*\)\]$/\1/p' "$list" | paste -sd ' ')" >&2
+        exit 2
+      fi
+      groups+=("$argument")
+      ;;
+  esac
+done
 
 say() { printf 'deps: %s\n' "$*"; }
 die() { printf 'deps: %s\n' "$*" >&2; exit 1; }
+
+# Prints the entries of the selected groups.
+entries() {
+  awk -v groups=" ${groups[*]} " '
+    /^\[/ { selected = groups == "  " || index(groups, " " substr($1, 2, length($1) - 2) " "); next }
+    selected && NF && !/^#/ { print $1 }' "$list"
+}
 
 command -v apt-get >/dev/null && command -v dpkg-query >/dev/null ||
   die "this needs Debian's apt-get and dpkg-query; on another system, install the packages in $list by hand"
@@ -29,16 +47,15 @@ codename=$(. /etc/os-release && printf '%s' "${VERSION_CODENAME-}")
 installed() { [ "$(dpkg-query -W -f '${db:Status-Status}' "$1" 2>/dev/null)" = installed ]; }
 
 missing=() from_backports=()
-while read -r entry _why; do
-  case "$entry" in '' | '#'*) continue ;; esac
+for entry in $(entries); do
   name=${entry%/backports}
   installed "$name" && continue
   missing+=("$name")
   [ "$entry" = "$name" ] || from_backports+=("$name")
-done <"$list"
+done
 
 if [ ${#missing[@]} -eq 0 ]; then
-  say "every package of $list is installed"
+  say "all required packages are installed"
   exit 0
 fi
 say "missing: ${missing[*]}"
@@ -120,6 +137,54 @@ done
 for name in "${missing[@]}"; do
   has_candidate "$name" || die "no apt source of this machine offers $name"
 done
+
+work=$(mktemp -d)
+trap 'rm -rf "$work"' EXIT
+install=(apt-get install --yes --no-install-recommends)
+
+# Prints the installed packages that the installation would upgrade.
+upgrades() { "${install[@]}" --simulate "$@" "${missing[@]}" | sed -n 's/^Inst \([^ ]*\) \[.*/\1/p'; }
+
+# A new package often needs the exact version of an installed package from the same source. If the archive still has the
+# version that matches the installed one, prefer it to the newest.
+upgraded=$(upgrades)
+if [ -n "$upgraded" ]; then
+  {
+    cat /etc/apt/preferences 2>/dev/null || true
+    xargs dpkg-query -W -f '\nPackage: src:${source:Package}\nPin: version ${Version}\nPin-Priority: 990\n' <<<"$upgraded"
+  } >"$work/preferences"
+  if remaining=$(upgrades -o "Dir::Etc::Preferences=$work/preferences" 2>/dev/null) && [ -z "$remaining" ]; then
+    install+=(-o "Dir::Etc::Preferences=$work/preferences")
+  elif [ "$may_upgrade" = 1 ]; then
+    say "the missing packages require upgrades of: ${upgraded//$'\n'/ }"
+  else
+    say "nothing was installed, because the missing packages require upgrades of: ${upgraded//$'\n'/ }" >&2
+    die "to allow these upgrades, run \`tools/deps.sh ${groups[*]}\`, then run this command again"
+  fi
+fi
+
+# Maintainer scripts enable and start services through these four programs. Wrappers in dpkg's PATH prevent that for
+# this run alone, whereas a policy-rc.d would not prevent enabling, and would stay behind if this script were killed.
+readonly system_path=/usr/sbin:/usr/bin:/sbin:/bin
+mkdir "$work/bin"
+cat >"$work/bin/wrapper" <<END
+#!/bin/sh
+PATH=$system_path
+case "\${0##*/} \$*" in
+  "deb-systemd-invoke "* | "invoke-rc.d "*) exit 0 ;;
+  "deb-systemd-helper enable "*) shift; set -- update-state "\$@" ;;
+  "deb-systemd-helper --user enable "*) shift 2; set -- --user update-state "\$@" ;;
+  "update-rc.d "*" defaults") set -- "\$1" defaults-disabled ;;
+esac
+exec "\${0##*/}" "\$@"
+END
+chmod +x "$work/bin/wrapper"
+[ -x "$work/bin/wrapper" ] || die "cannot run programs in $work; set TMPDIR to a directory that is not mounted noexec"
+for program in deb-systemd-helper deb-systemd-invoke invoke-rc.d update-rc.d; do
+  ln -s wrapper "$work/bin/$program"
+done
+
 say "apt-get install --yes --no-install-recommends ${missing[*]}"
-apt-get install --yes --no-install-recommends -qq -o Dpkg::Use-Pty=0 -o DPkg::Lock::Timeout=300 "${missing[@]}" </dev/null
+"${install[@]}" -qq -o "DPkg::Path=$work/bin:$system_path" -o Dpkg::Use-Pty=0 -o DPkg::Lock::Timeout=300 \
+  "${missing[@]}" </dev/null
 say "installed ${#missing[@]} packages"

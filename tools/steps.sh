@@ -6,6 +6,13 @@ cd "$(dirname "$0")/.."
 readonly me=${0##*/} stead=build/stead
 [ "$(id -u)" = 0 ] || { echo "${me%.sh}: the namespace backend needs root" >&2; exit 1; }
 
+command -v cargo >/dev/null || {
+  echo "${me%.sh}: cargo is not on the PATH; install Rust with rustup. Under sudo, run: sudo -E env \"PATH=\$PATH\" make ${me%.sh}" >&2
+  exit 1
+}
+# The release profile takes several times as long to compile.
+export PROFILE=${PROFILE:-ci}
+
 names=() times=() began=$EPOCHREALTIME
 # No `||` after the command: inside such a list bash would ignore failures.
 trap 'printf "%s: \"%s\" failed\n" "${me%.sh}" "${current-}" >&2' ERR

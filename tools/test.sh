@@ -11,9 +11,9 @@ export STEAD_TEST_STORE=${STEAD_TEST_STORE:-/var/lib/stead/images}
 # The standard run saves time by not optimising our own crates. The long run tests the binaries that ship.
 readonly run=${1:-standard}
 if [ "$run" = long ]; then
-  readonly profile=release test_seconds=28800
+  readonly profile=release compile_seconds=14400 test_seconds=28800
 else
-  readonly profile=ci test_seconds=3600
+  readonly profile=ci compile_seconds=2400 test_seconds=3600
 fi
 export PROFILE=$profile
 
@@ -126,14 +126,14 @@ export logs profile
 step deps 600 tools/deps.sh || finish
 tools/leftovers.sh --list | sort >"$logs/before"
 export BUILD_FLAGS=--tests
-step build 2400 make build || finish
+step build "$compile_seconds" make build || finish
 readonly xtask=${CARGO_TARGET_DIR:-target}/$(rustc -vV | sed -n 's/^host: //p')/$profile/xtask
 # A forbidden licence is a failure, but the other steps still run.
 { step images 1500 bash -c images && { step deny 900 tools/deny.sh || true; }; } &
 images=$!
 step kubernetes 2400 bash -c kubernetes &
 kubernetes=$!
-step compile 2400 bash -c compile
+step compile "$compile_seconds" bash -c compile
 compiled=$?
 wait "$images"
 imaged=$?

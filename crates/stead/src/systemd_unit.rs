@@ -9,14 +9,18 @@ const STOP_SECONDS: u32 = 600;
 /// Returns the unit for this executable, state directory and user.
 pub fn text(app: &App) -> String {
     let Context { exe, is_root, .. } = &app.context;
-    let command = format!("{} --state-dir {}", quoted(exe), quoted(&app.host.state_dir));
+    render(&format!("{} --state-dir {}", quoted(exe), quoted(&app.host.state_dir)), *is_root)
+}
+
+/// Returns the system unit or the user unit. `command` must already be quoted.
+fn render(command: &str, is_system: bool) -> String {
     // User units cannot depend on system units.
-    let (order, target) = match is_root {
+    let (order, target) = match is_system {
         true => ("Wants=network-online.target\nAfter=network-online.target\n", "multi-user.target"),
         false => ("", "default.target"),
     };
     format!(
-        "[Unit]\nDescription=Clusters of stead\n{order}\n\
+        "[Unit]\nDescription=Clusters of stead\nDocumentation=man:stead-up(1)\n{order}\n\
          [Service]\nType=oneshot\nRemainAfterExit=yes\nExecStart={command} up --all\n\
          ExecStop={command} down --all --keep-disks\nTimeoutStartSec=infinity\nTimeoutStopSec={STOP_SECONDS}\n\
          # The clusters' processes outlive `up`.\nKillMode=process\n\n\
@@ -43,6 +47,18 @@ fn quoted(path: &Path) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn packaged_units_match_the_generated_ones() {
+        assert_eq!(
+            render("/usr/bin/stead", true),
+            include_str!("../../../packaging/systemd/system/stead.service")
+        );
+        assert_eq!(
+            render("/usr/bin/stead", false),
+            include_str!("../../../packaging/systemd/user/stead.service")
+        );
+    }
 
     #[test]
     fn special_characters_are_quoted() {
