@@ -1,0 +1,110 @@
+# Builds a release from a tag such as v0.1.0. The images and the chart go to the repository's container registry, and the
+# packages to a draft release, which a maintainer publishes.
+name: release
+
+on:
+  push:
+    tags: ["v[0-9]*"]
+
+permissions: {}
+
+defaults:
+  run:
+    shell: bash
+
+jobs:
+  build:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 240
+    permissions:
+      contents: read
+      packages: write
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          persist-credentials: false
+      - name: Check the tag
+        run: tools/release.sh check "$GITHUB_REF_NAME"
+      # The binaries contain the C library of the system that builds them, and the image builder needs Debian's keys.
+      - name: Start Debian 13
+        run: |
+          docker run --detach --name builder --privileged --volume "$PWD:/src" --workdir /src \
+            --volume /var/lib/stead --env "SOURCE_DATE_EPOCH=$(git log -1 --format=%ct)" --env STEAD_MAINTAINER \
+            rust:1.95-trixie sleep infinity
+          docker exec builder tools/deps.sh build run dist metal vm
+        env:
+          STEAD_MAINTAINER: ${{ vars.STEAD_MAINTAINER }}
+      - name: Build the packages
+        run: docker exec builder make dist
+      - name: Pack the chart
+        run: |
+          tools/release.sh chart "ghcr.io/${GITHUB_REPOSITORY,,}" "$RUNNER_TEMP/dist"
+          cp build/dist/stead* "$RUNNER_TEMP/dist/"
+          cd "$RUNNER_TEMP/dist"
+          sha256sum stead* >SHA256SUMS
+      - name: Log in to the registry
+        run: |
+          docker login ghcr.io --username "$GITHUB_ACTOR" --password-stdin <<<"$TOKEN"
+          helm registry login ghcr.io --username "$GITHUB_ACTOR" --password-stdin <<<"$TOKEN"
+          docker cp "$HOME/.docker/config.json" builder:/root/auth.json
+        env:
+          TOKEN: ${{ github.token }}
+      - name: Build and push the images
+        run: docker exec --env REGISTRY_AUTH_FILE=/root/auth.json builder tools/release.sh images "ghcr.io/${GITHUB_REPOSITORY,,}"
+      - name: Push the chart
+        run: helm push "$RUNNER_TEMP"/dist/stead-*.tgz "oci://ghcr.io/${GITHUB_REPOSITORY,,}/charts"
+      - uses: actions/upload-artifact@v4
+        with:
+          name: dist
+          path: ${{ runner.temp }}/dist
+
+  # Installs the package and starts a cluster from the pushed images, as a user of the action would.
+  verify:
+    needs: build
+    runs-on: ubuntu-24.04
+    timeout-minutes: 30
+    permissions:
+      contents: read
+      packages: read
+    strategy:
+      matrix:
+        engine: [incus, kubernetes]
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          persist-credentials: false
+      - uses: actions/download-artifact@v5
+        with:
+          name: dist
+          path: dist
+      - id: release
+        name: Log in to the registry
+        run: |
+          sudo docker login ghcr.io --username "$GITHUB_ACTOR" --password-stdin <<<"$TOKEN"
+          echo "package=dist/stead_${GITHUB_REF_NAME#v}_amd64.deb" >>"$GITHUB_OUTPUT"
+          echo "registry=ghcr.io/${GITHUB_REPOSITORY,,}" >>"$GITHUB_OUTPUT"
+        env:
+          TOKEN: ${{ github.token }}
+      - uses: ./
+        with:
+          engine: ${{ matrix.engine }}
+          package: ${{ steps.release.outputs.package }}
+          image-registry: ${{ steps.release.outputs.registry }}
+      - run: sudo stead status
+
+  draft:
+    needs: verify
+    runs-on: ubuntu-24.04
+    timeout-minutes: 10
+    permissions:
+      contents: write
+    steps:
+      - uses: actions/download-artifact@v5
+        with:
+          name: dist
+          path: dist
+      - name: Create the draft release
+        run: gh release create "$GITHUB_REF_NAME" --draft --verify-tag --notes "See CHANGELOG.md." dist/*
+        env:
+          GH_REPO: ${{ github.repository }}
+          GH_TOKEN: ${{ github.token }}
