@@ -68,6 +68,11 @@ const BENCHMARKS: &[Benchmark] = &[
         run: rows::warm_up::run,
     },
     Benchmark {
+        name: "first-cluster",
+        description: "an installed package and an empty store to three Incus nodes, by pulling and by building",
+        run: rows::first_cluster::run,
+    },
+    Benchmark {
         name: "joins",
         description: "up of 1, 3, 6 and 12 namespace nodes with Incus",
         run: rows::joins::run,

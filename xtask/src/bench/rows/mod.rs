@@ -4,6 +4,7 @@ pub mod agent;
 pub mod ci;
 pub mod cold_build;
 pub mod cpio;
+pub mod first_cluster;
 pub mod forks;
 pub mod joins;
 pub mod kernel_boot;

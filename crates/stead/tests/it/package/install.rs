@@ -1,0 +1,184 @@
+//! Installs Stead in a minimal Debian system, as a new user does, and starts real clusters there.
+
+use super::stead;
+use serde_json::Value;
+use std::{fs, path::Path, process::Command};
+use stead_testkit::{
+    host::Scratch,
+    parts::Parts,
+    released::checkout,
+    root::{IMAGE_REGISTRY, Network, Packages, Root, succeed},
+    skip::require_images,
+    stead_test,
+};
+
+const INSTALL: &str = "apt install --yes ./stead.deb";
+const INSTALL_DEPENDENCIES: &str =
+    r#"apt-get satisfy --yes --no-install-recommends "$(dpkg-deb --field stead.deb Depends)""#;
+/// Lists the services, sockets and timers that systemd or SysV init would start at boot.
+const ENABLED: &str =
+    "find /etc/systemd/system /etc/rc?.d -type l ! -name 'K*' -printf '%f\\n' 2>/dev/null | sort -u";
+
+/// Returns a cluster name that is unique on the host, whose cgroups the system shares.
+fn unique(name: &str) -> String {
+    format!("{name}-{}", std::process::id())
+}
+
+#[track_caller]
+fn json(root: &Root, script: &str) -> Value {
+    serde_json::from_str(&root.sh(script)).unwrap()
+}
+
+#[track_caller]
+fn create(root: &Root, arguments: &str) {
+    succeed(root.command(&format!("stead create {arguments}")).env("STEAD_IMAGE_REGISTRY", IMAGE_REGISTRY));
+}
+
+/// Asks Incus itself whether it has three online members and a running container `web`.
+#[track_caller]
+fn assert_incus_runs(root: &Root, cluster: &str) {
+    let incus = format!("stead exec -T {cluster} node1 -- incus");
+    let members = json(root, &format!("{incus} cluster list --format json"));
+    let states: Vec<&Value> = members.as_array().unwrap().iter().map(|member| &member["status"]).collect();
+    assert_eq!(states, ["Online"; 3]);
+    assert_eq!(root.sh(&format!("{incus} exec web -- cat /proc/1/comm")), "systemd\n");
+}
+
+/// Copies files or directories of the checkout to the same relative paths under `to`.
+fn copy_from_checkout(root: &Root, paths: &[&str], to: &str) {
+    fs::create_dir_all(root.path(to)).unwrap();
+    succeed(
+        Command::new("cp").args(["-r", "--parents"]).args(paths).arg(root.path(to)).current_dir(checkout()),
+    );
+}
+
+#[stead_test(engine, programs("mmdebstrap", "docker-registry"), exclusive("kubernetes"))]
+fn debian_package_gives_clusters() {
+    let images = ["incus-node", "debian-12", "kubernetes-node"];
+    let store = require_images(&images);
+    let packages = Packages::pack(stead(), &["deb"]);
+    let mut root = Root::start("bookworm", &packages.file(".deb"), Network::Isolated);
+    root.start_registry(stead(), &store, &images);
+    let (dev, k8s) = (unique("dev"), unique("k8s"));
+    let enabled = root.sh(ENABLED);
+    root.sh(INSTALL);
+
+    let mut parts = Parts::new();
+    parts.run("installing_enables_no_service", || {
+        assert_eq!(root.sh(ENABLED), enabled);
+        root.sh(
+            "test ! -e /var/lib/stead; for tool in cargo go gcc git; do ! command -v $tool || exit 1; done",
+        );
+        assert_eq!(root.sh("stead --version"), format!("stead {}\n", stead::version::TEXT));
+    });
+    parts.run("one_command_gives_incus_and_a_container", || {
+        create(&root, &format!("{dev} --launch web"));
+        assert_incus_runs(&root, &dev);
+    });
+    parts.run("upgrade_and_removal_leave_the_cluster_running", || {
+        let boot = format!("stead exec -T {dev} node1 -- cut -d ' ' -f 22 /proc/1/stat");
+        let started = root.sh(&boot);
+        root.sh("dpkg --install stead.deb; dpkg --purge stead; test ! -e /usr/bin/stead; dpkg --install stead.deb");
+        assert_eq!(root.sh(&boot), started, "node1 was restarted");
+        // The node's supervisor is still the process of the deleted executable.
+        root.sh(&format!("stead reboot {dev} node3"));
+        assert_incus_runs(&root, &dev);
+    });
+    parts.run("one_more_command_gives_kubernetes", || {
+        create(&root, &format!("{k8s} --engine kubernetes"));
+        let kubectl = format!("stead exec -T {k8s} node1 -- kubectl --kubeconfig=/etc/kubernetes/admin.conf");
+        let nodes = json(&root, &format!("{kubectl} get nodes -o json"));
+        let is_ready = |node: &Value| {
+            let conditions = node["status"]["conditions"].as_array().unwrap();
+            conditions.iter().any(|condition| condition["type"] == "Ready" && condition["status"] == "True")
+        };
+        assert_eq!(nodes["items"].as_array().unwrap().iter().map(is_ready).collect::<Vec<_>>(), [true; 3]);
+    });
+    parts.run("github_action", || {
+        root.sh(&format!("stead down {dev} --if-exists; stead down {k8s} --if-exists"));
+        root.sh("dpkg --purge stead; rm -rf /var/lib/stead");
+        root.sh("apt-get install --yes --no-install-recommends nodejs sudo; useradd --create-home runner");
+        fs::write(root.path("/etc/sudoers.d/runner"), "runner ALL=(ALL) NOPASSWD: ALL\n").unwrap();
+        copy_from_checkout(&root, &["action.yml", "Cargo.toml", "packaging/action"], "/opt/action");
+        let name = unique("action");
+        root.sh(&format!(
+            "ln stead.deb /opt/stead.deb; chmod -R a+rX /opt; cd /home/runner; \
+             runuser -u runner -- node /opt/action/packaging/action/test.mjs /opt/stead.deb {IMAGE_REGISTRY} {name}"
+        ));
+    });
+    parts.end();
+}
+
+#[stead_test(engine, programs("mmdebstrap"), long)]
+fn debian_package_can_build_its_images() {
+    let packages = Packages::pack(stead(), &["deb"]);
+    let mut parts = Parts::new();
+    for suite in ["bookworm", "trixie"] {
+        parts.run(suite, || {
+            let root = Root::start(suite, &packages.file(".deb"), Network::Host);
+            let cluster = unique(suite);
+            root.sh(&format!("{INSTALL} --no-install-recommends"));
+            root.sh(&format!("stead create {cluster} --no-internet --launch web"));
+            assert_incus_runs(&root, &cluster);
+        });
+    }
+    parts.end();
+}
+
+#[stead_test(engine, programs("mmdebstrap", "docker-registry"), long)]
+fn tarball_gives_a_cluster() {
+    let images = ["incus-node", "debian-12"];
+    let store = require_images(&images);
+    let packages = Packages::pack(stead(), &["deb", "tar"]);
+    let mut root = Root::start("bookworm", &packages.file(".deb"), Network::Isolated);
+    root.start_registry(stead(), &store, &images);
+    root.sh(INSTALL_DEPENDENCIES);
+    fs::copy(packages.file(".tar.gz"), root.path("/root/stead.tar.gz")).unwrap();
+    root.sh("tar -xf stead.tar.gz -C /usr/local --strip-components=1 --no-overwrite-dir");
+    let cluster = unique("tarball");
+    create(&root, &format!("{cluster} --launch web"));
+    assert_incus_runs(&root, &cluster);
+}
+
+/// Installs the last commit, not the working tree. The images are built, so that the nodes run the installed stead-node.
+#[stead_test(engine, programs("mmdebstrap", "git"), long)]
+fn cargo_install_gives_a_cluster() {
+    let root = Root::start("bookworm", &Packages::pack(stead(), &["deb"]).file(".deb"), Network::Host);
+    root.sh(INSTALL_DEPENDENCIES);
+    let source = format!("file://{}", checkout().canonicalize().unwrap().display());
+    let elsewhere = Scratch::new("stead-install");
+    let mut cargo = Command::new("cargo");
+    cargo.args(["install", "--git", &source, "stead", "--locked", "--root"]).arg(root.path("/usr/local"));
+    cargo.arg("--target-dir").arg(Path::new(env!("CARGO_TARGET_TMPDIR")).join("install"));
+    succeed(cargo.current_dir(&*elsewhere));
+
+    let commit = succeed(Command::new("git").args(["rev-parse", "HEAD"]).current_dir(checkout()));
+    assert!(root.sh("stead --version").contains(&commit[..12]));
+    for program in ["stead", "stead-node"] {
+        let headers =
+            succeed(Command::new("readelf").arg("-l").arg(root.path("/usr/local/bin").join(program)));
+        assert!(!headers.contains("INTERP"), "{program} is not static");
+    }
+    let cluster = unique("cargo");
+    root.sh(&format!("stead create {cluster} --no-internet --launch web"));
+    assert_incus_runs(&root, &cluster);
+}
+
+#[stead_test(host, programs("mmdebstrap"), long)]
+fn set_up_enables_no_service_and_upgrades_nothing() {
+    let packages = Packages::pack(stead(), &["deb"]);
+    let root = Root::start("bookworm", &packages.file(".deb"), Network::Host);
+    copy_from_checkout(&root, &["tools/deps.sh", "tools/debian-packages.txt"], "/root");
+    let versions = || root.sh("dpkg-query --show");
+    let (enabled, before) = (root.sh(ENABLED), versions());
+
+    root.sh("tools/deps.sh --no-upgrade run demo; incus --version");
+    let after = versions();
+    assert_eq!(before.lines().find(|line| !after.lines().any(|same| same == *line)), None);
+    assert!(!after.contains("docker-registry") && !after.contains("chromium"), "{after}");
+
+    // These packages enable a service, a socket and timers when they are installed in the usual way.
+    root.sh("printf '[services]\\ndocker-registry\\npodman\\n' >>tools/debian-packages.txt; tools/deps.sh services");
+    root.sh("test -e /lib/systemd/system/docker-registry.service");
+    assert_eq!(root.sh(ENABLED), enabled);
+}
