@@ -2,8 +2,8 @@
 # Provides a minimal Debian system without a checkout, Rust or Go, in which tests and benchmarks install the packages.
 #
 #   minimal-root.sh prepare SUITE DEB [PACKAGE...]
-#       Prints the path of a cached root. The root has only essential packages and apt. Its apt cache holds what DEB and
-#       each PACKAGE need, so they can be installed without a network.
+#       Prints the path of a cached root. The root has only essential packages, apt and mount. Its apt cache holds
+#       what DEB and each PACKAGE need, so they can be installed without a network.
 #   minimal-root.sh enter DIRECTORY
 #       Makes DIRECTORY the root of the current namespaces, prints "ready", and waits for the end of standard input.
 #       It must be PID 1 of new PID and mount namespaces.
@@ -25,7 +25,7 @@ prepare() {
   if [ -z "$(find "$root" -maxdepth 0 -mtime "-$max_age_days" 2>/dev/null)" ]; then
     rm -rf --one-file-system "$cache/$suite"-*
     # shellcheck disable=SC2016 # mmdebstrap expands the hooks.
-    DEB=$deb PACKAGES="$*" unshare --mount mmdebstrap --quiet --mode=root --variant=apt \
+    DEB=$deb PACKAGES="$*" unshare --mount mmdebstrap --quiet --mode=root --variant=apt --include=mount \
       --skip=cleanup/apt/lists,cleanup/apt/cache \
       --customize-hook='cp "$DEB" "$1/tmp/package.deb"' \
       --customize-hook='chroot "$1" apt-get install -qq --download-only -o APT::Install-Recommends=1 /tmp/package.deb' \
