@@ -79,6 +79,8 @@ impl Root {
         let top = scratch.join("root");
         succeed(Command::new("cp").args(["-a", "--reflink=auto", cached.trim_end()]).arg(&top));
         fs::copy(deb, top.join("root/stead.deb")).unwrap();
+        // The system is disposable, so dpkg need not sync each file.
+        fs::write(top.join("etc/dpkg/dpkg.cfg.d/unsafe-io"), "force-unsafe-io\n").unwrap();
         let hostname = fs::read_to_string("/proc/sys/kernel/hostname").unwrap();
         fs::write(top.join("etc/hosts"), format!("127.0.0.1 localhost {hostname}")).unwrap();
         let resolver = match network {

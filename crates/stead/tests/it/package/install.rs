@@ -65,7 +65,8 @@ fn debian_package_gives_clusters() {
 
     let mut parts = Parts::new();
     parts.run("installing_enables_no_service", || {
-        assert_eq!(root.sh(ENABLED), enabled);
+        // dnsmasq-base needs libdbus, which recommends the bus. Hosts with systemd already have it.
+        assert_eq!(root.sh(ENABLED).replace("S01dbus\n", ""), enabled);
         root.sh(
             "test ! -e /var/lib/stead; for tool in cargo go gcc git; do ! command -v $tool || exit 1; done",
         );
