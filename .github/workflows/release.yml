@@ -31,7 +31,7 @@ jobs:
           docker run --detach --name builder --privileged --volume "$PWD:/src" --workdir /src \
             --volume /var/lib/stead --env "SOURCE_DATE_EPOCH=$(git log -1 --format=%ct)" --env STEAD_MAINTAINER \
             rust:1.95-trixie sleep infinity
-          docker exec builder tools/deps.sh build run dist metal vm
+          docker exec builder tools/deps.sh build run dist
         env:
           STEAD_MAINTAINER: ${{ vars.STEAD_MAINTAINER }}
       - name: Build the packages

@@ -19,6 +19,8 @@ fn main() -> io::Result<()> {
     }
     let short = found.commit.as_ref().map_or("unknown commit", |commit| &commit[..SHORT_COMMIT]);
     println!("cargo::rustc-env=STEAD_BUILD_VERSION={} ({short})", env!("CARGO_PKG_VERSION"));
-    println!("cargo::rustc-env=STEAD_BUILD_COMMIT={}", found.commit.unwrap_or_default());
+    if let Some(commit) = &found.commit {
+        println!("cargo::rustc-env=STEAD_BUILD_COMMIT={commit}");
+    }
     static_link::ensure()
 }

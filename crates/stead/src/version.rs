@@ -5,10 +5,7 @@ pub const NUMBER: &str = env!("CARGO_PKG_VERSION");
 
 /// The full hash of the commit that was checked out, or `None` if the source came from neither git nor `git archive`.
 /// Uncommitted changes are not reflected.
-pub const COMMIT: Option<&str> = match env!("STEAD_BUILD_COMMIT") {
-    commit if commit.is_empty() => None,
-    commit => Some(commit),
-};
+pub const COMMIT: Option<&str> = option_env!("STEAD_BUILD_COMMIT");
 
 /// The text that `stead --version` prints after the program name, such as `0.1.0 (0b7e180c41d2)`.
 pub const TEXT: &str = env!("STEAD_BUILD_VERSION");

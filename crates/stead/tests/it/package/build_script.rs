@@ -16,7 +16,7 @@ const MAIN: &str = r#"fn main() {
     print!("{}", env!("STEAD_BUILD_VERSION"));
 }"#;
 
-/// A source tree with the layout of Stead's, and without .cargo/config.toml.
+/// A source tree with the same layout as this one, but without .cargo/config.toml.
 struct Tree(PathBuf);
 
 impl Tree {

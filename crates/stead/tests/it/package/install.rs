@@ -65,8 +65,9 @@ fn debian_package_gives_clusters() {
 
     let mut parts = Parts::new();
     parts.run("installing_enables_no_service", || {
-        // dnsmasq-base needs libdbus, which recommends the bus. Hosts with systemd already have it.
-        assert_eq!(root.sh(ENABLED).replace("S01dbus\n", ""), enabled);
+        // Hosts that boot already have these two: libdbus, which dnsmasq-base needs, recommends the bus, and kmod has
+        // an init script that loads /etc/modules.
+        assert_eq!(root.sh(ENABLED).replace("S01dbus\n", "").replace("S01kmod\n", ""), enabled);
         root.sh(
             "test ! -e /var/lib/stead; for tool in cargo go gcc git; do ! command -v $tool || exit 1; done",
         );
