@@ -20,4 +20,5 @@ base:
 
 # Configures addresses and DNS by DHCP and router advertisements. Disables service sandboxing that unprivileged
 # containers cannot use, and masks units whose job the engine or the node does.
-overlays: [debian-12]
+overlays:
+  - {path: debian-12, portable_modes: true}

@@ -1,29 +1,7 @@
 # A member of an LXD cluster in a pod: `stead pod run`, QEMU, and the node that runs in it.
 name: pod-lxd
-kind: container
+extends: pod.yaml
 description: LXD in a pod, in a virtual machine of its own
-base:
-  debian:
-    suite: trixie
-    essential: false
-    packages:
-      - base-passwd
-      - busybox-static
-      - ca-certificates
-      - nftables
-      - passt
-      - qemu-system-x86
 carries: [lxd-node]
-files:
-  - {path: /usr/bin/stead, source: ../build/stead, mode: "0755"}
-  - {path: /bin, symlink: usr/bin}
-  - {path: /lib, symlink: usr/lib}
-  - {path: /lib64, symlink: usr/lib64}
-  - {path: /sbin, symlink: usr/sbin}
-  - {path: /usr/bin/sh, symlink: busybox}
-  - {path: /etc/passwd, contents: "root:x:0:0:root:/root:/usr/bin/sh\nnobody:x:65534:65534:nobody:/:/usr/sbin/nologin\n"}
-  - {path: /etc/group, contents: "root:x:0:\nnogroup:x:65534:\n"}
-  - {path: /tmp, directory: true, mode: "1777"}
 container:
   names: ["localhost/stead-pod-lxd:latest"]
-  entrypoint: [/usr/bin/stead, pod, run]

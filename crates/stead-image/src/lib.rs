@@ -16,10 +16,12 @@
 //! | `archive`, `secrets` | tar, cpio, squashfs and merging; private keys and host identities |
 //! | `store` | blobs, image names and the step cache |
 //! | `error`, `digest`, `tools` | errors, hashes and external programs |
+//! | `builtin` | the built-in recipes and their files |
 
 pub mod archive;
 pub mod boot_media;
 pub mod build;
+pub mod builtin;
 mod debian;
 pub mod digest;
 mod error;
@@ -36,7 +38,10 @@ mod tools;
 
 pub use build::{
     BuildOutcome, build,
-    plan::{BuildPlan, BuildRequest, plan},
+    plan::{
+        BuildPlan, plan,
+        request::{BuildRequest, builtin_recipe},
+    },
 };
 pub use error::{ImageError, MissingTool, RejectedOption, Result};
 pub use store::{

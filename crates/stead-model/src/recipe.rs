@@ -8,13 +8,12 @@ use crate::{
     names::ImageName,
     oci,
     oci::{ImageSource, Reference},
-    programs,
     programs::Programs,
-    text,
-    text::{MAX_ENTRIES, SpecError, check_count},
+    text::{MAX_ENTRIES, check_count},
 };
 use schemars::JsonSchema;
 use serde::{Deserialize, Deserializer, Serialize};
+use serde_json::json;
 use serde_untagged::UntaggedEnumVisitor;
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -33,19 +32,25 @@ pub enum RecipeKind {
 
 /// A recipe, which describes the contents of an image. Relative paths are resolved against the recipe's directory.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
-#[schemars(deny_unknown_fields)]
+#[schemars(deny_unknown_fields, transform = require_base_unless_inherited)]
 pub struct Recipe {
     /// The name of the image.
     pub name: ImageName,
+    /// The recipe to start from: the name of a built-in recipe, or a path that contains `/` or `.`. This recipe's keys
+    /// are merged into it.
+    // Always `None` once the recipe has been resolved.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub extends: Option<String>,
     /// The type of image: `node`, `instance` or `container`. Defaults to `node`.
     #[serde(default)]
     pub kind: RecipeKind,
     /// A one-line description, shown by `stead image ls`.
     #[serde(default)]
     pub description: Option<String>,
-    /// The root filesystem to start from.
+    /// The root filesystem to start from. Required unless `extends` is set.
     pub base: Base,
-    /// The kernel for a node image. An image without a kernel can run only on the namespace backend.
+    /// The kernel for a node image. An image without a kernel can run only on the namespace backend. `null` removes
+    /// an inherited kernel.
     #[serde(default)]
     pub kernel: Option<Kernel>,
     /// Programs to install in addition to the base packages. They are built from Go modules, downloaded or copied from
@@ -72,6 +77,18 @@ pub struct Recipe {
     #[serde(flatten, skip_deserializing)]
     #[schemars(!skip_deserializing)]
     pub system: SystemSpec,
+}
+
+/// Makes `base` and its `suite` optional in the schema of a recipe that has `extends`.
+fn require_base_unless_inherited(schema: &mut schemars::Schema) {
+    let base = json!({"properties": {"debian": {"required": ["suite"]}}});
+    schema.insert("required".into(), json!(["name"]));
+    schema.insert("if".into(), json!({"required": ["extends"]}));
+    schema.insert("else".into(), json!({"required": ["base"], "properties": {"base": base}}));
+}
+
+fn require_nothing(schema: &mut schemars::Schema) {
+    schema.remove("required");
 }
 
 /// A node's system settings. They are built into the image as `/usr/lib/stead/system.json`, and the node spec can
@@ -182,8 +199,9 @@ pub enum Base {
 /// A root filesystem built from Debian packages.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
+#[schemars(transform = require_nothing)]
 pub struct Debian {
-    /// The Debian suite, such as `bookworm` or `trixie`.
+    /// The Debian suite, such as `bookworm` or `trixie`. Required unless it is inherited.
     pub suite: String,
     /// The packages to install in addition to the minimal system.
     #[serde(default)]
@@ -337,6 +355,10 @@ pub struct OverlayOptions {
     /// Whether files keep their numeric owners if the overlay is a plain directory. By default, they are owned by root.
     #[serde(default)]
     pub keep_owners: bool,
+    /// Whether to give the directories and executables of a plain directory mode 0755, and its other files 0644. Use it
+    /// for an overlay in Git, whose modes otherwise depend on the umask of the checkout.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub portable_modes: bool,
 }
 
 impl OverlaySource {
@@ -350,6 +372,7 @@ impl OverlaySource {
                 search: Vec::new(),
                 programs: Vec::new(),
                 keep_owners: false,
+                portable_modes: false,
             },
             Self::Full(o) => o.clone(),
         }
@@ -517,24 +540,8 @@ pub enum DiskMatch {
 }
 
 impl Recipe {
-    /// Parses and validates a recipe. Errors include the file name, line and key.
-    pub fn from_yaml(file: &str, yaml: &str) -> Result<Self, SpecError> {
-        reject_unknown_top_level(file, yaml)?;
-        let mut recipe: Self = text::from_yaml(file, yaml)?;
-        // Parse the system settings separately, because `flatten` would convert scalars to numbers and lose their
-        // original text.
-        recipe.system = text::from_yaml(file, yaml)?;
-        for mode in recipe.files.iter_mut().filter_map(|file| file.mode.as_mut()) {
-            // Accept the YAML 1.2 octal prefix.
-            *mode = mode.strip_prefix("0o").unwrap_or(mode).to_owned();
-        }
-        recipe.check().map_err(|KeyError { key, reason }| SpecError::for_key(file, yaml, &key, reason))?;
-        recipe.check_programs().map_err(|(n, error)| programs_error(file, yaml, n, error))?;
-        Ok(recipe)
-    }
-
-    /// Validates the combination of keys.
-    fn check(&self) -> Result<(), KeyError> {
+    /// Validates the combination of keys, except for `programs`.
+    pub(crate) fn check(&self) -> Result<(), KeyError> {
         let err = |key: String, reason: &str| Err(KeyError::new(key, reason));
         for (key, count) in [
             ("programs", self.programs.len()),
@@ -656,30 +663,6 @@ impl Recipe {
         }
         self.system.check()
     }
-
-    /// Validates `programs`. An error includes the source's index.
-    fn check_programs(&self) -> Result<(), (usize, KeyError)> {
-        let files = self.files.iter().map(|f| (programs::image_path("", &f.path), "\"files\"".to_owned()));
-        programs::check_all(&self.programs, &files.collect())
-    }
-}
-
-/// Builds an error for a key of the `n`th entry in `programs`, with that entry's line.
-fn programs_error(file: &str, yaml: &str, n: usize, KeyError { key, reason }: KeyError) -> SpecError {
-    #[derive(Deserialize)]
-    struct Lines {
-        programs: Vec<serde_saphyr::Spanned<serde::de::IgnoredAny>>,
-    }
-    let key = if key.is_empty() { format!("programs[{n}]") } else { format!("programs[{n}].{key}") };
-    let mut error = SpecError::for_key(file, yaml, "programs", reason);
-    if let Some(source) =
-        text::from_yaml::<Lines>(file, yaml).ok().and_then(|l| l.programs.into_iter().nth(n))
-    {
-        error.line = Some(source.referenced.line());
-        error.column = Some(source.referenced.column());
-    }
-    error.key = Some(key);
-    error
 }
 
 impl SystemSpec {
@@ -797,9 +780,9 @@ impl SystemSpec {
             self.hostname.clone_from(&over.hostname);
         }
         self.sysctl.extend(over.sysctl.clone());
-        merge_by(&mut self.onboot, &over.onboot, |o| &o.name);
-        merge_by(&mut self.services, &over.services, |s| &s.name);
-        merge_by(&mut self.disks, &over.disks, |d| &d.name);
+        merge_by(&mut self.onboot, &over.onboot, |o| o.name.clone());
+        merge_by(&mut self.services, &over.services, |s| s.name.clone());
+        merge_by(&mut self.disks, &over.disks, |d| d.name.clone());
         if over.engine != EngineKind::None {
             self.engine = over.engine;
         }
@@ -831,13 +814,14 @@ pub fn is_sysctl(name: &str) -> bool {
         })
 }
 
-fn merge_by<T: Clone>(into: &mut Vec<T>, over: &[T], name: fn(&T) -> &String) {
+/// Appends `over` to `into`. An item replaces the earlier item with the same name, in place.
+pub(crate) fn merge_by<T: Clone>(into: &mut Vec<T>, over: &[T], name: fn(&T) -> String) {
     let mut places: BTreeMap<String, usize> = BTreeMap::new();
     for (at, item) in into.iter().enumerate() {
-        places.entry(name(item).clone()).or_insert(at);
+        places.entry(name(item)).or_insert(at);
     }
     for item in over {
-        let at = *places.entry(name(item).clone()).or_insert(into.len());
+        let at = *places.entry(name(item)).or_insert(into.len());
         match into.get_mut(at) {
             Some(old) => *old = item.clone(),
             None => into.push(item.clone()),
@@ -880,33 +864,6 @@ pub fn start_order(services: &[Service]) -> Result<Vec<usize>, Vec<String>> {
         .filter(|(_, pending)| *pending > 0)
         .map(|(s, _)| s.name.clone())
         .collect())
-}
-
-/// Checks the top-level keys separately, because serde cannot combine `flatten` with `deny_unknown_fields`.
-fn reject_unknown_top_level(file: &str, yaml: &str) -> Result<(), SpecError> {
-    #[derive(Deserialize)]
-    #[serde(deny_unknown_fields)]
-    #[allow(dead_code)] // The fields exist only so that serde rejects other keys.
-    struct Keys {
-        name: serde::de::IgnoredAny,
-        base: serde::de::IgnoredAny,
-        kind: Option<serde::de::IgnoredAny>,
-        description: Option<serde::de::IgnoredAny>,
-        kernel: Option<serde::de::IgnoredAny>,
-        programs: Option<serde::de::IgnoredAny>,
-        overlays: Option<serde::de::IgnoredAny>,
-        files: Option<serde::de::IgnoredAny>,
-        images: Option<serde::de::IgnoredAny>,
-        carries: Option<serde::de::IgnoredAny>,
-        container: Option<serde::de::IgnoredAny>,
-        hostname: Option<serde::de::IgnoredAny>,
-        sysctl: Option<serde::de::IgnoredAny>,
-        onboot: Option<serde::de::IgnoredAny>,
-        services: Option<serde::de::IgnoredAny>,
-        disks: Option<serde::de::IgnoredAny>,
-        engine: Option<serde::de::IgnoredAny>,
-    }
-    text::from_yaml::<Keys>(file, yaml).map(|_| ())
 }
 
 #[cfg(test)]

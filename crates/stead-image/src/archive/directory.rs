@@ -2,9 +2,14 @@
 
 use crate::{
     archive::tarball::{Entry, Kind},
+    digest::Key,
     error::{ImageError, IoContext, Result},
+    store::inputs::Inputs,
 };
+use rustix::fs::FileType;
 use std::{
+    collections::BTreeMap,
+    ffi::OsStr,
     fs,
     fs::File,
     io,
@@ -12,6 +17,7 @@ use std::{
     os::unix::{ffi::OsStrExt, fs::MetadataExt},
     path::Path,
 };
+use stead_model::Digest;
 
 /// A callback that receives an entry and its contents.
 pub type Visitor<'a> = dyn FnMut(Entry, &mut dyn Read) -> Result<()> + 'a;
@@ -25,6 +31,46 @@ pub type Visitor<'a> = dyn FnMut(Entry, &mut dyn Read) -> Result<()> + 'a;
 /// Fails on a device node, named pipe or socket, and on a symlink that escapes the tree.
 pub fn walk_dir(root: &Path, keep_owners: bool, each: &mut Visitor<'_>) -> Result<()> {
     descend(root, Path::new(""), keep_owners, each)
+}
+
+/// Returns the mode that Git would check the entry out with under umask 022.
+pub(crate) fn portable_mode(entry: &Entry) -> u32 {
+    match entry.kind {
+        Kind::Symlink(_) => 0o777,
+        Kind::File(_) if entry.mode & 0o100 == 0 => 0o644,
+        _ => 0o755,
+    }
+}
+
+/// Returns the digest that [`Inputs::tree`] would return if every entry had its [`portable_mode`].
+pub(crate) fn portable_digest(root: &Path, inputs: &mut Inputs) -> Result<Digest> {
+    let relative = |entry: &Entry| Path::new(OsStr::from_bytes(&entry.path)).to_owned();
+    let (mut entries, mut children) = (Vec::new(), BTreeMap::new());
+    walk_dir(root, false, &mut |entry, _| {
+        if let Some(parent) = relative(&entry).parent() {
+            *children.entry(parent.to_owned()).or_insert(0) += 1;
+        }
+        entries.push(entry);
+        Ok(())
+    })?;
+    let mut key = Key::new("tree-1");
+    for entry in &entries {
+        let mode = |kind: FileType| u64::from(kind.as_raw_mode() | portable_mode(entry));
+        key.part(&entry.path);
+        match &entry.kind {
+            Kind::Directory => {
+                key.number(mode(FileType::Directory)).number(*children.get(&relative(entry)).unwrap_or(&0))
+            }
+            Kind::Symlink(target) => key.number(mode(FileType::Symlink)).part(target),
+            _ => key
+                .number(mode(FileType::RegularFile))
+                .text(inputs.file(&root.join(relative(entry)))?.as_str()),
+        };
+        for (_, capabilities) in &entry.xattrs {
+            key.part(capabilities);
+        }
+    }
+    Ok(key.digest())
 }
 
 fn descend(root: &Path, relative: &Path, keep_owners: bool, each: &mut Visitor<'_>) -> Result<()> {

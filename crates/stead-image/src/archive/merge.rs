@@ -28,6 +28,8 @@ pub enum Source {
         path: PathBuf,
         /// Whether to preserve numeric owners. Otherwise everything is owned by root.
         keep_owners: bool,
+        /// Whether to reduce modes to 0755 and 0644.
+        portable_modes: bool,
     },
     /// A tar archive, optionally compressed.
     Tar {
@@ -48,8 +50,11 @@ impl Source {
     /// Calls `each` for every entry. Entries are validated individually, not against each other.
     pub fn for_each(&self, each: &mut Visitor<'_>) -> Result<()> {
         match self {
-            Self::Directory { path, keep_owners } => {
+            Self::Directory { path, keep_owners, portable_modes } => {
                 directory::walk_dir(path, *keep_owners, &mut |mut entry, data| {
+                    if *portable_modes {
+                        entry.mode = directory::portable_mode(&entry);
+                    }
                     let directory = entry.kind == Kind::Directory;
                     entry.path = tarball::merge_usr(entry.path, directory);
                     each(entry, data)
@@ -514,7 +519,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         std::fs::create_dir(dir.path().join("srv")).unwrap();
         std::fs::write(dir.path().join("srv/new"), "n").unwrap();
-        let over = Source::Directory { path: dir.path().into(), keep_owners: false };
+        let over = Source::Directory { path: dir.path().into(), keep_owners: false, portable_modes: false };
         let merged = written(&[base(), over]);
         assert_eq!(merged[merged.len() - 3..], ["srv -> data/srv", "data/srv/old: o", "data/srv/new: n"]);
         // A directory in an image layer replaces the symlink.
@@ -632,7 +637,8 @@ mod tests {
             std::fs::create_dir(dir.path().join(name)).unwrap();
             std::fs::set_permissions(dir.path().join(name), std::fs::Permissions::from_mode(mode)).unwrap();
         }
-        let over = Source::Directory { path: dir.path().to_owned(), keep_owners: false };
+        let over =
+            Source::Directory { path: dir.path().to_owned(), keep_owners: false, portable_modes: false };
         let name = dir.path().display();
         let warnings = |sources: &[Source]| Merged::new(sources).unwrap().warnings().to_vec();
         let warning = |path: &str, mode: &str| {

@@ -35,12 +35,12 @@ const NODE_DIRECTORIES: [(&str, u32); 9] = [
 /// Size limit for a file's `source`. Larger content belongs in an overlay.
 const MAX_SOURCE_BYTES: u64 = 1 << 30;
 
-/// Returns the paths of the recipe's `source` files, in recipe order. Missing optional files are skipped; any other
+/// Returns the files that have a `source`, with its path, in recipe order. Missing optional files are skipped; any other
 /// missing file is an error.
-pub fn sources(recipe: &Recipe, dir: &Path) -> Result<Vec<PathBuf>> {
+pub fn sources<'a>(recipe: &'a Recipe, dir: &Path) -> Result<Vec<(&'a File, PathBuf)>> {
     let mut out = Vec::new();
     for file in &recipe.files {
-        out.extend(source_of(file, dir)?);
+        out.extend(source_of(file, dir)?.map(|source| (file, source)));
     }
     Ok(out)
 }

@@ -2,6 +2,7 @@
 
 mod container;
 mod embedded;
+mod engine;
 mod files;
 pub mod images;
 mod instance;
@@ -17,7 +18,10 @@ use crate::{
     build::{
         container::ContainerParts,
         instance::InstanceParts,
-        plan::{BaseParts, BuildRequest, Job, existing},
+        plan::{
+            BaseParts, Job, existing,
+            request::{BuildRequest, builtin_recipe},
+        },
     },
     debian,
     error::{ImageError, IoContext, Result},
@@ -46,7 +50,7 @@ use std::{
     time::Instant,
 };
 use stead_model::{
-    Artifact, Bytes, Digest, Failure, ImageName, Manifest,
+    Artifact, Bytes, Digest, Failure, ImageName, Manifest, Recipe,
     manifest::{Boot, FlatArtifact, Layer},
     recipe,
     recipe::{Base, RecipeKind},
@@ -72,6 +76,8 @@ pub struct BuildOutcome {
 
 /// Builds a recipe into the store. Steps whose inputs have not changed are skipped.
 ///
+/// A built-in image that the recipe carries is built first if the store lacks it.
+///
 /// Builds of the same image are serialized; different images can be built concurrently. A build that fails or is killed
 /// leaves only completed steps in the store.
 pub fn build(
@@ -81,7 +87,17 @@ pub fn build(
 ) -> Result<BuildOutcome> {
     let started = Instant::now();
     let _shared = store.lock_shared()?;
-    let job = Job::observe(store, request)?;
+    let loaded = request.load(store)?;
+    for name in loaded.merged.recipe.carries.iter().filter(|_| request.kernels.is_none()) {
+        // Only node images can be carried, and they carry nothing themselves.
+        let is_node = |recipe: Recipe| recipe.kind == RecipeKind::Node;
+        if builtin_recipe(name.as_str()).is_some_and(is_node)
+            && matches!(store.manifest(name), Err(ImageError::NoImage { .. }))
+        {
+            build(store, &BuildRequest::builtin(name.as_str(), &request.stead_node), progress)?;
+        }
+    }
+    let job = Job::from_recipe(store, request, loaded)?;
     let _once = store.lock(&format!("image-{}", job.recipe.name))?;
     let (mut steps, mut warnings) = (Vec::new(), Vec::new());
     let mut record = |event| {
@@ -449,9 +465,9 @@ impl Builder<'_> {
         }
         layers.push(layer("files", &files, &files_key));
         layers.extend(overlays);
+        let blobs: Vec<PathBuf> = layers.iter().map(|l| self.store.blob(&l.artifact.digest)).collect();
+        self.steps.warn(&engine::check_layers(&job.recipe, &base.packages, &blobs)?);
         if !parts.is_empty() {
-            let of = |l: &Layer| self.store.blob(&l.artifact.digest);
-            let blobs: Vec<PathBuf> = layers.iter().map(of).collect();
             let has = |path: &str| programs::in_layers(&blobs, path);
             self.steps.warn(&programs::missing_interpreters(&job.recipe.programs, &parts, has)?);
         }

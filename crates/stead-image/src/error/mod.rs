@@ -153,10 +153,12 @@ impl Failure for ImageError {
     }
     fn hint(&self) -> Option<String> {
         match self {
-            Self::NoImage { name } => Some(format!(
-                "run `stead image build images/{name}.yaml` to build it, or `stead image ls` to list the \
-                 available images"
+            Self::NoImage { name } if crate::builtin::contains(name.as_str()) => Some(format!(
+                "run `stead image build {name}` to build it, or `stead image ls` to list the available images"
             )),
+            Self::NoImage { .. } => Some(
+                "run `stead image ls` to list the available images, or `stead image build RECIPE` to build one".to_owned(),
+            ),
             Self::UnreadableImage { name, .. } => Some(format!(
                 "delete the image with `stead image rm {name}` and `stead image gc`, then build it again"
             )),

@@ -7,6 +7,7 @@ mod script_programs;
 
 use crate::{
     archive::{
+        directory,
         merge::{Merged, Source},
         tarball::TarPolicy,
     },
@@ -109,7 +110,18 @@ pub(crate) fn observe(store: &Store, options: &OverlayOptions, base_dir: &Path) 
         OverlayKind::Script => "script",
     });
     key.number(u64::from(options.keep_owners));
-    key.text(inputs.any(&path, options.keep_owners && kind == OverlayKind::Directory)?.as_str());
+    let contents = match (options.portable_modes, kind) {
+        (false, _) => inputs.any(&path, options.keep_owners && kind == OverlayKind::Directory)?,
+        (true, OverlayKind::Directory) if !options.keep_owners => {
+            directory::portable_digest(&path, &mut inputs)?
+        }
+        (true, _) => {
+            let reason =
+                "\"portable_modes\" requires a plain directory, and cannot be used with \"keep_owners\"";
+            return Err(ImageError::input(shown(), reason));
+        }
+    };
+    key.text(contents.as_str());
     for (name, value) in &options.environment {
         if name.is_empty() || name.contains(['=', '\0']) || value.contains('\0') {
             return Err(ImageError::input(shown(), format!("invalid environment variable {name:?}")));
@@ -226,9 +238,11 @@ pub(crate) fn source(
 ) -> Result<Source> {
     let name = observed.path.display().to_string();
     Ok(match observed.kind {
-        OverlayKind::Directory => {
-            Source::Directory { path: observed.path.clone(), keep_owners: options.keep_owners }
-        }
+        OverlayKind::Directory => Source::Directory {
+            path: observed.path.clone(),
+            keep_owners: options.keep_owners,
+            portable_modes: options.portable_modes,
+        },
         OverlayKind::Tar => {
             Source::Tar { path: observed.path.clone(), range: None, name, policy: TarPolicy::OVERLAY }
         }

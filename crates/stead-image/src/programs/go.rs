@@ -162,7 +162,7 @@ impl Module {
                 let dir = base_dir.join(dir);
                 let module = local_module(&dir)?;
                 go.check(module.go.as_ref(), &dir.join("go.mod").display().to_string())?;
-                key.text("dir").text(inputs.tree(&dir, false)?.as_str());
+                key.text("dir").text(directory::portable_digest(&dir, inputs)?.as_str());
                 (Some(dir), module)
             }
             None => {

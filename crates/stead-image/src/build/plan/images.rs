@@ -1,6 +1,6 @@
 //! Resolves the `images` of a recipe or cluster: nested recipes, OCI archives and registry references.
 
-use super::{BaseParts, BuildRequest, Job, existing};
+use super::{BaseParts, Job, existing, request::BuildRequest};
 use crate::{
     architecture,
     build::container::ContainerParts,
@@ -54,10 +54,10 @@ pub(crate) fn observe(
     if let Some(recipe) = &source.recipe {
         let path = existing(base_dir, recipe, "images: recipe")?;
         let request = BuildRequest::new(&path, "");
-        let nested = request.recipe()?;
+        let nested = request.load(store)?;
         // Check the kind before resolving the nested recipe. Container recipes cannot have `images`, so this prevents
         // cycles.
-        if nested.kind != RecipeKind::Container {
+        if nested.merged.recipe.kind != RecipeKind::Container {
             let reason = "expected a recipe with \"kind: container\"";
             return Err(ImageError::input(path.display().to_string(), reason));
         }

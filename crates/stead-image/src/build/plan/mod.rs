@@ -1,7 +1,9 @@
 //! Resolves a recipe into a build plan. `--dry-run` prints the plan, and `build` executes it.
 
 pub(super) mod images;
+pub(crate) mod request;
 
+use self::request::{BuildRequest, Loaded, Merged, Unpacked};
 use crate::{
     architecture,
     build::{embedded::EmbeddedImages, files},
@@ -23,69 +25,10 @@ use std::{
     fs,
     path::{Path, PathBuf},
 };
-use stead_files::input;
 use stead_model::{
-    Artifact, Digest, Home, ImageName, Manifest, Recipe,
+    Artifact, Digest, ImageName, Manifest, Recipe,
     recipe::{Base, Kernel, OverlayOptions, RecipeKind},
-    text::MAX_TEXT_BYTES,
 };
-
-/// A request to build an image.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct BuildRequest {
-    /// Path of the recipe. Relative paths in the recipe start from its directory.
-    pub recipe_path: PathBuf,
-    /// The recipe's text, if the caller has already read it (for example from stdin). `recipe_path` is then not opened.
-    pub recipe_text: Option<String>,
-    /// Path of the static `stead-node` binary for node images.
-    pub stead_node: PathBuf,
-    /// Whether to rebuild the base and the kernel even if they are cached, to pick up newer packages.
-    pub refresh: bool,
-    /// Whether to also write a unified tarball for an instance image.
-    pub unified: bool,
-    /// The store in which to look up images that the recipe references. Defaults to the store that receives the built
-    /// image.
-    pub kernels: Option<PathBuf>,
-}
-
-impl BuildRequest {
-    /// Creates a request with default options.
-    pub fn new(recipe_path: impl Into<PathBuf>, stead_node: impl Into<PathBuf>) -> Self {
-        Self {
-            recipe_path: recipe_path.into(),
-            recipe_text: None,
-            stead_node: stead_node.into(),
-            refresh: false,
-            unified: false,
-            kernels: None,
-        }
-    }
-
-    /// Reads and validates the recipe, and expands `~` in its paths.
-    pub(crate) fn recipe(&self) -> Result<Recipe> {
-        let path = &self.recipe_path;
-        let read = || {
-            input::read_text(path, MAX_TEXT_BYTES as u64).map_err(|e| match e.kind() {
-                std::io::ErrorKind::NotFound => {
-                    ImageError::input(path.display().to_string(), "recipe not found")
-                }
-                _ => ImageError::input(format!("cannot read recipe {}", path.display()), e.to_string()),
-            })
-        };
-        let (name, text) = match &self.recipe_text {
-            Some(text) => ("-".to_owned(), text.clone()),
-            None => (path.display().to_string(), read()?),
-        };
-        let mut recipe = Recipe::from_yaml(&name, &text).map_err(ImageError::Recipe)?;
-        // A directory that is literally named `~` takes precedence.
-        let home =
-            std::env::var_os("HOME").filter(|home| !home.is_empty() && !path.with_file_name("~").exists());
-        if let Some(home) = home {
-            Home(Path::new(&home)).recipe(&mut recipe);
-        }
-        Ok(recipe)
-    }
-}
 
 /// The steps that a build would run.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
@@ -126,6 +69,10 @@ pub(crate) struct BaseParts {
 #[derive(Debug)]
 pub(crate) struct Job {
     pub recipe: Recipe,
+    /// The base with its path as written, for cache keys.
+    written_base: Base,
+    /// Keeps the built-in files on disk until the build ends.
+    unpacked: Option<Unpacked>,
     pub dir: PathBuf,
     pub stead_node: PathBuf,
     pub unified: bool,
@@ -153,19 +100,19 @@ pub(crate) struct Job {
 impl Job {
     /// Reads the recipe and resolves all its inputs.
     pub fn observe(store: &Store, request: &BuildRequest) -> Result<Self> {
-        Self::from_recipe(store, request, request.recipe()?)
+        Self::from_recipe(store, request, request.load(store)?)
     }
 
     /// Resolves all inputs of an already parsed recipe.
-    pub fn from_recipe(store: &Store, request: &BuildRequest, recipe: Recipe) -> Result<Self> {
+    pub fn from_recipe(store: &Store, request: &BuildRequest, loaded: Loaded) -> Result<Self> {
+        let Loaded { merged: Merged { recipe, written, mut warnings }, path, unpacked } = loaded;
         if request.unified && recipe.kind != RecipeKind::Instance {
             return Err(ImageError::input("--unified", "applies only to recipes with \"kind: instance\""));
         }
-        let path = &request.recipe_path;
-        let absolute = std::path::absolute(path).at("resolve", path)?;
-        let dir = absolute.parent().unwrap_or(Path::new("/")).to_owned();
+        let dir = path.parent().unwrap_or(Path::new("/")).to_owned();
         let node = recipe.kind == RecipeKind::Node;
-        let mut inputs = Inputs::open(store, &format!("recipe {}", absolute.display()));
+        let shorten = |text: &str| unpacked.as_ref().map_or_else(|| text.to_owned(), |u| u.shorten(text));
+        let mut inputs = Inputs::open(store, &shorten(&format!("recipe {}", path.display())));
 
         let base_key = base_key(&recipe, &dir, &mut inputs)?;
         let named = || request.kernels.as_ref().map_or_else(|| Ok(store.clone()), |dir| Store::open(dir));
@@ -188,24 +135,26 @@ impl Job {
             _ => None,
         };
         let mut files_key = Key::new("files-2");
-        files_key.text(&json(&recipe.kind)).text(&json(&recipe.files)).text(&json(&recipe.system));
+        files_key.text(&json(&recipe.kind)).text(&json(&written.files)).text(&json(&recipe.system));
         if recipe.base == Base::Scratch {
             files_key.text("as named");
         }
-        for source in files::sources(&recipe, &dir)? {
-            files_key.text(&source.to_string_lossy()).text(inputs.file(&source)?.as_str());
+        for (file, source) in files::sources(&recipe, &dir)? {
+            files_key.text(&file.path).text(inputs.file(&source)?.as_str());
         }
         let files_key = files_key.digest();
-        let programs = recipe
+        let mut programs = recipe
             .programs
             .iter()
             .map(|source| programs::observe(source, &dir, &mut inputs))
             .collect::<Result<Vec<_>>>()?;
-        let images = recipe
+        let mut images = recipe
             .images
             .iter()
             .map(|source| images::observe(store, source, &dir, &mut inputs))
             .collect::<Result<Vec<_>>>()?;
+        programs.iter_mut().for_each(|step| step.description = shorten(&step.description));
+        images.iter_mut().for_each(|step| step.description = shorten(&step.description));
         let node_digest = if node { Some(check_stead_node(&request.stead_node, &mut inputs)?) } else { None };
         inputs.save();
 
@@ -216,7 +165,7 @@ impl Job {
             overlays.push((options, observed));
         }
         let mut recipe_key = Key::new("recipe-1");
-        recipe_key.text(&json(&recipe)).text(base_key.as_str()).text(files_key.as_str());
+        recipe_key.text(&json(&written)).text(base_key.as_str()).text(files_key.as_str());
         recipe_key.text(kernel_key.as_ref().map_or("", Digest::as_str));
         for (_, observed) in &overlays {
             recipe_key.text(observed.inputs.as_str());
@@ -230,11 +179,12 @@ impl Job {
         for digest in embedded.digests() {
             recipe_key.text(digest.as_str());
         }
-        let mut warnings: Vec<String> = recipe.unused_keys().iter().map(ToString::to_string).collect();
         warnings.extend(files::missing_optional(&recipe, &dir)?);
         Ok(Self {
             warnings,
             recipe,
+            written_base: written.base,
+            unpacked,
             dir,
             stead_node: request.stead_node.clone(),
             unified: request.unified,
@@ -309,7 +259,7 @@ impl Job {
         key.number(u64::from(self.unified));
         key.text(self.recipe.name.as_str())
             .text(&json(&self.recipe.description))
-            .text(&json(&self.recipe.base));
+            .text(&json(&self.written_base));
         Some(key.digest())
     }
 
@@ -384,7 +334,9 @@ impl Job {
                 true
             };
             let name = format!("overlay:{}", o.name);
-            step(&name, format!("{what} {}", o.path.display()), Some(o.inputs.clone()), cached, Vec::new());
+            let what = format!("{what} {}", o.path.display());
+            let what = self.unpacked.as_ref().map_or_else(|| what.clone(), |u| u.shorten(&what));
+            step(&name, what, Some(o.inputs.clone()), cached, Vec::new());
         }
         if self.recipe.kind == RecipeKind::Container {
             let key = self.rootfs_key(base.as_ref());

@@ -2,7 +2,7 @@
 
 use crate::{
     cli::{App, Exit, Run},
-    error::Result,
+    error::{Error, Result},
     input::read_text,
     output,
 };
@@ -12,13 +12,13 @@ use std::{
     path::PathBuf,
     time::{Duration, Instant},
 };
-use stead_image::{BuildPlan, BuildRequest, PlanStep, Progress};
+use stead_image::{BuildPlan, BuildRequest, PlanStep, Progress, builtin};
 use stead_model::text::one_line;
 
 /// Build an image from a recipe. Unchanged steps are taken from the cache.
 #[derive(Debug, Args)]
 pub struct Build {
-    /// Path to the recipe, or `-` for stdin.
+    /// Path to the recipe, the name of a built-in recipe (see `stead image recipes`), or `-` for stdin.
     #[arg(value_hint = ValueHint::FilePath)]
     recipe: PathBuf,
     /// Path to the stead-node binary [default: `stead-node` next to this executable]
@@ -38,6 +38,26 @@ pub struct Build {
     json: bool,
 }
 
+impl Build {
+    /// Selects a recipe file or, if there is no such file, a built-in recipe.
+    fn request(&self, app: &App, stead_node: PathBuf) -> Result<BuildRequest> {
+        let (path, name) = (app.context.absolute(&self.recipe), self.recipe.to_string_lossy());
+        if builtin::contains(&name) && (!path.exists() || path.is_dir()) {
+            return Ok(BuildRequest::builtin(&name, stead_node));
+        }
+        if name != "-" && matches!(path.try_exists(), Ok(false)) {
+            let hint = match self.recipe.file_stem().and_then(|stem| stem.to_str()) {
+                Some(stem) if builtin::contains(stem) => {
+                    format!("run `stead image build {stem}` to use the built-in recipe")
+                }
+                _ => "run `stead image recipes` to list the built-in recipes".to_owned(),
+            };
+            return Err(Error::bad_input_hint(format!("{}: recipe not found", path.display()), hint));
+        }
+        Ok(BuildRequest::new(path, stead_node))
+    }
+}
+
 impl Run for Build {
     fn run(self, app: &App) -> Result<Exit> {
         let started = Instant::now();
@@ -45,7 +65,8 @@ impl Run for Build {
             Some(path) => app.context.absolute(path),
             None => app.host.exe.with_file_name("stead-node"),
         };
-        let mut request = BuildRequest::new(app.context.absolute(&self.recipe), stead_node);
+        let mut request = self.request(app, stead_node)?;
+        request.stead = Some(app.host.exe.clone());
         if self.recipe.as_os_str() == "-" {
             request.recipe_text = Some(read_text(app, &self.recipe)?.1);
         }
