@@ -43,7 +43,7 @@ pub use build::{
         request::{BuildRequest, builtin_recipe},
     },
 };
-pub use error::{ImageError, MissingTool, RejectedOption, Result};
+pub use error::{ImageError, MissingTool, RejectedOption, Result, RootlessProblem};
 pub use store::{
     GcReport, ImageSummary, Store, VerifyReport,
     steps::{PlanStep, Progress, StepReport},

@@ -29,6 +29,7 @@ pub const MKSQUASHFS: Tool = Tool { name: "mksquashfs", package: "squashfs-tools
 pub const UNSQUASHFS: Tool = Tool { name: "unsquashfs", package: "squashfs-tools" };
 pub const APT_GET: Tool = Tool { name: "apt-get", package: "apt" };
 pub const APT_CACHE: Tool = Tool { name: "apt-cache", package: "apt" };
+pub const APT_CONFIG: Tool = Tool { name: "apt-config", package: "apt" };
 pub const DPKG_DEB: Tool = Tool { name: "dpkg-deb", package: "dpkg" };
 pub const DEPMOD: Tool = Tool { name: "depmod", package: "kmod" };
 
@@ -38,6 +39,7 @@ pub const TAR: Tool = Tool { name: "tar", package: "tar" };
 
 /// The Go toolchain. The version in Debian's package may be too old for some Go modules.
 pub const GO: Tool = Tool { name: "go", package: "golang-go" };
+pub const UNZIP: Tool = Tool { name: "unzip", package: "unzip" };
 /// Used for downloads because it honours the host's configuration for name resolution, proxies and CA certificates. A
 /// static binary cannot do that.
 pub const CURL: Tool = Tool { name: "curl", package: "curl" };

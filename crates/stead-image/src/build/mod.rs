@@ -24,6 +24,7 @@ use crate::{
         },
     },
     debian,
+    debian::{proxy, rootless},
     error::{ImageError, IoContext, Result},
     kernel,
     kernel::{KernelParts, initrd},
@@ -98,6 +99,9 @@ pub fn build(
         }
     }
     let job = Job::from_recipe(store, request, loaded)?;
+    if rootless::is_needed() && job.bootstraps(store, request.refresh) {
+        rootless::check()?;
+    }
     let _once = store.lock(&format!("image-{}", job.recipe.name))?;
     let (mut steps, mut warnings) = (Vec::new(), Vec::new());
     let mut record = |event| {
@@ -167,14 +171,11 @@ impl Builder<'_> {
         let node = self.job.recipe.kind == RecipeKind::Node;
         match &self.job.recipe.base {
             Base::Debian(d) => {
-                if !rustix::process::geteuid().is_root() {
-                    return Err(ImageError::Privilege {
-                        target: format!("a Debian base ({})", self.job.recipe.name),
-                        reason: "mmdebstrap installs the packages in a chroot".into(),
-                    });
-                }
                 space::check(self.store.dir(), debian::SPACE_NEEDED)?;
-                let run = debian::bootstrap(d, scratch.dir())?;
+                let shared = rootless::is_needed().then(rootless::WorkDir::create).transpose()?;
+                let tmp = shared.as_ref().map_or(scratch.dir(), rootless::WorkDir::path);
+                space::check(tmp, debian::SPACE_NEEDED)?;
+                let run = proxy::apply(debian::bootstrap(d, tmp)?);
                 let note = |text: &str| self.steps.note("base", text);
                 let mut bootstrapped = debian::Bootstrapped::default();
                 let artifact = if node {

@@ -3,7 +3,7 @@
 
 use crate::{
     debian,
-    debian::classify_error,
+    debian::{classify_error, proxy},
     error::{ImageError, IoContext, Result},
     tools,
     tools::{APT_CACHE, APT_GET, Tool},
@@ -63,7 +63,7 @@ impl<'a> Archive<'a> {
 
     fn run(&self, tool: Tool, args: &[&str], directory: &Path) -> Result<String> {
         let run = tool.program().args(args).env("APT_CONFIG", self.dir.join("apt.conf")).directory(directory);
-        tools::output(&run).map(|out| out.text()).map_err(|e| classify_error(e, self.debian))
+        tools::output(&proxy::apply(run)).map(|out| out.text()).map_err(|e| classify_error(e, self.debian))
     }
 
     /// Looks up a package. For a metapackage, returns the dependency whose name is `prefix` followed by a version.

@@ -1,6 +1,8 @@
 //! Bootstraps a Debian base with mmdebstrap, filters its output and classifies its failures.
 
 pub(crate) mod apt;
+pub(crate) mod proxy;
+pub(crate) mod rootless;
 
 use crate::{
     archive::{
@@ -47,6 +49,9 @@ const EXCLUDE_HOOK: &str = r#"--extract-hook=printf 'path-exclude=/usr/share/%s/
 /// Resets /etc/hostname. mmdebstrap copies the build host's name, and packages would write it into their configuration.
 const HOSTNAME_HOOK: &str = r#"--extract-hook=echo localhost >"$1/etc/hostname""#;
 
+/// Sets the hostname to [`BUILD_HOST`] in the unshare mode, where mmdebstrap creates the UTS namespace itself.
+const UNSHARED_HOSTNAME_HOOK: &str = "--setup-hook=hostname localhost";
+
 /// Temporary disk space for a bootstrap, in bytes: downloaded packages, the unpacked tree and the packed layer. The
 /// largest shipped recipe was measured at 480 MB.
 pub const SPACE_NEEDED: u64 = 1 << 30;
@@ -73,7 +78,7 @@ const SECURITY_ARCHIVE: &str = "http://deb.debian.org/debian-security";
 /// Returns the mmdebstrap command without the suite and output arguments.
 fn invocation(debian: &Debian, variant: &str, packages: &[String], tmp: &Path) -> Program {
     let mut args: Vec<String> = vec![
-        "--mode=root".into(),
+        if rootless::is_needed() { "--mode=unshare" } else { "--mode=root" }.into(),
         format!("--variant={variant}"),
         // Stead only builds for the host's architecture, so QEMU user emulation is not needed.
         "--skip=check/qemu".into(),
@@ -98,6 +103,7 @@ pub fn bootstrap(debian: &Debian, tmp: &Path) -> Result<Program> {
     let mut run = invocation(debian, variant, &debian.packages, tmp);
     if debian.essential {
         run = run.args([EXCLUDE_HOOK, HOSTNAME_HOOK]);
+        run = run.args(rootless::is_needed().then_some(UNSHARED_HOSTNAME_HOOK));
     }
     Ok(run.args(["--format=tar", &debian.suite, "-"]).args(sources(debian)?))
 }

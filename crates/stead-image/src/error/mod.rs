@@ -1,10 +1,12 @@
 //! Errors from building and storing images, with their hints.
 
 mod kernel;
+mod rootless;
 mod tar;
 
 pub use self::{
     kernel::{BzImageError, RejectedOption},
+    rootless::RootlessProblem,
     tar::TarError,
 };
 
@@ -93,6 +95,8 @@ pub enum ImageError {
     },
     #[error("cannot reach the Go module proxy: {detail}")]
     GoProxy { detail: String },
+    #[error("cannot download Go {version}: {detail}")]
+    GoToolchain { version: &'static str, detail: String },
     #[error("cannot build Go package {package}{}", detail_suffix(.detail))]
     GoBuild {
         package: String,
@@ -111,8 +115,8 @@ pub enum ImageError {
     Mirror { detail: String },
     #[error("not enough disk space: {path} has {free} free, but the build needs about {needed}")]
     Space { path: PathBuf, free: Bytes, needed: Bytes },
-    #[error("building {target} requires root: {reason}")]
-    Privilege { target: String, reason: String },
+    #[error("cannot install Debian packages without root")]
+    Rootless(#[source] RootlessProblem),
     /// The image was built by a newer version of Stead.
     #[error("cannot read image {}", .image.short())]
     Newer {
@@ -175,8 +179,12 @@ impl Failure for ImageError {
                 "install {tool} {needed} or newer and put it first in PATH (on Debian: golang-go from \
                  backports or a newer suite)"
             )),
+            Self::Rootless(problem) => Some(problem.hint()),
+            Self::GoToolchain { version, .. } => Some(format!(
+                "set GOPROXY to a module proxy that serves golang.org/toolchain, or install Go {version} or newer"
+            )),
             Self::GoProxy { .. } => Some(
-                "set a reachable proxy with `go env -w GOPROXY=URL`, or build on a host that has the \
+                "set GOPROXY to a reachable proxy, or build on a host that has the \
                  modules in its Go cache"
                     .to_owned(),
             ),

@@ -25,6 +25,11 @@ const NOTE_EVERY_BYTES: u64 = 4 << 20;
 
 /// Returns the curl command that writes `url` to stdout.
 pub fn invocation(url: &str) -> Program {
+    curl("=https").args(["--url", url])
+}
+
+/// Returns a curl command without a URL. It may start with any of `protocols`, but follows only redirects to HTTPS.
+pub fn curl(protocols: &str) -> Program {
     let args = [
         // Ignore the user's .curlrc.
         "--disable",
@@ -36,13 +41,13 @@ pub fn invocation(url: &str) -> Program {
         "--max-redirs",
         MAX_REDIRECTS,
         "--proto",
-        "=https",
+        protocols,
         "--proto-redir",
         "=https",
         "--connect-timeout",
         CONNECT_TIMEOUT_S,
     ];
-    CURL.program().args(args).args(STALL).args(["--url", url])
+    CURL.program().args(args).args(STALL)
 }
 
 /// Writes at most `limit` bytes of the output of `run` to `to`, and verifies the digest.

@@ -10,44 +10,27 @@ use crate::{
     digest,
     digest::Key,
     error::{ImageError, IoContext, Result},
-    programs::{elf, gomod, gomod::GoMod},
-    store::inputs::Inputs,
-    tools,
+    programs::{
+        elf, gomod,
+        gomod::GoMod,
+        toolchain::{Go, Toolchain},
+    },
+    store::{Scratch, Store, inputs::Inputs},
     tools::{Canceller, GO},
 };
 use serde::Deserialize;
 use std::{
     collections::BTreeMap,
-    ffi::OsString,
     fs,
     fs::File,
     io::Read,
     path::{Path, PathBuf},
 };
 use stead_model::{
-    Digest, GoVersion,
+    Digest,
     programs::{GoSource, Variable},
 };
-use stead_os::{
-    Program,
-    command::{find, find_preferring_user_path},
-};
-
-/// Variables taken from the user's `go env`. They control where modules are fetched from and cached, and do not affect
-/// the output.
-const USER_VARIABLES: [&str; 11] = [
-    "GOAUTH",
-    "GOCACHE",
-    "GOCACHEPROG",
-    "GOINSECURE",
-    "GOMODCACHE",
-    "GONOPROXY",
-    "GONOSUMDB",
-    "GOPRIVATE",
-    "GOPROXY",
-    "GOSUMDB",
-    "GOVCS",
-];
+use stead_os::Program;
 
 /// Returns the fixed values of the variables that affect the output.
 fn build_variables() -> [(&'static str, &'static str); 12] {
@@ -67,9 +50,6 @@ fn build_variables() -> [(&'static str, &'static str); 12] {
     ]
 }
 
-/// The install path of the official Go release. Used when PATH lacks `go`, as it often does under `sudo`.
-const UPSTREAM: &str = "/usr/local/go/bin/go";
-
 /// Prefix of every cache key. Increase the number when the build procedure changes.
 const BUILD: &str = "program-go-2";
 /// Skips DWARF generation, since the linker strips it anyway.
@@ -77,64 +57,16 @@ const GCFLAGS: &str = "-gcflags=all=-dwarf=false";
 /// Maximum number of lines of Go's output to include in an error.
 const SHOWN_LINES: usize = 12;
 
-/// The host's Go toolchain.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Go {
-    path: PathBuf,
-    /// The output of `go env GOVERSION`.
-    pub version: String,
-    environment: Vec<(&'static str, OsString)>,
-}
-
-impl Go {
-    /// Finds Go and reads its version and the user's configuration.
-    pub fn observe() -> Result<Self> {
-        let missing = || ImageError::ToolMissing { tool: GO.name.to_owned(), package: GO.package.to_owned() };
-        let path = find_preferring_user_path(GO.name).or_else(|| find(UPSTREAM)).ok_or_else(missing)?;
-        let command = tools::with_build_environment(Program::new(&path)).args(["env", "-json"]);
-        let command = command.args(USER_VARIABLES).arg("GOVERSION").env("GOTOOLCHAIN", "local");
-        let json = tools::output(&command)?.stdout;
-        let mut values: BTreeMap<String, String> = serde_json::from_slice(&json)
-            .map_err(|e| command.failed("exit status: 0", e.to_string().as_bytes(), &json))?;
-        let version = values.remove("GOVERSION").unwrap_or_default();
-        let environment = USER_VARIABLES
-            .iter()
-            .filter_map(|name| Some((*name, values.remove(*name).filter(|v| !v.is_empty())?.into())))
-            .collect();
-        Ok(Self { path, version, environment })
-    }
-
-    /// Fails if this Go is older than `needed`.
-    fn check(&self, needed: Option<&GoVersion>, by: &str) -> Result<()> {
-        // An unparsable version is a custom toolchain, so assume that it is new enough.
-        let (Ok(found), Some(needed)) = (self.version.parse::<GoVersion>(), needed) else { return Ok(()) };
-        if found >= *needed {
-            return Ok(());
-        }
-        Err(ImageError::ToolTooOld {
-            tool: GO.name.into(),
-            found: found.to_string(),
-            needed: needed.to_string(),
-            by: by.to_owned(),
-        })
-    }
-
-    fn invocation<'a>(&self, cwd: &Path, args: impl IntoIterator<Item = &'a str>) -> Program {
-        let mut run = tools::with_build_environment(Program::new(&self.path)).args(args).directory(cwd);
-        for (name, value) in &self.environment {
-            run = run.env(name, value);
-        }
-        for (name, value) in build_variables() {
-            run = run.env(name, value);
-        }
-        run.env("GODEBUG", "")
-    }
+/// Returns a Go command with the fixed variables.
+fn invocation<'a>(go: Program, cwd: &Path, args: impl IntoIterator<Item = &'a str>) -> Program {
+    let run = go.args(args).directory(cwd).env("GODEBUG", "");
+    build_variables().into_iter().fold(run, |run, (name, value)| run.env(name, value))
 }
 
 /// A Go module to build programs from.
 #[derive(Debug, Clone)]
 pub struct Module {
-    go: Go,
+    toolchain: Toolchain,
     source: GoSource,
     /// The directory with go.mod, for a local module.
     dir: Option<PathBuf>,
@@ -149,21 +81,21 @@ impl Module {
     /// Resolves a Go source and computes its cache key.
     ///
     /// # Errors
-    /// Fails if Go is missing or too old, a file is missing, or the module depends on files outside its directory.
+    /// Fails if no Go toolchain is new enough, a file is missing, or the module depends on files outside its directory.
     pub fn observe(source: &GoSource, base_dir: &Path, inputs: &mut Inputs) -> Result<Self> {
-        let go = Go::observe()?;
+        let dir = source.dir.as_ref().map(|dir| base_dir.join(dir));
+        let local = dir.as_deref().map(local_module).transpose()?;
+        let toolchain = Toolchain::select(local.as_ref().and_then(|module| module.go.as_ref()))?;
         let mut key = Key::new(BUILD);
-        key.text(&go.version);
+        key.text(&toolchain.version());
         for (name, value) in build_variables() {
             key.text(name).text(value);
         }
-        let (dir, module) = match &source.dir {
-            Some(dir) => {
-                let dir = base_dir.join(dir);
-                let module = local_module(&dir)?;
-                go.check(module.go.as_ref(), &dir.join("go.mod").display().to_string())?;
-                key.text("dir").text(directory::portable_digest(&dir, inputs)?.as_str());
-                (Some(dir), module)
+        let module = match dir.as_deref().zip(local) {
+            Some((dir, module)) => {
+                toolchain.check(module.go.as_ref(), &dir.join("go.mod").display().to_string())?;
+                key.text("dir").text(directory::portable_digest(dir, inputs)?.as_str());
+                module
             }
             None => {
                 let (path, version) = published(source);
@@ -172,7 +104,7 @@ impl Module {
                 };
                 key.text("module").text(path).text(version).text(sum);
                 let require = BTreeMap::from([(path.to_owned(), version.to_owned())]);
-                (None, GoMod { require, ..GoMod::default() })
+                GoMod { require, ..GoMod::default() }
             }
         };
         let ldflags = ldflags(source, &module)?;
@@ -183,11 +115,11 @@ impl Module {
             key.text(&pick.path);
         });
         let modules = if dir.is_some() { module.direct_dependencies() } else { module.require };
-        Ok(Self { go, source: source.clone(), dir, ldflags, modules, inputs: key.digest() })
+        Ok(Self { toolchain, source: source.clone(), dir, ldflags, modules, inputs: key.digest() })
     }
 
     /// Returns the `go build` command that compiles package `n` into `out`. It runs in the module directory `dir`.
-    fn build_invocation(&self, n: usize, dir: &Path, out: &Path) -> Program {
+    fn build_invocation(&self, go: Program, n: usize, dir: &Path, out: &Path) -> Program {
         let tags = format!("-tags={}", self.source.tags.join(","));
         let ldflags = format!("-ldflags={}", self.ldflags);
         let out = out.to_string_lossy();
@@ -196,32 +128,33 @@ impl Module {
             args.push(&tags);
         }
         args.extend([&ldflags, "-o", &out, "--", &self.source.packages[n].path]);
-        self.go.invocation(dir, args)
+        invocation(go, dir, args)
     }
 
     /// Returns the command line for the first package, for display in a plan.
     pub fn argv(&self) -> Vec<String> {
-        let mut argv = self.build_invocation(0, Path::new("/"), Path::new("PROGRAM")).argv();
-        argv[0] = GO.name.to_owned();
-        argv
+        self.build_invocation(Program::new(GO.name), 0, Path::new("/"), Path::new("PROGRAM")).argv()
     }
 
     /// Builds each package into `scratch` and returns the paths of the executables, in order.
     pub fn build(
         &self,
+        store: &Store,
+        scratch: &Scratch,
         canceller: &Canceller,
-        scratch: &Path,
         note: &(dyn Fn(&str) + Sync),
     ) -> Result<Vec<PathBuf>> {
+        let go = self.toolchain.provide(store, scratch, canceller, note)?;
+        let scratch = scratch.dir();
         let dir = match &self.dir {
             Some(dir) => dir.clone(),
-            None => self.fetch(canceller, scratch, note)?,
+            None => self.fetch(&go, canceller, scratch, note)?,
         };
         let mut programs = Vec::new();
         for (n, pick) in self.source.packages.iter().enumerate() {
             let out = scratch.join(format!("program-{n}"));
             // If Go is interrupted, its temporary files are removed with the scratch directory.
-            let run = self.build_invocation(n, &dir, &out).env("GOTMPDIR", scratch);
+            let run = self.build_invocation(go.program(), n, &dir, &out).env("GOTMPDIR", scratch);
             let mut compiled = 0u32;
             self.run(canceller, &run, &pick.path, &dir, |line| {
                 if is_package(line) {
@@ -239,7 +172,7 @@ impl Module {
         let sums = fs::read(dir.join("go.sum")).unwrap_or_default();
         canceller.once(&digest::of_bytes(&sums), || {
             note("verifying the Go modules");
-            let verify = self.go.invocation(&dir, ["mod", "verify"]);
+            let verify = invocation(go.program(), &dir, ["mod", "verify"]);
             self.run(canceller, &verify, "all", &dir, |_| ()).map(drop)
         })?;
         Ok(programs)
@@ -267,15 +200,21 @@ impl Module {
             .dir
             .as_ref()
             .map_or_else(|| self.source.module.clone().unwrap_or_default(), |_| dir.display().to_string());
-        Err(classify_error(&self.go, &module, package, &status.to_string(), &output))
+        Err(classify_error(&self.toolchain.version(), &module, package, &status.to_string(), &output))
     }
 
     /// Downloads a published module into Go's module cache and returns its directory.
-    fn fetch(&self, canceller: &Canceller, scratch: &Path, note: &(dyn Fn(&str) + Sync)) -> Result<PathBuf> {
+    fn fetch(
+        &self,
+        go: &Go,
+        canceller: &Canceller,
+        scratch: &Path,
+        note: &(dyn Fn(&str) + Sync),
+    ) -> Result<PathBuf> {
         let (path, version) = published(&self.source);
         let named = format!("{path}@{version}");
         note(&format!("downloading {named}"));
-        let run = self.go.invocation(scratch, ["mod", "download", "-json", "--", &named]);
+        let run = invocation(go.program(), scratch, ["mod", "download", "-json", "--", &named]);
         let json = self.run(canceller, &run, path, scratch, |_| ())?;
         let found: Downloaded = serde_json::from_slice(&json)
             .map_err(|e| run.failed("exit status: 0", e.to_string().as_bytes(), &json))?;
@@ -288,7 +227,7 @@ impl Module {
             return Err(ImageError::input("programs: go.sum", reason));
         }
         let module = read_gomod(&found.dir)?;
-        self.go.check(module.go.as_ref(), &named)?;
+        self.toolchain.check(module.go.as_ref(), &named)?;
         check_replacements(&module, &found.dir)?;
         Ok(found.dir)
     }
@@ -410,7 +349,7 @@ fn is_package(line: &str) -> bool {
 }
 
 /// Converts the output of a failed Go command into a specific error.
-fn classify_error(go: &Go, module: &str, package: &str, status: &str, output: &str) -> ImageError {
+fn classify_error(version: &str, module: &str, package: &str, status: &str, output: &str) -> ImageError {
     // Unescape the output of `-json` commands.
     let output = output.replace("\\n", "\n").replace("\\t", "\t").replace("\\\"", "\"");
     let mut lines: Vec<&str> = output
@@ -425,7 +364,7 @@ fn classify_error(go: &Go, module: &str, package: &str, status: &str, output: &s
     {
         return ImageError::ToolTooOld {
             tool: GO.name.into(),
-            found: go.version.trim_start_matches("go").to_owned(),
+            found: version.trim_start_matches("go").to_owned(),
             needed: needed
                 .split_whitespace()
                 .next()

@@ -8,6 +8,7 @@ mod download;
 pub mod elf;
 mod go;
 pub mod gomod;
+mod toolchain;
 
 use crate::{
     archive::{
@@ -162,7 +163,7 @@ impl Observed {
         note: &(dyn Fn(&str) + Sync),
     ) -> Result<ProgramParts> {
         let files = match &self.origin {
-            Origin::Go(module) => module.build(canceller, scratch.dir(), note)?,
+            Origin::Go(module) => module.build(store, scratch, canceller, note)?,
             Origin::Files(files) => files.clone(),
             Origin::Download { url, run, sha256, members } => {
                 let to = scratch.path("download");

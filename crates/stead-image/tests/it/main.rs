@@ -5,4 +5,5 @@ mod debian;
 mod hard_links;
 mod images;
 mod programs;
+mod recipes;
 mod store;

@@ -218,6 +218,13 @@ impl Job {
         Some(key.digest())
     }
 
+    /// Returns whether the build runs mmdebstrap, for this image or for one of its container images.
+    pub fn bootstraps(&self, store: &Store, refresh: bool) -> bool {
+        let is_stale = || refresh || store.cached::<BaseParts>(&self.base_key).is_none();
+        let nested = |image: &images::Observed| matches!(&image.origin, images::Origin::Recipe(job) if job.bootstraps(store, refresh));
+        matches!(self.recipe.base, Base::Debian(_)) && is_stale() || self.images.iter().any(nested)
+    }
+
     /// Returns the cache key of the programs layer, or `None` if the recipe has no programs.
     pub fn programs_key(&self) -> Option<Digest> {
         (!self.programs.is_empty()).then(|| programs::tree_key(&self.recipe.programs, &self.programs))
