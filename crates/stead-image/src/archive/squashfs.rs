@@ -5,7 +5,7 @@ use crate::{
     error::{ImageError, IoContext, Result},
     store::{Scratch, Store},
     tools,
-    tools::MKSQUASHFS,
+    tools::{MKSQUASHFS, UNSHARE},
 };
 use std::{
     ffi::OsString,
@@ -13,6 +13,7 @@ use std::{
     io::BufWriter,
     path::Path,
     process::{ChildStdin, Stdio},
+    sync::LazyLock,
     thread,
 };
 use stead_model::Artifact;
@@ -69,7 +70,27 @@ pub fn invocation(out: &Path, packing: Packing) -> Program {
         "-no-progress".into(),
         "-quiet".into(),
     ];
-    MKSQUASHFS.program().args(args).args(packing.arguments().iter().copied()).args(others)
+    mksquashfs().args(args).args(packing.arguments().iter().copied()).args(others)
+}
+
+/// Returns the mksquashfs command without arguments.
+///
+/// Version 4.5 ignores `-root-uid` for a tar, and makes its own user the owner of the root directory. An ordinary user
+/// therefore runs that version as root of a user namespace, if the host allows one.
+fn mksquashfs() -> Program {
+    fn as_root() -> Program {
+        UNSHARE.program().args(["--map-root-user", "--"])
+    }
+    static IS_NEEDED: LazyLock<bool> = LazyLock::new(|| {
+        let version = || tools::output(&MKSQUASHFS.program().arg("-version"));
+        !rustix::process::geteuid().is_root()
+            && version().is_ok_and(|version| version.text().contains("version 4.5"))
+            && tools::output(&as_root().arg("true")).is_ok()
+    });
+    match stead_os::command::find(MKSQUASHFS.name).filter(|_| *IS_NEEDED) {
+        Some(path) => as_root().arg(path),
+        None => MKSQUASHFS.program(),
+    }
 }
 
 /// Packs the entries that `fill` writes, and moves the result into the store.

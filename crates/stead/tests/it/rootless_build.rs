@@ -64,4 +64,11 @@ fn an_ordinary_user_builds_the_same_image_as_root() {
     let manifest = |json: &str| serde_json::from_str::<Value>(json).unwrap()["manifest"].take();
     assert!(manifest(&own.stdout).is_object());
     assert_eq!(manifest(&own.stdout), manifest(&root.stdout));
+
+    // Unlike a container image, an instance image is a squashfs.
+    fs::write(dir.path().join("empty.tar"), [0; 1024]).unwrap();
+    fs::write(&recipe, "name: b\nkind: instance\nbase: {tar: empty.tar}\nhostname: b\n").unwrap();
+    let (own, root) = (as_nobody(""), build(&mut Command::new(&program), "root"));
+    assert!(own.code == 0 && root.code == 0, "{own:?} {root:?}");
+    assert_eq!(manifest(&own.stdout), manifest(&root.stdout));
 }
