@@ -6,7 +6,7 @@ use stead_image::{BuildPlan, BuildRequest, ImageError, Store, build, builtin, bu
 use stead_model::Failure;
 use stead_testkit::stead_test;
 
-/// Returns a directory with an empty root filesystem, a stand-in for stead-node, and a store.
+/// Returns a directory with an empty root filesystem, a placeholder for stead-node, and a store.
 fn fixture() -> (Fixture, Store) {
     let fixture = Fixture::new();
     write(&fixture, "stead-node", [&b"\x7fELF\x02\x01"[..], &[0; 58]].concat());

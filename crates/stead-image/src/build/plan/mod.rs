@@ -221,7 +221,10 @@ impl Job {
     /// Returns whether the build runs mmdebstrap, for this image or for one of its container images.
     pub fn bootstraps(&self, store: &Store, refresh: bool) -> bool {
         let is_stale = || refresh || store.cached::<BaseParts>(&self.base_key).is_none();
-        let nested = |image: &images::Observed| matches!(&image.origin, images::Origin::Recipe(job) if job.bootstraps(store, refresh));
+        let nested = |image: &images::Observed| match &image.origin {
+            images::Origin::Recipe(job) => job.bootstraps(store, refresh),
+            _ => false,
+        };
         matches!(self.recipe.base, Base::Debian(_)) && is_stale() || self.images.iter().any(nested)
     }
 
