@@ -1,7 +1,7 @@
 # Number of pods. Each is a member of one Incus cluster; three survive the loss of one.
 replicas: 1
 
-# The image built by `stead image build images/pod.yaml`.
+# The image built by `stead image build pod`.
 image:
   repository: localhost/stead-pod
   # May include a digest: 1@sha256:…

@@ -11,6 +11,7 @@
 //! | modules | job |
 //! |---|---|
 //! | `build`, `boot_media` | plan and run a recipe; write a disk, an ISO or network boot files |
+//! | `transfer` | push, pull, save and import the images of a store |
 //! | `kernel`, `overlay` | kernels, their configuration and the initrd; overlays and their scripts |
 //! | `debian`, `oci`, `programs`, `layer` | sources of files, and packing them into a layer |
 //! | `archive`, `secrets` | tar, cpio, squashfs and merging; private keys and host identities |
@@ -35,6 +36,7 @@ pub mod store;
 #[cfg(test)]
 mod testing;
 mod tools;
+pub mod transfer;
 
 pub use build::{
     BuildOutcome, build,

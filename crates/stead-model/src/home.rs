@@ -1,4 +1,5 @@
-//! Expands `~` in the host paths of input files. Every key that holds a host path must be listed here.
+//! Expands `~` in the host paths of input files. Every key that holds a host path must be listed here, or in
+//! [`Recipe::host_paths`].
 //!
 //! Paths inside an image or a node are not expanded.
 
@@ -8,7 +9,7 @@ use crate::{
     machine::NicKind,
     oci::ImageSource,
     programs::Programs,
-    recipe::{Base, OverlaySource},
+    recipe::OverlaySource,
 };
 use std::path::{Path, PathBuf};
 
@@ -60,19 +61,7 @@ impl Home<'_> {
 
     /// Expands the paths of a recipe.
     pub fn recipe(self, recipe: &mut Recipe) {
-        match &mut recipe.base {
-            Base::Tar(path) => self.strings([path]),
-            Base::Oci(oci) => self.strings([&mut oci.path]),
-            Base::Debian(_) | Base::Scratch => {}
-        }
-        if let Some(kernel) = &mut recipe.kernel {
-            self.strings(kernel.path.iter_mut().chain(&mut kernel.modules_path));
-            self.strings(kernel.build.iter_mut().flat_map(|parts| &mut parts.0));
-        }
-        self.strings(recipe.files.iter_mut().filter_map(|file| file.source.as_mut()));
-        self.programs(&mut recipe.programs);
-        self.overlays(&mut recipe.overlays);
-        self.images(&mut recipe.images);
+        self.strings(recipe.host_paths());
     }
 
     /// Expands the paths of a cluster file.

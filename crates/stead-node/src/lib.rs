@@ -10,6 +10,7 @@
 //! - [`handle`] and [`sys`] hold the state and the system helpers that the modules above share.
 
 pub mod api;
+pub mod cli;
 pub mod engine;
 pub mod handle;
 pub mod init;

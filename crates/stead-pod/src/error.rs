@@ -23,8 +23,8 @@ pub enum PodError {
     #[error("image: the pod contains several images with an engine; choose one with `image` in the pod file")]
     AmbiguousImage,
     #[error(
-        "engine: the pod file requests {requested}, but image {image} contains {found}; build the pod from \
-         images/pod.yaml for Incus or images/pod-lxd.yaml for LXD"
+        "engine: the pod file requests {requested}, but image {image} contains {found}; build the pod with \
+         `stead image build pod` for Incus or `stead image build pod-lxd` for LXD"
     )]
     EngineMismatch { requested: EngineKind, image: ImageName, found: EngineKind },
     #[error("the pod's host name is not a valid member name")]

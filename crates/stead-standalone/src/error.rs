@@ -63,7 +63,7 @@ pub enum StandaloneError {
     ImageWithoutKernel(ImageName),
     #[error(
         "cannot run a container as a machine: no image in the store has a kernel; build one with `stead \
-         image build images/base.yaml`"
+         image build base`"
     )]
     NoKernelImage,
     #[error("container image {0} has no entrypoint or command; pass a command after `--`")]

@@ -7,6 +7,7 @@
 //! - [`counters`]: fake kernel counters for instances.
 //! - [`host`]: programs, disks and checks for leftovers on the host.
 //! - [`wait`], [`kill`] and [`parts`]: polling, simulated kills and multi-part tests.
+//! - [`root`]: a minimal Debian system in which to install the packages.
 //! - [`released`]: the recorded interfaces of earlier releases.
 //!
 //! The fake is fast and deterministic and can inject faults, which suits tests of code that uses the engines' API. A
@@ -23,6 +24,7 @@ pub mod kill;
 pub mod needs;
 pub mod parts;
 pub mod released;
+pub mod root;
 pub mod skip;
 pub mod wait;
 

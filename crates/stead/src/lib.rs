@@ -21,6 +21,7 @@ mod output;
 mod progress;
 mod ssh_link;
 mod systemd_unit;
+pub mod version;
 
 pub use context::{Context, Terminals};
 pub use output::{Captured, Output};

@@ -52,8 +52,8 @@ fn crates_depend_only_on_what_is_allowed() {
         let table = manifest.split("\n[").find(|table| table.starts_with("dependencies]")).unwrap_or("");
         let used = table.lines().filter_map(|line| line.strip_prefix("stead-")?.split(['.', ' ']).next());
         let forbidden: Vec<&str> = match name.strip_prefix("stead-") {
-            // The command-line crate may use every library except `stead-node` and the test support crates.
-            None => used.filter(|used| *used == "node" || used.starts_with("test")).collect(),
+            // The command-line crate may use every library except the test support crates.
+            None => used.filter(|used| used.starts_with("test")).collect(),
             Some(name) => {
                 let (_, allowed) = ALLOWED.iter().find(|(row, _)| *row == name).expect(name);
                 let common: &[&str] = if COMMON.contains(&name) { &[] } else { &COMMON };

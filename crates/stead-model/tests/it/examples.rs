@@ -1,7 +1,7 @@
-//! Checks that every example and built-in recipe parses.
+//! Checks that every example parses.
 
 use std::{fs, path::Path};
-use stead_model::{ClusterSpec, MachineFile, Recipe, Topology, recipe::Base};
+use stead_model::{ClusterSpec, MachineFile, Topology};
 
 /// Returns the name and contents of each `*.yaml` file in a repository directory, if it exists.
 fn yaml_files(dir: &str) -> Vec<(String, String)> {
@@ -66,29 +66,9 @@ fn machine_examples_parse() {
     }
 }
 
-/// The example's image must contain everything in the image that is built for Ansible.
 #[test]
-fn provisioning_example_includes_the_managed_image_packages() {
-    let packages = |file: &str| {
-        let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../..").join(file);
-        let recipe = Recipe::from_yaml(file, &fs::read_to_string(path).unwrap()).unwrap();
-        match recipe.base {
-            Base::Debian(debian) => std::collections::BTreeSet::from_iter(debian.packages),
-            other => panic!("{file}: {other:?}"),
-        }
-    };
+fn provisioning_example_is_a_cluster_file() {
     let cluster =
         ClusterSpec::from_yaml("cluster.yaml", include_str!("../../../../examples/ha-registry/cluster.yaml"));
     assert_eq!(cluster.unwrap().name.as_str(), "ha-registry");
-    assert!(
-        packages("examples/ha-registry/image.yaml").is_superset(&packages("images/debian-12-managed.yaml"))
-    );
-}
-
-#[test]
-fn images_are_recipes() {
-    for (file, text) in yaml_files("images") {
-        let recipe = Recipe::from_yaml(&file, &text).unwrap_or_else(|e| panic!("{e}"));
-        assert_eq!(format!("{}.yaml", recipe.name), file, "a recipe's file should be named after its image");
-    }
 }

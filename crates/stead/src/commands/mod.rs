@@ -134,7 +134,7 @@ impl Subcommand {
 /// `stead image build` builds an image from a recipe. `stead up` boots the image in namespaces or VMs and joins the
 /// nodes into an Incus, LXD or Kubernetes cluster.
 #[derive(Debug, Parser)]
-#[command(name = "stead", version, propagate_version = true, max_term_width = 110)]
+#[command(name = "stead", version = crate::version::TEXT, propagate_version = true, max_term_width = 110)]
 pub struct Cli {
     /// Directory for images and cluster state [default: $STEAD_STATE_DIR, or /var/lib/stead]
     #[arg(long, global = true, display_order = 900, value_hint = ValueHint::DirPath, value_name = "DIR")]

@@ -12,6 +12,7 @@ mod ls;
 pub mod pull;
 mod push;
 mod pxe;
+mod recipes;
 mod rm;
 mod save;
 mod show;
@@ -36,6 +37,7 @@ pub struct Image {
 
 subcommands! {
     Build(build::Build),
+    Recipes(recipes::Recipes),
     Ls(ls::Ls),
     Show(show::Show),
     Rm(rm::Rm),

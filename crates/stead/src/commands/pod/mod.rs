@@ -17,7 +17,7 @@ use stead_standalone::Detached;
 
 /// Run an Incus or LXD cluster member in a container.
 ///
-/// `run` is the entrypoint of the image built by `stead image build images/pod.yaml`. The other subcommands are used
+/// `run` is the entrypoint of the image built by `stead image build pod`. The other subcommands are used
 /// inside such a pod, for example `kubectl exec stead-0 -- stead pod shell incus list`.
 #[derive(Debug, Args)]
 pub struct Pod {

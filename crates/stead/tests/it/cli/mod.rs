@@ -1,6 +1,7 @@
 //! In-process tests of the command line that need no cluster and no root: help, bad input, schemas and man pages.
 
 mod input;
+mod runtime;
 
 use serde_json::Value;
 use std::{
@@ -69,7 +70,7 @@ impl Sandbox {
             editor: None,
             sudo_user: None,
             ssh_agent: None,
-            registry_credentials: Vec::new(),
+            registry: Default::default(),
             is_root: true,
             terminals: Terminals::default(),
             columns: Some(100),
