@@ -1,17 +1,16 @@
 //! Manages a machine's cgroups, at the same path in every mounted hierarchy (v1, v2 or both).
 //!
-//! The cgroup `stead/<cluster>/<node>` is created, with its limits, before the machine starts. It is emptied and
+//! The cgroup ([`Machine::cgroup`]) is created, with its limits, before the machine starts. It is emptied and
 //! removed after the machine exits. If Stead runs inside a container, the path is relative to that container's cgroup.
 
-use crate::{MachineSpec, TeardownError};
+use crate::{Machine, TeardownError};
 use rustix::process::Signal;
-use sha2::{Digest, Sha256};
 use std::{
     fs, io,
     path::{Path, PathBuf},
     time::Duration,
 };
-use stead_model::{Bytes, ClusterName, NodeName};
+use stead_model::Bytes;
 use stead_os::{
     PathError,
     cgroup::{
@@ -82,25 +81,6 @@ fn writable_hierarchies() -> Result<Vec<Hierarchy>, CgroupError> {
     Ok(found)
 }
 
-/// Returns the paths of the `stead`, cluster and node cgroups, relative to a hierarchy's root.
-fn node_paths(cluster: &ClusterName, node: &NodeName) -> [PathBuf; 3] {
-    let stead = PathBuf::from("stead");
-    let cluster_path = stead.join(cluster.as_str());
-    let node_path = cluster_path.join(node.as_str());
-    [stead, cluster_path, node_path]
-}
-
-/// Like [`node_paths`], but for a standalone machine.
-fn standalone_paths(name: &str, dir: &Path) -> [PathBuf; 3] {
-    // `-alone` is not a valid cluster name, so it cannot collide with one.
-    let (stead, standalone) = (PathBuf::from("stead"), PathBuf::from("stead/-alone"));
-    // Add a hash of the directory, because another state directory may have a machine with the same name.
-    let digest = Sha256::digest(dir.as_os_str().as_encoded_bytes());
-    let own = standalone
-        .join(format!("{name}-{:02x}{:02x}{:02x}{:02x}", digest[0], digest[1], digest[2], digest[3]));
-    [stead, standalone, own]
-}
-
 impl CgroupError {
     fn is_missing(&self) -> bool {
         matches!(self, Self::Create { source, .. } | Self::Set { source, .. } if source.kind() == io::ErrorKind::NotFound)
@@ -118,53 +98,10 @@ pub(crate) struct Cgroups {
 impl Cgroups {
     /// Creates the cgroups and sets their limits. If the cgroups already exist, any processes left in them keep running
     /// until [`Self::empty`] is called.
-    pub(crate) fn create(
-        cluster: &ClusterName,
-        node: &NodeName,
-        cpus: Option<u32>,
-        memory: Option<Bytes>,
-    ) -> Result<Self, CgroupError> {
-        Self::create_at(&node_paths(cluster, node), cpus, memory)
-    }
-
-    /// Like [`Self::create`], but for the standalone machine in `dir`.
-    pub(crate) fn create_standalone(
-        name: &str,
-        dir: &Path,
-        cpus: u32,
-        memory: Bytes,
-    ) -> Result<Self, CgroupError> {
-        Self::create_at(&standalone_paths(name, dir), Some(cpus), Some(memory))
-    }
-
-    /// Returns those cgroups of a standalone machine that currently exist. The result may be empty.
-    pub(crate) fn find_standalone(name: &str, dir: &Path) -> Result<Self, CgroupError> {
-        let [.., own] = standalone_paths(name, dir);
-        let leaves =
-            writable_hierarchies()?.iter().map(|h| h.root.join(&own)).filter(|leaf| leaf.exists()).collect();
-        Ok(Self { leaves, fresh: false })
-    }
-
-    /// Kills the processes in a standalone machine's cgroups and removes the cgroups.
-    pub(crate) fn remove(&self) -> Result<(), TeardownError> {
-        self.thaw();
-        let mut failures = Failures::default();
-        for leaf in &self.leaves {
-            failures.record(clear(leaf, true));
-            // Removing the parents fails harmlessly while other machines use them.
-            let _ = leaf.ancestors().skip(1).take(2).try_for_each(fs::remove_dir);
-        }
-        failures.into_result()
-    }
-
-    fn create_at(
-        below: &[PathBuf; 3],
-        cpus: Option<u32>,
-        memory: Option<Bytes>,
-    ) -> Result<Self, CgroupError> {
+    pub(crate) fn create(path: &Path, cpus: Option<u32>, memory: Option<Bytes>) -> Result<Self, CgroupError> {
         let mut tries = 0;
         loop {
-            match Self::try_create(below, cpus, memory) {
+            match Self::try_create(path, cpus, memory) {
                 // Retry if the only other machine in the cluster has just exited and removed the parent cgroup.
                 Err(e) if tries < MAX_CREATE_ATTEMPTS && e.is_missing() => tries += 1,
                 other => return other,
@@ -172,11 +109,7 @@ impl Cgroups {
         }
     }
 
-    fn try_create(
-        [stead, cluster_path, node_path]: &[PathBuf; 3],
-        cpus: Option<u32>,
-        memory: Option<Bytes>,
-    ) -> Result<Self, CgroupError> {
+    fn try_create(path: &Path, cpus: Option<u32>, memory: Option<Bytes>) -> Result<Self, CgroupError> {
         let hierarchies = writable_hierarchies()?;
         if hierarchies.is_empty() {
             return Err(CgroupError::None);
@@ -192,9 +125,9 @@ impl Cgroups {
             {
                 move_processes_to_leaf(&h.root).map_err(CgroupError::Vacate)?;
             }
-            let levels =
-                [h.root.clone(), h.root.join(stead), h.root.join(cluster_path), h.root.join(node_path)];
-            let leaf = &levels[3];
+            let leaf = &h.root.join(path);
+            let mut levels: Vec<PathBuf> = path.ancestors().map(|level| h.root.join(level)).collect();
+            levels.reverse();
             for pair in levels.windows(2) {
                 let created = create_level(h, &pair[0], &pair[1])?;
                 fresh &= created || pair[1] != *leaf;
@@ -303,7 +236,7 @@ fn set_if_exists(path: &Path, value: &str) -> Result<bool, CgroupError> {
 }
 
 /// Kills the processes in the machines' cgroups and removes the cgroups, along with any empty parents. Idempotent.
-pub(crate) fn remove(machines: &[&MachineSpec]) -> Result<(), TeardownError> {
+pub(crate) fn remove(machines: &[&Machine]) -> Result<(), TeardownError> {
     let mut failures = Failures::default();
     let hierarchies = match writable_hierarchies() {
         Ok(h) => h,
@@ -312,21 +245,18 @@ pub(crate) fn remove(machines: &[&MachineSpec]) -> Result<(), TeardownError> {
             return failures.into_result();
         }
     };
-    let groups = machines.iter().map(|m| node_paths(&m.cluster, &m.name));
-    let leaves =
-        groups.flat_map(|[_, _, node_path]| hierarchies.iter().map(move |h| h.root.join(&node_path)));
+    let groups = machines.iter().map(|machine| machine.cgroup());
+    let leaves = groups.flat_map(|path| hierarchies.iter().map(move |h| h.root.join(&path)));
     // Most cgroups are already empty and have no children.
     let occupied: Vec<PathBuf> =
         leaves.filter(|leaf| fs::remove_dir(leaf).is_err() && leaf.exists()).collect();
     // Thaw every hierarchy before clearing any, because they all contain the same processes.
     occupied.iter().for_each(|leaf| thaw_below(leaf));
     occupied.iter().for_each(|leaf| failures.record(clear(leaf, true)));
-    if let Some(machine) = machines.first() {
-        let [stead, cluster_path, _] = node_paths(&machine.cluster, &machine.name);
+    if let Some(path) = machines.first().map(|machine| machine.cgroup()) {
         for h in &hierarchies {
             // This fails harmlessly while other machines or clusters exist.
-            let _ = fs::remove_dir(h.root.join(&cluster_path));
-            let _ = fs::remove_dir(h.root.join(&stead));
+            h.root.join(&path).ancestors().skip(1).take(2).for_each(|parent| drop(fs::remove_dir(parent)));
         }
     }
     failures.into_result()

@@ -1,6 +1,6 @@
 //! Creates, checks and locks the files and devices that back a machine's disks.
 
-use crate::{spec::MachineDisk, vm::Drive};
+use crate::machine::Drive;
 use rustix::{
     fs::{FlockOperation, OFlags, SeekFrom, fcntl_lock},
     io::Errno,
@@ -118,8 +118,8 @@ pub fn check_unused(device: &Path) -> io::Result<()> {
 /// Locks a machine's writable drives, as QEMU does, because two kernels writing one filesystem corrupt it.
 ///
 /// These are POSIX locks: closing any descriptor of a locked file in this process releases its lock.
-pub(crate) fn lock(drives: &[Drive]) -> Result<Vec<File>, PathError> {
-    let written = drives.iter().filter(|drive| !drive.read_only);
+pub(crate) fn lock<'a>(drives: impl IntoIterator<Item = &'a Drive>) -> Result<Vec<File>, PathError> {
+    let written = drives.into_iter().filter(|drive| !drive.read_only);
     written.map(|Drive { path, .. }| lock_drive(path).at("use disk", path)).collect()
 }
 
@@ -146,10 +146,18 @@ pub fn loop_device_of(file: &Path) -> Option<PathBuf> {
     }
 }
 
-/// Attaches a disk to a loop device that detaches automatically when it is no longer used.
-pub(crate) fn attach(disk: &MachineDisk) -> Result<LoopDevice, PathError> {
-    ensure_file(&disk.path, disk.size)?;
-    LoopDevice::attach(&disk.path, &Options { autoclear: true, ..Options::default() })
+/// Creates a drive's file if it is missing and the drive has a size.
+pub(crate) fn ensure(drive: &Drive) -> Result<(), PathError> {
+    drive.size.map_or(Ok(()), |size| ensure_file(&drive.path, size))
+}
+
+/// Attaches a drive to a loop device that detaches automatically when it is no longer used.
+pub(crate) fn attach(drive: &Drive) -> Result<LoopDevice, PathError> {
+    ensure(drive)?;
+    LoopDevice::attach(
+        &drive.path,
+        &Options { read_only: drive.read_only, autoclear: true, ..Options::default() },
+    )
 }
 
 #[cfg(test)]

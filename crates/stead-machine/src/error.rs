@@ -111,11 +111,6 @@ impl MachineError {
         Self::Backend(Box::new(error))
     }
 
-    /// Returns the error for a spec that `backend` cannot run.
-    pub(crate) fn spec(name: &str, backend: Backend, reason: impl Into<String>) -> Self {
-        Self::Spec { name: name.to_owned(), backend, reason: reason.into() }
-    }
-
     /// Returns a function that wraps an I/O error from starting the machine `name`.
     pub(crate) fn start(name: &str) -> impl FnOnce(io::Error) -> Self + Copy + '_ {
         move |source| Self::Start { name: name.to_owned(), source }

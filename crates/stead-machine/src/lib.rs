@@ -17,12 +17,13 @@ mod guest;
 pub mod host;
 pub mod layers;
 mod links;
+pub mod machine;
 mod markers;
 pub mod node;
-pub mod spec;
 mod spec_drive;
+mod state;
+pub mod stored;
 pub mod supervise;
-pub mod vm;
 
 /// Parsers of untrusted input from guests and VMMs, exported for fuzzing.
 pub mod parsers {
@@ -33,5 +34,7 @@ pub mod parsers {
 pub use cgroup::CgroupError;
 pub use console::Terminal;
 pub use error::MachineError;
-pub use spec::{Absence, Accelerator, MachinePhase, MachineSpec, MachineState};
+pub use machine::{Accelerator, Machine};
+pub use state::{Absence, MachinePhase, MachineState};
 pub use stead_supervisor::TeardownError;
+pub use stored::{NodeMachine, StandaloneMachine, StoredMachine};

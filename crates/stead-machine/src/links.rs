@@ -1,8 +1,12 @@
 //! Names, creates and deletes the host side of machines' NICs in a cluster's network namespace.
 
-use crate::{MachineError, MachineSpec};
+use crate::{
+    MachineError,
+    machine::{BridgePort, Machine},
+};
 use sha2::{Digest, Sha256};
 use std::{
+    fs::File,
     io,
     os::fd::{AsFd, OwnedFd},
 };
@@ -19,33 +23,40 @@ pub(crate) enum LinkKind {
 }
 
 impl LinkKind {
-    fn letter(self) -> char {
+    /// Returns the name of a NIC's host side.
+    pub(crate) fn device(self, port: &BridgePort) -> String {
         match self {
-            Self::Veth => 'v',
-            Self::Tap => 't',
+            Self::Veth => format!("v{}", port.id),
+            Self::Tap => format!("t{}", port.id),
         }
     }
 }
 
-/// Returns the name of a NIC's host side. It is unique within the cluster's namespace and fits the kernel's limit of 15
-/// characters.
-pub(crate) fn link_name(kind: LinkKind, node: &NodeName, index: usize) -> String {
+/// Returns a [`BridgePort::id`]. It is unique within the cluster's namespace, and short enough for the kernel's limit of
+/// 15 characters per device name.
+pub(crate) fn link_id(node: &NodeName, index: usize) -> String {
     let digest = Sha256::digest(node.as_str());
     let hex: String = digest[..5].iter().map(|b| format!("{b:02x}")).collect();
-    format!("{}{hex}{index}", kind.letter())
+    format!("{hex}{index}")
 }
 
-/// Deletes the host side of every NIC of the given machines, which must belong to one cluster.
-pub(crate) fn delete(kind: LinkKind, machines: &[&MachineSpec]) -> Result<(), LinkError> {
+/// Deletes the host side of the machines' bridged NICs, which must all be in one network namespace.
+pub(crate) fn delete(kind: LinkKind, machines: &[&Machine]) -> Result<(), LinkError> {
     // A missing namespace has no links to delete.
-    let Some(cluster) = machines.first().and_then(|m| netns::open(&m.netns).ok()) else { return Ok(()) };
+    let Some(Ok(cluster)) = machines.iter().find_map(|m| m.netns()).map(netns::open) else { return Ok(()) };
     netlink::with(Some(cluster.as_fd()), async |links: Links| {
-        for machine in machines {
-            for i in 0..machine.nics.len() {
-                links.delete(&link_name(kind, &machine.name, i)).await?;
-            }
+        for (port, _) in machines.iter().flat_map(|machine| machine.bridge_ports()) {
+            links.delete(&kind.device(port)).await?;
         }
         Ok(())
+    })
+}
+
+/// Creates an empty network namespace.
+pub(crate) fn new_netns() -> io::Result<OwnedFd> {
+    netns::on_thread(|| {
+        sys::unshare_thread(rustix::thread::UnshareFlags::NEWNET)?;
+        Ok(File::open("/proc/thread-self/ns/net")?.into())
     })
 }
 
@@ -55,18 +66,13 @@ pub(crate) fn open_netns(netns: &str) -> Result<OwnedFd, MachineError> {
 }
 
 /// Opens a tap on a bridge in a cluster's namespace. The tap is deleted when its last descriptor is closed.
-pub(crate) fn open_bridged_tap(
-    machine: &str,
-    tap: &str,
-    bridge: &str,
-    mtu: u16,
-    netns: &str,
-) -> Result<OwnedFd, MachineError> {
+pub(crate) fn open_bridged_tap(machine: &str, port: &BridgePort) -> Result<OwnedFd, MachineError> {
+    let (tap, BridgePort { bridge, mtu, netns, .. }) = (&LinkKind::Tap.device(port), port);
     let cluster = open_netns(netns)?;
     let open = netns::inside(cluster.as_fd(), || stead_network::tap::open(tap))
         .map_err(MachineError::start(machine))?;
     netlink::with(Some(cluster.as_fd()), async |links: Links| {
-        faults::plug(&links, tap, bridge, async |bridge| links.attach(tap, bridge, mtu).await).await
+        faults::plug(&links, tap, bridge, async |bridge| links.attach(tap, bridge, *mtu).await).await
     })?;
     Ok(open)
 }
@@ -79,18 +85,6 @@ pub(crate) fn open_idle_tap() -> io::Result<OwnedFd> {
     })
 }
 
-/// Creates a persistent tap on a bridge in a cluster's namespace, for a program that opens it by name.
-pub(crate) fn create_persistent_tap(
-    machine: &str,
-    tap: &str,
-    bridge: &str,
-    mtu: u16,
-    netns: &str,
-) -> Result<(), MachineError> {
-    let open = open_bridged_tap(machine, tap, bridge, mtu, netns)?;
-    stead_network::tap::persist(&open).map_err(MachineError::start(machine))
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -98,10 +92,8 @@ mod tests {
     #[test]
     fn link_names_are_short_and_differ() {
         let long = "n".repeat(48).parse().unwrap();
-        let a = link_name(LinkKind::Veth, &long, 12);
-        assert!(a.len() <= 15, "{a}");
+        assert!(link_id(&long, 12).len() < 15);
         let (one, eleven) = ("node1".parse().unwrap(), "node11".parse().unwrap());
-        assert_ne!(link_name(LinkKind::Veth, &one, 1), link_name(LinkKind::Veth, &eleven, 0));
-        assert_ne!(link_name(LinkKind::Veth, &one, 0), link_name(LinkKind::Tap, &one, 0));
+        assert_ne!(link_id(&one, 1), link_id(&eleven, 0));
     }
 }

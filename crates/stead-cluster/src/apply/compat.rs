@@ -16,7 +16,7 @@ use crate::{
 };
 use std::{collections::BTreeMap, path::PathBuf};
 use stead_image::Store;
-use stead_machine::{MachineSpec, node::compat::ImageNode, supervise};
+use stead_machine::{NodeMachine, node::compat::ImageNode, supervise};
 use stead_model::{ClusterSpec, Manifest, NodeSpec, node::NodeRevision};
 
 /// Adapts the desired nodes to their images and to machines that are already running. `manifests` are the cluster's
@@ -58,7 +58,7 @@ pub(crate) fn adapt<'a>(
 fn keep_first_defaults(
     node: &mut DesiredNode,
     cluster: &ClusterSpec,
-    machine: &MachineSpec,
+    machine: &NodeMachine,
     spec: &NodeSpec,
 ) {
     // In the first release, the supervisor chose the accelerator.
@@ -138,7 +138,7 @@ mod tests {
 
     #[test]
     fn a_node_of_the_first_release_is_unchanged_until_its_file_changes() {
-        let adapted = |dhcp: bool, machine: &MachineSpec, spec: &NodeSpec| {
+        let adapted = |dhcp: bool, machine: &NodeMachine, spec: &NodeSpec| {
             let yaml = format!(
                 "nodes: 1\nmachine: {{backend: qemu}}\nnetworks: [{{name: lan, ipv4: 10.1.0.0/24, dhcp: {dhcp}}}]"
             );

@@ -20,7 +20,7 @@ use std::{
     time::{Duration, Instant},
 };
 use stead_agent::{Client, Identity};
-use stead_machine::{MachinePhase, MachineSpec, backend, supervise};
+use stead_machine::{Machine, MachinePhase, StoredMachine, backend, supervise};
 use stead_model::{
     Failure, NodeName,
     agent::{EngineState, NodeStatus},
@@ -91,10 +91,10 @@ pub async fn observe(
 /// be missing in two consecutive checks.
 async fn mark_unlinked(nodes: &mut BTreeMap<NodeName, ObservedNode>) -> Result<(), ClusterError> {
     let runs = |node: &ObservedNode| node.running.as_ref().is_some_and(|s| s.phase == MachinePhase::Running);
-    let mut suspects: Vec<(NodeName, MachineSpec)> = nodes
+    let mut suspects: Vec<(NodeName, Machine)> = nodes
         .iter()
         .filter(|(_, node)| runs(node))
-        .filter_map(|(name, node)| Some((name.clone(), node.machine.clone()?)))
+        .filter_map(|(name, node)| Some((name.clone(), node.machine.as_ref()?.to_machine())))
         .collect();
     for attempt in 0..2 {
         if suspects.is_empty() {
@@ -104,7 +104,7 @@ async fn mark_unlinked(nodes: &mut BTreeMap<NodeName, ObservedNode>) -> Result<(
             tokio::time::sleep(RELINK_PAUSE).await;
         }
         suspects = blocking("check the machines' links", move || {
-            let machines: Vec<&MachineSpec> = suspects.iter().map(|(_, machine)| machine).collect();
+            let machines: Vec<&Machine> = suspects.iter().map(|(_, machine)| machine).collect();
             // If the links cannot be inspected, assume that they exist.
             let linked = backend::linked(&machines).unwrap_or_else(|_| vec![true; machines.len()]);
             suspects.into_iter().zip(linked).filter(|(_, linked)| !linked).map(|(one, _)| one).collect()

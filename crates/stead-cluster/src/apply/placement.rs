@@ -8,7 +8,7 @@ use stead_fleet::{
     shell::NoShell,
 };
 use stead_machine::{
-    MachineSpec,
+    NodeMachine, StoredMachine,
     backend::{self, RemoteMachineError, Whereabouts},
 };
 use stead_model::NodeName;
@@ -29,34 +29,36 @@ enum PlacementError {
 
 /// Fills in [`Plan::members`] for the nodes that the plan starts. Changes nothing on the remote.
 pub(crate) async fn add_to(plan: &mut Plan, desired: &Desired) -> Result<(), ClusterError> {
-    let is_started = |machine: &&MachineSpec| plan.started().any(|node| *node == machine.name);
+    let is_started = |machine: &&NodeMachine| plan.started().any(|node| *node == machine.name);
     let machines: Vec<_> = desired.nodes.iter().map(|node| &node.machine).filter(is_started).collect();
     plan.members = choose(&machines).await?;
     Ok(())
 }
 
 /// Returns a member for each machine, or nothing if the machines do not run on a clustered remote.
-pub(crate) async fn choose(machines: &[&MachineSpec]) -> Result<BTreeMap<NodeName, String>, ClusterError> {
+pub(crate) async fn choose(machines: &[&NodeMachine]) -> Result<BTreeMap<NodeName, String>, ClusterError> {
     place(machines).await.map_err(|source| ClusterError::Placement(Box::new(source)))
 }
 
 /// Writes the chosen member to a file that the machine's supervisor reads.
 pub(crate) fn record(
-    machine: &MachineSpec,
+    machine: &NodeMachine,
     members: &BTreeMap<NodeName, String>,
 ) -> Result<(), ClusterError> {
     let Some(member) = members.get(&machine.name) else { return Ok(()) };
-    backend::assign_member(machine, member).map_err(|source| ClusterError::Placement(Box::new(source)))
+    backend::assign_member(&machine.to_machine(), member)
+        .map_err(|source| ClusterError::Placement(Box::new(source)))
 }
 
-async fn place(machines: &[&MachineSpec]) -> Result<BTreeMap<NodeName, String>, PlacementError> {
+async fn place(machines: &[&NodeMachine]) -> Result<BTreeMap<NodeName, String>, PlacementError> {
     let mut members = BTreeMap::new();
     let Some(hosting) = machines.iter().find_map(|machine| machine.hosting.as_ref()) else {
         return Ok(members);
     };
-    let (client, whereabouts) = backend::locate(hosting, machines).await?;
+    let all: Vec<_> = machines.iter().map(|machine| machine.to_machine()).collect();
+    let (client, whereabouts) = backend::locate(hosting, &all).await?;
     let (mut nodes, mut batch) = (BTreeMap::new(), Vec::new());
-    for (node, whereabouts) in whereabouts {
+    for (node, whereabouts) in machines.iter().map(|machine| machine.name.clone()).zip(whereabouts) {
         match whereabouts {
             Whereabouts::On(member) => drop(members.insert(node, member)),
             Whereabouts::Unplaced(instance) => {

@@ -4,7 +4,7 @@ use crate::{ClusterError, Events};
 use std::time::Instant;
 use stead_agent::client::Client;
 use stead_machine::{
-    MachineSpec, backend,
+    NodeMachine, backend,
     node::{
         health::uptime,
         wait::{NotReady, WaitError, WaitTarget},
@@ -14,7 +14,7 @@ use stead_model::agent::NodeStatus;
 
 /// Waits for one cluster node, with a deadline.
 pub(crate) struct Watch<'a> {
-    pub(crate) machine: &'a MachineSpec,
+    pub(crate) machine: &'a NodeMachine,
     pub(crate) agent: &'a Client,
     /// Receives an event when the agent first responds. Pass [`Events::none`] if that event has already been reported.
     pub(crate) events: &'a Events,
@@ -23,7 +23,7 @@ pub(crate) struct Watch<'a> {
 
 impl<'a> Watch<'a> {
     /// Creates a watch whose deadline is the backend's boot timeout from now.
-    pub(crate) fn new(machine: &'a MachineSpec, agent: &'a Client, events: &'a Events) -> Self {
+    pub(crate) fn new(machine: &'a NodeMachine, agent: &'a Client, events: &'a Events) -> Self {
         let timeouts = backend::startup_timeouts(machine.backend, machine.accelerator);
         Self { machine, agent, events, deadline: Instant::now() + timeouts.running }
     }
@@ -44,14 +44,14 @@ impl<'a> Watch<'a> {
 }
 
 /// Builds the error for a node that did not reach its desired state, including the last lines of its logs.
-pub(crate) fn node_error(machine: &MachineSpec, reason: String) -> ClusterError {
+pub(crate) fn node_error(machine: &NodeMachine, reason: String) -> ClusterError {
     in_cluster(machine, target(machine).not_ready(reason, None, &[]))
 }
 
-fn target(machine: &MachineSpec) -> WaitTarget<'_> {
+fn target(machine: &NodeMachine) -> WaitTarget<'_> {
     WaitTarget { name: &machine.name, dir: &machine.dir }
 }
 
-fn in_cluster(machine: &MachineSpec, NotReady { node, reason, tail }: NotReady) -> ClusterError {
+fn in_cluster(machine: &NodeMachine, NotReady { node, reason, tail }: NotReady) -> ClusterError {
     ClusterError::Node { cluster: machine.cluster.clone(), node, reason, tail }
 }

@@ -14,7 +14,7 @@ use crate::{
     state::files,
 };
 use std::{collections::BTreeMap, path::PathBuf};
-use stead_machine::{MachineSpec, backend};
+use stead_machine::{Machine, NodeMachine, StoredMachine, backend};
 use stead_model::{
     ClusterName, ClusterSpec, NodeName, Topology,
     cluster::topology,
@@ -32,7 +32,7 @@ use stead_network::{
 pub struct Lab {
     cluster: ClusterName,
     topology: Topology,
-    machines: BTreeMap<NodeName, MachineSpec>,
+    machines: BTreeMap<NodeName, Machine>,
     /// The network's state directory.
     dir: PathBuf,
     netns: String,
@@ -56,9 +56,9 @@ impl Lab {
             .map_err(|stead_model::KeyError { key, reason }| RequestError::Key { key, reason })?;
         let mut machines = BTreeMap::new();
         for place in &topology.nodes {
-            let machine: Option<MachineSpec> =
+            let machine: Option<NodeMachine> =
                 files::read_json(&layout.node(&place.name).join("machine.json"))?;
-            machines.extend(machine.map(|machine| (place.name.clone(), machine)));
+            machines.extend(machine.map(|machine| (place.name.clone(), machine.to_machine())));
         }
         let network: Option<HostNetworkSpec> = files::read_json(&layout.network().join("network.json"))?;
         Ok(Self {
@@ -100,7 +100,7 @@ impl Lab {
     fn on_host(&self, wire: &topology::Wire<'_>) -> Option<Wire> {
         Some(Wire {
             name: format!("{}:{}", wire.node, wire.nic.name),
-            device: backend::device(self.machines.get(wire.node)?, wire.index),
+            device: backend::device(self.machines.get(wire.node)?, wire.index)?,
             bridge: wire.nic.network.clone(),
             mtu: wire.nic.mtu,
         })

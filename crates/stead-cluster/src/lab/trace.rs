@@ -210,6 +210,7 @@ fn names(hops: &[Hop]) -> Vec<&str> {
 mod tests {
     use super::*;
     use std::collections::BTreeSet;
+    use stead_machine::StoredMachine;
     use stead_machine::backend;
     use stead_model::MacAddress;
 
@@ -223,7 +224,11 @@ mod tests {
         Lab {
             cluster: "demo".parse().unwrap(),
             topology: stead_model::Topology::from_spec(&spec.unwrap()).unwrap(),
-            machines: desired.nodes.into_iter().map(|d| (d.machine.name.clone(), d.machine)).collect(),
+            machines: desired
+                .nodes
+                .into_iter()
+                .map(|d| (d.machine.name.clone(), d.machine.to_machine()))
+                .collect(),
             dir: "/s".into(),
             netns: "stead-demo".into(),
         }
@@ -233,7 +238,8 @@ mod tests {
     fn paths_are_built_from_sightings() {
         let lab = lab();
         let mac = |node: &str, network: &str| lab.topology().node(node).unwrap().nic_on(network).unwrap().mac;
-        let device = |node: &str, nic: usize| backend::device(&lab.machines[&node.parse().unwrap()], nic);
+        let device =
+            |node: &str, nic: usize| backend::device(&lab.machines[&node.parse().unwrap()], nic).unwrap();
         let sight = |node: &str, nic: usize, is_sent: bool, to: MacAddress, at: u64, number: u32| Sighting {
             device: device(node, nic),
             is_sent,

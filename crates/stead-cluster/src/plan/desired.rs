@@ -16,9 +16,10 @@ use std::{
 use stead_agent::Identity;
 use stead_image::digest;
 use stead_machine::{
-    MachineSpec, backend,
+    NodeMachine, backend,
     host::HostFacts,
-    spec::{Hosting, MachineDisk, MachineNic},
+    machine::Hosting,
+    stored::{MachineDisk, MachineNic},
 };
 use stead_model::{
     Digest, EngineKind, ImageName, Manifest, NodeName, Topology,
@@ -51,7 +52,7 @@ pub struct Desired {
 /// The desired state of one node.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct DesiredNode {
-    pub machine: MachineSpec,
+    pub machine: NodeMachine,
     /// The node spec. Its engine role is always `Join`; the plan decides which node initialises the cluster.
     pub spec: NodeSpec,
     /// The address of the node's agent.
@@ -155,7 +156,7 @@ pub fn desired(inputs: &Inputs<'_>) -> Result<Desired, ClusterError> {
         // Control planes must run on different members of the remote, regardless of where the workers run.
         let anti_affinity = part.is_some_and(|part| part.control_plane)
             && parts.iter().filter(|part| part.control_plane).count() > 1;
-        let machine = MachineSpec {
+        let machine = NodeMachine {
             hosting: hosting(inputs, node, engine, identity, anti_affinity)?,
             cluster: spec.name.clone(),
             name: node.name.clone(),

@@ -3,7 +3,7 @@
 use crate::plan::{Deletion, DeletionKind, state_disk};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
-use stead_machine::{MachinePhase, MachineSpec, MachineState};
+use stead_machine::{MachinePhase, MachineState, NodeMachine};
 use stead_model::{
     NodeName, NodeSpec,
     agent::{EngineState, NodePhase, NodeStatus},
@@ -34,7 +34,7 @@ pub struct ObservedNode {
     /// The supervisor's report, if the machine is running.
     pub running: Option<MachineState>,
     /// The spec that the machine was last started with.
-    pub machine: Option<MachineSpec>,
+    pub machine: Option<NodeMachine>,
     /// The node spec that the machine was last started with.
     pub spec: Option<NodeSpec>,
     /// The agent's status, if it responded.

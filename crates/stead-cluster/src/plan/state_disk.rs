@@ -5,7 +5,7 @@
 //! images.
 
 use crate::plan::desired::Desired;
-use stead_machine::{MachineSpec, spec::MachineDisk};
+use stead_machine::{NodeMachine, stored::MachineDisk};
 use stead_model::{Bytes, ClusterName, EngineKind, NodeName, NodeSpec, cluster::DATA_SERIAL};
 
 /// File name of the automatic disk in the node's `disks` directory. It cannot clash with another disk, because disk
@@ -20,7 +20,7 @@ pub(crate) fn has_pools(engine: EngineKind) -> bool {
 }
 
 /// Returns the machine's data disk, whether automatic or from the cluster file.
-pub(crate) fn data_disk(machine: &MachineSpec) -> Option<&MachineDisk> {
+pub(crate) fn data_disk(machine: &NodeMachine) -> Option<&MachineDisk> {
     machine.disks.iter().find(|disk| disk.serial == DATA_SERIAL)
 }
 
@@ -30,7 +30,7 @@ pub(crate) fn is_automatic(disk: &MachineDisk) -> bool {
 }
 
 /// Returns the automatic disk if the machine needs one and does not have it yet.
-pub(crate) fn missing(machine: &MachineSpec, spec: &NodeSpec) -> Option<MachineDisk> {
+pub(crate) fn missing(machine: &NodeMachine, spec: &NodeSpec) -> Option<MachineDisk> {
     let runs_instances = spec.engine.as_ref().is_some_and(|engine| has_pools(engine.kind));
     if !runs_instances || machine.hosting.is_some() || data_disk(machine).is_some() {
         return None;

@@ -19,7 +19,7 @@ use crate::{
 use futures_util::future::join_all;
 use std::collections::{BTreeMap, BTreeSet};
 use stead_files::Lock;
-use stead_machine::{MachineSpec, supervise};
+use stead_machine::{NodeMachine, supervise};
 use stead_model::{ClusterName, NodeName, NodeSpec};
 use stead_network::HostNetworkSpec;
 
@@ -52,7 +52,7 @@ pub async fn switch(
     let (layout, _lock) = lock_running(host, cluster)?;
     down::finish_pending_stops(&layout).await?;
     // Place all nodes together, so that they are spread across the members of a remote.
-    let will_start = |machine: &MachineSpec| match power {
+    let will_start = |machine: &NodeMachine| match power {
         Power::Off(_) => false,
         Power::On => {
             supervise::observe(&machine.dir).is_none_or(|state| state.absence.is_some_and(|a| a.is_off))
@@ -121,7 +121,7 @@ async fn start(
     members: &BTreeMap<NodeName, String>,
     events: &Events,
 ) -> Result<(), ClusterError> {
-    let machine: MachineSpec = remote::machine(layout, node)?;
+    let machine: NodeMachine = remote::machine(layout, node)?;
     if supervise::observe(&machine.dir).and_then(|state| state.absence).is_some_and(|absence| absence.is_off)
     {
         // The machine is off, but its supervisor is still waiting to see whether it reboots.

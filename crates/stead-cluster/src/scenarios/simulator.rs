@@ -17,7 +17,7 @@ use std::{
     cell::RefCell,
     collections::{BTreeMap, BTreeSet},
 };
-use stead_machine::{MachinePhase, MachineSpec};
+use stead_machine::{MachinePhase, NodeMachine};
 use stead_model::{EngineKind, NodeName, NodeSpec, agent::EngineState, node::EngineRole};
 use stead_network::HostNetworkSpec;
 
@@ -26,7 +26,7 @@ const MAX_YIELDS: u32 = 200;
 
 #[derive(Clone)]
 struct SimNode {
-    machine: MachineSpec,
+    machine: NodeMachine,
     spec: NodeSpec,
     keeps_state: bool,
     runs: bool,

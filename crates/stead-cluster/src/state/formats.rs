@@ -6,7 +6,7 @@
 use crate::{ClusterError, Layout, Record};
 use std::path::Path;
 use stead_agent::Identity;
-use stead_machine::{MachineSpec, MachineState};
+use stead_machine::{MachineState, NodeMachine};
 use stead_model::{NodeSpec, format::Stored};
 
 /// Fails if a newer Stead wrote this file. Other errors are left to the code that reads the file.
@@ -21,7 +21,7 @@ pub(crate) fn check_cluster(layout: &Layout) -> Result<(), ClusterError> {
     stead_network::refuse_newer(&layout.network())
         .map_err(|e| ClusterError::Network { cluster: layout.cluster().clone(), source: Box::new(e) })?;
     for node in layout.existing_nodes()? {
-        refuse_newer::<MachineSpec>(&layout.node(&node).join("machine.json"))?;
+        refuse_newer::<NodeMachine>(&layout.node(&node).join("machine.json"))?;
         refuse_newer::<MachineState>(&layout.node(&node).join("state.json"))?;
         refuse_newer::<NodeSpec>(&layout.node_spec_dir(&node).join("node.json"))?;
     }

@@ -1,13 +1,11 @@
 //! The traits that every backend implements, and the values they exchange with the supervisor.
 
-use super::MachineRef;
 use crate::{
-    MachineError, MachineSpec, TeardownError,
+    Accelerator, MachineError, TeardownError,
     guest::Guest,
     host::{HostFacts, Probed, Tool},
     links::LinkKind,
-    spec::Accelerator,
-    vm::{DEFAULT_CPUS, DEFAULT_MEMORY, Drive, Nic, Vm},
+    machine::{DEFAULT_CPUS, DEFAULT_MEMORY, Drive, Machine, Nic},
 };
 use futures_util::future::LocalBoxFuture;
 use serde::{Deserialize, Serialize};
@@ -112,11 +110,11 @@ pub type OnPaused<'a> = &'a dyn Fn() -> io::Result<()>;
 /// Optional operations on a running machine.
 pub(crate) trait LiveControl: Sync {
     /// Returns the machine's I/O counters, or `None` if the VMM does not respond.
-    fn traffic<'a>(&self, vm: &'a Vm) -> LocalBoxFuture<'a, Option<Traffic>>;
+    fn traffic<'a>(&self, vm: &'a Machine) -> LocalBoxFuture<'a, Option<Traffic>>;
     /// Applies the limits in `vm` to the changed devices.
     fn adjust<'a>(
         &self,
-        vm: &'a Vm,
+        vm: &'a Machine,
         changed: &'a ChangedDevices,
     ) -> LocalBoxFuture<'a, Result<(), MachineError>>;
     /// Pauses the machine and writes a snapshot, from which the next boot resumes. The caller must then stop the VMM.
@@ -124,7 +122,7 @@ pub(crate) trait LiveControl: Sync {
     /// `on_paused` runs after the machine has paused and before the snapshot becomes visible to a later boot.
     fn suspend<'a>(
         &self,
-        vm: &'a Vm,
+        vm: &'a Machine,
         on_paused: OnPaused<'a>,
     ) -> LocalBoxFuture<'a, Result<(), MachineError>>;
     /// Returns whether the next boot will resume from a snapshot.
@@ -140,13 +138,16 @@ pub(crate) trait LiveControl: Sync {
 /// Device hotplug and screenshots for a running machine.
 pub(crate) trait Hotplug: Sync {
     /// Returns a free slot for one more device.
-    fn free_slot(&self, vm: &Vm) -> Result<u8, MachineError>;
+    fn free_slot(&self, vm: &Machine) -> Result<u8, MachineError>;
     /// Hotplugs a device into its assigned slot.
-    fn attach<'a>(&self, vm: &'a Vm, device: &'a Device) -> LocalBoxFuture<'a, Result<(), MachineError>>;
+    fn attach<'a>(&self, vm: &'a Machine, device: &'a Device)
+    -> LocalBoxFuture<'a, Result<(), MachineError>>;
     /// Requests that the guest release a device, then removes it. Succeeds if the device is already gone.
-    fn detach<'a>(&self, vm: &'a Vm, device: &'a Device) -> LocalBoxFuture<'a, Result<(), MachineError>>;
+    fn detach<'a>(&self, vm: &'a Machine, device: &'a Device)
+    -> LocalBoxFuture<'a, Result<(), MachineError>>;
     /// Saves a PNG screenshot of the machine's display to `file`.
-    fn screenshot<'a>(&self, vm: &'a Vm, file: &'a Path) -> LocalBoxFuture<'a, Result<(), MachineError>>;
+    fn screenshot<'a>(&self, vm: &'a Machine, file: &'a Path)
+    -> LocalBoxFuture<'a, Result<(), MachineError>>;
 }
 
 /// A machine backend. Drivers are stateless: per-machine state lives in the spec or in the value that
@@ -170,7 +171,7 @@ pub(crate) trait Driver: Sync {
     fn is_automatic(&self) -> bool {
         true
     }
-    /// Returns whether machines can have a management NIC ([`crate::vm::Link::Management`]).
+    /// Returns whether machines can have a management NIC ([`crate::machine::Link::Management`]).
     fn has_management_nic(&self) -> bool {
         false
     }
@@ -184,16 +185,13 @@ pub(crate) trait Driver: Sync {
     /// are reused or replaced.
     ///
     /// `console` is a socket to attach to the serial console. Without it, console output goes to a log.
-    fn prepare(
-        &self,
-        machine: MachineRef<'_>,
-        console: Option<OwnedFd>,
-    ) -> Result<Box<dyn Prepared>, MachineError>;
+    fn prepare(&self, machine: &Machine, console: Option<OwnedFd>)
+    -> Result<Box<dyn Prepared>, MachineError>;
     /// Writes the backend's defaults into a standalone machine's spec, so that they do not change when the machine is
     /// edited or Stead is upgraded. Changes nothing other than the spec.
-    fn pin_defaults(&self, _: &mut Vm) {}
+    fn pin_defaults(&self, _: &mut Machine) {}
     /// Returns the commands and requests that would launch the machine, without running them.
-    fn launch_plan(&self, vm: &Vm) -> Result<LaunchPlan, MachineError>;
+    fn launch_plan(&self, vm: &Machine) -> Result<LaunchPlan, MachineError>;
     /// Returns the operations available on a running machine, or `None` if stopping the machine is the only operation
     /// that the backend supports.
     fn live(&self) -> Option<&dyn LiveControl> {
@@ -204,15 +202,15 @@ pub(crate) trait Driver: Sync {
         &[]
     }
     /// Removes the host resources that `machines` use outside their directories. This works even if their supervisors
-    /// were killed, and is idempotent. If some of the machines are nodes, they must all belong to the same cluster.
-    fn cleanup(&self, machines: &[MachineRef<'_>]) -> Result<(), TeardownError>;
+    /// were killed, and is idempotent. The machines must not belong to different clusters.
+    fn cleanup(&self, machines: &[&Machine]) -> Result<(), TeardownError>;
     /// Returns whether [`Driver::cleanup`] also stops a machine's remaining processes, which makes it safe to kill the
     /// supervisor.
     fn cleanup_stops_guest(&self) -> bool;
 
     /// Deletes the data that machines keep outside their directories. Called after [`Driver::cleanup`], just before the
     /// directories are deleted. Idempotent.
-    fn discard(&self, _: &[&MachineSpec], _: DiscardScope) -> Result<(), TeardownError> {
+    fn discard(&self, _: &[&Machine], _: DiscardScope) -> Result<(), TeardownError> {
         Ok(())
     }
 }

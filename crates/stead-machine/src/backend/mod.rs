@@ -5,7 +5,6 @@
 mod driver;
 pub(crate) mod firecracker;
 mod incus;
-mod machine;
 mod namespace;
 mod qemu;
 
@@ -15,15 +14,11 @@ pub use driver::{
 pub use incus::{REMOTE_PROJECT, RemoteMachineError, Whereabouts, assign_member, locate};
 
 use crate::{
-    MachineError, MachineSpec, host,
+    Accelerator, Machine, MachineError, host,
     host::{HostFacts, Probed, Tool},
-    links::link_name,
-    spec::Accelerator,
-    vm::{Vm, VmSpec},
 };
 pub(crate) use driver::Prepared;
 use driver::{Driver, Hotplug, LiveControl};
-pub(crate) use machine::MachineRef;
 use std::{
     collections::{BTreeMap, BTreeSet},
     fs, io,
@@ -93,7 +88,7 @@ pub fn accelerator(backend: Backend, host: &HostFacts) -> Option<Accelerator> {
     driver(backend).accelerator(host)
 }
 
-/// Returns whether a backend supports a management NIC ([`crate::vm::Link::Management`]). Such a NIC lets a machine
+/// Returns whether a backend supports a management NIC ([`crate::machine::Link::Management`]). Such a NIC lets a machine
 /// publish ports on the host, whatever other NICs it has.
 pub fn has_management_nic(backend: Backend) -> bool {
     driver(backend).has_management_nic()
@@ -147,29 +142,29 @@ pub fn remove_templates(templates: &Path) -> Result<u64, MachineError> {
 
 /// Writes a backend's defaults, such as device slots, into a standalone machine's spec. Changes nothing other than the
 /// spec.
-pub fn pin_defaults(backend: Backend, vm: &mut Vm) {
-    driver(backend).pin_defaults(vm);
+pub fn pin_defaults(spec: &mut Machine) {
+    driver(spec.backend).pin_defaults(spec);
 }
 
 /// Returns the commands and requests that would launch a standalone machine.
 ///
 /// # Errors
 /// Fails if the backend cannot run this machine.
-pub fn launch_plan(backend: Backend, vm: &Vm) -> Result<LaunchPlan, MachineError> {
-    driver(backend).launch_plan(vm)
+pub fn launch_plan(spec: &Machine) -> Result<LaunchPlan, MachineError> {
+    driver(spec.backend).launch_plan(spec)
 }
 
 /// Returns a machine's I/O counters since boot, or `None` if the backend does not track them.
-pub async fn traffic(spec: &VmSpec) -> Option<Traffic> {
-    driver(spec.backend).live()?.traffic(&spec.vm).await
+pub async fn traffic(spec: &Machine) -> Option<Traffic> {
+    driver(spec.backend).live()?.traffic(spec).await
 }
 
 /// Applies the limits in `spec` to the changed devices of a running machine.
 ///
 /// # Errors
 /// Returns [`MachineError::Unsupported`] if the backend cannot do this, or the VMM's error.
-pub async fn adjust(spec: &VmSpec, changed: &ChangedDevices) -> Result<(), MachineError> {
-    live(spec.backend, "change a running machine")?.adjust(&spec.vm, changed).await
+pub async fn adjust(spec: &Machine, changed: &ChangedDevices) -> Result<(), MachineError> {
+    live(spec.backend, "change a running machine")?.adjust(spec, changed).await
 }
 
 /// Pauses a running machine and writes a snapshot, from which its next start resumes.
@@ -180,31 +175,31 @@ pub async fn adjust(spec: &VmSpec, changed: &ChangedDevices) -> Result<(), Machi
 /// # Errors
 /// Returns [`MachineError::Unsupported`] if the backend cannot suspend machines, or the VMM's error. After an error,
 /// the machine keeps running.
-pub async fn suspend(spec: &VmSpec, on_paused: OnPaused<'_>) -> Result<(), MachineError> {
-    live(spec.backend, "suspend a machine")?.suspend(&spec.vm, on_paused).await
+pub async fn suspend(spec: &Machine, on_paused: OnPaused<'_>) -> Result<(), MachineError> {
+    live(spec.backend, "suspend a machine")?.suspend(spec, on_paused).await
 }
 
 /// Returns a free slot for hotplugging a device.
 ///
 /// # Errors
 /// Fails if the backend does not support hotplug or all slots are in use.
-pub fn free_slot(spec: &VmSpec) -> Result<u8, MachineError> {
-    hotplug(spec.backend)?.free_slot(&spec.vm)
+pub fn free_slot(spec: &Machine) -> Result<u8, MachineError> {
+    hotplug(spec.backend)?.free_slot(spec)
 }
 
 /// Hotplugs a device into the slot that [`free_slot`] returned.
-pub async fn attach(spec: &VmSpec, device: &Device) -> Result<(), MachineError> {
-    hotplug(spec.backend)?.attach(&spec.vm, device).await
+pub async fn attach(spec: &Machine, device: &Device) -> Result<(), MachineError> {
+    hotplug(spec.backend)?.attach(spec, device).await
 }
 
 /// Hot-unplugs a device after the guest has released it.
-pub async fn detach(spec: &VmSpec, device: &Device) -> Result<(), MachineError> {
-    hotplug(spec.backend)?.detach(&spec.vm, device).await
+pub async fn detach(spec: &Machine, device: &Device) -> Result<(), MachineError> {
+    hotplug(spec.backend)?.detach(spec, device).await
 }
 
 /// Saves a PNG screenshot of a machine's display to `file`.
-pub async fn screenshot(spec: &VmSpec, file: &Path) -> Result<(), MachineError> {
-    hotplug(spec.backend)?.screenshot(&spec.vm, file).await
+pub async fn screenshot(spec: &Machine, file: &Path) -> Result<(), MachineError> {
+    hotplug(spec.backend)?.screenshot(spec, file).await
 }
 
 fn hotplug(backend: Backend) -> Result<&'static dyn Hotplug, MachineError> {
@@ -213,8 +208,8 @@ fn hotplug(backend: Backend) -> Result<&'static dyn Hotplug, MachineError> {
 }
 
 /// Returns whether the machine's next start will resume from a snapshot.
-pub fn is_suspended(spec: &VmSpec) -> bool {
-    driver(spec.backend).live().is_some_and(|live| live.is_suspended(&spec.vm.dir))
+pub fn is_suspended(spec: &Machine) -> bool {
+    driver(spec.backend).live().is_some_and(|live| live.is_suspended(&spec.dir))
 }
 
 /// Returns the names of a backend's snapshot files, relative to the machine's directory.
@@ -242,9 +237,9 @@ pub fn tools(backend: Backend) -> &'static [Tool] {
 ///
 /// All machines must belong to one cluster. The links are missing if the namespace was deleted manually and then
 /// recreated.
-pub fn linked(machines: &[&MachineSpec]) -> io::Result<Vec<bool>> {
-    let Some(first) = machines.first() else { return Ok(Vec::new()) };
-    let existing: BTreeSet<String> = match netns::open(&first.netns) {
+pub fn linked(machines: &[&Machine]) -> io::Result<Vec<bool>> {
+    let Some(name) = machines.iter().find_map(|m| m.netns()) else { return Ok(vec![true; machines.len()]) };
+    let existing: BTreeSet<String> = match netns::open(name) {
         Ok(ns) => {
             let list = netlink::with(Some(ns.as_fd()), async |links: Links| links.list().await)?;
             list.into_iter().map(|(name, ..)| name).collect()
@@ -253,16 +248,16 @@ pub fn linked(machines: &[&MachineSpec]) -> io::Result<Vec<bool>> {
         Err(e) if e.kind() == io::ErrorKind::NotFound => BTreeSet::new(),
         Err(source) => return Err(source),
     };
-    let is_linked = |machine: &&MachineSpec| {
+    let is_linked = |machine: &&Machine| {
         let kind = driver(machine.backend).link_kind();
-        (0..machine.nics.len()).all(|i| existing.contains(&link_name(kind, &machine.name, i)))
+        machine.bridge_ports().all(|(port, _)| existing.contains(&kind.device(port)))
     };
     Ok(machines.iter().map(is_linked).collect())
 }
 
 /// Returns the name of the host side of a machine's NIC, in the cluster's network namespace.
-pub fn device(machine: &MachineSpec, nic: usize) -> String {
-    link_name(driver(machine.backend).link_kind(), &machine.name, nic)
+pub fn device(machine: &Machine, nic: usize) -> Option<String> {
+    machine.bridge_ports().nth(nic).map(|(port, _)| driver(machine.backend).link_kind().device(port))
 }
 
 /// The backend that `auto` selected, and why.

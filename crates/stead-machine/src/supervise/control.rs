@@ -2,8 +2,7 @@
 //! clean up after a supervisor has been killed.
 
 use crate::{
-    MachineError, MachinePhase, MachineSpec, MachineState, TeardownError, backend, backend::MachineRef,
-    vm::VmSpec,
+    Machine, MachineError, MachinePhase, MachineState, StoredMachine, TeardownError, backend, stored,
 };
 use rustix::process::Signal;
 use std::{
@@ -13,7 +12,6 @@ use std::{
     thread,
     time::Duration,
 };
-use stead_model::{cluster::Backend, format::Stored};
 use stead_os::PathContext;
 use stead_supervisor::{daemon, daemon::StopMode, files, files::Durability, teardown::Failures};
 
@@ -23,8 +21,6 @@ const START_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long a supervisor may take to clean up after its machine has exited.
 const TEARDOWN_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// The supervisor flag for a standalone machine.
-const STANDALONE_FLAG: &str = "--alone";
 /// The flag that makes a supervisor exit with the command that started it.
 const TIED_FLAG: &str = "--tied";
 /// How long to wait for a machine that is already stopping. The machine's supervisor kills it once `stop_timeout_s` has
@@ -32,42 +28,27 @@ const TIED_FLAG: &str = "--tied";
 const FINISH_TIMEOUT: Duration = Duration::from_secs(65);
 
 /// Writes `<dir>/machine.json` and starts a detached supervisor for it. Returns the supervisor's PID once it holds the
-/// lock.
+/// lock. If `tied` is set, the machine stops when the calling thread exits.
 ///
 /// # Errors
 /// Returns [`MachineError::AlreadyRunning`] if the machine is running. Returns [`MachineError::Teardown`] if the
 /// previous machine in the directory used another backend and cannot be cleaned up. Returns [`MachineError::Daemon`] if
 /// the supervisor exits during startup.
-pub fn spawn(exe: &Path, spec: &MachineSpec) -> Result<i32, MachineError> {
-    let dir = &spec.dir;
-    prepare_dir(dir)?;
-    let file = dir.join("machine.json");
+pub fn spawn<S: StoredMachine>(exe: &Path, spec: &S, tied: bool) -> Result<i32, MachineError> {
+    let Machine { dir, backend, .. } = &spec.to_machine();
+    files::private_dir(dir).at("create", dir)?;
+    if files::is_supervised(dir) {
+        return Err(MachineError::AlreadyRunning(dir.clone()));
+    }
     // If the backend has changed, clean up with the old one. The new backend would neither reuse nor remove the
     // resources that a killed supervisor left behind.
-    if let Some(old) = files::read_json::<MachineSpec>(&file).filter(|old| old.backend != spec.backend) {
-        cleanup(&old).map_err(MachineError::Teardown)?;
+    if let Some(old) = stored::read(dir).filter(|old| old.backend != *backend) {
+        cleanup(&[old]).map_err(MachineError::Teardown)?;
     }
-    start(exe, dir, spec, &[])
-}
-
-/// Like [`spawn`], but for a standalone machine. If `tied` is set, the machine stops when the calling thread exits.
-pub fn spawn_standalone(exe: &Path, spec: &VmSpec, tied: bool) -> Result<i32, MachineError> {
-    let dir = &spec.vm.dir;
-    prepare_dir(dir)?;
-    start(exe, dir, spec, if tied { &[STANDALONE_FLAG, TIED_FLAG] } else { &[STANDALONE_FLAG] })
-}
-
-/// Creates a machine's directory, and fails if a supervisor is running in it.
-fn prepare_dir(dir: &Path) -> Result<(), MachineError> {
-    files::private_dir(dir).at("create", dir)?;
-    if files::is_supervised(dir) { Err(MachineError::AlreadyRunning(dir.to_owned())) } else { Ok(()) }
-}
-
-fn start(exe: &Path, dir: &Path, spec: &impl Stored, flags: &[&str]) -> Result<i32, MachineError> {
-    let file = dir.join("machine.json");
+    let file = stored::path(dir);
     files::write_json(&file, spec, Durability::Durable).at("write", &file)?;
     let mut args = vec![OsStr::new("machine"), OsStr::new("supervise"), file.as_os_str()];
-    args.extend(flags.iter().map(OsStr::new));
+    args.extend(S::FLAGS.iter().copied().chain(tied.then_some(TIED_FLAG)).map(OsStr::new));
     let is_up = |pid| observe(dir).is_some_and(|s| s.supervisor_pid == pid);
     Ok(daemon::start(exe, &args, dir, START_TIMEOUT, is_up)?)
 }
@@ -128,15 +109,12 @@ pub fn kill(dir: &Path) -> Result<(), MachineError> {
 }
 
 /// Kills machines of one cluster and waits until their locks are released. Returns one result per directory, in order.
-/// Call [`cleanup_all`] afterwards.
+/// Call [`cleanup`] afterwards.
 pub fn kill_all(dirs: &[PathBuf]) -> Vec<Result<(), MachineError>> {
-    let specs: Vec<Option<MachineSpec>> =
-        dirs.iter().map(|d| files::read_json(&d.join("machine.json"))).collect();
-    // These supervisors can be killed outright, because `cleanup_all` does their cleanup in one batch.
-    let swept = |spec: &Option<MachineSpec>| {
-        spec.as_ref().is_some_and(|s| backend::driver(s.backend).cleanup_stops_guest())
-    };
-    let (batched, individually): (Vec<usize>, Vec<usize>) = (0..dirs.len()).partition(|i| swept(&specs[*i]));
+    // These supervisors can be killed outright, because `cleanup` does their cleanup in one batch.
+    let swept =
+        |i: &usize| stored::read(&dirs[*i]).is_some_and(|m| backend::driver(m.backend).cleanup_stops_guest());
+    let (batched, individually): (Vec<usize>, Vec<usize>) = (0..dirs.len()).partition(swept);
     let mut results: Vec<Result<(), MachineError>> = dirs.iter().map(|_| Ok(())).collect();
     let paths: Vec<&Path> = batched.iter().map(|i| dirs[*i].as_path()).collect();
     for (i, result) in batched.iter().zip(daemon::kill_all(&paths)) {
@@ -182,46 +160,31 @@ pub fn finish_stop(dir: &Path) -> Result<(), MachineError> {
     }
 }
 
-/// Removes the processes, cgroups, links and sockets that a killed supervisor may have left. Idempotent. The machine
-/// must not be running.
+/// Removes the processes, cgroups, links and sockets that killed supervisors may have left. Idempotent. The machines
+/// must not be running, and must not belong to different clusters.
 ///
 /// # Errors
 /// Reports everything that could not be removed.
-pub fn cleanup(spec: &MachineSpec) -> Result<(), TeardownError> {
-    cleanup_all(std::slice::from_ref(spec))
-}
-
-/// Like [`cleanup`], but for several machines of one cluster.
-pub fn cleanup_all(specs: &[MachineSpec]) -> Result<(), TeardownError> {
-    cleanup_machines(&specs.iter().map(MachineRef::Node).collect::<Vec<_>>())
-}
-
-pub(super) fn cleanup_machines(all: &[MachineRef<'_>]) -> Result<(), TeardownError> {
+pub fn cleanup(all: &[Machine]) -> Result<(), TeardownError> {
     let mut failures = Failures::default();
     for backend in backend::ALL {
-        let machines: Vec<_> = all.iter().copied().filter(|machine| machine.backend() == *backend).collect();
+        let machines: Vec<&Machine> = all.iter().filter(|machine| machine.backend == *backend).collect();
         if !machines.is_empty() {
-            machines.iter().for_each(|machine| remove_runtime_files(*backend, machine.dir(), &mut failures));
+            machines.iter().for_each(|machine| remove_runtime_files(machine, &mut failures));
             failures.merge(backend::driver(*backend).cleanup(&machines));
         }
     }
     failures.into_result()
 }
 
-/// Deletes the data that a cluster's machines keep outside this host, including their disks. Call [`cleanup_all`]
-/// first.
-pub fn discard_all(specs: &[MachineSpec], scope: backend::DiscardScope) -> Result<(), TeardownError> {
+/// Deletes the data that a cluster's machines keep outside this host, including their disks. Call [`cleanup`] first.
+pub fn discard(all: &[Machine], scope: backend::DiscardScope) -> Result<(), TeardownError> {
     let mut failures = Failures::default();
     for backend in backend::ALL {
-        let machines: Vec<&MachineSpec> = specs.iter().filter(|s| s.backend == *backend).collect();
+        let machines: Vec<&Machine> = all.iter().filter(|machine| machine.backend == *backend).collect();
         failures.merge(backend::driver(*backend).discard(&machines, scope));
     }
     failures.into_result()
-}
-
-/// Like [`cleanup`], but for a standalone machine.
-pub fn cleanup_standalone(spec: &VmSpec) -> Result<(), TeardownError> {
-    cleanup_machines(&[MachineRef::Standalone(spec)])
 }
 
 /// Deletes a suspended machine's saved state, so that its next start is a normal boot.
@@ -234,8 +197,8 @@ pub fn discard_suspended_state(dir: &Path) -> Result<(), MachineError> {
 }
 
 /// Deletes the runtime files of a machine that has exited.
-fn remove_runtime_files(backend: Backend, dir: &Path, failures: &mut Failures) {
-    for path in backend::driver(backend).runtime_files().iter().map(|name| dir.join(name)) {
+fn remove_runtime_files(machine: &Machine, failures: &mut Failures) {
+    for path in backend::driver(machine.backend).runtime_files().iter().map(|name| machine.dir.join(name)) {
         match fs::remove_file(&path) {
             Err(e) if e.kind() == io::ErrorKind::NotFound => {}
             removed => failures.record(removed.at("remove", &path)),

@@ -20,18 +20,16 @@ pub use crate::{
     markers::{disk_full_marker, suspend_lock},
 };
 pub use control::{
-    cleanup, cleanup_all, cleanup_standalone, directories_of, discard_all, discard_suspended_state,
-    finish_stop, is_stopping, kill, kill_all, last_state, mark_stopping, observe, orphans, spawn,
-    spawn_standalone, stop, stop_orphans,
+    cleanup, directories_of, discard, discard_suspended_state, finish_stop, is_stopping, kill, kill_all,
+    last_state, mark_stopping, observe, orphans, spawn, stop, stop_orphans,
 };
 
 use crate::{
-    MachineError, MachinePhase, MachineSpec, MachineState, backend,
-    backend::{MachineRef, Prepared},
+    Machine, MachineError, MachinePhase, MachineState, backend,
+    backend::Prepared,
     console,
     console::Terminal,
     guest::{Exit, Guest},
-    vm::VmSpec,
 };
 use std::{
     fs, io,
@@ -51,26 +49,20 @@ const MAX_RESTART_DELAY: Duration = Duration::from_secs(30);
 const KILL_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Implements `stead machine supervise FILE`: supervises a machine until it powers off or is stopped, then removes its
-/// resources whatever the outcome.
+/// resources whatever the outcome. If `tied` is set, the machine stops when the supervisor's parent process exits.
 ///
 /// This function blocks. Call it from the process's main thread, outside any async runtime.
 ///
 /// # Errors
 /// Returns [`MachineError::AlreadyRunning`] if another supervisor holds the lock. Otherwise reports a failed start, a
 /// crash or a failed cleanup.
-pub fn run(mut spec: MachineSpec) -> Result<(), MachineError> {
+pub fn run(mut spec: Machine, tied: bool) -> Result<(), MachineError> {
     if spec.backend.has_kernel() && spec.accelerator.is_none() {
         // Specs from the first release left the choice of accelerator to the supervisor.
         spec.accelerator = backend::accelerator(spec.backend, &backend::observe(&spec.dir));
     }
-    runtime(&spec.dir)?.block_on(supervise(MachineRef::Node(&spec), false))
-}
-
-/// Like [`run`], but for a standalone machine. If `tied` is set, the machine stops when the supervisor's parent process
-/// exits.
-pub fn run_standalone(spec: &VmSpec, tied: bool) -> Result<(), MachineError> {
-    let dir = &spec.vm.dir;
-    let ended = runtime(dir)?.block_on(supervise(MachineRef::Standalone(spec), tied));
+    let dir = &spec.dir;
+    let ended = runtime(dir)?.block_on(supervise(&spec, tied));
     if tied && !daemon::has_starter() {
         // The command that started the machine is gone, so nothing else would remove its directory.
         fs::remove_dir_all(dir).at("remove", dir)?;
@@ -114,20 +106,20 @@ impl StateFile {
     }
 }
 
-async fn supervise(spec: MachineRef<'_>, tied: bool) -> Result<(), MachineError> {
-    let dir = spec.dir();
+async fn supervise(spec: &Machine, tied: bool) -> Result<(), MachineError> {
+    let dir = &spec.dir;
     let mut signals = StopSignals::listen().at("install signal handlers for", dir)?;
     let _lock = daemon::hold(dir, tied)
         .at("lock", dir)?
         .ok_or_else(|| MachineError::AlreadyRunning(dir.to_owned()))?;
     let mut state_file = StateFile::open(dir)?;
-    let ran = match backend::driver(spec.backend()).prepare(spec, None) {
+    let ran = match backend::driver(spec.backend).prepare(spec, None) {
         Ok(mut machine) => boot_loop(spec, None, &mut *machine, &mut state_file, &mut signals).await,
         Err(e) => Err(e),
     };
     state_file.state.machine_pid = None;
     let recorded = state_file.phase(MachinePhase::Stopping);
-    let removed = control::cleanup_machines(&[spec]).map_err(MachineError::Teardown);
+    let removed = cleanup(std::slice::from_ref(spec)).map_err(MachineError::Teardown);
     let outcome = ran.and(removed).and(recorded);
     if let Err(e) = &outcome {
         state_file.state.error = Some(chain(e));
@@ -136,21 +128,19 @@ async fn supervise(spec: MachineRef<'_>, tied: bool) -> Result<(), MachineError>
     outcome
 }
 
-/// Runs a standalone machine in the foreground, and blocks until the machine powers off, panics or is stopped. The
+/// Runs a machine in the foreground, and blocks until the machine powers off, panics or is stopped. The
 /// machine's directory must exist and be private.
 ///
 /// SIGTERM, SIGHUP and SIGINT stop the machine gracefully. SIGQUIT or a second SIGINT kills it.
 ///
 /// # Errors
 /// Reports a failed start or a crash, or [`MachineError::Panicked`] if the kernel panicked.
-pub fn run_foreground(spec: &VmSpec, console: &Terminal) -> Result<(), MachineError> {
-    let vm = &spec.vm;
-    runtime(&vm.dir)?.block_on(async {
-        let mut signals = StopSignals::listen().at("install signal handlers for", &vm.dir)?;
-        let mut state_file = StateFile::open(&vm.dir)?;
-        let console_end = console.machine_end().map_err(MachineError::start(&vm.name))?;
-        let spec = MachineRef::Standalone(spec);
-        let mut machine = backend::driver(spec.backend()).prepare(spec, Some(console_end))?;
+pub fn run_foreground(spec: &Machine, console: &Terminal) -> Result<(), MachineError> {
+    runtime(&spec.dir)?.block_on(async {
+        let mut signals = StopSignals::listen().at("install signal handlers for", &spec.dir)?;
+        let mut state_file = StateFile::open(&spec.dir)?;
+        let console_end = console.machine_end().map_err(MachineError::start(&spec.name))?;
+        let mut machine = backend::driver(spec.backend).prepare(spec, Some(console_end))?;
         boot_loop(spec, Some(console), &mut *machine, &mut state_file, &mut signals).await
     })
 }
@@ -195,13 +185,13 @@ impl StopSignals {
 /// Boots the machine, and boots it again after each reboot, until it stops. `terminal` is the machine's console if it
 /// runs in the foreground.
 async fn boot_loop(
-    spec: MachineRef<'_>,
+    spec: &Machine,
     terminal: Option<&Terminal>,
     machine: &mut dyn Prepared,
     state_file: &mut StateFile,
     signals: &mut StopSignals,
 ) -> Result<(), MachineError> {
-    let mut pause = Duration::ZERO;
+    let (grace, mut pause) = (Duration::from_secs(spec.stop_timeout_s.into()), Duration::ZERO);
     loop {
         tokio::select! {
             () = machine.get_ready() => {}
@@ -224,7 +214,7 @@ async fn boot_loop(
                 request = signals.next() => {
                     // Stop the machine even if its state cannot be written.
                     let recorded = state_file.phase(MachinePhase::Stopping);
-                    state_file.state.error = stop_guest(spec.stop_timeout(), &mut *guest, request, signals).await;
+                    state_file.state.error = stop_guest(grace, &mut *guest, request, signals).await;
                     return recorded;
                 }
             }
@@ -233,12 +223,12 @@ async fn boot_loop(
         match exit {
             Exit::PowerOff => return Ok(()),
             Exit::Crashed(reason) => {
-                let console = console::tail(spec.dir());
-                return Err(MachineError::Crashed { name: spec.name().to_owned(), reason, console });
+                let console = console::tail(&spec.dir);
+                return Err(MachineError::Crashed { name: spec.name.clone(), reason, console });
             }
             // A kernel panic shows up as a reboot.
             Exit::Reboot if terminal.is_some_and(Terminal::saw_panic) => {
-                return Err(MachineError::Panicked { name: spec.name().to_owned() });
+                return Err(MachineError::Panicked { name: spec.name.clone() });
             }
             Exit::Reboot => state_file.phase(MachinePhase::Starting)?,
         }

@@ -15,10 +15,10 @@ use std::{
     time::Duration,
 };
 use stead_machine::{
-    Accelerator, MachineError, MachinePhase, MachineSpec, backend,
+    Accelerator, MachineError, MachinePhase, NodeMachine, StandaloneMachine, backend,
     backend::ChangedDevices,
+    machine::{Drive, Extras, Link, Machine, Nic, Owner},
     supervise,
-    vm::{Drive, Extras, Link, Nic, Owner, Vm, VmSpec},
 };
 use stead_model::{
     Bytes,
@@ -64,18 +64,18 @@ fn supervisor(up: &Up, programs: &[(&str, &Path)]) -> PathBuf {
 }
 
 /// Returns a machine spec and a supervisor that uses `program` as Firecracker.
-fn machine(up: &Up, image: &Image, program: &Path) -> (MachineSpec, PathBuf) {
+fn machine(up: &Up, image: &Image, program: &Path) -> (NodeMachine, PathBuf) {
     let supervisor = supervisor(up, &[("firecracker", program)]);
     let machine = spec(up, image);
     let (backend, accelerator) = (Backend::Firecracker, Some(Accelerator::Kvm));
-    (MachineSpec { backend, accelerator, stop_timeout_s: 60, ..machine }, supervisor)
+    (NodeMachine { backend, accelerator, stop_timeout_s: 60, ..machine }, supervisor)
 }
 
 fn node_boots_stops_and_powers_off() {
     let image = Image::base();
     let up = Up::new("tst-f", |_| {});
     let (s, supervisor) = machine(&up, &image, &exe());
-    supervise::spawn(&supervisor, &s).expect("spawn");
+    supervise::spawn(&supervisor, &s, false).expect("spawn");
     let answers = || {
         assert!(
             supervise::observe(&s.dir).is_some(),
@@ -94,7 +94,7 @@ fn node_boots_stops_and_powers_off() {
     let text = fs::read_to_string(&node).expect("read the node spec");
     let services = format!("{{\"system\":{{\"services\":[{PROBE}]}},");
     fs::write(&node, text.replacen('{', &services, 1)).expect("write the node spec");
-    supervise::spawn(&supervisor, &s).expect("spawn again");
+    supervise::spawn(&supervisor, &s, false).expect("spawn again");
     within(BOOT, "the node to power off", || supervise::observe(&s.dir).is_none());
     gone(&s);
     assert_eq!(supervise::last_state(&s.dir).expect("a state").phase, MachinePhase::Stopped);
@@ -113,7 +113,7 @@ fn real_firecracker_accepts_a_node() {
     let image = Image::base();
     let up = Up::new("tst-r", |_| {});
     let (s, supervisor) = machine(&up, &image, &real);
-    let outcome = supervise::spawn(&supervisor, &s);
+    let outcome = supervise::spawn(&supervisor, &s, false);
     let ended = || supervise::observe(&s.dir).is_none_or(|state| state.phase == MachinePhase::Running);
     within(BOOT, "the machine to start or exit", ended);
     if supervise::observe(&s.dir).is_none() {
@@ -128,14 +128,16 @@ fn real_firecracker_accepts_a_node() {
 }
 
 /// Returns a standalone machine that boots a kernel and runs `script`.
-fn standalone(up: &Up, image: &Image, script: &str) -> VmSpec {
+fn standalone(up: &Up, image: &Image, script: &str) -> Machine {
     let dir = up.0.dir.join("alone");
-    let vm = Vm {
+    Machine {
+        backend: Backend::Firecracker,
+        cluster: None,
         name: "alone".into(),
         accelerator: Some(Accelerator::Kvm),
         dir,
-        cpus: 1,
-        memory: Bytes::mib(256),
+        cpus: Some(1),
+        memory: Some(Bytes::mib(256)),
         kernel: Some(spec(up, image).vmlinux.expect("a kernel")),
         stead_node: None,
         initrd: Some(stead_testkit::initrd::from_script(&up.0.dir, script)),
@@ -146,8 +148,7 @@ fn standalone(up: &Up, image: &Image, script: &str) -> VmSpec {
         extras: Extras::default(),
         stop_timeout_s: 2,
         templates: None,
-    };
-    VmSpec { backend: Backend::Firecracker, vm }
+    }
 }
 
 fn wait<T>(future: impl Future<Output = T>) -> T {
@@ -165,14 +166,14 @@ fn suspended_machine_resumes() {
     let s = standalone(&up, &image, "i=0; while :; do i=$((i+1)); echo \"count $i.\"; sleep 1; done");
     let supervisor = supervisor(&up, &[("firecracker", &exe())]);
     let console_text =
-        || String::from_utf8_lossy(&fs::read(s.vm.dir.join("console.log")).unwrap_or_default()).into_owned();
-    supervise::spawn_standalone(&supervisor, &s, false).expect("spawn");
+        || String::from_utf8_lossy(&fs::read(s.dir.join("console.log")).unwrap_or_default()).into_owned();
+    supervise::spawn(&supervisor, &StandaloneMachine(s.clone()), false).expect("spawn");
     within(BOOT, "the guest to count", || console_text().contains("count 3."));
     wait(backend::suspend(&s, &|| Ok(()))).expect("suspend");
-    supervise::kill(&s.vm.dir).expect("kill");
+    supervise::kill(&s.dir).expect("kill");
     assert!(backend::is_suspended(&s));
     let before = console_text().matches("count ").count();
-    supervise::spawn_standalone(&supervisor, &s, false).expect("spawn again");
+    supervise::spawn(&supervisor, &StandaloneMachine(s.clone()), false).expect("spawn again");
     within(BOOT, "the guest to resume", || console_text().contains(&format!("count {}.", before + 3)));
     assert_eq!(
         console_text().matches("count 1.").count(),
@@ -182,7 +183,7 @@ fn suspended_machine_resumes() {
     );
     // The snapshot is used only once.
     assert!(!backend::is_suspended(&s));
-    supervise::kill(&s.vm.dir).expect("kill");
+    supervise::kill(&s.dir).expect("kill");
     up.down();
 }
 
@@ -198,17 +199,18 @@ fn jail_confines_the_vmm() {
         let supervisor = supervisor(&up, &programs);
         let mut s = standalone(&up, &image, "");
         let disk = up.0.dir.join("alone/own.img");
-        fs::create_dir_all(&s.vm.dir).expect("a directory");
+        fs::create_dir_all(&s.dir).expect("a directory");
         fs::write(&disk, [0; 4096]).expect("a disk");
-        s.vm.drives = vec![Drive { serial: "disk0".into(), path: disk, ..Drive::default() }];
-        s.vm.extras.jail = Some(owner);
-        let supervisor_pid = supervise::spawn_standalone(&supervisor, &s, false).expect("spawn");
+        s.drives = vec![Drive { serial: "disk0".into(), path: disk, ..Drive::default() }];
+        s.extras.jail = Some(owner);
+        let supervisor_pid =
+            supervise::spawn(&supervisor, &StandaloneMachine(s.clone()), false).expect("spawn");
         within(BOOT, "the machine to run", || {
-            let ended = supervise::observe(&s.vm.dir).is_none();
-            assert!(!ended, "{jailer:?}: {:?}", supervise::last_state(&s.vm.dir));
-            process(&s.vm.dir).is_some()
+            let ended = supervise::observe(&s.dir).is_none();
+            assert!(!ended, "{jailer:?}: {:?}", supervise::last_state(&s.dir));
+            process(&s.dir).is_some()
         });
-        let pid = process(&s.vm.dir).expect("a process");
+        let pid = process(&s.dir).expect("a process");
         let status = fs::read_to_string(format!("/proc/{pid}/status")).expect("read the process status");
         assert!(status.contains("Uid:\t61234\t61234\t61234\t61234"), "{status}");
         assert!(status.contains("Gid:\t61235\t61235\t61235\t61235"), "{status}");
@@ -230,10 +232,10 @@ fn jail_confines_the_vmm() {
         // The jailed process must die with its supervisor.
         stead_testkit::host::run("kill", &["-KILL", &supervisor_pid.to_string()]);
         eventually("the VMM to exit with its supervisor", || !alive(pid));
-        eventually("the lock to be released", || supervise::observe(&s.vm.dir).is_none());
-        supervise::spawn_standalone(&supervisor, &s, false).expect("spawn again");
-        within(BOOT, "the machine to run again", || process(&s.vm.dir).is_some());
-        supervise::stop(&s.vm.dir, Duration::from_secs(20)).expect("stop");
+        eventually("the lock to be released", || supervise::observe(&s.dir).is_none());
+        supervise::spawn(&supervisor, &StandaloneMachine(s.clone()), false).expect("spawn again");
+        within(BOOT, "the machine to run again", || process(&s.dir).is_some());
+        supervise::stop(&s.dir, Duration::from_secs(20)).expect("stop");
         eventually("the cgroups to be removed", || traces("-alone/alone-").is_empty());
     }
     up.down();
@@ -262,15 +264,15 @@ fn real_firecracker_accepts_every_feature() {
         programs.extend(jailer.map(|jailer| ("jailer", jailer)));
         let supervisor = supervisor(&up, &programs);
         let mut s = standalone(&up, &image, "");
-        fs::create_dir_all(&s.vm.dir).expect("a directory");
-        let disk = s.vm.dir.join("own.img");
+        fs::create_dir_all(&s.dir).expect("a directory");
+        let disk = s.dir.join("own.img");
         fs::write(&disk, [0; 4096]).expect("a disk");
         let limits = Limits { bytes: rate(1 << 20), ops: rate(100) };
-        s.vm.drives =
+        s.drives =
             vec![Drive { serial: "disk0".into(), path: disk, limits, is_async: true, ..Drive::default() }];
         let nic = Nic::new(Nic::default_mac(&unique("q"), 0), Link::Tap(tap.clone()));
-        s.vm.nics = vec![Nic { mtu: Some(1400), rx: limits, tx: limits, ..nic }];
-        s.vm.extras = Extras {
+        s.nics = vec![Nic { mtu: Some(1400), rx: limits, tx: limits, ..nic }];
+        s.extras = Extras {
             metadata: Some(metadata.clone()),
             rng: rate(1 << 10).map(RngArg::Limited),
             balloon: Some(Bytes::mib(64)),
@@ -281,12 +283,12 @@ fn real_firecracker_accepts_every_feature() {
             screen: false,
             jail: jailed.then_some(Owner { uid: 61_234, gid: 61_235 }),
         };
-        let outcome = supervise::spawn_standalone(&supervisor, &s, false);
-        let ended = || supervise::observe(&s.vm.dir).is_none_or(|state| state.phase == MachinePhase::Running);
+        let outcome = supervise::spawn(&supervisor, &StandaloneMachine(s.clone()), false);
+        let ended = || supervise::observe(&s.dir).is_none_or(|state| state.phase == MachinePhase::Running);
         within(BOOT, "the machine to start or exit", ended);
-        if supervise::observe(&s.vm.dir).is_none() {
+        if supervise::observe(&s.dir).is_none() {
             // Only the last request, which starts the guest, may fail.
-            let error = supervise::last_state(&s.vm.dir).and_then(|state| state.error);
+            let error = supervise::last_state(&s.dir).and_then(|state| state.error);
             let error =
                 error.unwrap_or_else(|| format!("{:?}", outcome.err().map(|e: MachineError| e.to_string())));
             assert!(
@@ -294,7 +296,7 @@ fn real_firecracker_accepts_every_feature() {
                 "{jailed} {jailer:?}: {error}"
             );
         }
-        supervise::kill(&s.vm.dir).expect("kill");
+        supervise::kill(&s.dir).expect("kill");
     }
     ip(&["link", "del", &tap]);
     up.down();

@@ -14,8 +14,8 @@ use std::{
     time::Duration,
 };
 use stead_machine::{
-    MachineError, MachinePhase, MachineSpec, layers,
-    spec::{MachineDisk, MachineNic},
+    MachineError, MachinePhase, NodeMachine, StoredMachine, layers,
+    stored::{MachineDisk, MachineNic},
     supervise,
 };
 use stead_model::{Bytes, cluster::Backend};
@@ -56,7 +56,7 @@ while :; do
 done
 "#;
 
-fn spec(up: &Up, name: &str, n: u8) -> MachineSpec {
+fn spec(up: &Up, name: &str, n: u8) -> NodeMachine {
     let dir = up.0.dir.join(name);
     let init = up.0.dir.join("init");
     fs::create_dir_all(&dir).unwrap();
@@ -65,7 +65,7 @@ fn spec(up: &Up, name: &str, n: u8) -> MachineSpec {
         fs::set_permissions(&init, fs::Permissions::from_mode(0o755)).unwrap();
     }
     fs::write(dir.join("address"), format!("10.88.0.{}/24", n + 1)).unwrap();
-    MachineSpec {
+    NodeMachine {
         cluster: up.0.cluster.clone(),
         name: name.parse().unwrap(),
         backend: Backend::Namespace,
@@ -108,20 +108,20 @@ fn layer(dir: &Path) -> PathBuf {
     file
 }
 
-fn console(spec: &MachineSpec) -> String {
+fn console(spec: &NodeMachine) -> String {
     fs::read_to_string(spec.dir.join("console.log")).unwrap_or_default()
 }
 
-fn send_command(spec: &MachineSpec, command: &str) {
+fn send_command(spec: &NodeMachine, command: &str) {
     fs::write(spec.dir.join(".command"), command).unwrap();
     fs::rename(spec.dir.join(".command"), spec.dir.join("command")).unwrap();
 }
 
-fn boots(spec: &MachineSpec) -> usize {
+fn boots(spec: &NodeMachine) -> usize {
     console(spec).matches("\nup\n").count()
 }
 
-fn gone(spec: &MachineSpec) {
+fn gone(spec: &NodeMachine) {
     let name = format!("{}/{}", spec.cluster, spec.name);
     eventually("the supervisor to exit", || supervise::observe(&spec.dir).is_none());
     // The lock is released shortly before the process exits.
@@ -142,7 +142,7 @@ fn lifecycle() {
     let up = Up::new("tst-m", |_| {});
     let (a, b) = (spec(&up, "node1", 1), spec(&up, "node2", 2));
     for s in [&a, &b] {
-        supervise::spawn(&exe(), s).expect("spawn");
+        supervise::spawn(&exe(), s, false).expect("spawn");
         eventually("the machine to be up", || boots(s) == 1);
     }
     let output = console(&a);
@@ -151,7 +151,7 @@ fn lifecycle() {
     assert!(output.contains("cgroups / \n"), "{output}");
     let state = supervise::observe(&a.dir).unwrap();
     assert_eq!((state.phase, state.boots), (MachinePhase::Running, 1));
-    assert!(matches!(supervise::spawn(&exe(), &a), Err(MachineError::AlreadyRunning(_))));
+    assert!(matches!(supervise::spawn(&exe(), &a, false), Err(MachineError::AlreadyRunning(_))));
     sh(&up.netns(), &["ping", "-c1", "-W2", "10.88.0.2"]);
     sh(&up.netns(), &["ping", "-c1", "-W2", "10.88.0.3"]);
     let link = sh(&up.netns(), &["ip", "-d", "link", "show", "type", "veth"]);
@@ -195,7 +195,7 @@ fn lifecycle() {
     gone(&b);
     supervise::stop(&b.dir, Duration::from_secs(10)).expect("stop a machine that is not running");
     for s in [&a, &b] {
-        supervise::cleanup(s).expect("clean up after a graceful stop");
+        supervise::cleanup(&[s.to_machine()]).expect("clean up after a graceful stop");
     }
     layers::unmount_all(&a.layers_dir).expect("unmount");
     layers::unmount_all(&a.layers_dir).expect("unmount again");
@@ -205,7 +205,7 @@ fn lifecycle() {
 fn crash_timeout_and_kill() {
     let up = Up::new("tst-e", |_| {});
     let s = spec(&up, "node1", 1);
-    supervise::spawn(&exe(), &s).unwrap();
+    supervise::spawn(&exe(), &s, false).unwrap();
     eventually("the machine to be up", || boots(&s) == 1);
     send_command(&s, "crash");
     gone(&s);
@@ -214,7 +214,7 @@ fn crash_timeout_and_kill() {
     assert!(state.error.as_ref().unwrap().contains("exit status: 3"), "{state:?}");
     // A machine that ignores the signal is killed after its deadline.
     fs::write(s.dir.join("deaf"), "").unwrap();
-    supervise::spawn(&exe(), &s).unwrap();
+    supervise::spawn(&exe(), &s, false).unwrap();
     eventually("the machine to be up again", || boots(&s) == 2);
     let pid = init_of(&s.dir);
     let begun = std::time::Instant::now();
@@ -222,14 +222,14 @@ fn crash_timeout_and_kill() {
     assert!(begun.elapsed() >= Duration::from_secs(1), "{:?}", begun.elapsed());
     assert!(!alive(pid));
     gone(&s);
-    supervise::spawn(&exe(), &s).unwrap();
+    supervise::spawn(&exe(), &s, false).unwrap();
     eventually("the machine to be up a third time", || boots(&s) == 3);
     supervise::kill(&s.dir).expect("kill");
     gone(&s);
     // Simulate a command that was killed after it marked the machine as stopping but before it sent the signal. The
     // machine is reported as stopping, and the next command completes the stop. A machine that was not marked is left
     // alone.
-    supervise::spawn(&exe(), &s).unwrap();
+    supervise::spawn(&exe(), &s, false).unwrap();
     eventually("the machine to be up a fourth time", || boots(&s) == 4);
     supervise::finish_stop(&s.dir).expect("nothing to finish");
     assert_eq!(supervise::observe(&s.dir).unwrap().phase, MachinePhase::Running);
@@ -251,36 +251,36 @@ fn killed_supervisor() {
     let up = Up::new("tst-s", |_| {});
     let s = spec(&up, "node1", 1);
     for n in 1..=3 {
-        let pid = supervise::spawn(&exe(), &s).expect("spawn after a killed supervisor");
+        let pid = supervise::spawn(&exe(), &s, false).expect("spawn after a killed supervisor");
         eventually("the machine to be up", || boots(&s) == n);
         let init = init_of(&s.dir);
         kill_process(Pid::from_raw(pid).unwrap(), Signal::KILL).unwrap();
         eventually("init to exit with its supervisor", || !alive(init));
         assert!(supervise::observe(&s.dir).is_none());
     }
-    supervise::cleanup(&s).expect("cleanup");
-    supervise::cleanup(&s).expect("cleanup again");
+    supervise::cleanup(&[s.to_machine()]).expect("cleanup");
+    supervise::cleanup(&[s.to_machine()]).expect("cleanup again");
     gone(&s);
     // Kill several machines at once and clean them up in one batch.
     let other = spec(&up, "node2", 2);
     for machine in [&s, &other] {
-        supervise::spawn(&exe(), machine).expect("spawn the machines to kill");
+        supervise::spawn(&exe(), machine, false).expect("spawn the machines to kill");
     }
     eventually("both machines to be up", || boots(&s) == 4 && boots(&other) == 1);
     let dirs = [s.dir.clone(), other.dir.clone(), up.0.dir.join("none")];
     assert!(supervise::kill_all(&dirs).into_iter().all(|killed| killed.is_ok()));
     assert!(dirs.iter().all(|dir| supervise::observe(dir).is_none()));
-    supervise::cleanup_all(&[s.clone(), other.clone()]).expect("clean up all machines");
+    supervise::cleanup(&[s.to_machine(), other.to_machine()]).expect("clean up all machines");
     gone(&s);
     gone(&other);
     layers::unmount_all(&s.layers_dir).expect("unmount");
     // A killed supervisor's leftovers are removed even if the next machine uses a different backend.
-    let pid = supervise::spawn(&exe(), &s).expect("spawn once more");
+    let pid = supervise::spawn(&exe(), &s, false).expect("spawn once more");
     eventually("the machine to be up once more", || boots(&s) == 5);
     kill_process(Pid::from_raw(pid).unwrap(), Signal::KILL).unwrap();
     eventually("the lock to be released", || supervise::observe(&s.dir).is_none());
-    let without_kernel = MachineSpec { backend: Backend::Qemu, ..s.clone() };
-    let _ = supervise::spawn(&exe(), &without_kernel);
+    let without_kernel = NodeMachine { backend: Backend::Qemu, ..s.clone() };
+    let _ = supervise::spawn(&exe(), &without_kernel, false);
     gone(&s);
     let error_text = supervise::last_state(&s.dir).unwrap().error.unwrap();
     assert!(error_text.contains("on the qemu backend"), "{error_text}");
@@ -294,7 +294,7 @@ fn startup_errors_are_reported() {
     let up = Up::new("tst-r", |_| {});
     let mut s = spec(&up, "node1", 1);
     s.stead_node = "/nowhere/stead-node".into();
-    let error = supervise::spawn(&exe(), &s).map(drop).map_err(|e| stead_os::chain(&e));
+    let error = supervise::spawn(&exe(), &s, false).map(drop).map_err(|e| stead_os::chain(&e));
     // Either `spawn` reports that the supervisor exited early, or `spawn` succeeds and the error is in the supervisor's
     // last state.
     let reason = match error {
@@ -307,7 +307,7 @@ fn startup_errors_are_reported() {
     assert!(reason.contains("/nowhere/stead-node"), "{reason}");
     s = spec(&up, "node1", 1);
     s.netns = "stead-nowhere".into();
-    let _ = supervise::spawn(&exe(), &s);
+    let _ = supervise::spawn(&exe(), &s, false);
     eventually("the supervisor to exit", || supervise::observe(&s.dir).is_none());
     let reason = supervise::last_state(&s.dir).unwrap().error.unwrap();
     assert!(reason.contains("network namespace stead-nowhere"), "{reason}");

@@ -12,6 +12,7 @@ mod world;
 
 use libtest_mimic::{Arguments, Trial};
 use std::process::ExitCode;
+use stead_machine::{NodeMachine, StandaloneMachine, StoredMachine, supervise::run};
 use stead_testkit::needs::Needs;
 
 /// A test's name, a function that returns its requirements, and the test function itself.
@@ -23,9 +24,11 @@ fn main() -> ExitCode {
         return stead_testkit::firecracker::main(&args);
     }
     match args.iter().map(String::as_str).collect::<Vec<_>>().as_slice() {
-        ["machine", "supervise", file] => return supervise(stead_machine::supervise::run(read(file))),
+        ["machine", "supervise", file] => {
+            return supervise(run(read::<NodeMachine>(file).to_machine(), false));
+        }
         ["machine", "supervise", file, "--alone"] => {
-            return supervise(stead_machine::supervise::run_standalone(&read(file), false));
+            return supervise(run(read::<StandaloneMachine>(file).0, false));
         }
         ["network", "run", file] => return supervise(stead_network::run(read(file))),
         _ => {}

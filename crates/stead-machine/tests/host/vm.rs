@@ -16,8 +16,8 @@ use std::{
     time::{Duration, Instant},
 };
 use stead_machine::{
-    MachinePhase, MachineSpec, backend,
-    spec::{MachineDisk, MachineNic},
+    MachinePhase, NodeMachine, StoredMachine, backend,
+    stored::{MachineDisk, MachineNic},
     supervise,
 };
 use stead_model::{Bytes, Digest, Manifest, cluster::Backend};
@@ -57,7 +57,7 @@ impl Image {
     }
 }
 
-pub fn spec(up: &Up, image: &Image) -> MachineSpec {
+pub fn spec(up: &Up, image: &Image) -> NodeMachine {
     let dir = up.0.dir.join("node1");
     let spec_dir = dir.join("spec");
     fs::create_dir_all(&spec_dir).unwrap();
@@ -68,7 +68,7 @@ pub fn spec(up: &Up, image: &Image) -> MachineSpec {
     )
     .unwrap();
     let boot = image.manifest.boot.as_ref().expect("an image that boots");
-    MachineSpec {
+    NodeMachine {
         cluster: up.0.cluster.clone(),
         name: "node1".parse().unwrap(),
         backend: Backend::Qemu,
@@ -97,17 +97,17 @@ pub fn spec(up: &Up, image: &Image) -> MachineSpec {
     }
 }
 
-pub fn console(spec: &MachineSpec) -> String {
+pub fn console(spec: &NodeMachine) -> String {
     String::from_utf8_lossy(&fs::read(spec.dir.join("console.log")).unwrap_or_default()).into_owned()
 }
 
-fn shells(spec: &MachineSpec) -> usize {
+fn shells(spec: &NodeMachine) -> usize {
     console(spec).matches("the shell is up").count()
 }
 
 /// Types a line on the serial console every second until `done` returns true. The line is repeated because a shell
 /// discards input that arrives while it is starting.
-fn type_until(spec: &MachineSpec, line: &str, what: &str, done: impl Fn() -> bool) {
+fn type_until(spec: &NodeMachine, line: &str, what: &str, done: impl Fn() -> bool) {
     let mut typed: Option<Instant> = None;
     within(BOOT, what, || {
         if typed.is_none_or(|t| t.elapsed() > Duration::from_secs(1)) {
@@ -123,7 +123,7 @@ fn type_until(spec: &MachineSpec, line: &str, what: &str, done: impl Fn() -> boo
     });
 }
 
-pub fn gone(spec: &MachineSpec) {
+pub fn gone(spec: &NodeMachine) {
     eventually(&format!("the supervisor to exit; console: {}", console(spec)), || {
         supervise::observe(&spec.dir).is_none()
     });
@@ -139,7 +139,7 @@ fn lifecycle() {
     let up = Up::new("tst-v", |_| {});
     let mut s = spec(&up, &image);
     s.initrd = Some(stead_testkit::initrd::from_script(&up.0.dir, INIT));
-    supervise::spawn(&exe(), &s).expect("spawn");
+    supervise::spawn(&exe(), &s, false).expect("spawn");
     within(BOOT, "the guest's shell", || shells(&s) == 1);
     // Expect these virtio PCI devices: one drive (ID 1001) for each layer, one for the spec and one for the disk, plus
     // a NIC (1000) and an RNG (1005).
@@ -165,18 +165,18 @@ fn lifecycle() {
     gone(&s);
     assert_eq!(supervise::last_state(&s.dir).unwrap().phase, MachinePhase::Stopped);
     // The shell ignores the power button, so the machine is killed after its timeout.
-    supervise::spawn(&exe(), &s).expect("spawn again");
+    supervise::spawn(&exe(), &s, false).expect("spawn again");
     within(BOOT, "the third boot", || shells(&s) == 3);
     supervise::stop(&s.dir, Duration::from_secs(20)).expect("stop");
     gone(&s);
     // QEMU dies with its supervisor.
-    let pid = supervise::spawn(&exe(), &s).expect("spawn once more");
+    let pid = supervise::spawn(&exe(), &s, false).expect("spawn once more");
     let qemu = || supervise::observe(&s.dir)?.machine_pid;
     eventually("a running QEMU", || qemu().is_some());
     let qemu = qemu().unwrap();
     kill_process(Pid::from_raw(pid).unwrap(), Signal::KILL).unwrap();
     eventually("QEMU to exit with its supervisor", || !alive(qemu));
-    supervise::cleanup(&s).expect("cleanup");
+    supervise::cleanup(&[s.to_machine()]).expect("cleanup");
     gone(&s);
     up.down();
 }
@@ -186,7 +186,7 @@ fn node_boots_and_stops() {
     let up = Up::new("tst-w", |_| {});
     let mut s = spec(&up, &image);
     s.stop_timeout_s = 20;
-    supervise::spawn(&exe(), &s).expect("spawn");
+    supervise::spawn(&exe(), &s, false).expect("spawn");
     let answers = |address: &str| {
         crate::world::in_netns(&up.netns(), &["ping", "-c1", "-W1", address]).status.success()
     };

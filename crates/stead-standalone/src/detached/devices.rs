@@ -18,10 +18,10 @@ use std::{
 use stead_agent::{Client, exec::CommandOutput};
 use stead_files::{state, state::StateError};
 use stead_machine::{
-    backend,
+    StandaloneMachine, backend,
     backend::{ChangedDevices, Device},
-    supervise,
-    vm::{Drive, Nic, VmSpec},
+    machine::{Drive, Machine, Nic},
+    stored, supervise,
 };
 use stead_model::{
     Bytes, MacAddress,
@@ -100,9 +100,9 @@ impl Detached {
                 return Err(StandaloneError::NotAdjustable(word.to_string()));
             }
             record.file.disks[at].limits = *limits;
-            let drive = spec.vm.drives.iter().position(|drive| drive.path == *path);
+            let drive = spec.drives.iter().position(|drive| drive.path == *path);
             let drive = drive.ok_or_else(|| missing(format!("drive {}", path.display())))?;
-            spec.vm.drives[drive].limits = *limits;
+            spec.drives[drive].limits = *limits;
             changed.drives.push(drive);
         }
         let mut nics = record.file.nics();
@@ -121,26 +121,25 @@ impl Detached {
             }
             (nics[at].rx, nics[at].tx) = (word.rx, word.tx);
             let mac = self.mac(&nics, at);
-            let nic = spec.vm.nics.iter().position(|nic| nic.mac == mac);
+            let nic = spec.nics.iter().position(|nic| nic.mac == mac);
             let nic = nic.ok_or_else(|| missing(format!("interface {mac}")))?;
-            (spec.vm.nics[nic].rx, spec.vm.nics[nic].tx) = (word.rx, word.tx);
+            (spec.nics[nic].rx, spec.nics[nic].tx) = (word.rx, word.tx);
             changed.nics.push(nic);
         }
         if !adjustment.nics.is_empty() {
             record.file.nics = Some(nics);
         }
         if let Some(balloon) = adjustment.balloon {
-            if spec.vm.extras.balloon.is_none() {
+            if spec.extras.balloon.is_none() {
                 return Err(StandaloneError::NoBalloon(self.name().clone()));
             }
-            if balloon >= spec.vm.memory {
-                return Err(StandaloneError::BalloonTooLarge { balloon, memory: spec.vm.memory });
+            if balloon >= spec.ram() {
+                return Err(StandaloneError::BalloonTooLarge { balloon, memory: spec.ram() });
             }
-            (record.file.balloon, spec.vm.extras.balloon) = (Some(balloon), Some(balloon));
+            (record.file.balloon, spec.extras.balloon) = (Some(balloon), Some(balloon));
             changed.balloon = true;
         }
-        backend::launch_plan(spec.backend, &spec.vm)
-            .map_err(|e| StandaloneError::backend(self.name(), "change", e))?;
+        backend::launch_plan(&spec).map_err(|e| StandaloneError::backend(self.name(), "change", e))?;
         if supervise::observe(self.dir()).is_some() {
             backend::adjust(&spec, &changed)
                 .await
@@ -163,7 +162,7 @@ impl Detached {
             let mut drive = resolve_disk(0, &word, &record.base)?;
             let is_same = |other: &Path| canonical(other) == canonical(&drive.path);
             let known = record.file.disks.iter().map(|disk| record.base.join(&disk.path));
-            let used = spec.iter().flat_map(|spec| &spec.vm.drives).map(|drive| drive.path.clone());
+            let used = spec.iter().flat_map(|spec| &spec.drives).map(|drive| drive.path.clone());
             if known.chain(used).any(|path| is_same(&path)) {
                 return Err(StandaloneError::AlreadyAttached { name: self.name().clone(), path: drive.path });
             }
@@ -180,10 +179,10 @@ impl Detached {
             drive.slot = Some(self.free_slot(spec)?);
             // Save the disk in the machine's configuration first, so that it can still be detached if the attach is
             // interrupted.
-            spec.vm.drives.push(drive.clone());
+            spec.drives.push(drive.clone());
             self.save(Some(spec), &record)?;
             if let Err(e) = self.hotplug(spec, &Device::Drive(drive.clone())).await {
-                spec.vm.drives.pop();
+                spec.drives.pop();
                 record.file.disks.pop();
                 record.serials.remove(&drive.path);
                 self.save(Some(spec), &record)?;
@@ -211,7 +210,7 @@ impl Detached {
                 return Err(StandaloneError::AttachUserNic);
             }
             let mut nics = record.file.nics();
-            let taken: Vec<_> = spec.iter().flat_map(|spec| &spec.vm.nics).map(|nic| nic.mac).collect();
+            let taken: Vec<_> = spec.iter().flat_map(|spec| &spec.nics).map(|nic| nic.mac).collect();
             let own = (nics.len()..).map(|at| self.default_mac(at));
             let mac = word.mac.or_else(|| {
                 own.into_iter()
@@ -222,7 +221,7 @@ impl Detached {
                 let slot = Some(self.free_slot(spec)?);
                 let nic = Nic { mtu: word.mtu, rx: word.rx, tx: word.tx, slot, ..Nic::new(mac, link) };
                 self.hotplug(spec, &Device::Nic(nic.clone())).await?;
-                spec.vm.nics.push(nic);
+                spec.nics.push(nic);
             }
             // Pin the MAC address, so that it does not depend on the NIC's position at later starts.
             word.mac = mac;
@@ -246,16 +245,16 @@ impl Detached {
             let at = record.file.disks.iter().position(|disk| record.base.join(&disk.path) == path);
             let at = at.ok_or_else(|| missing(format!("disk {}", path.display())))?;
             if let Some(spec) = &mut spec
-                && let Some(drive) = spec.vm.drives.iter().position(|drive| drive.path == path)
+                && let Some(drive) = spec.drives.iter().position(|drive| drive.path == path)
             {
                 if !force {
-                    self.check_disk_unused(&spec.vm.drives[drive]).await?;
+                    self.check_disk_unused(&spec.drives[drive]).await?;
                 }
-                let device = Device::Drive(spec.vm.drives[drive].clone());
+                let device = Device::Drive(spec.drives[drive].clone());
                 backend::detach(spec, &device)
                     .await
                     .map_err(|e| StandaloneError::backend(self.name(), "change", e))?;
-                spec.vm.drives.remove(drive);
+                spec.drives.remove(drive);
             }
             // Default serials depend on a disk's position, so record the current serials of the disks after the removed
             // one.
@@ -274,12 +273,12 @@ impl Detached {
             let at = nics.iter().position(matches).ok_or_else(|| missing(format!("interface {word}")))?;
             if let Some(spec) = &mut spec {
                 let mac = self.mac(&nics, at);
-                if let Some(nic) = spec.vm.nics.iter().position(|nic| nic.mac == mac) {
-                    let device = Device::Nic(spec.vm.nics[nic].clone());
+                if let Some(nic) = spec.nics.iter().position(|nic| nic.mac == mac) {
+                    let device = Device::Nic(spec.nics[nic].clone());
                     backend::detach(spec, &device)
                         .await
                         .map_err(|e| StandaloneError::backend(self.name(), "change", e))?;
-                    spec.vm.nics.remove(nic);
+                    spec.nics.remove(nic);
                 }
             }
             nics.remove(at);
@@ -298,7 +297,7 @@ impl Detached {
     pub async fn screenshot(&self) -> Result<Vec<u8>> {
         let _lock = self.lock()?;
         let spec = self.running_spec()?.ok_or_else(|| StandaloneError::NotRunning(self.name().clone()))?;
-        if !spec.vm.extras.screen {
+        if !spec.extras.screen {
             return Err(StandaloneError::NoDisplay(self.name().clone()));
         }
         let path = self.dir().join("screen.png");
@@ -321,7 +320,7 @@ impl Detached {
     }
 
     /// Returns the spec if the machine is running. Fails if it is suspended.
-    fn running_spec(&self) -> Result<Option<VmSpec>> {
+    fn running_spec(&self) -> Result<Option<Machine>> {
         let spec = self.spec()?;
         if spec.as_ref().is_some_and(backend::is_suspended) {
             return Err(StandaloneError::Suspended(self.name().clone()));
@@ -329,17 +328,17 @@ impl Detached {
         Ok(spec.filter(|_| supervise::observe(self.dir()).is_some()))
     }
 
-    fn free_slot(&self, spec: &VmSpec) -> Result<u8> {
+    fn free_slot(&self, spec: &Machine) -> Result<u8> {
         backend::free_slot(spec).map_err(|e| StandaloneError::backend(self.name(), "change", e))
     }
 
-    async fn hotplug(&self, spec: &VmSpec, device: &Device) -> Result<()> {
+    async fn hotplug(&self, spec: &Machine, device: &Device) -> Result<()> {
         backend::attach(spec, device).await.map_err(|e| StandaloneError::backend(self.name(), "change", e))
     }
 
-    fn save(&self, spec: Option<&VmSpec>, record: &MachineRecord) -> Result<()> {
+    fn save(&self, spec: Option<&Machine>, record: &MachineRecord) -> Result<()> {
         if let Some(spec) = spec {
-            state::write_json(&self.dir().join("machine.json"), spec)?;
+            state::write_json(&stored::path(self.dir()), &StandaloneMachine(spec.clone()))?;
         }
         state::write_json(&self.record_file(), record)?;
         Ok(())

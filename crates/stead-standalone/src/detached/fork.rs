@@ -47,11 +47,7 @@ impl Detached {
         }
         let file = &mut record.file;
         let root_disk = spec.as_ref().and_then(|spec| {
-            spec.vm
-                .drives
-                .iter()
-                .find(|drive| drive.serial == ROOT_DISK_SERIAL)
-                .map(|drive| drive.path.clone())
+            spec.drives.iter().find(|drive| drive.serial == ROOT_DISK_SERIAL).map(|drive| drive.path.clone())
         });
         (file.name, file.keep) = (None, None);
         file.publish.clear();

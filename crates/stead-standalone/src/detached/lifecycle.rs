@@ -15,7 +15,7 @@ use crate::{
 };
 use std::{fs, net::Ipv4Addr, path::Path, time::Duration};
 use stead_files::{Lock, state, state::StateError};
-use stead_machine::{backend, host::HostFacts, supervise};
+use stead_machine::{StandaloneMachine, backend, host::HostFacts, supervise};
 use stead_model::NodeName;
 
 /// Time allowed for the supervisor's cleanup, on top of the machine's grace period.
@@ -131,7 +131,7 @@ impl Detached {
         } else {
             let _ = fs::remove_file(self.access_file());
         }
-        supervise::spawn_standalone(&host.exe, &machine.spec, record.attended)
+        supervise::spawn(&host.exe, &StandaloneMachine(machine.spec), record.attended)
             .map(drop)
             .map_err(|e| self.failed("start", e))
     }
@@ -165,7 +165,7 @@ impl Detached {
         let ended = if kill {
             supervise::kill(&self.dir)
         } else {
-            let grace = self.spec().ok().flatten().map_or(0, |spec| spec.vm.stop_timeout_s);
+            let grace = self.spec().ok().flatten().map_or(0, |spec| spec.stop_timeout_s);
             supervise::stop(&self.dir, Duration::from_secs(u64::from(grace)) + TEARDOWN_TIMEOUT)
         };
         ended.map_err(|e| self.failed("stop", e))

@@ -32,7 +32,7 @@ use std::{
     time::Duration,
 };
 use stead_files::{Lock, state, state::StateError};
-use stead_machine::{MachineError, MachineState, supervise, vm::VmSpec};
+use stead_machine::{Machine, MachineError, MachineState, StandaloneMachine, stored, supervise};
 use stead_model::{Digest, NodeName};
 
 /// How long to wait for the lock. This is long enough for another command that holds the lock to start a supervisor.
@@ -90,13 +90,13 @@ impl Detached {
     }
 
     /// Returns the spec of the current or most recent run, or `None` before the first start.
-    pub fn spec(&self) -> Result<Option<VmSpec>> {
-        Ok(state::read_json(&self.dir.join("machine.json"))?)
+    pub fn spec(&self) -> Result<Option<Machine>> {
+        Ok(state::read_json(&stored::path(&self.dir))?.map(|StandaloneMachine(machine)| machine))
     }
 
     /// Returns the blobs in the image store that the machine depends on, including its image manifest.
     pub fn files(&self) -> Result<Vec<Digest>> {
-        let vm = self.spec()?.map(|spec| spec.vm);
+        let vm = self.spec()?;
         let paths = vm.iter().flat_map(|vm| {
             let drives = vm.drives.iter().map(|drive| &drive.path);
             drives.chain(&vm.kernel).chain(&vm.initrd).chain(&vm.stead_node)
@@ -166,7 +166,7 @@ impl Detached {
     /// Fails if a newer version of Stead created or started the machine.
     fn refuse_newer(&self) -> Result<()> {
         state::refuse_newer::<MachineRecord>(&self.record_file())?;
-        state::refuse_newer::<VmSpec>(&self.dir.join("machine.json"))?;
+        state::refuse_newer::<StandaloneMachine>(&stored::path(&self.dir))?;
         Ok(state::refuse_newer::<MachineState>(&self.dir.join("state.json"))?)
     }
 
@@ -182,8 +182,7 @@ impl Detached {
     fn delete(&self) -> Result<()> {
         if let Some(spec) = self.spec().ok().flatten() {
             // Unmount first, so that the contents of mounted file systems are not deleted.
-            supervise::cleanup_standalone(&spec)
-                .map_err(|e| self.failed("clean up", MachineError::Teardown(e)))?;
+            supervise::cleanup(&[spec]).map_err(|e| self.failed("clean up", MachineError::Teardown(e)))?;
         }
         state::check_unmounted(&self.dir)?;
         let trash = self.dir.with_file_name(format!("{TRASH_PREFIX}{}", self.name));

@@ -12,8 +12,9 @@ use serde::{Deserialize, Serialize};
 use std::{os::unix::fs::MetadataExt, path::PathBuf, time::Duration};
 use stead_files::{Durability, Lock, state, state::StateError};
 use stead_machine::{
-    backend, supervise,
-    vm::{Link, VmSpec},
+    StandaloneMachine, backend,
+    machine::{Link, Machine},
+    supervise,
 };
 use stead_model::{format::Plain, node::AGENT_PORT};
 
@@ -46,7 +47,7 @@ impl Detached {
 
     /// Resumes a suspended machine. Its configuration stays the same, except for the host port that is forwarded to the
     /// agent.
-    pub(super) fn resume(&self, host: &Host, mut spec: VmSpec) -> Result<()> {
+    pub(super) fn resume(&self, host: &Host, mut spec: Machine) -> Result<()> {
         let Plain::<Vec<DiskFingerprint>>(before) =
             state::read_json(&self.fingerprints_file())?.unwrap_or_default();
         let now = disk_fingerprints(&spec);
@@ -56,7 +57,7 @@ impl Detached {
         let path = self.access_file();
         if let Some(mut access) = state::read_json::<AgentAccess>(&path)? {
             access.address.set_port(free_port()?);
-            let ports = spec.vm.nics.iter_mut().filter_map(|nic| match &mut nic.link {
+            let ports = spec.nics.iter_mut().filter_map(|nic| match &mut nic.link {
                 Link::Management(ports) => Some(ports),
                 _ => None,
             });
@@ -65,7 +66,7 @@ impl Detached {
             }
             state::write_json(&path, &access)?;
         }
-        let started = supervise::spawn_standalone(&host.exe, &spec, false);
+        let started = supervise::spawn(&host.exe, &StandaloneMachine(spec), false);
         started.map(drop).map_err(|e| self.failed("start", e))
     }
 
@@ -86,12 +87,11 @@ struct DiskFingerprint {
 
 /// Fingerprints the machine's disk images. Missing files are skipped. Block devices are skipped too, because their
 /// metadata does not reflect writes.
-fn disk_fingerprints(spec: &VmSpec) -> Vec<DiskFingerprint> {
+fn disk_fingerprints(spec: &Machine) -> Vec<DiskFingerprint> {
     let images = spec
-        .vm
         .drives
         .iter()
-        .filter(|drive| !drive.is_device && !drive.path.starts_with(spec.vm.dir.join("spec.tar")));
+        .filter(|drive| !drive.is_device && !drive.path.starts_with(spec.dir.join("spec.tar")));
     let fingerprint = |path: &PathBuf| {
         let metadata = path.metadata().ok()?;
         let modified_ns = i128::from(metadata.mtime()) * 1_000_000_000 + i128::from(metadata.mtime_nsec());

@@ -33,7 +33,7 @@ impl Detached {
     pub async fn wait(&self, progress: impl Fn(&'static str, String)) -> Result<()> {
         let Some(agent) = self.agent_client()? else { return Ok(()) };
         let spec = self.spec()?.ok_or_else(|| StandaloneError::NotRunning(self.name.clone()))?;
-        let timeout = backend::startup_timeouts(spec.backend, spec.vm.accelerator).running;
+        let timeout = backend::startup_timeouts(spec.backend, spec.accelerator).running;
         let target = WaitTarget { name: &self.name, dir: &self.dir };
         tokio::select! {
             () = wait_for_agent(&agent) => {}

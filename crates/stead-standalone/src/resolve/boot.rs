@@ -15,8 +15,8 @@ use std::{
 };
 use stead_machine::{
     disks,
+    machine::{Drive, NodeFiles},
     node::compat::ImageNode,
-    vm::{Drive, NodeFiles},
 };
 use stead_model::{
     Digest, MachineFile, NodeSpec,

@@ -9,7 +9,7 @@ use std::{
 };
 use stead_machine::{
     disks,
-    vm::{Drive, DriveFormat},
+    machine::{Drive, DriveFormat},
 };
 use stead_model::machine::DiskArg;
 use stead_os::file_lock;

@@ -7,7 +7,7 @@ use std::{
     os::unix::fs::FileTypeExt,
     path::{Path, PathBuf},
 };
-use stead_machine::vm::{Extras, Owner};
+use stead_machine::machine::{Extras, Owner};
 use stead_model::Bytes;
 
 /// Maximum size of a metadata file in bytes. The guest kernel or Firecracker holds the entire file in memory.

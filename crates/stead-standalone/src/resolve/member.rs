@@ -5,7 +5,7 @@ use super::disk::DISK_SERIAL_PREFIX;
 use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
 use stead_agent::Identity;
-use stead_machine::vm::Vm;
+use stead_machine::machine::Machine;
 use stead_model::{
     ClusterName, NodeSpec,
     node::{EngineSpec, Interface},
@@ -33,7 +33,7 @@ pub struct Member {
 
 impl Member {
     /// Applies the membership to the VM and its node spec.
-    pub(super) fn apply(&self, vm: &mut Vm, node: &mut NodeSpec) {
+    pub(super) fn apply(&self, vm: &mut Machine, node: &mut NodeSpec) {
         let own = vm.drives.iter_mut().filter(|drive| drive.serial.starts_with(DISK_SERIAL_PREFIX));
         for (drive, serial) in own.zip(&self.disks) {
             drive.serial.clone_from(serial);
@@ -60,5 +60,5 @@ impl Member {
 
 /// Returns whether `nic` is the management NIC, which only the host can reach.
 fn is_management_nic(nic: &Interface) -> bool {
-    nic.addresses.iter().any(|address| address.addr() == stead_machine::vm::MANAGEMENT_ADDRESS.0)
+    nic.addresses.iter().any(|address| address.addr() == stead_machine::machine::MANAGEMENT_ADDRESS.0)
 }

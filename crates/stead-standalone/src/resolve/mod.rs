@@ -23,7 +23,7 @@ use stead_files::{Durability, state, state::StateError};
 use stead_machine::{
     Accelerator, backend, disks,
     host::HostFacts,
-    vm::{Drive, Nic, Vm, VmSpec},
+    machine::{Drive, Machine, Nic},
 };
 use stead_model::{
     Bytes, Digest, NodeSpec,
@@ -46,7 +46,7 @@ const DEFAULT_MEMORY: Bytes = Bytes::mib(512);
 /// A machine with all defaults filled in, ready to start.
 #[derive(Debug)]
 pub struct ResolvedMachine {
-    pub spec: VmSpec,
+    pub spec: Machine,
     /// The node spec. `None` unless the machine boots a Stead image.
     node: Option<NodeSpec>,
     /// The size for the root disk, if it has to be created.
@@ -129,12 +129,14 @@ impl ResolvedMachine {
             }
             drives.push(new);
         }
-        let vm = Vm {
+        let mut spec = Machine {
+            backend,
+            cluster: None,
             name: name.to_string(),
             accelerator: backend::accelerator(backend, facts),
             dir: params.dir.to_owned(),
-            cpus,
-            memory,
+            cpus: Some(cpus),
+            memory: Some(memory),
             kernel: boot.kernel,
             initrd: boot.initrd,
             stead_node: boot.stead_node,
@@ -148,15 +150,15 @@ impl ResolvedMachine {
                 .map_err(|reason| StandaloneError::SnapshotsUnsupported(reason.to_string().into()))?
                 .then(|| host.templates()),
         };
-        let (mut vm, mut node) = (vm, boot.node.map(|(spec, _)| spec));
+        let mut node = boot.node.map(|(spec, _)| spec);
         if let Some((member, node)) = params.member.zip(node.as_mut()) {
-            member.apply(&mut vm, node);
+            member.apply(&mut spec, node);
         }
-        backend::pin_defaults(backend, &mut vm);
+        backend::pin_defaults(&mut spec);
         // Report unsupported options now rather than at boot.
-        backend::launch_plan(backend, &vm).map_err(|e| StandaloneError::backend(name, "create", e))?;
+        backend::launch_plan(&spec).map_err(|e| StandaloneError::backend(name, "create", e))?;
         Ok(Self {
-            spec: VmSpec { backend, vm },
+            spec,
             node,
             root_disk_size: file.keep_size.unwrap_or(KEEP_SIZE),
             image: params.image.map(Digest::prefix_bytes).unwrap_or_default(),
@@ -166,7 +168,7 @@ impl ResolvedMachine {
     /// Fails if the console log would overwrite one of the machine's disks.
     pub fn check_log(&self, log: &Path) -> Result<()> {
         let real = |path: &Path| path.canonicalize().ok();
-        match self.spec.vm.drives.iter().any(|drive| real(log).is_some() && real(&drive.path) == real(log)) {
+        match self.spec.drives.iter().any(|drive| real(log).is_some() && real(&drive.path) == real(log)) {
             true => Err(StandaloneError::ConsoleLogIsDisk(log.to_owned())),
             false => Ok(()),
         }
@@ -174,13 +176,13 @@ impl ResolvedMachine {
 
     /// Fails if the host lacks KVM or another requirement of the backend.
     pub fn check_host(&self, facts: &HostFacts) -> Result<()> {
-        if self.spec.vm.accelerator.is_none() {
+        if self.spec.accelerator.is_none() {
             let missing = backend::unmet_requirements(self.spec.backend, facts);
             if !missing.is_empty() {
                 return Err(StandaloneError::BackendUnavailable { backend: self.spec.backend, missing });
             }
         }
-        if self.spec.vm.accelerator == Some(Accelerator::Kvm) && !facts.kvm_works() {
+        if self.spec.accelerator == Some(Accelerator::Kvm) && !facts.kvm_works() {
             return Err(StandaloneError::NoKvm(self.spec.backend));
         }
         Ok(())
@@ -188,13 +190,12 @@ impl ResolvedMachine {
 
     /// Returns whether the root disk was created for a different image, or a different build of this image.
     pub fn root_disk_has_other_image(&self) -> bool {
-        let mut root_disks = self.spec.vm.drives.iter().filter(|drive| drive.serial == ROOT_DISK_SERIAL);
+        let mut root_disks = self.spec.drives.iter().filter(|drive| drive.serial == ROOT_DISK_SERIAL);
         root_disks.any(|drive| disks::filesystem_id(&drive.path).is_some_and(|id| id != self.image))
     }
 
     pub(crate) fn root_disk(&self) -> Option<&Path> {
         self.spec
-            .vm
             .drives
             .iter()
             .find(|drive| drive.serial == ROOT_DISK_SERIAL)
@@ -207,18 +208,18 @@ impl ResolvedMachine {
 
     /// Writes the node spec and creates the root disk if it is missing. The machine's directory must exist.
     pub fn write(&self) -> Result<()> {
-        if let (Some(spec), Some(files)) = (&self.node, &self.spec.vm.node) {
+        if let (Some(spec), Some(files)) = (&self.node, &self.spec.node) {
             state::private_dir(&files.dir)?;
             let path = files.dir.join("node.json");
             // No fsync needed: the file is rewritten at each start.
             let written = stead_files::write_json(&path, spec, Durability::Volatile);
             written.map_err(StateError::io("write", &path))?;
         }
-        for root_disk in self.spec.vm.drives.iter().filter(|drive| drive.serial == ROOT_DISK_SERIAL) {
+        for root_disk in self.spec.drives.iter().filter(|drive| drive.serial == ROOT_DISK_SERIAL) {
             let is_new = !root_disk.path.exists();
             disks::ensure_filesystem(&root_disk.path, self.root_disk_size, DATA_LABEL, self.image)
                 .map_err(StandaloneError::RootDisk)?;
-            if let Some(owner) = self.spec.vm.extras.jail.filter(|_| is_new) {
+            if let Some(owner) = self.spec.extras.jail.filter(|_| is_new) {
                 chown(&root_disk.path, Some(owner.uid), Some(owner.gid))
                     .map_err(StateError::io("change the owner of", &root_disk.path))?;
             }

@@ -5,7 +5,7 @@ use crate::error::{Result, StandaloneError};
 use std::{fs, net::Ipv4Addr, os::unix::fs::FileTypeExt, path::Path};
 use stead_machine::{
     backend,
-    vm::{Link, Nic},
+    machine::{Link, Nic},
 };
 use stead_model::{
     NodeName,

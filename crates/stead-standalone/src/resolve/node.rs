@@ -4,7 +4,7 @@ use super::params::{Console, MachineParams, TerminalSize};
 use crate::error::Result;
 use ipnet::{IpNet, Ipv4Net};
 use std::collections::BTreeMap;
-use stead_machine::vm::{Link, MANAGEMENT_ADDRESS, Nic};
+use stead_machine::machine::{Link, MANAGEMENT_ADDRESS, Nic};
 use stead_model::{
     ClusterName, NodeSpec,
     cluster::Backend,

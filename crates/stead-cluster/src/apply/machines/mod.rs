@@ -13,7 +13,7 @@ use std::{
 };
 use stead_agent::Client;
 use stead_files::Lock;
-use stead_machine::{MachineSpec, TeardownError, backend::DiscardScope, supervise};
+use stead_machine::{Machine, NodeMachine, TeardownError, backend::DiscardScope, stored, supervise};
 use stead_model::{NodeName, NodeSpec, agent::StopRequest};
 
 /// How long a node may take to stop its services.
@@ -30,7 +30,7 @@ fn machine_error<E: std::error::Error + Send + Sync + 'static>(
 }
 
 /// Starts a machine with this node spec. Returns once its supervisor is running.
-pub(crate) async fn start(exe: PathBuf, spec: MachineSpec, node: &NodeSpec) -> Result<(), ClusterError> {
+pub(crate) async fn start(exe: PathBuf, spec: NodeMachine, node: &NodeSpec) -> Result<(), ClusterError> {
     files::private_dir(&spec.spec_dir)?;
     if !spec.disks.is_empty() {
         files::private_dir(&spec.dir.join("disks"))?;
@@ -38,7 +38,7 @@ pub(crate) async fn start(exe: PathBuf, spec: MachineSpec, node: &NodeSpec) -> R
     files::write_json(&spec.spec_dir.join("node.json"), node)?;
     let name = spec.name.clone();
     let renamed = follow_rename(&spec)?;
-    blocking("start a machine", move || supervise::spawn(&exe, &spec))
+    blocking("start a machine", move || supervise::spawn(&exe, &spec, false))
         .await?
         .map_err(machine_error("start", &name))?;
     renamed.map_or(Ok(()), |old| fs::remove_file(&old).map_err(ClusterError::file("remove", old)))
@@ -111,33 +111,30 @@ pub(crate) fn lock_stopped(dir: &Path, node: &NodeName) -> Result<Option<Lock>, 
 
 /// Removes the host resources that a killed supervisor left behind. The machine must not be running.
 pub(crate) async fn clean_up(dir: &Path, node: &NodeName) -> Result<(), ClusterError> {
-    let Some(spec) = files::read_json::<MachineSpec>(&dir.join("machine.json")).unwrap_or_default() else {
+    let Some(spec) = stored::read(dir) else {
         return Ok(());
     };
-    blocking("clean up a machine", move || supervise::cleanup(&spec))
+    blocking("clean up a machine", move || supervise::cleanup(&[spec]))
         .await?
         .map_err(machine_error("clean up", node))
 }
 
 /// Like [`clean_up`], for all machines of a cluster.
 pub(crate) async fn clean_up_all(layout: &Layout, nodes: &[NodeName]) -> Result<(), ClusterError> {
-    for_all(layout, nodes, supervise::cleanup_all).await
+    for_all(layout, nodes, supervise::cleanup).await
 }
 
 /// Deletes everything that the cluster stores on remotes, including disks. Call [`clean_up_all`] first.
 pub(crate) async fn discard_all(layout: &Layout, nodes: &[NodeName]) -> Result<(), ClusterError> {
-    for_all(layout, nodes, |specs| supervise::discard_all(specs, DiscardScope::Cluster)).await
+    for_all(layout, nodes, |specs| supervise::discard(specs, DiscardScope::Cluster)).await
 }
 
 async fn for_all(
     layout: &Layout,
     nodes: &[NodeName],
-    remove: fn(&[MachineSpec]) -> Result<(), TeardownError>,
+    remove: fn(&[Machine]) -> Result<(), TeardownError>,
 ) -> Result<(), ClusterError> {
-    let read = |node: &NodeName| {
-        files::read_json::<MachineSpec>(&layout.node(node).join("machine.json")).unwrap_or_default()
-    };
-    let specs: Vec<MachineSpec> = nodes.iter().filter_map(read).collect();
+    let specs: Vec<Machine> = nodes.iter().filter_map(|node| stored::read(&layout.node(node))).collect();
     let cluster = layout.cluster().clone();
     blocking("clean up machines", move || remove(&specs))
         .await?
@@ -148,10 +145,9 @@ async fn for_all(
 pub(crate) async fn delete(dir: &Path, node: &NodeName) -> Result<(), ClusterError> {
     let guard = lock_stopped(dir, node)?;
     clean_up(dir, node).await?;
-    if let Some(spec) = files::read_json::<MachineSpec>(&dir.join("machine.json")).unwrap_or_default() {
-        let discarded = blocking("delete a machine's disks", move || {
-            supervise::discard_all(&[spec], DiscardScope::Machines)
-        });
+    if let Some(spec) = stored::read(dir) {
+        let discarded =
+            blocking("delete a machine's disks", move || supervise::discard(&[spec], DiscardScope::Machines));
         discarded.await?.map_err(machine_error("delete the disks of", node))?;
     }
     fs::remove_dir_all(dir).map_err(ClusterError::file("remove", dir))?;
@@ -162,9 +158,9 @@ pub(crate) async fn delete(dir: &Path, node: &NodeName) -> Result<(), ClusterErr
 /// Hard-links the data disk to its new name if the cluster file added, renamed or removed a data disk.
 ///
 /// Returns the old path. The caller removes it once the new path has been saved in `machine.json`.
-fn follow_rename(new: &MachineSpec) -> Result<Option<PathBuf>, ClusterError> {
+fn follow_rename(new: &NodeMachine) -> Result<Option<PathBuf>, ClusterError> {
     let Some(disk) = state_disk::data_disk(new) else { return Ok(None) };
-    let last: Option<MachineSpec> = files::read_json(&new.dir.join("machine.json")).unwrap_or_default();
+    let last: Option<NodeMachine> = files::read_json(&new.dir.join("machine.json")).unwrap_or_default();
     // Use the current disk directory, because the state directory may have been moved.
     let name = last.as_ref().and_then(state_disk::data_disk).and_then(|disk| disk.path.file_name());
     let old = new.dir.join("disks").join(name.map_or(Path::new(state_disk::FILE), Path::new));

@@ -27,7 +27,7 @@ use std::{
     time::Duration,
 };
 use stead_agent::{Client, Event};
-use stead_machine::{MachineSpec, spec::MachineDisk, supervise};
+use stead_machine::{NodeMachine, stored::MachineDisk, supervise};
 use stead_model::{
     EngineFacts, NodeName, NodeSpec,
     agent::{EngineState, ExecRequest},
@@ -120,7 +120,7 @@ pub(crate) async fn resume(layout: &Layout, node: &NodeName) -> Result<(), Clust
         }
     }
     super::stop(&dir, node, agent.as_ref()).await?;
-    let mut machine: MachineSpec = remote::machine(layout, node)?;
+    let mut machine: NodeMachine = remote::machine(layout, node)?;
     if disk.path.exists() && state_disk::data_disk(&machine).is_none() {
         machine.disks.push(disk);
         files::write_json(&dir.join("machine.json"), &machine)?;

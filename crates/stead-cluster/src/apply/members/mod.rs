@@ -27,7 +27,7 @@ use std::{
     time::{Duration, Instant},
 };
 use stead_agent::{Client, ClientError};
-use stead_machine::{MachineSpec, supervise};
+use stead_machine::{NodeMachine, supervise};
 use stead_model::{
     EngineKind, NodeName, NodeSpec,
     agent::{
@@ -76,7 +76,7 @@ pub(crate) struct JoinOptions<'a> {
 /// A node and a client for its agent.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Peer<'a> {
-    pub(crate) machine: &'a MachineSpec,
+    pub(crate) machine: &'a NodeMachine,
     pub(crate) agent: &'a Client,
 }
 

@@ -4,7 +4,7 @@ use crate::{
     ClusterError, Events, Layout, Record, access::remote, apply::observe, plan::desired::Desired,
     state::files,
 };
-use stead_machine::{MachineSpec, spec::MachineDisk};
+use stead_machine::{NodeMachine, stored::MachineDisk};
 use stead_model::NodeSpec;
 
 /// Fails if a cluster has no record (`cluster.json`) but its nodes have disks. The record is written before any disk is
@@ -18,7 +18,7 @@ pub(super) fn require_none(layout: &Layout) -> Result<(), ClusterError> {
 }
 
 /// Returns the disk that holds the engine's storage pool.
-fn pool_disk<'m>(machine: &'m MachineSpec, spec: &NodeSpec) -> Option<&'m MachineDisk> {
+fn pool_disk<'m>(machine: &'m NodeMachine, spec: &NodeSpec) -> Option<&'m MachineDisk> {
     let serial = spec.engine.as_ref()?.storage_disk.as_ref()?;
     machine.disks.iter().find(|disk| disk.serial == *serial && machine.hosting.is_none())
 }

@@ -15,7 +15,8 @@ use super::{
 use crate::{
     MachineError,
     backend::ChangedDevices,
-    vm::{Drive, DriveFormat, Link, Nic, Vm},
+    links::LinkKind,
+    machine::{Drive, DriveFormat, Link, Machine, Nic},
 };
 use serde::Serialize;
 use serde_json::Value;
@@ -24,7 +25,6 @@ use std::{
     path::{Path, PathBuf},
 };
 use stead_model::{
-    cluster::Backend,
     machine::RngArg,
     node::VmBoot,
     rate_limit::{Limits, Rate},
@@ -142,34 +142,28 @@ impl Request {
 }
 
 /// Returns the path under which Firecracker sees a host file: `/name` in a jail, otherwise the host path.
-fn visible_path(vm: &Vm, file: &Path, name: &str) -> PathBuf {
+fn visible_path(vm: &Machine, file: &Path, name: &str) -> PathBuf {
     match vm.extras.jail {
         Some(_) => Path::new("/").join(name),
         None => file.to_owned(),
     }
 }
 
-/// Returns the error for a machine that Firecracker cannot run.
-pub(super) fn unsupported(vm: &Vm, reason: impl Into<String>) -> MachineError {
-    MachineError::spec(&vm.name, Backend::Firecracker, reason)
-}
-
 /// Fails if `option` requires a newer Firecracker version than `installed`.
-fn require(vm: &Vm, option: &str, since: Version, installed: Version) -> Result<(), MachineError> {
+fn require(vm: &Machine, option: &str, since: Version, installed: Version) -> Result<(), MachineError> {
     match installed < since {
-        true => Err(unsupported(
-            vm,
-            format!("`{option}` needs Firecracker {since}, but {installed} is installed"),
-        )),
+        true => {
+            Err(vm.unsupported(format!("`{option}` needs Firecracker {since}, but {installed} is installed")))
+        }
         false => Ok(()),
     }
 }
 
 /// Returns the requests that configure a new machine, in order. Send [`Request::start`] after them.
-pub(super) fn boot(vm: &Vm, version: Version) -> Result<Vec<Request>, MachineError> {
-    let refuse = |reason: String| unsupported(vm, reason);
-    if vm.cpus > MAX_CPUS {
-        return Err(refuse(format!("{} CPUs exceed Firecracker's limit of {MAX_CPUS}", vm.cpus)));
+pub(super) fn boot(vm: &Machine, version: Version) -> Result<Vec<Request>, MachineError> {
+    let refuse = |reason: String| vm.unsupported(reason);
+    if vm.vcpus() > MAX_CPUS {
+        return Err(refuse(format!("{} CPUs exceed Firecracker's limit of {MAX_CPUS}", vm.vcpus())));
     }
     let devices = devices(vm);
     let limit = if version >= Version::PCI { MAX_PCI_DEVICES } else { MAX_DEVICES };
@@ -189,7 +183,7 @@ pub(super) fn boot(vm: &Vm, version: Version) -> Result<Vec<Request>, MachineErr
             return Err(refuse(format!("`{key}` requires QEMU (`--backend qemu`)")));
         }
     }
-    let (kernel, _) = vm.own_kernel(Backend::Firecracker)?;
+    let (kernel, _) = vm.own_kernel()?;
     let mut requests = vec![
         Request::put("/metrics", Metrics { metrics_path: METRICS }),
         Request::put(
@@ -202,7 +196,7 @@ pub(super) fn boot(vm: &Vm, version: Version) -> Result<Vec<Request>, MachineErr
         ),
         Request::put(
             "/machine-config",
-            MachineConfiguration { vcpu_count: vm.cpus, mem_size_mib: vm.memory.0 >> 20 },
+            MachineConfiguration { vcpu_count: vm.vcpus(), mem_size_mib: vm.ram().0 >> 20 },
         ),
     ];
     if extras.rng != Some(RngArg::None) {
@@ -244,7 +238,7 @@ pub(super) fn boot(vm: &Vm, version: Version) -> Result<Vec<Request>, MachineErr
     Ok(requests)
 }
 
-fn new_drive(vm: &Vm, at: usize, drive: &Drive) -> Request {
+fn new_drive(vm: &Machine, at: usize, drive: &Drive) -> Request {
     let drive_id = format!("drive{at}");
     Request::put(
         format!("/drives/{drive_id}"),
@@ -262,13 +256,13 @@ fn new_drive(vm: &Vm, at: usize, drive: &Drive) -> Request {
     )
 }
 
-fn new_interface(vm: &Vm, at: usize, nic: &Nic, version: Version) -> Result<Request, MachineError> {
+fn new_interface(vm: &Machine, at: usize, nic: &Nic, version: Version) -> Result<Request, MachineError> {
     let host_dev_name = tap(nic).ok_or_else(|| {
-        unsupported(vm, "Firecracker supports only tap interfaces: pass `--nic TAP` or `--nic none`")
+        vm.unsupported("Firecracker supports only tap interfaces: pass `--nic TAP` or `--nic none`")
     })?;
     let mtu = match &nic.link {
         // The bridge's MTU is only a hint, so omit it if this Firecracker version cannot pass it to the guest.
-        Link::Bridge { mtu, .. } => Some(*mtu).filter(|_| version >= Version::MTU),
+        Link::Bridge(port) => Some(port.mtu).filter(|_| version >= Version::MTU),
         _ => nic.mtu,
     };
     if mtu.is_some() {
@@ -288,20 +282,20 @@ fn new_interface(vm: &Vm, at: usize, nic: &Nic, version: Version) -> Result<Requ
     ))
 }
 
-fn tap(nic: &Nic) -> Option<&str> {
+fn tap(nic: &Nic) -> Option<String> {
     match &nic.link {
-        Link::Bridge { tap, .. } | Link::Tap(tap) => Some(tap),
+        Link::Bridge(port) => Some(LinkKind::Tap.device(port)),
+        Link::Tap(tap) => Some(tap.clone()),
         Link::User { .. } | Link::Management(_) | Link::Socket(_) => None,
     }
 }
 
 /// Returns the requests that set up the metadata service (MMDS) on the selected NICs, or on all NICs if none is
 /// selected.
-fn metadata(vm: &Vm) -> Result<Vec<Request>, MachineError> {
+fn metadata(vm: &Machine) -> Result<Vec<Request>, MachineError> {
     let Some(path) = &vm.extras.metadata else { return Ok(Vec::new()) };
     if vm.nics.is_empty() {
-        return Err(unsupported(
-            vm,
+        return Err(vm.unsupported(
             "`metadata` needs an interface through which the guest can fetch it (`--nic TAP`)",
         ));
     }
@@ -315,7 +309,7 @@ fn metadata(vm: &Vm) -> Result<Vec<Request>, MachineError> {
 }
 
 /// Returns the requests that apply the limits in `vm` to the changed devices of a running machine.
-pub(super) fn adjust(vm: &Vm, changed: &ChangedDevices) -> Vec<Request> {
+pub(super) fn adjust(vm: &Machine, changed: &ChangedDevices) -> Vec<Request> {
     let mut requests = Vec::new();
     for (at, drive) in changed.drives.iter().filter_map(|at| Some((at, vm.drives.get(*at)?))) {
         let drive_id = format!("drive{at}");
@@ -346,7 +340,7 @@ pub(super) fn suspend() -> [Request; 2] {
 }
 
 /// Returns the requests that restore a suspended machine. It stays paused until [`Request::resume`].
-pub(super) fn restore(vm: &Vm, version: Version) -> Result<Vec<Request>, MachineError> {
+pub(super) fn restore(vm: &Machine, version: Version) -> Result<Vec<Request>, MachineError> {
     let overrides = vm.nics.iter().enumerate().filter_map(|(at, nic)| {
         Some(NetworkOverride { iface_id: format!("eth{at}"), host_dev_name: tap(nic)? })
     });
@@ -367,7 +361,7 @@ pub(super) fn restore(vm: &Vm, version: Version) -> Result<Vec<Request>, Machine
 }
 
 /// Returns the kernel command line. Any guest process can read it, so it must not contain secrets.
-fn command_line(vm: &Vm) -> String {
+fn command_line(vm: &Machine) -> String {
     // The guest has no ACPI power management, so it exits by triggering a reset through the keyboard controller. A
     // kernel panic triggers that reset immediately.
     let mut words = vec!["console=ttyS0 reboot=k panic=-1 i8042.noaux i8042.nomux i8042.dumbkbd".to_owned()];
@@ -383,24 +377,14 @@ fn command_line(vm: &Vm) -> String {
     words.join(" ")
 }
 
-/// Returns the taps that must exist before Firecracker starts, as (name, bridge, MTU, network namespace).
-pub(super) fn taps(vm: &Vm) -> impl Iterator<Item = (&str, &str, u16, &str)> {
-    vm.nics.iter().filter_map(|nic| match &nic.link {
-        Link::Bridge { tap, bridge, mtu, netns } => {
-            Some((tap.as_str(), bridge.as_str(), *mtu, netns.as_str()))
-        }
-        _ => None,
-    })
-}
-
 /// Returns the machine's Firecracker instance ID.
-pub(super) fn id(vm: &Vm) -> String {
-    vm.name.chars().map(|c| if c.is_ascii_alphanumeric() { c } else { '-' }).take(MAX_ID).collect()
+pub(super) fn id(vm: &Machine) -> String {
+    vm.full_name().chars().map(|c| if c.is_ascii_alphanumeric() { c } else { '-' }).take(MAX_ID).collect()
 }
 
 /// Returns Firecracker's arguments, except for the instance ID (see [`id`]). Socket paths are relative to keep them
 /// short, so Firecracker must run in the machine's directory or at the root of the jail.
-pub(super) fn argv(vm: &Vm) -> Vec<String> {
+pub(super) fn argv(vm: &Machine) -> Vec<String> {
     // Without `--log-path`, Firecracker would log to the guest's console.
     let log = if vm.extras.jail.is_some() { MESSAGES } else { "/dev/stderr" };
     let mut words =
@@ -416,7 +400,7 @@ pub(super) fn argv(vm: &Vm) -> Vec<String> {
     words
 }
 
-fn devices(vm: &Vm) -> usize {
+fn devices(vm: &Machine) -> usize {
     let extras = [vm.extras.balloon.is_some(), vm.extras.vsock.is_some()];
     vm.drives.len() + vm.nics.len() + extras.into_iter().filter(|there| *there).count()
 }
@@ -425,23 +409,18 @@ fn devices(vm: &Vm) -> usize {
 mod tests {
     use super::*;
     use crate::{
-        Accelerator, MachineSpec,
-        spec::tests::spec,
-        vm::{Extras, NodeFiles, Owner},
+        Accelerator,
+        machine::{Extras, NodeFiles, Owner},
+        stored::tests::machine,
     };
-    use stead_model::{Bytes, machine::ConsoleRate};
+    use stead_model::{Bytes, cluster::Backend, machine::ConsoleRate};
     use stead_testkit::firecracker::validate;
 
     const OLD: Version = Version::OLDEST;
     const NEW: Version = Version::NEWEST;
 
-    fn node() -> Vm {
-        Vm::from_node(&MachineSpec {
-            backend: Backend::Firecracker,
-            accelerator: Some(Accelerator::Kvm),
-            ..spec()
-        })
-        .unwrap()
+    fn node() -> Machine {
+        Machine { backend: Backend::Firecracker, ..machine(Accelerator::Kvm) }
     }
 
     fn rate(burst: u64) -> Option<Rate> {
@@ -449,8 +428,8 @@ mod tests {
     }
 
     /// Returns a machine that uses every feature.
-    fn full() -> Vm {
-        let mut vm = Vm { node: None, arguments: String::new(), ..node() };
+    fn full() -> Machine {
+        let mut vm = Machine { node: None, arguments: String::new(), ..node() };
         vm.drives = vec![Drive {
             path: "/d".into(),
             limits: Limits { bytes: rate(7), ops: rate(0) },
@@ -513,7 +492,7 @@ mod tests {
         "#);
         insta::assert_snapshot!(argv(&vm).join(" "), @"--api-sock run/firecracker.sock --log-path /dev/stderr --level Warning");
         assert_eq!(id(&vm), "demo-node1");
-        let many = Vm { drives: vec![vm.drives[0].clone(); 17], ..vm };
+        let many = Machine { drives: vec![vm.drives[0].clone(); 17], ..vm };
         assert!(argv(&many).contains(&"--enable-pci".to_owned()));
     }
 
@@ -554,7 +533,7 @@ mod tests {
     #[test]
     fn jailed_machine_uses_paths_inside_the_jail() {
         let jail = Some(Owner { uid: 7, gid: 7 });
-        let vm = Vm { extras: Extras { jail, vsock: None, ..full().extras }, ..full() };
+        let vm = Machine { extras: Extras { jail, vsock: None, ..full().extras }, ..full() };
         let all = lines(&boot(&vm, NEW).unwrap());
         assert!(
             all.contains("\"/kernel\"") && all.contains("\"/drive0\"") && !all.contains("/store"),
@@ -565,7 +544,7 @@ mod tests {
 
     #[test]
     fn every_version_accepts_its_requests() {
-        let standalone = Vm { node: None, nics: Vec::new(), initrd: None, ..node() };
+        let standalone = Machine { node: None, nics: Vec::new(), initrd: None, ..node() };
         let mut modest = full();
         (modest.nics[0].mtu, modest.extras.console_rate) = (None, None);
         let changed = ChangedDevices { drives: vec![0], nics: vec![0], balloon: true };
@@ -589,21 +568,23 @@ mod tests {
 
     #[test]
     fn unsupported_settings_are_rejected() {
-        let error = |vm: Vm, version| boot(&vm, version).unwrap_err().to_string();
+        let error = |vm: Machine, version| boot(&vm, version).unwrap_err().to_string();
         let drive = node().drives[0].clone();
-        assert!(error(Vm { cpus: 33, ..node() }, NEW).contains("33 CPUs"));
-        assert!(error(Vm { drives: vec![drive.clone(); 17], ..node() }, OLD).contains("more than the 16"));
-        assert!(boot(&Vm { drives: vec![drive.clone(); 17], ..node() }, NEW).is_ok());
+        assert!(error(Machine { cpus: Some(33), ..node() }, NEW).contains("33 CPUs"));
+        assert!(
+            error(Machine { drives: vec![drive.clone(); 17], ..node() }, OLD).contains("more than the 16")
+        );
+        assert!(boot(&Machine { drives: vec![drive.clone(); 17], ..node() }, NEW).is_ok());
         let qcow2 = Drive { format: DriveFormat::Qcow2, ..drive };
-        assert!(error(Vm { drives: vec![qcow2], ..node() }, NEW).contains("qcow2"));
+        assert!(error(Machine { drives: vec![qcow2], ..node() }, NEW).contains("qcow2"));
         let user = Nic::new(node().nics[0].mac, Link::User { publish: Vec::new() });
-        assert!(error(Vm { nics: vec![user], ..node() }, NEW).contains("--nic TAP"));
-        assert!(error(Vm { arguments: "x".repeat(2000), ..node() }, NEW).contains("longer than"));
+        assert!(error(Machine { nics: vec![user], ..node() }, NEW).contains("--nic TAP"));
+        assert!(error(Machine { arguments: "x".repeat(2000), ..node() }, NEW).contains("longer than"));
         assert!(error(full(), OLD).contains("`mtu` needs Firecracker 1.16, but 1.8 is installed"));
-        assert!(error(Vm { nics: Vec::new(), ..full() }, NEW).contains("`metadata` needs an interface"));
+        assert!(error(Machine { nics: Vec::new(), ..full() }, NEW).contains("`metadata` needs an interface"));
         let jail = Some(Owner { uid: 7, gid: 7 });
         assert!(
-            error(Vm { extras: Extras { jail, ..full().extras }, ..full() }, NEW)
+            error(Machine { extras: Extras { jail, ..full().extras }, ..full() }, NEW)
                 .contains("`vsock` and `jail`")
         );
     }
@@ -614,6 +595,6 @@ mod tests {
         let names = VmBoot::drives_argument(&["layer0", "layer1", "spec", "data"]);
         assert!(command_line(&vm).contains(&names), "{}", command_line(&vm));
         // Machines that are not nodes do not get this argument.
-        assert!(!command_line(&Vm { node: None::<NodeFiles>, ..vm }).contains("stead."));
+        assert!(!command_line(&Machine { node: None::<NodeFiles>, ..vm }).contains("stead."));
     }
 }

@@ -114,9 +114,9 @@ pub(super) struct PartialDrive {
 }
 
 #[derive(Serialize)]
-pub(super) struct NetworkInterface<'a> {
+pub(super) struct NetworkInterface {
     pub iface_id: String,
-    pub host_dev_name: &'a str,
+    pub host_dev_name: String,
     pub guest_mac: MacAddress,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub mtu: Option<u16>,
@@ -165,12 +165,12 @@ pub(super) struct SnapshotCreateParams {
 }
 
 #[derive(Serialize)]
-pub(super) struct SnapshotLoadParams<'a> {
+pub(super) struct SnapshotLoadParams {
     pub snapshot_path: &'static str,
     pub mem_backend: MemoryBackend,
     pub resume_vm: bool,
     #[serde(skip_serializing_if = "Vec::is_empty")]
-    pub network_overrides: Vec<NetworkOverride<'a>>,
+    pub network_overrides: Vec<NetworkOverride>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub clock_realtime: Option<bool>,
 }
@@ -183,7 +183,7 @@ pub(super) struct MemoryBackend {
 
 /// Assigns a tap to a NIC when a snapshot is restored.
 #[derive(Serialize)]
-pub(super) struct NetworkOverride<'a> {
+pub(super) struct NetworkOverride {
     pub iface_id: String,
-    pub host_dev_name: &'a str,
+    pub host_dev_name: String,
 }

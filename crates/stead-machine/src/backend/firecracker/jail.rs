@@ -10,7 +10,7 @@ use super::{
 use crate::{
     MachineError,
     cgroup::Cgroups,
-    vm::{Owner, Vm},
+    machine::{Machine, Owner},
 };
 use rustix::{
     fs::{CWD, FileType, Mode, makedev, mknodat},
@@ -81,7 +81,7 @@ pub(super) struct Jail {
 impl Jail {
     /// Returns the machine's jail, or `None` if it is not jailed. `program` is the Firecracker binary with symlinks
     /// resolved.
-    pub(super) fn plan(vm: &Vm, program: &Path, jailer: Option<PathBuf>) -> Option<Self> {
+    pub(super) fn plan(vm: &Machine, program: &Path, jailer: Option<PathBuf>) -> Option<Self> {
         let owner = vm.extras.jail?;
         let bind = |from: &Path, to: &str, read_only| BindMount {
             from: from.to_owned(),
@@ -105,12 +105,9 @@ impl Jail {
 
     /// Checks that the jail's user can access those of the machine's files that are outside the machine's directory. On
     /// failure, the error explains how to grant access.
-    pub(super) fn check(&self, vm: &Vm) -> Result<(), MachineError> {
+    pub(super) fn check(&self, vm: &Machine) -> Result<(), MachineError> {
         if !rustix::process::geteuid().is_root() {
-            return Err(api::unsupported(
-                vm,
-                "`jail` requires root: run the command as root, or without `jail`",
-            ));
+            return Err(vm.unsupported("`jail` requires root: run the command as root, or without `jail`"));
         }
         let Owner { uid, gid } = self.owner;
         for BindMount { from, read_only, .. } in
@@ -126,14 +123,11 @@ impl Jail {
             let needed = if *read_only { 0o4 } else { 0o6 };
             if (metadata.mode() >> shift) & needed != needed {
                 let access = if *read_only { "read" } else { "write" };
-                return Err(api::unsupported(
-                    vm,
-                    format!(
-                        "`jail`: user {uid} may not {access} {}: chown the file to a dedicated user and pass \
+                return Err(vm.unsupported(format!(
+                    "`jail`: user {uid} may not {access} {}: chown the file to a dedicated user and pass \
                      that user with `--jail=UID:GID`",
-                        from.display(),
-                    ),
-                ));
+                    from.display(),
+                )));
             }
         }
         Ok(())
@@ -172,15 +166,6 @@ impl Jail {
     /// Returns the path of the Firecracker binary inside the jail.
     fn program_in_jail(&self) -> PathBuf {
         Path::new("/").join(self.program.file_name().unwrap_or(PROGRAM.name.as_ref()))
-    }
-
-    /// Creates empty cgroups for the jailed process.
-    pub(super) fn cgroups(&self, vm: &Vm) -> Result<Cgroups, MachineError> {
-        let memory = Bytes(vm.memory.0 + MEMORY_OVERHEAD.0);
-        let mut cgroups =
-            Cgroups::create_standalone(&self.id, &self.machine, vm.cpus + CPU_OVERHEAD, memory)?;
-        cgroups.empty().map_err(MachineError::Teardown)?;
-        Ok(cgroups)
     }
 
     /// Starts Firecracker in the jail.
@@ -303,6 +288,14 @@ impl Jail {
     }
 }
 
+/// Creates empty cgroups for the jailed process.
+pub(super) fn cgroups(vm: &Machine) -> Result<Cgroups, MachineError> {
+    let memory = Bytes(vm.ram().0 + MEMORY_OVERHEAD.0);
+    let mut cgroups = Cgroups::create(&vm.cgroup(), Some(vm.vcpus() + CPU_OVERHEAD), Some(memory))?;
+    cgroups.empty().map_err(MachineError::Teardown)?;
+    Ok(cgroups)
+}
+
 /// The standard streams of a Firecracker process.
 pub(super) struct Streams {
     pub input: PipeReader,
@@ -366,11 +359,14 @@ async fn guard() -> Result<Guard, MachineError> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{Accelerator, MachineSpec, spec::tests::spec, vm::Extras};
+    use crate::{Accelerator, machine::Extras, stored::tests::machine};
 
-    fn vm() -> Vm {
-        let vm = Vm::from_node(&MachineSpec { accelerator: Some(Accelerator::Kvm), ..spec() }).unwrap();
-        Vm { extras: Extras { jail: Some(Owner { uid: 61_500, gid: 61_500 }), ..Extras::default() }, ..vm }
+    fn vm() -> Machine {
+        let vm = machine(Accelerator::Kvm);
+        Machine {
+            extras: Extras { jail: Some(Owner { uid: 61_500, gid: 61_500 }), ..Extras::default() },
+            ..vm
+        }
     }
 
     #[test]
@@ -420,7 +416,7 @@ mod tests {
         insta::assert_snapshot!(jail.command(&arguments).join(" "), @"/firecracker-v1 --id demo-node1 --api-sock run/firecracker.sock --log-path run/messages --level Warning");
         let jail = Jail::plan(&vm(), program, Some("/usr/bin/jailer".into())).unwrap();
         insta::assert_snapshot!(jail.command(&arguments).join(" "), @"/usr/bin/jailer --exec-file /opt/firecracker-v1 --uid 61500 --gid 61500 --chroot-base-dir /s/demo/node1/jail --id demo-node1 -- --api-sock run/firecracker.sock --log-path run/messages --level Warning");
-        assert!(Jail::plan(&Vm { extras: Extras::default(), ..vm() }, program, None).is_none());
+        assert!(Jail::plan(&Machine { extras: Extras::default(), ..vm() }, program, None).is_none());
     }
 
     #[stead_testkit::stead_test(host)]
@@ -432,7 +428,7 @@ mod tests {
         let mut vm = vm();
         vm.drives.truncate(1);
         vm.drives[0].path = disk;
-        let check = |vm: &Vm| Jail::plan(vm, Path::new("/f"), None).unwrap().check(vm);
+        let check = |vm: &Machine| Jail::plan(vm, Path::new("/f"), None).unwrap().check(vm);
         check(&vm).unwrap();
         vm.drives[0].read_only = false;
         assert!(check(&vm).unwrap_err().to_string().contains("may not write"), "{:?}", check(&vm));

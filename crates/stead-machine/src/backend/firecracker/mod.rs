@@ -11,20 +11,17 @@ mod jail;
 mod serial;
 mod version;
 
-use super::{
-    MachineRef,
-    driver::{ChangedDevices, Driver, LaunchPlan, LiveControl, OnPaused, Prepared, Profile, Traffic},
-};
+use super::driver::{ChangedDevices, Driver, LaunchPlan, LiveControl, OnPaused, Prepared, Profile, Traffic};
 use crate::{
-    MachineError, TeardownError,
+    Accelerator, MachineError, TeardownError, cgroup,
     cgroup::Cgroups,
     console, disks,
     guest::{Exit, Guest},
     host::{Device, HostFacts, Tool},
     links,
     links::LinkKind,
-    spec::Accelerator,
-    vm::{NodeFiles, Vm},
+    machine::{Machine, NodeFiles},
+    stored,
 };
 use api::{API_SOCKET, MEMORY, MESSAGES, METRICS, NEW_SNAPSHOT, RUN, Request, SNAPSHOT};
 use counters::Counters;
@@ -44,7 +41,6 @@ use std::{
     sync::Arc,
     time::Duration,
 };
-use stead_model::cluster::Backend;
 use stead_os::{PathContext, chain, note, poll::Poller};
 use stead_supervisor::{child::SupervisedChild, files, teardown::Failures};
 use tokio::{io::AsyncReadExt, sync::watch, task::JoinHandle, time::Instant};
@@ -111,15 +107,22 @@ impl Driver for Firecracker {
 
     fn prepare(
         &self,
-        machine: MachineRef<'_>,
+        machine: &Machine,
         console: Option<OwnedFd>,
     ) -> Result<Box<dyn Prepared>, MachineError> {
-        let (vm, netns) = machine.prepare_vm()?;
-        let console = console.map(ConsoleSocket::new).transpose().map_err(MachineError::start(&vm.name))?;
-        Ok(Box::new(Machine::new(vm, netns, console)?))
+        machine.drives.iter().try_for_each(disks::ensure)?;
+        machine.own_kernel()?;
+        let vm = machine.clone();
+        let console_socket =
+            console.map(ConsoleSocket::new).transpose().map_err(MachineError::start(&vm.name))?;
+        let version = Version::installed()?;
+        let _drives = disks::lock(&vm.drives)?;
+        let jail = planned_jail(&vm)?.map(Arc::new);
+        let cgroups = jail.is_some().then(|| jail::cgroups(&vm)).transpose()?;
+        Ok(Box::new(PreparedVm { vm, version, console_socket, jail, cgroups, _drives }))
     }
 
-    fn launch_plan(&self, vm: &Vm) -> Result<LaunchPlan, MachineError> {
+    fn launch_plan(&self, vm: &Machine) -> Result<LaunchPlan, MachineError> {
         // If Firecracker is not installed, show the requests for the newest supported version.
         let version = Version::installed().unwrap_or(Version::NEWEST);
         check_kernel(vm)?;
@@ -147,9 +150,9 @@ impl Driver for Firecracker {
     }
 
     /// Deletes the taps. Firecracker itself is killed when its supervisor exits.
-    fn cleanup(&self, machines: &[MachineRef<'_>]) -> Result<(), TeardownError> {
+    fn cleanup(&self, machines: &[&Machine]) -> Result<(), TeardownError> {
         let mut failures = Failures::default();
-        failures.record(links::delete(LinkKind::Tap, &MachineRef::nodes(machines)));
+        failures.record(links::delete(LinkKind::Tap, machines));
         failures.into_result()
     }
 
@@ -159,7 +162,7 @@ impl Driver for Firecracker {
 }
 
 impl LiveControl for Firecracker {
-    fn traffic<'a>(&self, vm: &'a Vm) -> LocalBoxFuture<'a, Option<Traffic>> {
+    fn traffic<'a>(&self, vm: &'a Machine) -> LocalBoxFuture<'a, Option<Traffic>> {
         Box::pin(async {
             let before = counters::totals(&vm.dir);
             client::send(&vm.dir.join(API_SOCKET), Instant::now(), &[Request::flush_metrics()]).await.ok()?;
@@ -172,7 +175,7 @@ impl LiveControl for Firecracker {
 
     fn adjust<'a>(
         &self,
-        vm: &'a Vm,
+        vm: &'a Machine,
         changed: &'a ChangedDevices,
     ) -> LocalBoxFuture<'a, Result<(), MachineError>> {
         Box::pin(async { send_requests(vm, &api::adjust(vm, changed)).await })
@@ -180,7 +183,7 @@ impl LiveControl for Firecracker {
 
     fn suspend<'a>(
         &self,
-        vm: &'a Vm,
+        vm: &'a Machine,
         on_paused: OnPaused<'a>,
     ) -> LocalBoxFuture<'a, Result<(), MachineError>> {
         Box::pin(async move {
@@ -205,32 +208,28 @@ impl LiveControl for Firecracker {
 }
 
 /// Sends API requests to a running machine.
-async fn send_requests(vm: &Vm, requests: &[Request]) -> Result<(), MachineError> {
+async fn send_requests(vm: &Machine, requests: &[Request]) -> Result<(), MachineError> {
     let sent = client::send(&vm.dir.join(API_SOCKET), Instant::now(), requests).await;
     Ok(sent.map_err(FirecrackerError::Api)?)
 }
 
 /// Rejects a kernel that is not an uncompressed ELF file.
-fn check_kernel(vm: &Vm) -> Result<(), MachineError> {
+fn check_kernel(vm: &Machine) -> Result<(), MachineError> {
     let mut first = [0; 4];
-    let (kernel, _) = vm.own_kernel(Backend::Firecracker)?;
+    let (kernel, _) = vm.own_kernel()?;
     // A missing kernel is reported elsewhere.
     let read = File::open(kernel).and_then(|mut kernel| kernel.read_exact(&mut first));
     match read.is_ok() && first != *b"\x7fELF" {
-        true => Err(MachineError::Spec {
-            name: vm.name.clone(),
-            backend: Backend::Firecracker,
-            reason: format!(
-                "Firecracker requires an uncompressed kernel (vmlinux), but {} is not an ELF file",
-                kernel.display()
-            ),
-        }),
+        true => Err(vm.unsupported(format!(
+            "Firecracker requires an uncompressed kernel (vmlinux), but {} is not an ELF file",
+            kernel.display()
+        ))),
         false => Ok(()),
     }
 }
 
 /// Plans and validates the machine's jail. Returns `None` if the machine is not jailed.
-fn planned_jail(vm: &Vm) -> Result<Option<Jail>, MachineError> {
+fn planned_jail(vm: &Machine) -> Result<Option<Jail>, MachineError> {
     let program =
         stead_os::command::find_preferring_user_path(PROGRAM.name).unwrap_or_else(|| PROGRAM.name.into());
     let program = program.canonicalize().unwrap_or(program);
@@ -242,11 +241,9 @@ fn planned_jail(vm: &Vm) -> Result<Option<Jail>, MachineError> {
 }
 
 /// A machine whose disks exist and are locked.
-struct Machine {
-    vm: Vm,
+struct PreparedVm {
+    vm: Machine,
     version: Version,
-    /// The network namespace that Firecracker runs in.
-    netns: Option<String>,
     /// The socket attached to the serial console. Without it, console output goes to a log.
     console_socket: Option<ConsoleSocket>,
     jail: Option<Arc<Jail>>,
@@ -256,11 +253,11 @@ struct Machine {
     _drives: Vec<File>,
 }
 
-impl Prepared for Machine {
+impl Prepared for PreparedVm {
     fn boot(&mut self) -> LocalBoxFuture<'_, Result<Box<dyn Guest>, MachineError>> {
         Box::pin(async {
             // Pick up limits that were changed while the machine was running.
-            self.vm.reload();
+            stored::reload(&mut self.vm);
             if let Some(node) = &self.vm.node {
                 node.write_drive(&self.vm.dir, None)?;
             }
@@ -269,19 +266,7 @@ impl Prepared for Machine {
     }
 }
 
-impl Machine {
-    fn new(
-        vm: Vm,
-        netns: Option<String>,
-        console_socket: Option<ConsoleSocket>,
-    ) -> Result<Self, MachineError> {
-        let version = Version::installed()?;
-        let _drives = disks::lock(&vm.drives)?;
-        let jail = planned_jail(&vm)?.map(Arc::new);
-        let cgroups = jail.as_ref().map(|jail| jail.cgroups(&vm)).transpose()?;
-        Ok(Self { vm, version, netns, console_socket, jail, cgroups, _drives })
-    }
-
+impl PreparedVm {
     async fn start(&self) -> Result<Running, MachineError> {
         let vm = &self.vm;
         let failed = MachineError::start(&vm.name);
@@ -289,8 +274,9 @@ impl Machine {
         let requests =
             if is_suspended { api::restore(vm, self.version)? } else { api::boot(vm, self.version)? };
         check_kernel(vm)?;
-        for (tap, bridge, mtu, netns) in api::taps(vm) {
-            links::create_persistent_tap(&vm.name, tap, bridge, mtu, netns)?;
+        for (port, _) in vm.bridge_ports() {
+            // Firecracker opens its taps by name, so they must outlive this descriptor.
+            stead_network::tap::persist(&links::open_bridged_tap(&vm.name, port)?).map_err(failed)?;
         }
         let run = vm.dir.join(RUN);
         files::private_dir(&run).at("create", &run)?;
@@ -377,7 +363,7 @@ impl Machine {
             .stdin(streams.input)
             .stdout(streams.output)
             .stderr(streams.messages);
-        let netns = self.netns.as_deref().map(links::open_netns).transpose()?;
+        let netns = self.vm.netns().map(links::open_netns).transpose()?;
         let failed = |source| MachineError::Exec { exe: program, source };
         Ok(VmmProcess::unjailed(
             SupervisedChild::start_shielded(command, netns, Vec::new()).await.map_err(failed)?,
@@ -385,9 +371,9 @@ impl Machine {
     }
 }
 
-impl Drop for Machine {
+impl Drop for PreparedVm {
     fn drop(&mut self) {
-        if let Some(Err(e)) = self.cgroups.as_ref().map(Cgroups::remove) {
+        if let Some(Err(e)) = self.cgroups.is_some().then(|| cgroup::remove(&[&self.vm])) {
             note(chain(&e));
         }
     }
@@ -415,7 +401,7 @@ fn relay(machine: &Path, to: &Streams) -> io::Result<JoinHandle<()>> {
 /// A running Firecracker process, which is killed on drop.
 struct Running {
     vmm: VmmProcess,
-    vm: Vm,
+    vm: Machine,
     halted: watch::Receiver<bool>,
     shutdown_task: std::cell::OnceCell<JoinHandle<()>>,
     relay: Option<JoinHandle<()>>,

@@ -4,8 +4,8 @@
 //! `stead-node` assembles the root from the layers, as it does on the namespace backend, so the instance's own disk
 //! never changes.
 
-use super::objects::{LAYERS_DIR, SPEC_DIR};
-use crate::{MachineSpec, spec::Hosting};
+use super::objects::{LAYERS_DIR, SPEC_DIR, cluster_name};
+use crate::machine::{Hosting, Machine};
 use sha2::{Digest, Sha256};
 use std::{
     fs,
@@ -25,9 +25,9 @@ pub(super) fn prefix(hosting: &Hosting) -> String {
 
 /// Returns the alias of a machine's image. Hashing only the file names is enough, because each file in the image store
 /// is named after the digest of its content.
-pub(super) fn alias(spec: &MachineSpec, hosting: &Hosting) -> String {
+pub(super) fn alias(spec: &Machine, hosting: &Hosting) -> String {
     let mut sum = Sha256::new();
-    for file in spec.layers.iter().chain([&spec.stead_node]) {
+    for file in spec.layers().chain(&spec.stead_node) {
         sum.update(file.file_name().unwrap_or_default().as_bytes());
     }
     prefix(hosting) + &sum.finalize()[..6].iter().map(|byte| format!("{byte:02x}")).collect::<String>()
@@ -35,7 +35,7 @@ pub(super) fn alias(spec: &MachineSpec, hosting: &Hosting) -> String {
 
 /// Packs the image in an empty, private directory and returns the paths of its metadata and root filesystem.
 /// Cancel-safe.
-pub(super) async fn pack(spec: &MachineSpec, alias: &str, dir: &Path) -> Result<[PathBuf; 2], PathError> {
+pub(super) async fn pack(spec: &Machine, alias: &str, dir: &Path) -> Result<[PathBuf; 2], PathError> {
     let root = dir.join("root");
     let at = |path: &str| root.join(path.trim_start_matches('/'));
     for subdir in ["", "/dev", "/etc", "/proc", "/sys", "/tmp", "/sbin", "/machine", LAYERS_DIR, SPEC_DIR] {
@@ -44,10 +44,10 @@ pub(super) async fn pack(spec: &MachineSpec, alias: &str, dir: &Path) -> Result<
         fs::create_dir(&path).and_then(|()| fs::set_permissions(&path, mode)).at("create", &path)?;
     }
     let init = at("/sbin/init");
-    fs::copy(&spec.stead_node, &init)
+    fs::copy(spec.stead_node.clone().unwrap_or_default(), &init)
         .and_then(|_| fs::set_permissions(&init, Permissions::from_mode(0o755)))
         .at("write", &init)?;
-    for (n, layer) in spec.layers.iter().enumerate() {
+    for (n, layer) in spec.layers().enumerate() {
         let unpack = tool("unsquashfs").arg("-dest").arg(at(LAYERS_DIR).join(n.to_string())).arg(layer);
         run(&unpack).await.at("unpack", layer)?;
     }
@@ -80,11 +80,11 @@ async fn run(program: &Program) -> io::Result<()> {
 }
 
 /// Returns a tar archive containing `metadata.yaml`. The file is written as JSON, which is valid YAML.
-fn metadata_tar(spec: &MachineSpec, alias: &str) -> io::Result<Vec<u8>> {
+fn metadata_tar(spec: &Machine, alias: &str) -> io::Result<Vec<u8>> {
     let text = serde_json::json!({
         "architecture": std::env::consts::ARCH,
         "creation_date": 1,
-        "properties": { "description": format!("nodes of Stead's cluster {}", spec.cluster), "name": alias },
+        "properties": { "description": format!("nodes of Stead's cluster {}", cluster_name(spec)), "name": alias },
     })
     .to_string();
     let mut header = tar::Header::new_ustar();

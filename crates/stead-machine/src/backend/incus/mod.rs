@@ -19,18 +19,14 @@ mod proxy;
 mod remote;
 mod watch;
 
-use super::{
-    MachineRef,
-    driver::{DiscardScope, Driver, LaunchPlan, Prepared, Profile, StartupTimeouts},
-};
+use super::driver::{DiscardScope, Driver, LaunchPlan, Prepared, Profile, StartupTimeouts};
 use crate::{
-    MachineError, MachineSpec, TeardownError, console,
+    Accelerator, MachineError, TeardownError, console,
     guest::Guest,
     host::{HostFacts, Tool},
     links,
     links::LinkKind,
-    spec::{Accelerator, Hosting},
-    vm::Vm,
+    machine::{Hosting, Machine},
 };
 use futures_util::future::LocalBoxFuture;
 pub use member::assign_member;
@@ -39,9 +35,8 @@ pub use placement::{Whereabouts, locate};
 use proxy::Proxy;
 use remote::RemoteClient;
 pub use remote::RemoteMachineError;
-use std::{io, os::fd::OwnedFd, sync::Arc, time::Duration};
+use std::{io, os::fd::OwnedFd, time::Duration};
 use stead_incus::remote::RemoteError;
-use stead_model::cluster::Backend;
 use stead_network::{HostNetworkSpec, netns};
 use stead_os::PathContext;
 use stead_supervisor::teardown::Failures;
@@ -80,29 +75,22 @@ impl Driver for Incus {
         LinkKind::Veth
     }
 
-    fn prepare(
-        &self,
-        machine: MachineRef<'_>,
-        _: Option<OwnedFd>,
-    ) -> Result<Box<dyn Prepared>, MachineError> {
-        let spec = machine.node().ok_or_else(|| unsupported(machine.name(), ONLY_NODES))?;
-        let hosting =
-            spec.hosting.clone().ok_or_else(|| unsupported(spec.name.as_str(), "no remote is configured"))?;
+    fn prepare(&self, machine: &Machine, _: Option<OwnedFd>) -> Result<Box<dyn Prepared>, MachineError> {
+        let hosting = machine.hosting().ok_or_else(|| machine.unsupported(ONLY_NODES))?.clone();
         let file = hosting.network.join("network.json");
         let network = stead_files::read_json(&file)
             .and_then(|read| read.ok_or_else(|| io::ErrorKind::NotFound.into()))
             .at("read", &file)?;
-        links::delete(LinkKind::Veth, &[spec])?;
-        Ok(Box::new(Machine { spec: Arc::new(spec.clone()), hosting, network, launched: None }))
+        links::delete(LinkKind::Veth, &[machine])?;
+        Ok(Box::new(RemoteMachine { spec: machine.clone(), hosting, network, launched: None }))
     }
 
-    fn launch_plan(&self, vm: &Vm) -> Result<LaunchPlan, MachineError> {
-        Err(unsupported(&vm.name, ONLY_NODES))
+    fn launch_plan(&self, machine: &Machine) -> Result<LaunchPlan, MachineError> {
+        Err(machine.unsupported(ONLY_NODES))
     }
 
     /// Deletes the machines' instances and the veths of their proxies.
-    fn cleanup(&self, machines: &[MachineRef<'_>]) -> Result<(), TeardownError> {
-        let machines = &MachineRef::nodes(machines);
+    fn cleanup(&self, machines: &[&Machine]) -> Result<(), TeardownError> {
         let mut failures = Failures::default();
         failures.record(links::delete(LinkKind::Veth, machines));
         let names: Vec<String> = machines.iter().map(|machine| objects::instance_name(machine)).collect();
@@ -115,10 +103,10 @@ impl Driver for Incus {
     }
 
     /// Deletes the machines' volumes. When the entire cluster is deleted, also deletes its networks and images.
-    fn discard(&self, machines: &[&MachineSpec], scope: DiscardScope) -> Result<(), TeardownError> {
+    fn discard(&self, machines: &[&Machine], scope: DiscardScope) -> Result<(), TeardownError> {
         on_remote(machines, async |remote| match scope {
             DiscardScope::Machines => {
-                remote.remove_volumes(|node| machines.iter().any(|one| one.name.as_str() == node)).await
+                remote.remove_volumes(|node| machines.iter().any(|one| one.name == node)).await
             }
             DiscardScope::Cluster => remote.remove_all(machines).await,
         })
@@ -127,19 +115,15 @@ impl Driver for Incus {
 
 const ONLY_NODES: &str = "standalone machines cannot run on a remote; only cluster nodes can";
 
-fn unsupported(name: &str, why: &str) -> MachineError {
-    MachineError::Spec { name: name.to_owned(), backend: Backend::Incus, reason: why.to_owned() }
-}
-
 /// Runs `remove` against the machines' remote. Blocks the calling thread, and is safe to call inside a runtime.
 ///
 /// Does nothing if the remote was removed with `stead fleet forget`, so that a cluster can still be taken down after
 /// its remote is lost.
 fn on_remote(
-    machines: &[&MachineSpec],
+    machines: &[&Machine],
     remove: impl AsyncFnOnce(&RemoteClient<'_>) -> Result<(), RemoteMachineError> + Send,
 ) -> Result<(), TeardownError> {
-    let Some(hosting) = machines.iter().find_map(|machine| machine.hosting.as_ref()) else { return Ok(()) };
+    let Some(hosting) = machines.iter().find_map(|machine| machine.hosting()) else { return Ok(()) };
     let removed = netns::on_thread(|| {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
         Ok(runtime.block_on(async {
@@ -157,15 +141,15 @@ fn on_remote(
     failures.into_result()
 }
 
-struct Machine {
-    spec: Arc<MachineSpec>,
+struct RemoteMachine {
+    spec: Machine,
     hosting: Hosting,
     network: HostNetworkSpec,
     /// The result of creating and starting the instance.
     launched: Option<Result<(), RemoteMachineError>>,
 }
 
-impl Prepared for Machine {
+impl Prepared for RemoteMachine {
     fn get_ready(&mut self) -> LocalBoxFuture<'_, ()> {
         Box::pin(async {
             let launch =

@@ -6,7 +6,7 @@
 //!
 //! The definitions contain no secrets, because every client that can list instances can read them.
 
-use crate::{MachineSpec, spec::Hosting};
+use crate::machine::{Hosting, Machine};
 use ipnet::IpNet;
 use sha2::{Digest, Sha256};
 use std::{collections::BTreeMap, net::IpAddr};
@@ -33,8 +33,13 @@ fn config<const N: usize>(pairs: [(&str, &str); N]) -> Config {
     pairs.into_iter().map(|(key, value)| (key.to_owned(), value.to_owned())).collect()
 }
 
-pub(super) fn instance_name(spec: &MachineSpec) -> String {
-    format!("{}-{}", spec.cluster, spec.name)
+pub(super) fn instance_name(spec: &Machine) -> String {
+    format!("{}-{}", cluster_name(spec), spec.name)
+}
+
+/// Returns the name of the machine's cluster. Every machine on a remote has one.
+pub(super) fn cluster_name(spec: &Machine) -> &str {
+    spec.cluster.as_ref().map_or("", |cluster| cluster.name.as_str())
 }
 
 /// Returns a hash from which a network's name and VXLAN ID are derived.
@@ -100,7 +105,7 @@ pub(super) fn find_overlap(bridge: &BridgeSpec, taken: &[(IpNet, String)]) -> Op
 }
 
 /// Returns the config of a disk's volume.
-pub(super) fn volume(spec: &MachineSpec, hosting: &Hosting, itself: &str, size: Bytes) -> Config {
+pub(super) fn volume(spec: &Machine, hosting: &Hosting, itself: &str, size: Bytes) -> Config {
     config([
         (OWNER, &hosting.owner),
         (ITSELF, itself),
@@ -114,7 +119,7 @@ pub(super) fn volume(spec: &MachineSpec, hosting: &Hosting, itself: &str, size: 
 /// `volumes` names the volume of each disk, in order. The instance uses the default profile, but does not inherit the
 /// devices listed in `unwanted`.
 pub(super) fn instance(
-    spec: &MachineSpec,
+    spec: &Machine,
     hosting: &Hosting,
     pool: &str,
     unwanted: &[String],
@@ -147,12 +152,13 @@ pub(super) fn instance(
     let mut devices: Devices =
         unwanted.iter().map(|name| (name.clone(), config([("type", "none")]))).collect();
     devices.insert("root".to_owned(), config([("type", "disk"), ("path", "/"), ("pool", pool)]));
-    for nic in &spec.nics {
-        let (network, mac) = (network_name(hosting, &nic.bridge), nic.mac.to_string());
-        let device = config([("type", "nic"), ("network", &network), ("name", &nic.name), ("hwaddr", &mac)]);
-        devices.insert(nic.name.clone(), device);
+    for (nic, mac) in spec.bridge_ports() {
+        let (network, mac) = (network_name(hosting, &nic.bridge), mac.to_string());
+        let device =
+            config([("type", "nic"), ("network", &network), ("name", &nic.interface), ("hwaddr", &mac)]);
+        devices.insert(nic.interface.clone(), device);
     }
-    for (disk, volume) in spec.disks.iter().zip(volumes) {
+    for (disk, volume) in spec.disks().zip(volumes) {
         let device =
             config([("type", "disk"), ("pool", pool), ("source", volume), ("path", &disk_dir(&disk.serial))]);
         devices.insert(format!("disk-{}", disk.serial), device);
@@ -161,7 +167,7 @@ pub(super) fn instance(
         name: instance_name(spec),
         config: own,
         devices,
-        description: format!("node {} of Stead's cluster {}", spec.name, spec.cluster),
+        description: format!("node {} of Stead's cluster {}", spec.name, cluster_name(spec)),
         ..NewInstance::default()
     }
 }
@@ -177,11 +183,11 @@ fn disk_dir(serial: &str) -> String {
 
 /// Returns the boot configuration for the instance's init. `routers` holds the addresses of the bridges on the member
 /// that hosts the instance.
-pub(super) fn boot(spec: &MachineSpec, routers: Vec<Neighbour>) -> NamespaceBoot {
+pub(super) fn boot(spec: &Machine, routers: Vec<Neighbour>) -> NamespaceBoot {
     let disks: BTreeMap<_, _> =
-        spec.disks.iter().map(|disk| (disk.serial.clone(), disk_dir(&disk.serial).into())).collect();
+        spec.disks().map(|disk| (disk.serial.clone(), disk_dir(&disk.serial).into())).collect();
     NamespaceBoot {
-        layers: (0..spec.layers.len()).map(|n| format!("{LAYERS_DIR}/{n}").into()).collect(),
+        layers: (0..spec.layers().count()).map(|n| format!("{LAYERS_DIR}/{n}").into()).collect(),
         spec_dir: SPEC_DIR.into(),
         disks,
         root_limit: spec.memory.map(|memory| Bytes(memory.0 / 2)),
@@ -192,7 +198,7 @@ pub(super) fn boot(spec: &MachineSpec, routers: Vec<Neighbour>) -> NamespaceBoot
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::spec::tests::spec;
+    use crate::{Accelerator, stored::tests::machine};
     use stead_network::HostEntry;
 
     fn hosting(owner: &str) -> Hosting {
@@ -209,7 +215,7 @@ mod tests {
     fn lan() -> BridgeSpec {
         let host = HostEntry {
             name: "node1".parse().unwrap(),
-            mac: spec().nics[0].mac,
+            mac: machine(Accelerator::Tcg).nics[0].mac,
             addresses: vec!["10.88.0.2".parse().unwrap()],
         };
         BridgeSpec {
@@ -249,7 +255,7 @@ mod tests {
     #[test]
     fn instance_matches_the_machine_spec() {
         let created = instance(
-            &spec(),
+            &machine(Accelerator::Tcg),
             &hosting("a"),
             "local",
             &["eth0".to_owned(), "wan".to_owned()],
@@ -259,7 +265,7 @@ mod tests {
         assert_eq!(created.devices["wan"]["type"], "none");
         assert_eq!(created.devices["eth0"]["hwaddr"], "02:00:00:00:00:01");
         assert_eq!(
-            boot(&spec(), Vec::new()).disks["data"].to_str(),
+            boot(&machine(Accelerator::Tcg), Vec::new()).disks["data"].to_str(),
             Some(&*created.devices["disk-data"]["path"])
         );
     }

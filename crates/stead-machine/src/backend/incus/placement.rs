@@ -7,9 +7,9 @@ use super::{
     objects,
     remote::{RemoteClient, RemoteMachineError},
 };
-use crate::spec::{Hosting, MachineSpec};
+use crate::machine::{Hosting, Machine};
 use stead_incus::{Client, requests::instances::NewInstance};
-use stead_model::{NodeName, format::Plain};
+use stead_model::format::Plain;
 use stead_os::PathContext;
 
 /// Where a machine can start on a clustered remote.
@@ -22,11 +22,11 @@ pub enum Whereabouts {
     Unplaced(Box<NewInstance>),
 }
 
-/// Connects to the remote and returns where each machine can start. The list is empty if the remote is a single server.
+/// Connects to the remote and returns where each machine can start, in order. The list is empty if the remote is a single server.
 pub async fn locate(
     hosting: &Hosting,
-    machines: &[&MachineSpec],
-) -> Result<(Client, Vec<(NodeName, Whereabouts)>), RemoteMachineError> {
+    machines: &[Machine],
+) -> Result<(Client, Vec<Whereabouts>), RemoteMachineError> {
     let remote = RemoteClient::connect(hosting).await?;
     let mut located = Vec::new();
     if !remote.members().await?.is_empty() {
@@ -34,7 +34,7 @@ pub async fn locate(
         let volumes = remote.volumes(&pool).await?;
         for machine in machines {
             let mut names = Vec::new();
-            for disk in &machine.disks {
+            for disk in machine.disks() {
                 let path = disk.path.with_extension("volume");
                 names.extend(stead_files::read_json(&path).at("read", &path)?.map(|Plain(name)| name));
             }
@@ -44,8 +44,7 @@ pub async fn locate(
                 instance.devices.retain(|_, device| !device.contains_key("network"));
                 Box::new(instance)
             };
-            let whereabouts = member.map_or_else(|| Whereabouts::Unplaced(unplaced()), Whereabouts::On);
-            located.push((machine.name.clone(), whereabouts));
+            located.push(member.map_or_else(|| Whereabouts::Unplaced(unplaced()), Whereabouts::On));
         }
     }
     Ok((remote.client, located))

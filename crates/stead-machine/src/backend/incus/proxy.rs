@@ -6,13 +6,12 @@
 
 use super::objects::PROJECT;
 use crate::{
-    MachineError, MachineSpec,
-    links::{LinkKind, link_name, open_netns},
+    Machine, MachineError,
+    links::{LinkKind, new_netns, open_netns},
 };
 use ipnet::IpNet;
-use rustix::{net::sockopt, thread::UnshareFlags};
+use rustix::net::sockopt;
 use std::{
-    fs::File,
     io,
     net::SocketAddr,
     os::fd::{AsFd, OwnedFd},
@@ -25,7 +24,6 @@ use stead_network::{
     netns, relay,
 };
 use stead_os::Program;
-use stead_supervisor::sys;
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
     net::{TcpListener, TcpStream},
@@ -40,31 +38,28 @@ const CHUNK: usize = 64 << 10;
 pub(super) struct Proxy(OwnedFd);
 
 impl Proxy {
-    pub(super) fn create(spec: &MachineSpec, network: &HostNetworkSpec) -> Result<Self, MachineError> {
-        let own = netns::on_thread(|| {
-            sys::unshare_thread(UnshareFlags::NEWNET)?;
-            let rules = format!(
-                "table inet stead {{ chain connections {{ type nat hook prerouting priority -100; meta l4proto tcp redirect to :{PORT}; }}; }}"
-            );
-            Program::new("nft").package("nftables").arg(rules).run().map_err(io::Error::other)?;
-            Ok(OwnedFd::from(File::open("/proc/thread-self/ns/net")?))
-        })
-        .map_err(MachineError::start(spec.name.as_str()))?;
-        netlink::with(Some(open_netns(&spec.netns)?.as_fd()), async |links: Links| {
-            for (i, nic) in spec.nics.iter().enumerate() {
-                let peer = VethPeer { name: &nic.name, netns: own.as_fd(), mac: Some(nic.mac) };
-                links
-                    .add_veth(&link_name(LinkKind::Veth, &spec.name, i), Some(&nic.bridge), nic.mtu, peer)
-                    .await?;
+    pub(super) fn create(spec: &Machine, network: &HostNetworkSpec) -> Result<Self, MachineError> {
+        let failed = MachineError::start(&spec.name);
+        let own = new_netns().map_err(failed)?;
+        let rules = format!(
+            "table inet stead {{ chain connections {{ type nat hook prerouting priority -100; meta l4proto tcp redirect to :{PORT}; }}; }}"
+        );
+        let nft = || Program::new("nft").package("nftables").arg(rules).run().map_err(io::Error::other);
+        netns::inside(own.as_fd(), nft).map_err(failed)?;
+        let Some(cluster) = spec.netns().map(open_netns).transpose()? else { return Ok(Self(own)) };
+        netlink::with(Some(cluster.as_fd()), async |links: Links| {
+            for (nic, mac) in spec.bridge_ports() {
+                let peer = VethPeer { name: &nic.interface, netns: own.as_fd(), mac: Some(mac) };
+                links.add_veth(&LinkKind::Veth.device(nic), Some(&nic.bridge), nic.mtu, peer).await?;
             }
             Ok(())
         })?;
         netlink::with(Some(own.as_fd()), async |links: Links| {
-            for nic in &spec.nics {
+            for (nic, _) in spec.bridge_ports() {
                 for address in addresses(spec, network, &nic.bridge) {
-                    links.add_address_to(&nic.name, address).await?;
+                    links.add_address_to(&nic.interface, address).await?;
                 }
-                links.up(&nic.name).await?;
+                links.up(&nic.interface).await?;
             }
             Ok(())
         })?;
@@ -79,9 +74,10 @@ impl Proxy {
 }
 
 /// Returns those of the machine's addresses on `bridge` that this host can reach.
-fn addresses(spec: &MachineSpec, network: &HostNetworkSpec, bridge: &str) -> Vec<IpNet> {
+fn addresses(spec: &Machine, network: &HostNetworkSpec, bridge: &str) -> Vec<IpNet> {
     let Some(bridge) = network.bridges.iter().find(|one| one.name == bridge) else { return Vec::new() };
-    let own = bridge.hosts.iter().filter(|host| host.name == spec.name).flat_map(|host| &host.addresses);
+    let own =
+        bridge.hosts.iter().filter(|host| host.name.as_str() == spec.name).flat_map(|host| &host.addresses);
     own.filter_map(|address| {
         let prefix = bridge.addresses.iter().find(|prefix| prefix.contains(address))?;
         IpNet::new(*address, prefix.prefix_len()).ok()

@@ -8,10 +8,7 @@ use super::{
     objects,
     objects::{ITSELF, NODE, OWNER, PROJECT, SPEC_DIR},
 };
-use crate::{
-    MachineSpec,
-    spec::{Hosting, MachineDisk},
-};
+use crate::machine::{Drive, Hosting, Machine};
 use futures_util::future::join_all;
 use ipnet::IpNet;
 use std::{
@@ -142,7 +139,7 @@ impl<'a> RemoteClient<'a> {
     }
 
     /// Recreates a machine's instance and starts it. Cancel-safe.
-    pub(super) async fn launch(&self, spec: &MachineSpec, network: &HostNetworkSpec) -> Result<()> {
+    pub(super) async fn launch(&self, spec: &Machine, network: &HostNetworkSpec) -> Result<()> {
         let name = objects::instance_name(spec);
         if self.instance(&name).await?.is_some_and(|existing| !self.owns(&existing.config, &name)) {
             return Err(
@@ -157,7 +154,7 @@ impl<'a> RemoteClient<'a> {
         let (pool, unwanted) = self.profile().await?;
         // Remove any instance left by a killed supervisor.
         self.remove_instance(&name, Duration::from_secs(spec.stop_timeout_s.into())).await?;
-        let names = spec.disks.iter().map(|disk| volume_name(&name, disk)).collect::<Result<Vec<_>>>()?;
+        let names = spec.disks().map(|disk| volume_name(&name, disk)).collect::<Result<Vec<_>>>()?;
         let new = NewInstance {
             source: InstanceSource::Fingerprint(fingerprint),
             ..objects::instance(spec, self.hosting, &pool, &unwanted, &names)
@@ -171,9 +168,14 @@ impl<'a> RemoteClient<'a> {
             })?),
         };
         let member = member.as_deref();
-        for (disk, volume) in spec.disks.iter().zip(&names) {
+        for (disk, volume) in spec.disks().zip(&names) {
             if !volumes.iter().any(|existing| existing.name == *volume) {
-                let config = objects::volume(spec, self.hosting, &format!("{pool}/{volume}"), disk.size);
+                let config = objects::volume(
+                    spec,
+                    self.hosting,
+                    &format!("{pool}/{volume}"),
+                    disk.size.unwrap_or_default(),
+                );
                 let create = storage::create_volume(&pool, PROJECT, volume, "filesystem", &config, member);
                 self.run(&create, format!("create volume {volume}")).await?;
             }
@@ -346,7 +348,7 @@ impl<'a> RemoteClient<'a> {
 
     /// Uploads the machine's image if the remote does not have it, and returns its fingerprint. One upload is enough,
     /// because the members copy the image from each other.
-    async fn ensure_image(&self, spec: &MachineSpec) -> Result<String> {
+    async fn ensure_image(&self, spec: &Machine) -> Result<String> {
         let alias = image::alias(spec, self.hosting);
         if let Some(existing) = self.aliases().await?.into_iter().find(|one| one.name == alias) {
             return Ok(existing.target);
@@ -394,12 +396,12 @@ impl<'a> RemoteClient<'a> {
     /// static entries, a node would send its traffic to whichever bridge last answered its ARP or NDP request.
     async fn routers(
         &self,
-        spec: &MachineSpec,
+        spec: &Machine,
         network: &HostNetworkSpec,
         member: Option<&str>,
     ) -> Result<Vec<Neighbour>> {
         let mut all = Vec::new();
-        for nic in &spec.nics {
+        for (nic, _) in spec.bridge_ports() {
             let name = objects::network_name(self.hosting, &nic.bridge);
             let state = self.client.network_state(PROJECT, &name, member).await;
             let Ok(mac) =
@@ -410,7 +412,7 @@ impl<'a> RemoteClient<'a> {
             let addresses =
                 network.bridges.iter().filter(|one| one.name == nic.bridge).flat_map(|one| &one.addresses);
             all.extend(addresses.map(|own| Neighbour {
-                interface: nic.name.clone(),
+                interface: nic.interface.clone(),
                 address: own.addr(),
                 mac,
             }));
@@ -420,11 +422,12 @@ impl<'a> RemoteClient<'a> {
 
     /// Writes the node spec and boot configuration into the instance. The files are made readable only by root, because
     /// the spec contains keys.
-    async fn push_spec(&self, spec: &MachineSpec, name: &str, routers: Vec<Neighbour>) -> Result<()> {
+    async fn push_spec(&self, spec: &Machine, name: &str, routers: Vec<Neighbour>) -> Result<()> {
         let boot = stead_files::to_json(&objects::boot(spec, routers))
             .at("write", Path::new(NamespaceBoot::IN_INSTANCE))?;
+        let spec_dir = spec.node.as_ref().map_or(&spec.dir, |node| &node.dir);
         for (path, source) in [
-            (format!("{SPEC_DIR}/node.json"), Source::File(spec.spec_dir.join("node.json"))),
+            (format!("{SPEC_DIR}/node.json"), Source::File(spec_dir.join("node.json"))),
             (NamespaceBoot::IN_INSTANCE.to_owned(), Source::Bytes(boot.into())),
         ] {
             let private = Attributes { uid: Some(0), gid: Some(0), mode: Some(0o600) };
@@ -495,15 +498,16 @@ impl<'a> RemoteClient<'a> {
     }
 
     /// Deletes everything the cluster has on the remote, including objects of machines that this host no longer tracks.
-    pub(super) async fn remove_all(&self, machines: &[&MachineSpec]) -> Result<()> {
+    pub(super) async fn remove_all(&self, machines: &[&Machine]) -> Result<()> {
         let instances = self.client.instances().await.map_err(self.request_error("list instances"))?;
         let own =
             instances.into_iter().filter(|one| one.project == PROJECT && self.owns(&one.config, &one.name));
         self.remove_instances(&own.map(|one| one.name).collect::<Vec<_>>()).await?;
         self.remove_volumes(|_| true).await?;
         // A partly created network has no owner label yet, so also match by name.
-        let nics = machines.iter().flat_map(|machine| &machine.nics);
-        let names: Vec<String> = nics.map(|nic| objects::network_name(self.hosting, &nic.bridge)).collect();
+        let nics = machines.iter().flat_map(|machine| machine.bridge_ports());
+        let names: Vec<String> =
+            nics.map(|(nic, _)| objects::network_name(self.hosting, &nic.bridge)).collect();
         for Network { name, config, used_by, .. } in self.networks().await? {
             if config.get(OWNER) == Some(&self.hosting.owner) || names.contains(&name) {
                 if !used_by.is_empty() {
@@ -530,7 +534,7 @@ impl<'a> RemoteClient<'a> {
 ///
 /// The name is stored at the path where other backends keep the disk file. As a result, a node gets new volumes if its
 /// disk files are moved away.
-fn volume_name(instance: &str, disk: &MachineDisk) -> Result<String> {
+fn volume_name(instance: &str, disk: &Drive) -> Result<String> {
     let path = disk.path.with_extension("volume");
     if let Some(Plain(name)) = stead_files::read_json(&path).at("read", &path)? {
         return Ok(name);

@@ -11,7 +11,7 @@ use super::{
 use crate::{
     Absence,
     guest::{Exit, Guest},
-    spec::Hosting,
+    machine::Hosting,
 };
 use futures_util::future::LocalBoxFuture;
 use std::{

@@ -1,38 +1,32 @@
 //! The `namespace` backend, which runs a machine on the host's kernel in its own PID, mount, UTS, IPC, network and
 //! cgroup namespaces.
 //!
-//! This module manages the machine's cgroups, loop devices, veths and console, and starts and stops its PID 1. PID 1
+//! This module manages the machine's cgroups, layer mounts, loop devices and console, and starts and stops its PID 1. PID 1
 //! itself is implemented by `stead-node namespace FILE`.
 //!
 //! Each boot has a dedicated thread that lives until the machine exits, for two reasons. First, the kernel sends a
 //! child its parent-death signal when the thread that forked it exits. Second, the thread can enter the new network and
 //! PID namespaces before it forks, so the interfaces exist before PID 1 starts.
 
-mod standalone;
+mod network;
 
-use super::{
-    MachineRef,
-    driver::{Driver, LaunchPlan, Prepared, Profile, StartupTimeouts},
-};
+use super::driver::{Driver, LaunchPlan, Prepared, Profile, StartupTimeouts};
 use crate::{
-    MachineError, MachineSpec, TeardownError, cgroup,
+    Accelerator, MachineError, TeardownError, cgroup,
     cgroup::Cgroups,
     console, disks,
     guest::{Exit, Guest},
     host::{Device, HostFacts, NAMESPACES, Tool},
     layers, links,
-    links::{LinkKind, link_name, open_netns},
-    spec::Accelerator,
-    vm::Vm,
+    links::LinkKind,
+    machine::{DriveFormat, Link, Machine},
 };
 use futures_util::future::LocalBoxFuture;
-use rustix::{
-    fs::{Mode, OFlags},
-    process::Signal,
-    thread::UnshareFlags,
-};
+use network::Network;
+use rustix::{process::Signal, thread::UnshareFlags};
 use std::{
     collections::BTreeMap,
+    fs::File,
     io::PipeWriter,
     os::{
         fd::{AsFd, OwnedFd},
@@ -44,10 +38,7 @@ use std::{
     time::Duration,
 };
 use stead_model::{Bytes, node::NamespaceBoot};
-use stead_network::{
-    faults, netlink,
-    netlink::{Links, VethPeer},
-};
+use stead_network::{netns, passt};
 use stead_os::{LoopDevice, PathContext, cgroup::CgroupHandles};
 use stead_supervisor::{
     child::SupervisedChild, files, files::Durability, sys, sys::ChildSetup, teardown::Failures,
@@ -106,33 +97,54 @@ impl Driver for Namespace {
 
     fn prepare(
         &self,
-        machine: MachineRef<'_>,
+        machine: &Machine,
         console: Option<OwnedFd>,
     ) -> Result<Box<dyn Prepared>, MachineError> {
-        let spec = match machine {
-            MachineRef::Node(spec) => spec,
-            MachineRef::Standalone(spec) if console.is_some() => {
-                return Err(standalone::unsupported(&spec.vm, "this backend has no serial console"));
-            }
-            MachineRef::Standalone(spec) => return Ok(Box::new(standalone::Machine::prepare(&spec.vm)?)),
-        };
-        let cgroups = Cgroups::create(&spec.cluster, &spec.name, spec.cpus, spec.memory)?;
-        let mounted = layers::mount_all(&spec.layers_dir, &spec.layers)?;
-        let mut attached = Vec::new();
-        let mut nodes = BTreeMap::new();
-        for disk in &spec.disks {
+        if console.is_some() {
+            return Err(machine.unsupported("this backend has no serial console"));
+        }
+        let (spec_dir, _) = check(machine)?;
+        let cgroups = Cgroups::create(&machine.cgroup(), machine.cpus, machine.memory)?;
+        let layers: Vec<PathBuf> = machine.layers().cloned().collect();
+        let layers = layers::mount_all(&machine.layers_dir(), &layers)?;
+        let (mut attached, mut disks) = (Vec::new(), BTreeMap::new());
+        for disk in machine.disks() {
             let device = disks::attach(disk)?;
-            nodes.insert(disk.serial.clone(), device.path().to_owned());
+            disks.insert(disk.serial.clone(), device.path().to_owned());
             attached.push(device);
         }
-        let boot = boot(spec, mounted, nodes);
-        let boot_file = spec.dir.join(BOOT_FILE);
+        // Without a limit, the node would size its root filesystem at half of the host's memory.
+        let root_limit = machine.memory.map(|memory| Bytes(memory.0 / 2));
+        let boot = NamespaceBoot {
+            layers,
+            spec_dir: spec_dir.to_owned(),
+            disks,
+            root_limit,
+            neighbours: Vec::new(),
+        };
+        let boot_file = machine.dir.join(BOOT_FILE);
         files::write_json(&boot_file, &boot, Durability::Volatile).at("write", &boot_file)?;
-        Ok(Box::new(Machine { spec: Arc::new(spec.clone()), cgroups, boot_file, _disks: attached }))
+        // A disk that the supervisor creates belongs to this machine alone, and needs no lock.
+        let _locks = disks::lock(machine.disks().filter(|disk| disk.size.is_none()))?;
+        Ok(Box::new(Container { machine: Arc::new(machine.clone()), cgroups, _disks: attached, _locks }))
     }
 
-    fn launch_plan(&self, vm: &Vm) -> Result<LaunchPlan, MachineError> {
-        standalone::launch_plan(vm)
+    /// Returns the commands that would run the machine: passt and PID 1.
+    fn launch_plan(&self, machine: &Machine) -> Result<LaunchPlan, MachineError> {
+        let (_, stead_node) = check(machine)?;
+        // Descriptors 0 to 2 are the standard streams.
+        let mut descriptors = 3..;
+        let mut commands: Vec<Vec<String>> = machine
+            .nics
+            .iter()
+            .filter_map(|nic| match &nic.link {
+                Link::User { publish } => Some(passt::argv(publish, descriptors.next()?)),
+                _ => None,
+            })
+            .collect();
+        let boot_file = machine.dir.join(BOOT_FILE).display().to_string();
+        commands.push(vec![stead_node.display().to_string(), "namespace".to_owned(), boot_file]);
+        Ok(LaunchPlan { commands, ..LaunchPlan::default() })
     }
 
     fn has_management_nic(&self) -> bool {
@@ -143,18 +155,13 @@ impl Driver for Namespace {
         &[BOOT_FILE]
     }
 
-    /// Removes the machines' cgroups, killing their processes, and deletes their veths or layer mounts.
-    fn cleanup(&self, machines: &[MachineRef<'_>]) -> Result<(), TeardownError> {
+    /// Removes the machines' cgroups, killing their processes, and then their veths and unshared layer mounts.
+    fn cleanup(&self, machines: &[&Machine]) -> Result<(), TeardownError> {
         let mut failures = Failures::default();
-        let nodes = MachineRef::nodes(machines);
-        if !nodes.is_empty() {
-            failures.merge(cgroup::remove(&nodes));
-            failures.record(links::delete(LinkKind::Veth, &nodes));
-        }
-        for machine in machines {
-            if let MachineRef::Standalone(spec) = machine {
-                failures.merge(standalone::cleanup(&spec.vm));
-            }
+        failures.merge(cgroup::remove(machines));
+        failures.record(links::delete(LinkKind::Veth, machines));
+        for machine in machines.iter().filter(|machine| machine.layers_dir().starts_with(&machine.dir)) {
+            failures.merge(layers::unmount_all(&machine.layers_dir()));
         }
         failures.into_result()
     }
@@ -164,25 +171,75 @@ impl Driver for Namespace {
     }
 }
 
-/// The resources that persist across the machine's reboots.
-struct Machine {
-    spec: Arc<MachineSpec>,
-    cgroups: Cgroups,
-    boot_file: PathBuf,
-    _disks: Vec<LoopDevice>,
+/// Rejects settings that require a VM. Returns the node spec directory and the path of `stead-node`.
+fn check(machine: &Machine) -> Result<(&Path, &Path), MachineError> {
+    let refuse = |reason: &str| Err(machine.unsupported(reason));
+    let extras = &machine.extras;
+    let Some(init) = machine.init() else {
+        return refuse(
+            "this backend runs only images and container images; booting a kernel needs `--backend qemu`",
+        );
+    };
+    for (key, is_set) in [
+        ("rng", extras.rng.is_some()),
+        ("balloon", extras.balloon.is_some()),
+        ("vsock", extras.vsock.is_some()),
+        ("console_rate", extras.console_rate.is_some()),
+        ("machine_type", extras.machine_type.is_some()),
+        ("screen", extras.screen),
+        ("jail", extras.jail.is_some()),
+    ] {
+        if is_set {
+            return refuse(&format!("`{key}` requires a VM (`--backend qemu`)"));
+        }
+    }
+    for drive in &machine.drives {
+        if drive.format != DriveFormat::Raw {
+            return refuse(&format!("qcow2 disks are not supported: {}", drive.path.display()));
+        }
+        if !drive.limits.is_none() || drive.is_async {
+            return refuse(&format!(
+                "rate limits and async I/O are not supported for disk {}",
+                drive.path.display()
+            ));
+        }
+    }
+    for nic in &machine.nics {
+        if !nic.rx.is_none() || !nic.tx.is_none() || nic.mtu.is_some() {
+            return refuse("rate limits and a custom MTU are not supported for interfaces");
+        }
+        if let Link::Tap(tap) = &nic.link {
+            return refuse(&format!(
+                "host taps such as {tap} are not supported; use `user` or `switch:SOCKET`"
+            ));
+        }
+    }
+    Ok(init)
 }
 
-impl Prepared for Machine {
+/// The resources that persist across the machine's reboots.
+struct Container {
+    machine: Arc<Machine>,
+    cgroups: Cgroups,
+    _disks: Vec<LoopDevice>,
+    /// The drive locks. They are acquired last, because this process loses a file's lock as soon as it closes any
+    /// descriptor of that file.
+    _locks: Vec<File>,
+}
+
+impl Prepared for Container {
     fn boot(&mut self) -> LocalBoxFuture<'_, Result<Box<dyn Guest>, MachineError>> {
         Box::pin(async {
             // Remove the processes and child cgroups left by the previous boot.
             self.cgroups.empty().map_err(MachineError::Teardown)?;
-            let cgroups = self.cgroups.entrance()?;
-            let console = console::writer(self.spec.name.as_str(), &self.spec.dir)?;
-            let (spec, boot_file) = (Arc::clone(&self.spec), self.boot_file.clone());
+            let machine = Arc::clone(&self.machine);
+            let netns = links::new_netns().map_err(MachineError::start(&machine.name))?;
+            let _network = Network::create(&machine, &netns).await?;
+            let (cgroups, console) =
+                (self.cgroups.entrance()?, console::writer(&machine.name, &machine.dir)?);
             let process =
-                SupervisedChild::spawn_on_thread(move || start(&spec, boot_file, cgroups, console)).await?;
-            Ok(Box::new(Init { process, cgroups: self.cgroups.clone() }) as Box<dyn Guest>)
+                SupervisedChild::spawn_on_thread(move || start(&machine, &netns, cgroups, console)).await?;
+            Ok(Box::new(Init { process, cgroups: self.cgroups.clone(), _network }) as Box<dyn Guest>)
         })
     }
 }
@@ -191,6 +248,7 @@ impl Prepared for Machine {
 struct Init {
     process: SupervisedChild,
     cgroups: Cgroups,
+    _network: Network,
 }
 
 impl Guest for Init {
@@ -216,58 +274,22 @@ impl Guest for Init {
     }
 }
 
-/// Returns the boot configuration for `stead-node`.
-fn boot(spec: &MachineSpec, layers: Vec<PathBuf>, disks: BTreeMap<String, PathBuf>) -> NamespaceBoot {
-    NamespaceBoot {
-        layers,
-        spec_dir: spec.spec_dir.clone(),
-        disks,
-        // Without a limit, the node would size its root filesystem at half of the host's memory.
-        root_limit: spec.memory.map(|m| Bytes(m.0 / 2)),
-        neighbours: Vec::new(),
-    }
-}
-
+/// Moves the calling thread into the machine's network namespace, and starts PID 1.
 fn start(
-    spec: &MachineSpec,
-    boot_file: PathBuf,
+    machine: &Machine,
+    netns: &OwnedFd,
     cgroups: CgroupHandles,
     console: PipeWriter,
 ) -> Result<Child, MachineError> {
-    let failed = MachineError::start(spec.name.as_str());
-    sys::unshare_thread(UnshareFlags::NEWNET).map_err(failed)?;
-    let own = rustix::fs::open("/proc/thread-self/ns/net", OFlags::RDONLY | OFlags::CLOEXEC, Mode::empty())
-        .map_err(|e| failed(e.into()))?;
-    let cluster = open_netns(&spec.netns)?;
-    netlink::with(Some(cluster.as_fd()), async |links: Links| {
-        for (i, nic) in spec.nics.iter().enumerate() {
-            let device = link_name(LinkKind::Veth, &spec.name, i);
-            let add = async |bridge: &str| {
-                let peer = VethPeer { name: &nic.name, netns: own.as_fd(), mac: Some(nic.mac) };
-                links.add_veth(&device, Some(bridge), nic.mtu, peer).await
-            };
-            faults::plug(&links, &device, &nic.bridge, add).await?;
-        }
-        Ok(())
-    })?;
-    init(spec.name.as_str(), &spec.stead_node, boot_file, cgroups, console)
-}
-
-/// Starts PID 1. The calling thread must already be in the machine's network namespace.
-fn init(
-    name: &str,
-    stead_node: &Path,
-    boot_file: PathBuf,
-    cgroups: CgroupHandles,
-    console: PipeWriter,
-) -> Result<Child, MachineError> {
-    let failed = MachineError::start(name);
+    let (failed, (_, stead_node)) = (MachineError::start(&machine.name), check(machine)?);
+    netns::enter(netns.as_fd()).map_err(failed)?;
+    network::add_veths(machine, netns)?;
     // After this, the thread cannot spawn threads and can fork only one child.
     sys::unshare_thread(UnshareFlags::NEWPID).map_err(failed)?;
     let mut command = Command::new(stead_node);
     command
         .arg("namespace")
-        .arg(boot_file)
+        .arg(machine.dir.join(BOOT_FILE))
         .env_clear()
         .env("PATH", "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin")
         .env("container", "stead")

@@ -1,7 +1,7 @@
 //! Describes drives and NICs in the JSON form that QEMU accepts both on its command line and over QMP.
 
 use super::slots::set_address;
-use crate::vm::{Drive, Nic};
+use crate::machine::{Drive, Nic};
 use serde_json::{Map, Value, json};
 use std::ffi::OsString;
 use stead_model::{MacAddress, machine::MachineType, rate_limit::Limits};
@@ -122,7 +122,7 @@ pub(super) fn nic(nic: &Nic, machine: MachineType) -> Value {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::vm::Link;
+    use crate::machine::Link;
     use stead_model::rate_limit::Rate;
 
     #[test]

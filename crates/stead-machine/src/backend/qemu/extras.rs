@@ -1,17 +1,17 @@
 //! Converts a machine's optional features to QEMU arguments, and rejects those that QEMU does not support.
 
-use crate::{MachineError, vm::Vm};
+use crate::{MachineError, machine::Machine};
 use std::ffi::OsString;
-use stead_model::{cluster::Backend, machine::RngArg, rate_limit::Rate};
+use stead_model::{machine::RngArg, rate_limit::Rate};
 use stead_os::qmp::Balloon;
 
 /// The fw_cfg name of the metadata. The guest reads it from `/sys/firmware/qemu_fw_cfg/by_name/opt/stead/metadata/raw`.
 const METADATA: &str = "opt/stead/metadata";
 
 /// Rejects settings that QEMU does not support.
-pub(super) fn check(vm: &Vm) -> Result<(), MachineError> {
+pub(super) fn check(vm: &Machine) -> Result<(), MachineError> {
     let extras = &vm.extras;
-    let refuse = |reason: &str| Err(MachineError::spec(&vm.name, Backend::Qemu, reason));
+    let refuse = |reason: &str| Err(vm.unsupported(reason));
     let bursts = |rate: Option<Rate>| rate.is_some_and(|rate| rate.burst > 0);
     if extras.vsock.is_some() {
         return refuse("`vsock` requires Firecracker (`--backend firecracker`)");
@@ -36,7 +36,7 @@ pub(super) fn check(vm: &Vm) -> Result<(), MachineError> {
 }
 
 /// Returns the arguments for the machine's optional devices and metadata.
-pub(super) fn args(vm: &Vm) -> Vec<OsString> {
+pub(super) fn args(vm: &Machine) -> Vec<OsString> {
     let mut words: Vec<String> = Vec::new();
     let mut pair = |option: &str, value: String| words.extend([option.to_owned(), value]);
     if vm.extras.rng != Some(RngArg::None) {
@@ -63,22 +63,22 @@ pub(super) fn args(vm: &Vm) -> Vec<OsString> {
 }
 
 /// Returns the balloon target: the memory that remains available to the guest.
-pub(super) fn memory_left(vm: &Vm) -> Option<Balloon> {
-    vm.extras.balloon.map(|taken| Balloon { value: vm.memory.0.saturating_sub(taken.0) })
+pub(super) fn memory_left(vm: &Machine) -> Option<Balloon> {
+    vm.extras.balloon.map(|taken| Balloon { value: vm.ram().0.saturating_sub(taken.0) })
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
     use crate::{
-        MachineSpec,
-        spec::tests::spec,
-        vm::{Extras, Owner},
+        Accelerator,
+        machine::{Extras, Owner},
+        stored::tests::machine,
     };
     use stead_model::Bytes;
 
-    fn vm(extras: Extras) -> Vm {
-        Vm { extras, ..Vm::from_node(&MachineSpec { ..spec() }).unwrap() }
+    fn vm(extras: Extras) -> Machine {
+        Machine { extras, ..machine(Accelerator::Tcg) }
     }
 
     fn rate(burst: u64) -> Option<Rate> {
@@ -102,7 +102,7 @@ mod tests {
 
     #[test]
     fn unsupported_settings_are_rejected() {
-        let refused = |vm: &Vm| check(vm).unwrap_err().to_string();
+        let refused = |vm: &Machine| check(vm).unwrap_err().to_string();
         assert!(refused(&vm(Extras { vsock: Some("/s".into()), ..Extras::default() })).contains("`vsock`"));
         let jail = Some(Owner { uid: 7, gid: 7 });
         assert!(refused(&vm(Extras { jail, ..Extras::default() })).contains("qemu backend: `jail`"));

@@ -4,17 +4,14 @@ use super::{devices, extras, slots};
 use crate::{
     Accelerator, MachineError,
     host::Tool,
-    vm::{MANAGEMENT_ADDRESS, Nic, Vm},
+    machine::{MANAGEMENT_ADDRESS, Machine, Nic},
 };
 use std::{
     ffi::OsString,
     net::Ipv4Addr,
     path::{Path, PathBuf},
 };
-use stead_model::{
-    cluster::Backend,
-    machine::{MachineType, PublishArg},
-};
+use stead_model::machine::{MachineType, PublishArg};
 use stead_network::passt::{ADDRESS, GATEWAY, RESOLVER};
 
 pub(crate) const PROGRAM: Tool = Tool { name: "qemu-system-x86_64", package: Some("qemu-system-x86") };
@@ -90,27 +87,23 @@ pub(crate) const QMP_SOCKET: &str = "qmp.sock";
 pub(crate) const CONTROL_SOCKET: &str = "control.sock";
 pub(crate) use crate::console::SOCKET as CONSOLE_SOCKET;
 
-pub(crate) fn invocation(vm: &Vm, facts: &LaunchContext) -> Result<Invocation, MachineError> {
+pub(crate) fn invocation(vm: &Machine, facts: &LaunchContext) -> Result<Invocation, MachineError> {
     extras::check(vm)?;
     let extra = usize::from(vm.extras.balloon.is_some()) + usize::from(vm.extras.screen);
     let devices = vm.drives.len() + vm.nics.len() + extra;
     if devices > MAX_DEVICES {
-        return Err(MachineError::Spec {
-            name: vm.name.clone(),
-            backend: Backend::Qemu,
-            reason: format!(
-                "{} drives and {} interfaces exceed the limit of {MAX_DEVICES} devices",
-                vm.drives.len(),
-                vm.nics.len()
-            ),
-        });
+        return Err(vm.unsupported(format!(
+            "{} drives and {} interfaces exceed the limit of {MAX_DEVICES} devices",
+            vm.drives.len(),
+            vm.nics.len()
+        )));
     }
     let mut argv = Argv::default();
-    argv.pair("-name", format!("stead:{}", escaped(&vm.name)));
+    argv.pair("-name", format!("stead:{}", escaped(&vm.full_name())));
     // Disable default devices and ignore the host's QEMU configuration.
     argv.push_all(&["-nodefaults", "-no-user-config", "-display", "none"]);
     argv.push_all(&["-sandbox", "on,obsolete=deny,elevateprivileges=deny,spawn=deny,resourcecontrol=deny"]);
-    let (kernel, accelerator) = vm.own_kernel(Backend::Qemu)?;
+    let (kernel, accelerator) = vm.own_kernel()?;
     match accelerator {
         Accelerator::Kvm => argv.push_all(&["-accel", "kvm", "-cpu", "host"]),
         Accelerator::Tcg => {
@@ -129,7 +122,7 @@ pub(crate) fn invocation(vm: &Vm, facts: &LaunchContext) -> Result<Invocation, M
         "-machine",
         format!("{name}{unused},usb=off,vmport=off,dump-guest-core=off,memory-backend=ram"),
     );
-    let memory = format!("{}M", vm.memory.0 >> 20);
+    let memory = format!("{}M", vm.ram().0 >> 20);
     let in_file = |file: &Path, shared: &str| {
         let file = escaped(&file.to_string_lossy());
         format!("memory-backend-file,id=ram,size={memory},mem-path={file},share={shared}")
@@ -145,7 +138,7 @@ pub(crate) fn invocation(vm: &Vm, facts: &LaunchContext) -> Result<Invocation, M
         StartMode::Fork(file) => in_file(file, "off"),
     };
     argv.pair("-object", backend);
-    argv.pair("-smp", vm.cpus.to_string());
+    argv.pair("-smp", vm.vcpus().to_string());
     argv.pair("-m", memory);
     if let StartMode::Fork(_) | StartMode::Resume(_) = facts.start {
         argv.push_all(&["-S", "-incoming", "defer"]);
@@ -196,8 +189,8 @@ pub(crate) fn invocation(vm: &Vm, facts: &LaunchContext) -> Result<Invocation, M
 
 /// Returns the size of the TCG translation cache in MiB. By default QEMU uses up to 1 GiB, however small the machine
 /// is. Code evicted from the cache is translated again.
-fn translation_cache_mib(vm: &Vm) -> u64 {
-    (vm.memory.0 >> 22).clamp(128, 512)
+fn translation_cache_mib(vm: &Machine) -> u64 {
+    (vm.ram().0 >> 22).clamp(128, 512)
 }
 
 /// Returns the `-netdev` value for the host side of a NIC.
@@ -220,7 +213,7 @@ fn escaped(value: &str) -> String {
 }
 
 /// Returns the kernel command line. Any guest process can read it, so it must not contain secrets.
-fn kernel_command_line(vm: &Vm) -> String {
+fn kernel_command_line(vm: &Machine) -> String {
     // Reboot immediately on panic. The supervisor rate-limits reboot loops.
     let mut line = "console=ttyS0 panic=-1".to_owned();
     if vm.accelerator == Some(Accelerator::Tcg) {
@@ -274,14 +267,9 @@ impl Argv {
 mod tests {
     use super::*;
     use crate::{
-        MachineSpec,
-        spec::tests::spec,
-        vm::{Drive, DriveFormat, Link},
+        machine::{Drive, DriveFormat, Link},
+        stored::tests::machine,
     };
-
-    fn with(accelerator: Accelerator) -> Vm {
-        Vm::from_node(&MachineSpec { accelerator: Some(accelerator), ..spec() }).unwrap()
-    }
 
     fn facts() -> LaunchContext {
         LaunchContext {
@@ -304,7 +292,7 @@ mod tests {
 
     #[test]
     fn emulated() {
-        let qemu = invocation(&with(Accelerator::Tcg), &facts()).unwrap();
+        let qemu = invocation(&machine(Accelerator::Tcg), &facts()).unwrap();
         assert_eq!(qemu.cwd, Path::new("/s/demo/node1"));
         insta::assert_snapshot!(lines(&qemu), @r#"
         qemu-system-x86_64
@@ -348,8 +336,8 @@ mod tests {
 
     #[test]
     fn kvm_changes_only_the_expected_arguments() {
-        let tcg = lines(&invocation(&with(Accelerator::Tcg), &facts()).unwrap());
-        let kvm = lines(&invocation(&with(Accelerator::Kvm), &facts()).unwrap());
+        let tcg = lines(&invocation(&machine(Accelerator::Tcg), &facts()).unwrap());
+        let kvm = lines(&invocation(&machine(Accelerator::Kvm), &facts()).unwrap());
         let differing: Vec<(&str, &str)> = tcg.lines().zip(kvm.lines()).filter(|(a, b)| a != b).collect();
         let of_kvm: Vec<&str> = differing.iter().map(|(_, k)| *k).collect();
         assert_eq!(
@@ -367,7 +355,8 @@ mod tests {
     #[test]
     fn standalone_machine() {
         let nic = |last| Nic::new(format!("02:00:00:00:00:0{last}").parse().unwrap(), Link::Tap("t".into()));
-        let vm = Vm {
+        let vm = Machine {
+            cluster: None,
             name: "web, or so".into(),
             initrd: None,
             arguments: "root=/dev/vda".into(),
@@ -387,7 +376,7 @@ mod tests {
                 },
             ],
             nics: vec![nic(1), nic(2), nic(3), nic(4)],
-            ..with(Accelerator::Kvm)
+            ..machine(Accelerator::Kvm)
         };
         let ports = Netdev::Ports(vec!["8022:22".parse().unwrap()]);
         let own = Netdev::User(vec!["0.0.0.0:8443:8443".parse().unwrap()]);
@@ -414,7 +403,7 @@ mod tests {
 
     #[test]
     fn vhost_user_shares_guest_memory() {
-        let vm = with(Accelerator::Tcg);
+        let vm = machine(Accelerator::Tcg);
         let created = |start| {
             let netdevs = vec![Netdev::VhostUser("nic.sock".into())];
             lines(&invocation(&vm, &LaunchContext { start, netdevs, ..facts() }).unwrap())
@@ -433,8 +422,9 @@ mod tests {
 
     #[test]
     fn a_fork_has_the_devices_of_its_template() {
-        let vm = with(Accelerator::Tcg);
-        let created = |vm: &Vm, start| lines(&invocation(vm, &LaunchContext { start, ..facts() }).unwrap());
+        let vm = machine(Accelerator::Tcg);
+        let created =
+            |vm: &Machine, start| lines(&invocation(vm, &LaunchContext { start, ..facts() }).unwrap());
         let template = created(&vm.template(Path::new("/t"), true), StartMode::Template("/t/memory".into()));
         let fork = created(&vm, StartMode::Fork("/t/memory".into()));
         let devices = |text: &str| -> Vec<String> {
@@ -449,7 +439,7 @@ mod tests {
 
     #[test]
     fn too_many_devices_are_refused() {
-        let mut vm = with(Accelerator::Tcg);
+        let mut vm = machine(Accelerator::Tcg);
         vm.drives = vec![vm.drives[0].clone(); 30];
         assert!(invocation(&vm, &facts()).unwrap_err().to_string().contains("exceed the limit"));
     }

@@ -14,7 +14,7 @@ use super::{
 use crate::{
     MachineError,
     backend::driver::{ChangedDevices, Device, Hotplug, LiveControl, OnPaused, Traffic},
-    vm::{Drive, DriveFormat, Link, Nic, Vm},
+    machine::{Drive, DriveFormat, Link, Machine, Nic},
 };
 use futures_util::future::LocalBoxFuture;
 use serde_json::{Value, json};
@@ -74,7 +74,7 @@ enum ControlError {
     UnplugTimeout,
 }
 
-async fn connect(vm: &Vm, timeout: Duration) -> Result<Qmp, MachineError> {
+async fn connect(vm: &Machine, timeout: Duration) -> Result<Qmp, MachineError> {
     let socket = vm.dir.join(CONTROL_SOCKET);
     let timeout = if socket.exists() { timeout } else { timeout.min(SOCKET_TIMEOUT) };
     Qmp::connect(&socket, timeout).await.map_err(|e| match socket.exists() {
@@ -103,7 +103,7 @@ pub(super) fn suspended_type(dir: &Path) -> Option<String> {
 }
 
 impl LiveControl for Qemu {
-    fn traffic<'a>(&self, vm: &'a Vm) -> LocalBoxFuture<'a, Option<Traffic>> {
+    fn traffic<'a>(&self, vm: &'a Machine) -> LocalBoxFuture<'a, Option<Traffic>> {
         Box::pin(async {
             let qmp = connect(vm, COUNTERS_TIMEOUT).await.ok()?;
             let used = qmp.execute(&QueryBlockstats {}, COUNTERS_TIMEOUT).await.ok()?;
@@ -124,7 +124,7 @@ impl LiveControl for Qemu {
 
     fn adjust<'a>(
         &self,
-        vm: &'a Vm,
+        vm: &'a Machine,
         changed: &'a ChangedDevices,
     ) -> LocalBoxFuture<'a, Result<(), MachineError>> {
         Box::pin(async {
@@ -141,7 +141,7 @@ impl LiveControl for Qemu {
 
     fn suspend<'a>(
         &self,
-        vm: &'a Vm,
+        vm: &'a Machine,
         on_paused: OnPaused<'a>,
     ) -> LocalBoxFuture<'a, Result<(), MachineError>> {
         Box::pin(async move {
@@ -230,11 +230,15 @@ async fn update_drive(qmp: &Qmp, drive: &Drive) -> Result<(), MachineError> {
 }
 
 impl Hotplug for Qemu {
-    fn free_slot(&self, vm: &Vm) -> Result<u8, MachineError> {
+    fn free_slot(&self, vm: &Machine) -> Result<u8, MachineError> {
         slots::free(vm).ok_or_else(|| MachineError::backend(ControlError::NoFreeSlot))
     }
 
-    fn attach<'a>(&self, vm: &'a Vm, device: &'a Device) -> LocalBoxFuture<'a, Result<(), MachineError>> {
+    fn attach<'a>(
+        &self,
+        vm: &'a Machine,
+        device: &'a Device,
+    ) -> LocalBoxFuture<'a, Result<(), MachineError>> {
         Box::pin(async move {
             let qmp = connect(vm, TIMEOUT).await?;
             let machine = slots::machine_type(vm);
@@ -250,7 +254,11 @@ impl Hotplug for Qemu {
         })
     }
 
-    fn detach<'a>(&self, vm: &'a Vm, device: &'a Device) -> LocalBoxFuture<'a, Result<(), MachineError>> {
+    fn detach<'a>(
+        &self,
+        vm: &'a Machine,
+        device: &'a Device,
+    ) -> LocalBoxFuture<'a, Result<(), MachineError>> {
         Box::pin(async {
             let qmp = connect(vm, TIMEOUT).await?;
             let id = match device {
@@ -289,7 +297,11 @@ impl Hotplug for Qemu {
         })
     }
 
-    fn screenshot<'a>(&self, vm: &'a Vm, file: &'a Path) -> LocalBoxFuture<'a, Result<(), MachineError>> {
+    fn screenshot<'a>(
+        &self,
+        vm: &'a Machine,
+        file: &'a Path,
+    ) -> LocalBoxFuture<'a, Result<(), MachineError>> {
         Box::pin(async {
             let filename = file.to_string_lossy().into_owned();
             execute(&connect(vm, TIMEOUT).await?, &Screendump { filename, format: "png" }).await

@@ -13,18 +13,15 @@ mod ports;
 mod slots;
 mod template;
 
-use super::{
-    MachineRef,
-    driver::{Driver, LaunchPlan, LiveControl, Prepared, Profile},
-};
+use super::driver::{Driver, LaunchPlan, LiveControl, Prepared, Profile};
 use crate::{
-    MachineError, TeardownError, console,
+    Accelerator, MachineError, TeardownError, console, disks,
     guest::{Exit, Guest},
     host::{Device, HostFacts, Probed, Tool},
     links,
     links::LinkKind,
-    spec::Accelerator,
-    vm::{Link, Nic, NodeFiles, Vm},
+    machine::{Link, Machine, Nic, NodeFiles},
+    stored,
 };
 use futures_util::future::LocalBoxFuture;
 use invocation::{
@@ -108,24 +105,23 @@ impl Driver for Qemu {
 
     fn prepare(
         &self,
-        machine: MachineRef<'_>,
+        machine: &Machine,
         console: Option<OwnedFd>,
     ) -> Result<Box<dyn Prepared>, MachineError> {
-        let (mut vm, netns) = machine.prepare_vm()?;
-        // The spec of a standalone machine already records its machine type and device slots. A node's devices never
-        // change, so a node needs no fixed slots.
-        if machine.node().is_some() {
-            slots::choose_type(&mut vm);
-        }
-        Ok(Box::new(Machine { vm, netns, console, template: None }))
+        machine.drives.iter().try_for_each(disks::ensure)?;
+        machine.own_kernel()?;
+        // Slots are not assigned here. Only machines whose devices can change need them, and their specs record them.
+        let mut vm = machine.clone();
+        slots::choose_type(&mut vm);
+        Ok(Box::new(PreparedVm { vm, console, template: None }))
     }
 
-    fn pin_defaults(&self, vm: &mut Vm) {
+    fn pin_defaults(&self, vm: &mut Machine) {
         slots::choose_type(vm);
         slots::assign(vm);
     }
 
-    fn launch_plan(&self, vm: &Vm) -> Result<LaunchPlan, MachineError> {
+    fn launch_plan(&self, vm: &Machine) -> Result<LaunchPlan, MachineError> {
         let template = vm.templates.as_ref().and_then(|at| Template::for_vm(vm, at).ok());
         let start =
             template.as_ref().map_or(StartMode::Kernel, |template| StartMode::Fork(template.memory()));
@@ -135,7 +131,7 @@ impl Driver for Qemu {
         let mut netdevs = Vec::new();
         for nic in &vm.nics {
             netdevs.push(match &nic.link {
-                Link::Bridge { .. } | Link::Tap(_) => Netdev::Tap(descriptors.next().unwrap_or_default()),
+                Link::Bridge(_) | Link::Tap(_) => Netdev::Tap(descriptors.next().unwrap_or_default()),
                 Link::User { publish } => {
                     let socket = descriptors.next().unwrap_or_default();
                     commands.push(passt::argv(publish, socket));
@@ -175,7 +171,7 @@ impl Driver for Qemu {
     }
 
     /// Does nothing: QEMU is killed when its supervisor exits, and its taps disappear with it.
-    fn cleanup(&self, _: &[MachineRef<'_>]) -> Result<(), TeardownError> {
+    fn cleanup(&self, _: &[&Machine]) -> Result<(), TeardownError> {
         Ok(())
     }
 
@@ -190,10 +186,8 @@ fn has_vhost() -> bool {
 }
 
 /// A machine whose disks have been created and that is ready to boot.
-struct Machine {
-    vm: Vm,
-    /// The network namespace that QEMU runs in.
-    netns: Option<String>,
+struct PreparedVm {
+    vm: Machine,
     /// The socket attached to the serial console. If there is none, console output goes to a log, and QEMU listens on a
     /// socket for an interactive client.
     console: Option<OwnedFd>,
@@ -201,7 +195,7 @@ struct Machine {
     template: Option<Template>,
 }
 
-impl Prepared for Machine {
+impl Prepared for PreparedVm {
     fn get_ready(&mut self) -> LocalBoxFuture<'_, ()> {
         Box::pin(async {
             let Some(templates) = self.vm.templates.as_ref().filter(|_| !Qemu.is_suspended(&self.vm.dir))
@@ -218,7 +212,7 @@ impl Prepared for Machine {
     }
     fn boot(&mut self) -> LocalBoxFuture<'_, Result<Box<dyn Guest>, MachineError>> {
         Box::pin(async {
-            self.vm.reload();
+            stored::reload(&mut self.vm);
             if Qemu.is_suspended(&self.vm.dir) {
                 return Ok(Box::new(self.resume().await?) as Box<dyn Guest>);
             }
@@ -249,7 +243,7 @@ fn log_template_fallback(error: &TemplateError) {
     note(format_args!("cannot use a boot snapshot, booting the kernel instead: {}", chain(error)));
 }
 
-impl Machine {
+impl PreparedVm {
     /// Starts QEMU from a template. If restoring fails, the template is deleted so that the next boot recreates it.
     async fn fork(&self, template: &Template) -> Result<Running, TemplateError> {
         let vm = &self.vm;
@@ -332,8 +326,8 @@ impl Machine {
             let metadata =
                 &mut if supports_metadata && (nic.has_metadata || !chosen) { metadata.take() } else { None };
             netdevs.push(match &nic.link {
-                Link::Bridge { tap, bridge, mtu, netns } => {
-                    keep.push(links::open_bridged_tap(&vm.name, tap, bridge, *mtu, netns)?);
+                Link::Bridge(port) => {
+                    keep.push(links::open_bridged_tap(&vm.name, port)?);
                     Netdev::Tap(keep[keep.len() - 1].as_raw_fd())
                 }
                 Link::Tap(name) => {
@@ -405,7 +399,7 @@ impl Machine {
         for socket in [QMP_SOCKET, CONSOLE_SOCKET] {
             let _ = fs::remove_file(vm.dir.join(socket));
         }
-        let netns = self.netns.as_deref().map(links::open_netns).transpose()?;
+        let netns = self.vm.netns().map(links::open_netns).transpose()?;
         let child = launch(&qemu, &vm.dir, netns, keep).await?;
         Ok((Process { child, needs: installed::required_features(&qemu) }, network))
     }

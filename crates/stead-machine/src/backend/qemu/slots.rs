@@ -3,7 +3,7 @@
 //! By default, QEMU assigns slots in command-line order. Removing a device would then shift the later devices at the
 //! next start, and the saved state of a suspended machine would no longer match its devices.
 
-use crate::{Accelerator, vm::Vm};
+use crate::{Accelerator, machine::Machine};
 use serde_json::Value;
 use std::ops::Range;
 use stead_model::machine::MachineType;
@@ -17,17 +17,17 @@ const FIRST_ROOT_PORT_SLOT: u8 = 0x18;
 
 /// Sets the default chipset unless the machine already has one. `microvm` is never chosen, because distribution kernels
 /// do not detect its NICs and it does not support hotplug.
-pub(super) fn choose_type(vm: &mut Vm) {
+pub(super) fn choose_type(vm: &mut Machine) {
     let default = if vm.accelerator == Some(Accelerator::Kvm) { MachineType::Q35 } else { MachineType::Pc };
     vm.extras.machine_type.get_or_insert(default);
 }
 
-pub(super) fn machine_type(vm: &Vm) -> MachineType {
+pub(super) fn machine_type(vm: &Machine) -> MachineType {
     vm.extras.machine_type.unwrap_or(MachineType::Pc)
 }
 
 /// Assigns slots to the drives and NICs, in order.
-pub(super) fn assign(vm: &mut Vm) {
+pub(super) fn assign(vm: &mut Machine) {
     let mut fixed = 0;
     if machine_type(vm) == MachineType::Q35 {
         // A node's layer and spec drives come first and are never unplugged, so they stay on the root bus.
@@ -42,7 +42,7 @@ pub(super) fn assign(vm: &mut Vm) {
     }
 }
 
-fn all(vm: &Vm) -> Range<u8> {
+fn all(vm: &Machine) -> Range<u8> {
     match machine_type(vm) {
         MachineType::Pc => SLOTS,
         MachineType::Q35 => 0..vm.extras.root_ports.unwrap_or(0),
@@ -51,7 +51,7 @@ fn all(vm: &Vm) -> Range<u8> {
 
 /// Returns a free slot. A slot that comes after all used slots is preferred, so that existing devices keep their names
 /// when the guest reboots.
-pub(super) fn free(vm: &Vm) -> Option<u8> {
+pub(super) fn free(vm: &Machine) -> Option<u8> {
     let drives = vm.drives.iter().map(|drive| drive.slot);
     let taken: Vec<u8> = drives.chain(vm.nics.iter().map(|nic| nic.slot)).flatten().collect();
     let mut free = all(vm).filter(|slot| !taken.contains(slot));
@@ -59,7 +59,7 @@ pub(super) fn free(vm: &Vm) -> Option<u8> {
 }
 
 /// Returns the `-device` values for the machine's root ports.
-pub(super) fn root_ports(vm: &Vm) -> impl Iterator<Item = String> {
+pub(super) fn root_ports(vm: &Machine) -> impl Iterator<Item = String> {
     (0..vm.extras.root_ports.unwrap_or(0)).map(|n| {
         let (slot, function) = (FIRST_ROOT_PORT_SLOT + n / 8, n % 8);
         format!("pcie-root-port,id=port{n},chassis={},addr={slot:x}.{function},multifunction=on", n + 1)
@@ -78,10 +78,10 @@ pub(super) fn set_address(device: &mut Value, place: Option<u8>, machine: Machin
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{MachineSpec, spec::tests::spec};
+    use crate::stored::tests::machine;
 
-    fn placed(accelerator: Accelerator) -> (Vm, Vec<Option<u8>>) {
-        let mut vm = Vm::from_node(&MachineSpec { accelerator: Some(accelerator), ..spec() }).unwrap();
+    fn placed(accelerator: Accelerator) -> (Machine, Vec<Option<u8>>) {
+        let mut vm = machine(accelerator);
         choose_type(&mut vm);
         assign(&mut vm);
         let slots = vm.drives.iter().map(|drive| drive.slot).chain([vm.nics[0].slot]).collect();

@@ -17,7 +17,7 @@ use crate::{
     MachineError, backend,
     host::host_boot,
     links,
-    vm::{Drive, DriveFormat, NodeFiles, Vm},
+    machine::{Drive, DriveFormat, Machine, NodeFiles},
 };
 use rustix::process::Signal;
 use sha2::{Digest, Sha256};
@@ -91,7 +91,7 @@ pub(super) struct Template {
 
 impl Template {
     /// Returns the template that matches `vm`, whether or not it exists yet.
-    pub(super) fn for_vm(vm: &Vm, templates: &Path) -> Result<Self, TemplateError> {
+    pub(super) fn for_vm(vm: &Machine, templates: &Path) -> Result<Self, TemplateError> {
         let same = Path::new("/");
         let has_root = vm.node.as_ref().is_some_and(NodeFiles::root_is_in_memory);
         let (mut descriptors, template) = (3.., vm.template(same, has_root));
@@ -134,7 +134,7 @@ impl Template {
     }
 
     /// Creates the template if it does not exist. Cancel-safe.
-    pub(super) async fn ensure(&self, vm: &Vm) -> Result<(), TemplateError> {
+    pub(super) async fn ensure(&self, vm: &Machine) -> Result<(), TemplateError> {
         if self.touch() {
             return Ok(());
         }
@@ -180,7 +180,7 @@ impl Template {
 
     /// Generates the time, random seed and MAC addresses that give a fork its own identity. The values are generated
     /// again for each start.
-    pub(super) fn fork(vm: &Vm) -> io::Result<Fork> {
+    pub(super) fn fork(vm: &Machine) -> io::Result<Fork> {
         let mut seed = [[0; 8]; 4];
         rustix::rand::getrandom(seed.as_flattened_mut(), rustix::rand::GetRandomFlags::empty())?;
         let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
@@ -278,7 +278,7 @@ fn sweep(templates: &Path) {
 
 /// Returns the QEMU invocation that boots a template in `dir`. `console` is a connected socket.
 fn template_invocation(
-    template: &Vm,
+    template: &Machine,
     dir: &Path,
     netdevs: Vec<Netdev>,
     console: i32,
@@ -298,7 +298,7 @@ impl Drop for KillOnDrop {
 }
 
 /// Boots the template machine, waits until its node is ready for the snapshot, and saves it.
-async fn create(vm: &Vm, template: &Vm) -> Result<(), TemplateError> {
+async fn create(vm: &Machine, template: &Machine) -> Result<(), TemplateError> {
     let dir = template.dir.as_path();
     let (mut console, theirs) = UnixStream::pair().at("create a template in", dir)?;
     let theirs = theirs.into_std().at("create a template in", dir)?;

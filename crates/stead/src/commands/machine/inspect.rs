@@ -7,7 +7,7 @@ use crate::{
 use clap::Args;
 use serde::Serialize;
 use std::path::Path;
-use stead_machine::vm::Vm;
+use stead_machine::Machine;
 use stead_model::{NodeName, agent::NodeStatus};
 use stead_standalone::Summary;
 
@@ -24,8 +24,8 @@ struct MachineDetails<'a> {
     summary: Summary,
     /// The machine's state directory.
     directory: &'a Path,
-    /// The VM of the current or most recent run.
-    machine: Option<Vm>,
+    /// The spec of the current or most recent run.
+    machine: Option<Machine>,
     /// The agent's status, if it responds.
     node: Option<NodeStatus>,
 }
@@ -37,9 +37,12 @@ impl Run for Inspect {
             Ok(agent) => app.block_on(async { Ok(agent.status().await.ok()) })?,
             Err(_) => None,
         };
-        let vm = machine.spec()?.map(|spec| spec.vm);
-        let details =
-            MachineDetails { summary: machine.summary()?, directory: machine.dir(), machine: vm, node };
+        let details = MachineDetails {
+            summary: machine.summary()?,
+            directory: machine.dir(),
+            machine: machine.spec()?,
+            node,
+        };
         app.output.json(&details)?;
         Ok(Exit::SUCCESS)
     }

@@ -23,11 +23,7 @@ use std::{
     thread,
 };
 use stead_machine::{
-    MachineError, Terminal, backend,
-    backend::LaunchPlan,
-    host::HostFacts,
-    supervise,
-    vm::{Vm, VmSpec},
+    Machine, MachineError, Terminal, backend, backend::LaunchPlan, host::HostFacts, supervise,
 };
 use stead_model::{
     Bytes, ImageName, MachineFile, Memory, NodeName,
@@ -168,7 +164,7 @@ fn backend_choice(word: &str) -> serde_json::Result<BackendChoice> {
 #[derive(Serialize)]
 struct DryRun<'a> {
     backend: Backend,
-    machine: &'a Vm,
+    machine: &'a Machine,
     #[serde(flatten)]
     script: LaunchPlan,
 }
@@ -244,9 +240,8 @@ impl Run for Start {
         };
         let machine = ResolvedMachine::resolve(&app.standalone_host(), &facts, params)?;
         if dry_run {
-            let VmSpec { backend, vm } = &machine.spec;
-            let script = backend::launch_plan(*backend, vm)?;
-            app.output.json(&DryRun { backend: *backend, machine: vm, script })?;
+            let script = backend::launch_plan(&machine.spec)?;
+            app.output.json(&DryRun { backend: machine.spec.backend, machine: &machine.spec, script })?;
             return Ok(Exit::SUCCESS);
         }
         machine.check_host(&facts)?;
@@ -449,7 +444,7 @@ impl Console {
 
 /// Runs the machine in the foreground until it exits.
 fn run(app: &App, machine: &ResolvedMachine, console: &Console) -> Result<(), MachineError> {
-    let name = &machine.spec.vm.name;
+    let name = &machine.spec.name;
     let failed = |source| MachineError::Start { name: name.clone(), source };
     let terminal = match console {
         Console::File(path) => {

@@ -15,7 +15,7 @@ use std::{
     thread,
     time::{Duration, Instant},
 };
-use stead_machine::{backend, backend::Traffic, vm::VmSpec};
+use stead_machine::{backend, backend::Traffic, machine::Machine};
 use stead_model::{Bytes, NodeName};
 use stead_standalone::{Detached, Summary};
 
@@ -68,7 +68,7 @@ impl Run for Stats {
             thread::sleep(SAMPLE_PERIOD);
         }
         let specs = running.iter().map(|(machine, ..)| machine.spec()).collect::<Result<Vec<_>, _>>()?;
-        let count = async |spec: &Option<VmSpec>| backend::traffic(spec.as_ref()?).await;
+        let count = async |spec: &Option<Machine>| backend::traffic(spec.as_ref()?).await;
         let counts = app.block_on(async { Ok(join_all(specs.iter().map(count)).await) })?;
         let usages: Vec<Usage> = running
             .into_iter()

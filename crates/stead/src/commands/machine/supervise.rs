@@ -7,7 +7,7 @@ use crate::{
 };
 use clap::Args;
 use std::path::PathBuf;
-use stead_machine::supervise;
+use stead_machine::{NodeMachine, StandaloneMachine, StoredMachine, supervise};
 
 /// Supervise a machine until it exits (internal).
 #[derive(Debug, Args)]
@@ -27,10 +27,11 @@ impl Run for Supervise {
     fn run(self, app: &App) -> Result<Exit> {
         stead_os::process_state::reset();
         stead_os::process_state::raise_open_file_limit();
-        match self.standalone {
-            true => supervise::run_standalone(&read_spec(app, &self.file)?, self.tied)?,
-            false => supervise::run(read_spec(app, &self.file)?)?,
-        }
+        let machine = match self.standalone {
+            true => read_spec::<StandaloneMachine>(app, &self.file)?.to_machine(),
+            false => read_spec::<NodeMachine>(app, &self.file)?.to_machine(),
+        };
+        supervise::run(machine, self.tied)?;
         Ok(Exit::SUCCESS)
     }
 }

@@ -1,13 +1,8 @@
-//! The description of a virtual machine, from which QEMU's arguments and Firecracker's requests are built.
+//! The description of a machine that the supervisor and all backends work with.
 //!
-//! A standalone machine's spec already has this form. The backends convert the spec of a cluster node to it.
+//! It is fully resolved, so the supervisor makes no choices. [`crate::stored`] defines the files that it is read from.
 
-use crate::{
-    Accelerator, MachineError, MachineSpec,
-    links::{LinkKind, link_name},
-    spec::MachineDisk,
-    spec_drive,
-};
+use crate::{MachineError, spec_drive};
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 use std::{
@@ -15,14 +10,13 @@ use std::{
     path::{Path, PathBuf},
 };
 use stead_model::{
-    Bytes, MacAddress, NodeSpec,
+    Bytes, ClusterName, MacAddress, NodeSpec, RemoteName,
     cluster::Backend,
-    format::{Format, Stored},
     machine::{ConsoleRate, MachineType, PublishArg, RngArg},
     node::{Fork, RootUpper, VmBoot},
     rate_limit::Limits,
 };
-use stead_os::{PathContext, chain, note};
+use stead_os::PathContext;
 use stead_supervisor::{files, files::Durability};
 
 /// The address and prefix length of a machine on its [`Link::Management`] NIC. The address is link-local, so it does
@@ -33,33 +27,26 @@ pub const MANAGEMENT_ADDRESS: (Ipv4Addr, u8) = (Ipv4Addr::new(169, 254, 250, 15)
 pub(crate) const DEFAULT_MEMORY: Bytes = Bytes::gib(2);
 pub(crate) const DEFAULT_CPUS: u32 = 2;
 
-/// A standalone machine and its backend. A background machine stores it as `<dir>/machine.json`.
+/// A machine. All paths are absolute.
+///
+/// Its serialised form is part of [`crate::stored::StandaloneMachine`] and of the output of `stead machine inspect`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct VmSpec {
+pub struct Machine {
+    #[serde(skip_serializing)]
     pub backend: Backend,
-    pub vm: Vm,
-}
-
-impl Stored for VmSpec {
-    const FORMAT: Format = Format::implicit("machine spec");
-}
-
-/// A fully resolved virtual machine. All paths are absolute.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub struct Vm {
-    /// The name used in errors and in the host's process list.
+    #[serde(skip)]
+    pub cluster: Option<Cluster>,
     pub name: String,
     /// The accelerator, or `None` if the machine shares the host's kernel.
     pub accelerator: Option<Accelerator>,
     /// The machine's directory (mode 0700), for sockets and logs.
     pub dir: PathBuf,
-    /// The number of vCPUs.
-    pub cpus: u32,
-    /// The RAM size, rounded down to MiB.
-    pub memory: Bytes,
-    /// The kernel to boot, or `None` if the machine shares the host's kernel.
+    /// The number of vCPUs, or the CPU quota of a container. A container without one is unlimited.
+    pub cpus: Option<u32>,
+    /// The RAM size, or the memory limit of a container. A container without one is unlimited.
+    pub memory: Option<Bytes>,
+    /// The kernel that a VM boots.
     pub kernel: Option<PathBuf>,
     pub initrd: Option<PathBuf>,
     /// The static `stead-node` binary, for a machine that shares the host's kernel.
@@ -83,6 +70,54 @@ pub struct Vm {
     /// snapshot is created on first use.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub templates: Option<PathBuf>,
+}
+
+/// What a machine shares with the other machines of its cluster.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Cluster {
+    pub name: ClusterName,
+    /// The directory in which layers are mounted.
+    pub layers_dir: PathBuf,
+    /// The remote that runs the machine, or `None` for this host.
+    pub hosting: Option<Hosting>,
+}
+
+/// The Incus or LXD remote on which a machine runs.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Hosting {
+    /// The remote's name on this host.
+    pub remote: RemoteName,
+    /// The directory in which this host stores its remotes and their client keys.
+    pub fleet: PathBuf,
+    /// The directory that stores the cluster's network on this host. The bridges defined there are also created on the
+    /// remote.
+    pub network: PathBuf,
+    /// A unique ID with which the cluster's objects are labelled on the remote. It tells apart clusters that have the
+    /// same name.
+    pub owner: String,
+    /// The placement group. Machines in one group are spread across members and failure domains.
+    pub group: String,
+    /// Whether the container is privileged, which means that root in the container is also root on the member that
+    /// hosts it.
+    pub privileged: bool,
+}
+
+impl Hosting {
+    /// Checks that the remote is configured on this host, without contacting it.
+    pub fn check(&self) -> Result<(), stead_incus::remote::RemoteError> {
+        stead_incus::remote::Remotes::of_fleet(&self.fleet).get(&self.remote).map(drop)
+    }
+}
+
+/// How a VM's instructions are executed.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Accelerator {
+    /// Hardware virtualisation.
+    Kvm,
+    /// Emulation by QEMU's Tiny Code Generator.
+    Tcg,
 }
 
 /// Optional machine features. A backend rejects any that it does not support.
@@ -134,69 +169,84 @@ pub struct Owner {
     pub gid: u32,
 }
 
-impl Vm {
-    /// Converts a cluster node's spec to a virtual machine.
-    pub(crate) fn from_node(spec: &MachineSpec) -> Result<Self, MachineError> {
-        let refuse = |reason: &str| MachineError::spec(spec.name.as_str(), spec.backend, reason);
-        let (node, mut drives) = NodeFiles::with_drives(spec.spec_dir.clone(), &spec.layers, &spec.dir);
-        let disk =
-            |d: &MachineDisk| Drive { serial: d.serial.clone(), path: d.path.clone(), ..Drive::default() };
-        drives.extend(spec.disks.iter().map(disk));
-        let nics = spec.nics.iter().enumerate().map(|(i, nic)| {
-            let link = Link::Bridge {
-                tap: link_name(LinkKind::Tap, &spec.name, i),
-                bridge: nic.bridge.clone(),
-                mtu: nic.mtu,
-                netns: spec.netns.clone(),
-            };
-            Nic::new(nic.mac, link)
-        });
-        Ok(Vm {
-            name: format!("{}/{}", spec.cluster, spec.name),
-            accelerator: Some(
-                spec.accelerator.ok_or_else(|| refuse("the spec does not name an accelerator"))?,
-            ),
-            dir: spec.dir.clone(),
-            cpus: spec.cpus.unwrap_or(DEFAULT_CPUS),
-            memory: spec.memory.unwrap_or(DEFAULT_MEMORY),
-            kernel: Some(spec.vmlinux.clone().ok_or_else(|| refuse("the image has no kernel"))?),
-            stead_node: None,
-            initrd: Some(spec.initrd.clone().ok_or_else(|| refuse("the image has no initrd"))?),
-            // Boot quietly, because each line on an emulated serial console takes a millisecond.
-            arguments: ["quiet"]
-                .into_iter()
-                .chain(spec.kernel_arguments.iter().map(String::as_str))
-                .collect::<Vec<_>>()
-                .join(" "),
-            drives,
-            node: Some(node),
-            nics: nics.collect(),
-            extras: Extras::default(),
-            stop_timeout_s: spec.stop_timeout_s,
-            templates: spec.templates.clone(),
+impl Machine {
+    /// Returns the name that identifies the machine on this host: `CLUSTER/NAME` or `NAME`.
+    pub(crate) fn full_name(&self) -> String {
+        self.cluster
+            .as_ref()
+            .map_or_else(|| self.name.clone(), |cluster| format!("{}/{}", cluster.name, self.name))
+    }
+
+    /// Returns the machine's cgroup, `stead/GROUP/LEAF`, relative to the root of a hierarchy.
+    pub(crate) fn cgroup(&self) -> PathBuf {
+        if self.cluster.is_some() {
+            return Path::new("stead").join(self.full_name());
+        }
+        // `-alone` is not a valid cluster name. The hash is needed because another state directory may have a machine
+        // with the same name.
+        let digest = Sha256::digest(self.dir.as_os_str().as_encoded_bytes());
+        let hash = u32::from_be_bytes([digest[0], digest[1], digest[2], digest[3]]);
+        format!("stead/-alone/{}-{hash:08x}", self.name).into()
+    }
+
+    /// Returns the directory in which the layers are mounted. It is shared unless it is in the machine's directory.
+    pub(crate) fn layers_dir(&self) -> PathBuf {
+        self.cluster.as_ref().map_or_else(|| self.dir.join("layers"), |cluster| cluster.layers_dir.clone())
+    }
+
+    pub fn hosting(&self) -> Option<&Hosting> {
+        self.cluster.as_ref()?.hosting.as_ref()
+    }
+
+    /// Returns the number of vCPUs that the machine has as a VM.
+    pub(crate) fn vcpus(&self) -> u32 {
+        self.cpus.unwrap_or(DEFAULT_CPUS)
+    }
+
+    /// Returns the RAM size that the machine has as a VM. VMMs round it down to MiB.
+    pub fn ram(&self) -> Bytes {
+        self.memory.unwrap_or(DEFAULT_MEMORY)
+    }
+
+    /// Returns the layers of the root filesystem, lowest first.
+    pub(crate) fn layers(&self) -> impl Iterator<Item = &PathBuf> {
+        self.drives
+            .iter()
+            .take(self.node.as_ref().map_or(0, |node| node.layers as usize))
+            .map(|drive| &drive.path)
+    }
+
+    /// Returns the drives other than the layers and the spec drive.
+    pub(crate) fn disks(&self) -> impl Iterator<Item = &Drive> {
+        self.drives.iter().skip(self.node.as_ref().map_or(0, |node| node.layers as usize + 1))
+    }
+
+    /// Returns the NICs that are on a bridge, with their MAC addresses.
+    pub(crate) fn bridge_ports(&self) -> impl Iterator<Item = (&BridgePort, MacAddress)> {
+        self.nics.iter().filter_map(|nic| match &nic.link {
+            Link::Bridge(port) => Some((port, nic.mac)),
+            _ => None,
         })
     }
-}
 
-impl Vm {
-    /// Returns the machine's kernel and accelerator. Fails if it has none.
-    pub(crate) fn own_kernel(&self, backend: Backend) -> Result<(&Path, Accelerator), MachineError> {
-        self.kernel
-            .as_deref()
-            .zip(self.accelerator)
-            .ok_or_else(|| MachineError::spec(&self.name, backend, "no kernel is specified"))
+    /// Returns the name of the network namespace that holds the machine's bridges. A VMM runs in that namespace.
+    pub(crate) fn netns(&self) -> Option<&str> {
+        self.bridge_ports().next().map(|(port, _)| port.netns.as_str())
     }
 
-    /// Reloads the spec to pick up changes that were made while the machine was running.
-    pub(crate) fn reload(&mut self) {
-        let path = self.dir.join("machine.json");
-        match stead_files::read_json::<VmSpec>(&path).at("read", &path) {
-            Ok(Some(changed)) => *self = changed.vm,
-            // A foreground machine has no spec file, and a cluster node's spec never changes while it runs.
-            Ok(None) => {}
-            Err(_) if files::read_json::<MachineSpec>(&path).is_some() => {}
-            Err(e) => note(format!("booting with the previous machine spec: {}", chain(&e))),
-        }
+    /// Returns the error for a setting that the machine's backend does not support.
+    pub(crate) fn unsupported(&self, reason: impl Into<String>) -> MachineError {
+        MachineError::Spec { name: self.name.clone(), backend: self.backend, reason: reason.into() }
+    }
+
+    /// Returns the node spec directory and the `stead-node` binary, which a machine without a kernel boots from.
+    pub(crate) fn init(&self) -> Option<(&Path, &Path)> {
+        Some((&self.node.as_ref()?.dir, self.stead_node.as_ref()?))
+    }
+
+    /// Returns the machine's kernel and accelerator. Fails if it has none.
+    pub(crate) fn own_kernel(&self) -> Result<(&Path, Accelerator), MachineError> {
+        self.kernel.as_deref().zip(self.accelerator).ok_or_else(|| self.unsupported("no kernel is specified"))
     }
 
     /// Returns the description of the template machine. This machine and similar ones can be restored from a boot
@@ -215,6 +265,7 @@ impl Vm {
         let drives = self.drives.iter().enumerate();
         let nics = self.nics.iter().enumerate();
         Self {
+            cluster: None,
             name: "template".to_owned(),
             dir: dir.to_owned(),
             arguments: format!(
@@ -287,6 +338,9 @@ pub struct Drive {
     pub serial: String,
     /// A regular file or a block device.
     pub path: PathBuf,
+    /// If set, the supervisor creates a missing file with this size. It never truncates or formats the file.
+    #[serde(skip)]
+    pub size: Option<Bytes>,
     /// Whether `path` is a block device.
     #[serde(default)]
     pub is_device: bool,
@@ -354,7 +408,7 @@ impl Nic {
 
     /// Returns whether the host side is a tap, which supports checksum and segmentation offloads.
     pub(crate) fn has_tap(&self) -> bool {
-        matches!(self.link, Link::Bridge { .. } | Link::Tap(_))
+        matches!(self.link, Link::Bridge(_) | Link::Tap(_))
     }
 
     /// Returns the default MAC address of a machine's NIC. It is locally administered and derived from the machine's
@@ -369,14 +423,9 @@ impl Nic {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase", deny_unknown_fields)]
 pub enum Link {
-    /// A tap on a bridge in a cluster's network namespace. It is created and deleted with the machine.
-    Bridge {
-        tap: String,
-        bridge: String,
-        mtu: u16,
-        /// The name of the network namespace.
-        netns: String,
-    },
+    /// A tap or veth on a bridge. It is created and deleted with the machine.
+    #[serde(skip)]
+    Bridge(BridgePort),
     /// An existing tap that the user manages.
     Tap(String),
     /// A private user-mode network with rootless egress, provided by passt.
@@ -389,4 +438,17 @@ pub enum Link {
     Management(Vec<PublishArg>),
     /// A socket that carries Ethernet frames, each prefixed with a four-byte length, as in QEMU's `stream` netdev.
     Socket(PathBuf),
+}
+
+/// A NIC's connection to a bridge in a cluster's network namespace.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct BridgePort {
+    /// The name of the host-side device, without the letter that shows its kind.
+    pub id: String,
+    /// The interface name inside the machine, such as `eth0`.
+    pub interface: String,
+    pub bridge: String,
+    pub mtu: u16,
+    /// The name of the network namespace.
+    pub netns: String,
 }
