@@ -5,11 +5,12 @@ use crate::{
     access::remote,
     apply::{machines, machines::save_state},
     blocking::blocking,
-    state::{claim, files},
+    state::claim,
 };
 use futures_util::future::join_all;
 use std::fs;
 use stead_agent::Client;
+use stead_files::state;
 use stead_machine::supervise;
 use stead_model::{ClusterName, NodeName};
 use stead_network::HostNetworkSpec;
@@ -45,7 +46,7 @@ pub async fn down(
     kill_orphans(&layout, events).await?;
     if deleted {
         // Recreate the directory so that the normal teardown removes what is left on the host.
-        files::private_dir(&layout.network())?;
+        state::private_dir(&layout.network())?;
     }
     if !layout.dir().exists() {
         let _ = fs::remove_file(layout.lock());
@@ -114,10 +115,10 @@ pub async fn down(
     }
     events.step("files");
     let (dir, trash) = (layout.dir(), layout.trash());
-    files::check_unmounted(&dir)?;
+    state::check_unmounted(&dir)?;
     fs::rename(&dir, &trash).map_err(ClusterError::file("remove", &dir))?;
     drop(guards);
-    files::remove_tree(&trash)?;
+    state::remove_tree(&trash)?;
     let _ = fs::remove_file(layout.lock());
     Ok(())
 }
@@ -194,7 +195,7 @@ pub(crate) async fn stop_cleanly(layout: &Layout, nodes: &[NodeName]) -> Vec<Res
 async fn network_down(layout: &Layout, cluster: &ClusterName) -> Result<(), ClusterError> {
     // If the spec is unreadable, an empty one works too, because all names derive from the cluster name.
     let spec =
-        files::read_json::<HostNetworkSpec>(&layout.network().join("network.json")).unwrap_or_default();
+        state::read_json::<HostNetworkSpec>(&layout.network().join("network.json")).unwrap_or_default();
     let mut spec = spec.unwrap_or_else(|| HostNetworkSpec {
         cluster: cluster.clone(),
         dir: layout.network(),

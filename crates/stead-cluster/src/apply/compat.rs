@@ -12,9 +12,9 @@ use crate::{
         desired::{Desired, DesiredNode},
         observed::Observed,
     },
-    state::files,
 };
 use std::{collections::BTreeMap, path::PathBuf};
+use stead_files::state;
 use stead_image::Store;
 use stead_machine::{NodeMachine, node::compat::ImageNode, supervise};
 use stead_model::{ClusterSpec, Manifest, NodeSpec, node::NodeRevision};
@@ -43,8 +43,8 @@ pub(crate) fn adapt<'a>(
         let Some(image) = images.get(&node.machine.stead_node) else { continue };
         image.check(&node.spec, node.machine.backend, node.machine.templates.is_some())?;
         if image.revision == NodeRevision::FIRST && supervise::observe(&node.machine.dir).is_some() {
-            let machine = files::read_json(&node.machine.dir.join("machine.json")).unwrap_or_default();
-            let spec = files::read_json(&node.machine.spec_dir.join("node.json")).unwrap_or_default();
+            let machine = state::read_json(&node.machine.dir.join("machine.json")).unwrap_or_default();
+            let spec = state::read_json(&node.machine.spec_dir.join("node.json")).unwrap_or_default();
             if let Some((machine, spec)) = machine.zip(spec) {
                 keep_first_defaults(node, cluster, &machine, &spec);
             }
@@ -83,7 +83,7 @@ pub(crate) async fn replace_network_supervisor(
     events: &Events,
 ) -> Result<(), ClusterError> {
     // If the network's spec is damaged or differs from the desired one, the plan recreates the network.
-    let spec = files::read_json(&layout.network().join("network.json")).unwrap_or_default();
+    let spec = state::read_json(&layout.network().join("network.json")).unwrap_or_default();
     let Some(spec) =
         spec.filter(|spec| stead_network::observe(spec).is_some_and(|state| state.is_outdated()))
     else {

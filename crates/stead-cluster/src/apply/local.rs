@@ -24,7 +24,7 @@ use crate::{
         observed::Observed,
         state_disk,
     },
-    state::{claim, files, identities::Pki},
+    state::{claim, identities::Pki},
 };
 use futures_util::future::join_all;
 use std::{
@@ -34,6 +34,7 @@ use std::{
     thread::available_parallelism,
 };
 use stead_agent::Client;
+use stead_files::state;
 use stead_model::{EngineKind, NodeName, NodeSpec, agent::NodeStatus, node::EngineRole};
 use tokio::sync::Mutex;
 
@@ -163,7 +164,7 @@ impl LocalCluster {
             record.save(&self.layout)?;
         }
         let desired = self.desired(node)?;
-        files::write_json(&desired.machine.spec_dir.join("node.json"), &desired.spec)?;
+        state::write_json(&desired.machine.spec_dir.join("node.json"), &desired.spec)?;
         self.events.node(node, "online", health::uptime(status));
         Ok(())
     }
@@ -338,12 +339,12 @@ impl Target for LocalCluster {
             record.save(&self.layout)?;
         }
         self.pki.save(&self.layout)?;
-        files::private_dir(&self.layout.network())?;
+        state::private_dir(&self.layout.network())?;
         let started: BTreeSet<&NodeName> = plan.started().collect();
         for node in self.desired.nodes.iter().filter(|d| !started.contains(&d.machine.name)) {
             // Store changes that take effect at the next boot, such as a renewed certificate.
             let spec = self.spec(node, initialises == Some(&node.machine.name));
-            files::write_json(&node.machine.spec_dir.join("node.json"), &spec)?;
+            state::write_json(&node.machine.spec_dir.join("node.json"), &spec)?;
         }
         if !started.is_empty() {
             self.events.step(format!("nodes ({} to start; {})", started.len(), self.backend_reason));

@@ -12,7 +12,6 @@ use crate::{
         observed::{Observed, ObservedNode},
         state_disk,
     },
-    state::files,
 };
 use futures_util::{future::join_all, stream, stream::StreamExt as _};
 use std::{
@@ -20,6 +19,7 @@ use std::{
     time::{Duration, Instant},
 };
 use stead_agent::{Client, Identity};
+use stead_files::state;
 use stead_machine::{Machine, MachinePhase, StoredMachine, backend, supervise};
 use stead_model::{
     Failure, NodeName,
@@ -57,7 +57,7 @@ pub async fn observe(
     mut known: Agents,
 ) -> Result<(Observed, Agents), ClusterError> {
     let network: Option<HostNetworkSpec> =
-        files::read_json(&layout.network().join("network.json")).unwrap_or_default();
+        state::read_json(&layout.network().join("network.json")).unwrap_or_default();
     let network_runs = network.as_ref().is_some_and(|n| stead_network::observe(n).is_some_and(|s| s.ready));
     let mut nodes = BTreeMap::new();
     for name in layout.existing_nodes()? {
@@ -181,8 +181,8 @@ impl ObservedNode {
         let dir = layout.node(name);
         let mut node = Self {
             running: supervise::observe(&dir),
-            machine: files::read_json(&dir.join("machine.json")).unwrap_or_default(),
-            spec: files::read_json(&layout.node_spec_dir(name).join("node.json")).unwrap_or_default(),
+            machine: state::read_json(&dir.join("machine.json")).unwrap_or_default(),
+            spec: state::read_json(&layout.node_spec_dir(name).join("node.json")).unwrap_or_default(),
             disk_files: disk_files(layout, name),
             ..Self::default()
         };

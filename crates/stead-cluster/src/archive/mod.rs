@@ -14,7 +14,6 @@ use crate::{
     ClusterError, Host, Layout, Record,
     blocking::blocking,
     error::{FileProblem, RequestError},
-    state::files,
     up::UpRequest,
 };
 use rustix::fs::{AtFlags, CWD, Mode, OFlags, linkat, open};
@@ -28,6 +27,7 @@ use std::{
     path::{Component, Path, PathBuf},
     time::Duration,
 };
+use stead_files::state;
 use stead_image::{Store, store::artifacts};
 use stead_machine::supervise;
 use stead_model::{ClusterName, Digest, ImageName};
@@ -116,7 +116,7 @@ fn write(
 ) -> Result<u64, ClusterError> {
     let scratch = scratch(&layout.dir())?;
     let own = scratch.path().join(FILES);
-    files::private_dir(&own)?;
+    state::private_dir(&own)?;
     if !named.is_empty() {
         let copy = Program::new("cp").args(["--archive", "-H", "--parents", "--"]).args(named).arg(&own);
         command(
@@ -127,7 +127,7 @@ fn write(
     }
     // Write the digests explicitly, because the names in the store may now refer to newer images.
     let names = scratch.path().join("images");
-    files::private_dir(&names)?;
+    state::private_dir(&names)?;
     let mut blobs: Vec<String> = Vec::new();
     for (name, digest) in images {
         let path = names.join(name.as_str());
@@ -226,8 +226,9 @@ pub async fn unpack(host: &Host, file: &Path) -> Result<UpRequest, ClusterError>
 
 fn read(host: &Host, file: &Path) -> Result<UpRequest, ClusterError> {
     let clusters = host.user_dir.join("clusters");
-    files::private_dir(&clusters)?;
-    let _one_at_a_time = files::wait_lock(&host.user_dir.join("unpack.lock"))?;
+    state::private_dir(&clusters)?;
+    let lock = host.user_dir.join("unpack.lock");
+    let _one_at_a_time = stead_files::Lock::wait(&lock).map_err(ClusterError::file("lock", lock))?;
     let scratch = scratch(&clusters)?;
     let invalid = |reason: &str| ClusterError::from(FileProblem::NotSavedCluster(reason.to_owned()).at(file));
     let copy = scan::check(file, scratch.path()).map_err(|e| match e {
@@ -247,10 +248,12 @@ fn read(host: &Host, file: &Path) -> Result<UpRequest, ClusterError> {
     {
         return Err(invalid(&scan::ScanError::Entry(unexpected).to_string()));
     }
-    let record: Option<Record> = match files::read_json(&scratch.path().join("cluster.json")) {
+    let record: Option<Record> = match state::read_json(&scratch.path().join("cluster.json")) {
         // Convert the error, because the hint for `Damaged` refers to state on this host and would be misleading for an
         // archive.
-        Err(ClusterError::Damaged { reason, .. }) => return Err(invalid(&format!("cluster.json: {reason}"))),
+        Err(state::StateError::Damaged { reason, .. }) => {
+            return Err(invalid(&format!("cluster.json: {reason}")));
+        }
         record => record?,
     };
     let mut record = record.ok_or_else(|| invalid(&scan::ScanError::NoRecord.to_string()))?;
@@ -267,7 +270,7 @@ fn read(host: &Host, file: &Path) -> Result<UpRequest, ClusterError> {
     import_images(host, &mut record, scratch.path())?;
     record.base_dir = layout.dir().join(FILES);
     record.stopped = false;
-    files::write_json(&scratch.path().join("cluster.json"), &record)?;
+    state::write_json(&scratch.path().join("cluster.json"), &record)?;
     // Remove the images, which are now in the host's store.
     for entry in fs::read_dir(scratch.path()).map_err(ClusterError::file("read", scratch.path()))?.flatten() {
         let name = entry.file_name();

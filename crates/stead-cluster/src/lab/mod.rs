@@ -11,9 +11,9 @@ use crate::{
     ClusterError, Host, Layout, Record,
     blocking::blocking,
     error::{NotUp, RequestError},
-    state::files,
 };
 use std::{collections::BTreeMap, path::PathBuf};
+use stead_files::state;
 use stead_machine::{Machine, NodeMachine, StoredMachine, backend};
 use stead_model::{
     ClusterName, ClusterSpec, NodeName, Topology,
@@ -57,10 +57,10 @@ impl Lab {
         let mut machines = BTreeMap::new();
         for place in &topology.nodes {
             let machine: Option<NodeMachine> =
-                files::read_json(&layout.node(&place.name).join("machine.json"))?;
+                state::read_json(&layout.node(&place.name).join("machine.json"))?;
             machines.extend(machine.map(|machine| (place.name.clone(), machine.to_machine())));
         }
-        let network: Option<HostNetworkSpec> = files::read_json(&layout.network().join("network.json"))?;
+        let network: Option<HostNetworkSpec> = state::read_json(&layout.network().join("network.json"))?;
         Ok(Self {
             cluster: layout.cluster().clone(),
             topology,
@@ -173,7 +173,7 @@ impl Lab {
     /// Fails with [`ClusterError::NotUp`] unless the network's supervisor is running. Links that have faults carry no
     /// traffic without the supervisor.
     pub fn require_up(&self) -> Result<(), ClusterError> {
-        let network: Option<HostNetworkSpec> = files::read_json(&self.dir.join("network.json"))?;
+        let network: Option<HostNetworkSpec> = state::read_json(&self.dir.join("network.json"))?;
         match network.as_ref().and_then(stead_network::observe) {
             Some(_) => Ok(()),
             None => Err(NotUp::Network(self.cluster.clone()).into()),

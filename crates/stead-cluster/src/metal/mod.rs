@@ -20,7 +20,7 @@ use crate::{
         desired::Inputs,
         health::{is_online, serves},
     },
-    state::{files, identities, identities::Pki},
+    state::{identities, identities::Pki},
 };
 use futures_util::future::join_all;
 use std::{
@@ -31,6 +31,7 @@ use std::{
     time::Duration,
 };
 use stead_agent::{Client, ClientError};
+use stead_files::state;
 use stead_image::boot_media::CMDLINE_EXTENSION;
 use stead_model::{
     Digest, MacAddress, NodeName, NodeSpec,
@@ -164,12 +165,12 @@ impl MetalCluster {
         for node in &self.nodes {
             let directory = self.layout.node_spec_dir(&node.spec.name);
             let path = directory.join("node.json");
-            files::private_dir(&directory)?;
-            files::write(
+            state::private_dir(&directory)?;
+            state::write(
                 &path.with_extension(CMDLINE_EXTENSION),
                 format!("{}\n", node.arguments).as_bytes(),
             )?;
-            files::write_json(&path, &node.spec)?;
+            state::write_json(&path, &node.spec)?;
         }
         Ok(())
     }

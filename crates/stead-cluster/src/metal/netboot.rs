@@ -1,13 +1,13 @@
 //! `stead serve`: connects the netboot server of `stead-metal` to a cluster file or a directory of node specs.
 
 use super::{MetalCluster, MetalNode};
-use crate::{ClusterError, Events, Host, apply::prepare::UpRequest, blocking::blocking, state::files};
+use crate::{ClusterError, Events, Host, apply::prepare::UpRequest, blocking::blocking};
 use std::{
     path::PathBuf,
     sync::{Arc, Mutex, PoisonError},
     time::Duration,
 };
-use stead_files::Lock;
+use stead_files::{Lock, state};
 use stead_image::{boot_media::BootImage, digest};
 use stead_metal::{EventSink, Inventory, Machine, Server, Settings, read_spec_dir};
 use stead_model::{ImageName, MacAddress};
@@ -54,7 +54,7 @@ impl Netboot {
         events: &Events,
     ) -> Result<Self, ClusterError> {
         let NetbootOptions { settings, mut reissue, every_time } = options;
-        files::private_dir(&host.metal())?;
+        state::private_dir(&host.metal())?;
         let name = match &source {
             Source::Cluster(request) => request.spec.name.to_string(),
             Source::Directory { path, .. } => {

@@ -5,10 +5,10 @@ use crate::{
     access::remote,
     apply::{members, members::records::Records},
     plan::{Deletion, DeletionKind, observed::ObservedNode, state_disk},
-    state::files,
 };
 use futures_util::future::{join_all, select_ok};
 use std::time::Duration;
+use stead_files::state;
 use stead_machine::supervise;
 use stead_model::{ClusterName, NodeName, agent::DiskOutcome};
 
@@ -118,7 +118,7 @@ pub async fn down_deletions(host: &Host, cluster: &ClusterName) -> Vec<Deletion>
         found = instances(&layout, &record, &Vec::from_iter(record.members.iter().cloned())).await;
     }
     for node in layout.existing_nodes().unwrap_or_default() {
-        let machine = files::read_json(&layout.node(&node).join("machine.json")).unwrap_or_default();
+        let machine = state::read_json(&layout.node(&node).join("machine.json")).unwrap_or_default();
         let disk_files = crate::apply::observe::disk_files(&layout, &node);
         found.extend(ObservedNode { machine, disk_files, ..ObservedNode::default() }.disks(&node));
     }

@@ -14,11 +14,11 @@ use crate::{
     down,
     error::{NotUp, RequestError},
     plan::{StopMode, health},
-    state::{files, identities},
+    state::identities,
 };
 use futures_util::future::join_all;
 use std::collections::{BTreeMap, BTreeSet};
-use stead_files::Lock;
+use stead_files::{Lock, state};
 use stead_machine::{NodeMachine, supervise};
 use stead_model::{ClusterName, NodeName, NodeSpec};
 use stead_network::HostNetworkSpec;
@@ -91,7 +91,7 @@ fn lock_running(host: &Host, cluster: &ClusterName) -> Result<(Layout, Lock), Cl
     let layout = host.layout(cluster);
     let lock = layout.take_lock()?;
     Record::require(&layout)?;
-    let spec: Option<HostNetworkSpec> = files::read_json(&layout.network().join("network.json"))?;
+    let spec: Option<HostNetworkSpec> = state::read_json(&layout.network().join("network.json"))?;
     match spec.as_ref().and_then(stead_network::observe) {
         Some(_) => Ok((layout, lock)),
         None => Err(NotUp::Cluster(cluster.clone()).into()),
@@ -128,7 +128,7 @@ async fn start(
         machines::stop(&machine.dir, node, None).await?;
     }
     if supervise::observe(&machine.dir).is_none() {
-        let spec: Option<NodeSpec> = files::read_json(&layout.node_spec_dir(node).join("node.json"))?;
+        let spec: Option<NodeSpec> = state::read_json(&layout.node_spec_dir(node).join("node.json"))?;
         let spec = spec.ok_or_else(|| remote::never_started(node))?;
         events.node(node, "starting", machine.backend.to_string());
         placement::record(&machine, members)?;

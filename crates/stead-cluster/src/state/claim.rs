@@ -4,13 +4,14 @@
 //! directories would destroy each other's machines. To prevent that, `/run/stead/clusters/NAME` stores the directory of
 //! the cluster that owns the name. `down` or a reboot releases the claim. Stale claims are ignored.
 
-use crate::{ClusterError, Layout, state::files};
+use crate::{ClusterError, Layout};
 use std::{
     ffi::OsStr,
     fs, io,
     os::unix::ffi::OsStrExt,
     path::{Path, PathBuf},
 };
+use stead_files::state;
 use stead_machine::supervise;
 use stead_os::resolved;
 
@@ -71,14 +72,15 @@ fn check_in(claims: &Path, layout: &Layout, elsewhere: Option<PathBuf>) -> Resul
 }
 
 fn take_in(claims: &Path, layout: &Layout, elsewhere: Option<PathBuf>) -> Result<(), ClusterError> {
-    files::private_dir(claims)?;
+    state::private_dir(claims)?;
     // Serialise concurrent claims.
-    let _guard = files::wait_lock(&claims.join(".lock"))?;
+    let lock = claims.join(".lock");
+    let _guard = stead_files::Lock::wait(&lock).map_err(ClusterError::file("lock", lock))?;
     check_in(claims, layout, elsewhere)?;
     // The directory must exist to have a canonical path.
-    files::private_dir(&layout.dir())?;
-    files::write(&claims.join(layout.cluster().as_str()), resolved(&layout.dir()).as_os_str().as_bytes())
-        .map(drop)
+    state::private_dir(&layout.dir())?;
+    state::write(&claims.join(layout.cluster().as_str()), resolved(&layout.dir()).as_os_str().as_bytes())?;
+    Ok(())
 }
 
 fn is_held_in(claims: &Path, layout: &Layout) -> bool {

@@ -4,15 +4,10 @@
 //! therefore check all of a cluster's files here before they change anything.
 
 use crate::{ClusterError, Layout, Record};
-use std::path::Path;
 use stead_agent::Identity;
+use stead_files::state::refuse_newer;
 use stead_machine::{MachineState, NodeMachine};
-use stead_model::{NodeSpec, format::Stored};
-
-/// Fails if a newer Stead wrote this file. Other errors are left to the code that reads the file.
-fn refuse_newer<T: Stored>(path: &Path) -> Result<(), ClusterError> {
-    Ok(stead_files::state::refuse_newer::<T>(path)?)
-}
+use stead_model::NodeSpec;
 
 /// Fails if a newer Stead wrote any of the cluster's state files or started one of its supervisors.
 pub(crate) fn check_cluster(layout: &Layout) -> Result<(), ClusterError> {

@@ -1,11 +1,12 @@
 //! Manages a cluster's CA and the certificates of the operator and the nodes.
 
-use crate::{ClusterError, Layout, Record, error::NotUp, state::files};
+use crate::{ClusterError, Layout, Record, error::NotUp};
 use std::{collections::BTreeMap, fs, io, net::IpAddr, path::Path, time::SystemTime};
 use stead_agent::{
     Identity,
     pki::{ClusterCa, PkiError, renewal_due},
 };
+use stead_files::state;
 use stead_model::{NodeName, NodeSpec};
 
 /// All certificates of a cluster.
@@ -28,11 +29,11 @@ impl Pki {
             _ => ClusterCa::create(cluster, now).map_err(failed)?,
         };
         let usable = |i: &Identity| i.ca_pem == ca.certificate_pem() && !renewal_due(&i.certificate_pem, now);
-        let operator: Option<Identity> = files::read_json(&layout.operator()).ok().flatten().filter(usable);
+        let operator: Option<Identity> = state::read_json(&layout.operator()).ok().flatten().filter(usable);
         // A node's certificate is stored in its node spec.
         let stored = |node: &NodeName| {
             let spec: Option<NodeSpec> =
-                files::read_json(&layout.node_spec_dir(node).join("node.json")).ok().flatten();
+                state::read_json(&layout.node_spec_dir(node).join("node.json")).ok().flatten();
             spec?.agent.as_ref().map(Identity::from).filter(usable)
         };
         let operator = match operator {
@@ -56,16 +57,17 @@ impl Pki {
 
     /// Writes the CA and the operator's certificate if they changed. Node certificates are written with the node specs.
     pub(crate) fn save(&self, layout: &Layout) -> Result<(), ClusterError> {
-        files::private_dir(&layout.pki())?;
-        files::write(&layout.pki().join("ca.pem"), self.ca.certificate_pem().as_bytes())?;
-        files::write(&layout.pki().join("ca.key"), self.ca.key_pem().as_bytes())?;
-        files::write_json(&layout.operator(), &self.operator).map(drop)
+        state::private_dir(&layout.pki())?;
+        state::write(&layout.pki().join("ca.pem"), self.ca.certificate_pem().as_bytes())?;
+        state::write(&layout.pki().join("ca.key"), self.ca.key_pem().as_bytes())?;
+        state::write_json(&layout.operator(), &self.operator)?;
+        Ok(())
     }
 }
 
 /// Loads the operator's identity. Fails if the first `up` was interrupted before writing it.
 pub(crate) fn operator(layout: &Layout) -> Result<Identity, ClusterError> {
-    files::read_json(&layout.operator())?.ok_or_else(|| NotUp::Incomplete(layout.cluster().clone()).into())
+    state::read_json(&layout.operator())?.ok_or_else(|| NotUp::Incomplete(layout.cluster().clone()).into())
 }
 
 fn read_text(path: &Path) -> Result<Option<String>, ClusterError> {

@@ -1,11 +1,12 @@
 //! The cluster record: the desired configuration, and the progress that commands must remember across runs.
 
-use crate::{ClusterError, Layout, error::RequestError, state::files};
+use crate::{ClusterError, Layout, error::RequestError};
 use serde::{Deserialize, Serialize};
 use std::{
     collections::{BTreeMap, BTreeSet},
     path::PathBuf,
 };
+use stead_files::state;
 use stead_model::{
     ClusterSpec, Digest, EngineKind, NodeName,
     format::{Format, Stored},
@@ -48,7 +49,7 @@ impl Stored for Record {
 impl Record {
     /// Reads the record. Returns `None` if the cluster does not exist.
     pub fn load(layout: &Layout) -> Result<Option<Self>, ClusterError> {
-        files::read_json(&layout.record())
+        Ok(state::read_json(&layout.record())?)
     }
     /// Reads the record, or fails with [`ClusterError::NoCluster`].
     pub fn require(layout: &Layout) -> Result<Self, ClusterError> {
@@ -74,7 +75,8 @@ impl Record {
         Err(RequestError::RestoreInterrupted { cluster: self.spec.name.clone(), backup: file.clone() }.into())
     }
     pub fn save(&self, layout: &Layout) -> Result<(), ClusterError> {
-        files::private_dir(&layout.dir())?;
-        files::write_json(&layout.record(), self).map(|_| ())
+        state::private_dir(&layout.dir())?;
+        state::write_json(&layout.record(), self)?;
+        Ok(())
     }
 }

@@ -4,7 +4,7 @@
 
 pub(crate) mod save_state;
 
-use crate::{ClusterError, Layout, blocking::blocking, plan::state_disk, state::files};
+use crate::{ClusterError, Layout, blocking::blocking, plan::state_disk, state::lock::try_lock};
 use futures_util::future::join_all;
 use std::{
     fs, io,
@@ -12,7 +12,7 @@ use std::{
     time::Duration,
 };
 use stead_agent::Client;
-use stead_files::Lock;
+use stead_files::{Lock, state};
 use stead_machine::{Machine, NodeMachine, TeardownError, backend::DiscardScope, stored, supervise};
 use stead_model::{NodeName, NodeSpec, agent::StopRequest};
 
@@ -31,11 +31,11 @@ fn machine_error<E: std::error::Error + Send + Sync + 'static>(
 
 /// Starts a machine with this node spec. Returns once its supervisor is running.
 pub(crate) async fn start(exe: PathBuf, spec: NodeMachine, node: &NodeSpec) -> Result<(), ClusterError> {
-    files::private_dir(&spec.spec_dir)?;
+    state::private_dir(&spec.spec_dir)?;
     if !spec.disks.is_empty() {
-        files::private_dir(&spec.dir.join("disks"))?;
+        state::private_dir(&spec.dir.join("disks"))?;
     }
-    files::write_json(&spec.spec_dir.join("node.json"), node)?;
+    state::write_json(&spec.spec_dir.join("node.json"), node)?;
     let name = spec.name.clone();
     let renamed = follow_rename(&spec)?;
     blocking("start a machine", move || supervise::spawn(&exe, &spec, false))
@@ -97,7 +97,7 @@ pub(crate) async fn finish_stops(layout: &Layout) -> Result<(), ClusterError> {
 /// Takes the lock of a stopped machine so that no process can start it. Returns `None` if the machine has no directory,
 /// and fails if it is running.
 pub(crate) fn lock_stopped(dir: &Path, node: &NodeName) -> Result<Option<Lock>, ClusterError> {
-    match files::try_lock(&dir.join("lock")) {
+    match try_lock(&dir.join("lock")) {
         Ok(Some(lock)) => Ok(Some(lock)),
         Ok(None) => Err(ClusterError::Machine {
             action: "stop",
@@ -160,7 +160,7 @@ pub(crate) async fn delete(dir: &Path, node: &NodeName) -> Result<(), ClusterErr
 /// Returns the old path. The caller removes it once the new path has been saved in `machine.json`.
 fn follow_rename(new: &NodeMachine) -> Result<Option<PathBuf>, ClusterError> {
     let Some(disk) = state_disk::data_disk(new) else { return Ok(None) };
-    let last: Option<NodeMachine> = files::read_json(&new.dir.join("machine.json")).unwrap_or_default();
+    let last: Option<NodeMachine> = state::read_json(&new.dir.join("machine.json")).unwrap_or_default();
     // Use the current disk directory, because the state directory may have been moved.
     let name = last.as_ref().and_then(state_disk::data_disk).and_then(|disk| disk.path.file_name());
     let old = new.dir.join("disks").join(name.map_or(Path::new(state_disk::FILE), Path::new));

@@ -13,9 +13,7 @@
 //! The daemon never runs after the copy, so the copy cannot be older than what other members have acknowledged. If the
 //! copy fails, the daemon is restarted and the node keeps running.
 
-use crate::{
-    ClusterError, Layout, Record, access::remote, blocking::blocking, plan::state_disk, state::files,
-};
+use crate::{ClusterError, Layout, Record, access::remote, blocking::blocking, plan::state_disk};
 use futures_util::future::join_all;
 use serde::{Deserialize, Serialize};
 use std::{
@@ -27,6 +25,7 @@ use std::{
     time::Duration,
 };
 use stead_agent::{Client, Event};
+use stead_files::state;
 use stead_machine::{NodeMachine, stored::MachineDisk, supervise};
 use stead_model::{
     EngineFacts, NodeName, NodeSpec,
@@ -54,26 +53,27 @@ impl Stored for Intent {
 /// Returns the data disk to create if the node is a running member whose engine state is only in memory.
 pub(crate) fn required_disk(layout: &Layout, node: &NodeName) -> Option<MachineDisk> {
     supervise::observe(&layout.node(node))?;
-    let spec: NodeSpec = files::read_json(&layout.node_spec_dir(node).join("node.json")).ok()??;
+    let spec: NodeSpec = state::read_json(&layout.node_spec_dir(node).join("node.json")).ok()??;
     let disk = state_disk::missing(&remote::machine(layout, node).ok()?, &spec)?;
     Record::load(layout).ok()??.members.contains(node).then_some(disk)
 }
 
 /// Records the intent to save the state. After this, [`resume`] saves it and stops the node.
 pub(crate) fn begin(layout: &Layout, node: &NodeName, disk: &MachineDisk) -> Result<(), ClusterError> {
-    files::private_dir(&layout.node(node).join("disks"))?;
+    state::private_dir(&layout.node(node).join("disks"))?;
     if disk.path.exists() {
         // An existing disk file is left over from an earlier configuration, so its contents are older than the running
         // engine's state.
         let free = (1..).map(|n| disk.path.with_extension(format!("old-{n}"))).find(|path| !path.exists());
         fs::rename(&disk.path, free.unwrap_or_default()).map_err(ClusterError::file("rename", &disk.path))?;
     }
-    files::write_json(&layout.node(node).join(INTENT), &Intent { disk: disk.clone() }).map(drop)
+    state::write_json(&layout.node(node).join(INTENT), &Intent { disk: disk.clone() })?;
+    Ok(())
 }
 
 /// Returns the target disk if [`begin`] was called for the node and the save has not finished.
 pub(crate) fn pending(layout: &Layout, node: &NodeName) -> Option<MachineDisk> {
-    Some(files::read_json::<Intent>(&layout.node(node).join(INTENT)).ok()??.disk)
+    Some(state::read_json::<Intent>(&layout.node(node).join(INTENT)).ok()??.disk)
 }
 
 /// Saves the state to `disk` and stops the node.
@@ -100,11 +100,11 @@ pub(crate) async fn resume_all(layout: &Layout, nodes: &[NodeName]) -> Result<()
 pub(crate) async fn resume(layout: &Layout, node: &NodeName) -> Result<(), ClusterError> {
     let dir = layout.node(node);
     let intent = dir.join(INTENT);
-    let Some(Intent { disk }) = files::read_json(&intent)? else { return Ok(()) };
+    let Some(Intent { disk }) = state::read_json(&intent)? else { return Ok(()) };
     let done = || fs::remove_file(&intent).map_err(ClusterError::file("remove", &intent));
     let agent = remote::running_agent(layout, node);
     if let Some(agent) = agent.as_ref().filter(|_| !disk.path.exists()) {
-        let spec: Option<NodeSpec> = files::read_json(&layout.node_spec_dir(node).join("node.json"))?;
+        let spec: Option<NodeSpec> = state::read_json(&layout.node_spec_dir(node).join("node.json"))?;
         if let Some(engine) = spec.and_then(|spec| spec.engine?.kind.facts()) {
             let copied = tokio::time::timeout(TIMEOUT, copy(agent, engine, &disk)).await;
             let timed_out = |_| Err(remote::command_error(agent, &["save the state"], "timed out"));
@@ -123,7 +123,7 @@ pub(crate) async fn resume(layout: &Layout, node: &NodeName) -> Result<(), Clust
     let mut machine: NodeMachine = remote::machine(layout, node)?;
     if disk.path.exists() && state_disk::data_disk(&machine).is_none() {
         machine.disks.push(disk);
-        files::write_json(&dir.join("machine.json"), &machine)?;
+        state::write_json(&dir.join("machine.json"), &machine)?;
     }
     done()
 }

@@ -17,7 +17,6 @@ use crate::{
         health::{is_online, serde_name, serves},
         state_disk,
     },
-    state::files,
 };
 use futures_util::future::join_all;
 use records::Records;
@@ -27,6 +26,7 @@ use std::{
     time::{Duration, Instant},
 };
 use stead_agent::{Client, ClientError};
+use stead_files::state;
 use stead_machine::{NodeMachine, supervise};
 use stead_model::{
     EngineKind, NodeName, NodeSpec,
@@ -109,7 +109,7 @@ async fn unusable_reason(peer: Peer<'_>) -> Option<String> {
 
 /// Returns the address of a node's engine, according to its most recent spec.
 pub(crate) fn engine_address(spec_dir: &Path) -> Option<SocketAddr> {
-    let spec: Option<NodeSpec> = files::read_json(&spec_dir.join("node.json")).unwrap_or_default();
+    let spec: Option<NodeSpec> = state::read_json(&spec_dir.join("node.json")).unwrap_or_default();
     spec?.engine.map(|engine| engine.address)
 }
 

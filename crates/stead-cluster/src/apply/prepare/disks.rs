@@ -1,9 +1,7 @@
 //! Checks the desired nodes against existing disk files before `up` makes a plan.
 
-use crate::{
-    ClusterError, Events, Layout, Record, access::remote, apply::observe, plan::desired::Desired,
-    state::files,
-};
+use crate::{ClusterError, Events, Layout, Record, access::remote, apply::observe, plan::desired::Desired};
+use stead_files::state;
 use stead_machine::{NodeMachine, stored::MachineDisk};
 use stead_model::NodeSpec;
 
@@ -33,7 +31,7 @@ pub(super) fn check_pools(
 ) -> Result<(), ClusterError> {
     for node in desired.nodes.iter().filter(|node| record.members.contains(&node.machine.name)) {
         let name = &node.machine.name;
-        let spec = files::read_json(&layout.node_spec_dir(name).join("node.json")).unwrap_or_default();
+        let spec = state::read_json(&layout.node_spec_dir(name).join("node.json")).unwrap_or_default();
         let (Ok(machine), Some(spec)) = (remote::machine(layout, name), spec) else { continue };
         let Some(before) = pool_disk(&machine, &spec) else { continue };
         // The state directory may have been moved since the machine last started.

@@ -11,13 +11,14 @@ use crate::{
         desired,
         desired::{Desired, Inputs},
     },
-    state::{claim, files, identities::Pki},
+    state::{claim, identities::Pki},
 };
 use futures_util::future::join_all;
 use std::{
     collections::{BTreeMap, BTreeSet},
     path::PathBuf,
 };
+use stead_files::state;
 use stead_image::Store;
 use stead_machine::supervise;
 use stead_model::{
@@ -53,8 +54,8 @@ impl Prepared {
     pub(crate) fn keep_others(&mut self, these: &[NodeName]) -> Result<(), ClusterError> {
         for node in self.desired.nodes.iter_mut().filter(|node| !these.contains(&node.machine.name)) {
             let name = node.machine.name.clone();
-            let machine = files::read_json(&self.layout.node(&name).join("machine.json"))?;
-            let spec = files::read_json(&self.layout.node_spec_dir(&name).join("node.json"))?;
+            let machine = state::read_json(&self.layout.node(&name).join("machine.json"))?;
+            let spec = state::read_json(&self.layout.node_spec_dir(&name).join("node.json"))?;
             if let (Some(machine), Some(spec)) = (machine, spec) {
                 (node.machine, node.spec) = (machine, spec);
             }
