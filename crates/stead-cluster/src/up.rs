@@ -2,12 +2,12 @@
 
 use crate::{
     ClusterError, Events, Host, Plan, Record,
-    apply::{execute, local::LocalCluster, observe, observe::Agents, prepare, prepare::Prepared},
+    apply::{execute, local::LocalCluster, observe, observe::Agents, prepare, prepare::Prepared, verify},
     down,
     down::DownMode,
     error::RequestError,
-    lab,
-    plan::{Action, Step, StepId, state_disk},
+    lab, plan,
+    plan::state_disk,
 };
 use serde::Serialize;
 use std::time::{Duration, Instant};
@@ -56,9 +56,7 @@ pub async fn dry_run(host: &Host, request: UpRequest, events: &Events) -> Result
         events,
     )
     .await?;
-    let mut plan = execute::verified_plan(&prepared.desired, &observed)?;
-    crate::apply::placement::add_to(&mut plan, &prepared.desired).await?;
-    Ok(plan)
+    verify::verified(plan::plan(&prepared.desired, &observed), &prepared.desired, &observed).await
 }
 
 /// Brings the cluster from any state to the requested one.
@@ -103,17 +101,9 @@ pub async fn reimage_together(
     spec.image = image;
     let mut prepared = prepare(host, UpRequest { spec, base_dir }, events).await?;
     prepared.keep_others(nodes)?;
-    let (engine, mut steps) = (prepared.desired.engine, Vec::new());
-    for (n, node) in (0..).zip(nodes) {
-        let (start, answers) = (StepId(2 * n + 1), StepId(2 * n + 2));
-        let action = Action::Start { node: node.clone(), initialises: false };
-        steps.push(Step { id: start, action, after: Vec::new() });
-        let action = Action::AwaitAgent { node: node.clone() };
-        steps.push(Step { id: answers, action, after: vec![start] });
-    }
-    let mut plan = Plan::new(cluster.clone(), engine, steps);
+    let machines = prepared.desired.nodes.iter().map(|node| &node.machine).collect();
+    let plan = verify::start_plan(cluster, prepared.desired.engine, nodes, machines).await?;
     let mut target = LocalCluster::new(host, prepared, events);
-    execute::Target::place(&mut target, &mut plan).await?;
     execute::Target::begin(&mut target, &plan).await?;
     let stopped = down::stop_cleanly(&layout, nodes).await;
     ClusterError::all(stopped.into_iter().filter_map(Result::err).collect())?;

@@ -4,11 +4,10 @@
 //! membership run one at a time. If the cluster no longer matches the plan, no further step starts, and [`converge`]
 //! observes and replans a bounded number of times.
 
+use super::verify::verified;
 use crate::{
-    ClusterError, Events, Plan,
-    error::RequestError,
-    plan,
-    plan::{Action, Deletion, Step, StepId, check, desired::Desired, observed::Observed, supported_changes},
+    ClusterError, Events, Plan, plan,
+    plan::{Action, Deletion, Step, StepId, desired::Desired, observed::Observed},
 };
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
 use std::collections::BTreeSet;
@@ -35,10 +34,6 @@ impl From<ClusterError> for StepError {
 pub(crate) trait Target {
     /// Observes the current state of the cluster.
     async fn observe(&mut self) -> Result<Observed, ClusterError>;
-    /// If the nodes run on a clustered remote, chooses a member of that remote for each node that the plan starts.
-    async fn place(&mut self, _plan: &mut Plan) -> Result<(), ClusterError> {
-        Ok(())
-    }
     /// Records the plan's intent before anything is changed.
     async fn begin(&mut self, plan: &Plan) -> Result<(), ClusterError>;
     /// Executes a step.
@@ -55,8 +50,8 @@ pub(crate) async fn converge(
     desired: &Desired,
     events: &Events,
 ) -> Result<(Plan, Vec<Plan>), ClusterError> {
-    let mut plan = verified_plan(desired, &target.observe().await?)?;
-    target.place(&mut plan).await?;
+    let observed = target.observe().await?;
+    let mut plan = verified(plan::plan(desired, &observed), desired, &observed).await?;
     let mut later = Vec::new();
     let first = plan.clone();
     loop {
@@ -75,31 +70,16 @@ pub(crate) async fn converge(
             let cluster = desired.network.cluster.clone();
             return Err(ClusterError::Unsettled { cluster, plans: later.len() + 1, reason });
         }
-        plan = verified_plan(desired, &target.observe().await?)?;
+        let observed = target.observe().await?;
+        plan = plan::plan(desired, &observed);
         if plan.initialises().is_some() && first.initialises().is_none() {
             let cluster = desired.network.cluster.clone();
             return Err(ClusterError::StateLost { cluster, reason });
         }
-        target.place(&mut plan).await?;
+        plan = verified(plan, desired, &observed).await?;
         events.warning(format!("replanning: {reason}"));
         later.push(plan.clone());
     }
-}
-
-/// Returns a verified plan for the observed state.
-///
-/// # Errors
-/// Fails if the running members cannot make the requested version or role change, or if the plan fails verification.
-pub(crate) fn verified_plan(desired: &Desired, observed: &Observed) -> Result<Plan, ClusterError> {
-    let plan = plan::plan(desired, observed);
-    if let Some(reason) =
-        supported_changes::unsupported_change(desired, observed).filter(|_| plan.initialises().is_none())
-    {
-        return Err(RequestError::UnsupportedChange { cluster: plan.cluster, reason }.into());
-    }
-    check::check(&plan, desired, observed)
-        .map_err(|flaw| ClusterError::InvalidPlan { cluster: plan.cluster.clone(), flaw: Box::new(flaw) })?;
-    Ok(plan)
 }
 
 /// The result of executing a plan.
@@ -191,8 +171,7 @@ mod tests {
 
     /// Executes the first `up` of four nodes.
     fn run_first_up(target: &Recorder) -> (Plan, Outcome, Vec<String>) {
-        let plan =
-            verified_plan(&desired_state("nodes: 4", 1, EngineKind::Incus), &Observed::default()).unwrap();
+        let plan = plan::plan(&desired_state("nodes: 4", 1, EngineKind::Incus), &Observed::default());
         let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
         let outcome = runtime.block_on(execute(&plan, target));
         (plan, outcome, target.log.take())

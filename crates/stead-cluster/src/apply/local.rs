@@ -320,10 +320,6 @@ impl Target for LocalCluster {
         .await
     }
 
-    async fn place(&mut self, plan: &mut Plan) -> Result<(), ClusterError> {
-        placement::add_to(plan, &self.desired).await
-    }
-
     async fn begin(&mut self, plan: &Plan) -> Result<(), ClusterError> {
         let initialises = plan.initialises();
         self.starts.reset();

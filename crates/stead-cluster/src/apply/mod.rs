@@ -10,4 +10,5 @@ pub(crate) mod observe;
 pub(crate) mod placement;
 pub(crate) mod prepare;
 pub(crate) mod start_limiter;
+pub(crate) mod verify;
 pub(crate) mod wait;

@@ -1,7 +1,7 @@
 //! Powers individual nodes off and on: `stead stop`, `start` and `reset`.
 //!
-//! A node restarts with the configuration it last had. No plan is made and the engine is not involved. `up` also starts
-//! stopped nodes.
+//! A node restarts with the configuration it last had. The planner and the engine are not involved. `up` also
+//! starts stopped nodes.
 
 pub mod losses;
 pub mod reboot;
@@ -10,7 +10,7 @@ mod slots;
 use crate::{
     ClusterError, Events, Host, Layout, Record,
     access::remote,
-    apply::{machines, machines::save_state, placement, wait::Watch},
+    apply::{machines, machines::save_state, placement, verify, wait::Watch},
     down,
     error::{NotUp, RequestError},
     plan::{StopMode, health},
@@ -60,7 +60,9 @@ pub async fn switch(
         Power::Reset | Power::Restart => true,
     };
     let starting = nodes.iter().filter_map(|node| remote::machine(&layout, node).ok()).filter(will_start);
-    let members = placement::choose(&starting.collect::<Vec<_>>().iter().collect::<Vec<_>>()).await?;
+    let (starting, engine) = (starting.collect::<Vec<_>>(), Record::require(&layout)?.engine);
+    let names: Vec<NodeName> = starting.iter().map(|machine| machine.name.clone()).collect();
+    let members = verify::start_plan(cluster, engine, &names, starting.iter().collect()).await?.members;
     let switched = nodes.iter().map(|node| async {
         match power {
             Power::Off(mode) => stop(&layout, node, mode, events).await,

@@ -11,7 +11,7 @@ mod qemu;
 pub use driver::{
     ChangedDevices, Device, DiscardScope, LaunchPlan, OnPaused, Profile, StartupTimeouts, Traffic,
 };
-pub use incus::{REMOTE_PROJECT, RemoteMachineError, Whereabouts, assign_member, locate};
+pub use incus::{Located, REMOTE_PROJECT, RemoteMachineError, Whereabouts, assign_member, locate};
 
 use crate::{
     Accelerator, Machine, MachineError, host,

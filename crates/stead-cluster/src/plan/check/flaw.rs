@@ -35,6 +35,10 @@ pub enum Flaw {
     NotRunning { node: NodeName },
     #[error("{node} does not have its desired configuration when the plan ends")]
     NotAsDesired { node: NodeName },
+    #[error("{node} starts on a remote, but is not assigned to one of the remote's members")]
+    NotPlaced { node: NodeName },
+    #[error("{node} is assigned to a member of a remote, but does not start on a clustered remote")]
+    PlacedNeedlessly { node: NodeName },
     #[error("step {step} kills {node}, which could lose data")]
     KillsData { step: StepId, node: NodeName },
     #[error("step {step} must save the state of {node} if, and only if, that state is in memory")]

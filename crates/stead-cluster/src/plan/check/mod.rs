@@ -16,9 +16,11 @@
 //!   and stopped.
 //! - In-memory state is saved before its member is stopped.
 //! - The plan lists exactly the instances, volumes and disks that it deletes.
+//! - Every node that starts on a clustered remote is assigned to one of its members. See [`members`].
 
 mod deletions;
 mod flaw;
+pub(crate) mod members;
 mod order;
 
 pub use flaw::Flaw;

@@ -31,7 +31,7 @@ use crate::{
 use futures_util::future::LocalBoxFuture;
 pub use member::assign_member;
 pub use objects::PROJECT as REMOTE_PROJECT;
-pub use placement::{Whereabouts, locate};
+pub use placement::{Located, Whereabouts, locate};
 use proxy::Proxy;
 use remote::RemoteClient;
 pub use remote::RemoteMachineError;

@@ -22,14 +22,22 @@ pub enum Whereabouts {
     Unplaced(Box<NewInstance>),
 }
 
-/// Connects to the remote and returns where each machine can start, in order. The list is empty if the remote is a single server.
-pub async fn locate(
-    hosting: &Hosting,
-    machines: &[Machine],
-) -> Result<(Client, Vec<Whereabouts>), RemoteMachineError> {
+/// A remote, and where machines can start on it. Both lists are empty if the remote is a single server.
+#[derive(Debug)]
+pub struct Located {
+    pub client: Client,
+    /// The names of the remote's members.
+    pub members: Vec<String>,
+    /// One entry per machine, in order.
+    pub whereabouts: Vec<Whereabouts>,
+}
+
+/// Connects to the remote and reports where each machine can start.
+pub async fn locate(hosting: &Hosting, machines: &[Machine]) -> Result<Located, RemoteMachineError> {
     let remote = RemoteClient::connect(hosting).await?;
     let mut located = Vec::new();
-    if !remote.members().await?.is_empty() {
+    let members: Vec<String> = remote.members().await?.into_iter().map(|member| member.server_name).collect();
+    if !members.is_empty() {
         let (pool, unwanted) = remote.profile().await?;
         let volumes = remote.volumes(&pool).await?;
         for machine in machines {
@@ -47,5 +55,5 @@ pub async fn locate(
             located.push(member.map_or_else(|| Whereabouts::Unplaced(unplaced()), Whereabouts::On));
         }
     }
-    Ok((remote.client, located))
+    Ok(Located { client: remote.client, members, whereabouts: located })
 }
