@@ -3,6 +3,7 @@
 //!
 //! Planning the steps, placing the instance and calling the engine are left to `stead_fleet::provision`.
 
+pub mod emulator;
 mod error;
 mod host;
 pub mod inventory;

@@ -37,6 +37,11 @@ pub(crate) fn directory(user_dir: &Path) -> PathBuf {
     user_dir.join(DIRECTORY)
 }
 
+/// Returns the state directory that contains the link.
+pub fn user_dir(link: &Path) -> &Path {
+    link.parent().and_then(Path::parent).unwrap_or(Path::new("/"))
+}
+
 /// Returns whether `argument`, the process's `argv[0]`, is the `stead-ssh` link.
 pub fn is_invoked_as_link(argument: &Path) -> bool {
     argument.file_name().is_some_and(|name| name == LINK_NAME)

@@ -13,7 +13,7 @@ use stead_machine::{
     },
 };
 use stead_model::{Bytes, Failure, FailureKind, ImageName, NodeName, cluster::Backend, names::NameError};
-use stead_os::{PathError, chain};
+use stead_os::{CommandError, PathError, chain};
 
 pub(crate) type Result<T, E = StandaloneError> = std::result::Result<T, E>;
 
@@ -31,6 +31,8 @@ pub enum StandaloneError {
     BalloonTooLarge { balloon: Bytes, memory: Bytes },
     #[error("disk {path}: {problem}")]
     Disk { path: PathBuf, problem: DiskProblem },
+    #[error("{0} is a named pipe, not a file")]
+    NamedPipe(PathBuf),
     #[error("disk {0} is specified more than once")]
     DuplicateDisk(PathBuf),
     #[error("{0} already exists and is not a Stead root disk; choose another path")]
@@ -169,6 +171,12 @@ pub enum StandaloneError {
     InTransition(NodeName),
     #[error("disk {0} may be in use, and the guest cannot be queried; unmount it, then pass --force")]
     DiskUseUnknown(PathBuf),
+    #[error("machine {0} has stopped or is rebooting")]
+    NoProcess(NodeName),
+    #[error("cannot read the machine's uptime; its image must contain `cat`")]
+    NoUptime,
+    #[error("cannot generate an SSH key")]
+    SshKey(#[source] Box<CommandError>),
     #[error("cannot allocate a local port")]
     NoFreePort(#[source] io::Error),
     /// The root disk could not be created or formatted.
@@ -306,6 +314,9 @@ impl Failure for StandaloneError {
             | Self::BeingCopied(_)
             | Self::InTransition(_)
             | Self::DiskUseUnknown(_)
+            | Self::NoProcess(_)
+            | Self::NoUptime
+            | Self::SshKey(_)
             | Self::NoFreePort(_)
             | Self::RootDisk(_)
             | Self::Machine { .. }

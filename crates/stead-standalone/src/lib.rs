@@ -10,19 +10,23 @@ mod detached;
 mod error;
 pub mod firecracker_config;
 mod host;
+mod preflight;
 mod resolve;
 mod source;
 mod temp_dir;
 
 pub use detached::{
     Detached,
+    boot_steps::BootStep,
     devices::{Adjustment, Devices},
     record::MachineRecord,
     run::{Completion, Startup},
     status::{Phase, Summary},
+    usage::Usage,
 };
 pub use error::{DiskProblem, ForkProblem, MetadataProblem, StandaloneError};
 pub use host::Host;
+pub use preflight::{check_no_pipes, may_drop_connections};
 pub use resolve::{
     ResolvedMachine,
     member::Member,

@@ -3,7 +3,7 @@
 use crate::error::Result;
 use std::path::Path;
 use stead_files::state::StateError;
-use stead_model::NodeName;
+use stead_model::{MachineFile, NodeName};
 
 /// The state directory of a foreground machine. It is deleted on drop.
 #[derive(Debug)]
@@ -20,8 +20,13 @@ impl TempMachineDir {
         self.0.path()
     }
 
-    /// Derives a unique machine name from the directory name.
-    pub fn name(&self) -> Result<NodeName> {
+    /// Returns the machine's name. A machine without one is named after its root disk, so that it has the same name on
+    /// each run, or else after this directory.
+    pub fn machine_name(&self, file: &MachineFile) -> Result<NodeName> {
+        let after_disk = || NodeName::new(file.keep.as_ref()?.file_stem()?.to_str()?.to_lowercase()).ok();
+        if let Some(name) = file.name.clone().or_else(after_disk) {
+            return Ok(name);
+        }
         let unique = self.path().to_string_lossy().rsplit('-').next().unwrap_or_default().to_lowercase();
         Ok(NodeName::new(format!("machine-{unique}"))?)
     }

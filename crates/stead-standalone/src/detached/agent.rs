@@ -17,6 +17,7 @@ use stead_files::state;
 use stead_machine::supervise;
 use stead_model::{
     ClusterName, NodeName,
+    agent::{ExecRequest, TerminalSize},
     format::{Format, Stored},
     node::{AGENT_PORT, AgentSpec},
 };
@@ -42,6 +43,33 @@ impl Detached {
             return Err(StandaloneError::NotRunning(self.name.clone()));
         }
         self.agent_client()?.ok_or_else(|| StandaloneError::NoAgent(self.name.clone()))
+    }
+
+    /// Sends the terminal size to the guest, since a serial line does not carry it. Failures are ignored.
+    pub async fn resize_console(&self, TerminalSize { rows, columns }: TerminalSize) {
+        self.try_run(&[
+            "stty",
+            "-F",
+            "/dev/console",
+            "rows",
+            &rows.to_string(),
+            "cols",
+            &columns.to_string(),
+        ])
+        .await;
+    }
+
+    /// Flushes the guest's recent writes to its disks. Failures are ignored, since the image may not have `sync`.
+    pub async fn flush_disks(&self) {
+        self.try_run(&["sync"]).await;
+    }
+
+    async fn try_run(&self, command: &[&str]) {
+        if let Ok(agent) = self.agent()
+            && let Ok(session) = agent.exec(&ExecRequest::new(command)).await
+        {
+            let _ = session.collect(b"").await;
+        }
     }
 
     pub(super) fn agent_client(&self) -> Result<Option<Client>> {

@@ -12,13 +12,16 @@
 //! ```
 
 mod agent;
+pub(crate) mod boot_steps;
 pub(crate) mod devices;
 mod fork;
 mod lifecycle;
 pub(crate) mod record;
 pub(crate) mod run;
+mod ssh;
 pub(crate) mod status;
 mod suspend;
+pub(crate) mod usage;
 mod wait;
 
 use crate::{
@@ -28,7 +31,9 @@ use crate::{
 use record::MachineRecord;
 use std::{
     fs, io,
+    panic::resume_unwind,
     path::{Path, PathBuf},
+    thread,
     time::Duration,
 };
 use stead_files::{Lock, state, state::StateError};
@@ -79,6 +84,22 @@ impl Detached {
     pub fn find(host: &Host, name: &NodeName) -> Result<Self> {
         let found = Self::at(&host.machines(), name.clone());
         if found.exists() { Ok(found) } else { Err(StandaloneError::NotFound(name.clone())) }
+    }
+
+    /// Applies `action` to the named machines in parallel, and reports all errors.
+    pub fn for_each(
+        host: &Host,
+        names: &[NodeName],
+        action: impl Fn(Self) -> Result<()> + Sync,
+    ) -> Result<()> {
+        let (found, missing): (Vec<_>, Vec<_>) =
+            names.iter().map(|name| Self::find(host, name)).partition(Result::is_ok);
+        StandaloneError::all(thread::scope(|scope| {
+            let all: Vec<_> =
+                found.into_iter().flatten().map(|machine| scope.spawn(|| action(machine))).collect();
+            let ended = all.into_iter().map(|one| one.join().unwrap_or_else(|panic| resume_unwind(panic)));
+            ended.filter_map(Result::err).chain(missing.into_iter().filter_map(Result::err)).collect()
+        }))
     }
 
     pub fn name(&self) -> &NodeName {

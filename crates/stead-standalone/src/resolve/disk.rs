@@ -71,6 +71,7 @@ pub(crate) fn resolve_disk(at: usize, word: &DiskArg, base: &Path) -> Result<Dri
         return Err(invalid(DiskProblem::ExternalFiles));
     }
     Ok(Drive {
+        size: None,
         serial: disk_serial(at),
         path,
         is_device: kind.is_block_device(),

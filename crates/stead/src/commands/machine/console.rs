@@ -15,13 +15,9 @@ use std::{
     io::{Read, Write, stdin},
     thread,
 };
-use stead_agent::Client;
 use stead_files::state;
 use stead_machine::{console, supervise};
-use stead_model::{
-    NodeName,
-    agent::{ExecRequest, TerminalSize},
-};
+use stead_model::NodeName;
 use tokio::{
     signal::unix::{SignalKind, signal},
     sync::mpsc,
@@ -92,13 +88,12 @@ impl Run for Console {
             let _ = left.send("detached; the machine is still running");
         });
         // Catch signals, so that the terminal mode is restored.
-        let agent = machine.agent().ok();
         let reason = app.block_on_detached(async {
             let mut resized = signal(SignalKind::window_change())?;
             let fit = async {
-                while let Some(agent) = &agent {
-                    fit(agent).await;
-                    resized.recv().await;
+                machine.resize_console(terminal_size()).await;
+                while resized.recv().await.is_some() {
+                    machine.resize_console(terminal_size()).await;
                 }
                 std::future::pending::<()>().await;
             };
@@ -115,22 +110,5 @@ impl Run for Console {
         drop(_raw);
         app.output.print_err(format_args!("\nstead: {reason}"));
         Ok(Exit::SUCCESS)
-    }
-}
-
-/// Sends the terminal size to the guest, since a serial line does not carry it. Failures are ignored.
-async fn fit(agent: &Client) {
-    let TerminalSize { rows, columns } = terminal_size();
-    let request = ExecRequest::new([
-        "stty",
-        "-F",
-        "/dev/console",
-        "rows",
-        &rows.to_string(),
-        "cols",
-        &columns.to_string(),
-    ]);
-    if let Ok(session) = agent.exec(&request).await {
-        let _ = session.collect(b"").await;
     }
 }

@@ -3,7 +3,6 @@
 use super::start::wait;
 use crate::{
     cli::{App, Exit, Run},
-    commands::exec,
     error::{Error, Result},
 };
 use clap::Args;
@@ -32,10 +31,10 @@ impl Run for Fork {
         let host = app.standalone_host();
         let names = source.fork_names(&host, usize::from(self.count))?;
         let facts = backend::observe(&app.host.state_dir);
-        if let Ok(agent) = source.agent() {
-            // Flush recent writes before the disk is copied. Best effort, since the image may not have `sync`.
-            let _ = app.block_on(exec::capture_stdout(&agent, &["sync"]));
-        }
+        app.block_on(async {
+            source.flush_disks().await;
+            Ok(())
+        })?;
         source.launch_forks(&host, &facts, &names, |fork| match app.block_on(wait(app, fork))? {
             true => Ok(()),
             false => Err(Error::interrupted(format!("interrupted; removed the forks of {}", self.name))),

@@ -1,12 +1,12 @@
 //! `stead machine rm`.
 
-use super::stop::for_each_machine;
 use crate::{
     cli::{App, Exit, Run},
     error::Result,
 };
 use clap::Args;
 use stead_model::NodeName;
+use stead_standalone::Detached;
 
 /// Remove machines and their root disks. Disks added with --disk are kept.
 #[derive(Debug, Args)]
@@ -21,6 +21,7 @@ pub struct Rm {
 
 impl Run for Rm {
     fn run(self, app: &App) -> Result<Exit> {
-        for_each_machine(app, &self.names, |machine| machine.remove(self.force))
+        Detached::for_each(&app.standalone_host(), &self.names, |machine| machine.remove(self.force))?;
+        Ok(Exit::SUCCESS)
     }
 }

@@ -18,7 +18,6 @@ use std::{
     fs::File,
     io,
     io::{Read, Write},
-    os::unix::fs::FileTypeExt,
     path::{Path, PathBuf},
     thread,
 };
@@ -32,11 +31,10 @@ use stead_model::{
     machine::{ConsoleRate, Cpus, DiskArg, JailArg, MachineType, NicArg, PublishArg, RngArg},
     recipe::OciBase,
 };
-use stead_network::passt;
 use stead_os::{PathContext, chain};
 use stead_standalone::{
     BootSource, Completion, Detached, MachineParams, MachineRecord, Program, ResolvedMachine, Startup,
-    TempMachineDir, TerminalSize, parse_container_reference,
+    TempMachineDir, TerminalSize, check_no_pipes, may_drop_connections, parse_container_reference,
 };
 
 /// Exit code for a guest kernel panic.
@@ -175,23 +173,14 @@ impl Run for Start {
         let (dry_run, detach) = (self.dry_run, self.detach);
         let (file, base) = self.file(app)?;
         let temp_dir = TempMachineDir::new(&app.context.temp_dir)?;
-        let name = match &file.name {
-            Some(name) => name.clone(),
-            // Derive the name from the root disk, so that the machine has the same name on each run.
-            None => match file.keep.as_deref().and_then(named_after) {
-                Some(name) => name,
-                None => temp_dir.name()?,
-            },
-        };
+        let name = temp_dir.machine_name(&file)?;
         let facts = backend::observe(&app.host.state_dir);
         let terminal = Some(io::stdout()).filter(|_| app.context.terminals.stdout && console.is_none());
         let size = terminal.and_then(|terminal| tcgetwinsize(terminal).ok()).filter(|size| size.ws_row > 0);
         let size = size.map(|size| TerminalSize { rows: size.ws_row, columns: size.ws_col });
         let mut origin =
             with_spinner(app, |progress| BootSource::find(&app.standalone_host(), &file, &base, progress))?;
-        let is_forwarded_by_passt =
-            |port: &PublishArg| !port.udp && (file.kernel.is_some() || !port.listen.ip().is_loopback());
-        if file.publish.iter().any(is_forwarded_by_passt) && !passt::keeps_connections() {
+        if may_drop_connections(&file) {
             app.output.print_err(
                 "warning: this version of passt drops published connections after 80 s; the version in \
                  Debian 13 fixes this",
@@ -306,11 +295,6 @@ fn report_panic(app: &App, name: &str) -> Exit {
     PANICKED
 }
 
-/// Derives a machine name from a file name.
-fn named_after(file: &Path) -> Option<NodeName> {
-    NodeName::new(file.file_stem()?.to_str()?.to_lowercase()).ok()
-}
-
 impl Start {
     /// Merges the machine file and the command-line options. Also returns the base directory for relative paths.
     fn file(self, app: &App) -> Result<(MachineFile, PathBuf)> {
@@ -384,15 +368,7 @@ impl Start {
             let nics = nics.map_err(|e| Error::bad_input(format!("--nic {e}")))?;
             file.nics = Some(nics.into_iter().map(|nic| super::attach::expand_nic(app, nic)).collect());
         }
-        // Opening a named pipe would block.
-        let disks = file.disks.iter().map(|disk| &disk.path);
-        for path in
-            disks.chain(&file.kernel).chain(&file.initrd).chain(&file.keep).map(|path| base.join(path))
-        {
-            if path.metadata().is_ok_and(|metadata| metadata.file_type().is_fifo()) {
-                return Err(Error::bad_input(format!("{} is a named pipe, not a file", path.display())));
-            }
-        }
+        check_no_pipes(&file, &base)?;
         // Skip these warnings if the file is invalid. The validation error is reported later and is more important.
         for unused in file.unused_keys(self.detach).into_iter().filter(|_| file.check().is_ok()) {
             match flags.iter().find(|(key, _, is_given)| *is_given && *key == unused.key) {

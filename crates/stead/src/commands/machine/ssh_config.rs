@@ -2,19 +2,12 @@
 
 use crate::{
     cli::{App, Exit, Run},
-    error::{Error, Result},
+    error::Result,
 };
 use clap::Args;
-use std::{
-    fmt::Write,
-    fs,
-    path::{Path, PathBuf},
-};
-use stead_files::state;
+use std::{fmt::Write, path::Path};
 use stead_model::NodeName;
-use stead_os::Program;
 use stead_provision::ssh::{check_ssh_path, ssh_quote};
-use stead_standalone::Detached;
 
 const SSH_PORT: u16 = 22;
 
@@ -43,7 +36,7 @@ impl Run for SshConfig {
                 let _ = writeln!(text, "    HostName {}\n    Port {}", port.listen.ip(), port.listen.port());
             }
             (Ok(_), None) => {
-                let key = key(&machine)?;
+                let key = machine.ssh_key()?;
                 let words: [&Path; 2] = [&app.context.exe, &app.host.state_dir];
                 for path in [words[0], words[1], &key] {
                     check_ssh_path(path)?;
@@ -67,21 +60,4 @@ impl Run for SshConfig {
 /// Quotes a path for a `ProxyCommand`, which ssh passes to a shell.
 fn for_shell(path: &Path) -> String {
     format!("'{}'", path.display().to_string().replace('%', "%%").replace('\'', r"'\''"))
-}
-
-/// Returns the machine's SSH client key, generating it if needed.
-pub fn key(machine: &Detached) -> Result<PathBuf> {
-    let dir = machine.dir().join("ssh");
-    let key = dir.join("key");
-    if !key.with_extension("pub").exists() {
-        state::private_dir(&dir)?;
-        // Remove a private key whose public key is missing.
-        let _ = fs::remove_file(&key);
-        Program::new("ssh-keygen")
-            .args(["-q", "-t", "ed25519", "-N", "", "-C", "stead", "-f"])
-            .arg(&key)
-            .run()
-            .map_err(|e| Error::failed(format!("cannot generate an SSH key: {}", stead_os::chain(&e))))?;
-    }
-    Ok(key)
 }

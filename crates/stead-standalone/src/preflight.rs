@@ -1,0 +1,22 @@
+//! Checks of a machine file that run before its image is built or any of its files is opened.
+
+use crate::error::{Result, StandaloneError};
+use std::{os::unix::fs::FileTypeExt, path::Path};
+use stead_model::{MachineFile, machine::PublishArg};
+use stead_network::passt;
+
+/// Fails if a disk, kernel or initrd is a named pipe, because opening it would block.
+pub fn check_no_pipes(file: &MachineFile, base: &Path) -> Result<()> {
+    let disks = file.disks.iter().map(|disk| &disk.path);
+    let mut paths =
+        disks.chain(&file.kernel).chain(&file.initrd).chain(&file.keep).map(|path| base.join(path));
+    let pipe = paths.find(|path| path.metadata().is_ok_and(|metadata| metadata.file_type().is_fifo()));
+    pipe.map_or(Ok(()), |path| Err(StandaloneError::NamedPipe(path)))
+}
+
+/// Returns whether a published port depends on a version of passt that drops connections after 80 s.
+pub fn may_drop_connections(file: &MachineFile) -> bool {
+    let uses_passt =
+        |port: &PublishArg| !port.udp && (file.kernel.is_some() || !port.listen.ip().is_loopback());
+    file.publish.iter().any(uses_passt) && !passt::keeps_connections()
+}
