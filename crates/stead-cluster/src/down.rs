@@ -145,9 +145,13 @@ pub(crate) async fn kill_orphans(layout: &Layout, events: &Events) -> Result<(),
         return Ok(());
     }
     let cluster = layout.cluster();
-    events.warning(format!(
-        "the files of cluster {cluster} were deleted while it was running; stopping its remaining machines"
-    ));
+    // An interrupted `up` can leave supervisors that are still starting. They are stopped too, but nothing was lost.
+    let dir = layout.dir();
+    if blocking("find orphaned machines", move || supervise::has_lost_files(&dir)).await? {
+        events.warning(format!(
+            "the files of cluster {cluster} were deleted while it was running; stopping its remaining machines"
+        ));
+    }
     let dir = layout.dir();
     let left = blocking("kill orphaned machines", move || supervise::stop_orphans(&dir)).await?;
     if left.is_empty() {
@@ -207,4 +211,32 @@ async fn network_down(layout: &Layout, cluster: &ClusterName) -> Result<(), Clus
     blocking("tear down the network", move || stead_network::down(&spec))
         .await?
         .map_err(|e| ClusterError::Network { cluster: cluster.clone(), source: Box::new(e) })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::{
+        process::{Command, Stdio},
+        time::Duration,
+    };
+    use stead_os::poll::poll_until;
+
+    #[tokio::test]
+    async fn starting_supervisor_is_stopped_without_a_warning() {
+        let state = tempfile::tempdir().unwrap();
+        let layout = Layout::new(state.path(), &"demo".parse().unwrap());
+        fs::create_dir_all(layout.network()).unwrap();
+        // This process has the arguments of a supervisor, and has not taken its lock yet.
+        fs::write(state.path().join("network"), "trap exit QUIT; read -r _").unwrap();
+        let mut command = Command::new("sh");
+        command.args(["network", "run"]).arg(layout.network().join("network.json"));
+        let mut child = command.current_dir(state.path()).stdin(Stdio::piped()).spawn().unwrap();
+        let is_found = || std::future::ready(supervise::orphans(&layout.dir()).pop());
+        poll_until(Duration::from_secs(60), Duration::from_millis(5), is_found).await.unwrap();
+        let (sender, mut events) = tokio::sync::mpsc::unbounded_channel();
+        kill_orphans(&layout, &Events::to(sender)).await.unwrap();
+        assert_eq!((supervise::orphans(&layout.dir()), events.recv().await), (Vec::new(), None));
+        child.wait().unwrap();
+    }
 }

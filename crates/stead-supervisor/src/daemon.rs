@@ -281,8 +281,8 @@ pub fn kill_all(dirs: &[&Path]) -> Vec<Result<(), DaemonError>> {
     results
 }
 
-/// Returns the PIDs of orphaned supervisors under `top`. A supervisor is orphaned if it no longer holds its directory's
-/// lock because the directory was deleted.
+/// Returns the PIDs of orphaned supervisors under `top`: those that do not hold their directory's lock. Either the
+/// directory was deleted, or the supervisor is just starting or exiting.
 pub fn orphans(top: &Path) -> Vec<i32> {
     let holders = Holders::now();
     let real_top = resolved(top);
@@ -290,6 +290,13 @@ pub fn orphans(top: &Path) -> Vec<i32> {
         resolved(file).starts_with(&real_top) && file.parent().and_then(|dir| holders.of(dir)) != Some(pid)
     };
     supervisors().filter(|(pid, file)| is_orphan(*pid, file)).map(|(pid, _)| pid).collect()
+}
+
+/// Returns whether the directory of a supervisor under `top` was deleted or replaced while the supervisor was running.
+pub fn has_lost_files(top: &Path) -> bool {
+    let (holders, top) = (Holders::now(), resolved(top));
+    let mut own = supervisors().filter(|(_, file)| resolved(file).starts_with(&top));
+    own.any(|(pid, file)| file.parent().is_some_and(|dir| holders.has_lost_lock(pid, dir)))
 }
 
 /// Lists the running supervisors, each with its spec file. Supervisors in other user namespaces are skipped, because

@@ -57,6 +57,12 @@ impl Holders {
         }
     }
 
+    /// Returns whether `pid` holds a lock, but not the file that is now at `<dir>/lock`.
+    pub fn has_lost_lock(&self, pid: i32, dir: &Path) -> bool {
+        let current = dir.join("lock").metadata().ok().and_then(|lock| self.0.get(&lock.ino()));
+        self.0.values().any(|pids| pids.contains(&pid)) && !current.is_some_and(|pids| pids.contains(&pid))
+    }
+
     /// Parses the contents of `/proc/locks`.
     fn parse(locks: &str) -> Self {
         let mut holders: HashMap<u64, Vec<i32>> = HashMap::new();
@@ -163,6 +169,24 @@ mod tests {
         fs::create_dir(&unreadable).unwrap();
         std::os::unix::fs::symlink("lock", unreadable.join("lock")).unwrap();
         assert!(is_supervised(&unreadable) && supervisor(&unreadable).is_none());
+    }
+
+    #[test]
+    fn lock_is_lost_only_if_its_file_was_deleted_or_replaced() {
+        let dir = tempfile::tempdir().unwrap();
+        let (lock, me) = (dir.path().join("lock"), std::process::id() as i32);
+        let _held = Lock::take(&lock, Duration::ZERO).unwrap().unwrap();
+        let holders = Holders::parse(&format!(
+            "1: FLOCK ADVISORY WRITE {me} 08:02:{} 0 EOF",
+            lock.metadata().unwrap().ino()
+        ));
+        assert!(!holders.has_lost_lock(me, dir.path()));
+        // A supervisor that is starting or exiting holds no lock.
+        assert!(!holders.has_lost_lock(me + 1, dir.path()));
+        fs::remove_file(&lock).unwrap();
+        assert!(holders.has_lost_lock(me, dir.path()));
+        File::create(&lock).unwrap();
+        assert!(holders.has_lost_lock(me, dir.path()));
     }
 
     #[test]

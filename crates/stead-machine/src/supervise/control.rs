@@ -129,18 +129,6 @@ pub fn kill_all(dirs: &[PathBuf]) -> Vec<Result<(), MachineError>> {
     results
 }
 
-/// Returns the PIDs of orphaned machine and network supervisors. A supervisor is orphaned if its directory under `top`
-/// was deleted or recreated while it was running. The machines of such supervisors are still running.
-pub fn orphans(top: &Path) -> Vec<i32> {
-    daemon::orphans(top)
-}
-
-/// Returns every `…/clusters/NAME` directory with this cluster name that has running supervisors. All state directories
-/// are covered.
-pub fn directories_of(cluster: &str) -> Vec<PathBuf> {
-    daemon::directories_of(cluster)
-}
-
 /// Stops orphaned supervisors along with their machines and networks. Returns the PIDs that did not exit.
 pub fn stop_orphans(top: &Path) -> Vec<i32> {
     daemon::stop_orphans(top, TEARDOWN_TIMEOUT)

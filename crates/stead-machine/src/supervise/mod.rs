@@ -20,9 +20,10 @@ pub use crate::{
     markers::{disk_full_marker, suspend_lock},
 };
 pub use control::{
-    cleanup, directories_of, discard, discard_suspended_state, finish_stop, is_stopping, kill, kill_all,
-    last_state, mark_stopping, observe, orphans, spawn, stop, stop_orphans,
+    cleanup, discard, discard_suspended_state, finish_stop, is_stopping, kill, kill_all, last_state,
+    mark_stopping, observe, spawn, stop, stop_orphans,
 };
+pub use stead_supervisor::daemon::{directories_of, has_lost_files, orphans};
 
 use crate::{
     Machine, MachineError, MachinePhase, MachineState, backend,
