@@ -146,8 +146,9 @@ pub fn run_foreground(spec: &Machine, console: &Terminal) -> Result<(), MachineE
     })
 }
 
-/// The signals that stop the supervisor.
-struct StopSignals {
+/// The signals that stop a machine.
+#[derive(Debug)]
+pub struct StopSignals {
     terminate: tokio::signal::unix::Signal,
     hang_up: tokio::signal::unix::Signal,
     interrupt: tokio::signal::unix::Signal,
@@ -155,7 +156,7 @@ struct StopSignals {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum StopRequest {
+pub enum StopRequest {
     /// Shut down gracefully.
     Graceful,
     /// Shut down gracefully, or kill the machine if a shutdown is already in progress. Comes from Ctrl-C at a terminal.
@@ -165,7 +166,7 @@ enum StopRequest {
 }
 
 impl StopSignals {
-    fn listen() -> io::Result<Self> {
+    pub fn listen() -> io::Result<Self> {
         Ok(Self {
             terminate: signal(SignalKind::terminate())?,
             hang_up: signal(SignalKind::hangup())?,
@@ -173,7 +174,7 @@ impl StopSignals {
             kill: signal(SignalKind::quit())?,
         })
     }
-    async fn next(&mut self) -> StopRequest {
+    pub async fn next(&mut self) -> StopRequest {
         tokio::select! {
             _ = self.terminate.recv() => StopRequest::Graceful,
             _ = self.hang_up.recv() => StopRequest::Graceful,

@@ -116,6 +116,23 @@ fn namespace_machine_keeps_its_changes() {
 }
 
 #[stead_test(host)]
+fn signal_stops_a_foreground_machine_but_is_passed_to_a_program() {
+    let w = prepared();
+    for (program, signal, code) in
+        [(&[][..], Signal::INT, 0), (&[], Signal::TERM, 0), (&["--", "sh"], Signal::TERM, 143)]
+    {
+        let mut run = command(&w, &[&["machine", "run", "--backend", "namespace", "base"], program].concat());
+        let mut child = run.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
+        let (mut input, mut output) = (child.stdin.take().unwrap(), child.stdout.take().unwrap());
+        input.write_all(b"echo ready\n").unwrap();
+        output.read_exact(&mut [0; 6]).unwrap();
+        kill_process(Pid::from_child(&child), signal).unwrap();
+        assert_eq!(child.wait().unwrap().code(), Some(code), "{program:?} {signal:?}");
+    }
+    assert_no_traces(w.state.to_str().unwrap());
+}
+
+#[stead_test(host)]
 fn container_image_runs_in_a_namespace() {
     let w = prepared();
     w.ok(&["image", "build", &w.file("container", CONTAINER)]);

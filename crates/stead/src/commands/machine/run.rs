@@ -23,6 +23,7 @@ use std::{
 };
 use stead_machine::{
     Machine, MachineError, Terminal, backend, backend::LaunchPlan, host::HostFacts, supervise,
+    supervise::StopSignals,
 };
 use stead_model::{
     Bytes, ImageName, MachineFile, Memory, NodeName,
@@ -188,6 +189,7 @@ impl Run for Start {
         }
         let is_namespace =
             matches!(file.backend, BackendChoice::Fixed(backend) if !backend.has_kernel()) && !dry_run;
+        let is_shell = is_namespace && origin.program.is_none();
         if is_namespace && !detach {
             // A namespace machine has no serial console, so run a shell through the agent.
             origin.program.get_or_insert_with(|| Program {
@@ -214,7 +216,14 @@ impl Run for Start {
                 ));
             }
             drop(temp_dir);
-            return run_command(app, &facts, &name, MachineRecord::new(file, base, origin), program);
+            return run_command(
+                app,
+                &facts,
+                &name,
+                MachineRecord::new(file, base, origin),
+                program,
+                is_shell,
+            );
         }
         let params = MachineParams {
             file: &file,
@@ -265,16 +274,20 @@ fn run_detached(app: &App, facts: &HostFacts, name: &NodeName, record: &MachineR
 }
 
 /// Runs `program` in a temporary machine, connected to this process's standard streams.
+///
+/// If `is_shell` is set, the program stands in for a serial console. A signal then stops the machine, as it stops a VM.
+/// Otherwise signals are passed to the program.
 fn run_command(
     app: &App,
     facts: &HostFacts,
     name: &NodeName,
     record: MachineRecord,
     program: Program,
+    is_shell: bool,
 ) -> Result<Exit> {
     let execute = |machine: &Detached| {
         if !app.block_on(wait(app, machine)).map_err(Error::without_hint)? {
-            return Err(Error::interrupted("interrupted"));
+            return if is_shell { Ok(Exit::SUCCESS) } else { Err(Error::interrupted("interrupted")) };
         }
         let request = ExecRequest {
             command: program.launch_command("as"),
@@ -282,7 +295,18 @@ fn run_command(
             cwd: None,
             tty: exec::is_interactive(app).then(exec::terminal_size),
         };
-        exec::run_to_exit(app, &machine.agent()?, &request)
+        let agent = machine.agent()?;
+        if !is_shell {
+            return exec::run_to_exit(app, &agent, &request);
+        }
+        app.block_on_detached(async {
+            let mut signals = StopSignals::listen()?;
+            tokio::select! {
+                biased;
+                _ = signals.next() => Ok(Exit::SUCCESS),
+                code = exec::session(app, &agent, &request) => Ok(Exit((code? & 0xff) as u8)),
+            }
+        })
     };
     match Detached::run_temporary(&app.standalone_host(), facts, name, record, execute)? {
         Completion::Finished(exit) => Ok(exit),
