@@ -12,7 +12,9 @@ use stead_machine::{
         wait::{NotReady, WaitError},
     },
 };
-use stead_model::{Bytes, Failure, FailureKind, ImageName, NodeName, cluster::Backend, names::NameError};
+use stead_model::{
+    Bytes, Failure, FailureKind, ImageName, MacAddress, NodeName, cluster::Backend, names::NameError,
+};
 use stead_os::{CommandError, PathError, chain};
 
 pub(crate) type Result<T, E = StandaloneError> = std::result::Result<T, E>;
@@ -144,6 +146,8 @@ pub enum StandaloneError {
     NotAdjustable(String),
     #[error("machine {name} already has disk {path}")]
     AlreadyAttached { name: NodeName, path: PathBuf },
+    #[error("machine {name} already has a NIC with MAC address {mac}")]
+    DuplicateMac { name: NodeName, mac: MacAddress },
     #[error("cannot attach NIC `none`: specify a tap device or a switch")]
     AttachNoNic,
     #[error(

@@ -177,17 +177,7 @@ impl Detached {
                 continue;
             };
             drive.slot = Some(self.free_slot(spec)?);
-            // Save the disk in the machine's configuration first, so that it can still be detached if the attach is
-            // interrupted.
-            spec.drives.push(drive.clone());
-            self.save(Some(spec), &record)?;
-            if let Err(e) = self.hotplug(spec, &Device::Drive(drive.clone())).await {
-                spec.drives.pop();
-                record.file.disks.pop();
-                record.serials.remove(&drive.path);
-                self.save(Some(spec), &record)?;
-                return Err(e);
-            }
+            self.hotplug(spec, &record, Device::Drive(drive.clone())).await?;
             if let Ok(agent) = self.agent()
                 && let Ok(Ok(Some(output))) =
                     timeout(DISK_DETECTION_TIMEOUT, run_script(&agent, FIND_DISK_SCRIPT, &drive.serial)).await
@@ -217,17 +207,20 @@ impl Detached {
                     .find(|mac| !taken.contains(mac) && !nics.iter().any(|nic| nic.mac == Some(*mac)))
             });
             let link = resolve_link(&word.kind, &record.base, &[])?;
-            if let (Some(spec), Some(mac)) = (&mut spec, mac) {
-                let slot = Some(self.free_slot(spec)?);
-                let nic = Nic { mtu: word.mtu, rx: word.rx, tx: word.tx, slot, ..Nic::new(mac, link) };
-                self.hotplug(spec, &Device::Nic(nic.clone())).await?;
-                spec.nics.push(nic);
+            if let Some(mac) = mac.filter(|mac| taken.contains(mac)) {
+                return Err(StandaloneError::DuplicateMac { name: self.name().clone(), mac });
             }
+            let (mtu, rx, tx) = (word.mtu, word.rx, word.tx);
             // Pin the MAC address, so that it does not depend on the NIC's position at later starts.
             word.mac = mac;
             nics.push(word);
             record.file.nics = Some(nics);
-            self.save(spec.as_ref(), &record)?;
+            let (Some(spec), Some(mac)) = (&mut spec, mac) else {
+                self.save(None, &record)?;
+                continue;
+            };
+            let nic = Nic { mtu, rx, tx, slot: Some(self.free_slot(spec)?), ..Nic::new(mac, link) };
+            self.hotplug(spec, &record, Device::Nic(nic)).await?;
         }
         Ok(names)
     }
@@ -332,8 +325,20 @@ impl Detached {
         backend::free_slot(spec).map_err(|e| StandaloneError::backend(self.name(), "change", e))
     }
 
-    async fn hotplug(&self, spec: &Machine, device: &Device) -> Result<()> {
-        backend::attach(spec, device).await.map_err(|e| StandaloneError::backend(self.name(), "change", e))
+    /// Adds a device, which `record` already lists, to `spec` and to the running machine.
+    ///
+    /// The record is saved first, so that the device can still be detached if this command is killed.
+    async fn hotplug(&self, spec: &mut Machine, record: &MachineRecord, device: Device) -> Result<()> {
+        let (old_spec, old_record) = (spec.clone(), self.record()?);
+        match device.clone() {
+            Device::Drive(drive) => spec.drives.push(drive),
+            Device::Nic(nic) => spec.nics.push(nic),
+        }
+        self.save(None, record)?;
+        self.save(Some(spec), record)?;
+        let Err(e) = backend::attach(spec, &device).await else { return Ok(()) };
+        self.save(Some(&old_spec), &old_record)?;
+        Err(StandaloneError::backend(self.name(), "change", e))
     }
 
     fn save(&self, spec: Option<&Machine>, record: &MachineRecord) -> Result<()> {
@@ -364,4 +369,53 @@ async fn run_script(agent: &Client, script: &str, serial: &str) -> Result<Option
 
 fn canonical(path: &Path) -> Option<PathBuf> {
     path.canonicalize().ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use stead_files::Lock;
+    use stead_model::format;
+    use tokio::net::UnixListener;
+
+    #[tokio::test]
+    async fn nic_is_recorded_before_the_hotplug_and_forgotten_if_it_fails() {
+        let machines = tempfile::tempdir().unwrap();
+        let machine = Detached::at(machines.path(), "web".parse().unwrap());
+        let dir = machine.dir();
+        let vm = serde_json::json!({
+            "name": "web", "dir": dir, "arguments": "", "drives": [], "nics": [], "stop_timeout_s": 1,
+        });
+        let json = serde_json::json!({ "backend": "qemu", "vm": vm }).to_string();
+        let StandaloneMachine(spec) = format::decode(json).unwrap();
+        fs::create_dir(dir).unwrap();
+        machine
+            .save(Some(&spec), &MachineRecord::new(Default::default(), dir.into(), Default::default()))
+            .unwrap();
+        let _supervisor = Lock::take(&dir.join("lock"), Duration::ZERO).unwrap();
+        let [qemu, _switch] =
+            ["control.sock", "switch.sock"].map(|name| UnixListener::bind(dir.join(name)).unwrap());
+        let attach = |mac: u8| {
+            let mut nic: NicArg = "switch:switch.sock".parse().unwrap();
+            nic.mac = Some(MacAddress([2, 0, 0, 0, 0, mac]));
+            machine.attach(Devices { disks: Vec::new(), nics: vec![nic] })
+        };
+        let nics = || {
+            let recorded = machine.record().unwrap().file.nics();
+            (
+                recorded.iter().filter(|nic| nic.mac.is_some()).count(),
+                machine.spec().unwrap().unwrap().nics.len(),
+            )
+        };
+
+        // Cancel the command as soon as it connects to QEMU.
+        tokio::select! {
+            ended = attach(1) => panic!("{ended:?}"),
+            _ = qemu.accept() => assert_eq!(nics(), (1, 1)),
+        }
+        assert!(matches!(attach(1).await, Err(StandaloneError::DuplicateMac { .. })));
+        let (failed, ()) = tokio::join!(attach(2), async { drop(qemu.accept().await) });
+        assert!(matches!(failed, Err(StandaloneError::Machine { .. })), "{failed:?}");
+        assert_eq!(nics(), (1, 1));
+    }
 }
