@@ -7,6 +7,7 @@ use stead_files::state::StateError;
 use stead_image::ImageError;
 use stead_machine::{
     MachineError,
+    backend::ForksUnsupported,
     node::{
         compat::CompatError,
         wait::{NotReady, WaitError},
@@ -86,7 +87,7 @@ pub enum StandaloneError {
     #[error("backend {0} cannot run a command: it does not support connections to the agent")]
     NoAgentAccess(Backend),
     #[error("fork: {0}")]
-    SnapshotsUnsupported(Box<dyn Error + Send + Sync>),
+    SnapshotsUnsupported(ForksUnsupported),
     /// The backend rejected the machine's configuration.
     #[error(transparent)]
     Unsupported(Box<MachineError>),

@@ -6,6 +6,7 @@ use std::{
     collections::HashMap,
     fs,
     fs::File,
+    future::ready,
     io,
     io::{Read, Write},
     os::unix::fs::{MetadataExt, OpenOptionsExt},
@@ -14,6 +15,7 @@ use std::{
 };
 pub use stead_files::{Durability, Lock, private_dir, write, write_json};
 use stead_model::format::Stored;
+use stead_os::poll::poll_until;
 
 /// How long a supervisor tries to take its lock. Retrying is needed because a process that merely tests the lock holds
 /// it for a few microseconds.
@@ -23,6 +25,12 @@ pub const LOCK_TIMEOUT: Duration = Duration::from_millis(500);
 /// running is never started twice or treated as stopped.
 pub fn is_supervised(dir: &Path) -> bool {
     Lock::is_held(&dir.join("lock")).unwrap_or(true)
+}
+
+/// Waits for an exclusive lock without blocking the thread, trying at each `interval`. Cancel-safe.
+pub async fn wait_for_lock(path: &Path, interval: Duration) -> io::Result<Lock> {
+    let attempt = || ready(Lock::take(path, Duration::ZERO).transpose());
+    poll_until(Duration::MAX, interval, attempt).await.unwrap_or_else(|| Err(io::ErrorKind::TimedOut.into()))
 }
 
 /// Returns the PID that holds `<dir>/lock`. It asks the kernel, because a PID stored in a file could have been reused

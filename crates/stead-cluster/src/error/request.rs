@@ -1,9 +1,10 @@
 //! Requests that cannot succeed as given. All of them are bad input, because retrying cannot help.
 
 use std::{io, path::PathBuf};
+use stead_machine::backend::ForksUnsupported;
 use stead_model::{
-    ClusterName, EngineKind, ImageName, NodeName, SpecError, cluster::Backend, faults::FaultError,
-    names::NameError,
+    ClusterName, EngineKind, ImageName, NodeName, ParseError, SpecError, cluster::Backend,
+    faults::FaultError, names::NameError,
 };
 
 /// Why a request is invalid for this cluster, image or host.
@@ -83,9 +84,9 @@ pub enum RequestError {
 
     #[error("the links of cluster {cluster} are on remote {remote} and cannot be accessed from this host")]
     LinksOnRemote { cluster: ClusterName, remote: String },
-    /// A link name is unknown or ambiguous. Contains the topology's explanation.
-    #[error("{0}")]
-    UnknownLink(String),
+    /// A link name is unknown or ambiguous.
+    #[error(transparent)]
+    UnknownLink(ParseError),
     #[error(transparent)]
     Fault(FaultError),
     #[error("the cluster file of {0} defines no `faults`")]
@@ -123,7 +124,7 @@ pub enum NodeProblem {
     )]
     KernelArguments(Backend),
     #[error("fork: {0}")]
-    Fork(String),
+    Fork(ForksUnsupported),
     #[error("engine {0} cannot run on a remote, because its instances would get no IP addresses")]
     EngineOnRemote(EngineKind),
     #[error(

@@ -84,7 +84,7 @@ impl Lab {
     /// # Errors
     /// Fails if the name is unknown or ambiguous, or if the node has never been started.
     pub fn wire(&self, link: &str) -> Result<Wire, ClusterError> {
-        let found = self.topology.wire(link).map_err(|e| RequestError::UnknownLink(e.to_string()))?;
+        let found = self.topology.wire(link).map_err(RequestError::UnknownLink)?;
         self.on_host(&found).ok_or_else(|| NotUp::NeverStarted(found.node.clone()).into())
     }
 

@@ -148,7 +148,7 @@ pub fn desired(inputs: &Inputs<'_>) -> Result<Desired, ClusterError> {
             .collect();
         let dir = inputs.layout.node(&node.name);
         let forks = backend::forks(backend, node.fork)
-            .map_err(|reason| node_error(&node.name, NodeProblem::Fork(reason.to_string())))?;
+            .map_err(|reason| node_error(&node.name, NodeProblem::Fork(reason)))?;
         let part = if node.is_member { member_parts.next() } else { None };
         let Some(identity) = inputs.identities.get(&node.name) else {
             return Err(ClusterError::NoCertificate(node.name.clone()));

@@ -425,11 +425,8 @@ pub async fn remove_after_scale_down(
     let (started, mut last_error) = (Instant::now(), None);
     // Wait for the pods with higher ordinals for at most half of the timeout, so that one stuck pod does not block the
     // others.
-    while peers.borrow().keys().any(|peer| ordinal(peer) > ordinal(own.node()))
-        && started.elapsed() < timeout / 2
-    {
-        sleep(POLL_INTERVAL).await;
-    }
+    let is_next = || peers.borrow().keys().all(|peer| ordinal(peer) <= ordinal(own.node()));
+    stead_os::poll::poll_until(timeout / 2, POLL_INTERVAL, || async { is_next().then_some(()) }).await;
     loop {
         let mut others = peers.borrow().clone();
         others.retain(|peer, _| ordinal(peer) < Some(staying));

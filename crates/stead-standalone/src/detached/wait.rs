@@ -3,7 +3,10 @@
 use super::Detached;
 use crate::error::{Result, StandaloneError};
 use futures_util::stream::{FuturesUnordered, StreamExt};
-use std::time::{Duration, Instant};
+use std::{
+    future::ready,
+    time::{Duration, Instant},
+};
 use stead_agent::Client;
 use stead_files::state;
 use stead_machine::{
@@ -14,6 +17,7 @@ use stead_machine::{
     },
     supervise,
 };
+use stead_os::poll::poll_until;
 
 /// Interval between attempts to reach the agent of a booting machine.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
@@ -35,15 +39,21 @@ impl Detached {
         let spec = self.spec()?.ok_or_else(|| StandaloneError::NotRunning(self.name.clone()))?;
         let timeout = backend::startup_timeouts(spec.backend, spec.accelerator).running;
         let target = WaitTarget { name: &self.name, dir: &self.dir };
-        tokio::select! {
-            () = wait_for_agent(&agent) => {}
-            () = self.exited() => {}
-            () = tokio::time::sleep(timeout) => {}
-            () = self.keeps_rebooting() => {
-                let reason = "it keeps rebooting without becoming ready".to_owned();
-                let tail = state::tail_lines(&console::path(&self.dir), CONSOLE_LINES);
-                return Err(NotReady { node: self.name.clone(), reason, tail }.into());
-            }
+        // A reboot loop typically means that the kernel panics.
+        let has_failed = || {
+            ready(match supervise::observe(&self.dir) {
+                None => Some(false),
+                Some(state) => (state.boots >= MAX_BOOTS).then_some(true),
+            })
+        };
+        let keeps_rebooting = tokio::select! {
+            () = wait_for_agent(&agent) => None,
+            failed = poll_until(timeout, POLL_INTERVAL, has_failed) => failed,
+        };
+        if keeps_rebooting == Some(true) {
+            let reason = "it keeps rebooting without becoming ready".to_owned();
+            let tail = state::tail_lines(&console::path(&self.dir), CONSOLE_LINES);
+            return Err(NotReady { node: self.name.clone(), reason, tail }.into());
         }
         let what = "its services to run";
         let on_agent = |status: &_| progress("agent", health::uptime(status));
@@ -72,20 +82,6 @@ impl Detached {
     fn failure(&self) -> Option<String> {
         let ended = supervise::last_state(&self.dir).filter(|_| supervise::observe(&self.dir).is_none());
         ended.filter(|state| state.phase == MachinePhase::Failed).and_then(|state| state.error)
-    }
-
-    /// Completes when the machine is in a reboot loop, typically because its kernel panics.
-    async fn keeps_rebooting(&self) {
-        while supervise::observe(&self.dir).is_none_or(|state| state.boots < MAX_BOOTS) {
-            tokio::time::sleep(POLL_INTERVAL).await;
-        }
-    }
-
-    /// Completes when the machine is no longer running.
-    async fn exited(&self) {
-        while supervise::observe(&self.dir).is_some() {
-            tokio::time::sleep(POLL_INTERVAL).await;
-        }
     }
 }
 

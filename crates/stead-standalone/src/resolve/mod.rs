@@ -147,7 +147,7 @@ impl ResolvedMachine {
             extras: extras::resolve(params, memory)?,
             stop_timeout_s: file.grace.unwrap_or(GRACE_SECONDS),
             templates: backend::forks(backend, file.fork)
-                .map_err(|reason| StandaloneError::SnapshotsUnsupported(reason.to_string().into()))?
+                .map_err(StandaloneError::SnapshotsUnsupported)?
                 .then(|| host.templates()),
         };
         let mut node = boot.node.map(|(spec, _)| spec);

@@ -90,17 +90,13 @@ pub(super) fn prefixes(network: &Network) -> impl Iterator<Item = IpNet> {
     ["ipv4.address", "ipv6.address"].into_iter().filter_map(|key| network.config.get(key)?.parse().ok())
 }
 
-/// Returns an error message if the bridge's subnet overlaps a subnet that the remote already uses. Each entry of
+/// Returns a subnet of the bridge that overlaps one in use on the remote, and the user of that one. Each entry of
 /// `taken` is an IP prefix and a description of the network or member that uses it.
-pub(super) fn find_overlap(bridge: &BridgeSpec, taken: &[(IpNet, String)]) -> Option<String> {
+pub(super) fn find_overlap(bridge: &BridgeSpec, taken: &[(IpNet, String)]) -> Option<(IpNet, String)> {
     bridge.addresses.iter().find_map(|own| {
         let (_, user) =
             taken.iter().find(|(other, _)| own.contains(&other.addr()) || other.contains(&own.addr()))?;
-        Some(format!(
-            "network {} uses {}, which overlaps {user}: choose other addresses under `networks`",
-            bridge.name,
-            own.trunc()
-        ))
+        Some((own.trunc(), user.clone()))
     })
 }
 
@@ -246,9 +242,8 @@ mod tests {
             find_overlap(&lan(), &[(prefix.parse().unwrap(), "the remote's network br".to_owned())])
         };
         assert_eq!(overlap("10.89.0.1/24"), None);
-        assert!(
-            overlap("10.88.1.5/16").unwrap().contains("10.88.0.0/24, which overlaps the remote's network br")
-        );
+        let expected = ("10.88.0.0/24".parse().unwrap(), "the remote's network br".to_owned());
+        assert_eq!(overlap("10.88.1.5/16"), Some(expected));
         assert!(overlap("10.88.0.7/32").is_some());
     }
 

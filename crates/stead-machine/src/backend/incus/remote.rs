@@ -37,8 +37,8 @@ use stead_model::{
     node::{NamespaceBoot, Neighbour},
 };
 use stead_network::HostNetworkSpec;
-use stead_os::{PathContext, PathError, chain, note};
-use stead_supervisor::files::{Durability, Lock};
+use stead_os::{PathContext, PathError, chain, note, poll::poll_until};
+use stead_supervisor::files::{Durability, wait_for_lock};
 use tokio::time::sleep;
 
 /// The timeout for quick create and delete operations.
@@ -70,16 +70,36 @@ pub enum RemoteMachineError {
         #[source]
         source: Box<Error>,
     },
-    /// The state of the remote prevents the operation.
-    #[error("remote {remote}: {reason}")]
-    Blocked {
-        remote: RemoteName,
-        /// The problem and how to fix it.
-        reason: String,
-    },
+    #[error("remote {remote}: {problem}")]
+    Blocked { remote: RemoteName, problem: Box<RemoteProblem> },
     /// A local file operation failed.
     #[error(transparent)]
     Path(#[from] PathError),
+}
+
+/// A state of the remote that prevents an operation.
+#[derive(Debug, thiserror::Error)]
+pub enum RemoteProblem {
+    #[error("cannot {action} while member {member} is offline: start the member or remove it from its cluster ({})", chain(.cause))]
+    MemberOffline { action: String, member: String, cause: Error },
+    #[error(
+        "instance {instance} is on offline member {member}: start the member or remove it from its cluster"
+    )]
+    InstanceOffline { instance: String, member: String },
+    #[error("instance {0} already exists and does not belong to this cluster: choose another cluster name")]
+    ForeignInstance(String),
+    #[error("no member was chosen for instance {0}: run `stead up` again")]
+    NotPlaced(String),
+    #[error("cannot choose a storage pool: the profile `default` has no root disk")]
+    NoRootDisk,
+    #[error(
+        "network {network} uses {subnet}, which overlaps {user}: choose other addresses under `networks`"
+    )]
+    Overlap { network: String, subnet: IpNet, user: String },
+    #[error(
+        "network {network} is still used by {users}: delete the instance or detach its NIC, then try again"
+    )]
+    NetworkInUse { network: String, users: String },
 }
 
 type Result<T> = std::result::Result<T, RemoteMachineError>;
@@ -103,8 +123,8 @@ impl<'a> RemoteClient<'a> {
         move |source| RemoteMachineError::Request { remote, action: what, source: Box::new(source) }
     }
 
-    fn blocked(&self, why: String) -> RemoteMachineError {
-        RemoteMachineError::Blocked { remote: self.hosting.remote.clone(), reason: why }
+    fn blocked(&self, problem: RemoteProblem) -> RemoteMachineError {
+        RemoteMachineError::Blocked { remote: self.hosting.remote.clone(), problem: Box::new(problem) }
     }
 
     fn owns(&self, config: &Config, itself: &str) -> bool {
@@ -129,11 +149,11 @@ impl<'a> RemoteClient<'a> {
     async fn explain_error(&self, error: Error, what: String) -> RemoteMachineError {
         let members = self.members().await.unwrap_or_default();
         match members.iter().find(|member| member.status == "Offline") {
-            Some(offline) => self.blocked(format!(
-                "cannot {what} while member {} is offline: start the member or remove it from its cluster ({})",
-                offline.server_name,
-                chain(&error)
-            )),
+            Some(offline) => self.blocked(RemoteProblem::MemberOffline {
+                action: what,
+                member: offline.server_name.clone(),
+                cause: error,
+            }),
             None => self.request_error(what)(error),
         }
     }
@@ -142,12 +162,11 @@ impl<'a> RemoteClient<'a> {
     pub(super) async fn launch(&self, spec: &Machine, network: &HostNetworkSpec) -> Result<()> {
         let name = objects::instance_name(spec);
         if self.instance(&name).await?.is_some_and(|existing| !self.owns(&existing.config, &name)) {
-            return Err(
-                self.blocked(format!("instance {name} already exists and does not belong to this cluster: choose another cluster name"))
-            );
+            return Err(self.blocked(RemoteProblem::ForeignInstance(name)));
         }
         // Launch one machine at a time, so that shared objects are created once.
-        let lock = self.lock().await?;
+        let path = self.hosting.network.join("remote.lock");
+        let lock = wait_for_lock(&path, POLL_INTERVAL).await.at("lock", &path)?;
         let members = self.members().await?;
         self.ensure_networks(network, &members).await?;
         let fingerprint = self.ensure_image(spec).await?;
@@ -163,9 +182,9 @@ impl<'a> RemoteClient<'a> {
         let member = match member_of_volumes(&volumes, &names) {
             _ if members.is_empty() => None,
             Some(member) => Some(member),
-            None => Some(assigned_member(spec)?.ok_or_else(|| {
-                self.blocked(format!("no member was chosen for instance {name}: run `stead up` again"))
-            })?),
+            None => Some(
+                assigned_member(spec)?.ok_or_else(|| self.blocked(RemoteProblem::NotPlaced(name.clone())))?,
+            ),
         };
         let member = member.as_deref();
         for (disk, volume) in spec.disks().zip(&names) {
@@ -182,9 +201,10 @@ impl<'a> RemoteClient<'a> {
         }
         note(format!("creating instance {name} on {}", member.unwrap_or(self.hosting.remote.as_str())));
         let is_listed = async {
-            while self.client.instance(PROJECT, &name).await.is_err() {
-                sleep(POLL_INTERVAL).await;
-            }
+            poll_until(Duration::MAX, POLL_INTERVAL, || async {
+                self.client.instance(PROJECT, &name).await.ok()
+            })
+            .await;
             // Unpacking the image is slow and does not affect other machines, so release the lock now.
             drop(lock);
             pending().await
@@ -197,16 +217,6 @@ impl<'a> RemoteClient<'a> {
         self.push_spec(spec, &name, self.routers(spec, network, member).await?).await?;
         let started = self.client.set_instance_state(PROJECT, &name, StateAction::Start, TIMEOUT).await;
         started.map_err(self.request_error(format!("start instance {name}")))
-    }
-
-    async fn lock(&self) -> Result<Lock> {
-        let path = self.hosting.network.join("remote.lock");
-        loop {
-            match Lock::take(&path, Duration::ZERO).at("lock", &path)? {
-                Some(lock) => return Ok(lock),
-                None => sleep(POLL_INTERVAL).await,
-            }
-        }
     }
 
     async fn instance(&self, name: &str) -> Result<Option<Instance>> {
@@ -256,9 +266,7 @@ impl<'a> RemoteClient<'a> {
             .map_err(self.request_error("read the default profile"))?;
         let is_root = |device: &&Config| device.get("path").is_some_and(|path| path == "/");
         let pool = profile.value.devices.values().find(is_root).and_then(|root| root.get("pool")).cloned();
-        let pool = pool.ok_or_else(|| {
-            self.blocked("cannot choose a storage pool: the profile `default` has no root disk".into())
-        })?;
+        let pool = pool.ok_or_else(|| self.blocked(RemoteProblem::NoRootDisk))?;
         Ok((pool, profile.value.devices.into_keys().collect()))
     }
 
@@ -322,10 +330,14 @@ impl<'a> RemoteClient<'a> {
                 }
                 _ => {}
             }
-            if let Some(why) =
+            if let Some((subnet, user)) =
                 objects::find_overlap(bridge, &self.used_prefixes(&existing, members, &name).await)
             {
-                return Err(self.blocked(why));
+                return Err(self.blocked(RemoteProblem::Overlap {
+                    network: bridge.name.clone(),
+                    subnet,
+                    user,
+                }));
             }
             if created.is_some() {
                 self.run_on_all(&patch, what()).await?;
@@ -456,10 +468,10 @@ impl<'a> RemoteClient<'a> {
             };
             let member = self.client.member(&instance.location).await;
             if member.is_ok_and(|member| member.value.status == "Offline") {
-                return Err(self.blocked(format!(
-                    "instance {name} is on offline member {}: start the member or remove it from its cluster",
-                    instance.location
-                )));
+                return Err(self.blocked(RemoteProblem::InstanceOffline {
+                    instance: name.to_owned(),
+                    member: instance.location,
+                }));
             }
             if instance.status != "Stopped" {
                 let (how, limit) = if tries == 0 && !grace.is_zero() {
@@ -511,10 +523,10 @@ impl<'a> RemoteClient<'a> {
         for Network { name, config, used_by, .. } in self.networks().await? {
             if config.get(OWNER) == Some(&self.hosting.owner) || names.contains(&name) {
                 if !used_by.is_empty() {
-                    return Err(self.blocked(format!(
-                        "network {name} is still used by {}: delete the instance or detach its NIC, then try again",
-                        used_by.join(", ").replace("/1.0/", "")
-                    )));
+                    return Err(self.blocked(RemoteProblem::NetworkInUse {
+                        network: name,
+                        users: used_by.join(", ").replace("/1.0/", ""),
+                    }));
                 }
                 self.run_on_all(&networks::delete(PROJECT, &name), format!("delete network {name}")).await?;
             }

@@ -45,7 +45,7 @@ use stead_os::{
         QueryMigrate, Quit, Stop,
     },
 };
-use stead_supervisor::{child::SupervisedChild, files, files::Lock};
+use stead_supervisor::{child::SupervisedChild, files};
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt, copy},
     net::{UnixListener, UnixStream},
@@ -141,12 +141,7 @@ impl Template {
         let templates = self.dir.parent().unwrap_or(Path::new("/"));
         files::private_dir(templates).at("create", templates)?;
         let path = templates.join("lock");
-        let _lock = loop {
-            match Lock::take(&path, Duration::ZERO).at("lock", &path)? {
-                Some(lock) => break lock,
-                None => sleep(POLL_INTERVAL).await,
-            }
-        };
+        let _lock = files::wait_for_lock(&path, POLL_INTERVAL).await.at("lock", &path)?;
         if self.touch() {
             return Ok(());
         }
