@@ -236,7 +236,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_warning_names_the_first_nodes() {
+    fn warning_lists_only_the_first_nodes() {
         let nodes = |n: usize| (1..=n).map(|i| format!("node{i}")).collect::<Vec<_>>();
         assert_eq!(abbreviate(&nodes(1)), "node1");
         assert_eq!(abbreviate(&nodes(3)), "node1, node2, node3");

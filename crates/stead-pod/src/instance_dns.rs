@@ -101,7 +101,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_are_for_addresses_on_the_lan() {
+    fn only_lan_addresses_get_dns_records() {
         let instance = |name: &str, addresses: &[&str]| InstanceStatus {
             name: name.to_owned(),
             node: "stead-0".to_owned(),

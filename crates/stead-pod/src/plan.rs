@@ -397,7 +397,7 @@ mod tests {
     proptest! {
         /// Pod addresses and DHCP ranges never overlap, and all are inside the LAN.
         #[test]
-        fn addresses_are_their_pods_own(network: u32, prefix in 8u8..=24, a in 0u32..600, b in 0u32..600) {
+        fn each_pod_has_its_own_addresses(network: u32, prefix in 8u8..=24, a in 0u32..600, b in 0u32..600) {
             let lan = Ipv4Net::new(network.into(), prefix).unwrap().trunc();
             let Some(((own, [first, last]), (other, [other_first, other_last]))) = addresses(lan, a).zip(addresses(lan, b)) else {
                 return Ok(());

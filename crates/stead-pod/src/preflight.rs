@@ -147,7 +147,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn each_layer_is_named_with_its_fix() {
+    fn each_unmet_requirement_is_reported_with_its_fix() {
         let mut capable = Facts { has_net_admin: true, kvm: Access::Opens, tun: Access::Opens, ..facts("a") };
         capable.host.cpu_virtualisation = Some("vmx".to_owned());
         (capable.has_sys_admin, capable.has_writable_cgroups) = (true, true);

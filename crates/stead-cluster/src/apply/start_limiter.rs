@@ -74,7 +74,7 @@ mod tests {
     use futures_util::{FutureExt as _, future::join};
 
     #[test]
-    fn nodes_start_as_others_are_done() {
+    fn next_node_starts_when_a_slot_is_free() {
         let starts = StartLimiter::new(EngineKind::Incus, 1);
         let may = |node: &str| starts.begin(&name(node)).now_or_never().is_some();
         assert!(may("node1") && !may("node2"));
@@ -88,7 +88,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn an_open_gate_lets_all_through() {
+    async fn opened_limiter_lets_all_nodes_start() {
         let starts = StartLimiter::new(EngineKind::Incus, 1);
         starts.begin(&name("node1")).await;
         join(starts.begin(&name("node2")), async { starts.open() }).await;

@@ -186,7 +186,7 @@ mod tests {
     }
 
     #[test]
-    fn holes_of_a_disk_need_no_space() {
+    fn holes_in_a_sparse_disk_need_no_space() {
         let dir = tempfile::tempdir().unwrap();
         fs::write(dir.path().join("cluster.json"), "{}").unwrap();
         fs::create_dir(dir.path().join("nodes")).unwrap();

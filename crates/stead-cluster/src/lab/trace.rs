@@ -235,7 +235,7 @@ mod tests {
     }
 
     #[test]
-    fn paths_are_built_from_sightings() {
+    fn paths_are_built_from_captured_packets() {
         let lab = lab();
         let mac = |node: &str, network: &str| lab.topology().node(node).unwrap().nic_on(network).unwrap().mac;
         let device =

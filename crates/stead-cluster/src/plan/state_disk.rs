@@ -66,7 +66,7 @@ mod tests {
     use crate::fixtures::{DATA, POOL, desired_state};
 
     #[test]
-    fn only_nodes_with_pools_and_disks_get_one() {
+    fn automatic_data_disk_is_only_for_incus_and_lxd_nodes_with_disks() {
         let automatic = |yaml: &str, engine| {
             let node = desired_state(&format!("nodes: 1\n{yaml}"), 1, engine).nodes.remove(0);
             assert_eq!(node.data_disk.is_some(), data_disk(&node.machine).is_some());

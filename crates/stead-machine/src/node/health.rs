@@ -131,7 +131,7 @@ mod tests {
     }
 
     #[test]
-    fn a_waiting_node_gives_the_reasons() {
+    fn pending_node_reports_what_it_waits_for() {
         let mut s = status();
         let reason = "engine is starting (the engine is not running); service incusd is backoff (exit 1); service web is waiting";
         assert_eq!(diagnose(&s), Diagnosis::Pending(reason.into()));

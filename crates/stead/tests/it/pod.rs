@@ -235,7 +235,7 @@ wait $pod
 "#;
 
 #[stead_test(vm, programs("qemu-system-x86_64", "passt", "curl", "unshare"), long)]
-fn a_pod_killed_at_any_moment_comes_back_with_its_instance() {
+fn pod_killed_at_any_moment_restarts_with_its_instance() {
     let w = World::new(&["incus-node"]);
     let dir = w.state.display();
     w.file(
@@ -374,7 +374,7 @@ umount "$STATE/podman/overlay" 2>/dev/null || true
 "#;
 
 #[stead_test(vm, programs("podman", "podman-compose", "runc"), long)]
-fn compose_brings_a_member_up_and_back() {
+fn compose_starts_and_restarts_a_member() {
     let w = World::new(&["pod"]);
     w.ok(&["image", "export", "pod", "-o", w.state.join("pod.tar").to_str().unwrap()]);
     image::networked(&w.state, "tiny").unwrap();

@@ -71,7 +71,7 @@ fn example(file: &str) -> String {
 }
 
 #[stead_test(engine, programs("ansible-playbook"), extended)]
-fn a_registry_outlives_its_hosts() {
+fn registry_outlives_its_hosts() {
     let w = World::new(&["incus-node", "ha-registry"]);
     // Use a random host port, because another test may be using the example's port.
     let cluster = fs::read_to_string(example("cluster.yaml")).unwrap().replace(":8443:any", ":0:any");

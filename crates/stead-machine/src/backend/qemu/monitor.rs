@@ -280,7 +280,7 @@ mod tests {
     }
 
     #[tokio::test(flavor = "current_thread")]
-    async fn presses_until_the_guest_exits_and_keeps_the_first_reason() {
+    async fn power_button_is_repeated_and_the_first_shutdown_reason_is_kept() {
         let dir = tempfile::tempdir().unwrap();
         let mut monitor = Monitor::start(dir.path(), None, Ports::default());
         // Press the button before QEMU is listening.

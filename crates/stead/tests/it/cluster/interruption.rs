@@ -107,7 +107,7 @@ fn child_with(parent: &mut Child, words: &str) -> Option<Pid> {
 /// A supervisor may outlive the command that started it only after it has acquired its lock. Otherwise the supervisor
 /// could acquire the lock after the next command has already found the lock free.
 #[stead_test(host)]
-fn what_a_killed_command_was_starting_dies_with_it() {
+fn starting_supervisors_die_with_a_killed_command() {
     const ROUNDS: u32 = 24;
     let w = World::new(&["base"]);
     let file = w.file("t-late", "name: t-late\nimage: base\nnodes: 2\nmachine: {backend: namespace}\n");
@@ -187,7 +187,7 @@ fn incus_cluster_survives_kills() {
 /// The engine continues to remove a member after the command is killed. The next `up` can therefore find the removal at
 /// any stage: not started, evacuating, leaving the database, resetting, or done.
 #[stead_test(engine, extended)]
-fn a_removal_cut_short_at_any_moment_is_taken_back() {
+fn interrupted_removal_is_rolled_back() {
     let w = World::new(&["incus-node"]);
     let file =
         w.file("t-killr", "name: t-killr\nimage: incus-node\nnodes: 2\nmachine: {backend: namespace}\n");

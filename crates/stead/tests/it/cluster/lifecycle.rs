@@ -45,7 +45,7 @@ fn up_is_idempotent_and_down_leaves_nothing() {
 }
 
 #[stead_test(host)]
-fn a_name_is_refused_that_another_state_directory_uses() {
+fn name_used_by_another_state_directory_is_refused() {
     let (one, two) = (World::new(&["base"]), World::new(&["base"]));
     one.ok(&["up", &one.file("t-name", &yaml("t-name", 1, ""))]);
     let file = two.file("t-name", &yaml("t-name", 1, ""));
@@ -63,7 +63,7 @@ fn a_name_is_refused_that_another_state_directory_uses() {
 }
 
 #[stead_test(host)]
-fn nodes_are_reached() {
+fn node_commands_reach_the_nodes() {
     let w = World::new(&["base"]);
     let file = w.file("t-reach", &yaml("t-reach", 2, ""));
     w.ok(&["up", &file]);
@@ -287,7 +287,7 @@ fn two_clusters_with_the_same_addresses_run_side_by_side() {
 }
 
 #[stead_test(host)]
-fn a_failing_service_is_told_and_takes_nothing_down() {
+fn failing_service_is_reported_and_the_node_keeps_running() {
     let w = World::new(&["base"]);
     let more = "services: [{name: broken, command: [/bin/false], restart: never}, {name: ticker, command: [/bin/sh, -c, 'while sleep 0.1; do echo tick; done']}]\n";
     let file = w.file("t-fail", &yaml("t-fail", 1, more));
@@ -308,7 +308,7 @@ fn a_failing_service_is_told_and_takes_nothing_down() {
 
 /// A cluster's files are deleted while it is running.
 #[stead_test(host)]
-fn machines_without_files_are_ended() {
+fn machines_whose_files_were_deleted_are_stopped() {
     let w = World::new(&["base"]);
     let file = w.file("t-gone", &yaml("t-gone", 2, ""));
     for left in [None, Some("cluster.json")] {

@@ -113,7 +113,7 @@ fn assert_nesting_works(w: &World, cluster: &str, instance: &str) {
 }
 
 #[stead_test(engine)]
-fn an_engine_that_refuses_its_preseed_ends_up_at_once() {
+fn up_fails_at_once_if_the_engine_rejects_its_preseed() {
     let w = World::new(&["incus-node"]);
     let file = w.file(
         "t-refused",
@@ -178,7 +178,7 @@ fn three_incus_nodes_run_instances() {
 /// Scaling in is rejected before anything is stopped if it would lose data. Otherwise, each instance on a removed node
 /// moves to a member on which it is allowed to run.
 #[stead_test(engine)]
-fn nodes_leave_without_harm() {
+fn removing_nodes_loses_no_data() {
     let w = World::new(&["incus-node", "debian-12"]);
     let file = w.file(
         "t-leave",
@@ -322,7 +322,7 @@ fn an_instance_outlives_the_reboot_of_its_node() {
 }
 
 #[stead_test(engine)]
-fn a_changed_overlay_file_costs_no_quorum() {
+fn changing_an_overlay_file_keeps_quorum() {
     let w = World::new(&["incus-node"]);
     let motd = w.state.join("overlay/etc/motd");
     fs::create_dir_all(motd.parent().unwrap()).unwrap();
