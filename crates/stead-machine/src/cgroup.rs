@@ -1,9 +1,9 @@
 //! Manages a machine's cgroups, at the same path in every mounted hierarchy (v1, v2 or both).
 //!
-//! The cgroup ([`Machine::cgroup`]) is created, with its limits, before the machine starts. It is emptied and
+//! The cgroup `stead/<group>/<machine>` is created, with its limits, before the machine starts. It is emptied and
 //! removed after the machine exits. If Stead runs inside a container, the path is relative to that container's cgroup.
 
-use crate::{Machine, TeardownError};
+use crate::TeardownError;
 use rustix::process::Signal;
 use std::{
     fs, io,
@@ -235,8 +235,8 @@ fn set_if_exists(path: &Path, value: &str) -> Result<bool, CgroupError> {
     set(path, value).map(|()| true)
 }
 
-/// Kills the processes in the machines' cgroups and removes the cgroups, along with any empty parents. Idempotent.
-pub(crate) fn remove(machines: &[&Machine]) -> Result<(), TeardownError> {
+/// Kills the processes in these sibling cgroups and removes the cgroups, along with any empty parents. Idempotent.
+pub(crate) fn remove(paths: &[PathBuf]) -> Result<(), TeardownError> {
     let mut failures = Failures::default();
     let hierarchies = match writable_hierarchies() {
         Ok(h) => h,
@@ -245,18 +245,17 @@ pub(crate) fn remove(machines: &[&Machine]) -> Result<(), TeardownError> {
             return failures.into_result();
         }
     };
-    let groups = machines.iter().map(|machine| machine.cgroup());
-    let leaves = groups.flat_map(|path| hierarchies.iter().map(move |h| h.root.join(&path)));
+    let leaves = paths.iter().flat_map(|path| hierarchies.iter().map(move |h| h.root.join(path)));
     // Most cgroups are already empty and have no children.
     let occupied: Vec<PathBuf> =
         leaves.filter(|leaf| fs::remove_dir(leaf).is_err() && leaf.exists()).collect();
     // Thaw every hierarchy before clearing any, because they all contain the same processes.
     occupied.iter().for_each(|leaf| thaw_below(leaf));
     occupied.iter().for_each(|leaf| failures.record(clear(leaf, true)));
-    if let Some(path) = machines.first().map(|machine| machine.cgroup()) {
+    if let Some(path) = paths.first() {
         for h in &hierarchies {
             // This fails harmlessly while other machines or clusters exist.
-            h.root.join(&path).ancestors().skip(1).take(2).for_each(|parent| drop(fs::remove_dir(parent)));
+            h.root.join(path).ancestors().skip(1).take(2).for_each(|parent| drop(fs::remove_dir(parent)));
         }
     }
     failures.into_result()

@@ -18,7 +18,7 @@ use std::{
 use stead_agent::{Client, exec::CommandOutput};
 use stead_files::{state, state::StateError};
 use stead_machine::{
-    StandaloneMachine, backend,
+    MachineError, StandaloneMachine, backend,
     backend::{ChangedDevices, Device},
     machine::{Drive, Machine, Nic},
     stored, supervise,
@@ -139,11 +139,9 @@ impl Detached {
             (record.file.balloon, spec.extras.balloon) = (Some(balloon), Some(balloon));
             changed.balloon = true;
         }
-        backend::launch_plan(&spec).map_err(|e| StandaloneError::backend(self.name(), "change", e))?;
+        backend::launch_plan(&spec).map_err(|e| self.change_failed(e))?;
         if supervise::observe(self.dir()).is_some() {
-            backend::adjust(&spec, &changed)
-                .await
-                .map_err(|e| StandaloneError::backend(self.name(), "change", e))?;
+            backend::adjust(&spec, &changed).await.map_err(|e| self.change_failed(e))?;
         }
         self.save(Some(&spec), &record)
     }
@@ -244,9 +242,7 @@ impl Detached {
                     self.check_disk_unused(&spec.drives[drive]).await?;
                 }
                 let device = Device::Drive(spec.drives[drive].clone());
-                backend::detach(spec, &device)
-                    .await
-                    .map_err(|e| StandaloneError::backend(self.name(), "change", e))?;
+                backend::detach(spec, &device).await.map_err(|e| self.change_failed(e))?;
                 spec.drives.remove(drive);
             }
             // Default serials depend on a disk's position, so record the current serials of the disks after the removed
@@ -268,9 +264,7 @@ impl Detached {
                 let mac = self.mac(&nics, at);
                 if let Some(nic) = spec.nics.iter().position(|nic| nic.mac == mac) {
                     let device = Device::Nic(spec.nics[nic].clone());
-                    backend::detach(spec, &device)
-                        .await
-                        .map_err(|e| StandaloneError::backend(self.name(), "change", e))?;
+                    backend::detach(spec, &device).await.map_err(|e| self.change_failed(e))?;
                     spec.nics.remove(nic);
                 }
             }
@@ -321,8 +315,12 @@ impl Detached {
         Ok(spec.filter(|_| supervise::observe(self.dir()).is_some()))
     }
 
+    fn change_failed(&self, error: MachineError) -> StandaloneError {
+        StandaloneError::backend(self.name(), "change", error)
+    }
+
     fn free_slot(&self, spec: &Machine) -> Result<u8> {
-        backend::free_slot(spec).map_err(|e| StandaloneError::backend(self.name(), "change", e))
+        backend::free_slot(spec).map_err(|e| self.change_failed(e))
     }
 
     /// Adds a device, which `record` already lists, to `spec` and to the running machine.
@@ -338,7 +336,7 @@ impl Detached {
         self.save(Some(spec), record)?;
         let Err(e) = backend::attach(spec, &device).await else { return Ok(()) };
         self.save(Some(&old_spec), &old_record)?;
-        Err(StandaloneError::backend(self.name(), "change", e))
+        Err(self.change_failed(e))
     }
 
     fn save(&self, spec: Option<&Machine>, record: &MachineRecord) -> Result<()> {

@@ -373,7 +373,7 @@ impl PreparedVm {
 
 impl Drop for PreparedVm {
     fn drop(&mut self) {
-        if let Some(Err(e)) = self.cgroups.is_some().then(|| cgroup::remove(&[&self.vm])) {
+        if let Some(Err(e)) = self.cgroups.is_some().then(|| cgroup::remove(&[self.vm.cgroup()])) {
             note(chain(&e));
         }
     }

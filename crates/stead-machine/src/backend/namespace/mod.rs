@@ -158,7 +158,7 @@ impl Driver for Namespace {
     /// Removes the machines' cgroups, killing their processes, and then their veths and unshared layer mounts.
     fn cleanup(&self, machines: &[&Machine]) -> Result<(), TeardownError> {
         let mut failures = Failures::default();
-        failures.merge(cgroup::remove(machines));
+        failures.merge(cgroup::remove(&Vec::from_iter(machines.iter().map(|machine| machine.cgroup()))));
         failures.record(links::delete(LinkKind::Veth, machines));
         for machine in machines.iter().filter(|machine| machine.layers_dir().starts_with(&machine.dir)) {
             failures.merge(layers::unmount_all(&machine.layers_dir()));
