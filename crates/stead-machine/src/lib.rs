@@ -1,4 +1,5 @@
-//! Starts and supervises machines on every backend, and implements `stead doctor`. Networks are left to `stead-network`.
+//! Starts and supervises machines on every backend, and implements `stead doctor`. Networks are left to
+//! `stead-network`.
 //!
 //! Each machine has its own supervisor process (`stead machine supervise FILE`, [`supervise::run`]), which outlives the
 //! command that started it. The supervisor holds an exclusive `flock` on `<dir>/lock` until it exits. That lock, not a

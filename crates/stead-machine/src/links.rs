@@ -32,8 +32,8 @@ impl LinkKind {
     }
 }
 
-/// Returns a [`BridgePort::id`]. It is unique within the cluster's namespace, and short enough for the kernel's limit of
-/// 15 characters per device name.
+/// Returns a [`BridgePort::id`]. It is unique within the cluster's namespace, and short enough for the kernel's limit
+/// of 15 characters per device name.
 pub(crate) fn link_id(node: &NodeName, index: usize) -> String {
     let digest = Sha256::digest(node.as_str());
     let hex: String = digest[..5].iter().map(|b| format!("{b:02x}")).collect();

@@ -1,7 +1,7 @@
 //! Machines without a cluster, as run by `stead machine` and by pods.
 //!
 //! [`BootSource`] finds or builds the image that a machine file names, and [`ResolvedMachine`] turns the file into a
-//! complete VM spec. [`Detached`] manages a machine that runs in the background: its state directory, lifecycle,
+//! complete machine. [`Detached`] manages a machine that runs in the background: its state directory, lifecycle,
 //! devices and forks.
 //!
 //! Running and supervising the VM is left to `stead-machine`, and building images to `stead-image`.

@@ -88,8 +88,8 @@ pub fn accelerator(backend: Backend, host: &HostFacts) -> Option<Accelerator> {
     driver(backend).accelerator(host)
 }
 
-/// Returns whether a backend supports a management NIC ([`crate::machine::Link::Management`]). Such a NIC lets a machine
-/// publish ports on the host, whatever other NICs it has.
+/// Returns whether a backend supports a management NIC ([`crate::machine::Link::Management`]). Such a NIC lets a
+/// machine publish ports on the host, whatever other NICs it has.
 pub fn has_management_nic(backend: Backend) -> bool {
     driver(backend).has_management_nic()
 }

@@ -1,4 +1,4 @@
-//! Resolves a machine file into a complete VM spec: fills in the defaults, and validates the result against this host.
+//! Resolves a machine file into a complete machine: fills in the defaults, and validates the result against this host.
 
 mod boot;
 pub(crate) mod disk;

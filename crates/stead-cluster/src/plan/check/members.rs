@@ -5,8 +5,8 @@ use crate::plan::Plan;
 use stead_machine::NodeMachine;
 use stead_model::NodeName;
 
-/// Checks that every machine that starts on a clustered remote is assigned to one of `remote_members`, and that no other
-/// machine is. The list is empty if the remote is a single server.
+/// Checks that every machine that starts on a clustered remote is assigned to one of `remote_members`, and that no
+/// other machine is. The list is empty if the remote is a single server.
 pub(crate) fn check(plan: &Plan, machines: &[&NodeMachine], remote_members: &[String]) -> Result<(), Flaw> {
     let is_hosted = |node: &&NodeName| machines.iter().any(|m| m.name == **node && m.hosting.is_some());
     let needed: Vec<&NodeName> =

@@ -1,8 +1,8 @@
 //! The `namespace` backend, which runs a machine on the host's kernel in its own PID, mount, UTS, IPC, network and
 //! cgroup namespaces.
 //!
-//! This module manages the machine's cgroups, layer mounts, loop devices and console, and starts and stops its PID 1. PID 1
-//! itself is implemented by `stead-node namespace FILE`.
+//! This module manages the machine's cgroups, layer mounts, loop devices and console, and starts and stops its PID 1.
+//! PID 1 itself is implemented by `stead-node namespace FILE`.
 //!
 //! Each boot has a dedicated thread that lives until the machine exits, for two reasons. First, the kernel sends a
 //! child its parent-death signal when the thread that forked it exits. Second, the thread can enter the new network and

@@ -1,7 +1,7 @@
 //! Connects a namespace machine's NICs.
 //!
-//! A NIC on a bridge is a veth. Any other NIC is a tap inside the machine's network namespace, and the supervisor relays
-//! its frames. The machine can therefore connect to the same networks as a VM.
+//! A NIC on a bridge is a veth. Any other NIC is a tap inside the machine's network namespace, and the supervisor
+//! relays its frames. The machine can therefore connect to the same networks as a VM.
 
 use crate::{
     MachineError,
