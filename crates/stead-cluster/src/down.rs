@@ -5,11 +5,12 @@ use crate::{
     access::remote,
     apply::{machines, machines::save_state},
     blocking::blocking,
-    state::{claim, files},
+    state::claim,
 };
 use futures_util::future::join_all;
 use std::fs;
 use stead_agent::Client;
+use stead_files::state;
 use stead_machine::supervise;
 use stead_model::{ClusterName, NodeName};
 use stead_network::HostNetworkSpec;
@@ -45,7 +46,7 @@ pub async fn down(
     kill_orphans(&layout, events).await?;
     if deleted {
         // Recreate the directory so that the normal teardown removes what is left on the host.
-        files::private_dir(&layout.network())?;
+        state::private_dir(&layout.network())?;
     }
     if !layout.dir().exists() {
         let _ = fs::remove_file(layout.lock());
@@ -114,10 +115,10 @@ pub async fn down(
     }
     events.step("files");
     let (dir, trash) = (layout.dir(), layout.trash());
-    files::check_unmounted(&dir)?;
+    state::check_unmounted(&dir)?;
     fs::rename(&dir, &trash).map_err(ClusterError::file("remove", &dir))?;
     drop(guards);
-    files::remove_tree(&trash)?;
+    state::remove_tree(&trash)?;
     let _ = fs::remove_file(layout.lock());
     Ok(())
 }
@@ -144,9 +145,13 @@ pub(crate) async fn kill_orphans(layout: &Layout, events: &Events) -> Result<(),
         return Ok(());
     }
     let cluster = layout.cluster();
-    events.warning(format!(
-        "the files of cluster {cluster} were deleted while it was running; stopping its remaining machines"
-    ));
+    // An interrupted `up` can leave supervisors that are still starting. They are stopped too, but nothing was lost.
+    let dir = layout.dir();
+    if blocking("find orphaned machines", move || supervise::has_lost_files(&dir)).await? {
+        events.warning(format!(
+            "the files of cluster {cluster} were deleted while it was running; stopping its remaining machines"
+        ));
+    }
     let dir = layout.dir();
     let left = blocking("kill orphaned machines", move || supervise::stop_orphans(&dir)).await?;
     if left.is_empty() {
@@ -194,7 +199,7 @@ pub(crate) async fn stop_cleanly(layout: &Layout, nodes: &[NodeName]) -> Vec<Res
 async fn network_down(layout: &Layout, cluster: &ClusterName) -> Result<(), ClusterError> {
     // If the spec is unreadable, an empty one works too, because all names derive from the cluster name.
     let spec =
-        files::read_json::<HostNetworkSpec>(&layout.network().join("network.json")).unwrap_or_default();
+        state::read_json::<HostNetworkSpec>(&layout.network().join("network.json")).unwrap_or_default();
     let mut spec = spec.unwrap_or_else(|| HostNetworkSpec {
         cluster: cluster.clone(),
         dir: layout.network(),
@@ -206,4 +211,32 @@ async fn network_down(layout: &Layout, cluster: &ClusterName) -> Result<(), Clus
     blocking("tear down the network", move || stead_network::down(&spec))
         .await?
         .map_err(|e| ClusterError::Network { cluster: cluster.clone(), source: Box::new(e) })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::{
+        process::{Command, Stdio},
+        time::Duration,
+    };
+    use stead_os::poll::poll_until;
+
+    #[tokio::test]
+    async fn starting_supervisor_is_stopped_without_a_warning() {
+        let state = tempfile::tempdir().unwrap();
+        let layout = Layout::new(state.path(), &"demo".parse().unwrap());
+        fs::create_dir_all(layout.network()).unwrap();
+        // This process has the arguments of a supervisor, and has not taken its lock yet.
+        fs::write(state.path().join("network"), "trap exit QUIT; read -r _").unwrap();
+        let mut command = Command::new("sh");
+        command.args(["network", "run"]).arg(layout.network().join("network.json"));
+        let mut child = command.current_dir(state.path()).stdin(Stdio::piped()).spawn().unwrap();
+        let is_found = || std::future::ready(supervise::orphans(&layout.dir()).pop());
+        poll_until(Duration::from_secs(60), Duration::from_millis(5), is_found).await.unwrap();
+        let (sender, mut events) = tokio::sync::mpsc::unbounded_channel();
+        kill_orphans(&layout, &Events::to(sender)).await.unwrap();
+        assert_eq!((supervise::orphans(&layout.dir()), events.recv().await), (Vec::new(), None));
+        child.wait().unwrap();
+    }
 }

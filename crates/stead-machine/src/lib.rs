@@ -1,4 +1,5 @@
-//! Starts and supervises machines on every backend, and implements `stead doctor`. Networks are left to `stead-network`.
+//! Starts and supervises machines on every backend, and implements `stead doctor`. Networks are left to
+//! `stead-network`.
 //!
 //! Each machine has its own supervisor process (`stead machine supervise FILE`, [`supervise::run`]), which outlives the
 //! command that started it. The supervisor holds an exclusive `flock` on `<dir>/lock` until it exits. That lock, not a
@@ -17,12 +18,13 @@ mod guest;
 pub mod host;
 pub mod layers;
 mod links;
+pub mod machine;
 mod markers;
 pub mod node;
-pub mod spec;
 mod spec_drive;
+mod state;
+pub mod stored;
 pub mod supervise;
-pub mod vm;
 
 /// Parsers of untrusted input from guests and VMMs, exported for fuzzing.
 pub mod parsers {
@@ -33,5 +35,7 @@ pub mod parsers {
 pub use cgroup::CgroupError;
 pub use console::Terminal;
 pub use error::MachineError;
-pub use spec::{Absence, Accelerator, MachinePhase, MachineSpec, MachineState};
+pub use machine::{Accelerator, Machine};
+pub use state::{Absence, MachinePhase, MachineState};
 pub use stead_supervisor::TeardownError;
+pub use stored::{NodeMachine, StandaloneMachine, StoredMachine};

@@ -6,6 +6,7 @@ use std::{
     collections::HashMap,
     fs,
     fs::File,
+    future::ready,
     io,
     io::{Read, Write},
     os::unix::fs::{MetadataExt, OpenOptionsExt},
@@ -14,6 +15,7 @@ use std::{
 };
 pub use stead_files::{Durability, Lock, private_dir, write, write_json};
 use stead_model::format::Stored;
+use stead_os::poll::poll_until;
 
 /// How long a supervisor tries to take its lock. Retrying is needed because a process that merely tests the lock holds
 /// it for a few microseconds.
@@ -23,6 +25,12 @@ pub const LOCK_TIMEOUT: Duration = Duration::from_millis(500);
 /// running is never started twice or treated as stopped.
 pub fn is_supervised(dir: &Path) -> bool {
     Lock::is_held(&dir.join("lock")).unwrap_or(true)
+}
+
+/// Waits for an exclusive lock without blocking the thread, trying at each `interval`. Cancel-safe.
+pub async fn wait_for_lock(path: &Path, interval: Duration) -> io::Result<Lock> {
+    let attempt = || ready(Lock::take(path, Duration::ZERO).transpose());
+    poll_until(Duration::MAX, interval, attempt).await.unwrap_or_else(|| Err(io::ErrorKind::TimedOut.into()))
 }
 
 /// Returns the PID that holds `<dir>/lock`. It asks the kernel, because a PID stored in a file could have been reused
@@ -55,6 +63,12 @@ impl Holders {
                 several.iter().copied().find(|pid| *pid == recorded)
             }
         }
+    }
+
+    /// Returns whether `pid` holds a lock, but not the file that is now at `<dir>/lock`.
+    pub fn has_lost_lock(&self, pid: i32, dir: &Path) -> bool {
+        let current = dir.join("lock").metadata().ok().and_then(|lock| self.0.get(&lock.ino()));
+        self.0.values().any(|pids| pids.contains(&pid)) && !current.is_some_and(|pids| pids.contains(&pid))
     }
 
     /// Parses the contents of `/proc/locks`.
@@ -163,6 +177,24 @@ mod tests {
         fs::create_dir(&unreadable).unwrap();
         std::os::unix::fs::symlink("lock", unreadable.join("lock")).unwrap();
         assert!(is_supervised(&unreadable) && supervisor(&unreadable).is_none());
+    }
+
+    #[test]
+    fn lock_is_lost_only_if_its_file_was_deleted_or_replaced() {
+        let dir = tempfile::tempdir().unwrap();
+        let (lock, me) = (dir.path().join("lock"), std::process::id() as i32);
+        let _held = Lock::take(&lock, Duration::ZERO).unwrap().unwrap();
+        let holders = Holders::parse(&format!(
+            "1: FLOCK ADVISORY WRITE {me} 08:02:{} 0 EOF",
+            lock.metadata().unwrap().ino()
+        ));
+        assert!(!holders.has_lost_lock(me, dir.path()));
+        // A supervisor that is starting or exiting holds no lock.
+        assert!(!holders.has_lost_lock(me + 1, dir.path()));
+        fs::remove_file(&lock).unwrap();
+        assert!(holders.has_lost_lock(me, dir.path()));
+        File::create(&lock).unwrap();
+        assert!(holders.has_lost_lock(me, dir.path()));
     }
 
     #[test]

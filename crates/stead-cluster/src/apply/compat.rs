@@ -12,11 +12,11 @@ use crate::{
         desired::{Desired, DesiredNode},
         observed::Observed,
     },
-    state::files,
 };
 use std::{collections::BTreeMap, path::PathBuf};
+use stead_files::state;
 use stead_image::Store;
-use stead_machine::{MachineSpec, node::compat::ImageNode, supervise};
+use stead_machine::{NodeMachine, node::compat::ImageNode, supervise};
 use stead_model::{ClusterSpec, Manifest, NodeSpec, node::NodeRevision};
 
 /// Adapts the desired nodes to their images and to machines that are already running. `manifests` are the cluster's
@@ -43,8 +43,8 @@ pub(crate) fn adapt<'a>(
         let Some(image) = images.get(&node.machine.stead_node) else { continue };
         image.check(&node.spec, node.machine.backend, node.machine.templates.is_some())?;
         if image.revision == NodeRevision::FIRST && supervise::observe(&node.machine.dir).is_some() {
-            let machine = files::read_json(&node.machine.dir.join("machine.json")).unwrap_or_default();
-            let spec = files::read_json(&node.machine.spec_dir.join("node.json")).unwrap_or_default();
+            let machine = state::read_json(&node.machine.dir.join("machine.json")).unwrap_or_default();
+            let spec = state::read_json(&node.machine.spec_dir.join("node.json")).unwrap_or_default();
             if let Some((machine, spec)) = machine.zip(spec) {
                 keep_first_defaults(node, cluster, &machine, &spec);
             }
@@ -58,7 +58,7 @@ pub(crate) fn adapt<'a>(
 fn keep_first_defaults(
     node: &mut DesiredNode,
     cluster: &ClusterSpec,
-    machine: &MachineSpec,
+    machine: &NodeMachine,
     spec: &NodeSpec,
 ) {
     // In the first release, the supervisor chose the accelerator.
@@ -83,7 +83,7 @@ pub(crate) async fn replace_network_supervisor(
     events: &Events,
 ) -> Result<(), ClusterError> {
     // If the network's spec is damaged or differs from the desired one, the plan recreates the network.
-    let spec = files::read_json(&layout.network().join("network.json")).unwrap_or_default();
+    let spec = state::read_json(&layout.network().join("network.json")).unwrap_or_default();
     let Some(spec) =
         spec.filter(|spec| stead_network::observe(spec).is_some_and(|state| state.is_outdated()))
     else {
@@ -138,7 +138,7 @@ mod tests {
 
     #[test]
     fn a_node_of_the_first_release_is_unchanged_until_its_file_changes() {
-        let adapted = |dhcp: bool, machine: &MachineSpec, spec: &NodeSpec| {
+        let adapted = |dhcp: bool, machine: &NodeMachine, spec: &NodeSpec| {
             let yaml = format!(
                 "nodes: 1\nmachine: {{backend: qemu}}\nnetworks: [{{name: lan, ipv4: 10.1.0.0/24, dhcp: {dhcp}}}]"
             );

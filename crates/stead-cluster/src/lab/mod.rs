@@ -11,10 +11,10 @@ use crate::{
     ClusterError, Host, Layout, Record,
     blocking::blocking,
     error::{NotUp, RequestError},
-    state::files,
 };
 use std::{collections::BTreeMap, path::PathBuf};
-use stead_machine::{MachineSpec, backend};
+use stead_files::state;
+use stead_machine::{Machine, NodeMachine, StoredMachine, backend};
 use stead_model::{
     ClusterName, ClusterSpec, NodeName, Topology,
     cluster::topology,
@@ -32,7 +32,7 @@ use stead_network::{
 pub struct Lab {
     cluster: ClusterName,
     topology: Topology,
-    machines: BTreeMap<NodeName, MachineSpec>,
+    machines: BTreeMap<NodeName, Machine>,
     /// The network's state directory.
     dir: PathBuf,
     netns: String,
@@ -56,11 +56,11 @@ impl Lab {
             .map_err(|stead_model::KeyError { key, reason }| RequestError::Key { key, reason })?;
         let mut machines = BTreeMap::new();
         for place in &topology.nodes {
-            let machine: Option<MachineSpec> =
-                files::read_json(&layout.node(&place.name).join("machine.json"))?;
-            machines.extend(machine.map(|machine| (place.name.clone(), machine)));
+            let machine: Option<NodeMachine> =
+                state::read_json(&layout.node(&place.name).join("machine.json"))?;
+            machines.extend(machine.map(|machine| (place.name.clone(), machine.to_machine())));
         }
-        let network: Option<HostNetworkSpec> = files::read_json(&layout.network().join("network.json"))?;
+        let network: Option<HostNetworkSpec> = state::read_json(&layout.network().join("network.json"))?;
         Ok(Self {
             cluster: layout.cluster().clone(),
             topology,
@@ -84,7 +84,7 @@ impl Lab {
     /// # Errors
     /// Fails if the name is unknown or ambiguous, or if the node has never been started.
     pub fn wire(&self, link: &str) -> Result<Wire, ClusterError> {
-        let found = self.topology.wire(link).map_err(|e| RequestError::UnknownLink(e.to_string()))?;
+        let found = self.topology.wire(link).map_err(RequestError::UnknownLink)?;
         self.on_host(&found).ok_or_else(|| NotUp::NeverStarted(found.node.clone()).into())
     }
 
@@ -100,7 +100,7 @@ impl Lab {
     fn on_host(&self, wire: &topology::Wire<'_>) -> Option<Wire> {
         Some(Wire {
             name: format!("{}:{}", wire.node, wire.nic.name),
-            device: backend::device(self.machines.get(wire.node)?, wire.index),
+            device: backend::device(self.machines.get(wire.node)?, wire.index)?,
             bridge: wire.nic.network.clone(),
             mtu: wire.nic.mtu,
         })
@@ -173,7 +173,7 @@ impl Lab {
     /// Fails with [`ClusterError::NotUp`] unless the network's supervisor is running. Links that have faults carry no
     /// traffic without the supervisor.
     pub fn require_up(&self) -> Result<(), ClusterError> {
-        let network: Option<HostNetworkSpec> = files::read_json(&self.dir.join("network.json"))?;
+        let network: Option<HostNetworkSpec> = state::read_json(&self.dir.join("network.json"))?;
         match network.as_ref().and_then(stead_network::observe) {
             Some(_) => Ok(()),
             None => Err(NotUp::Network(self.cluster.clone()).into()),

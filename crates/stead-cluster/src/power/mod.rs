@@ -1,7 +1,7 @@
 //! Powers individual nodes off and on: `stead stop`, `start` and `reset`.
 //!
-//! A node restarts with the configuration it last had. No plan is made and the engine is not involved. `up` also starts
-//! stopped nodes.
+//! A node restarts with the configuration it last had. The planner and the engine are not involved. `up` also
+//! starts stopped nodes.
 
 pub mod losses;
 pub mod reboot;
@@ -10,16 +10,16 @@ mod slots;
 use crate::{
     ClusterError, Events, Host, Layout, Record,
     access::remote,
-    apply::{machines, machines::save_state, placement, wait::Watch},
+    apply::{machines, machines::save_state, placement, verify, wait::Watch},
     down,
     error::{NotUp, RequestError},
     plan::{StopMode, health},
-    state::{files, identities},
+    state::identities,
 };
 use futures_util::future::join_all;
 use std::collections::{BTreeMap, BTreeSet};
-use stead_files::Lock;
-use stead_machine::{MachineSpec, supervise};
+use stead_files::{Lock, state};
+use stead_machine::{NodeMachine, supervise};
 use stead_model::{ClusterName, NodeName, NodeSpec};
 use stead_network::HostNetworkSpec;
 
@@ -52,7 +52,7 @@ pub async fn switch(
     let (layout, _lock) = lock_running(host, cluster)?;
     down::finish_pending_stops(&layout).await?;
     // Place all nodes together, so that they are spread across the members of a remote.
-    let will_start = |machine: &MachineSpec| match power {
+    let will_start = |machine: &NodeMachine| match power {
         Power::Off(_) => false,
         Power::On => {
             supervise::observe(&machine.dir).is_none_or(|state| state.absence.is_some_and(|a| a.is_off))
@@ -60,7 +60,9 @@ pub async fn switch(
         Power::Reset | Power::Restart => true,
     };
     let starting = nodes.iter().filter_map(|node| remote::machine(&layout, node).ok()).filter(will_start);
-    let members = placement::choose(&starting.collect::<Vec<_>>().iter().collect::<Vec<_>>()).await?;
+    let (starting, engine) = (starting.collect::<Vec<_>>(), Record::require(&layout)?.engine);
+    let names: Vec<NodeName> = starting.iter().map(|machine| machine.name.clone()).collect();
+    let members = verify::start_plan(cluster, engine, &names, starting.iter().collect()).await?.members;
     let switched = nodes.iter().map(|node| async {
         match power {
             Power::Off(mode) => stop(&layout, node, mode, events).await,
@@ -91,7 +93,7 @@ fn lock_running(host: &Host, cluster: &ClusterName) -> Result<(Layout, Lock), Cl
     let layout = host.layout(cluster);
     let lock = layout.take_lock()?;
     Record::require(&layout)?;
-    let spec: Option<HostNetworkSpec> = files::read_json(&layout.network().join("network.json"))?;
+    let spec: Option<HostNetworkSpec> = state::read_json(&layout.network().join("network.json"))?;
     match spec.as_ref().and_then(stead_network::observe) {
         Some(_) => Ok((layout, lock)),
         None => Err(NotUp::Cluster(cluster.clone()).into()),
@@ -121,14 +123,14 @@ async fn start(
     members: &BTreeMap<NodeName, String>,
     events: &Events,
 ) -> Result<(), ClusterError> {
-    let machine: MachineSpec = remote::machine(layout, node)?;
+    let machine: NodeMachine = remote::machine(layout, node)?;
     if supervise::observe(&machine.dir).and_then(|state| state.absence).is_some_and(|absence| absence.is_off)
     {
         // The machine is off, but its supervisor is still waiting to see whether it reboots.
         machines::stop(&machine.dir, node, None).await?;
     }
     if supervise::observe(&machine.dir).is_none() {
-        let spec: Option<NodeSpec> = files::read_json(&layout.node_spec_dir(node).join("node.json"))?;
+        let spec: Option<NodeSpec> = state::read_json(&layout.node_spec_dir(node).join("node.json"))?;
         let spec = spec.ok_or_else(|| remote::never_started(node))?;
         events.node(node, "starting", machine.backend.to_string());
         placement::record(&machine, members)?;

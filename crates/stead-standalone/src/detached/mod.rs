@@ -12,13 +12,16 @@
 //! ```
 
 mod agent;
+pub(crate) mod boot_steps;
 pub(crate) mod devices;
 mod fork;
 mod lifecycle;
 pub(crate) mod record;
 pub(crate) mod run;
+mod ssh;
 pub(crate) mod status;
 mod suspend;
+pub(crate) mod usage;
 mod wait;
 
 use crate::{
@@ -28,11 +31,13 @@ use crate::{
 use record::MachineRecord;
 use std::{
     fs, io,
+    panic::resume_unwind,
     path::{Path, PathBuf},
+    thread,
     time::Duration,
 };
 use stead_files::{Lock, state, state::StateError};
-use stead_machine::{MachineError, MachineState, supervise, vm::VmSpec};
+use stead_machine::{Machine, MachineError, MachineState, StandaloneMachine, stored, supervise};
 use stead_model::{Digest, NodeName};
 
 /// How long to wait for the lock. This is long enough for another command that holds the lock to start a supervisor.
@@ -81,6 +86,22 @@ impl Detached {
         if found.exists() { Ok(found) } else { Err(StandaloneError::NotFound(name.clone())) }
     }
 
+    /// Applies `action` to the named machines in parallel, and reports all errors.
+    pub fn for_each(
+        host: &Host,
+        names: &[NodeName],
+        action: impl Fn(Self) -> Result<()> + Sync,
+    ) -> Result<()> {
+        let (found, missing): (Vec<_>, Vec<_>) =
+            names.iter().map(|name| Self::find(host, name)).partition(Result::is_ok);
+        StandaloneError::all(thread::scope(|scope| {
+            let all: Vec<_> =
+                found.into_iter().flatten().map(|machine| scope.spawn(|| action(machine))).collect();
+            let ended = all.into_iter().map(|one| one.join().unwrap_or_else(|panic| resume_unwind(panic)));
+            ended.filter_map(Result::err).chain(missing.into_iter().filter_map(Result::err)).collect()
+        }))
+    }
+
     pub fn name(&self) -> &NodeName {
         &self.name
     }
@@ -90,13 +111,13 @@ impl Detached {
     }
 
     /// Returns the spec of the current or most recent run, or `None` before the first start.
-    pub fn spec(&self) -> Result<Option<VmSpec>> {
-        Ok(state::read_json(&self.dir.join("machine.json"))?)
+    pub fn spec(&self) -> Result<Option<Machine>> {
+        Ok(state::read_json(&stored::path(&self.dir))?.map(|StandaloneMachine(machine)| machine))
     }
 
     /// Returns the blobs in the image store that the machine depends on, including its image manifest.
     pub fn files(&self) -> Result<Vec<Digest>> {
-        let vm = self.spec()?.map(|spec| spec.vm);
+        let vm = self.spec()?;
         let paths = vm.iter().flat_map(|vm| {
             let drives = vm.drives.iter().map(|drive| &drive.path);
             drives.chain(&vm.kernel).chain(&vm.initrd).chain(&vm.stead_node)
@@ -166,7 +187,7 @@ impl Detached {
     /// Fails if a newer version of Stead created or started the machine.
     fn refuse_newer(&self) -> Result<()> {
         state::refuse_newer::<MachineRecord>(&self.record_file())?;
-        state::refuse_newer::<VmSpec>(&self.dir.join("machine.json"))?;
+        state::refuse_newer::<StandaloneMachine>(&stored::path(&self.dir))?;
         Ok(state::refuse_newer::<MachineState>(&self.dir.join("state.json"))?)
     }
 
@@ -182,8 +203,7 @@ impl Detached {
     fn delete(&self) -> Result<()> {
         if let Some(spec) = self.spec().ok().flatten() {
             // Unmount first, so that the contents of mounted file systems are not deleted.
-            supervise::cleanup_standalone(&spec)
-                .map_err(|e| self.failed("clean up", MachineError::Teardown(e)))?;
+            supervise::cleanup(&[spec]).map_err(|e| self.failed("clean up", MachineError::Teardown(e)))?;
         }
         state::check_unmounted(&self.dir)?;
         let trash = self.dir.with_file_name(format!("{TRASH_PREFIX}{}", self.name));

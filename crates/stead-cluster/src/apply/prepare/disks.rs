@@ -1,10 +1,8 @@
 //! Checks the desired nodes against existing disk files before `up` makes a plan.
 
-use crate::{
-    ClusterError, Events, Layout, Record, access::remote, apply::observe, plan::desired::Desired,
-    state::files,
-};
-use stead_machine::{MachineSpec, spec::MachineDisk};
+use crate::{ClusterError, Events, Layout, Record, access::remote, apply::observe, plan::desired::Desired};
+use stead_files::state;
+use stead_machine::{NodeMachine, stored::MachineDisk};
 use stead_model::NodeSpec;
 
 /// Fails if a cluster has no record (`cluster.json`) but its nodes have disks. The record is written before any disk is
@@ -18,7 +16,7 @@ pub(super) fn require_none(layout: &Layout) -> Result<(), ClusterError> {
 }
 
 /// Returns the disk that holds the engine's storage pool.
-fn pool_disk<'m>(machine: &'m MachineSpec, spec: &NodeSpec) -> Option<&'m MachineDisk> {
+fn pool_disk<'m>(machine: &'m NodeMachine, spec: &NodeSpec) -> Option<&'m MachineDisk> {
     let serial = spec.engine.as_ref()?.storage_disk.as_ref()?;
     machine.disks.iter().find(|disk| disk.serial == *serial && machine.hosting.is_none())
 }
@@ -33,7 +31,7 @@ pub(super) fn check_pools(
 ) -> Result<(), ClusterError> {
     for node in desired.nodes.iter().filter(|node| record.members.contains(&node.machine.name)) {
         let name = &node.machine.name;
-        let spec = files::read_json(&layout.node_spec_dir(name).join("node.json")).unwrap_or_default();
+        let spec = state::read_json(&layout.node_spec_dir(name).join("node.json")).unwrap_or_default();
         let (Ok(machine), Some(spec)) = (remote::machine(layout, name), spec) else { continue };
         let Some(before) = pool_disk(&machine, &spec) else { continue };
         // The state directory may have been moved since the machine last started.

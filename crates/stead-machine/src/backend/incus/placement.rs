@@ -7,9 +7,9 @@ use super::{
     objects,
     remote::{RemoteClient, RemoteMachineError},
 };
-use crate::spec::{Hosting, MachineSpec};
+use crate::machine::{Hosting, Machine};
 use stead_incus::{Client, requests::instances::NewInstance};
-use stead_model::{NodeName, format::Plain};
+use stead_model::format::Plain;
 use stead_os::PathContext;
 
 /// Where a machine can start on a clustered remote.
@@ -22,19 +22,27 @@ pub enum Whereabouts {
     Unplaced(Box<NewInstance>),
 }
 
-/// Connects to the remote and returns where each machine can start. The list is empty if the remote is a single server.
-pub async fn locate(
-    hosting: &Hosting,
-    machines: &[&MachineSpec],
-) -> Result<(Client, Vec<(NodeName, Whereabouts)>), RemoteMachineError> {
+/// A remote, and where machines can start on it. Both lists are empty if the remote is a single server.
+#[derive(Debug)]
+pub struct Located {
+    pub client: Client,
+    /// The names of the remote's members.
+    pub members: Vec<String>,
+    /// One entry per machine, in order.
+    pub whereabouts: Vec<Whereabouts>,
+}
+
+/// Connects to the remote and reports where each machine can start.
+pub async fn locate(hosting: &Hosting, machines: &[Machine]) -> Result<Located, RemoteMachineError> {
     let remote = RemoteClient::connect(hosting).await?;
     let mut located = Vec::new();
-    if !remote.members().await?.is_empty() {
+    let members: Vec<String> = remote.members().await?.into_iter().map(|member| member.server_name).collect();
+    if !members.is_empty() {
         let (pool, unwanted) = remote.profile().await?;
         let volumes = remote.volumes(&pool).await?;
         for machine in machines {
             let mut names = Vec::new();
-            for disk in &machine.disks {
+            for disk in machine.disks() {
                 let path = disk.path.with_extension("volume");
                 names.extend(stead_files::read_json(&path).at("read", &path)?.map(|Plain(name)| name));
             }
@@ -44,9 +52,8 @@ pub async fn locate(
                 instance.devices.retain(|_, device| !device.contains_key("network"));
                 Box::new(instance)
             };
-            let whereabouts = member.map_or_else(|| Whereabouts::Unplaced(unplaced()), Whereabouts::On);
-            located.push((machine.name.clone(), whereabouts));
+            located.push(member.map_or_else(|| Whereabouts::Unplaced(unplaced()), Whereabouts::On));
         }
     }
-    Ok((remote.client, located))
+    Ok(Located { client: remote.client, members, whereabouts: located })
 }

@@ -8,10 +8,7 @@ use super::{
     objects,
     objects::{ITSELF, NODE, OWNER, PROJECT, SPEC_DIR},
 };
-use crate::{
-    MachineSpec,
-    spec::{Hosting, MachineDisk},
-};
+use crate::machine::{Drive, Hosting, Machine};
 use futures_util::future::join_all;
 use ipnet::IpNet;
 use std::{
@@ -40,8 +37,8 @@ use stead_model::{
     node::{NamespaceBoot, Neighbour},
 };
 use stead_network::HostNetworkSpec;
-use stead_os::{PathContext, PathError, chain, note};
-use stead_supervisor::files::{Durability, Lock};
+use stead_os::{PathContext, PathError, chain, note, poll::poll_until};
+use stead_supervisor::files::{Durability, wait_for_lock};
 use tokio::time::sleep;
 
 /// The timeout for quick create and delete operations.
@@ -73,16 +70,36 @@ pub enum RemoteMachineError {
         #[source]
         source: Box<Error>,
     },
-    /// The state of the remote prevents the operation.
-    #[error("remote {remote}: {reason}")]
-    Blocked {
-        remote: RemoteName,
-        /// The problem and how to fix it.
-        reason: String,
-    },
+    #[error("remote {remote}: {problem}")]
+    Blocked { remote: RemoteName, problem: Box<RemoteProblem> },
     /// A local file operation failed.
     #[error(transparent)]
     Path(#[from] PathError),
+}
+
+/// A state of the remote that prevents an operation.
+#[derive(Debug, thiserror::Error)]
+pub enum RemoteProblem {
+    #[error("cannot {action} while member {member} is offline: start the member or remove it from its cluster ({})", chain(.cause))]
+    MemberOffline { action: String, member: String, cause: Error },
+    #[error(
+        "instance {instance} is on offline member {member}: start the member or remove it from its cluster"
+    )]
+    InstanceOffline { instance: String, member: String },
+    #[error("instance {0} already exists and does not belong to this cluster: choose another cluster name")]
+    ForeignInstance(String),
+    #[error("no member was chosen for instance {0}: run `stead up` again")]
+    NotPlaced(String),
+    #[error("cannot choose a storage pool: the profile `default` has no root disk")]
+    NoRootDisk,
+    #[error(
+        "network {network} uses {subnet}, which overlaps {user}: choose other addresses under `networks`"
+    )]
+    Overlap { network: String, subnet: IpNet, user: String },
+    #[error(
+        "network {network} is still used by {users}: delete the instance or detach its NIC, then try again"
+    )]
+    NetworkInUse { network: String, users: String },
 }
 
 type Result<T> = std::result::Result<T, RemoteMachineError>;
@@ -106,8 +123,8 @@ impl<'a> RemoteClient<'a> {
         move |source| RemoteMachineError::Request { remote, action: what, source: Box::new(source) }
     }
 
-    fn blocked(&self, why: String) -> RemoteMachineError {
-        RemoteMachineError::Blocked { remote: self.hosting.remote.clone(), reason: why }
+    fn blocked(&self, problem: RemoteProblem) -> RemoteMachineError {
+        RemoteMachineError::Blocked { remote: self.hosting.remote.clone(), problem: Box::new(problem) }
     }
 
     fn owns(&self, config: &Config, itself: &str) -> bool {
@@ -132,32 +149,31 @@ impl<'a> RemoteClient<'a> {
     async fn explain_error(&self, error: Error, what: String) -> RemoteMachineError {
         let members = self.members().await.unwrap_or_default();
         match members.iter().find(|member| member.status == "Offline") {
-            Some(offline) => self.blocked(format!(
-                "cannot {what} while member {} is offline: start the member or remove it from its cluster ({})",
-                offline.server_name,
-                chain(&error)
-            )),
+            Some(offline) => self.blocked(RemoteProblem::MemberOffline {
+                action: what,
+                member: offline.server_name.clone(),
+                cause: error,
+            }),
             None => self.request_error(what)(error),
         }
     }
 
     /// Recreates a machine's instance and starts it. Cancel-safe.
-    pub(super) async fn launch(&self, spec: &MachineSpec, network: &HostNetworkSpec) -> Result<()> {
+    pub(super) async fn launch(&self, spec: &Machine, network: &HostNetworkSpec) -> Result<()> {
         let name = objects::instance_name(spec);
         if self.instance(&name).await?.is_some_and(|existing| !self.owns(&existing.config, &name)) {
-            return Err(
-                self.blocked(format!("instance {name} already exists and does not belong to this cluster: choose another cluster name"))
-            );
+            return Err(self.blocked(RemoteProblem::ForeignInstance(name)));
         }
         // Launch one machine at a time, so that shared objects are created once.
-        let lock = self.lock().await?;
+        let path = self.hosting.network.join("remote.lock");
+        let lock = wait_for_lock(&path, POLL_INTERVAL).await.at("lock", &path)?;
         let members = self.members().await?;
         self.ensure_networks(network, &members).await?;
         let fingerprint = self.ensure_image(spec).await?;
         let (pool, unwanted) = self.profile().await?;
         // Remove any instance left by a killed supervisor.
         self.remove_instance(&name, Duration::from_secs(spec.stop_timeout_s.into())).await?;
-        let names = spec.disks.iter().map(|disk| volume_name(&name, disk)).collect::<Result<Vec<_>>>()?;
+        let names = spec.disks().map(|disk| volume_name(&name, disk)).collect::<Result<Vec<_>>>()?;
         let new = NewInstance {
             source: InstanceSource::Fingerprint(fingerprint),
             ..objects::instance(spec, self.hosting, &pool, &unwanted, &names)
@@ -166,23 +182,29 @@ impl<'a> RemoteClient<'a> {
         let member = match member_of_volumes(&volumes, &names) {
             _ if members.is_empty() => None,
             Some(member) => Some(member),
-            None => Some(assigned_member(spec)?.ok_or_else(|| {
-                self.blocked(format!("no member was chosen for instance {name}: run `stead up` again"))
-            })?),
+            None => Some(
+                assigned_member(spec)?.ok_or_else(|| self.blocked(RemoteProblem::NotPlaced(name.clone())))?,
+            ),
         };
         let member = member.as_deref();
-        for (disk, volume) in spec.disks.iter().zip(&names) {
+        for (disk, volume) in spec.disks().zip(&names) {
             if !volumes.iter().any(|existing| existing.name == *volume) {
-                let config = objects::volume(spec, self.hosting, &format!("{pool}/{volume}"), disk.size);
+                let config = objects::volume(
+                    spec,
+                    self.hosting,
+                    &format!("{pool}/{volume}"),
+                    disk.size.unwrap_or_default(),
+                );
                 let create = storage::create_volume(&pool, PROJECT, volume, "filesystem", &config, member);
                 self.run(&create, format!("create volume {volume}")).await?;
             }
         }
         note(format!("creating instance {name} on {}", member.unwrap_or(self.hosting.remote.as_str())));
         let is_listed = async {
-            while self.client.instance(PROJECT, &name).await.is_err() {
-                sleep(POLL_INTERVAL).await;
-            }
+            poll_until(Duration::MAX, POLL_INTERVAL, || async {
+                self.client.instance(PROJECT, &name).await.ok()
+            })
+            .await;
             // Unpacking the image is slow and does not affect other machines, so release the lock now.
             drop(lock);
             pending().await
@@ -195,16 +217,6 @@ impl<'a> RemoteClient<'a> {
         self.push_spec(spec, &name, self.routers(spec, network, member).await?).await?;
         let started = self.client.set_instance_state(PROJECT, &name, StateAction::Start, TIMEOUT).await;
         started.map_err(self.request_error(format!("start instance {name}")))
-    }
-
-    async fn lock(&self) -> Result<Lock> {
-        let path = self.hosting.network.join("remote.lock");
-        loop {
-            match Lock::take(&path, Duration::ZERO).at("lock", &path)? {
-                Some(lock) => return Ok(lock),
-                None => sleep(POLL_INTERVAL).await,
-            }
-        }
     }
 
     async fn instance(&self, name: &str) -> Result<Option<Instance>> {
@@ -254,9 +266,7 @@ impl<'a> RemoteClient<'a> {
             .map_err(self.request_error("read the default profile"))?;
         let is_root = |device: &&Config| device.get("path").is_some_and(|path| path == "/");
         let pool = profile.value.devices.values().find(is_root).and_then(|root| root.get("pool")).cloned();
-        let pool = pool.ok_or_else(|| {
-            self.blocked("cannot choose a storage pool: the profile `default` has no root disk".into())
-        })?;
+        let pool = pool.ok_or_else(|| self.blocked(RemoteProblem::NoRootDisk))?;
         Ok((pool, profile.value.devices.into_keys().collect()))
     }
 
@@ -320,10 +330,14 @@ impl<'a> RemoteClient<'a> {
                 }
                 _ => {}
             }
-            if let Some(why) =
+            if let Some((subnet, user)) =
                 objects::find_overlap(bridge, &self.used_prefixes(&existing, members, &name).await)
             {
-                return Err(self.blocked(why));
+                return Err(self.blocked(RemoteProblem::Overlap {
+                    network: bridge.name.clone(),
+                    subnet,
+                    user,
+                }));
             }
             if created.is_some() {
                 self.run_on_all(&patch, what()).await?;
@@ -346,7 +360,7 @@ impl<'a> RemoteClient<'a> {
 
     /// Uploads the machine's image if the remote does not have it, and returns its fingerprint. One upload is enough,
     /// because the members copy the image from each other.
-    async fn ensure_image(&self, spec: &MachineSpec) -> Result<String> {
+    async fn ensure_image(&self, spec: &Machine) -> Result<String> {
         let alias = image::alias(spec, self.hosting);
         if let Some(existing) = self.aliases().await?.into_iter().find(|one| one.name == alias) {
             return Ok(existing.target);
@@ -394,12 +408,12 @@ impl<'a> RemoteClient<'a> {
     /// static entries, a node would send its traffic to whichever bridge last answered its ARP or NDP request.
     async fn routers(
         &self,
-        spec: &MachineSpec,
+        spec: &Machine,
         network: &HostNetworkSpec,
         member: Option<&str>,
     ) -> Result<Vec<Neighbour>> {
         let mut all = Vec::new();
-        for nic in &spec.nics {
+        for (nic, _) in spec.bridge_ports() {
             let name = objects::network_name(self.hosting, &nic.bridge);
             let state = self.client.network_state(PROJECT, &name, member).await;
             let Ok(mac) =
@@ -410,7 +424,7 @@ impl<'a> RemoteClient<'a> {
             let addresses =
                 network.bridges.iter().filter(|one| one.name == nic.bridge).flat_map(|one| &one.addresses);
             all.extend(addresses.map(|own| Neighbour {
-                interface: nic.name.clone(),
+                interface: nic.interface.clone(),
                 address: own.addr(),
                 mac,
             }));
@@ -420,11 +434,12 @@ impl<'a> RemoteClient<'a> {
 
     /// Writes the node spec and boot configuration into the instance. The files are made readable only by root, because
     /// the spec contains keys.
-    async fn push_spec(&self, spec: &MachineSpec, name: &str, routers: Vec<Neighbour>) -> Result<()> {
+    async fn push_spec(&self, spec: &Machine, name: &str, routers: Vec<Neighbour>) -> Result<()> {
         let boot = stead_files::to_json(&objects::boot(spec, routers))
             .at("write", Path::new(NamespaceBoot::IN_INSTANCE))?;
+        let spec_dir = spec.node.as_ref().map_or(&spec.dir, |node| &node.dir);
         for (path, source) in [
-            (format!("{SPEC_DIR}/node.json"), Source::File(spec.spec_dir.join("node.json"))),
+            (format!("{SPEC_DIR}/node.json"), Source::File(spec_dir.join("node.json"))),
             (NamespaceBoot::IN_INSTANCE.to_owned(), Source::Bytes(boot.into())),
         ] {
             let private = Attributes { uid: Some(0), gid: Some(0), mode: Some(0o600) };
@@ -453,10 +468,10 @@ impl<'a> RemoteClient<'a> {
             };
             let member = self.client.member(&instance.location).await;
             if member.is_ok_and(|member| member.value.status == "Offline") {
-                return Err(self.blocked(format!(
-                    "instance {name} is on offline member {}: start the member or remove it from its cluster",
-                    instance.location
-                )));
+                return Err(self.blocked(RemoteProblem::InstanceOffline {
+                    instance: name.to_owned(),
+                    member: instance.location,
+                }));
             }
             if instance.status != "Stopped" {
                 let (how, limit) = if tries == 0 && !grace.is_zero() {
@@ -495,22 +510,23 @@ impl<'a> RemoteClient<'a> {
     }
 
     /// Deletes everything the cluster has on the remote, including objects of machines that this host no longer tracks.
-    pub(super) async fn remove_all(&self, machines: &[&MachineSpec]) -> Result<()> {
+    pub(super) async fn remove_all(&self, machines: &[&Machine]) -> Result<()> {
         let instances = self.client.instances().await.map_err(self.request_error("list instances"))?;
         let own =
             instances.into_iter().filter(|one| one.project == PROJECT && self.owns(&one.config, &one.name));
         self.remove_instances(&own.map(|one| one.name).collect::<Vec<_>>()).await?;
         self.remove_volumes(|_| true).await?;
         // A partly created network has no owner label yet, so also match by name.
-        let nics = machines.iter().flat_map(|machine| &machine.nics);
-        let names: Vec<String> = nics.map(|nic| objects::network_name(self.hosting, &nic.bridge)).collect();
+        let nics = machines.iter().flat_map(|machine| machine.bridge_ports());
+        let names: Vec<String> =
+            nics.map(|(nic, _)| objects::network_name(self.hosting, &nic.bridge)).collect();
         for Network { name, config, used_by, .. } in self.networks().await? {
             if config.get(OWNER) == Some(&self.hosting.owner) || names.contains(&name) {
                 if !used_by.is_empty() {
-                    return Err(self.blocked(format!(
-                        "network {name} is still used by {}: delete the instance or detach its NIC, then try again",
-                        used_by.join(", ").replace("/1.0/", "")
-                    )));
+                    return Err(self.blocked(RemoteProblem::NetworkInUse {
+                        network: name,
+                        users: used_by.join(", ").replace("/1.0/", ""),
+                    }));
                 }
                 self.run_on_all(&networks::delete(PROJECT, &name), format!("delete network {name}")).await?;
             }
@@ -530,7 +546,7 @@ impl<'a> RemoteClient<'a> {
 ///
 /// The name is stored at the path where other backends keep the disk file. As a result, a node gets new volumes if its
 /// disk files are moved away.
-fn volume_name(instance: &str, disk: &MachineDisk) -> Result<String> {
+fn volume_name(instance: &str, disk: &Drive) -> Result<String> {
     let path = disk.path.with_extension("volume");
     if let Some(Plain(name)) = stead_files::read_json(&path).at("read", &path)? {
         return Ok(name);

@@ -18,16 +18,12 @@ use std::{
     fs::File,
     io,
     io::{Read, Write},
-    os::unix::fs::FileTypeExt,
     path::{Path, PathBuf},
     thread,
 };
 use stead_machine::{
-    MachineError, Terminal, backend,
-    backend::LaunchPlan,
-    host::HostFacts,
-    supervise,
-    vm::{Vm, VmSpec},
+    Machine, MachineError, Terminal, backend, backend::LaunchPlan, host::HostFacts, supervise,
+    supervise::StopSignals,
 };
 use stead_model::{
     Bytes, ImageName, MachineFile, Memory, NodeName,
@@ -36,11 +32,10 @@ use stead_model::{
     machine::{ConsoleRate, Cpus, DiskArg, JailArg, MachineType, NicArg, PublishArg, RngArg},
     recipe::OciBase,
 };
-use stead_network::passt;
 use stead_os::{PathContext, chain};
 use stead_standalone::{
     BootSource, Completion, Detached, MachineParams, MachineRecord, Program, ResolvedMachine, Startup,
-    TempMachineDir, TerminalSize, parse_container_reference,
+    TempMachineDir, TerminalSize, check_no_pipes, may_drop_connections, parse_container_reference,
 };
 
 /// Exit code for a guest kernel panic.
@@ -168,7 +163,7 @@ fn backend_choice(word: &str) -> serde_json::Result<BackendChoice> {
 #[derive(Serialize)]
 struct DryRun<'a> {
     backend: Backend,
-    machine: &'a Vm,
+    machine: &'a Machine,
     #[serde(flatten)]
     script: LaunchPlan,
 }
@@ -179,23 +174,14 @@ impl Run for Start {
         let (dry_run, detach) = (self.dry_run, self.detach);
         let (file, base) = self.file(app)?;
         let temp_dir = TempMachineDir::new(&app.context.temp_dir)?;
-        let name = match &file.name {
-            Some(name) => name.clone(),
-            // Derive the name from the root disk, so that the machine has the same name on each run.
-            None => match file.keep.as_deref().and_then(named_after) {
-                Some(name) => name,
-                None => temp_dir.name()?,
-            },
-        };
+        let name = temp_dir.machine_name(&file)?;
         let facts = backend::observe(&app.host.state_dir);
         let terminal = Some(io::stdout()).filter(|_| app.context.terminals.stdout && console.is_none());
         let size = terminal.and_then(|terminal| tcgetwinsize(terminal).ok()).filter(|size| size.ws_row > 0);
         let size = size.map(|size| TerminalSize { rows: size.ws_row, columns: size.ws_col });
         let mut origin =
             with_spinner(app, |progress| BootSource::find(&app.standalone_host(), &file, &base, progress))?;
-        let is_forwarded_by_passt =
-            |port: &PublishArg| !port.udp && (file.kernel.is_some() || !port.listen.ip().is_loopback());
-        if file.publish.iter().any(is_forwarded_by_passt) && !passt::keeps_connections() {
+        if may_drop_connections(&file) {
             app.output.print_err(
                 "warning: this version of passt drops published connections after 80 s; the version in \
                  Debian 13 fixes this",
@@ -203,6 +189,7 @@ impl Run for Start {
         }
         let is_namespace =
             matches!(file.backend, BackendChoice::Fixed(backend) if !backend.has_kernel()) && !dry_run;
+        let is_shell = is_namespace && origin.program.is_none();
         if is_namespace && !detach {
             // A namespace machine has no serial console, so run a shell through the agent.
             origin.program.get_or_insert_with(|| Program {
@@ -229,7 +216,14 @@ impl Run for Start {
                 ));
             }
             drop(temp_dir);
-            return run_command(app, &facts, &name, MachineRecord::new(file, base, origin), program);
+            return run_command(
+                app,
+                &facts,
+                &name,
+                MachineRecord::new(file, base, origin),
+                program,
+                is_shell,
+            );
         }
         let params = MachineParams {
             file: &file,
@@ -244,9 +238,8 @@ impl Run for Start {
         };
         let machine = ResolvedMachine::resolve(&app.standalone_host(), &facts, params)?;
         if dry_run {
-            let VmSpec { backend, vm } = &machine.spec;
-            let script = backend::launch_plan(*backend, vm)?;
-            app.output.json(&DryRun { backend: *backend, machine: vm, script })?;
+            let script = backend::launch_plan(&machine.spec)?;
+            app.output.json(&DryRun { backend: machine.spec.backend, machine: &machine.spec, script })?;
             return Ok(Exit::SUCCESS);
         }
         machine.check_host(&facts)?;
@@ -281,16 +274,20 @@ fn run_detached(app: &App, facts: &HostFacts, name: &NodeName, record: &MachineR
 }
 
 /// Runs `program` in a temporary machine, connected to this process's standard streams.
+///
+/// If `is_shell` is set, the program stands in for a serial console. A signal then stops the machine, as it stops a VM.
+/// Otherwise signals are passed to the program.
 fn run_command(
     app: &App,
     facts: &HostFacts,
     name: &NodeName,
     record: MachineRecord,
     program: Program,
+    is_shell: bool,
 ) -> Result<Exit> {
     let execute = |machine: &Detached| {
         if !app.block_on(wait(app, machine)).map_err(Error::without_hint)? {
-            return Err(Error::interrupted("interrupted"));
+            return if is_shell { Ok(Exit::SUCCESS) } else { Err(Error::interrupted("interrupted")) };
         }
         let request = ExecRequest {
             command: program.launch_command("as"),
@@ -298,7 +295,18 @@ fn run_command(
             cwd: None,
             tty: exec::is_interactive(app).then(exec::terminal_size),
         };
-        exec::run_to_exit(app, &machine.agent()?, &request)
+        let agent = machine.agent()?;
+        if !is_shell {
+            return exec::run_to_exit(app, &agent, &request);
+        }
+        app.block_on_detached(async {
+            let mut signals = StopSignals::listen()?;
+            tokio::select! {
+                biased;
+                _ = signals.next() => Ok(Exit::SUCCESS),
+                code = exec::session(app, &agent, &request) => Ok(Exit((code? & 0xff) as u8)),
+            }
+        })
     };
     match Detached::run_temporary(&app.standalone_host(), facts, name, record, execute)? {
         Completion::Finished(exit) => Ok(exit),
@@ -309,11 +317,6 @@ fn run_command(
 fn report_panic(app: &App, name: &str) -> Exit {
     app.output.print_err(format_args!("stead: the kernel of machine {name} panicked"));
     PANICKED
-}
-
-/// Derives a machine name from a file name.
-fn named_after(file: &Path) -> Option<NodeName> {
-    NodeName::new(file.file_stem()?.to_str()?.to_lowercase()).ok()
 }
 
 impl Start {
@@ -389,15 +392,7 @@ impl Start {
             let nics = nics.map_err(|e| Error::bad_input(format!("--nic {e}")))?;
             file.nics = Some(nics.into_iter().map(|nic| super::attach::expand_nic(app, nic)).collect());
         }
-        // Opening a named pipe would block.
-        let disks = file.disks.iter().map(|disk| &disk.path);
-        for path in
-            disks.chain(&file.kernel).chain(&file.initrd).chain(&file.keep).map(|path| base.join(path))
-        {
-            if path.metadata().is_ok_and(|metadata| metadata.file_type().is_fifo()) {
-                return Err(Error::bad_input(format!("{} is a named pipe, not a file", path.display())));
-            }
-        }
+        check_no_pipes(&file, &base)?;
         // Skip these warnings if the file is invalid. The validation error is reported later and is more important.
         for unused in file.unused_keys(self.detach).into_iter().filter(|_| file.check().is_ok()) {
             match flags.iter().find(|(key, _, is_given)| *is_given && *key == unused.key) {
@@ -449,7 +444,7 @@ impl Console {
 
 /// Runs the machine in the foreground until it exits.
 fn run(app: &App, machine: &ResolvedMachine, console: &Console) -> Result<(), MachineError> {
-    let name = &machine.spec.vm.name;
+    let name = &machine.spec.name;
     let failed = |source| MachineError::Start { name: name.clone(), source };
     let terminal = match console {
         Console::File(path) => {
