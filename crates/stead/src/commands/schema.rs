@@ -6,6 +6,7 @@ use crate::{
 };
 use clap::{Args, ValueEnum};
 use stead_model::{ClusterSpec, MachineFile, Manifest, NodeSpec, PodFile, Recipe};
+use stead_placement::Policy;
 
 /// Print the JSON Schema of a file format.
 #[derive(Debug, Args)]
@@ -25,6 +26,8 @@ enum Format {
     Machine,
     /// A pod file, for `stead pod run`.
     Pod,
+    /// A placement policy, for `stead fleet`.
+    Policy,
     /// The spec that a node boots with.
     Node,
     /// The manifest of a built image.
@@ -38,6 +41,7 @@ impl Run for Schema {
             Format::Cluster => schemars::schema_for!(ClusterSpec),
             Format::Machine => schemars::schema_for!(MachineFile),
             Format::Pod => schemars::schema_for!(PodFile),
+            Format::Policy => schemars::schema_for!(Policy),
             Format::Node => schemars::schema_for!(NodeSpec),
             Format::Manifest => schemars::schema_for!(Manifest),
         })?;
