@@ -8,6 +8,7 @@
 //! | `not run: REASON` | The block is skipped |
 //! | `file: NAME` | The block is written to a file |
 //! | `exit: CODE` | The block's last command must exit with this code |
+//! | `output varies: REASON` | Only the exit codes are checked |
 //! | `retry` | The block's last command is repeated until its exit code and output match |
 
 use super::{
@@ -43,7 +44,7 @@ pub fn steps(source: &str) -> Result<Vec<Step>, String> {
 }
 
 fn block_steps(block: &CodeBlock) -> Result<Vec<Step>, String> {
-    let (mut exit_code, mut retry) = (0, false);
+    let (mut exit_code, mut retry, mut varies) = (0, false, false);
     for comment in &block.comments {
         match comment.split_once(": ").unwrap_or((comment, "")) {
             ("not run", reason) if !reason.is_empty() => return Ok(Vec::new()),
@@ -51,6 +52,7 @@ fn block_steps(block: &CodeBlock) -> Result<Vec<Step>, String> {
                 return Ok(vec![Step::Write { name: name.to_owned(), text: block.text.clone() }]);
             }
             ("exit", code) => exit_code = code.parse().map_err(|_| format!("invalid exit code {code:?}"))?,
+            ("output varies", reason) if !reason.is_empty() => varies = true,
             ("retry", "") => retry = true,
             _ => return Err(format!("unknown or incomplete comment {comment:?}")),
         }
@@ -69,7 +71,7 @@ fn block_steps(block: &CodeBlock) -> Result<Vec<Step>, String> {
             command: entry.command,
             exit_code: if is_last { exit_code } else { 0 },
             retry: retry && is_last,
-            output: entry.output,
+            output: if varies { Vec::new() } else { entry.output },
         })
     });
     Ok(steps.collect())
@@ -92,7 +94,8 @@ impl Run {
     }
 }
 
-/// Collapses white space, and replaces each run of measurements, addresses, dates and bar charts with `#`.
+/// Collapses white space, and replaces each run of measurements, addresses, dates, elected database roles and bar charts
+/// with `#`.
 fn normalise(line: &str) -> String {
     let is_punctuation = |c: char| "(),;".contains(c);
     let words: Vec<&str> = line.split_whitespace().collect();
@@ -106,6 +109,7 @@ fn normalise(line: &str) -> String {
             || value.parse::<IpAddr>().is_ok()
             || value.parse::<SocketAddr>().is_ok()
             || (value.len() == "2000-01-01".len() && consists_of("0123456789-"))
+            || matches!(value, "leader" | "voter")
             || consists_of("█░");
         let word = if varies { word.replace(value, "#") } else { (*word).to_owned() };
         if word != "#" || normalised.last() != Some(&word) {
@@ -150,5 +154,6 @@ fn comments_control_how_a_block_runs() {
         [(4, 0, false), (5, 2, true)]
     );
     assert!(parse("<!-- not run -->").is_err());
+    assert!(parse("<!-- output varies -->").is_err());
     assert!(steps("```\na\n```").is_err());
 }
