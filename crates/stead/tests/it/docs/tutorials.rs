@@ -32,8 +32,15 @@ set -o pipefail
 shopt -s nullglob
 # The real sudo would drop STEAD_STATE_DIR.
 sudo() { "$@"; }
-# Remaining clusters are deleted from inside the namespace, which has their NAT rules.
-trap 'for cluster in "$STEAD_STATE_DIR"/clusters/*; do stead down "${cluster##*/}" >&2; done' EXIT
+# Clusters that remain after a failure are reachable only from inside these namespaces.
+clean_up() {
+  for cluster in "$STEAD_STATE_DIR"/clusters/*; do
+    stead status "${cluster##*/}" -v
+    tail -n 20 "$cluster"/nodes/*/console.log </dev/null
+    stead down "${cluster##*/}"
+  done
+}
+trap 'clean_up >&2' EXIT
 "#;
 
 struct Shell<'w> {
@@ -92,11 +99,6 @@ impl<'w> Shell<'w> {
 
 impl Drop for Shell<'_> {
     fn drop(&mut self) {
-        if thread::panicking() {
-            for cluster in fs::read_dir(self.world.state.join("clusters")).into_iter().flatten().flatten() {
-                self.world.dump_diagnostics(&cluster.file_name().to_string_lossy());
-            }
-        }
         // This closes the shell's input first, so that it runs its trap and exits.
         let _ = self.bash.wait();
     }
