@@ -24,7 +24,7 @@ const FILES: [(&str, &str, &str); 6] = [
 const OUTPUT_FORMATS: [&str; 1] = ["manifest"];
 
 const INTRODUCTION: &str = "
-These pages list every key of Stead's input files.
+These pages list every key of each input file.
 
 For completion and validation in an editor, save a file's JSON Schema:
 
