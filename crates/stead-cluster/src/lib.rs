@@ -13,6 +13,7 @@ mod apply;
 pub mod archive;
 pub mod backup;
 mod blocking;
+pub mod create;
 pub mod down;
 pub mod error;
 mod event;
@@ -20,14 +21,17 @@ mod event;
 mod fixtures;
 pub mod fleet;
 pub mod lab;
+pub mod launch;
 pub mod lost;
 pub mod metal;
 pub mod plan;
 pub mod power;
+pub mod preflight;
 #[cfg(test)]
 mod scenarios;
 pub mod state;
 pub mod status;
+pub mod support;
 pub mod up;
 
 pub use error::ClusterError;
@@ -91,6 +95,18 @@ impl Host {
     pub fn is_bare_metal(&self, cluster: &stead_model::ClusterName) -> Result<bool, ClusterError> {
         Ok(Record::load(&self.layout(cluster))?.is_none()
             && Record::load(&self.metal_layout(cluster))?.is_some())
+    }
+    /// Returns the names of this user's local and bare-metal clusters, sorted.
+    pub fn all_clusters(&self) -> Result<Vec<stead_model::ClusterName>, ClusterError> {
+        let mut names = [self.clusters()?, Layout::list(&self.metal())?].concat();
+        names.sort();
+        names.dedup();
+        Ok(names)
+    }
+    /// Returns the layout of a local or bare-metal cluster. A cluster with a damaged record counts as local.
+    pub fn any_layout(&self, cluster: &stead_model::ClusterName) -> Layout {
+        let (local, metal) = (self.layout(cluster), self.metal_layout(cluster));
+        if !local.dir().exists() && metal.dir().exists() { metal } else { local }
     }
     /// Returns the names of this user's clusters, sorted.
     pub fn clusters(&self) -> Result<Vec<stead_model::ClusterName>, ClusterError> {

@@ -1,5 +1,11 @@
 //! The checks behind `stead doctor`: [`checks`] evaluates the facts from [`crate::host`] and suggests a fix for each
-//! problem. It changes nothing on the host.
+//! problem. [`Needs`] selects the checks that matter for a task. Nothing on the host is changed.
+
+mod needs;
+mod packages;
+
+pub use needs::{Needs, starter_backend, vm_backend};
+pub use packages::PackageManager;
 
 use crate::{
     backend,
@@ -8,8 +14,12 @@ use crate::{
     host::{Device, HostFacts, NAMESPACES, Probed, Tool},
     spec::Accelerator,
 };
+use needs::ToolRequirement;
 use serde::Serialize;
-use std::{borrow::Cow, path::Path};
+use std::{
+    fs,
+    path::{Path, PathBuf},
+};
 use stead_model::{Bytes, GoVersion, cluster::Backend, go::MIN_FOR_BUILT_IN_RECIPES};
 
 /// The result of a check.
@@ -19,7 +29,7 @@ pub enum Verdict {
     Ok,
     /// Some features will be unavailable or degraded.
     Warn,
-    /// No machine can start.
+    /// The task cannot succeed.
     Fail,
 }
 
@@ -32,49 +42,66 @@ pub struct Check {
     pub detail: String,
     /// How to fix the problem, if there is one.
     pub fix: Option<String>,
+    /// The Debian package that fixes the problem.
+    #[serde(skip)]
+    pub missing_package: Option<&'static str>,
 }
 
-/// A program that Stead runs on the host.
-struct ToolRequirement {
-    tool: Tool,
-    /// The consequence of not having the program.
-    impact: Cow<'static, str>,
-    /// The verdict if the program is missing.
-    verdict: Verdict,
+/// The state of the `stead-node` binary that image builds copy into an image.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct NodeBinary {
+    pub path: PathBuf,
+    /// Why the binary cannot be used, as a phrase that follows its path.
+    pub problem: Option<String>,
 }
 
-/// The programs that Stead runs with any backend, as (name, Debian package, impact if missing, verdict if missing).
-const TOOLS: [(&str, &str, &str, Verdict); 8] = [
-    ("curl", "curl", "recipes cannot download programs from URLs", Verdict::Warn),
-    ("dnsmasq", "dnsmasq-base", "networks will have no DHCP or DNS, which clusters require", Verdict::Fail),
-    ("mksquashfs", "squashfs-tools", "images and overlays cannot be packed", Verdict::Warn),
-    ("mmdebstrap", "mmdebstrap", "images cannot be built from Debian packages", Verdict::Warn),
-    ("nft", "nftables", "networks with \"nat: true\" do not work", Verdict::Warn),
-    ("mkfs.ext4", "e2fsprogs", "disk outputs of images cannot be built", Verdict::Warn),
-    ("xz", "xz-utils", "kernel modules and images cannot be unpacked", Verdict::Warn),
-    ("zstd", "zstd", "zstd-compressed images cannot be unpacked", Verdict::Warn),
-];
-
-/// Returns all required programs, including those of the backends.
-fn tools() -> impl Iterator<Item = ToolRequirement> {
-    let own = TOOLS.iter().map(|&(name, package, impact, verdict)| ToolRequirement {
-        tool: Tool { name, package: Some(package) },
-        impact: impact.into(),
-        verdict,
-    });
-    let backends = ALL.iter().flat_map(|b| {
-        backend::tools(*b).iter().map(move |tool| ToolRequirement {
-            tool: *tool,
-            impact: format!("backend {b} does not work").into(),
-            verdict: Verdict::Warn,
-        })
-    });
-    own.chain(backends)
+/// Everything that the checks evaluate.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Facts {
+    pub host: HostFacts,
+    /// `None` if the binary was not inspected.
+    pub node: Option<NodeBinary>,
+    pub package_manager: Option<PackageManager>,
+    /// The `sysctl` assignment that would allow unprivileged user namespaces, if the kernel forbids them.
+    pub user_namespace_sysctl: Option<&'static str>,
 }
 
-/// Collects all host facts, including the slow ones. Free disk space is measured at `state_dir`.
+impl Facts {
+    /// Adds the facts about the distribution.
+    pub fn new(host: HostFacts, node: Option<NodeBinary>) -> Self {
+        let has = |key: &str, value| {
+            fs::read_to_string(format!("/proc/sys/{key}")).is_ok_and(|v| v.trim() == value)
+        };
+        let restrictions = [
+            ("user/max_user_namespaces", "0", "user.max_user_namespaces=15000"),
+            ("kernel/unprivileged_userns_clone", "0", "kernel.unprivileged_userns_clone=1"),
+            (
+                "kernel/apparmor_restrict_unprivileged_userns",
+                "1",
+                "kernel.apparmor_restrict_unprivileged_userns=0",
+            ),
+        ];
+        let user_namespace_sysctl = restrictions.iter().find(|(key, value, _)| has(key, *value)).map(|r| r.2);
+        Self { host, node, package_manager: PackageManager::detect(), user_namespace_sysctl }
+    }
+
+    fn install_command(&self, packages: impl IntoIterator<Item = &'static str>) -> String {
+        packages::install_command(self.package_manager, self.host.root, packages)
+    }
+}
+
+/// Collects the host facts that take no time to collect. Free disk space is measured at `state_dir`.
+pub fn observe_quickly(state_dir: &Path) -> HostFacts {
+    let all = Needs { everything: true, ..Needs::default() }.tools(true);
+    let mut facts = host::observe(state_dir, all.iter().map(|required| required.tool.name));
+    let keyring = PathBuf::from("/usr/share/keyrings/debian-archive-keyring.gpg");
+    facts.tools.insert(needs::KEYRING.to_owned(), keyring.exists().then_some(keyring));
+    facts
+}
+
+/// Collects all host facts, including the slow ones.
 pub fn observe(state_dir: &Path) -> HostFacts {
-    let facts = host::observe(state_dir, tools().map(|t| t.tool.name));
+    let facts = observe_quickly(state_dir);
     HostFacts { go: host::go_version(), containers: host::containers(), probed: backend::probe(), ..facts }
 }
 
@@ -88,22 +115,96 @@ const ENOUGH_CONTAINERS: u64 = 100;
 /// instances.
 const ENOUGH_MEMORY: Bytes = Bytes::gib(1);
 
-/// Evaluates the host facts. The checks are returned in the order in which a user should fix their problems.
-pub fn checks(facts: &HostFacts) -> Vec<Check> {
-    let mut all = vec![root(facts), auto(facts)];
+/// The name of the last check, whose fix installs all missing packages.
+pub const PACKAGES: &str = "packages";
+
+/// Evaluates the facts that matter for a task. The checks are returned in the order in which a user should fix their
+/// problems, followed by [`PACKAGES`].
+pub fn checks(all_facts: &Facts, needs: &Needs) -> Vec<Check> {
+    let (facts, everything) = (&all_facts.host, needs.everything);
+    let uses = |is: fn(Backend) -> bool| everything || needs.backends.iter().copied().any(is);
+    let (vms, shared_kernel) = (uses(Backend::has_kernel), uses(|b| !b.has_kernel()));
+    let mut all = Vec::new();
+    if everything {
+        all.extend([root(facts), auto(facts)]);
+    }
     // Omit opt-in backends that are not installed, so that users are not prompted to install them.
-    let is_relevant = |b: &&Backend| backend::is_relevant(**b, facts);
-    all.extend(ALL.iter().filter(is_relevant).map(|b| backend_check(facts, *b)));
-    all.extend(tools().filter_map(|required| tool_check(facts, &required)));
-    all.extend([go(facts), kvm(facts), tun(facts), namespaces(facts), cgroups(facts), loops(facts)]);
-    all.extend(filesystems(facts));
-    all.extend([subids(facts), containers(facts.containers), disk(facts), memory(facts)]);
+    let is_shown =
+        |b: &&Backend| needs.backends.contains(b) || (everything && backend::is_relevant(**b, facts));
+    all.extend(ALL.iter().filter(is_shown).map(|b| backend_check(facts, *b, needs.backends.contains(b))));
+    let software = software(all_facts, needs);
+    let packages = packages_check(all_facts, &software);
+    all.extend(software);
+    if !facts.root && (needs.network || needs.build) {
+        all.push(user_namespaces(all_facts));
+    }
+    if vms {
+        all.extend([kvm(facts), tun(facts)]);
+    }
+    if shared_kernel {
+        all.extend([namespaces(facts), cgroups(facts), loops(facts)]);
+        all.extend(filesystems(facts).into_iter().filter(|c| everything || c.name != "btrfs"));
+    }
+    if everything {
+        all.push(subids(facts));
+    }
+    if everything || (shared_kernel && needs.containers) {
+        all.push(containers(facts.containers));
+    }
+    all.extend([disk(facts), memory(facts), packages]);
     all
+}
+
+/// Checks only the programs that a task runs.
+pub fn software(facts: &Facts, needs: &Needs) -> Vec<Check> {
+    let severity = |is_needed| if is_needed { Verdict::Fail } else { Verdict::Warn };
+    let mut all = Vec::from_iter(facts.node.as_ref().map(|node| node_check(node, severity(needs.build))));
+    all.extend(needs.tools(facts.host.root).iter().filter_map(|required| tool_check(facts, required)));
+    if needs.go || needs.everything {
+        all.push(go(&facts.host, severity(needs.go)));
+    }
+    all
+}
+
+/// Summarises the missing packages of `checks`. The fix is one command that installs all of them.
+pub fn packages_check(facts: &Facts, checks: &[Check]) -> Check {
+    let missing = || checks.iter().filter(|c| c.missing_package.is_some());
+    let Some(verdict) = missing().map(|c| c.ok).max() else {
+        return check(PACKAGES, Verdict::Ok, "nothing to install", None);
+    };
+    let names: Vec<&str> = missing().map(|c| c.name.as_str()).collect();
+    let command = facts.install_command(missing().filter_map(|c| c.missing_package));
+    check(PACKAGES, verdict, format!("not installed: {}", names.join(", ")), Some(&command))
 }
 
 fn check(name: &str, ok: Verdict, detail: impl Into<String>, fix: Option<&str>) -> Check {
     let fix = fix.filter(|_| ok != Verdict::Ok).map(str::to_owned);
-    Check { name: name.to_owned(), ok, detail: detail.into(), fix }
+    Check { name: name.to_owned(), ok, detail: detail.into(), fix, missing_package: None }
+}
+
+fn node_check(node: &NodeBinary, severity: Verdict) -> Check {
+    let path = node.path.display();
+    match &node.problem {
+        None => check("stead-node", Verdict::Ok, format!("{path}, statically linked, matches stead"), None),
+        Some(problem) => check(
+            "stead-node",
+            severity,
+            format!("{path} {problem}: node images cannot be built"),
+            Some("install stead and stead-node from the same release into the same directory"),
+        ),
+    }
+}
+
+fn user_namespaces(facts: &Facts) -> Check {
+    match facts.user_namespace_sysctl {
+        None => check("user namespaces", Verdict::Ok, "allowed for unprivileged users", None),
+        Some(sysctl) => check(
+            "user namespaces",
+            Verdict::Fail,
+            "restricted for unprivileged users: rootless clusters and builds do not work",
+            Some(&format!("run stead as root, or run `sudo sysctl {sysctl}`")),
+        ),
+    }
 }
 
 fn root(facts: &HostFacts) -> Check {
@@ -126,12 +227,13 @@ fn auto(facts: &HostFacts) -> Check {
     check("backend", verdict, detail, Some("meet the requirements of one of the backends below"))
 }
 
-fn backend_check(facts: &HostFacts, backend: Backend) -> Check {
+fn backend_check(facts: &HostFacts, backend: Backend, is_needed: bool) -> Check {
     let name = format!("backend {backend}");
     let unmet = backend::unmet_requirements(backend, facts);
     if !unmet.is_empty() {
         let fix = "see the checks below for how to fix these";
-        return check(&name, Verdict::Warn, unmet.join(", "), Some(fix));
+        let verdict = if is_needed { Verdict::Fail } else { Verdict::Warn };
+        return check(&name, verdict, unmet.join(", "), Some(fix));
     }
     let detail = match backend::accelerator(backend, facts) {
         None => "works, using the host's kernel",
@@ -143,9 +245,9 @@ fn backend_check(facts: &HostFacts, backend: Backend) -> Check {
 
 /// Checks that a required program is installed. Returns `None` if the program has no Debian package, because the check
 /// for its backend reports it instead.
-fn tool_check(facts: &HostFacts, required: &ToolRequirement) -> Option<Check> {
+fn tool_check(all_facts: &Facts, required: &ToolRequirement) -> Option<Check> {
     let Tool { name, package } = required.tool;
-    let package = package?;
+    let (package, facts) = (package?, &all_facts.host);
     Some(match facts.tools.get(name).and_then(Option::as_ref) {
         Some(path) => match facts.probed.get(name) {
             Some(Probed { problems: lacks, .. }) if !lacks.is_empty() => {
@@ -157,31 +259,27 @@ fn tool_check(facts: &HostFacts, required: &ToolRequirement) -> Option<Check> {
             }
             None => check(name, Verdict::Ok, path.display().to_string(), None),
         },
-        None => check(
-            name,
-            required.verdict,
-            format!("not installed: {}", required.impact),
-            Some(&format!("apt-get install {package}")),
-        ),
+        None => {
+            let (detail, fix) =
+                (format!("not installed: {}", required.impact), all_facts.install_command([package]));
+            Check { missing_package: Some(package), ..check(name, required.verdict, detail, Some(&fix)) }
+        }
     })
 }
 
 /// Checks Go, which is needed only for recipes that build programs from Go modules.
-fn go(facts: &HostFacts) -> Check {
+fn go(facts: &HostFacts, severity: Verdict) -> Check {
     let needed = MIN_FOR_BUILT_IN_RECIPES;
-    let fix = format!(
-        "install Go {needed} or newer and put it first in PATH (apt-get install golang-go, if your release \
-         has that version)"
-    );
+    let fix = format!("install Go {needed} or newer from https://go.dev/dl and put it first in PATH");
     let Some(found) = &facts.go else {
         let detail = "not installed: recipes cannot build programs from Go modules";
-        return check("go", Verdict::Warn, detail, Some(&fix));
+        return check("go", severity, detail, Some(&fix));
     };
     let version = |text: &str| text.parse::<GoVersion>().ok();
     match (version(found), version(needed)) {
         (Some(have), Some(need)) if have < need => {
             let detail = format!("{have} is too old for the built-in recipes, which need {need}");
-            check("go", Verdict::Warn, detail, Some(&fix))
+            check("go", severity, detail, Some(&fix))
         }
         _ => check("go", Verdict::Ok, found.clone(), None),
     }
@@ -379,8 +477,46 @@ mod tests {
     /// Returns the facts of a host that passes every check.
     fn healthy_host() -> HostFacts {
         let mut facts = well_for_backends();
-        facts.tools = tools().map(|t| (t.tool.name.to_owned(), Some("/bin/x".into()))).collect();
+        let all = Needs { everything: true, ..Needs::default() }.tools(true);
+        facts.tools = all.iter().map(|t| (t.tool.name.to_owned(), Some("/bin/x".into()))).collect();
         facts
+    }
+
+    fn on_debian(host: &HostFacts) -> Facts {
+        Facts { host: host.clone(), package_manager: Some(PackageManager::Apt), ..Facts::default() }
+    }
+
+    /// Runs all checks.
+    fn checks(host: &HostFacts) -> Vec<Check> {
+        super::checks(&on_debian(host), &Needs { everything: true, network: true, ..Needs::default() })
+    }
+
+    #[test]
+    fn one_command_installs_what_the_task_needs_and_nothing_else() {
+        let command = |root, build| {
+            let host = HostFacts { root, tools: Default::default(), ..healthy_host() };
+            let backends = vec![starter_backend(&host)];
+            let needs = Needs { backends, network: true, nat: true, build, ..Needs::default() };
+            let last = super::checks(&on_debian(&host), &needs).pop().unwrap();
+            assert_eq!((last.name.as_str(), last.ok), (PACKAGES, Verdict::Fail));
+            last.fix.unwrap()
+        };
+        assert_eq!(command(true, false), "apt-get install dnsmasq-base nftables");
+        assert_eq!(command(false, false), "sudo apt-get install dnsmasq-base nftables passt qemu-system-x86");
+        assert!(command(true, true).contains(" mmdebstrap ") && !command(true, true).contains("uidmap"));
+        assert!(command(false, true).contains(" uidmap "));
+    }
+
+    #[test]
+    fn stead_node_is_required_only_for_builds() {
+        let node = NodeBinary { path: "/bin/stead-node".into(), problem: Some("does not exist".into()) };
+        let facts = Facts { node: Some(node), ..on_debian(&healthy_host()) };
+        for (build, verdict) in [(true, Verdict::Fail), (false, Verdict::Warn)] {
+            assert_eq!(
+                find(&software(&facts, &Needs { build, ..Needs::default() }), "stead-node").ok,
+                verdict
+            );
+        }
     }
 
     fn find<'a>(all: &'a [Check], name: &str) -> &'a Check {
@@ -397,10 +533,10 @@ mod tests {
     #[test]
     fn empty_host_gets_a_fix_for_every_check() {
         let all = checks(&HostFacts::default());
-        for c in &all {
+        for c in all.iter().filter(|c| c.name != "user namespaces") {
             assert!(c.ok != Verdict::Ok && c.fix.is_some(), "{c:?}");
         }
-        assert_eq!(find(&all, "dnsmasq").fix.as_deref(), Some("apt-get install dnsmasq-base"));
+        assert_eq!(find(&all, "dnsmasq").fix.as_deref(), Some("sudo apt-get install dnsmasq-base"));
     }
 
     #[test]

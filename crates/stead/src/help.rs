@@ -5,14 +5,15 @@ use std::fmt::Write;
 
 /// The first command of each group, and the group's heading. A group contains all commands up to the start of the next
 /// group, in the order in which the subcommands are declared.
-const GROUPS: [(&str, &str); 7] = [
-    ("image", "Getting started"),
-    ("status", "Manage clusters"),
+const GROUPS: [(&str, &str); 8] = [
+    ("create", "Getting started"),
+    ("init", "Manage clusters"),
     ("exec", "Access nodes"),
+    ("image", "Build images"),
     ("graph", "Network labs"),
     ("machine", "Run nodes in other ways"),
     ("fleet", "Operate existing Incus and LXD clusters"),
-    ("doctor", "Tools"),
+    ("support-bundle", "Tools"),
 ];
 
 /// Adds a help template that lists the subcommands in groups. `command` is the top-level command, and clap must already

@@ -141,7 +141,7 @@ async fn connect(
     Ok((client, certificate))
 }
 
-fn engine_error(
+pub(crate) fn engine_error(
     cluster: &ClusterName,
     action: &'static str,
 ) -> impl FnOnce(stead_incus::Error) -> ClusterError {

@@ -7,8 +7,7 @@ mod kvm;
 mod observe;
 
 pub use container_limits::containers;
-pub(crate) use observe::go_version;
-pub use observe::{host_boot, observe};
+pub use observe::{go_version, host_boot, observe};
 
 use serde::Serialize;
 use std::{

@@ -81,7 +81,7 @@ fn missing_kvm_capabilities() -> Vec<&'static str> {
 }
 
 /// Returns the installed Go version. This takes longer than collecting all the other facts.
-pub(crate) fn go_version() -> Option<String> {
+pub fn go_version() -> Option<String> {
     // The official Go distribution installs to /usr/local/go, which is often not in PATH.
     let path = command::find("go").or_else(|| command::find("/usr/local/go/bin/go"))?;
     let query = Program::new(path).args(["env", "GOVERSION"]).inherit_env().env("GOTOOLCHAIN", "local");

@@ -5,6 +5,7 @@ mod kubernetes;
 pub mod lab;
 mod limits;
 mod resolve;
+pub mod template;
 pub mod topology;
 
 use crate::{KeyError, ParseError};

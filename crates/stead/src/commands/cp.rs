@@ -25,13 +25,14 @@ use stead_agent::{
     },
 };
 use stead_cluster::{Record, access::remote};
-use stead_model::ClusterName;
+use stead_model::{ClusterName, NodeName};
 use stead_standalone::Detached;
 
 /// Copy files between this host and nodes.
 ///
 /// A path on a node is written `CLUSTER/NODE:PATH`, and `-` is a tar archive on stdin or stdout. `CLUSTER/:PATH`
-/// selects all nodes; files copied from them go into one directory per node.
+/// selects all nodes; files copied from them go into one directory per node. If only one cluster exists, `NODE:PATH`
+/// and `:PATH` mean the same.
 #[derive(Debug, Args)]
 pub struct Cp {
     /// Local paths, `CLUSTER/NODE:PATH`, or `-` for a tar archive on stdin.
@@ -42,8 +43,29 @@ pub struct Cp {
     destination: String,
 }
 
+impl Cp {
+    /// Expands `NODE:PATH` and `:PATH`. If any argument names a cluster, these forms are local paths instead.
+    fn add_cluster_name(&mut self, app: &App) -> Result<()> {
+        fn target(text: &str) -> Option<&str> {
+            text.split_once(':').map(|(target, _)| target).filter(|target| !target.starts_with(['/', '.']))
+        }
+        let mut arguments: Vec<&mut String> = self.source.iter_mut().chain([&mut self.destination]).collect();
+        if arguments.iter().any(|text| target(text).is_some_and(|target| target.contains('/'))) {
+            return Ok(());
+        }
+        arguments.retain(|text| {
+            target(text).is_some_and(|node| node.is_empty() || node.parse::<NodeName>().is_ok())
+        });
+        for text in arguments.into_iter().filter(|text| text.contains(":/")) {
+            *text = format!("{}/{text}", super::default_cluster::only(&app.host)?);
+        }
+        Ok(())
+    }
+}
+
 impl Run for Cp {
-    fn run(self, app: &App) -> Result<Exit> {
+    fn run(mut self, app: &App) -> Result<Exit> {
+        self.add_cluster_name(app)?;
         if let Some((cluster, path)) = split_all_nodes(&self.destination) {
             if self.source.iter().any(|source| source == "-") {
                 return Err(Error::bad_input("cannot copy standard input to several nodes"));

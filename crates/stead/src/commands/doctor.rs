@@ -1,42 +1,96 @@
 //! `stead doctor`: prints the results of the host checks.
 
+use super::{cluster_options::DEFAULT_ENGINE, preflight};
 use crate::{
     cli::{App, Exit, Run},
     error::Result,
     output,
 };
-use clap::Args;
-use stead_machine::{doctor, doctor::Verdict};
+use clap::{Args, ValueEnum};
+use stead_cluster::preflight::{inspect_node, runs_instances};
+use stead_machine::{
+    doctor,
+    doctor::{Check, Facts, Needs, Verdict},
+};
+use stead_model::{EngineFacts, EngineKind, ImageName, cluster::template::default_image};
 
-/// Check that this host can run Stead and suggest fixes.
+/// Check that this host has what a task needs, and suggest fixes.
 ///
-/// Exits with status 1 if any check fails.
+/// Prints one command that installs all missing packages. Exits with status 1 if any check fails.
 #[derive(Debug, Args)]
 pub struct Doctor {
+    /// The task to check for.
+    #[arg(value_enum, default_value_t = Task::Create)]
+    task: Task,
     /// Print the results as JSON.
     #[arg(long)]
     json: bool,
 }
 
+#[derive(Debug, Clone, Copy, ValueEnum)]
+pub enum Task {
+    /// Run `stead create` as this user. This includes building the image if it is missing.
+    #[value(alias = "clusters")]
+    Create,
+    /// Run `stead create --engine kubernetes` as this user.
+    Kubernetes,
+    /// Build images.
+    Images,
+    /// Run standalone VMs and clusters of VMs.
+    Vms,
+    /// Build images and boot media for bare-metal machines.
+    Metal,
+    /// Report on everything that Stead can use.
+    All,
+}
+
+/// Runs the checks for a task.
+pub fn checks(app: &App, task: Task) -> Result<Vec<Check>> {
+    let mut host = doctor::observe(&app.host.user_dir);
+    host.root = app.context.is_root;
+    let cluster = Needs { network: true, nat: true, ..Needs::default() };
+    let create = |engine: EngineKind| -> Result<Needs> {
+        let backends = vec![doctor::starter_backend(&host)];
+        let needs = Needs { backends, containers: runs_instances(engine), ..cluster.clone() };
+        Ok(preflight::with_builds(app, needs, &[default_image(engine).parse::<ImageName>()?]))
+    };
+    let needs = match task {
+        Task::Create => create(DEFAULT_ENGINE)?,
+        Task::Kubernetes => create(EngineFacts::KUBERNETES.kind)?,
+        Task::Images => Needs { build: true, ..Needs::default() },
+        Task::Vms => Needs { backends: vec![doctor::vm_backend()], user_network: true, ..cluster },
+        Task::Metal => Needs { build: true, boot_media: true, ..Needs::default() },
+        Task::All => Needs { everything: true, network: true, ..Needs::default() },
+    };
+    Ok(doctor::checks(&Facts::new(host, Some(inspect_node(&app.host))), &needs))
+}
+
+/// Renders the table of checks, followed by the install command.
+pub fn render(checks: &[Check]) -> String {
+    let (packages, checks): (Vec<&Check>, _) = checks.iter().partition(|c| c.name == doctor::PACKAGES);
+    let row = |c: &&Check| {
+        let verdict = match c.ok {
+            Verdict::Ok => "ok",
+            Verdict::Warn => "warn",
+            Verdict::Fail => "FAIL",
+        };
+        let fix = c.fix.as_ref().filter(|_| c.missing_package.is_none());
+        let fix = fix.map(|fix| format!(" -> {fix}")).unwrap_or_default();
+        vec![verdict.to_owned(), c.name.clone(), format!("{}{fix}", c.detail)]
+    };
+    let table = output::table(&["", "CHECK", "FOUND"], &checks.iter().map(row).collect::<Vec<_>>());
+    match packages.first().and_then(|check| check.fix.as_ref()) {
+        Some(command) => format!("{table}\nTo install the missing packages:\n  {command}\n"),
+        None => table,
+    }
+}
+
 impl Run for Doctor {
     fn run(self, app: &App) -> Result<Exit> {
-        let checks = doctor::checks(&doctor::observe(&app.host.state_dir));
-        if self.json {
-            app.output.json(&checks)?;
-        } else {
-            let rows: Vec<Vec<String>> = checks
-                .iter()
-                .map(|c| {
-                    let verdict = match c.ok {
-                        Verdict::Ok => "ok",
-                        Verdict::Warn => "warn",
-                        Verdict::Fail => "FAIL",
-                    };
-                    let fix = c.fix.as_ref().map(|f| format!(" -> {f}")).unwrap_or_default();
-                    vec![verdict.to_owned(), c.name.to_string(), format!("{}{fix}", c.detail)]
-                })
-                .collect();
-            app.output.print(output::table(&["", "CHECK", "FOUND"], &rows))?;
+        let checks = checks(app, self.task)?;
+        match self.json {
+            true => app.output.json(&checks)?,
+            false => app.output.print(render(&checks))?,
         }
         Ok(Exit::success_if(checks.iter().all(|c| c.ok != Verdict::Fail)))
     }

@@ -13,8 +13,7 @@ use stead_model::ClusterName;
 /// Stop a cluster and delete all of its data.
 #[derive(Debug, Args)]
 pub struct Down {
-    /// Cluster name.
-    #[arg(required_unless_present = "all")]
+    /// Cluster name [default: the only cluster]
     cluster: Option<ClusterName>,
     /// Shut the nodes down cleanly and keep their disks, so that `up` can restart the cluster.
     #[arg(long)]
@@ -29,7 +28,12 @@ pub struct Down {
 
 impl Run for Down {
     fn run(self, app: &App) -> Result<Exit> {
-        let Some(cluster) = &self.cluster else { return all(app) };
+        let cluster = &match self.cluster {
+            Some(cluster) => cluster,
+            None if self.all => return all(app),
+            None if self.if_exists && app.host.all_clusters()?.is_empty() => return Ok(Exit::SUCCESS),
+            None => super::default_cluster::only(&app.host)?,
+        };
         let began = Instant::now();
         let mode = if self.keep_disks { DownMode::KeepDisks } else { DownMode::Delete };
         let down = app.block_on(async {

@@ -39,7 +39,7 @@ impl Run for Env {
 }
 
 /// Quotes a string for a POSIX shell.
-fn quoted(text: &str) -> String {
+pub(super) fn quoted(text: &str) -> String {
     format!("'{}'", text.replace('\'', r"'\''"))
 }
 

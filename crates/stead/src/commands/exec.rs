@@ -45,9 +45,10 @@ const MAX_CONCURRENT: usize = 50;
 /// Examples:
 ///   stead exec demo node1 -- incus list
 ///   stead exec demo --all -- uname -r
+///   stead exec node1 -- id
 #[derive(Debug, Args)]
 #[command(verbatim_doc_comment)]
-#[command(override_usage = "stead exec [OPTIONS] <CLUSTER> <NODE|--all> [--] <COMMAND>...")]
+#[command(override_usage = "stead exec [OPTIONS] [CLUSTER] <NODE|--all> [--] <COMMAND>...")]
 pub struct Exec {
     /// Cluster name.
     cluster: ClusterName,

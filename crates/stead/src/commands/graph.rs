@@ -36,7 +36,7 @@ type Traffic = BTreeMap<String, (u64, u64)>;
 pub struct Graph {
     /// Cluster name or cluster file.
     #[arg(value_name = "CLUSTER|FILE")]
-    what: String,
+    cluster: String,
     /// Write an SVG picture to this file.
     #[arg(long, value_name = "FILE", value_hint = ValueHint::FilePath)]
     svg: Option<PathBuf>,
@@ -51,15 +51,15 @@ pub struct Graph {
 impl Run for Graph {
     fn run(self, app: &App) -> Result<Exit> {
         // Cluster names cannot contain a dot or a slash.
-        let is_file = self.what == "-" || self.what.contains(['.', '/']);
+        let is_file = self.cluster == "-" || self.cluster.contains(['.', '/']);
         let lab = match is_file {
             true => None,
-            false => Some(Lab::open(&app.host, &self.what.parse::<ClusterName>()?)?),
+            false => Some(Lab::open(&app.host, &self.cluster.parse::<ClusterName>()?)?),
         };
         let topology = match &lab {
             Some(lab) => lab.topology().clone(),
             None => {
-                let (name, text) = super::read_text(app, Path::new(&self.what))?;
+                let (name, text) = super::read_text(app, Path::new(&self.cluster))?;
                 let spec = crate::input::cluster_file(app, &name, &text)?;
                 Topology::from_spec(&spec).map_err(|stead_model::KeyError { key, reason }| {
                     Error::bad_input(format!("{name}: {key}: {reason}"))
@@ -72,11 +72,11 @@ impl Run for Graph {
         let picture = Picture::new(&topology);
         if let Some(file) = &self.svg {
             let path = app.context.absolute(file);
-            let source = app.context.absolute(Path::new(&self.what)).canonicalize().ok();
+            let source = app.context.absolute(Path::new(&self.cluster)).canonicalize().ok();
             if is_file && source.is_some() && source == path.canonicalize().ok() {
                 return Err(Error::bad_input(format!(
                     "--svg would overwrite the cluster file {}",
-                    self.what
+                    self.cluster
                 )));
             }
             let svg = picture.svg().into_string();
@@ -84,7 +84,7 @@ impl Run for Graph {
                 .input_context(format!("cannot write {}", file.display()))?;
         }
         if let Some((port, lab)) = self.serve.zip(lab) {
-            return app.block_on_detached(serve(app, &lab, &self.what, &picture, port));
+            return app.block_on_detached(serve(app, &lab, &self.cluster, &picture, port));
         }
         match self.json {
             true => app.output.json(&topology)?,

@@ -4,9 +4,12 @@
 //! result.
 
 pub mod capture;
+pub mod cluster_options;
 pub mod completions;
 pub mod console;
 pub mod cp;
+pub mod create;
+pub mod default_cluster;
 pub mod doctor;
 pub mod down;
 pub mod env;
@@ -14,6 +17,7 @@ pub mod exec;
 pub mod fleet;
 pub mod graph;
 pub mod image;
+pub mod init;
 pub mod inventory;
 pub mod kernel;
 pub mod kubeconfig;
@@ -26,6 +30,7 @@ pub mod net;
 pub mod network;
 pub mod one;
 pub mod pod;
+pub mod preflight;
 pub mod provision;
 pub mod reboot;
 pub mod reset;
@@ -38,6 +43,7 @@ pub mod shell;
 pub mod start;
 pub mod status;
 pub mod stop;
+pub mod support_bundle;
 pub mod switch;
 pub mod token;
 pub mod up;
@@ -54,6 +60,7 @@ use std::{
     ffi::OsString,
     path::{Path, PathBuf},
 };
+use stead_cluster::Host;
 use stead_model::text::excerpt;
 
 /// The default state directory.
@@ -63,10 +70,14 @@ const STATE_AT_HOME: &str = ".local/state/stead";
 
 // Listed in help order. See docs/extending.md for how to add a command.
 subcommands! {
-    Image(image::Image),
-    Up(up::Up),
-    Down(down::Down),
+    Create(create::Create),
     Status(status::Status),
+    Shell(shell::Shell),
+    Env(env::Env),
+    Down(down::Down),
+    Doctor(doctor::Doctor),
+    Init(init::Init),
+    Up(up::Up),
     Ls(ls::Ls),
     Scale(scale::Scale),
     Stop(stop::Stop),
@@ -76,14 +87,14 @@ subcommands! {
     Save(save::Save),
     Kubernetes(kubernetes::Kubernetes),
     Exec(exec::Exec),
-    Shell(shell::Shell),
     Logs(logs::Logs),
     Cp(cp::Cp),
     Console(console::Console),
-    Env(env::Env),
     Kubeconfig(kubeconfig::Kubeconfig),
     Token(token::Token),
     Inventory(inventory::Inventory),
+    Image(image::Image),
+    Kernel(kernel::Kernel),
     Graph(graph::Graph),
     Net(net::Net),
     Capture(capture::Capture),
@@ -94,8 +105,7 @@ subcommands! {
     Fleet(fleet::Fleet),
     Provision(Box<provision::Provision>),
     One(one::One),
-    Doctor(doctor::Doctor),
-    Kernel(kernel::Kernel),
+    SupportBundle(support_bundle::SupportBundle),
     Schema(schema::Schema),
     Completions(completions::Completions),
     Man(man::Man),
@@ -117,6 +127,7 @@ impl Subcommand {
                 | Self::Machine(_)
                 | Self::One(_)
                 | Self::Doctor(_)
+                | Self::Init(_)
                 | Self::Schema(_)
                 | Self::Completions(_)
                 | Self::Man(_)
@@ -131,8 +142,8 @@ impl Subcommand {
 
 /// Build small immutable Linux nodes and run clusters of them.
 ///
-/// `stead image build` builds an image from a recipe. `stead up` boots the image in namespaces or VMs and joins the
-/// nodes into an Incus, LXD or Kubernetes cluster.
+/// Start with `stead create`, which creates a three-node Incus cluster. It can also create LXD and Kubernetes clusters.
+/// When only one cluster exists, you can omit its name from all commands.
 #[derive(Debug, Parser)]
 #[command(name = "stead", version, propagate_version = true, max_term_width = 110)]
 pub struct Cli {
@@ -152,11 +163,15 @@ pub fn run(arguments: &[OsString], context: Context, output: Output) -> u8 {
         Some(columns) => Cli::command().term_width(columns),
         None => Cli::command(),
     };
+    let host_of = |matches: &clap::ArgMatches| select_host(matches.get_one("state_dir"), &context);
+    let completed = match default_cluster::complete(arguments, command, host_of) {
+        Ok(completed) => completed,
+        Err(e) => return error::report(&e, &output, has_json_flag(arguments)),
+    };
+    let arguments = completed.as_deref().unwrap_or(arguments);
     let matches = command().try_get_matches_from(arguments).or_else(|_| {
         // Help and suggestions need the full command tree, so build it only now.
-        let mut all = command();
-        all.build();
-        crate::help::with_groups(all).try_get_matches_from(arguments)
+        crate::help::with_groups(default_cluster::document(command())).try_get_matches_from(arguments)
     });
     let parsed = matches.and_then(|mut m| {
         let json = wants_json(&m);
@@ -174,24 +189,41 @@ pub fn run(arguments: &[OsString], context: Context, output: Output) -> u8 {
     if let Err(e) = crate::logging::init(cli.verbose, context.log_filter.as_deref(), &output) {
         return error::report(&e, &output, json);
     }
-    let state_dir = cli.state_dir.as_ref().or(context.state_dir.as_ref());
+    let host = select_host(cli.state_dir.as_ref(), &context);
+    let is_new = matches!(cli.subcommand, Subcommand::Up(_) | Subcommand::Create(_));
+    if cli.subcommand.needs_session()
+        && let Err(e) = join_session(&context, &host.user_dir, is_new)
+    {
+        return error::report(&e, &output, json);
+    }
+    let app = App { host, context, output };
+    match cli.subcommand.run(&app) {
+        Ok(exit) => exit.0,
+        Err(error) => error::report(&error, &app.output, json),
+    }
+}
+
+/// Returns the host paths for the value of `--state-dir`.
+fn select_host(state_dir: Option<&PathBuf>, context: &Context) -> Host {
+    let state_dir = state_dir.or(context.state_dir.as_ref());
     let state_dir = context.absolute(state_dir.map_or(STATE_DIR.as_ref(), PathBuf::as_path));
     let own = match &context.home {
         // A non-root user cannot write to the default state directory, so store their state in their home directory.
         Some(home) if !context.is_root && state_dir == Path::new(STATE_DIR) => home.join(STATE_AT_HOME),
         _ => state_dir.clone(),
     };
-    if cli.subcommand.needs_session()
-        && let Err(e) = join_session(&context, &own, matches!(cli.subcommand, Subcommand::Up(_)))
-    {
-        return error::report(&e, &output, json);
-    }
-    let host = host(state_dir, &own, &context);
-    let app = App { host, context, output };
-    match cli.subcommand.run(&app) {
-        Ok(exit) => exit.0,
-        Err(error) => error::report(&error, &app.output, json),
-    }
+    host(state_dir, &own, context)
+}
+
+/// Returns the output of `stead --version`.
+fn version() -> String {
+    Cli::command().render_long_version()
+}
+
+/// Returns whether a command line that could not be parsed contains `--json`.
+fn has_json_flag(arguments: &[OsString]) -> bool {
+    // Arguments after `--` belong to another program.
+    arguments.iter().take_while(|a| *a != "--").any(|a| a == "--json")
 }
 
 /// Returns whether the selected command was given `--json`.
@@ -214,8 +246,7 @@ fn usage(error: &clap::Error, arguments: &[OsString], terminals: Terminals, outp
         ErrorKind::DisplayHelpOnMissingArgumentOrSubcommand => text.to_string(),
         _ => reword_number_errors(&excerpt(&text.to_string(), error::MAX_INPUT_MESSAGE_BYTES)),
     };
-    // Arguments after `--` belong to another program.
-    if arguments.iter().take_while(|a| *a != "--").any(|a| a == "--json") {
+    if has_json_flag(arguments) {
         return error::report_usage(&text, output);
     }
     output.print_err(text.trim_end());

@@ -73,7 +73,7 @@ async fn reboot(app: &App, args: Reboot) -> Result<Exit> {
     app.output.print(format!("node {node} is running again ({:.1} s)\n", elapsed.as_secs_f64()))?;
     if let Some(engine) = reboot::await_engine(&agent).await {
         app.output.print_err(format_args!(
-            "{node} has no data disk and lost its {engine} membership; run `stead up FILE` to rejoin it"
+            "{node} has no data disk and lost its {engine} membership; run `stead up {cluster}` to rejoin it"
         ));
     }
     Ok(Exit::SUCCESS)

@@ -10,8 +10,8 @@ use stead_cluster::power::Power;
 
 /// Hard-reset nodes: kill them and start them again, even if they are hung.
 ///
-/// Disks are kept. A node without a disk loses its instances, which the command lists before the reset. Run `stead up
-/// FILE` to rejoin such a node to the cluster.
+/// Disks are kept. A node without a disk loses its instances, which the command lists before the reset. Run `stead up`
+/// to rejoin such a node to the cluster.
 #[derive(Debug, Args)]
 pub struct Reset {
     #[command(flatten)]

@@ -43,7 +43,7 @@ impl Run for Scale {
             let report = result?;
             let exit = up::finish(app, &self.cluster, &report, self.json).await?;
             if !self.json && !report.plan.is_empty() {
-                app.output.print_err("the cluster file was not changed, so the next `stead up` returns to the number of nodes in the file");
+                app.output.print_err("if you have a cluster file, update it: `stead up FILE` returns to the number of nodes in the file");
             }
             Ok(exit)
         })

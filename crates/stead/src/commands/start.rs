@@ -10,7 +10,7 @@ use stead_cluster::power::Power;
 
 /// Start stopped nodes with their previous configuration.
 ///
-/// A node without a disk loses its engine state when it stops. Run `stead up FILE` to rejoin such a node to the
+/// A node without a disk loses its engine state when it stops. Run `stead up` to rejoin such a node to the
 /// cluster.
 #[derive(Debug, Args)]
 pub struct Start {

@@ -1,6 +1,6 @@
-//! `stead up`, and the report that it shares with `stead scale`.
+//! `stead up`, and the code that it shares with `stead create` and `stead scale`.
 
-use super::status;
+use super::{default_cluster, preflight, status};
 use crate::{
     cli::{App, Exit, Run},
     error::{Error, Result, ResultExt},
@@ -16,13 +16,18 @@ use stead_cluster::{
     up::{UpReport, UpRequest},
 };
 use stead_machine::{doctor, doctor::Verdict, host};
-use stead_model::{ClusterName, FailureKind, SpecError, Topology, cluster::BackendChoice};
+use stead_model::{ClusterName, FailureKind, ImageName, SpecError, Topology, cluster::BackendChoice};
 
-/// Create or update a cluster from a cluster file. Safe to rerun.
+pub const INTERRUPTED: Exit = Exit(FailureKind::Interrupted.exit_code());
+
+/// Apply a cluster file, or start an existing cluster. Safe to rerun.
+///
+/// Given a cluster's name instead of a file, the command starts or repairs that cluster with the settings that it last
+/// had.
 #[derive(Debug, Args)]
 pub struct Up {
-    /// The cluster file, or `-` for stdin.
-    #[arg(value_hint = ValueHint::FilePath, required_unless_present_any = ["from", "all"])]
+    /// A cluster file, `-` for stdin, or the name of an existing cluster [default: the only cluster]
+    #[arg(value_name = "FILE|CLUSTER", value_hint = ValueHint::FilePath)]
     file: Option<PathBuf>,
     /// Start a cluster from a file written by `stead save`. Only use files that you trust.
     #[arg(long, value_name = "FILE", value_hint = ValueHint::FilePath, conflicts_with_all = ["file", "all", "dry_run"])]
@@ -43,9 +48,16 @@ pub struct Up {
 
 /// The output of `--dry-run --json`.
 #[derive(Debug, Serialize)]
-struct DryRun {
+struct DryRun<'a> {
+    /// Omitted if a node image must be fetched first.
     #[serde(flatten)]
-    plan: Plan,
+    plan: Option<Plan>,
+    /// The images that would be pulled or built.
+    #[serde(skip_serializing_if = "<[_]>::is_empty")]
+    fetch: &'a [ImageName],
+    /// The instances that `stead create` would start.
+    #[serde(skip_serializing_if = "<[_]>::is_empty")]
+    launch: &'a [String],
     /// Omitted for clusters without routers, routes, bonds or VLANs.
     #[serde(skip_serializing_if = "Option::is_none")]
     topology: Option<Topology>,
@@ -62,25 +74,43 @@ impl Run for Up {
             let file = app.context.absolute(file);
             file.metadata().input_context(shown)?;
             let request = app.block_on(async { Ok(archive::unpack(&app.host, &file).await?) })?;
-            return app.block_on(up(app, request, self.json));
+            return up(app, request, self.json);
         }
-        let Some(file) = &self.file else { return all(app) };
-        let (name, text) = super::read_text(app, file)?;
-        let spec = crate::input::cluster_file(app, &name, &text)?;
-        // Paths in the file are relative to its directory, or to the working directory for stdin.
-        let file = app.context.absolute(file);
-        let base_dir = file.parent().unwrap_or(Path::new("/")).to_owned();
-        if let Some((key, path)) = spec.files().into_iter().find(|(_, path)| !base_dir.join(path).exists()) {
-            let missing = base_dir.join(path);
-            let reason = format!("{} does not exist", missing.display());
-            return Err(SpecError::for_key(&name, &text, &key, reason).into());
+        let request = match &self.file {
+            None if self.all => return all(app),
+            None => cluster::recorded_request(&app.host, &default_cluster::only(&app.host)?)?,
+            Some(file) => match existing_cluster(app, file) {
+                Some(name) => cluster::recorded_request(&app.host, &name)?,
+                None => read_request(app, file)?,
+            },
+        };
+        if !self.dry_run {
+            return up(app, request, self.json);
         }
-        let request = UpRequest { spec, base_dir };
-        match self.dry_run {
-            true => app.block_on(dry_run(app, request, self.json)),
-            false => app.block_on(up(app, request, self.json)),
-        }
+        let fetch = preflight::images_to_fetch(app, &request.spec, &[]);
+        app.block_on(dry_run(app, request, &fetch, &[], self.json))
     }
+}
+
+/// Returns the cluster that the argument names. A file of the same name takes precedence.
+fn existing_cluster(app: &App, argument: &Path) -> Option<ClusterName> {
+    let name: ClusterName = argument.to_str()?.parse().ok()?;
+    let is_file = app.context.absolute(argument).metadata().is_ok_and(|metadata| !metadata.is_dir());
+    (!is_file && app.host.layout(&name).dir().exists()).then_some(name)
+}
+
+fn read_request(app: &App, file: &Path) -> Result<UpRequest> {
+    let (name, text) = super::read_text(app, file)?;
+    let spec = crate::input::cluster_file(app, &name, &text)?;
+    // Paths in the file are relative to its directory, or to the working directory for stdin.
+    let file = app.context.absolute(file);
+    let base_dir = file.parent().unwrap_or(Path::new("/")).to_owned();
+    if let Some((key, path)) = spec.files().into_iter().find(|(_, path)| !base_dir.join(path).exists()) {
+        let missing = base_dir.join(path);
+        let reason = format!("{} does not exist", missing.display());
+        return Err(SpecError::for_key(&name, &text, &key, reason).into());
+    }
+    Ok(UpRequest { spec, base_dir })
 }
 
 /// Starts every cluster that was not stopped deliberately, continuing after failures.
@@ -92,7 +122,7 @@ fn all(app: &App) -> Result<Exit> {
     }
     for cluster in clusters {
         let request = cluster::recorded_request(&app.host, &cluster).map_err(Error::from);
-        let done = request.and_then(|request| app.block_on(up(app, request, false)));
+        let done = request.and_then(|request| up(app, request, false));
         if let Err(e) = done {
             app.output.print_err(format_args!("cluster {cluster}: {}", e.message()));
             failed = Some(e);
@@ -101,23 +131,59 @@ fn all(app: &App) -> Result<Exit> {
     failed.map_or(Ok(Exit::SUCCESS), Err)
 }
 
-async fn dry_run(app: &App, request: UpRequest, json: bool) -> Result<Exit> {
+/// Prints the plan, the images that would be fetched first, and the instances that would be launched afterwards.
+pub async fn dry_run(
+    app: &App,
+    request: UpRequest,
+    fetch: &[ImageName],
+    launch: &[String],
+    json: bool,
+) -> Result<Exit> {
     let topology = Topology::from_spec(&request.spec).ok().filter(|topology| !topology.is_plain());
-    let (events, display) = progress::start(app);
-    let plan = cluster::dry_run(&app.host, request, &events).await;
-    display.end(events).await;
-    let plan = plan?;
-    match (json, topology) {
-        (true, topology) => app.output.json(&DryRun { plan, topology })?,
-        (false, topology) => {
-            let text = topology.map(|topology| topology.to_string()).unwrap_or_default();
-            app.output.print(text + &plan.to_string())?;
-        }
+    let (cluster, nodes) = (request.spec.name.clone(), request.spec.node_names().len());
+    let mut plan = None;
+    if preflight::images_to_fetch(app, &request.spec, &[]).is_empty() {
+        let (events, display) = progress::start(app);
+        let result = cluster::dry_run(&app.host, request, &events).await;
+        display.end(events).await;
+        plan = Some(result?);
     }
+    if json {
+        app.output.json(&DryRun { plan, fetch, launch, topology })?;
+        return Ok(Exit::SUCCESS);
+    }
+    let mut text = topology.map(|topology| topology.to_string()).unwrap_or_default();
+    text.extend(
+        fetch.iter().map(|image| format!("image {image} is not in the store and would be pulled or built\n")),
+    );
+    text += &plan.map_or_else(
+        || {
+            format!(
+                "cluster {cluster} would then be brought up (nodes: {nodes}); the steps depend on the image\n"
+            )
+        },
+        |plan| plan.to_string(),
+    );
+    text.extend(
+        launch.iter().map(|name| format!("instance {name} would be started, unless it is running\n")),
+    );
+    app.output.print(text)?;
     Ok(Exit::SUCCESS)
 }
 
-async fn up(app: &App, request: UpRequest, json: bool) -> Result<Exit> {
+fn up(app: &App, request: UpRequest, json: bool) -> Result<Exit> {
+    preflight::prepare(app, &request.spec, &[])?;
+    let cluster = request.spec.name.clone();
+    app.block_on(async {
+        match apply(app, request).await? {
+            Some(report) => finish(app, &cluster, &report, json).await,
+            None => Ok(INTERRUPTED),
+        }
+    })
+}
+
+/// Brings a cluster up. Returns `None` if the user interrupted the creation of a new cluster, which is then removed.
+pub async fn apply(app: &App, request: UpRequest) -> Result<Option<UpReport>> {
     let host = &app.host;
     let cluster = request.spec.name.clone();
     let is_new = cluster::is_new(host, &cluster)?;
@@ -128,17 +194,17 @@ async fn up(app: &App, request: UpRequest, json: bool) -> Result<Exit> {
     };
     display.end(events).await;
     match result {
-        Some(result) => finish(app, &cluster, &result?, json).await,
+        Some(result) => Ok(Some(result?)),
         None if is_new => {
             app.output.print_err("\ninterrupted; removing the partially created cluster");
             let (events, display) = progress::start(app);
             let result = cluster::roll_back(host, &cluster, &events).await;
             display.end(events).await;
             result?;
-            Ok(Exit(FailureKind::Interrupted.exit_code()))
+            Ok(None)
         }
         None => Err(Error::interrupted(format!(
-            "interrupted; cluster {cluster} already existed and was left as it is; run `stead up` to resume"
+            "interrupted; cluster {cluster} already existed and was left as it is; rerun the command to resume"
         ))),
     }
 }
@@ -169,9 +235,16 @@ pub async fn finish(app: &App, cluster: &ClusterName, report: &UpReport, json: b
         app.output.print(format!("cluster {cluster}: nothing to do ({seconds:.1} s)\n"))?;
         return Ok(Exit::SUCCESS);
     }
+    show(app, cluster, report).await?;
+    Ok(Exit::SUCCESS)
+}
+
+/// Prints the status of a cluster that has just been brought up.
+pub async fn show(app: &App, cluster: &ClusterName, report: &UpReport) -> Result<()> {
+    let seconds = report.seconds;
     let status = stead_cluster::status::status_with_agents(&app.host, cluster, report.agents.clone()).await?;
     app.output.print(status::render(&status, false))?;
     app.output.print(format!("\ncluster {cluster} is up ({seconds:.1} s)\n"))?;
     warn_of_few_containers(app, &status);
-    Ok(Exit::SUCCESS)
+    Ok(())
 }

@@ -17,7 +17,7 @@ use stead_model::ClusterName;
 ///
 /// Example: stead net fault lab router1:eth2 --delay 20ms --loss 1%
 #[derive(Debug, Args)]
-#[command(override_usage = "stead net fault [OPTIONS] <CLUSTER> <LINK> <FAULTS>")]
+#[command(override_usage = "stead net fault [OPTIONS] [CLUSTER] <LINK> <FAULTS>")]
 pub struct Fault {
     /// Cluster name.
     cluster: ClusterName,

@@ -1,0 +1,116 @@
+//! Determines what a cluster needs from this host, and checks for missing programs before anything is created.
+
+use crate::Host;
+use std::{fs, io, path::Path, time::Duration};
+use stead_image::programs::elf::{Executable, identify};
+use stead_machine::{
+    backend, doctor,
+    doctor::{Check, Facts, Needs, NodeBinary, Verdict},
+    host,
+    host::HostFacts,
+};
+use stead_model::{ClusterSpec, EngineKind, Failure, FailureKind, node::NodeRevision};
+use stead_os::Program;
+
+/// The timeout for `stead-node --version`.
+const VERSION_TIMEOUT: Duration = Duration::from_secs(20);
+
+/// This host lacks programs that a command needs.
+#[derive(Debug, thiserror::Error)]
+#[error("this host is missing required software{}", .failed.iter().map(|c| format!("\n{}: {}", c.name, c.detail)).collect::<String>())]
+pub struct MissingSoftware {
+    failed: Vec<Check>,
+    /// The command that installs all missing packages.
+    install: Option<String>,
+}
+
+impl Failure for MissingSoftware {
+    fn failure_kind(&self) -> FailureKind {
+        // A cluster file that names an unavailable backend is bad input.
+        let mut tools = backend::ALL.iter().flat_map(|b| backend::tools(*b));
+        match tools.any(|tool| self.failed.iter().any(|check| check.name == tool.name)) {
+            true => FailureKind::BadInput,
+            false => FailureKind::Failed,
+        }
+    }
+    fn hint(&self) -> Option<String> {
+        let others = self.failed.iter().filter(|c| c.missing_package.is_none()).map(|c| c.fix.clone());
+        Some([self.install.clone()].into_iter().chain(others).flatten().collect::<Vec<_>>().join("\n"))
+    }
+}
+
+/// Returns what running a cluster needs, not counting image builds.
+pub fn needs(spec: &ClusterSpec, host: &HostFacts) -> Needs {
+    if spec.machine.remote.is_some() {
+        return Needs::default();
+    }
+    let (nodes, auto) = (spec.resolve(), backend::choose(host).backend);
+    let is_used = |b: &_| nodes.iter().any(|node| node.backend.or(auto) == *b);
+    Needs {
+        backends: backend::ALL.iter().copied().filter(is_used).collect(),
+        network: true,
+        nat: spec.networks.iter().any(|network| network.nat),
+        containers: spec.engine_kind().is_some_and(runs_instances),
+        overlays: nodes.iter().any(|node| !node.overlays.is_empty()),
+        ..Needs::default()
+    }
+}
+
+/// Returns whether an engine runs system containers.
+pub fn runs_instances(engine: EngineKind) -> bool {
+    stead_incus::Dialect::of(engine).is_some()
+}
+
+/// Fails if a program that the task cannot do without is missing. Kernel features are left to the backends, because the
+/// kernel may load them on demand.
+pub fn require(host: &Host, facts: HostFacts, needs: &Needs) -> Result<(), MissingSoftware> {
+    let facts = HostFacts { go: needs.go.then(host::go_version).flatten(), ..facts };
+    let facts = Facts::new(facts, needs.build.then(|| inspect_node(host)));
+    let mut checks = doctor::software(&facts, needs);
+    let install = doctor::packages_check(&facts, &checks).fix;
+    checks.retain(|check| check.ok == Verdict::Fail);
+    if checks.is_empty() { Ok(()) } else { Err(MissingSoftware { failed: checks, install }) }
+}
+
+/// Checks that the `stead-node` next to `stead` exists, is statically linked and has the same version.
+pub fn inspect_node(host: &Host) -> NodeBinary {
+    let path = host.exe.with_file_name("stead-node");
+    NodeBinary { problem: node_problem(&path), path }
+}
+
+fn node_problem(path: &Path) -> Option<String> {
+    let binary = match fs::read(path) {
+        Ok(binary) => binary,
+        Err(e) if e.kind() == io::ErrorKind::NotFound => return Some("does not exist".to_owned()),
+        Err(e) => return Some(format!("cannot be read ({e})")),
+    };
+    match identify(&binary) {
+        Executable::Elf { interpreter: None, .. } => {}
+        Executable::Elf { .. } => return Some("is not statically linked".to_owned()),
+        _ => return Some("is not an ELF executable".to_owned()),
+    }
+    let query =
+        |flag| Program::new(path).arg(flag).timeout(VERSION_TIMEOUT).run().map(|output| output.text());
+    let Ok(line) = query("--version") else { return Some("cannot be run".to_owned()) };
+    let (found, own) = (line.split_whitespace().nth(1).unwrap_or("unknown"), env!("CARGO_PKG_VERSION"));
+    if found != own {
+        return Some(format!("has version {found}, but stead has version {own}"));
+    }
+    let is_current = query("--revision").is_ok_and(|line| line == NodeRevision::MARKER);
+    (!is_current).then(|| "is from a different revision than stead".to_owned())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_unusable_node_binary_is_described() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("stead-node");
+        assert_eq!(node_problem(&path).unwrap(), "does not exist");
+        fs::write(&path, "#!/bin/sh\n").unwrap();
+        assert_eq!(node_problem(&path).unwrap(), "is not an ELF executable");
+        assert_eq!(node_problem(Path::new("/bin/sh")).unwrap(), "is not statically linked");
+    }
+}

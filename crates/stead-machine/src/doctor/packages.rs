@@ -1,0 +1,79 @@
+//! Builds the command that installs missing programs on the host's distribution.
+
+use std::{collections::BTreeSet, fs};
+
+/// A distribution's package manager.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum PackageManager {
+    Apt,
+    Dnf,
+}
+
+/// Debian packages that have a different name in Fedora.
+const FEDORA_NAMES: [(&str, &str); 5] = [
+    ("debian-archive-keyring", "debian-keyring"),
+    ("dnsmasq-base", "dnsmasq"),
+    ("qemu-system-x86", "qemu-system-x86-core"),
+    ("uidmap", "shadow-utils"),
+    ("xz-utils", "xz"),
+];
+
+impl PackageManager {
+    /// Returns this host's package manager, or `None` if the distribution is unknown.
+    pub fn detect() -> Option<Self> {
+        let text = ["/etc/os-release", "/usr/lib/os-release"].iter().find_map(|f| fs::read_to_string(f).ok());
+        Self::from_os_release(&text?)
+    }
+
+    /// Parses `ID` and `ID_LIKE` of os-release(5).
+    fn from_os_release(text: &str) -> Option<Self> {
+        let values =
+            text.lines().filter_map(|l| l.strip_prefix("ID=").or_else(|| l.strip_prefix("ID_LIKE=")));
+        values.flat_map(|value| value.split([' ', '"', '\''])).find_map(|id| match id {
+            "debian" | "ubuntu" => Some(Self::Apt),
+            "fedora" | "rhel" | "centos" => Some(Self::Dnf),
+            _ => None,
+        })
+    }
+
+    /// Translates the name of a Debian package.
+    fn package(self, debian: &'static str) -> &'static str {
+        let renamed = FEDORA_NAMES.iter().find(|(name, _)| self == Self::Dnf && *name == debian);
+        renamed.map_or(debian, |(_, fedora)| fedora)
+    }
+}
+
+/// Returns one command that installs all `packages`, which are named as in Debian. For an unknown distribution, returns
+/// a sentence that lists them.
+pub(super) fn install_command(
+    manager: Option<PackageManager>,
+    is_root: bool,
+    packages: impl IntoIterator<Item = &'static str>,
+) -> String {
+    let names: BTreeSet<&str> = packages.into_iter().map(|p| manager.map_or(p, |m| m.package(p))).collect();
+    let names = Vec::from_iter(names).join(" ");
+    let sudo = if is_root { "" } else { "sudo " };
+    match manager {
+        Some(PackageManager::Apt) => format!("{sudo}apt-get install {names}"),
+        Some(PackageManager::Dnf) => format!("{sudo}dnf install {names}"),
+        None => format!("install your distribution's equivalents of these Debian packages: {names}"),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_command_fits_the_distribution() {
+        let command = |os_release, is_root| {
+            let packages = ["xz-utils", "dnsmasq-base", "passt", "passt"];
+            install_command(PackageManager::from_os_release(os_release), is_root, packages)
+        };
+        assert_eq!(command("ID=debian\n", true), "apt-get install dnsmasq-base passt xz-utils");
+        assert!(command("ID=pop\nID_LIKE=\"ubuntu debian\"\n", false).starts_with("sudo apt-get install "));
+        assert_eq!(command("VERSION_ID=42\nID=fedora\n", false), "sudo dnf install dnsmasq passt xz");
+        assert!(command("ID=\"rocky\"\nID_LIKE=\"rhel centos\"\n", true).starts_with("dnf install "));
+        assert!(command("ID=arch\n", true).ends_with("Debian packages: dnsmasq-base passt xz-utils"));
+    }
+}

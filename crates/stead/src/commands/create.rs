@@ -1,0 +1,156 @@
+//! `stead create`: generates a cluster file and brings it up like `stead up`.
+
+use super::{
+    cluster_options::{ClusterOptions, DEFAULT_NAME},
+    preflight, up,
+};
+use crate::{
+    cli::{App, Exit, Run},
+    error::{Error, Result},
+    progress,
+};
+use clap::Args;
+use serde::Serialize;
+use std::time::Instant;
+use stead_cluster::{
+    Record, create, launch,
+    preflight::runs_instances,
+    up::{UpReport, UpRequest},
+};
+use stead_model::{ClusterName, EngineKind, ImageName};
+
+/// The built-in image of the containers that `--launch` starts.
+const INSTANCE_IMAGE: &str = "debian-12";
+
+/// Create a cluster, without a cluster file
+///
+/// The nodes get internet access and a persistent disk. Missing built-in images are pulled or built first.
+///
+/// The command is safe to rerun: it finishes or starts a cluster with the same settings, and refuses to change one with
+/// different settings. To edit the settings later, write them to a file with `stead init --from NAME`.
+///
+/// Examples:
+///   stead create --launch web
+///   stead create k8s --engine kubernetes --nodes 5 --control-planes 3
+#[derive(Debug, Args)]
+#[command(verbatim_doc_comment)]
+pub struct Create {
+    /// Cluster name.
+    #[arg(default_value = DEFAULT_NAME)]
+    name: ClusterName,
+    #[command(flatten)]
+    options: ClusterOptions,
+    /// Also start a Debian 12 container with this name (Incus and LXD only); can be repeated.
+    #[arg(long, value_name = "INSTANCE", value_parser = parse_instance_name)]
+    launch: Vec<String>,
+    /// Print the plan without applying it.
+    #[arg(long)]
+    dry_run: bool,
+    /// Print JSON.
+    #[arg(long)]
+    json: bool,
+}
+
+/// The output of `--json`.
+#[derive(Debug, Serialize)]
+struct Created<'a> {
+    cluster: &'a ClusterName,
+    #[serde(flatten)]
+    report: &'a UpReport,
+    /// The instances that `--launch` named.
+    launch: &'a [String],
+}
+
+impl Run for Create {
+    fn run(self, app: &App) -> Result<Exit> {
+        let cluster = &self.name;
+        // The default backend depends on the host, which may have changed since the cluster was created.
+        let backend = Record::load(&app.host.layout(cluster))?.and_then(|record| record.spec.machine.backend);
+        let (template, spec) = self.options.resolve(app, cluster.clone(), backend)?;
+        if !self.launch.is_empty() && !runs_instances(template.engine) {
+            return Err(Error::bad_input("--launch requires --engine incus or --engine lxd"));
+        }
+        let refuse_changes = || create::conflict(&app.host, &spec)?.map_or(Ok(()), |e| Err(Error::from(e)));
+        refuse_changes()?;
+        let image: ImageName = INSTANCE_IMAGE.parse()?;
+        let more = if self.launch.is_empty() { &[][..] } else { std::slice::from_ref(&image) };
+        let request = UpRequest { spec: spec.clone(), base_dir: "/".into() };
+        if self.dry_run {
+            let fetch = preflight::images_to_fetch(app, &spec, more);
+            return app.block_on(up::dry_run(app, request, &fetch, &self.launch, self.json));
+        }
+        preflight::prepare(app, &spec, more)?;
+        // Getting the images can take minutes, and can replace the image of an existing cluster.
+        refuse_changes()?;
+        app.block_on(async {
+            let began = Instant::now();
+            let Some(mut report) = up::apply(app, request).await? else { return Ok(up::INTERRUPTED) };
+            if !self.launch.is_empty() {
+                launch_instances(app, cluster, &image, &self.launch).await?;
+                report.seconds = began.elapsed().as_secs_f64();
+            }
+            if self.json {
+                app.output.json(&Created { cluster, report: &report, launch: &self.launch })?;
+                return Ok(Exit::SUCCESS);
+            }
+            up::show(app, cluster, &report).await?;
+            let is_only = app.host.all_clusters()?.len() == 1;
+            let name = if is_only { String::new() } else { format!(" {cluster}") };
+            app.output.print(next_commands(&name, template.engine, self.launch.first()))?;
+            Ok(Exit::SUCCESS)
+        })
+    }
+}
+
+async fn launch_instances(
+    app: &App,
+    cluster: &ClusterName,
+    image: &ImageName,
+    names: &[String],
+) -> Result<()> {
+    let (events, display) = progress::start(app);
+    let result = tokio::select! {
+        result = launch::launch(&app.host, cluster, image, names, &events) => result.map_err(Error::from),
+        interrupted = progress::interrupted() => {
+            interrupted?;
+            Err(Error::interrupted(format!("interrupted; cluster {cluster} is up; rerun the command to start the instances")))
+        }
+    };
+    display.end(events).await;
+    result
+}
+
+/// Suggests commands to run next. `name` is empty, or a space and the cluster's name.
+fn next_commands(name: &str, engine: EngineKind, instance: Option<&String>) -> String {
+    let mut rows = vec![
+        (format!("stead status{name}"), "Show the cluster".to_owned()),
+        (format!("stead shell{name} node1"), "Open a shell on a node".to_owned()),
+    ];
+    if let Some(facts) = engine.facts() {
+        let client = facts.client_token.first().unwrap_or(&"kubectl");
+        if let Some(instance) = instance {
+            let command = format!("stead exec{name} node1 -- {client} exec {instance} -- bash");
+            rows.push((command, format!("Open a shell in {instance}")));
+        }
+        rows.push((
+            format!("eval \"$(stead env{name})\""),
+            format!("Point this host's {client} at the cluster"),
+        ));
+    }
+    rows.push((format!("stead down{name}"), "Delete the cluster and its data".to_owned()));
+    let width = rows.iter().map(|(command, _)| command.len()).max().unwrap_or_default();
+    let lines: String =
+        rows.iter().map(|(command, what)| format!("  {command:<width$}  # {what}\n")).collect();
+    format!("\nNext:\n{lines}")
+}
+
+/// Applies the engines' rules for instance names, so that an invalid name is rejected before the cluster is created.
+fn parse_instance_name(name: &str) -> Result<String, &'static str> {
+    let is_valid = name.len() <= 63
+        && name.starts_with(|c: char| c.is_ascii_alphabetic())
+        && !name.ends_with('-')
+        && name.bytes().all(|b| b.is_ascii_alphanumeric() || b == b'-');
+    is_valid
+        .then(|| name.to_owned())
+        .ok_or("expected up to 63 letters, digits and '-', starting with a letter and not ending with '-'")
+}

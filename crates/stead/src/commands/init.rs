@@ -1,0 +1,68 @@
+//! `stead init`.
+
+use super::cluster_options::{ClusterOptions, DEFAULT_NAME};
+use crate::{
+    cli::{App, Exit, Run},
+    error::{Error, Result, ResultExt},
+};
+use clap::{Args, ValueHint};
+use std::{
+    fs,
+    io::{self, Write},
+    os::unix::fs::OpenOptionsExt,
+    path::PathBuf,
+};
+use stead_cluster::{Record, create};
+use stead_model::{ClusterName, cluster::template::Template};
+
+/// Write a commented cluster file to edit and pass to `stead up`.
+///
+/// The file describes the cluster that `stead create` would create with the same options. An existing file is never
+/// overwritten.
+#[derive(Debug, Args)]
+pub struct Init {
+    /// The file to create, or `-` for stdout.
+    #[arg(default_value = "cluster.yaml", value_hint = ValueHint::FilePath)]
+    file: PathBuf,
+    /// Cluster name.
+    #[arg(long, default_value = DEFAULT_NAME)]
+    name: ClusterName,
+    /// Write the settings of an existing cluster instead.
+    #[arg(long, value_name = "CLUSTER", conflicts_with = "name", conflicts_with_all = ClusterOptions::IDS)]
+    from: Option<ClusterName>,
+    #[command(flatten)]
+    options: ClusterOptions,
+}
+
+impl Run for Init {
+    fn run(self, app: &App) -> Result<Exit> {
+        let (text, mode) = match &self.from {
+            None => (self.options.resolve(app, self.name, None)?.0.render(), 0o666),
+            Some(cluster) => {
+                let record = Record::require(&app.host.any_layout(cluster))?;
+                // A file that the user wrote may contain passwords.
+                let mode = if Template::from_spec(&record.spec).is_some() { 0o666 } else { 0o600 };
+                (create::cluster_file(&record)?, mode)
+            }
+        };
+        if self.file.as_os_str() == "-" {
+            app.output.print_raw(text)?;
+            return Ok(Exit::SUCCESS);
+        }
+        let (path, name) = (app.context.absolute(&self.file), self.file.display());
+        let mut file = match fs::File::options().write(true).create_new(true).mode(mode).open(&path) {
+            Err(e) if e.kind() == io::ErrorKind::AlreadyExists => {
+                let hint = "choose another file name, or print the file with `stead init -`";
+                return Err(Error::bad_input_hint(format!("{name} already exists"), hint));
+            }
+            opened => opened.input_context(format!("cannot create {name}"))?,
+        };
+        let written = file.write_all(text.as_bytes()).inspect_err(|_| drop(fs::remove_file(&path)));
+        written.context(format!("cannot write {name}"))?;
+        let word = name.to_string();
+        let is_plain = word.chars().all(|c| c.is_ascii_alphanumeric() || "._-/".contains(c));
+        let word = if is_plain { word } else { super::env::quoted(&word) };
+        app.output.print(format!("wrote {name}; edit it, then run `stead up {word}`\n"))?;
+        Ok(Exit::SUCCESS)
+    }
+}
