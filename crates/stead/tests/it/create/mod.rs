@@ -1,1 +1,133 @@
-//! x
+//! Tests of a new user's first commands: `create`, `init`, `doctor` and `support-bundle`, and omitted cluster names.
+
+mod bundle;
+mod offline;
+mod uplink;
+
+use crate::common::{World, eventually};
+use serde_json::Value;
+use std::{fs, process::Stdio};
+use stead_testkit::{parts::Parts, stead_test};
+use uplink::Uplink;
+
+fn words(line: &str) -> Vec<&str> {
+    line.split(' ').collect()
+}
+
+fn instance_states(w: &World, cluster: &str) -> Vec<String> {
+    let status = w.status(cluster);
+    let instances = status["instances"].as_array().unwrap().iter();
+    instances.map(|i| format!("{} {}", i["name"].as_str().unwrap(), i["state"].as_str().unwrap())).collect()
+}
+
+#[stead_test(engine, programs("ip", "nft", "tcpdump", "tar"))]
+fn clusters_without_a_file() {
+    let uplink = Uplink::enter("t-create-host");
+    let w = World::new(&["incus-node", "lxd-node", "debian-12"]);
+    let create = words("create t-create --nodes 2 --launch web");
+    let mut parts = Parts::new();
+
+    let mut killed = w.command(&create).stdout(Stdio::null()).spawn().unwrap();
+    let console = w.state.join("clusters/t-create/nodes/node1/console.log");
+    eventually("the first node starts", || console.exists());
+    killed.kill().unwrap();
+    killed.wait().unwrap();
+    parts.run("a partially created cluster gives a bundle", || {
+        assert!(bundle::collect(&w, "t-create").contains_key("cluster.yaml"));
+    });
+    let output = w.ok(&create);
+    assert!(output.contains("  stead down  "), "{output}");
+    assert_eq!(instance_states(&w, "t-create"), ["web Running"]);
+
+    parts.run("a rerun changes nothing, and other settings are refused", || {
+        let again: Value = serde_json::from_str(&w.ok(&[&create[..], &["--json"]].concat())).unwrap();
+        assert_eq!(again["plan"]["steps"], serde_json::json!([]));
+        let refused = w.stead(&words("create t-create --nodes 1"));
+        assert!(refused.code == 2 && refused.stderr.contains("nodes is 2, not 1"), "{refused:?}");
+    });
+    parts.run("the name can be omitted", || {
+        assert_eq!(w.ok(&words("exec node2 -- cat /etc/hostname")), "node2\n");
+        assert!(w.ok(&words("exec --all -- cat /etc/hostname")).contains("node1"));
+        let copy = w.state.join("hostname");
+        w.ok(&["cp", "node1:/etc/hostname", copy.to_str().unwrap()]);
+        assert_eq!(fs::read_to_string(copy).unwrap(), "node1\n");
+    });
+    parts.run("the recovered file describes the cluster", || {
+        let file = w.file("recovered", &w.ok(&words("init --from t-create -")));
+        assert!(w.ok(&["up", &file]).contains("nothing to do"));
+    });
+    parts.run("the bundle has the logs and no secrets", || {
+        let mut secrets = bundle::secrets_on_host(&w, "t-create");
+        let on_node =
+            "cat /var/lib/incus/*.key; incus config trust add --quiet a; incus cluster add --quiet b";
+        let on_node = w.exec("t-create", "node1", &["sh", "-ec", on_node]);
+        // The engine does not log its secrets, so write them to a log.
+        w.exec("t-create", "node1", &["sh", "-c", "echo \"$0\" >/var/log/incus/leak.log", &on_node]);
+        secrets.extend(bundle::secret_lines(&on_node));
+        let files = bundle::collect(&w, "t-create");
+        assert_eq!(files["missing.txt"].lines().find(|line| !line.starts_with("host/")), None);
+        for name in
+            ["status.json", "plan.txt", "nodes/node2/services/incusd.log", "nodes/node1/incus/leak.log"]
+        {
+            assert!(files.contains_key(name), "{name} is not in {:?}", files.keys());
+        }
+        bundle::assert_absent(&files, &secrets);
+    });
+    parts.run("a stopped cluster gives a bundle and starts again with its instance", || {
+        // A container that is still booting ignores the request to shut down, which would delay `down`.
+        w.exec("t-create", "node1", &words("incus stop --force web"));
+        w.ok(&words("down --keep-disks"));
+        let files = bundle::collect(&w, "t-create");
+        assert!(files.contains_key("nodes/node1/console.log"));
+        assert!(files["missing.txt"].contains("nodes/node1/services: node node1 is stopped"));
+        w.ok(&["up"]);
+        assert_eq!(instance_states(&w, "t-create"), ["web Stopped"]);
+    });
+    parts.run("a second cluster runs beside the first", || {
+        w.ok(&words("create t-create-lxd --engine lxd --nodes 1 --launch db"));
+        assert_eq!(instance_states(&w, "t-create-lxd"), ["db Running"]);
+        let refused = w.stead(&["down"]);
+        assert!(refused.code == 2 && refused.stderr.contains("t-create, t-create-lxd"), "{refused:?}");
+    });
+    parts.run("idle Incus and LXD nodes contact nothing outside", || {
+        uplink.assert_silent(&w, &["t-create", "t-create-lxd"]);
+    });
+    parts.end();
+    w.down("t-create");
+    w.down("t-create-lxd");
+}
+
+#[stead_test(engine, programs("ip", "nft", "tcpdump", "tar"), exclusive("kubernetes"))]
+fn kubernetes_without_a_file() {
+    let uplink = Uplink::enter("t-create-kube-host");
+    let w = World::new(&["kubernetes-node"]);
+    w.ok(&words("create t-create-kube --engine kubernetes --nodes 1"));
+    let shell = |script: &str| {
+        let script = format!("export KUBECONFIG=/etc/kubernetes/admin.conf; {script}");
+        w.exec("t-create-kube", "node1", &["sh", "-ec", &script])
+    };
+    eventually("CoreDNS has started", || {
+        shell("cat /var/log/pods/*coredns*/*/*.log || true").contains("CoreDNS-")
+    });
+    let mut parts = Parts::new();
+    parts.run("the bundle has the pods' logs and no secrets", || {
+        let mut secrets = bundle::secrets_on_host(&w, "t-create-kube");
+        let join = w.ok(&["token"]);
+        let token = join.split(' ').skip_while(|word| *word != "--token").nth(1).unwrap();
+        secrets.extend([token.to_owned(), "correct horse".to_owned()]);
+        shell("kubectl create secret generic db '--from-literal=phrase=correct horse'");
+        let keys = "find -H /etc/kubernetes -name '*.key' -exec cat {} +; kubectl create token default";
+        secrets.extend(bundle::secret_lines(&shell(keys)));
+        shell(&format!("{{ echo marker correct horse {token}; {keys}; }} >/var/log/pods/leak.log"));
+        let files = bundle::collect(&w, "t-create-kube");
+        assert!(files["nodes/node1/pods/leak.log"].starts_with("marker [redacted] [redacted]"));
+        assert!(files.iter().any(|(name, text)| name.contains("/pods/") && text.contains("CoreDNS-")));
+        assert!(files["kubernetes/nodes.txt"].contains("node1"));
+        bundle::assert_absent(&files, &secrets);
+    });
+    parts.run("an idle Kubernetes node contacts nothing outside", || {
+        uplink.assert_silent(&w, &["t-create-kube"])
+    });
+    parts.end();
+    w.down("t-create-kube");
+}
