@@ -2,11 +2,14 @@
 //! from a cluster's record. [`crate::up`] does the rest.
 
 use crate::{ClusterError, Host, Record, state::formats};
+use serde::Deserialize;
 use serde_json::Value;
 use std::io;
+use stead_image::digest;
 use stead_model::{
     ClusterName, ClusterSpec, Failure, FailureKind, ImageName,
     cluster::template::{Template, differences},
+    preseed::RawScalar,
     text::one_line,
 };
 
@@ -73,7 +76,7 @@ pub fn cluster_file(record: &Record) -> Result<String, ClusterError> {
             one_line(record.base_dir.display())
         );
     }
-    Ok(text + &to_yaml(&to_value(&record.spec))?)
+    Ok(text + &to_yaml(to_value(&record.spec))?)
 }
 
 /// Converts a cluster file to a value without the keys that are unset.
@@ -96,9 +99,39 @@ pub(crate) fn to_value(spec: &ClusterSpec) -> Value {
     value
 }
 
-pub(crate) fn to_yaml(value: &Value) -> Result<String, ClusterError> {
-    serde_saphyr::to_string_with_options(value, serde_saphyr::ser_options! { prefer_block_scalars: false })
-        .map_err(|e| ClusterError::file("serialise", "the cluster file")(io::Error::other(e.to_string())))
+/// Serialises the result of [`to_value`].
+///
+/// In a preseed, `010` and `"010"` are different values. The serialiser cannot be told how to quote a scalar, so these
+/// scalars are replaced by placeholders and inserted afterwards.
+pub(crate) fn to_yaml(mut file: Value) -> Result<String, ClusterError> {
+    fn extract(value: &mut Value, prefix: &str, scalars: &mut Vec<String>) {
+        let is_ambiguous = |text: &str| matches!(RawScalar::plain(text.to_owned()), RawScalar::Plain(_));
+        let written = match RawScalar::deserialize(&*value) {
+            Ok(RawScalar::Plain(text)) if is_ambiguous(&text) && !text.contains('\n') => text,
+            Ok(RawScalar::Text(text)) if is_ambiguous(&text) => value.to_string(),
+            _ => {
+                return match value {
+                    Value::Array(items) => items.iter_mut().for_each(|item| extract(item, prefix, scalars)),
+                    Value::Object(map) => map.values_mut().for_each(|item| extract(item, prefix, scalars)),
+                    _ => {}
+                };
+            }
+        };
+        *value = format!("{prefix}{}x", scalars.len()).into();
+        scalars.push(written);
+    }
+    let prefix = format!("scalar{}x", digest::of_bytes(file.to_string().as_bytes()).short());
+    let mut scalars = Vec::new();
+    if let Some(preseed) = file.pointer_mut("/engine/preseed") {
+        extract(preseed, &prefix, &mut scalars);
+    }
+    let options = serde_saphyr::ser_options! { prefer_block_scalars: false };
+    let text = serde_saphyr::to_string_with_options(&file, options)
+        .map_err(|e| ClusterError::file("serialise", "the cluster file")(io::Error::other(e.to_string())))?;
+    Ok(scalars
+        .iter()
+        .enumerate()
+        .fold(text, |text, (n, scalar)| text.replace(&format!("{prefix}{n}x"), scalar)))
 }
 
 #[cfg(test)]
@@ -113,10 +146,13 @@ mod tests {
         let specs = files.filter_map(|file| {
             ClusterSpec::from_yaml("example", &fs::read_to_string(file.unwrap().path()).ok()?).ok()
         });
-        let specs: Vec<ClusterSpec> = specs.collect();
+        let preseed = "name: a\nimage: b\nnodes: 1\nengine: {kind: incus, preseed: {config: \
+                       {user.a: 010, user.b: '010', user.c: yes, user.d: '1.2.3', user.e: null, user.f: text}}}";
+        let specs: Vec<ClusterSpec> =
+            specs.chain([ClusterSpec::from_yaml("preseed", preseed).unwrap()]).collect();
         assert!(specs.len() > 5);
         for spec in specs {
-            let text = to_yaml(&to_value(&spec)).unwrap();
+            let text = to_yaml(to_value(&spec)).unwrap();
             assert_eq!(ClusterSpec::from_yaml("recovered", &text), Ok(spec), "{text}");
         }
     }

@@ -121,7 +121,7 @@ fn add_settings(bundle: &mut Bundle, host: &Host, record: &Record) {
     let mut spec = create::to_value(&record.spec);
     bundle.redactor.settings(&mut spec);
     bundle.redactor.json(&mut spec);
-    match create::to_yaml(&spec) {
+    match create::to_yaml(spec) {
         Ok(text) => bundle.insert("cluster.yaml", text),
         Err(e) => bundle.skip("cluster.yaml", chain(&e)),
     }

@@ -107,7 +107,7 @@ pub(super) fn complete(
         let clusters = host.all_clusters()?;
         if !is_command && !next.has_form(&word) && !clusters.iter().any(|c| next.is_in(&host, c, &word)) {
             let is_incomplete = typed.is_err_and(|e| e.kind() == ErrorKind::MissingRequiredArgument);
-            return if is_incomplete { Err(next.unknown(&word)) } else { Ok(None) };
+            return if is_incomplete && clusters.len() == 1 { Err(next.unknown(&word)) } else { Ok(None) };
         }
     }
     Ok(Some(with(only(&host)?.as_str())))

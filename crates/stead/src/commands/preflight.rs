@@ -22,9 +22,12 @@ fn images_of(spec: &ClusterSpec, more: &[ImageName]) -> Vec<ImageName> {
     all
 }
 
-/// Returns whether an image is built in and is not in the store yet.
+fn is_stored(app: &App, image: &ImageName) -> bool {
+    app.host.store().is_ok_and(|store| store.manifest(image).is_ok())
+}
+
 fn would_fetch(app: &App, image: &ImageName) -> bool {
-    images::is_built_in(image.as_str()) && !app.host.store().is_ok_and(|store| store.manifest(image).is_ok())
+    images::is_built_in(image.as_str()) && !is_stored(app, image)
 }
 
 /// Returns the images that [`prepare`] would pull or build.
@@ -43,6 +46,10 @@ pub fn with_builds(app: &App, needs: Needs, images: &[ImageName]) -> Needs {
 /// Fails if the host lacks a program that the cluster needs. Then gets the cluster's images, and `more`.
 pub fn prepare(app: &App, spec: &ClusterSpec, more: &[ImageName]) -> Result<()> {
     let (facts, images) = (facts(app), images_of(spec, more));
+    if images.iter().any(|image| !images::is_built_in(image.as_str()) && !is_stored(app, image)) {
+        // `up` reports the unknown image. Do not make the user install packages or wait for other images first.
+        return Ok(());
+    }
     let needs = with_builds(app, preflight::needs(spec, &facts), &images);
     preflight::require(&app.host, facts, &needs)?;
     images.iter().try_for_each(|image| images::ensure(app, image.as_str()))

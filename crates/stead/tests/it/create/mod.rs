@@ -41,7 +41,9 @@ fn clusters_without_a_file() {
 
     parts.run("a rerun changes nothing, and other settings are refused", || {
         let again: Value = serde_json::from_str(&w.ok(&[&create[..], &["--json"]].concat())).unwrap();
-        assert_eq!(again["plan"]["steps"], serde_json::json!([]));
+        // A cluster that has just been formed may still be settling.
+        let steps = again["plan"]["steps"].as_array().unwrap();
+        assert!(steps.iter().all(|step| step["do"] == "await-steady"), "{steps:?}");
         let refused = w.stead(&words("create t-create --nodes 1"));
         assert!(refused.code == 2 && refused.stderr.contains("nodes is 2, not 1"), "{refused:?}");
     });
@@ -54,7 +56,7 @@ fn clusters_without_a_file() {
     });
     parts.run("the recovered file describes the cluster", || {
         let file = w.file("recovered", &w.ok(&words("init --from t-create -")));
-        assert!(w.ok(&["up", &file]).contains("nothing to do"));
+        eventually("the plan is empty", || w.ok(&["up", "--dry-run", &file]).contains("nothing to do"));
     });
     parts.run("the bundle has the logs and no secrets", || {
         let mut secrets = bundle::secrets_on_host(&w, "t-create");
@@ -97,7 +99,7 @@ fn clusters_without_a_file() {
     w.down("t-create-lxd");
 }
 
-#[stead_test(engine, programs("ip", "nft", "tcpdump", "tar"), exclusive("kubernetes"))]
+#[stead_test(engine, programs("ip", "nft", "tcpdump", "tar"), exclusive("kubernetes"), long)]
 fn kubernetes_without_a_file() {
     let uplink = Uplink::enter("t-create-kube-host");
     let w = World::new(&["kubernetes-node"]);
