@@ -101,8 +101,8 @@ pub(crate) fn to_value(spec: &ClusterSpec) -> Value {
 
 /// Serialises the result of [`to_value`].
 ///
-/// In a preseed, `010` and `"010"` are different values. The serialiser cannot be told how to quote a scalar, so these
-/// scalars are replaced by placeholders and inserted afterwards.
+/// In a preseed, `010` and `"010"` are different values. The serialiser has no quoting option for single values, so
+/// these scalars are replaced by placeholders and inserted afterwards.
 pub(crate) fn to_yaml(mut file: Value) -> Result<String, ClusterError> {
     fn extract(value: &mut Value, prefix: &str, scalars: &mut Vec<String>) {
         let is_ambiguous = |text: &str| matches!(RawScalar::plain(text.to_owned()), RawScalar::Plain(_));
