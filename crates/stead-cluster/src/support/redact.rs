@@ -199,7 +199,8 @@ fn url_credentials(rest: &str) -> Option<Range<usize>> {
     Some(3..3 + authority.rfind('@')?)
 }
 
-/// Finds the value in the text that follows a name: `=VALUE`, `: VALUE` or `": "VALUE"`. After a flag, a space is enough.
+/// Finds the value in the text that follows a name: `=VALUE`, `: VALUE` or `": "VALUE"`. After a flag, a space
+/// is enough.
 fn assigned_value(rest: &str, is_flag: bool) -> Option<Range<usize>> {
     let after_name = rest.trim_start_matches(['\\', '"', '\'', ' ']);
     let value = match after_name.strip_prefix(['=', ':']) {

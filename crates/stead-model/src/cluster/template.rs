@@ -1,7 +1,7 @@
 //! Generates the cluster file of `stead create` and `stead init` from their options, and compares cluster files.
 //!
-//! The text is the only output: `stead create` parses it like any other cluster file, so both commands describe the same
-//! cluster.
+//! The text is the only output: `stead create` parses it like any other cluster file, so both commands describe the
+//! same cluster.
 
 use super::{BackendChoice, ClusterSpec, Nodes};
 use crate::{Bytes, ClusterName, EngineKind, ImageName, KeyError, Memory, SpecError};

@@ -113,7 +113,8 @@ async fn launch_instances(
         result = launch::launch(&app.host, cluster, image, names, &events) => result.map_err(Error::from),
         interrupted = progress::interrupted() => {
             interrupted?;
-            Err(Error::interrupted(format!("interrupted; cluster {cluster} is up; rerun the command to start the instances")))
+            let message = format!("interrupted; cluster {cluster} is up; rerun the command to start the instances");
+            Err(Error::interrupted(message))
         }
     };
     display.end(events).await;

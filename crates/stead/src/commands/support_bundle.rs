@@ -17,8 +17,8 @@ const MAX_SHOWN: usize = 10;
 
 /// Write a cluster's logs, status and settings to an archive, without secrets.
 ///
-/// The command also works on a stopped, broken or partially created cluster. If no cluster exists, the archive describes
-/// only this host. Items that cannot be collected are listed in the archive's missing.txt.
+/// The command also works on a stopped, broken or partially created cluster. If no cluster exists, the archive
+/// describes only this host. Items that cannot be collected are listed in the archive's missing.txt.
 ///
 /// Keys, tokens and passwords are redacted. Workloads can log anything, so review the archive before you publish it.
 #[derive(Debug, Args)]
