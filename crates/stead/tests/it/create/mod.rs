@@ -95,8 +95,9 @@ fn clusters_without_a_file() {
         uplink.assert_silent(&w, &["t-create", "t-create-lxd"]);
     });
     parts.end();
-    w.down("t-create");
+    // The check for leftovers of t-create would also match the paths of t-create-lxd.
     w.down("t-create-lxd");
+    w.down("t-create");
 }
 
 #[stead_test(engine, programs("ip", "nft", "tcpdump", "tar"), exclusive("kubernetes"), long)]
