@@ -55,6 +55,8 @@ services:
     environment:
       # Matches Debian's /etc/default/incus.
       PATH: /usr/libexec/incus:/usr/sbin:/usr/bin:/sbin:/bin
+      # Do not download the instance types of public clouds at every start and once a day.
+      INCUS_SKIP_INSTANCE_TYPES: "true"
     ready:
       unix_socket: /var/lib/incus/unix.socket
     # SIGPWR also stops the instances cleanly; SIGTERM would leave them running without their daemon.

@@ -128,7 +128,7 @@ impl Failure for ClientError {
                 Some("pass large data on standard input, or copy it to the node with `stead cp` first".into())
             }
             Self::Unsupported { .. } => Some(
-                "rebuild the node's image with `stead image build RECIPE`, then run `stead up FILE` to restart the node with it"
+                "rebuild the node's image with `stead image build RECIPE`, then run `stead up CLUSTER` to restart the node with it"
                     .into(),
             ),
             Self::Version { .. } => {

@@ -59,7 +59,8 @@ pub fn conflict(host: &Host, spec: &ClusterSpec) -> Result<Option<Conflict>, Clu
     if record.spec != requested {
         return Ok(Some(Conflict::Settings { cluster, differences: differences(&record.spec, &requested) }));
     }
-    let is_replaced = host.store()?.manifest(&spec.image).is_ok_and(|(digest, _)| digest != record.image);
+    let is_replaced =
+        host.stores().of(&spec.image)?.manifest(&spec.image).is_ok_and(|(digest, _)| digest != record.image);
     Ok(is_replaced.then(|| Conflict::Image { cluster, image: spec.image.clone() }))
 }
 

@@ -262,7 +262,7 @@ impl Failure for ClusterError {
     }
     fn hint(&self) -> Option<String> {
         match self {
-            Self::NoCluster(_) => Some("run `stead ls` to list clusters, or `stead up FILE` to create one".into()),
+            Self::NoCluster(_) => Some("run `stead ls` to list clusters, or `stead create` to create one".into()),
             Self::NameTaken { cluster, state_dir } => Some(format!(
                 "rename one of the clusters, or stop the other one with `stead --state-dir {} down \
                  {cluster} --keep-disks`",
@@ -275,7 +275,7 @@ impl Failure for ClusterError {
             )),
             Self::WouldDelete { cluster, node, through, client, .. } => Some(format!(
                 "images built by this version of Stead can recover a btrfs pool: rebuild the image with \
-                 `stead image build`, then run `stead up FILE`. If the data is lost, delete the records \
+                 `stead image build`, then run `stead up CLUSTER`. If the data is lost, delete the records \
                  with `stead exec {cluster} {through} -- {client} cluster remove --force --yes {node}`"
             )),
             Self::PoolDropped { disk, file, .. } => Some(format!(
@@ -287,20 +287,20 @@ impl Failure for ClusterError {
                 Some("rerun the command with the previous number of nodes to start the node, so that it can be evacuated".into())
             }
             Self::Busy(_) => Some("wait for the other command to finish, or interrupt it; it can be resumed later".into()),
-            Self::NotUp(_) => Some("run `stead up FILE` to start it".into()),
-            Self::Node { tail, .. } if tail.is_empty() => Some("run `stead up FILE` to resume".into()),
+            Self::NotUp(_) => Some("run `stead up CLUSTER` to start it".into()),
+            Self::Node { tail, .. } if tail.is_empty() => Some("run `stead up CLUSTER` to resume".into()),
             Self::Node { cluster, node, .. } => Some(format!(
                 "check `stead logs {cluster} {node}` and `stead console {cluster} {node}`, then run `stead \
-                 up FILE` to resume"
+                 up {cluster}` to resume"
             )),
             Self::InvalidPlan { cluster, .. } => Some(format!(
                 "this is a bug in Stead; report it with the cluster file and the output of `stead status \
                  {cluster} --json`"
             )),
-            Self::Unsettled { .. } => Some("run `stead up FILE` to resume".into()),
+            Self::Unsettled { .. } => Some("run `stead up CLUSTER` to resume".into()),
             Self::StateLost { .. } => Some(
-                "the next `stead up FILE` will create a new, empty engine cluster; preview it with `stead \
-                 up FILE --dry-run`".into(),
+                "the next `stead up CLUSTER` will create a new, empty engine cluster; preview it with `stead \
+                 up CLUSTER --dry-run`".into(),
             ),
             Self::Machine { .. } => Some("run `stead doctor` to check this host's requirements".into()),
             Self::Image(source) => source.hint(),

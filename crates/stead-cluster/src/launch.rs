@@ -67,7 +67,7 @@ async fn import(
     {
         return Ok(());
     }
-    let store = host.store()?;
+    let store = host.stores().of(image)?;
     let files = store.manifest(image)?.1.instance.ok_or_else(|| RequestError::Key {
         key: "--launch".to_owned(),
         reason: format!("image {image} is not an instance image"),

@@ -40,7 +40,7 @@ pub use plan::Plan;
 pub use state::{layout::Layout, record::Record};
 
 use std::path::PathBuf;
-use stead_image::Store;
+use stead_image::{Store, Stores};
 
 /// The paths on this host that cluster operations need.
 #[derive(Debug, Clone)]
@@ -54,9 +54,8 @@ pub struct Host {
 }
 
 impl Host {
-    /// Returns the image store that this user's clusters and machines boot from.
-    pub fn user_images(&self) -> PathBuf {
-        self.user_dir.join("images")
+    pub fn stores(&self) -> Stores {
+        Stores::new(&self.state_dir, &self.user_dir)
     }
     /// Returns the directory of keys, journals and backups for `stead fleet`.
     pub fn fleet(&self) -> PathBuf {
@@ -66,20 +65,9 @@ impl Host {
     pub fn templates(&self) -> PathBuf {
         self.user_dir.join("templates")
     }
-    /// Opens the shared image store, creating it if necessary.
+    /// Opens the image store that this user writes to, and that their clusters boot from.
     pub fn store(&self) -> Result<Store, ClusterError> {
-        Ok(Store::open(&self.state_dir.join("images"))?)
-    }
-    /// Returns this user's image store after copying `image` into it, so that running machines do not depend on the
-    /// shared store.
-    pub fn import_to_user_store(&self, image: &stead_model::Digest) -> Result<Store, ClusterError> {
-        let shared = self.store()?;
-        if self.user_dir == self.state_dir {
-            return Ok(shared);
-        }
-        let own = Store::open(&self.user_images())?;
-        own.import_from(&shared, image)?;
-        Ok(own)
+        Ok(self.stores().own()?)
     }
     pub fn layout(&self, cluster: &stead_model::ClusterName) -> Layout {
         Layout::new(&self.user_dir, cluster)

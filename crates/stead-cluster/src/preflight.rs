@@ -6,7 +6,6 @@ use stead_image::programs::elf::{Executable, identify};
 use stead_machine::{
     backend, doctor,
     doctor::{Check, Facts, Needs, NodeBinary, Verdict},
-    host,
     host::HostFacts,
 };
 use stead_model::{ClusterSpec, EngineKind, Failure, FailureKind, node::NodeRevision};
@@ -64,7 +63,6 @@ pub fn runs_instances(engine: EngineKind) -> bool {
 /// Fails if a program that the task cannot do without is missing. Kernel features are left to the backends, because the
 /// kernel may load them on demand.
 pub fn require(host: &Host, facts: HostFacts, needs: &Needs) -> Result<(), MissingSoftware> {
-    let facts = HostFacts { go: needs.go.then(host::go_version).flatten(), ..facts };
     let facts = Facts::new(facts, needs.build.then(|| inspect_node(host)));
     let mut checks = doctor::software(&facts, needs);
     let install = doctor::packages_check(&facts, &checks).fix;

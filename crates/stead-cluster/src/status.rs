@@ -180,7 +180,7 @@ pub async fn status_with_agents(
         });
     }
     if observed.network.is_some() && !observed.network_runs && nodes.iter().any(|n| n.phase != "stopped") {
-        warnings.push("the network supervisor is not running, so DNS and published ports do not work; restart it with `stead up FILE`".to_owned());
+        warnings.push("the network supervisor is not running, so DNS and published ports do not work; restart it with `stead up CLUSTER`".to_owned());
     }
     warnings.extend(unmet.iter().map(|(text, nodes)| format!("{}: {text}", abbreviate(nodes))));
     let mut instances = Vec::new();

@@ -15,7 +15,7 @@
 //! | `kernel`, `overlay` | kernels, their configuration and the initrd; overlays and their scripts |
 //! | `debian`, `oci`, `programs`, `layer` | sources of files, and packing them into a layer |
 //! | `archive`, `secrets` | tar, cpio, squashfs and merging; private keys and host identities |
-//! | `store` | blobs, image names and the step cache |
+//! | `store`, `stores` | blobs, image names and the step cache; the shared store and a user's own |
 //! | `error`, `digest`, `tools` | errors, hashes and external programs |
 //! | `builtin` | the built-in recipes and their files |
 
@@ -33,6 +33,7 @@ pub mod overlay;
 pub mod programs;
 pub mod secrets;
 pub mod store;
+mod stores;
 #[cfg(test)]
 mod testing;
 mod tools;
@@ -50,6 +51,7 @@ pub use store::{
     GcReport, ImageSummary, Store, VerifyReport,
     steps::{PlanStep, Progress, StepReport},
 };
+pub use stores::Stores;
 
 /// Returns the Debian name of the host's architecture. Images are always built for the host.
 pub fn architecture() -> &'static str {

@@ -8,11 +8,10 @@ pub use needs::{Needs, starter_backend, vm_backend};
 pub use packages::PackageManager;
 
 use crate::{
-    backend,
+    Accelerator, backend,
     backend::ALL,
     host,
     host::{Device, HostFacts, NAMESPACES, Probed, Tool},
-    spec::Accelerator,
 };
 use needs::ToolRequirement;
 use serde::Serialize;
@@ -160,8 +159,8 @@ pub fn software(facts: &Facts, needs: &Needs) -> Vec<Check> {
     let severity = |is_needed| if is_needed { Verdict::Fail } else { Verdict::Warn };
     let mut all = Vec::from_iter(facts.node.as_ref().map(|node| node_check(node, severity(needs.build))));
     all.extend(needs.tools(facts.host.root).iter().filter_map(|required| tool_check(facts, required)));
-    if needs.go || needs.everything {
-        all.push(go(&facts.host, severity(needs.go)));
+    if needs.everything {
+        all.push(go(&facts.host));
     }
     all
 }
@@ -267,22 +266,18 @@ fn tool_check(all_facts: &Facts, required: &ToolRequirement) -> Option<Check> {
     })
 }
 
-/// Checks Go, which is needed only for recipes that build programs from Go modules.
-fn go(facts: &HostFacts, severity: Verdict) -> Check {
-    let needed = MIN_FOR_BUILT_IN_RECIPES;
-    let fix = format!("install Go {needed} or newer from https://go.dev/dl and put it first in PATH");
-    let Some(found) = &facts.go else {
-        let detail = "not installed: recipes cannot build programs from Go modules";
-        return check("go", severity, detail, Some(&fix));
-    };
+/// Reports which Go compiles the built-in recipes. The host needs none, because a build can download it.
+fn go(facts: &HostFacts) -> Check {
     let version = |text: &str| text.parse::<GoVersion>().ok();
-    match (version(found), version(needed)) {
-        (Some(have), Some(need)) if have < need => {
-            let detail = format!("{have} is too old for the built-in recipes, which need {need}");
-            check("go", severity, detail, Some(&fix))
+    let download = format!("builds download Go {MIN_FOR_BUILT_IN_RECIPES} when they need it");
+    let detail = match &facts.go {
+        None => format!("not installed; {download}"),
+        Some(found) if version(found) < version(MIN_FOR_BUILT_IN_RECIPES) => {
+            format!("{found} is too old; {download}")
         }
-        _ => check("go", Verdict::Ok, found.clone(), None),
-    }
+        Some(found) => found.clone(),
+    };
+    check("go", Verdict::Ok, detail, None)
 }
 
 fn kvm(facts: &HostFacts) -> Check {
@@ -533,14 +528,14 @@ mod tests {
     #[test]
     fn empty_host_gets_a_fix_for_every_check() {
         let all = checks(&HostFacts::default());
-        for c in all.iter().filter(|c| c.name != "user namespaces") {
+        for c in all.iter().filter(|c| !["user namespaces", "go"].contains(&c.name.as_str())) {
             assert!(c.ok != Verdict::Ok && c.fix.is_some(), "{c:?}");
         }
         assert_eq!(find(&all, "dnsmasq").fix.as_deref(), Some("sudo apt-get install dnsmasq-base"));
     }
 
     #[test]
-    fn missing_or_outdated_go_is_reported() {
+    fn missing_or_outdated_go_is_no_problem() {
         let of = |go: Option<&str>| {
             let all = checks(&HostFacts { go: go.map(str::to_owned), ..healthy_host() });
             let Check { ok, detail, fix, .. } = find(&all, "go").clone();
@@ -548,7 +543,7 @@ mod tests {
         };
         assert!(of(None).1.starts_with("not installed"));
         let old = of(Some("go1.24.4"));
-        assert!(old.0 == Verdict::Warn && old.1.starts_with("1.24.4 is too old") && old.2, "{old:?}");
+        assert!(old.0 == Verdict::Ok && old.1.starts_with("go1.24.4 is too old") && !old.2, "{old:?}");
         assert_eq!(of(Some("go1.99.0")), (Verdict::Ok, "go1.99.0".into(), false));
     }
 

@@ -70,6 +70,8 @@ pub struct EngineFacts {
     pub kernel_modules: &'static [&'static str],
     /// The bridge that connects instances to the same network as their node.
     pub bridge: Option<&'static str>,
+    /// Hosts that the daemon polls and that no setting disables. A node resolves them to its loopback address.
+    pub blocked_hosts: &'static [&'static str],
     /// The API port.
     pub port: u16,
     /// Whether nodes are divided into control planes and workers. Otherwise, all nodes are equal.
@@ -136,6 +138,7 @@ impl EngineFacts {
         sql: &["incus", "admin", "sql", "global"],
         kernel_modules: INSTANCE_MODULES,
         bridge: Some("br0"),
+        blocked_hosts: &[],
         port: ENGINE_PORT,
         control_planes: false,
         stop_seconds: INSTANCE_STOP_SECONDS,
@@ -155,6 +158,8 @@ impl EngineFacts {
         sql: &["lxd", "sql", "global"],
         kernel_modules: INSTANCE_MODULES,
         bridge: Some("br0"),
+        // LXD downloads instance types from this server daily. The server no longer offers images to LXD.
+        blocked_hosts: &["images.linuxcontainers.org"],
         port: ENGINE_PORT,
         control_planes: false,
         stop_seconds: INSTANCE_STOP_SECONDS,
@@ -175,6 +180,7 @@ impl EngineFacts {
         sql: &[],
         kernel_modules: CONTAINER_MODULES,
         bridge: None,
+        blocked_hosts: &[],
         port: API_PORT,
         control_planes: true,
         stop_seconds: PODS_STOP_SECONDS,

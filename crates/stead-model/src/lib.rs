@@ -5,6 +5,7 @@
 
 pub mod agent;
 pub mod cluster;
+pub mod config;
 mod digest;
 pub mod drivers;
 pub mod engine;

@@ -45,7 +45,8 @@ pub fn is_inside() -> bool {
     Path::new(MARK).exists()
 }
 
-/// Joins the session stored in `dir`, starting it with `exe` if necessary. The process must still be single-threaded.
+/// Joins the session stored in `dir`, starting it with `exe` if necessary. The process must have no other running
+/// threads.
 ///
 /// # Errors
 /// Fails if the kernel does not allow unprivileged user namespaces or the directory is unusable.
@@ -60,6 +61,9 @@ pub fn join(exe: &Path, dir: &Path) -> io::Result<()> {
     let cwd = std::env::current_dir()?;
     let holder = Pid::from_raw(holder).ok_or(io::ErrorKind::NotFound)?;
     let holder = pidfd_open(holder, PidfdFlags::empty())?;
+    // A thread stays in the process for a moment after it has been joined, and setns(2) would fail.
+    let poller = Poller::new(START_TIMEOUT, POLL_INTERVAL);
+    while fs::read_dir("/proc/self/task")?.count() > 1 && poller.wait_blocking() {}
     move_into_thread_name_spaces(holder.as_fd(), ThreadNameSpaceType::USER | ThreadNameSpaceType::MOUNT)?;
     // Entering a mount namespace resets the working directory to its root.
     std::env::set_current_dir(cwd)

@@ -218,9 +218,14 @@ fn set_hostname(spec: &NodeSpec, system: &SystemSpec, handle: &Handle) {
     if let Err(e) = rustix::system::sethostname(hostname.as_bytes()) {
         handle.warn(format!("cannot set the hostname to {hostname}: {e}"));
     }
+    let mut network = spec.network.clone();
+    let engine = spec.engine.as_ref().and_then(|engine| engine.kind.facts());
+    for host in engine.into_iter().flat_map(|facts| facts.blocked_hosts) {
+        network.hosts.entry((*host).to_owned()).or_insert_with(|| vec![[127, 0, 0, 1].into()]);
+    }
     let texts = [
         ("/etc/hostname", format!("{hostname}\n")),
-        ("/etc/hosts", files::hosts(hostname, spec.cluster.as_str(), &spec.network)),
+        ("/etc/hosts", files::hosts(hostname, spec.cluster.as_str(), &network)),
         ("/etc/resolv.conf", files::resolv_conf(&spec.network.nameservers, &spec.network.search)),
     ];
     for (path, text) in texts {

@@ -4,12 +4,13 @@
 //! reserved for an instance.
 
 use crate::snapshot::{Amounts, Instance, InstanceKind, Member, MemberName, Workload};
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 use stead_model::{SpecError, text};
 
 /// A percentage for each kind of resource.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct PerResource {
     /// The percentage for memory.
@@ -21,7 +22,7 @@ pub struct PerResource {
 }
 
 /// The memory and CPU reserved for an instance.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct Commitment {
     /// Memory in MiB.
@@ -31,10 +32,10 @@ pub struct Commitment {
 }
 
 /// How to size an instance that does not set `limits.memory` or `limits.cpu`.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "kebab-case")]
 pub enum Unlimited {
-    /// Use [`Policy::container`] or [`Policy::virtual_machine`].
+    /// Use the amounts in `container` or `virtual_machine`.
     Default,
     /// Use a container's measured usage, falling back to the default. Virtual machines always use the default, because
     /// they have a fixed size even without limits.
@@ -42,7 +43,7 @@ pub enum Unlimited {
 }
 
 /// Whether stopped instances count towards memory and CPU commitments. Their disks always count.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "kebab-case")]
 pub enum Stopped {
     /// Count stopped instances, because they may be started at any time.
@@ -53,7 +54,7 @@ pub enum Stopped {
 
 /// The downtime that a move causes. The values are ordered, so a policy that allows one value also allows all shorter
 /// downtimes.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "kebab-case")]
 pub enum Downtime {
     /// No downtime, because the move is a live migration or the instance is already stopped.
@@ -65,7 +66,7 @@ pub enum Downtime {
 }
 
 /// How a group's instances are distributed across members.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "kebab-case")]
 pub enum GroupMode {
     /// Place each instance on a different member (anti-affinity).
@@ -75,7 +76,7 @@ pub enum GroupMode {
 }
 
 /// Whether a group's mode is required or preferred.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "kebab-case")]
 pub enum GroupStrength {
     /// A hard constraint that no move or placement may violate.
@@ -85,7 +86,7 @@ pub enum GroupStrength {
 }
 
 /// The defaults for groups whose instances do not specify these settings.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct GroupDefaults {
     /// The default for `user.stead.group.mode`.
@@ -102,7 +103,7 @@ fn preferred() -> GroupStrength {
 }
 
 /// A placement policy. All keys are optional, and unknown keys are rejected.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields, default)]
 pub struct Policy {
     /// How much of each resource may be committed, as a percentage of the member's physical amount.
@@ -134,6 +135,7 @@ pub struct Policy {
     /// The maximum downtime that a move may cause for a running instance.
     pub downtime: Downtime,
     /// The members to drain, by moving all of their instances to other members.
+    #[schemars(with = "BTreeSet<String>")]
     pub drain: BTreeSet<MemberName>,
     /// Members with any of these roles do not accept instances.
     pub avoid_roles: BTreeSet<String>,

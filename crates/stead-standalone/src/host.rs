@@ -3,7 +3,7 @@
 use crate::error::Result;
 use std::path::PathBuf;
 use stead_files::state;
-use stead_image::Store;
+use stead_image::{Store, Stores};
 use stead_model::Digest;
 
 /// The paths on this host that standalone machines need.
@@ -27,9 +27,8 @@ impl Host {
         self.user_dir.join("templates")
     }
 
-    /// Opens the shared image store, creating it if necessary.
-    pub fn store(&self) -> Result<Store> {
-        Ok(Store::open(&self.state_dir.join("images"))?)
+    pub fn stores(&self) -> Stores {
+        Stores::new(&self.state_dir, &self.user_dir)
     }
 
     /// Opens the store for images built from containers. Only the store's owner can read it, because the container
@@ -40,25 +39,12 @@ impl Host {
         Ok(Store::open(&dir)?)
     }
 
-    /// Copies `image` into a rootless user's own store, so that the machine does not depend on the shared store.
-    pub(crate) fn import_to_user_store(&self, image: &Digest) -> Result<()> {
-        let shared = self.store()?;
-        if self.user_dir != self.state_dir {
-            Store::open(&self.user_dir.join("images"))?.import_from(&shared, image)?;
-        }
-        Ok(())
-    }
-
     /// Opens the store that contains `image`. The user's own stores take precedence over the shared one.
     pub(crate) fn store_containing(&self, image: &Digest) -> Result<Store> {
-        for dir in ["containers", "images"].map(|name| self.user_dir.join(name)) {
-            if dir.exists() {
-                let store = Store::open(&dir)?;
-                if store.blob(image).exists() {
-                    return Ok(store);
-                }
-            }
-        }
-        self.store()
+        let containers =
+            self.user_dir.join("containers").exists().then(|| self.container_store()).transpose()?;
+        let own = self.stores().own()?;
+        let stores = [containers, Some(own.clone()), self.stores().shared()?];
+        Ok(stores.into_iter().flatten().find(|store| store.blob(image).exists()).unwrap_or(own))
     }
 }

@@ -34,6 +34,16 @@ pub struct BootSource {
 }
 
 impl BootSource {
+    /// Returns the image that [`BootSource::find`] needs in a store: the file's image, or the default kernel image for a
+    /// container image if no image has a kernel.
+    pub fn required_image(host: &Host, file: &MachineFile) -> Result<Option<ImageName>> {
+        check_file(file)?;
+        match file.container.is_some() && kernel_image(host).is_err() {
+            true => Ok(Some(ImageName::new(DEFAULT_KERNEL_IMAGE)?)),
+            false => Ok(file.image.clone()),
+        }
+    }
+
     /// Looks up the image that a machine file names, or builds it from a container image.
     pub fn find(
         host: &Host,
@@ -58,8 +68,10 @@ impl BootSource {
             directory: "/".into(),
             ..Program::default()
         });
-        let image =
-            file.image.as_ref().map(|image| Ok::<_, StandaloneError>(host.store()?.manifest(image)?.0));
+        let image = file
+            .image
+            .as_ref()
+            .map(|image| Ok::<_, StandaloneError>(host.stores().of(image)?.manifest(image)?.0));
         Ok(Self { image: image.transpose()?, program })
     }
 }
@@ -139,16 +151,17 @@ fn prepare(
     // The name depends only on the path, so concurrent builds of the same file run one after another.
     let name = format!("container-{}", &stead_image::digest::of_bytes(source.path.as_bytes()).hex()[..12]);
     let name = ImageName::new(name)?;
+    let kernel = kernel_image(host)?;
     let recipe = serde_json::json!({
         "name": name,
         "base": { "oci": source },
-        "kernel": { "image": kernel_image(host)? },
+        "kernel": { "image": kernel },
     });
     // The recipe path must be stable, because it is the key for the cached digests of the image's files.
     let file = store.dir().join(format!("{name}.yaml"));
     state::write(&file, recipe.to_string().as_bytes())?;
     let mut request = BuildRequest::new(file, host.exe.with_file_name("stead-node"));
-    request.kernels = Some(host.store()?.dir().to_owned());
+    request.kernels = Some(host.stores().of(&kernel)?.dir().to_owned());
     let built = stead_image::build(&store, &request, progress)?;
     // Remove the name, because the machine refers to the image by digest. Ignore errors, because a concurrent run may
     // already have removed the name.
@@ -165,7 +178,7 @@ fn prepare(
 
 /// Picks the image that supplies the kernel.
 fn kernel_image(host: &Host) -> Result<ImageName> {
-    let images = host.store()?.list()?;
+    let images = host.stores().readable()?;
     let has_kernel = |image: &&stead_image::ImageSummary| {
         image.manifest.boot.as_ref().is_some_and(|boot| boot.vmlinux.is_some())
     };

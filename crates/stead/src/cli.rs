@@ -8,7 +8,7 @@ use std::{
     future::Future,
     path::{Path, PathBuf},
 };
-use stead_cluster::{Host, Layout};
+use stead_cluster::Host;
 use stead_network::session;
 
 /// A command, implemented by the struct that holds its arguments.
@@ -69,6 +69,28 @@ impl App {
         stead_standalone::Host { state_dir, user_dir, exe }
     }
 
+    /// Joins the rootless session of a non-root user, and starts the session if necessary. Does nothing for root, or if
+    /// the process has already joined.
+    pub fn join_session(&self) -> Result<()> {
+        if self.context.is_root || session::is_inside() {
+            return Ok(());
+        }
+        session::join(&self.context.exe, &self.host.user_dir.join("session")).map_err(|e| {
+            Error::failed_hint(
+                format!("cannot create networks as a non-root user: {e}"),
+                "run as root, or enable user namespaces (`sysctl user.max_user_namespaces`)",
+            )
+        })
+    }
+
+    /// Like [`App::join_session`], but does nothing if the user has no clusters.
+    pub fn join_session_of_clusters(&self) -> Result<()> {
+        match !self.context.is_root && self.host.clusters().is_ok_and(|clusters| !clusters.is_empty()) {
+            true => self.join_session(),
+            false => Ok(()),
+        }
+    }
+
     /// Runs a future to completion on a single-threaded runtime. Commands are I/O-bound, so one thread is enough.
     pub fn block_on<T>(&self, future: impl Future<Output = Result<T>>) -> Result<T> {
         runtime()?.block_on(future)
@@ -82,22 +104,6 @@ impl App {
         runtime.shutdown_background();
         result
     }
-}
-
-/// Joins the rootless session of a non-root user, and starts the session if necessary. `own` is the user's state
-/// directory. Does nothing for root, or if the user has no clusters and is not creating one.
-pub fn join_session(context: &Context, own: &Path, is_new: bool) -> Result<()> {
-    let has_clusters = || Layout::list(own).is_ok_and(|clusters| !clusters.is_empty());
-    if context.is_root || !(is_new || has_clusters()) {
-        return Ok(());
-    }
-    session::join(&context.exe, &own.join("session")).map_err(|e| {
-        let message = format!("cannot create networks as a non-root user: {e}");
-        Error::failed_hint(
-            message,
-            "run as root, or enable user namespaces (`sysctl user.max_user_namespaces`)",
-        )
-    })
 }
 
 /// Returns the host paths. `own` is the directory for this user's state.

@@ -30,6 +30,10 @@ pub struct Context {
     pub ssh_agent: Option<PathBuf>,
     /// The locations of registry credentials, certificates and settings, and the proxy variables.
     pub registry: Access,
+    /// `STEAD_IMAGE_REGISTRY`. An empty value overrides the configuration files too.
+    pub image_registry: Option<String>,
+    /// The user's configuration file, then the host's. They need not exist.
+    pub config_files: Vec<PathBuf>,
     /// Whether the effective user is root.
     pub is_root: bool,
     /// `STEAD_LOG`: the filter for diagnostic logging.
@@ -52,6 +56,7 @@ impl Context {
     pub fn from_process() -> io::Result<Self> {
         let text = |name| std::env::var(name).ok().filter(|value| !value.is_empty());
         let path = |name| std::env::var_os(name).filter(|value| !value.is_empty()).map(PathBuf::from);
+        let config = path("XDG_CONFIG_HOME").or_else(|| Some(path("HOME")?.join(".config")));
         Ok(Self {
             exe: std::env::current_exe()?,
             directory: std::env::current_dir().unwrap_or_else(|_| "/proc/self/cwd".into()),
@@ -66,6 +71,13 @@ impl Context {
                 |name| std::env::var_os(name),
                 rustix::process::geteuid().as_raw(),
             ),
+            image_registry: std::env::var_os("STEAD_IMAGE_REGISTRY")
+                .map(|value| value.to_string_lossy().into()),
+            config_files: config
+                .into_iter()
+                .chain(["/etc".into()])
+                .map(|dir| dir.join("stead/config.yaml"))
+                .collect(),
             is_root: rustix::process::geteuid().is_root(),
             log_filter: text("STEAD_LOG"),
             terminals: Terminals {

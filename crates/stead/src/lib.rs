@@ -13,6 +13,7 @@ mod error;
 mod fault_args;
 mod fleet_view;
 mod help;
+mod images;
 mod input;
 mod lab_view;
 mod logging;
@@ -47,7 +48,7 @@ pub fn main() -> ExitCode {
 
 /// Returns the clap definition of all commands and flags.
 pub fn command() -> clap::Command {
-    <commands::Cli as clap::CommandFactory>::command()
+    commands::default_cluster::document(<commands::Cli as clap::CommandFactory>::command())
 }
 
 /// Runs a command line and returns its exit code. The first argument is the program name.

@@ -2,7 +2,7 @@
 
 use crate::{
     Context, Output,
-    cli::{App, Exit, host, join_session},
+    cli::{App, Exit, host},
     commands::{exec, provision::InstanceConnection},
     error::{Error, Result, ResultExt, report},
 };
@@ -20,10 +20,10 @@ use tokio::io::stdin;
 /// Emulates ssh for the given arguments, and returns the exit code.
 pub fn run(link: &Path, arguments: &[OsString], context: Context, output: Output) -> u8 {
     let state_dir = user_dir(link).to_owned();
-    if let Err(e) = join_session(&context, &state_dir, false) {
-        return report(&e, &output, false);
-    }
     let app = App { host: host(state_dir.clone(), &state_dir, &context), context, output };
+    if let Err(e) = app.join_session_of_clusters() {
+        return report(&e, &app.output, false);
+    }
     let words: Vec<String> = arguments.iter().map(|a| a.to_string_lossy().into_owned()).collect();
     let line = SshArgs::parse(&words);
     if let Some((line, file)) = line.zip(line.and_then(|line| line.connection_file())) {

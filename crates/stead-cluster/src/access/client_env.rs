@@ -7,7 +7,7 @@ use crate::{
     ClusterError, Host, Record,
     access::{kubeconfig, quorum::probe, remote},
     error::{ClientConfigError, NotUp, RequestError},
-    state::{files, identities},
+    state::identities,
 };
 use serde::Serialize;
 use serde_json::Value;
@@ -19,6 +19,7 @@ use std::{
     time::Duration,
 };
 use stead_agent::ClientError;
+use stead_files::state;
 use stead_incus::{Client, Dialect, Endpoint, Identity, quorum, tls};
 use stead_model::{
     ClusterName, EngineFacts, NodeName,
@@ -67,7 +68,7 @@ async fn engine_access(
     if record.engine.is_none() {
         return Err(RequestError::NoEngine(cluster.clone()).into());
     }
-    let network: Option<HostNetworkSpec> = files::read_json(&layout.network().join("network.json"))?;
+    let network: Option<HostNetworkSpec> = state::read_json(&layout.network().join("network.json"))?;
     // A control plane's certificate only covers addresses that are known in advance.
     let port = record.engine.facts().filter(|facts| !facts.control_planes).map(|facts| facts.port);
     let address = network
@@ -174,7 +175,7 @@ pub async fn with_quorum<T, E>(
 ) -> Result<Result<T, E>, ClusterError> {
     let layout = host.layout(cluster);
     let record = Record::require(&layout)?;
-    let network: Option<HostNetworkSpec> = files::read_json(&layout.network().join("network.json"))?;
+    let network: Option<HostNetworkSpec> = state::read_json(&layout.network().join("network.json"))?;
     let netns = network.map(|n| n.netns()).unwrap_or_default();
     let (_, agent) = api_node(host, cluster, &record).await?;
     quorum::with_quorum_check(async || probe(&record, &netns, &agent).await, request)
@@ -193,7 +194,7 @@ pub async fn probe_members(
 ) -> Result<Vec<(quorum::KnownMember, quorum::Reachability)>, ClusterError> {
     let layout = host.layout(cluster);
     let record = Record::require(&layout)?;
-    let network: Option<HostNetworkSpec> = files::read_json(&layout.network().join("network.json"))?;
+    let network: Option<HostNetworkSpec> = state::read_json(&layout.network().join("network.json"))?;
     let netns = network.map(|n| n.netns()).unwrap_or_default();
     for node in record.spec.node_names() {
         let Ok(agent) = remote::connect(host, cluster, node.as_str()) else { continue };
@@ -318,8 +319,8 @@ fn check(access: &Access, dir: &Path) -> Result<(), ClientConfigError> {
 /// Writes a file without group or other permissions, regardless of the requested mode.
 fn write(dir: &Path, file: &AccessFile) -> Result<(), ClusterError> {
     let path = dir.join(&file.name);
-    files::private_dir(path.parent().unwrap_or(dir))?;
-    files::write(&path, &file.bytes)?;
+    state::private_dir(path.parent().unwrap_or(dir))?;
+    state::write(&path, &file.bytes)?;
     let mode = std::fs::Permissions::from_mode(file.mode & 0o700);
     std::fs::set_permissions(&path, mode).map_err(ClusterError::file("change the mode of", &path))
 }

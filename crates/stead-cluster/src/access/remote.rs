@@ -7,11 +7,12 @@ use crate::{
         dial::{HostDialer, NetnsDialer},
     },
     error::NotUp,
-    state::{files, identities},
+    state::identities,
 };
 use std::{net::SocketAddr, sync::Arc, time::Duration};
 use stead_agent::{Dial, Identity, client::Client};
-use stead_machine::{MachineSpec, backend, supervise};
+use stead_files::state;
+use stead_machine::{NodeMachine, backend, supervise};
 use stead_model::{ClusterName, NodeName, NodeSpec, agent::ExecRequest};
 use stead_network::HostNetworkSpec;
 use tokio::net::TcpStream;
@@ -27,7 +28,7 @@ pub fn connect(host: &Host, cluster: &ClusterName, node: &str) -> Result<Client,
     let name = require_node(host, cluster, node)?;
     if host.is_bare_metal(cluster)? {
         let layout = host.metal_layout(cluster);
-        let spec: Option<NodeSpec> = files::read_json(&layout.node_spec_dir(&name).join("node.json"))?;
+        let spec: Option<NodeSpec> = state::read_json(&layout.node_spec_dir(&name).join("node.json"))?;
         if let Some(address) = spec.as_ref().and_then(dial::agent_address) {
             return Ok(Client::new(&identities::operator(&layout)?, &name, address, Arc::new(HostDialer))?);
         }
@@ -42,7 +43,7 @@ pub fn connect(host: &Host, cluster: &ClusterName, node: &str) -> Result<Client,
 
 /// Returns a client for a node's agent, using the specs that its machine was last started with.
 pub(crate) fn agent(layout: &Layout, operator: &Identity, node: &NodeName) -> Result<Client, ClusterError> {
-    let spec: Option<NodeSpec> = files::read_json(&layout.node_spec_dir(node).join("node.json"))?;
+    let spec: Option<NodeSpec> = state::read_json(&layout.node_spec_dir(node).join("node.json"))?;
     let address = spec.as_ref().and_then(dial::agent_address).ok_or_else(|| never_started(node))?;
     Ok(dial::agent(operator, &machine(layout, node)?.netns, node, address)?)
 }
@@ -54,7 +55,7 @@ pub async fn dial(
     address: SocketAddr,
 ) -> Result<TcpStream, ClusterError> {
     let network: Option<HostNetworkSpec> =
-        files::read_json(&host.layout(cluster).network().join("network.json"))?;
+        state::read_json(&host.layout(cluster).network().join("network.json"))?;
     let network = network.ok_or_else(|| NotUp::Cluster(cluster.clone()))?;
     let dialled = NetnsDialer::new(network.netns()).dial(address).await;
     dialled.map_err(|e| NotUp::Unreachable { cluster: cluster.clone(), address, error: e }.into())
@@ -86,8 +87,8 @@ pub fn boot_timeout(host: &Host, cluster: &ClusterName, node: &str) -> Result<Du
 }
 
 /// Returns the spec that a node's machine was last started with.
-pub(crate) fn machine(layout: &Layout, node: &NodeName) -> Result<MachineSpec, ClusterError> {
-    files::read_json(&layout.node(node).join("machine.json"))?.ok_or_else(|| never_started(node))
+pub(crate) fn machine(layout: &Layout, node: &NodeName) -> Result<NodeMachine, ClusterError> {
+    state::read_json(&layout.node(node).join("machine.json"))?.ok_or_else(|| never_started(node))
 }
 
 pub(crate) fn never_started(node: &NodeName) -> ClusterError {

@@ -8,10 +8,10 @@ use crate::{
         remote::{command_error, run},
     },
     error::ClientConfigError,
-    state::files,
 };
 use serde_json::{Value, json};
 use stead_agent::Client;
+use stead_files::state;
 use stead_model::{
     ClusterName, NodeSpec,
     kubernetes::{API_PORT, Bootstrap, DOMAIN, KubernetesSpec, PodNetwork},
@@ -68,7 +68,7 @@ pub async fn join_command(host: &Host, cluster: &ClusterName) -> Result<String, 
 
 /// Returns a node's Kubernetes configuration from its most recent spec.
 fn kubernetes_spec(layout: &Layout, node: &stead_model::NodeName) -> Result<KubernetesSpec, ClusterError> {
-    let spec: Option<NodeSpec> = files::read_json(&layout.node_spec_dir(node).join("node.json"))?;
+    let spec: Option<NodeSpec> = state::read_json(&layout.node_spec_dir(node).join("node.json"))?;
     let part = spec.and_then(|s| s.engine?.kubernetes);
     part.map(|part| *part).ok_or_else(|| remote::never_started(node))
 }

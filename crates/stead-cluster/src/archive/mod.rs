@@ -62,12 +62,12 @@ pub async fn pack(host: &Host, cluster: &ClusterName, file: &Path) -> Result<u64
     if file.exists() {
         return Err(FileProblem::Exists.at(file).into());
     }
-    let store = host.import_to_user_store(&record.image)?;
+    let store = host.stores().own_copy(&record.image)?;
     let mut images: BTreeMap<ImageName, Digest> = BTreeMap::new();
     images.insert(record.spec.image.clone(), record.image.clone());
     for name in record.spec.resolve().into_iter().filter_map(|node| node.image) {
-        let digest = host.store()?.manifest(&name)?.0;
-        host.import_to_user_store(&digest)?;
+        let digest = host.stores().of(&name)?.manifest(&name)?.0;
+        host.stores().own_copy(&digest)?;
         images.insert(name, digest);
     }
     let named = referenced_files(&record)?;

@@ -63,7 +63,7 @@ impl Failure for RebootError {
     }
     fn hint(&self) -> Option<String> {
         match self {
-            Self::Exited { .. } => Some("start it with `stead up FILE`".into()),
+            Self::Exited { .. } => Some("start it with `stead up CLUSTER`".into()),
             Self::TimedOut { cluster, node, .. } => Some(format!("check `stead console {cluster} {node}`")),
             Self::InTrial(_) => Some(
                 "wait until the node is healthy; `stead logs` shows when the image is marked good".into(),

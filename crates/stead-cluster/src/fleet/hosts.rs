@@ -19,7 +19,7 @@ const STOP_TIMEOUT_S: u32 = 60;
 
 /// Checks that an image exists and contains the cluster's engine. Returns the engine version in the image, if known.
 pub fn check_image(target: &Target<'_>, image: &ImageName) -> Result<Option<String>, FleetError> {
-    let (_, manifest) = target.host.store()?.manifest(image)?;
+    let (_, manifest) = target.host.stores().of(image)?.manifest(image)?;
     if let Some(cluster) = target.cluster() {
         let expected = Record::require(&target.host.layout(cluster))?.engine;
         if manifest.engine != expected {

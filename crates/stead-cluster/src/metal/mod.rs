@@ -91,7 +91,7 @@ impl MetalCluster {
         if Record::load(&host.layout(&spec.name))?.is_some() {
             return Err(RequestError::LocalClusterExists(spec.name).into());
         }
-        let store = host.store()?;
+        let store = host.stores().of(&spec.image)?;
         let (image, manifest) = store.manifest(&spec.image)?;
         stead_machine::node::compat::ImageNode::read(&manifest, |digest| store.blob(digest))?
             .require(stead_model::node::NodeRevision::SECOND, "bare metal")?;

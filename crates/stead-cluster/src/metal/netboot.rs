@@ -81,7 +81,7 @@ impl Netboot {
         let count = machines.len();
         let delivered = host.metal().join(format!("{name}.given.json"));
         let inventory = Arc::new(Mutex::new(Inventory::open(machines, &delivered, &reissue, every_time)?));
-        let store = host.store()?;
+        let store = host.stores().of(&image)?;
         let image = blocking("read the image", move || BootImage::load(&store, &image, &overlays)).await??;
         // The server keeps the image's files open, so the store may be pruned once `image` is dropped.
         let server = Server::bind(settings, &image, Arc::clone(&inventory), boot_events).await?;

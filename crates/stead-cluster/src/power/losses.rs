@@ -49,7 +49,7 @@ pub async fn stop_warnings(host: &Host, cluster: &ClusterName, nodes: &[String],
         } else if seen.has_pool {
             warnings.push(format!(
                 "{node} will lose its in-memory {engine} state; its instances remain on its storage disk, \
-                 and `stead up FILE` recovers them if the image was built by this version of Stead"
+                 and `stead up CLUSTER` recovers them if the image was built by this version of Stead"
             ));
         } else {
             diskless.push(node.clone());

@@ -25,7 +25,7 @@ pub(super) async fn install(
     image: &ImageName,
     on_upload: impl FnOnce(&ImageName, u64),
 ) -> Result<Digest, ClusterError> {
-    let store = host.store()?;
+    let store = host.stores().of(image)?;
     let (digest, _) = store.manifest(image)?;
     if run_on_node(agent, &["slots"], None).await?.is_trial() {
         return Err(RebootError::InTrial(agent.node().clone()).into());

@@ -1,7 +1,7 @@
 //! Lists the kernel options that each workload and hypervisor requires, and checks a configuration against them.
 //!
 //! Sources: `lxc-checkconfig` (LXC 5.0) and the Incus and LXD documentation; kubeadm's list (`k8s.io/system-validators`
-//! 1.12); the rules that kube-proxy 1.37 writes in each mode; Firecracker's `docs/kernel-policy.md` (1.16).
+//! 1.12); the rules that kube-proxy 1.37 writes in each mode; Firecracker's `kernel-policy.md` (1.16).
 
 use super::config::{Config, Setting};
 use Level::{BuiltIn, Required, Useful};

@@ -46,7 +46,12 @@ pub struct Saved {
 }
 
 /// Saves an image to a file, which appears only when it is complete. Only another tar archive is overwritten.
-pub fn save_to_file(store: &Store, name: &ImageName, to: &Path, progress: &mut dyn FnMut(Event)) -> Result<Saved> {
+pub fn save_to_file(
+    store: &Store,
+    name: &ImageName,
+    to: &Path,
+    progress: &mut dyn FnMut(Event),
+) -> Result<Saved> {
     let bytes = artifact::pack(store, name)?.image.blobs.iter().map(|blob| blob.size).sum();
     export::write_archive(to, |file| {
         space::check(to.parent().unwrap_or(to), bytes)?;
@@ -55,7 +60,12 @@ pub fn save_to_file(store: &Store, name: &ImageName, to: &Path, progress: &mut d
 }
 
 /// Writes an image as an archive, and verifies its blobs on the way. The same image always gives the same bytes.
-pub fn save(store: &Store, name: &ImageName, to: &mut dyn Write, progress: &mut dyn FnMut(Event)) -> Result<Saved> {
+pub fn save(
+    store: &Store,
+    name: &ImageName,
+    to: &mut dyn Write,
+    progress: &mut dyn FnMut(Event),
+) -> Result<Saved> {
     // A user who can only read the store cannot take the lock.
     let _shared = store.lock_shared().ok();
     let Packed { image, labels, digest, architecture } = artifact::pack(store, name)?;
@@ -81,11 +91,12 @@ pub fn save(store: &Store, name: &ImageName, to: &mut dyn Write, progress: &mut 
     for (number, blob) in image.blobs.iter().enumerate() {
         tar.header(&blob_path(&blob.digest), blob.size)?;
         let file = File::open(&blob.path).at("open", &blob.path)?.take(blob.size);
-        let found = match copy(file, &mut *tar.0, &mut |bytes| progress(Event::Progress { blob: number, bytes })) {
-            Err(CopyError::Write(e)) => return Err(TransferError::Write(e)),
-            Err(CopyError::Read(e)) => Err::<Digest, _>(e).at("read", &blob.path)?,
-            Ok(found) => found,
-        };
+        let found =
+            match copy(file, &mut *tar.0, &mut |bytes| progress(Event::Progress { blob: number, bytes })) {
+                Err(CopyError::Write(e)) => return Err(TransferError::Write(e)),
+                Err(CopyError::Read(e)) => Err::<Digest, _>(e).at("read", &blob.path)?,
+                Ok(found) => found,
+            };
         if found != blob.digest {
             return Err(TransferError::Damaged { name: name.clone(), label: labels[number].clone() });
         }
@@ -107,7 +118,11 @@ impl Tar<'_> {
 
     /// Starts a member. A path that ends in a slash is a directory.
     fn header(&mut self, path: &str, size: u64) -> Result<()> {
-        let (kind, mode) = if path.ends_with('/') { (tar::EntryType::Directory, 0o755) } else { (tar::EntryType::Regular, 0o644) };
+        let (kind, mode) = if path.ends_with('/') {
+            (tar::EntryType::Directory, 0o755)
+        } else {
+            (tar::EntryType::Regular, 0o644)
+        };
         let mut header = tar::Header::new_gnu();
         header.set_path(path).map_err(TransferError::Write)?;
         header.set_entry_type(kind);
@@ -167,8 +182,9 @@ pub fn import(
     let mut staged = Staged { scratch: store.scratch()?, sizes: BTreeMap::new() };
     let index = staged.unpack(archive, origin, progress)?;
     let image = resolve::resolve(origin, index, &mut staged)?;
-    let name = name.or(image.name.as_ref()).cloned().or_else(|| resolve::repository_name(image.reference.as_ref()?));
-let name = name.ok_or_else(|| TransferError::NoName { origin: origin.to_owned() })?;
+    let name =
+        name.or(image.name.as_ref()).cloned().or_else(|| resolve::repository_name(image.reference.as_ref()?));
+    let name = name.ok_or_else(|| TransferError::NoName { origin: origin.to_owned() })?;
     if let Some((label, blob)) = image.blobs.iter().find(|(_, blob)| !staged.contains(blob)) {
         return Err(TransferError::invalid(origin, format!("{label} ({}) is missing", blob.digest)));
     }
@@ -183,7 +199,8 @@ let name = name.ok_or_else(|| TransferError::NoName { origin: origin.to_owned() 
         store.install(&staged.scratch.path(blob.digest.hex()), &blob.digest)?;
         received += blob.size.0;
     }
-    let references = image.reference.as_ref().map_or_else(|| vec![format!("localhost/{name}:latest")], Reference::names);
+    let references =
+        image.reference.as_ref().map_or_else(|| vec![format!("localhost/{name}:latest")], Reference::names);
     image.commit(store, name, references, received)
 }
 
@@ -199,7 +216,12 @@ impl Staged {
     }
 
     /// Reads the whole archive and returns its `index.json`.
-    fn unpack(&mut self, archive: impl Read + 'static, origin: &str, progress: &mut dyn FnMut(Event)) -> Result<Vec<u8>> {
+    fn unpack(
+        &mut self,
+        archive: impl Read + 'static,
+        origin: &str,
+        progress: &mut dyn FnMut(Event),
+    ) -> Result<Vec<u8>> {
         let invalid = |detail: String| TransferError::invalid(origin, detail);
         let broken = |error: &(dyn std::error::Error + 'static)| invalid(stead_os::chain(error));
         let mut members = Members::new(decompressed(archive).map_err(|e| broken(&e))?);
@@ -209,14 +231,21 @@ impl Staged {
             (count, total) = (count + 1, total.saturating_add(member.size));
             if count > MAX_MEMBERS || total > MAX_IMAGE_BYTES {
                 let gib = MAX_IMAGE_BYTES >> 30;
-                return Err(invalid(format!("the archive exceeds the limit of {MAX_MEMBERS} files or {gib} GiB")));
+                return Err(invalid(format!(
+                    "the archive exceeds the limit of {MAX_MEMBERS} files or {gib} GiB"
+                )));
             }
             let name = String::from_utf8_lossy(&member.name);
             let name = name.strip_prefix("./").unwrap_or(&name);
-            let digest = name.strip_prefix("blobs/sha256/").and_then(|hex| format!("sha256:{hex}").parse::<Digest>().ok());
+            let digest = name
+                .strip_prefix("blobs/sha256/")
+                .and_then(|hex| format!("sha256:{hex}").parse::<Digest>().ok());
             if name == "index.json" {
                 if member.size > MAX_JSON_BYTES {
-                    return Err(invalid(format!("index.json exceeds the limit of {} MiB", MAX_JSON_BYTES >> 20)));
+                    return Err(invalid(format!(
+                        "index.json exceeds the limit of {} MiB",
+                        MAX_JSON_BYTES >> 20
+                    )));
                 }
                 members.contents(&member).read_to_end(index.insert(Vec::new())).map_err(|e| broken(&e))?;
             } else if let Some(digest) = digest.filter(|_| member.kind.is_file()) {

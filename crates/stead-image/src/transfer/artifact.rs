@@ -44,9 +44,17 @@ pub(super) fn pack(store: &Store, name: &ImageName) -> Result<Packed> {
     let (digest, manifest) = store.manifest(name)?;
     let locate = |label: &str, digest: &Digest, size: Option<u64>| {
         let path = store.blob(digest);
-        let found = fs::metadata(&path).ok().map(|meta| meta.len()).filter(|found| size.is_none_or(|size| size == *found));
+        let found = fs::metadata(&path)
+            .ok()
+            .map(|meta| meta.len())
+            .filter(|found| size.is_none_or(|size| size == *found));
         let damaged = || TransferError::Damaged { name: name.clone(), label: label.to_owned() };
-        Ok::<_, TransferError>(Blob { digest: digest.clone(), size: found.ok_or_else(damaged)?, path, offset: 0 })
+        Ok::<_, TransferError>(Blob {
+            digest: digest.clone(),
+            size: found.ok_or_else(damaged)?,
+            path,
+            offset: 0,
+        })
     };
     let (mut labels, mut blobs) = (vec!["manifest".to_owned()], vec![locate("manifest", &digest, None)?]);
     let mut layers = Vec::new();
@@ -68,6 +76,11 @@ pub(super) fn pack(store: &Store, name: &ImageName) -> Result<Packed> {
         "annotations": { "org.opencontainers.image.title": manifest.name },
     });
     let bytes = document.to_string().into_bytes();
-    let image = RawImage { digest: digest::of_bytes(&bytes), manifest: bytes, media_type: MANIFEST_TYPES[0].to_owned(), blobs };
+    let image = RawImage {
+        digest: digest::of_bytes(&bytes),
+        manifest: bytes,
+        media_type: MANIFEST_TYPES[0].to_owned(),
+        blobs,
+    };
     Ok(Packed { image, labels, digest, architecture: manifest.architecture })
 }

@@ -73,7 +73,10 @@ impl TransferError {
             Self::Registry(error) if error.is_transient() => Cause::Unreachable,
             Self::Registry(R::NotTls { .. } | R::Tls { .. }) => Cause::Unreachable,
             Self::Registry(
-                R::NoCredentials { .. } | R::ClientCertificate { .. } | R::Blocked { .. } | R::Rejected { status: 401 | 403, .. },
+                R::NoCredentials { .. }
+                | R::ClientCertificate { .. }
+                | R::Blocked { .. }
+                | R::Rejected { status: 401 | 403, .. },
             ) => Cause::Denied,
             _ => Cause::Other,
         }
@@ -116,7 +119,9 @@ impl Failure for TransferError {
         match self {
             Self::Registry(source) => source.hint(),
             Self::Local(source) => source.hint(),
-            Self::NameTaken { name, .. } => Some(format!("pass `--name {name}` to replace it, or choose another name")),
+            Self::NameTaken { name, .. } => {
+                Some(format!("pass `--name {name}` to replace it, or choose another name"))
+            }
             Self::NoName { .. } => Some("pass `--name NAME`".to_owned()),
             Self::OtherDigest { .. } => Some("push to a tag instead".to_owned()),
             Self::Damaged { name, .. } => Some(format!(

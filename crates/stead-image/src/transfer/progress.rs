@@ -20,8 +20,14 @@ pub enum Event {
     /// The label and size of each blob.
     Started(Vec<(String, u64)>),
     /// The number of bytes of a blob that are at the destination. It decreases if a transfer restarts.
-    Progress { blob: usize, bytes: u64 },
-    Finished { blob: usize, outcome: Outcome },
+    Progress {
+        blob: usize,
+        bytes: u64,
+    },
+    Finished {
+        blob: usize,
+        outcome: Outcome,
+    },
     /// A request is retried, a mirror is skipped, or a local image is replaced.
     Warning(String),
 }
@@ -89,7 +95,8 @@ pub(super) fn each_blob(
     let worker = |mut registry: Registry| -> Result<u64> {
         let mut bytes = 0;
         while let Some(&(blob, size)) = queue.get(next.fetch_add(1, Ordering::Relaxed)) {
-            let outcome = transfer(&mut registry, blob).inspect_err(|_| next.store(queue.len(), Ordering::Relaxed))?;
+            let outcome =
+                transfer(&mut registry, blob).inspect_err(|_| next.store(queue.len(), Ordering::Relaxed))?;
             events.send(Event::Finished { blob, outcome });
             bytes += outcome.transferred(size);
         }

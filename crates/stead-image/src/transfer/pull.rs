@@ -39,7 +39,8 @@ pub fn pull(
             }
             events.warn(format!("{origin} will replace a different local image named \"{chosen}\""));
         }
-        let missing = image.blobs.iter().map(|(_, blob)| blob).filter(|blob| !store.blob(&blob.digest).exists());
+        let missing =
+            image.blobs.iter().map(|(_, blob)| blob).filter(|blob| !store.blob(&blob.digest).exists());
         match missing.map(|blob| blob.size.0.saturating_sub(store.partial_length(&blob.digest))).sum() {
             0 => {}
             needed => space::check(store.dir(), needed)?,
@@ -59,12 +60,15 @@ fn locate(reference: &Reference, access: &Access, events: &Events) -> Result<(Re
     let (mirrors, primary) = config.pull_endpoints(reference)?;
     let at = |endpoint: &Endpoint| -> Result<(Registry, Resolved)> {
         let origin = endpoint.reference.to_string();
-        let mut remote = Remote { registry: Registry::open(endpoint, Action::Pull, access, &config)?, events };
+        let mut remote =
+            Remote { registry: Registry::open(endpoint, Action::Pull, access, &config)?, events };
         let pinned = reference.digest.as_ref().or(endpoint.reference.digest.as_ref());
-        let target = pinned.map(|digest| digest.as_str()).or(endpoint.reference.tag.as_deref()).unwrap_or("latest");
+        let target =
+            pinned.map(|digest| digest.as_str()).or(endpoint.reference.tag.as_deref()).unwrap_or("latest");
         let found = with_retries(&|text| events.warn(text), || remote.registry.manifest(target))?;
         let (root, reported) = found.ok_or_else(|| TransferError::NotFound { reference: origin.clone() })?;
-        let matches = pinned.or(reported.as_ref()).is_none_or(|expected| *expected == digest::of_bytes(&root));
+        let matches =
+            pinned.or(reported.as_ref()).is_none_or(|expected| *expected == digest::of_bytes(&root));
         if !matches {
             return Err(TransferError::corrupt(&origin, "the manifest does not match its digest"));
         }
@@ -88,7 +92,8 @@ struct Remote<'a> {
 
 impl Source for Remote<'_> {
     fn manifest(&mut self, blob: &Artifact) -> Result<Option<Vec<u8>>> {
-        let found = with_retries(&|text| self.events.warn(text), || self.registry.manifest(blob.digest.as_str()))?;
+        let found =
+            with_retries(&|text| self.events.warn(text), || self.registry.manifest(blob.digest.as_str()))?;
         Ok(found.map(|(bytes, _)| bytes))
     }
 
@@ -134,7 +139,9 @@ impl BlobPull<'_> {
                 (true, _) => return Ok(Outcome::Resumed(reused)),
                 (false, 0) => return Err(self.corrupt("does not match its digest")),
                 // `commit` has deleted the data, so the next round reuses nothing.
-                (false, _) => self.events.warn(format!("the partial download of {} is damaged; restarting it", self.label)),
+                (false, _) => self
+                    .events
+                    .warn(format!("the partial download of {} is damaged; restarting it", self.label)),
             }
         }
     }

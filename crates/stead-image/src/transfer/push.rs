@@ -46,7 +46,8 @@ pub fn push(
     let result = progress::run(progress, |events| upload(&image, &labels, Some(store), to, access, events));
     // The registry verifies the digests, so the blobs are read again only to explain its refusal.
     if let Err(TransferError::Registry(RegistryError::Rejected { status: 400, .. })) = &result {
-        let is_damaged = |blob: &Blob| !store.is_intact(&Artifact { digest: blob.digest.clone(), size: Bytes(blob.size) });
+        let is_damaged =
+            |blob: &Blob| !store.is_intact(&Artifact { digest: blob.digest.clone(), size: Bytes(blob.size) });
         if let Some(at) = image.blobs.iter().position(is_damaged) {
             return Err(TransferError::Damaged { name: name.clone(), label: labels[at].clone() });
         }
@@ -55,8 +56,14 @@ pub fn push(
 }
 
 /// Pushes a container image from an OCI layout.
-pub fn push_layout(image: &RawImage, to: &Reference, access: &Access, progress: &mut dyn FnMut(Event)) -> Result<Pushed> {
-    let labels: Vec<String> = image.blobs.iter().map(|blob| format!("blob {}", blob.digest.short())).collect();
+pub fn push_layout(
+    image: &RawImage,
+    to: &Reference,
+    access: &Access,
+    progress: &mut dyn FnMut(Event),
+) -> Result<Pushed> {
+    let labels: Vec<String> =
+        image.blobs.iter().map(|blob| format!("blob {}", blob.digest.short())).collect();
     progress::run(progress, |events| upload(image, &labels, None, to, access, events))
 }
 

@@ -78,7 +78,14 @@ impl Resolved {
                     artifact,
                 });
                 let (scratch, manifest) = (store.scratch()?, (self.manifest, media_type.as_str()));
-                let container = writer::write_archive(store, &scratch, manifest, self.config, layers.collect(), references)?;
+                let container = writer::write_archive(
+                    store,
+                    &scratch,
+                    manifest,
+                    self.config,
+                    layers.collect(),
+                    references,
+                )?;
                 let image = Manifest {
                     schema: Manifest::FORMAT.version(),
                     name: name.clone(),
@@ -97,6 +104,14 @@ impl Resolved {
         };
         let changed = before.as_ref() != Some(&digest);
         let replaced = before.filter(|_| changed);
-        Ok(Received { name, digest, oci_digest, replaced, changed, received_bytes, kept_bytes: total - received_bytes })
+        Ok(Received {
+            name,
+            digest,
+            oci_digest,
+            replaced,
+            changed,
+            received_bytes,
+            kept_bytes: total - received_bytes,
+        })
     }
 }

@@ -6,7 +6,9 @@ use super::{
 };
 use crate::{
     architecture, digest,
-    oci::{CONFIG_TYPES, Descriptor, Document, MANIFEST_TYPES, MAX_JSON_BYTES, MAX_LAYERS, MAX_NESTING, Platform},
+    oci::{
+        CONFIG_TYPES, Descriptor, Document, MANIFEST_TYPES, MAX_JSON_BYTES, MAX_LAYERS, MAX_NESTING, Platform,
+    },
 };
 use serde::de::DeserializeOwned;
 use std::collections::BTreeSet;
@@ -65,7 +67,8 @@ pub(super) fn resolve(origin: &str, root: Vec<u8>, source: &mut dyn Source) -> R
             (None, Some(config), Some(layers)) => {
                 let is_artifact = is_artifact(origin, &config.media_type)?;
                 let config = fetch(origin, &config, |blob| source.config(blob))?;
-                let layers = layers.iter().map(|layer| Ok((layer.media_type.clone(), described(origin, layer)?)));
+                let layers =
+                    layers.iter().map(|layer| Ok((layer.media_type.clone(), described(origin, layer)?)));
                 let layers = layers.collect::<Result<Vec<_>>>()?;
                 check_limits(origin, &layers)?;
                 let (blobs, content) = match is_artifact {
@@ -77,7 +80,12 @@ pub(super) fn resolve(origin: &str, root: Vec<u8>, source: &mut dyn Source) -> R
                 }
                 return Ok(Resolved { manifest, config, blobs, content, name, reference });
             }
-            _ => return Err(TransferError::invalid(origin, "the manifest is neither an OCI image manifest nor an index")),
+            _ => {
+                return Err(TransferError::invalid(
+                    origin,
+                    "the manifest is neither an OCI image manifest nor an index",
+                ));
+            }
         }
     }
     Err(TransferError::invalid(origin, format!("indexes are nested deeper than {MAX_NESTING}")))
@@ -89,7 +97,8 @@ pub(super) fn repository_name(reference: &Reference) -> Option<ImageName> {
 }
 
 fn parse<T: DeserializeOwned>(origin: &str, json: &[u8], what: &str) -> Result<T> {
-    serde_json::from_slice(json).map_err(|e| TransferError::invalid(origin, format!("cannot parse {what}: {e}")))
+    serde_json::from_slice(json)
+        .map_err(|e| TransferError::invalid(origin, format!("cannot parse {what}: {e}")))
 }
 
 fn described(origin: &str, descriptor: &Descriptor) -> Result<Artifact> {
@@ -109,7 +118,9 @@ fn fetch(
         return Err(TransferError::invalid(origin, detail));
     }
     match read(&blob)? {
-        Some(bytes) if bytes.len() as u64 == blob.size.0 && digest::of_bytes(&bytes) == blob.digest => Ok(bytes),
+        Some(bytes) if bytes.len() as u64 == blob.size.0 && digest::of_bytes(&bytes) == blob.digest => {
+            Ok(bytes)
+        }
         Some(_) => Err(TransferError::corrupt(origin, format!("{} does not match its digest", blob.digest))),
         None => Err(TransferError::corrupt(origin, format!("{} is missing", blob.digest))),
     }
@@ -141,21 +152,29 @@ fn choose<'a>(origin: &str, entries: &'a [Descriptor]) -> Result<&'a Descriptor>
             let others = entries.iter().filter_map(platform).filter(|platform| platform.os != "unknown");
             Err(other_architecture(origin, &others.map(|it| it.to_string()).collect::<Vec<_>>().join(", ")))
         }
-        count => Err(TransferError::invalid(origin, format!("the index lists {count} images for this host, expected one"))),
+        count => Err(TransferError::invalid(
+            origin,
+            format!("the index lists {count} images for this host, expected one"),
+        )),
     }
 }
 
 /// Returns whether a configuration's media type denotes a Stead artifact rather than a container image.
 fn is_artifact(origin: &str, media_type: &str) -> Result<bool> {
-    let version = media_type.strip_prefix(artifact::CONFIG_PREFIX).and_then(|rest| rest.strip_suffix("+json"));
+    let version =
+        media_type.strip_prefix(artifact::CONFIG_PREFIX).and_then(|rest| rest.strip_suffix("+json"));
     match version.and_then(|version| version.parse::<u64>().ok()) {
         Some(found) if found > artifact::VERSION.into() => {
-            let source = NewerFormat::Version { format: "image artifact", found, supported: artifact::VERSION };
+            let source =
+                NewerFormat::Version { format: "image artifact", found, supported: artifact::VERSION };
             Err(TransferError::Newer { origin: origin.to_owned(), source })
         }
         Some(_) => Ok(true),
         None if CONFIG_TYPES.contains(&media_type) => Ok(false),
-        None => Err(TransferError::invalid(origin, format!("it is not an image, but an artifact of type {media_type:?}"))),
+        None => Err(TransferError::invalid(
+            origin,
+            format!("it is not an image, but an artifact of type {media_type:?}"),
+        )),
     }
 }
 
@@ -181,7 +200,11 @@ fn stead_image(origin: &str, config: &[u8], layers: &[(String, Artifact)]) -> Re
     if image.architecture != architecture() {
         return Err(other_architecture(origin, &format!("linux/{}", image.architecture)));
     }
-    let parts = (image.boot.is_some() && !image.layers.is_empty(), image.instance.is_some(), image.container.is_some());
+    let parts = (
+        image.boot.is_some() && !image.layers.is_empty(),
+        image.instance.is_some(),
+        image.container.is_some(),
+    );
     let is_complete = match image.kind {
         RecipeKind::Node => parts == (true, false, false),
         RecipeKind::Instance => parts == (false, true, false),
@@ -210,7 +233,12 @@ fn stead_image(origin: &str, config: &[u8], layers: &[(String, Artifact)]) -> Re
     Ok((files, Content::Stead(Box::new(image))))
 }
 
-fn container_image(origin: &str, config: &[u8], media_type: String, layers: Vec<(String, Artifact)>) -> Result<Parts> {
+fn container_image(
+    origin: &str,
+    config: &[u8],
+    media_type: String,
+    layers: Vec<(String, Artifact)>,
+) -> Result<Parts> {
     let platform: Platform = parse(origin, config, "the image configuration")?;
     if !is_for_this_host(&Platform { variant: String::new(), ..platform.clone() }) {
         return Err(other_architecture(origin, &platform.to_string()));
@@ -252,23 +280,32 @@ mod tests {
             json.to_string().into_bytes()
         };
         let file = digest::of_bytes(b"abc");
-        let image = encode("image", json!({
-            "schema": 1, "name": "node", "kind": "node", "architecture": architecture(), "recipe": file, "packages": {},
-            "layers": [{ "name": "base", "digest": file, "size": "3", "inputs": file }],
-            "boot": { "kernel_release": "6.12+deb13", "stead_node": { "digest": file, "size": "3" } },
-        }));
+        let image = encode(
+            "image",
+            json!({
+                "schema": 1, "name": "node", "kind": "node", "architecture": architecture(), "recipe": file, "packages": {},
+                "layers": [{ "name": "base", "digest": file, "size": "3", "inputs": file }],
+                "boot": { "kernel_release": "6.12+deb13", "stead_node": { "digest": file, "size": "3" } },
+            }),
+        );
         let kind = "application/vnd.stead.image.config.v1+json";
-        let manifest = encode("oci", json!({
-            "config": { "mediaType": kind, "digest": digest::of_bytes(&image), "size": image.len() },
-            "layers": [{ "digest": file, "size": 3 }],
-        }));
-        let index = encode("index", json!({ "manifests": [
+        let manifest = encode(
+            "oci",
+            json!({
+                "config": { "mediaType": kind, "digest": digest::of_bytes(&image), "size": image.len() },
+                "layers": [{ "digest": file, "size": 3 }],
+            }),
+        );
+        let index = encode(
+            "index",
+            json!({ "manifests": [
             { "digest": file, "size": 3, "platform": { "os": "linux", "architecture": "s390x" } },
             {
                 "digest": digest::of_bytes(&manifest), "size": manifest.len(),
                 "platform": { "os": "linux", "architecture": architecture() },
             },
-        ] }));
+        ] }),
+        );
         resolve("X", index, &mut Blobs(vec![image, manifest]))
     }
 
@@ -288,9 +325,19 @@ mod tests {
             ("oci", "/layers/0/size", json!(u64::MAX), "limit of 64 GiB"),
             ("oci", "/config/size", json!(5 << 20), "limit of 4 MiB"),
             ("oci", "/config/size", json!(5), "does not match its digest"),
-            ("oci", "/config/mediaType", json!("application/vnd.stead.image.config.v2+json"), "format version 2"),
+            (
+                "oci",
+                "/config/mediaType",
+                json!("application/vnd.stead.image.config.v2+json"),
+                "format version 2",
+            ),
             ("oci", "/config/mediaType", json!("application/vnd.cncf.helm.config.v1+json"), "not an image"),
-            ("index", "/manifests/1/platform/architecture", json!("mips"), "built for linux/s390x, linux/mips"),
+            (
+                "index",
+                "/manifests/1/platform/architecture",
+                json!("mips"),
+                "built for linux/s390x, linux/mips",
+            ),
             ("index", "/manifests/0/platform/architecture", json!(architecture()), "lists 2 images"),
         ] {
             let error = stead_os::chain(&resolved(document, pointer, value).err().unwrap());

@@ -67,7 +67,8 @@ impl Needs {
             ("depmod", "kmod", required(build), "images with a kernel cannot be built"),
             ("xz", "xz-utils", optional(build), "kernel modules and images cannot be unpacked"),
             ("zstd", "zstd", optional(build), "zstd-compressed images cannot be unpacked"),
-            ("curl", "curl", optional(build), "recipes cannot download programs from URLs"),
+            ("curl", "curl", required(self.go).or(optional(build)), "recipes cannot download programs or Go"),
+            ("unzip", "unzip", required(self.go), "a downloaded Go toolchain cannot be unpacked"),
             ("mkfs.ext4", "e2fsprogs", required(self.boot_media), "disk images cannot be built"),
             ("xorriso", "xorriso", optional(self.boot_media), "ISO images cannot be built"),
         ];

@@ -108,7 +108,7 @@ pub enum NetworkError {
     /// The running supervisor does not support link faults.
     #[error(
         "the network supervisor is still starting, or is from an older Stead without link faults: run \
-         `stead up FILE` to replace it"
+         `stead up CLUSTER` to replace it"
     )]
     NoFaults,
     #[error("the cluster's network is not running")]

@@ -21,6 +21,7 @@ use std::{
     fs, io,
     net::{Ipv4Addr, Ipv6Addr},
     os::fd::{AsFd, BorrowedFd},
+    os::unix::fs::MetadataExt,
     path::{Path, PathBuf},
 };
 use stead_model::{
@@ -340,7 +341,7 @@ fn nft(path: &Path, rules: &str, ns: Option<BorrowedFd<'_>>) -> Result<(), NatEr
 /// Enables forwarding on the uplink and the egress interfaces. Records each interface that it changes, so that
 /// forwarding can be disabled again when the last cluster is removed.
 fn forward(plan: &Plan, egress: &EgressInterfaces) -> Result<(), NatError> {
-    let dir = Path::new(FORWARDING_DIR);
+    let dir = &forwarding_dir();
     fs::create_dir_all(dir).at("create", dir)?;
     let _lock = Lock::wait(&dir.join(".lock")).at("lock", dir)?;
     let sysctl = Path::new("/proc/sys/net");
@@ -364,6 +365,16 @@ fn forward(plan: &Plan, egress: &EgressInterfaces) -> Result<(), NatError> {
         }
     }
     Ok(())
+}
+
+/// Returns the marker directory for the current network namespace. Namespaces share `/run`, but not their interfaces.
+fn forwarding_dir() -> PathBuf {
+    let inode =
+        |process: &str| fs::metadata(format!("/proc/{process}/ns/net")).map(|namespace| namespace.ino());
+    match (inode("thread-self"), inode("1")) {
+        (Ok(own), Ok(host)) if own != host => Path::new(FORWARDING_DIR).join(own.to_string()),
+        _ => FORWARDING_DIR.into(),
+    }
 }
 
 fn v6_forwards() -> bool {
@@ -406,7 +417,7 @@ fn take_down(spec: &HostNetworkSpec, failed: &mut dyn FnMut(NatError)) {
 
 /// Disables the forwarding that [`forward`] enabled, if no cluster has an uplink any more.
 fn stop_forwarding() -> Result<(), NatError> {
-    let dir = Path::new(FORWARDING_DIR);
+    let dir = &forwarding_dir();
     if !dir.exists() {
         return Ok(());
     }

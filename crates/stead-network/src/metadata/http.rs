@@ -1,6 +1,6 @@
 //! The HTTP API of the metadata service. It matches version 2 of Firecracker's MMDS, which follows EC2's IMDSv2.
 //!
-//! The responses follow Firecracker's `docs/mmds/mmds-user-guide.md`. This module does no network I/O.
+//! The responses follow Firecracker's `mmds-user-guide.md`. This module does no network I/O.
 
 use serde_json::{Map, Value};
 use std::{

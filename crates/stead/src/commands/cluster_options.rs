@@ -115,7 +115,7 @@ impl ClusterOptions {
 
 /// Returns the engine of an image that is in the store or is the default image of an engine.
 fn engine_of(app: &App, image: &ImageName) -> Option<EngineKind> {
-    let stored = app.host.store().ok().and_then(|store| store.manifest(image).ok());
+    let stored = app.host.stores().of(image).ok().and_then(|store| store.manifest(image).ok());
     stored
         .map(|(_, manifest)| manifest.engine)
         .or_else(|| engines().find(|e| default_image(*e) == image.as_str()))

@@ -12,7 +12,8 @@ use std::{
     path::Path,
     time::Duration,
 };
-use stead_cluster::{access::remote, state::files};
+use stead_cluster::access::remote;
+use stead_files::state;
 use stead_machine::console;
 use stead_model::ClusterName;
 
@@ -57,7 +58,7 @@ impl Part {
 
     /// Prints the selected part of the console log at `path`.
     pub fn show(&self, app: &App, path: &Path) -> Result<Exit> {
-        let text = files::tail(path, self.tail as usize);
+        let text = state::tail_lines(path, self.tail as usize);
         if !text.is_empty() {
             app.output.print_raw(text + "\n")?;
         }

@@ -77,6 +77,7 @@ impl Run for Create {
         let request = UpRequest { spec: spec.clone(), base_dir: "/".into() };
         if self.dry_run {
             let fetch = preflight::images_to_fetch(app, &spec, more);
+            app.join_session()?;
             return app.block_on(up::dry_run(app, request, &fetch, &self.launch, self.json));
         }
         preflight::prepare(app, &spec, more)?;

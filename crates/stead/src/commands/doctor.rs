@@ -52,7 +52,7 @@ pub fn checks(app: &App, task: Task) -> Result<Vec<Check>> {
     let create = |engine: EngineKind| -> Result<Needs> {
         let backends = vec![doctor::starter_backend(&host)];
         let needs = Needs { backends, containers: runs_instances(engine), ..cluster.clone() };
-        Ok(preflight::with_builds(app, needs, &[default_image(engine).parse::<ImageName>()?]))
+        preflight::with_builds(app, needs, &[default_image(engine).parse::<ImageName>()?])
     };
     let needs = match task {
         Task::Create => create(DEFAULT_ENGINE)?,

@@ -252,7 +252,8 @@ const INTERRUPT: u8 = 2;
 const FORWARDED: [(SignalKind, u8); 3] =
     [(SignalKind::interrupt(), INTERRUPT), (SignalKind::terminate(), 15), (SignalKind::hangup(), 1)];
 
-async fn session(app: &App, agent: &Client, request: &ExecRequest) -> Result<i32> {
+/// Runs a command on a node, connected to the standard streams, and returns its exit code.
+pub async fn session(app: &App, agent: &Client, request: &ExecRequest) -> Result<i32> {
     let tty = request.tty.is_some();
     let session = agent.exec(request).await?;
     let (input, mut events) = session.split();

@@ -20,7 +20,8 @@ impl Run for Man {
     fn run(self, app: &App) -> Result<Exit> {
         let (dir, name) = (app.context.absolute(&self.dir), self.dir.display());
         fs::create_dir_all(&dir).input_context(format!("cannot create directory {name}"))?;
-        clap_mangen::generate_to(Cli::command(), &dir).context(format!("cannot write to {name}"))?;
+        let command = super::default_cluster::document(Cli::command().disable_help_subcommand(true));
+        clap_mangen::generate_to(command, &dir).context(format!("cannot write to {name}"))?;
         Ok(Exit::SUCCESS)
     }
 }

@@ -50,7 +50,7 @@ pub mod up;
 
 use crate::{
     Context, Output, Terminals,
-    cli::{App, Run, host, join_session, subcommands},
+    cli::{App, Run, host, subcommands},
     error,
     error::Result,
     input::{read_spec, read_text},
@@ -122,11 +122,15 @@ impl Subcommand {
         }
         !matches!(
             self,
-            Self::Ls(_)
+            // These two join the session themselves, after getting their images.
+            Self::Up(_)
+                | Self::Create(_)
+                | Self::Ls(_)
                 | Self::Console(_)
                 | Self::Machine(_)
                 | Self::One(_)
                 | Self::Doctor(_)
+                | Self::Kernel(_)
                 | Self::Init(_)
                 | Self::Schema(_)
                 | Self::Completions(_)
@@ -190,13 +194,12 @@ pub fn run(arguments: &[OsString], context: Context, output: Output) -> u8 {
         return error::report(&e, &output, json);
     }
     let host = select_host(cli.state_dir.as_ref(), &context);
-    let is_new = matches!(cli.subcommand, Subcommand::Up(_) | Subcommand::Create(_));
-    if cli.subcommand.needs_session()
-        && let Err(e) = join_session(&context, &host.user_dir, is_new)
-    {
-        return error::report(&e, &output, json);
-    }
     let app = App { host, context, output };
+    if cli.subcommand.needs_session()
+        && let Err(e) = app.join_session_of_clusters()
+    {
+        return error::report(&e, &app.output, json);
+    }
     match cli.subcommand.run(&app) {
         Ok(exit) => exit.0,
         Err(error) => error::report(&error, &app.output, json),

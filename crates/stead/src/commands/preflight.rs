@@ -1,9 +1,10 @@
 //! Checks the host and gets missing images before `up` or `create` changes anything.
 
-use crate::{cli::App, error::Result, images};
+use crate::{cli::App, error::Result, images, images::would_fetch};
 use stead_cluster::preflight;
+use stead_image::builtin_recipe;
 use stead_machine::{doctor, doctor::Needs, host::HostFacts};
-use stead_model::{ClusterSpec, EngineFacts, ImageName, cluster::template::default_image};
+use stead_model::{ClusterSpec, ImageName};
 
 /// Collects the host facts that take no time to collect.
 pub fn facts(app: &App) -> HostFacts {
@@ -22,35 +23,31 @@ fn images_of(spec: &ClusterSpec, more: &[ImageName]) -> Vec<ImageName> {
     all
 }
 
-fn is_stored(app: &App, image: &ImageName) -> bool {
-    app.host.store().is_ok_and(|store| store.manifest(image).is_ok())
-}
-
-fn would_fetch(app: &App, image: &ImageName) -> bool {
-    images::is_built_in(image.as_str()) && !is_stored(app, image)
-}
-
 /// Returns the images that [`prepare`] would pull or build.
 pub fn images_to_fetch(app: &App, spec: &ClusterSpec, more: &[ImageName]) -> Vec<ImageName> {
     images_of(spec, more).into_iter().filter(|image| would_fetch(app, image)).collect()
 }
 
 /// Adds what it takes to get `images`. Nothing is needed if they are in the store or a registry is configured.
-pub fn with_builds(app: &App, needs: Needs, images: &[ImageName]) -> Needs {
-    let built: Vec<&ImageName> =
-        images.iter().filter(|image| would_fetch(app, image) && !images::has_registry(app)).collect();
-    let go = built.iter().any(|image| image.as_str() == default_image(EngineFacts::KUBERNETES.kind));
-    Needs { build: !built.is_empty(), go, ..needs }
+pub fn with_builds(app: &App, mut needs: Needs, images: &[ImageName]) -> Result<Needs> {
+    for image in images.iter().filter(|image| would_fetch(app, image)) {
+        if images::reference(app, image)?.is_none() {
+            needs.build = true;
+            needs.go |= builtin_recipe(image.as_str()).is_some_and(|recipe| !recipe.programs.is_empty());
+        }
+    }
+    Ok(needs)
 }
 
-/// Fails if the host lacks a program that the cluster needs. Then gets the cluster's images, and `more`.
+/// Fails if the host lacks a program that the cluster needs. Then gets the cluster's images and `more`, and joins the
+/// rootless session. The session comes last, because a build needs user namespaces of its own.
 pub fn prepare(app: &App, spec: &ClusterSpec, more: &[ImageName]) -> Result<()> {
-    let (facts, images) = (facts(app), images_of(spec, more));
-    if images.iter().any(|image| !images::is_built_in(image.as_str()) && !is_stored(app, image)) {
-        // `up` reports the unknown image. Do not make the user install packages or wait for other images first.
-        return Ok(());
+    let (facts, images, stores) = (facts(app), images_of(spec, more), app.host.stores());
+    // `up` reports an unknown image. Do not make the user install packages or wait for other images first.
+    if images.iter().all(|image| would_fetch(app, image) || stores.contains(image).unwrap_or(false)) {
+        let needs = with_builds(app, preflight::needs(spec, &facts), &images)?;
+        preflight::require(&app.host, facts, &needs)?;
+        images.iter().try_for_each(|image| images::ensure(app, image))?;
     }
-    let needs = with_builds(app, preflight::needs(spec, &facts), &images);
-    preflight::require(&app.host, facts, &needs)?;
-    images.iter().try_for_each(|image| images::ensure(app, image.as_str()))
+    app.join_session()
 }

@@ -225,8 +225,9 @@ impl Key {
 
 /// Returns the metadata and rootfs files of the instance image named `image`, if that image is in the local store.
 fn local_image_files(app: &App, image: &str) -> Option<(PathBuf, PathBuf)> {
-    let store = app.host.store().ok()?;
-    let instance = store.manifest(&image.parse().ok()?).ok()?.1.instance?;
+    let name = image.parse().ok()?;
+    let store = app.host.stores().of(&name).ok()?;
+    let instance = store.manifest(&name).ok()?.1.instance?;
     Some((store.blob(&instance.metadata.digest), store.blob(&instance.rootfs.digest)))
 }
 

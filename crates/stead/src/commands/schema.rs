@@ -5,7 +5,7 @@ use crate::{
     error::Result,
 };
 use clap::{Args, ValueEnum};
-use stead_model::{ClusterSpec, MachineFile, Manifest, NodeSpec, PodFile, Recipe};
+use stead_model::{ClusterSpec, MachineFile, Manifest, NodeSpec, PodFile, Recipe, config::Config};
 use stead_placement::Policy;
 
 /// Print the JSON Schema of a file format.
@@ -28,6 +28,8 @@ enum Format {
     Pod,
     /// A placement policy, for `stead fleet`.
     Policy,
+    /// The configuration file of a host or user.
+    Config,
     /// The spec that a node boots with.
     Node,
     /// The manifest of a built image.
@@ -42,6 +44,7 @@ impl Run for Schema {
             Format::Machine => schemars::schema_for!(MachineFile),
             Format::Pod => schemars::schema_for!(PodFile),
             Format::Policy => schemars::schema_for!(Policy),
+            Format::Config => schemars::schema_for!(Config),
             Format::Node => schemars::schema_for!(NodeSpec),
             Format::Manifest => schemars::schema_for!(Manifest),
         })?;

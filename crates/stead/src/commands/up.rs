@@ -73,6 +73,7 @@ impl Run for Up {
             let shown = format!("cannot read {}", file.display());
             let file = app.context.absolute(file);
             file.metadata().input_context(shown)?;
+            app.join_session()?;
             let request = app.block_on(async { Ok(archive::unpack(&app.host, &file).await?) })?;
             return up(app, request, self.json);
         }
@@ -88,6 +89,7 @@ impl Run for Up {
             return up(app, request, self.json);
         }
         let fetch = preflight::images_to_fetch(app, &request.spec, &[]);
+        app.join_session()?;
         app.block_on(dry_run(app, request, &fetch, &[], self.json))
     }
 }

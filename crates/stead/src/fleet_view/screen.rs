@@ -146,7 +146,9 @@ impl Screen {
         let table = Table::new(overview.members.iter().map(|member| row(overview, member)), widths)
             .header(Row::new(["MEMBER", "STATE", "DOMAIN", "INSTANCES", "MEMORY", "CPU"]).dim())
             .block(Block::bordered())
-            .row_highlight_style(Style::new().add_modifier(Modifier::REVERSED));
+            .cell_highlight_style(Style::new().add_modifier(Modifier::REVERSED));
+        // Highlight only the member's name: reverse video would invert the bars.
+        self.members.select_column(Some(0));
         frame.render_stateful_widget(table, members, &mut self.members);
 
         if let Some(member) = overview.members.get(selected) {

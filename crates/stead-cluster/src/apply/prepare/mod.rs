@@ -80,25 +80,20 @@ pub(crate) async fn prepare(
     if spec.machine.remote.is_some() {
         spec.networks.iter_mut().for_each(|network| network.mtu = network.mtu.or(Some(TUNNELLED_MTU)));
     }
-    let store = host.store()?;
-    let (digest, manifest) = store.manifest(&spec.image)?;
+    let stores = host.stores();
+    let (digest, manifest) = stores.of(&spec.image)?.manifest(&spec.image)?;
     let engine = resolve_engine(&spec, &manifest)?;
     let mut images = BTreeMap::new();
     let mut digests = vec![digest.clone()];
     let names: BTreeSet<_> = spec.resolve().into_iter().filter_map(|node| node.image).collect();
     for name in names {
-        let (digest, manifest) = store.manifest(&name)?;
+        let (digest, manifest) = stores.of(&name)?.manifest(&name)?;
         digests.push(digest);
         images.insert(name, manifest);
     }
-    let own = host.clone();
-    let take = move || {
-        let stores =
-            digests.iter().map(|digest| own.import_to_user_store(digest)).collect::<Result<Vec<_>, _>>();
-        // Every call returns the same store, which now contains all the images.
-        stores.map(|mut stores| stores.swap_remove(0))
-    };
-    let store = blocking("copy the images", take).await??;
+    let copy = move || digests.iter().try_for_each(|digest| stores.own_copy(digest).map(drop));
+    blocking("copy the images", copy).await??;
+    let store = host.store()?;
     let old = Record::load(&layout)?;
     if old.is_none() {
         refuse_orphans(&layout).await?;

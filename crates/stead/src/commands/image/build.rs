@@ -12,7 +12,7 @@ use std::{
     path::PathBuf,
     time::{Duration, Instant},
 };
-use stead_image::{BuildPlan, BuildRequest, PlanStep, Progress, builtin};
+use stead_image::{BuildOutcome, BuildPlan, BuildRequest, PlanStep, Progress, Store, builtin};
 use stead_model::text::one_line;
 
 /// Build an image from a recipe. Unchanged steps are taken from the cache.
@@ -82,7 +82,10 @@ impl Run for Build {
             }
             return Ok(Exit::SUCCESS);
         }
-        let outcome = with_spinner(app, |progress| stead_image::build(&store, &request, progress))?;
+        let outcome = match app.context.terminals.stderr {
+            true => with_bar(app, &store, &request)?,
+            false => stead_image::build(&store, &request, &mut drop)?,
+        };
         outcome.warnings.iter().for_each(|text| app.output.print_err(format!("warning: {text}")));
         if self.json {
             app.output.json(&outcome)?;
@@ -103,12 +106,39 @@ impl Run for Build {
     }
 }
 
+/// Builds an image and shows its progress on stderr: a bar on a terminal, and otherwise a line for each step.
+pub fn with_bar(app: &App, store: &Store, request: &BuildRequest) -> Result<BuildOutcome> {
+    if !app.context.terminals.stderr {
+        let mut print = |progress| {
+            if let Progress::Started { step, what } = progress {
+                app.output.print_err(format_args!("  {}", one_line(format_args!("{step}: {what}"))));
+            }
+        };
+        return Ok(stead_image::build(store, request, &mut print)?);
+    }
+    // If planning fails, the build reports the reason.
+    let mut pending = stead_image::plan(store, request).map(|plan| plan.steps).unwrap_or_default();
+    let bar = ProgressBar::new(pending.len() as u64);
+    Ok(show(&bar, "{spinner} [{bar:20}] {pos}/{len} {wide_msg} {elapsed}", |show| {
+        stead_image::build(store, request, &mut |progress| {
+            if let Progress::Done(done) = &progress {
+                bar.inc(pending.extract_if(.., |step| step.name == done.step).count() as u64);
+            }
+            show(progress);
+        })
+    })?)
+}
+
 /// Runs a build and shows its progress as a spinner if stderr is a terminal.
 pub fn with_spinner<T>(app: &App, build: impl FnOnce(&mut dyn FnMut(Progress)) -> T) -> T {
     let live = app.context.terminals.stderr;
     let bar = if live { ProgressBar::new_spinner() } else { ProgressBar::hidden() };
-    if let Ok(style) = ProgressStyle::with_template("{spinner} {wide_msg} {elapsed}") {
-        bar.set_style(style);
+    show(&bar, "{spinner} {wide_msg} {elapsed}", build)
+}
+
+fn show<T>(bar: &ProgressBar, template: &str, build: impl FnOnce(&mut dyn FnMut(Progress)) -> T) -> T {
+    if let Ok(style) = ProgressStyle::with_template(template) {
+        bar.set_style(style.progress_chars("=> "));
     }
     bar.enable_steady_tick(Duration::from_millis(100));
     let built = build(&mut |progress| match progress {

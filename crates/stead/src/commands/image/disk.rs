@@ -87,7 +87,11 @@ impl Common {
     }
 
     pub fn image(&self, app: &App) -> Result<BootImage> {
-        Ok(BootImage::load(&app.host.store()?, &self.name, &[])?)
+        Ok(BootImage::load(&self.store(app)?, &self.name, &[])?)
+    }
+
+    pub fn store(&self, app: &App) -> Result<stead_image::Store> {
+        Ok(app.host.stores().of(&self.name)?)
     }
 }
 
@@ -98,7 +102,7 @@ pub fn note_missing_spec(app: &App, or_else: &str) {
 
 impl Run for Disk {
     fn run(self, app: &App) -> Result<Exit> {
-        let store = app.host.store()?;
+        let store = self.common.store(app)?;
         let (typed, to) = self.common.output(app, ".raw");
         let options = disk::Options {
             spec: self.common.spec(app)?,

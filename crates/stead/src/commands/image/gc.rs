@@ -7,16 +7,16 @@ use crate::{
 };
 use clap::Args;
 use std::collections::BTreeSet;
-use stead_cluster::{Layout, Record, state::files};
-use stead_image::Store;
-use stead_machine::{MachineSpec, backend};
+use stead_cluster::{Layout, Record};
+use stead_files::state;
+use stead_machine::{NodeMachine, backend};
 use stead_model::Digest;
 use stead_standalone::Detached;
 
 /// Delete boot snapshots, and image files that no image, cluster or machine uses.
 ///
-/// For a non-root user this cleans the user's own store, which holds copies of the images that their machines and
-/// clusters need.
+/// For a non-root user this cleans the user's own store, which also holds copies of the shared images that their
+/// machines and clusters need.
 #[derive(Debug, Args)]
 pub struct Gc {
     /// Print JSON.
@@ -27,7 +27,7 @@ pub struct Gc {
 impl Run for Gc {
     fn run(self, app: &App) -> Result<Exit> {
         let keep = in_use(app).context("cannot determine which images are in use")?;
-        let store = Store::open(&app.host.user_images())?;
+        let store = app.host.store()?;
         if store.is_building()? {
             app.output.print_err("stead: waiting for running image and kernel builds to finish");
         }
@@ -69,7 +69,7 @@ fn used_by_cluster(layout: &Layout) -> Result<Vec<Digest>> {
     let mut used = Vec::from_iter(Record::load(layout)?.map(|record| record.image));
     for node in layout.existing_nodes()? {
         let path = layout.node(&node).join("machine.json");
-        let Some(machine) = files::read_json::<MachineSpec>(&path)? else { continue };
+        let Some(machine) = state::read_json::<NodeMachine>(&path)? else { continue };
         let boots = machine.vmlinux.iter().chain(&machine.initrd).chain([&machine.stead_node]);
         used.extend(machine.layers.iter().chain(boots).filter_map(|path| Digest::from_blob_path(path)));
     }

@@ -29,7 +29,7 @@ impl Run for Iso {
             arguments: self.common.arguments(app)?,
             secure_boot: self.secure_boot,
         };
-        iso::write(&app.host.store()?, &self.common.image(app)?, &options, &to)?;
+        iso::write(&self.common.store(app)?, &self.common.image(app)?, &options, &to)?;
         app.output.print(format!("{}\n", typed.display()))?;
         if options.spec.is_none() {
             note_missing_spec(app, "");

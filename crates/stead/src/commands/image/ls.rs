@@ -21,7 +21,7 @@ pub struct Ls {
 impl Run for Ls {
     fn run(self, app: &App) -> Result<Exit> {
         let (mut list, mut all_intact) = (Vec::new(), true);
-        for (name, summary) in app.host.store()?.summaries()? {
+        for (name, summary) in app.host.stores().summaries()? {
             match summary {
                 Ok(summary) => list.push(summary),
                 Err(error) => {

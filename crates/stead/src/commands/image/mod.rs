@@ -69,7 +69,7 @@ impl Image {
 
 /// Returns the path and size of a container image's archive in the store.
 fn archive(app: &App, name: &ImageName) -> Result<(PathBuf, u64)> {
-    let store = app.host.store()?;
+    let store = app.host.stores().of(name)?;
     let (_, manifest) = store.manifest(name)?;
     let archive = manifest.container.map(|container| container.archive).ok_or_else(|| {
         Error::bad_input_hint(

@@ -62,7 +62,7 @@ impl Push {
     fn source(&self, app: &App) -> Result<Source> {
         let (path, reference): (PathBuf, _) = match self.image.parse::<ImageName>() {
             Ok(name) => {
-                let store = app.host.store()?;
+                let store = app.host.stores().of(&name)?;
                 match store.manifest(&name)?.1.container.filter(|_| !self.artifact) {
                     Some(container) => (store.blob(&container.archive.digest), None),
                     None => return Ok(Source::Artifact(store, name)),

@@ -2,7 +2,7 @@
 
 use crate::{
     cli::{App, Exit, Run},
-    error::Result,
+    error::{Error, Result},
 };
 use clap::Args;
 use stead_model::ImageName;
@@ -19,6 +19,10 @@ impl Run for Rm {
     fn run(self, app: &App) -> Result<Exit> {
         let store = app.host.store()?;
         for name in &self.names {
+            if app.host.stores().of(name)?.dir() != store.dir() {
+                let hint = format!("run `sudo stead image rm {name}`");
+                return Err(Error::failed_hint(format!("image {name} is in the shared store"), hint));
+            }
             store.remove(name)?;
         }
         Ok(Exit::SUCCESS)

@@ -29,7 +29,7 @@ pub struct Save {
 
 impl Run for Save {
     fn run(self, app: &App) -> Result<Exit> {
-        let (store, name) = (app.host.store()?, &self.name);
+        let (store, name) = (app.host.stores().of(&self.name)?, &self.name);
         let typed = self.output.unwrap_or_else(|| format!("{name}.tar").into());
         let title = format!("saving {name}");
         if typed.as_os_str() == "-" {

@@ -21,7 +21,7 @@ pub struct Show {
 
 impl Run for Show {
     fn run(self, app: &App) -> Result<Exit> {
-        let store = app.host.store()?;
+        let store = app.host.stores().of(&self.name)?;
         let (digest, manifest) = store.manifest(&self.name)?;
         if self.json {
             let files = store::artifacts(&manifest).into_iter();

@@ -139,7 +139,7 @@ async fn node_config(app: &App, cluster: &ClusterName, node: &str) -> Result<Con
 
 /// Reads the configuration from an image's kernel layer.
 fn image_config(app: &App, image: &ImageName) -> Result<Config> {
-    let store = app.host.store()?;
+    let store = app.host.stores().of(image)?;
     let (_, manifest) = store.manifest(image)?;
     let Some(bytes) = read_config_file(&store, &manifest)? else {
         return Err(Error::bad_input(format!("image {image} does not include a kernel")));

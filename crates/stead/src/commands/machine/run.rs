@@ -6,6 +6,7 @@ use crate::{
     commands::{exec, exec::RawMode, image::build::with_spinner, read_text, shell::LOGIN_SHELL},
     console_socket::ConsoleSocket,
     error::{Error, Result},
+    images,
     output::Stream,
 };
 use clap::{Args, ValueHint, builder::NonEmptyStringValueParser};
@@ -21,10 +22,12 @@ use std::{
     path::{Path, PathBuf},
     thread,
 };
+use stead_image::builtin_recipe;
 use stead_machine::{
     Machine, MachineError, Terminal, backend, backend::LaunchPlan, host::HostFacts, supervise,
     supervise::StopSignals,
 };
+use stead_model::recipe::RecipeKind;
 use stead_model::{
     Bytes, ImageName, MachineFile, Memory, NodeName,
     agent::ExecRequest,
@@ -173,6 +176,9 @@ impl Run for Start {
         let console = self.console.clone();
         let (dry_run, detach) = (self.dry_run, self.detach);
         let (file, base) = self.file(app)?;
+        if let Some(image) = BootSource::required_image(&app.standalone_host(), &file)?.filter(|_| !dry_run) {
+            images::ensure(app, &image)?;
+        }
         let temp_dir = TempMachineDir::new(&app.context.temp_dir)?;
         let name = temp_dir.machine_name(&file)?;
         let facts = backend::observe(&app.host.state_dir);
@@ -338,9 +344,16 @@ impl Start {
         let here = |path: &Path| app.context.absolute(path);
         if let Some(what) = self.what {
             (file.image, file.container, file.kernel) = (None, None, None);
+            // A file takes precedence over a built-in image that is not in the store yet.
+            let builtin = builtin_recipe(&what).filter(|_| !here(what.as_ref()).exists());
+            if let Some(recipe) =
+                builtin.as_ref().filter(|it| it.kind == RecipeKind::Container && !self.dry_run)
+            {
+                images::ensure(app, &recipe.name)?;
+            }
             if let Some(archive) = archive(app, &what) {
                 file.container = Some(archive);
-            } else if is_image(app, &what) {
+            } else if is_image(app, &what) || builtin.is_some_and(|it| it.kind == RecipeKind::Node) {
                 file.image = what.parse().ok();
             } else if let Some(container) = parse_container_reference(&what, here) {
                 file.container = Some(container);
@@ -408,15 +421,16 @@ impl Start {
 
 /// Returns the archive of the container image named `what`, if that image is in the store.
 fn archive(app: &App, what: &str) -> Option<OciBase> {
-    let store = app.host.store().ok()?;
-    let (_, manifest) = store.manifest(&what.parse().ok()?).ok()?;
+    let name = what.parse().ok()?;
+    let store = app.host.stores().of(&name).ok()?;
+    let (_, manifest) = store.manifest(&name).ok()?;
     let path = store.blob(&manifest.container?.archive.digest);
     Some(OciBase { path: path.display().to_string(), reference: None })
 }
 
 fn is_image(app: &App, what: &str) -> bool {
     let Ok(name) = what.parse::<ImageName>() else { return false };
-    app.host.store().is_ok_and(|store| store.manifest(&name).is_ok())
+    app.host.stores().contains(&name).unwrap_or(false)
 }
 
 /// Where the serial console of a foreground machine is connected.

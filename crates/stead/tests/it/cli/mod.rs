@@ -71,6 +71,8 @@ impl Sandbox {
             sudo_user: None,
             ssh_agent: None,
             registry: Default::default(),
+            image_registry: None,
+            config_files: vec![self.path("cwd").join("config.yaml")],
             is_root: true,
             terminals: Terminals::default(),
             columns: Some(100),
@@ -106,11 +108,12 @@ fn help(args: &[&str], all: &mut String) {
 }
 
 #[test]
-fn help_matches_snapshot() {
+fn every_command_has_help() {
     let mut all = String::new();
     help(&[], &mut all);
     assert!(!all.contains("supervise"), "hidden commands appear in the help");
-    insta::assert_snapshot!("help", all);
+    // docs/reference/cli records the text of each command.
+    insta::assert_snapshot!("help", stead(&["--help"]).stdout);
 }
 
 /// Each file under `commands/` defines the command of the same name.
@@ -147,7 +150,7 @@ fn usage_mistakes_exit_with_2() {
         (&["frobnicate"][..], "unrecognized subcommand"),
         (&[], "Usage: stead"),
         (&["image"], "Usage: stead image"),
-        (&["up"], "<FILE>"),
+        (&["up"], "no clusters exist"),
         (&["status", "No_Such"], "cluster name \"No_Such\" must contain only"),
         (&["image", "show", "../x"], "image name \"../x\" must contain only"),
         (&["image", "rm", "_"], "image name \"_\""),
@@ -428,7 +431,7 @@ fn stopped_cluster_fails_with_1_and_a_hint() {
     ] {
         let result = sandbox.run(args);
         assert_eq!(result.code, 1, "{args:?}: {}", result.stderr);
-        assert!(result.stderr.contains("\nhint: run `stead up FILE`"), "{args:?}: {}", result.stderr);
+        assert!(result.stderr.contains("\nhint: run `stead up CLUSTER`"), "{args:?}: {}", result.stderr);
     }
 }
 

@@ -11,12 +11,17 @@ use serde_json::Value;
 use std::process::Command;
 
 /// The argument of `stead schema`, the page's title, and the command that reads the file.
-const FILES: [(&str, &str, &str); 6] = [
+const FILES: [(&str, &str, &str); 7] = [
     ("cluster", "Cluster file", "[`stead up`](../cli/up.md)"),
     ("recipe", "Image recipe", "[`stead image build`](../cli/image.md#stead-image-build)"),
     ("machine", "Machine file", "[`stead machine run`](../cli/machine.md#stead-machine-run)"),
     ("pod", "Pod file", "[`stead pod run`](../cli/pod.md#stead-pod-run)"),
     ("policy", "Placement policy", "[`stead fleet`](../cli/fleet.md), with `--policy`"),
+    (
+        "config",
+        "Configuration file",
+        "[`stead create`](../cli/create.md), `stead up` and `stead machine run`",
+    ),
     ("node", "Node spec", "[`stead serve`](../cli/serve.md), and each node when it boots"),
 ];
 

@@ -26,8 +26,6 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 
 const PRELUDE: &str = r#"
 ip link set lo up || exit
-# Deleting the last NAT cluster of this namespace must not clear the host's record of its own interfaces.
-mount --mkdir -t tmpfs tmpfs /run/stead/forwarding || exit
 set -o pipefail
 shopt -s nullglob
 # The real sudo would drop STEAD_STATE_DIR.

@@ -24,7 +24,7 @@ fn state_of_clusters_opens() {
     assert_opens::<stead_agent::Identity>("identity.");
     assert_opens::<stead_network::HostNetworkSpec>("network-spec.");
     assert_opens::<stead_network::NetworkState>("network-state.");
-    assert_opens::<stead_machine::MachineSpec>("node-machine.");
+    assert_opens::<stead_machine::NodeMachine>("node-machine.");
     assert_opens::<stead_machine::MachineState>("node-state.");
     assert_opens::<stead_model::NodeSpec>("node-spec.");
     assert_opens::<stead_model::Manifest>("image-manifest.");
@@ -33,7 +33,7 @@ fn state_of_clusters_opens() {
 #[test]
 fn state_of_standalone_machines_opens() {
     assert_opens::<stead_standalone::MachineRecord>("standalone-request.");
-    assert_opens::<stead_machine::vm::VmSpec>("standalone-machine.");
+    assert_opens::<stead_machine::StandaloneMachine>("standalone-machine.");
 }
 
 #[test]

@@ -98,7 +98,7 @@ impl Run for Set {
 
 /// Uploads an image from the local store and returns its fingerprint.
 async fn upload(app: &App, channels: &Channels<'_>, name: &ImageName) -> Result<String> {
-    let store = app.host.store()?;
+    let store = app.host.stores().of(name)?;
     let (_, manifest) = store.manifest(name)?;
     let Some(instance) = &manifest.instance else {
         return Err(Error::bad_input(format!("image {name} is not a system container image")));

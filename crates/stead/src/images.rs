@@ -1,0 +1,69 @@
+//! Gets a built-in image that is in no store: from the configured registry if possible, otherwise from its recipe.
+
+use crate::{
+    cli::App,
+    commands::image::{build, pull},
+    error::{Error, Result, ResultExt},
+    input::read_text,
+    version,
+};
+use std::time::Instant;
+use stead_image::{BuildRequest, Store, builtin, transfer::Cause};
+use stead_model::{ImageName, SpecError, config::Config, oci::Reference};
+
+/// Returns whether [`ensure`] would pull or build the image.
+pub fn would_fetch(app: &App, name: &ImageName) -> bool {
+    builtin::contains(name.as_str()) && !app.host.stores().contains(name).unwrap_or(true)
+}
+
+/// Pulls or builds a built-in image that is missing. Does nothing for any other image.
+pub fn ensure(app: &App, name: &ImageName) -> Result<()> {
+    if !would_fetch(app, name) {
+        return Ok(());
+    }
+    let (store, started) = (app.host.store()?, Instant::now());
+    let is_pulled = match reference(app, name)? {
+        Some(reference) => try_pull(app, &store, &reference, name)?,
+        None => false,
+    };
+    if !is_pulled {
+        app.output.print_err(format_args!("building image {name}; this happens once and takes minutes"));
+        let mut request = BuildRequest::builtin(name.as_str(), app.host.exe.with_file_name("stead-node"));
+        request.stead = Some(app.host.exe.clone());
+        let outcome = build::with_bar(app, &store, &request).context(format!("cannot build image {name}"))?;
+        outcome.warnings.iter().for_each(|text| app.output.print_err(format_args!("warning: {text}")));
+    }
+    let (verb, seconds) = (if is_pulled { "pulled" } else { "built" }, started.elapsed().as_secs_f64());
+    app.output.print_err(format_args!("image {name} {verb} ({seconds:.1} s)"));
+    Ok(())
+}
+
+/// Returns false if the registry cannot supply the image. Corrupt data and local problems are errors, because building
+/// would hide them.
+fn try_pull(app: &App, store: &Store, reference: &Reference, name: &ImageName) -> Result<bool> {
+    let Err(error) = pull::with_progress(app, store, reference, Some(name)) else { return Ok(true) };
+    if matches!(error.cause(), Cause::Corrupt | Cause::Other) {
+        return Err(error).context(format!("cannot pull image {name}"));
+    }
+    app.output.print_err(format_args!("warning: cannot pull image {name}: {}", stead_os::chain(&error)));
+    Ok(false)
+}
+
+/// Returns the image's reference in the configured registry, or `None` if pulling is not configured.
+pub fn reference(app: &App, name: &ImageName) -> Result<Option<Reference>> {
+    let in_registry =
+        |registry: &str| stead_model::config::builtin_reference(registry, name, version::NUMBER);
+    if let Some(registry) = &app.context.image_registry {
+        return in_registry(registry).map_err(|e| Error::bad_input(format!("STEAD_IMAGE_REGISTRY: {e}")));
+    }
+    for path in app.context.config_files.iter().filter(|path| path.exists()) {
+        let (file, text) = read_text(app, path)?;
+        if let Some(registry) = Config::from_yaml(&file, &text)?.image_registry {
+            let at_key = |e: stead_model::ParseError| {
+                SpecError::for_key(&file, &text, "image_registry", e.to_string())
+            };
+            return Ok(in_registry(&registry).map_err(at_key)?);
+        }
+    }
+    Ok(None)
+}
