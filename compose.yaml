@@ -1,4 +1,4 @@
-# An Incus cluster in Docker or Podman containers; see docs/pod.md. Omit the service name to start all three members.
+# An Incus cluster in Docker or Podman containers; see docs/guides/pods.md. Omit the service name to start all three members.
 #   docker compose up -d stead-0
 #   docker compose exec stead-0 stead pod wait
 #   docker compose exec stead-0 stead pod shell incus cluster list

@@ -1,4 +1,4 @@
-# Kubernetes on an existing Incus or LXD cluster that trusts this host (docs/remote.md).
+# Kubernetes on an existing Incus or LXD cluster that trusts this host (docs/guides/remote.md).
 name: away
 image: kubernetes-node
 nodes: 3

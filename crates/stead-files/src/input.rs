@@ -1,6 +1,6 @@
 //! Reads user-supplied files, with a size limit and in the encodings that editors and shells produce.
 //!
-//! Callers choose the limits (listed in docs/limits.md) and parse the result.
+//! Callers choose the limits (listed in docs/reference/limits.md) and parse the result.
 
 use rustix::{
     event::{PollFd, PollFlags, Timespec, poll},

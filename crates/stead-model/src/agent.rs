@@ -34,7 +34,7 @@ use serde::{Deserialize, Serialize};
 use std::{collections::BTreeMap, net::SocketAddr, path::PathBuf};
 
 /// The protocol version. Increment it for any change that an older client or agent would misinterpret, and describe the
-/// change in `docs/agent-api.md`.
+/// change in `docs/reference/agent-api.md`.
 pub const PROTOCOL: u32 = 2;
 /// The HTTP header that carries the sender's [`PROTOCOL`].
 pub const PROTOCOL_HEADER: &str = "stead-agent-protocol";

@@ -5,7 +5,7 @@
 //! this error must not overwrite or delete the document, or treat it as missing.
 //!
 //! To change a format, either add an optional key, or append a [`Migration`]. Each migration increments the version.
-//! `docs/formats.md` lists all formats. File I/O is left to `stead-files`.
+//! `docs/reference/formats.md` lists all formats. File I/O is left to `stead-files`.
 
 use crate::Failure;
 use serde::{Deserialize, Serialize, de::DeserializeOwned};

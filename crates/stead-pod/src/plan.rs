@@ -381,7 +381,7 @@ mod tests {
         assert_eq!((mtus(1380), mtus(8930)), (vec![Some(1450), Some(1380)], vec![None, Some(8930)]));
     }
 
-    /// Keep these numbers in sync with docs/pod.md and the chart.
+    /// Keep these numbers in sync with docs/guides/pods.md and the chart.
     #[test]
     fn lan_capacity_matches_the_docs() {
         for (prefix, capacity) in [(24, 7), (22, 31), (20, 127), (19, 255), (18, 511), (16, 511), (8, 511)] {

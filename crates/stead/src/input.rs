@@ -1,6 +1,6 @@
 //! Reads files named on the command line, where `-` means stdin.
 //!
-//! This module enforces the size limits in docs/limits.md and classifies every failure as bad input. Parsing is left to
+//! This module enforces the size limits in docs/reference/limits.md and classifies every failure as bad input. Parsing is left to
 //! the caller.
 
 use crate::{

@@ -1,4 +1,4 @@
-//! Checks that docs/dependencies.md gives a reason for each dependency, and lists no unused dependencies.
+//! Checks that docs/reference/dependencies.md gives a reason for each dependency, and lists no unused dependencies.
 
 use std::{collections::BTreeSet, fs, path::Path};
 
@@ -36,11 +36,12 @@ fn every_dependency_has_its_reason() {
             dependencies(&fs::read_to_string(path).unwrap_or_else(|e| panic!("{}: {e}", path.display())))
         })
         .collect();
-    let text = fs::read_to_string(top.join("docs/dependencies.md")).expect("docs/dependencies.md");
+    let text = fs::read_to_string(top.join("docs/reference/dependencies.md"))
+        .expect("docs/reference/dependencies.md");
     let documented: BTreeSet<String> =
         text.lines().filter_map(|l| Some(l.strip_prefix("| `")?.split_once('`')?.0.to_owned())).collect();
     assert!(used.len() > 20, "dependencies were not found: {used:?}");
-    assert_eq!(used, documented, "docs/dependencies.md and the manifests differ");
+    assert_eq!(used, documented, "docs/reference/dependencies.md and the manifests differ");
 }
 
 /// Returns the packages and features that cargo resolves for these `cargo tree` arguments.

@@ -1,4 +1,4 @@
-//! Checks that only the places listed in docs/extending.md name a specific backend or engine.
+//! Checks that only the places listed in docs/contributing/extending.md name a specific backend or engine.
 
 use std::{
     collections::BTreeSet,
@@ -109,8 +109,12 @@ fn nothing_else_matches_on_an_engine() {
         .filter(|path| !ENGINES.contains(&path.as_str()) && !path.starts_with("stead-node/src/engine/"))
         .collect();
     assert!(elsewhere.is_empty(), "{elsewhere:?} name an engine");
-    let page = fs::read_to_string(top().join("docs/extending.md")).expect("docs/extending.md");
+    let page = fs::read_to_string(top().join("docs/contributing/extending.md"))
+        .expect("docs/contributing/extending.md");
     for place in ENGINES {
-        assert!(page.contains(&format!("crates/{place}")), "docs/extending.md does not name {place}");
+        assert!(
+            page.contains(&format!("crates/{place}")),
+            "docs/contributing/extending.md does not name {place}"
+        );
     }
 }

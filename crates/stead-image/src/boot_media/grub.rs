@@ -162,7 +162,7 @@ pub(super) fn disk_config(id: &str, arguments: &str) -> String {
         (Partition::State.number(), Slot::A.partition().number(), Slot::B.partition().number());
     let file = BootChoice::FILE;
     format!(
-        r#"# Made by Stead: which slot boots. docs/metal.md says how.
+        r#"# Made by Stead. Selects the A/B slot to boot.
 regexp --set=1:disk '^([^,]*)' "$root"
 set arguments="{arguments}"
 set good=a

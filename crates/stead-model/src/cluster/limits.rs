@@ -1,4 +1,4 @@
-//! Size limits for cluster files, as listed in docs/limits.md.
+//! Size limits for cluster files, as listed in docs/reference/limits.md.
 //!
 //! The limits are checked before anything else, which bounds the time and memory that the other checks use.
 

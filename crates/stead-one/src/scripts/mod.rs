@@ -578,13 +578,13 @@ mod tests {
     /// Contributors rely on this documentation page, so it must match the code.
     #[test]
     fn docs_explain_how_to_add_a_script() {
-        let page = include_str!("../../../../docs/extending.md");
+        let page = include_str!("../../../../docs/contributing/extending.md");
         let (_, part) = page
             .split_once("\n## An OpenNebula script\n")
-            .expect("docs/extending.md must have a section on scripts");
+            .expect("docs/contributing/extending.md must have a section on scripts");
         let part = part.split("\n## ").next().unwrap_or_default();
         for place in ["crates/stead-one/src/scripts/", "SCRIPTS", "CALLS", "Action"] {
-            assert!(part.contains(place), "docs/extending.md does not mention {place}");
+            assert!(part.contains(place), "docs/contributing/extending.md does not mention {place}");
         }
     }
 

@@ -1,4 +1,4 @@
-//! Recomputes fair shares and the imbalance from the definitions in docs/placement.md, without sharing code with the
+//! Recomputes fair shares and the imbalance from the definitions in docs/concepts/placement.md, without sharing code with the
 //! planner.
 
 use super::cluster::Cluster;

@@ -1,6 +1,6 @@
 //! Verifies a plan by replaying it against the snapshot, one move at a time.
 //!
-//! This is an independent implementation of the rules in docs/placement.md. It shares types with the planner, but no
+//! This is an independent implementation of the rules in docs/concepts/placement.md. It shares types with the planner, but no
 //! code. It does not check whether a better plan exists.
 
 mod cluster;

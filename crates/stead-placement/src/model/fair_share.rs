@@ -1,6 +1,6 @@
 //! Computes each member's fair share, the imbalance, and a lower bound on the imbalance of any placement.
 //!
-//! The definitions are in docs/placement.md. All arithmetic uses integers, so that the checker can reproduce the
+//! The definitions are in docs/concepts/placement.md. All arithmetic uses integers, so that the checker can reproduce the
 //! results exactly.
 
 use crate::{

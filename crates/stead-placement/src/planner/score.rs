@@ -1,4 +1,4 @@
-//! Scores placements so that they can be compared, following the priorities in docs/placement.md.
+//! Scores placements so that they can be compared, following the priorities in docs/concepts/placement.md.
 
 use crate::{
     model::{

@@ -51,7 +51,7 @@ pub fn generate(policy: &Policy, snapshot: Option<&Snapshot>, view: View) -> Str
         .collect();
     let mut text = format!(
         "{HEAD}: the next update overwrites changes made here.\n\
-         # It places instances as `stead fleet place` does; docs/placement.md has the rules.\n\n",
+         # It places instances as `stead fleet place` does.\n\n",
     );
     let pair = |c: Commitment| format!("({}, {})", c.memory_mib, c.cpu_milli);
     let mode = match policy.group.mode {

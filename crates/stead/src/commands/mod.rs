@@ -68,7 +68,7 @@ const STATE_DIR: &str = "/var/lib/stead";
 /// The default state directory of a rootless user, relative to their home directory.
 const STATE_AT_HOME: &str = ".local/state/stead";
 
-// Listed in help order. See docs/extending.md for how to add a command.
+// Listed in help order. See docs/contributing/extending.md for how to add a command.
 subcommands! {
     Create(create::Create),
     Status(status::Status),

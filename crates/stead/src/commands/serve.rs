@@ -32,8 +32,8 @@ use tokio::sync::mpsc;
 /// http://THIS-HOST:8080/boot.ipxe, or use --tftp and --proxy-dhcp so that the machines find this
 /// server automatically.
 ///
-/// Each machine receives its spec once, over TLS, and stores it on its disk. See docs/metal.md for
-/// what other hosts on the network can see and do.
+/// Each machine receives its spec once, over TLS, and stores it on its disk. The boot network must be
+/// trusted, because firmware loads the image without authentication.
 ///
 /// Examples:
 ///   stead serve rack.yaml

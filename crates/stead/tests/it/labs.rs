@@ -236,11 +236,11 @@ impl Drop for KillOnDrop {
     }
 }
 
-/// Runs the FRR recipe from docs/labs.md: routers use their own image and reroute around a failure.
+/// Runs the FRR recipe from docs/guides/labs.md: routers use their own image and reroute around a failure.
 #[stead_test(host, long)]
 fn routers_with_frr_find_another_way() {
     let w = World::new(&["base"]);
-    let recipes = include_str!("../../../../docs/labs.md")
+    let recipes = include_str!("../../../../docs/guides/labs.md")
         .split("```yaml\n")
         .filter_map(|block| block.split("```").next());
     let recipe = recipes.into_iter().find(|block| block.starts_with("name: frr-router\n")).unwrap();

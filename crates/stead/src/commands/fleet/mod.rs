@@ -108,7 +108,7 @@ pub struct Target {
 /// Selects the placement policy.
 #[derive(Debug, Args)]
 pub struct PolicyFile {
-    /// The placement policy (YAML); see docs/placement.md.
+    /// The placement policy (YAML); see `stead schema policy`.
     #[arg(long, value_name = "FILE", value_hint = ValueHint::FilePath)]
     policy: Option<PathBuf>,
 }

@@ -123,7 +123,7 @@ fn take_backup(f: &Fleet) -> (PathBuf, Value) {
     (dir, report["manifest"].clone())
 }
 
-/// Restores the backup on all members, as docs/fleet-maintenance.md describes. Changes made after the backup must be
+/// Restores the backup on all members, as docs/guides/maintenance.md describes. Changes made after the backup must be
 /// gone, and everything else must be intact.
 fn restore_backup(f: &Fleet, backup: &Path) {
     let since = projects::create("since", &Config::new(), "");

@@ -598,7 +598,7 @@ fn restarted_daemons(f: &Fleet) {
     let drains = drains(f);
     let mut outages = 0;
     // Use SIGTERM for any daemon that may be receiving the instance. After SIGKILL, Incus keeps the record of the
-    // incomplete volume and rejects the instance from then on (docs/fleet-moves.md).
+    // incomplete volume and rejects the instance from then on (docs/guides/rebalance.md).
     for (role, how) in [("to", "TERM"), ("from", "KILL"), ("asked", "TERM")] {
         let at = f.places(&["c5"]).remove(0);
         let n: usize = at.trim_start_matches("node").parse().unwrap();
