@@ -13,7 +13,6 @@ mod error;
 mod fault_args;
 mod fleet_view;
 mod help;
-mod images;
 mod input;
 mod lab_view;
 mod logging;

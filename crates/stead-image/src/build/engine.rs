@@ -11,7 +11,7 @@ use std::{
     path::PathBuf,
 };
 use stead_model::{
-    EngineFacts, EngineKind, Recipe,
+    EngineFacts, Recipe,
     programs::image_path,
     recipe::{Base, Readiness, RecipeKind, Service},
 };
@@ -61,7 +61,7 @@ pub(super) fn check_recipe(recipe: &Recipe) -> Result<(), String> {
     let Some(engine) = engine(recipe) else { return Ok(()) };
     let (kind, daemon) = (engine.kind, engine.daemon);
     // stead-node defines the services of Kubernetes itself.
-    if kind != EngineKind::Kubernetes && !recipe.system.services.iter().any(|s| starts(s, engine)) {
+    if !engine.control_planes && !recipe.system.services.iter().any(|s| starts(s, engine)) {
         return Err(format!("`engine: {kind}` requires a service that runs {daemon}; {}", advice(engine)));
     }
     // The contents of archives, overlays, directories and other mirrors are known only after the build.
@@ -89,7 +89,7 @@ pub(super) fn check_layers(
 ) -> Result<Vec<String>> {
     let Some(engine) = engine(recipe) else { return Ok(Vec::new()) };
     let missing = |paths: &BTreeSet<String>| -> (Vec<String>, Vec<String>) {
-        if engine.kind == EngineKind::Kubernetes {
+        if engine.control_planes {
             let absent = |names: &[&str]| -> Vec<String> {
                 names.iter().map(|name| format!("/usr/bin/{name}")).filter(|p| !paths.contains(p)).collect()
             };

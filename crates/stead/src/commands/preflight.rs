@@ -1,6 +1,7 @@
 //! Checks the host and gets missing images before `up` or `create` changes anything.
 
-use crate::{cli::App, error::Result, images, images::would_fetch};
+use super::image::missing::{self, would_fetch};
+use crate::{cli::App, error::Result};
 use stead_cluster::preflight;
 use stead_image::builtin_recipe;
 use stead_machine::{doctor, doctor::Needs, host::HostFacts};
@@ -31,7 +32,7 @@ pub fn images_to_fetch(app: &App, spec: &ClusterSpec, more: &[ImageName]) -> Vec
 /// Adds what it takes to get `images`. Nothing is needed if they are in the store or a registry is configured.
 pub fn with_builds(app: &App, mut needs: Needs, images: &[ImageName]) -> Result<Needs> {
     for image in images.iter().filter(|image| would_fetch(app, image)) {
-        if images::reference(app, image)?.is_none() {
+        if missing::reference(app, image)?.is_none() {
             needs.build = true;
             needs.go |= builtin_recipe(image.as_str()).is_some_and(|recipe| !recipe.programs.is_empty());
         }
@@ -47,7 +48,7 @@ pub fn prepare(app: &App, spec: &ClusterSpec, more: &[ImageName]) -> Result<()> 
     if images.iter().all(|image| would_fetch(app, image) || stores.contains(image).unwrap_or(false)) {
         let needs = with_builds(app, preflight::needs(spec, &facts), &images)?;
         preflight::require(&app.host, facts, &needs)?;
-        images.iter().try_for_each(|image| images::ensure(app, image))?;
+        images.iter().try_for_each(|image| missing::ensure(app, image))?;
     }
     app.join_session()
 }

@@ -3,10 +3,15 @@
 use super::start::wait;
 use crate::{
     cli::{App, Exit, Run},
-    commands::{exec, exec::RawMode, image::build::with_spinner, read_text, shell::LOGIN_SHELL},
+    commands::{
+        exec,
+        exec::RawMode,
+        image::{build::with_spinner, missing},
+        read_text,
+        shell::LOGIN_SHELL,
+    },
     console_socket::ConsoleSocket,
     error::{Error, Result},
-    images,
     output::Stream,
 };
 use clap::{Args, ValueHint, builder::NonEmptyStringValueParser};
@@ -177,7 +182,7 @@ impl Run for Start {
         let (dry_run, detach) = (self.dry_run, self.detach);
         let (file, base) = self.file(app)?;
         if let Some(image) = BootSource::required_image(&app.standalone_host(), &file)?.filter(|_| !dry_run) {
-            images::ensure(app, &image)?;
+            missing::ensure(app, &image)?;
         }
         let temp_dir = TempMachineDir::new(&app.context.temp_dir)?;
         let name = temp_dir.machine_name(&file)?;
@@ -349,7 +354,7 @@ impl Start {
             if let Some(recipe) =
                 builtin.as_ref().filter(|it| it.kind == RecipeKind::Container && !self.dry_run)
             {
-                images::ensure(app, &recipe.name)?;
+                missing::ensure(app, &recipe.name)?;
             }
             if let Some(archive) = archive(app, &what) {
                 file.container = Some(archive);

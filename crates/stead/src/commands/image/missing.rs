@@ -1,8 +1,8 @@
 //! Gets a built-in image that is in no store: from the configured registry if possible, otherwise from its recipe.
 
+use super::{build, pull};
 use crate::{
     cli::App,
-    commands::image::{build, pull},
     error::{Error, Result, ResultExt},
     input::read_text,
     version,
