@@ -83,7 +83,7 @@ pub fn create(port: u16, published: &[u16]) -> Result<u16, KernelNetError> {
     }
     let gateway = Ipv4Net::new_assert(passt::GATEWAY, passt::ADDRESS.1);
     let mtu = netlink::with(None, async |links: Links| {
-        let outer = links.default_interfaces().await?.into_iter().filter_map(|(name, _)| {
+        let outer = links.route_interfaces(0).await?.into_iter().filter_map(|(name, _)| {
             fs::read_to_string(format!("/sys/class/net/{name}/mtu")).ok()?.trim().parse::<u16>().ok()
         });
         let routed = links.default_route_mtu().await?.and_then(|mtu| u16::try_from(mtu).ok());

@@ -434,15 +434,18 @@ impl Links {
         Ok(routes.iter().filter(|r| r.header.destination_prefix_length > 0).filter_map(destination).collect())
     }
 
-    /// Returns the output interface of each default route, paired with `true` if the route is IPv6.
-    pub(crate) async fn default_interfaces(&self) -> Result<Vec<(String, bool)>> {
+    /// Returns the output interface of each route whose prefix is at most `max_prefix` bits long, paired with `true` if
+    /// the route is IPv6.
+    pub(crate) async fn route_interfaces(&self, max_prefix: u8) -> Result<Vec<(String, bool)>> {
         let names = self.list().await?;
         let mut found: Vec<(String, bool)> = self
             .routes()
             .await?
             .iter()
             // Skip the kernel's unreachable IPv6 default route, which points at the loopback interface.
-            .filter(|r| r.header.destination_prefix_length == 0 && r.header.kind == RouteType::Unicast)
+            .filter(|r| {
+                r.header.destination_prefix_length <= max_prefix && r.header.kind == RouteType::Unicast
+            })
             .filter_map(|r| {
                 let index = r.attributes.iter().find_map(|a| match a {
                     RouteAttribute::Oif(index) => Some(*index),

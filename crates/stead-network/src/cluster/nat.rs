@@ -45,6 +45,8 @@ const FORWARDING_DIR: &str = "/run/stead/forwarding";
 /// The range from which uplink subnets are allocated: the shared address space of RFC 6598, which private networks do
 /// not use.
 const UPLINKS: Ipv4Net = Ipv4Net::new_assert(Ipv4Addr::new(100, 64, 0, 0), 10);
+/// The length of the prefix that all IPv6 uplink subnets share.
+const UPLINK_PREFIX_V6: u8 = 48;
 /// The number of candidate subnets to try. On most hosts the first or second is free.
 const MAX_TRIES: u32 = 64;
 /// The standard Ethernet MTU. Larger packets may not work beyond the host.
@@ -132,9 +134,10 @@ impl Plan {
         )
     }
 
-    fn no_host_rules(&self) -> String {
-        let table = &self.table;
-        format!("table inet {table} {{}}\ndelete table inet {table}\n")
+    /// Deletes the host's table, if it exists. This writes no file, so that it works on a full disk.
+    fn delete_host_rules(&self) -> Result<(), NatError> {
+        let commands = format!("add table inet {0}; delete table inet {0}", self.table);
+        Ok(Program::new("nft").package("nftables").arg(commands).run().map(drop)?)
     }
 }
 
@@ -200,7 +203,8 @@ pub(super) fn ensure(spec: &HostNetworkSpec) -> Result<(), NatError> {
 pub(super) type EgressInterfaces = Vec<(String, bool)>;
 
 fn egress_interfaces() -> Result<EgressInterfaces, LinkError> {
-    netlink::with(None, async |links: Links| links.default_interfaces().await)
+    // VPNs override the default route with two routes for half of the address space each.
+    netlink::with(None, async |links: Links| links.route_interfaces(1).await)
 }
 
 /// Returns the host's current egress interfaces. If they differ from `known`, also enables forwarding on them.
@@ -285,16 +289,27 @@ fn choose(cluster: &ClusterName) -> Result<Plan, NatError> {
         used.extend(links.destinations().await?);
         Ok(used)
     })?;
+    free_candidate(cluster, &used).ok_or_else(|| NatError::NoFreeSubnet(cluster.clone()))
+}
+
+/// Returns the first candidate that overlaps none of the `used` networks. A network that contains all candidates, such
+/// as a VPN's route, is ignored: the uplink's route is more specific, and hides only four of its addresses.
+fn free_candidate(cluster: &ClusterName, used: &[IpNet]) -> Option<Plan> {
     let overlaps = |plan: &Plan| {
         used.iter().any(|net| match net {
-            IpNet::V4(n) => n.contains(&plan.v4) || plan.v4.contains(n),
-            IpNet::V6(n) => n.contains(&plan.v6) || plan.v6.contains(n),
+            IpNet::V4(n) => plan.v4.contains(&n.addr()) || (n.contains(&plan.v4) && !n.contains(&UPLINKS)),
+            IpNet::V6(n) => {
+                plan.v6.contains(&n.addr()) || (n.contains(&plan.v6) && n.prefix_len() > UPLINK_PREFIX_V6)
+            }
         })
     };
-    (0..MAX_TRIES)
-        .map(|n| candidate(cluster, n))
-        .find(|plan| !overlaps(plan))
-        .ok_or_else(|| NatError::NoFreeSubnet(cluster.clone()))
+    (0..MAX_TRIES).map(|n| candidate(cluster, n)).find(|plan| !overlaps(plan))
+}
+
+/// Returns the address families that a link on the host supports, as `true` for IPv6.
+fn families(link: &str) -> &'static [bool] {
+    let disabled = fs::read_to_string(format!("/proc/sys/net/ipv6/conf/{link}/disable_ipv6"));
+    if disabled.is_ok_and(|value| value.trim() == "0") { &[false, true] } else { &[false] }
 }
 
 fn create_uplink(plan: &Plan, ns: BorrowedFd<'_>) -> Result<(), NatError> {
@@ -307,14 +322,15 @@ fn create_uplink(plan: &Plan, ns: BorrowedFd<'_>) -> Result<(), NatError> {
             // added.
             let _ = fs::write(format!("/proc/sys/net/ipv6/conf/{}/accept_dad", plan.link), "0");
         }
-        for v6 in [false, true] {
+        for &v6 in families(&plan.link) {
             links.add_address_to(&plan.link, plan.ends(v6).0).await?;
         }
         Ok(())
     })?;
+    let families = families(&plan.link);
     netlink::with(Some(ns), async |links: Links| {
         links.up(UPLINK).await?;
-        for v6 in [false, true] {
+        for &v6 in families {
             let (host, inner) = plan.ends(v6);
             links.add_address_to(UPLINK, inner).await?;
             links.default_route(host.addr()).await?;
@@ -404,7 +420,7 @@ fn take_down(spec: &HostNetworkSpec, failed: &mut dyn FnMut(NatError)) {
     };
     let plan = files::read_json::<Plan>(&path).unwrap_or_else(|| candidate(&spec.cluster, 0));
     let rules = spec.dir.join("nat-host.nft");
-    note(nft(&rules, &plan.no_host_rules(), None));
+    note(plan.delete_host_rules());
     // Deleting a veth also deletes its peer.
     note(netlink::with(None, async |links: Links| links.delete(&link).await).map_err(NatError::from));
     note(stop_forwarding());
@@ -460,6 +476,21 @@ mod tests {
         assert_eq!(a.v6.network(), a.v6.addr());
         let (host, inner) = a.ends(false);
         assert!(a.v4.contains(&inner.to_string().parse::<Ipv4Net>().unwrap()) && host != inner);
+    }
+
+    #[test]
+    fn only_networks_inside_the_range_make_a_subnet_unusable() {
+        let cluster: ClusterName = "demo".parse().unwrap();
+        let chosen = |used: &str| free_candidate(&cluster, &[used.parse().unwrap()]);
+        let first = candidate(&cluster, 0);
+        for wide in ["0.0.0.0/1", "100.64.0.0/10", "8000::/1", "fc00::/7"] {
+            assert_eq!(chosen(wide).as_ref(), Some(&first), "{wide}");
+        }
+        let host = first.ends(false).0.addr();
+        for narrow in [format!("{host}/32"), format!("{host}/24"), format!("{host}/10"), first.v6.to_string()]
+        {
+            assert_eq!(chosen(&narrow), Some(candidate(&cluster, 1)), "{narrow}");
+        }
     }
 
     #[test]
