@@ -38,7 +38,7 @@ pub(crate) fn write_archive<T, E: From<ImageError>>(
     if fs::symlink_metadata(&to).is_ok() && !is_replaceable(&to).at("read", &to)? {
         return Err(ImageError::input(
             to.display().to_string(),
-            "refusing to overwrite a file that is not an archive",
+            "refusing to overwrite a file that is not an image archive",
         )
         .into());
     }
@@ -83,7 +83,11 @@ fn is_replaceable(path: &Path) -> io::Result<bool> {
     let mut first = Vec::new();
     let end = TAR_MAGIC.0 + TAR_MAGIC.1.len();
     File::open(path)?.take(end as u64).read_to_end(&mut first)?;
-    Ok(first.is_empty() || first.get(TAR_MAGIC.0..end) == Some(TAR_MAGIC.1))
+    // A tar archive starts with the name of its first member.
+    let name = first.strip_prefix(b"./").unwrap_or(&first);
+    let is_image =
+        [&b"oci-layout\0"[..], b"index.json\0", b"blobs/"].iter().any(|member| name.starts_with(member));
+    Ok(first.is_empty() || (is_image && first.get(TAR_MAGIC.0..end) == Some(TAR_MAGIC.1)))
 }
 
 /// Unpacks an OCI layout archive into a directory, which must be empty or not exist yet.
@@ -149,14 +153,16 @@ mod tests {
             assert!(fs::read(&to).unwrap() == fs::read(&from).unwrap());
         }
         assert!(fs::symlink_metadata(&link).unwrap().is_symlink());
-        for target in [&text, dir.path(), Path::new("/dev/null")] {
+        let backup = dir.path().join("backup.tar");
+        tar::Builder::new(File::create(&backup).unwrap()).append_path_with_name(&text, "text").unwrap();
+        for target in [&text, &backup, dir.path(), Path::new("/dev/null")] {
             assert!(
-                archive(&from, target).unwrap_err().to_string().contains("is not an archive"),
+                archive(&from, target).unwrap_err().to_string().contains("is not an image archive"),
                 "{target:?}"
             );
         }
         assert_eq!(fs::read(&text).unwrap(), b"precious");
-        assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 4);
+        assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 5);
     }
 
     #[test]
