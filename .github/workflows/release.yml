@@ -53,7 +53,7 @@ jobs:
         run: docker exec --env REGISTRY_AUTH_FILE=/root/auth.json builder tools/release.sh images "ghcr.io/${GITHUB_REPOSITORY,,}"
       - name: Push the chart
         run: helm push "$RUNNER_TEMP"/dist/stead-*.tgz "oci://ghcr.io/${GITHUB_REPOSITORY,,}/charts"
-      - uses: actions/upload-artifact@v4
+      - uses: actions/upload-artifact@v6
         with:
           name: dist
           path: ${{ runner.temp }}/dist
@@ -65,7 +65,6 @@ jobs:
     timeout-minutes: 30
     permissions:
       contents: read
-      packages: read
     strategy:
       matrix:
         engine: [incus, kubernetes]
@@ -73,18 +72,20 @@ jobs:
       - uses: actions/checkout@v5
         with:
           persist-credentials: false
-      - uses: actions/download-artifact@v5
+      - uses: actions/download-artifact@v7
         with:
           name: dist
           path: dist
       - id: release
-        name: Log in to the registry
+        name: Check that anyone can pull the images
         run: |
-          sudo docker login ghcr.io --username "$GITHUB_ACTOR" --password-stdin <<<"$TOKEN"
+          sudo apt-get update
+          sudo apt-get install --yes --no-install-recommends ./dist/stead_*.deb
+          for image in base debian-12 incus-node kubernetes-node lxd-node; do
+            stead image pull "ghcr.io/${GITHUB_REPOSITORY,,}/$image:${GITHUB_REF_NAME#v}"
+          done
           echo "package=dist/stead_${GITHUB_REF_NAME#v}_amd64.deb" >>"$GITHUB_OUTPUT"
           echo "registry=ghcr.io/${GITHUB_REPOSITORY,,}" >>"$GITHUB_OUTPUT"
-        env:
-          TOKEN: ${{ github.token }}
       - uses: ./
         with:
           engine: ${{ matrix.engine }}
@@ -99,7 +100,7 @@ jobs:
     permissions:
       contents: write
     steps:
-      - uses: actions/download-artifact@v5
+      - uses: actions/download-artifact@v7
         with:
           name: dist
           path: dist

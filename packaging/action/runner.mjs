@@ -3,6 +3,8 @@
 import { spawnSync } from "node:child_process";
 import { randomUUID } from "node:crypto";
 import { appendFileSync } from "node:fs";
+import { homedir } from "node:os";
+import { join } from "node:path";
 
 export const input = (name) => (process.env[`INPUT_${name.toUpperCase()}`] ?? "").trim();
 
@@ -26,15 +28,22 @@ export function annotate(level, message) {
 /** Returns an error's message, followed by that of its cause. `fetch` puts the useful part in the cause. */
 export const describe = (error) => [error.message, error.cause?.message].filter(Boolean).join(": ");
 
+/** Variables that sudo would drop. They may hold passwords, so they are preserved rather than passed as arguments. */
+const PRESERVED = /^((https?|no)_proxy|DOCKER_CONFIG|REGISTRY_AUTH_FILE|SSL_CERT_(FILE|DIR))$/i;
+
 /** Runs a program as root, with the extra variables in `env`. With `capture`, returns its standard output. */
 export function asRoot(command, { env = {}, capture = false } = {}) {
   const variables = Object.entries(env).map(([name, value]) => `${name}=${value}`);
-  const sudo = process.getuid() === 0 ? [] : ["sudo", "--non-interactive", "--set-home"];
+  // Root uses the registry logins of the job's user.
+  const inherited = { DOCKER_CONFIG: join(homedir(), ".docker"), ...process.env };
+  const preserve = `--preserve-env=${Object.keys(inherited).filter((name) => PRESERVED.test(name)).join(",")}`;
+  const sudo = process.getuid() === 0 ? [] : ["sudo", "--non-interactive", "--set-home", preserve];
   const [program, ...args] = [...sudo, "env", ...variables, ...command];
   // Programs may quote inputs, which the runner must not interpret as workflow commands.
   const token = randomUUID();
   console.log(`::stop-commands::${token}`);
-  const result = spawnSync(program, args, { stdio: ["ignore", capture ? "pipe" : "inherit", 1], encoding: "utf8" });
+  const stdio = ["ignore", capture ? "pipe" : "inherit", 1];
+  const result = spawnSync(program, args, { env: inherited, stdio, encoding: "utf8" });
   console.log(`\n::${token}::`);
   if (result.error) throw new Error(`cannot run ${program}`, { cause: result.error });
   if (result.status !== 0) {
