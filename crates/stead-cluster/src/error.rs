@@ -287,11 +287,12 @@ impl Failure for ClusterError {
                 Some("rerun the command with the previous number of nodes to start the node, so that it can be evacuated".into())
             }
             Self::Busy(_) => Some("wait for the other command to finish, or interrupt it; it can be resumed later".into()),
-            Self::NotUp(_) => Some("run `stead up CLUSTER` to start it".into()),
+            Self::NotUp(cluster) => Some(format!("run `stead up {cluster}` to start it")),
             Self::Node { tail, .. } if tail.is_empty() => Some("run `stead up CLUSTER` to resume".into()),
             Self::Node { cluster, node, .. } => Some(format!(
                 "check `stead logs {cluster} {node}` and `stead console {cluster} {node}`, then run `stead \
-                 up {cluster}` to resume"
+                 up {cluster}` to resume. If the node is in rescue mode, fix the cause and run `stead reset {cluster} \
+                 {node}` first"
             )),
             Self::InvalidPlan { cluster, .. } => Some(format!(
                 "this is a bug in Stead; report it with the cluster file and the output of `stead status \

@@ -14,9 +14,9 @@ use stead_os::Program;
 /// The timeout for `stead-node --version`.
 const VERSION_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// This host lacks programs that a command needs.
+/// This host lacks programs or a device that a command needs.
 #[derive(Debug, thiserror::Error)]
-#[error("this host is missing required software{}", .failed.iter().map(|c| format!("\n{}: {}", c.name, c.detail)).collect::<String>())]
+#[error("this host does not meet the requirements{}", .failed.iter().map(|c| format!("\n{}: {}", c.name, c.detail)).collect::<String>())]
 pub struct MissingSoftware {
     failed: Vec<Check>,
     /// The command that installs all missing packages.
@@ -27,7 +27,8 @@ impl Failure for MissingSoftware {
     fn failure_kind(&self) -> FailureKind {
         // A cluster file that names an unavailable backend is bad input.
         let mut tools = backend::ALL.iter().flat_map(|b| backend::tools(*b));
-        match tools.any(|tool| self.failed.iter().any(|check| check.name == tool.name)) {
+        let has_failed = |name: &str| self.failed.iter().any(|check| check.name == name);
+        match has_failed("tun") || tools.any(|tool| has_failed(tool.name)) {
             true => FailureKind::BadInput,
             false => FailureKind::Failed,
         }
@@ -66,6 +67,7 @@ pub fn require(host: &Host, facts: HostFacts, needs: &Needs) -> Result<(), Missi
     let facts = Facts::new(facts, needs.build.then(|| inspect_node(host)));
     let mut checks = doctor::software(&facts, needs);
     let install = doctor::packages_check(&facts, &checks).fix;
+    checks.extend(doctor::inaccessible_tun(&facts.host, needs));
     checks.retain(|check| check.ok == Verdict::Fail);
     if checks.is_empty() { Ok(()) } else { Err(MissingSoftware { failed: checks, install }) }
 }

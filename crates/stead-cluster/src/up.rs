@@ -64,7 +64,19 @@ pub async fn dry_run(host: &Host, request: UpRequest, events: &Events) -> Result
 /// # Errors
 /// Reports the first failure of each node. Running nodes stay up, and running `up` again resumes the work.
 pub async fn up(host: &Host, request: UpRequest, events: &Events) -> Result<UpReport, ClusterError> {
-    up_to(host, request, None, events).await
+    up_if(host, request, events, || Ok(())).await
+}
+
+/// Like [`up`], but first runs `check` while holding the cluster's lock, and changes nothing if it fails.
+pub async fn up_if<E: From<ClusterError>>(
+    host: &Host,
+    request: UpRequest,
+    events: &Events,
+    check: impl FnOnce() -> Result<(), E>,
+) -> Result<UpReport, E> {
+    let _lock = host.layout(&request.spec.name).take_lock()?;
+    check()?;
+    Ok(up_to(host, request, None, events).await?)
 }
 
 /// Restarts one node with a different image. The image is saved in the record, so the next `up` or `scale` applies it
@@ -78,6 +90,7 @@ pub async fn reimage_node(
 ) -> Result<UpReport, ClusterError> {
     let Record { mut spec, base_dir, .. } = Record::require(&host.layout(cluster))?;
     spec.image = image;
+    let _lock = host.layout(cluster).take_lock()?;
     up_to(host, UpRequest { spec, base_dir }, Some(node), events).await
 }
 
@@ -110,7 +123,7 @@ pub async fn reimage_together(
     ClusterError::all(execute::execute(&plan, &target).await.failed)
 }
 
-/// Runs `up`. If `only` is set, all other nodes keep the configuration they were last started with.
+/// Runs `up`; the caller holds the lock. If `only` is set, all other nodes keep the configuration they were last started with.
 async fn up_to(
     host: &Host,
     request: UpRequest,
@@ -119,7 +132,6 @@ async fn up_to(
 ) -> Result<UpReport, ClusterError> {
     let began = Instant::now();
     let layout = host.layout(&request.spec.name);
-    let _lock = layout.take_lock()?;
     // Each node needs a file descriptor for its connection.
     stead_os::process_state::raise_open_file_limit();
     // Finish interrupted shutdowns first, so that the plan does not rely on machines that are stopping.

@@ -138,7 +138,7 @@ pub fn checks(all_facts: &Facts, needs: &Needs) -> Vec<Check> {
         all.push(user_namespaces(all_facts));
     }
     if vms {
-        all.extend([kvm(facts), tun(facts)]);
+        all.extend([kvm(facts), inaccessible_tun(facts, needs).unwrap_or_else(|| tun(facts))]);
     }
     if shared_kernel {
         all.extend([namespaces(facts), cgroups(facts), loops(facts)]);
@@ -314,14 +314,21 @@ fn kvm(facts: &HostFacts) -> Check {
     check("kvm", verdict, detail, fix)
 }
 
+/// Returns the failed check if a cluster's VMs could not be given network interfaces. A missing device is not reported,
+/// because the kernel may create it on demand.
+pub fn inaccessible_tun(facts: &HostFacts, needs: &Needs) -> Option<Check> {
+    let is_needed = needs.network && needs.backends.iter().any(|backend| backend.has_kernel());
+    (is_needed && facts.tun == Device::Inaccessible).then(|| Check { ok: Verdict::Fail, ..tun(facts) })
+}
+
 fn tun(facts: &HostFacts) -> Check {
     match facts.tun {
         Device::Accessible => check("tun", Verdict::Ok, "/dev/net/tun is accessible", None),
         Device::Inaccessible => check(
             "tun",
             Verdict::Warn,
-            "cannot open /dev/net/tun: qemu machines will have no network",
-            Some("run stead as root"),
+            "cannot open /dev/net/tun: clusters of VMs do not work",
+            Some("run stead as root, or give the device its usual mode with `sudo chmod 666 /dev/net/tun`"),
         ),
         Device::Missing => check(
             "tun",
@@ -496,8 +503,11 @@ mod tests {
             assert_eq!((last.name.as_str(), last.ok), (PACKAGES, Verdict::Fail));
             last.fix.unwrap()
         };
-        assert_eq!(command(true, false), "apt-get install dnsmasq-base nftables");
-        assert_eq!(command(false, false), "sudo apt-get install dnsmasq-base nftables passt qemu-system-x86");
+        assert_eq!(command(true, false), "apt-get install --no-install-recommends dnsmasq-base nftables");
+        assert_eq!(
+            command(false, false),
+            "sudo apt-get install --no-install-recommends dnsmasq-base nftables passt qemu-system-x86"
+        );
         assert!(command(true, true).contains(" mmdebstrap ") && !command(true, true).contains("uidmap"));
         assert!(command(false, true).contains(" uidmap "));
     }
@@ -531,7 +541,10 @@ mod tests {
         for c in all.iter().filter(|c| !["user namespaces", "go"].contains(&c.name.as_str())) {
             assert!(c.ok != Verdict::Ok && c.fix.is_some(), "{c:?}");
         }
-        assert_eq!(find(&all, "dnsmasq").fix.as_deref(), Some("sudo apt-get install dnsmasq-base"));
+        assert_eq!(
+            find(&all, "dnsmasq").fix.as_deref(),
+            Some("sudo apt-get install --no-install-recommends dnsmasq-base")
+        );
     }
 
     #[test]

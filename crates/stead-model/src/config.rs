@@ -20,7 +20,7 @@ impl Config {
     /// Parses a configuration file. A file that has only comments is valid.
     pub fn from_yaml(file: &str, text: &str) -> Result<Self, SpecError> {
         let is_blank = |line: &str| matches!(line.trim(), "" | "---") || line.trim_start().starts_with('#');
-        if text.lines().all(is_blank) { Ok(Self::default()) } else { text::from_yaml(file, text) }
+        if text.split(['\n', '\r']).all(is_blank) { Ok(Self::default()) } else { text::from_yaml(file, text) }
     }
 }
 
@@ -34,6 +34,11 @@ pub fn builtin_reference(
     let registry = registry.trim().trim_end_matches('/');
     if registry.is_empty() {
         return Ok(None);
+    }
+    if registry.contains('@') {
+        return Err(ParseError(
+            "the registry must not contain a password or digest; log in to it instead".to_owned(),
+        ));
     }
     // A name without a host would resolve to Docker Hub, where it may belong to a stranger.
     let host = registry.split('/').next().unwrap_or_default();
@@ -71,8 +76,10 @@ mod tests {
             "example.com:5000/stead/base:1.2.3"
         );
         assert_eq!(of(" ").unwrap(), None);
-        for invalid in ["stead", "https://example.com", "example.com/stead:1", "example.com/a b"] {
-            assert!(of(invalid).is_err(), "{invalid}");
+        for invalid in
+            ["stead", "https://example.com", "example.com/stead:1", "example.com/a b", "u:secret@example.com"]
+        {
+            assert!(!of(invalid).unwrap_err().to_string().contains("secret"), "{invalid}");
         }
     }
 }

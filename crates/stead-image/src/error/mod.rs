@@ -188,6 +188,9 @@ impl Failure for ImageError {
                  modules in its Go cache"
                     .to_owned(),
             ),
+            _ if stead_os::chain(self).contains("NO_PUBKEY") => Some(
+                "install a newer debian-archive-keyring; this host lacks the keys of the recipe's Debian suite".to_owned(),
+            ),
             _ => None,
         }
     }

@@ -54,7 +54,7 @@ pub(super) fn install_command(
     let names = Vec::from_iter(names).join(" ");
     let sudo = if is_root { "" } else { "sudo " };
     match manager {
-        Some(PackageManager::Apt) => format!("{sudo}apt-get install {names}"),
+        Some(PackageManager::Apt) => format!("{sudo}apt-get install --no-install-recommends {names}"),
         Some(PackageManager::Dnf) => format!("{sudo}dnf install {names}"),
         None => format!("install your distribution's equivalents of these Debian packages: {names}"),
     }
@@ -70,8 +70,14 @@ mod tests {
             let packages = ["xz-utils", "dnsmasq-base", "passt", "passt"];
             install_command(PackageManager::from_os_release(os_release), is_root, packages)
         };
-        assert_eq!(command("ID=debian\n", true), "apt-get install dnsmasq-base passt xz-utils");
-        assert!(command("ID=pop\nID_LIKE=\"ubuntu debian\"\n", false).starts_with("sudo apt-get install "));
+        assert_eq!(
+            command("ID=debian\n", true),
+            "apt-get install --no-install-recommends dnsmasq-base passt xz-utils"
+        );
+        assert!(
+            command("ID=pop\nID_LIKE=\"ubuntu debian\"\n", false)
+                .starts_with("sudo apt-get install --no-install-recommends ")
+        );
         assert_eq!(command("VERSION_ID=42\nID=fedora\n", false), "sudo dnf install dnsmasq passt xz");
         assert!(command("ID=\"rocky\"\nID_LIKE=\"rhel centos\"\n", true).starts_with("dnf install "));
         assert!(command("ID=arch\n", true).ends_with("Debian packages: dnsmasq-base passt xz-utils"));

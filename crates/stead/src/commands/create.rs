@@ -26,8 +26,12 @@ const INSTANCE_IMAGE: &str = "debian-12";
 ///
 /// The nodes get internet access and a persistent disk. Missing built-in images are pulled or built first.
 ///
-/// The command is safe to rerun: it finishes or starts a cluster with the same settings, and refuses to change one with
-/// different settings. To edit the settings later, write them to a file with `stead init --from NAME`.
+/// The command is safe to rerun: it finishes or starts a cluster with the same settings.
+/// It refuses to change a cluster with different settings.
+/// To edit the settings later, write them to a file with `stead init --from NAME`.
+///
+/// To pull images instead of building them, set STEAD_IMAGE_REGISTRY, or `image_registry` in
+/// /etc/stead/config.yaml or ~/.config/stead/config.yaml.
 ///
 /// Examples:
 ///   stead create --launch web
@@ -81,11 +85,12 @@ impl Run for Create {
             return app.block_on(up::dry_run(app, request, &fetch, &self.launch, self.json));
         }
         preflight::prepare(app, &spec, more)?;
-        // Getting the images can take minutes, and can replace the image of an existing cluster.
-        refuse_changes()?;
         app.block_on(async {
             let began = Instant::now();
-            let Some(mut report) = up::apply(app, request).await? else { return Ok(up::INTERRUPTED) };
+            // Check again under the lock, because another command may have created the cluster meanwhile.
+            let Some(mut report) = up::apply(app, request, refuse_changes).await? else {
+                return Ok(up::INTERRUPTED);
+            };
             if !self.launch.is_empty() {
                 launch_instances(app, cluster, &image, &self.launch).await?;
                 report.seconds = began.elapsed().as_secs_f64();
@@ -97,7 +102,7 @@ impl Run for Create {
             up::show(app, cluster, &report).await?;
             let is_only = app.host.all_clusters()?.len() == 1;
             let name = if is_only { String::new() } else { format!(" {cluster}") };
-            app.output.print(next_commands(&name, template.engine, self.launch.first()))?;
+            app.output.print(next_commands(app, &name, template.engine, self.launch.first()))?;
             Ok(Exit::SUCCESS)
         })
     }
@@ -123,23 +128,30 @@ async fn launch_instances(
 }
 
 /// Suggests commands to run next. `name` is empty, or a space and the cluster's name.
-fn next_commands(name: &str, engine: EngineKind, instance: Option<&String>) -> String {
+fn next_commands(app: &App, name: &str, engine: EngineKind, instance: Option<&String>) -> String {
+    let is_sudo = app.context.sudo_user.is_some();
+    let stead = if is_sudo { "sudo stead" } else { "stead" };
     let mut rows = vec![
-        (format!("stead status{name}"), "Show the cluster".to_owned()),
-        (format!("stead shell{name} node1"), "Open a shell on a node".to_owned()),
+        (format!("{stead} status{name}"), "Show the cluster".to_owned()),
+        (format!("{stead} shell{name} node1"), "Open a shell on a node".to_owned()),
     ];
     if let Some(facts) = engine.facts() {
         let client = facts.client_token.first().unwrap_or(&"kubectl");
         if let Some(instance) = instance {
-            let command = format!("stead exec{name} node1 -- {client} exec {instance} -- bash");
+            let command = format!("{stead} exec{name} node1 -- {client} exec {instance} -- bash");
             rows.push((command, format!("Open a shell in {instance}")));
         }
-        rows.push((
-            format!("eval \"$(stead env{name})\""),
-            format!("Point this host's {client} at the cluster"),
-        ));
+        let connect = format!("Point this host's {client} at the cluster");
+        // The client files that `stead env` names are readable only by root.
+        rows.push(match (is_sudo, facts.control_planes) {
+            (false, _) => (format!("eval \"$(stead env{name})\""), connect),
+            (true, true) => (format!("{stead} kubeconfig{name} --merge=$HOME/.kube/config"), connect),
+            (true, false) => {
+                (format!("{stead} exec{name} node1 -- {client} list"), format!("Run {client} commands"))
+            }
+        });
     }
-    rows.push((format!("stead down{name}"), "Delete the cluster and its data".to_owned()));
+    rows.push((format!("{stead} down{name}"), "Delete the cluster and its data".to_owned()));
     let width = rows.iter().map(|(command, _)| command.len()).max().unwrap_or_default();
     let lines: String =
         rows.iter().map(|(command, what)| format!("  {command:<width$}  # {what}\n")).collect();

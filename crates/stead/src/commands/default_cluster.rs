@@ -60,6 +60,10 @@ const COMMANDS: [(&str, Next); 24] = [
 /// Returns the only cluster. Fails if there is none, or lists the clusters if there are several.
 pub fn only(host: &Host) -> Result<ClusterName> {
     match &host.all_clusters()?[..] {
+        [] if host.user_dir != host.state_dir => Err(Error::bad_input_hint(
+            "no clusters exist for this user",
+            "use sudo for root's clusters, or run `stead create` to create one",
+        )),
         [] => Err(Error::bad_input_hint("no clusters exist", "run `stead create` to create one")),
         [only] => Ok(only.clone()),
         all => {

@@ -21,12 +21,12 @@ use stead_model::{ClusterName, cluster::template::Template};
 /// overwritten.
 #[derive(Debug, Args)]
 pub struct Init {
-    /// The file to create, or `-` for stdout.
+    /// The file to create, or `-` for stdout. A name without `.` or `/` creates NAME.yaml for a cluster of that name.
     #[arg(default_value = "cluster.yaml", value_hint = ValueHint::FilePath)]
     file: PathBuf,
-    /// Cluster name.
-    #[arg(long, default_value = DEFAULT_NAME)]
-    name: ClusterName,
+    /// Cluster name [default: dev]
+    #[arg(long)]
+    name: Option<ClusterName>,
     /// Write the settings of an existing cluster instead.
     #[arg(long, value_name = "CLUSTER", conflicts_with = "name", conflicts_with_all = ClusterOptions::IDS)]
     from: Option<ClusterName>,
@@ -35,9 +35,15 @@ pub struct Init {
 }
 
 impl Run for Init {
-    fn run(self, app: &App) -> Result<Exit> {
+    fn run(mut self, app: &App) -> Result<Exit> {
+        // `stead create` takes the cluster's name in this position, and `stead up NAME` would read a file with that name.
+        let named = self.file.to_str().and_then(|word| word.parse::<ClusterName>().ok());
+        if named.is_some() {
+            self.file.set_extension("yaml");
+        }
+        let cluster = self.name.or(named).map_or_else(|| DEFAULT_NAME.parse(), Ok)?;
         let (text, mode) = match &self.from {
-            None => (self.options.resolve(app, self.name, None)?.0.render(), 0o666),
+            None => (self.options.resolve(app, cluster, None)?.0.render(), 0o666),
             Some(cluster) => {
                 let record = Record::require(&app.host.any_layout(cluster))?;
                 // A file that the user wrote may contain passwords.

@@ -41,6 +41,14 @@ impl Run for Kubeconfig {
                 kubeconfig::merge(&config, &file)?;
                 let context = kubeconfig::context_name(&self.cluster);
                 app.output.print_err(format_args!("{}: switched to context {context}", file.display()));
+                let kubeconfigs = app.context.kubeconfig.as_deref();
+                if kubeconfigs
+                    .is_some_and(|list| !list.split(':').any(|it| app.context.absolute(it.as_ref()) == file))
+                {
+                    app.output.print_err(
+                        "warning: kubectl will not read this file, because KUBECONFIG names others",
+                    );
+                }
             }
         }
         Ok(Exit::SUCCESS)

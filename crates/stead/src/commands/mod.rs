@@ -151,7 +151,7 @@ impl Subcommand {
 #[derive(Debug, Parser)]
 #[command(name = "stead", version = crate::version::TEXT, propagate_version = true, max_term_width = 110)]
 pub struct Cli {
-    /// Directory for images and cluster state [default: $STEAD_STATE_DIR, or /var/lib/stead]
+    /// Directory for images and cluster state [default: $STEAD_STATE_DIR, or /var/lib/stead; without root, ~/.local/state/stead]
     #[arg(long, global = true, display_order = 900, value_hint = ValueHint::DirPath, value_name = "DIR")]
     state_dir: Option<PathBuf>,
     /// Log the commands that Stead runs and the requests that it sends (see also $STEAD_LOG)

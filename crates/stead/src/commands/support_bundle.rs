@@ -46,6 +46,11 @@ impl Run for SupportBundle {
             let name = cluster.as_ref().map_or("host", ClusterName::as_str);
             format!("stead-support-{name}-{}.tar.gz", now.strftime("%Y%m%d-%H%M%S")).into()
         });
+        if file.as_os_str() == "-" {
+            return Err(Error::bad_input(
+                "a support bundle cannot be written to standard output; name a file with -o",
+            ));
+        }
         let (path, shown) = (app.context.absolute(&file), file.display());
         if path.symlink_metadata().is_ok() {
             return Err(Error::bad_input_hint(

@@ -1,6 +1,6 @@
 //! `stead up`, and the code that it shares with `stead create` and `stead scale`.
 
-use super::{default_cluster, preflight, status};
+use super::{default_cluster, image::missing, preflight, status};
 use crate::{
     cli::{App, Exit, Run},
     error::{Error, Result, ResultExt},
@@ -23,7 +23,7 @@ pub const INTERRUPTED: Exit = Exit(FailureKind::Interrupted.exit_code());
 /// Apply a cluster file, or start an existing cluster. Safe to rerun.
 ///
 /// Given a cluster's name instead of a file, the command starts or repairs that cluster with the settings that it last
-/// had.
+/// had. A file with the same name takes precedence.
 #[derive(Debug, Args)]
 pub struct Up {
     /// A cluster file, `-` for stdin, or the name of an existing cluster [default: the only cluster]
@@ -98,10 +98,25 @@ impl Run for Up {
 fn existing_cluster(app: &App, argument: &Path) -> Option<ClusterName> {
     let name: ClusterName = argument.to_str()?.parse().ok()?;
     let is_file = app.context.absolute(argument).metadata().is_ok_and(|metadata| !metadata.is_dir());
-    (!is_file && app.host.layout(&name).dir().exists()).then_some(name)
+    let exists = app.host.layout(&name).dir().exists();
+    if exists && is_file {
+        app.output.print_err(format_args!(
+            "note: applying the file ./{name}, not the recorded settings of cluster {name}"
+        ));
+    }
+    (exists && !is_file).then_some(name)
 }
 
 fn read_request(app: &App, file: &Path) -> Result<UpRequest> {
+    if file.to_str().is_some_and(|word| word.parse::<ClusterName>().is_ok())
+        && !app.context.absolute(file).exists()
+    {
+        let message = format!("{} is neither a file nor a cluster", file.display());
+        return Err(Error::bad_input_hint(
+            message,
+            "run `stead ls` to list clusters, or `stead create` to create one",
+        ));
+    }
     let (name, text) = super::read_text(app, file)?;
     let spec = crate::input::cluster_file(app, &name, &text)?;
     // Paths in the file are relative to its directory, or to the working directory for stdin.
@@ -150,14 +165,19 @@ pub async fn dry_run(
         display.end(events).await;
         plan = Some(result?);
     }
+    let sources = fetch.iter().map(|image| missing::reference(app, image)).collect::<Result<Vec<_>>>()?;
     if json {
         app.output.json(&DryRun { plan, fetch, launch, topology })?;
         return Ok(Exit::SUCCESS);
     }
     let mut text = topology.map(|topology| topology.to_string()).unwrap_or_default();
-    text.extend(
-        fetch.iter().map(|image| format!("image {image} is not in the store and would be pulled or built\n")),
-    );
+    for (image, source) in fetch.iter().zip(sources) {
+        let pull = source.map(|reference| format!("pulled from {reference}, or else ")).unwrap_or_default();
+        text += &format!(
+            "image {image} is not in the store and would be {pull}built
+"
+        );
+    }
     text += &plan.map_or_else(
         || {
             format!(
@@ -177,21 +197,25 @@ fn up(app: &App, request: UpRequest, json: bool) -> Result<Exit> {
     preflight::prepare(app, &request.spec, &[])?;
     let cluster = request.spec.name.clone();
     app.block_on(async {
-        match apply(app, request).await? {
+        match apply(app, request, || Ok(())).await? {
             Some(report) => finish(app, &cluster, &report, json).await,
             None => Ok(INTERRUPTED),
         }
     })
 }
 
-/// Brings a cluster up. Returns `None` if the user interrupted the creation of a new cluster, which is then removed.
-pub async fn apply(app: &App, request: UpRequest) -> Result<Option<UpReport>> {
+/// Brings a cluster up if `check` succeeds under its lock. Returns `None` if the user interrupted the creation of a new cluster, which is then removed.
+pub async fn apply(
+    app: &App,
+    request: UpRequest,
+    check: impl FnOnce() -> Result<()>,
+) -> Result<Option<UpReport>> {
     let host = &app.host;
     let cluster = request.spec.name.clone();
     let is_new = cluster::is_new(host, &cluster)?;
     let (events, display) = progress::start(app);
     let result = tokio::select! {
-        result = cluster::up(host, request, &events) => Some(result),
+        result = cluster::up_if(host, request, &events, check) => Some(result),
         interrupted = progress::interrupted() => { interrupted?; None }
     };
     display.end(events).await;

@@ -12,7 +12,8 @@ use stead_model::ClusterName;
 
 /// Load container images into all nodes of a running Kubernetes cluster.
 ///
-/// Accepts archives from `docker save`, `podman save` and `stead image export`.
+/// Accepts archives from `docker save`, `podman save` and `stead image export`. To add an archive from
+/// `stead image save` to the store, use `stead image import`.
 #[derive(Debug, Args)]
 pub struct Load {
     /// Name of the cluster.

@@ -8,7 +8,7 @@ use crate::{
     version,
 };
 use std::time::Instant;
-use stead_image::{BuildRequest, Store, builtin, transfer::Cause};
+use stead_image::{BuildRequest, Store, builtin, builtin_recipe, transfer::Cause};
 use stead_model::{ImageName, SpecError, config::Config, oci::Reference};
 
 /// Returns whether [`ensure`] would pull or build the image.
@@ -38,15 +38,31 @@ pub fn ensure(app: &App, name: &ImageName) -> Result<()> {
     Ok(())
 }
 
-/// Returns false if the registry cannot supply the image. Corrupt data and local problems are errors, because building
+/// Returns false if the registry cannot supply the image. Corrupt data and a wrong image are errors, because building
 /// would hide them.
 fn try_pull(app: &App, store: &Store, reference: &Reference, name: &ImageName) -> Result<bool> {
-    let Err(error) = pull::with_progress(app, store, reference, Some(name)) else { return Ok(true) };
-    if matches!(error.cause(), Cause::Corrupt | Cause::Other) {
-        return Err(error).context(format!("cannot pull image {name}"));
+    let fail = |reason: String| {
+        let hint =
+            "fix the registry, or set STEAD_IMAGE_REGISTRY to an empty value to build the image instead";
+        Err(Error::failed_hint(format!("cannot pull image {name}: {reason}"), hint))
+    };
+    match pull::with_progress(app, store, reference, Some(name)) {
+        Ok(_) => {}
+        Err(error) if error.cause() == Cause::Corrupt => return fail(stead_os::chain(&error)),
+        Err(error) => {
+            app.output
+                .print_err(format_args!("warning: cannot pull image {name}: {}", stead_os::chain(&error)));
+            return Ok(false);
+        }
     }
-    app.output.print_err(format_args!("warning: cannot pull image {name}: {}", stead_os::chain(&error)));
-    Ok(false)
+    let (_, found) = store.manifest(name)?;
+    if builtin_recipe(name.as_str())
+        .is_some_and(|it| (it.kind, it.system.engine) != (found.kind, found.engine))
+    {
+        store.remove(name)?;
+        return fail(format!("{reference} is the image {}, which has another kind or engine", found.name));
+    }
+    Ok(true)
 }
 
 /// Returns the image's reference in the configured registry, or `None` if pulling is not configured.

@@ -69,6 +69,7 @@ impl Sandbox {
             terminal_type: None,
             editor: None,
             sudo_user: None,
+            kubeconfig: None,
             ssh_agent: None,
             registry: Default::default(),
             image_registry: None,
@@ -431,7 +432,7 @@ fn stopped_cluster_fails_with_1_and_a_hint() {
     ] {
         let result = sandbox.run(args);
         assert_eq!(result.code, 1, "{args:?}: {}", result.stderr);
-        assert!(result.stderr.contains("\nhint: run `stead up CLUSTER`"), "{args:?}: {}", result.stderr);
+        assert!(result.stderr.contains("\nhint: run `stead up "), "{args:?}: {}", result.stderr);
     }
 }
 

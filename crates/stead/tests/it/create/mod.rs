@@ -7,7 +7,7 @@ mod uplink;
 use crate::common::{World, eventually};
 use serde_json::Value;
 use std::{fs, process::Stdio};
-use stead_testkit::{parts::Parts, stead_test};
+use stead_testkit::{host::run, parts::Parts, stead_test};
 use uplink::Uplink;
 
 fn words(line: &str) -> Vec<&str> {
@@ -133,4 +133,27 @@ fn kubernetes_without_a_file() {
     });
     parts.end();
     w.down("t-create-kube");
+}
+
+#[stead_test(engine, programs("ip", "nft", "tcpdump"))]
+fn create_works_behind_a_vpn_without_ipv6_and_beside_another_create() {
+    let _uplink = Uplink::enter("t-vpn-host");
+    for line in ["link add vpn up type veth peer name far", "link set far up", "route add 0.0.0.0/1 dev vpn"]
+    {
+        run("ip", &words(line));
+    }
+    run("sh", &["-ec", "cd /proc/sys/net; echo 0 >ipv4/ip_forward; echo 1 >ipv6/conf/default/disable_ipv6"]);
+    let forwarding = || run("cat", &["/proc/sys/net/ipv4/conf/vpn/forwarding"]).trim().to_owned();
+    let w = World::new(&["base"]);
+    let start = |nodes: u32| {
+        let line = format!("create t-vpn --engine none --nodes {nodes}");
+        w.command(&words(&line)).stdout(Stdio::null()).spawn().unwrap()
+    };
+    // Whichever command gets the lock first creates the cluster, and the other must not change it.
+    let succeeded = [start(1), start(2)].map(|mut child| child.wait().unwrap().success());
+    assert_ne!(succeeded[0], succeeded[1]);
+    assert_eq!(w.status("t-vpn")["nodes"].as_array().unwrap().len(), if succeeded[0] { 1 } else { 2 });
+    assert_eq!(forwarding(), "1");
+    w.down("t-vpn");
+    assert_eq!(forwarding(), "0");
 }

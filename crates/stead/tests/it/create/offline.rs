@@ -22,6 +22,8 @@ fn init_writes_a_valid_file_and_never_overwrites_one() {
     let refused = stead(dir.path(), "init");
     assert!(refused.code == 2 && refused.stderr.contains("cluster.yaml already exists"), "{refused:?}");
     assert_eq!(read(), written);
+    assert_eq!(stead(dir.path(), "init other").code, 0);
+    assert!(fs::read_to_string(dir.path().join("other.yaml")).unwrap().contains("\nname: other"));
 }
 
 #[test]

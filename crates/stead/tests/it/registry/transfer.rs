@@ -251,3 +251,25 @@ fn archives_are_verified_and_repair_the_store() {
     to.fails(&["image", "save", "one"], "is damaged: layer base");
     assert!(!to.path("one.tar").exists());
 }
+
+#[stead_test(files, programs("docker-registry"))]
+fn a_missing_built_in_image_is_pulled_unless_it_is_the_wrong_one() {
+    let (from, to) = (Fixture::empty(), Fixture::empty());
+    let image = from.add_node("plain", "program");
+    let registry = Registry::start(from.0.path(), "", "");
+    let prefix = format!("localhost:{}/stead", registry.port);
+    for name in ["base", "incus-node"] {
+        from.ok(&["image", "push", "plain", &format!("{prefix}/{name}:{}", stead::version::NUMBER)]);
+    }
+    fs::create_dir_all(to.path(".config/stead")).unwrap();
+    to.write(".config/stead/config.yaml", "\nimage_registry: docker\n");
+    to.refuses(&["machine", "run", "base"], "config.yaml:2");
+
+    to.write(".config/stead/config.yaml", format!("image_registry: {prefix}\n"));
+    to.fails(&["machine", "run", "incus-node"], "has another kind or engine");
+    assert!(to.store().list().unwrap().is_empty());
+    // The test image has no kernel, so it is pulled but does not start.
+    let output = to.stead(&["machine", "run", "base", "--backend", "qemu"]);
+    assert!(output.stderr.contains("image base pulled"), "{output:?}");
+    to.assert_has("base", &image);
+}
