@@ -19,10 +19,10 @@ use stead_model::{EngineFacts, EngineKind, ImageName, cluster::template::default
 /// Prints one command that installs all missing packages. Exits with status 1 if any check fails.
 #[derive(Debug, Args)]
 pub struct Doctor {
-    /// The task to check for.
-    #[arg(value_enum, default_value_t = Task::Create)]
-    task: Task,
-    /// Print the results as JSON.
+    /// The task to check for [default: create]
+    #[arg(value_enum)]
+    task: Option<Task>,
+    /// Print the results as JSON. Without a task, this also lists the checks that `create` does not need.
     #[arg(long)]
     json: bool,
 }
@@ -44,8 +44,8 @@ pub enum Task {
     All,
 }
 
-/// Runs the checks for a task.
-pub fn checks(app: &App, task: Task) -> Result<Vec<Check>> {
+/// Runs the checks for a task. With `everything`, also runs the other checks, whose problems are only warnings.
+pub fn checks(app: &App, task: Task, everything: bool) -> Result<Vec<Check>> {
     let mut host = doctor::observe(&app.host.user_dir);
     host.root = app.context.is_root;
     let cluster = Needs { network: true, nat: true, ..Needs::default() };
@@ -62,6 +62,7 @@ pub fn checks(app: &App, task: Task) -> Result<Vec<Check>> {
         Task::Metal => Needs { build: true, boot_media: true, ..Needs::default() },
         Task::All => Needs { everything: true, network: true, ..Needs::default() },
     };
+    let needs = Needs { everything: everything || needs.everything, ..needs };
     Ok(doctor::checks(&Facts::new(host, Some(inspect_node(&app.host))), &needs))
 }
 
@@ -87,7 +88,8 @@ pub fn render(checks: &[Check]) -> String {
 
 impl Run for Doctor {
     fn run(self, app: &App) -> Result<Exit> {
-        let checks = checks(app, self.task)?;
+        // Programs that were written before tasks existed look for any check by name.
+        let checks = checks(app, self.task.unwrap_or(Task::Create), self.json && self.task.is_none())?;
         match self.json {
             true => app.output.json(&checks)?,
             false => app.output.print(render(&checks))?,

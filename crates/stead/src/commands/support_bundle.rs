@@ -71,7 +71,7 @@ impl Run for SupportBundle {
         let read = |path| fs::read_to_string(path).unwrap_or_default();
         let versions = [super::version(), read("/proc/version"), read("/etc/os-release")].concat();
         bundle.add("versions.txt", &format!("collected at {now:.0}\n{versions}"));
-        bundle.add("doctor.txt", &doctor::render(&doctor::checks(app, doctor::Task::All)?));
+        bundle.add("doctor.txt", &doctor::render(&doctor::checks(app, doctor::Task::All, true)?));
         let bytes = bundle.write(&path)?;
 
         let (files, missing) = (Vec::from_iter(bundle.names()), bundle.missing());
