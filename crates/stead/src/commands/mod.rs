@@ -218,11 +218,6 @@ fn select_host(state_dir: Option<&PathBuf>, context: &Context) -> Host {
     host(state_dir, &own, context)
 }
 
-/// Returns the output of `stead --version`.
-fn version() -> String {
-    Cli::command().render_long_version()
-}
-
 /// Returns whether a command line that could not be parsed contains `--json`.
 fn has_json_flag(arguments: &[OsString]) -> bool {
     // Arguments after `--` belong to another program.

@@ -4,7 +4,7 @@ use super::{default_cluster, doctor};
 use crate::{
     cli::{App, Exit, Run},
     error::{Error, Result, ResultExt},
-    output, progress,
+    output, progress, version,
 };
 use clap::{Args, ValueHint};
 use rustix::fs::{Access, access};
@@ -69,7 +69,8 @@ impl Run for SupportBundle {
             Ok(bundle)
         })?;
         let read = |path| fs::read_to_string(path).unwrap_or_default();
-        let versions = [super::version(), read("/proc/version"), read("/etc/os-release")].concat();
+        let versions =
+            [format!("stead {}\n", version::TEXT), read("/proc/version"), read("/etc/os-release")].concat();
         bundle.add("versions.txt", &format!("collected at {now:.0}\n{versions}"));
         bundle.add("doctor.txt", &doctor::render(&doctor::checks(app, doctor::Task::All, true)?));
         let bytes = bundle.write(&path)?;
