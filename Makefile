@@ -17,7 +17,7 @@ BUILD_FLAGS ?=
 # Built by `make build BUILD_FLAGS=--tests`.
 XTASK := $(or $(CARGO_TARGET_DIR),target)/$(shell rustc -vV 2>/dev/null | sed -n 's/^host: //p')/release/xtask
 
-.PHONY: help deps deps-dry build dist images kernel demo demo-down demo-k8s demo-k8s-down test test-fast test-long test-placement faults conformance bench fuzz lint deny man completions clean
+.PHONY: help deps deps-dry build dist images kernel demo demo-down demo-k8s demo-k8s-down test test-fast test-long test-hosts test-placement faults conformance bench fuzz lint deny man completions clean
 
 help: ## this list
 	@awk -F ':.*## ' '/^[a-z0-9-]+:.*## / { printf "  make %-14s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
@@ -66,6 +66,9 @@ test-fast: ## the tests that need no root, including the command-line snapshots
 
 test-long: ## all other tests, with many more injected faults, on release binaries (root; takes hours)
 	@tools/test.sh long
+
+test-hosts: ## the .deb on an emulated host with systemd, AppArmor and KVM (root; an hour); DIRECT=1 uses this machine; ONLY=name
+	@tools/test-hosts.sh $(ONLY)
 
 test-placement: ## the placement scriptlet in an interpreter of its language (two minutes to build)
 	@$(CARGO) test --locked --manifest-path scriptlet/Cargo.toml

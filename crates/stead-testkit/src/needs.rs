@@ -56,7 +56,7 @@ impl Tier {
     }
 }
 
-/// A selection of tests. Every test belongs to `Standard` or `Long`, or to both.
+/// A selection of tests. Every test belongs to `Standard`, `Long`, both of them, or `Hosts`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Run {
     /// `make test-fast`: the standard tests that need no root.
@@ -65,16 +65,19 @@ pub enum Run {
     Standard,
     /// `make test-long`: the `long` tests, and the `extended` ones at full length.
     Long,
+    /// `make test-hosts`: the tests of the installed package on a host with systemd and KVM.
+    Hosts,
 }
 
 impl Run {
-    pub const ALL: [Self; 3] = [Self::Fast, Self::Standard, Self::Long];
+    pub const ALL: [Self; 4] = [Self::Fast, Self::Standard, Self::Long, Self::Hosts];
 
     pub fn name(self) -> &'static str {
         match self {
             Self::Fast => "fast",
             Self::Standard => "standard",
             Self::Long => "long",
+            Self::Hosts => "hosts",
         }
     }
 }
@@ -84,6 +87,7 @@ enum Length {
     Standard,
     Extended,
     Long,
+    Hosts,
 }
 
 /// The declaration of one test.
@@ -118,6 +122,11 @@ impl Needs {
         Self::new(Tier::Vm)
     }
 
+    /// Declares a test of `make test-hosts`. Like all VM tests, these run one at a time.
+    pub fn hosts() -> Self {
+        Self { length: Length::Hosts, ..Self::vm() }
+    }
+
     /// Skips the test unless these programs are installed.
     pub fn programs(mut self, programs: &[&str]) -> Self {
         self.programs.extend(programs.iter().map(|&program| program.to_owned()));
@@ -143,9 +152,10 @@ impl Needs {
 
     pub fn belongs_to(&self, run: Run) -> bool {
         match run {
-            Run::Fast => self.length != Length::Long && self.tier < Tier::Host,
-            Run::Standard => self.length != Length::Long,
-            Run::Long => self.length != Length::Standard,
+            Run::Fast => self.belongs_to(Run::Standard) && self.tier < Tier::Host,
+            Run::Standard => matches!(self.length, Length::Standard | Length::Extended),
+            Run::Long => matches!(self.length, Length::Long | Length::Extended),
+            Run::Hosts => self.length == Length::Hosts,
         }
     }
 }

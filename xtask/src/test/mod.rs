@@ -27,7 +27,7 @@ use tokio::{
 pub struct Options {
     /// Run only tests whose full name (`crate::module::test`) contains one of these strings.
     filters: Vec<String>,
-    /// Which tests to run: fast, standard or long.
+    /// Which tests to run: fast, standard, long or hosts.
     #[arg(long, default_value = "standard", value_parser = parse_run)]
     run: Run,
     /// Fail every skipped test whose reason is not allowed in CI.
@@ -48,7 +48,7 @@ pub struct Options {
 }
 
 fn parse_run(name: &str) -> Result<Run> {
-    Run::ALL.into_iter().find(|run| run.name() == name).context("expected fast, standard or long")
+    Run::ALL.into_iter().find(|run| run.name() == name).context("expected fast, standard, long or hosts")
 }
 
 /// A test that has not run yet.
@@ -74,7 +74,7 @@ struct Ran {
 pub fn run(options: &Options) -> Result<ExitCode> {
     let mut tests = Vec::new();
     for manifest in &options.manifests {
-        tests.extend(binaries::build(manifest, &options.profile)?);
+        tests.extend(binaries::build(manifest, &options.profile, options.run)?);
     }
     tests.retain(|test| test.needs.belongs_to(options.run));
     tests.retain(|t| {

@@ -33,6 +33,7 @@ const ALLOWED: &[(&str, &[&str])] = &[
     ("provision", &["fleet", "incus", "placement"]),
     ("test-macros", &[]),
     ("testkit", &["incus", "test-macros"]),
+    ("host-tests", &["testkit"]),
 ];
 const COMMON: [&str; 4] = ["model", "os", "files", "http"];
 

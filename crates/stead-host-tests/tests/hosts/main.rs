@@ -1,0 +1,11 @@
+//! The tests of `make test-hosts`, with one module for each area.
+
+mod arm64;
+mod confinement;
+mod doctor;
+mod engines;
+mod firecracker;
+mod firewall;
+mod kvm;
+mod pods;
+mod systemd;
