@@ -26,6 +26,7 @@ REFERENCE_BUILD   the built host, which several running hosts can share (default
 REFERENCE_ARCH    amd64 (default) or arm64. The arm64 host has no KVM
 REFERENCE_CPUS    default 1
 REFERENCE_MEMORY  default 6G
+REFERENCE_SLOWDOWN  how many real seconds a second of the host's clock takes (default: 4)
 END
 }
 die() { echo "reference-host: $1" >&2; exit "${2:-1}"; }
@@ -33,9 +34,10 @@ die() { echo "reference-host: $1" >&2; exit "${2:-1}"; }
 readonly cache=${XDG_CACHE_HOME:-$HOME/.cache}/stead-reference-host
 readonly arch=${REFERENCE_ARCH:-amd64}
 readonly built=${REFERENCE_BUILD:-$cache/$arch} dir=${REFERENCE_DIR:-$cache/running}
+readonly cpus=${REFERENCE_CPUS:-1} memory=${REFERENCE_MEMORY:-6G} slowdown=${REFERENCE_SLOWDOWN:-4}
 readonly tree=$built/tree
-# A boot takes less than a minute on an idle core.
-readonly timeout_s=600
+# A boot takes about two minutes on an idle core.
+readonly timeout_s=900
 readonly booted='systemctl is-system-running --wait | grep -qE "running|degraded"'
 
 packages=(
@@ -94,15 +96,29 @@ END
 build() {
   local recipe
   recipe=$({ echo "${packages[*]}"; declare -f bootstrap configure; } | sha256sum)
+  mkdir -p "$built"
+  exec 9>"$built/lock"
+  flock 9
   [ "$(cat "$built/recipe" 2>/dev/null)" != "$recipe" ] || return 0
   [ "$(id -u)" = 0 ] || die "building the host requires root"
   ! running || die "the host is running; stop it first"
-  mkdir -p "$built"
-  rm -rf --one-file-system "$built/recipe" "$tree" "$built/disk.raw"
+  rm -rf --one-file-system "$built/recipe" "$tree" "$built/disk.raw" "$built"/booted-*
   bootstrap
   configure
   mke2fs -q -t ext4 -E lazy_itable_init=0,lazy_journal_init=0 -N 600000 -d "$tree" "$built/disk.raw" 32G
   echo "$recipe" >"$built/recipe"
+}
+
+# Runs the emulator with slow clocks. The host and its guests then see a CPU of ordinary speed, so that the timeouts
+# of Stead, systemd and the engines apply unchanged, and their periodic work does not take all of the CPU.
+slowed() {
+  local library=(/usr/lib/*/faketime/libfaketimeMT.so.1)
+  [ -e "${library[0]}" ] || die "libfaketime is not installed; run \`tools/deps.sh hosts\`"
+  LD_PRELOAD=${library[0]} FAKETIME="+0 x$(jq -n "1 / $slowdown")" \
+    FAKETIME_CACHE_DURATION=100000 NO_FAKE_STAT=1 "$@" &
+  wait $!
+  # libfaketime leaves these behind when a process turns into a daemon.
+  rm -f "/dev/shm/faketime_shm_$!" "/dev/shm/sem.faketime_sem_$!"
 }
 
 # Runs the QEMU of the amd64 tree with that tree's libraries, so that every machine uses the same version.
@@ -110,13 +126,13 @@ emulate_amd64() {
   local libraries=$tree/usr/lib/x86_64-linux-gnu
   # Kernels choose mitigations by CPU family, and this family needs few. QEMU cannot emulate the removed features.
   local cpu=${REFERENCE_CPU:-EPYC,+svm,+npt,family=15,model=107,-fxsr-opt,-misalignsse,-osvw,-topoext,-nrip-save,-xsavec}
-  QEMU_MODULE_DIR=$libraries/qemu "$libraries/ld-linux-x86-64.so.2" --library-path "$libraries" \
+  QEMU_MODULE_DIR=$libraries/qemu slowed "$libraries/ld-linux-x86-64.so.2" --library-path "$libraries" \
     "$tree/usr/bin/qemu-system-x86_64" -L "$tree/usr/share/qemu" -L "$tree/usr/share/seabios" \
     -machine q35 -cpu "$cpu" -append "root=/dev/vda rw console=ttyS0 mitigations=off kvm.halt_poll_ns=0" "$@"
 }
 
 emulate_arm64() {
-  qemu-system-aarch64 -machine virt -cpu cortex-a72 -append "root=/dev/vda rw console=ttyAMA0 mitigations=off" "$@"
+  slowed qemu-system-aarch64 -machine virt -cpu cortex-a72 -append "root=/dev/vda rw console=ttyAMA0 mitigations=off" "$@"
 }
 
 # The process ID counts only while that process has this host's disk.
@@ -164,9 +180,27 @@ boot() {
   ! running || die "the host is already running"
   mkdir -p "$dir/share"
   chmod 700 "$dir"
-  qemu-img create -q -f qcow2 -F raw -b "$built/disk.raw" "$dir/disk.qcow2"
-  "emulate_$arch" -nodefaults -no-user-config -display none -daemonize -pidfile "$dir/pid" -accel tcg \
-    -smp "${REFERENCE_CPUS:-1}" -m "${REFERENCE_MEMORY:-6G}" -kernel "$tree/vmlinuz" -initrd "$tree/initrd.img" \
+  # Only the first boot is a real one. Later ones resume from its saved state.
+  local first=$built/booted-$cpus-$memory-$slowdown.qcow2
+  if [ -e "$first" ]; then
+    cp "$first" "$dir/disk.qcow2"
+    start -loadvm saved
+    resume
+  else
+    qemu-img create -q -f qcow2 -F raw -b "$built/disk.raw" "$dir/disk.qcow2"
+    start
+    await "$booted"
+    save
+    control stop
+    cp "$dir/disk.qcow2" "$first.$$"
+    mv "$first.$$" "$first"
+    control cont
+  fi
+}
+
+start() {
+  "emulate_$arch" "$@" -nodefaults -no-user-config -display none -daemonize -pidfile "$dir/pid" -accel tcg \
+    -smp "$cpus" -m "$memory" -kernel "$tree/vmlinuz" -initrd "$tree/initrd.img" \
     -serial "file:$dir/console.log" -qmp "unix:$dir/qmp,server=on,wait=off" \
     -drive "file=$dir/disk.qcow2,format=qcow2,if=virtio,cache=unsafe,discard=unmap" -device virtio-rng-pci \
     -netdev user,id=net,restrict=on,net=192.168.77.0/24,hostfwd=tcp:127.0.0.1:0-192.168.77.15:22 \
@@ -174,10 +208,9 @@ boot() {
     -virtfs "local,path=$dir/share,mount_tag=share,security_model=none,readonly=on,multidevs=remap" \
     -d cpu_reset -D "$dir/emulator.log"
   ss -Hltnp | awk -v pid="pid=$(<"$dir/pid")," 'index($0, pid) { sub(/.*:/, "", $4); print $4 }' >"$dir/port"
-  await "$booted"
 }
 
-# QEMU cannot save or restore a machine that has a 9p filesystem mounted. A restored clock is behind.
+# QEMU cannot save or restore a machine that has a 9p filesystem mounted.
 resume() { login root "mount /mnt/share && date --set @$(date +%s) >/dev/null" </dev/null; }
 
 save() {
