@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
-# Lists what Stead has on this machine: processes, network namespaces, mounts, loop devices, interfaces, cgroups, claims
-# of names, nft tables. With a cluster's name, only that cluster's. Fails if it finds anything; with --list it only
-# lists.
+# Lists what Stead has on this machine: processes, network namespaces, mounts, loop devices, interfaces, cgroups, systemd
+# scopes, claims of names, nft tables. With a cluster's name, only that cluster's. Fails if it finds anything; with
+# --list it only lists.
 set -euo pipefail
 export LC_ALL=C
 
@@ -21,7 +21,7 @@ processes() {
     [ "$pid" = $$ ] && continue
     arguments=$(tr '\0' ' ' 2>/dev/null <"$dir/cmdline") || continue
     [ -n "$arguments" ] || continue # kernel threads and the dead
-    cgroups=$(sed -n 's/^[^:]*:[^:]*://p' "$dir/cgroup" 2>/dev/null | grep -m 1 '/stead') || cgroups=
+    cgroups=$(sed -n 's/^[^:]*:[^:]*://p' "$dir/cgroup" 2>/dev/null | grep -v '/stead\.service$' | grep -m 1 '/stead') || cgroups=
     case "$arguments" in
       stead-node\ * | */stead-node\ * | *stead\ machine\ run* | *stead\ network\ run* | *"$state_dir"/clusters/* | *dnsmasq*/clusters/* | *qemu*/clusters/*) ;;
       *) [ -n "$cgroups" ] || continue ;;
@@ -47,16 +47,18 @@ loop_devices() {
       }' /proc/self/mountinfo -
 }
 interfaces() { ip -o link show 2>/dev/null | sed -n 's/^[0-9]*: \(stead[^:@]*\)[:@].*/interface \1/p'; }
-cgroups() { find /sys/fs/cgroup -type d \( -name 'stead' -o -name 'stead[-_.]*' -o -path '*/stead/*' \) -printf 'cgroup %p\n' 2>/dev/null; }
+cgroups() { find /sys/fs/cgroup -type d \( -name 'stead' -o -name 'stead[-_.]*' -o -path '*/stead/*' \) ! -name stead.service -printf 'cgroup %p\n' 2>/dev/null; }
+# Users' scopes are found by their cgroups.
+scopes() { systemctl list-units --all --plain --no-legend 'stead-*.scope' 2>/dev/null | awk '{ print "unit " $1 }' || true; }
 claims() { find /run/stead/clusters -type f ! -name '.*' -printf 'claim %p\n' 2>/dev/null || true; }
 tables() { nft list tables 2>/dev/null | sed -n 's/^table \([a-z0-9]* stead.*\)/nft table \1/p'; }
 
-found=$({ processes; namespaces; mounts; loop_devices; interfaces; cgroups; claims; tables; } | sort)
+found=$({ processes; namespaces; mounts; loop_devices; interfaces; cgroups; scopes; claims; tables; } | sort)
 if [ -n "$cluster" ]; then
   # The name as a whole word: "demo" matches "stead-demo" and "/demo/", but neither "demo2" nor "my-demo". The link out
   # of a cluster's network has a digest of the name instead, because interface names are short.
   link=$(printf %s "$cluster" | sha256sum | cut -c 1-8)
-  found=$(grep -E "(stead[-_]|[^a-z0-9-])($cluster|$link)([^a-z0-9-]|\$)|not mounted" <<<"$found" || true)
+  found=$(grep -E "(stead[-_]|stead-cluster-|[^a-z0-9-])($cluster|$link)([^a-z0-9-]|\$)|not mounted" <<<"$found" || true)
 fi
 
 if [ -z "$found" ]; then

@@ -1,7 +1,9 @@
 //! Manages a machine's cgroups, at the same path in every mounted hierarchy (v1, v2 or both).
 //!
 //! The cgroup `stead/<group>/<machine>` is created, with its limits, before the machine starts. It is emptied and
-//! removed after the machine exits. If Stead runs inside a container, the path is relative to that container's cgroup.
+//! removed after the machine exits. The path is relative to the cgroup that systemd has delegated to the machine's
+//! scope. Without a scope, it is relative to the root of the hierarchy, or to the cgroup of the container that Stead
+//! runs in.
 
 use crate::TeardownError;
 use rustix::process::Signal;
@@ -10,7 +12,7 @@ use std::{
     path::{Path, PathBuf},
     time::Duration,
 };
-use stead_model::Bytes;
+use stead_model::{Bytes, ClusterName};
 use stead_os::{
     PathError,
     cgroup::{
@@ -20,7 +22,7 @@ use stead_os::{
     mountinfo,
     poll::Poller,
 };
-use stead_supervisor::teardown::Failures;
+use stead_supervisor::{scope::Scope, teardown::Failures};
 
 /// A failure to create, limit or remove a cgroup.
 #[derive(Debug, thiserror::Error)]
@@ -81,6 +83,20 @@ fn writable_hierarchies() -> Result<Vec<Hierarchy>, CgroupError> {
     Ok(found)
 }
 
+/// Returns the systemd scope of the machine whose cgroup is `path` (see `Machine::cgroup`).
+pub(crate) fn scope(path: &Path) -> Scope {
+    let name = |level: usize| path.iter().nth(level).unwrap_or_default().to_string_lossy();
+    // The group of standalone machines is not a valid cluster name.
+    match name(1).parse::<ClusterName>() {
+        Ok(cluster) => Scope::cluster(cluster.as_str()),
+        Err(_) => Scope::machine(&name(2)),
+    }
+}
+
+fn delegated(root: PathBuf) -> Hierarchy {
+    Hierarchy { root, version: Version::V2, read_only: false }
+}
+
 impl CgroupError {
     fn is_missing(&self) -> bool {
         matches!(self, Self::Create { source, .. } | Self::Set { source, .. } if source.kind() == io::ErrorKind::NotFound)
@@ -110,7 +126,10 @@ impl Cgroups {
     }
 
     fn try_create(path: &Path, cpus: Option<u32>, memory: Option<Bytes>) -> Result<Self, CgroupError> {
-        let hierarchies = writable_hierarchies()?;
+        let hierarchies = match scope(path).delegated_cgroup() {
+            Some(root) => vec![delegated(root)],
+            None => writable_hierarchies()?,
+        };
         if hierarchies.is_empty() {
             return Err(CgroupError::None);
         }
@@ -238,13 +257,15 @@ fn set_if_exists(path: &Path, value: &str) -> Result<bool, CgroupError> {
 /// Kills the processes in these sibling cgroups and removes the cgroups, along with any empty parents. Idempotent.
 pub(crate) fn remove(paths: &[PathBuf]) -> Result<(), TeardownError> {
     let mut failures = Failures::default();
-    let hierarchies = match writable_hierarchies() {
+    let mut hierarchies = match writable_hierarchies() {
         Ok(h) => h,
         Err(e) => {
             failures.record(Err(e));
             return failures.into_result();
         }
     };
+    // Check both places, because a machine may have been started without a scope or by an earlier release.
+    hierarchies.extend(paths.first().and_then(|path| scope(path).cgroup()).map(delegated));
     let leaves = paths.iter().flat_map(|path| hierarchies.iter().map(move |h| h.root.join(path)));
     // Most cgroups are already empty and have no children.
     let occupied: Vec<PathBuf> =
@@ -290,5 +311,16 @@ fn clear(top: &Path, including_top: bool) -> Result<(), CgroupError> {
                 return Err(CgroupError::Remove { path: top.to_owned(), source });
             }
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn nodes_share_the_scope_of_their_cluster() {
+        assert_eq!(scope(Path::new("stead/demo/node1")), Scope::cluster("demo"));
+        assert_eq!(scope(Path::new("stead/-alone/web-0000002a")), Scope::machine("web-0000002a"));
     }
 }

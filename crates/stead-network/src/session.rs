@@ -26,6 +26,7 @@ use stead_os::poll::Poller;
 use stead_supervisor::{
     files,
     files::{Durability, Lock},
+    scope::{Role, Scope},
     sys,
 };
 
@@ -33,8 +34,8 @@ use stead_supervisor::{
 const MARK: &str = "/run/stead/session";
 /// The subdirectories of `/run` that are private to a session.
 const PRIVATE: [&str; 2] = ["netns", "stead"];
-/// Creating the namespaces normally takes milliseconds. The margin is for overloaded hosts.
-const START_TIMEOUT: Duration = Duration::from_secs(10);
+/// Creating the namespaces normally takes milliseconds. The margin is for overloaded hosts and a slow systemd.
+const START_TIMEOUT: Duration = Duration::from_secs(30);
 /// The interval for polling a session that is starting.
 const POLL_INTERVAL: Duration = Duration::from_millis(2);
 /// The interval at which the holder checks whether the session is still in use.
@@ -75,6 +76,8 @@ fn start(exe: &Path, dir: &Path) -> io::Result<()> {
     let log = dir.join("session.log");
     let mut command = Command::new(exe);
     command.arg("session").arg(dir).stdin(Stdio::null()).stdout(Stdio::null()).stderr(File::create(&log)?);
+    // CI runners find a job's processes by a variable in their environment, and kill them when the job ends.
+    command.env_clear().envs(std::env::var_os("PATH").map(|path| ("PATH", path)));
     let cannot = |e: io::Error| io::Error::new(e.kind(), format!("cannot run {}: {e}", exe.display()));
     tracing::debug!("running {} session {}", exe.display(), dir.display());
     let mut child = command.spawn().map_err(cannot)?;
@@ -125,6 +128,8 @@ pub fn hold(dir: &Path) -> io::Result<()> {
         return Err(io::Error::other("another process holds the session"));
     };
     let _ = fs::remove_file(state_file(dir));
+    let scope = Scope::session();
+    let is_in_scope = scope.enter(Role::Supervisor);
     let (user, group) = (geteuid().as_raw(), getegid().as_raw());
     sys::unshare_thread(UnshareFlags::NEWUSER | UnshareFlags::NEWNS)?;
     // The kernel requires setgroups(2) to be disabled before gid_map is written. Otherwise a process could drop a group
@@ -134,6 +139,9 @@ pub fn hold(dir: &Path) -> io::Result<()> {
     fs::write("/proc/self/gid_map", format!("0 {group} 1"))?;
     mount_change("/", MountPropagationFlags::DOWNSTREAM | MountPropagationFlags::REC)?;
     own_run(&dir.join("run"))?;
+    if is_in_scope {
+        scope.record_as_session()?;
+    }
     let state = State { supervisor_pid: std::process::id() as i32 };
     files::write_json(&state_file(dir), &state, Durability::Volatile)?;
     loop {

@@ -231,6 +231,11 @@ pub fn processes(group: &Path) -> Vec<Pid> {
     text.lines().filter_map(|l| Pid::from_raw(l.trim().parse().ok()?)).collect()
 }
 
+/// Returns whether a v2 cgroup exists and it or one of its descendants has a live process.
+pub fn is_populated(group: &Path) -> bool {
+    fs::read_to_string(group.join("cgroup.events")).is_ok_and(|text| text.lines().any(|l| l == "populated 1"))
+}
+
 /// Returns a cgroup and its descendants, parents first, or an empty list if it does not exist.
 pub fn subtree(top: &Path) -> Vec<PathBuf> {
     let mut all = Vec::new();

@@ -6,6 +6,7 @@
 use crate::{
     files,
     files::{Durability, Holders, Lock, RotatingLog},
+    scope::{Role, Scope},
     sys,
 };
 use rustix::process::{Pid, Signal, getppid, kill_process, set_parent_process_death_signal, setsid};
@@ -169,12 +170,12 @@ pub fn start(
     Ok(pid)
 }
 
-/// The supervisor's side of [`start`]: leaves the caller's session and working directory, and takes `<dir>/lock`.
-/// Returns `None` if another process holds the lock.
+/// The supervisor's side of [`start`]: leaves the caller's session and working directory, enters `scope` on a systemd
+/// host, and takes `<dir>/lock`. Returns `None` if another process holds the lock.
 ///
 /// Once it holds the lock, the process keeps running after the command that started it exits. If `tied` is set, it gets
-/// SIGTERM at that point instead. Call this function before changing anything.
-pub fn hold(dir: &Path, tied: bool) -> io::Result<Option<Lock>> {
+/// SIGTERM at that point instead. Call this function inside a Tokio runtime, before changing anything.
+pub fn hold(dir: &Path, tied: bool, scope: Option<(Scope, Role)>) -> io::Result<Option<Lock>> {
     // Ignore errors, because setsid(2) fails for a process group leader, such as a command started from a shell.
     let _ = setsid();
     std::env::set_current_dir("/")?;
@@ -185,6 +186,9 @@ pub fn hold(dir: &Path, tied: bool) -> io::Result<Option<Lock>> {
         if getppid() != starter {
             return Err(io::Error::other("the command that started this process has exited"));
         }
+    }
+    if let Some((scope, role)) = scope {
+        scope.enter_as_supervisor(role, dir)?;
     }
     let lock = Lock::take(&dir.join("lock"), files::LOCK_TIMEOUT)?;
     if lock.is_some() {

@@ -2,7 +2,7 @@
 //! clean up after a supervisor has been killed.
 
 use crate::{
-    Machine, MachineError, MachinePhase, MachineState, StoredMachine, TeardownError, backend, stored,
+    Machine, MachineError, MachinePhase, MachineState, StoredMachine, TeardownError, backend, cgroup, stored,
 };
 use rustix::process::Signal;
 use std::{
@@ -12,14 +12,17 @@ use std::{
     thread,
     time::Duration,
 };
+use stead_model::ClusterName;
 use stead_os::PathContext;
-use stead_supervisor::{daemon, daemon::StopMode, files, files::Durability, teardown::Failures};
+use stead_supervisor::{
+    daemon, daemon::StopMode, files, files::Durability, scope::Scope, teardown::Failures,
+};
 
 /// How long to wait for a new supervisor to write its state. It normally does so immediately, but can be slow on an
 /// overloaded host.
 const START_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long a supervisor may take to clean up after its machine has exited.
-const TEARDOWN_TIMEOUT: Duration = Duration::from_secs(30);
+pub(super) const TEARDOWN_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The flag that makes a supervisor exit with the command that started it.
 const TIED_FLAG: &str = "--tied";
@@ -162,7 +165,15 @@ pub fn cleanup(all: &[Machine]) -> Result<(), TeardownError> {
             failures.merge(backend::driver(*backend).cleanup(&machines));
         }
     }
+    for standalone in all.iter().filter(|machine| machine.cluster.is_none()) {
+        cgroup::scope(&standalone.cgroup()).wait_for_removal();
+    }
     failures.into_result()
+}
+
+/// Waits until systemd has removed the scope of a cluster whose machines and network have been stopped.
+pub fn wait_for_scope_removal(cluster: &ClusterName) {
+    Scope::cluster(cluster.as_str()).wait_for_removal();
 }
 
 /// Deletes the data that a cluster's machines keep outside this host, including their disks. Call [`cleanup`] first.

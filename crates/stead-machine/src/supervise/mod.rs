@@ -21,14 +21,17 @@ pub use crate::{
 };
 pub use control::{
     cleanup, discard, discard_suspended_state, finish_stop, is_stopping, kill, kill_all, last_state,
-    mark_stopping, observe, spawn, stop, stop_orphans,
+    mark_stopping, observe, spawn, stop, stop_orphans, wait_for_scope_removal,
 };
-pub use stead_supervisor::daemon::{directories_of, has_lost_files, orphans};
+pub use stead_supervisor::{
+    daemon::{directories_of, has_lost_files, orphans},
+    scope::{CLUSTER_STOP_TIMEOUT, LogoutRisk, logout_risk},
+};
 
 use crate::{
     Machine, MachineError, MachinePhase, MachineState, backend,
     backend::Prepared,
-    console,
+    cgroup, console,
     console::Terminal,
     guest::{Exit, Guest},
 };
@@ -38,7 +41,11 @@ use std::{
     time::{Duration, Instant},
 };
 use stead_os::{PathContext, chain, note};
-use stead_supervisor::{daemon, files, files::Durability};
+use stead_supervisor::{
+    daemon, files,
+    files::Durability,
+    scope::{Role, Scope},
+};
 use tokio::signal::unix::{SignalKind, signal};
 
 /// A machine that reboots before it has been up for this long is considered to be in a reboot loop. Each such reboot
@@ -76,6 +83,18 @@ fn runtime(dir: &Path) -> Result<tokio::runtime::Runtime, MachineError> {
     Ok(runtime.at("supervise the machine in", dir)?)
 }
 
+/// Returns the systemd scope to run in. A machine that is `tied` to a command stays in the unit of that command, unless
+/// it needs cgroups of its own.
+fn scope(spec: &Machine, tied: bool) -> Option<Scope> {
+    let scope = cgroup::scope(&spec.cgroup());
+    if spec.cluster.is_some() {
+        return Some(scope);
+    }
+    let needs_cgroups = !spec.backend.has_kernel() || spec.extras.jail.is_some();
+    let timeout = Duration::from_secs(spec.stop_timeout_s.into()) + control::TEARDOWN_TIMEOUT;
+    (!tied || needs_cgroups).then(|| scope.with_stop_timeout(timeout))
+}
+
 /// The supervisor's state and the file through which other processes read it.
 struct StateFile {
     path: PathBuf,
@@ -110,7 +129,7 @@ impl StateFile {
 async fn supervise(spec: &Machine, tied: bool) -> Result<(), MachineError> {
     let dir = &spec.dir;
     let mut signals = StopSignals::listen().at("install signal handlers for", dir)?;
-    let _lock = daemon::hold(dir, tied)
+    let _lock = daemon::hold(dir, tied, scope(spec, tied).map(|scope| (scope, Role::Supervisor)))
         .at("lock", dir)?
         .ok_or_else(|| MachineError::AlreadyRunning(dir.to_owned()))?;
     let mut state_file = StateFile::open(dir)?;
@@ -139,6 +158,11 @@ async fn supervise(spec: &Machine, tied: bool) -> Result<(), MachineError> {
 pub fn run_foreground(spec: &Machine, console: &Terminal) -> Result<(), MachineError> {
     runtime(&spec.dir)?.block_on(async {
         let mut signals = StopSignals::listen().at("install signal handlers for", &spec.dir)?;
+        if let Some(scope) = scope(spec, true) {
+            scope
+                .enter_as_supervisor(Role::Supervisor, &spec.dir)
+                .at("install signal handlers for", &spec.dir)?;
+        }
         let mut state_file = StateFile::open(&spec.dir)?;
         let console_end = console.machine_end().map_err(MachineError::start(&spec.name))?;
         let mut machine = backend::driver(spec.backend).prepare(spec, Some(console_end))?;
