@@ -2,9 +2,11 @@
 
 use crate::{Context, cli::App};
 use std::path::Path;
+use stead_machine::supervise::CLUSTER_STOP_TIMEOUT;
 
-/// How long clusters may take to stop. This includes the time that the engines need to stop their instances.
-const STOP_SECONDS: u32 = 600;
+/// A user unit cannot wait for network-online.target, and pasta needs a default route to provide egress.
+const WAIT_FOR_ROUTE: &str =
+    "ExecStartPre=-timeout 30 sh -c 'until ip route show default | grep -q .; do sleep 1; done'\n";
 
 /// Returns the unit for this executable, state directory and user.
 pub fn text(app: &App) -> String {
@@ -14,16 +16,17 @@ pub fn text(app: &App) -> String {
 
 /// Returns the system unit or the user unit. `command` must already be quoted.
 fn render(command: &str, is_system: bool) -> String {
-    // User units cannot depend on system units.
-    let (order, target) = match is_system {
-        true => ("Wants=network-online.target\nAfter=network-online.target\n", "multi-user.target"),
-        false => ("", "default.target"),
+    let (order, wait, target) = match is_system {
+        true => ("Wants=network-online.target\nAfter=network-online.target\n", "", "multi-user.target"),
+        false => ("", WAIT_FOR_ROUTE, "default.target"),
     };
+    let stop_seconds = CLUSTER_STOP_TIMEOUT.as_secs();
     format!(
-        "[Unit]\nDescription=Clusters of stead\nDocumentation=man:stead-up(1)\n{order}\n\
-         [Service]\nType=oneshot\nRemainAfterExit=yes\nExecStart={command} up --all\n\
-         ExecStop={command} down --all --keep-disks\nTimeoutStartSec=infinity\nTimeoutStopSec={STOP_SECONDS}\n\
-         # The clusters' processes outlive `up`.\nKillMode=process\n\n\
+        "[Unit]\nDescription=Stead clusters\nDocumentation=man:stead-up(1)\n{order}\n\
+         [Service]\nType=oneshot\nRemainAfterExit=yes\n{wait}ExecStart={command} up --all\n\
+         ExecStop={command} down --all --keep-disks\nTimeoutStartSec=infinity\nTimeoutStopSec={stop_seconds}\n\
+         # Without cgroup v2 or D-Bus, clusters run in this unit, and must survive if another cluster fails to start.\n\
+         KillMode=process\n\n\
          [Install]\nWantedBy={target}\n"
     )
 }
