@@ -154,6 +154,8 @@ pub(crate) fn as_applied(desired: &Desired, engine: EngineState, members: &[&str
     Observed {
         network: Some(desired.network.clone()),
         network_runs: true,
+        network_drift: Vec::new(),
+        network_warnings: Vec::new(),
         members: members.iter().map(|m| name(m)).collect(),
         leaving: BTreeMap::new(),
         records: None,

@@ -2,6 +2,7 @@
 //!
 //! - A cluster's network ([`up`], [`down`]) is one namespace with bridges, dnsmasq, NAT, published ports, link
 //!   [`faults`] and packet [`capture`]. A rootless [`session`] lets an unprivileged user create such a network.
+//! - [`inspect`] compares that network with the kernel's state, and [`firewall`] handles the host's other firewalls.
 //! - A standalone machine uses [`passt`] or, in a pod, [`kernel_net`]. A [`frame_relay`] can add a [`metadata`]
 //!   service.
 //! - [`netlink`], [`netns`] and [`tap`] wrap the kernel's interfaces.
@@ -12,18 +13,22 @@
 #![deny(clippy::print_stderr)]
 
 mod cluster;
+pub mod firewall;
 pub mod frame_relay;
 pub mod kernel_net;
 pub mod metadata;
 pub mod netlink;
 pub mod netns;
+mod nftables;
 pub mod passt;
 pub mod relay;
 pub mod session;
 pub mod tap;
+mod uplink_log;
 
 pub use cluster::{
-    BridgeSpec, HostEntry, HostNetworkSpec, NatError, NetworkError, NetworkState, PublishTarget,
-    SUPERVISOR_VERSION, capture, down, faults, forward, observe, pcapng, refuse_newer, run, up,
+    BridgeSpec, Drift, HostEntry, HostNetworkSpec, Inspection, NatError, NetworkError, NetworkState,
+    PublishTarget, SUPERVISOR_VERSION, capture, down, faults, forward, inspect, observe, pcapng,
+    refuse_newer, run, up,
 };
 pub use netlink::{Drivers, LinkError, drivers};

@@ -11,7 +11,7 @@ use rtnetlink::{
     packet_route::{
         AddressFamily, RouteNetlinkMessage,
         address::{AddressAttribute, AddressFlags, AddressHeaderFlags, AddressMessage, AddressScope},
-        link::{InfoBridge, InfoData, InfoKind, InfoVeth, LinkAttribute, LinkInfo, LinkMessage},
+        link::{InfoBridge, InfoData, InfoKind, InfoVeth, LinkAttribute, LinkFlags, LinkInfo, LinkMessage},
         neighbour::{NeighbourAddress, NeighbourAttribute, NeighbourFlags, NeighbourMessage, NeighbourState},
         route::{RouteAddress, RouteAttribute, RouteMessage, RouteMetric, RouteType},
     },
@@ -144,6 +144,14 @@ impl Links {
                 (name, link.header.index, kind)
             })
             .collect())
+    }
+
+    /// Returns whether a link exists, is up and has all of these addresses.
+    pub(crate) async fn is_configured(&self, name: &str, addresses: &[IpNet]) -> Result<bool> {
+        let Some(link) = self.find(name).await? else { return Ok(false) };
+        let found = self.addresses(Some(link.header.index)).await?;
+        let has = |address: &IpNet| found.iter().any(|(_, own)| own == address);
+        Ok(link.header.flags.contains(LinkFlags::Up) && addresses.iter().all(has))
     }
 
     /// Deletes a link if it exists.
@@ -458,6 +466,12 @@ impl Links {
         found.sort();
         found.dedup();
         Ok(found)
+    }
+
+    /// Returns the interfaces that lead to the internet, each paired with `true` for IPv6.
+    pub(crate) async fn egress_interfaces(&self) -> Result<Vec<(String, bool)>> {
+        // VPNs override the default route with two routes for half of the address space each.
+        self.route_interfaces(1).await
     }
 
     /// Returns the lowest MTU set on a default route. Cilium sets the MTU there instead of on the interface.

@@ -14,7 +14,10 @@ use rustix::{
 use std::{
     fs, io,
     net::TcpStream,
-    os::fd::{AsFd, BorrowedFd, OwnedFd},
+    os::{
+        fd::{AsFd, BorrowedFd, OwnedFd},
+        unix::fs::MetadataExt,
+    },
     path::{Path, PathBuf},
 };
 use stead_os::route::Routes;
@@ -39,6 +42,13 @@ pub fn open(netns: &str) -> io::Result<OwnedFd> {
         return Err(Errno::NOENT.into());
     }
     Ok(fd)
+}
+
+/// Returns the inode number of the calling thread's namespace, or `None` if it is the namespace of PID 1.
+pub(crate) fn private_inode() -> Option<u64> {
+    let inode = |process: &str| Some(fs::metadata(format!("/proc/{process}/ns/net")).ok()?.ino());
+    let (own, host) = (inode("thread-self")?, inode("1")?);
+    (own != host).then_some(own)
 }
 
 /// Creates a named namespace. Returns `false` if it already exists.

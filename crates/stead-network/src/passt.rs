@@ -4,6 +4,7 @@
 //! The machine gets a private address, a gateway and a resolver by DHCP. It can reach everything that the host can,
 //! except services on the host's loopback interface.
 
+use crate::uplink_log::Output;
 use rustix::process::Signal;
 use std::{
     fs,
@@ -15,13 +16,13 @@ use std::{
         fd::AsRawFd,
         unix::net::{UnixListener, UnixStream},
     },
-    path::{Path, PathBuf},
+    path::Path,
     process::{Command, Stdio},
     time::Duration,
 };
 use stead_model::machine::PublishArg;
 use stead_os::{PathContext, PathError, Program, chain, note, poll::Poller};
-use stead_supervisor::{child::SupervisedChild, files};
+use stead_supervisor::child::SupervisedChild;
 use stead_switch::frame::length_prefix;
 use tokio::task::JoinHandle;
 
@@ -176,7 +177,7 @@ impl Passt {
     /// Starts passt on the given connection and waits until its ports are open.
     async fn start(dir: &Path, publish: &[PublishArg], theirs: UnixStream) -> Result<Self, PasstError> {
         check_ports_free(publish).await?;
-        let (log_path, log) = log(dir)?;
+        let (output, log) = Output::capture(dir).at("create a log in", dir)?;
         let failed = PasstError::Exec;
         let mut command = Command::new(PROGRAM);
         command
@@ -193,7 +194,7 @@ impl Passt {
         let poller = Poller::new(TIMEOUT, POLL_INTERVAL);
         while !passt.is_ready() {
             if passt.0.try_wait().is_some() || !poller.wait().await {
-                let output = files::tail(&log_path, 1000);
+                let output = output.tail().await;
                 let reason =
                     output.lines().rfind(|line| !line.contains("syslog")).unwrap_or("passt printed no error");
                 return Err(PasstError::Start { output: reason.to_owned() });
@@ -239,12 +240,6 @@ async fn is_free(port: &PublishArg) -> io::Result<()> {
     Poller::new(PORT_RELEASE_TIMEOUT, POLL_INTERVAL)
         .retry(bind, |e| e.kind() == io::ErrorKind::AddrInUse)
         .await
-}
-
-fn log(dir: &Path) -> Result<(PathBuf, File), PathError> {
-    let path = dir.join("uplink.log");
-    let file = File::create(&path).at("write", &path)?;
-    Ok((path, file))
 }
 
 impl Drop for Passt {

@@ -220,7 +220,7 @@ mod tests {
 
     #[test]
     fn replanning_is_bounded() {
-        let moves = Some(Action::Network { change: plan::NetworkChange::Create });
+        let moves = Some(Action::Network { change: plan::NetworkChange::Create, reasons: Vec::new() });
         let mut target = Recorder { goes_stale: moves, ..Recorder::default() };
         let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
         let desired = desired_state("nodes: 1", 1, EngineKind::Incus);

@@ -274,14 +274,16 @@ impl LocalCluster {
 
     async fn act(&self, action: &Action) -> Result<(), StepError> {
         match action {
-            Action::Network { .. } => {
-                self.events.step("network");
+            Action::Network { reasons, .. } => {
+                self.events.step(match reasons.is_empty() {
+                    true => "network".to_owned(),
+                    false => format!("network (repairing: {})", reasons.join(", ")),
+                });
                 let (exe, spec) = (self.exe.clone(), self.desired.network.clone());
                 let cluster = self.layout.cluster().clone();
-                let state = blocking("create the network", move || stead_network::up(&exe, &spec))
+                blocking("create the network", move || stead_network::up(&exe, &spec))
                     .await?
                     .map_err(|e| ClusterError::Network { cluster, source: Box::new(e) })?;
-                state.warnings.into_iter().for_each(|warning| self.events.warning(warning));
             }
             Action::Stop { node, mode: how, reasons: why } => self.stop(node, *how, why).await?,
             Action::Start { node, initialises } => self.start(node, *initialises).await?,

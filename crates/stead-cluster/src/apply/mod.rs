@@ -6,6 +6,7 @@ pub(crate) mod local;
 pub(crate) mod machines;
 pub(crate) mod manifests;
 pub(crate) mod members;
+pub(crate) mod network;
 pub(crate) mod observe;
 pub(crate) mod placement;
 pub(crate) mod prepare;

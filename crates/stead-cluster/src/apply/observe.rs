@@ -3,7 +3,7 @@
 use crate::{
     ClusterError, Events, Layout, Record,
     access::dial,
-    apply::{machines::save_state, members::records::Records},
+    apply::{machines::save_state, members::records::Records, network},
     blocking::blocking,
     plan,
     plan::{
@@ -134,6 +134,8 @@ pub(crate) async fn settled(
     if !record.engine.is_none() {
         settle_engines(&mut observed, &record.members, &agents, events).await;
     }
+    let findings = network::inspect(&desired.network).await;
+    (observed.network_drift, observed.network_warnings) = (findings.drift, findings.warnings);
     observed.members.clone_from(&record.members);
     observed.leaving.clone_from(&record.leaving);
     if state_disk::has_pools(record.engine)

@@ -17,6 +17,12 @@ pub struct Observed {
     pub network: Option<HostNetworkSpec>,
     /// Whether the network's supervisor is running.
     pub network_runs: bool,
+    /// The parts of the desired network that differ from the host's actual state.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub network_drift: Vec<String>,
+    /// Host problems that keep the desired network from working and that no step can repair.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub network_warnings: Vec<String>,
     /// The members of the engine's cluster, according to the record.
     pub members: BTreeSet<NodeName>,
     /// Maps each member whose removal was interrupted to the node that was handling the removal.

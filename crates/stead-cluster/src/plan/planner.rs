@@ -1,7 +1,7 @@
 //! The planner: computes the steps that lead from the observed state to the desired state.
 //!
 //! A plan has these phases, each only if needed:
-//! 1. Create or update the network.
+//! 1. Create, update or repair the network.
 //! 2. Start, in parallel, all nodes that are stopped or unusable. Wait for members that recover on their own, and join
 //!    the others via an online member.
 //! 3. Remove surplus members that are down, because they count as missing voters.
@@ -37,6 +37,7 @@ pub fn plan(desired: &Desired, observed: &Observed) -> Plan {
             plan
         }
     };
+    plan.warnings.extend_from_slice(&observed.network_warnings);
     plan.deletes = deletions::collect(&plan, observed);
     plan.summary = summary::summarise(&plan, desired, observed);
     plan
@@ -45,7 +46,7 @@ pub fn plan(desired: &Desired, observed: &Observed) -> Plan {
 fn plan_part(desired: &Desired, observed: &Observed) -> Plan {
     let views: Vec<View<'_>> = desired.nodes.iter().map(|want| View::new(want, observed)).collect();
     let mut plan = Plan::new(desired.network.cluster.clone(), desired.engine, Vec::new());
-    let network = network_change(desired, observed).map(|change| plan.push(Action::Network { change }, &[]));
+    let network = network_action(desired, observed).map(|action| plan.push(action, &[]));
     let quorum = views.iter().any(|v| v.membership == Membership::Online && !v.is_worker());
     let with_state = views.iter().filter(|v| !v.is_worker()).count();
     let mut planner = Planner { plan, observed, views, first: network.into_iter().collect(), quorum };
@@ -60,11 +61,14 @@ fn plan_part(desired: &Desired, observed: &Observed) -> Plan {
     planner.plan
 }
 
-fn network_change(desired: &Desired, observed: &Observed) -> Option<NetworkChange> {
-    match &observed.network {
-        Some(n) if observed.network_runs => (*n != desired.network).then_some(NetworkChange::Update),
-        _ => Some(NetworkChange::Create),
-    }
+fn network_action(desired: &Desired, observed: &Observed) -> Option<Action> {
+    let (change, reasons) = match observed.network.as_ref().filter(|_| observed.network_runs) {
+        None => (NetworkChange::Create, Vec::new()),
+        Some(applied) if *applied != desired.network => (NetworkChange::Update, Vec::new()),
+        Some(_) if observed.network_drift.is_empty() => return None,
+        Some(_) => (NetworkChange::Repair, observed.network_drift.clone()),
+    };
+    Some(Action::Network { change, reasons })
 }
 
 impl Plan {

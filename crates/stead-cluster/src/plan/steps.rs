@@ -30,8 +30,13 @@ pub struct Step {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "do", rename_all = "kebab-case")]
 pub enum Action {
-    /// Creates the host network or updates it in place.
-    Network { change: NetworkChange },
+    /// Creates the host network, or updates or repairs it in place.
+    Network {
+        change: NetworkChange,
+        /// For a repair, the parts that are damaged.
+        #[serde(rename = "why", default, skip_serializing_if = "Vec::is_empty")]
+        reasons: Vec<String>,
+    },
     /// Stops a machine.
     Stop {
         node: NodeName,
@@ -119,6 +124,8 @@ pub enum NetworkChange {
     Create,
     /// The network is updated in place.
     Update,
+    /// The spec is unchanged, but parts of the network were removed or changed by another program.
+    Repair,
 }
 
 /// How a machine is stopped.

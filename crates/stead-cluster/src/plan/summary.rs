@@ -29,7 +29,7 @@ pub enum NetworkAction {
     Keep,
     #[serde(rename = "make")]
     Create,
-    /// The network is updated in place.
+    /// The network is updated or repaired in place.
     Update,
 }
 
@@ -87,8 +87,8 @@ pub(super) fn summarise(plan: &Plan, desired: &Desired, observed: &Observed) -> 
     let mut actions = BTreeMap::new();
     for step in &plan.steps {
         match &step.action {
-            Action::Network { change: NetworkChange::Create } => summary.network = NetworkAction::Create,
-            Action::Network { change: NetworkChange::Update } => summary.network = NetworkAction::Update,
+            Action::Network { change: NetworkChange::Create, .. } => summary.network = NetworkAction::Create,
+            Action::Network { .. } => summary.network = NetworkAction::Update,
             Action::Stop { node, reasons: why, .. } if is_up(node) => {
                 actions.insert(node, NodeAction::Restart { reasons: why.clone() });
             }

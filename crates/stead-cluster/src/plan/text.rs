@@ -56,8 +56,11 @@ pub(crate) fn text(action: &Action, engine: EngineKind) -> String {
     // On Kubernetes, the record does not distinguish an interrupted restart from an interrupted removal.
     let operation = if engine.has_control_planes() { "removal or restart" } else { "removal" };
     match action {
-        Action::Network { change: NetworkChange::Create } => "create the network".into(),
-        Action::Network { change: NetworkChange::Update } => "update the network".into(),
+        Action::Network { change: NetworkChange::Create, .. } => "create the network".into(),
+        Action::Network { change: NetworkChange::Update, .. } => "update the network".into(),
+        Action::Network { change: NetworkChange::Repair, reasons } => {
+            format!("repair the network ({})", reasons.join(", "))
+        }
         Action::Stop { node, mode: how, reasons: why } => {
             let how = match how {
                 StopMode::Clean => "stop cleanly",

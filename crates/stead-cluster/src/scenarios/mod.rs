@@ -191,6 +191,16 @@ fn the_quorum_is_lost_and_kept_on_data_disks() {
 }
 
 #[test]
+fn the_network_is_repaired_without_restarts() {
+    let mut s = Scenario::new(EngineKind::Incus);
+    s.up("nodes: 2", 1);
+    s.event("the host's nftables ruleset is flushed", Simulator::flush_nftables);
+    s.up("nodes: 2", 1);
+    s.up("nodes: 2", 1);
+    s.end("the-network-is-repaired");
+}
+
+#[test]
 fn only_the_network_changes() {
     let mut s = Scenario::new(EngineKind::Incus);
     s.up("nodes: 2", 1);

@@ -76,45 +76,48 @@ fn cluster_state() -> impl Strategy<Value = (Desired, Observed)> {
         (1u32..5, any::<bool>(), 1u8..3),
         (0u32..6, any::<bool>()),
         prop::collection::vec(node, 6),
-        prop::bool::weighted(0.8),
+        (prop::bool::weighted(0.8), prop::bool::weighted(0.2)),
     )
-        .prop_map(|(engine, (nodes, with_data, image), (had, had_data), seen, network_runs)| {
-            let desired = desired_state(&file(nodes, with_data, engine), image, engine.0);
-            let old = desired_state(&file(had.max(1), had_data, engine), 1, engine.0);
-            let engine = engine.0;
-            let mut observed = as_applied(&old, EngineState::Online, &[]);
-            if had == 0 {
-                observed.nodes.clear();
-            }
-            observed.network_runs = network_runs;
-            let all: Vec<_> = observed.nodes.keys().cloned().collect();
-            for (i, (node, (down, state, member, leaving, other))) in all.iter().zip(seen).enumerate() {
-                let at = observed.nodes.get_mut(node).unwrap();
-                match (&mut at.status, state) {
-                    (Some(status), Some(state)) => match &mut status.engine {
-                        _ if engine.is_none() => status.engine = None,
-                        Some(e) => {
-                            e.state = state;
-                            e.certificate = Some(if other && !member { "other" } else { "one" }.into());
+        .prop_map(
+            |(engine, (nodes, with_data, image), (had, had_data), seen, (network_runs, has_drift))| {
+                let desired = desired_state(&file(nodes, with_data, engine), image, engine.0);
+                let old = desired_state(&file(had.max(1), had_data, engine), 1, engine.0);
+                let engine = engine.0;
+                let mut observed = as_applied(&old, EngineState::Online, &[]);
+                if had == 0 {
+                    observed.nodes.clear();
+                }
+                observed.network_runs = network_runs;
+                observed.network_drift.extend(has_drift.then(|| "drift".to_owned()));
+                let all: Vec<_> = observed.nodes.keys().cloned().collect();
+                for (i, (node, (down, state, member, leaving, other))) in all.iter().zip(seen).enumerate() {
+                    let at = observed.nodes.get_mut(node).unwrap();
+                    match (&mut at.status, state) {
+                        (Some(status), Some(state)) => match &mut status.engine {
+                            _ if engine.is_none() => status.engine = None,
+                            Some(e) => {
+                                e.state = state;
+                                e.certificate = Some(if other && !member { "other" } else { "one" }.into());
+                            }
+                            None => {}
+                        },
+                        (status, _) => *status = None,
+                    }
+                    if down && i % 2 == 0 {
+                        (at.running, at.status) = (None, None);
+                    }
+                    if member && !engine.is_none() {
+                        observed.members.insert(node.clone());
+                        if leaving {
+                            let through = all[(i + 1) % all.len()].clone();
+                            observed.leaving.insert(node.clone(), through);
                         }
-                        None => {}
-                    },
-                    (status, _) => *status = None,
-                }
-                if down && i % 2 == 0 {
-                    (at.running, at.status) = (None, None);
-                }
-                if member && !engine.is_none() {
-                    observed.members.insert(node.clone());
-                    if leaving {
-                        let through = all[(i + 1) % all.len()].clone();
-                        observed.leaving.insert(node.clone(), through);
                     }
                 }
-            }
-            observed.leaving.retain(|node, through| node != through);
-            (desired, observed)
-        })
+                observed.leaving.retain(|node, through| node != through);
+                (desired, observed)
+            },
+        )
 }
 
 /// Returns the plan without one step. Steps that depended on it inherit its dependencies.

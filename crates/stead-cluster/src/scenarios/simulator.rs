@@ -38,6 +38,7 @@ struct SimNode {
 struct SimState {
     network: Option<HostNetworkSpec>,
     network_runs: bool,
+    network_drift: Vec<String>,
     nodes: BTreeMap<NodeName, SimNode>,
     /// The members according to the cluster record.
     members: BTreeSet<NodeName>,
@@ -212,6 +213,8 @@ impl Simulator {
         Observed {
             network: f.network.clone(),
             network_runs: f.network_runs,
+            network_drift: f.network_drift.clone(),
+            network_warnings: Vec::new(),
             members: f.members.clone(),
             leaving: f.leaving.clone(),
             nodes: nodes.collect(),
@@ -269,6 +272,10 @@ impl Simulator {
             f.power_off(&node);
         }
         f.network_runs = false;
+    }
+    pub(super) fn flush_nftables(&mut self) {
+        self.state.get_mut().network_drift =
+            vec![stead_network::Drift::HostTable("stead_demo".into()).to_string()];
     }
     pub(super) fn lose_disk(&mut self, node: &str) {
         self.state.get_mut().nodes.get_mut(&name(node)).unwrap().state = None;
@@ -346,6 +353,7 @@ impl Simulator {
                 let mut f = self.state.borrow_mut();
                 f.network = Some(self.desired.network.clone());
                 f.network_runs = true;
+                f.network_drift.clear();
             }
             Action::Stop { node, mode: how, .. } => {
                 let mut f = self.state.borrow_mut();

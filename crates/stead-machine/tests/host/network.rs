@@ -512,13 +512,15 @@ fn egress() {
     sh(&host, &["nft", "add table ip filter"]);
     sh(&host, &["nft", "add chain ip filter FORWARD { type filter hook forward priority 0; policy drop; }"]);
     let c = nat("tst-w");
-    let warnings = stead_network::observe(&c.0).unwrap().warnings;
-    assert!(warnings.len() == 1 && warnings[0].contains("chain FORWARD of table ip filter"), "{warnings:?}");
-    for key in ["iifname", "oifname"] {
-        let rule = format!("nft insert rule ip filter FORWARD {key} \"stead-*\" accept");
-        assert!(warnings[0].contains(&rule), "{warnings:?}");
-        sh(&host, &["sh", "-c", &rule]);
-    }
+    let check_firewall = || {
+        netns::enter_thread(&host)?;
+        assert_eq!(stead_network::inspect(&c.0).unwrap().blockers.len(), 1);
+        let sets = stead_network::firewall::Firewall::observe().unwrap().allow();
+        sets.iter().flat_map(|set| &set.changes).for_each(|change| change.apply().unwrap());
+        assert_eq!(stead_network::inspect(&c.0).unwrap(), stead_network::Inspection::default());
+        Ok(())
+    };
+    netns::on_thread(check_firewall).unwrap();
     let client = Client::new(&a, 2).with_address("10.88.0.3/24");
     sh(&client.0, &["ip", "route", "add", "default", "via", "10.88.0.1"]);
     sh(&host, &["ip", "route", "replace", "default", "via", "192.0.2.1", "dev", "eth0"]);

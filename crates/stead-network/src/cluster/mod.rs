@@ -9,17 +9,19 @@ mod dns_probe;
 mod dnsmasq;
 pub mod faults;
 pub mod forward;
+mod inspect;
 mod nat;
 mod pasta;
 pub mod pcapng;
 mod spec;
 mod supervisor;
 
+pub use inspect::{Drift, Inspection, inspect};
 pub use nat::NatError;
 pub use spec::*;
 pub use supervisor::run;
 
-use crate::{LinkError, netlink, netlink::Links, netns};
+use crate::{LinkError, firewall::FirewallError, netlink, netlink::Links, netns};
 use rtnetlink::packet_route::link::InfoKind;
 use rustix::process::{Pid, Signal, kill_process};
 use sha2::{Digest, Sha256};
@@ -81,6 +83,8 @@ pub enum NetworkError {
     Link(#[from] LinkError),
     #[error(transparent)]
     Nat(#[from] NatError),
+    #[error(transparent)]
+    Firewall(#[from] FirewallError),
     #[error(transparent)]
     Daemon(#[from] DaemonError),
     #[error("cannot listen on {address} for a published port")]

@@ -1,18 +1,19 @@
 //! Provides egress for a rootless cluster with pasta, which makes the cluster's connections as the current user.
 
 use super::{HostNetworkSpec, NetworkError, nat::UPLINK};
-use crate::{netlink, netlink::Links, netns};
+use crate::{netlink, netlink::Links, netns, uplink_log::Output};
 use ipnet::Ipv4Net;
 use std::{
-    fs::File,
     io,
     net::Ipv4Addr,
     os::fd::AsFd,
     process::{Command, Stdio},
+    sync::mpsc,
+    thread,
     time::Duration,
 };
 use stead_os::{command, poll::Poller};
-use stead_supervisor::{child::SupervisedChild, files};
+use stead_supervisor::child::SupervisedChild;
 
 /// The addresses of the uplink and its gateway. They can be fixed, because each namespace has its own pasta.
 const NETWORK: Ipv4Net = Ipv4Net::new_assert(Ipv4Addr::new(100, 64, 0, 2), 30);
@@ -21,6 +22,29 @@ const GATEWAY: Ipv4Addr = Ipv4Addr::new(100, 64, 0, 1);
 const TIMEOUT: Duration = Duration::from_secs(10);
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
+/// A thread that stays in a network namespace until this value is dropped.
+///
+/// Debian's AppArmor profile lets pasta open a namespace as `/proc/PID/ns/net`, but not as `/run/netns/NAME`. A thread
+/// ID works in place of the PID.
+struct Resident {
+    path: String,
+    _stop: mpsc::Sender<()>,
+}
+
+impl Resident {
+    fn enter(name: &str) -> io::Result<Self> {
+        let ns = netns::open(name)?;
+        let (report, entered) = mpsc::channel();
+        let (stop, stopped) = mpsc::channel();
+        thread::Builder::new().name("netns".to_owned()).spawn(move || {
+            let _ = report.send(netns::enter(ns.as_fd()).map(|()| rustix::thread::gettid()));
+            let _ = stopped.recv();
+        })?;
+        let id = entered.recv().map_err(io::Error::other)??;
+        Ok(Self { path: format!("/proc/{}/ns/net", id.as_raw_nonzero()), _stop: stop })
+    }
+}
+
 /// Starts pasta and waits until the uplink exists.
 pub(super) async fn start(spec: &HostNetworkSpec) -> Result<SupervisedChild, NetworkError> {
     let name = spec.netns();
@@ -28,16 +52,17 @@ pub(super) async fn start(spec: &HostNetworkSpec) -> Result<SupervisedChild, Net
         io::ErrorKind::NotFound => NetworkError::Missing { program: "pasta", package: "passt" },
         _ => NetworkError::Namespace { operation: "set up egress for", netns: name.clone(), source },
     };
-    let log_path = spec.dir.join("uplink.log");
-    let log = File::create(&log_path).map_err(failed)?;
+    let (output, log) = Output::capture(&spec.dir).map_err(failed)?;
+    let resident = Resident::enter(&name).map_err(failed)?;
     let mut command = Command::new(command::find("pasta").unwrap_or_else(|| "pasta".into()));
     let (address, netmask) = (NETWORK.addr().to_string(), NETWORK.netmask().to_string());
     command
         .args(["--foreground", "--config-net", "--no-map-gw", "--ipv4-only", "--ns-ifname", UPLINK])
         .args(["--address", &address, "--netmask", &netmask, "--gateway", &GATEWAY.to_string()])
         // Forward no ports in either direction, so that nothing can connect in and the host's loopback stays hidden.
-        .args(["-t", "none", "-u", "none", "-T", "none", "-U", "none", "--netns"])
-        .arg(netns::path(&name))
+        .args(["-t", "none", "-u", "none", "-T", "none", "-U", "none"])
+        // The path disappears when this function returns. pasta exits with the supervisor instead.
+        .args(["--no-netns-quit", "--netns", &resident.path])
         .env_clear()
         .env("PATH", command::PATH)
         .current_dir("/")
@@ -53,7 +78,7 @@ pub(super) async fn start(spec: &HostNetworkSpec) -> Result<SupervisedChild, Net
     };
     while !uplink_exists().map_err(failed)? {
         if pasta.try_wait().is_some() || !poller.wait().await {
-            return Err(failed(io::Error::other(files::tail(&log_path, 500))));
+            return Err(failed(io::Error::other(output.tail().await)));
         }
     }
     Ok(pasta)

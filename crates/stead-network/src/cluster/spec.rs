@@ -35,6 +35,10 @@ impl HostNetworkSpec {
     pub fn netns(&self) -> String {
         format!("stead-{}", self.cluster)
     }
+
+    pub(super) fn has_nat(&self) -> bool {
+        self.bridges.iter().any(|bridge| bridge.nat)
+    }
 }
 
 /// A bridge in the cluster's network namespace.
@@ -99,9 +103,6 @@ pub struct NetworkState {
     pub spec_digest: String,
     /// The error from the last attempt, if it failed.
     pub error: Option<String>,
-    /// Host problems that keep part of the network from working.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub warnings: Vec<String>,
     /// The supervisor's [`SUPERVISOR_VERSION`]; 0 for releases that did not record it.
     #[serde(default)]
     pub supervisor_version: u32,

@@ -65,7 +65,6 @@ struct Supervisor {
     /// pasta, which provides egress in a rootless session.
     uplink: Option<SupervisedChild>,
     egress_interfaces: nat::EgressInterfaces,
-    warnings: Vec<String>,
     attempts: u32,
     reload_error: Option<String>,
 }
@@ -97,7 +96,6 @@ async fn supervise(spec: HostNetworkSpec) -> Result<(), NetworkError> {
         relay: None,
         uplink: None,
         egress_interfaces: Vec::new(),
-        warnings: Vec::new(),
         attempts: 0,
         reload_error: None,
         spec,
@@ -179,7 +177,6 @@ impl Supervisor {
             attempts: self.attempts,
             spec_digest: digest(&self.spec),
             error: error.map(|e| chain(e)),
-            warnings: self.warnings.clone(),
             supervisor_version: SUPERVISOR_VERSION,
             reload_error: self.reload_error.clone(),
         };
@@ -212,10 +209,6 @@ impl Supervisor {
                 pasta::start(&self.spec).await.map(|started| self.uplink = Some(started))
             }
             outcome => outcome,
-        };
-        self.warnings = match self.has_egress() && !session::is_inside() {
-            true => tokio::task::spawn_blocking(nat::firewall_warnings).await.unwrap_or_default(),
-            false => Vec::new(),
         };
         self.attempts += 1;
         outcome
@@ -263,7 +256,7 @@ impl Supervisor {
     }
 
     fn has_egress(&self) -> bool {
-        self.spec.bridges.iter().any(|b| b.nat)
+        self.spec.has_nat()
     }
 
     /// Enables forwarding on the interfaces of the host's current default routes.

@@ -212,12 +212,13 @@ impl<'a> Check<'a> {
         let needed = match &self.observed.network {
             Some(_) if !self.observed.network_runs => Some(NetworkChange::Create),
             None => Some(NetworkChange::Create),
-            Some(n) if *n == self.desired.network => None,
-            Some(_) => Some(NetworkChange::Update),
+            Some(n) if *n != self.desired.network => Some(NetworkChange::Update),
+            Some(_) if self.observed.network_drift.is_empty() => None,
+            Some(_) => Some(NetworkChange::Repair),
         };
         let mut found = None;
         for step in &self.plan.steps {
-            if let Action::Network { change } = step.action
+            if let Action::Network { change, .. } = step.action
                 && (needed != Some(change) || found.replace(step).is_some())
             {
                 return Err(Flaw::Network);

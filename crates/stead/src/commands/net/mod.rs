@@ -1,6 +1,7 @@
-//! `stead net`: commands for the links between a cluster's nodes.
+//! `stead net`: commands for the links between a cluster's nodes, and for the host's firewall.
 
 mod fault;
+mod firewall;
 mod heal;
 mod play;
 mod status;
@@ -14,7 +15,7 @@ use crate::{
 use clap::Args;
 use stead_network::faults::{WireFaults, WireState};
 
-/// Trace packets, show traffic and inject faults on a cluster's links.
+/// Trace packets, show traffic, inject link faults and open the host's firewall.
 ///
 /// Refer to a link by its name in the cluster file (`r1-r2`), or by a node and its interface or network (`node1:eth1`,
 /// `node1:lan`).
@@ -30,6 +31,7 @@ subcommands! {
     Fault(fault::Fault),
     Heal(heal::Heal),
     Play(play::Play),
+    Firewall(firewall::Firewall),
 }
 
 impl Run for Net {

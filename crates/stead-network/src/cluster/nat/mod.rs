@@ -8,11 +8,19 @@
 //! IPv6 egress works only if the host already forwards IPv6 or its kernel supports per-interface forwarding (Linux
 //! 6.17). Enabling forwarding globally would make the host ignore its router's advertisements.
 
+mod forwarding;
+
+pub(super) use forwarding::EgressInterfaces;
+
 use super::HostNetworkSpec;
 use crate::{
-    LinkError, netlink,
+    LinkError,
+    firewall::LINK_PREFIX,
+    netlink,
     netlink::{Links, VethPeer},
-    netns, session,
+    netns, nftables,
+    nftables::Ruleset,
+    session,
 };
 use ipnet::{IpNet, Ipv4Net, Ipv6Net};
 use serde::{Deserialize, Serialize};
@@ -21,27 +29,17 @@ use std::{
     fs, io,
     net::{Ipv4Addr, Ipv6Addr},
     os::fd::{AsFd, BorrowedFd},
-    os::unix::fs::MetadataExt,
     path::{Path, PathBuf},
 };
 use stead_model::{
     ClusterName,
     format::{Format, Stored},
 };
-use stead_os::{CommandError, PathContext, PathError, Program};
-use stead_supervisor::{
-    TeardownError, files,
-    files::{Durability, Lock},
-    teardown::Failures,
-};
+use stead_os::{CommandError, PathContext, PathError};
+use stead_supervisor::{TeardownError, files, files::Durability, teardown::Failures};
 
 /// The name of the uplink inside the namespace.
 pub(super) const UPLINK: &str = "uplink";
-/// The name prefix of uplinks on the host.
-const LINK_PREFIX: &str = "stead-";
-/// Holds a marker file for each interface on which Stead enabled forwarding. Forwarding is disabled again when the last
-/// NAT cluster is removed.
-const FORWARDING_DIR: &str = "/run/stead/forwarding";
 /// The range from which uplink subnets are allocated: the shared address space of RFC 6598, which private networks do
 /// not use.
 const UPLINKS: Ipv4Net = Ipv4Net::new_assert(Ipv4Addr::new(100, 64, 0, 0), 10);
@@ -62,13 +60,8 @@ pub enum NatError {
     /// `nft` is missing or rejected the rules.
     #[error(transparent)]
     Nft(#[from] CommandError),
-    /// The namespace in which `nft` should run could not be entered.
-    #[error("cannot enter the network namespace to apply {}", .rules.display())]
-    Enter {
-        rules: PathBuf,
-        #[source]
-        source: io::Error,
-    },
+    #[error("cannot enter the cluster's network namespace to run nft")]
+    Enter(#[source] io::Error),
     /// Every candidate subnet is in use.
     #[error("no free subnet in {UPLINKS} for the uplink of cluster {0}")]
     NoFreeSubnet(ClusterName),
@@ -77,8 +70,8 @@ pub enum NatError {
 /// The names and subnets chosen for a cluster's uplink. Stored as `<dir>/nat.json` so that `down` can remove them.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Plan {
-    link: String,
-    table: String,
+    pub(super) link: String,
+    pub(super) table: String,
     v4: Ipv4Net,
     v6: Ipv6Net,
 }
@@ -109,6 +102,43 @@ fn link_name(cluster: &ClusterName) -> String {
 }
 
 impl Plan {
+    /// Returns the cluster's stored plan, or the first candidate if there is none.
+    pub(super) fn stored(spec: &HostNetworkSpec) -> Self {
+        files::read_json(&plan_file(spec)).unwrap_or_else(|| candidate(&spec.cluster, 0))
+    }
+
+    /// Returns the source address of the cluster's packets as they enter the host.
+    pub(super) fn inner_address(&self) -> Ipv4Addr {
+        Ipv4Addr::from(u32::from(self.v4.network()) + 2)
+    }
+
+    /// Returns whether both ends of the uplink are up and have their addresses and routes.
+    pub(super) fn has_uplink(&self, ns: BorrowedFd<'_>) -> Result<bool, LinkError> {
+        let families = families(&self.link);
+        let (host, inner): (Vec<IpNet>, Vec<IpNet>) = families.iter().map(|&v6| self.ends(v6)).unzip();
+        let on_host = netlink::with(None, async |links: Links| {
+            Ok(links.is_configured(&self.link, &host).await?
+                && links.destinations().await?.contains(&self.v4.into()))
+        })?;
+        let inside = netlink::with(Some(ns), async |links: Links| {
+            let defaults = links.route_interfaces(0).await?;
+            Ok(links.is_configured(UPLINK, &inner).await?
+                && families.iter().all(|&v6| defaults.contains(&(UPLINK.to_owned(), v6))))
+        })?;
+        Ok(on_host && inside)
+    }
+
+    /// Returns whether the host's table has the two rules of [`Self::host_rules`] and no others.
+    pub(super) fn has_host_rules(&self, ruleset: &Ruleset) -> bool {
+        let rules: Vec<_> = ruleset.rules_in("inet", &self.table).collect();
+        rules.len() == 2 && rules.iter().all(|rule| masquerades(rule))
+    }
+
+    /// Returns the host's interfaces that must forward packets but do not.
+    pub(super) fn not_forwarding(&self) -> Result<Vec<String>, LinkError> {
+        Ok(forwarding::disabled(&self.link, &forwarding::egress_interfaces()?))
+    }
+
     /// Returns the addresses of the host's end and the cluster's end of the uplink.
     fn ends(&self, family_v6: bool) -> (IpNet, IpNet) {
         let at = |n: u32| -> IpNet {
@@ -137,7 +167,7 @@ impl Plan {
     /// Deletes the host's table, if it exists. This writes no file, so that it works on a full disk.
     fn delete_host_rules(&self) -> Result<(), NatError> {
         let commands = format!("add table inet {0}; delete table inet {0}", self.table);
-        Ok(Program::new("nft").package("nftables").arg(commands).run().map(drop)?)
+        Ok(nftables::program().arg(commands).run().map(drop)?)
     }
 }
 
@@ -162,13 +192,25 @@ fn inner_rules(spec: &HostNetworkSpec) -> String {
     )
 }
 
+/// Returns whether the namespace has as many rules as [`inner_rules`] creates, including the masquerading.
+pub(super) fn has_inner_rules(spec: &HostNetworkSpec, ns: BorrowedFd<'_>) -> Result<bool, NatError> {
+    let ruleset = netns::inside(ns, || Ok(Ruleset::read())).map_err(NatError::Enter)??;
+    let rules: Vec<_> = ruleset.rules_in("inet", "nat").collect();
+    let without_nat = spec.bridges.iter().filter(|bridge| !bridge.nat).count();
+    Ok(rules.len() == 2 + without_nat && rules.iter().any(|rule| masquerades(rule)))
+}
+
+fn masquerades(rule: &nftables::Rule) -> bool {
+    rule.expr.iter().any(|statement| statement.get("masquerade").is_some())
+}
+
 fn plan_file(spec: &HostNetworkSpec) -> PathBuf {
     spec.dir.join("nat.json")
 }
 
 /// Sets up NAT if any bridge enables it, and otherwise removes NAT left from an earlier spec. Idempotent.
 pub(super) fn ensure(spec: &HostNetworkSpec) -> Result<(), NatError> {
-    if !spec.bridges.iter().any(|b| b.nat) {
+    if !spec.has_nat() {
         if plan_file(spec).exists() {
             let mut first = None;
             take_down(spec, &mut |e| first = first.take().or(Some(e)));
@@ -196,91 +238,18 @@ pub(super) fn ensure(spec: &HostNetworkSpec) -> Result<(), NatError> {
     let rules = spec.dir.join("nat-inside.nft");
     nft(&rules, &inner_rules(spec), Some(ns.as_fd()))?;
     nft(&spec.dir.join("nat-host.nft"), &plan.host_rules(), None)?;
-    forward(&plan, &egress_interfaces()?)
-}
-
-/// The interfaces of the host's default routes, each paired with `true` for IPv6.
-pub(super) type EgressInterfaces = Vec<(String, bool)>;
-
-fn egress_interfaces() -> Result<EgressInterfaces, LinkError> {
-    // VPNs override the default route with two routes for half of the address space each.
-    netlink::with(None, async |links: Links| links.route_interfaces(1).await)
+    forwarding::enable(&plan.link, &forwarding::egress_interfaces()?)
 }
 
 /// Returns the host's current egress interfaces. If they differ from `known`, also enables forwarding on them.
 pub(super) fn follow(spec: &HostNetworkSpec, known: EgressInterfaces) -> Result<EgressInterfaces, NatError> {
-    let now = egress_interfaces()?;
+    let now = forwarding::egress_interfaces()?;
     if now != known
         && let Some(plan) = files::read_json::<Plan>(&plan_file(spec))
     {
-        forward(&plan, &now)?;
+        forwarding::enable(&plan.link, &now)?;
     }
     Ok(now)
-}
-
-/// Returns a warning for each host firewall chain that drops traffic from clusters. Blocks.
-pub(super) fn firewall_warnings() -> Vec<String> {
-    let list = |what: &[&str]| {
-        Program::new("nft")
-            .package("nftables")
-            .args(what)
-            .run()
-            .map(|printed| printed.text())
-            .unwrap_or_default()
-    };
-    let ends_so = |family: &str, table: &str, chain: &str| {
-        drops_the_rest(&list(&["list", "chain", family, table, chain]))
-    };
-    let chains = dropping_chains(&list(&["-j", "list", "chains"]), ends_so);
-    // Do not warn about a firewall whose rules mention Stead's links. It either allows their traffic or drops it on
-    // purpose.
-    let unaware = chains.into_iter().filter(|(family, table, _)| {
-        !list(&["list", "table", family, table]).contains(&format!("\"{LINK_PREFIX}"))
-    });
-    unaware
-        .map(|(family, table, chain)| {
-            let allow = |key: &str| {
-                format!("`nft insert rule {family} {table} {chain} {key} \"{LINK_PREFIX}*\" accept`")
-            };
-            format!(
-                "the host's firewall drops outgoing cluster traffic (chain {chain} of table {family} \
-                 {table}): allow it with {} and {}",
-                allow("iifname"),
-                allow("oifname"),
-            )
-        })
-        .collect()
-}
-
-/// Searches nft's JSON output for chains that drop forwarded IPv4 packets by default. Returns each as (family, table,
-/// name).
-///
-/// `drops_the_rest` reports whether a chain with an accept policy ends in a rule that drops everything.
-fn dropping_chains(
-    chains: &str,
-    drops_the_rest: impl Fn(&str, &str, &str) -> bool,
-) -> Vec<(String, String, String)> {
-    let list: serde_json::Value = serde_json::from_str(chains).unwrap_or_default();
-    let objects = list["nftables"].as_array().into_iter().flatten().map(|object| &object["chain"]);
-    let forward =
-        objects.filter(|c| c["hook"] == "forward" && (c["family"] == "ip" || c["family"] == "inet"));
-    let text = |value: &serde_json::Value| value.as_str().unwrap_or_default().to_owned();
-    forward
-        .map(|c| (c["policy"] == "drop", text(&c["family"]), text(&c["table"]), text(&c["name"])))
-        .filter(|(by_policy, family, table, name)| *by_policy || drops_the_rest(family, table, name))
-        .map(|(_, family, table, name)| (family, table, name))
-        .collect()
-}
-
-/// Returns whether a chain's last rule, as nft prints it, drops or rejects all packets, as firewalld's chains do.
-fn drops_the_rest(chain: &str) -> bool {
-    let last =
-        chain.lines().map(str::trim).rfind(|line| !line.is_empty() && *line != "}").unwrap_or_default();
-    let verdict = match last.strip_prefix("counter packets ") {
-        Some(counted) => counted.splitn(4, ' ').nth(3).unwrap_or_default(),
-        None => last,
-    };
-    verdict == "drop" || verdict == "reject" || verdict.starts_with("reject with ")
 }
 
 fn choose(cluster: &ClusterName) -> Result<Plan, NatError> {
@@ -312,16 +281,17 @@ fn families(link: &str) -> &'static [bool] {
     if disabled.is_ok_and(|value| value.trim() == "0") { &[false, true] } else { &[false] }
 }
 
+/// Creates the uplink unless it is intact. A damaged one is replaced, which also restores its routes.
 fn create_uplink(plan: &Plan, ns: BorrowedFd<'_>) -> Result<(), NatError> {
-    let exists = netlink::with(Some(ns), async |links: Links| Ok(links.find(UPLINK).await?.is_some()))?;
+    if plan.has_uplink(ns)? {
+        return Ok(());
+    }
+    netlink::with(Some(ns), async |links: Links| links.delete(UPLINK).await)?;
     netlink::with(None, async |links: Links| {
-        if !exists || links.find(&plan.link).await?.is_none() {
-            let peer = VethPeer { name: UPLINK, netns: ns, mac: None };
-            links.add_veth(&plan.link, None, MTU, peer).await?;
-            // Set this sysctl after the link is created, because it does not exist earlier, and before any address is
-            // added.
-            let _ = fs::write(format!("/proc/sys/net/ipv6/conf/{}/accept_dad", plan.link), "0");
-        }
+        let peer = VethPeer { name: UPLINK, netns: ns, mac: None };
+        links.add_veth(&plan.link, None, MTU, peer).await?;
+        // Set this sysctl after the link is created, because it does not exist earlier, and before any address is added.
+        let _ = fs::write(format!("/proc/sys/net/ipv6/conf/{}/accept_dad", plan.link), "0");
         for &v6 in families(&plan.link) {
             links.add_address_to(&plan.link, plan.ends(v6).0).await?;
         }
@@ -343,58 +313,15 @@ fn create_uplink(plan: &Plan, ns: BorrowedFd<'_>) -> Result<(), NatError> {
 /// Writes `rules` to `path` and applies them as one nft transaction, inside `ns` if given.
 fn nft(path: &Path, rules: &str, ns: Option<BorrowedFd<'_>>) -> Result<(), NatError> {
     files::write(path, rules.as_bytes(), Durability::Volatile).at("write", path)?;
-    let program = Program::new("nft").package("nftables").arg("-f").arg(path);
+    let program = nftables::program().arg("-f").arg(path);
     let run = || {
         if let Some(ns) = ns {
             netns::enter(ns)?;
         }
         Ok(program.run())
     };
-    netns::on_thread(run).map_err(|source| NatError::Enter { rules: path.to_owned(), source })??;
+    netns::on_thread(run).map_err(NatError::Enter)??;
     Ok(())
-}
-
-/// Enables forwarding on the uplink and the egress interfaces. Records each interface that it changes, so that
-/// forwarding can be disabled again when the last cluster is removed.
-fn forward(plan: &Plan, egress: &EgressInterfaces) -> Result<(), NatError> {
-    let dir = &forwarding_dir();
-    fs::create_dir_all(dir).at("create", dir)?;
-    let _lock = Lock::wait(&dir.join(".lock")).at("lock", dir)?;
-    let sysctl = Path::new("/proc/sys/net");
-    for (family, key, on) in [("ipv4", "forwarding", false), ("ipv6", "force_forwarding", v6_forwards())] {
-        let interfaces = egress.iter().filter(|(_, v6)| *v6 == (family == "ipv6")).map(|(name, _)| name);
-        if on {
-            continue;
-        }
-        let uplink = sysctl.join(family).join("conf").join(&plan.link).join(key);
-        if !uplink.exists() {
-            continue;
-        }
-        fs::write(&uplink, "1").at("write", &uplink)?;
-        for interface in interfaces {
-            let path = sysctl.join(family).join("conf").join(interface).join(key);
-            if fs::read_to_string(&path).is_ok_and(|v| v.trim() == "0") {
-                let mark = dir.join(format!("{family}@{interface}"));
-                fs::write(&mark, "").at("write", &mark)?;
-                fs::write(&path, "1").at("write", &path)?;
-            }
-        }
-    }
-    Ok(())
-}
-
-/// Returns the marker directory for the current network namespace. Namespaces share `/run`, but not their interfaces.
-fn forwarding_dir() -> PathBuf {
-    let inode =
-        |process: &str| fs::metadata(format!("/proc/{process}/ns/net")).map(|namespace| namespace.ino());
-    match (inode("thread-self"), inode("1")) {
-        (Ok(own), Ok(host)) if own != host => Path::new(FORWARDING_DIR).join(own.to_string()),
-        _ => FORWARDING_DIR.into(),
-    }
-}
-
-fn v6_forwards() -> bool {
-    fs::read_to_string("/proc/sys/net/ipv6/conf/all/forwarding").is_ok_and(|v| v.trim() == "1")
 }
 
 /// Removes the cluster's NAT. Idempotent.
@@ -418,42 +345,17 @@ fn take_down(spec: &HostNetworkSpec, failed: &mut dyn FnMut(NatError)) {
             failed(e);
         }
     };
-    let plan = files::read_json::<Plan>(&path).unwrap_or_else(|| candidate(&spec.cluster, 0));
+    let plan = Plan::stored(spec);
     let rules = spec.dir.join("nat-host.nft");
     note(plan.delete_host_rules());
     // Deleting a veth also deletes its peer.
     note(netlink::with(None, async |links: Links| links.delete(&link).await).map_err(NatError::from));
-    note(stop_forwarding());
+    note(forwarding::restore());
     if complete {
         for file in [&path, &rules, &spec.dir.join("nat-inside.nft")] {
             let _ = fs::remove_file(file);
         }
     }
-}
-
-/// Disables the forwarding that [`forward`] enabled, if no cluster has an uplink any more.
-fn stop_forwarding() -> Result<(), NatError> {
-    let dir = &forwarding_dir();
-    if !dir.exists() {
-        return Ok(());
-    }
-    let _lock = Lock::wait(&dir.join(".lock")).at("lock", dir)?;
-    let links = netlink::with(None, async |links: Links| links.list().await)?;
-    if links.iter().any(|(name, _, _)| name.starts_with(LINK_PREFIX)) {
-        return Ok(());
-    }
-    for entry in fs::read_dir(dir).at("read", dir)?.filter_map(Result::ok) {
-        let name = entry.file_name().to_string_lossy().into_owned();
-        let Some((family, interface)) = name.split_once('@') else { continue };
-        let key = if family == "ipv4" { "forwarding" } else { "force_forwarding" };
-        let path = Path::new("/proc/sys/net").join(family).join("conf").join(interface).join(key);
-        // The interface may have been removed.
-        if path.exists() {
-            fs::write(&path, "0").at("write", &path)?;
-        }
-        fs::remove_file(entry.path()).at("remove", entry.path())?;
-    }
-    Ok(())
 }
 
 #[cfg(test)]
@@ -491,42 +393,6 @@ mod tests {
         {
             assert_eq!(chosen(&narrow), Some(candidate(&cluster, 1)), "{narrow}");
         }
-    }
-
-    #[test]
-    fn dropping_firewall_is_detected() {
-        // Docker's chains, as printed by nft 1.0.6.
-        let chains = r#"{"nftables": [{"metainfo": {"version": "1.0.6", "json_schema_version": 1}},
-            {"chain": {"family": "ip", "table": "nat", "name": "DOCKER", "handle": 1}},
-            {"chain": {"family": "ip", "table": "filter", "name": "FORWARD", "handle": 2, "type": "filter", "hook": "forward",
-             "prio": 0, "policy": "drop"}},
-            {"chain": {"family": "ip", "table": "filter", "name": "INPUT", "handle": 3, "type": "filter", "hook": "input",
-             "prio": 0, "policy": "drop"}}]}"#;
-        let found = |chains| dropping_chains(chains, |_, _, name| name == "filter_FORWARD");
-        assert_eq!(found(chains), [("ip".to_owned(), "filter".to_owned(), "FORWARD".to_owned())]);
-        assert!(found("").is_empty());
-        let accepting = chains.replace("FORWARD", "filter_FORWARD").replace("\"drop\"", "\"accept\"");
-        assert_eq!(found(&accepting).len(), 1);
-    }
-
-    #[test]
-    fn final_catch_all_drop_is_detected() {
-        let chain = |last: &str| {
-            format!(
-                "table inet firewalld {{\n\tchain filter_FORWARD {{\n\t\ttype filter hook forward priority filter + 10; policy accept;\n\t\tct state established accept\n\t\t{last}\n\t}}\n}}\n"
-            )
-        };
-        for (last, drops) in [
-            ("reject with icmpx admin-prohibited", true),
-            ("counter packets 12 bytes 720 drop", true),
-            ("reject", true),
-            ("iifname \"eth0\" drop", false),
-            ("jump filter_FORWARD_POLICIES", false),
-            ("counter packets 12 bytes 720 accept", false),
-        ] {
-            assert_eq!(drops_the_rest(&chain(last)), drops, "{last}");
-        }
-        assert!(!drops_the_rest(""));
     }
 
     #[test]

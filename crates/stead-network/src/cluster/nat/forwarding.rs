@@ -1,0 +1,105 @@
+//! Enables IP forwarding on the host's interfaces that NAT needs, and disables it again with the last cluster.
+
+use super::NatError;
+use crate::{LinkError, firewall::LINK_PREFIX, netlink, netlink::Links, netns};
+use std::{
+    fs,
+    path::{Path, PathBuf},
+};
+use stead_os::PathContext;
+use stead_supervisor::files::Lock;
+
+/// Holds a marker file, named `FAMILY@INTERFACE`, for each interface on which Stead enabled forwarding.
+const MARKER_DIR: &str = "/run/stead/forwarding";
+/// The content of a marker if the interface was an exception on a host that otherwise forwards.
+const EXCEPTION: &str = "exception";
+
+/// The interfaces of the host's default routes, each paired with `true` for IPv6.
+pub(crate) type EgressInterfaces = Vec<(String, bool)>;
+
+pub(super) fn egress_interfaces() -> Result<EgressInterfaces, LinkError> {
+    netlink::with(None, async |links: Links| links.egress_interfaces().await)
+}
+
+fn sysctl(family: &str, interface: &str) -> PathBuf {
+    let key = if family == "ipv4" { "forwarding" } else { "force_forwarding" };
+    format!("/proc/sys/net/{family}/conf/{interface}/{key}").into()
+}
+
+fn has_value(path: impl AsRef<Path>, value: &str) -> bool {
+    fs::read_to_string(path).is_ok_and(|found| found.trim() == value)
+}
+
+fn is_global(family: &str) -> bool {
+    has_value(format!("/proc/sys/net/{family}/conf/all/forwarding"), "1")
+}
+
+/// Returns the family and interface of each setting that must be enabled but is not.
+fn missing<'a>(uplink: &'a str, egress: &'a EgressInterfaces) -> Vec<(&'static str, &'a str)> {
+    let egress = egress.iter().map(|(name, v6)| (if *v6 { "ipv6" } else { "ipv4" }, name.as_str()));
+    // With IPv6, the global setting overrides that of an interface.
+    let is_missing = |&(family, interface): &(&str, &str)| {
+        has_value(sysctl(family, interface), "0") && !(family == "ipv6" && is_global(family))
+    };
+    [("ipv4", uplink), ("ipv6", uplink)].into_iter().chain(egress).filter(is_missing).collect()
+}
+
+/// Returns the interfaces that [`enable`] would change, sorted.
+pub(super) fn disabled(uplink: &str, egress: &EgressInterfaces) -> Vec<String> {
+    let mut names: Vec<String> =
+        missing(uplink, egress).into_iter().map(|(_, name)| name.to_owned()).collect();
+    names.sort();
+    names.dedup();
+    names
+}
+
+/// Enables forwarding on the uplink and the egress interfaces, and records the latter for [`restore`].
+pub(super) fn enable(uplink: &str, egress: &EgressInterfaces) -> Result<(), NatError> {
+    let dir = &marker_dir();
+    fs::create_dir_all(dir).at("create", dir)?;
+    let _lock = Lock::wait(&dir.join(".lock")).at("lock", dir)?;
+    // Without an uplink, the cluster is being removed and nothing would restore the settings.
+    if !sysctl("ipv4", uplink).exists() {
+        return Ok(());
+    }
+    for (family, interface) in missing(uplink, egress) {
+        if interface != uplink {
+            let marker = dir.join(format!("{family}@{interface}"));
+            fs::write(&marker, if is_global(family) { EXCEPTION } else { "" }).at("write", &marker)?;
+        }
+        let path = sysctl(family, interface);
+        fs::write(&path, "1").at("write", &path)?;
+    }
+    Ok(())
+}
+
+/// Disables the forwarding that [`enable`] enabled, if no cluster has an uplink any more.
+pub(super) fn restore() -> Result<(), NatError> {
+    let dir = &marker_dir();
+    if !dir.exists() {
+        return Ok(());
+    }
+    let _lock = Lock::wait(&dir.join(".lock")).at("lock", dir)?;
+    let links = netlink::with(None, async |links: Links| links.list().await)?;
+    if links.iter().any(|(name, _, _)| name.starts_with(LINK_PREFIX)) {
+        return Ok(());
+    }
+    for entry in fs::read_dir(dir).at("read", dir)?.filter_map(Result::ok) {
+        let name = entry.file_name().to_string_lossy().into_owned();
+        let Some((family, interface)) = name.split_once('@') else { continue };
+        // Another program, such as Docker, may have enabled forwarding on all interfaces since, and depends on it.
+        let is_shared = family == "ipv4" && is_global(family) && !has_value(entry.path(), EXCEPTION);
+        let path = sysctl(family, interface);
+        // The interface may have been removed.
+        if path.exists() && !is_shared {
+            fs::write(&path, "0").at("write", &path)?;
+        }
+        fs::remove_file(entry.path()).at("remove", entry.path())?;
+    }
+    Ok(())
+}
+
+/// Returns the marker directory for the current network namespace. Namespaces share `/run`, but not their interfaces.
+fn marker_dir() -> PathBuf {
+    netns::private_inode().map_or(MARKER_DIR.into(), |inode| Path::new(MARKER_DIR).join(inode.to_string()))
+}
