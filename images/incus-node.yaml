@@ -9,6 +9,7 @@ base:
       - incus-base
       - incus-client
       # Incus runs these programs.
+      - apparmor
       - attr
       - btrfs-progs
       - dnsmasq-base
@@ -38,7 +39,7 @@ sysctl:
   kernel.dmesg_restrict: 1
   kernel.keys.maxbytes: 2000000
   kernel.keys.maxkeys: 2000
-  net.core.bpf_jit_limit: 3000000000
+  net.core.bpf_jit_limit: 1000000000
   net.ipv4.neigh.default.gc_thresh3: 8192
   net.ipv6.neigh.default.gc_thresh3: 8192
   vm.max_map_count: 262144
