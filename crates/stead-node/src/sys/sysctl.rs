@@ -24,6 +24,14 @@ pub fn is_namespaced(key: &str) -> bool {
         || key == "kernel.domainname"
 }
 
+/// Returns whether a sysctl applies to all network namespaces, but exists only in the host's.
+fn is_hidden(key: &str) -> bool {
+    let key = key.replace('/', ".");
+    ["net.core.bpf_jit_", "net.ipv4.neigh.default.", "net.ipv6.neigh.default."]
+        .iter()
+        .any(|p| key.starts_with(p))
+}
+
 /// Directory of the shadow copies in a namespace node.
 pub const SHADOWS: &str = "/run/stead/sysctl";
 
@@ -54,6 +62,8 @@ pub enum SysctlError {
         "sysctl {key} stays {host_value} instead of {value}: it is host-wide and must be set on the host"
     )]
     HostWide { key: String, value: String, host_value: String },
+    #[error("sysctl {key} is not set to {value}: it is host-wide and must be set on the host")]
+    Hidden { key: String, value: String },
 }
 
 /// Sets a sysctl. In a namespace node, a host-wide sysctl is shadowed instead of changed, and the call fails unless the
@@ -61,6 +71,9 @@ pub enum SysctlError {
 pub fn set(key: &str, value: &str, in_namespace: bool) -> Result<(), SysctlError> {
     let path = path(key);
     let failed = |source| SysctlError::Write { key: key.into(), value: value.into(), source };
+    if in_namespace && is_hidden(key) && !path.exists() {
+        return Err(SysctlError::Hidden { key: key.into(), value: value.into() });
+    }
     if !in_namespace || is_namespaced(key) {
         match fs::write(&path, value) {
             // Some `net.*` sysctls can only be set in the host's network namespace.
