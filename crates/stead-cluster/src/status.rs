@@ -10,7 +10,7 @@ use serde::Serialize;
 use std::{collections::BTreeMap, net::SocketAddr, time::Duration};
 use stead_model::{
     ClusterName, EngineKind, NodeName,
-    agent::{EngineState, InstanceStatus, NodePhase, NodeStatus},
+    agent::{ContainerFeatures, EngineState, InstanceStatus, NodePhase, NodeStatus},
     cluster::{BackendChoice, Kubernetes, ResolvedNode},
 };
 use stead_network::HostNetworkSpec;
@@ -68,6 +68,9 @@ pub struct EngineLine {
     /// The node's role, on Kubernetes only.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub part: Option<KubernetesRole>,
+    /// What an Incus or LXD member provides to its containers. `None` if the agent does not report it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub containers: Option<ContainerFeatures>,
 }
 
 /// A node's role in a Kubernetes cluster.
@@ -88,6 +91,20 @@ fn abbreviate(nodes: &[String]) -> String {
         0 => named,
         more => format!("{named} and {more} more"),
     }
+}
+
+/// Returns a warning for each feature that a member's containers lack.
+fn container_warnings(features: &ContainerFeatures) -> impl Iterator<Item = String> {
+    let effects = [
+        (&features.apparmor, "containers are not confined by AppArmor"),
+        (&features.lxcfs, "containers see the node's memory and CPUs instead of their limits"),
+    ];
+    effects.into_iter().filter(|(feature, _)| !feature.active).map(|(feature, effect)| {
+        match &feature.reason {
+            Some(reason) => format!("{effect}: {reason}"),
+            None => effect.to_owned(),
+        }
+    })
 }
 
 /// Returns how many of a cluster's machines are running. Contacts no agent.
@@ -159,10 +176,11 @@ pub async fn status_with_agents(
         }
         let absence = seen.and_then(|o| o.running.as_ref()?.absence.as_ref());
         warnings.extend(absence.map(|absence| format!("{}: {}", resolved.name, absence.reason)));
+        let containers = agent.as_ref().and_then(|s| s.engine.as_ref()?.containers.clone());
         if let Some(s) = &agent {
             warnings.extend(s.rescue.iter().map(|r| format!("{}: rescue: {r}", resolved.name)));
-            for text in &s.unmet {
-                unmet.entry(text.clone()).or_default().push(resolved.name.to_string());
+            for text in s.unmet.iter().cloned().chain(containers.iter().flat_map(container_warnings)) {
+                unmet.entry(text).or_default().push(resolved.name.to_string());
             }
             if s.phase == NodePhase::Degraded {
                 warnings.extend(s.services.iter().filter_map(|v| {
@@ -174,7 +192,12 @@ pub async fn status_with_agents(
             phase,
             backend: seen.and_then(|o| o.machine.as_ref()).map_or(resolved.backend, |m| m.backend.into()),
             addresses: resolved.addresses,
-            engine: EngineLine { kind: engine, state, part: engine.has_control_planes().then_some(part) },
+            engine: EngineLine {
+                kind: engine,
+                state,
+                part: engine.has_control_planes().then_some(part),
+                containers,
+            },
             name: resolved.name,
             agent,
         });
@@ -234,6 +257,19 @@ impl NodeInfo {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use stead_model::agent::{EngineStatus, FeatureStatus};
+
+    #[test]
+    fn only_missing_container_features_cause_warnings() {
+        let features =
+            ContainerFeatures { apparmor: FeatureStatus::inactive("why"), lxcfs: FeatureStatus::ACTIVE };
+        assert_eq!(
+            Vec::from_iter(container_warnings(&features)),
+            ["containers are not confined by AppArmor: why"]
+        );
+        let older: EngineStatus = serde_json::from_str(r#"{"kind": "incus", "state": "online"}"#).unwrap();
+        assert_eq!(older.containers, None);
+    }
 
     #[test]
     fn warning_lists_only_the_first_nodes() {

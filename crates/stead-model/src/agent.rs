@@ -271,6 +271,36 @@ pub struct EngineStatus {
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     #[serde(rename = "refused")]
     pub failed_permanently: bool,
+    /// What the member provides to its containers, once the API responds. Kubernetes nodes and older agents do not
+    /// report this.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub containers: Option<ContainerFeatures>,
+}
+
+/// The optional features that an Incus or LXD member provides to the containers that it starts.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ContainerFeatures {
+    /// Whether each container is confined by its own AppArmor profile.
+    pub apparmor: FeatureStatus,
+    /// Whether `/proc/meminfo` and similar files show a container's limits instead of the node's resources.
+    pub lxcfs: FeatureStatus,
+}
+
+/// Whether a feature is in effect.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct FeatureStatus {
+    pub active: bool,
+    /// Explains why the feature is not active.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub reason: Option<String>,
+}
+
+impl FeatureStatus {
+    pub const ACTIVE: Self = Self { active: true, reason: None };
+
+    pub fn inactive(reason: impl Into<String>) -> Self {
+        Self { active: false, reason: Some(reason.into()) }
+    }
 }
 
 /// An instance, as reported by the engine.

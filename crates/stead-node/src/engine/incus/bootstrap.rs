@@ -333,7 +333,7 @@ impl Incus {
         loop {
             let source = match self.get_server().await {
                 Ok(server) => {
-                    self.record_server_info(&server);
+                    self.record_server_info(&server).await;
                     return Ok(server);
                 }
                 Err(e) => e,

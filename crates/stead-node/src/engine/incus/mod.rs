@@ -9,6 +9,7 @@ mod apply;
 mod autostart;
 mod bootstrap;
 mod certificate;
+mod containers;
 mod daemon;
 mod disk;
 mod error;
@@ -112,6 +113,7 @@ pub struct Incus {
     journal: Journal,
     client: Client,
     state: Mutex<EngineStatus>,
+    features: containers::Detector,
     /// Held while this engine's own membership changes.
     forming: AsyncMutex<()>,
     /// Held while another member is removed or restored, which may outlive the request.
@@ -143,7 +145,9 @@ impl Incus {
                 certificate: None,
                 is_leader: false,
                 failed_permanently: false,
+                containers: None,
             }),
+            features: containers::Detector::new(handle.log_dir().join(format!("{}.log", facts.daemon))),
             journal: Journal::new(&directory),
             client: Client::new(dialect, Endpoint::Unix(socket.clone()))?,
             spec,
@@ -318,9 +322,11 @@ impl Incus {
         self.state.lock().unwrap_or_else(PoisonError::into_inner).failed_permanently = true;
     }
 
-    fn record_server_info(&self, server: &Server) {
+    async fn record_server_info(&self, server: &Server) {
+        let containers = self.features.detect(server.environment.server_pid, &self.handle).await;
         let mut s = self.state.lock().unwrap_or_else(PoisonError::into_inner);
         let e = &server.environment;
+        s.containers = Some(containers);
         s.version = Some(e.server_version.clone()).filter(|v| !v.is_empty());
         s.certificate = Some(e.certificate.clone()).filter(|c| !c.is_empty());
     }
@@ -389,7 +395,7 @@ impl Incus {
             }
             Err(e) => self.set(EngineState::Offline, Some(chain(&e))),
             Ok(server) => {
-                self.record_server_info(&server);
+                self.record_server_info(&server).await;
                 if server.environment.server_clustered {
                     self.refresh_member().await;
                 } else if matches!(self.journal.read(), Phase::Member | Phase::Removed) {

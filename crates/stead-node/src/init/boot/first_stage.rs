@@ -1,7 +1,8 @@
 //! The first boot stage: discovers the machine's drives, assembles the root filesystem and switches to it.
 
 use super::{
-    BootError, Device, Facts, SELF_PATH, apply::apply, fork, metal, plan, spec_archive::read_spec_tar,
+    BootError, Device, Facts, SELF_PATH, apparmor, apply::apply, fork, metal, plan,
+    spec_archive::read_spec_tar,
 };
 use crate::{
     handle::print_console,
@@ -170,6 +171,7 @@ fn mount_root_from_devices(
         volumes: BTreeMap::new(),
         devices: Vec::new(),
         console: None,
+        apparmor_namespace: false,
     };
     mount_root(state, &facts)?;
     state.upper = Some(upper);
@@ -250,6 +252,7 @@ fn enter_rescue(state: &mut BootState, directory: &Path, error: &BootError) {
         volumes: BTreeMap::new(),
         devices: Vec::new(),
         console: None,
+        apparmor_namespace: false,
     };
     if let Err(e) = mount_root(state, &facts) {
         state.warn(format!("cannot mount the rescue root: {}", chain(&e)));
@@ -363,6 +366,10 @@ fn namespace_root(state: &mut BootState, file: &Path, staging: &mut PathBuf) -> 
             .ok_or_else(|| BootError::NotDevice { serial: serial.clone(), path: path.clone() })?;
         attached.insert(serial.clone(), device);
     }
+    let apparmor_namespace = apparmor::enter_namespace(&boot.layers).unwrap_or_else(|e| {
+        state.warn(format!("no AppArmor policy namespace: {}", chain(&e)));
+        false
+    });
     let facts = Facts {
         mode: Mode::Namespace,
         layers: boot.layers,
@@ -376,6 +383,7 @@ fn namespace_root(state: &mut BootState, file: &Path, staging: &mut PathBuf) -> 
             .filter_map(|name| device_at(&Path::new("/dev").join(name)))
             .collect(),
         console: console(),
+        apparmor_namespace,
     };
     mount_root(state, &facts)?;
     state.upper = Some(upper);

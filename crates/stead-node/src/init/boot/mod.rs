@@ -3,6 +3,7 @@
 //! [`plan`] makes every decision and has no side effects. `apply` executes the steps. The `first_stage` module
 //! gathers the facts and calls both. Services, networking and data disks are set up later, by the second stage.
 
+mod apparmor;
 mod apply;
 mod data_partition;
 mod error;
@@ -63,6 +64,8 @@ pub struct Facts {
     pub devices: Vec<Device>,
     /// The terminal to bind-mount as /dev/console, if any.
     pub console: Option<PathBuf>,
+    /// Whether a namespace machine has its own AppArmor policy namespace.
+    pub apparmor_namespace: bool,
 }
 
 /// One step of a boot plan.
@@ -231,6 +234,9 @@ pub fn plan(facts: &Facts) -> Result<BootPlan, PlanError> {
     plan_cgroups(&facts.cgroups, &root, &mut plan);
     plan.required(Step::Directory { path: root.join("run/stead") });
     if facts.mode == Mode::Namespace {
+        if facts.apparmor_namespace {
+            expose_apparmor(&root, &mut plan);
+        }
         protect_host_settings(&root, &mut plan);
     }
     match facts.mode {
@@ -358,11 +364,21 @@ fn plan_kernel_filesystems(facts: &Facts, root: &Path, plan: &mut BootPlan) {
     }
     plan.mount("tmp", root.join("tmp"), "tmpfs", &[Nosuid, Nodev], "mode=1777");
     if facts.mode == Mode::Vm {
-        // In a namespace these belong to the host, so they are not mounted.
+        // In a namespace these belong to the host.
         plan.optional_mount("securityfs", root.join("sys/kernel/security"), "securityfs", &all, "");
         plan.optional_mount("tracefs", root.join("sys/kernel/tracing"), "tracefs", &all, "");
         plan.optional_mount("bpf", root.join("sys/fs/bpf"), "bpf", &all, "mode=0700");
     }
+}
+
+/// Mounts securityfs in a namespace machine. Only AppArmor's directory is writable, because it acts on the node's own
+/// policy namespace, whereas the other security modules belong to the host.
+fn expose_apparmor(root: &Path, plan: &mut BootPlan) {
+    let security = root.join("sys/kernel/security");
+    let flags = [Flag::Nosuid, Flag::Nodev, Flag::Noexec];
+    plan.optional_mount("securityfs", security.clone(), "securityfs", &flags, "");
+    plan.optional(Step::Expose { source: security.join("apparmor"), target: security.join("apparmor") });
+    plan.required(Step::ReadOnly { path: security });
 }
 
 /// Path under /dev of a fully visible sysfs. LXC uses the same path for nested containers.
