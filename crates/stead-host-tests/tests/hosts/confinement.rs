@@ -1,1 +1,124 @@
-//! Tests.
+//! Tests of Incus 6, Incus 7 and LXD in namespace nodes on a host with AppArmor and cgroup v2: containers are confined
+//! and see their limits, and the nodes keep their profiles apart from each other and from the host.
+
+use serde_json::json;
+use stead_host_tests::{Host, Login, quote};
+use stead_testkit::{image, parts::Parts, stead_test};
+
+const NAMESPACES: &str = "/sys/kernel/security/apparmor/policy/namespaces";
+
+/// A running cluster that has the image `tiny`.
+struct Cluster<'a> {
+    root: Login<'a>,
+    name: &'a str,
+    /// The engine's client.
+    client: &'a str,
+}
+
+impl<'a> Cluster<'a> {
+    fn up(host: &'a Host, name: &'a str, client: &'a str, nodes: u32) -> Self {
+        let cluster = Self { root: host.root(), name, client };
+        let file =
+            format!("name: {name}\nimage: {name}-node\nnodes: {nodes}\nmachine: {{backend: namespace}}\n");
+        cluster.root.write("cluster.yaml", &file);
+        image::tiny(&host.shared(""), "confinement").expect("the container image");
+        cluster.root.run(&format!(
+            "stead up cluster.yaml
+             tar -c -C \"$SHARE\" confinement-metadata.tar confinement-rootfs.tar |
+               stead exec -T {name} node1 -- sh -c 'cd /tmp && tar -x && {client} image import confinement-* --alias tiny'"
+        ));
+        cluster
+    }
+
+    /// Runs a script on a node, with the engine's client in `$client`.
+    #[track_caller]
+    fn on(&self, node: &str, script: &str) -> String {
+        let script = quote(&format!("client={}; {script}", self.client));
+        self.root.run(&format!("stead exec -T {} {node} -- sh -ec {script}", self.name))
+    }
+
+    fn launch(&self) {
+        self.on("node1", "$client launch tiny c1 --target node1 -c limits.memory=128MiB");
+    }
+
+    /// Asserts that `c1`, which runs on `node`, is confined and sees its memory limit.
+    #[track_caller]
+    fn assert_confined(&self, node: &str) {
+        // The container has a policy namespace too, so only the node can see the profile of its PID 1.
+        let label = self.on(node, "cat /proc/$($client list c1 -c p -f csv)/attr/current");
+        assert!(label.contains("-c1_</var/lib/") && label.ends_with("(enforce)"), "{label}");
+        // Root in the container owns both settings, but the profile allows only the first.
+        let inside = "head -n 1 /proc/meminfo; echo 4096 >/proc/sys/kernel/msgmax && echo allowed; \
+                      echo 5 >/proc/sys/fs/mqueue/msg_max || true";
+        let output = self.on(node, &format!("$client exec c1 -- sh -c {} 2>&1", quote(inside)));
+        for expected in [" 131072 kB", "allowed", "msg_max: Permission denied"] {
+            assert!(output.contains(expected), "{expected}: {output}");
+        }
+    }
+
+    #[track_caller]
+    fn assert_reported(&self) {
+        let status = self.root.json(&format!("stead status {} --json", self.name));
+        for node in status["nodes"].as_array().expect("nodes") {
+            let active = json!({"apparmor": {"active": true}, "lxcfs": {"active": true}});
+            assert_eq!(node["engine"]["containers"], active);
+        }
+    }
+
+    fn down(&self) {
+        let left = self.root.run(&format!("stead down {}; ls {NAMESPACES}", self.name));
+        assert!(!left.contains(&format!("stead-{}.", self.name)), "{left}");
+    }
+}
+
+/// Returns all profiles, including those in policy namespaces.
+fn profiles(host: &Host) -> String {
+    host.root().run("sort /sys/kernel/security/apparmor/profiles | sha256sum")
+}
+
+#[stead_test(hosts)]
+fn incus_confines_containers_in_namespace_nodes() {
+    let host = Host::fresh();
+    let before = profiles(&host);
+    let mut parts = Parts::new();
+    let six = Cluster::up(&host, "incus", "incus", 2);
+    six.launch();
+    parts.run("incus 6", || {
+        six.assert_confined("node1");
+        six.assert_reported();
+    });
+    parts.run("a moved container is confined by its new node", || {
+        six.on("node1", "$client stop --force c1; $client move c1 --target node2; $client start c1");
+        six.assert_confined("node2");
+        let loaded = host.root().run("grep incus-c1_ /sys/kernel/security/apparmor/profiles");
+        assert!(loaded.lines().all(|profile| profile.starts_with(":stead-incus.node2.")), "{loaded}");
+    });
+    let seven = Cluster::up(&host, "incus7", "incus", 1);
+    parts.run("incus 7", || {
+        seven.launch();
+        seven.assert_confined("node1");
+        seven.assert_reported();
+    });
+    parts.run("another cluster does not unload a profile of the same name", || {
+        seven.on("node1", "$client delete --force c1");
+        seven.down();
+        six.assert_confined("node2");
+    });
+    parts.run("down leaves no profiles", || {
+        six.down();
+        assert_eq!(profiles(&host), before);
+    });
+    parts.end();
+}
+
+#[stead_test(hosts)]
+fn lxd_confines_containers_in_namespace_nodes() {
+    let host = Host::fresh();
+    let before = profiles(&host);
+    let lxd = Cluster::up(&host, "lxd", "lxc", 1);
+    lxd.launch();
+    lxd.assert_confined("node1");
+    lxd.assert_reported();
+    lxd.down();
+    assert_eq!(profiles(&host), before);
+}

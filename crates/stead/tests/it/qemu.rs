@@ -81,13 +81,26 @@ fn an_engine_in_qemu_runs_instances() {
     w.ok(&["up", &file]);
     assert_eq!(w.status("t-qemu")["nodes"][0]["engine"]["state"], "online");
     import_debian(&w, "t-qemu");
-    incus(&w, "t-qemu", &["launch", "debian-12", "c1"]);
+    incus(&w, "t-qemu", &["launch", "debian-12", "c1", "-c", "limits.memory=128MiB"]);
     wait::within(wait::EMULATED, "the instance to get a LAN address", || {
         let s = w.status("t-qemu");
         s["instances"][0]["addresses"]
             .as_array()
             .is_some_and(|a| a.iter().any(|a| a.as_str().is_some_and(|a| a.starts_with("10.88.0."))))
     });
+    // The node has its own kernel, so these hold on every host.
+    let node = &w.status("t-qemu")["nodes"][0];
+    let active = serde_json::json!({"apparmor": {"active": true}, "lxcfs": {"active": true}});
+    assert_eq!(node["engine"]["containers"], active);
+    assert!(!node["agent"]["warnings"].to_string().contains("sysctl"), "{}", node["agent"]["warnings"]);
+    let label =
+        w.exec("t-qemu", "node1", &["sh", "-c", "cat /proc/$(incus list c1 -c p -f csv)/attr/current"]);
+    assert!(label.starts_with("incus-c1_") && label.contains("//&:incus-c1_"), "{label}");
+    let inside = |script: &str| w.client("t-qemu", &["exec", "c1", "--", "sh", "-c", script]).unwrap();
+    // Root in the container owns this setting, and only the profile denies the write.
+    let denied = inside("echo 5 > /proc/sys/fs/mqueue/msg_max");
+    assert!(denied.stderr.contains("Permission denied"), "{denied:?}");
+    assert!(inside("grep MemTotal /proc/meminfo").stdout.contains(" 131072 kB"));
     w.down("t-qemu");
 }
 

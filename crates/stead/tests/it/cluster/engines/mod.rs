@@ -1,5 +1,6 @@
 //! Tests of real Incus and LXD clusters on namespace nodes, with instances from Stead's own image.
 
+mod containers;
 mod state;
 
 use crate::common::{World, eventually};
@@ -143,6 +144,8 @@ fn three_incus_nodes_run_instances() {
     let pools = w.client("t-incus", &["storage", "list", "--format", "csv"]).unwrap().stdout;
     assert!(pools.contains("default,btrfs"), "{pools}");
     assert_nesting_works(&w, "t-incus", "c1");
+    containers::assert_status_matches(&w, "t-incus", "c1");
+    containers::limit_memory(&w, "t-incus", "c2");
     // A member that is renamed in the engine is still recognised as the same node.
     let renamed = w.client("t-incus", &["cluster", "rename", "node3", "renamed"]).unwrap();
     assert_eq!(renamed.code, 0, "{}", renamed.stderr);
@@ -162,6 +165,7 @@ fn three_incus_nodes_run_instances() {
     };
     let (node, _) = place(&w).expect("c2 is lost");
     assert!(node == "node1" || node == "node2", "{node}");
+    containers::assert_limit_is_visible(&w, "t-incus", "c2");
     let members =
         w.client("t-incus", &["cluster", "list", "--format", "csv", "--columns", "n"]).unwrap().stdout;
     assert_eq!(
@@ -276,6 +280,9 @@ fn two_lxd_nodes_run_instances() {
     assert_preseed_applied(&w, "t-lxd");
     launch_instances(&w, "t-lxd", ["node1", "node2"]);
     assert_nesting_works(&w, "t-lxd", "c1");
+    containers::assert_status_matches(&w, "t-lxd", "c1");
+    containers::limit_memory(&w, "t-lxd", "c2");
+    containers::assert_lxcfs_recovers(&w, "t-lxd", 1, "c2");
     w.down("t-lxd");
 }
 
@@ -290,6 +297,7 @@ fn an_instance_outlives_the_reboot_of_its_node() {
     launch_instances(&w, "t-keep", ["node1", "node2"]);
     w.client("t-keep", &["exec", "c2", "--", "sh", "-c", "echo kept > /root/file"]).unwrap();
     w.client("t-keep", &["config", "set", "c2", "boot.autostart=true"]).unwrap();
+    containers::limit_memory(&w, "t-keep", "c2");
     w.ok(&["reboot", "t-keep", "node2"]);
     eventually("node2 is an online member again", || {
         w.status("t-keep")["nodes"][1]["engine"]["state"] == "online"
@@ -298,6 +306,7 @@ fn an_instance_outlives_the_reboot_of_its_node() {
         w.client("t-keep", &["exec", "c2", "--", "cat", "/root/file"])
             .is_some_and(|s| s.code == 0 && s.stdout == "kept\n")
     });
+    containers::assert_limit_is_visible(&w, "t-keep", "c2");
     let states = || {
         let status = w.status("t-keep");
         let all = status["instances"].as_array().unwrap().iter();
