@@ -8,7 +8,7 @@ use stead_model::apparmor::{NAMESPACE_VARIABLE, namespace_path};
 use stead_os::{PathContext, hex};
 use stead_supervisor::teardown::Failures;
 
-/// Returns the environment variable that tells the node the name of its policy namespace.
+/// Returns the environment variable that passes the name of the policy namespace to the node.
 pub(super) fn environment(machine: &Machine) -> [(&'static str, String); 1] {
     [(NAMESPACE_VARIABLE, name(&machine.full_name(), &machine.dir))]
 }
