@@ -1,9 +1,11 @@
 //! The checks behind `stead doctor`: [`checks`] evaluates the facts from [`crate::host`] and suggests a fix for each
 //! problem. [`Needs`] selects the checks that matter for a task. Nothing on the host is changed.
 
+mod devices;
 mod needs;
 mod packages;
 
+pub use devices::Devices;
 pub use needs::{Needs, starter_backend, vm_backend};
 pub use packages::PackageManager;
 
@@ -11,15 +13,13 @@ use crate::{
     Accelerator, backend,
     backend::ALL,
     host,
-    host::{Device, HostFacts, NAMESPACES, Probed, Tool},
+    host::{DeviceProblem, HostFacts, NAMESPACES, Platform, Probed, Tool},
 };
 use needs::ToolRequirement;
 use serde::Serialize;
-use std::{
-    fs,
-    path::{Path, PathBuf},
-};
+use std::path::{Path, PathBuf};
 use stead_model::{Bytes, GoVersion, cluster::Backend, go::MIN_FOR_BUILT_IN_RECIPES};
+use stead_os::{user_namespace, user_namespace::Restriction};
 
 /// The result of a check.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize)]
@@ -61,27 +61,34 @@ pub struct Facts {
     /// `None` if the binary was not inspected.
     pub node: Option<NodeBinary>,
     pub package_manager: Option<PackageManager>,
-    /// The `sysctl` assignment that would allow unprivileged user namespaces, if the kernel forbids them.
-    pub user_namespace_sysctl: Option<&'static str>,
+    pub devices: Devices,
+    pub platform: Platform,
+    /// The reason that this user cannot use user namespaces, if there is one.
+    pub user_namespaces: Option<Restriction>,
 }
 
 impl Facts {
-    /// Adds the facts about the distribution.
+    /// Adds the facts about the distribution and the devices. Also tests user namespaces if the user is not root.
     pub fn new(host: HostFacts, node: Option<NodeBinary>) -> Self {
-        let has = |key: &str, value| {
-            fs::read_to_string(format!("/proc/sys/{key}")).is_ok_and(|v| v.trim() == value)
-        };
-        let restrictions = [
-            ("user/max_user_namespaces", "0", "user.max_user_namespaces=15000"),
-            ("kernel/unprivileged_userns_clone", "0", "kernel.unprivileged_userns_clone=1"),
-            (
-                "kernel/apparmor_restrict_unprivileged_userns",
-                "1",
-                "kernel.apparmor_restrict_unprivileged_userns=0",
-            ),
-        ];
-        let user_namespace_sysctl = restrictions.iter().find(|(key, value, _)| has(key, *value)).map(|r| r.2);
-        Self { host, node, package_manager: PackageManager::detect(), user_namespace_sysctl }
+        Self {
+            user_namespaces: if host.root { None } else { user_namespace::restriction() },
+            host,
+            node,
+            package_manager: PackageManager::detect(),
+            devices: Devices::observe(),
+            platform: Platform::detect(),
+        }
+    }
+
+    /// Like [`Facts::new`], but also tests user namespaces for root, who needs them only for unprivileged containers.
+    pub fn complete(host: HostFacts, node: NodeBinary) -> Self {
+        let facts = Self::new(host, Some(node));
+        if facts.host.root { Self { user_namespaces: user_namespace::restriction(), ..facts } } else { facts }
+    }
+
+    /// Returns the prefix of a command that must run as root.
+    fn sudo(&self) -> &'static str {
+        if self.host.root { "" } else { "sudo " }
     }
 
     fn install_command(&self, packages: impl IntoIterator<Item = &'static str>) -> String {
@@ -134,20 +141,24 @@ pub fn checks(all_facts: &Facts, needs: &Needs) -> Vec<Check> {
     let software = software(all_facts, needs);
     let packages = packages_check(all_facts, &software);
     all.extend(software);
-    if !facts.root && (needs.network || needs.build) {
-        all.push(user_namespaces(all_facts));
+    if everything || needs.optional_backends {
+        all.extend(optional_programs(facts, needs));
+    }
+    let runs_containers = everything || (shared_kernel && needs.containers);
+    if runs_containers || (!facts.root && (needs.network || needs.build)) {
+        all.push(user_namespaces(all_facts, needs));
     }
     if vms {
-        all.extend([kvm(facts), inaccessible_tun(facts, needs).unwrap_or_else(|| tun(facts))]);
+        all.extend([devices::kvm(all_facts), tun(all_facts, needs)]);
     }
     if shared_kernel {
-        all.extend([namespaces(facts), cgroups(facts), loops(facts)]);
+        all.extend([namespaces(facts), cgroups(all_facts), devices::loops(all_facts)]);
         all.extend(filesystems(facts).into_iter().filter(|c| everything || c.name != "btrfs"));
     }
     if everything {
-        all.push(subids(facts));
+        all.push(subids(all_facts));
     }
-    if everything || (shared_kernel && needs.containers) {
+    if runs_containers {
         all.push(containers(facts.containers));
     }
     all.extend([disk(facts), memory(facts), packages]);
@@ -163,6 +174,12 @@ pub fn software(facts: &Facts, needs: &Needs) -> Vec<Check> {
         all.push(go(&facts.host));
     }
     all
+}
+
+/// Returns the failed checks of devices and kernel features that the kernel cannot provide on demand.
+pub fn blockers(facts: &Facts, needs: &Needs) -> Vec<Check> {
+    let all = [user_namespaces(facts, needs), tun(facts, needs)];
+    all.into_iter().filter(|check| check.ok == Verdict::Fail).collect()
 }
 
 /// Summarises the missing packages of `checks`. The fix is one command that installs all of them.
@@ -194,16 +211,34 @@ fn node_check(node: &NodeBinary, severity: Verdict) -> Check {
     }
 }
 
-fn user_namespaces(facts: &Facts) -> Check {
-    match facts.user_namespace_sysctl {
-        None => check("user namespaces", Verdict::Ok, "allowed for unprivileged users", None),
-        Some(sysctl) => check(
-            "user namespaces",
-            Verdict::Fail,
-            "restricted for unprivileged users: rootless clusters and builds do not work",
-            Some(&format!("run stead as root, or run `sudo sysctl {sysctl}`")),
-        ),
-    }
+fn user_namespaces(facts: &Facts, needs: &Needs) -> Check {
+    const NAME: &str = "user namespaces";
+    let Some(restriction) = &facts.user_namespaces else {
+        return check(NAME, Verdict::Ok, "a test namespace was created and allows mounts", None);
+    };
+    let (verdict, impact) = match restriction {
+        _ if facts.host.root => (Verdict::Warn, "namespace machines cannot run unprivileged containers"),
+        // AppArmor 4 exempts mmdebstrap with a profile of its own.
+        Restriction::AppArmor { .. } if !needs.network => (Verdict::Warn, "rootless clusters do not work"),
+        _ if needs.network || needs.build => (Verdict::Fail, "rootless clusters and builds do not work"),
+        _ => (Verdict::Warn, "rootless clusters and builds do not work"),
+    };
+    check(NAME, verdict, format!("{restriction}: {impact}"), Some(&restriction.fix()))
+}
+
+/// Reports the backend programs that have no Debian package, and how to get them.
+fn optional_programs(facts: &HostFacts, needs: &Needs) -> Vec<Check> {
+    let tools = ALL.iter().flat_map(|b| backend::tools(*b).iter().map(move |tool| (b, tool)));
+    let unpackaged = tools.filter(|(b, tool)| tool.package.is_none() && !needs.backends.contains(b));
+    let row = |(backend, tool): (&Backend, &Tool)| match facts.tools.get(tool.name) {
+        Some(Some(path)) => installed_tool(facts, tool, path, Verdict::Warn),
+        _ => {
+            let detail =
+                format!("not installed, and only backend {backend} needs it; {}", tool.install_hint());
+            check(tool.name, Verdict::Ok, detail, None)
+        }
+    };
+    unpackaged.map(row).collect()
 }
 
 fn root(facts: &HostFacts) -> Check {
@@ -242,28 +277,36 @@ fn backend_check(facts: &HostFacts, backend: Backend, is_needed: bool) -> Check 
     check(&name, Verdict::Ok, detail, None)
 }
 
-/// Checks that a required program is installed. Returns `None` if the program has no Debian package, because the check
-/// for its backend reports it instead.
+/// Checks that a required program is installed. Returns `None` for an optional program that has no Debian package,
+/// because [`optional_programs`] reports it.
 fn tool_check(all_facts: &Facts, required: &ToolRequirement) -> Option<Check> {
-    let Tool { name, package } = required.tool;
-    let (package, facts) = (package?, &all_facts.host);
+    let (Tool { name, package }, facts) = (required.tool, &all_facts.host);
+    if package.is_none() && required.verdict != Verdict::Fail {
+        return None;
+    }
     Some(match facts.tools.get(name).and_then(Option::as_ref) {
-        Some(path) => match facts.probed.get(name) {
-            Some(Probed { problems: lacks, .. }) if !lacks.is_empty() => {
-                let fix = format!("install a newer or more complete build; {}", required.tool.install_hint());
-                check(name, required.verdict, lacks.join(", "), Some(&fix))
-            }
-            Some(Probed { version, .. }) => {
-                check(name, Verdict::Ok, format!("{}, version {version}", path.display()), None)
-            }
-            None => check(name, Verdict::Ok, path.display().to_string(), None),
-        },
+        Some(path) => installed_tool(facts, &required.tool, path, required.verdict),
         None => {
-            let (detail, fix) =
-                (format!("not installed: {}", required.impact), all_facts.install_command([package]));
-            Check { missing_package: Some(package), ..check(name, required.verdict, detail, Some(&fix)) }
+            let fix =
+                package.map_or_else(|| required.tool.install_hint(), |p| all_facts.install_command([p]));
+            let detail = format!("not installed: {}", required.impact);
+            Check { missing_package: package, ..check(name, required.verdict, detail, Some(&fix)) }
         }
     })
+}
+
+/// Reports the version of an installed program, or the features that it lacks.
+fn installed_tool(facts: &HostFacts, tool: &Tool, path: &Path, severity: Verdict) -> Check {
+    match facts.probed.get(tool.name) {
+        Some(Probed { problems, .. }) if !problems.is_empty() => {
+            let fix = format!("install a newer or more complete build; {}", tool.install_hint());
+            check(tool.name, severity, problems.join(", "), Some(&fix))
+        }
+        Some(Probed { version, .. }) => {
+            check(tool.name, Verdict::Ok, format!("{}, version {version}", path.display()), None)
+        }
+        None => check(tool.name, Verdict::Ok, path.display().to_string(), None),
+    }
 }
 
 /// Reports which Go compiles the built-in recipes. The host needs none, because a build can download it.
@@ -280,69 +323,20 @@ fn go(facts: &HostFacts) -> Check {
     check("go", Verdict::Ok, detail, None)
 }
 
-fn kvm(facts: &HostFacts) -> Check {
-    let (verdict, detail, fix) = match (facts.kvm, &facts.cpu_virtualisation) {
-        (Device::Accessible, Some(flag)) => {
-            (Verdict::Ok, format!("/dev/kvm is accessible and the CPU supports {flag}"), None)
-        }
-        (Device::Accessible, None) => (
-            Verdict::Warn,
-            "/dev/kvm is accessible, but the CPU supports neither vmx nor svm, so KVM guests would never \
-             run; qemu will use emulation"
-                .to_owned(),
-            Some("if this host is a VM, enable nested virtualisation on its hypervisor"),
-        ),
-        (Device::Inaccessible, _) => (
-            Verdict::Warn,
-            "cannot open /dev/kvm".to_owned(),
-            Some("run stead as root, or add your user to the kvm group"),
-        ),
-        (Device::Missing, Some(flag)) => (
-            Verdict::Warn,
-            format!("the CPU supports {flag}, but /dev/kvm does not exist"),
-            Some(if flag == "vmx" { "modprobe kvm_intel" } else { "modprobe kvm_amd" }),
-        ),
-        (Device::Missing, None) => (
-            Verdict::Warn,
-            "/dev/kvm does not exist and the CPU supports neither vmx nor svm; qemu will use emulation"
-                .to_owned(),
-            Some(
-                "enable virtualisation in the firmware or, if this host is a VM, nested virtualisation on its hypervisor",
-            ),
-        ),
-    };
-    check("kvm", verdict, detail, fix)
-}
-
-/// Returns the failed check if a cluster's VMs could not be given network interfaces. A missing device is not reported,
-/// because the kernel may create it on demand.
-pub fn inaccessible_tun(facts: &HostFacts, needs: &Needs) -> Option<Check> {
+/// Fails if a cluster's VMs could not be given network interfaces. An absent device is only a warning, because the
+/// kernel may create it on demand.
+fn tun(facts: &Facts, needs: &Needs) -> Check {
     let is_needed = needs.network && needs.backends.iter().any(|backend| backend.has_kernel());
-    (is_needed && facts.tun == Device::Inaccessible).then(|| Check { ok: Verdict::Fail, ..tun(facts) })
-}
-
-fn tun(facts: &HostFacts) -> Check {
-    match facts.tun {
-        Device::Accessible => check("tun", Verdict::Ok, "/dev/net/tun is accessible", None),
-        Device::Inaccessible => check(
-            "tun",
-            Verdict::Warn,
-            "cannot open /dev/net/tun: clusters of VMs do not work",
-            Some("run stead as root, or give the device its usual mode with `sudo chmod 666 /dev/net/tun`"),
-        ),
-        Device::Missing => check(
-            "tun",
-            Verdict::Warn,
-            "/dev/net/tun does not exist: qemu machines will have no network",
-            Some("modprobe tun"),
-        ),
-    }
+    let is_fatal = is_needed && facts.devices.tun != Some(DeviceProblem::Absent);
+    devices::tun(facts, if is_fatal { Verdict::Fail } else { Verdict::Warn })
 }
 
 fn namespaces(facts: &HostFacts) -> Check {
     let missing: Vec<&str> = NAMESPACES.iter().copied().filter(|n| !facts.namespaces.contains(*n)).collect();
     match missing.is_empty() {
-        true => check("namespaces", Verdict::Ok, NAMESPACES.join(", "), None),
+        true => {
+            check("namespaces", Verdict::Ok, format!("the kernel supports {}", NAMESPACES.join(", ")), None)
+        }
         false => check(
             "namespaces",
             Verdict::Fail,
@@ -352,15 +346,15 @@ fn namespaces(facts: &HostFacts) -> Check {
     }
 }
 
-fn cgroups(facts: &HostFacts) -> Check {
-    let c = &facts.cgroups;
+fn cgroups(facts: &Facts) -> Check {
+    let c = &facts.host.cgroups;
     let version = match (c.v1, c.v2) {
         (false, false) => {
             return check(
                 "cgroups",
                 Verdict::Fail,
                 "no cgroup hierarchy is mounted",
-                Some("mount -t cgroup2 cgroup2 /sys/fs/cgroup"),
+                Some(&format!("run `{}mount -t cgroup2 cgroup2 /sys/fs/cgroup`", facts.sudo())),
             );
         }
         (true, true) => "hybrid (version 1 controllers alongside version 2)",
@@ -382,18 +376,6 @@ fn cgroups(facts: &HostFacts) -> Check {
     }
 }
 
-fn loops(facts: &HostFacts) -> Check {
-    match facts.loop_control {
-        Device::Accessible => check("loop devices", Verdict::Ok, "/dev/loop-control is accessible", None),
-        _ => check(
-            "loop devices",
-            Verdict::Warn,
-            "cannot open /dev/loop-control: namespace machines cannot mount layers or disks",
-            Some("modprobe loop"),
-        ),
-    }
-}
-
 fn filesystems(facts: &HostFacts) -> Vec<Check> {
     [
         ("squashfs", "namespace machines cannot mount their root filesystem"),
@@ -408,24 +390,25 @@ fn filesystems(facts: &HostFacts) -> Vec<Check> {
             name,
             Verdict::Warn,
             format!("not supported by kernel {}: {impact}", facts.kernel),
-            Some(&format!("modprobe {name}, or boot a kernel that supports it")),
+            // Installed modules count as supported, so `modprobe` would not help.
+            Some(&format!("install the {name} module for this kernel, or boot a kernel that has it")),
         ),
     })
     .collect()
 }
 
-fn subids(facts: &HostFacts) -> Check {
-    match facts.subids {
+fn subids(facts: &Facts) -> Check {
+    match facts.host.subids {
         true => check("subuids", Verdict::Ok, "root has ranges in /etc/subuid and /etc/subgid", None),
         false => check(
             "subuids",
             Verdict::Warn,
             "root has no range in /etc/subuid or /etc/subgid: an engine that runs directly on the host \
              cannot start unprivileged instances",
-            Some(
-                "apt-get install uidmap, then: usermod --add-subuids 1000000-1000999999 --add-subgids \
-                  1000000-1000999999 root",
-            ),
+            Some(&format!(
+                "run `{}usermod --add-subuids 1000000-1000999999 --add-subgids 1000000-1000999999 root`",
+                facts.sudo()
+            )),
         ),
     }
 }
@@ -443,7 +426,7 @@ pub fn containers(capacity: u64) -> Check {
             format!("{detail}; further containers will appear to start and then exit")
         },
         Some(
-            "run `sysctl fs.inotify.max_user_instances=8192 kernel.keys.maxkeys=2000` and persist both \
+            "run `sudo sysctl fs.inotify.max_user_instances=8192 kernel.keys.maxkeys=2000` and persist both \
              settings in /etc/sysctl.d",
         ),
     )
@@ -537,14 +520,35 @@ mod tests {
 
     #[test]
     fn empty_host_gets_a_fix_for_every_check() {
-        let all = checks(&HostFacts::default());
-        for c in all.iter().filter(|c| !["user namespaces", "go"].contains(&c.name.as_str())) {
+        let absent = || Some(DeviceProblem::Absent);
+        let facts = Facts {
+            devices: Devices { kvm: absent(), tun: absent(), loop_control: absent() },
+            user_namespaces: Some(Restriction::Unsupported),
+            ..on_debian(&HostFacts::default())
+        };
+        let all = super::checks(&facts, &Needs { everything: true, network: true, ..Needs::default() });
+        assert!(find(&all, "firecracker").detail.contains("firecracker/releases"));
+        for c in all.iter().filter(|c| !["firecracker", "go"].contains(&c.name.as_str())) {
             assert!(c.ok != Verdict::Ok && c.fix.is_some(), "{c:?}");
         }
         assert_eq!(
             find(&all, "dnsmasq").fix.as_deref(),
             Some("sudo apt-get install --no-install-recommends dnsmasq-base")
         );
+    }
+
+    #[test]
+    fn restricted_user_namespaces_block_only_the_tasks_that_need_them() {
+        let is_blocked = |restriction, root, (network, build)| {
+            let host = HostFacts { root, ..healthy_host() };
+            let facts = Facts { user_namespaces: Some(restriction), ..on_debian(&host) };
+            !blockers(&facts, &Needs { network, build, ..Needs::default() }).is_empty()
+        };
+        let tasks = [(true, false), (false, true), (false, false)];
+        assert_eq!(tasks.map(|task| is_blocked(Restriction::Disabled, false, task)), [true, true, false]);
+        assert_eq!(tasks.map(|task| is_blocked(Restriction::Disabled, true, task)), [false; 3]);
+        let apparmor = |task| is_blocked(Restriction::AppArmor { profile: None }, false, task);
+        assert_eq!(tasks.map(apparmor), [true, false, false]);
     }
 
     #[test]

@@ -31,6 +31,8 @@ pub struct Needs {
     pub go: bool,
     /// Writing disk and ISO images.
     pub boot_media: bool,
+    /// Also report the backends that are used only on request, and how to install them.
+    pub optional_backends: bool,
     /// Also report everything that the task does not need, as warnings.
     pub everything: bool,
 }

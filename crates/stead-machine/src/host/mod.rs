@@ -2,10 +2,12 @@
 //!
 //! [`observe`] collects the facts without changing anything. [`crate::backend`] and [`crate::doctor`] evaluate them.
 
+mod access;
 mod container_limits;
 mod kvm;
 mod observe;
 
+pub use access::{DeviceProblem, Platform};
 pub use container_limits::containers;
 pub use observe::{go_version, host_boot, observe};
 
@@ -104,12 +106,24 @@ pub struct Tool {
     pub package: Option<&'static str>,
 }
 
+/// The download pages of programs that have no Debian package.
+const RELEASES: [(&str, &str); 1] =
+    [("firecracker", "https://github.com/firecracker-microvm/firecracker/releases")];
+
 impl Tool {
     /// Returns advice on how to install the program.
     pub(crate) fn install_hint(&self) -> String {
         match self.package {
             Some(package) => format!("it is provided by the package {package}"),
-            None => "it has no Debian package, so download an upstream release and add it to PATH".to_owned(),
+            None => {
+                let releases = RELEASES.iter().find(|(name, _)| *name == self.name);
+                let source = releases.map_or("its project", |(_, url)| url);
+                format!(
+                    "it has no Debian package, so download a release from {source} and install the program as \
+                     /usr/local/bin/{}",
+                    self.name
+                )
+            }
         }
     }
 }

@@ -58,12 +58,17 @@ pub fn checks(app: &App, task: Task, everything: bool) -> Result<Vec<Check>> {
         Task::Create => create(DEFAULT_ENGINE)?,
         Task::Kubernetes => create(EngineFacts::KUBERNETES.kind)?,
         Task::Images => Needs { build: true, ..Needs::default() },
-        Task::Vms => Needs { backends: vec![doctor::vm_backend()], user_network: true, ..cluster },
+        Task::Vms => Needs {
+            backends: vec![doctor::vm_backend()],
+            user_network: true,
+            optional_backends: true,
+            ..cluster
+        },
         Task::Metal => Needs { build: true, boot_media: true, ..Needs::default() },
         Task::All => Needs { everything: true, network: true, ..Needs::default() },
     };
     let needs = Needs { everything: everything || needs.everything, ..needs };
-    Ok(doctor::checks(&Facts::new(host, Some(inspect_node(&app.host))), &needs))
+    Ok(doctor::checks(&Facts::complete(host, inspect_node(&app.host)), &needs))
 }
 
 /// Renders the table of checks, followed by the install command.
