@@ -17,7 +17,7 @@ use super::driver::{Driver, LaunchPlan, LiveControl, Prepared, Profile};
 use crate::{
     Accelerator, MachineError, TeardownError, console, disks,
     guest::{Exit, Guest},
-    host::{Device, HostFacts, Probed, Tool},
+    host::{Device, DeviceProblem, HostFacts, Probed, Tool},
     links,
     links::LinkKind,
     machine::{Link, Machine, Nic, NodeFiles},
@@ -31,7 +31,10 @@ use invocation::{
 use live::{NEW_SUSPENDED, shared, suspended, suspended_type};
 use monitor::{Monitor, Reason};
 use ports::{Port, Ports};
-use rustix::process::Signal;
+use rustix::{
+    fs::{Access, access},
+    process::Signal,
+};
 use std::{
     collections::BTreeSet,
     fs, io, mem,
@@ -180,9 +183,16 @@ impl Driver for Qemu {
     }
 }
 
-/// Returns whether the host has vhost-net, which moves tap packets inside the kernel.
+/// Returns whether this user can use vhost-net, which moves tap packets inside the kernel.
+///
+/// Access to `/dev/kvm` does not imply this: systemd-logind grants a desktop user that device, but not this one.
 fn has_vhost() -> bool {
-    Path::new("/dev/vhost-net").exists()
+    const DEVICE: &str = "/dev/vhost-net";
+    // Opening the device loads its module, but closing it waits for an RCU grace period, so open it only if necessary.
+    match Path::new("/sys/class/misc/vhost-net").exists() {
+        true => access(DEVICE, Access::READ_OK | Access::WRITE_OK).is_ok(),
+        false => DeviceProblem::of(DEVICE).is_none(),
+    }
 }
 
 /// A machine whose disks have been created and that is ready to boot.
@@ -247,17 +257,14 @@ impl PreparedVm {
     /// Starts QEMU from a template. If restoring fails, the template is deleted so that the next boot recreates it.
     async fn fork(&self, template: &Template) -> Result<Running, TemplateError> {
         let vm = &self.vm;
-        if let Some(node) = &vm.node {
-            let fork = Template::fork(vm).at("generate a random seed for", &vm.dir)?;
-            node.write_drive(&vm.dir, Some(fork)).map_err(Box::new)?;
-        }
+        template::write_spec_drive(vm)?;
         let state = template.open()?;
         let number = state.as_raw_fd();
         let start = self.start(StartMode::Fork(template.memory()), vec![state]);
         let (mut process, mut network) = start.await.map_err(Box::new)?;
         let restore = async {
             let qmp = Qmp::connect(&vm.dir.join(QMP_SOCKET), TIMEOUT).await?;
-            template::restore(&qmp, number).await?;
+            template::restore(&qmp, number, vm).await?;
             Ok(qmp)
         };
         let qmp = process.await_restore(&vm.dir, restore).await.inspect_err(|_| template.remove())?;

@@ -214,12 +214,33 @@ fn size(drive: &Drive) -> Result<u64, TemplateError> {
     Ok(size().at("read", &drive.path)?)
 }
 
-/// Loads a template's device state into a waiting QEMU and resumes the guest.
-pub(super) async fn restore(qmp: &Qmp, state: i32) -> Result<(), TemplateError> {
+/// Loads a template's device state into a waiting QEMU and resumes the guest as `vm`.
+pub(super) async fn restore(qmp: &Qmp, state: i32, vm: &Machine) -> Result<(), TemplateError> {
     qmp.execute(&without_memory(), TIMEOUT).await?;
     load(qmp, state).await?;
+    refresh_spec_drive(vm)?;
     qmp.execute(&Cont {}, TIMEOUT).await?;
     Ok(())
+}
+
+/// Writes a fork's spec drive, which includes the current time.
+pub(super) fn write_spec_drive(vm: &Machine) -> Result<(), TemplateError> {
+    let Some(node) = &vm.node else { return Ok(()) };
+    let fork = Template::fork(vm).at("generate a random seed for", &vm.dir)?;
+    Ok(node.write_drive(&vm.dir, Some(fork)).map_err(Box::new)?)
+}
+
+/// Updates the time on the spec drive of a paused fork. Its clock would otherwise stay behind by the time that QEMU took
+/// to start.
+fn refresh_spec_drive(vm: &Machine) -> Result<(), TemplateError> {
+    if vm.node.is_none() {
+        return Ok(());
+    }
+    // Writing the drive replaces the file, so copy the result into the file that QEMU has open.
+    let path = NodeFiles::drive(&vm.dir);
+    let attached = File::options().write(true).open(&path).at("open", &path)?;
+    write_spec_drive(vm)?;
+    Ok(fs::read(&path).and_then(|drive| attached.write_all_at(&drive, 0)).at("write", &path)?)
 }
 
 /// Loads a saved state from descriptor `state` into a waiting QEMU.
