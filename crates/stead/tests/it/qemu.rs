@@ -180,22 +180,60 @@ const USER: u32 = 61_234;
 const AS_USER: &str = "mount -t tmpfs none /dev/net && mknod -m 666 /dev/net/tun c 10 200 &&
     exec setpriv --reuid=\"$0\" --regid=\"$0\" --clear-groups \"$@\"";
 
-#[stead_test(vm, programs(QEMU, "incus", "passt", "unshare", "setpriv"))]
-fn rootless_incus_cluster() {
-    let w = World::new(&["incus-node"]);
+/// Gives the state directory to [`USER`], and returns a function that runs `stead` as that user.
+fn rootless(w: &World) -> impl Fn(&[&str]) -> CommandOutput {
     chown(&w.state, Some(USER), Some(USER)).unwrap();
-    // Simulate a concurrent image build by root.
-    fs::create_dir(w.state.join("images/tmp/w1")).unwrap();
     // The user may not have access to the build directory, so copy the binary.
     let program = w.state.join("stead");
     fs::copy(w.command(&[]).get_program(), &program).unwrap();
-    let stead = |args: &[&str]| -> CommandOutput {
+    move |args: &[&str]| {
         let command = w.command(args);
         let mut wrapped = Command::new("unshare");
         wrapped.args(["--mount", "sh", "-c", AS_USER, &USER.to_string()]);
         wrapped.arg(&program).args(command.get_args()).env("HOME", &w.state).current_dir("/");
         decode_output(wrapped.output().unwrap())
-    };
+    }
+}
+
+/// Starts a one-node rootless cluster of `image`, and runs `script` on the node until it succeeds.
+fn check_rootless_engine(name: &str, image: &str, script: &str) {
+    let w = World::new(&[image]);
+    let stead = rootless(&w);
+    let machine = "{cpus: 2, memory: 2GiB, disks: [{name: data, size: 8GiB, role: data}]}";
+    let file = w.file(name, &format!("name: {name}\nimage: {image}\nnodes: 1\nmachine: {machine}\n"));
+    let up = stead(&["up", &file]);
+    assert!(up.code == 0, "{up:?}");
+    let status: Value = serde_json::from_str(&stead(&["status", name, "--json"]).stdout).unwrap();
+    let node = &status["nodes"][0];
+    assert!(node["backend"] == "qemu" && node["engine"]["state"] == "online", "{node}");
+    wait::within(wait::EMULATED, "the engine answers its client", || {
+        stead(&["exec", "-T", name, "node1", "--", "sh", "-c", script]).code == 0
+    });
+    let down = stead(&["down", name]);
+    assert!(down.code == 0, "{down:?}");
+    w.assert_nothing_left(name);
+}
+
+#[stead_test(vm, programs(QEMU, "unshare", "setpriv"), long)]
+fn rootless_lxd_cluster() {
+    check_rootless_engine("t-own-lxd", "lxd-node", "lxc cluster list -f csv | grep ONLINE");
+}
+
+#[stead_test(vm, programs(QEMU, "unshare", "setpriv"), long)]
+fn rootless_kubernetes_cluster() {
+    check_rootless_engine(
+        "t-own-k8s",
+        "kubernetes-node",
+        "kubectl --kubeconfig=/etc/kubernetes/admin.conf get nodes | grep -w Ready",
+    );
+}
+
+#[stead_test(vm, programs(QEMU, "incus", "passt", "unshare", "setpriv"))]
+fn rootless_incus_cluster() {
+    let w = World::new(&["incus-node"]);
+    // Simulate a concurrent image build by root.
+    fs::create_dir(w.state.join("images/tmp/w1")).unwrap();
+    let stead = rootless(&w);
     let file = w.file(
         "t-own",
         "name: t-own\nimage: incus-node\nnodes: 3\nnetworks: [{name: lan, ipv4: 10.88.0.0/24, nat: true}]\n\
