@@ -14,6 +14,7 @@ pub mod frame;
 pub mod pki;
 pub mod query;
 pub mod tls;
+pub mod vsock;
 
 pub use client::{Chunks, Client, Dial, DirectDialer, Timeouts};
 pub use error::ClientError;

@@ -8,7 +8,7 @@ use std::{
     io::{PipeWriter, Read, Write},
     os::{
         fd::{AsRawFd, OwnedFd},
-        unix::net::UnixStream,
+        unix::net::{UnixListener, UnixStream},
     },
     path::{Path, PathBuf},
     sync::{Arc, Mutex, PoisonError},
@@ -41,9 +41,17 @@ pub fn path(dir: &Path) -> PathBuf {
 /// # Errors
 /// Fails if the machine is not running, or with [`io::ErrorKind::NotFound`] if its backend has no interactive console.
 pub fn connect(dir: &Path) -> io::Result<UnixStream> {
-    // Connect through /proc, because the full path may be too long for a socket address.
-    let dir = File::open(dir)?;
-    UnixStream::connect(format!("/proc/self/fd/{}/{SOCKET}", dir.as_raw_fd()))
+    UnixStream::connect(socket_path(&File::open(dir)?))
+}
+
+/// Creates the socket that [`connect`] connects to, for a VMM that does not create it itself.
+pub(crate) fn listen(dir: &Path) -> io::Result<UnixListener> {
+    UnixListener::bind(socket_path(&File::open(dir)?))
+}
+
+/// Returns the socket's path through /proc, because the full path may be too long for a socket address.
+fn socket_path(dir: &File) -> String {
+    format!("/proc/self/fd/{}/{SOCKET}", dir.as_raw_fd())
 }
 
 /// Returns a pipe whose data is appended to the console log until all its writers are closed.

@@ -6,7 +6,9 @@ use crate::{MachineError, spec_drive};
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 use std::{
+    fs, io,
     net::Ipv4Addr,
+    os::unix::fs::{FileExt, FileTypeExt, MetadataExt},
     path::{Path, PathBuf},
 };
 use stead_model::{
@@ -16,7 +18,7 @@ use stead_model::{
     node::{Fork, RootUpper, VmBoot},
     rate_limit::Limits,
 };
-use stead_os::PathContext;
+use stead_os::{PathContext, PathError};
 use stead_supervisor::{files, files::Durability};
 
 /// The address and prefix length of a machine on its [`Link::Management`] NIC. The address is link-local, so it does
@@ -359,6 +361,30 @@ pub struct Drive {
     pub slot: Option<u8>,
 }
 
+impl Drive {
+    /// Returns the size that the guest sees, in bytes. A raw drive is not opened, because closing it would release this
+    /// process's lock on it.
+    pub(crate) fn visible_size(&self) -> Result<u64, PathError> {
+        let size = || -> io::Result<u64> {
+            if self.format == DriveFormat::Qcow2 {
+                // The virtual size follows the magic number, version and backing file fields (QEMU's docs/interop/qcow2).
+                let mut size = [0; 8];
+                fs::File::open(&self.path)?.read_exact_at(&mut size, 24)?;
+                return Ok(u64::from_be_bytes(size));
+            }
+            let found = fs::metadata(&self.path)?;
+            if !found.file_type().is_block_device() {
+                return Ok(found.len());
+            }
+            let (major, minor) = (rustix::fs::major(found.rdev()), rustix::fs::minor(found.rdev()));
+            let sectors = fs::read_to_string(format!("/sys/dev/block/{major}:{minor}/size"))?;
+            // sysfs always counts sectors of 512 bytes.
+            Ok(sectors.trim().parse::<u64>().map_err(io::Error::other)? * 512)
+        };
+        size().at("read", &self.path)
+    }
+}
+
 /// The file format of a drive.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
@@ -434,6 +460,7 @@ pub enum Link {
         publish: Vec<PublishArg>,
     },
     /// A management NIC that only forwards host ports to the machine at [`MANAGEMENT_ADDRESS`]. It provides no egress.
+    /// A backend that [uses vsock](crate::backend::uses_vsock) forwards only the agent's port, and adds no device.
     #[serde(rename = "in")]
     Management(Vec<PublishArg>),
     /// A socket that carries Ethernet frames, each prefixed with a four-byte length, as in QEMU's `stream` netdev.

@@ -14,6 +14,7 @@ use crate::{
         services::Supervisor,
         slots,
         state::{BootState, Mode, Upper},
+        vsock,
     },
     sys::{
         blocking::blocking, cgroups, cgroups::Tree, command::base_command, mounts, mounts::mount_filesystem,
@@ -32,6 +33,7 @@ use std::{
     sync::Arc,
     time::{Duration, Instant},
 };
+use stead_agent::vsock::{Service, UNAVAILABLE};
 use stead_model::{
     EngineFacts, EngineKind, NodeSpec,
     agent::{DiskOutcome, DiskStatus, EventKind, NodePhase},
@@ -155,7 +157,18 @@ async fn boot(state: &BootState, handle: &Handle) -> Booted {
     let in_rescue = in_rescue || failed.is_some();
     let engine =
         spec.engine.clone().filter(|_| !in_rescue).and_then(|e| engine::create(e, &spec.name, handle));
-    let listening = serve_agent(&spec, handle, engine.clone());
+    // A namespace node sees the kernel arguments of its host.
+    let listen =
+        |service| (!in_namespace && vsock::is_requested(service)).then(|| vsock::Listener::bind(service));
+    // The clock service is optional, because a cluster node works without vsock.
+    if let Some(Ok(listener)) = listen(Service::Clock) {
+        tokio::spawn(clock::follow_host(listener, handle.clone()));
+    }
+    let on_vsock = listen(Service::Agent).and_then(|bound| {
+        let hint = "the kernel needs CONFIG_VIRTIO_VSOCKETS";
+        bound.inspect_err(|e| handle.warn(format!("{UNAVAILABLE}: {e}; {hint}"))).ok()
+    });
+    let listening = serve_agent(&spec, handle, engine.clone(), on_vsock);
     let deferred = tokio::spawn(deferred.load_after(listening, handle.clone(), state.mode));
     if in_rescue {
         return Booted { failed, ..Booted::default() };
@@ -299,7 +312,12 @@ impl DeferredModules {
 }
 
 /// Starts the agent. The returned receiver resolves when it is listening, or fails if there is no agent.
-fn serve_agent(spec: &NodeSpec, handle: &Handle, engine: Option<Arc<dyn Engine>>) -> oneshot::Receiver<()> {
+fn serve_agent(
+    spec: &NodeSpec,
+    handle: &Handle,
+    engine: Option<Arc<dyn Engine>>,
+    on_vsock: Option<vsock::Listener>,
+) -> oneshot::Receiver<()> {
     let (ready, listening) = oneshot::channel();
     let Some(agent) = spec.agent.clone() else {
         handle.event(EventKind::Agent, "no agent: the node spec does not configure one");
@@ -311,7 +329,12 @@ fn serve_agent(spec: &NodeSpec, handle: &Handle, engine: Option<Arc<dyn Engine>>
             let listener = api::bind(agent.listen).await?;
             handle.event(EventKind::Agent, "agent listening");
             let _ = ready.send(());
-            api::serve_on(listener, &agent, handle.clone(), engine).await
+            let server = api::Server::new(&agent, handle.clone(), engine)?;
+            if let Some(listener) = on_vsock {
+                tokio::spawn(server.clone().serve_vsock(listener));
+            }
+            server.serve_tcp(listener).await;
+            io::Result::Ok(())
         };
         if let Err(e) = served.await {
             handle.warn(format!("agent: {}", crate::chain(&e)));

@@ -124,10 +124,14 @@ pub enum StandaloneError {
     #[error("{path} is missing; it is the root disk of machine {name}")]
     RootDiskMissing { name: NodeName, path: PathBuf },
     #[error(
-        "machine {0} has no agent, which requires an image and the qemu backend; use `stead machine \
-         console {0}` instead"
+        "machine {0} has no agent, because it boots a kernel instead of an image; use `stead machine console {0}` instead"
     )]
     NoAgent(NodeName),
+    #[error(
+        "cannot connect to the agent of machine {0}: its image was built by an older Stead and does not support vsock; \
+         rebuild the image with `stead image build RECIPE` and create a new machine, or use `stead machine console {0}`"
+    )]
+    AgentTooOld(NodeName),
     #[error("cannot fork machine {name}: {problem}")]
     Fork { name: NodeName, problem: ForkProblem },
     #[error(

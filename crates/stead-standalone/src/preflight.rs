@@ -2,7 +2,8 @@
 
 use crate::error::{Result, StandaloneError};
 use std::{os::unix::fs::FileTypeExt, path::Path};
-use stead_model::{MachineFile, machine::PublishArg};
+use stead_machine::backend;
+use stead_model::{MachineFile, cluster::BackendChoice, machine::PublishArg};
 use stead_network::passt;
 
 /// Fails if a disk, kernel or initrd is a named pipe, because opening it would block.
@@ -16,7 +17,9 @@ pub fn check_no_pipes(file: &MachineFile, base: &Path) -> Result<()> {
 
 /// Returns whether a published port depends on a version of passt that drops connections after 80 s.
 pub fn may_drop_connections(file: &MachineFile) -> bool {
-    let uses_passt =
-        |port: &PublishArg| !port.udp && (file.kernel.is_some() || !port.listen.ip().is_loopback());
+    // A management NIC takes over the loopback ports of an image.
+    let has_no_workaround = file.kernel.is_some()
+        || matches!(file.backend, BackendChoice::Fixed(one) if backend::uses_vsock(one));
+    let uses_passt = |port: &PublishArg| !port.udp && (has_no_workaround || !port.listen.ip().is_loopback());
     file.publish.iter().any(uses_passt) && !passt::keeps_connections()
 }

@@ -175,6 +175,11 @@ pub(crate) trait Driver: Sync {
     fn has_management_nic(&self) -> bool {
         false
     }
+    /// Returns whether vsock takes the place of the management NIC. It reaches only the agent, and only in images whose
+    /// node serves it.
+    fn uses_vsock(&self) -> bool {
+        false
+    }
     /// Returns whether machines can be restored from a boot snapshot (template).
     fn has_templates(&self) -> bool {
         false

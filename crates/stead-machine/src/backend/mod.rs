@@ -7,6 +7,7 @@ pub(crate) mod firecracker;
 mod incus;
 mod namespace;
 mod qemu;
+mod templates;
 
 pub use driver::{
     ChangedDevices, Device, DiscardScope, LaunchPlan, OnPaused, Profile, StartupTimeouts, Traffic,
@@ -94,13 +95,22 @@ pub fn has_management_nic(backend: Backend) -> bool {
     driver(backend).has_management_nic()
 }
 
+/// Returns whether a backend reaches the agent over vsock, in place of a management NIC.
+pub fn uses_vsock(backend: Backend) -> bool {
+    driver(backend).uses_vsock()
+}
+
 /// The error for requesting a fork (a start from a boot snapshot) on a backend that does not support boot snapshots.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("the {0} backend does not support forks; use {names}", names = fork_backends())]
 pub struct ForksUnsupported(Backend);
 
 fn fork_backends() -> String {
-    ALL.iter().filter(|b| driver(**b).has_templates()).map(Backend::to_string).collect::<Vec<_>>().join(", ")
+    ALL.iter()
+        .filter(|b| driver(**b).has_templates())
+        .map(Backend::to_string)
+        .collect::<Vec<_>>()
+        .join(" or ")
 }
 
 impl From<Box<RemoteMachineError>> for MachineError {

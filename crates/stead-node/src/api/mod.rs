@@ -17,22 +17,27 @@ mod tests;
 
 pub use route::{Route, RouteError, route};
 
-use crate::{engine::Engine, handle::Handle, init::clock};
+use crate::{
+    engine::Engine,
+    handle::Handle,
+    init::{clock, vsock},
+};
 
 use std::{
     io,
-    net::{Ipv4Addr, SocketAddr},
+    net::{IpAddr, Ipv4Addr, SocketAddr},
     sync::Arc,
     time::Duration,
 };
 use stead_agent::{Identity, tls};
 use stead_http::{
-    limiter::HandshakeLimiter,
+    limiter::{HandshakeLimiter, Permit},
     proxy::{close_gracefully, set_keepalive},
     server::{Limits, accept_loop, serve_connection},
 };
 use stead_model::node::AgentSpec;
 use tokio::{
+    io::{AsyncRead, AsyncWrite},
     net::TcpListener,
     sync::Semaphore,
     time::{sleep, timeout},
@@ -84,44 +89,74 @@ pub(crate) async fn bind(address: SocketAddr) -> io::Result<TcpListener> {
     }
 }
 
-/// Serves the agent API on `listener`, ignoring `spec.listen`. Fails if the certificates are invalid.
-pub(crate) async fn serve_on(
-    listener: TcpListener,
-    spec: &AgentSpec,
+/// The agent API, which can be served on several listeners at once.
+#[derive(Clone)]
+pub(crate) struct Server {
     handle: Handle,
-    engine: Option<Arc<dyn Engine>>,
-) -> io::Result<()> {
-    let config = tls::server_config(&Identity::from(spec)).map_err(io::Error::other)?;
-    let acceptor = TlsAcceptor::from(config);
-    let api = Arc::new(handlers::Api::new(handle.clone(), engine));
-    let mut handshakes = HandshakeLimiter::new(MAX_HANDSHAKES);
-    let connections = Arc::new(Semaphore::new(MAX_CONNECTIONS));
-    let serving = accept_loop(&listener, usize::MAX, |stream, from| {
-        let permit = handshakes.admit(from.ip());
-        clock::check(&handle);
-        let (acceptor, connections, api) = (acceptor.clone(), Arc::clone(&connections), Arc::clone(&api));
-        async move {
+    acceptor: TlsAcceptor,
+    api: Arc<handlers::Api>,
+    connections: Arc<Semaphore>,
+}
+
+impl Server {
+    /// Fails if the certificates are invalid. `spec.listen` is ignored.
+    pub(crate) fn new(spec: &AgentSpec, handle: Handle, engine: Option<Arc<dyn Engine>>) -> io::Result<Self> {
+        let config = tls::server_config(&Identity::from(spec)).map_err(io::Error::other)?;
+        Ok(Self {
+            acceptor: TlsAcceptor::from(config),
+            api: Arc::new(handlers::Api::new(handle.clone(), engine)),
+            connections: Arc::new(Semaphore::new(MAX_CONNECTIONS)),
+            handle,
+        })
+    }
+
+    /// Serves TCP connections. Runs forever.
+    pub(crate) async fn serve_tcp(self, listener: TcpListener) {
+        let mut handshakes = HandshakeLimiter::new(MAX_HANDSHAKES);
+        let serving = accept_loop(&listener, usize::MAX, |stream, from| {
             let _ = stream.set_nodelay(true);
             let _ = set_keepalive(&stream, KEEPALIVE, Duration::from_secs(10), 5);
-            let handshake = async {
-                match timeout(HANDSHAKE_TIMEOUT, acceptor.accept(stream).into_fallible()).await.ok()? {
-                    Ok(stream) => Some(stream),
-                    Err((_, rejected)) => {
-                        // Let the client read the TLS alert.
-                        close_gracefully(rejected, LINGER).await;
-                        None
-                    }
-                }
-            };
-            let Some(mut stream) = permit.run(handshake).await.flatten() else { return };
-            stream.get_mut().1.set_buffer_limit(Some(TLS_BUFFER));
-            let Ok(_connected) = connections.try_acquire_owned() else { return };
-            serve_connection(stream, LIMITS, move |request| {
-                let api = Arc::clone(&api);
-                async move { api.respond(request).await }
-            })
-            .await;
+            // Let a rejected client read the TLS alert.
+            self.clone().serve(stream, handshakes.admit(from.ip()), |stream| close_gracefully(stream, LINGER))
+        });
+        match serving.await {}
+    }
+
+    /// Serves vsock connections from the host. Runs forever.
+    pub(crate) async fn serve_vsock(self, listener: vsock::Listener) {
+        let mut handshakes = HandshakeLimiter::new(MAX_HANDSHAKES);
+        loop {
+            let stream = listener.accept().await;
+            // All connections have the same origin.
+            let permit = handshakes.admit(IpAddr::from(Ipv4Addr::LOCALHOST));
+            tokio::spawn(self.clone().serve(stream, permit, |_| async {}));
         }
-    });
-    match serving.await {}
+    }
+
+    /// Authenticates one client and answers its requests. `reject` closes a connection whose handshake has failed.
+    async fn serve<S, F>(self, stream: S, permit: Permit, reject: impl FnOnce(S) -> F)
+    where
+        S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
+        F: Future<Output = ()>,
+    {
+        let Self { handle, acceptor, api, connections } = self;
+        clock::check(&handle);
+        let handshake = async {
+            match timeout(HANDSHAKE_TIMEOUT, acceptor.accept(stream).into_fallible()).await.ok()? {
+                Ok(stream) => Some(stream),
+                Err((_, rejected)) => {
+                    reject(rejected).await;
+                    None
+                }
+            }
+        };
+        let Some(mut stream) = permit.run(handshake).await.flatten() else { return };
+        stream.get_mut().1.set_buffer_limit(Some(TLS_BUFFER));
+        let Ok(_connected) = connections.try_acquire_owned() else { return };
+        serve_connection(stream, LIMITS, move |request| {
+            let api = Arc::clone(&api);
+            async move { api.respond(request).await }
+        })
+        .await;
+    }
 }

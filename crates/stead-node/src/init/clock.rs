@@ -2,15 +2,16 @@
 //!
 //! The guest kernel does not notice a pause, so its clock would stay behind. The RTC follows the host's clock, so
 //! comparing the two reveals the length of the pause. Other time adjustments, such as those of an NTP service, are left
-//! untouched.
+//! untouched. Firecracker has no RTC on x86-64, so there the host sends its time over vsock after each pause.
 
-use crate::handle::Handle;
+use crate::{handle::Handle, init::vsock::Listener};
 use rustix::time::{ClockId, Timespec, clock_gettime, clock_settime};
 use std::{
     fs,
     sync::{Mutex, MutexGuard, PoisonError},
     time::Duration,
 };
+use stead_agent::vsock::receive_time;
 use stead_model::agent::EventKind;
 
 /// The RTC's time, in seconds since the Unix epoch.
@@ -22,6 +23,9 @@ const MIN_PAUSE_S: i64 = 2;
 /// Pauses shorter than [`MIN_PAUSE_S`] are added up within a window of this many seconds. A longer window could mistake
 /// natural clock drift for a pause.
 const WINDOW_S: i64 = 600;
+
+/// How long the host may take to send its time.
+const HOST_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A simultaneous reading of both clocks, in seconds.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -81,6 +85,29 @@ pub fn check(handle: &Handle) {
                 format!("advanced the clock by {missed} s after the machine was paused"),
             );
         }
+        Err(e) => handle.warn(format!("the clock is {missed} s behind and cannot be set: {e}")),
+    }
+}
+
+/// Sets the system clock whenever the host sends its time. Runs forever.
+pub async fn follow_host(listener: Listener, handle: Handle) {
+    loop {
+        let host = listener.accept().await;
+        // The host repeats an exchange that fails.
+        let _ = tokio::time::timeout(HOST_TIMEOUT, receive_time(host, |time| set(time, &handle))).await;
+    }
+}
+
+fn set(time: Duration, handle: &Handle) {
+    let time = Timespec { tv_sec: time.as_secs() as i64, tv_nsec: i64::from(time.subsec_nanos()) };
+    let missed = time.tv_sec - clock_gettime(ClockId::Realtime).tv_sec;
+    let result = clock_settime(ClockId::Realtime, time);
+    // A machine that also has an RTC must not correct the same pause twice.
+    let mut last = last();
+    *last = last.and_then(|_| Sample::now());
+    match result {
+        Ok(()) if missed.abs() < MIN_PAUSE_S => {}
+        Ok(()) => handle.event(EventKind::Clock, format!("set the clock to the host's time ({missed:+} s)")),
         Err(e) => handle.warn(format!("the clock is {missed} s behind and cannot be set: {e}")),
     }
 }

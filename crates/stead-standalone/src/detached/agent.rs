@@ -42,7 +42,13 @@ impl Detached {
         if supervise::observe(&self.dir).is_none() {
             return Err(StandaloneError::NotRunning(self.name.clone()));
         }
-        self.agent_client()?.ok_or_else(|| StandaloneError::NoAgent(self.name.clone()))
+        match self.agent_client()? {
+            Some(client) => Ok(client),
+            None if self.spec()?.is_some_and(|spec| spec.node.is_some()) => {
+                Err(StandaloneError::AgentTooOld(self.name.clone()))
+            }
+            None => Err(StandaloneError::NoAgent(self.name.clone())),
+        }
     }
 
     /// Sends the terminal size to the guest, since a serial line does not carry it. Failures are ignored.

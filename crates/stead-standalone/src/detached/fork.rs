@@ -34,7 +34,7 @@ impl Detached {
     /// Creates a copy of this machine without starting it.
     ///
     /// The fork gets its own copy of the root disk. If this machine is running, it is paused during the copy. Published
-    /// ports are not inherited, because a host port can be forwarded to only one machine.
+    /// ports and the vsock socket are not inherited, because each can lead to only one machine.
     ///
     /// # Errors
     /// Fails if the name is taken, or if the two machines would share a writable disk or a tap device.
@@ -49,7 +49,7 @@ impl Detached {
         let root_disk = spec.as_ref().and_then(|spec| {
             spec.drives.iter().find(|drive| drive.serial == ROOT_DISK_SERIAL).map(|drive| drive.path.clone())
         });
-        (file.name, file.keep) = (None, None);
+        (file.name, file.keep, file.vsock) = (None, None, None);
         file.publish.clear();
         let others = Self::list(host)?.into_iter().filter_map(|other| other.record().ok());
         let mut taken: Vec<Ipv4Net> =
@@ -67,6 +67,7 @@ impl Detached {
         let supports_snapshots = |backend| backend::forks(backend, Some(true)).is_ok();
         if file.kernel.is_none()
             && file.metadata.is_none()
+            && file.jail.is_none()
             && spec.is_some_and(|spec| supports_snapshots(spec.backend))
         {
             file.fork = Some(true);

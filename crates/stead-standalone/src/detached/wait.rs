@@ -7,7 +7,7 @@ use std::{
     future::ready,
     time::{Duration, Instant},
 };
-use stead_agent::Client;
+use stead_agent::{Client, vsock};
 use stead_files::state;
 use stead_machine::{
     MachinePhase, backend, console,
@@ -39,21 +39,34 @@ impl Detached {
         let spec = self.spec()?.ok_or_else(|| StandaloneError::NotRunning(self.name.clone()))?;
         let timeout = backend::startup_timeouts(spec.backend, spec.accelerator).running;
         let target = WaitTarget { name: &self.name, dir: &self.dir };
-        // A reboot loop typically means that the kernel panics.
+        let console_tail = || state::tail_lines(&console::path(&self.dir), CONSOLE_LINES);
         let has_failed = || {
             ready(match supervise::observe(&self.dir) {
-                None => Some(false),
-                Some(state) => (state.boots >= MAX_BOOTS).then_some(true),
+                // The error is reported below.
+                None => Some(None),
+                // A reboot loop typically means that the kernel panics.
+                Some(state) if state.boots >= MAX_BOOTS => {
+                    Some(Some("it keeps rebooting without becoming ready"))
+                }
+                Some(_)
+                    if backend::uses_vsock(spec.backend) && console_tail().contains(vsock::UNAVAILABLE) =>
+                {
+                    Some(Some(vsock::UNAVAILABLE))
+                }
+                Some(_) => None,
             })
         };
-        let keeps_rebooting = tokio::select! {
+        let reason = tokio::select! {
             () = wait_for_agent(&agent) => None,
-            failed = poll_until(timeout, POLL_INTERVAL, has_failed) => failed,
+            failed = poll_until(timeout, POLL_INTERVAL, has_failed) => failed.flatten(),
         };
-        if keeps_rebooting == Some(true) {
-            let reason = "it keeps rebooting without becoming ready".to_owned();
-            let tail = state::tail_lines(&console::path(&self.dir), CONSOLE_LINES);
-            return Err(NotReady { node: self.name.clone(), reason, tail }.into());
+        if let Some(reason) = reason {
+            return Err(NotReady {
+                node: self.name.clone(),
+                reason: reason.to_owned(),
+                tail: console_tail(),
+            }
+            .into());
         }
         let what = "its services to run";
         let on_agent = |status: &_| progress("agent", health::uptime(status));

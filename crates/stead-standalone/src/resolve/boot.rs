@@ -13,13 +13,14 @@ use std::{
     io::Read,
     path::{Path, PathBuf},
 };
+use stead_image::Store;
 use stead_machine::{
     disks,
     machine::{Drive, NodeFiles},
     node::compat::ImageNode,
 };
 use stead_model::{
-    Digest, MachineFile, NodeSpec,
+    Digest, MachineFile, Manifest, NodeSpec,
     cluster::Backend,
     node::{DATA_LABEL, NodeRevision, RootUpper},
 };
@@ -69,21 +70,33 @@ pub(super) fn kernel_boot(file: &MachineFile, base: &Path) -> Result<BootConfig>
     })
 }
 
+/// An image in one of the host's stores.
+pub(super) struct Image {
+    store: Store,
+    manifest: Manifest,
+    pub node: ImageNode,
+}
+
+impl Image {
+    pub(super) fn read(host: &Host, image: &Digest) -> Result<Self> {
+        let store = host.store_containing(image)?;
+        let manifest = store.manifest_of(image)?;
+        let node = ImageNode::read(&manifest, |digest| store.blob(digest))?;
+        Ok(Self { store, manifest, node })
+    }
+}
+
 pub(super) fn image_boot(
-    host: &Host,
-    image: &Digest,
+    Image { store, manifest, node: image_node }: &Image,
     backend: Backend,
     mut node: NodeSpec,
     params: MachineParams<'_>,
 ) -> Result<BootConfig> {
-    let store = host.store_containing(image)?;
-    let manifest = store.manifest_of(image)?;
     let boot = manifest.boot.as_ref().ok_or_else(|| StandaloneError::NotBootable(manifest.name.clone()))?;
     let kernel = boot.vmlinux.as_ref().zip(boot.initrd.as_ref()).filter(|_| backend.has_kernel());
     if backend.has_kernel() && kernel.is_none() {
         return Err(StandaloneError::ImageWithoutKernel(manifest.name.clone()));
     }
-    let image_node = ImageNode::read(&manifest, |digest| store.blob(digest))?;
     image_node.check(&node, backend, params.file.fork == Some(true))?;
     if !backend.has_kernel() {
         image_node.require(NodeRevision::SECOND, "standalone machines on the host's kernel")?;

@@ -13,7 +13,7 @@ use crate::{
     host::Host,
     source::check_file,
 };
-use boot::{image_boot, kernel_boot};
+use boot::{Image, image_boot, kernel_boot};
 use disk::{ROOT_DISK_SERIAL, check_disk_unlocked, resolve_disk};
 use nic::{mac_seed, management_nic, resolve_nic};
 use node::node_spec;
@@ -24,12 +24,13 @@ use stead_machine::{
     Accelerator, backend, disks,
     host::HostFacts,
     machine::{Drive, Machine, Nic},
+    node::compat::CompatError,
 };
 use stead_model::{
     Bytes, Digest, NodeSpec,
     cluster::{Backend, BackendChoice},
     machine::{GRACE_SECONDS, KEEP_SIZE},
-    node::DATA_LABEL,
+    node::{DATA_LABEL, NodeRevision},
 };
 
 /// The minimum size for memory that is specified as a percentage of the host's memory. It is enough for a kernel and a
@@ -49,6 +50,8 @@ pub struct ResolvedMachine {
     pub spec: Machine,
     /// The node spec. `None` unless the machine boots a Stead image.
     node: Option<NodeSpec>,
+    /// Why the backend cannot reach the agent of this image, if it cannot. The machine then runs without an agent.
+    pub(crate) agent_obstacle: Option<CompatError>,
     /// The size for the root disk, if it has to be created.
     root_disk_size: Bytes,
     /// The first 16 bytes of the image digest, used as the root disk's file system UUID.
@@ -77,7 +80,13 @@ impl ResolvedMachine {
         let seed = mac_seed(&host.machines(), name);
         let nics = (0..).zip(file.nics()).map(|(at, word)| resolve_nic(at, word, &seed, params));
         let mut nics: Vec<Nic> = nics.collect::<Result<_, _>>()?;
-        if let Some(management) = management_nic(backend, &mut nics, &seed, params) {
+        let image = params.image.map(|image| Image::read(host, image)).transpose()?;
+        let agent_obstacle = image.as_ref().filter(|_| backend::uses_vsock(backend)).and_then(|image| {
+            image.node.require(NodeRevision::FOURTH, "connections to the agent over vsock").err()
+        });
+        if agent_obstacle.is_none()
+            && let Some(management) = management_nic(backend, &mut nics, &seed, params)
+        {
             nics.push(management);
         }
         let mut disks: Vec<Drive> = (0..)
@@ -90,10 +99,10 @@ impl ResolvedMachine {
                 disk.serial.clone_from(serial);
             }
         }
-        let boot = match params.image {
+        let boot = match &image {
             Some(image) => {
                 let node = node_spec(params, backend, &nics)?;
-                image_boot(host, image, backend, node, params)?
+                image_boot(image, backend, node, params)?
             }
             None => kernel_boot(file, base)?,
         };
@@ -160,6 +169,7 @@ impl ResolvedMachine {
         Ok(Self {
             spec,
             node,
+            agent_obstacle,
             root_disk_size: file.keep_size.unwrap_or(KEEP_SIZE),
             image: params.image.map(Digest::prefix_bytes).unwrap_or_default(),
         })

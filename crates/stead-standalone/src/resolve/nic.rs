@@ -51,7 +51,8 @@ pub(crate) fn resolve_link(kind: &NicKind, base: &Path, publish: &[PublishArg]) 
 
 /// Returns the management NIC, which lets the host reach the guest regardless of its other networks.
 ///
-/// The NIC carries the agent port. It also takes over any published ports whose connections passt would drop.
+/// The NIC carries the agent port. Unless vsock takes its place, it also takes over any published ports whose
+/// connections passt would drop.
 pub(super) fn management_nic(
     backend: Backend,
     nics: &mut [Nic],
@@ -72,6 +73,7 @@ pub(super) fn management_nic(
         |port: &PublishArg| !port.udp && port.listen.is_ipv4() && port.listen.ip().is_loopback();
     for nic in nics.iter_mut() {
         if let Link::User { publish } = &mut nic.link
+            && !backend::uses_vsock(backend)
             && publish.iter().any(is_loopback_tcp)
             && !passt::keeps_connections()
         {

@@ -4,7 +4,10 @@ use super::params::{Console, MachineParams, TerminalSize};
 use crate::error::Result;
 use ipnet::{IpNet, Ipv4Net};
 use std::collections::BTreeMap;
-use stead_machine::machine::{Link, MANAGEMENT_ADDRESS, Nic};
+use stead_machine::{
+    backend,
+    machine::{Link, MANAGEMENT_ADDRESS, Nic},
+};
 use stead_model::{
     ClusterName, NodeSpec,
     cluster::Backend,
@@ -21,8 +24,9 @@ pub(crate) const PLACEHOLDER_CLUSTER: &str = "machine";
 pub(super) fn node_spec(params: MachineParams<'_>, backend: Backend, nics: &[Nic]) -> Result<NodeSpec> {
     let mut network = NetworkSpec::default();
     let has_management_nic = nics.iter().any(|nic| matches!(nic.link, Link::Management(_)));
-    // Without a VM, the supervisor connects directly and the guest has no management NIC.
-    let is_guest_nic = |nic: &&Nic| backend.has_kernel() || !matches!(nic.link, Link::Management(_));
+    // Without a VM or with vsock, the supervisor connects directly and the guest has no management NIC.
+    let sees_management_nic = backend.has_kernel() && !backend::uses_vsock(backend);
+    let is_guest_nic = |nic: &&Nic| sees_management_nic || !matches!(nic.link, Link::Management(_));
     for (at, nic) in nics.iter().filter(is_guest_nic).enumerate() {
         let mut interface = Interface {
             mac: Some(nic.mac).filter(|_| backend.has_kernel()),

@@ -33,6 +33,12 @@ pub(super) struct MachineConfiguration {
     pub mem_size_mib: u64,
 }
 
+/// The part of `MachineConfiguration` that makes snapshots of type `Diff` possible.
+#[derive(Serialize)]
+pub(super) struct DirtyPageTracking {
+    pub track_dirty_pages: bool,
+}
+
 #[derive(Serialize)]
 pub(super) struct EntropyDevice {
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -109,7 +115,9 @@ pub(super) struct Drive {
 #[derive(Serialize)]
 pub(super) struct PartialDrive {
     pub drive_id: String,
-    pub path_on_host: PathBuf,
+    /// Makes Firecracker reopen the file and tell the guest its size.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub path_on_host: Option<PathBuf>,
     pub rate_limiter: RateLimiter,
 }
 
@@ -165,20 +173,27 @@ pub(super) struct SnapshotCreateParams {
 }
 
 #[derive(Serialize)]
-pub(super) struct SnapshotLoadParams {
-    pub snapshot_path: &'static str,
-    pub mem_backend: MemoryBackend,
+pub(super) struct SnapshotLoadParams<'a> {
+    pub snapshot_path: &'a Path,
+    pub mem_backend: MemoryBackend<'a>,
     pub resume_vm: bool,
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub network_overrides: Vec<NetworkOverride>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub clock_realtime: Option<bool>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub vsock_override: Option<VsockOverride<'a>>,
 }
 
 #[derive(Serialize)]
-pub(super) struct MemoryBackend {
+pub(super) struct VsockOverride<'a> {
+    pub uds_path: &'a Path,
+}
+
+#[derive(Serialize)]
+pub(super) struct MemoryBackend<'a> {
     pub backend_type: &'static str,
-    pub backend_path: &'static str,
+    pub backend_path: &'a Path,
 }
 
 /// Assigns a tap to a NIC when a snapshot is restored.

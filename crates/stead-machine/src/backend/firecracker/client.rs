@@ -1,7 +1,7 @@
 //! Sends requests to Firecracker's HTTP API over a Unix socket.
 
 use super::{
-    api::{Body, Request, Target},
+    api::{Body, CREATE_SNAPSHOT, Request, Target},
     error::ApiError,
 };
 use http_body_util::Full;
@@ -15,6 +15,8 @@ use tokio::time::{Instant, timeout};
 /// The request timeout. Firecracker normally responds within milliseconds, but starting the vCPUs can take much longer
 /// on an overloaded host.
 const TIMEOUT: Duration = Duration::from_secs(30);
+/// The timeout for creating a snapshot, which writes all of the guest's memory to disk.
+const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(900);
 /// The response size limit in bytes. A response contains at most a short error message.
 const MAX_RESPONSE: usize = 64 << 10;
 
@@ -29,7 +31,8 @@ pub(super) async fn send(socket: &Path, until: Instant, requests: &[Request]) ->
     let stream = unix_stream::connect(socket, until).await.map_err(ApiError::Connection)?;
     let mut connection = Connection::open("firecracker", stream).await.map_err(ApiError::other)?;
     for request in requests {
-        let sent = timeout(TIMEOUT, send_one(&mut connection, request)).await;
+        let limit = if request.path() == CREATE_SNAPSHOT { SNAPSHOT_TIMEOUT } else { TIMEOUT };
+        let sent = timeout(limit, send_one(&mut connection, request)).await;
         sent.map_err(|_| ApiError::Connection(io::ErrorKind::TimedOut.into()))??;
     }
     Ok(())

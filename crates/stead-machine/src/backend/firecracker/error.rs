@@ -37,8 +37,11 @@ impl ApiError {
 pub(super) enum FirecrackerError {
     #[error("firecracker")]
     Api(#[source] ApiError),
-    #[error("firecracker: {}; delete {} to boot from scratch", chain(.cause), .snapshot.display())]
-    Restore { cause: ApiError, snapshot: PathBuf },
+    #[error("cannot resume the machine: {}; delete {} to boot from scratch", chain(.cause.as_ref()), .snapshot.display())]
+    Restore { cause: Box<Self>, snapshot: PathBuf },
+    /// A template exited, timed out or entered rescue mode before it was ready.
+    #[error("the machine did not reach the snapshot point: {console}; {log}")]
+    TemplateNotReady { console: String, log: String },
     /// The process exited or stopped responding before the guest started.
     #[error("firecracker: {reason}; {log}")]
     Startup { reason: String, log: String },

@@ -28,7 +28,7 @@ use std::{
     io,
     io::{PipeReader, PipeWriter},
     os::{
-        fd::AsFd,
+        fd::{AsFd, OwnedFd},
         unix::{
             fs::{MetadataExt, PermissionsExt, chown},
             process::CommandExt,
@@ -168,12 +168,13 @@ impl Jail {
         Path::new("/").join(self.program.file_name().unwrap_or(PROGRAM.name.as_ref()))
     }
 
-    /// Starts Firecracker in the jail.
+    /// Starts Firecracker in the jail, and in the network namespace `netns` if one is given.
     pub(super) async fn start(
         self: Arc<Self>,
         arguments: &[String],
         streams: Streams,
         cgroups: &Cgroups,
+        netns: Option<OwnedFd>,
     ) -> Result<VmmProcess, MachineError> {
         let guard = match &self.jailer {
             Some(_) => Some(guard().await?),
@@ -205,6 +206,7 @@ impl Jail {
         sys::prepare(&mut command, setup)?;
         let jail = Arc::clone(&self);
         let process = SupervisedChild::spawn_on_thread(move || -> Result<Child, MachineError> {
+            netns.map_or(Ok(()), |netns| stead_network::netns::enter(netns.as_fd()))?;
             jail.mount_files()?;
             match pids {
                 // The jailer sets up the chroot itself.

@@ -8,62 +8,50 @@ pub(crate) mod client;
 mod counters;
 mod error;
 mod jail;
+mod live;
+mod network;
+mod process;
+mod running;
 mod serial;
+mod template;
 mod version;
+mod vsock;
 
-use super::driver::{ChangedDevices, Driver, LaunchPlan, LiveControl, OnPaused, Prepared, Profile, Traffic};
+use super::{
+    driver::{Driver, LaunchPlan, LiveControl, Prepared, Profile},
+    templates,
+};
 use crate::{
     Accelerator, MachineError, TeardownError, cgroup,
     cgroup::Cgroups,
     console, disks,
-    guest::{Exit, Guest},
+    guest::Guest,
     host::{Device, HostFacts, Tool},
     links,
     links::LinkKind,
-    machine::{Machine, NodeFiles},
+    machine::{Link, Machine, NodeFiles},
     stored,
 };
-use api::{API_SOCKET, MEMORY, MESSAGES, METRICS, NEW_SNAPSHOT, RUN, Request, SNAPSHOT};
-use counters::Counters;
-use error::{ApiError, FirecrackerError};
+use api::{API_SOCKET, MEMORY, MESSAGES, METRICS, NEW_SNAPSHOT, Request, SNAPSHOT, VSOCK};
+use error::FirecrackerError;
 use futures_util::future::LocalBoxFuture;
-use jail::{Jail, Streams, VmmProcess};
-use rustix::process::Signal;
-use serial::ConsoleSocket;
-use std::{
-    fs,
-    fs::File,
-    io,
-    io::{Read, Write},
-    os::{fd::OwnedFd, unix::fs::FileTypeExt},
-    path::{Path, PathBuf},
-    process::Command,
-    sync::Arc,
-    time::Duration,
-};
-use stead_os::{PathContext, chain, note, poll::Poller};
-use stead_supervisor::{child::SupervisedChild, files, teardown::Failures};
-use tokio::{io::AsyncReadExt, sync::watch, task::JoinHandle, time::Instant};
+use jail::Jail;
+use live::SUSPENDING;
+use network::Network;
+use process::{Launch, Process};
+use running::Running;
+use serial::Console;
+use std::{fs, fs::File, io, io::Read, os::fd::OwnedFd, sync::Arc};
+use stead_network::passt;
+use stead_os::{PathContext, chain, note};
+use stead_supervisor::teardown::Failures;
+use template::Template;
 use version::Version;
+use vsock::Services;
 
 const PROGRAM: Tool = Tool { name: "firecracker", package: None };
 /// The sandboxing tool that ships with Firecracker.
 const JAILER: &str = "jailer";
-/// The size at which Firecracker's own log is rotated. It normally holds only a few lines.
-const MAX_LOG_BYTES: u64 = 1 << 20;
-/// How long to wait for Firecracker to open its socket. This normally takes milliseconds, but can take much longer on
-/// an overloaded host.
-const LISTEN_TIMEOUT: Duration = Duration::from_secs(10);
-/// Time for the log thread to write out Firecracker's final output.
-const LOG_FLUSH_DELAY: Duration = Duration::from_millis(100);
-/// How often Ctrl-Alt-Del is resent, since a kernel ignores it while booting. The interval must not be too short,
-/// because systemd reboots immediately after seven presses within two seconds.
-const SHUTDOWN_RETRY_INTERVAL: Duration = Duration::from_secs(2);
-/// The guest kernel counts as halted once its vCPUs have used no CPU time for this long. A kernel that is merely idle
-/// still uses CPU time to handle timer interrupts.
-const HALT_QUIET_PERIOD: Duration = Duration::from_secs(1);
-/// How long to wait for Firecracker to flush its metrics. This normally takes milliseconds.
-const METRICS_TIMEOUT: Duration = Duration::from_millis(300);
 
 pub(super) struct Firecracker;
 
@@ -100,9 +88,21 @@ impl Driver for Firecracker {
         Some(Accelerator::Kvm)
     }
 
-    /// Firecracker guests have had too little testing under KVM, so users must select this backend explicitly.
+    /// QEMU works wherever Firecracker does and has more devices, so users must select this backend explicitly.
     fn is_automatic(&self) -> bool {
         false
+    }
+
+    fn has_management_nic(&self) -> bool {
+        true
+    }
+
+    fn uses_vsock(&self) -> bool {
+        true
+    }
+
+    fn has_templates(&self) -> bool {
+        true
     }
 
     fn prepare(
@@ -113,19 +113,18 @@ impl Driver for Firecracker {
         machine.drives.iter().try_for_each(disks::ensure)?;
         machine.own_kernel()?;
         let vm = machine.clone();
-        let console_socket =
-            console.map(ConsoleSocket::new).transpose().map_err(MachineError::start(&vm.name))?;
+        let console = Console::new(console).map_err(MachineError::start(&vm.name))?;
         let version = Version::installed()?;
         let _drives = disks::lock(&vm.drives)?;
         let jail = planned_jail(&vm)?.map(Arc::new);
         let cgroups = jail.is_some().then(|| jail::cgroups(&vm)).transpose()?;
-        Ok(Box::new(PreparedVm { vm, version, console_socket, jail, cgroups, _drives }))
+        Ok(Box::new(PreparedVm { vm, version, console, jail, cgroups, template: None, _drives }))
     }
 
     fn launch_plan(&self, vm: &Machine) -> Result<LaunchPlan, MachineError> {
         // If Firecracker is not installed, show the requests for the newest supported version.
         let version = Version::installed().unwrap_or(Version::NEWEST);
-        check_kernel(vm)?;
+        check_kernel(vm, version)?;
         let mut requests = api::boot(vm, version)?;
         requests.push(Request::start());
         let arguments = api::argv(vm);
@@ -138,7 +137,12 @@ impl Driver for Firecracker {
         };
         let requests = requests.into_iter().map(|r| serde_json::to_value(r).unwrap_or_default()).collect();
         let jail = jail.map(|jail| serde_json::to_value(jail).unwrap_or_default());
-        Ok(LaunchPlan { commands: vec![command], requests, jail })
+        // Descriptors 0 to 2 are the standard streams.
+        let uplinks = vm.nics.iter().filter_map(|nic| match &nic.link {
+            Link::User { publish } => Some(passt::argv(publish, 3)),
+            _ => None,
+        });
+        Ok(LaunchPlan { commands: uplinks.chain([command]).collect(), requests, jail })
     }
 
     fn live(&self) -> Option<&dyn LiveControl> {
@@ -146,7 +150,17 @@ impl Driver for Firecracker {
     }
 
     fn runtime_files(&self) -> &'static [&'static str] {
-        &[NodeFiles::DRIVE, API_SOCKET, METRICS, MESSAGES, NEW_SNAPSHOT]
+        &[
+            NodeFiles::DRIVE,
+            API_SOCKET,
+            METRICS,
+            MESSAGES,
+            NEW_SNAPSHOT,
+            SUSPENDING,
+            VSOCK,
+            console::SOCKET,
+            passt::SOCKET,
+        ]
     }
 
     /// Deletes the taps. Firecracker itself is killed when its supervisor exits.
@@ -161,77 +175,27 @@ impl Driver for Firecracker {
     }
 }
 
-impl LiveControl for Firecracker {
-    fn traffic<'a>(&self, vm: &'a Machine) -> LocalBoxFuture<'a, Option<Traffic>> {
-        Box::pin(async {
-            let before = counters::totals(&vm.dir);
-            client::send(&vm.dir.join(API_SOCKET), Instant::now(), &[Request::flush_metrics()]).await.ok()?;
-            let poller = Poller::new(METRICS_TIMEOUT, METRICS_TIMEOUT / 30);
-            // The totals do not change if there was no new I/O, so wait for a change only until the timeout.
-            while counters::totals(&vm.dir) == before && poller.wait().await {}
-            counters::totals(&vm.dir)
-        })
-    }
-
-    fn adjust<'a>(
-        &self,
-        vm: &'a Machine,
-        changed: &'a ChangedDevices,
-    ) -> LocalBoxFuture<'a, Result<(), MachineError>> {
-        Box::pin(async { send_requests(vm, &api::adjust(vm, changed)).await })
-    }
-
-    fn suspend<'a>(
-        &self,
-        vm: &'a Machine,
-        on_paused: OnPaused<'a>,
-    ) -> LocalBoxFuture<'a, Result<(), MachineError>> {
-        Box::pin(async move {
-            let written = send_requests(vm, &api::suspend()).await;
-            if let Err(e) = written.and_then(|()| Ok(on_paused().at("inspect the disks of", &vm.dir)?)) {
-                // Resume the machine so that a failed suspend has no effect.
-                let _ = send_requests(vm, &[Request::resume()]).await;
-                return Err(e);
-            }
-            let path = vm.dir.join(SNAPSHOT);
-            Ok(fs::rename(vm.dir.join(NEW_SNAPSHOT), &path).at("write", path)?)
-        })
-    }
-
-    fn is_suspended(&self, dir: &Path) -> bool {
-        dir.join(SNAPSHOT).exists()
-    }
-
-    fn suspended_files(&self) -> &'static [&'static str] {
-        &[SNAPSHOT, MEMORY]
-    }
-}
-
-/// Sends API requests to a running machine.
-async fn send_requests(vm: &Machine, requests: &[Request]) -> Result<(), MachineError> {
-    let sent = client::send(&vm.dir.join(API_SOCKET), Instant::now(), requests).await;
-    Ok(sent.map_err(FirecrackerError::Api)?)
-}
-
-/// Rejects a kernel that is not an uncompressed ELF file.
-fn check_kernel(vm: &Machine) -> Result<(), MachineError> {
+/// Rejects a compressed kernel if this version of Firecracker cannot boot it.
+fn check_kernel(vm: &Machine, version: Version) -> Result<(), MachineError> {
     let mut first = [0; 4];
     let (kernel, _) = vm.own_kernel()?;
     // A missing kernel is reported elsewhere.
     let read = File::open(kernel).and_then(|mut kernel| kernel.read_exact(&mut first));
-    match read.is_ok() && first != *b"\x7fELF" {
-        true => Err(vm.unsupported(format!(
-            "Firecracker requires an uncompressed kernel (vmlinux), but {} is not an ELF file",
-            kernel.display()
-        ))),
-        false => Ok(()),
+    // The kernels of other architectures are never ELF files.
+    if cfg!(target_arch = "x86_64") && version < Version::BZIMAGE && read.is_ok() && first != *b"\x7fELF" {
+        return Err(vm.unsupported(format!(
+            "Firecracker {version} requires an uncompressed kernel (vmlinux), but {} is not an ELF file; a bzImage \
+             needs Firecracker {}",
+            kernel.display(),
+            Version::BZIMAGE
+        )));
     }
+    Ok(())
 }
 
 /// Plans and validates the machine's jail. Returns `None` if the machine is not jailed.
 fn planned_jail(vm: &Machine) -> Result<Option<Jail>, MachineError> {
-    let program =
-        stead_os::command::find_preferring_user_path(PROGRAM.name).unwrap_or_else(|| PROGRAM.name.into());
+    let program = process::program().unwrap_or_else(|_| PROGRAM.name.into());
     let program = program.canonicalize().unwrap_or(program);
     let jail = Jail::plan(vm, &program, stead_os::command::find_preferring_user_path(JAILER));
     if let Some(jail) = &jail {
@@ -244,130 +208,125 @@ fn planned_jail(vm: &Machine) -> Result<Option<Jail>, MachineError> {
 struct PreparedVm {
     vm: Machine,
     version: Version,
-    /// The socket attached to the serial console. Without it, console output goes to a log.
-    console_socket: Option<ConsoleSocket>,
+    console: Console,
     jail: Option<Arc<Jail>>,
     cgroups: Option<Cgroups>,
+    /// The boot snapshot from which the next boot is restored.
+    template: Option<Template>,
     /// The open drive files, which hold the drives' locks. These are POSIX locks, so a lock is released as soon as this
     /// process closes any descriptor of its file.
     _drives: Vec<File>,
 }
 
 impl Prepared for PreparedVm {
-    fn boot(&mut self) -> LocalBoxFuture<'_, Result<Box<dyn Guest>, MachineError>> {
+    fn get_ready(&mut self) -> LocalBoxFuture<'_, ()> {
         Box::pin(async {
             // Pick up limits that were changed while the machine was running.
             stored::reload(&mut self.vm);
-            if let Some(node) = &self.vm.node {
-                node.write_drive(&self.vm.dir, None)?;
+            let vm = &self.vm;
+            if let Some(store) = vm.templates.as_ref().filter(|_| !Firecracker.is_suspended(&vm.dir)) {
+                self.template =
+                    Template::ensure(vm, store, self.version).await.inspect_err(log_fallback).ok();
             }
-            Ok(Box::new(self.start().await?) as Box<dyn Guest>)
+        })
+    }
+
+    fn boot(&mut self) -> LocalBoxFuture<'_, Result<Box<dyn Guest>, MachineError>> {
+        Box::pin(async {
+            check_kernel(&self.vm, self.version)?;
+            // A supervisor that was killed during a suspend leaves this marker behind.
+            let _ = fs::remove_file(self.vm.dir.join(SUSPENDING));
+            if Firecracker.is_suspended(&self.vm.dir) {
+                return Ok(Box::new(self.resume().await?) as Box<dyn Guest>);
+            }
+            if let Some(template) = self.template.take() {
+                match self.fork(template).await {
+                    Ok(running) => return Ok(Box::new(running) as Box<dyn Guest>),
+                    Err(e) => log_fallback(&e),
+                }
+            }
+            Ok(Box::new(self.boot_kernel().await?) as Box<dyn Guest>)
         })
     }
 }
 
+fn log_fallback(error: &MachineError) {
+    note(format_args!("cannot use a boot snapshot, booting the kernel instead: {}", chain(error)));
+}
+
 impl PreparedVm {
-    async fn start(&self) -> Result<Running, MachineError> {
+    async fn boot_kernel(&self) -> Result<Running, MachineError> {
         let vm = &self.vm;
-        let failed = MachineError::start(&vm.name);
-        let is_suspended = Firecracker.is_suspended(&vm.dir);
-        let requests =
-            if is_suspended { api::restore(vm, self.version)? } else { api::boot(vm, self.version)? };
-        check_kernel(vm)?;
-        for (port, _) in vm.bridge_ports() {
-            // Firecracker opens its taps by name, so they must outlive this descriptor.
-            stead_network::tap::persist(&links::open_bridged_tap(&vm.name, port)?).map_err(failed)?;
-        }
-        let run = vm.dir.join(RUN);
-        files::private_dir(&run).at("create", &run)?;
-        for socket in [Some(&vm.dir.join(API_SOCKET)), vm.extras.vsock.as_ref()].into_iter().flatten() {
-            remove_socket(socket);
-        }
-        let counters = Counters::start(&vm.dir).map_err(failed)?;
-        let (log, messages) = io::pipe().map_err(failed)?;
-        let log_path = vm.dir.join("firecracker.log");
-        files::log_from(log, log_path, MAX_LOG_BYTES).map_err(failed)?;
-        let (stdout_reader, stdout_writer) = io::pipe().map_err(failed)?;
-        // Keep the write end open so that Firecracker never sees end of file on stdin.
-        let (stdin_reader, stdin_writer) = io::pipe().map_err(failed)?;
-        let halted = match &self.console_socket {
-            Some(console_socket) => {
-                console_socket.connect(stdin_writer.try_clone().map_err(failed)?);
-                serial::copy(stdout_reader, console_socket.output().map_err(failed)?)
-            }
-            None => serial::copy(stdout_reader, console::writer(&vm.name, &vm.dir)?),
-        }
-        .map_err(failed)?;
-        let streams = Streams { input: stdin_reader, output: stdout_writer, messages };
-        let (vmm, relay) = match (&self.jail, &self.cgroups) {
-            (Some(jail), Some(cgroups)) => {
-                let relay = relay(&vm.dir, &streams).map_err(failed)?;
-                (Arc::clone(jail).start(&api::argv(vm), streams, cgroups).await?, Some(relay))
-            }
-            _ => (self.start_unjailed(streams).await?, None),
-        };
-        let mut running = Running {
-            vmm,
-            vm: vm.clone(),
-            halted,
-            shutdown_task: std::cell::OnceCell::new(),
-            relay,
-            _counters: counters,
-            _input: stdin_writer,
-        };
-        let socket = vm.dir.join(API_SOCKET);
-        let until = Instant::now() + LISTEN_TIMEOUT;
-        let last = if is_suspended { Request::resume() } else { Request::start() };
-        let configure = async {
-            client::send(&socket, until, &requests).await?;
-            if is_suspended {
-                // Delete the snapshot before resuming. The disks are about to change, so it must never be restored
-                // again.
-                for file in [SNAPSHOT, MEMORY] {
-                    let _ = fs::remove_file(vm.dir.join(file));
-                }
-            }
-            client::send(&socket, until, &[last]).await
-        };
-        let reason = tokio::select! {
-            result = configure => match result {
-                Ok(()) => return Ok(running),
-                Err(e @ (ApiError::Refused { .. } | ApiError::Unreadable { .. })) => {
-                    let error = match Firecracker.is_suspended(&vm.dir) {
-                        true => FirecrackerError::Restore { cause: e, snapshot: vm.dir.join(SNAPSHOT) },
-                        false => FirecrackerError::Api(e),
-                    };
-                    return Err(error.into());
-                }
-                Err(e) => chain(&e),
-            },
-            ended = running.vmm.process.wait() => ended.map_or_else(|e| e.to_string(), |status| format!("the process exited: {status}")),
-        };
-        // Wait for Firecracker's final output to reach the log.
-        tokio::time::sleep(LOG_FLUSH_DELAY).await;
-        Err(FirecrackerError::Startup { reason, log: running.log_tail() }.into())
+        let mut requests = api::boot(vm, self.version)?;
+        requests.push(Request::start());
+        vm.node.iter().try_for_each(|node| node.write_drive(&vm.dir, None))?;
+        let mut running = self.start(false).await?;
+        live::record_drive_sizes(vm)?;
+        running.process.configure(&requests).await?;
+        Ok(running)
     }
 
-    /// Starts Firecracker without a jail, as the current user.
-    async fn start_unjailed(&self, streams: Streams) -> Result<VmmProcess, MachineError> {
-        // Resolve the binary with this process's PATH, because Firecracker is rarely installed in a system directory.
-        let program = stead_os::command::find_preferring_user_path(PROGRAM.name)
-            .ok_or(MachineError::Missing(PROGRAM))?;
-        let mut command = Command::new(&program);
-        command
-            .args(["--id", &api::id(&self.vm)])
-            .args(api::argv(&self.vm))
-            .current_dir(&self.vm.dir)
-            .env_clear()
-            .env("PATH", "/usr/local/bin:/usr/bin:/bin")
-            .stdin(streams.input)
-            .stdout(streams.output)
-            .stderr(streams.messages);
-        let netns = self.vm.netns().map(links::open_netns).transpose()?;
-        let failed = |source| MachineError::Exec { exe: program, source };
-        Ok(VmmProcess::unjailed(
-            SupervisedChild::start_shielded(command, netns, Vec::new()).await.map_err(failed)?,
-        ))
+    /// Restores the machine from a template. If that fails, the template is deleted so that the next boot recreates it.
+    async fn fork(&self, template: Template) -> Result<Running, MachineError> {
+        let vm = &self.vm;
+        let mut requests = template.restore(vm, self.version)?;
+        requests.push(Request::resume());
+        let mut running = self.start(true).await?;
+        let identity = templates::identity(vm).at("generate a random seed for", &vm.dir)?;
+        if let Some(node) = &vm.node {
+            node.write_drive(&vm.dir, Some(identity))?;
+        }
+        live::record_drive_sizes(vm)?;
+        running.process.configure(&requests).await.inspect_err(|_| template.remove())?;
+        Ok(running)
+    }
+
+    /// Resumes a suspended machine. The snapshot is then deleted, because the disks are about to change.
+    async fn resume(&self) -> Result<Running, MachineError> {
+        let vm = &self.vm;
+        // The node does not read its spec drive again, but Firecracker opens it.
+        vm.node.iter().try_for_each(|node| node.write_drive(&vm.dir, None))?;
+        let mut advances_clock = self.version >= Version::CLOCK && cfg!(target_arch = "x86_64");
+        let mut running = loop {
+            let requests = api::restore(vm, self.version, advances_clock)?;
+            let mut running = self.start(true).await?;
+            match running.process.configure(&requests).await {
+                Ok(()) => break running,
+                // KVM saves the time of a snapshot only from Linux 5.16 on, and only if the host's clock source is the
+                // TSC. Otherwise Firecracker refuses to advance the clock, and exits.
+                Err(e) if advances_clock => {
+                    note(format_args!("resuming without advancing kvm-clock: {}", chain(&e)));
+                    advances_clock = false;
+                }
+                Err(cause) => {
+                    let (cause, snapshot) = (Box::new(cause), vm.dir.join(SNAPSHOT));
+                    return Err(FirecrackerError::Restore { cause, snapshot }.into());
+                }
+            }
+            // Let the aborted tasks release their ports.
+            drop(running);
+            tokio::task::yield_now().await;
+        };
+        for path in [SNAPSHOT, MEMORY].map(|file| vm.dir.join(file)) {
+            fs::remove_file(&path).at("remove", &path)?;
+        }
+        running.process.configure(&[Request::resume()]).await?;
+        Ok(running)
+    }
+
+    /// Starts an unconfigured Firecracker and everything that serves it.
+    async fn start(&self, is_restored: bool) -> Result<Running, MachineError> {
+        let vm = &self.vm;
+        let failed = MachineError::start(&vm.name);
+        let (_network, netns) = Network::create(vm).await?;
+        let _services = Services::start(vm, is_restored).await?;
+        let (screen, output) = io::pipe().map_err(failed)?;
+        let (halted, _console) = self.console.show(vm, screen)?;
+        let input = self.console.input().map_err(failed)?;
+        let jail = self.jail.as_ref().zip(self.cgroups.as_ref());
+        let process = Process::start(vm, Launch { input, output, netns, jail }).await?;
+        let (dir, shutdown) = (vm.dir.clone(), Default::default());
+        Ok(Running { process, dir, halted, shutdown, _network, _services, _console })
     }
 }
 
@@ -379,115 +338,23 @@ impl Drop for PreparedVm {
     }
 }
 
-/// Removes a stale socket from an earlier run. Firecracker would refuse to replace it.
-fn remove_socket(path: &Path) {
-    if path.symlink_metadata().is_ok_and(|metadata| metadata.file_type().is_socket()) {
-        let _ = fs::remove_file(path);
-    }
-}
+#[cfg(test)]
+mod tests {
+    use super::*;
 
-/// Copies the log of a jailed Firecracker from its FIFO to the log pipe.
-fn relay(machine: &Path, to: &Streams) -> io::Result<JoinHandle<()>> {
-    let mut from = counters::pipe(&machine.join(MESSAGES))?;
-    let mut to = to.messages.try_clone()?;
-    Ok(tokio::spawn(async move {
-        let mut buffer = [0; 4096];
-        while let Ok(n @ 1..) = from.read(&mut buffer).await {
-            let _ = to.write_all(&buffer[..n]);
-        }
-    }))
-}
-
-/// A running Firecracker process, which is killed on drop.
-struct Running {
-    vmm: VmmProcess,
-    vm: Machine,
-    halted: watch::Receiver<bool>,
-    shutdown_task: std::cell::OnceCell<JoinHandle<()>>,
-    relay: Option<JoinHandle<()>>,
-    _counters: Counters,
-    _input: io::PipeWriter,
-}
-
-impl Running {
-    fn log_tail(&self) -> String {
-        files::tail(&self.vm.dir.join("firecracker.log"), 500)
-    }
-}
-
-/// Waits until the guest halts, which means that its last console line is the kernel's halt message and its vCPUs have
-/// stopped running. Returns `false` if the console closes first.
-async fn wait_for_halt(halted: &mut watch::Receiver<bool>, pid: i32) -> bool {
-    while halted.wait_for(|halted| *halted).await.is_ok() {
-        let before = vcpu_times(pid);
-        tokio::time::sleep(HALT_QUIET_PERIOD).await;
-        if *halted.borrow() && vcpu_times(pid) == before {
-            return true;
-        }
-    }
-    false
-}
-
-/// Returns the CPU time of each vCPU thread, in nanoseconds.
-fn vcpu_times(pid: i32) -> Vec<(PathBuf, String)> {
-    let threads = fs::read_dir(format!("/proc/{pid}/task")).into_iter().flatten().flatten();
-    let mut times: Vec<_> = threads
-        .map(|thread| thread.path())
-        .filter(|thread| {
-            fs::read_to_string(thread.join("comm")).is_ok_and(|name| name.starts_with("fc_vcpu"))
-        })
-        .map(|thread| {
-            let time = fs::read_to_string(thread.join("schedstat")).unwrap_or_default();
-            let ran = time.split(' ').next().unwrap_or_default().to_owned();
-            (thread, ran)
-        })
-        .collect();
-    times.sort();
-    times
-}
-
-impl Drop for Running {
-    fn drop(&mut self) {
-        for task in self.shutdown_task.get().into_iter().chain(&self.relay) {
-            task.abort();
-        }
-        self.kill();
-        self.vm.extras.vsock.iter().for_each(|socket| remove_socket(socket));
-    }
-}
-
-impl Guest for Running {
-    fn pid(&self) -> i32 {
-        self.vmm.process.pid
-    }
-    fn exit(&mut self) -> LocalBoxFuture<'_, Exit> {
-        Box::pin(async {
-            // Read the console to its end before reaping the process, because the output shows why the guest rebooted.
-            if wait_for_halt(&mut self.halted, self.vmm.process.pid).await {
-                self.vmm.process.signal(Signal::KILL);
-                let _ = self.vmm.process.wait().await;
-                return Exit::PowerOff;
-            }
-            match self.vmm.process.wait().await {
-                Err(e) => Exit::Crashed(format!("cannot wait for firecracker: {e}")),
-                // Firecracker exits successfully only when the guest resets.
-                Ok(status) if status.success() => Exit::Reboot,
-                Ok(status) => Exit::Crashed(format!("firecracker exited: {status}; {}", self.log_tail())),
-            }
-        })
-    }
-    fn request_shutdown(&self) {
-        let socket = self.vm.dir.join(API_SOCKET);
-        let _ = self.shutdown_task.set(tokio::spawn(async move {
-            loop {
-                if let Err(e) = client::send(&socket, Instant::now(), &[Request::ctrl_alt_del()]).await {
-                    note(format_args!("firecracker: {}", chain(&e)));
-                }
-                tokio::time::sleep(SHUTDOWN_RETRY_INTERVAL).await;
-            }
-        }));
-    }
-    fn kill(&self) {
-        self.vmm.process.signal(Signal::KILL);
+    #[test]
+    fn compressed_kernels_need_a_recent_firecracker() {
+        let kernel = tempfile::NamedTempFile::new().unwrap();
+        let vm = Machine { kernel: Some(kernel.path().into()), ..stored::tests::machine(Accelerator::Kvm) };
+        fs::write(&kernel, b"\x7fELF").unwrap();
+        check_kernel(&vm, Version::OLDEST).unwrap();
+        fs::write(&kernel, b"MZ\0\0").unwrap();
+        let error = check_kernel(&vm, Version(1, 16)).err().map(|e| e.to_string()).unwrap_or_default();
+        assert_eq!(
+            error.contains("a bzImage needs Firecracker 1.17"),
+            cfg!(target_arch = "x86_64"),
+            "{error}"
+        );
+        check_kernel(&vm, Version(1, 17)).unwrap();
     }
 }

@@ -29,6 +29,10 @@ impl Version {
     pub(super) const CONSOLE_RATE: Self = Self(1, 16);
     /// The first version that can advance the guest's clock when a snapshot is restored.
     pub(super) const CLOCK: Self = Self(1, 16);
+    /// The first version that can restore a snapshot with a different vsock socket.
+    pub(super) const VSOCK_OVERRIDE: Self = Self(1, 16);
+    /// The first version that boots a compressed x86-64 kernel (firecracker-microvm/firecracker#6037).
+    pub(super) const BZIMAGE: Self = Self(1, 17);
 
     /// Returns the version of the `firecracker` binary on `PATH`.
     pub(super) fn installed() -> Result<Self, MachineError> {

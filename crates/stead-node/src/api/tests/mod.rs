@@ -7,7 +7,7 @@ mod logs;
 mod protocol;
 mod trust;
 
-use super::serve_on;
+use super::Server;
 use crate::{
     handle::{Handle, Stop},
     sys::reaper::Reaper,
@@ -72,7 +72,7 @@ pub async fn serve_as(identity: Identity) -> (SocketAddr, Handle, tempfile::Temp
     let reaper = Reaper::start(false).unwrap();
     let handle = Handle::new(node, Instant::now(), "boot".into(), log_dir, reaper);
     let serving = handle.clone();
-    tokio::spawn(async move { serve_on(listener, &spec, serving, None).await.unwrap() });
+    tokio::spawn(Server::new(&spec, serving, None).unwrap().serve_tcp(listener));
     (address, handle, dir)
 }
 
@@ -170,7 +170,7 @@ async fn client_reconnects_after_node_restart() {
                     None => super::bind(spec.listen).await.unwrap(),
                 };
                 tokio::select! {
-                    _ = serve_on(listener, &spec, handle, None) => {}
+                    () = Server::new(&spec, handle, None).unwrap().serve_tcp(listener) => {}
                     _ = stopped => {}
                 }
             });

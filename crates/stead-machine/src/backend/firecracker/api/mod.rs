@@ -1,14 +1,14 @@
 //! Builds Firecracker API requests from a machine's spec. The `client` module sends them.
 //!
-//! [`boot`] configures a new machine, [`adjust`] and [`suspend`] act on a running one, and [`restore`] loads a
-//! snapshot.
+//! [`boot`] configures a new machine, [`adjust`] and [`suspend`] act on a running one, and [`restore`] and
+//! [`fork`] load a snapshot.
 
 use super::{
     body::{
-        Action, Balloon, BalloonUpdate, BootSource, Drive as ApiDrive, EntropyDevice, MachineConfiguration,
-        MemoryBackend, Metrics, MmdsConfig, NetworkInterface, NetworkOverride, PartialDrive,
-        PartialNetworkInterface, RateLimiter, SerialDevice, SnapshotCreateParams, SnapshotLoadParams, State,
-        Vsock,
+        Action, Balloon, BalloonUpdate, BootSource, DirtyPageTracking, Drive as ApiDrive, EntropyDevice,
+        MachineConfiguration, MemoryBackend, Metrics, MmdsConfig, NetworkInterface, NetworkOverride,
+        PartialDrive, PartialNetworkInterface, RateLimiter, SerialDevice, SnapshotCreateParams,
+        SnapshotLoadParams, State, Vsock, VsockOverride,
     },
     version::Version,
 };
@@ -24,11 +24,13 @@ use std::{
     fmt,
     path::{Path, PathBuf},
 };
+use stead_agent::vsock::Service;
 use stead_model::{
-    machine::RngArg,
+    machine::{PublishArg, RngArg},
     node::VmBoot,
     rate_limit::{Limits, Rate},
 };
+use stead_network::private_taps;
 
 /// Firecracker's limit on vCPUs per machine.
 const MAX_CPUS: u32 = 32;
@@ -56,11 +58,16 @@ pub(super) const API_SOCKET: &str = "run/firecracker.sock";
 pub(super) const METRICS: &str = "run/metrics";
 /// The FIFO that receives Firecracker's log when it runs in a jail.
 pub(super) const MESSAGES: &str = "run/messages";
+/// The socket that connects to a node's vsock ports, unless the user has chosen another.
+pub(super) const VSOCK: &str = "run/vsock.sock";
 /// The snapshot of a suspended machine, which consists of a state file and a memory file. The state file is renamed
 /// into place only after both files are complete.
 pub(super) const SNAPSHOT: &str = "run/snapshot";
 pub(super) const NEW_SNAPSHOT: &str = "run/snapshot.new";
 pub(super) const MEMORY: &str = "run/memory";
+
+/// The path of the request that writes a snapshot.
+pub(super) const CREATE_SNAPSHOT: &str = "/snapshot/create";
 
 /// File names inside a jail. Drives are named after their IDs.
 pub(super) const KERNEL: &str = "kernel";
@@ -135,6 +142,15 @@ impl Request {
         Self::put("/actions", Action { action_type: "FlushMetrics" })
     }
 
+    /// Makes Firecracker record which memory the guest writes to, which [`save_template`] requires.
+    pub(super) fn track_dirty_pages() -> Self {
+        Self::patch("/machine-config", DirtyPageTracking { track_dirty_pages: true })
+    }
+
+    fn pause() -> Self {
+        Self::patch("/vm", State { state: "Paused" })
+    }
+
     /// Resumes a paused machine.
     pub(super) fn resume() -> Self {
         Self::patch("/vm", State { state: "Resumed" })
@@ -149,8 +165,48 @@ fn visible_path(vm: &Machine, file: &Path, name: &str) -> PathBuf {
     }
 }
 
+/// Returns the symbolic links through which Firecracker opens the drives, as (relative path, target). Only machines
+/// that share a snapshot have them, because a snapshot records the paths of its drives.
+pub(super) fn drive_links(vm: &Machine) -> impl Iterator<Item = (PathBuf, &Path)> {
+    let drives = vm.drives.iter().enumerate().filter(|_| vm.templates.is_some());
+    drives.map(|(at, drive)| (Path::new(RUN).join(format!("drive{at}")), drive.path.as_path()))
+}
+
+fn drive_path(vm: &Machine, at: usize) -> PathBuf {
+    let link = drive_links(vm).nth(at).map(|(link, _)| link);
+    link.unwrap_or_else(|| visible_path(vm, &vm.drives[at].path, &format!("drive{at}")))
+}
+
+/// Returns the NICs that the guest has. vsock takes the place of a management NIC.
+pub(super) fn nics(vm: &Machine) -> impl Iterator<Item = &Nic> {
+    vm.nics.iter().filter(|nic| !matches!(nic.link, Link::Management(_)))
+}
+
+/// Returns whether the supervisor relays a NIC's frames from a private tap.
+pub(super) fn is_relayed(nic: &Nic) -> bool {
+    matches!(nic.link, Link::User { .. } | Link::Socket(_))
+}
+
+/// Returns the host ports that are forwarded to the agent.
+pub(super) fn agent_ports(vm: &Machine) -> impl Iterator<Item = &PublishArg> {
+    vm.nics.iter().flat_map(|nic| match &nic.link {
+        Link::Management(ports) => &ports[..],
+        _ => &[],
+    })
+}
+
+/// Returns the machine's vsock socket, if it has one. A relative path is in the machine's directory.
+pub(super) fn vsock(vm: &Machine) -> Option<&Path> {
+    vm.extras.vsock.as_deref().or(vm.node.as_ref().map(|_| Path::new(VSOCK)))
+}
+
 /// Fails if `option` requires a newer Firecracker version than `installed`.
-fn require(vm: &Machine, option: &str, since: Version, installed: Version) -> Result<(), MachineError> {
+pub(super) fn require(
+    vm: &Machine,
+    option: &str,
+    since: Version,
+    installed: Version,
+) -> Result<(), MachineError> {
     match installed < since {
         true => {
             Err(vm.unsupported(format!("`{option}` needs Firecracker {since}, but {installed} is installed")))
@@ -182,6 +238,23 @@ pub(super) fn boot(vm: &Machine, version: Version) -> Result<Vec<Request>, Machi
         if is_set {
             return Err(refuse(format!("`{key}` requires QEMU (`--backend qemu`)")));
         }
+    }
+    if extras.jail.is_some() && extras.vsock.is_some() {
+        return Err(refuse(
+            "`vsock` and `jail` cannot be combined: the vsock socket would be unreachable from outside the jail".into(),
+        ));
+    }
+    if extras.jail.is_some() && vm.templates.is_some() {
+        return Err(refuse(
+            "`fork` and `jail` cannot be combined: a boot snapshot is shared between machines".into(),
+        ));
+    }
+    if nics(vm).any(is_relayed) && !nics(vm).all(is_relayed) {
+        return Err(refuse(
+            "a tap device cannot be combined with `user` or `switch` NICs, which Firecracker opens in another network \
+             namespace"
+                .into(),
+        ));
     }
     let (kernel, _) = vm.own_kernel()?;
     let mut requests = vec![
@@ -219,23 +292,21 @@ pub(super) fn boot(vm: &Machine, version: Version) -> Result<Vec<Request>, Machi
         }
         requests.push(new_drive(vm, at, drive));
     }
-    for (at, nic) in vm.nics.iter().enumerate() {
+    for (at, nic) in nics(vm).enumerate() {
         requests.push(new_interface(vm, at, nic, version)?);
     }
     requests.extend(metadata(vm)?);
-    if let Some(uds_path) = &extras.vsock {
-        if extras.jail.is_some() {
-            return Err(refuse(
-                "`vsock` and `jail` cannot be combined: the vsock socket would be unreachable from outside the jail".into(),
-            ));
-        }
+    if let Some(uds_path) = vsock(vm) {
         requests.push(Request::put("/vsock", Vsock { guest_cid: GUEST_CID, uds_path }));
     }
-    if let Some(rate) = extras.console_rate {
-        require(vm, "console_rate", Version::CONSOLE_RATE, version)?;
-        requests.push(Request::put("/serial", SerialDevice { rate_limiter: rate.0.into() }));
-    }
+    requests.extend(serial(vm, version)?);
     Ok(requests)
+}
+
+fn serial(vm: &Machine, version: Version) -> Result<Option<Request>, MachineError> {
+    let Some(rate) = vm.extras.console_rate else { return Ok(None) };
+    require(vm, "console_rate", Version::CONSOLE_RATE, version)?;
+    Ok(Some(Request::put("/serial", SerialDevice { rate_limiter: rate.0.into() })))
 }
 
 fn new_drive(vm: &Machine, at: usize, drive: &Drive) -> Request {
@@ -243,7 +314,7 @@ fn new_drive(vm: &Machine, at: usize, drive: &Drive) -> Request {
     Request::put(
         format!("/drives/{drive_id}"),
         ApiDrive {
-            path_on_host: visible_path(vm, &drive.path, &drive_id),
+            path_on_host: drive_path(vm, at),
             drive_id,
             // If a drive were marked as the root device, Firecracker would make it the first drive and add its own
             // kernel arguments.
@@ -257,9 +328,6 @@ fn new_drive(vm: &Machine, at: usize, drive: &Drive) -> Request {
 }
 
 fn new_interface(vm: &Machine, at: usize, nic: &Nic, version: Version) -> Result<Request, MachineError> {
-    let host_dev_name = tap(nic).ok_or_else(|| {
-        vm.unsupported("Firecracker supports only tap interfaces: pass `--nic TAP` or `--nic none`")
-    })?;
     let mtu = match &nic.link {
         // The bridge's MTU is only a hint, so omit it if this Firecracker version cannot pass it to the guest.
         Link::Bridge(port) => Some(port.mtu).filter(|_| version >= Version::MTU),
@@ -273,7 +341,7 @@ fn new_interface(vm: &Machine, at: usize, nic: &Nic, version: Version) -> Result
         format!("/network-interfaces/{iface_id}"),
         NetworkInterface {
             iface_id,
-            host_dev_name,
+            host_dev_name: tap(at, nic),
             guest_mac: nic.mac,
             mtu,
             rx_rate_limiter: RateLimiter::new(nic.rx),
@@ -282,11 +350,11 @@ fn new_interface(vm: &Machine, at: usize, nic: &Nic, version: Version) -> Result
     ))
 }
 
-fn tap(nic: &Nic) -> Option<String> {
+fn tap(at: usize, nic: &Nic) -> String {
     match &nic.link {
-        Link::Bridge(port) => Some(LinkKind::Tap.device(port)),
-        Link::Tap(tap) => Some(tap.clone()),
-        Link::User { .. } | Link::Management(_) | Link::Socket(_) => None,
+        Link::Bridge(port) => LinkKind::Tap.device(port),
+        Link::Tap(tap) => tap.clone(),
+        Link::User { .. } | Link::Management(_) | Link::Socket(_) => private_taps::name(at),
     }
 }
 
@@ -294,13 +362,13 @@ fn tap(nic: &Nic) -> Option<String> {
 /// selected.
 fn metadata(vm: &Machine) -> Result<Vec<Request>, MachineError> {
     let Some(path) = &vm.extras.metadata else { return Ok(Vec::new()) };
-    if vm.nics.is_empty() {
+    if nics(vm).next().is_none() {
         return Err(vm.unsupported(
-            "`metadata` needs an interface through which the guest can fetch it (`--nic TAP`)",
+            "`metadata` needs an interface through which the guest can fetch it, such as `--nic user`",
         ));
     }
     let chosen = vm.nics.iter().any(|nic| nic.has_metadata);
-    let enabled = vm.nics.iter().enumerate().filter(|(_, nic)| nic.has_metadata || !chosen);
+    let enabled = nics(vm).enumerate().filter(|(_, nic)| nic.has_metadata || !chosen);
     let network_interfaces = enabled.map(|(at, _)| format!("eth{at}")).collect();
     Ok(vec![
         Request::put("/mmds/config", MmdsConfig { version: "V2", network_interfaces }),
@@ -308,17 +376,31 @@ fn metadata(vm: &Machine) -> Result<Vec<Request>, MachineError> {
     ])
 }
 
-/// Returns the requests that apply the limits in `vm` to the changed devices of a running machine.
-pub(super) fn adjust(vm: &Machine, changed: &ChangedDevices) -> Vec<Request> {
+/// Returns the requests that apply the limits in `vm` to the changed devices of a running machine. The guest is
+/// told the new sizes of the drives in `resized`.
+pub(super) fn adjust(
+    vm: &Machine,
+    changed: &ChangedDevices,
+    resized: &[usize],
+) -> Result<Vec<Request>, MachineError> {
     let mut requests = Vec::new();
     for (at, drive) in changed.drives.iter().filter_map(|at| Some((at, vm.drives.get(*at)?))) {
         let drive_id = format!("drive{at}");
-        let path_on_host = visible_path(vm, &drive.path, &drive_id);
+        // Firecracker replaces an io_uring without completing its requests when it reopens a file. The synchronous
+        // engine has no request in flight at that time.
+        if drive.is_async && resized.contains(at) {
+            return Err(vm.unsupported(format!(
+                "the size of {} has changed, but Firecracker cannot resize an `async` disk while the machine runs; stop \
+                 and start the machine",
+                drive.path.display()
+            )));
+        }
+        let path_on_host = resized.contains(at).then(|| drive_path(vm, *at));
         let rate_limiter = RateLimiter::for_update(drive.limits);
         let path = format!("/drives/{drive_id}");
         requests.push(Request::patch(path, PartialDrive { drive_id, path_on_host, rate_limiter }));
     }
-    for (at, nic) in changed.nics.iter().filter_map(|at| Some((at, vm.nics.get(*at)?))) {
+    for (at, nic) in changed.nics.iter().filter_map(|at| Some((at, nics(vm).nth(*at)?))) {
         let iface_id = format!("eth{at}");
         let [rx_rate_limiter, tx_rate_limiter] = [nic.rx, nic.tx].map(RateLimiter::for_update);
         let path = format!("/network-interfaces/{iface_id}");
@@ -329,33 +411,78 @@ pub(super) fn adjust(vm: &Machine, changed: &ChangedDevices) -> Vec<Request> {
         let amount_mib = vm.extras.balloon.unwrap_or_default().0 >> 20;
         requests.push(Request::patch("/balloon", BalloonUpdate { amount_mib }));
     }
-    requests
+    Ok(requests)
 }
 
 /// Returns the requests that pause a machine and write its snapshot.
 pub(super) fn suspend() -> [Request; 2] {
     let files =
         SnapshotCreateParams { snapshot_type: "Full", snapshot_path: NEW_SNAPSHOT, mem_file_path: MEMORY };
-    [Request::patch("/vm", State { state: "Paused" }), Request::put("/snapshot/create", files)]
+    [Request::pause(), Request::put(CREATE_SNAPSHOT, files)]
+}
+
+/// Returns the requests that pause a template and write its snapshot. The first `Diff` snapshot after a boot is
+/// complete, and leaves holes for the memory that the guest has not used.
+pub(super) fn save_template(snapshot_path: &'static str, mem_file_path: &'static str) -> [Request; 2] {
+    let files = SnapshotCreateParams { snapshot_type: "Diff", snapshot_path, mem_file_path };
+    [Request::pause(), Request::put(CREATE_SNAPSHOT, files)]
 }
 
 /// Returns the requests that restore a suspended machine. It stays paused until [`Request::resume`].
-pub(super) fn restore(vm: &Machine, version: Version) -> Result<Vec<Request>, MachineError> {
-    let overrides = vm.nics.iter().enumerate().filter_map(|(at, nic)| {
-        Some(NetworkOverride { iface_id: format!("eth{at}"), host_dev_name: tap(nic)? })
-    });
-    let load = SnapshotLoadParams {
-        snapshot_path: SNAPSHOT,
-        mem_backend: MemoryBackend { backend_type: "File", backend_path: MEMORY },
+pub(super) fn restore(
+    vm: &Machine,
+    version: Version,
+    advances_clock: bool,
+) -> Result<Vec<Request>, MachineError> {
+    let snapshot = snapshot(vm, version, Path::new(SNAPSHOT), Path::new(MEMORY));
+    let mut requests =
+        load(vm, version, SnapshotLoadParams { clock_realtime: advances_clock.then_some(true), ..snapshot })?;
+    // The limits may have been adjusted while the machine was suspended.
+    let drives = (vm.drives.len() - vm.disks().count()..vm.drives.len()).collect();
+    let all = ChangedDevices { drives, nics: (0..nics(vm).count()).collect(), balloon: false };
+    requests.extend(adjust(vm, &all, &[])?);
+    Ok(requests)
+}
+
+/// Returns the requests that restore a machine from the files of a template. It stays paused until
+/// [`Request::resume`].
+pub(super) fn fork(
+    vm: &Machine,
+    version: Version,
+    state: &Path,
+    memory: &Path,
+) -> Result<Vec<Request>, MachineError> {
+    let vsock_override = vm.extras.vsock.as_deref().map(|uds_path| VsockOverride { uds_path });
+    if vsock_override.is_some() {
+        require(vm, "vsock", Version::VSOCK_OVERRIDE, version)?;
+    }
+    load(vm, version, SnapshotLoadParams { vsock_override, ..snapshot(vm, version, state, memory) })
+}
+
+fn snapshot<'a>(vm: &Machine, version: Version, state: &'a Path, memory: &'a Path) -> SnapshotLoadParams<'a> {
+    let overrides = nics(vm)
+        .enumerate()
+        .map(|(at, nic)| NetworkOverride { iface_id: format!("eth{at}"), host_dev_name: tap(at, nic) });
+    SnapshotLoadParams {
+        snapshot_path: state,
+        mem_backend: MemoryBackend { backend_type: "File", backend_path: memory },
         resume_vm: false,
         network_overrides: overrides.filter(|_| version >= Version::NETWORK_OVERRIDES).collect(),
-        clock_realtime: (version >= Version::CLOCK && cfg!(target_arch = "x86_64")).then_some(true),
-    };
-    let mut requests = vec![
-        Request::put("/metrics", Metrics { metrics_path: METRICS }),
-        Request::put("/snapshot/load", load),
-    ];
-    // A snapshot includes the MMDS configuration but not its data, so send the data again.
+        clock_realtime: None,
+        vsock_override: None,
+    }
+}
+
+/// Returns the requests that load a snapshot, along with the settings that snapshots omit: the metrics, the console's
+/// rate limit and the data of the metadata service.
+fn load(
+    vm: &Machine,
+    version: Version,
+    snapshot: SnapshotLoadParams<'_>,
+) -> Result<Vec<Request>, MachineError> {
+    let mut requests = vec![Request::put("/metrics", Metrics { metrics_path: METRICS })];
+    requests.extend(serial(vm, version)?);
+    requests.push(Request::put("/snapshot/load", snapshot));
     requests.extend(metadata(vm)?.pop());
     Ok(requests)
 }
@@ -370,6 +497,8 @@ fn command_line(vm: &Machine) -> String {
         // the kernel command line.
         let names: Vec<&str> = vm.drives.iter().map(|Drive { serial, .. }| serial.as_str()).collect();
         words.push(VmBoot::drives_argument(&names));
+        words.push(Service::Clock.argument().to_owned());
+        words.extend(agent_ports(vm).next().map(|_| Service::Agent.argument().to_owned()));
     }
     if !vm.arguments.is_empty() {
         words.push(vm.arguments.clone());
@@ -401,200 +530,9 @@ pub(super) fn argv(vm: &Machine) -> Vec<String> {
 }
 
 fn devices(vm: &Machine) -> usize {
-    let extras = [vm.extras.balloon.is_some(), vm.extras.vsock.is_some()];
-    vm.drives.len() + vm.nics.len() + extras.into_iter().filter(|there| *there).count()
+    let extras = [vm.extras.balloon.is_some(), vsock(vm).is_some()];
+    vm.drives.len() + nics(vm).count() + extras.into_iter().filter(|there| *there).count()
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::{
-        Accelerator,
-        machine::{Extras, NodeFiles, Owner},
-        stored::tests::machine,
-    };
-    use stead_model::{Bytes, cluster::Backend, machine::ConsoleRate};
-    use stead_testkit::firecracker::validate;
-
-    const OLD: Version = Version::OLDEST;
-    const NEW: Version = Version::NEWEST;
-
-    fn node() -> Machine {
-        Machine { backend: Backend::Firecracker, ..machine(Accelerator::Kvm) }
-    }
-
-    fn rate(burst: u64) -> Option<Rate> {
-        Some(Rate { amount: 1 << 20, period_ms: 100, burst })
-    }
-
-    /// Returns a machine that uses every feature.
-    fn full() -> Machine {
-        let mut vm = Machine { node: None, arguments: String::new(), ..node() };
-        vm.drives = vec![Drive {
-            path: "/d".into(),
-            limits: Limits { bytes: rate(7), ops: rate(0) },
-            is_async: true,
-            ..Drive::default()
-        }];
-        vm.nics = vec![Nic {
-            mtu: Some(1400),
-            rx: Limits { bytes: rate(0), ops: None },
-            ..Nic::new(vm.nics[0].mac, Link::Tap("tap0".into()))
-        }];
-        vm.extras = Extras {
-            metadata: Some("/m.json".into()),
-            rng: rate(0).map(RngArg::Limited),
-            balloon: Some(Bytes::mib(256)),
-            vsock: Some("/v.sock".into()),
-            console_rate: rate(0).map(ConsoleRate),
-            jail: None,
-            machine_type: None,
-            root_ports: None,
-            screen: false,
-        };
-        vm
-    }
-
-    fn lines(requests: &[Request]) -> String {
-        let lines = requests.iter().map(|request| {
-            let method = if matches!(request.target, Target::Put(_)) { "" } else { "PATCH " };
-            format!("{method}{} {}", request.path(), request.body)
-        });
-        lines.collect::<Vec<_>>().join("\n")
-    }
-
-    /// Returns the error with which the given Firecracker version would reject a request, if any.
-    fn validation_error(version: Version, request: &Request) -> Option<String> {
-        let (method, path) = match &request.target {
-            Target::Put(path) => ("PUT", path),
-            Target::Patch(path) => ("PATCH", path),
-        };
-        let body = match &request.body {
-            Body::Body(body) => body.clone(),
-            Body::BodyFile(_) => serde_json::json!({ "any": ["thing"] }),
-        };
-        validate((version.0, version.1), method, path, &body)
-    }
-
-    #[test]
-    fn node_boot_requests() {
-        let vm = node();
-        insta::assert_snapshot!(lines(&boot(&vm, NEW).unwrap()), @r#"
-        /metrics {"metrics_path":"run/metrics"}
-        /boot-source {"kernel_image_path":"/store/vmlinux","initrd_path":"/store/initrd","boot_args":"console=ttyS0 reboot=k panic=-1 i8042.noaux i8042.nomux i8042.dumbkbd stead.drives=layer0,layer1,spec,data quiet"}
-        /machine-config {"vcpu_count":2,"mem_size_mib":1536}
-        /entropy {}
-        /drives/drive0 {"drive_id":"drive0","path_on_host":"/store/a","is_root_device":false,"is_read_only":true,"cache_type":"Unsafe"}
-        /drives/drive1 {"drive_id":"drive1","path_on_host":"/store/b, \"c\"","is_root_device":false,"is_read_only":true,"cache_type":"Unsafe"}
-        /drives/drive2 {"drive_id":"drive2","path_on_host":"/s/demo/node1/spec.tar","is_root_device":false,"is_read_only":true,"cache_type":"Unsafe"}
-        /drives/drive3 {"drive_id":"drive3","path_on_host":"/s/demo/node1/data.img","is_root_device":false,"is_read_only":false,"cache_type":"Writeback"}
-        /network-interfaces/eth0 {"iface_id":"eth0","host_dev_name":"tca12f31b8c0","guest_mac":"02:00:00:00:00:01","mtu":1500}
-        "#);
-        insta::assert_snapshot!(argv(&vm).join(" "), @"--api-sock run/firecracker.sock --log-path /dev/stderr --level Warning");
-        assert_eq!(id(&vm), "demo-node1");
-        let many = Machine { drives: vec![vm.drives[0].clone(); 17], ..vm };
-        assert!(argv(&many).contains(&"--enable-pci".to_owned()));
-    }
-
-    #[test]
-    fn requests_for_every_feature() {
-        let vm = full();
-        insta::assert_snapshot!(lines(&boot(&vm, NEW).unwrap()), @r#"
-        /metrics {"metrics_path":"run/metrics"}
-        /boot-source {"kernel_image_path":"/store/vmlinux","initrd_path":"/store/initrd","boot_args":"console=ttyS0 reboot=k panic=-1 i8042.noaux i8042.nomux i8042.dumbkbd"}
-        /machine-config {"vcpu_count":2,"mem_size_mib":1536}
-        /entropy {"rate_limiter":{"bandwidth":{"size":1048576,"refill_time":100}}}
-        /balloon {"amount_mib":256,"deflate_on_oom":true}
-        /drives/drive0 {"drive_id":"drive0","path_on_host":"/d","is_root_device":false,"is_read_only":false,"cache_type":"Writeback","io_engine":"Async","rate_limiter":{"bandwidth":{"size":1048576,"one_time_burst":7,"refill_time":100},"ops":{"size":1048576,"refill_time":100}}}
-        /network-interfaces/eth0 {"iface_id":"eth0","host_dev_name":"tap0","guest_mac":"02:00:00:00:00:01","mtu":1400,"rx_rate_limiter":{"bandwidth":{"size":1048576,"refill_time":100}}}
-        /mmds/config {"version":"V2","network_interfaces":["eth0"]}
-        /mmds the content of /m.json
-        /vsock {"guest_cid":3,"uds_path":"/v.sock"}
-        /serial {"rate_limiter":{"size":1048576,"refill_time":100}}
-        "#);
-        let shown = serde_json::to_string(&metadata(&vm).unwrap()).unwrap();
-        insta::assert_snapshot!(shown, @r#"[{"put":"/mmds/config","body":{"version":"V2","network_interfaces":["eth0"]}},{"put":"/mmds","body_file":"/m.json"}]"#);
-        let changed = ChangedDevices { drives: vec![0], nics: vec![0], balloon: true };
-        insta::assert_snapshot!(lines(&adjust(&vm, &changed)), @r#"
-        PATCH /drives/drive0 {"drive_id":"drive0","path_on_host":"/d","rate_limiter":{"bandwidth":{"size":1048576,"one_time_burst":7,"refill_time":100},"ops":{"size":1048576,"refill_time":100}}}
-        PATCH /network-interfaces/eth0 {"iface_id":"eth0","rx_rate_limiter":{"bandwidth":{"size":1048576,"refill_time":100},"ops":{"size":0,"refill_time":0}},"tx_rate_limiter":{"bandwidth":{"size":0,"refill_time":0},"ops":{"size":0,"refill_time":0}}}
-        PATCH /balloon {"amount_mib":256}
-        "#);
-        insta::assert_snapshot!(lines(&[&suspend()[..], &restore(&vm, NEW).unwrap(), &[Request::resume()]].concat()), @r#"
-        PATCH /vm {"state":"Paused"}
-        /snapshot/create {"snapshot_type":"Full","snapshot_path":"run/snapshot.new","mem_file_path":"run/memory"}
-        /metrics {"metrics_path":"run/metrics"}
-        /snapshot/load {"snapshot_path":"run/snapshot","mem_backend":{"backend_type":"File","backend_path":"run/memory"},"resume_vm":false,"network_overrides":[{"iface_id":"eth0","host_dev_name":"tap0"}],"clock_realtime":true}
-        /mmds the content of /m.json
-        PATCH /vm {"state":"Resumed"}
-        "#);
-    }
-
-    #[test]
-    fn jailed_machine_uses_paths_inside_the_jail() {
-        let jail = Some(Owner { uid: 7, gid: 7 });
-        let vm = Machine { extras: Extras { jail, vsock: None, ..full().extras }, ..full() };
-        let all = lines(&boot(&vm, NEW).unwrap());
-        assert!(
-            all.contains("\"/kernel\"") && all.contains("\"/drive0\"") && !all.contains("/store"),
-            "{all}"
-        );
-        assert!(argv(&vm).contains(&MESSAGES.to_owned()));
-    }
-
-    #[test]
-    fn every_version_accepts_its_requests() {
-        let standalone = Machine { node: None, nics: Vec::new(), initrd: None, ..node() };
-        let mut modest = full();
-        (modest.nics[0].mtu, modest.extras.console_rate) = (None, None);
-        let changed = ChangedDevices { drives: vec![0], nics: vec![0], balloon: true };
-        for version in [OLD, Version(1, 12), Version::PCI, NEW] {
-            let full = if version == NEW { full() } else { modest.clone() };
-            for vm in [&node(), &standalone, &full] {
-                let mut all = boot(vm, version).unwrap();
-                all.extend([Request::start(), Request::ctrl_alt_del(), Request::flush_metrics()]);
-                all.extend(adjust(vm, &changed));
-                all.extend(suspend());
-                all.extend(restore(vm, version).unwrap());
-                all.push(Request::resume());
-                for request in &all {
-                    assert_eq!(validation_error(version, request), None, "{version}: {request:?}");
-                }
-            }
-        }
-        // Check that the validator can reject a request at all.
-        assert!(boot(&node(), NEW).unwrap().iter().any(|request| validation_error(OLD, request).is_some()));
-    }
-
-    #[test]
-    fn unsupported_settings_are_rejected() {
-        let error = |vm: Machine, version| boot(&vm, version).unwrap_err().to_string();
-        let drive = node().drives[0].clone();
-        assert!(error(Machine { cpus: Some(33), ..node() }, NEW).contains("33 CPUs"));
-        assert!(
-            error(Machine { drives: vec![drive.clone(); 17], ..node() }, OLD).contains("more than the 16")
-        );
-        assert!(boot(&Machine { drives: vec![drive.clone(); 17], ..node() }, NEW).is_ok());
-        let qcow2 = Drive { format: DriveFormat::Qcow2, ..drive };
-        assert!(error(Machine { drives: vec![qcow2], ..node() }, NEW).contains("qcow2"));
-        let user = Nic::new(node().nics[0].mac, Link::User { publish: Vec::new() });
-        assert!(error(Machine { nics: vec![user], ..node() }, NEW).contains("--nic TAP"));
-        assert!(error(Machine { arguments: "x".repeat(2000), ..node() }, NEW).contains("longer than"));
-        assert!(error(full(), OLD).contains("`mtu` needs Firecracker 1.16, but 1.8 is installed"));
-        assert!(error(Machine { nics: Vec::new(), ..full() }, NEW).contains("`metadata` needs an interface"));
-        let jail = Some(Owner { uid: 7, gid: 7 });
-        assert!(
-            error(Machine { extras: Extras { jail, ..full().extras }, ..full() }, NEW)
-                .contains("`vsock` and `jail`")
-        );
-    }
-
-    #[test]
-    fn a_node_finds_its_drives_by_their_order() {
-        let vm = node();
-        let names = VmBoot::drives_argument(&["layer0", "layer1", "spec", "data"]);
-        assert!(command_line(&vm).contains(&names), "{}", command_line(&vm));
-        // Machines that are not nodes do not get this argument.
-        assert!(!command_line(&Machine { node: None::<NodeFiles>, ..vm }).contains("stead."));
-    }
-}
+mod tests;
