@@ -1,8 +1,7 @@
 //! A fake Firecracker that serves the real API but runs the guest in QEMU, so it needs no KVM.
 //!
-//! Like Firecracker, the fake supports snapshots, rejects invalid requests, gives drives no serial numbers and does not
-//! exit when the guest powers off. The crate that implements the Firecracker backend also tests against the real
-//! Firecracker.
+//! Like Firecracker, the fake rejects invalid requests, gives drives no serial numbers and does not exit when the guest
+//! powers off. It has no snapshots or vsock: `stead-host-tests` covers those with the real Firecracker.
 
 use bytes::Bytes;
 use futures_util::future::pending;
@@ -12,14 +11,13 @@ use serde::Serialize;
 use serde_json::{Value, json};
 use std::{
     fs,
-    os::fd::AsRawFd,
     path::Path,
     process::{Command, ExitCode},
     sync::Mutex,
     time::Duration,
 };
 use stead_http::server::{Limits, serve_connection};
-use stead_os::{poll::Poller, qmp, qmp::Qmp};
+use stead_os::{qmp, qmp::Qmp};
 use tokio::net::UnixListener;
 
 /// A Firecracker version as (major, minor).
@@ -288,7 +286,7 @@ async fn serve(socket: &Path) -> ExitCode {
             _ if fault.is_some() => {}
             // QEMU is not available inside a jail, so a jailed fake does not start the guest.
             (_, "InstanceStart") if !Path::new("/usr").exists() => {}
-            (_, "InstanceStart") => drop(end.send(start(&config.lock().expect("no panic"), None))),
+            (_, "InstanceStart") => drop(end.send(start(&config.lock().expect("no panic")))),
             (_, "SendCtrlAltDel") => send_keys().await,
             (_, "FlushMetrics") => {
                 let pipe =
@@ -297,23 +295,6 @@ async fn serve(socket: &Path) -> ExitCode {
                 let metrics = json!({ "block": { "read_bytes": 4096 }, "net": { "tx_bytes_count": 60 } });
                 fs::write(pipe["metrics_path"].as_str().expect("a path"), format!("{metrics}\n"))
                     .expect("a pipe");
-            }
-            ("/vm", _) if word("state") == "Paused" => execute(&qmp::Stop {}, &[]).await,
-            ("/vm", _) => execute(&qmp::Cont {}, &[]).await,
-            ("/snapshot/create", _) => {
-                let config = serde_json::to_vec(&*config.lock().expect("no panic")).expect("JSON");
-                fs::write(word("snapshot_path"), config).expect("a file");
-                let uri = format!("exec:cat > {}", word("mem_file_path"));
-                execute(&qmp::Migrate { uri }, &["paused", "finish-migrate"]).await;
-            }
-            ("/snapshot/load", _) => {
-                let state = fs::read(word("snapshot_path")).expect("a snapshot");
-                let state: Vec<(String, Value)> =
-                    serde_json::from_slice(&state).expect("the saved configuration");
-                let memory = body["mem_backend"]["backend_path"].as_str().expect("a path");
-                drop(end.send(start(&state, Some(memory))));
-                config.lock().expect("no panic").extend(state);
-                execute(&QueryStatus {}, &["inmigrate"]).await;
             }
             _ => config.lock().expect("no panic").push((path, body)),
         }
@@ -353,9 +334,8 @@ async fn serve(socket: &Path) -> ExitCode {
 const QMP: &str = "behind.sock";
 const KEYS: &str = "keys.sock";
 
-/// Starts QEMU with the given configuration. If `memory` is set, QEMU loads the saved state from that file and starts
-/// paused. QEMU is killed when this process exits.
-fn start(config: &[(String, Value)], memory: Option<&str>) -> std::process::Child {
+/// Starts QEMU with the given configuration. QEMU is killed when this process exits.
+fn start(config: &[(String, Value)]) -> std::process::Child {
     let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
     let set = |path: &str| {
         config.iter().rfind(|(put, _)| put == path).map(|(_, body)| body.clone()).unwrap_or_default()
@@ -395,13 +375,6 @@ fn start(config: &[(String, Value)], memory: Option<&str>) -> std::process::Chil
             command.args(["-device", &format!("virtio-net-pci,netdev={id},mac={mac},romfile=")]);
         }
     }
-    if let Some(memory) = memory {
-        // Pass an open descriptor, so that QEMU can finish reading even if the file is deleted.
-        let memory = fs::File::open(memory).expect("open the memory file");
-        rustix::io::fcntl_setfd(&memory, rustix::io::FdFlags::empty()).expect("a descriptor");
-        command.args(["-S", "-incoming", &format!("fd:{}", memory.as_raw_fd())]);
-        return command.spawn().expect("QEMU");
-    }
     command.spawn().expect("QEMU")
 }
 
@@ -418,28 +391,8 @@ impl qmp::Command for SendKey {
 
 async fn send_keys() {
     let keys = ["ctrl", "alt", "delete"].map(|key| json!({ "type": "qcode", "data": key })).to_vec();
-    execute(&SendKey { keys }, &[]).await;
-}
-
-#[derive(Serialize)]
-struct QueryStatus {}
-
-impl qmp::Command for QueryStatus {
-    const NAME: &'static str = "query-status";
-    type Response = Value;
-}
-
-/// Runs a QMP command, then waits until QEMU's status is not one of `busy`. The wait is needed because a migration
-/// continues after its command has returned.
-async fn execute(command: &impl qmp::Command, busy: &[&str]) {
     let timeout = Duration::from_secs(20);
-    let Ok(qmp) = Qmp::connect(Path::new(KEYS), timeout).await else { return };
-    let _ = qmp.execute(command, timeout).await;
-    let poller = Poller::new(timeout, Duration::from_millis(50));
-    while !busy.is_empty() {
-        let state = qmp.execute(&QueryStatus {}, timeout).await.unwrap_or_default();
-        if !busy.iter().any(|busy| state["status"] == *busy) || !poller.wait().await {
-            return;
-        }
+    if let Ok(qmp) = Qmp::connect(Path::new(KEYS), timeout).await {
+        let _ = qmp.execute(&SendKey { keys }, timeout).await;
     }
 }

@@ -1,11 +1,11 @@
-//! Tests of Firecracker machines. The guests run in QEMU behind a fake Firecracker API
-//! ([`stead_testkit::firecracker`]). If a real Firecracker is installed, it receives the same requests.
+//! Tests of Firecracker machines that need no KVM. The guests run in QEMU behind a fake Firecracker API
+//! ([`stead_testkit::firecracker`]). `stead-host-tests` runs real Firecracker guests.
 
 use crate::{
     Test,
     network::Up,
     vm::{BOOT, Image, console, gone, spec},
-    world::{alive, eventually, exe, in_netns, ip, traces, unique, within},
+    world::{alive, eventually, exe, in_netns, traces, within},
 };
 use std::{
     fs,
@@ -15,32 +15,17 @@ use std::{
     time::Duration,
 };
 use stead_machine::{
-    Accelerator, MachineError, MachinePhase, NodeMachine, StandaloneMachine, backend,
+    Accelerator, MachinePhase, NodeMachine, StandaloneMachine, backend,
     backend::ChangedDevices,
-    machine::{Drive, Extras, Link, Machine, Nic, Owner},
+    machine::{Drive, Extras, Machine, Owner},
     supervise,
 };
-use stead_model::{
-    Bytes,
-    cluster::Backend,
-    machine::{ConsoleRate, RngArg},
-    rate_limit::{Limits, Rate},
-};
-use stead_testkit::{
-    needs::Needs,
-    skip::{Skip, skip},
-};
+use stead_model::{Bytes, cluster::Backend};
+use stead_testkit::needs::Needs;
 
 pub const TESTS: &[Test] = &[
     ("firecracker::node_boots_stops_and_powers_off", Needs::vm, node_boots_stops_and_powers_off),
-    ("firecracker::suspended_machine_resumes", Needs::vm, suspended_machine_resumes),
     ("firecracker::jail_confines_the_vmm", Needs::vm, jail_confines_the_vmm),
-    ("firecracker::real_firecracker_accepts_a_node", Needs::vm, real_firecracker_accepts_a_node),
-    (
-        "firecracker::real_firecracker_accepts_every_feature",
-        Needs::vm,
-        real_firecracker_accepts_every_feature,
-    ),
 ];
 
 /// A service that prints the node's drives and powers the node off.
@@ -102,31 +87,6 @@ fn node_boots_stops_and_powers_off() {
     up.down();
 }
 
-/// Configures a real Firecracker from PATH. The test ends just before the guest would start, because that step needs
-/// KVM.
-fn real_firecracker_accepts_a_node() {
-    let Some(real) =
-        stead_os::command::find_preferring_user_path("firecracker").filter(|path| *path != exe())
-    else {
-        skip(Skip::MissingProgram("firecracker".into()));
-    };
-    let image = Image::base();
-    let up = Up::new("tst-r", |_| {});
-    let (s, supervisor) = machine(&up, &image, &real);
-    let outcome = supervise::spawn(&supervisor, &s, false);
-    let ended = || supervise::observe(&s.dir).is_none_or(|state| state.phase == MachinePhase::Running);
-    within(BOOT, "the machine to start or exit", ended);
-    if supervise::observe(&s.dir).is_none() {
-        // Only the last request, which starts the guest, may fail.
-        let error =
-            supervise::last_state(&s.dir).and_then(|state| state.error).unwrap_or(format!("{outcome:?}"));
-        assert!(error.contains("InstanceStart") && error.to_lowercase().contains("kvm"), "{error}");
-    }
-    supervise::stop(&s.dir, Duration::from_secs(70)).expect("stop");
-    gone(&s);
-    up.down();
-}
-
 /// Returns a standalone machine that boots a kernel and runs `script`.
 fn standalone(up: &Up, image: &Image, script: &str) -> Machine {
     let dir = up.0.dir.join("alone");
@@ -158,33 +118,6 @@ fn wait<T>(future: impl Future<Output = T>) -> T {
 /// Returns the PID of a running machine's VMM.
 fn process(dir: &Path) -> Option<i32> {
     supervise::observe(dir).filter(|state| state.phase == MachinePhase::Running)?.machine_pid
-}
-
-fn suspended_machine_resumes() {
-    let image = Image::base();
-    let up = Up::new("tst-z", |_| {});
-    let s = standalone(&up, &image, "i=0; while :; do i=$((i+1)); echo \"count $i.\"; sleep 1; done");
-    let supervisor = supervisor(&up, &[("firecracker", &exe())]);
-    let console_text =
-        || String::from_utf8_lossy(&fs::read(s.dir.join("console.log")).unwrap_or_default()).into_owned();
-    supervise::spawn(&supervisor, &StandaloneMachine(s.clone()), false).expect("spawn");
-    within(BOOT, "the guest to count", || console_text().contains("count 3."));
-    wait(backend::suspend(&s, &|| Ok(()))).expect("suspend");
-    supervise::kill(&s.dir).expect("kill");
-    assert!(backend::is_suspended(&s));
-    let before = console_text().matches("count ").count();
-    supervise::spawn(&supervisor, &StandaloneMachine(s.clone()), false).expect("spawn again");
-    within(BOOT, "the guest to resume", || console_text().contains(&format!("count {}.", before + 3)));
-    assert_eq!(
-        console_text().matches("count 1.").count(),
-        1,
-        "the guest rebooted instead of resuming: {}",
-        console_text()
-    );
-    // The snapshot is used only once.
-    assert!(!backend::is_suspended(&s));
-    supervise::kill(&s.dir).expect("kill");
-    up.down();
 }
 
 /// Tests the built-in jail, and also Firecracker's `jailer` if it is installed.
@@ -238,66 +171,5 @@ fn jail_confines_the_vmm() {
         supervise::stop(&s.dir, Duration::from_secs(20)).expect("stop");
         eventually("the cgroups to be removed", || traces("-alone/alone-").is_empty());
     }
-    up.down();
-}
-
-/// Checks that a real Firecracker accepts the requests for every machine feature, with and without a jail. The guest
-/// does not have to start.
-fn real_firecracker_accepts_every_feature() {
-    let Some(real) =
-        stead_os::command::find_preferring_user_path("firecracker").filter(|path| *path != exe())
-    else {
-        skip(Skip::MissingProgram("firecracker".into()));
-    };
-    let image = Image::base();
-    let up = Up::new("tst-q", |_| {});
-    let tap = format!("tq{}", std::process::id());
-    ip(&["tuntap", "add", &tap, "mode", "tap"]);
-    let metadata = up.0.dir.join("m.json");
-    // This exceeds Firecracker's default metadata size limit.
-    fs::write(&metadata, format!("{{\"a\":\"{}\"}}", "x".repeat(100_000))).expect("metadata");
-    let rate = |amount| Some(Rate { amount, period_ms: 100, burst: 7 });
-    let jailer = stead_os::command::find_preferring_user_path("jailer");
-    let jails = [(false, None), (true, None), (true, jailer.as_deref())];
-    for (jailed, jailer) in jails.into_iter().take(2 + usize::from(jailer.is_some())) {
-        let mut programs = vec![("firecracker", real.as_path())];
-        programs.extend(jailer.map(|jailer| ("jailer", jailer)));
-        let supervisor = supervisor(&up, &programs);
-        let mut s = standalone(&up, &image, "");
-        fs::create_dir_all(&s.dir).expect("a directory");
-        let disk = s.dir.join("own.img");
-        fs::write(&disk, [0; 4096]).expect("a disk");
-        let limits = Limits { bytes: rate(1 << 20), ops: rate(100) };
-        s.drives =
-            vec![Drive { serial: "disk0".into(), path: disk, limits, is_async: true, ..Drive::default() }];
-        let nic = Nic::new(Nic::default_mac(&unique("q"), 0), Link::Tap(tap.clone()));
-        s.nics = vec![Nic { mtu: Some(1400), rx: limits, tx: limits, ..nic }];
-        s.extras = Extras {
-            metadata: Some(metadata.clone()),
-            rng: rate(1 << 10).map(RngArg::Limited),
-            balloon: Some(Bytes::mib(64)),
-            vsock: (!jailed).then(|| up.0.dir.join("v.sock")),
-            console_rate: rate(1 << 20).map(ConsoleRate),
-            machine_type: None,
-            root_ports: None,
-            screen: false,
-            jail: jailed.then_some(Owner { uid: 61_234, gid: 61_235 }),
-        };
-        let outcome = supervise::spawn(&supervisor, &StandaloneMachine(s.clone()), false);
-        let ended = || supervise::observe(&s.dir).is_none_or(|state| state.phase == MachinePhase::Running);
-        within(BOOT, "the machine to start or exit", ended);
-        if supervise::observe(&s.dir).is_none() {
-            // Only the last request, which starts the guest, may fail.
-            let error = supervise::last_state(&s.dir).and_then(|state| state.error);
-            let error =
-                error.unwrap_or_else(|| format!("{:?}", outcome.err().map(|e: MachineError| e.to_string())));
-            assert!(
-                error.contains("InstanceStart") && error.to_lowercase().contains("kvm"),
-                "{jailed} {jailer:?}: {error}"
-            );
-        }
-        supervise::kill(&s.dir).expect("kill");
-    }
-    ip(&["link", "del", &tap]);
     up.down();
 }
