@@ -3,16 +3,17 @@
 #   docker compose exec stead-0 stead pod wait
 #   docker compose exec stead-0 stead pod shell incus cluster list
 # Build the image first: stead image build images/pod.yaml && stead image export pod -o pod.tar && docker load -i pod.tar
+#
+# KVM=/dev/kvm uses KVM, which is about ten times faster than emulation.
+# BACKEND=firecracker uses Firecracker instead of QEMU, with the image pod-firecracker.
 name: stead
 
 x-member: &member
-  image: localhost/stead-pod
+  extends: {file: examples/pod/backends.yaml, service: "${BACKEND:-qemu}"}
   restart: unless-stopped
   stop_grace_period: 90s
   cap_drop: [ALL]
   security_opt: [no-new-privileges]
-  # Set KVM=/dev/kvm to use KVM, which is about ten times faster than emulation.
-  devices: ["${KVM:-/dev/null}"]
 
 services:
   stead-0:

@@ -17,24 +17,27 @@ fullnameOverride: ""
 # auto, which picks the first of these that works. vm-tap and emulate-tap have a faster but unencrypted LAN; their pods run as root with
 # NET_ADMIN and need /dev/net/tun.
 mode: auto
+# The program that runs each VM: qemu or firecracker. Firecracker needs KVM and an image that contains it, such as
+# localhost/stead-pod-firecracker. Its pods run as root with NET_ADMIN and need /dev/net/tun.
+backend: qemu
 # Access to /dev/kvm.
 kvm:
-  # Resource name of a device plugin, such as devices.kubevirt.io/kvm, squat.ai/kvm or smarter-devices/kvm.
+  # Resource name of a device plugin, such as devices.kubevirt.io/kvm, devic.es/kvm or smarter-devices/kvm.
   resource: ""
   # ID of the group that owns /dev/kvm on the nodes. Not needed if the device is world-writable.
   group: null
   # Make the pod privileged instead of using a plugin. This gives it access to all of the node's devices.
   privileged: false
 
-# Access to /dev/net/tun, for the tap modes.
+# Access to /dev/net/tun, for Firecracker and the tap modes.
 tun:
-  # Resource name of a device plugin, such as squat.ai/tun or smarter-devices/net_tun. If empty, the device is mounted from the host,
+  # Resource name of a device plugin, such as devic.es/tun or smarter-devices/net_tun. If empty, the device is mounted from the host,
   # which most runtimes allow.
   resource: ""
 
 # The node's CPUs: a number, or a percentage of the pod's.
 cpus: 100%
-# The node's memory: a size such as 2GiB, or a percentage of the pod's limit. The rest is left for QEMU.
+# The node's memory: a size such as 2GiB, or a percentage of the pod's limit. The rest is left for the VMM.
 memory: 80%
 # The pod's resource requests and limits.
 resources:

@@ -40,6 +40,11 @@ imagePullPolicy: {{ .Values.image.pullPolicy }}
 {{- .Values.authority.existingSecret | default (printf "%s-authority" (include "stead.name" .)) -}}
 {{- end -}}
 
+{{/* Not empty if the pods use Firecracker. With `helm upgrade --reuse-values`, the value may be missing. */}}
+{{- define "stead.firecracker" -}}
+{{- if eq (.Values.backend | default "qemu") "firecracker" }}true{{ end -}}
+{{- end -}}
+
 {{/* A disk entry of the pod file. Takes a volume's name, size and mode. */}}
 {{- define "stead.disk" -}}
 {{- if eq .mode "Block" -}}
@@ -57,6 +62,9 @@ size: {{ div (mul $number $mib 9) 10 }}MiB
 cluster: {{ $name }}
 {{- /* Without KVM, auto would run a privileged pod's node on the kernel of the host. */}}
 mode: {{ and .Values.kvm.privileged (eq .Values.mode "auto") | ternary "vm" .Values.mode }}
+{{- if include "stead.firecracker" . }}
+backend: firecracker
+{{- end }}
 cpus: {{ .Values.cpus }}
 memory: {{ .Values.memory }}
 {{- range $disk := list "data" "storage" }}

@@ -9,7 +9,19 @@
 {{- $folders = append $folders $disk }}
 {{- end }}
 {{- end }}
-{{- $taps := hasSuffix "-tap" .Values.mode }}
+{{- $firecracker := include "stead.firecracker" . | empty | not }}
+{{- $taps := or $firecracker (hasSuffix "-tap" .Values.mode) }}
+{{- if $firecracker }}
+{{- if not (has .Values.mode (list "auto" "vm" "vm-tap")) }}
+{{- fail (printf "backend firecracker does not support mode %s; use vm or vm-tap" .Values.mode) }}
+{{- end }}
+{{- if not (or .Values.kvm.resource .Values.kvm.privileged) }}
+{{- fail "backend firecracker needs /dev/kvm; set kvm.resource to a device plugin's resource name, or set kvm.privileged" }}
+{{- end }}
+{{- if and (not (hasSuffix "%" (toString .Values.cpus))) (gt (int .Values.cpus) 32) }}
+{{- fail "cpus: backend firecracker supports at most 32 CPUs" }}
+{{- end }}
+{{- end }}
 {{- if and (hasPrefix "vm" .Values.mode) (not .Values.kvm.resource) (not .Values.kvm.privileged) }}
 {{- fail "modes vm and vm-tap need /dev/kvm; set kvm.resource to a device plugin's resource name, or set kvm.privileged" }}
 {{- end }}
@@ -31,7 +43,8 @@
 {{- end }}
 {{- $rights := dict "allowPrivilegeEscalation" false "capabilities" (dict "drop" (list "ALL")) "readOnlyRootFilesystem" true "seccompProfile" (dict "type" "RuntimeDefault") }}
 {{- if $taps }}
-{{- $_ := unset (set $user "runAsNonRoot" false) "runAsGroup" }}
+{{- /* Only root keeps added capabilities. The group stays, so that the volumes remain readable after a change of mode. */}}
+{{- $_ := set $user "runAsNonRoot" false }}
 {{- $_ := set $user "runAsUser" 0 }}
 {{- $_ := set $rights "capabilities" (dict "drop" (list "ALL") "add" (list "NET_ADMIN")) }}
 {{- end }}
@@ -124,6 +137,11 @@ spec:
           volumeMounts:
             - {name: settings, mountPath: /etc/stead, readOnly: true}
             - {name: tmp, mountPath: /tmp}
+            {{- if $taps }}
+            # Root's machine state.
+            - {name: tmp, mountPath: /var/lib/stead/machines, subPath: machines}
+            - {name: tmp, mountPath: /var/lib/stead/pods, subPath: pods}
+            {{- end }}
             {{- if and $taps (not .Values.tun.resource) }}
             - {name: tun, mountPath: /dev/net/tun}
             {{- end }}

@@ -3,7 +3,7 @@
 
 use crate::{
     KeyError,
-    cluster::Engine,
+    cluster::{Backend, Engine},
     engine::EngineKind,
     machine::{Cpus, GRACE_SECONDS},
     names::{ClusterName, ImageName},
@@ -16,7 +16,7 @@ use crate::{
 use ipnet::Ipv4Net;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
-use std::{fmt, path::PathBuf};
+use std::{fmt, path::PathBuf, str::FromStr};
 
 /// The default path of the pod file.
 pub const POD_FILE: &str = "/etc/stead/pod.yaml";
@@ -43,6 +43,9 @@ pub struct PodFile {
     /// How the node runs inside the pod.
     #[serde(default)]
     pub mode: PodMode,
+    /// The program that runs the node's virtual machine.
+    #[serde(default)]
+    pub backend: Vmm,
     /// The node's CPU count, or a percentage of the pod's CPUs.
     #[serde(default = "cpus")]
     pub cpus: Cpus,
@@ -119,7 +122,7 @@ pub enum PodMode {
     /// Use the first of the other modes that the pod's privileges allow.
     #[default]
     Auto,
-    /// Run a virtual machine. Requires `/dev/kvm`, but no capabilities.
+    /// Run a virtual machine. Requires `/dev/kvm` and, with QEMU, no capabilities.
     Vm,
     /// Like `vm`, but with kernel networking: the LAN uses VXLAN, which is faster but unencrypted. Also requires
     /// `NET_ADMIN` and `/dev/net/tun`. Either all pods of a cluster use a tap mode, or none do.
@@ -154,6 +157,76 @@ impl fmt::Display for PodMode {
             Self::Emulate => "emulate",
             Self::EmulateTap => "emulate-tap",
         })
+    }
+}
+
+/// The program that runs the node's virtual machine.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema, Default)]
+#[serde(rename_all = "lowercase")]
+pub enum Vmm {
+    /// QEMU, which supports every mode.
+    #[default]
+    Qemu,
+    /// Firecracker, for the modes `vm` and `vm-tap`. Requires `/dev/kvm`, `/dev/net/tun` and `NET_ADMIN`, and an image
+    /// that contains it, such as `pod-firecracker`.
+    Firecracker,
+}
+
+/// How a [`Vmm`] differs from the others in a pod.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct VmmFacts {
+    /// The supported modes, in the order in which `auto` considers them.
+    pub modes: &'static [PodMode],
+    /// Whether the VM's NICs are taps in every mode.
+    pub needs_taps: bool,
+    /// Whether the VM pauses while a volume is full. Otherwise its writes fail.
+    pub pauses_when_full: bool,
+    pub max_cpus: u32,
+    /// The built-in recipes that contain the program.
+    pub recipes: &'static str,
+}
+
+impl Vmm {
+    pub fn facts(self) -> VmmFacts {
+        use PodMode::{Emulate, EmulateTap, Nested, Vm, VmTap};
+        match self {
+            Self::Qemu => VmmFacts {
+                modes: &[Vm, VmTap, Nested, Emulate, EmulateTap],
+                needs_taps: false,
+                pauses_when_full: true,
+                max_cpus: 255,
+                recipes: "pod or pod-lxd",
+            },
+            Self::Firecracker => VmmFacts {
+                modes: &[Vm, VmTap],
+                needs_taps: true,
+                pauses_when_full: false,
+                max_cpus: 32,
+                recipes: "pod-firecracker or pod-lxd-firecracker",
+            },
+        }
+    }
+}
+
+impl From<Vmm> for Backend {
+    fn from(vmm: Vmm) -> Self {
+        match vmm {
+            Vmm::Qemu => Self::Qemu,
+            Vmm::Firecracker => Self::Firecracker,
+        }
+    }
+}
+
+impl FromStr for Vmm {
+    type Err = serde::de::value::Error;
+    fn from_str(name: &str) -> Result<Self, Self::Err> {
+        text::variant(name)
+    }
+}
+
+impl fmt::Display for Vmm {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.serialize(f)
     }
 }
 
@@ -200,6 +273,7 @@ impl Default for PodFile {
             cluster: cluster(),
             image: None,
             mode: PodMode::Auto,
+            backend: Vmm::default(),
             cpus: cpus(),
             memory: memory(),
             data: data(),
@@ -233,6 +307,9 @@ impl PodFile {
         if pod.lan.prefix_len() > 24 || pod.lan.prefix_len() < 8 {
             let reason = format!("the prefix length of {} must be between /8 and /24", pod.lan);
             return reject("lan", reason);
+        }
+        if let Err(KeyError { key, reason }) = pod.check_backend() {
+            return reject(&key, reason);
         }
         if pod.peers.is_some() && pod.authority.is_none() {
             let reason = "`peers` requires `authority`, a CA shared by all pods; create one with `stead pod authority`";
@@ -268,6 +345,22 @@ impl PodFile {
             }
         }
         Ok(pod)
+    }
+
+    /// Rejects settings that the backend does not support.
+    pub fn check_backend(&self) -> Result<(), KeyError> {
+        let Self { backend, mode, .. } = self;
+        let VmmFacts { modes, max_cpus, .. } = backend.facts();
+        if *mode != PodMode::Auto && !modes.contains(mode) {
+            let modes = modes.iter().map(PodMode::to_string).collect::<Vec<_>>().join(" or ");
+            let reason = format!("the {backend} backend does not support mode {mode}; use {modes}");
+            return Err(KeyError::new("mode", reason));
+        }
+        if matches!(self.cpus, Cpus::Number(cpus) if cpus > max_cpus) {
+            let reason = format!("the {backend} backend supports at most {max_cpus} CPUs");
+            return Err(KeyError::new("cpus", reason));
+        }
+        Ok(())
     }
 
     /// Returns the engine, if the file specifies one.
@@ -320,6 +413,10 @@ mod tests {
             ("peers: lan.default.svc\n", "authority"),
             ("modes: vm\n", "did you mean"),
             ("mode: vm\ndrain: evacuate\n", "pod.yaml:2"),
+            ("backend: firecracker\nmode: emulate\n", "pod.yaml:2"),
+            ("backend: firecracker\nmode: nested\n", "use vm or vm-tap"),
+            ("backend: firecracker\ncpus: 33\n", "at most 32 CPUs"),
+            ("backend: namespace\n", "firecracker"),
             ("memory: 1GiB\nengine:\n  kind: incus\n  pressure: {free: 600MiB}\n", "pod.yaml:4"),
         ] {
             let message = PodFile::from_yaml("pod.yaml", yaml).unwrap_err().to_string();

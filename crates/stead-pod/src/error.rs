@@ -27,6 +27,9 @@ pub enum PodError {
          `stead image build pod` for Incus or `stead image build pod-lxd` for LXD"
     )]
     EngineMismatch { requested: EngineKind, image: ImageName, found: EngineKind },
+    /// The backend was chosen on the command line, and conflicts with a key of the pod file.
+    #[error("{key}: {reason}")]
+    BackendConflict { key: String, reason: String },
     #[error("the pod's host name is not a valid member name")]
     InvalidHostName(#[source] NameError),
     #[error("peers: the host name {0} has no ordinal; name the pods {0}-0, {0}-1 and so on")]
@@ -128,6 +131,7 @@ impl Failure for PodError {
             Self::NoImage(_)
             | Self::AmbiguousImage
             | Self::EngineMismatch { .. }
+            | Self::BackendConflict { .. }
             | Self::InvalidHostName(_)
             | Self::NoOrdinal(_)
             | Self::HostNameTaken { .. }

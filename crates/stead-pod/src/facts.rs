@@ -3,7 +3,7 @@
 use crate::memory;
 use rustix::{io::Errno, thread::UnshareFlags};
 use serde::Serialize;
-use std::{fs, os::unix::fs::MetadataExt, path::Path};
+use std::{fs, os::unix::fs::MetadataExt, path::Path, thread};
 use stead_machine::{backend, host::HostFacts};
 use stead_model::Bytes;
 use stead_network::kernel_net;
@@ -31,6 +31,8 @@ pub struct Facts {
     pub has_user_namespace: bool,
     /// The lowest memory limit of the enclosing cgroups, if it is below the host's memory.
     pub memory_limit: Option<Bytes>,
+    /// The number of CPUs that the pod may use.
+    pub cpus: u32,
     /// Access to `/dev/kvm`.
     pub kvm: Access,
     /// Access to `/dev/net/tun`.
@@ -117,6 +119,7 @@ impl Facts {
             has_user_namespace: fs::read_to_string("/proc/self/uid_map")
                 .is_ok_and(|map| is_user_namespace(&map)),
             memory_limit: memory::limit().filter(|limit| limit.0 < total),
+            cpus: thread::available_parallelism().map_or(1, |n| n.get() as u32),
             kvm: Access::probe(Path::new("/dev/kvm")),
             tun: Access::probe(Path::new("/dev/net/tun")),
             seccomp: Seccomp::probe(capabilities & SYS_ADMIN != 0),

@@ -1,6 +1,6 @@
 //! Keeps the VM within the pod's cgroup memory limit.
 //!
-//! The guest cannot see that limit, and the kernel kills QEMU when the limit is exceeded. When usage approaches the
+//! The guest cannot see that limit, and the kernel kills the VMM when the limit is exceeded. When usage approaches the
 //! limit (`memory.high` or `memory.max`), a balloon device reclaims memory from the guest. Reacting to the resulting
 //! memory pressure inside the guest is left to `stead-node`.
 
@@ -10,7 +10,7 @@ use std::{
 };
 use stead_model::Bytes;
 
-/// Headroom below the limit for QEMU's code and for pages under writeback.
+/// Headroom below the limit for the VMM's code and for pages under writeback.
 const RESERVE: Bytes = Bytes::mib(64);
 /// The balloon is resized in steps of this size, so that it does not change with every allocation.
 const STEP: Bytes = Bytes::mib(32);
@@ -105,25 +105,33 @@ pub fn should_resize(current: Bytes, target: Bytes) -> bool {
     target > current || target.0 + STEP.0 < current.0
 }
 
-/// Returns how much of the guest's `memory` is resident, from the QEMU process's `/proc/PID/smaps`.
+/// Returns how much of the guest's `memory` is resident, from the VMM's `/proc/PID/smaps`.
+///
+/// Firecracker splits more than 3 GiB of memory into several mappings. Its own memory is only a few MiB, so all of its
+/// data counts as guest memory in that case.
 pub fn resident(smaps: &str, memory: Bytes) -> Option<Bytes> {
     let bytes = |line: &str, key: &str| {
         let kib = line.strip_prefix(key)?.split_whitespace().next()?;
         Some(Bytes(kib.parse::<u64>().ok()? << 10))
     };
-    let (mut is_data, mut is_memory) = (false, false);
+    let (mut is_data, mut is_memory, mut all_data) = (false, false, None);
     for line in smaps.lines() {
         if let Some(size) = bytes(line, "Size:") {
-            is_memory = is_data && size == memory;
-        } else if let Some(resident) = bytes(line, "Rss:").filter(|_| is_memory) {
-            return Some(resident);
-        } else {
+            is_memory = size == memory;
+        } else if let Some(resident) = bytes(line, "Rss:").filter(|_| is_data) {
+            if is_memory {
+                return Some(resident);
+            }
+            *all_data.get_or_insert(0) += resident.0;
+        } else if let Some((range, rest)) = line.split_once(' ')
+            && !range.ends_with(':')
+        {
             // QEMU's translation cache may be as large as guest memory, so size alone does not identify the mapping.
             // Also check the permissions in the mapping's header line.
-            is_data = line.split(' ').nth(1).is_some_and(|permissions| permissions.starts_with("rw-"));
+            is_data = rest.starts_with("rw-");
         }
     }
-    None
+    all_data.map(|bytes| Bytes(bytes).min(memory))
 }
 
 #[cfg(test)]
@@ -174,7 +182,9 @@ mod tests {
         let smaps =
             [mapping("rw-p", 8, 8), mapping("rwxp", 1 << 20, 2048), mapping("rw-s", 1 << 20, 1024)].concat();
         assert_eq!(resident(&smaps, Bytes::gib(1)), Some(Bytes::mib(1)));
-        assert_eq!(resident(&smaps, Bytes::gib(2)), None);
+        let split = [mapping("rw-p", 3 << 20, 2048), mapping("r-xp", 8, 8), mapping("rw-p", 1 << 20, 1024)];
+        assert_eq!(resident(&split.concat(), Bytes::gib(4)), Some(Bytes::mib(3)));
+        assert_eq!(resident("", Bytes::gib(1)), None);
     }
 
     proptest! {

@@ -77,9 +77,9 @@ impl Monitor<'_> {
             if is_paused {
                 self.health.send_modify(|health| health.last_paused = Some(Instant::now()));
             }
-            // In nested mode the machine is not paused: writes to the loop device fail instead.
-            let is_nested = self.plan.mode == PodMode::Nested;
-            if is_paused || (is_nested && self.disks.iter().any(|disk| volume::is_full(disk))) {
+            if is_paused
+                || (!self.plan.pauses_when_full && self.disks.iter().any(|disk| volume::is_full(disk)))
+            {
                 if full_at.replace(Instant::now()).is_none() {
                     self.report("VolumeFull", self.volume_full_message(is_paused), true);
                 }

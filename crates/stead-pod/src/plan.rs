@@ -12,12 +12,12 @@ use std::{
     path::PathBuf,
 };
 use stead_model::{
-    Bytes, ClusterName, EngineFacts, ImageName, MachineFile, Memory, NodeName, PodFile,
+    Bytes, ClusterName, EngineFacts, ImageName, KeyError, MachineFile, Memory, NodeName, PodFile,
     cluster::BackendChoice,
-    machine::{DiskArg, NicArg, NicKind, PublishArg},
+    machine::{Cpus, DiskArg, NicArg, NicKind, PublishArg},
     node::{AGENT_PORT, ENGINE_PORT, EngineRole, EngineSpec},
     pod,
-    pod::PodMode,
+    pod::{PodMode, Vmm},
     recipe::{Onboot, Restart, Scalar, Service, SystemSpec},
 };
 use stead_network::{kernel_net, passt};
@@ -36,7 +36,7 @@ const RESERVED_NETWORKS: [(Ipv4Net, &str); 5] = [
     (Ipv4Net::new_assert(Ipv4Addr::new(169, 254, 0, 0), 16), "which is link-local"),
     (Ipv4Net::new_assert(Ipv4Addr::new(224, 0, 0, 0), 3), "which is multicast or reserved"),
 ];
-/// Memory for QEMU and the pod's own processes, including the headroom that the balloon keeps below the limit. It
+/// Memory for the VMM and the pod's own processes, including the headroom that the balloon keeps below the limit. It
 /// excludes guest memory and QEMU's translation cache.
 const MEMORY_OVERHEAD: Bytes = Bytes::mib(192);
 /// The minimum amount of memory that an engine needs.
@@ -61,6 +61,11 @@ pub struct Plan {
     pub rejected_modes: Vec<RejectedMode>,
     /// Warnings about limitations of the chosen mode in this pod.
     pub drawbacks: Vec<String>,
+    /// Whether the node's NICs are taps, with NAT for egress.
+    pub has_taps: bool,
+    /// Whether the node pauses while a volume is full. Otherwise its writes fail.
+    pub pauses_when_full: bool,
+    pub cpus: Cpus,
     pub memory: Memory,
     /// Whether the VM gets a balloon device to keep it under the pod's memory limit.
     pub has_balloon: bool,
@@ -98,6 +103,7 @@ impl fmt::Display for RejectedMode {
 /// # Errors
 /// Fails if the pod cannot use the requested mode, or if the LAN is invalid or too small for this ordinal.
 pub fn plan(file: &PodFile, facts: &Facts, image: ImageName) -> Result<Plan, PodError> {
+    file.check_backend().map_err(|KeyError { key, reason }| PodError::BackendConflict { key, reason })?;
     let name = NodeName::new(&facts.hostname).map_err(PodError::InvalidHostName)?;
     let replica = match (pod::replica(&facts.hostname), &file.peers) {
         // A pod without peers is always pod 0.
@@ -117,7 +123,8 @@ pub fn plan(file: &PodFile, facts: &Facts, image: ImageName) -> Result<Plan, Pod
         let fix = if replica + 1 < PODS { "use a larger subnet" } else { "the maximum is 511 pods" };
         PodError::LanTooSmall { lan: file.lan, capacity, name: name.clone(), number: replica + 1, fix }
     })?;
-    let (mode, rejected_modes) = choose_mode(file.mode, facts)?;
+    let (mode, rejected_modes) = choose_mode(file.mode, file.backend, facts)?;
+    let vmm = file.backend.facts();
     Ok(Plan {
         name,
         replica,
@@ -125,7 +132,11 @@ pub fn plan(file: &PodFile, facts: &Facts, image: ImageName) -> Result<Plan, Pod
         image,
         mode,
         rejected_modes,
-        drawbacks: preflight::drawbacks(mode, facts),
+        drawbacks: preflight::drawbacks(mode, file.backend, facts),
+        has_taps: preflight::uses_taps(mode, file.backend),
+        pauses_when_full: mode != PodMode::Nested && vmm.pauses_when_full,
+        // Only a percentage can exceed the limit here.
+        cpus: if file.cpus.count(facts.cpus) > vmm.max_cpus { Cpus::Number(vmm.max_cpus) } else { file.cpus },
         memory: memory(file.memory, mode, facts.memory_limit),
         has_balloon: facts.memory_limit.is_some() && mode != PodMode::Nested,
         address,
@@ -136,14 +147,19 @@ pub fn plan(file: &PodFile, facts: &Facts, image: ImageName) -> Result<Plan, Pod
 }
 
 /// Returns the first usable mode, and the modes that were tried before it and rejected.
-fn choose_mode(requested: PodMode, facts: &Facts) -> Result<(PodMode, Vec<RejectedMode>), PodError> {
+fn choose_mode(
+    requested: PodMode,
+    vmm: Vmm,
+    facts: &Facts,
+) -> Result<(PodMode, Vec<RejectedMode>), PodError> {
     let mut rejected_modes = Vec::new();
     let candidates = match requested {
-        PodMode::Auto => vec![PodMode::Vm, PodMode::Nested, PodMode::Emulate],
+        // All pods of a cluster must agree on a tap mode.
+        PodMode::Auto => vmm.facts().modes.iter().copied().filter(|mode| !mode.has_taps()).collect(),
         mode => vec![mode],
     };
     for mode in candidates {
-        let missing = preflight::unmet_requirements(mode, facts);
+        let missing = preflight::unmet_requirements(mode, vmm, facts);
         if missing.is_empty() {
             return Ok((mode, rejected_modes));
         }
@@ -154,7 +170,7 @@ fn choose_mode(requested: PodMode, facts: &Facts) -> Result<(PodMode, Vec<Reject
 }
 
 /// Resolves the node's memory size. A percentage is relative to the pod's memory limit, and the resulting size is
-/// capped to leave memory for QEMU.
+/// capped to leave memory for the VMM.
 fn memory(requested: Memory, mode: PodMode, limit: Option<Bytes>) -> Memory {
     let (Memory::Percent(_), Some(limit)) = (requested, limit) else { return requested };
     let available_mib = limit.0.saturating_sub(MEMORY_OVERHEAD.0) >> 20;
@@ -195,24 +211,22 @@ fn address_v6(cluster: &ClusterName, replica: u32) -> Ipv6Net {
 pub enum Lan {
     /// The pod's userspace switch, which has tunnels to the other pods.
     Switch(PathBuf),
-    /// A kernel bridge.
-    Kernel { mtu: u16 },
+    /// A kernel bridge that leads to VXLAN or to the switch. An MTU of `None` is the standard one.
+    Kernel { mtu: Option<u16>, egress_mtu: Option<u16> },
 }
 
 impl Plan {
     /// Returns the machine file for the pod's node.
     pub fn machine(&self, file: &PodFile, lan: &Lan, volumes: [PathBuf; 2]) -> MachineFile {
-        let (egress, kind, mtu) = match lan {
-            Lan::Switch(socket) => (NicKind::User, NicKind::Switch(socket.clone()), None),
-            Lan::Kernel { mtu } => (
-                NicKind::Tap(kernel_net::EGRESS_TAP.to_owned()),
-                NicKind::Tap(kernel_net::LAN_TAP.to_owned()),
-                Some(*mtu),
+        let nic = |kind, mtu| NicArg { kind, mtu, ..NicArg::default() };
+        let (egress, lan) = match lan {
+            Lan::Switch(socket) => (nic(NicKind::User, None), nic(NicKind::Switch(socket.clone()), None)),
+            Lan::Kernel { mtu, egress_mtu } => (
+                nic(NicKind::Tap(kernel_net::EGRESS_TAP.to_owned()), *egress_mtu),
+                nic(NicKind::Tap(kernel_net::LAN_TAP.to_owned()), *mtu),
             ),
         };
-        let has_taps = matches!(lan, Lan::Kernel { .. });
-        let egress = NicArg { kind: egress, mtu: mtu.and_then(kernel_net::egress_mtu), ..NicArg::default() };
-        let lan = NicArg { kind, mtu, address: Some(self.address), ..NicArg::default() };
+        let lan = NicArg { address: Some(self.address), ..lan };
         let publish =
             |listen: (Ipv4Addr, u16), port| PublishArg { listen: SocketAddr::from(listen), port, udp: false };
         let [engine, agent] = self.ports;
@@ -220,13 +234,13 @@ impl Plan {
         MachineFile {
             name: Some(self.name.clone()),
             image: Some(self.image.clone()),
-            backend: backend_for(self.mode).map_or(BackendChoice::Auto, BackendChoice::Fixed),
-            cpus: Some(file.cpus),
+            backend: backend_for(self.mode, file.backend).map_or(BackendChoice::Auto, BackendChoice::Fixed),
+            cpus: Some(self.cpus),
             memory: Some(self.memory),
             disks: volumes.map(|path| DiskArg { path, ..DiskArg::default() }).to_vec(),
             nics: Some(vec![egress, lan]),
             // With tap devices, the kernel's NAT rules forward the ports.
-            publish: if has_taps { Vec::new() } else { published },
+            publish: if self.has_taps { Vec::new() } else { published },
             grace: Some(file.grace),
             balloon: self.has_balloon.then_some(Bytes(0)),
             ..MachineFile::default()
@@ -320,7 +334,7 @@ impl Plan {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::preflight::tests::facts;
+    use crate::preflight::tests::{facts, with_devices};
     use proptest::prelude::*;
 
     fn with_peers(lan: &str) -> PodFile {
@@ -374,11 +388,31 @@ mod tests {
     #[test]
     fn egress_nic_has_the_pods_mtu() {
         let planned = plan(&PodFile::default(), &facts("stead-2"), "incus-node".parse().unwrap()).unwrap();
-        let mtus = |mtu| {
-            let machine = planned.machine(&PodFile::default(), &Lan::Kernel { mtu }, Default::default());
+        let mtus = |mtu, pod_mtu| {
+            let lan = Lan::Kernel { mtu: Some(mtu), egress_mtu: kernel_net::egress_mtu(pod_mtu) };
+            let machine = planned.machine(&PodFile::default(), &lan, Default::default());
             machine.nics().iter().map(|nic| nic.mtu).collect::<Vec<_>>()
         };
-        assert_eq!((mtus(1380), mtus(8930)), (vec![Some(1450), Some(1380)], vec![None, Some(8930)]));
+        assert_eq!(mtus(1380, 1450), [Some(1450), Some(1380)]);
+        assert_eq!(mtus(8930, 9000), [None, Some(8930)]);
+    }
+
+    #[test]
+    fn firecracker_has_taps_and_no_fallback() {
+        let file = PodFile { backend: Vmm::Firecracker, ..PodFile::default() };
+        let plan = |file: &PodFile, facts: &Facts| plan(file, facts, "incus-node".parse().unwrap());
+        let planned = plan(&file, &Facts { cpus: 64, ..with_devices() }).unwrap();
+        assert_eq!((planned.mode, planned.has_taps, planned.pauses_when_full), (PodMode::Vm, true, false));
+        let machine =
+            planned.machine(&file, &Lan::Kernel { mtu: None, egress_mtu: None }, Default::default());
+        assert_eq!(
+            (machine.backend.to_string(), machine.cpus),
+            ("firecracker".into(), Some(Cpus::Number(32)))
+        );
+        assert!(machine.publish.is_empty());
+        assert!(matches!(plan(&file, &facts("a")), Err(PodError::NoUsableMode(modes)) if modes.len() == 1));
+        let emulated = PodFile { mode: PodMode::Emulate, ..file };
+        assert!(matches!(plan(&emulated, &with_devices()), Err(PodError::BackendConflict { .. })));
     }
 
     /// Keep these numbers in sync with docs/guides/pods.md and the chart.

@@ -6,24 +6,31 @@
 
 use crate::facts::{Access, Facts};
 use stead_machine::backend;
-use stead_model::{cluster::Backend, pod::PodMode};
+use stead_model::{
+    cluster::Backend,
+    pod::{PodMode, Vmm},
+};
 
 /// A hint that explains how to make the pod's user the owner of the pod's devices.
 pub(crate) const DEVICE_OWNERSHIP_HINT: &str =
     "set device_ownership_from_security_context = true in containerd or CRI-O";
 
-/// Returns the backend for `mode`. The backend must support forwarding the pod's ports to the node.
-pub(crate) fn backend_for(mode: PodMode) -> Option<Backend> {
-    let has_kernel = mode != PodMode::Nested;
-    backend::ALL
-        .iter()
-        .copied()
-        .find(|one| one.has_kernel() == has_kernel && backend::has_management_nic(*one))
+/// Returns the backend for `mode`. Without a VM, the backend must support forwarding the pod's ports to the node.
+pub(crate) fn backend_for(mode: PodMode, vmm: Vmm) -> Option<Backend> {
+    if mode != PodMode::Nested {
+        return Some(vmm.into());
+    }
+    backend::ALL.iter().copied().find(|one| !one.has_kernel() && backend::has_management_nic(*one))
+}
+
+/// Returns whether the node's NICs are taps.
+pub(crate) fn uses_taps(mode: PodMode, vmm: Vmm) -> bool {
+    mode.has_taps() || vmm.facts().needs_taps
 }
 
 /// Returns the unmet requirements of `mode`, each with its fix.
-pub(crate) fn unmet_requirements(mode: PodMode, facts: &Facts) -> Vec<String> {
-    let Some(backend) = backend_for(mode) else {
+pub(crate) fn unmet_requirements(mode: PodMode, vmm: Vmm, facts: &Facts) -> Vec<String> {
+    let Some(backend) = backend_for(mode, vmm) else {
         return vec!["this build of Stead has no backend for this mode".to_owned()];
     };
     if mode == PodMode::Nested {
@@ -35,26 +42,32 @@ pub(crate) fn unmet_requirements(mode: PodMode, facts: &Facts) -> Vec<String> {
         );
     }
     let programs = backend::tools(backend).iter().filter(|tool| !facts.host.has(tool.name));
-    let mut missing: Vec<String> =
-        programs.map(|tool| format!("{} is not installed in the container image", tool.name)).collect();
+    let fix = format!("use the image {}, or add the program to /usr/local/bin", vmm.facts().recipes);
+    let mut missing: Vec<String> = programs
+        .map(|tool| format!("{} is not installed in the container image; {fix}", tool.name))
+        .collect();
     if !mode.is_emulated() {
         missing.extend(kvm_blocker(facts));
     }
-    if mode.has_taps() {
+    if uses_taps(mode, vmm) {
         if !facts.has_net_admin {
             missing.push(
-                "the pod lacks the NET_ADMIN capability; run it as root and add the capability".to_owned(),
+                "the pod lacks the NET_ADMIN capability; run it as root and add the capability (--cap-add NET_ADMIN for Docker or Podman)".to_owned(),
             );
         }
         missing.extend(tun_blocker(facts.tun));
         missing.extend(facts.network_obstacles.iter().cloned());
     }
+    if missing.is_empty() && vmm.facts().needs_taps {
+        // The backend's own checks include KVM's capabilities. They assume taps, so they do not apply to every pod.
+        return backend::unmet_requirements(backend, &facts.host);
+    }
     missing
 }
 
 /// Returns warnings for a mode that is usable but degraded in this pod.
-pub(crate) fn drawbacks(mode: PodMode, facts: &Facts) -> Vec<String> {
-    let has_passt = matches!(mode, PodMode::Vm | PodMode::Emulate);
+pub(crate) fn drawbacks(mode: PodMode, vmm: Vmm, facts: &Facts) -> Vec<String> {
+    let has_passt = mode != PodMode::Nested && !uses_taps(mode, vmm);
     let reason = "seccomp blocks the user namespace that passt needs, as the default profiles of Docker, containerd and \
      CRI-O do; falling back to QEMU's user networking, which is slower and has no IPv6; set the seccomp \
      profile to Unconfined to use passt";
@@ -125,7 +138,7 @@ fn tun_blocker(access: Access) -> Option<String> {
 pub(crate) mod tests {
     use super::*;
     use crate::facts::Seccomp;
-    use stead_machine::host::HostFacts;
+    use stead_machine::host::{Device, HostFacts};
 
     /// Returns the facts of a pod without any privileges.
     pub(crate) fn facts(hostname: &str) -> Facts {
@@ -138,6 +151,7 @@ pub(crate) mod tests {
             has_writable_cgroups: false,
             has_user_namespace: false,
             memory_limit: None,
+            cpus: 2,
             kvm: Access::Missing,
             tun: Access::Missing,
             seccomp: Seccomp::default(),
@@ -146,13 +160,39 @@ pub(crate) mod tests {
         }
     }
 
+    /// Returns the facts of a pod that has KVM, `/dev/net/tun` and `NET_ADMIN`.
+    pub(crate) fn with_devices() -> Facts {
+        let mut facts = Facts { has_net_admin: true, kvm: Access::Opens, tun: Access::Opens, ..facts("a") };
+        facts.host.cpu_virtualisation = Some("vmx".to_owned());
+        (facts.host.kvm, facts.host.tun) = (Device::Accessible, Device::Accessible);
+        facts
+    }
+
+    #[test]
+    fn firecracker_needs_its_binary_both_devices_and_net_admin() {
+        let unmet = |change: fn(&mut Facts)| {
+            let mut facts = with_devices();
+            change(&mut facts);
+            unmet_requirements(PodMode::Vm, Vmm::Firecracker, &facts).join("\n")
+        };
+        assert_eq!(unmet(|_| ()), "");
+        for (unmet, expected) in [
+            (unmet(|facts| drop(facts.host.tools.remove("firecracker"))), "use the image pod-firecracker"),
+            (unmet(|facts| facts.kvm = Access::Missing), "--device /dev/kvm"),
+            (unmet(|facts| facts.tun = Access::Missing), "--device /dev/net/tun"),
+            (unmet(|facts| facts.has_net_admin = false), "--cap-add NET_ADMIN"),
+            (unmet(|facts| facts.host.missing_kvm_capabilities.push("KVM_CAP_XCRS")), "KVM_CAP_XCRS"),
+        ] {
+            assert!(unmet.contains(expected) && unmet.lines().count() == 1, "{expected}: {unmet}");
+        }
+    }
+
     #[test]
     fn each_unmet_requirement_is_reported_with_its_fix() {
-        let mut capable = Facts { has_net_admin: true, kvm: Access::Opens, tun: Access::Opens, ..facts("a") };
-        capable.host.cpu_virtualisation = Some("vmx".to_owned());
+        let mut capable = with_devices();
         (capable.has_sys_admin, capable.has_writable_cgroups) = (true, true);
         assert_eq!(
-            (unmet_requirements(PodMode::VmTap, &capable), nested_blocker(&capable)),
+            (unmet_requirements(PodMode::VmTap, Vmm::Qemu, &capable), nested_blocker(&capable)),
             (Vec::new(), None)
         );
         let filter = Seccomp { blocks_unshare: false, blocks_pivot_root: true };
@@ -189,15 +229,19 @@ pub(crate) mod tests {
                 "cgroup_writable",
             ),
         ] {
-            let unmet = unmet_requirements(mode, &facts);
+            let unmet = unmet_requirements(mode, Vmm::Qemu, &facts);
             assert!(
                 matches!(&unmet[..], [one] if one.contains(layer) && one.contains(fix)),
                 "{layer}: {unmet:?}"
             );
         }
         let confined = Facts { seccomp: Seccomp { blocks_unshare: true, ..filter }, ..base() };
-        assert!(unmet_requirements(PodMode::Vm, &confined).is_empty());
-        assert_eq!([PodMode::Vm, PodMode::VmTap].map(|mode| drawbacks(mode, &confined).len()), [1, 0]);
-        assert!(drawbacks(PodMode::Vm, &capable).is_empty());
+        assert!(unmet_requirements(PodMode::Vm, Vmm::Qemu, &confined).is_empty());
+        assert_eq!(
+            [PodMode::Vm, PodMode::VmTap].map(|mode| drawbacks(mode, Vmm::Qemu, &confined).len()),
+            [1, 0]
+        );
+        assert!(drawbacks(PodMode::Vm, Vmm::Qemu, &capable).is_empty());
+        assert!(drawbacks(PodMode::Vm, Vmm::Firecracker, &confined).is_empty());
     }
 }

@@ -121,13 +121,14 @@ impl Pod {
         let is_ephemeral = file.data.ephemeral && disks[1].is_ephemeral;
         let disks = disks.map(|disk| disk.path);
         let machine = plan.machine(file, &lan, disks.clone());
+        let backend = machine.backend;
         let origin = BootSource::find(host, &machine, Path::new("/"), &mut drop)?;
         let record = MachineRecord {
             member: Some(Box::new(member)),
             ..MachineRecord::new(machine, PathBuf::from("/"), origin)
         };
         log(format!(
-            "starting {} from image {} in mode {}, as {}",
+            "starting {} from image {} in mode {} on {backend}, as {}",
             plan.name,
             plan.image,
             plan.mode,
@@ -167,7 +168,9 @@ impl Pod {
         }
         let ended = machine.clone();
         let stopped = spawn_blocking(move || ended.stop(kill)).await;
-        stopped??;
+        if let Some(problem) = stopped?? {
+            log(format!("warning: {problem}"));
+        }
         if let Some(e) = failed {
             return Err(e);
         }

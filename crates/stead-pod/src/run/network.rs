@@ -15,7 +15,11 @@ use std::{
 };
 use stead_agent::Identity;
 use stead_model::{NodeName, pod, pod::LAN_PORT};
-use stead_network::{kernel_net, kernel_net::KernelNetError, relay::relay};
+use stead_network::{
+    kernel_net,
+    kernel_net::{KernelNetError, SwitchUplink},
+    relay::relay,
+};
 use stead_os::PathContext;
 use stead_standalone::Host;
 use stead_switch::{Options, Server};
@@ -104,8 +108,16 @@ impl Pod {
         tasks: &mut JoinSet<Result<(), PodError>>,
         log: &SharedLog,
     ) -> Result<Lan, PodError> {
-        if self.plan.mode.has_taps() {
-            return self.kernel_lan(peers, tasks, log).await;
+        if self.file.peers.is_some() && !self.plan.mode.has_taps() {
+            log(format!("the LAN uses encrypted tunnels (MTU {TUNNEL_MTU})"));
+        }
+        if self.plan.has_taps {
+            let pod_mtu = self.kernel_egress(tasks).await?;
+            let mtu = match self.plan.mode.has_taps() {
+                true => Some(vxlan_lan(pod_mtu, peers, tasks, log).await?),
+                false => self.bridge_to_switch(&switch, tasks).await.map(|()| None)?,
+            };
+            return Ok(Lan::Kernel { mtu, egress_mtu: kernel_net::egress_mtu(pod_mtu) });
         }
         let [engine, agent] = self.plan.ports;
         tasks.spawn(async move {
@@ -113,41 +125,59 @@ impl Pod {
             Ok(relayed.at("listen on port", Path::new(&engine.to_string()))?)
         });
         tasks.spawn(relay_ipv6(agent));
-        if self.file.peers.is_some() {
-            log(format!("the LAN uses encrypted tunnels (MTU {TUNNEL_MTU})"));
-        }
         Ok(Lan::Switch(switch))
     }
 
-    /// Creates the LAN with kernel networking. Keeps the list of VXLAN peers in sync with the peers that have an
-    /// authenticated tunnel.
-    async fn kernel_lan(
-        &self,
-        peers: &watch::Receiver<Peers>,
-        tasks: &mut JoinSet<Result<(), PodError>>,
-        log: &SharedLog,
-    ) -> Result<Lan, PodError> {
+    /// Sets up egress, DNS and port forwarding through a tap. Returns the MTU of the pod's network.
+    async fn kernel_egress(&self, tasks: &mut JoinSet<Result<(), PodError>>) -> Result<u16, PodError> {
         let ports = self.plan.ports;
-        let mtu = blocking(move || kernel_net::create(LAN_PORT, &ports)).await?;
-        log(format!("the LAN uses kernel VXLAN without encryption (MTU {mtu})"));
+        let pod_mtu = blocking(move || kernel_net::create_egress(&ports)).await?;
         for port in ports {
             let relay =
                 async move { kernel_net::relay(port).await.at("relay", Path::new(&port.to_string())) };
             tasks.spawn(async move { Ok(relay.await?) });
         }
-        let mut peers = peers.clone();
-        tasks.spawn(async move {
-            loop {
-                let addresses: BTreeSet<IpAddr> = peers.borrow_and_update().values().copied().collect();
-                blocking(move || kernel_net::connect(LAN_PORT, &addresses)).await?;
-                if peers.changed().await.is_err() {
-                    // The sender is dropped if the pod has no peers configured.
-                    std::future::pending::<()>().await;
-                }
-            }
-        });
-        Ok(Lan::Kernel { mtu })
+        tasks.spawn(async { Ok(kernel_net::proxy_dns().await.at("proxy", Path::new("DNS"))?) });
+        Ok(pod_mtu)
     }
+
+    /// Connects the node's LAN tap to the pod's switch, and thereby to the tunnels.
+    async fn bridge_to_switch(
+        &self,
+        switch: &Path,
+        tasks: &mut JoinSet<Result<(), PodError>>,
+    ) -> Result<(), PodError> {
+        let relay = blocking(SwitchUplink::create).await?.connect(switch, self.plan.name.as_str())?;
+        tasks.spawn(async move {
+            let _relay = relay;
+            std::future::pending().await
+        });
+        Ok(())
+    }
+}
+
+/// Creates the LAN with VXLAN and returns its MTU. Keeps the list of VXLAN peers in sync with the peers that have an
+/// authenticated tunnel.
+async fn vxlan_lan(
+    pod_mtu: u16,
+    peers: &watch::Receiver<Peers>,
+    tasks: &mut JoinSet<Result<(), PodError>>,
+    log: &SharedLog,
+) -> Result<u16, PodError> {
+    let mtu = blocking(move || kernel_net::create_vxlan(LAN_PORT, pod_mtu)).await?;
+    log(format!("the LAN uses kernel VXLAN without encryption (MTU {mtu})"));
+    let mut peers = peers.clone();
+    tasks.spawn(async move {
+        loop {
+            let addresses: BTreeSet<IpAddr> = peers.borrow_and_update().values().copied().collect();
+            blocking(move || kernel_net::connect(LAN_PORT, &addresses)).await?;
+            if peers.changed().await.is_err() {
+                // The sender is dropped if the pod has no peers configured.
+                std::future::pending::<()>().await;
+            }
+        }
+    });
+    Ok(mtu)
 }
 
 /// Starts the pod's switch in a thread. Returns its socket, and a guard that stops it.

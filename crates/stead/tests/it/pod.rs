@@ -165,9 +165,11 @@ fn dry_run_prints_the_plan_and_creates_nothing() {
     let plan: Value = serde_json::from_str(&dry("").stdout).unwrap();
     assert_eq!((&plan["replica"], &plan["address"]), (&300.into(), &"10.212.1.45/16".into()), "{plan}");
     assert!(!data.exists());
-    for (more, expected) in
-        [("lan: 10.1.0.0/19", "fits only 255 pods"), ("engine: lxd", "image build pod-lxd")]
-    {
+    for (more, expected) in [
+        ("lan: 10.1.0.0/19", "fits only 255 pods"),
+        ("backend: firecracker", "does not support mode emulate"),
+        ("engine: lxd", "image build pod-lxd"),
+    ] {
         let output = dry(more);
         assert!(output.code == 2 && output.stderr.contains(expected), "{output:?}");
     }

@@ -12,7 +12,10 @@ use std::{
     path::{Path, PathBuf},
     sync::Arc,
 };
-use stead_model::{PodFile, pod::POD_FILE};
+use stead_model::{
+    PodFile,
+    pod::{POD_FILE, Vmm},
+};
 use stead_pod::{Pod, init, plan::Plan};
 
 /// Run an Incus or LXD cluster member in this pod until SIGTERM.
@@ -25,6 +28,9 @@ pub struct Start {
     /// The pod file [default: /etc/stead/pod.yaml, if it exists].
     #[arg(value_hint = ValueHint::FilePath)]
     file: Option<PathBuf>,
+    /// The program that runs the VM: qemu or firecracker [default: the pod file's `backend`, or qemu].
+    #[arg(long)]
+    backend: Option<Vmm>,
     /// Print the plan and the complete pod file as JSON, without starting anything.
     #[arg(long)]
     dry_run: bool,
@@ -41,7 +47,7 @@ struct DryRun<'a> {
 impl Run for Start {
     fn run(self, app: &App) -> Result<Exit> {
         let file = self.file.or_else(|| Some(Path::new(POD_FILE).to_owned()).filter(|file| file.exists()));
-        let file = match file {
+        let mut file = match file {
             Some(path) => {
                 let (name, text) = read_text(app, &path)?;
                 let mut file = PodFile::from_yaml(&name, &text)?;
@@ -52,6 +58,7 @@ impl Run for Start {
             }
             None => PodFile::default(),
         };
+        file.backend = self.backend.unwrap_or(file.backend);
         let pod = Pod::prepare(&app.standalone_host(), file)?;
         if self.dry_run {
             app.output.json(&DryRun { plan: &pod.plan, file: &pod.file })?;
