@@ -1,37 +1,45 @@
-//! Builds a kernel from Debian's signed source package.
+//! Builds a kernel from source.
 //!
 //! A [`KernelRequest`] is resolved into a `Job`, which holds every input that affects the output. Only the options in
 //! the config fragments and their dependencies are enabled.
 //!
-//! The unpacked source stays under `kernels/` in the store until [`Store::gc`] runs. The build directory of an
-//! interrupted build is kept there too, so that the next build can resume.
+//! Each build has a private, patched source tree in `kernels/build-KEY` of the store. The tree is prepared in a scratch
+//! directory and then renamed, so it is never partly patched. It survives an interrupted build, so that the next build
+//! can resume.
 
-use super::{KernelParts, config::Config, configure, configure::BuildDir, kernel_blobs, modules_layer};
+pub use super::source::SourceRequest;
+
+use super::{
+    KernelParts,
+    config::Config,
+    configure,
+    configure::BuildDir,
+    kernel_blobs, modules_layer, patches,
+    patches::Patch,
+    source::{Resolved, Source},
+};
 use crate::{
     architecture,
-    archive::tarball::{Devices, TarError, TarPolicy, walk},
-    debian::apt,
     digest::Key,
     error::{ImageError, IoContext, MissingTool, Result},
     store::{
-        Scratch, Store, space, steps,
+        Scratch, Store, steps,
         steps::{PlanStep, Progress, Steps},
     },
     tools,
-    tools::{DPKG_DEB, TAR, Tool},
+    tools::{TAR, Tool},
 };
 use rustix::process::Signal;
-use serde::{Deserialize, Serialize};
 use std::{
     fs,
     fs::File,
     io,
     io::{BufRead, BufReader},
     path::{Path, PathBuf},
-    process::{Command, Stdio},
+    process::Command,
     thread,
 };
-use stead_model::{Artifact, Digest, recipe::Debian};
+use stead_model::{Digest, Failure};
 use stead_os::{Program, command::find};
 
 /// The config fragment that every Stead kernel starts from.
@@ -39,10 +47,9 @@ pub const MINIMAL: &str = include_str!("../../../../kernels/minimal.config");
 /// The additional options that the engines need.
 pub const FULL: &str = include_str!("../../../../kernels/full.config");
 
-/// Debian's metapackage for the newest kernel source in a suite. The real packages have a version suffix.
-const PACKAGE: &str = "linux-source";
-/// Disk space for the source tree (1.7 GB) and one build directory (0.7 GB), in bytes.
-const SPACE_NEEDED: u64 = 3 << 30;
+/// The directory for object files. If it is directly under the source tree, kbuild passes only relative paths to the
+/// compiler. ccache then reuses objects across builds whose trees have different paths.
+const OBJECTS_DIR: &str = ".stead-build";
 
 /// Tools that a kernel build requires.
 const TOOLS: [Tool; 9] = [
@@ -67,36 +74,29 @@ pub struct KernelRequest {
     /// Config fragments: `minimal`, `full` or file paths. Later ones override earlier ones, and `minimal` is always
     /// applied first.
     pub fragments: Vec<String>,
-    /// The directory that fragment paths are relative to.
+    pub source: SourceRequest,
+    /// Patch files, or directories of patches, in the order in which they are applied.
+    pub patches: Vec<String>,
+    /// The directory that the paths of fragments, the source and patches are relative to.
     pub dir: PathBuf,
-    /// The Debian archive that provides the source.
-    pub debian: Debian,
     /// Whether to check the mirror for a newer source package.
     pub refresh: bool,
     /// Number of parallel compiler processes. Defaults to the number of CPUs.
     pub jobs: Option<usize>,
 }
 
-/// All inputs of a kernel build except the source version, which the Debian suite determines.
+/// All inputs of a kernel build except the version of Debian's source, which the suite determines.
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) struct Job {
     /// The fragment names, for display.
     pub label: String,
     pub requested: Config,
-    debian: Debian,
+    source: Source,
+    patches: Vec<Patch>,
     /// Versions of the compiler and the linker.
     toolchain: String,
     ccache: bool,
     jobs: usize,
-}
-
-/// The cached result of downloading and extracting Debian's source package.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-struct SourceParts {
-    package: String,
-    version: String,
-    /// The source tarball inside the package.
-    archive: Artifact,
 }
 
 /// Merges config fragments in order, on top of [`MINIMAL`].
@@ -134,8 +134,8 @@ pub fn merge_fragments(fragments: &[String], dir: &Path) -> Result<Config> {
 }
 
 impl Job {
-    /// Reads the fragments and checks that the host has the required tools.
-    pub fn observe(request: &KernelRequest) -> Result<Self> {
+    /// Reads the fragments, patches and source, and checks that the host has the required tools.
+    pub fn observe(store: &Store, request: &KernelRequest) -> Result<Self> {
         let requested = merge_fragments(&request.fragments, &request.dir)?;
         if architecture() != "amd64" {
             return Err(ImageError::input(
@@ -143,7 +143,9 @@ impl Job {
                 "kernel builds are supported only on amd64 hosts, for amd64",
             ));
         }
-        let missing = TOOLS.into_iter().filter(|tool| find(tool.name).is_none());
+        let patches = patches::read(&request.patches, &request.dir)?;
+        let needed = TOOLS.into_iter().chain((!patches.is_empty()).then_some(patches::PATCH));
+        let missing = needed.filter(|tool| find(tool.name).is_none());
         let mut missing: Vec<_> =
             missing.map(|Tool { name, package }| MissingTool { name, package }).collect();
         if !Path::new(HEADER.0).exists() {
@@ -164,115 +166,133 @@ impl Job {
         Ok(Self {
             label,
             requested,
-            debian: Debian { packages: Vec::new(), essential: true, ..request.debian.clone() },
+            source: Source::observe(store, &request.source, &request.dir)?,
+            patches,
             toolchain: format!("{}\n{}", version(TOOLS[1])?, version(TOOLS[2])?),
             ccache: find("ccache").is_some(),
             jobs: request.jobs.unwrap_or(cpus).max(1),
         })
     }
 
-    fn source_key(&self) -> Digest {
-        let mut key = Key::new("kernel-source-1");
-        key.text(&serde_json::to_string(&self.debian).expect("plain data"));
-        key.digest()
+    /// Describes the source and the patches, as in "Debian's source with 2 patches".
+    pub fn origin(&self) -> String {
+        format!("{}{}", self.source, self.with_patches())
     }
 
-    /// Returns the cache key. The key depends on the Debian suite, but not on the source version that the suite
+    fn with_patches(&self) -> String {
+        match self.patches.len() {
+            0 => String::new(),
+            1 => " with 1 patch".to_owned(),
+            count => format!(" with {count} patches"),
+        }
+    }
+
+    /// Returns the cache key. For Debian's source it depends on the suite, but not on the version that the suite
     /// currently has. Kernel packages are cached in the same way.
     pub fn key(&self) -> Digest {
-        self.key_with(self.source_key().as_str())
+        self.key_with(self.source.key().as_str())
     }
 
     fn key_with(&self, source: &str) -> Digest {
         let mut key = Key::new("kernel-build-1");
         key.text(source).text(&self.requested.to_string()).text(&self.toolchain);
+        for patch in &self.patches {
+            key.text(patch.digest.as_str());
+        }
         key.digest()
     }
 
     /// Returns the build steps without running them.
     fn plan(&self, store: &Store, refresh: bool) -> Vec<PlanStep> {
-        let source: Option<SourceParts> = store.cached(&self.source_key()).filter(|_| !refresh);
-        let cached_kernel = store.cached::<KernelParts>(&self.key()).filter(|_| !refresh);
-        let step = |name: &str, what: String, inputs: Digest, cached: bool, argv: Vec<String>| PlanStep {
+        let is_built = store.cached::<KernelParts>(&self.key()).is_some() && !refresh;
+        let step = |name: &str, what: String, argv: Vec<String>| PlanStep {
             name: name.to_owned(),
             what,
-            inputs: Some(inputs),
-            cached,
+            inputs: Some(self.key()),
+            cached: is_built,
             argv,
         };
-        let work = Path::new("SOURCE");
-        let out = Path::new("WORK");
-        vec![
-            step(
-                "source",
-                match &source {
-                    Some(source) => format!("use {} {}", source.package, source.version),
-                    None => format!("download {PACKAGE} from Debian {}", self.debian.suite),
-                },
-                self.source_key(),
-                source.is_some() || cached_kernel.is_some(),
-                Vec::new(),
-            ),
-            step(
-                "configure",
-                format!(
-                    "set {} options from {} and resolve their dependencies",
-                    self.requested.settings().count(),
-                    self.label
-                ),
-                self.key(),
-                cached_kernel.is_some(),
-                configure::resolve(work, out).argv(),
-            ),
-            step(
-                "compile",
-                format!("compile with {} parallel jobs", self.jobs),
-                self.key(),
-                cached_kernel.is_some(),
-                self.compile(work, out, Path::new("CACHE")).argv(),
-            ),
-        ]
+        let tree = Path::new("SOURCE");
+        let out = tree.join(OBJECTS_DIR);
+        let (what, has_source) = self.source.plan(store, refresh);
+        let mut steps = vec![PlanStep {
+            inputs: Some(self.source.key()),
+            cached: has_source || is_built,
+            ..step("source", what, Vec::new())
+        }];
+        steps.extend(self.patches.iter().map(|Patch { path, .. }| {
+            step("patch", format!("apply {}", path.display()), patches::command(tree, path).argv())
+        }));
+        let count = self.requested.settings().count();
+        steps.push(step(
+            "configure",
+            format!("set {count} options from {} and resolve their dependencies", self.label),
+            configure::resolve(tree, &out).argv(),
+        ));
+        steps.push(step(
+            "compile",
+            format!("compile with {} parallel jobs", self.jobs),
+            self.compile(tree, &out, Path::new("CACHE")).argv(),
+        ));
+        steps
     }
 
-    fn source(&self, steps: &Steps<'_>) -> Result<SourceParts> {
-        let what = format!("{PACKAGE} from Debian {}", self.debian.suite);
-        let blobs = |source: &SourceParts| vec![source.archive.digest.clone()];
-        steps.step("source", &what, &self.source_key(), steps.refresh, blobs, |scratch| {
-            steps.note("source", "querying the archive");
-            let archive = apt::Archive::open(&self.debian, scratch.path("apt"))?;
-            let package = archive.find(PACKAGE, "linux-source-")?;
-            steps.note("source", &format!("downloading {} {}", package.name, package.version));
-            let deb = archive.download(&package)?;
-            let archive = steps.store.adopt(&extract_source(&deb, &package.name, scratch)?)?;
-            Ok(SourceParts { package: package.name, version: package.version, archive })
-        })
+    /// Creates the patched source tree in `scratch`, and returns its path.
+    fn prepare(&self, steps: &Steps<'_>, source: &Resolved<'_>, scratch: &Scratch) -> Result<PathBuf> {
+        let tree = scratch.path("source");
+        source.copy_to(steps, &tree)?;
+        for patch in &self.patches {
+            steps.note("compile", &format!("applying {}", patch.path.display()));
+            patch.apply(&tree, scratch)?;
+        }
+        Ok(tree)
     }
 
     /// Builds the kernel, or returns it from the cache.
     pub fn build(&self, steps: &Steps<'_>) -> Result<KernelParts> {
-        let source = self.source(steps)?;
-        let key = self.key_with(source.archive.digest.as_str());
-        let what = format!("{}, Linux {}", self.label, source.version);
+        let source = self.source.resolve(steps)?;
+        let key = self.key_with(&source.id());
+        let what = match &source.package {
+            Some(package) => format!("{}, Linux {}{}", self.label, package.version, self.with_patches()),
+            None => format!("{}, {}", self.label, self.origin()),
+        };
         steps.step("compile", &what, &key, false, KernelParts::blobs, |scratch| {
-            let tree = unpacked(steps, &source.archive)?;
-            // This directory survives an interrupted build, so that make can resume.
-            let out = steps.store.kernels()?.join(key.hex());
-            fs::create_dir_all(&out).at("create", &out)?;
-            steps.note("compile", "configuring");
-            BuildDir::new(&tree, &out).resolve(&self.requested)?;
-            let compile = self.compile(&tree, &out, &steps.store.kernels()?.join("ccache"));
-            let mut done = 0;
-            let each = |line: &str| {
-                // `  CC      fs/ext4/inode.o`
-                if let Some((_, file)) = line.trim_start().split_once(char::is_whitespace) {
-                    done += 1;
-                    steps.note("compile", &format!("{done} files, {}", file.trim()));
-                }
+            let tree = steps.store.kernels()?.join(format!("build-{}", key.hex()));
+            if !tree.is_dir() {
+                let prepared = self.prepare(steps, &source, scratch)?;
+                fs::rename(prepared, &tree).at("rename the prepared source to", &tree)?;
+            }
+            let out = tree.join(OBJECTS_DIR);
+            let is_custom = source.package.is_none() || !self.patches.is_empty();
+            let built =
+                self.make(steps, &tree, &out).and_then(|()| collect(steps.store, scratch, &out, &source));
+            // Fixing an option, a patch or the user's source changes the key, so such a build would never resume.
+            let is_finished = match &built {
+                Ok(_) => true,
+                Err(ImageError::ToolFailed { status, .. }) => is_custom && status.starts_with("exit"),
+                Err(error) => error.is_bad_input(),
             };
-            run(steps, &compile, each)?;
-            let parts = collect(steps.store, scratch, &out, &source)?;
-            fs::remove_dir_all(&out).at("remove", &out)?;
-            Ok(parts)
+            if is_finished {
+                // A rename is atomic, so a kill cannot leave a partly removed tree for the next build to resume in.
+                fs::rename(&tree, scratch.path("finished")).at("remove", &tree)?;
+            }
+            built
+        })
+    }
+
+    /// Configures and compiles a prepared tree.
+    fn make(&self, steps: &Steps<'_>, tree: &Path, out: &Path) -> Result<()> {
+        fs::create_dir_all(out).at("create", out)?;
+        steps.note("compile", "configuring");
+        BuildDir::new(tree, out).resolve(&self.requested)?;
+        let compile = self.compile(tree, out, &steps.store.kernels()?.join("ccache"));
+        let mut done = 0;
+        run(steps, &compile, |line| {
+            // `  CC      fs/ext4/inode.o`
+            if let Some((_, file)) = line.trim_start().split_once(char::is_whitespace) {
+                done += 1;
+                steps.note("compile", &format!("{done} files, {}", file.trim()));
+            }
         })
     }
 
@@ -295,58 +315,9 @@ fn run(steps: &Steps<'_>, program: &Program, mut each: impl FnMut(&str)) -> Resu
     tools::check(program, status, &output)
 }
 
-/// Extracts the source tarball from the .deb file.
-fn extract_source(deb: &Path, name: &str, scratch: &Scratch) -> Result<PathBuf> {
-    let unpack = DPKG_DEB.program().arg("--fsys-tarfile").arg(deb);
-    let mut child = tools::spawn(&unpack, Stdio::null(), Stdio::piped(), Stdio::null())?;
-    let target = scratch.path("source.tar.xz");
-    let mut found = false;
-    let policy = TarPolicy { devices: Devices::Refuse, ..TarPolicy::BASE };
-    let walked = walk(child.stdout.take().expect("piped"), &policy, |entry, data| {
-        if entry.name().starts_with("usr/src/linux-source-") && entry.name().ends_with(".tar.xz") {
-            found = true;
-            let copied = File::create(&target).and_then(|mut file| io::copy(data, &mut file));
-            copied.map_err(TarError::Write)?;
-        }
-        Ok(())
-    });
-    let status = child.wait().at("wait for", DPKG_DEB.name)?;
-    walked.map_err(|source| ImageError::Archive { archive: name.to_owned(), source })?;
-    tools::check(&unpack, status, b"")?;
-    if !found {
-        return Err(ImageError::Corrupt {
-            detail: format!("package {name} does not contain a kernel source tarball"),
-        });
-    }
-    Ok(target)
-}
-
-/// Returns the source tree, unpacking it on first use. All builds share the tree.
-fn unpacked(steps: &Steps<'_>, archive: &Artifact) -> Result<PathBuf> {
-    let store = steps.store;
-    let name = format!("source-{}", archive.digest.hex());
-    let tree = store.kernels()?.join(&name);
-    let _once = store.lock(&name)?;
-    if tree.is_dir() {
-        return Ok(tree);
-    }
-    space::check(store.dir(), SPACE_NEEDED)?;
-    steps.note("compile", "unpacking the source");
-    let part = tree.with_extension("part");
-    if part.exists() {
-        fs::remove_dir_all(&part).at("remove", &part)?;
-    }
-    fs::create_dir(&part).at("create", &part)?;
-    let tar = TAR.program().args(["--extract", "--xz", "--no-same-owner", "--strip-components=1", "--file"]);
-    let tar = tar.arg(store.blob(&archive.digest)).arg("--directory").arg(&part);
-    run(steps, &tar, |_| ())?;
-    fs::rename(&part, &tree).at("rename the unpacked source to", &tree)?;
-    Ok(tree)
-}
-
 /// Copies the outputs of a finished build into the store. The kernel has no loadable modules, but modprobe still needs
 /// `modules.builtin`.
-fn collect(store: &Store, scratch: &Scratch, out: &Path, source: &SourceParts) -> Result<KernelParts> {
+fn collect(store: &Store, scratch: &Scratch, out: &Path, source: &Resolved<'_>) -> Result<KernelParts> {
     let read = |name: &str| {
         let path = out.join(name);
         fs::read(&path).at("read", path)
@@ -360,30 +331,30 @@ fn collect(store: &Store, scratch: &Scratch, out: &Path, source: &SourceParts) -
     }
     fs::write(dir.join("modules.order"), "").at("write", dir.join("modules.order"))?;
     let modules = modules_layer(store, scratch, &root, &release, Some(read(".config")?))?;
-    let (vmlinux, bzimage) = kernel_blobs(store, &source.package, &read("arch/x86/boot/bzImage")?)?;
-    let package = Some((source.package.clone(), source.version.clone()));
+    let (vmlinux, bzimage) = kernel_blobs(store, &release, &read("arch/x86/boot/bzImage")?)?;
+    let package = source.package.as_ref().map(|source| (source.package.clone(), source.version.clone()));
     Ok(KernelParts { release, vmlinux, bzimage, modules, package })
 }
 
 /// Returns the steps that [`build`] would run.
 ///
 /// # Errors
-/// Fails if a fragment is invalid or a tool is missing.
+/// Fails if a fragment, a patch or the source cannot be read, or a tool is missing.
 pub fn plan(store: &Store, request: &KernelRequest) -> Result<Vec<PlanStep>> {
-    Ok(Job::observe(request)?.plan(store, request.refresh))
+    Ok(Job::observe(store, request)?.plan(store, request.refresh))
 }
 
 /// Builds a kernel into the store. A cached kernel is reused, and an interrupted build is resumed.
 ///
 /// # Errors
-/// Fails if a fragment is invalid, an option cannot be set, a tool is missing or compilation fails.
+/// Fails if an input is invalid, a patch does not apply, an option cannot be set, a tool is missing or compilation fails.
 pub fn build(
     store: &Store,
     request: &KernelRequest,
     progress: &mut dyn FnMut(Progress),
 ) -> Result<KernelParts> {
     let _shared = store.lock_shared()?;
-    let job = Job::observe(request)?;
+    let job = Job::observe(store, request)?;
     steps::run(store, request.refresh, progress, |steps| {
         let refresh = steps.refresh;
         let what = job.label.clone();
@@ -407,11 +378,17 @@ pub struct Draft {
 /// Resolves the fragments into a complete configuration without compiling the kernel.
 pub fn draft(store: &Store, request: &KernelRequest, progress: &mut dyn FnMut(Progress)) -> Result<Draft> {
     let shared = store.lock_shared()?;
-    let job = Job::observe(request)?;
+    let job = Job::observe(store, request)?;
     let scratch = store.scratch()?;
     let (build_dir, config) = steps::run(store, request.refresh, progress, |steps| {
-        let source = job.source(&steps)?;
-        let build_dir = BuildDir::new(&unpacked(&steps, &source.archive)?, scratch.dir());
+        let source = job.source.resolve(&steps)?;
+        let tree = match source.debian_tree(&steps)? {
+            Some(shared) if job.patches.is_empty() => shared,
+            _ => job.prepare(&steps, &source, &scratch)?,
+        };
+        let out = scratch.path("objects");
+        fs::create_dir(&out).at("create", &out)?;
+        let build_dir = BuildDir::new(&tree, &out);
         steps.note("configure", &job.label);
         let config = build_dir.resolve(&job.requested)?;
         Ok::<_, ImageError>((build_dir, config))
@@ -455,7 +432,7 @@ impl Draft {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use stead_model::Failure;
+    use stead_model::recipe::Debian;
 
     #[test]
     fn fragments_override_minimal() {
@@ -482,7 +459,8 @@ mod tests {
         let job = Job {
             label: "full".into(),
             requested: Config::parse("CONFIG_A=y\n").unwrap(),
-            debian: Debian::archive("trixie", None).unwrap(),
+            source: Source::Debian(Debian::archive("trixie", None).unwrap()),
+            patches: Vec::new(),
             toolchain: "gcc 14\nld 2.44".into(),
             ccache: true,
             jobs: 2,
@@ -499,23 +477,29 @@ mod tests {
           --no-print-directory
           -C
           SOURCE
-          O=WORK
+          O=SOURCE/.stead-build
           ARCH=x86
           -s
-          KCONFIG_ALLCONFIG=WORK/wanted.config
+          KCONFIG_ALLCONFIG=SOURCE/.stead-build/wanted.config
           allnoconfig
         compile: compile with 2 parallel jobs
           make
           --no-print-directory
           -C
           SOURCE
-          O=WORK
+          O=SOURCE/.stead-build
           ARCH=x86
           -j2
           CC=ccache gcc
           HOSTCC=ccache gcc
           bzImage
         ");
+        // Stores already hold kernels under this key.
+        let debian = serde_json::to_string(&Debian::archive("trixie", None).unwrap()).unwrap();
+        let (mut source, mut key) = (Key::new("kernel-source-1"), Key::new("kernel-build-1"));
+        source.text(&debian);
+        key.text(source.digest().as_str()).text("CONFIG_A=y\n").text("gcc 14\nld 2.44");
+        assert_eq!(job.key(), key.digest());
         // The job count, ccache and the label do not affect the cache key. Every other input does.
         assert_eq!(Job { jobs: 8, ccache: false, label: "x".into(), ..job.clone() }.key(), job.key());
         assert_ne!(Job { toolchain: "gcc 15".into(), ..job.clone() }.key(), job.key());

@@ -55,13 +55,22 @@ pub fn rejected_options(requested: &Config, found: &Config, options: &Options) -
         .collect()
 }
 
-/// Returns a make command for an out-of-tree kernel build. It does not inherit the caller's environment.
-pub(super) fn make(tree: &Path, out: &Path) -> Program {
+/// Returns a make command that runs in the source tree. It does not inherit the caller's environment.
+fn make_in(tree: &Path) -> Program {
     let make = Program::new(tools::MAKE.name).package(tools::MAKE.package).arg("--no-print-directory");
-    let make = make.arg("-C").arg(tree).arg(format!("O={}", out.display())).arg("ARCH=x86");
     // Allow extra time, because the first run compiles the Kconfig tools and the host may be busy.
-    let make = make.timeout(tools::TIMEOUT);
+    let make = make.arg("-C").arg(tree).timeout(tools::TIMEOUT);
     REPRODUCIBLE_ENV.into_iter().fold(make, |make, (name, value)| make.env(name, value))
+}
+
+/// Returns a make command for an out-of-tree kernel build.
+pub(super) fn make(tree: &Path, out: &Path) -> Program {
+    make_in(tree).arg(format!("O={}", out.display())).arg("ARCH=x86")
+}
+
+/// Returns the command that removes the configuration and the build outputs from a source tree.
+pub(super) fn clean(tree: &Path) -> Program {
+    make_in(tree).args(["ARCH=x86", "-s", "mrproper"])
 }
 
 /// Returns the `make allnoconfig` command that resolves the requested options.

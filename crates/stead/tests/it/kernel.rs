@@ -2,6 +2,7 @@
 
 use crate::{
     common::{CommandOutput, World, decode_output},
+    kubernetes::client::Kube,
     machine_faults::kill_passt,
 };
 use serde_json::Value;
@@ -18,6 +19,7 @@ use std::{
 use stead_testkit::{
     host::run,
     initrd,
+    parts::Parts,
     skip::{Skip, require_programs, skip},
     stead_test,
     wait::{EMULATED, SOON, within},
@@ -168,4 +170,100 @@ fn machines_run_on_the_minimal_kernel() {
     let output = w.stead(&["kernel", "check", "t-kernel/node1", "--for", PURPOSES[0].1]);
     assert_eq!(output.code, 0, "{}", output.stdout);
     w.down("t-kernel");
+}
+
+/// Builds the built-in `recipe` with the kernel of `base-full`, and starts a cluster with one QEMU node of that image.
+fn up_on_full(w: &World, cluster: &str, recipe: &str, memory: &str) {
+    let image = format!("name: {cluster}\nextends: {recipe}\nkernel: {{image: base-full}}\n");
+    w.ok(&["image", "build", &w.file("image", &image)]);
+    let machine = format!(
+        "{{backend: qemu, cpus: 1, memory: {memory}, disks: [{{name: data, size: 4GiB, role: data}}]}}"
+    );
+    let file = format!("name: {cluster}\nimage: {cluster}\nnodes: 1\nmachine: {machine}\n");
+    let up = w.stead(&["up", &w.file(cluster, &file)]);
+    // The store is shared with other tests. The cluster keeps the image's files.
+    w.ok(&["image", "rm", cluster]);
+    assert_eq!(up.code, 0, "{up:?}");
+    let release = w.exec(cluster, "node1", &["uname", "-r"]);
+    assert!(release.trim().ends_with("-stead"), "{release}");
+}
+
+#[stead_test(vm, programs("qemu-system-x86_64", "lxc"), long)]
+fn lxd_runs_a_container_on_the_full_kernel() {
+    let (w, cluster) = (World::new(&["base-full", "lxd-node", "debian-12"]), "t-full-lxd");
+    up_on_full(&w, cluster, "lxd-node", "1GiB");
+    let lxc = |args: &[&str]| {
+        let output = w.client(cluster, args).unwrap();
+        assert_eq!(output.code, 0, "lxc {args:?}: {output:?}");
+        output.stdout
+    };
+    let mut parts = Parts::new();
+    parts.run("the node has what the engines need, and AppArmor is active", || {
+        w.ok(&["kernel", "check", &format!("{cluster}/node1"), "--for", PURPOSES[1].1]);
+        assert_eq!(w.exec(cluster, "node1", &["cat", "/sys/module/apparmor/parameters/enabled"]), "Y\n");
+    });
+    parts.run("an unprivileged container gets an address and its memory limit", || {
+        let shown: Value = serde_json::from_str(&w.ok(&["image", "show", "debian-12", "--json"])).unwrap();
+        let path = |key: &str| shown["paths"][key].as_str().unwrap();
+        lxc(&["image", "import", path("metadata"), path("rootfs"), "--alias", "debian-12"]);
+        lxc(&["launch", "debian-12", "c1", "--config", "limits.memory=128MiB"]);
+        within(EMULATED, "the container has a LAN address", || {
+            w.status(cluster)["instances"][0]["addresses"].to_string().contains("10.88.0.")
+        });
+        let read = |path: &str| lxc(&["exec", "c1", "--", "cat", path]);
+        assert_ne!(read("/proc/self/uid_map").split_whitespace().nth(1), Some("0"));
+        assert_eq!(read("/sys/fs/cgroup/memory.max").trim(), (128 << 20).to_string());
+    });
+    parts.run("a managed bridge gets its NAT rules", || {
+        lxc(&["network", "create", "br0", "ipv4.address=10.77.0.1/24", "ipv4.nat=true", "ipv6.address=none"]);
+        let rules = w.exec(cluster, "node1", &["nft", "list", "ruleset"]);
+        assert!(rules.contains("10.77.0.0/24") && rules.contains("masquerade"), "{rules}");
+    });
+    parts.end();
+    w.down(cluster);
+}
+
+/// A server behind a Service and a host port.
+const SERVER: &str = r#"
+apiVersion: v1
+kind: Pod
+metadata: { name: server, labels: { app: server } }
+spec:
+  terminationGracePeriodSeconds: 1
+  containers: [{ name: c, image: "localhost/toolbox:1", ports: [{ containerPort: 8080, hostPort: 80 }] }]
+---
+apiVersion: v1
+kind: Service
+metadata: { name: web }
+spec: { selector: { app: server }, ports: [{ port: 81, targetPort: 8080 }] }
+---
+apiVersion: v1
+kind: Pod
+metadata: { name: client }
+spec:
+  terminationGracePeriodSeconds: 1
+  containers: [{ name: c, image: "localhost/toolbox:1" }]
+"#;
+
+#[stead_test(vm, programs("qemu-system-x86_64"), exclusive("kubernetes"), long)]
+fn kubernetes_runs_pods_on_the_full_kernel() {
+    let (w, cluster) = (World::new(&["base-full", "kubernetes-node"]), "t-full-kube");
+    up_on_full(&w, cluster, "kubernetes-node", "2GiB");
+    let kube = Kube::new(&w, cluster);
+    assert!(kube.ready().contains("node1"));
+    let manifest = w.file("server", SERVER);
+    // Pods are refused until the default service account exists.
+    within(EMULATED, "the pods are created", || kube.run(&["apply", "-f", &manifest]).code == 0);
+    kube.ok(&["wait", "--for=condition=Ready", "pod/server", "pod/client", "--timeout=240s"]);
+    let client_sees = |command: &[&str], expected: &str| {
+        within(EMULATED, &format!("{command:?} prints {expected}"), || {
+            kube.run(&[&["exec", "client", "--"], command].concat()).stdout.contains(expected)
+        });
+    };
+    let service = kube.ok(&["get", "service", "web", "-o", "jsonpath={.spec.clusterIP}"]);
+    let node = kube.ok(&["get", "pod", "server", "-o", "jsonpath={.status.hostIP}"]);
+    client_sees(&["nslookup", "web.default.svc.cluster.local"], &service);
+    client_sees(&["wget", "-qO-", "-T10", "http://web:81"], "server");
+    client_sees(&["wget", "-qO-", "-T10", &format!("http://{node}")], "server");
+    w.down(cluster);
 }

@@ -12,7 +12,7 @@ use serde_json::json;
 use std::{fs, path::PathBuf, time::Instant};
 use stead_image::kernel::build;
 
-/// Build a kernel for VM nodes from Debian's source.
+/// Build a kernel for VM nodes from Debian's source or your own.
 ///
 /// The kernel has no modules; all features are built in. It is saved in the image store, where recipes with `kernel:
 /// {build: [minimal]}` use it. An unchanged kernel is not rebuilt, and an interrupted build resumes.

@@ -11,11 +11,21 @@ use crate::{
     error::{Error, Result, ResultExt},
     input::read_bytes,
 };
-use clap::{Args, ValueHint};
+use clap::{Args, ValueHint, builder::NonEmptyStringValueParser};
 use std::{fs, os::unix::fs::FileTypeExt, path::Path};
 use stead_cluster::access::remote;
-use stead_image::kernel::{MAX_FILE_BYTES, build::KernelRequest, config::Config, read_config_file};
-use stead_model::{ClusterName, ImageName, agent::ExecRequest, recipe::Debian};
+use stead_image::kernel::{
+    MAX_FILE_BYTES,
+    build::{KernelRequest, SourceRequest},
+    config::Config,
+    read_config_file,
+};
+use stead_model::{
+    ClusterName, ImageName,
+    agent::ExecRequest,
+    kernel_source::{KernelDownload, KernelSource},
+    recipe::Debian,
+};
 
 /// The running kernel's configuration, if it was built with `CONFIG_IKCONFIG_PROC`.
 const PROC_CONFIG: &str = "/proc/config.gz";
@@ -44,13 +54,22 @@ impl Run for Kernel {
     }
 }
 
-/// Options that select a kernel to build from Debian's source.
+/// Options that select the source, patches and configuration of a kernel.
 #[derive(Debug, Args)]
 struct KernelArgs {
     /// Config fragments: `minimal`, `full` or file paths. Later ones override earlier ones, and `minimal` is always
     /// applied first.
     #[arg(long, value_name = "FRAGMENT", value_delimiter = ',', default_value = "minimal")]
     config: Vec<String>,
+    /// Kernel source tree, tarball, or HTTPS URL of a tarball to use instead of Debian's source. It is never modified.
+    #[arg(long, value_name = "PATH|URL", value_hint = ValueHint::AnyPath, conflicts_with_all = ["suite", "mirror", "refresh"], value_parser = NonEmptyStringValueParser::new())]
+    source: Option<String>,
+    /// SHA-256 checksum of the tarball. Required if --source is a URL.
+    #[arg(long, value_name = "CHECKSUM", requires = "source")]
+    sha256: Option<String>,
+    /// Patch file or directory of patches to apply to the source. Can be repeated.
+    #[arg(long = "patch", value_name = "PATH", value_hint = ValueHint::AnyPath, value_parser = NonEmptyStringValueParser::new())]
+    patches: Vec<String>,
     /// Debian suite to take the kernel source from.
     #[arg(long, default_value = "trixie")]
     suite: String,
@@ -64,17 +83,32 @@ struct KernelArgs {
 
 impl KernelArgs {
     fn request(&self, app: &App) -> Result<KernelRequest> {
-        let debian = Debian::archive(&self.suite, self.mirror.as_deref());
-        let debian =
-            debian.map_err(|reason| Error::bad_input(format!("invalid --suite or --mirror: {reason}")))?;
-        let part = |part: &String| match part.starts_with('~') {
-            true => app.context.absolute(part.as_ref()).display().to_string(),
-            false => part.clone(),
+        let expand = |path: &String| match path.starts_with('~') {
+            true => app.context.absolute(path.as_ref()).display().to_string(),
+            false => path.clone(),
+        };
+        let source = match (&self.source, &self.sha256) {
+            (None, _) => SourceRequest::Debian(
+                Debian::archive(&self.suite, self.mirror.as_deref())
+                    .map_err(|reason| Error::bad_input(format!("invalid --suite or --mirror: {reason}")))?,
+            ),
+            (Some(url), sha256) if KernelSource::is_url(url) => {
+                let sha256 = sha256.clone().ok_or_else(|| {
+                    Error::bad_input_hint(
+                        "--source is a URL, which requires a checksum",
+                        "pass --sha256 CHECKSUM",
+                    )
+                })?;
+                SourceRequest::Custom(KernelSource::Download(KernelDownload { url: url.clone(), sha256 }))
+            }
+            (Some(_), Some(_)) => return Err(Error::bad_input("--sha256 applies only if --source is a URL")),
+            (Some(path), None) => SourceRequest::Custom(KernelSource::Path(expand(path))),
         };
         Ok(KernelRequest {
-            fragments: self.config.iter().map(part).collect(),
+            fragments: self.config.iter().map(expand).collect(),
+            source,
+            patches: self.patches.iter().map(expand).collect(),
             dir: app.context.directory.clone(),
-            debian,
             refresh: self.refresh,
             jobs: None,
         })
