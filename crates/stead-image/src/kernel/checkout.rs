@@ -6,7 +6,7 @@
 use super::tree;
 use crate::{
     digest::{HashWriter, Key},
-    error::{ImageError, IoContext, Result},
+    error::{IoContext, Result},
     store::{Store, inputs::Inputs},
     tools,
     tools::Tool,
