@@ -171,7 +171,7 @@ fn a_failed_patch_is_named_with_its_file() {
     }
     assert_eq!(f.fingerprint(), before);
     f.write("bad.patch", diff("src/a.c", "one", "error"));
-    f.fails("--source linux --patch bad.patch", 1, "bzImage failed");
+    f.fails("--source linux --patch bad.patch", 1, "bzImage] Error 1");
 }
 
 #[stead_test(files)]
