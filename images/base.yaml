@@ -8,4 +8,4 @@ base:
     # e2fsprogs formats a blank data disk as ext4.
     packages: [e2fsprogs, iproute2, iputils-ping, kmod, mount]
 kernel:
-  package: linux-image-cloud-amd64
+  package: linux-image-cloud-$ARCH

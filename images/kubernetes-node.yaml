@@ -26,7 +26,7 @@ base:
       # For interactive use.
       - iputils-ping
 kernel:
-  package: linux-image-cloud-amd64
+  package: linux-image-cloud-$ARCH
 
 programs:
   # A single go.mod pins all versions, so shared dependencies are compiled once.

@@ -4,7 +4,7 @@ name: metal
 extends: base.yaml
 description: Debian 13 node for bare metal
 kernel:
-  package: linux-image-amd64
+  package: linux-image-$ARCH
 # Persistent data goes to the free space on the boot disk, or to a blank disk.
 disks:
   - name: data

@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
-# Installs the missing Debian packages of the given groups of tools/debian-packages.txt, or of all groups. It neither
-# enables nor starts their services. If nothing is missing, nothing is done.
+# Installs the missing Debian packages of the given groups of tools/debian-packages.txt, or of all groups but the
+# cross-compilation groups. It neither enables nor starts their services. If nothing is missing, nothing is done.
 #   --dry         only print what would be done
 #   --no-upgrade  stop if an installed package would have to be upgraded
 set -euo pipefail
@@ -34,8 +34,9 @@ die() { printf 'deps: %s\n' "$*" >&2; exit 1; }
 
 # Prints the entries of the selected groups.
 entries() {
-  awk -v groups=" ${groups[*]} " '
-    /^\[/ { selected = groups == "  " || index(groups, " " substr($1, 2, length($1) - 2) " "); next }
+  awk -v groups=" ${groups[*]} " -v host="($(dpkg --print-architecture))" '
+    /^\[/ { selected = groups == "  " && !/^\[arm64/ || index(groups, " " substr($1, 2, length($1) - 2) " "); next }
+    $2 ~ /^\(a(md|rm)64\)$/ && $2 != host { next }
     selected && NF && !/^#/ { print $1 }' "$list"
 }
 

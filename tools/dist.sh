@@ -12,9 +12,11 @@ usage() {
   cat <<'END'
 usage: tools/dist.sh [--bin DIRECTORY] [--out DIRECTORY] [--quick] [deb] [rpm] [tar]
 
-  --bin DIRECTORY  where stead and stead-node are (default: build)
-  --out DIRECTORY  where to write the packages (default: build/dist)
+  --bin DIRECTORY  where stead and stead-node are (default: build, or build/arm64 for ARCH=arm64 on amd64)
+  --out DIRECTORY  where to write the packages (default: dist in that default directory)
   --quick          compress as little as possible, for tests
+
+The packages get the architecture of the binaries. Packing arm64 binaries on amd64 needs `tools/deps.sh arm64`.
 
 STEAD_MAINTAINER ("Name <address>") and SOURCE_DATE_EPOCH override the maintainer and the time of the files.
 END
@@ -22,7 +24,10 @@ END
 die() { echo "dist: $1" >&2; exit "${2:-1}"; }
 
 top=$(realpath "$(dirname "$0")/..")
-bin=$top/build out=$top/build/dist quick=0 formats=()
+host=$(dpkg --print-architecture)
+bin=$top/build
+[ "${ARCH:-$host}" = "$host" ] || bin+=/$ARCH
+out=$bin/dist quick=0 formats=()
 while [ $# -gt 0 ]; do
   case $1 in
     --bin | --out)
@@ -47,14 +52,27 @@ readonly maintainer=${STEAD_MAINTAINER:-Stead developers <developers@stead.inval
 [[ " ${formats[*]} " != *" rpm "* ]] || command -v rpmbuild >/dev/null ||
   die "rpmbuild is not installed; run \`tools/deps.sh dist\`"
 
+architecture=
 for program in stead stead-node; do
   [ -x "$bin/$program" ] || die "$bin/$program not found; run \`make build\`" 2
   [[ $(readelf --program-headers "$bin/$program") != *INTERP* ]] || die "$bin/$program is not linked statically" 2
+  case $(readelf --file-header "$bin/$program") in
+    *X86-64*) found=amd64 machine=x86_64 ;;
+    *AArch64*) found=arm64 machine=aarch64 ;;
+    *) die "$bin/$program is built for neither amd64 nor arm64" 2 ;;
+  esac
+  [ "${architecture:=$found}" = "$found" ] || die "$bin/stead is built for $architecture, but $bin/$program for $found" 2
 done
-read -r _ version _ < <("$bin/stead" --version)
+stead=("$bin/stead") strip=strip
+if [ "$architecture" != "$host" ]; then
+  stead=("qemu-$machine-static" "$bin/stead") strip=$machine-linux-gnu-strip
+  for program in "${stead[0]}" "$strip"; do
+    command -v "$program" >/dev/null || die "$program is not installed; run \`tools/deps.sh arm64\`"
+  done
+fi
+read -r _ version _ < <("${stead[@]}" --version)
 # A tilde makes dpkg and rpm sort a pre-release before its release.
 readonly version package_version=${version/-/\~}
-architecture=$(dpkg --print-architecture)
 
 if [ -z "${SOURCE_DATE_EPOCH-}" ]; then
   read -r _ SOURCE_DATE_EPOCH <packaging/commit.txt
@@ -73,19 +91,19 @@ compress() { gzip -9 --no-name "$@"; }
 # The files that all formats share, relative to the installation prefix.
 stage_common() {
   local prefix=$work/common
-  install -D -m 755 --strip -t "$prefix/bin" "$bin/stead" "$bin/stead-node"
+  install -D -m 755 --strip --strip-program "$strip" -t "$prefix/bin" "$bin/stead" "$bin/stead-node"
   put packaging/systemd/system/stead.service "$prefix/lib/systemd/system/stead.service"
   put packaging/systemd/user/stead.service "$prefix/lib/systemd/user/stead.service"
   put packaging/stead-node.1 "$prefix/share/man/man1/stead-node.1"
-  "$bin/stead" man "$prefix/share/man/man1"
+  "${stead[@]}" man "$prefix/share/man/man1"
   chmod -R u=rwX,go=rX "$prefix/share/man"
   compress "$prefix"/share/man/man1/*.1
-  "$bin/stead" completions bash | put /dev/stdin "$prefix/share/bash-completion/completions/stead"
-  "$bin/stead" completions fish | put /dev/stdin "$prefix/share/fish/vendor_completions.d/stead.fish"
-  "$bin/stead" completions zsh | put /dev/stdin "$prefix/share/zsh/site-functions/_stead"
+  "${stead[@]}" completions bash | put /dev/stdin "$prefix/share/bash-completion/completions/stead"
+  "${stead[@]}" completions fish | put /dev/stdin "$prefix/share/fish/vendor_completions.d/stead.fish"
+  "${stead[@]}" completions zsh | put /dev/stdin "$prefix/share/zsh/site-functions/_stead"
   install -D -m 644 -t "$prefix/share/doc/stead" README.md CHANGELOG.md
   install -D -m 644 -t "$prefix/share/licenses/stead" LICENSE-APACHE LICENSE-MIT
-  tools/licences.sh >"$prefix/share/licenses/stead/THIRD-PARTY-LICENSES"
+  tools/licences.sh "$architecture" >"$prefix/share/licenses/stead/THIRD-PARTY-LICENSES"
 }
 
 # Makes PREFIX a tree of hard links to the shared files. Replace a file in it rather than editing the file.
@@ -114,6 +132,11 @@ pack_deb() {
   control=$(<packaging/deb/control)
   control=${control/@VERSION@/"$package_version"}
   control=${control/@ARCHITECTURE@/"$architecture"}
+  if [ "$architecture" = arm64 ]; then
+    control=${control//qemu-system-x86/qemu-system-arm}
+    # Boot media are supported only for amd64.
+    for file in grub-efi-amd64-bin grub-pc-bin ipxe xorriso; do control=${control/, "$file"/}; done
+  fi
   control=${control/@MAINTAINER@/"$maintainer"}
   # Not du, whose result depends on the filesystem.
   control=${control/@SIZE@/$(find "$root" -type f -printf '%s\n' | awk '{ n += int(($1 + 1023) / 1024) } END { print n }')}
@@ -131,7 +154,7 @@ pack_rpm() {
   set_times "$root"
   [ $quick = 0 ] || payload=w0.gzdio
   # rpmbuild reads and creates files in the home directory.
-  HOME=$work STEAD_STAGE=$root rpmbuild --quiet -bb packaging/rpm/stead.spec \
+  HOME=$work STEAD_STAGE=$root rpmbuild --quiet -bb --target "$machine-linux" packaging/rpm/stead.spec >/dev/null \
     --define "_topdir $work/rpmbuild" --define "_rpmdir $work/out" \
     --define "_build_name_fmt stead-$version-1.%%{ARCH}.rpm" \
     --define "stead_version $package_version" --define "stead_maintainer $maintainer" \

@@ -1,18 +1,25 @@
 #!/usr/bin/env bash
 # Prints the licence notices of everything that is linked into the binaries: crates with their bundled C code, Rust's
 # standard library, the GNU C Library and GCC's runtime library. Identical texts are printed once.
+# The argument is the architecture of the binaries, by default that of this machine.
 set -euo pipefail
 export LC_ALL=C
 cd "$(dirname "$0")/.."
 
 readonly registry=${CARGO_HOME:-$HOME/.cargo}/registry/src
 readonly common=/usr/share/common-licenses
+host=$(dpkg --print-architecture)
+architecture=${1:-$host}
+triple=x86_64-unknown-linux-gnu libc=libc6-dev
+[ "$architecture" != arm64 ] || triple=aarch64-unknown-linux-gnu
+[ "$architecture" = "$host" ] || libc=libc6-dev-$architecture-cross
 
 heading() { printf '\n%s\n%s\n%s\n\n' "$rule" "$1" "$rule"; }
 printf -v rule '=%.0s' {1..78}
 
 # One line for each third-party crate: "NAME VERSION LICENCE". Workspace crates are followed by their path.
-crates=$(cargo tree --quiet --locked --package stead --edges normal,no-proc-macro --prefix none --format '{p} {l}' |
+crates=$("${CARGO:-cargo}" tree --quiet --locked --package stead --target "$triple" --edges normal,no-proc-macro \
+  --prefix none --format '{p} {l}' |
   sed -e 's/ (\*)$//' -e '/^[^ ]* [^ ]* (\//d' -e 's/ v/ /' | sort -u)
 
 echo "Stead's binaries are linked statically and contain the following components."
@@ -43,7 +50,7 @@ heading "Rust's standard library"
 echo "Copyright The Rust Project Developers. Licensed under the MIT licence or the Apache License, Version 2.0."
 heading "GCC's runtime library"
 echo "Copyright Free Software Foundation, Inc. Licensed under the GPL, version 3, with the GCC Runtime Library Exception."
-heading "The GNU C Library: Debian source package $(dpkg-query -W -f '${source:Package} ${source:Version}' libc6-dev)"
+heading "The GNU C Library: Debian source package $(dpkg-query -W -f '${source:Package} ${source:Version}' "$libc")"
 echo "To link Stead with a modified C library, build Stead from its source on a system that has that library."
 echo
 cat /usr/share/doc/libc6/copyright "$common/LGPL-2.1"

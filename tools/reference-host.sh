@@ -23,7 +23,7 @@ port on the real machine's loopback interface.
 
 REFERENCE_DIR     the state of this host (default: ~/.cache/stead-reference-host/running)
 REFERENCE_BUILD   the built host, which several running hosts can share (default: ~/.cache/stead-reference-host/ARCH)
-REFERENCE_ARCH    amd64 (default) or arm64. The arm64 host has no KVM
+REFERENCE_ARCH    amd64 (default) or arm64. The arm64 host has no KVM; build it with tools/with-binfmt.sh
 REFERENCE_CPUS    default 1
 REFERENCE_MEMORY  default 6G
 END
@@ -50,7 +50,10 @@ packages=(
 )
 case $arch in
   amd64) packages+=(qemu-system-x86 qemu-utils iptables ufw firewalld docker.io docker-cli docker-compose podman) ;;
-  arm64) packages+=(qemu-system-arm qemu-utils) ;;
+  # Packages are installed under emulation, so this host has only what its tests need.
+  arm64) packages=(linux-image-arm64 systemd-sysv udev dbus libpam-systemd apparmor sudo openssh-server procps iproute2
+    nftables dnsmasq-base kmod passt e2fsprogs squashfs-tools ca-certificates gpg mmdebstrap unzip xz-utils zstd
+    debian-archive-keyring incus-client jq curl qemu-system-arm) ;;
   *) die "REFERENCE_ARCH must be amd64 or arm64" 2 ;;
 esac
 

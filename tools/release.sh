@@ -2,9 +2,10 @@
 # The steps of a release that publish to an OCI registry. .github/workflows/release.yml runs them in this order.
 #
 #   release.sh check TAG              fails unless TAG names the version of the workspace and of the chart
-#   release.sh images REGISTRY        builds the images and pushes each as REGISTRY/NAME:VERSION (root)
+#   release.sh images REGISTRY        builds the images and adds each to the index REGISTRY/NAME:VERSION (root)
 #   release.sh chart REGISTRY OUT     packs the chart into OUT, with REGISTRY/pod:VERSION as its default image
 #
+# Run `images` on a machine of each architecture, one after the other.
 # REGISTRY includes the path, as in registry.example/stead. It is the value that users set as STEAD_IMAGE_REGISTRY.
 set -euo pipefail
 cd "$(dirname "$0")/.."
@@ -34,7 +35,7 @@ images() {
     build/stead image build "images/$name.yaml"
   done
   for name in "${names[@]}"; do
-    build/stead image push "$name" "$1/$name:$version"
+    build/stead image push --multi-arch "$name" "$1/$name:$version"
   done
 }
 

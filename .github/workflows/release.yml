@@ -14,7 +14,14 @@ defaults:
 
 jobs:
   build:
-    runs-on: ubuntu-24.04
+    strategy:
+      # Each job adds its images to the same indexes, which a registry cannot update atomically.
+      max-parallel: 1
+      matrix:
+        include:
+          - { arch: amd64, runner: ubuntu-24.04 }
+          - { arch: arm64, runner: ubuntu-24.04-arm }
+    runs-on: ${{ matrix.runner }}
     timeout-minutes: 240
     permissions:
       contents: read
@@ -35,38 +42,41 @@ jobs:
         env:
           STEAD_MAINTAINER: ${{ vars.STEAD_MAINTAINER }}
       - name: Build the packages
-        run: docker exec builder make dist
-      - name: Pack the chart
         run: |
-          tools/release.sh chart "ghcr.io/${GITHUB_REPOSITORY,,}" "$RUNNER_TEMP/dist"
+          docker exec builder make dist
+          mkdir "$RUNNER_TEMP/dist"
           cp build/dist/stead* "$RUNNER_TEMP/dist/"
-          cd "$RUNNER_TEMP/dist"
-          sha256sum stead* >SHA256SUMS
       - name: Log in to the registry
         run: |
           docker login ghcr.io --username "$GITHUB_ACTOR" --password-stdin <<<"$TOKEN"
-          helm registry login ghcr.io --username "$GITHUB_ACTOR" --password-stdin <<<"$TOKEN"
           docker cp "$HOME/.docker/config.json" builder:/root/auth.json
         env:
           TOKEN: ${{ github.token }}
       - name: Build and push the images
         run: docker exec --env REGISTRY_AUTH_FILE=/root/auth.json builder tools/release.sh images "ghcr.io/${GITHUB_REPOSITORY,,}"
-      - name: Push the chart
-        run: helm push "$RUNNER_TEMP"/dist/stead-*.tgz "oci://ghcr.io/${GITHUB_REPOSITORY,,}/charts"
+      - name: Pack and push the chart
+        if: matrix.arch == 'amd64'
+        run: |
+          tools/release.sh chart "ghcr.io/${GITHUB_REPOSITORY,,}" "$RUNNER_TEMP/dist"
+          helm registry login ghcr.io --username "$GITHUB_ACTOR" --password-stdin <<<"$TOKEN"
+          helm push "$RUNNER_TEMP"/dist/stead-*.tgz "oci://ghcr.io/${GITHUB_REPOSITORY,,}/charts"
+        env:
+          TOKEN: ${{ github.token }}
       - uses: actions/upload-artifact@v6
         with:
-          name: dist
+          name: dist-${{ matrix.arch }}
           path: ${{ runner.temp }}/dist
 
   # Installs the package and starts a cluster from the pushed images, as a user of the action would.
   verify:
     needs: build
-    runs-on: ubuntu-24.04
+    runs-on: ${{ matrix.arch == 'arm64' && 'ubuntu-24.04-arm' || 'ubuntu-24.04' }}
     timeout-minutes: 30
     permissions:
       contents: read
     strategy:
       matrix:
+        arch: [amd64, arm64]
         engine: [incus, kubernetes]
     steps:
       - uses: actions/checkout@v5
@@ -74,7 +84,7 @@ jobs:
           persist-credentials: false
       - uses: actions/download-artifact@v7
         with:
-          name: dist
+          name: dist-${{ matrix.arch }}
           path: dist
       - id: release
         name: Check that anyone can pull the images
@@ -84,7 +94,7 @@ jobs:
           for image in base debian-12 incus-node kubernetes-node lxd-node; do
             stead image pull "ghcr.io/${GITHUB_REPOSITORY,,}/$image:${GITHUB_REF_NAME#v}"
           done
-          echo "package=dist/stead_${GITHUB_REF_NAME#v}_amd64.deb" >>"$GITHUB_OUTPUT"
+          echo "package=dist/stead_${GITHUB_REF_NAME#v}_$(dpkg --print-architecture).deb" >>"$GITHUB_OUTPUT"
           echo "registry=ghcr.io/${GITHUB_REPOSITORY,,}" >>"$GITHUB_OUTPUT"
       - uses: ./
         with:
@@ -102,10 +112,13 @@ jobs:
     steps:
       - uses: actions/download-artifact@v7
         with:
-          name: dist
+          pattern: dist-*
+          merge-multiple: true
           path: dist
       - name: Create the draft release
-        run: gh release create "$GITHUB_REF_NAME" --draft --verify-tag --notes "See CHANGELOG.md." dist/*
+        run: |
+          (cd dist && sha256sum stead* >SHA256SUMS)
+          gh release create "$GITHUB_REF_NAME" --draft --verify-tag --notes "See CHANGELOG.md." dist/*
         env:
           GH_REPO: ${{ github.repository }}
           GH_TOKEN: ${{ github.token }}

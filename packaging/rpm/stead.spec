@@ -19,7 +19,12 @@ Requires: ca-certificates, curl, dnsmasq, gzip, iproute, kmod, nftables, squashf
 # Building images needs Debian's tools, which not every distribution has. Pulling images does not need them.
 Recommends: apt, debian-keyring, dpkg, gnupg2, mmdebstrap
 Recommends: e2fsprogs, iproute-tc, openssh-clients
-Suggests: passt, qemu-img, qemu-system-x86-core, skopeo, tcpdump, xorriso
+Suggests: passt, qemu-img, skopeo, tcpdump
+%ifarch aarch64
+Suggests: qemu-system-aarch64-core
+%else
+Suggests: qemu-system-x86-core, xorriso
+%endif
 
 %description
 Stead builds small immutable Linux images and boots them as multi-node Incus,

@@ -53,11 +53,7 @@ pub use store::{
 };
 pub use stores::Stores;
 
-/// Returns the Debian name of the host's architecture. Images are always built for the host.
+/// Returns the Debian name of the host's architecture.
 pub fn architecture() -> &'static str {
-    match std::env::consts::ARCH {
-        "x86_64" => "amd64",
-        "aarch64" => "arm64",
-        other => other,
-    }
+    stead_model::Architecture::HOST.name()
 }

@@ -52,7 +52,8 @@ pub struct Boot {
     /// The kernel release, as in `/lib/modules/<release>`. Absent if the image has no kernel and can run only in a
     /// namespace.
     pub kernel_release: Option<String>,
-    /// The uncompressed ELF kernel with a PVH note, which QEMU and Firecracker boot directly.
+    /// The uncompressed ELF kernel with a PVH note, which QEMU and Firecracker boot directly. For arm64, the
+    /// uncompressed `Image`.
     pub vmlinux: Option<Artifact>,
     /// The distribution's compressed kernel, for boot loaders.
     pub bzimage: Option<Artifact>,
@@ -96,7 +97,7 @@ pub struct Manifest {
     pub name: ImageName,
     /// The type of image: node, instance or container.
     pub kind: RecipeKind,
-    /// The Debian architecture name, such as `amd64`.
+    /// The Debian architecture name: `amd64` or `arm64`.
     pub architecture: String,
     /// A hash of the parsed recipe and the contents of its overlays and sources. Formatting changes do not affect it.
     pub recipe: Digest,

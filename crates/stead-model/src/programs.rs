@@ -1,7 +1,7 @@
 //! Programs that a recipe installs in addition to its base packages. They are built from Go modules, downloaded or
 //! copied from a path.
 
-use crate::{Digest, KeyError, ParseError};
+use crate::{Architecture, Digest, KeyError, ParseError};
 use schemars::JsonSchema;
 use serde::{Deserialize, Deserializer, Serialize};
 use serde_untagged::UntaggedEnumVisitor;
@@ -40,6 +40,9 @@ pub struct Programs {
     /// The installation directory. Defaults to `/usr/local/bin`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub to: Option<String>,
+    /// Install the programs only in images for this architecture. Use one entry for each architecture's download.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub architecture: Option<Architecture>,
 }
 
 /// A Go module to build programs from. Set either `dir`, or `module` with `version` and `sum`.
@@ -401,7 +404,10 @@ pub fn check_all(all: &[Programs], taken: &BTreeMap<String, String>) -> Result<(
                 if let Some(what) = taken.get(&path) {
                     return Err((n, KeyError::new("name", format!("{path} is also listed in {what}"))));
                 }
-                if !seen.insert(path.clone()) {
+                let mut targets = Architecture::ALL
+                    .into_iter()
+                    .filter(|it| programs.architecture.is_none_or(|only| only == *it));
+                if !targets.all(|it| seen.insert((it, path.clone()))) {
                     return Err((n, KeyError::new("name", format!("{path} is installed twice"))));
                 }
             }

@@ -1,6 +1,8 @@
 //! The recipe, a YAML file that describes the contents of an image.
 
-use crate::{KeyError, ParseError};
+pub(crate) mod select;
+
+use crate::{Architecture, KeyError, ParseError};
 pub use crate::{oci::OciBase, text::Scalar};
 
 use crate::{
@@ -203,7 +205,8 @@ pub enum Base {
 pub struct Debian {
     /// The Debian suite, such as `bookworm` or `trixie`. Required unless it is inherited.
     pub suite: String,
-    /// The packages to install in addition to the minimal system.
+    /// The packages to install in addition to the minimal system. `$ARCH` stands for the image's architecture, and
+    /// `NAME [arm64]` installs a package only for that architecture.
     #[serde(default)]
     pub packages: Vec<String>,
     /// The URL of a Debian mirror. Defaults to the official Debian archive.
@@ -264,10 +267,11 @@ pub const KERNEL_SOURCE_ERROR: &str = "set exactly one of `package`, `path`, `im
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct Kernel {
-    /// The name of a Debian kernel package or metapackage, such as `linux-image-cloud-amd64`.
+    /// The name of a Debian kernel package or metapackage, such as `linux-image-cloud-$ARCH`. `$ARCH` stands for the
+    /// image's architecture.
     #[serde(default)]
     pub package: Option<String>,
-    /// The path of a bzImage or an ELF vmlinux.
+    /// The path of a bzImage or an ELF vmlinux, or of an `Image` for arm64.
     #[serde(default)]
     pub path: Option<String>,
     /// The directory that contains `lib/modules/<release>`. Use it with `path` if the kernel has modules.
@@ -586,8 +590,17 @@ impl Recipe {
         }
         if let Base::Debian(d) = &self.base {
             let word = |s: &String| is_debian_name(s);
-            for (key, values) in [("packages", &d.packages), ("components", &d.components)] {
-                if let Some(bad) = values.iter().find(|v| !word(v)) {
+            let is_package = |entry: &String| {
+                Architecture::ALL
+                    .into_iter()
+                    .filter_map(|it| select::package(entry, it))
+                    .all(|name| word(&name))
+            };
+            for (key, bad) in [
+                ("packages", d.packages.iter().find(|v| !is_package(v))),
+                ("components", d.components.iter().find(|v| !word(v))),
+            ] {
+                if let Some(bad) = bad {
                     return Err(KeyError::new(
                         format!("base.debian.{key}"),
                         format!("{bad:?} is not a valid Debian name"),

@@ -301,7 +301,9 @@ fn merge_base(parent: Base, own: Option<PartialBase>) -> Result<Base, KeyError> 
     };
     // `NAME/SUITE` and `NAME=VERSION` select a version of the package NAME.
     merge_by(&mut parent.packages, &own.packages, |p| {
-        p.split(['/', '=']).next().unwrap_or_default().to_owned()
+        let (package, only) = crate::recipe::select::split_restriction(p);
+        let name = package.split(['/', '=']).next().unwrap_or_default();
+        only.map_or_else(|| name.to_owned(), |only| format!("{name} {only}"))
     });
     Ok(Base::Debian(Debian {
         suite: own.suite.unwrap_or(parent.suite),

@@ -48,6 +48,17 @@ pub const ARGUMENTS: &str = "panic=10 gpt";
 /// The default console arguments.
 pub const CONSOLES: &str = "console=ttyS0,115200 console=tty0";
 
+/// Fails if bare-metal machines cannot boot images of this image's architecture.
+pub fn check_architecture(name: &ImageName, manifest: &Manifest) -> Result<()> {
+    if manifest.architecture == ARCHITECTURE {
+        return Ok(());
+    }
+    let found = manifest.architecture.escape_debug();
+    let reason =
+        format!("built for {found}, but bare metal and boot media are supported only for {ARCHITECTURE}");
+    Err(ImageError::input(format!("image {name}"), reason))
+}
+
 /// The files that a bare-metal machine needs to boot an image.
 #[derive(Debug)]
 pub struct BootImage {
@@ -68,18 +79,13 @@ impl BootImage {
     pub fn load(store: &Store, name: &ImageName, overlays: &[Digest]) -> Result<Self> {
         let shared = store.lock_shared()?;
         let (image, manifest) = store.manifest(name)?;
+        check_architecture(name, &manifest)?;
         let unbootable = |reason: &str| ImageError::input(format!("image {name}"), reason);
         let boot = manifest.boot.as_ref().ok_or_else(|| unbootable("not a node image, so it cannot boot"))?;
         let kernel = boot.bzimage.as_ref().ok_or_else(|| {
             unbootable("no kernel that a boot loader can start; add one to the recipe, for example `kernel: {package: \
              linux-image-amd64}`")
         })?;
-        if manifest.architecture != ARCHITECTURE {
-            return Err(unbootable(&format!(
-                "built for {}, but boot media are supported only for {ARCHITECTURE}",
-                manifest.architecture
-            )));
-        }
         let initrd = bare_metal_initrd(store, &manifest)?;
         let image_layers = manifest.layers.iter().map(|layer| &layer.artifact.digest);
         let layers: Vec<PathBuf> = image_layers.chain(overlays).map(|digest| store.blob(digest)).collect();

@@ -9,7 +9,7 @@ use crate::{
     store::{Scratch, Store, space},
 };
 use serde::{Deserialize, Serialize};
-use stead_model::{Digest, Recipe, manifest::ContainerImage};
+use stead_model::{Architecture, Digest, Recipe, manifest::ContainerImage};
 
 /// The cached result of packing a container image.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -32,7 +32,7 @@ impl ContainerParts {
 pub(crate) fn pack(
     store: &Store,
     scratch: &Scratch,
-    recipe: &Recipe,
+    (recipe, architecture): (&Recipe, Architecture),
     sources: &[Source],
     programs: &[ProgramParts],
     embedded: &[Source],
@@ -57,8 +57,11 @@ pub(crate) fn pack(
     written.push(write_layer(scratch.path("layer.tar"), uncompressed, &merged, sources, &mut warnings)?);
     let (diff_ids, layers): (Vec<_>, Vec<_>) = written.into_iter().unzip();
     let container = recipe.container.clone().unwrap_or_default();
-    let config = serde_json::to_vec(&config(&container, &diff_ids)).expect("plain data");
-    Ok(ContainerParts { image: write_image(store, scratch, config, layers, names(recipe))?, warnings })
+    let config = serde_json::to_vec(&config(&container, architecture, &diff_ids)).expect("plain data");
+    Ok(ContainerParts {
+        image: write_image(store, scratch, architecture, config, layers, names(recipe))?,
+        warnings,
+    })
 }
 
 /// Returns the image's references, defaulting to `localhost/NAME:latest`.

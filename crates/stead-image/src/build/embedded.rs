@@ -8,10 +8,10 @@ use crate::{
         tarball::{Entry, Kind},
     },
     error::{ImageError, Result},
-    store::{Store, artifacts},
+    store::{Store, artifacts, stored_name},
 };
 use std::{collections::BTreeMap, os::unix::fs::MetadataExt as _};
-use stead_model::{Digest, ImageName, Manifest, manifest::Artifact};
+use stead_model::{Architecture, Digest, ImageName, Manifest, manifest::Artifact};
 
 /// The default store path, without the leading slash.
 const STORE: &str = "var/lib/stead/images";
@@ -23,10 +23,10 @@ pub(crate) struct EmbeddedImages {
 }
 
 impl EmbeddedImages {
-    /// Looks up the named images in `store`. Each must be a node image.
-    pub fn observe(store: Store, names: &[ImageName]) -> Result<Self> {
+    /// Looks up the named images in `store`. Each must be a node image for `architecture`.
+    pub fn observe(store: Store, names: &[ImageName], architecture: Architecture) -> Result<Self> {
         let find = |name: &ImageName| {
-            let (digest, manifest) = store.manifest(name)?;
+            let (digest, manifest) = store.manifest_for(&stored_name(name, architecture)?, architecture)?;
             if manifest.boot.is_none() {
                 return Err(ImageError::input("carries", format!("{name} is not a node image")));
             }

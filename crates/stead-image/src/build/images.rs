@@ -25,7 +25,7 @@ use crate::{
 };
 use std::path::Path;
 use stead_model::{
-    Digest,
+    Architecture, Digest,
     manifest::{ContainerImage, FlatArtifact, Layer},
     oci::{IMPORT_DIR, ImageSource},
 };
@@ -94,8 +94,10 @@ pub fn build_layer(
 ) -> Result<(Layer, Vec<String>)> {
     let _shared = store.lock_shared()?;
     let mut inputs = Inputs::open(store, &format!("images {}", base_dir.display()));
-    let observed: Vec<Observed> =
-        images.iter().map(|source| observe(store, source, base_dir, &mut inputs)).collect::<Result<_>>()?;
+    let observed: Vec<Observed> = images
+        .iter()
+        .map(|source| observe(store, source, Architecture::HOST, base_dir, &mut inputs))
+        .collect::<Result<_>>()?;
     inputs.save();
     let warnings = std::sync::Mutex::new(Vec::new());
     let emit = |event| match event {

@@ -15,7 +15,7 @@ use crate::{
 };
 use serde::{Deserialize, Serialize};
 use std::{fs::File, io, io::BufWriter};
-use stead_model::{Digest, Recipe, manifest::InstanceImage, recipe::Base};
+use stead_model::{Architecture, Digest, Recipe, manifest::InstanceImage, recipe::Base};
 
 /// The cached result of packing an instance image.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -36,17 +36,8 @@ impl InstanceParts {
     }
 }
 
-/// Converts a Debian architecture name to the kernel's name for that architecture, which Incus and LXD use.
-fn machine(architecture: &str) -> &str {
-    match architecture {
-        "amd64" => "x86_64",
-        "arm64" => "aarch64",
-        other => other,
-    }
-}
-
 /// Returns the contents of `metadata.yaml`. It is written as JSON, which is valid YAML and takes care of quoting.
-pub fn metadata_yaml(recipe: &Recipe, architecture: &str) -> String {
+pub fn metadata_yaml(recipe: &Recipe, architecture: Architecture) -> String {
     let (os, release) = match &recipe.base {
         Base::Debian(d) => ("Debian", d.suite.as_str()),
         Base::Tar(_) | Base::Oci(_) | Base::Scratch => ("Linux", "custom"),
@@ -54,7 +45,7 @@ pub fn metadata_yaml(recipe: &Recipe, architecture: &str) -> String {
     let description = recipe.description.clone().unwrap_or_else(|| format!("{os} {release}"));
     let template = |name: &str| serde_json::json!({ "when": ["create", "copy", "rename"], "create_only": false, "template": name, "properties": {} });
     let value = serde_json::json!({
-        "architecture": machine(architecture),
+        "architecture": architecture.machine(),
         "creation_date": EPOCH,
         "expiry_date": 0,
         "properties": {
@@ -79,7 +70,7 @@ const HOSTNAME_TEMPLATE: &str = "{{ container.name }}\n";
 const HOSTS_TEMPLATE: &str = "127.0.0.1\tlocalhost\n127.0.1.1\t{{ container.name }}\n\n\
     ::1\tlocalhost ip6-localhost ip6-loopback\nff02::1\tip6-allnodes\nff02::2\tip6-allrouters\n";
 
-fn metadata_entries(recipe: &Recipe, architecture: &str) -> Vec<(Entry, Vec<u8>)> {
+fn metadata_entries(recipe: &Recipe, architecture: Architecture) -> Vec<(Entry, Vec<u8>)> {
     let file = |path: &str, text: String| {
         let kind = Kind::File(text.len() as u64);
         (Entry { kind, ..Entry::directory(path.as_bytes(), 0o644) }, text.into_bytes())
@@ -97,7 +88,7 @@ pub(crate) fn pack(
     store: &Store,
     scratch: &Scratch,
     recipe: &Recipe,
-    architecture: &str,
+    architecture: Architecture,
     sources: &[Source],
     programs: &[ProgramParts],
     unified: bool,
@@ -143,7 +134,7 @@ mod tests {
     fn metadata_has_the_fields_that_engines_require() {
         let yaml = "name: d12\nkind: instance\ndescription: \"a: b\"\nbase: {debian: {suite: bookworm}}\n";
         let recipe = Recipe::from_yaml("x.yaml", yaml).unwrap();
-        let text = metadata_yaml(&recipe, "amd64");
+        let text = metadata_yaml(&recipe, Architecture::Amd64);
         let value: serde_json::Value = serde_json::from_str(&text).unwrap();
         assert_eq!(value["architecture"], "x86_64");
         assert_eq!(value["creation_date"], EPOCH);

@@ -9,7 +9,6 @@ mod instance;
 pub(crate) mod plan;
 
 use crate::{
-    architecture,
     archive::{
         merge::{Merged, Source},
         squashfs,
@@ -24,7 +23,7 @@ use crate::{
         },
     },
     debian,
-    debian::{proxy, rootless},
+    debian::{emulation, proxy, rootless},
     error::{ImageError, IoContext, Result},
     kernel,
     kernel::{KernelParts, initrd},
@@ -38,6 +37,7 @@ use crate::{
         inputs::Inputs,
         space, steps,
         steps::{Progress, StepReport, Steps},
+        stored_name,
     },
 };
 use serde::Serialize;
@@ -51,7 +51,7 @@ use std::{
     time::Instant,
 };
 use stead_model::{
-    Artifact, Bytes, Digest, Failure, ImageName, Manifest, Recipe,
+    Architecture, Artifact, Bytes, Digest, Failure, ImageName, Manifest, Recipe,
     manifest::{Boot, FlatArtifact, Layer},
     recipe,
     recipe::{Base, RecipeKind},
@@ -62,6 +62,7 @@ const BACKGROUND_NICE: i32 = 10;
 
 #[derive(Debug, Clone, PartialEq, Serialize)]
 pub struct BuildOutcome {
+    /// The name in the store. It has a suffix if the image is for another architecture.
     pub name: ImageName,
     /// Digest of the manifest.
     pub digest: Digest,
@@ -93,16 +94,25 @@ pub fn build(
         // Only node images can be carried, and they carry nothing themselves.
         let is_node = |recipe: Recipe| recipe.kind == RecipeKind::Node;
         if builtin_recipe(name.as_str()).is_some_and(is_node)
-            && matches!(store.manifest(name), Err(ImageError::NoImage { .. }))
+            && matches!(
+                store.manifest(&stored_name(name, request.architecture)?),
+                Err(ImageError::NoImage { .. })
+            )
         {
-            build(store, &BuildRequest::builtin(name.as_str(), &request.stead_node), progress)?;
+            let carried = BuildRequest::builtin(name.as_str(), &request.stead_node);
+            build(store, &BuildRequest { architecture: request.architecture, ..carried }, progress)?;
         }
     }
     let job = Job::from_recipe(store, request, loaded)?;
-    if rootless::is_needed() && job.bootstraps(store, request.refresh) {
+    let bootstraps = job.bootstraps(store, request.refresh);
+    if rootless::is_needed() && !bootstraps.is_empty() {
         rootless::check()?;
     }
-    let _once = store.lock(&format!("image-{}", job.recipe.name))?;
+    // Without the essential packages, packages are only unpacked, and none of their scripts run.
+    if job.architecture != Architecture::HOST && bootstraps.iter().any(|debian| debian.essential) {
+        emulation::check(job.architecture, &store.scratch()?)?;
+    }
+    let _once = store.lock(&format!("image-{}", job.name))?;
     let (mut steps, mut warnings) = (Vec::new(), Vec::new());
     let mut record = |event| {
         match &event {
@@ -124,10 +134,10 @@ pub fn build(
     });
     warnings.sort();
     let (manifest, keys) = result?;
-    let before = store.manifest(&manifest.name).ok().map(|(digest, _)| digest);
-    let digest = store.publish(&manifest, &keys)?;
+    let before = store.manifest(&job.name).ok().map(|(digest, _)| digest);
+    let digest = store.publish(&job.name, &manifest, &keys)?;
     Ok(BuildOutcome {
-        name: manifest.name.clone(),
+        name: job.name.clone(),
         reused: before.as_ref() == Some(&digest),
         digest,
         manifest,
@@ -175,7 +185,7 @@ impl Builder<'_> {
                 let shared = rootless::is_needed().then(rootless::WorkDir::create).transpose()?;
                 let tmp = shared.as_ref().map_or(scratch.dir(), rootless::WorkDir::path);
                 space::check(tmp, debian::SPACE_NEEDED)?;
-                let run = proxy::apply(debian::bootstrap(d, tmp)?);
+                let run = proxy::apply(debian::bootstrap(d, self.job.architecture, tmp)?);
                 let note = |text: &str| self.steps.note("base", text);
                 let mut bootstrapped = debian::Bootstrapped::default();
                 let artifact = if node {
@@ -206,7 +216,7 @@ impl Builder<'_> {
             Base::Oci(oci) => {
                 let full = existing(&self.job.dir, &oci.path, "base.oci")?;
                 let selector = oci::Selector {
-                    architecture: architecture().to_owned(),
+                    architecture: self.job.architecture.to_string(),
                     reference: oci.reference.clone(),
                 };
                 let sources = oci::layers(&full, &selector)?;
@@ -270,7 +280,9 @@ impl Builder<'_> {
         }
         let make = |scratch: &Scratch| match (&spec.package, &spec.path, &self.job.recipe.base) {
             (Some(package), _, Base::Debian(d)) => {
-                kernel::from_package(self.store, scratch, package, d, |text| self.steps.note("kernel", text))
+                kernel::from_package(self.store, scratch, package, d, self.job.architecture, |text| {
+                    self.steps.note("kernel", text)
+                })
             }
             (_, Some(path), _) => {
                 let modules = match &spec.modules_path {
@@ -278,7 +290,7 @@ impl Builder<'_> {
                     None => None,
                 };
                 let path = existing(&self.job.dir, path, "kernel.path")?;
-                kernel::from_path(self.store, scratch, &path, modules.as_deref())
+                kernel::from_path(self.store, scratch, &path, modules.as_deref(), self.job.architecture)
             }
             _ => Err(ImageError::input("kernel", recipe::KERNEL_SOURCE_ERROR)),
         };
@@ -295,7 +307,9 @@ impl Builder<'_> {
                     let note = |text: &str| self.steps.note(&observed.step, text);
                     let parts = observed.build(self.store, scratch, self.steps.canceller, &note)?;
                     let mut again = Inputs::open(self.store, &format!("programs {}", observed.inputs));
-                    if programs::observe(source, &self.job.dir, &mut again)?.inputs != observed.inputs {
+                    if programs::observe(source, self.job.architecture, &self.job.dir, &mut again)?.inputs
+                        != observed.inputs
+                    {
                         return Err(ImageError::Io {
                             operation: "build",
                             path: self.job.dir.join(source.label()),
@@ -342,7 +356,12 @@ impl Builder<'_> {
                     scope.spawn(move || {
                         let started = Instant::now();
                         let name = format!("overlay:{}", observed.name);
-                        let built = overlay::build_layer_locked(self.store, options, &self.job.dir)?;
+                        let built = overlay::build_layer_locked(
+                            self.store,
+                            options,
+                            self.job.architecture,
+                            &self.job.dir,
+                        )?;
                         self.steps.warn(&built.warnings);
                         self.steps.done(&name, built.cached, started);
                         Ok(built.layer)
@@ -480,7 +499,7 @@ impl Builder<'_> {
             schema: 1,
             name: job.recipe.name.clone(),
             kind: RecipeKind::Node,
-            architecture: architecture().to_owned(),
+            architecture: self.job.architecture.to_string(),
             engine: self.job.recipe.system.engine,
             recipe: job.recipe_digest.clone(),
             layers,
@@ -533,7 +552,7 @@ impl Builder<'_> {
         let parts: InstanceParts =
             self.steps.step("rootfs", "root and metadata", &key, false, InstanceParts::blobs, |scratch| {
                 let sources = self.sources(&base, &programs, scratch)?;
-                let arch = architecture();
+                let arch = job.architecture;
                 instance::pack(self.store, scratch, &job.recipe, arch, &sources, &programs, job.unified)
             })?;
         self.steps.warn(&parts.warnings);
@@ -552,7 +571,7 @@ impl Builder<'_> {
                 container::pack(
                     self.store,
                     scratch,
-                    &job.recipe,
+                    (&job.recipe, job.architecture),
                     &sources,
                     &programs,
                     &embedded,
@@ -572,7 +591,7 @@ impl Builder<'_> {
             schema: 1,
             name: recipe.name.clone(),
             kind: recipe.kind,
-            architecture: architecture().to_owned(),
+            architecture: self.job.architecture.to_string(),
             engine: recipe.system.engine,
             recipe: self.job.recipe_digest.clone(),
             layers: Vec::new(),

@@ -13,7 +13,7 @@ use std::{
     os::unix::fs::symlink,
     path::{Path, PathBuf},
 };
-use stead_model::recipe::Debian;
+use stead_model::{Architecture, recipe::Debian};
 
 /// The host's trusted apt keys. Debian's own keyring is trusted as well.
 const TRUSTED: &str = "/etc/apt/trusted.gpg.d";
@@ -34,8 +34,13 @@ pub(crate) struct Package {
 }
 
 impl<'a> Archive<'a> {
-    /// Fetches the package lists into `dir`, which must be empty.
+    /// Fetches the package lists for this host's architecture into `dir`, which must be empty.
     pub fn open(debian: &'a Debian, dir: PathBuf) -> Result<Self> {
+        Self::open_for(Architecture::HOST, debian, dir)
+    }
+
+    /// Like [`Self::open`], for any architecture.
+    pub fn open_for(architecture: Architecture, debian: &'a Debian, dir: PathBuf) -> Result<Self> {
         for sub in
             ["etc/trusted", "etc/preferences.d", "state/lists/partial", "cache/archives/partial", "log"]
         {
@@ -48,7 +53,7 @@ impl<'a> Archive<'a> {
         };
         write("state/status", String::new())?;
         write("etc/sources.list", debian::sources_list(debian, [])?.join("\n") + "\n")?;
-        write("apt.conf", apt_config(&dir, debian.snapshot.is_some()))?;
+        write("apt.conf", apt_config(&dir, architecture, debian.snapshot.is_some()))?;
         let host_keys = fs::read_dir(TRUSTED).into_iter().flatten().flatten().map(|entry| entry.path());
         for key in host_keys.chain([PathBuf::from(KEYRING)]).filter(|key| key.exists()) {
             let link = dir.join("etc/trusted").join(key.file_name().unwrap_or_default());
@@ -100,14 +105,15 @@ impl<'a> Archive<'a> {
 }
 
 /// Returns an apt.conf that confines apt to `dir` and ignores the host's configuration.
-fn apt_config(dir: &Path, is_snapshot: bool) -> String {
+fn apt_config(dir: &Path, architecture: Architecture, is_snapshot: bool) -> String {
     let dir = dir.display().to_string().replace('\\', "\\\\").replace('"', "\\\"");
     let valid = if is_snapshot { "Acquire::Check-Valid-Until \"false\";\n" } else { "" };
     format!(
         "Dir \"{dir}\";\nDir::State \"{dir}/state\";\nDir::State::status \"{dir}/state/status\";\n\
          Dir::Cache \"{dir}/cache\";\nDir::Etc \"{dir}/etc\";\nDir::Etc::parts \"/dev/null\";\n\
          Dir::Etc::main \"/dev/null\";\nDir::Etc::trustedparts \"{dir}/etc/trusted\";\nDir::Log \"{dir}/log\";\n\
-         Dir::Bin::dpkg \"dpkg\";\nAPT::Sandbox::User \"root\";\nAcquire::Languages \"none\";\n{valid}"
+         Dir::Bin::dpkg \"dpkg\";\nAPT::Sandbox::User \"root\";\nAcquire::Languages \"none\";\n\
+         APT::Architecture \"{architecture}\";\nAPT::Architectures \"{architecture}\";\n{valid}"
     )
 }
 

@@ -1,6 +1,7 @@
 //! Bootstraps a Debian base with mmdebstrap, filters its output and classifies its failures.
 
 pub(crate) mod apt;
+pub(crate) mod emulation;
 pub(crate) mod proxy;
 pub(crate) mod rootless;
 
@@ -24,7 +25,7 @@ use std::{
     process::{Child, Stdio},
     thread,
 };
-use stead_model::recipe::Debian;
+use stead_model::{Architecture, recipe::Debian};
 use stead_os::Program;
 
 /// Documentation, translations and similar files that a node does not need.
@@ -80,7 +81,7 @@ fn invocation(debian: &Debian, variant: &str, packages: &[String], tmp: &Path) -
     let mut args: Vec<String> = vec![
         if rootless::is_needed() { "--mode=unshare" } else { "--mode=root" }.into(),
         format!("--variant={variant}"),
-        // Stead only builds for the host's architecture, so QEMU user emulation is not needed.
+        // This check needs arch-test. `emulation::check` replaces it.
         "--skip=check/qemu".into(),
     ];
     if !debian.components.is_empty() {
@@ -97,10 +98,14 @@ fn invocation(debian: &Debian, variant: &str, packages: &[String], tmp: &Path) -
 }
 
 /// Returns the mmdebstrap command that writes the base to stdout as a tar.
-pub fn bootstrap(debian: &Debian, tmp: &Path) -> Result<Program> {
+pub fn bootstrap(debian: &Debian, architecture: Architecture, tmp: &Path) -> Result<Program> {
     // An immutable node does not need apt, so install only essential packages. Instance recipes list apt explicitly.
     let variant = if debian.essential { "essential" } else { "extract" };
     let mut run = invocation(debian, variant, &debian.packages, tmp);
+    // The default is dpkg's architecture, which is armhf on some arm64 hosts.
+    if (Architecture::HOST, architecture) != (Architecture::Amd64, Architecture::Amd64) {
+        run = run.arg(format!("--architectures={architecture}"));
+    }
     if debian.essential {
         run = run.args([EXCLUDE_HOOK, HOSTNAME_HOOK]);
         run = run.args(rootless::is_needed().then_some(UNSHARED_HOSTNAME_HOOK));
@@ -415,21 +420,24 @@ mod tests {
 
     #[test]
     fn invocation_does_not_name_the_host() {
-        let argv = bootstrap(&debian(), Path::new("/t")).unwrap().argv();
+        let argv = bootstrap(&debian(), Architecture::HOST, Path::new("/t")).unwrap().argv();
         assert_eq!(argv.last().unwrap(), "-");
         assert!(argv.contains(&"--include=kmod,iproute2".to_owned()));
         assert!(!argv.iter().any(|a| a.contains("//")), "{argv:?}");
         assert!(argv.contains(&"--variant=essential".to_owned()));
-        let bare = bootstrap(&Debian { essential: false, ..debian() }, Path::new("/t")).unwrap().argv();
+        let bare = bootstrap(&Debian { essential: false, ..debian() }, Architecture::HOST, Path::new("/t"))
+            .unwrap()
+            .argv();
         assert!(bare.contains(&"--variant=extract".to_owned()) && !bare.iter().any(|a| a.contains("hook")));
         let pinned = Debian {
             mirror: Some("http://mirror.test/archive/".into()),
             snapshot: Some("20261101T000000Z".into()),
             ..debian()
         };
-        let argv = bootstrap(&pinned, Path::new("/t")).unwrap().argv();
+        let argv = bootstrap(&pinned, Architecture::HOST, Path::new("/t")).unwrap().argv();
         assert_eq!(argv.last().unwrap(), "http://mirror.test/archive/20261101T000000Z/");
-        let e = bootstrap(&Debian { mirror: None, ..pinned }, Path::new("/t")).unwrap_err();
+        let e =
+            bootstrap(&Debian { mirror: None, ..pinned }, Architecture::HOST, Path::new("/t")).unwrap_err();
         assert!(e.is_bad_input() && e.to_string().contains("requires \"mirror\""));
     }
 

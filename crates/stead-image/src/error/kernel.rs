@@ -20,6 +20,10 @@ pub enum BzImageError {
     NotElf(&'static str),
     #[error("no Xen PVH note (the kernel was built without CONFIG_PVH)")]
     NoPvh,
+    #[error("not an arm64 kernel: expected an Image, a compressed Image or an EFI zboot file")]
+    NotArm64,
+    #[error("the kernel is for arm64, but the image is for amd64")]
+    NotAmd64,
 }
 
 /// A requested option that Kconfig dropped or changed.

@@ -11,7 +11,7 @@ pub use self::{
 };
 
 use std::{io, path::PathBuf};
-use stead_model::{Bytes, Failure, FailureKind, ImageName, SpecError};
+use stead_model::{Architecture, Bytes, Failure, FailureKind, ImageName, SpecError};
 use stead_os::CommandError;
 
 /// An error from an image build or a store operation.
@@ -42,6 +42,13 @@ pub enum ImageError {
     },
     #[error("image \"{name}\" not found")]
     NoImage { name: ImageName },
+    #[error("image \"{name}\" is built for {found}, but an image for {expected} is required")]
+    Architecture { name: ImageName, found: String, expected: Architecture },
+    #[error("{path} is built for {found}, but the image is for {expected}")]
+    NodeArchitecture { path: PathBuf, found: &'static str, expected: Architecture },
+    /// This host cannot run the programs of the image's architecture.
+    #[error("cannot install {architecture} packages on this {} host: {reason}", Architecture::HOST)]
+    Emulation { architecture: Architecture, reason: &'static str },
     #[error("cannot {operation} {path}")]
     Io {
         /// The verb that completes the message "cannot ...", such as "open".
@@ -163,6 +170,18 @@ impl Failure for ImageError {
             Self::NoImage { .. } => Some(
                 "run `stead image ls` to list the available images, or `stead image build RECIPE` to build one".to_owned(),
             ),
+            Self::Architecture { expected: Architecture::HOST, .. } => Some(
+                "build or pull the image on this host; `stead image ls` shows the architecture of each image"
+                    .to_owned(),
+            ),
+            Self::Architecture { expected, .. } => Some(format!("build the image with `--arch {expected}`")),
+            Self::NodeArchitecture { expected, .. } => Some(format!(
+                "pass `--stead-node FILE` with the stead-node of Stead's {expected} package, or of `make build ARCH={expected}`"
+            )),
+            Self::Emulation { .. } => Some(
+                "run `apt-get install qemu-user-static binfmt-support`; in a container, run it on the container's host"
+                    .to_owned(),
+            ),
             Self::UnreadableImage { name, .. } => Some(format!(
                 "delete the image with `stead image rm {name}` and `stead image gc`, then build it again"
             )),
@@ -214,10 +233,13 @@ impl ImageError {
                 }
                 | Self::Download { missing: true, .. }
                 | Self::GoBuild { .. }
+                | Self::Kernel { source: BzImageError::NotAmd64 | BzImageError::NotArm64, .. }
                 | Self::KernelOptions { .. }
                 | Self::NoPackage { .. }
                 | Self::NoSuite { .. }
                 | Self::NoImage { .. }
+                | Self::Architecture { .. }
+                | Self::NodeArchitecture { .. }
         )
     }
 

@@ -4,6 +4,7 @@
 //! from the bzImage, and the modules become a separate layer. Submodules parse kernel configurations ([`config`]),
 //! check them against requirements ([`requirements`]) and build kernels from source ([`build`]).
 
+pub mod arm64;
 pub mod build;
 pub mod bzimage;
 pub mod config;
@@ -19,7 +20,7 @@ use crate::{
         tarball::{Entry, Kind, TarError, TarPolicy, Tree, walk},
     },
     debian::apt,
-    error::{ImageError, IoContext, Result},
+    error::{BzImageError, ImageError, IoContext, Result},
     store::{Scratch, Store},
     tools,
     tools::{DEPMOD, DPKG_DEB},
@@ -27,7 +28,7 @@ use crate::{
 use serde::{Deserialize, Serialize};
 use std::{fs, io, io::Read, path::Path, process::Stdio};
 use stead_model::{
-    Artifact, Digest, Manifest,
+    Architecture, Artifact, Digest, Manifest,
     manifest::{FlatArtifact, Layer},
     recipe::Debian,
 };
@@ -40,7 +41,7 @@ const MAX_BOOT_FILE_BYTES: u64 = 256 << 20;
 pub struct KernelParts {
     /// The output of `uname -r`. Empty if the kernel has no modules and its release is unknown.
     pub release: String,
-    /// The uncompressed ELF kernel, with a PVH entry point.
+    /// The uncompressed kernel: an ELF file with a PVH entry point, or an `Image` for arm64.
     pub vmlinux: Artifact,
     /// The compressed kernel, if the input was compressed.
     pub bzimage: Option<Artifact>,
@@ -89,10 +90,11 @@ pub(crate) fn from_package(
     scratch: &Scratch,
     package: &str,
     debian: &Debian,
+    architecture: Architecture,
     mut note: impl FnMut(&str),
 ) -> Result<KernelParts> {
     note("querying the archive");
-    let archive = apt::Archive::open(debian, scratch.path("apt"))?;
+    let archive = apt::Archive::open_for(architecture, debian, scratch.path("apt"))?;
     let real = archive.find(package, "linux-image-")?;
     note(&format!("downloading {}", real.name));
     let deb = archive.download(&real)?;
@@ -113,7 +115,7 @@ pub(crate) fn from_package(
     };
     note("packing modules");
     let layer = modules_layer(store, scratch, &modules, &release, opened.config)?;
-    let (vmlinux, bzimage) = kernel_blobs(store, &real, &image)?;
+    let (vmlinux, bzimage) = blobs_for(architecture, store, &real, &image)?;
     Ok(KernelParts { release, vmlinux, bzimage, modules: layer, package: Some((real, version)) })
 }
 
@@ -150,10 +152,11 @@ pub(crate) fn from_path(
     scratch: &Scratch,
     path: &Path,
     modules: Option<&Path>,
+    architecture: Architecture,
 ) -> Result<KernelParts> {
     let image = stead_files::input::read(path, MAX_FILE_BYTES)
         .map_err(|e| ImageError::input(format!("cannot read kernel {}", path.display()), e.to_string()))?;
-    let (vmlinux, bzimage) = kernel_blobs(store, &path.display().to_string(), &image)?;
+    let (vmlinux, bzimage) = blobs_for(architecture, store, &path.display().to_string(), &image)?;
     let mut parts = KernelParts { release: String::new(), vmlinux, bzimage, modules: None, package: None };
     let Some(modules) = modules else { return Ok(parts) };
     let dir = modules.join("lib/modules");
@@ -191,6 +194,21 @@ fn copy_tree(from: &Path, to: &Path) -> Result<()> {
         // Skip symlinks (`build`, `source`). They point to headers, which images do not contain.
     }
     Ok(())
+}
+
+/// Stores the kernel that a VM boots and, if there is one, the kernel for boot loaders.
+fn blobs_for(
+    architecture: Architecture,
+    store: &Store,
+    name: &str,
+    image: &[u8],
+) -> Result<(Artifact, Option<Artifact>)> {
+    let invalid = |source| ImageError::Kernel { path: name.to_owned(), source };
+    match architecture {
+        Architecture::Amd64 if arm64::is_image(image) => Err(invalid(BzImageError::NotAmd64)),
+        Architecture::Amd64 => kernel_blobs(store, name, image),
+        Architecture::Arm64 => Ok((store.put(&arm64::image(image).map_err(invalid)?)?, None)),
+    }
 }
 
 fn kernel_blobs(store: &Store, name: &str, image: &[u8]) -> Result<(Artifact, Option<Artifact>)> {

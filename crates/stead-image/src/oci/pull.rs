@@ -1,19 +1,18 @@
 //! Pulls images with skopeo, which honors the host's registry credentials, mirrors and certificates.
 
 use crate::{
-    architecture,
     error::{ImageError, Result},
     tools::{Canceller, SKOPEO},
 };
 use std::path::Path;
-use stead_model::oci::Reference;
+use stead_model::{Architecture, oci::Reference};
 use stead_os::Program;
 
 /// Returns the skopeo command that copies an image into a new OCI layout directory.
-pub(crate) fn command(reference: &Reference, layout: &Path) -> Program {
+pub(crate) fn command(reference: &Reference, architecture: Architecture, layout: &Path) -> Program {
     // skopeo rejects a reference with both a tag and a digest, so use the digest.
     let name = reference.names().pop().unwrap_or_default();
-    let platform = ["--override-os", "linux", "--override-arch", architecture()];
+    let platform = ["--override-os", "linux", "--override-arch", architecture.name()];
     let copy = ["copy".to_owned(), "--quiet".to_owned(), format!("docker://{name}")];
     let args = platform.into_iter().map(str::to_owned).chain(copy);
     SKOPEO.program().args(args).arg(format!("oci:{}", layout.display()))
@@ -38,7 +37,7 @@ fn classify_error(reference: &Reference, stderr: &str) -> ImageError {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{digest, oci, oci::writer, store::Store, testing::Server};
+    use crate::{architecture, digest, oci, oci::writer, store::Store, testing::Server};
     use std::collections::BTreeMap;
     use stead_model::{Digest, Failure};
     use stead_testkit::stead_test;
@@ -91,13 +90,19 @@ mod tests {
             let reference: Reference = format!("{host}/{name}").parse().unwrap();
             let scratch = store.scratch().unwrap();
             let layout = scratch.path("pulled");
-            let skopeo = command(&reference, &layout)
+            let skopeo = command(&reference, Architecture::HOST, &layout)
                 .env("TMPDIR", scratch.dir())
                 .env("SSL_CERT_FILE", server.certificate.path())
                 .env("no_proxy", "*");
             run(&reference, &skopeo, &Canceller::default())?;
             let selector = oci::Selector { architecture: architecture().to_owned(), reference: None };
-            writer::repack(&store, &scratch, oci::image(&layout, &selector)?, reference.names())
+            writer::repack(
+                &store,
+                &scratch,
+                Architecture::HOST,
+                oci::image(&layout, &selector)?,
+                reference.names(),
+            )
         };
         let by_tag = get("app:1").unwrap();
         assert_eq!(by_tag.names, [format!("{host}/app:1")]);

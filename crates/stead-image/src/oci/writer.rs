@@ -2,7 +2,6 @@
 
 use super::Image;
 use crate::{
-    architecture,
     archive::{
         merge::{Merged, Source},
         squashfs::EPOCH,
@@ -16,7 +15,7 @@ use crate::{
 };
 use serde_json::{Value, json};
 use std::{fs::File, io, io::BufWriter, path::PathBuf};
-use stead_model::{Artifact, Bytes, Digest, manifest::ContainerImage, recipe::ContainerConfig};
+use stead_model::{Architecture, Artifact, Bytes, Digest, manifest::ContainerImage, recipe::ContainerConfig};
 
 const MANIFEST: &str = "application/vnd.oci.image.manifest.v1+json";
 const CONFIG: &str = "application/vnd.oci.image.config.v1+json";
@@ -27,7 +26,7 @@ const GZIP: &str = "+gzip";
 const CREATED: &str = "2025-01-01T00:00:00Z";
 
 /// Returns the OCI image configuration.
-pub(crate) fn config(container: &ContainerConfig, diff_ids: &[Digest]) -> Value {
+pub(crate) fn config(container: &ContainerConfig, architecture: Architecture, diff_ids: &[Digest]) -> Value {
     let mut environment: Vec<String> = Vec::new();
     if !container.environment.contains_key("PATH") {
         environment.push("PATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin".into());
@@ -48,7 +47,7 @@ pub(crate) fn config(container: &ContainerConfig, diff_ids: &[Digest]) -> Value 
     }
     json!({
         "created": CREATED,
-        "architecture": architecture(),
+        "architecture": architecture,
         "os": "linux",
         "config": inner,
         "rootfs": { "type": "layers", "diff_ids": diff_ids.iter().map(Digest::as_str).collect::<Vec<_>>() },
@@ -82,6 +81,7 @@ pub(crate) struct Layer {
 pub(crate) fn repack(
     store: &Store,
     scratch: &Scratch,
+    architecture: Architecture,
     image: Image,
     names: Vec<String>,
 ) -> Result<ContainerImage> {
@@ -98,13 +98,14 @@ pub(crate) fn repack(
         let artifact = Artifact { digest, size: Bytes(size) };
         layers.push(Layer { media_type: LAYER.to_owned(), artifact, path });
     }
-    write_image(store, scratch, image.config, layers, names)
+    write_image(store, scratch, architecture, image.config, layers, names)
 }
 
 /// Writes an OCI layout archive that contains a single image.
 pub(crate) fn write_image(
     store: &Store,
     scratch: &Scratch,
+    architecture: Architecture,
     config: Vec<u8>,
     layers: Vec<Layer>,
     names: Vec<String>,
@@ -121,13 +122,14 @@ pub(crate) fn write_image(
         })).collect::<Vec<_>>(),
     }))
     .expect("plain data");
-    write_archive(store, scratch, (manifest, MANIFEST), config, layers, names)
+    write_archive(store, scratch, architecture, (manifest, MANIFEST), config, layers, names)
 }
 
 /// Like [`write_image`], for an image that already has a manifest.
 pub(crate) fn write_archive(
     store: &Store,
     scratch: &Scratch,
+    architecture: Architecture,
     (manifest, media_type): (Vec<u8>, &str),
     config: Vec<u8>,
     layers: Vec<Layer>,
@@ -141,7 +143,7 @@ pub(crate) fn write_archive(
             "mediaType": media_type,
             "digest": manifest_digest.as_str(),
             "size": manifest.len(),
-            "platform": { "architecture": architecture(), "os": "linux" },
+            "platform": { "architecture": architecture, "os": "linux" },
             // containerd reads the first annotation; the OCI specification defines the second.
             "annotations": {
                 "io.containerd.image.name": name,

@@ -29,7 +29,7 @@ use std::{
     process::Stdio,
 };
 use stead_model::{
-    Digest,
+    Architecture, Digest,
     manifest::{FlatArtifact, Layer},
     recipe::OverlayOptions,
 };
@@ -70,7 +70,12 @@ impl Observed {
 }
 
 /// Resolves an overlay and hashes its inputs.
-pub(crate) fn observe(store: &Store, options: &OverlayOptions, base_dir: &Path) -> Result<Observed> {
+pub(crate) fn observe(
+    store: &Store,
+    options: &OverlayOptions,
+    architecture: Architecture,
+    base_dir: &Path,
+) -> Result<Observed> {
     let path = base_dir.join(&options.path);
     let shown = || path.display().to_string();
     let meta = match fs::metadata(&path) {
@@ -147,7 +152,8 @@ pub(crate) fn observe(store: &Store, options: &OverlayOptions, base_dir: &Path) 
         key.text(&dir.to_string_lossy());
         search.push(dir);
     }
-    let programs = script_programs::observe(&options.programs, &shown(), base_dir, &mut inputs)?;
+    let programs =
+        script_programs::observe(&options.programs, architecture, &shown(), base_dir, &mut inputs)?;
     if !programs.is_empty() {
         key.text(programs::tree_key(&options.programs, &programs).as_str());
     }
@@ -176,7 +182,10 @@ pub(crate) fn observe(store: &Store, options: &OverlayOptions, base_dir: &Path) 
 /// `options.path` and the inputs are relative to `base_dir`. Concurrent calls are safe, even for the same overlay.
 pub fn build_layer(store: &Store, options: &OverlayOptions, base_dir: &Path) -> Result<(Layer, Vec<String>)> {
     let _shared = store.lock_shared()?;
-    build_layer_locked(store, options, base_dir).map(|built| (built.layer, built.warnings))
+    let mut options = options.clone();
+    options.select(Architecture::HOST);
+    build_layer_locked(store, &options, Architecture::HOST, base_dir)
+        .map(|built| (built.layer, built.warnings))
 }
 
 /// An overlay's layer, and whether it came from the cache.
@@ -190,9 +199,10 @@ pub(crate) struct BuiltLayer {
 pub(crate) fn build_layer_locked(
     store: &Store,
     options: &OverlayOptions,
+    architecture: Architecture,
     base_dir: &Path,
 ) -> Result<BuiltLayer> {
-    let observed = observe(store, options, base_dir)?;
+    let observed = observe(store, options, architecture, base_dir)?;
     let built = |parts: LayerParts, cached| BuiltLayer {
         layer: Layer {
             name: format!("overlay:{}", observed.name),
@@ -216,7 +226,7 @@ pub(crate) fn build_layer_locked(
     crate::store::space::check(store.dir(), merged.summary().bytes)?;
     let parts = layer::pack(store, &scratch, &observed.name, &merged, &sources)?;
     // Hash the inputs again. If a file changed during the build, the layer would be cached under the wrong key.
-    let again = observe(store, options, base_dir)?;
+    let again = observe(store, options, architecture, base_dir)?;
     if again.declared != observed.declared {
         return Err(ImageError::Io {
             operation: "pack",

@@ -17,7 +17,10 @@ use std::{
     os::unix::fs::{PermissionsExt, symlink},
     path::{Path, PathBuf},
 };
-use stead_model::programs::{Programs, check_all};
+use stead_model::{
+    Architecture,
+    programs::{Programs, check_all},
+};
 
 /// File name suffixes of tar archives. `SINGLES` lists the suffixes of single compressed programs, with the compressor
 /// for each.
@@ -41,6 +44,7 @@ fn archive_of(programs: &Programs) -> Option<(&str, &str)> {
 /// Validates the program sources and hashes their inputs. `overlay` is used in error messages.
 pub(crate) fn observe(
     all: &[Programs],
+    architecture: Architecture,
     overlay: &str,
     base_dir: &Path,
     inputs: &mut Inputs,
@@ -56,7 +60,7 @@ pub(crate) fn observe(
             return Err(invalid(n, "to", reason.to_owned()));
         }
     }
-    all.iter().map(|one| programs::observe(one, base_dir, inputs)).collect()
+    all.iter().map(|one| programs::observe(one, architecture, base_dir, inputs)).collect()
 }
 
 /// Builds the programs unless they are cached, and copies them into `bin` or into archives in `archives`. The programs

@@ -1,12 +1,14 @@
 //! Detects the architecture and interpreter of an executable from its bytes.
 
+use stead_model::Architecture;
+
 /// The format of an executable file.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Executable {
     /// A 64-bit little-endian ELF file.
     Elf {
-        /// The architecture in Rust's naming, or `None` if Stead does not support it.
-        architecture: Option<&'static str>,
+        /// `None` if Stead does not support the architecture.
+        architecture: Option<Architecture>,
         /// The dynamic loader, or `None` for a static executable.
         interpreter: Option<String>,
     },
@@ -54,8 +56,8 @@ pub fn identify(bytes: &[u8]) -> Executable {
         Some(bytes.get(at..end)?.iter().rev().fold(0u64, |n, b| n << 8 | u64::from(*b)))
     };
     let architecture = match number(0x12, 2) {
-        Some(EM_X86_64) => Some("x86_64"),
-        Some(EM_AARCH64) => Some("aarch64"),
+        Some(EM_X86_64) => Some(Architecture::Amd64),
+        Some(EM_AARCH64) => Some(Architecture::Arm64),
         _ => None,
     };
     let interpreter = || {
@@ -84,7 +86,7 @@ mod tests {
         // The test binary is statically linked, and the system shell is dynamically linked.
         let own = std::fs::read(std::env::current_exe().unwrap()).unwrap();
         let Executable::Elf { architecture, .. } = identify(&own) else { panic!("not ELF") };
-        assert_eq!(architecture, Some(std::env::consts::ARCH));
+        assert_eq!(architecture, Some(Architecture::HOST));
         let shell = std::fs::read("/bin/sh").unwrap();
         assert!(identify(&shell).interpreter().unwrap().starts_with("/lib"), "{:?}", identify(&shell));
     }

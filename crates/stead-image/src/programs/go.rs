@@ -5,7 +5,6 @@
 //! controls only where modules are fetched from and cached (GOPROXY, GOSUMDB, GOMODCACHE, GOCACHE and so on).
 
 use crate::{
-    architecture,
     archive::{directory, tarball::Kind},
     digest,
     digest::Key,
@@ -27,18 +26,18 @@ use std::{
     path::{Path, PathBuf},
 };
 use stead_model::{
-    Digest,
+    Architecture, Digest,
     programs::{GoSource, Variable},
 };
 use stead_os::Program;
 
 /// Returns the fixed values of the variables that affect the output.
-fn build_variables() -> [(&'static str, &'static str); 12] {
+fn build_variables(architecture: Architecture) -> [(&'static str, &'static str); 12] {
     [
         ("CGO_ENABLED", "0"),
         ("GO111MODULE", "on"),
         ("GOAMD64", "v1"),
-        ("GOARCH", architecture()),
+        ("GOARCH", architecture.name()),
         ("GOARM64", "v8.0"),
         ("GOENV", "off"),
         ("GOEXPERIMENT", ""),
@@ -57,17 +56,12 @@ const GCFLAGS: &str = "-gcflags=all=-dwarf=false";
 /// Maximum number of lines of Go's output to include in an error.
 const SHOWN_LINES: usize = 12;
 
-/// Returns a Go command with the fixed variables.
-fn invocation<'a>(go: Program, cwd: &Path, args: impl IntoIterator<Item = &'a str>) -> Program {
-    let run = go.args(args).directory(cwd).env("GODEBUG", "");
-    build_variables().into_iter().fold(run, |run, (name, value)| run.env(name, value))
-}
-
 /// A Go module to build programs from.
 #[derive(Debug, Clone)]
 pub struct Module {
     toolchain: Toolchain,
     source: GoSource,
+    architecture: Architecture,
     /// The directory with go.mod, for a local module.
     dir: Option<PathBuf>,
     ldflags: String,
@@ -82,13 +76,18 @@ impl Module {
     ///
     /// # Errors
     /// Fails if no Go toolchain is new enough, a file is missing, or the module depends on files outside its directory.
-    pub fn observe(source: &GoSource, base_dir: &Path, inputs: &mut Inputs) -> Result<Self> {
+    pub fn observe(
+        source: &GoSource,
+        architecture: Architecture,
+        base_dir: &Path,
+        inputs: &mut Inputs,
+    ) -> Result<Self> {
         let dir = source.dir.as_ref().map(|dir| base_dir.join(dir));
         let local = dir.as_deref().map(local_module).transpose()?;
         let toolchain = Toolchain::select(local.as_ref().and_then(|module| module.go.as_ref()))?;
         let mut key = Key::new(BUILD);
         key.text(&toolchain.version());
-        for (name, value) in build_variables() {
+        for (name, value) in build_variables(architecture) {
             key.text(name).text(value);
         }
         let module = match dir.as_deref().zip(local) {
@@ -115,7 +114,21 @@ impl Module {
             key.text(&pick.path);
         });
         let modules = if dir.is_some() { module.direct_dependencies() } else { module.require };
-        Ok(Self { toolchain, source: source.clone(), dir, ldflags, modules, inputs: key.digest() })
+        Ok(Self {
+            toolchain,
+            source: source.clone(),
+            architecture,
+            dir,
+            ldflags,
+            modules,
+            inputs: key.digest(),
+        })
+    }
+
+    /// Returns a Go command with the fixed variables.
+    fn invocation<'a>(&self, go: Program, cwd: &Path, args: impl IntoIterator<Item = &'a str>) -> Program {
+        let run = go.args(args).directory(cwd).env("GODEBUG", "");
+        build_variables(self.architecture).into_iter().fold(run, |run, (name, value)| run.env(name, value))
     }
 
     /// Returns the `go build` command that compiles package `n` into `out`. It runs in the module directory `dir`.
@@ -128,7 +141,7 @@ impl Module {
             args.push(&tags);
         }
         args.extend([&ldflags, "-o", &out, "--", &self.source.packages[n].path]);
-        invocation(go, dir, args)
+        self.invocation(go, dir, args)
     }
 
     /// Returns the command line for the first package, for display in a plan.
@@ -172,7 +185,7 @@ impl Module {
         let sums = fs::read(dir.join("go.sum")).unwrap_or_default();
         canceller.once(&digest::of_bytes(&sums), || {
             note("verifying the Go modules");
-            let verify = invocation(go.program(), &dir, ["mod", "verify"]);
+            let verify = self.invocation(go.program(), &dir, ["mod", "verify"]);
             self.run(canceller, &verify, "all", &dir, |_| ()).map(drop)
         })?;
         Ok(programs)
@@ -214,7 +227,7 @@ impl Module {
         let (path, version) = published(&self.source);
         let named = format!("{path}@{version}");
         note(&format!("downloading {named}"));
-        let run = invocation(go.program(), scratch, ["mod", "download", "-json", "--", &named]);
+        let run = self.invocation(go.program(), scratch, ["mod", "download", "-json", "--", &named]);
         let json = self.run(canceller, &run, path, scratch, |_| ())?;
         let found: Downloaded = serde_json::from_slice(&json)
             .map_err(|e| run.failed("exit status: 0", e.to_string().as_bytes(), &json))?;

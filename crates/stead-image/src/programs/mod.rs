@@ -33,7 +33,7 @@ use std::{
     path::{Path, PathBuf},
 };
 use stead_model::{
-    Artifact, Digest,
+    Architecture, Artifact, Digest,
     programs::{Programs, image_path},
 };
 
@@ -80,6 +80,7 @@ pub(crate) struct Observed {
     pub inputs: Digest,
     /// The Go modules that go into the programs, with their versions.
     pub modules: BTreeMap<String, String>,
+    architecture: Architecture,
     origin: Origin,
 }
 
@@ -91,10 +92,15 @@ enum Origin {
 }
 
 /// Resolves a program source and computes its cache key.
-pub(crate) fn observe(programs: &Programs, base_dir: &Path, inputs: &mut Inputs) -> Result<Observed> {
+pub(crate) fn observe(
+    programs: &Programs,
+    architecture: Architecture,
+    base_dir: &Path,
+    inputs: &mut Inputs,
+) -> Result<Observed> {
     let step = format!("programs:{}", programs.label());
     if let Some(source) = &programs.go {
-        let module = go::Module::observe(source, base_dir, inputs)?;
+        let module = go::Module::observe(source, architecture, base_dir, inputs)?;
         let from = match (&source.dir, &source.module, &source.version) {
             (Some(dir), ..) => dir.clone(),
             (_, Some(module), Some(version)) => format!("{module}@{version}"),
@@ -107,13 +113,14 @@ pub(crate) fn observe(programs: &Programs, base_dir: &Path, inputs: &mut Inputs)
             argv: module.argv(),
             inputs: module.inputs.clone(),
             modules: module.modules.clone(),
+            architecture,
             origin: Origin::Go(Box::new(module)),
         });
     }
     let members: Vec<String> =
         programs.members.iter().map(|m| image_path("", &m.path)[1..].to_owned()).collect();
     let mut key = Key::new("program-files-1");
-    key.text(crate::architecture());
+    key.text(architecture.name());
     if let (Some(url), Some(sum)) = (&programs.url, &programs.sha256) {
         let sha256: Digest = format!("sha256:{sum}")
             .parse()
@@ -133,6 +140,7 @@ pub(crate) fn observe(programs: &Programs, base_dir: &Path, inputs: &mut Inputs)
             argv,
             inputs: key.digest(),
             modules: BTreeMap::new(),
+            architecture,
             origin,
         });
     }
@@ -149,12 +157,13 @@ pub(crate) fn observe(programs: &Programs, base_dir: &Path, inputs: &mut Inputs)
         argv: Vec::new(),
         inputs: key.digest(),
         modules: BTreeMap::new(),
+        architecture,
         origin: Origin::Files(files),
     })
 }
 
 impl Observed {
-    /// Builds, downloads or copies the programs into the store, and checks that they are for this architecture.
+    /// Builds, downloads or copies the programs into the store, and checks that they are for the image's architecture.
     pub fn build(
         &self,
         store: &Store,
@@ -183,7 +192,7 @@ impl Observed {
         };
         let mut programs = Vec::new();
         for (file, name) in files.iter().zip(names) {
-            let interpreter = check_executable(file, &shown(file))?;
+            let interpreter = check_executable(file, self.architecture, &shown(file))?;
             let artifact = store.copy_in(file, scratch)?;
             programs.push(Program { name, artifact, interpreter });
         }
@@ -191,8 +200,8 @@ impl Observed {
     }
 }
 
-/// Checks that a file is an executable for this architecture, and returns its interpreter.
-fn check_executable(file: &Path, shown: &str) -> Result<Option<String>> {
+/// Checks that a file is an executable for `target`, and returns its interpreter.
+fn check_executable(file: &Path, target: Architecture, shown: &str) -> Result<Option<String>> {
     let size = fs::metadata(file).at("stat", file)?.len();
     if size > MAX_PROGRAM_BYTES {
         return Err(ImageError::input(
@@ -201,14 +210,13 @@ fn check_executable(file: &Path, shown: &str) -> Result<Option<String>> {
         ));
     }
     let program = elf::identify(&fs::read(file).at("read", file)?);
-    let host = std::env::consts::ARCH;
     match &program {
         elf::Executable::Other => {
             Err(ImageError::input(shown, "not a 64-bit ELF executable or a script with a #! line"))
         }
-        elf::Executable::Elf { architecture, .. } if *architecture != Some(host) => {
-            let found = architecture.unwrap_or("another architecture");
-            Err(ImageError::input(shown, format!("built for {found}, but the image is for {host}")))
+        elf::Executable::Elf { architecture, .. } if *architecture != Some(target) => {
+            let found = architecture.map_or("another architecture", Architecture::name);
+            Err(ImageError::input(shown, format!("built for {found}, but the image is for {target}")))
         }
         _ => Ok(program.interpreter().map(str::to_owned)),
     }
@@ -467,7 +475,9 @@ mod tests {
         let trusted = server.certificate.path();
         let get = |path: &str, sha256: &str, keys: &str, trusted: Option<&Path>| {
             let yaml = format!("{{url: \"{}{path}\", sha256: {sha256}{keys}}}", server.address);
-            let mut observed = observe(&source(&yaml), dir.path(), &mut Inputs::open(&store, "t")).unwrap();
+            let mut observed =
+                observe(&source(&yaml), Architecture::HOST, dir.path(), &mut Inputs::open(&store, "t"))
+                    .unwrap();
             let Origin::Download { run, .. } = &mut observed.origin else { panic!("{observed:?}") };
             **run = (**run).clone().env("no_proxy", "*");
             if let Some(trusted) = trusted {

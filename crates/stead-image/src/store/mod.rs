@@ -36,7 +36,7 @@ use std::{
     os::unix::fs::{DirBuilderExt, MetadataExt, PermissionsExt},
     path::{Path, PathBuf},
 };
-use stead_model::{Artifact, Bytes, Digest, ImageName, Manifest, format, format::FormatError};
+use stead_model::{Architecture, Artifact, Bytes, Digest, ImageName, Manifest, format, format::FormatError};
 use stead_os::mountinfo;
 
 /// Size limit for a manifest, name file or cache entry. A typical manifest lists a few hundred packages.
@@ -137,6 +137,24 @@ impl Store {
         })?;
         let manifest = self.manifest_of(&digest)?;
         Ok((digest, manifest))
+    }
+
+    /// Like [`Self::manifest`], for an image that is about to be run.
+    ///
+    /// # Errors
+    /// Returns [`ImageError::Architecture`] if the image is not built for `expected`.
+    pub fn manifest_for(&self, name: &ImageName, expected: Architecture) -> Result<(Digest, Manifest)> {
+        let (digest, manifest) = self.manifest(name)?;
+        if manifest.architecture != expected.name() {
+            let found = manifest.architecture.escape_debug().to_string();
+            return Err(ImageError::Architecture { name: name.clone(), found, expected });
+        }
+        Ok((digest, manifest))
+    }
+
+    /// Like [`Self::manifest_for`], for an image that runs on this host.
+    pub fn native_manifest(&self, name: &ImageName) -> Result<(Digest, Manifest)> {
+        self.manifest_for(name, Architecture::HOST)
     }
 
     /// Returns the manifest with this digest. A manifest stays available after the image's name has moved to a newer
@@ -530,13 +548,13 @@ impl Store {
         self.dir.join("cache").join(format!("{}.json", key.hex()))
     }
 
-    /// Stores a manifest and points the image's name at it. `keys` are the cache entries that gc must keep.
-    pub(crate) fn publish(&self, manifest: &Manifest, keys: &[Digest]) -> Result<Digest> {
+    /// Stores a manifest and points `name` at it. `keys` are the cache entries that gc must keep.
+    pub(crate) fn publish(&self, name: &ImageName, manifest: &Manifest, keys: &[Digest]) -> Result<Digest> {
         let json =
             format::encode(manifest).and_then(|json| serde_json::to_vec_pretty(&json)).expect("plain data");
         let artifact = self.put(&json)?;
         let tmp = self.dir.join("tmp");
-        let name = manifest.name.as_str();
+        let name = name.as_str();
         let roots: String = keys.iter().map(|k| format!("{}\n", k.hex())).collect();
         write_if_changed(&tmp, &self.dir.join("roots").join(name), roots.as_bytes())?;
         let pointer = format!("{}\n", artifact.digest);
@@ -550,6 +568,12 @@ impl Store {
 struct CacheFile {
     blobs: Vec<Digest>,
     result: serde_json::Value,
+}
+
+/// Returns the name that an image for `architecture` has in a store. See [`Architecture::stored_name`].
+pub(crate) fn stored_name(name: &ImageName, architecture: Architecture) -> Result<ImageName> {
+    let invalid = |e| ImageError::input(format!("image {name} for {architecture}"), format!("{e}"));
+    architecture.stored_name(name).map_err(invalid)
 }
 
 /// Returns every artifact of a manifest, each with a label for messages.

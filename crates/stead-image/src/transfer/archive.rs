@@ -68,7 +68,7 @@ pub fn save(
 ) -> Result<Saved> {
     // A user who can only read the store cannot take the lock.
     let _shared = store.lock_shared().ok();
-    let Packed { image, labels, digest, architecture } = artifact::pack(store, name)?;
+    let Packed { image, labels, digest, architecture, name: saved_as } = artifact::pack(store, name)?;
     let index = json!({
         "schemaVersion": 2,
         "mediaType": INDEX_TYPES[0],
@@ -77,7 +77,7 @@ pub fn save(
             "digest": image.digest,
             "size": image.manifest.len(),
             "platform": { "architecture": architecture, "os": "linux" },
-            "annotations": { "org.opencontainers.image.ref.name": name, (artifact::NAME_ANNOTATION): name },
+            "annotations": { "org.opencontainers.image.ref.name": saved_as, (artifact::NAME_ANNOTATION): saved_as },
         }],
     });
     let blob_path = |digest: &Digest| format!("blobs/sha256/{}", digest.hex());

@@ -29,6 +29,8 @@ pub(super) struct Packed {
     /// The image's digest in the store.
     pub digest: Digest,
     pub architecture: String,
+    /// The name for the receiving store. It lacks the suffix of an image that was built for another architecture.
+    pub name: ImageName,
 }
 
 /// Returns an image's files with their labels, without duplicates.
@@ -82,5 +84,8 @@ pub(super) fn pack(store: &Store, name: &ImageName) -> Result<Packed> {
         media_type: MANIFEST_TYPES[0].to_owned(),
         blobs,
     };
-    Ok(Packed { image, labels, digest, architecture: manifest.architecture })
+    let has_suffix = name.as_str() == format!("{}-{}", manifest.name, manifest.architecture)
+        && manifest.architecture != crate::architecture();
+    let name = if has_suffix { manifest.name } else { name.clone() };
+    Ok(Packed { image, labels, digest, architecture: manifest.architecture, name })
 }

@@ -38,6 +38,8 @@ pub enum TransferError {
     NoName { origin: String },
     #[error("cannot push to {reference}: the image's digest is {digest}")]
     OtherDigest { reference: String, digest: Digest },
+    #[error("cannot add an architecture to {reference}: the tag refers to a single image, not to an index")]
+    NotAnIndex { reference: String },
     #[error("image \"{name}\" is damaged: {label} is missing or does not match its digest")]
     Damaged { name: ImageName, label: String },
     #[error("not enough disk space: {path} has {free} free, but the image needs about {needed}")]
@@ -110,6 +112,7 @@ impl Failure for TransferError {
             | Self::Architecture { .. }
             | Self::NameTaken { .. }
             | Self::NoName { .. }
+            | Self::NotAnIndex { .. }
             | Self::OtherDigest { .. } => FailureKind::BadInput,
             _ => FailureKind::Failed,
         }
@@ -123,6 +126,9 @@ impl Failure for TransferError {
                 Some(format!("pass `--name {name}` to replace it, or choose another name"))
             }
             Self::NoName { .. } => Some("pass `--name NAME`".to_owned()),
+            Self::NotAnIndex { .. } => {
+                Some("push every architecture to a new tag with `--multi-arch`".to_owned())
+            }
             Self::OtherDigest { .. } => Some("push to a tag instead".to_owned()),
             Self::Damaged { name, .. } => Some(format!(
                 "pull or import the image again to repair it, or delete it with `stead image rm {name}` and \

@@ -8,6 +8,7 @@
 mod archive;
 mod artifact;
 mod error;
+mod index;
 mod progress;
 mod pull;
 mod push;
@@ -19,7 +20,7 @@ pub use self::{
     error::{Cause, TransferError},
     progress::{Event, Outcome},
     pull::pull,
-    push::{Pushed, push, push_layout},
+    push::{Destination, Pushed, push, push_layout},
     receive::Received,
 };
 pub use crate::oci::registry::Access;

@@ -3,6 +3,7 @@
 use super::{
     artifact,
     error::{Result, TransferError},
+    index,
     progress::{self, Event, Events, Outcome},
 };
 use crate::{
@@ -32,14 +33,30 @@ pub struct Pushed {
     pub kept_bytes: u64,
 }
 
+/// Where an image is pushed to.
+#[derive(Debug, Clone, Copy)]
+pub struct Destination<'a> {
+    pub reference: &'a Reference,
+    /// If set, the tag refers to an index, and the image becomes its entry for this architecture. Registries cannot
+    /// update a tag atomically, so pushes to one index must not overlap.
+    pub index_entry: Option<&'a str>,
+}
+
+impl<'a> From<&'a Reference> for Destination<'a> {
+    fn from(reference: &'a Reference) -> Self {
+        Self { reference, index_entry: None }
+    }
+}
+
 /// Pushes an image of the store as an OCI artifact.
-pub fn push(
+pub fn push<'a>(
     store: &Store,
     name: &ImageName,
-    to: &Reference,
+    to: impl Into<Destination<'a>>,
     access: &Access,
     progress: &mut dyn FnMut(Event),
 ) -> Result<Pushed> {
+    let to = to.into();
     // A user who can only read the store cannot take the lock.
     let _shared = store.lock_shared().ok();
     let artifact::Packed { image, labels, .. } = artifact::pack(store, name)?;
@@ -56,12 +73,13 @@ pub fn push(
 }
 
 /// Pushes a container image from an OCI layout.
-pub fn push_layout(
+pub fn push_layout<'a>(
     image: &RawImage,
-    to: &Reference,
+    to: impl Into<Destination<'a>>,
     access: &Access,
     progress: &mut dyn FnMut(Event),
 ) -> Result<Pushed> {
+    let to = to.into();
     let labels: Vec<String> =
         image.blobs.iter().map(|blob| format!("blob {}", blob.digest.short())).collect();
     progress::run(progress, |events| upload(image, &labels, None, to, access, events))
@@ -73,7 +91,7 @@ fn upload(
     image: &RawImage,
     labels: &[String],
     store: Option<&Store>,
-    to: &Reference,
+    Destination { reference: to, index_entry }: Destination<'_>,
     access: &Access,
     events: &Events,
 ) -> Result<Pushed> {
@@ -87,6 +105,14 @@ fn upload(
     if let Some(first) = image.blobs.first() {
         with_retries(&warn, || registry.has_blob(first))?;
     }
+    let tag = to.tag.as_deref().unwrap_or(image.digest.as_str());
+    let updated_index = |registry: &mut Registry| {
+        let Some(architecture) = index_entry else { return Ok(None) };
+        let existing = with_retries(&warn, || registry.manifest(tag))?.map(|(document, _)| document);
+        index::with_image(&to.to_string(), existing.as_deref(), image, architecture).map(Some)
+    };
+    // Refuse an unsuitable tag before anything is uploaded.
+    updated_index(&mut registry)?;
     let (host, path) = to.repository.split_once('/').unwrap_or_default();
     let key = |blob: &Blob| {
         let mut key = Key::new("repository of a blob 1");
@@ -107,8 +133,11 @@ fn upload(
         }
         Ok(if was_sent { Outcome::Transferred } else { Outcome::Present })
     })?;
-    let target = to.tag.as_deref().unwrap_or(image.digest.as_str());
-    with_retries(&warn, || registry.push_manifest(image, target))?;
+    let index = updated_index(&mut registry)?;
+    if index.is_some() {
+        with_retries(&warn, || registry.push_manifest(image, image.digest.as_str()))?;
+    }
+    with_retries(&warn, || registry.push_manifest(index.as_ref().unwrap_or(image), tag))?;
     let kept_bytes = image.blobs.iter().map(|blob| blob.size).sum::<u64>() - sent_bytes;
     let (repository, tag, digest) = (to.repository.clone(), to.tag.clone(), image.digest.clone());
     Ok(Pushed { repository, tag, digest, sent_bytes, kept_bytes })

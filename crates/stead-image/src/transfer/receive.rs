@@ -81,6 +81,7 @@ impl Resolved {
                 let container = writer::write_archive(
                     store,
                     &scratch,
+                    stead_model::Architecture::HOST,
                     manifest,
                     self.config,
                     layers.collect(),
@@ -99,7 +100,7 @@ impl Resolved {
                     container: Some(container),
                     packages: Default::default(),
                 };
-                store.publish(&image, &[])?
+                store.publish(&image.name, &image, &[])?
             }
         };
         let changed = before.as_ref() != Some(&digest);

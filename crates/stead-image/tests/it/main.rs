@@ -1,5 +1,6 @@
 //! Integration tests that run the image builder with real tools.
 
+mod architecture;
 mod container;
 mod debian;
 mod hard_links;

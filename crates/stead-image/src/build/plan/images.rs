@@ -2,7 +2,6 @@
 
 use super::{BaseParts, Job, existing, request::BuildRequest};
 use crate::{
-    architecture,
     build::container::ContainerParts,
     digest::Key,
     error::{ImageError, Result},
@@ -13,7 +12,7 @@ use crate::{
 };
 use std::path::{Path, PathBuf};
 use stead_model::{
-    Digest,
+    Architecture, Digest,
     manifest::ContainerImage,
     oci::{ImageSource, Reference},
     recipe::RecipeKind,
@@ -32,6 +31,7 @@ pub(crate) struct Observed {
     pub argv: Vec<String>,
     /// Hash of everything the image depends on.
     pub inputs: Digest,
+    architecture: Architecture,
     pub origin: Origin,
 }
 
@@ -46,14 +46,15 @@ pub(crate) enum Origin {
 pub(crate) fn observe(
     store: &Store,
     source: &ImageSource,
+    architecture: Architecture,
     base_dir: &Path,
     inputs: &mut Inputs,
 ) -> Result<Observed> {
     let mut key = Key::new("container-image-1");
-    key.text(architecture());
+    key.text(architecture.name());
     if let Some(recipe) = &source.recipe {
         let path = existing(base_dir, recipe, "images: recipe")?;
-        let request = BuildRequest::new(&path, "");
+        let request = BuildRequest { architecture, ..BuildRequest::new(&path, "") };
         let nested = request.load(store)?;
         // Check the kind before resolving the nested recipe. Container recipes cannot have `images`, so this prevents
         // cycles.
@@ -69,6 +70,7 @@ pub(crate) fn observe(
             description: format!("build {recipe}"),
             argv: Vec::new(),
             inputs: key.digest(),
+            architecture,
             origin: Origin::Recipe(Box::new(job)),
         });
     }
@@ -80,8 +82,9 @@ pub(crate) fn observe(
         return Ok(Observed {
             step,
             description: format!("pull {reference}"),
-            argv: pull::command(&reference, Path::new("LAYOUT")).argv(),
+            argv: pull::command(&reference, architecture, Path::new("LAYOUT")).argv(),
             inputs: key.digest(),
+            architecture,
             origin: Origin::Registry(reference),
         });
     }
@@ -94,13 +97,13 @@ pub(crate) fn observe(
     let path = existing(base_dir, &oci.path, "images: oci")?;
     key.text("oci").text(inputs.file(&oci::key_file(&path)?)?.as_str());
     key.text(oci.reference.as_deref().unwrap_or_default()).text(source.name.as_deref().unwrap_or_default());
-    let selector =
-        oci::Selector { architecture: architecture().to_owned(), reference: oci.reference.clone() };
+    let selector = oci::Selector { architecture: architecture.to_string(), reference: oci.reference.clone() };
     Ok(Observed {
         step,
         description: format!("import the image from {}", oci.path),
         argv: Vec::new(),
         inputs: key.digest(),
+        architecture,
         origin: Origin::Archive { path, selector, name: source.name.clone() },
     })
 }
@@ -122,10 +125,10 @@ impl Observed {
                 // skopeo stages layers in TMPDIR.
                 pull::run(
                     reference,
-                    &pull::command(reference, &layout).env("TMPDIR", scratch.dir()),
+                    &pull::command(reference, self.architecture, &layout).env("TMPDIR", scratch.dir()),
                     canceller,
                 )?;
-                let selector = oci::Selector { architecture: architecture().to_owned(), reference: None };
+                let selector = oci::Selector { architecture: self.architecture.to_string(), reference: None };
                 (layout, selector, reference.names())
             }
             Origin::Recipe(_) => unreachable!("recipes are built, not imported"),
@@ -136,7 +139,7 @@ impl Observed {
             let reason = "the image has no fully qualified name (registry/name:tag); set one with \"name\"";
             return Err(ImageError::input(path.display().to_string(), reason));
         }
-        writer::repack(store, scratch, image, names)
+        writer::repack(store, scratch, self.architecture, image, names)
     }
 }
 

@@ -5,7 +5,6 @@ pub(crate) mod request;
 
 use self::request::{BuildRequest, Loaded, Merged, Unpacked};
 use crate::{
-    architecture,
     build::{embedded::EmbeddedImages, files},
     debian,
     digest::Key,
@@ -17,17 +16,18 @@ use crate::{
     overlay::Observed,
     programs,
     programs::ProgramParts,
-    store::{Store, inputs::Inputs, steps::PlanStep},
+    store::{Store, inputs::Inputs, steps::PlanStep, stored_name},
 };
 use serde::{Deserialize, Serialize};
 use std::{
     collections::BTreeMap,
     fs,
+    io::Read,
     path::{Path, PathBuf},
 };
 use stead_model::{
-    Artifact, Digest, ImageName, Manifest, Recipe,
-    recipe::{Base, Kernel, OverlayOptions, RecipeKind},
+    Architecture, Artifact, Digest, ImageName, Manifest, Recipe,
+    recipe::{Base, Debian, Kernel, OverlayOptions, RecipeKind},
 };
 
 /// The steps that a build would run.
@@ -69,6 +69,9 @@ pub(crate) struct BaseParts {
 #[derive(Debug)]
 pub(crate) struct Job {
     pub recipe: Recipe,
+    pub architecture: Architecture,
+    /// The image's name in the store.
+    pub name: ImageName,
     /// The base with its path as written, for cache keys.
     written_base: Base,
     /// Keeps the built-in files on disk until the build ends.
@@ -109,28 +112,36 @@ impl Job {
         if request.unified && recipe.kind != RecipeKind::Instance {
             return Err(ImageError::input("--unified", "applies only to recipes with \"kind: instance\""));
         }
+        let architecture = request.architecture;
+        let name = stored_name(&recipe.name, architecture)?;
         let dir = path.parent().unwrap_or(Path::new("/")).to_owned();
         let node = recipe.kind == RecipeKind::Node;
         let shorten = |text: &str| unpacked.as_ref().map_or_else(|| text.to_owned(), |u| u.shorten(text));
         let mut inputs = Inputs::open(store, &shorten(&format!("recipe {}", path.display())));
 
-        let base_key = base_key(&recipe, &dir, &mut inputs)?;
+        let base_key = base_key(&recipe, architecture, &dir, &mut inputs)?;
         let named = || request.kernels.as_ref().map_or_else(|| Ok(store.clone()), |dir| Store::open(dir));
         let kernel_image = match recipe.kernel.as_ref().and_then(|kernel| kernel.image.as_ref()) {
             Some(image) => {
                 let from = named()?;
-                let (_, manifest) = from.manifest(image)?;
+                let (_, manifest) = from.manifest_for(&stored_name(image, architecture)?, architecture)?;
                 Some((from, manifest))
             }
             None => None,
         };
-        let embedded = EmbeddedImages::observe(named()?, &recipe.carries)?;
+        let embedded = EmbeddedImages::observe(named()?, &recipe.carries, architecture)?;
+        if architecture != Architecture::Amd64 && recipe.kernel.as_ref().is_some_and(|it| it.build.is_some())
+        {
+            let reason =
+                format!("kernels are built only for amd64; for {architecture}, use \"package\" or \"path\"");
+            return Err(ImageError::input("kernel.build", reason));
+        }
         let kernel_build = kernel_build(&recipe, &dir)?;
         let kernel_key = match &recipe.kernel {
             Some(_) if node && kernel_build.is_some() => kernel_build.as_ref().map(kernel::build::Job::key),
             Some(kernel) if node => {
                 let image = kernel_image.as_ref().map(|(_, manifest)| manifest);
-                Some(kernel_key(kernel, image, &recipe, &dir, &mut inputs)?)
+                Some(kernel_key(kernel, image, &recipe, architecture, &dir, &mut inputs)?)
             }
             _ => None,
         };
@@ -140,28 +151,30 @@ impl Job {
             files_key.text("as named");
         }
         for (file, source) in files::sources(&recipe, &dir)? {
+            check_not_for_build_host(&source, architecture)?;
             files_key.text(&file.path).text(inputs.file(&source)?.as_str());
         }
         let files_key = files_key.digest();
         let mut programs = recipe
             .programs
             .iter()
-            .map(|source| programs::observe(source, &dir, &mut inputs))
+            .map(|source| programs::observe(source, architecture, &dir, &mut inputs))
             .collect::<Result<Vec<_>>>()?;
         let mut images = recipe
             .images
             .iter()
-            .map(|source| images::observe(store, source, &dir, &mut inputs))
+            .map(|source| images::observe(store, source, architecture, &dir, &mut inputs))
             .collect::<Result<Vec<_>>>()?;
         programs.iter_mut().for_each(|step| step.description = shorten(&step.description));
         images.iter_mut().for_each(|step| step.description = shorten(&step.description));
-        let node_digest = if node { Some(check_stead_node(&request.stead_node, &mut inputs)?) } else { None };
+        let node_digest =
+            if node { Some(check_stead_node(&request.stead_node, architecture, &mut inputs)?) } else { None };
         inputs.save();
 
         let mut overlays = Vec::new();
         for source in &recipe.overlays {
             let options = source.options();
-            let observed = overlay::observe(store, &options, &dir)?;
+            let observed = overlay::observe(store, &options, architecture, &dir)?;
             overlays.push((options, observed));
         }
         let mut recipe_key = Key::new("recipe-1");
@@ -183,6 +196,8 @@ impl Job {
         Ok(Self {
             warnings,
             recipe,
+            architecture,
+            name,
             written_base: written.base,
             unpacked,
             dir,
@@ -218,14 +233,20 @@ impl Job {
         Some(key.digest())
     }
 
-    /// Returns whether the build runs mmdebstrap, for this image or for one of its container images.
-    pub fn bootstraps(&self, store: &Store, refresh: bool) -> bool {
-        let is_stale = || refresh || store.cached::<BaseParts>(&self.base_key).is_none();
-        let nested = |image: &images::Observed| match &image.origin {
-            images::Origin::Recipe(job) => job.bootstraps(store, refresh),
-            _ => false,
-        };
-        matches!(self.recipe.base, Base::Debian(_)) && is_stale() || self.images.iter().any(nested)
+    /// Returns the bases that the build runs mmdebstrap for: this image's and those of its container images.
+    pub fn bootstraps(&self, store: &Store, refresh: bool) -> Vec<&Debian> {
+        let mut bases = Vec::new();
+        if let Base::Debian(debian) = &self.recipe.base
+            && (refresh || store.cached::<BaseParts>(&self.base_key).is_none())
+        {
+            bases.push(debian);
+        }
+        for image in &self.images {
+            if let images::Origin::Recipe(job) = &image.origin {
+                bases.extend(job.bootstraps(store, refresh));
+            }
+        }
+        bases
     }
 
     /// Returns the cache key of the programs layer, or `None` if the recipe has no programs.
@@ -266,6 +287,10 @@ impl Job {
         for (entry, text) in crate::secrets::units(&base.left_out) {
             key.part(&entry.path).part(&text);
         }
+        // The keys of amd64 images date from before there were other architectures.
+        if self.architecture != Architecture::Amd64 {
+            key.text(self.architecture.name());
+        }
         key.number(u64::from(self.unified));
         key.text(self.recipe.name.as_str())
             .text(&json(&self.recipe.description))
@@ -283,7 +308,9 @@ impl Job {
         let (what, argv) = match &self.recipe.base {
             Base::Debian(d) => (
                 format!("bootstrap Debian {} with {} requested packages", d.suite, d.packages.len()),
-                debian::bootstrap(d, &store.dir().join("tmp")).map(|i| i.argv()).unwrap_or_default(),
+                debian::bootstrap(d, self.architecture, &store.dir().join("tmp"))
+                    .map(|i| i.argv())
+                    .unwrap_or_default(),
             ),
             Base::Tar(path) => (format!("import the root filesystem {path}"), Vec::new()),
             Base::Scratch => ("start from an empty filesystem".to_owned(), Vec::new()),
@@ -389,7 +416,7 @@ impl Job {
             }
         }
         BuildPlan {
-            name: self.recipe.name.clone(),
+            name: self.name.clone(),
             kind: self.recipe.kind,
             recipe: self.recipe_digest.clone(),
             steps,
@@ -411,10 +438,10 @@ fn json(value: &impl Serialize) -> String {
     serde_json::to_string(value).expect("plain data")
 }
 
-fn base_key(recipe: &Recipe, dir: &Path, inputs: &mut Inputs) -> Result<Digest> {
+fn base_key(recipe: &Recipe, architecture: Architecture, dir: &Path, inputs: &mut Inputs) -> Result<Digest> {
     let mut key = Key::new("base-3");
     // Nodes and instances store their base in different formats.
-    key.text(&json(&recipe.kind)).text(architecture());
+    key.text(&json(&recipe.kind)).text(architecture.name());
     match &recipe.base {
         Base::Debian(debian) => {
             debian::archive(debian)?;
@@ -462,11 +489,12 @@ fn kernel_key(
     kernel: &Kernel,
     image: Option<&Manifest>,
     recipe: &Recipe,
+    architecture: Architecture,
     dir: &Path,
     inputs: &mut Inputs,
 ) -> Result<Digest> {
     let mut key = Key::new("kernel-1");
-    key.text(architecture());
+    key.text(architecture.name());
     if let Some(image) = image {
         for blob in KernelParts::from_manifest(image)?.blobs() {
             key.text(blob.as_str());
@@ -506,16 +534,42 @@ pub(crate) fn existing(dir: &Path, path: &str, key: &str) -> Result<PathBuf> {
     Err(ImageError::input(key, format!("{} does not exist", full.display())))
 }
 
-/// Checks that stead-node is a static ELF executable, since it runs without shared libraries. Returns its digest.
-fn check_stead_node(path: &Path, inputs: &mut Inputs) -> Result<Digest> {
+/// In a build for another architecture, refuses a file that is a program for this host.
+fn check_not_for_build_host(path: &Path, expected: Architecture) -> Result<()> {
+    const ELF_HEADER_BYTES: u64 = 64;
+    if expected == Architecture::HOST {
+        return Ok(());
+    }
+    let mut header = Vec::new();
+    fs::File::open(path)
+        .and_then(|file| file.take(ELF_HEADER_BYTES).read_to_end(&mut header))
+        .at("read", path)?;
+    match programs::elf::identify(&header) {
+        programs::elf::Executable::Elf { architecture: Some(Architecture::HOST), .. } => {
+            let path = fs::canonicalize(path).at("resolve", path)?;
+            let reason = format!("built for {}, but the image is for {expected}", Architecture::HOST);
+            Err(ImageError::input(path.display().to_string(), reason))
+        }
+        _ => Ok(()),
+    }
+}
+
+/// Checks that stead-node is an ELF executable for the image's architecture, and is static, since it runs without shared
+/// libraries. Returns its digest.
+fn check_stead_node(path: &Path, expected: Architecture, inputs: &mut Inputs) -> Result<Digest> {
     let shown = path.display().to_string();
     if !path.is_file() {
         return Err(ImageError::input(shown, "the static stead-node binary for the image was not found"));
     }
     let digest = inputs.file(path)?;
     let bytes = fs::read(path).at("read", path)?;
-    if !matches!(programs::elf::identify(&bytes), programs::elf::Executable::Elf { interpreter: None, .. }) {
+    let programs::elf::Executable::Elf { architecture, interpreter: None } = programs::elf::identify(&bytes)
+    else {
         return Err(ImageError::input(shown, "not a statically linked executable"));
+    };
+    if architecture != Some(expected) {
+        let found = architecture.map_or("another architecture", Architecture::name);
+        return Err(ImageError::NodeArchitecture { path: path.to_owned(), found, expected });
     }
     Ok(digest)
 }

@@ -11,7 +11,7 @@ use std::{
     path::{Path, PathBuf},
 };
 use stead_files::input;
-use stead_model::{Home, Parent, Recipe, RecipeFile, text::MAX_TEXT_BYTES};
+use stead_model::{Architecture, Home, KeyError, Parent, Recipe, RecipeFile, text::MAX_TEXT_BYTES};
 
 /// The maximum number of ancestors of a recipe.
 const MAX_ANCESTORS: usize = 16;
@@ -25,6 +25,8 @@ pub struct BuildRequest {
     pub recipe_text: Option<String>,
     /// The built-in recipe to build. `recipe_path` and `recipe_text` are then ignored.
     pub builtin: Option<String>,
+    /// The architecture to build for. Defaults to the host's.
+    pub architecture: Architecture,
     /// Path of the static `stead-node` binary for node images.
     pub stead_node: PathBuf,
     /// Path of the `stead` binary for the built-in pod images. Defaults to the running executable.
@@ -45,6 +47,7 @@ impl BuildRequest {
             recipe_path: recipe_path.into(),
             recipe_text: None,
             builtin: None,
+            architecture: Architecture::HOST,
             stead_node: stead_node.into(),
             stead: None,
             refresh: false,
@@ -79,7 +82,11 @@ impl BuildRequest {
         };
         let path = std::path::absolute(&path).at("resolve", &path)?;
         let file = RecipeFile::parse(&name, &text).map_err(ImageError::Recipe)?;
-        let merged = loader.resolve(&file, &path)?;
+        let mut merged = loader.resolve(&file, &path)?;
+        for recipe in [&mut merged.recipe, &mut merged.written] {
+            let invalid = |KeyError { key, reason }| ImageError::Recipe(file.error(&key, reason));
+            recipe.select(self.architecture).map_err(invalid)?;
+        }
         engine::check_recipe(&merged.recipe)
             .map_err(|reason| ImageError::Recipe(file.error("engine", reason)))?;
         Ok(Loaded { merged, path, unpacked: loader.unpacked })

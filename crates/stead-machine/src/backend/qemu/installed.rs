@@ -6,6 +6,7 @@
 use super::invocation::{Invocation, PROGRAM};
 use crate::host::Probed;
 use std::{collections::BTreeSet, fmt, time::Duration};
+use stead_model::Architecture;
 use stead_os::Program;
 
 /// The oldest supported QEMU version. It is the first with `-netdev stream`, and Debian 12 ships it.
@@ -47,8 +48,12 @@ pub(super) fn required_features(invocation: &Invocation) -> BTreeSet<Feature> {
 
 /// Returns the features that nearly every machine uses.
 pub(super) fn common_features() -> BTreeSet<Feature> {
+    let machines: &[&str] = match Architecture::HOST {
+        Architecture::Amd64 => &["pc", "q35"],
+        Architecture::Arm64 => &["virt"],
+    };
     let names: [&[&str]; 3] =
-        [&["pc", "q35"], &["virtio-blk-pci", "virtio-net-pci", "virtio-rng-pci"], &["tap", "stream", "user"]];
+        [machines, &["virtio-blk-pci", "virtio-net-pci", "virtio-rng-pci"], &["tap", "stream", "user"]];
     let parts = KINDS.into_iter().zip(names).flat_map(|((_, kind), names)| {
         names.iter().map(move |name| Feature { kind, name: (*name).to_owned() })
     });
@@ -62,7 +67,9 @@ pub(super) fn probe(needs: &BTreeSet<Feature>) -> Option<Probed> {
         |words: &[&str]| Some(Program::new(PROGRAM.name).args(words).timeout(TIMEOUT).run().ok()?.text());
     let mut has = BTreeSet::new();
     for (option, kind) in KINDS {
-        has.extend(listed(kind, &query(&[option, "help"])?));
+        // QEMU for Arm has no default machine type, and some of these queries require one.
+        let machine: &[&str] = if option == "-machine" { &[] } else { &["-machine", "none"] };
+        has.extend(listed(kind, &query(&[machine, &[option, "help"]].concat())?));
     }
     evaluate(&query(&["-version"])?, &has, needs)
 }

@@ -11,10 +11,14 @@ use std::{
     net::Ipv4Addr,
     path::{Path, PathBuf},
 };
-use stead_model::machine::{MachineType, PublishArg};
+use stead_model::{
+    Architecture,
+    machine::{MachineType, PublishArg},
+};
 use stead_network::passt::{ADDRESS, GATEWAY, RESOLVER};
 
-pub(crate) const PROGRAM: Tool = Tool { name: "qemu-system-x86_64", package: Some("qemu-system-x86") };
+/// The QEMU for this host. Machines always have the host's architecture.
+pub(crate) const PROGRAM: Tool = program(Architecture::HOST);
 /// The maximum number of drives and NICs. The PCI bus has 32 slots, of which the chipset uses up to four and the random
 /// number generator uses one.
 const MAX_DEVICES: usize = 27;
@@ -87,8 +91,33 @@ pub(crate) const QMP_SOCKET: &str = "qmp.sock";
 pub(crate) const CONTROL_SOCKET: &str = "control.sock";
 pub(crate) use crate::console::SOCKET as CONSOLE_SOCKET;
 
+const fn program(architecture: Architecture) -> Tool {
+    match architecture {
+        Architecture::Amd64 => Tool { name: "qemu-system-x86_64", package: Some("qemu-system-x86") },
+        Architecture::Arm64 => Tool { name: "qemu-system-aarch64", package: Some("qemu-system-arm") },
+    }
+}
+
 pub(crate) fn invocation(vm: &Machine, facts: &LaunchContext) -> Result<Invocation, MachineError> {
+    invocation_on(Architecture::HOST, vm, facts)
+}
+
+fn invocation_on(
+    host: Architecture,
+    vm: &Machine,
+    facts: &LaunchContext,
+) -> Result<Invocation, MachineError> {
     extras::check(vm)?;
+    let machine = slots::machine_type(vm);
+    if machine.architecture() != host {
+        let needs = machine.architecture();
+        return Err(
+            vm.unsupported(format!("the machine type {machine} is for {needs}, but this host is {host}"))
+        );
+    }
+    if vm.extras.screen && host == Architecture::Arm64 {
+        return Err(vm.unsupported("`screen` is not supported on arm64"));
+    }
     let extra = usize::from(vm.extras.balloon.is_some()) + usize::from(vm.extras.screen);
     let devices = vm.drives.len() + vm.nics.len() + extra;
     if devices > MAX_DEVICES {
@@ -108,20 +137,26 @@ pub(crate) fn invocation(vm: &Machine, facts: &LaunchContext) -> Result<Invocati
         Accelerator::Kvm => argv.push_all(&["-accel", "kvm", "-cpu", "host"]),
         Accelerator::Tcg => {
             argv.pair("-accel", format!("tcg,thread=multi,tb-size={}", translation_cache_mib(vm)));
-            argv.push_all(&["-cpu", "max"]);
+            let cpu = match host {
+                Architecture::Amd64 => "max",
+                // `max` has pointer authentication, which is slow to emulate.
+                Architecture::Arm64 => "neoverse-n1",
+            };
+            argv.push_all(&["-cpu", cpu]);
         }
     }
-    let machine = slots::machine_type(vm);
     let name = match &facts.start {
         StartMode::Resume(Some(version)) => escaped(version),
         _ => machine.to_string(),
     };
-    let unused = if machine == MachineType::Q35 { ",sata=off,smbus=off" } else { "" };
+    let options = match machine {
+        MachineType::Pc => "usb=off,vmport=off",
+        MachineType::Q35 => "sata=off,smbus=off,usb=off,vmport=off",
+        // The default interrupt controller, GICv2, is limited to eight CPUs. With KVM, `max` is the host's version.
+        MachineType::Virt => "gic-version=max,usb=off",
+    };
     // The memory backend has the same ID in every start mode, because restoring a snapshot looks it up by ID.
-    argv.pair(
-        "-machine",
-        format!("{name}{unused},usb=off,vmport=off,dump-guest-core=off,memory-backend=ram"),
-    );
+    argv.pair("-machine", format!("{name},{options},dump-guest-core=off,memory-backend=ram"));
     let memory = format!("{}M", vm.ram().0 >> 20);
     let in_file = |file: &Path, shared: &str| {
         let file = escaped(&file.to_string_lossy());
@@ -147,7 +182,7 @@ pub(crate) fn invocation(vm: &Machine, facts: &LaunchContext) -> Result<Invocati
         if let Some(initrd) = &vm.initrd {
             argv.pair("-initrd", initrd);
         }
-        argv.pair("-append", kernel_command_line(vm));
+        argv.pair("-append", kernel_command_line(host, vm));
     }
     // QEMU exits on reset, and the supervisor restarts it with a freshly read configuration.
     argv.push_all(&["-no-reboot"]);
@@ -184,7 +219,7 @@ pub(crate) fn invocation(vm: &Machine, facts: &LaunchContext) -> Result<Invocati
         argv.pair("-netdev", netdev(nic, netdev_kind, has_vhost));
         argv.pair("-device", device.to_string());
     }
-    Ok(Invocation { program: PROGRAM, argv: argv.0, cwd: vm.dir.clone() })
+    Ok(Invocation { program: program(host), argv: argv.0, cwd: vm.dir.clone() })
 }
 
 /// Returns the size of the TCG translation cache in MiB. By default QEMU uses up to 1 GiB, however small the machine
@@ -213,16 +248,17 @@ fn escaped(value: &str) -> String {
 }
 
 /// Returns the kernel command line. Any guest process can read it, so it must not contain secrets.
-fn kernel_command_line(vm: &Machine) -> String {
+fn kernel_command_line(host: Architecture, vm: &Machine) -> String {
     // Reboot immediately on panic. The supervisor rate-limits reboot loops.
-    let mut line = "console=ttyS0 panic=-1".to_owned();
+    let mut line = format!("console={} panic=-1", host.serial_console());
     if vm.accelerator == Some(Accelerator::Tcg) {
         // Skip checks and hardening that only slow an emulated guest down: CPU mitigations protect nothing under
         // emulation, the guest's clocks come from the host, and every instruction is expensive. Never use these flags
         // with KVM, where they would weaken the guest's security.
-        line.push_str(
-            " no_timer_check tsc=reliable mitigations=off nokaslr cryptomgr.notests init_on_alloc=0",
-        );
+        if host == Architecture::Amd64 {
+            line.push_str(" no_timer_check tsc=reliable");
+        }
+        line.push_str(" mitigations=off nokaslr cryptomgr.notests init_on_alloc=0");
     }
     if !vm.arguments.is_empty() {
         line.push(' ');
@@ -350,6 +386,26 @@ mod tests {
             ]
         );
         assert!(!kvm.contains("mitigations"), "mitigations are disabled under KVM");
+    }
+
+    #[test]
+    fn arm64_uses_the_virt_machine() {
+        let on = |host, machine_type, accelerator| {
+            let mut vm = machine(accelerator);
+            vm.extras.machine_type = Some(machine_type);
+            invocation_on(host, &vm, &facts()).map(|qemu| lines(&qemu)).map_err(|e| e.to_string())
+        };
+        let kvm = on(Architecture::Arm64, MachineType::Virt, Accelerator::Kvm).unwrap();
+        for expected in [
+            "qemu-system-aarch64\n",
+            "-accel kvm\n-cpu host\n-machine virt,gic-version=max,usb=off,dump-guest-core=off,",
+            "-append console=ttyAMA0 panic=-1 quiet\n",
+        ] {
+            assert!(kvm.contains(expected), "{expected} is not in {kvm}");
+        }
+        assert!(!on(Architecture::Arm64, MachineType::Virt, Accelerator::Tcg).unwrap().contains("tsc="));
+        let refused = on(Architecture::Arm64, MachineType::Q35, Accelerator::Kvm).unwrap_err();
+        assert!(refused.contains("q35 is for amd64, but this host is arm64"), "{refused}");
     }
 
     #[test]

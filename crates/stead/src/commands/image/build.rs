@@ -13,7 +13,7 @@ use std::{
     time::{Duration, Instant},
 };
 use stead_image::{BuildOutcome, BuildPlan, BuildRequest, PlanStep, Progress, Store, builtin};
-use stead_model::text::one_line;
+use stead_model::{Architecture, text::one_line};
 
 /// Build an image from a recipe. Unchanged steps are taken from the cache.
 #[derive(Debug, Args)]
@@ -21,7 +21,12 @@ pub struct Build {
     /// Path to the recipe, the name of a built-in recipe (see `stead image recipes`), or `-` for stdin.
     #[arg(value_hint = ValueHint::FilePath)]
     recipe: PathBuf,
-    /// Path to the stead-node binary [default: `stead-node` next to this executable]
+    /// Architecture to build for. An image for another architecture is stored as NAME-ARCH, and installing its packages
+    /// requires qemu-user-static [default: this host's]
+    #[arg(long, value_name = "amd64|arm64")]
+    arch: Option<Architecture>,
+    /// Path to the stead-node binary [default: `stead-node` next to this executable, or `ARCH/stead-node` there for
+    /// another architecture]
     #[arg(long, value_name = "FILE", value_hint = ValueHint::FilePath)]
     stead_node: Option<PathBuf>,
     /// Rebuild the base and the kernel even if they are cached, to pick up newer packages.
@@ -61,12 +66,17 @@ impl Build {
 impl Run for Build {
     fn run(self, app: &App) -> Result<Exit> {
         let started = Instant::now();
+        let architecture = self.arch.unwrap_or(Architecture::HOST);
         let stead_node = match &self.stead_node {
             Some(path) => app.context.absolute(path),
-            None => app.host.exe.with_file_name("stead-node"),
+            None => default_stead_node(app, architecture),
         };
         let mut request = self.request(app, stead_node)?;
-        request.stead = Some(app.host.exe.clone());
+        request.architecture = architecture;
+        request.stead = Some(match architecture {
+            Architecture::HOST => app.host.exe.clone(),
+            _ => request.stead_node.with_file_name("stead"),
+        });
         if self.recipe.as_os_str() == "-" {
             request.recipe_text = Some(read_text(app, &self.recipe)?.1);
         }
@@ -92,7 +102,7 @@ impl Run for Build {
             return Ok(Exit::SUCCESS);
         }
         let seconds = started.elapsed().as_secs_f64();
-        let (name, digest) = (&outcome.manifest.name, outcome.digest.short());
+        let (name, digest) = (&outcome.name, outcome.digest.short());
         app.output.print(match outcome.reused {
             true => format!("image {name}: up to date, {digest} ({seconds:.1} s)\n"),
             false => {
@@ -103,6 +113,16 @@ impl Run for Build {
             }
         })?;
         Ok(Exit::SUCCESS)
+    }
+}
+
+/// Returns the stead-node that `make build ARCH=...` has written, or else this host's, which a build for another
+/// architecture refuses with a hint.
+fn default_stead_node(app: &App, architecture: Architecture) -> PathBuf {
+    let foreign = app.host.exe.with_file_name(architecture.name()).join("stead-node");
+    match architecture != Architecture::HOST && foreign.exists() {
+        true => foreign,
+        false => app.host.exe.with_file_name("stead-node"),
     }
 }
 

@@ -44,10 +44,11 @@ impl Run for Ls {
                     i.manifest.engine.to_string(),
                     output::size(i.size.0),
                     i.digest.short().to_owned(),
+                    i.manifest.architecture.clone(),
                 ]
             })
             .collect();
-        app.output.print(output::table(&["IMAGE", "KIND", "ENGINE", "SIZE", "DIGEST"], &rows))?;
+        app.output.print(output::table(&["IMAGE", "KIND", "ENGINE", "SIZE", "DIGEST", "ARCH"], &rows))?;
         Ok(Exit::success_if(all_intact))
     }
 }

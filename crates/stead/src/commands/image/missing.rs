@@ -8,7 +8,7 @@ use crate::{
     version,
 };
 use std::time::Instant;
-use stead_image::{BuildRequest, Store, builtin, builtin_recipe, transfer::Cause};
+use stead_image::{BuildRequest, ImageError, Store, builtin, builtin_recipe, transfer::Cause};
 use stead_model::{ImageName, SpecError, config::Config, oci::Reference};
 
 /// Returns whether [`ensure`] would pull or build the image.
@@ -16,10 +16,14 @@ pub fn would_fetch(app: &App, name: &ImageName) -> bool {
     builtin::contains(name.as_str()) && !app.host.stores().contains(name).unwrap_or(true)
 }
 
-/// Pulls or builds a built-in image that is missing. Does nothing for any other image.
+/// Pulls or builds a built-in image that is missing. Fails if the image exists, but is for another architecture.
 pub fn ensure(app: &App, name: &ImageName) -> Result<()> {
     if !would_fetch(app, name) {
-        return Ok(());
+        // The caller reports any other problem with the image.
+        return match app.host.stores().of(name).and_then(|store| store.native_manifest(name)) {
+            Err(error @ ImageError::Architecture { .. }) => Err(error.into()),
+            _ => Ok(()),
+        };
     }
     let (store, started) = (app.host.store()?, Instant::now());
     let is_pulled = match reference(app, name)? {

@@ -29,6 +29,10 @@ pub struct Push {
     /// cannot run it.
     #[arg(long)]
     artifact: bool,
+    /// Make the tag a multi-architecture index: add the image to it, and keep the images of other architectures. Push
+    /// one architecture at a time.
+    #[arg(long)]
+    multi_arch: bool,
     #[command(flatten)]
     registry: RegistryOptions,
     /// Print JSON.
@@ -43,10 +47,15 @@ enum Source {
 
 impl Run for Push {
     fn run(self, app: &App) -> Result<Exit> {
-        let (access, source) = (self.registry.access(app)?, self.source(app)?);
+        if self.multi_arch && self.to.digest.is_some() {
+            return Err(Error::bad_input("--multi-arch requires a tag, not a digest"));
+        }
+        let (access, (source, architecture)) = (self.registry.access(app)?, self.source(app)?);
+        let index_entry = self.multi_arch.then_some(architecture.as_str());
+        let to = transfer::Destination { reference: &self.to, index_entry };
         let pushed = display(app, format!("pushing {}", self.to), self.json, |progress| match &source {
-            Source::Artifact(store, name) => transfer::push(store, name, &self.to, &access, progress),
-            Source::Container(image) => transfer::push_layout(image, &self.to, &access, progress),
+            Source::Artifact(store, name) => transfer::push(store, name, to, &access, progress),
+            Source::Container(image) => transfer::push_layout(image, to, &access, progress),
         })?;
         match self.json {
             true => app.output.json(&pushed)?,
@@ -58,14 +67,17 @@ impl Run for Push {
 
 impl Push {
     /// Resolves the image argument. If the argument is a valid image name, it refers to an image in the store. A
-    /// directory with such a name must be written as `./NAME`.
-    fn source(&self, app: &App) -> Result<Source> {
+    /// directory with such a name must be written as `./NAME`. Also returns the image's architecture.
+    fn source(&self, app: &App) -> Result<(Source, String)> {
+        let mut architecture = architecture().to_owned();
         let (path, reference): (PathBuf, _) = match self.image.parse::<ImageName>() {
             Ok(name) => {
                 let store = app.host.stores().of(&name)?;
-                match store.manifest(&name)?.1.container.filter(|_| !self.artifact) {
+                let (_, manifest) = store.manifest(&name)?;
+                architecture = manifest.architecture;
+                match manifest.container.filter(|_| !self.artifact) {
                     Some(container) => (store.blob(&container.archive.digest), None),
-                    None => return Ok(Source::Artifact(store, name)),
+                    None => return Ok((Source::Artifact(store, name), architecture)),
                 }
             }
             Err(_) if self.artifact => {
@@ -78,7 +90,7 @@ impl Push {
                 (layout.path.into(), layout.reference)
             }
         };
-        let selector = oci::Selector { architecture: architecture().to_owned(), reference };
-        Ok(Source::Container(oci::raw_image(&path, &selector)?))
+        let selector = oci::Selector { architecture, reference };
+        Ok((Source::Container(oci::raw_image(&path, &selector)?), selector.architecture))
     }
 }

@@ -20,6 +20,10 @@ impl Fixture {
 
     /// Adds a node image whose `stead-node` contains `program`. It does not boot, which transfers do not require.
     fn add_node(&self, name: &str, program: &str) -> Digest {
+        self.add_node_for(architecture(), name, program)
+    }
+
+    fn add_node_for(&self, architecture: &str, name: &str, program: &str) -> Digest {
         let store = self.store();
         let put = |bytes: &[u8]| {
             let digest = digest::of_bytes(bytes);
@@ -28,7 +32,7 @@ impl Fixture {
         };
         let (layer, node) = (put(&base()), put(program.as_bytes()));
         let manifest = json!({
-            "schema": 1, "name": name, "kind": "node", "architecture": architecture(), "recipe": layer, "packages": {},
+            "schema": 1, "name": name, "kind": "node", "architecture": architecture, "recipe": layer, "packages": {},
             "layers": [{ "name": "base", "digest": layer, "size": DATA_BYTES.to_string(), "inputs": layer }],
             "boot": { "stead_node": { "digest": node, "size": program.len().to_string() } },
         });
@@ -113,6 +117,27 @@ fn node_images_keep_their_digest_and_share_layers() {
         &["image", "push", "one", &format!("localhost:{}/one:1", other.port)],
         "is damaged: layer base",
     );
+}
+
+#[stead_test(files, programs("docker-registry"))]
+fn one_tag_serves_each_architecture_its_image() {
+    let (from, to) = (Fixture::empty(), Fixture::empty());
+    let other = if architecture() == "amd64" { "arm64" } else { "amd64" };
+    let native = from.add_node("node", "native");
+    from.add_node_for(other, "foreign", "foreign");
+    let registry = Registry::start(from.0.path(), "", "");
+    let at = |tag: &str| format!("localhost:{}/node:{tag}", registry.port);
+    from.ok(&["image", "push", "--multi-arch", "foreign", &at("1")]);
+    to.refuses(&["image", "pull", &at("1")], &format!("is built for linux/{other}"));
+    for name in ["node", "foreign"] {
+        from.ok(&["image", "push", "--multi-arch", name, &at("1")]);
+    }
+    to.ok(&["image", "pull", &at("1")]);
+    to.assert_has("node", &native);
+
+    from.ok(&["image", "push", "node", &at("single")]);
+    from.refuses(&["image", "push", "--multi-arch", "foreign", &at("single")], "refers to a single image");
+    from.refuses(&["machine", "run", "foreign"], &format!("image \"foreign\" is built for {other}"));
 }
 
 #[stead_test(files, programs("docker-registry"))]
