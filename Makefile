@@ -28,11 +28,11 @@ deps: ## install the Debian packages of tools/debian-packages.txt (root); DRY=1 
 deps-dry: ## print what `make deps` would install
 	@tools/deps.sh --dry $(FOR)
 
-build: ## build/stead and build/stead-node, both static; PROFILE=ci compiles faster
+build: ## build/stead and build/stead-node, both static; PROFILE=ci compiles faster; ARCH=arm64 cross-compiles into build/arm64
 	@tools/build.sh $(BUILD_FLAGS)
 
-dist: ## a .deb, an .rpm, a tarball and SHA256SUMS, in build/dist (root only if a build tool is missing)
-	@tools/deps.sh --no-upgrade build dist
+dist: ## a .deb, an .rpm, a tarball and SHA256SUMS, in build/dist (root only if a build tool is missing); ARCH=arm64 cross-builds into build/arm64/dist
+	@tools/deps.sh --no-upgrade build dist $(filter arm64,$(ARCH))
 	@tools/build.sh
 	@tools/dist.sh
 
@@ -40,9 +40,8 @@ images: build ## the images of images/*.yaml, into the store (root)
 	@for image in $(IMAGES); do echo "images: $$image"; $(STEAD) image build "images/$$image.yaml"; done
 
 kernel: BUILD_FLAGS := --tests
-kernel: build ## the kernels of kernels/*.config, base-minimal, and the tests that boot it (root; takes minutes)
-	@for config in minimal full; do $(STEAD) kernel build --config $$config; done
-	@$(STEAD) image build images/base-minimal.yaml
+kernel: build ## the kernels of kernels/*.config, their images, and the tests that boot them (root; takes minutes)
+	@for config in minimal full; do $(STEAD) image build images/base-$$config.yaml || exit; done
 	@$(XTASK) test --profile release --run long --out build/kernel stead::it::kernel::
 
 demo: ## a three-node Incus cluster with two containers, from nothing (root)

@@ -27,7 +27,7 @@ base:
       # For interactive use.
       - iputils-ping
 kernel:
-  package: linux-image-cloud-amd64
+  package: linux-image-cloud-$ARCH
 
 # The production settings that Incus recommends. On a namespace machine most of these belong to the host and are not
 # changed; the node sees a copy with its own value.

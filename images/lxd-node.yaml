@@ -28,7 +28,7 @@ base:
       # For interactive use.
       - iputils-ping
 kernel:
-  package: linux-image-cloud-amd64
+  package: linux-image-cloud-$ARCH
 
 # See incus-node.yaml.
 sysctl:

@@ -12,7 +12,8 @@ base:
       - ca-certificates
       - nftables
       - passt
-      - qemu-system-x86
+      - qemu-system-arm [arm64]
+      - qemu-system-x86 [amd64]
 carries: [incus-node]
 files:
   - {path: /usr/bin/stead, source: ../build/stead, mode: "0755"}

@@ -94,6 +94,8 @@ stage_common() {
   install -D -m 755 --strip --strip-program "$strip" -t "$prefix/bin" "$bin/stead" "$bin/stead-node"
   put packaging/systemd/system/stead.service "$prefix/lib/systemd/system/stead.service"
   put packaging/systemd/user/stead.service "$prefix/lib/systemd/user/stead.service"
+  put packaging/apparmor/stead "$prefix/share/stead/apparmor/stead"
+  put packaging/apparmor/abstractions/base.d/stead "$prefix/share/stead/apparmor/abstractions/base.d/stead"
   put packaging/stead-node.1 "$prefix/share/man/man1/stead-node.1"
   "${stead[@]}" man "$prefix/share/man/man1"
   chmod -R u=rwX,go=rX "$prefix/share/man"

@@ -50,10 +50,11 @@ interfaces() { ip -o link show 2>/dev/null | sed -n 's/^[0-9]*: \(stead[^:@]*\)[
 cgroups() { find /sys/fs/cgroup -type d \( -name 'stead' -o -name 'stead[-_.]*' -o -path '*/stead/*' \) ! -name stead.service -printf 'cgroup %p\n' 2>/dev/null; }
 # Users' scopes are found by their cgroups.
 scopes() { systemctl list-units --all --plain --no-legend 'stead-*.scope' 2>/dev/null | awk '{ print "unit " $1 }' || true; }
+policies() { find /sys/kernel/security/apparmor/policy/namespaces -maxdepth 1 -name 'stead-*' -printf 'AppArmor namespace %f\n' 2>/dev/null || true; }
 claims() { find /run/stead/clusters -type f ! -name '.*' -printf 'claim %p\n' 2>/dev/null || true; }
 tables() { nft list tables 2>/dev/null | sed -n 's/^table \([a-z0-9]* stead.*\)/nft table \1/p'; }
 
-found=$({ processes; namespaces; mounts; loop_devices; interfaces; cgroups; scopes; claims; tables; } | sort)
+found=$({ processes; namespaces; mounts; loop_devices; interfaces; cgroups; scopes; policies; claims; tables; } | sort)
 if [ -n "$cluster" ]; then
   # The name as a whole word: "demo" matches "stead-demo" and "/demo/", but neither "demo2" nor "my-demo". The link out
   # of a cluster's network has a digest of the name instead, because interface names are short.

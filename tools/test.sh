@@ -112,8 +112,8 @@ images() {
 }
 # Compiles Kubernetes at a low priority beside everything else. Go's caches, in the user's home, outlive the clone.
 kubernetes() { make --old-file=build images IMAGES=kubernetes-node; }
-# The kernel of base-minimal takes 14 CPU-minutes, and is rebuilt only when its source, options or compiler change.
-long_images() { make --old-file=build images IMAGES="pod-lxd base-minimal"; }
+# The two kernels take 14 and 25 CPU-minutes, and are rebuilt only when their source, options or compiler change.
+long_images() { make --old-file=build images IMAGES="pod-lxd base-minimal base-full"; }
 compile() {
   tools/lint.sh &&
     cargo test --locked --workspace --no-run --profile "$profile" &&

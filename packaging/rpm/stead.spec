@@ -46,6 +46,7 @@ cp -a "$STEAD_STAGE/usr" "%{buildroot}/"
 /usr/lib/systemd/user/stead.service
 /usr/share/bash-completion/completions/stead
 /usr/share/fish/vendor_completions.d/stead.fish
+/usr/share/stead
 /usr/share/zsh/site-functions/_stead
 %doc /usr/share/man/man1/stead*.1.gz
 %doc /usr/share/doc/stead

@@ -109,6 +109,8 @@ pub async fn down(
     if mode == DownMode::Delete {
         machines::discard_all(&layout, &nodes).await?;
     }
+    let name = cluster.clone();
+    blocking("wait for the systemd scope", move || supervise::wait_for_scope_removal(&name)).await?;
     claim::release(&layout);
     if mode != DownMode::Delete {
         return Ok(());

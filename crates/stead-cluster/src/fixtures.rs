@@ -141,6 +141,7 @@ pub(crate) fn status(node: &NodeName, engine: Option<(EngineState, Option<String
             certificate,
             is_leader: false,
             failed_permanently: false,
+            containers: None,
         }),
         addresses: vec![],
         kernel: String::new(),

@@ -68,7 +68,7 @@ async fn import(
         return Ok(());
     }
     let store = host.stores().of(image)?;
-    let files = store.manifest(image)?.1.instance.ok_or_else(|| RequestError::Key {
+    let files = store.native_manifest(image)?.1.instance.ok_or_else(|| RequestError::Key {
         key: "--launch".to_owned(),
         reason: format!("image {image} is not an instance image"),
     })?;

@@ -14,7 +14,7 @@ use stead_os::Program;
 /// The timeout for `stead-node --version`.
 const VERSION_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// This host lacks programs or a device that a command needs.
+/// This host lacks programs, a device or user namespaces that a command needs.
 #[derive(Debug, thiserror::Error)]
 #[error("this host does not meet the requirements{}", .failed.iter().map(|c| format!("\n{}: {}", c.name, c.detail)).collect::<String>())]
 pub struct MissingSoftware {
@@ -67,7 +67,7 @@ pub fn require(host: &Host, facts: HostFacts, needs: &Needs) -> Result<(), Missi
     let facts = Facts::new(facts, needs.build.then(|| inspect_node(host)));
     let mut checks = doctor::software(&facts, needs);
     let install = doctor::packages_check(&facts, &checks).fix;
-    checks.extend(doctor::inaccessible_tun(&facts.host, needs));
+    checks.extend(doctor::blockers(&facts, needs));
     checks.retain(|check| check.ok == Verdict::Fail);
     if checks.is_empty() { Ok(()) } else { Err(MissingSoftware { failed: checks, install }) }
 }

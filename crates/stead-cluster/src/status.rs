@@ -202,6 +202,7 @@ pub async fn status_with_agents(
             agent,
         });
     }
+    warnings.extend(crate::apply::network::status_warnings(&observed).await);
     if observed.network.is_some() && !observed.network_runs && nodes.iter().any(|n| n.phase != "stopped") {
         warnings.push("the network supervisor is not running, so DNS and published ports do not work; restart it with `stead up CLUSTER`".to_owned());
     }

@@ -4,6 +4,8 @@
 //! messages and the table of engines. It performs no I/O: nothing here opens a file or socket, or reads the clock.
 
 pub mod agent;
+pub mod apparmor;
+mod architecture;
 pub mod cluster;
 pub mod config;
 mod digest;
@@ -16,6 +18,7 @@ pub mod format;
 pub mod go;
 mod home;
 pub mod instance;
+pub mod kernel_source;
 pub mod kubeadm;
 pub mod kubernetes;
 pub mod linuxkit;
@@ -37,6 +40,7 @@ pub mod sysctl;
 pub mod text;
 mod unused;
 
+pub use architecture::Architecture;
 pub use cluster::{ClusterSpec, topology::Topology};
 pub use digest::Digest;
 pub use engine::{EngineFacts, EngineKind};

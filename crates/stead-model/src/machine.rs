@@ -106,7 +106,7 @@ pub struct MachineFile {
     /// A rate limit for console output, such as `1MiB/s`. Excess output is dropped.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub console_rate: Option<ConsoleRate>,
-    /// The QEMU machine type. Defaults to `q35` with KVM and `pc` with emulation.
+    /// The QEMU machine type. Defaults to `q35` with KVM and `pc` with emulation. On arm64, it is `virt`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub machine_type: Option<MachineType>,
     /// Whether to add a graphics adapter. Use `stead machine screenshot` to see its display.
@@ -526,14 +526,24 @@ pub enum MachineType {
     Pc,
     /// The Q35 chipset, with PCI Express.
     Q35,
+    /// The generic Arm platform, with PCI Express. It is the only machine type on arm64.
+    Virt,
+}
+impl MachineType {
+    pub fn architecture(self) -> crate::Architecture {
+        match self {
+            Self::Pc | Self::Q35 => crate::Architecture::Amd64,
+            Self::Virt => crate::Architecture::Arm64,
+        }
+    }
 }
 impl FromStr for MachineType {
     type Err = ParseError;
     fn from_str(s: &str) -> Result<Self, Self::Err> {
-        [Self::Pc, Self::Q35]
+        [Self::Pc, Self::Q35, Self::Virt]
             .into_iter()
             .find(|kind| kind.to_string().eq_ignore_ascii_case(s))
-            .ok_or_else(|| ParseError("expected pc or q35".into()))
+            .ok_or_else(|| ParseError("expected pc or q35, or virt on arm64".into()))
     }
 }
 impl fmt::Display for MachineType {
@@ -541,6 +551,7 @@ impl fmt::Display for MachineType {
         f.write_str(match self {
             Self::Pc => "pc",
             Self::Q35 => "q35",
+            Self::Virt => "virt",
         })
     }
 }

@@ -469,7 +469,7 @@ fn is_sum(sum: &str) -> bool {
     sum.strip_prefix("h1:").is_some_and(|h| h.len() == 44 && h.ends_with('=') && h.bytes().all(base64))
 }
 
-fn check_url(url: &str) -> Result<(), ParseError> {
+pub(crate) fn check_url(url: &str) -> Result<(), ParseError> {
     let Some(rest) = url.strip_prefix("https://") else {
         return Err(ParseError(format!("{url:?} must start with https://")));
     };

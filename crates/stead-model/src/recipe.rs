@@ -7,6 +7,7 @@ pub use crate::{oci::OciBase, text::Scalar};
 
 use crate::{
     engine::EngineKind,
+    kernel_source::KernelSource,
     names::ImageName,
     oci,
     oci::{ImageSource, Reference},
@@ -280,10 +281,17 @@ pub struct Kernel {
     /// The name of another image in the local store whose kernel to reuse.
     #[serde(default)]
     pub image: Option<ImageName>,
-    /// Build the kernel from Debian's source with this configuration: `minimal`, `full` or configuration fragment
+    /// Build the kernel from source with this configuration: `minimal`, `full` or configuration fragment
     /// files, as for `stead kernel build`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub build: Option<KernelConfig>,
+    /// The source for `build`: the path of a source tree or tarball, or the `url` and `sha256` of a tarball. The default
+    /// is the `linux-source` package of the base's Debian suite.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub source: Option<KernelSource>,
+    /// Patch files, or directories of patches, to apply to the source for `build`, in order.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub patches: Vec<String>,
     /// Additional kernel modules to include in the initrd. Their dependencies are added automatically.
     #[serde(default)]
     pub initrd_modules: Vec<String>,
@@ -556,6 +564,12 @@ impl Recipe {
             check_count(key, "entries", count, MAX_ENTRIES)?;
         }
         if let Some(k) = &self.kernel {
+            for (key, is_set) in [("source", k.source.is_some()), ("patches", !k.patches.is_empty())] {
+                if is_set && k.build.is_none() {
+                    return err(format!("kernel.{key}"), "requires `build`, such as `build: minimal`");
+                }
+            }
+            k.source.iter().try_for_each(KernelSource::check)?;
             let given = [k.package.is_some(), k.path.is_some(), k.image.is_some(), k.build.is_some()];
             if given.into_iter().filter(|given| *given).count() != 1 {
                 return err("kernel".into(), KERNEL_SOURCE_ERROR);

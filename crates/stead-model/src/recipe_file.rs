@@ -4,7 +4,7 @@
 //! |---|---|
 //! | `name`, `container.names` | never inherited |
 //! | `kind` | inherited, and cannot change |
-//! | `programs`, `overlays`, `images`, `kernel.initrd_modules` | appended |
+//! | `programs`, `overlays`, `images`, `kernel.initrd_modules`, `kernel.patches` | appended |
 //! | `base.debian.packages`, `files`, `onboot`, `services`, `disks` | appended; an entry replaces the parent's entry with the same name or path |
 //! | `base.debian`, `container`, `container.environment`, `sysctl` | merged by key |
 //! | all others | replaced |
@@ -115,6 +115,8 @@ impl Recipe {
         }
         if let Some(kernel) = &mut self.kernel {
             paths.extend(kernel.path.iter_mut().chain(&mut kernel.modules_path));
+            paths.extend(kernel.source.as_mut().and_then(|source| source.path_mut()));
+            paths.extend(&mut kernel.patches);
             let fragments = kernel.build.iter_mut().flat_map(|fragments| &mut fragments.0);
             paths.extend(fragments.filter(|fragment| !matches!(fragment.as_str(), "minimal" | "full")));
         }
@@ -319,10 +321,16 @@ fn merge_kernel(parent: Option<Kernel>, own: Kernel) -> Kernel {
     let Some(parent) = parent else { return own };
     let mut initrd_modules = parent.initrd_modules.clone();
     merge_by(&mut initrd_modules, &own.initrd_modules, String::clone);
-    if own.package.is_some() || own.path.is_some() || own.image.is_some() || own.build.is_some() {
+    if own.package.is_some() || own.path.is_some() || own.image.is_some() {
         return Kernel { initrd_modules, ..own };
     }
-    Kernel { initrd_modules, modules_path: own.modules_path.or(parent.modules_path), ..parent }
+    let source = own.source.or(parent.source);
+    let patches = [parent.patches, own.patches].concat();
+    if own.build.is_some() {
+        return Kernel { initrd_modules, source, patches, ..own };
+    }
+    let modules_path = own.modules_path.or(parent.modules_path);
+    Kernel { initrd_modules, modules_path, source, patches, ..parent }
 }
 
 fn merge_container(parent: ContainerConfig, own: ContainerConfig) -> ContainerConfig {

@@ -3,14 +3,17 @@
 //!
 //! This is faster than passt and the userspace switch, but requires CAP_NET_ADMIN and `/dev/net/tun`.
 
+mod dns;
+mod switch;
+#[cfg(test)]
+mod tap_tests;
+
+pub use dns::proxy_dns;
+pub use switch::SwitchUplink;
+
 use crate::{LinkError, netlink, netlink::Links, passt, relay, tap};
 use ipnet::Ipv4Net;
-use std::{
-    collections::BTreeSet,
-    fs, io,
-    net::{IpAddr, Ipv4Addr},
-    path::Path,
-};
+use std::{collections::BTreeSet, fs, io, net::IpAddr, path::Path};
 use stead_model::MacAddress;
 use stead_os::{CommandError, PathContext, PathError, Program};
 
@@ -19,6 +22,7 @@ pub const EGRESS_TAP: &str = "node-way";
 /// The machine's tap on the LAN.
 pub const LAN_TAP: &str = "node-lan";
 const BRIDGE: &str = "lan";
+const BRIDGE_MAC: MacAddress = MacAddress([2, 0, 0, 0, 0, 1]);
 /// The VXLAN device that connects the LAN to its peers.
 const TUNNELS: &str = "lan-peers";
 /// The LAN's VXLAN ID. It can be fixed, because other LANs on the host are in other network namespaces.
@@ -42,7 +46,7 @@ pub enum KernelNetError {
     /// `nft` is missing or rejected the rules.
     #[error(transparent)]
     Nft(#[from] CommandError),
-    /// IP forwarding could not be enabled.
+    /// IP forwarding could not be enabled, or the switch is unreachable.
     #[error(transparent)]
     Path(#[from] PathError),
 }
@@ -54,7 +58,8 @@ pub fn unmet_requirements() -> Vec<String> {
     let mut unmet = Vec::new();
     if !is_forwarding() && rustix::fs::access(IP_FORWARD, rustix::fs::Access::WRITE_OK).is_err() {
         unmet.push(
-            "IP forwarding is disabled: set the sysctl net.ipv4.ip_forward in the pod's securityContext"
+            "IP forwarding is disabled; set the sysctl net.ipv4.ip_forward=1 in the pod's securityContext, or with \
+             --sysctl in Docker or Podman"
                 .to_owned(),
         );
     }
@@ -68,31 +73,24 @@ fn is_forwarding() -> bool {
     fs::read_to_string(IP_FORWARD).is_ok_and(|text| text.trim() == "1")
 }
 
-/// Creates the machine's taps, bridge, VXLAN device and NAT rules, replacing any left by an earlier container of the
-/// pod. Returns the LAN's MTU. Blocks.
+/// Creates the machine's egress tap and NAT rules, replacing any left by an earlier container of the pod. Returns the MTU
+/// of the pod's network. Blocks.
 ///
-/// `port` is the UDP port for VXLAN, and `published` lists the ports to forward to the machine.
-pub fn create(port: u16, published: &[u16]) -> Result<u16, KernelNetError> {
-    // Install the filter first, so that no unknown host can send frames while the devices are being created.
-    nft(&peer_rules(port, &BTreeSet::new()))?;
-    nft(&rules(published, resolver()))?;
-    for name in [EGRESS_TAP, LAN_TAP] {
-        tap::open(name)
-            .and_then(|fd| tap::persist(&fd))
-            .map_err(|source| KernelNetError::Tap { name, source })?;
-    }
-    let gateway = Ipv4Net::new_assert(passt::GATEWAY, passt::ADDRESS.1);
+/// `published` lists the ports to forward to the machine. Its DNS queries need [`proxy_dns`].
+pub fn create_egress(published: &[u16]) -> Result<u16, KernelNetError> {
+    nft(&rules(published))?;
+    persistent_tap(EGRESS_TAP)?;
     let mtu = netlink::with(None, async |links: Links| {
         let outer = links.route_interfaces(0).await?.into_iter().filter_map(|(name, _)| {
             fs::read_to_string(format!("/sys/class/net/{name}/mtu")).ok()?.trim().parse::<u16>().ok()
         });
         let routed = links.default_route_mtu().await?.and_then(|mtu| u16::try_from(mtu).ok());
-        let mtu = outer.chain(routed).min().unwrap_or(MTU).saturating_sub(OVERHEAD);
-        links.add_address_to(EGRESS_TAP, gateway.into()).await?;
+        let mtu = outer.chain(routed).min().unwrap_or(MTU);
+        // The resolver is in the machine's subnet, so its address must answer ARP requests too.
+        for address in [passt::GATEWAY, passt::RESOLVER] {
+            links.add_address_to(EGRESS_TAP, Ipv4Net::new_assert(address, passt::ADDRESS.1).into()).await?;
+        }
         links.up(EGRESS_TAP).await?;
-        links.ensure_bridge(BRIDGE, MacAddress([2, 0, 0, 0, 0, 1]), mtu, &[]).await?;
-        links.attach(LAN_TAP, BRIDGE, mtu).await?;
-        links.add_vxlan(TUNNELS, VNI, port, mtu, BRIDGE).await?;
         Ok(mtu)
     })?;
     if !is_forwarding() {
@@ -101,9 +99,28 @@ pub fn create(port: u16, published: &[u16]) -> Result<u16, KernelNetError> {
     Ok(mtu)
 }
 
-/// Returns the MTU of the egress tap for a LAN with MTU `lan`, or `None` if the standard MTU works.
-pub fn egress_mtu(lan: u16) -> Option<u16> {
-    Some(lan.saturating_add(OVERHEAD)).filter(|mtu| *mtu < MTU)
+/// Creates the machine's LAN tap, with a bridge and a VXLAN device on UDP port `port`, replacing any left by an earlier
+/// container of the pod. Returns the LAN's MTU. Blocks.
+pub fn create_vxlan(port: u16, pod_mtu: u16) -> Result<u16, KernelNetError> {
+    // Install the filter first, so that no unknown host can send frames while the devices are being created.
+    nft(&peer_rules(port, &BTreeSet::new()))?;
+    persistent_tap(LAN_TAP)?;
+    let mtu = pod_mtu.saturating_sub(OVERHEAD);
+    netlink::with(None, async |links: Links| {
+        links.ensure_bridge(BRIDGE, BRIDGE_MAC, mtu, &[]).await?;
+        links.attach(LAN_TAP, BRIDGE, mtu).await?;
+        links.add_vxlan(TUNNELS, VNI, port, mtu, BRIDGE).await
+    })?;
+    Ok(mtu)
+}
+
+fn persistent_tap(name: &'static str) -> Result<(), KernelNetError> {
+    tap::open(name).and_then(|fd| tap::persist(&fd)).map_err(|source| KernelNetError::Tap { name, source })
+}
+
+/// Returns the MTU of the egress tap on a pod network with this MTU, or `None` if the standard MTU works.
+pub fn egress_mtu(pod_mtu: u16) -> Option<u16> {
+    Some(pod_mtu).filter(|mtu| *mtu < MTU)
 }
 
 /// Sets the LAN's peers. Frames from any other address are dropped. Blocks.
@@ -125,24 +142,16 @@ fn nft(rules: &str) -> Result<(), CommandError> {
     Program::new("nft").package("nftables").arg(rules).run().map(drop)
 }
 
-/// Returns the pod's first IPv4 DNS server.
-fn resolver() -> Option<Ipv4Addr> {
-    let text = fs::read_to_string("/etc/resolv.conf").ok()?;
-    text.lines().find_map(|line| line.strip_prefix("nameserver")?.trim().parse().ok())
-}
-
 /// Returns nftables rules that masquerade the machine's egress and admit only connections to published ports.
-fn rules(published: &[u16], resolver: Option<Ipv4Addr>) -> String {
+fn rules(published: &[u16]) -> String {
     let (machine, prefix) = passt::ADDRESS;
     let network = Ipv4Net::new_assert(machine, prefix).trunc();
     let ports: Vec<String> = published.iter().map(u16::to_string).collect();
     let ports = ports.join(", ");
-    let names = resolver.map_or(String::new(), |resolver| {
-        let virtual_resolver = passt::RESOLVER;
-        format!(
-            "iifname \"{EGRESS_TAP}\" ip daddr {virtual_resolver} meta l4proto {{ tcp, udp }} th dport 53 dnat ip to {resolver}; "
-        )
-    });
+    let (resolver, gateway, proxy) = (passt::RESOLVER, passt::GATEWAY, dns::PROXY_PORT);
+    let names = format!(
+        "iifname \"{EGRESS_TAP}\" ip daddr {resolver} meta l4proto {{ tcp, udp }} th dport 53 dnat ip to {gateway}:{proxy}; "
+    );
     format!(
         "table inet node {{ }}; delete table inet node; table inet node {{ \
          chain in {{ type nat hook prerouting priority dstnat; \

@@ -5,6 +5,7 @@
 //! - [`inspect`] compares that network with the kernel's state, and [`firewall`] handles the host's other firewalls.
 //! - A standalone machine uses [`passt`] or, in a pod, [`kernel_net`]. A [`frame_relay`] can add a [`metadata`]
 //!   service.
+//! - [`private_taps`] connect a relay to a VMM that supports only taps.
 //! - [`netlink`], [`netns`] and [`tap`] wrap the kernel's interfaces.
 //!
 //! This crate does not start machines. `stead-machine` attaches each machine's interfaces to these networks.
@@ -21,6 +22,7 @@ pub mod netlink;
 pub mod netns;
 mod nftables;
 pub mod passt;
+pub mod private_taps;
 pub mod relay;
 pub mod session;
 pub mod tap;

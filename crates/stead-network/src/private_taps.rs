@@ -92,7 +92,8 @@ impl Namespaces {
 /// plain Ethernet frames. Blocks.
 pub fn create(count: usize) -> Result<(Namespaces, Vec<OwnedFd>), PrivateTapsError> {
     let (ours, theirs) = UnixDatagram::pair()?;
-    let names: Vec<_> = (0..count).map(|at| [name(at), format!("relay{at}"), format!("bridge{at}")]).collect();
+    let names: Vec<_> =
+        (0..count).map(|at| [name(at), format!("relay{at}"), format!("bridge{at}")]).collect();
     // Only a process with a single thread can create a user namespace, so a child does the work. It runs `true`
     // afterwards, and stays until its descriptors have been read because the socket's queue is short.
     let mut command = Command::new("true");
@@ -200,7 +201,8 @@ mod tests {
         for (from, to, source) in [(&vm, &relays[1], 1), (&relays[1], &vm, 2)] {
             let frame = [&[0xff; 6][..], &[2, 0, 0, 0, 0, source], &[0x88, 0xb5], &[7; 9000]].concat();
             // A bridge drops frames until it has noticed the port's carrier.
-            let arrived = (0..600).any(|_| rustix::io::write(from, &frame).is_ok() && is_readable(to, 100_000_000));
+            let arrived =
+                (0..600).any(|_| rustix::io::write(from, &frame).is_ok() && is_readable(to, 100_000_000));
             assert!(arrived);
             while is_readable(to, 0) {
                 let mut received = [0; 10_000];

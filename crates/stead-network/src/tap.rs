@@ -1,4 +1,4 @@
-//! Creates tap devices. All `unsafe` code in this crate is in this module.
+//! Creates tap devices.
 #![allow(unsafe_code)]
 
 use rustix::{

@@ -6,7 +6,7 @@ use crate::{
     handle::{Handle, Stop, print_console},
     init::{
         boot::BootError,
-        clock, disks, identity, instance_sysctls, modules,
+        clock, disks, identity, instance_sysctls, lxcfs, modules,
         modules::Module,
         netboot,
         network::{dhcp, files, netlink::Netlink},
@@ -179,6 +179,7 @@ async fn boot(state: &BootState, handle: &Handle) -> Booted {
     if let Some(facts) = facts.filter(|_| !in_namespace) {
         load_modules(facts, handle);
     }
+    lxcfs::start(&system, in_namespace, handle);
     let outcomes = disks::set_up(&system.disks, handle, in_namespace).await;
     netboot::store(state, handle).await;
     if let Some(reason) = facts.and_then(|facts| unusable_state(&system.disks, &outcomes, facts.directory)) {
@@ -198,6 +199,7 @@ async fn boot(state: &BootState, handle: &Handle) -> Booted {
     }
     handle.set_phase(NodePhase::Starting);
     services::run_onboot(&system.onboot, handle, &tree).await;
+    lxcfs::settled_for_autostart(&system, handle).await;
     let supervisor = Supervisor::start(system.services, handle, &tree);
     if !in_namespace || engine.is_some() {
         tokio::spawn(disks::health::monitor(handle.clone()));

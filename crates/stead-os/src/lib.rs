@@ -22,6 +22,7 @@ pub mod route;
 pub mod unix_listener;
 #[cfg(feature = "qmp")]
 pub mod unix_stream;
+pub mod user_namespace;
 
 pub use bytes::{hex, random};
 pub use command::{CommandError, Output, Program};

@@ -60,7 +60,7 @@ pub enum StandaloneError {
     NotAFile { what: &'static str, path: PathBuf },
     #[error("cannot read {what} {path}")]
     Unreadable { what: &'static str, path: PathBuf, source: io::Error },
-    #[error("{0} is not a kernel: expected a vmlinux or bzImage file")]
+    #[error("{0} is not a kernel: expected {expected}", expected = if cfg!(target_arch = "aarch64") { "an uncompressed arm64 Image file" } else { "a vmlinux or bzImage file for amd64" })]
     NotAKernel(PathBuf),
     #[error("image {0} is not bootable: it does not contain stead-node")]
     NotBootable(ImageName),

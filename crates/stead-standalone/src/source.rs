@@ -71,7 +71,7 @@ impl BootSource {
         let image = file
             .image
             .as_ref()
-            .map(|image| Ok::<_, StandaloneError>(host.stores().of(image)?.manifest(image)?.0));
+            .map(|image| Ok::<_, StandaloneError>(host.stores().of(image)?.native_manifest(image)?.0));
         Ok(Self { image: image.transpose()?, program })
     }
 }
@@ -180,7 +180,8 @@ fn prepare(
 fn kernel_image(host: &Host) -> Result<ImageName> {
     let images = host.stores().readable()?;
     let has_kernel = |image: &&stead_image::ImageSummary| {
-        image.manifest.boot.as_ref().is_some_and(|boot| boot.vmlinux.is_some())
+        image.manifest.architecture == architecture()
+            && image.manifest.boot.as_ref().is_some_and(|boot| boot.vmlinux.is_some())
     };
     let mut with_kernel = images.iter().filter(has_kernel);
     let preferred = with_kernel.clone().find(|image| image.name.as_str() == DEFAULT_KERNEL_IMAGE);

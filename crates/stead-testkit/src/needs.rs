@@ -216,10 +216,11 @@ mod tests {
     #[test]
     fn every_declaration_belongs_to_a_run() {
         let runs = |needs: Needs| Run::ALL.map(|run| needs.belongs_to(run));
-        assert_eq!(runs(Needs::files()), [true, true, false]);
-        assert_eq!(runs(Needs::host()), [false, true, false]);
-        assert_eq!(runs(Needs::engine().extended()), [false, true, true]);
-        assert_eq!(runs(Needs::files().long()), [false, false, true]);
+        assert_eq!(runs(Needs::files()), [true, true, false, false]);
+        assert_eq!(runs(Needs::host()), [false, true, false, false]);
+        assert_eq!(runs(Needs::engine().extended()), [false, true, true, false]);
+        assert_eq!(runs(Needs::files().long()), [false, false, true, false]);
+        assert_eq!(runs(Needs::hosts()), [false, false, false, true]);
     }
 
     #[test]

@@ -78,7 +78,8 @@ impl App {
         session::join(&self.context.exe, &self.host.user_dir.join("session")).map_err(|e| {
             Error::failed_hint(
                 format!("cannot create networks as a non-root user: {e}"),
-                "run as root, or enable user namespaces (`sysctl user.max_user_namespaces`)",
+                stead_os::user_namespace::restriction()
+                    .map_or_else(|| "run `stead doctor`, or run stead as root".to_owned(), |r| r.fix()),
             )
         })
     }

@@ -16,6 +16,7 @@ mod help;
 mod input;
 mod lab_view;
 mod logging;
+mod logout_note;
 mod member_shell;
 mod output;
 mod progress;

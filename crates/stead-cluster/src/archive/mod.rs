@@ -320,6 +320,9 @@ fn import_images(host: &Host, record: &mut Record, unpacked: &Path) -> Result<()
     if let Some((_, newer)) = archived.newer_images()?.pop() {
         return Err(newer.into());
     }
+    for image in archived.list()? {
+        archived.native_manifest(&image.name)?;
+    }
     let mut renamed: BTreeMap<ImageName, ImageName> = BTreeMap::new();
     for image in archived.list()? {
         store.import_from(&archived, &image.digest)?;

@@ -22,6 +22,7 @@ pub fn check_image(target: &Target<'_>, image: &ImageName) -> Result<Option<Stri
     let (_, manifest) = target.host.stores().of(image)?.manifest(image)?;
     if let Some(cluster) = target.cluster() {
         let expected = Record::require(&target.host.layout(cluster))?.engine;
+        target.host.stores().of(image)?.native_manifest(image)?;
         if manifest.engine != expected {
             return Err(FleetError::WrongEngine { image: image.clone(), found: manifest.engine, expected });
         }

@@ -93,6 +93,7 @@ impl MetalCluster {
         }
         let store = host.stores().of(&spec.image)?;
         let (image, manifest) = store.manifest(&spec.image)?;
+        stead_image::boot_media::check_architecture(&spec.image, &manifest)?;
         stead_machine::node::compat::ImageNode::read(&manifest, |digest| store.blob(digest))?
             .require(stead_model::node::NodeRevision::SECOND, "bare metal")?;
         let engine = resolve_engine(&spec, &manifest)?;

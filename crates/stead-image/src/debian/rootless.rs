@@ -51,7 +51,8 @@ pub fn check() -> Result<()> {
     match tools::output(&MMDEBSTRAP.program().args(["--unshare-helper", "true"])) {
         Err(ImageError::ToolFailed { stderr, .. }) => {
             let detail = stderr.lines().next().unwrap_or_default().trim_start_matches("E: ").to_owned();
-            Err(ImageError::Rootless(RootlessProblem::Namespace { detail }))
+            let restricted = stead_os::user_namespace::restriction().map(RootlessProblem::Restricted);
+            Err(ImageError::Rootless(restricted.unwrap_or(RootlessProblem::Namespace { detail })))
         }
         other => other.map(drop),
     }

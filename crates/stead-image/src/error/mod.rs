@@ -73,6 +73,12 @@ pub enum ImageError {
     /// Kconfig dropped or changed some of the requested options.
     #[error("some kernel options could not be set{}", .rejected.iter().map(|option| format!("\n  {option}")).collect::<String>())]
     KernelOptions { rejected: Vec<RejectedOption> },
+    #[error("patch {patch} does not apply{}", .problems.iter().map(|problem| format!("\n  {problem}")).collect::<String>())]
+    KernelPatch {
+        patch: PathBuf,
+        /// One message for each failure. It starts with the file name, if the failure concerns a file.
+        problems: Vec<String>,
+    },
     #[error("{tool} failed ({status}){}", detail_suffix(.stderr))]
     ToolFailed {
         /// The command line.
@@ -190,6 +196,10 @@ impl Failure for ImageError {
                 let packages: Vec<&str> = missing.iter().map(|tool| tool.package).collect();
                 Some(format!("install them with `apt-get install {}`", packages.join(" ")))
             }
+            Self::KernelPatch { .. } => Some(
+                "update the patch for this kernel source; it must be a unified diff that applies with `patch -p1 --fuzz=0`"
+                    .to_owned(),
+            ),
             Self::KernelOptions { .. } => Some(
                 "enable the missing dependencies in the kernel configuration, or remove the options"
                     .to_owned(),
@@ -235,6 +245,7 @@ impl ImageError {
                 | Self::GoBuild { .. }
                 | Self::Kernel { source: BzImageError::NotAmd64 | BzImageError::NotArm64, .. }
                 | Self::KernelOptions { .. }
+                | Self::KernelPatch { .. }
                 | Self::NoPackage { .. }
                 | Self::NoSuite { .. }
                 | Self::NoImage { .. }

@@ -14,6 +14,8 @@ pub enum RootlessProblem {
     SmallRange { user: String, file: &'static str, count: u64 },
     #[error("cannot create a user namespace: {detail}")]
     Namespace { detail: String },
+    #[error(transparent)]
+    Restricted(stead_os::user_namespace::Restriction),
 }
 
 impl RootlessProblem {
@@ -24,10 +26,10 @@ impl RootlessProblem {
                 format!("run `sudo usermod --add-subuids {range} --add-subgids {range} {user}`")
             }
             Self::SmallRange { file, .. } => format!("edit {file} so that the range has 65536 IDs"),
-            Self::Namespace { .. } => "build as root, or allow user namespaces with sysctl: \
-                user.max_user_namespaces must be above 0 and, where they exist, kernel.unprivileged_userns_clone \
-                must be 1 and kernel.apparmor_restrict_unprivileged_userns 0"
-                .to_owned(),
+            Self::Namespace { .. } => {
+                "build as root, or check that newuidmap and newgidmap are setuid root".to_owned()
+            }
+            Self::Restricted(restriction) => restriction.fix(),
         }
     }
 }

@@ -34,6 +34,11 @@ pub const OPTIONAL: [&str; 8] =
 /// The file in the initrd that lists the modules in load order, one absolute path per line.
 pub const ORDER_FILE: &str = "modules.order.stead";
 
+/// The driver that connects a Firecracker node to its host. It is included if the kernel has it.
+const VSOCK: &str = "vmw_vsock_virtio_transport";
+/// Like [`ORDER_FILE`], for [`VSOCK`] and its dependencies. Only a node that uses vsock loads them.
+const VSOCK_FILE: &str = "modules.vsock.stead";
+
 /// Path prefixes of the storage drivers for bare-metal machines. All other drivers are loaded from the root filesystem.
 ///
 /// Debian's cloud kernel has only a few of these; `linux-image-amd64` has them all.
@@ -109,22 +114,27 @@ fn add_modules(
     let order = index
         .load_order(required, OPTIONAL)
         .map_err(|e| ImageError::input("kernel.initrd_modules", format!("{e} (release {release})")))?;
-    if order.is_empty() {
+    // With no required modules, this cannot fail.
+    let vsock = index.load_order([], [VSOCK]).unwrap_or_default();
+    if order.is_empty() && vsock.is_empty() {
         // All modules are built in, so skip the extraction. With an empty file list, unsquashfs would extract the
         // entire layer.
         archive.put(ORDER_FILE, 0o644, Node::File(Vec::new()));
         return Ok(());
     }
-    let files = extract(scratch, layer, "files", order.iter().map(|f| at(f)))?;
-    let mut listing = String::new();
-    for file in &order {
-        let source = files.join(at(file));
-        let (plain, bytes) = decompress(&source, file)?;
+    let needed: BTreeSet<&String> = order.iter().chain(&vsock).collect();
+    let files = extract(scratch, layer, "files", needed.iter().map(|f| at(f)))?;
+    let mut lines = BTreeMap::new();
+    for file in needed {
+        let (plain, bytes) = decompress(&files.join(at(file)), file)?;
         let path = format!("lib/modules/{release}/{plain}");
-        listing.push_str(&format!("/{path}\n"));
         archive.put(&path, 0o644, Node::File(bytes));
+        lines.insert(file, format!("/{path}\n"));
     }
-    archive.put(ORDER_FILE, 0o644, Node::File(listing.into_bytes()));
+    for (name, order) in [(ORDER_FILE, &order), (VSOCK_FILE, &vsock)] {
+        let listing: String = order.iter().map(|file| lines[file].as_str()).collect();
+        archive.put(name, 0o644, Node::File(listing.into_bytes()));
+    }
     Ok(())
 }
 

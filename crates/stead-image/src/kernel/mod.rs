@@ -7,12 +7,16 @@
 pub mod arm64;
 pub mod build;
 pub mod bzimage;
+mod checkout;
 pub mod config;
 mod configure;
 pub(crate) mod initrd;
 mod kconfig;
 mod modules;
+mod patches;
 pub mod requirements;
+mod source;
+mod tree;
 
 use crate::{
     archive::{

@@ -93,7 +93,7 @@ pub fn download(
     let (_, found, len) = file.finish();
     if found != *sha256 {
         let reason = format!(
-            "checksum mismatch: the download ({len} bytes) has SHA-256 {}, but the recipe specifies {}",
+            "checksum mismatch: the download ({len} bytes) has SHA-256 {}, but {} was expected",
             found.hex(),
             sha256.hex()
         );

@@ -4,7 +4,7 @@
 //! programs of all sources. Names, links and directories are applied only in the last step, so renaming a program does
 //! not rebuild it.
 
-mod download;
+pub(crate) mod download;
 pub mod elf;
 mod go;
 pub mod gomod;
@@ -507,7 +507,7 @@ mod tests {
             "",
             Some(trusted),
             true,
-            &format!("has SHA-256 {tar}, but the recipe specifies {script}"),
+            &format!("has SHA-256 {tar}, but {script} was expected"),
         );
         fails("/nothing", script, "", Some(trusted), true, "error: 404");
         fails("/plain", script, "", Some(trusted), false, "redirected to a URL that is not https");

@@ -67,7 +67,7 @@ fn a_checkout_has_the_cache_keys_of_the_built_in_recipes_under_any_umask() {
     for modes in ["go=", "ug=rwX,o=rX"] {
         run(Command::new("chmod").args(["-R", modes]).arg(&images));
         // Planning a kernel build requires the kernel's toolchain.
-        for name in builtin::names().filter(|name| *name != "base-minimal") {
+        for name in builtin::names().filter(|name| !["base-minimal", "base-full"].contains(name)) {
             let mut request = BuildRequest::builtin(name, fixture.path("stead-node"));
             request.stead = Some(fixture.path("build/stead"));
             let built_in = plan(&store, &request).unwrap();

@@ -297,7 +297,9 @@ pub fn choose(host: &HostFacts) -> Choice {
             format!("/dev/kvm is accessible and the CPU supports {}", flag.as_deref().unwrap_or_default())
         }
         (false, Some(_)) => "cannot open /dev/kvm".to_owned(),
-        (false, None) => "KVM is unavailable (the CPU supports neither vmx nor svm)".to_owned(),
+        (false, None) => {
+            format!("KVM is unavailable ({})", stead_model::Architecture::HOST.no_virtualisation())
+        }
     };
     for skipped in &backends[..at] {
         reason.push_str(&format!(

@@ -87,7 +87,7 @@ pub(super) fn kvm(facts: &Facts) -> Check {
                     )
                 }
             };
-            ("the CPU supports neither vmx nor svm".to_owned(), fix)
+            (stead_model::Architecture::HOST.no_virtualisation().to_owned(), fix)
         }
         (Some(problem), Some(flag)) => {
             let module = if flag == "vmx" { "kvm_intel" } else { "kvm_amd" };

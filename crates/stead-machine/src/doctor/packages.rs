@@ -10,9 +10,10 @@ pub enum PackageManager {
 }
 
 /// Debian packages that have a different name in Fedora.
-const FEDORA_NAMES: [(&str, &str); 5] = [
+const FEDORA_NAMES: [(&str, &str); 6] = [
     ("debian-archive-keyring", "debian-keyring"),
     ("dnsmasq-base", "dnsmasq"),
+    ("qemu-system-arm", "qemu-system-aarch64-core"),
     ("qemu-system-x86", "qemu-system-x86-core"),
     ("uidmap", "shadow-utils"),
     ("xz-utils", "xz"),

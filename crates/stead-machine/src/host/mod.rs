@@ -30,7 +30,7 @@ pub struct HostFacts {
     pub go: Option<String>,
     /// The versions and missing features of backend programs, by name. Only `stead doctor` collects them.
     pub probed: BTreeMap<&'static str, Probed>,
-    /// The CPU's virtualisation flag (`vmx` or `svm`), if it has one.
+    /// The CPU's virtualisation flag (`vmx` or `svm`, or `EL2` on arm64), if it has one.
     pub cpu_virtualisation: Option<String>,
     /// The state of `/dev/kvm`.
     pub kvm: Device,

@@ -40,7 +40,8 @@ pub fn observe(state_dir: &Path, programs: impl IntoIterator<Item = &'static str
         tools,
         go: None,
         probed: BTreeMap::new(),
-        cpu_virtualisation: virtualisation(&fs::read_to_string("/proc/cpuinfo").unwrap_or_default()),
+        cpu_virtualisation: virtualisation(&fs::read_to_string("/proc/cpuinfo").unwrap_or_default())
+            .or_else(hypervisor_mode),
         kvm: device("/dev/kvm"),
         missing_kvm_capabilities: missing_kvm_capabilities(),
         tun: device("/dev/net/tun"),
@@ -75,6 +76,9 @@ fn device(path: &str) -> Device {
 }
 
 fn missing_kvm_capabilities() -> Vec<&'static str> {
+    if cfg!(not(target_arch = "x86_64")) {
+        return Vec::new();
+    }
     let Ok(kvm) = File::open("/dev/kvm") else { return Vec::new() };
     let is_missing = |number| super::kvm::capability(&kvm, number).is_ok_and(|answer| answer == 0);
     KVM_CAPABILITIES.iter().filter(|(_, number)| is_missing(*number)).map(|(name, _)| *name).collect()
@@ -93,6 +97,11 @@ pub fn go_version() -> Option<String> {
 fn virtualisation(cpuinfo: &str) -> Option<String> {
     let flags = cpuinfo.lines().find(|l| l.starts_with("flags"))?.split_once(':')?.1;
     flags.split_whitespace().find(|f| ["vmx", "svm"].contains(f)).map(str::to_owned)
+}
+
+/// Detects virtualisation on arm64, which has no CPU flag for it. The kernel registers KVM only if it runs at EL2.
+fn hypervisor_mode() -> Option<String> {
+    (cfg!(target_arch = "aarch64") && Path::new("/sys/class/misc/kvm").exists()).then(|| "EL2".to_owned())
 }
 
 fn names(dir: &str) -> BTreeSet<String> {

@@ -122,6 +122,7 @@ mod tests {
                 certificate: None,
                 is_leader: false,
                 failed_permanently: false,
+                containers: None,
             }),
             addresses: vec![],
             kernel: String::new(),

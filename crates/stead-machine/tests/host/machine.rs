@@ -158,7 +158,8 @@ fn lifecycle() {
     assert!(link.contains("mtu 1400") && link.contains("master lan"), "{link}");
     // Check the memory limit in whichever hierarchy this host uses.
     let path = format!("stead/{}/node1", a.cluster);
-    let limit = ["memory/", ""]
+    let scope = format!("machine.slice/stead-cluster-{}.scope/", a.cluster);
+    let limit = ["memory/", "", &scope]
         .iter()
         .flat_map(|h| {
             [

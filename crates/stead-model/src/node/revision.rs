@@ -16,11 +16,13 @@ impl NodeRevision {
     pub const FIRST: Self = Self(1);
     /// Adds Kubernetes, labs, more backends and bare metal, with agent protocol 2.
     pub const SECOND: Self = Self(2);
+    /// Adds the agent and the clock service on vsock.
+    pub const FOURTH: Self = Self(4);
     /// The revision of this build.
-    pub const CURRENT: Self = Self(3);
+    pub const CURRENT: Self = Self(4);
 
     /// The line that `stead-node --revision` prints. The host searches the binary for it instead of running the binary.
-    pub const MARKER: &str = "stead-node-revision=3\n";
+    pub const MARKER: &str = "stead-node-revision=4\n";
 
     /// Detects the revision of a `stead-node` binary.
     ///

@@ -24,7 +24,12 @@ use std::{
 };
 use stead_model::format::Plain;
 use stead_os::{PathContext, chain, command, note, poll::Poller};
-use stead_supervisor::{child::SupervisedChild, daemon, files, files::Durability};
+use stead_supervisor::{
+    child::SupervisedChild,
+    daemon, files,
+    files::Durability,
+    scope::{Role, Scope},
+};
 use tokio::signal::unix::{SignalKind, signal};
 
 /// The size at which dnsmasq's log is rotated.
@@ -77,7 +82,8 @@ async fn supervise(spec: HostNetworkSpec) -> Result<(), NetworkError> {
     let mut quit = taken(signal(SignalKind::quit()))?;
     let mut reload = taken(signal(SignalKind::hangup()))?;
     let mut faults = taken(signal(SignalKind::user_defined1()))?;
-    let _lock = daemon::hold(&dir, false)
+    let scope = Scope::cluster(spec.cluster.as_str());
+    let _lock = daemon::hold(&dir, false, Some((scope, Role::Network)))
         .at("lock", &dir)?
         .ok_or_else(|| NetworkError::AlreadyRunning(spec.cluster.to_string()))?;
     let netns = netns::open(&spec.netns()).map_err(|source| NetworkError::Namespace {

@@ -91,7 +91,8 @@ fn own_mount() -> Option<Mount> {
 }
 
 fn runs_lxcfs(service: &Service) -> bool {
-    service.name == SERVICE || service.command.first().is_some_and(|program| Path::new(program).ends_with(SERVICE))
+    service.name == SERVICE
+        || service.command.first().is_some_and(|program| Path::new(program).ends_with(SERVICE))
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -224,7 +225,8 @@ fn is_mounted_in_a_container(device: &str) -> bool {
     }
     let processes = fs::read_dir("/proc").into_iter().flatten().flatten();
     let mut tables = processes.filter_map(|process| fs::read(process.path().join("mountinfo")).ok());
-    let is_stale = |m: &Mount| m.filesystem == FILESYSTEM && m.device == device && m.at == Path::new("/proc/meminfo");
+    let is_stale =
+        |m: &Mount| m.filesystem == FILESYSTEM && m.device == device && m.at == Path::new("/proc/meminfo");
     tables.any(|table| mountinfo::parse(&table).iter().any(is_stale))
 }
 

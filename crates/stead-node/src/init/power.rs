@@ -67,6 +67,11 @@ fn is_power_button(event: &[u8; EVENT_BYTES]) -> bool {
 /// Turns a power button press into a stop request. Call this after the button's driver is loaded. Watching all input
 /// devices is safe, because only a power button sends this event.
 pub fn watch_buttons(handle: &Handle) {
+    let pressed = handle.clone();
+    super::gpio_button::watch(move || {
+        pressed.event(EventKind::Stop, "power button");
+        pressed.request_stop(Stop::Shutdown(DEADLINE));
+    });
     for entry in fs::read_dir("/dev/input").into_iter().flatten().flatten() {
         if !entry.file_name().to_string_lossy().starts_with("event") {
             continue;

@@ -8,8 +8,8 @@ use crate::{
 use rustix::net::{
     AddressFamily, SocketAddrAny, SocketFlags, SocketType, acceptfrom_with, bind, listen, socket_with,
 };
-use stead_agent::vsock::Service;
 use std::{fs, io, os::fd::OwnedFd, time::Duration};
+use stead_agent::vsock::Service;
 use tokio::{
     io::{Interest, unix::AsyncFd},
     net::UnixStream,

@@ -20,7 +20,7 @@ use std::{
 };
 
 /// The serial console of a VM.
-const CONSOLE: &str = "/dev/ttyS0";
+const CONSOLE: &str = if cfg!(target_arch = "aarch64") { "/dev/ttyAMA0" } else { "/dev/ttyS0" };
 /// The stdout of init.
 const LOG: &str = "/proc/1/fd/1";
 /// Root's home directory, which is the default `HOME` on a node.

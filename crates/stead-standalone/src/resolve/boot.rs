@@ -50,7 +50,13 @@ pub(super) fn kernel_boot(file: &MachineFile, base: &Path) -> Result<BootConfig>
     let kernel = readable("kernel", &base.join(file.kernel.as_deref().unwrap_or(Path::new(""))))?;
     let mut first = Vec::new();
     let read = File::open(&kernel).and_then(|kernel| kernel.take(BOOT_HEADER).read_to_end(&mut first));
-    if read.is_ok() && !first.starts_with(b"\x7fELF") && first.get(0x202..0x206) != Some(b"HdrS") {
+    let is_native = match stead_model::Architecture::HOST {
+        stead_model::Architecture::Amd64 => {
+            first.starts_with(b"\x7fELF") || first.get(0x202..0x206) == Some(b"HdrS")
+        }
+        stead_model::Architecture::Arm64 => stead_image::kernel::arm64::is_image(&first),
+    };
+    if read.is_ok() && !is_native {
         return Err(StandaloneError::NotAKernel(kernel));
     }
     let mut arguments = file.cmdline.clone().unwrap_or_default();

@@ -105,11 +105,12 @@ fn console_service(console: Console<'_>, backend: Backend) -> Option<Service> {
         }
         Console::Shell(terminal) => terminal,
     };
+    let tty = stead_model::Architecture::HOST.serial_console();
     // A serial line does not carry the terminal size.
     let size = terminal.map_or(String::new(), |TerminalSize { rows, columns }| {
-        format!("stty rows {rows} cols {columns} </dev/ttyS0; ")
+        format!("stty rows {rows} cols {columns} </dev/{tty}; ")
     });
-    let shell = format!("{size}cd; exec setsid --ctty --wait bash --login </dev/ttyS0 >/dev/ttyS0 2>&1");
+    let shell = format!("{size}cd; exec setsid --ctty --wait bash --login </dev/{tty} >/dev/{tty} 2>&1");
     Some(Service {
         command: ["sh", "-c", &shell].map(str::to_owned).to_vec(),
         environment: BTreeMap::from([("HOME".to_owned(), "/root".to_owned())]),

@@ -21,6 +21,9 @@ pub struct Down {
     /// Stop all running clusters. `stead up --all` restarts them.
     #[arg(long, requires = "keep_disks", conflicts_with = "cluster")]
     all: bool,
+    /// Let `stead up --all` restart the cluster (used when systemd stops its scope).
+    #[arg(long, hide = true, requires = "keep_disks")]
+    until_boot: bool,
     /// Succeed even if the cluster does not exist.
     #[arg(long)]
     if_exists: bool,
@@ -35,7 +38,11 @@ impl Run for Down {
             None => super::default_cluster::only(&app.host)?,
         };
         let began = Instant::now();
-        let mode = if self.keep_disks { DownMode::KeepDisks } else { DownMode::Delete };
+        let mode = match (self.keep_disks, self.until_boot) {
+            (false, _) => DownMode::Delete,
+            (true, false) => DownMode::KeepDisks,
+            (true, true) => DownMode::UntilBoot,
+        };
         let down = app.block_on(async {
             if self.keep_disks {
                 super::stop::warn_of_losses(app, cluster, &[], true).await;

@@ -4,7 +4,7 @@ use super::{default_cluster, image::missing, preflight, status};
 use crate::{
     cli::{App, Exit, Run},
     error::{Error, Result, ResultExt},
-    progress, systemd_unit,
+    logout_note, progress, systemd_unit,
 };
 use clap::{Args, ValueHint};
 use serde::Serialize;
@@ -220,7 +220,7 @@ pub async fn apply(
     };
     display.end(events).await;
     match result {
-        Some(result) => Ok(Some(result?)),
+        Some(result) => Ok(Some(result.inspect(|_| logout_note::print_once(app))?)),
         None if is_new => {
             app.output.print_err("\ninterrupted; removing the partially created cluster");
             let (events, display) = progress::start(app);

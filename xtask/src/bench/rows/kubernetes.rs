@@ -220,7 +220,9 @@ fn reboot(bench: &Bench) -> Result<Row> {
 
 /// Returns a node's cgroup directory for `controller`, with either cgroup v2 or v1.
 fn cgroup(node: &str, controller: &str) -> PathBuf {
-    let unified = PathBuf::from(format!("/sys/fs/cgroup/stead/{NAME}/{node}"));
+    let scope = PathBuf::from(format!("/sys/fs/cgroup/machine.slice/stead-cluster-{NAME}.scope"));
+    let root = if scope.exists() { scope } else { "/sys/fs/cgroup".into() };
+    let unified = root.join(format!("stead/{NAME}/{node}"));
     if unified.exists() {
         unified
     } else {

@@ -81,13 +81,13 @@ pub(crate) async fn prepare(
         spec.networks.iter_mut().for_each(|network| network.mtu = network.mtu.or(Some(TUNNELLED_MTU)));
     }
     let stores = host.stores();
-    let (digest, manifest) = stores.of(&spec.image)?.manifest(&spec.image)?;
+    let (digest, manifest) = stores.of(&spec.image)?.native_manifest(&spec.image)?;
     let engine = resolve_engine(&spec, &manifest)?;
     let mut images = BTreeMap::new();
     let mut digests = vec![digest.clone()];
     let names: BTreeSet<_> = spec.resolve().into_iter().filter_map(|node| node.image).collect();
     for name in names {
-        let (digest, manifest) = stores.of(&name)?.manifest(&name)?;
+        let (digest, manifest) = stores.of(&name)?.native_manifest(&name)?;
         digests.push(digest);
         images.insert(name, manifest);
     }

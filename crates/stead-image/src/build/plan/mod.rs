@@ -136,7 +136,7 @@ impl Job {
                 format!("kernels are built only for amd64; for {architecture}, use \"package\" or \"path\"");
             return Err(ImageError::input("kernel.build", reason));
         }
-        let kernel_build = kernel_build(&recipe, &dir)?;
+        let kernel_build = kernel_build(store, &recipe, &dir)?;
         let kernel_key = match &recipe.kernel {
             Some(_) if node && kernel_build.is_some() => kernel_build.as_ref().map(kernel::build::Job::key),
             Some(kernel) if node => {
@@ -326,7 +326,8 @@ impl Job {
             let what = match (&spec.package, &spec.image, &spec.path) {
                 _ if spec.build.is_some() => {
                     let named = self.kernel_build.as_ref().map_or("", |build| &build.label);
-                    format!("build the kernel {named} from Debian's source")
+                    let origin = self.kernel_build.as_ref().map(kernel::build::Job::origin);
+                    format!("build the kernel {named} from {}", origin.unwrap_or_default())
                 }
                 (Some(package), ..) => format!("extract the kernel and modules from {package}"),
                 (_, Some(image), _) => format!("use the kernel and modules of image {image}"),
@@ -467,21 +468,21 @@ fn base_key(recipe: &Recipe, architecture: Architecture, dir: &Path, inputs: &mu
 }
 
 /// Returns the kernel build job, if the recipe builds its kernel from source.
-fn kernel_build(recipe: &Recipe, dir: &Path) -> Result<Option<kernel::build::Job>> {
+fn kernel_build(store: &Store, recipe: &Recipe, dir: &Path) -> Result<Option<kernel::build::Job>> {
     let Some(parts) = recipe.kernel.as_ref().and_then(|kernel| kernel.build.as_ref()) else {
         return Ok(None);
     };
-    let Base::Debian(debian) = &recipe.base else {
-        let reason = "requires a Debian base, because the source is downloaded from the base's suite";
-        return Err(ImageError::input("kernel.build", reason));
-    };
-    kernel::build::Job::observe(&KernelRequest {
-        fragments: parts.0.clone(),
-        dir: dir.to_owned(),
-        debian: debian.clone(),
-        refresh: false,
-        jobs: None,
-    })
+    kernel::build::Job::observe(
+        store,
+        &KernelRequest {
+            fragments: parts.0.clone(),
+            dir: dir.to_owned(),
+            source: kernel::build::SourceRequest::from_recipe(recipe)?,
+            patches: recipe.kernel.iter().flat_map(|kernel| kernel.patches.clone()).collect(),
+            refresh: false,
+            jobs: None,
+        },
+    )
     .map(Some)
 }
 

@@ -69,6 +69,9 @@ impl Driver for Firecracker {
     }
 
     fn unmet_requirements(&self, host: &HostFacts) -> Vec<String> {
+        if cfg!(not(target_arch = "x86_64")) {
+            return vec!["Stead supports Firecracker only on amd64".to_owned()];
+        }
         let mut found = Vec::new();
         if !host.has(PROGRAM.name) {
             found.push("firecracker is not installed".to_owned());

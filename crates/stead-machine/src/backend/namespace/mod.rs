@@ -8,6 +8,7 @@
 //! child its parent-death signal when the thread that forked it exits. Second, the thread can enter the new network and
 //! PID namespaces before it forks, so the interfaces exist before PID 1 starts.
 
+mod apparmor;
 mod network;
 
 use super::driver::{Driver, LaunchPlan, Prepared, Profile, StartupTimeouts};
@@ -163,7 +164,8 @@ impl Driver for Namespace {
         for machine in machines.iter().filter(|machine| machine.layers_dir().starts_with(&machine.dir)) {
             failures.merge(layers::unmount_all(&machine.layers_dir()));
         }
-        failures.into_result()
+        failures.into_result()?;
+        apparmor::remove(machines)
     }
 
     fn cleanup_stops_guest(&self) -> bool {
@@ -293,6 +295,7 @@ fn start(
         .env_clear()
         .env("PATH", "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin")
         .env("container", "stead")
+        .envs(apparmor::environment(machine))
         .current_dir("/")
         .stdin(Stdio::null())
         .stdout(console.try_clone().map_err(failed)?)

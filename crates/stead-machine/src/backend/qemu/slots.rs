@@ -6,11 +6,11 @@
 use crate::{Accelerator, machine::Machine};
 use serde_json::Value;
 use std::ops::Range;
-use stead_model::machine::MachineType;
+use stead_model::{Architecture, machine::MachineType};
 
 /// The slots of a `pc` machine that are not used by the chipset, RNG, balloon or display.
 const SLOTS: Range<u8> = 5..32;
-/// Spare root ports on a `q35` machine, for hotplug. The guest kernel probes each one at boot.
+/// Spare root ports on a `q35` or `virt` machine, for hotplug. The guest kernel probes each one at boot.
 const SPARE_PORTS: usize = 8;
 /// The first slot that holds root ports. Each slot holds eight ports, one per PCI function.
 const FIRST_ROOT_PORT_SLOT: u8 = 0x18;
@@ -18,18 +18,25 @@ const FIRST_ROOT_PORT_SLOT: u8 = 0x18;
 /// Sets the default chipset unless the machine already has one. `microvm` is never chosen, because distribution kernels
 /// do not detect its NICs and it does not support hotplug.
 pub(super) fn choose_type(vm: &mut Machine) {
-    let default = if vm.accelerator == Some(Accelerator::Kvm) { MachineType::Q35 } else { MachineType::Pc };
-    vm.extras.machine_type.get_or_insert(default);
+    vm.extras.machine_type.get_or_insert(default_type(vm.accelerator));
+}
+
+fn default_type(accelerator: Option<Accelerator>) -> MachineType {
+    match (Architecture::HOST, accelerator) {
+        (Architecture::Arm64, _) => MachineType::Virt,
+        (Architecture::Amd64, Some(Accelerator::Kvm)) => MachineType::Q35,
+        (Architecture::Amd64, _) => MachineType::Pc,
+    }
 }
 
 pub(super) fn machine_type(vm: &Machine) -> MachineType {
-    vm.extras.machine_type.unwrap_or(MachineType::Pc)
+    vm.extras.machine_type.unwrap_or(default_type(None))
 }
 
 /// Assigns slots to the drives and NICs, in order.
 pub(super) fn assign(vm: &mut Machine) {
     let mut fixed = 0;
-    if machine_type(vm) == MachineType::Q35 {
+    if machine_type(vm) != MachineType::Pc {
         // A node's layer and spec drives come first and are never unplugged, so they stay on the root bus.
         fixed = vm.node.as_ref().map_or(0, |node| node.layers as usize + 1);
         let ports = vm.drives.len() - fixed + vm.nics.len() + SPARE_PORTS;
@@ -45,7 +52,7 @@ pub(super) fn assign(vm: &mut Machine) {
 fn all(vm: &Machine) -> Range<u8> {
     match machine_type(vm) {
         MachineType::Pc => SLOTS,
-        MachineType::Q35 => 0..vm.extras.root_ports.unwrap_or(0),
+        MachineType::Q35 | MachineType::Virt => 0..vm.extras.root_ports.unwrap_or(0),
     }
 }
 
@@ -70,7 +77,7 @@ pub(super) fn root_ports(vm: &Machine) -> impl Iterator<Item = String> {
 pub(super) fn set_address(device: &mut Value, place: Option<u8>, machine: MachineType) {
     match (place, machine) {
         (Some(slot), MachineType::Pc) => device["addr"] = format!("{slot:x}").into(),
-        (Some(port), MachineType::Q35) => device["bus"] = format!("port{port}").into(),
+        (Some(port), MachineType::Q35 | MachineType::Virt) => device["bus"] = format!("port{port}").into(),
         (None, _) => {}
     }
 }

@@ -1,9 +1,5 @@
-//! Creates and restores boot snapshots (templates). To create a template, a machine is booted up to the point where it
-//! needs its own identity, and is then saved. A machine that is restored from a template is called a fork.
-//!
-//! Each template is a directory that holds the guest's memory and its device state. Forks map the memory copy-on-write.
-//! Templates are invalid after a host reboot, because they are never synced to disk and the host's kernel may have
-//! changed.
+//! Creates and restores QEMU's boot snapshots. A template holds the guest's memory and its device state. Forks map the
+//! memory copy-on-write.
 
 use super::{
     has_vhost,
@@ -15,29 +11,24 @@ use super::{
 };
 use crate::{
     MachineError, backend,
-    host::host_boot,
+    backend::{templates, templates::startup_failure},
     links,
-    machine::{Drive, DriveFormat, Machine, NodeFiles},
+    machine::{Machine, NodeFiles},
 };
 use rustix::process::Signal;
-use sha2::{Digest, Sha256};
 use std::{
     fs,
     fs::File,
     io,
-    io::{Seek, SeekFrom},
     os::{
         fd::{AsRawFd, OwnedFd},
-        unix::fs::{FileExt, MetadataExt, OpenOptionsExt},
+        unix::fs::{FileExt, OpenOptionsExt},
     },
     path::{Path, PathBuf},
     thread,
-    time::{Duration, SystemTime},
+    time::Duration,
 };
-use stead_model::{
-    cluster::Backend,
-    node::{Fork, VmBoot},
-};
+use stead_model::{cluster::Backend, node::Fork};
 use stead_os::{
     PathContext, PathError, command,
     qmp::{
@@ -45,19 +36,17 @@ use stead_os::{
         QueryMigrate, Quit, Stop,
     },
 };
-use stead_supervisor::{child::SupervisedChild, files};
+use stead_supervisor::child::SupervisedChild;
 use tokio::{
-    io::{AsyncReadExt, AsyncWriteExt, copy},
+    io::{AsyncWriteExt, copy},
     net::{UnixListener, UnixStream},
     time::{sleep, timeout},
 };
 
 /// The timeout for a QMP command. QEMU normally responds immediately, but can be slow on an overloaded host.
 pub(super) const TIMEOUT: Duration = Duration::from_secs(30);
-/// The interval for polling a migration or the template lock.
+/// The interval for polling a migration.
 const POLL_INTERVAL: Duration = Duration::from_millis(2);
-/// Templates unused for this long are deleted when another template is created.
-const MAX_UNUSED_AGE: Duration = Duration::from_secs(24 * 3600);
 
 /// A failure to create a template or to restore a machine from one.
 #[derive(Debug, thiserror::Error)]
@@ -101,27 +90,9 @@ impl Template {
             .iter()
             .map(|nic| if nic.has_tap() { Netdev::Tap(next()) } else { Netdev::Connected(next()) });
         let qemu = template_invocation(&template, same, netdevs.collect(), 3)?;
-        let mut hasher = Sha256::new();
-        for word in &qemu.argv {
-            hasher.update(word.as_encoded_bytes());
-            hasher.update([0]);
-        }
         let program = command::find(PROGRAM.name).unwrap_or_default();
-        let files = [Some(&program), vm.kernel.as_ref(), vm.initrd.as_ref()].into_iter().flatten();
-        for drive in &vm.drives {
-            hasher.update(size(drive)?.to_ne_bytes());
-        }
-        let shared = vm.drives.iter().zip(&template.drives).filter(|(own, drive)| own == drive);
-        for file in files.chain(shared.map(|(drive, _)| &drive.path)) {
-            let found = fs::metadata(file).at("read", file)?;
-            for number in
-                [found.dev(), found.ino(), found.len(), found.mtime() as u64, found.mtime_nsec() as u64]
-            {
-                hasher.update(number.to_ne_bytes());
-            }
-        }
-        let digest: String = hasher.finalize()[..8].iter().map(|byte| format!("{byte:02x}")).collect();
-        Ok(Self { dir: templates.join(format!("{}-{digest}", this_boot())), has_root })
+        let settings = qemu.argv.iter().map(|word| word.as_encoded_bytes());
+        Ok(Self { dir: templates::locate(templates, vm, &template, &program, settings)?, has_root })
     }
 
     /// Returns the path of the guest memory file.
@@ -135,32 +106,7 @@ impl Template {
 
     /// Creates the template if it does not exist. Cancel-safe.
     pub(super) async fn ensure(&self, vm: &Machine) -> Result<(), TemplateError> {
-        if self.touch() {
-            return Ok(());
-        }
-        let templates = self.dir.parent().unwrap_or(Path::new("/"));
-        files::private_dir(templates).at("create", templates)?;
-        let path = templates.join("lock");
-        let _lock = files::wait_for_lock(&path, POLL_INTERVAL).await.at("lock", &path)?;
-        if self.touch() {
-            return Ok(());
-        }
-        sweep(templates);
-        let new = self.dir.with_extension("new");
-        files::private_dir(&new).at("create", &new)?;
-        let created = create(vm, &vm.template(&new, self.has_root)).await;
-        match created {
-            Ok(()) => Ok(fs::rename(&new, &self.dir).at("rename", &new)?),
-            Err(e) => {
-                let _ = fs::remove_dir_all(&new);
-                Err(e)
-            }
-        }
-    }
-
-    /// Returns whether the template exists, and marks it as recently used.
-    fn touch(&self) -> bool {
-        File::open(&self.dir).and_then(|dir| dir.set_modified(SystemTime::now())).is_ok()
+        templates::ensure(&self.dir, async |new| create(vm, &vm.template(new, self.has_root)).await).await
     }
 
     /// Deletes the template. Running forks are not affected, because they keep its memory mapped.
@@ -173,15 +119,9 @@ impl Template {
         Ok(open(&self.state())?)
     }
 
-    /// Generates the time, random seed and MAC addresses that give a fork its own identity. The values are generated
-    /// again for each start.
+    /// See [`templates::identity`].
     pub(super) fn fork(vm: &Machine) -> io::Result<Fork> {
-        let mut seed = [[0; 8]; 4];
-        rustix::rand::getrandom(seed.as_flattened_mut(), rustix::rand::GetRandomFlags::empty())?;
-        let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
-        let template = vm.template(Path::new("/"), true);
-        let macs = template.nics.iter().zip(&vm.nics).map(|(template, own)| (template.mac, own.mac));
-        Ok(Fork { time_us: now.as_micros() as u64, seed: seed.map(u64::from_ne_bytes), macs: macs.collect() })
+        templates::identity(vm)
     }
 }
 
@@ -194,24 +134,6 @@ pub(super) fn open(state: &Path) -> Result<OwnedFd, PathError> {
     let write = move || io::copy(&mut file, &mut pipe);
     thread::Builder::new().name("state".to_owned()).spawn(write).at("read", state)?;
     Ok(end.into())
-}
-
-/// Returns a drive's size as the guest sees it, in bytes.
-fn size(drive: &Drive) -> Result<u64, TemplateError> {
-    if drive.serial == VmBoot::SPEC_SERIAL {
-        return Ok(VmBoot::FORK_DRIVE);
-    }
-    let size = || {
-        let mut file = File::open(&drive.path)?;
-        if drive.format == DriveFormat::Raw {
-            return file.seek(SeekFrom::End(0));
-        }
-        // The virtual size follows the magic number, version and backing file fields (QEMU's docs/interop/qcow2).
-        let mut size = [0; 8];
-        file.read_exact_at(&mut size, 24)?;
-        Ok(u64::from_be_bytes(size))
-    };
-    Ok(size().at("read", &drive.path)?)
 }
 
 /// Loads a template's device state into a waiting QEMU and resumes the guest as `vm`.
@@ -270,28 +192,6 @@ async fn wait_for_migration(qmp: &Qmp) -> Result<(), TemplateError> {
     }
 }
 
-/// Returns the first digits of the host's boot ID.
-fn this_boot() -> String {
-    host_boot().unwrap_or_default().chars().take(8).collect()
-}
-
-/// Deletes templates that are incomplete, unused or from an earlier host boot. Running forks are unaffected, because
-/// they hold their files open.
-fn sweep(templates: &Path) {
-    let boot = this_boot();
-    for entry in fs::read_dir(templates).into_iter().flatten().flatten() {
-        let is_used = entry
-            .metadata()
-            .and_then(|found| found.modified())
-            .is_ok_and(|at| at.elapsed().is_ok_and(|age| age < MAX_UNUSED_AGE));
-        let name = entry.file_name();
-        let name = name.to_string_lossy();
-        if name != "lock" && !(is_used && name.starts_with(&boot) && !name.ends_with(".new")) {
-            let _ = fs::remove_dir_all(entry.path());
-        }
-    }
-}
-
 /// Returns the QEMU invocation that boots a template in `dir`. `console` is a connected socket.
 fn template_invocation(
     template: &Machine,
@@ -318,13 +218,7 @@ async fn create(vm: &Machine, template: &Machine) -> Result<(), TemplateError> {
     let dir = template.dir.as_path();
     let (mut console, theirs) = UnixStream::pair().at("create a template in", dir)?;
     let theirs = theirs.into_std().at("create a template in", dir)?;
-    for (own, placeholder) in
-        vm.drives.iter().zip(&template.drives).filter(|(own, placeholder)| own != placeholder)
-    {
-        let blank = File::create(&placeholder.path)
-            .and_then(|file| file.set_len(size(own).map_err(io::Error::other)?));
-        blank.at("create", &placeholder.path)?;
-    }
+    templates::create_blank_drives(vm, template)?;
     // Use the same kind of netdev as the forks, because it determines which offloads the guest negotiates.
     let (mut keep, mut far_ends) = (vec![OwnedFd::from(theirs)], Vec::new());
     let console_end = keep[0].as_raw_fd();
@@ -364,25 +258,6 @@ async fn create(vm: &Machine, template: &Machine) -> Result<(), TemplateError> {
         let _ = fs::remove_file(path);
     }
     Ok(())
-}
-
-/// The prefix of the console line that a node prints when it cannot continue to boot. This happens if the node's image
-/// is too old to support templates.
-const RESCUE: &str = "rescue: ";
-
-/// Reads the console until the node reports that it is ready. On failure, returns the end of the console output.
-async fn startup_failure(console: &mut UnixStream) -> Option<String> {
-    let mut text = Vec::new();
-    loop {
-        let read = console.read_buf(&mut text).await.unwrap_or(0);
-        let printed = |what: &str| text.windows(what.len()).any(|part| part == what.as_bytes());
-        if printed(VmBoot::READY) {
-            return None;
-        }
-        if read == 0 || printed(RESCUE) {
-            return Some(String::from_utf8_lossy(&text[text.len().saturating_sub(500)..]).trim().to_owned());
-        }
-    }
 }
 
 /// The socket to which QEMU streams its state.

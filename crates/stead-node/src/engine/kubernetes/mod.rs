@@ -160,6 +160,7 @@ impl Kubernetes {
                 certificate: None,
                 is_leader: false,
                 failed_permanently: false,
+                containers: None,
             })),
             forming: Arc::default(),
             changing: Arc::default(),

@@ -60,6 +60,7 @@ pub fn vm() -> BootState {
     state.event("init began");
     let (now, later) = modules::split(modules::listed(), Path::new(VIRTIO_DEVICES));
     modules::load(&now).into_iter().for_each(|error| state.warn(error));
+    crate::init::vsock::load_driver().into_iter().for_each(|error| state.warn(error));
     state.event("modules loaded");
     state.deferred_modules = later.into_iter().map(Module::opened).collect();
     if let Err(e) = vm_root(&mut state) {

@@ -125,8 +125,8 @@ pub struct Start {
     /// Create a Unix socket that connects to the guest's vsock ports (Firecracker only)
     #[arg(long, value_name = "SOCKET", value_hint = ValueHint::FilePath)]
     vsock: Option<PathBuf>,
-    /// QEMU machine type [default: q35 with KVM, pc under emulation]
-    #[arg(long, value_name = "pc|q35")]
+    /// QEMU machine type [default: q35 with KVM, pc under emulation, virt on arm64]
+    #[arg(long, value_name = "pc|q35|virt")]
     machine_type: Option<MachineType>,
     /// Add a display, which `stead machine screenshot` can capture (QEMU only)
     #[arg(long)]
@@ -274,6 +274,7 @@ fn run_detached(app: &App, facts: &HostFacts, name: &NodeName, record: &MachineR
     let host = app.standalone_host();
     match Detached::launch(&host, facts, name, record, |machine| app.block_on(wait(app, machine)))? {
         Startup::Ready => {
+            crate::logout_note::print_once(app);
             app.output.print(format!("{name}\n"))?;
             Ok(Exit::SUCCESS)
         }

@@ -32,6 +32,7 @@ impl Run for Start {
             }
             app.output.print(format!("{}\n", machine.name()))?;
         }
+        crate::logout_note::print_once(app);
         Ok(Exit::SUCCESS)
     }
 }

@@ -37,6 +37,7 @@ fn packages_are_complete_reproducible_and_pass_lintian() {
             "/stead.fish",
             "/systemd/system/stead.service",
             "/systemd/user/stead.service",
+            "/stead/apparmor/stead",
             "/THIRD-PARTY-LICENSES",
         ];
         assert_eq!(expected.into_iter().find(|file| !listing.contains(file)), None, "{listing}");
