@@ -88,18 +88,19 @@ impl Namespaces {
     }
 }
 
-/// Creates `count` taps, named by [`name`]. Returns their namespaces and, for each tap, a descriptor that carries its
-/// plain Ethernet frames. Blocks.
-pub fn create(count: usize) -> Result<(Namespaces, Vec<OwnedFd>), PrivateTapsError> {
+/// Creates `count` taps, named by [`name`], for a VMM that runs as user `owner`. Returns their namespaces and, for each
+/// tap, a descriptor that carries its plain Ethernet frames. Blocks.
+pub fn create(count: usize, owner: u32) -> Result<(Namespaces, Vec<OwnedFd>), PrivateTapsError> {
     let (ours, theirs) = UnixDatagram::pair()?;
     let names: Vec<_> =
         (0..count).map(|at| [name(at), format!("relay{at}"), format!("bridge{at}")]).collect();
+    let uid_map = format!("{owner} {owner} 1");
     // Only a process with a single thread can create a user namespace, so a child does the work. It runs `true`
     // afterwards, and stays until its descriptors have been read because the socket's queue is short.
     let mut command = Command::new("true");
     command.env_clear().env("PATH", "/usr/bin:/bin").stdin(Stdio::null());
     // SAFETY: `set_up` makes only system calls on values that were prepared before the fork. It does not allocate.
-    unsafe { command.pre_exec(move || set_up(&names, &theirs)) };
+    unsafe { command.pre_exec(move || set_up(&names, owner, &uid_map, &theirs)) };
     let (status, received) = std::thread::scope(|scope| {
         let received = scope.spawn(|| Vec::from_iter(std::iter::from_fn(|| receive(&ours))));
         let status = command.status();
@@ -114,13 +115,18 @@ pub fn create(count: usize) -> Result<(Namespaces, Vec<OwnedFd>), PrivateTapsErr
 }
 
 /// Runs in the child. Sends the relays' taps, the network namespace and the user namespace, if any, in that order.
-fn set_up(names: &[[String; 3]], parent: &UnixDatagram) -> io::Result<()> {
+fn set_up(names: &[[String; 3]], owner: u32, uid_map: &str, parent: &UnixDatagram) -> io::Result<()> {
     // SAFETY: unsharing is unsound only with CLONE_FILES.
     let unshare = |flags| unsafe { unshare_unsafe(flags) };
     let is_rootless = match unshare(UnshareFlags::NEWNET) {
         Err(Errno::PERM) => unshare(UnshareFlags::NEWUSER | UnshareFlags::NEWNET).map(|()| true),
         done => done.map(|()| false),
     }?;
+    if is_rootless {
+        // A tap's owner must exist in the user namespace.
+        let file = open(c"/proc/self/uid_map", OFlags::WRONLY | OFlags::CLOEXEC, Mode::empty())?;
+        rustix::io::write(file, uid_map.as_bytes())?;
+    }
     for (path, value) in SILENCE {
         // The kernel may lack IPv6 or multicast.
         let file = open(path, OFlags::WRONLY | OFlags::CLOEXEC, Mode::empty());
@@ -128,7 +134,10 @@ fn set_up(names: &[[String; 3]], parent: &UnixDatagram) -> io::Result<()> {
     }
     let socket = UnixDatagram::unbound()?;
     for [vm, relay, bridge] in names {
-        tap::persist(&tap::open_plain(vm)?)?;
+        let start = tap::open_plain(vm)?;
+        tap::set_owner(&start, owner)?;
+        tap::persist(&start)?;
+        drop(start);
         let end = tap::open_plain(relay)?;
         request::<SIOCBRADDBR>(&socket, bridge, [0; 4])?;
         for port in [vm, relay] {
@@ -193,7 +202,7 @@ mod tests {
 
     #[stead_testkit::stead_test(host)]
     fn each_tap_exchanges_frames_with_its_own_relay() {
-        let (namespaces, relays) = create(2).unwrap();
+        let (namespaces, relays) = create(2, 0).unwrap();
         let vm = netns::inside(namespaces.into_net().as_fd(), || tap::open_plain(&name(1))).unwrap();
         let is_readable = |tap: &OwnedFd, tv_nsec| {
             poll(&mut [PollFd::new(tap, PollFlags::IN)], Some(&Timespec { tv_sec: 0, tv_nsec })).unwrap() > 0

@@ -16,6 +16,7 @@ use tokio::io::unix::AsyncFd;
 
 const TUNSETIFF: Opcode = 0x4004_54CA;
 const TUNSETPERSIST: Opcode = 0x4004_54CB;
+const TUNSETOWNER: Opcode = 0x4004_54CC;
 const IFF_TAP: u16 = 0x0002;
 const IFF_NO_PI: u16 = 0x1000;
 const IFF_VNET_HDR: u16 = 0x4000;
@@ -39,6 +40,12 @@ pub(crate) fn register(fd: OwnedFd) -> io::Result<AsyncFd<File>> {
 pub fn persist(tap: &OwnedFd) -> io::Result<()> {
     // SAFETY: TUNSETPERSIST takes a number, not a pointer.
     Ok(unsafe { ioctl(tap.as_fd(), IntegerSetter::<TUNSETPERSIST>::new_usize(1)) }?)
+}
+
+/// Lets user `uid` open a persistent tap without CAP_NET_ADMIN. Debian 13's kernel refuses that for a tap with no owner.
+pub fn set_owner(tap: &OwnedFd, uid: u32) -> io::Result<()> {
+    // SAFETY: TUNSETOWNER takes a number, not a pointer.
+    Ok(unsafe { ioctl(tap.as_fd(), IntegerSetter::<TUNSETOWNER>::new_usize(uid as usize)) }?)
 }
 
 /// Creates a tap in the calling thread's network namespace. It is deleted when the descriptor is closed.

@@ -52,7 +52,7 @@ fn clusters_of_root_run_in_delegated_scopes() {
         let units = root.run(
             "stead exec lab --all -- true
              test ! -e /sys/fs/cgroup/stead
-             systemctl list-units --all --plain --no-legend job.service 'stead*' | cut -d ' ' -f 1",
+             systemctl list-units --plain --no-legend job.service 'stead*' | cut -d ' ' -f 1",
         );
         assert_eq!(units, SCOPE);
     });

@@ -12,6 +12,7 @@ fn recipe(dir: &Path, yaml: &str) -> BuildRequest {
     fs::write(dir.join("r.yaml"), yaml).unwrap();
     let mut elf = vec![0; 64];
     elf[..6].copy_from_slice(b"\x7fELF\x02\x01");
+    elf[0x12] = crate::ELF_MACHINE;
     fs::write(dir.join("stead-node"), elf).unwrap();
     BuildRequest::new(dir.join("r.yaml"), dir.join("stead-node"))
 }

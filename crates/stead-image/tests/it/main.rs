@@ -8,3 +8,6 @@ mod images;
 mod programs;
 mod recipes;
 mod store;
+
+/// The `e_machine` of an executable for this host.
+const ELF_MACHINE: u8 = if cfg!(target_arch = "aarch64") { 183 } else { 62 };

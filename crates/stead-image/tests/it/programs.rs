@@ -43,6 +43,7 @@ impl Fixture {
         fixture.write("base.tar", builder.into_inner().unwrap());
         let mut elf = vec![0; 64];
         elf[..6].copy_from_slice(b"\x7fELF\x02\x01");
+        elf[0x12] = crate::ELF_MACHINE;
         fixture.write("stead-node", elf);
         fixture.write("multi/go.mod", "module example.com/multi\n\ngo 1.21\n");
         fixture.write("multi/main.go", MAIN);

@@ -9,7 +9,7 @@ use stead_testkit::stead_test;
 /// Returns a directory with an empty root filesystem, a placeholder for stead-node, and a store.
 fn fixture() -> (Fixture, Store) {
     let fixture = Fixture::new();
-    write(&fixture, "stead-node", [&b"\x7fELF\x02\x01"[..], &[0; 58]].concat());
+    crate::store::write_stead_node(&fixture.path("stead-node"), "");
     write(&fixture, "root.tar", tar_with("etc/os-release"));
     let store = Store::open(&fixture.path("store")).unwrap();
     (fixture, store)

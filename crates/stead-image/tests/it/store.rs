@@ -21,6 +21,7 @@ use stead_testkit::{
 pub fn write_stead_node(path: &Path, marker: &str) {
     let mut elf = vec![0; 64];
     elf[..6].copy_from_slice(b"\x7fELF\x02\x01");
+    elf[0x12] = crate::ELF_MACHINE;
     elf.extend_from_slice(marker.as_bytes());
     fs::write(path, elf).unwrap();
 }

@@ -33,9 +33,11 @@ pub(super) struct MachineConfiguration {
     pub mem_size_mib: u64,
 }
 
-/// The part of `MachineConfiguration` that makes snapshots of type `Diff` possible.
+/// A `MachineConfiguration` that makes snapshots of type `Diff` possible.
 #[derive(Serialize)]
 pub(super) struct DirtyPageTracking {
+    #[serde(flatten)]
+    pub size: MachineConfiguration,
     pub track_dirty_pages: bool,
 }
 

@@ -15,6 +15,7 @@ use stead_network::{
     passt::Uplink,
     private_taps,
     private_taps::Namespaces,
+    tap,
 };
 use stead_os::PathContext;
 
@@ -62,7 +63,10 @@ impl Network {
         if let Some(netns) = vm.netns() {
             for (port, _) in vm.bridge_ports() {
                 // Firecracker opens its taps by name, so they must outlive this descriptor.
-                stead_network::tap::persist(&links::open_bridged_tap(&vm.name, port)?).map_err(failed)?;
+                let bridged = links::open_bridged_tap(&vm.name, port)?;
+                tap::set_owner(&bridged, vmm_user(vm))
+                    .and_then(|()| tap::persist(&bridged))
+                    .map_err(failed)?;
             }
             return Ok((network, Netns::Cluster(links::open_netns(netns)?)));
         }
@@ -90,11 +94,16 @@ impl Network {
     }
 }
 
+/// Returns the user that Firecracker runs as.
+fn vmm_user(vm: &Machine) -> u32 {
+    vm.extras.jail.map_or_else(|| rustix::process::geteuid().as_raw(), |owner| owner.uid)
+}
+
 /// Creates a private tap for each NIC. Returns their namespace and the ends from which frames can be relayed.
 pub(super) fn private(vm: &Machine) -> Result<(Netns, Vec<OwnedFd>), MachineError> {
     match api::nics(vm).count() {
         0 => Ok((Netns::Caller, Vec::new())),
-        count => match private_taps::create(count) {
+        count => match private_taps::create(count, vmm_user(vm)) {
             Ok((namespaces, taps)) => Ok((Netns::Private(namespaces), taps)),
             Err(e) => Err(MachineError::start(&vm.name)(io::Error::other(e))),
         },

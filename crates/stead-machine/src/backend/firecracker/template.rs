@@ -91,7 +91,7 @@ fn requests(template: &Machine, version: Version) -> Result<Vec<Request>, Machin
     }
     let mut requests = api::boot(&template, version)?;
     requests.retain(|request| !matches!(request.body, Body::BodyFile(_)));
-    requests.extend([Request::track_dirty_pages(), Request::start()]);
+    requests.extend([Request::track_dirty_pages(&template), Request::start()]);
     Ok(requests)
 }
 

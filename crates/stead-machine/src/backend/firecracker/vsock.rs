@@ -1,6 +1,6 @@
 //! The host side of a node's vsock services: forwards a loopback port to the agent, and keeps the node's clock right.
 //!
-//! Firecracker exposes vsock as a Unix socket (its docs/vsock.md). It has no real-time clock on x86-64, so a node
+//! Firecracker exposes vsock as a Unix socket. It has no real-time clock on x86-64, so a node
 //! cannot notice by itself that it was suspended.
 
 use super::api;

@@ -143,8 +143,9 @@ impl Request {
     }
 
     /// Makes Firecracker record which memory the guest writes to, which [`save_template`] requires.
-    pub(super) fn track_dirty_pages() -> Self {
-        Self::patch("/machine-config", DirtyPageTracking { track_dirty_pages: true })
+    pub(super) fn track_dirty_pages(vm: &Machine) -> Self {
+        let size = MachineConfiguration { vcpu_count: vm.vcpus(), mem_size_mib: vm.ram().0 >> 20 };
+        Self::patch("/machine-config", DirtyPageTracking { size, track_dirty_pages: true })
     }
 
     fn pause() -> Self {

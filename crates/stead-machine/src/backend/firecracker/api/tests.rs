@@ -146,7 +146,7 @@ fn every_version_accepts_its_requests() {
             let mut all = boot(vm, version).unwrap();
             all.extend([Request::start(), Request::ctrl_alt_del(), Request::flush_metrics()]);
             all.extend(adjust(vm, &changed, &[]).unwrap());
-            all.push(Request::track_dirty_pages());
+            all.push(Request::track_dirty_pages(vm));
             all.extend(save_template("state", "memory"));
             all.extend(suspend());
             all.extend(restore(vm, version, version >= Version::CLOCK).unwrap());
