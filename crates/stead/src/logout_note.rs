@@ -1,4 +1,4 @@
-//! Tells a user, once for each state directory, that systemd will stop their clusters and machines at logout.
+//! Notifies a user, once for each state directory, that systemd will stop their clusters and machines at logout.
 
 use crate::cli::App;
 use std::fs::File;
