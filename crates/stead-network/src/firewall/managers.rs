@@ -43,7 +43,7 @@ const RUNTIME_NOTE: &str = "these rules last until the firewall is reloaded or t
 /// The configuration of the host's services, as opposed to the rules in the kernel.
 #[derive(Debug, Default)]
 pub(super) struct Services {
-    /// The content of those of Stead's files that exist.
+    /// The content of each file that `allow` has written.
     pub(super) files: BTreeMap<&'static str, String>,
     pub(super) has_ufw_rule: bool,
     pub(super) docker_is_active: bool,
