@@ -87,7 +87,7 @@ pub(super) async fn ensure<E: From<PathError>>(
     Ok(fs::rename(&new, dir).at("rename", &new)?)
 }
 
-/// Creates the blank files that stand in for the drives of `vm` in its template.
+/// Creates the blank placeholders for the drives of `vm` in its template.
 pub(super) fn create_blank_drives(vm: &Machine, template: &Machine) -> Result<(), PathError> {
     for (own, blank) in vm.drives.iter().zip(&template.drives).filter(|(own, blank)| own != blank) {
         let size = fork_size(own)?;

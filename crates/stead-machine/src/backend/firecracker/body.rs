@@ -115,7 +115,7 @@ pub(super) struct Drive {
 #[derive(Serialize)]
 pub(super) struct PartialDrive {
     pub drive_id: String,
-    /// Makes Firecracker reopen the file and tell the guest its size.
+    /// Makes Firecracker reopen the file and notify the guest of its size.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub path_on_host: Option<PathBuf>,
     pub rate_limiter: RateLimiter,
