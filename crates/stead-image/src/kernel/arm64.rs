@@ -4,7 +4,7 @@
 //! (`drivers/firmware/efi/libstub/zboot-header.S`).
 
 use crate::{archive::compression::decompressed, error::BzImageError, kernel::bzimage::MAX_VMLINUX_BYTES};
-use std::io::Read;
+use std::io::{Cursor, Read};
 
 /// Returns whether `bytes` starts with the header of an uncompressed arm64 kernel.
 pub fn is_image(bytes: &[u8]) -> bool {
@@ -21,7 +21,7 @@ pub fn image(file: &[u8]) -> Result<Vec<u8>, BzImageError> {
         false => file,
     };
     let mut image = Vec::new();
-    let reader = decompressed(packed).map_err(BzImageError::Decompress)?;
+    let reader = decompressed(Cursor::new(packed.to_vec())).map_err(BzImageError::Decompress)?;
     reader.take(MAX_VMLINUX_BYTES + 1).read_to_end(&mut image).map_err(BzImageError::Decompress)?;
     if image.len() as u64 > MAX_VMLINUX_BYTES {
         return Err(BzImageError::TooLarge { limit: MAX_VMLINUX_BYTES });
