@@ -112,7 +112,7 @@ images() {
 }
 # Compiles Kubernetes at a low priority beside everything else. Go's caches, in the user's home, outlive the clone.
 kubernetes() { make --old-file=build images IMAGES=kubernetes-node; }
-# The two kernels take 14 and 25 CPU-minutes, and are rebuilt only when their source, options or compiler change.
+# The two kernels take 14 and 40 CPU-minutes, and are rebuilt only when their source, options or compiler change.
 long_images() { make --old-file=build images IMAGES="pod-lxd base-minimal base-full"; }
 compile() {
   tools/lint.sh &&
@@ -140,7 +140,7 @@ imaged=$?
 wait "$kubernetes"
 [ "$imaged$?$compiled" = 000 ] || finish
 if [ "$run" = long ]; then
-  step long-images 3600 bash -c long_images || finish
+  step long-images 7200 bash -c long_images || finish
 fi
 tests tests "$test_seconds" --manifest-path Cargo.toml --manifest-path scriptlet/Cargo.toml
 step leftovers 60 bash -c leftovers

@@ -182,7 +182,7 @@ impl Failure for ImageError {
             ),
             Self::Architecture { expected, .. } => Some(format!("build the image with `--arch {expected}`")),
             Self::NodeArchitecture { expected, .. } => Some(format!(
-                "pass `--stead-node FILE` with the stead-node of Stead's {expected} package, or of `make build ARCH={expected}`"
+                "pass `--stead-node FILE` with the binary from the {expected} package, or from `make build ARCH={expected}`"
             )),
             Self::Emulation { .. } => Some(
                 "run `apt-get install qemu-user-static binfmt-support`; in a container, run it on the container's host"

@@ -3,6 +3,7 @@
 use super::{HostNetworkSpec, NetworkError, nat::UPLINK};
 use crate::{netlink, netlink::Links, netns, uplink_log::Output};
 use ipnet::Ipv4Net;
+use rustix::thread::{CapabilitySet, CapabilitySets, gettid, set_capabilities};
 use std::{
     io,
     net::Ipv4Addr,
@@ -25,7 +26,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// A thread that stays in a network namespace until this value is dropped.
 ///
 /// Debian's AppArmor profile lets pasta open a namespace as `/proc/PID/ns/net`, but not as `/run/netns/NAME`. A thread
-/// ID works in place of the PID.
+/// ID works in place of the PID. The thread drops its capabilities, because Debian 12's pasta has already dropped
+/// CAP_SYS_PTRACE, without which it cannot open the files of a more privileged thread.
 struct Resident {
     path: String,
     _stop: mpsc::Sender<()>,
@@ -37,7 +39,10 @@ impl Resident {
         let (report, entered) = mpsc::channel();
         let (stop, stopped) = mpsc::channel();
         thread::Builder::new().name("netns".to_owned()).spawn(move || {
-            let _ = report.send(netns::enter(ns.as_fd()).map(|()| rustix::thread::gettid()));
+            let none = CapabilitySet::empty();
+            let sets = CapabilitySets { effective: none, permitted: none, inheritable: none };
+            let entered = netns::enter(ns.as_fd()).and_then(|()| Ok(set_capabilities(None, sets)?));
+            let _ = report.send(entered.map(|()| gettid()));
             let _ = stopped.recv();
         })?;
         let id = entered.recv().map_err(io::Error::other)??;

@@ -27,7 +27,7 @@ use stead_agent::{
 use stead_model::agent::ExecExit;
 use tokio::{
     io::{AsyncRead, AsyncWrite, AsyncWriteExt, Interest, unix::AsyncFd},
-    net::TcpStream,
+    net::{TcpStream, UnixStream},
     sync::{mpsc, oneshot, watch},
     time::timeout,
 };
@@ -45,9 +45,22 @@ const LINGER: Duration = Duration::from_secs(2);
 
 /// Serves one upgraded `exec` connection until it closes.
 pub async fn serve(upgraded: Upgraded, reaper: Reaper) {
-    // The downcast cannot fail: every connection of this server has this type.
-    let Ok(parts) = upgraded.downcast::<TokioIo<TlsStream<TcpStream>>>() else { return };
-    let stream = parts.io.into_inner();
+    // Every connection of this server has one of these types. A `UnixStream` carries vsock.
+    match upgraded.downcast::<TokioIo<TlsStream<TcpStream>>>() {
+        Ok(parts) => serve_stream(parts.io.into_inner(), &parts.read_buf, reaper).await,
+        Err(upgraded) => {
+            if let Ok(parts) = upgraded.downcast::<TokioIo<TlsStream<UnixStream>>>() {
+                serve_stream(parts.io.into_inner(), &parts.read_buf, reaper).await;
+            }
+        }
+    }
+}
+
+/// `received` is the data that was read together with the upgrade request.
+async fn serve_stream<S>(stream: TlsStream<S>, received: &[u8], reaper: Reaper)
+where
+    S: AsyncRead + AsyncWrite + AsFd + Unpin,
+{
     let watched = stream.get_ref().0.as_fd().try_clone_to_owned();
     let (mut reader, mut writer) = tokio::io::split(stream);
     let disconnected = async {
@@ -56,7 +69,7 @@ pub async fn serve(upgraded: Upgraded, reaper: Reaper) {
             Err(_) => pending().await,
         }
     };
-    let mut buffer = BytesMut::from(&parts.read_buf[..]);
+    let mut buffer = BytesMut::from(received);
     if session(&mut reader, &mut buffer, &mut writer, disconnected, &reaper).await {
         let _ = timeout(LINGER, async {
             writer.shutdown().await?;

@@ -193,6 +193,10 @@ fn an_incus_cluster_in_pods() {
         pods.upgrade("grace=61,replicas=4");
         pods.wait_for_members(4);
         pods.helm(&["rollback", RELEASE]);
+        // A member that is still leaving is not online either, so also wait for its pod to exit.
+        wait::within(EMULATED, "lab-3 is deleted", || {
+            pods.kube.ok(&["get", "pod", "lab-3", "--ignore-not-found", "-o", "name"]).is_empty()
+        });
         pods.wait_for_members(3);
     });
     uninstall(&pods, &mut parts, &KEPT);
