@@ -2,7 +2,10 @@
 
 use super::{EGRESS_TAP, LAN_TAP, SwitchUplink, create_egress};
 use crate::{netns, passt, tap};
-use rustix::thread::UnshareFlags;
+use rustix::{
+    event::{PollFd, PollFlags, Timespec, poll},
+    thread::UnshareFlags,
+};
 use std::{
     fs::File,
     io::{Read, Write},
@@ -11,7 +14,7 @@ use std::{
 };
 use stead_supervisor::sys;
 use stead_switch::frame::length_prefix;
-use stead_testkit::stead_test;
+use stead_testkit::{stead_test, wait::eventually};
 
 const BROADCAST: [u8; 6] = [0xff; 6];
 const MACHINE: [u8; 6] = [2, 0, 0, 0, 0, 0xa];
@@ -26,15 +29,18 @@ fn in_new_namespace(test: impl FnOnce() + Send) {
     .unwrap();
 }
 
-/// Reads from a tap until a frame matches. The kernel sends frames of its own, such as router solicitations.
-fn wait_for_frame(tap: &mut File, matches: impl Fn(&[u8]) -> bool) {
+/// Reads from a tap until a frame matches, or until the tap is idle. Returns whether a frame matched. The kernel sends
+/// frames of its own, such as router solicitations.
+fn receives(tap: &mut File, matches: impl Fn(&[u8]) -> bool) -> bool {
     let mut buffer = [0; 2048];
-    loop {
+    let idle = Timespec { tv_sec: 0, tv_nsec: 100_000_000 };
+    while poll(&mut [PollFd::new(tap, PollFlags::IN)], Some(&idle)).unwrap() > 0 {
         let length = tap.read(&mut buffer).unwrap();
         if matches(&buffer[..length]) {
-            return;
+            return true;
         }
     }
+    false
 }
 
 /// Returns the machine's ARP request for `target` (RFC 826).
@@ -53,9 +59,12 @@ fn gateway_and_resolver_answer_arp() {
         }
         let mut machine = File::from(tap::open_plain(EGRESS_TAP).unwrap());
         for address in [passt::GATEWAY, passt::RESOLVER] {
-            machine.write_all(&arp_request(address)).unwrap();
-            wait_for_frame(&mut machine, |frame| {
-                frame.starts_with(&MACHINE) && frame.get(28..32) == Some(&address.octets()[..])
+            // The kernel drops its replies until it has noticed the tap's carrier, so repeat the request.
+            eventually(&format!("{address} answers"), || {
+                machine.write_all(&arp_request(address)).unwrap();
+                receives(&mut machine, |frame| {
+                    frame.starts_with(&MACHINE) && frame.get(28..32) == Some(&address.octets()[..])
+                })
             });
         }
     });
@@ -87,8 +96,10 @@ fn full_size_frames_pass_between_the_lan_tap_and_the_switch() {
                     Err(_) => machine.write_all(&request).unwrap(),
                 }
             }
-            switch.write_all(&[&length_prefix(&reply)[..], &reply].concat()).unwrap();
-            wait_for_frame(&mut machine, |frame| frame == reply);
+            eventually("the reply arrives", || {
+                switch.write_all(&[&length_prefix(&reply)[..], &reply].concat()).unwrap();
+                receives(&mut machine, |frame| frame == reply)
+            });
         };
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
         runtime.block_on(async {
