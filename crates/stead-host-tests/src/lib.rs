@@ -117,7 +117,10 @@ impl Login<'_> {
         println!("[{:>4} s] {} {}", elapsed(), if self.root { '#' } else { '$' }, script.trim());
         let output =
             self.host.target.shell(self.root, script).stdin(Stdio::null()).output().expect("a login");
-        print!("{}{}", text(&output.stdout), text(&output.stderr));
+        // End every line, because the runner recognises a part's result only at the start of one.
+        for line in text(&output.stdout).lines().chain(text(&output.stderr).lines()) {
+            println!("{line}");
+        }
         if !output.status.success() {
             println!("[{:>4} s] {}", elapsed(), output.status);
         }
