@@ -18,11 +18,13 @@ impl NodeRevision {
     pub const SECOND: Self = Self(2);
     /// Adds the agent and the clock service on vsock.
     pub const FOURTH: Self = Self(4);
+    /// Adds shared directories, registry settings and more Kubernetes options.
+    pub const KUBERNETES_OPTIONS: Self = Self(5);
     /// The revision of this build.
-    pub const CURRENT: Self = Self(4);
+    pub const CURRENT: Self = Self(5);
 
     /// The line that `stead-node --revision` prints. The host searches the binary for it instead of running the binary.
-    pub const MARKER: &str = "stead-node-revision=4\n";
+    pub const MARKER: &str = "stead-node-revision=5\n";
 
     /// Detects the revision of a `stead-node` binary.
     ///
