@@ -4,7 +4,7 @@ replicas: 1
 # The image built by `stead image build pod`.
 image:
   repository: localhost/stead-pod
-  # May include a digest: 1@sha256:…
+  # May include a digest: 1@sha256:… Quote a tag such as "1.0", which Helm would otherwise read as the number 1.
   tag: latest
   pullPolicy: IfNotPresent
   # Names of image pull Secrets.

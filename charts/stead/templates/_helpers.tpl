@@ -30,6 +30,19 @@ image: {{ printf "%s:%s" .Values.image.repository (kindIs "string" $tag | ternar
 imagePullPolicy: {{ .Values.image.pullPolicy }}
 {{- end -}}
 
+{{/*
+The number of pods. Helm 4 fails on a field that `kubectl scale` has changed, so the current number is kept until `replicas` changes.
+*/}}
+{{- define "stead.replicas" -}}
+{{- $live := lookup "apps/v1" "StatefulSet" .Release.Namespace (include "stead.name" .) }}
+{{- $applied := dig "metadata" "annotations" "stead/replicas" "" $live }}
+{{- if and (semverCompare ">=4.0.0-0" .Capabilities.HelmVersion.Version) (eq $applied (.Values.replicas | int | toString)) }}
+{{- $live.spec.replicas | int }}
+{{- else }}
+{{- .Values.replicas }}
+{{- end }}
+{{- end -}}
+
 {{/* Converts a list of names to object references. */}}
 {{- define "stead.references" -}}
 [{{ range $n, $name := . }}{{ if $n }}, {{ end }}{name: {{ $name }}}{{ end }}]

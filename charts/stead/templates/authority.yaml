@@ -49,9 +49,9 @@ spec:
       labels:
         {{- /* A service mesh sidecar would keep the Job from completing. */}}
         {{- $own := merge (include "stead.hookLabels" . | fromYaml) (dict "sidecar.istio.io/inject" "false") }}
-        {{- toYaml (merge $own .Values.podLabels) | nindent 8 }}
+        {{- toYaml (merge $own (.Values.podLabels | default dict)) | nindent 8 }}
       annotations:
-        {{- toYaml (merge (dict "linkerd.io/inject" "disabled") .Values.podAnnotations) | nindent 8 }}
+        {{- toYaml (merge (dict "linkerd.io/inject" "disabled") (.Values.podAnnotations | default dict)) | nindent 8 }}
     spec:
       restartPolicy: Never
       serviceAccountName: {{ $name }}
@@ -65,7 +65,7 @@ spec:
           command: [/usr/bin/stead, pod, authority, --cluster={{ include "stead.name" . }}, --secret={{ $name }}]
           securityContext:
             runAsNonRoot: true
-            runAsUser: {{ .Values.podSecurityContext.runAsUser | default 65534 | int }}
+            runAsUser: {{ (.Values.podSecurityContext).runAsUser | default 65534 | int }}
             allowPrivilegeEscalation: false
             readOnlyRootFilesystem: true
             capabilities: {drop: [ALL]}

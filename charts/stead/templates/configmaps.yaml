@@ -1,3 +1,8 @@
+{{- $live := lookup "v1" "ConfigMap" .Release.Namespace (printf "%s-pod-file" (include "stead.name" .)) }}
+{{- $lan := (dig "data" "pod.yaml" "{}" $live | fromYaml).lan }}
+{{- if and $lan (ne $lan .Values.lan) }}
+{{- fail (printf "lan: the cluster uses %s, and its subnet cannot be changed to %s" $lan .Values.lan) }}
+{{- end }}
 apiVersion: v1
 kind: ConfigMap
 metadata:

@@ -64,8 +64,10 @@ metadata:
   name: {{ $name }}
   labels:
     {{- include "stead.labels" . | nindent 4 }}
+  annotations:
+    stead/replicas: {{ .Values.replicas | int | quote }}
 spec:
-  replicas: {{ .Values.replicas }}
+  replicas: {{ include "stead.replicas" . }}
   serviceName: {{ $name }}-peers
   # The pods can start and join in any order.
   podManagementPolicy: Parallel
@@ -133,7 +135,7 @@ spec:
           {{- end }}
           {{- $device := ternary (dict "limits" $plugged) (dict) (gt (len $plugged) 0) }}
           resources:
-            {{- toYaml (merge (deepCopy .Values.resources) $device) | nindent 12 }}
+            {{- toYaml (merge (deepCopy (.Values.resources | default dict)) $device) | nindent 12 }}
           volumeMounts:
             - {name: settings, mountPath: /etc/stead, readOnly: true}
             - {name: tmp, mountPath: /tmp}
@@ -179,7 +181,7 @@ spec:
       {{- $apart = dict "requiredDuringSchedulingIgnoredDuringExecution" (list $others) }}
       {{- end }}
       affinity:
-        {{- toYaml (merge (deepCopy .Values.affinity) (dict "podAntiAffinity" $apart)) | nindent 8 }}
+        {{- toYaml (merge (deepCopy (.Values.affinity | default dict)) (dict "podAntiAffinity" $apart)) | nindent 8 }}
       {{- with .Values.topologySpreadConstraints }}
       topologySpreadConstraints:
         {{- range . }}

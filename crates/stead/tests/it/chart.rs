@@ -115,6 +115,21 @@ fn a_tag_may_look_like_a_number() {
 }
 
 #[stead_test(files)]
+fn a_null_value_is_empty_or_refused_by_name() {
+    let helm = helm();
+    let values: BTreeMap<String, Value> =
+        text::from_yaml("values", &fs::read_to_string(repository("charts/stead/values.yaml")).unwrap())
+            .unwrap();
+    for key in values.keys() {
+        let output = run(&helm, &["template", RELEASE, "charts/stead", "--set", &format!("{key}=null")]);
+        assert!(
+            output.code == 0 || output.stderr.contains(&format!("missing property '{key}'")),
+            "{key}: {output:?}"
+        );
+    }
+}
+
+#[stead_test(files)]
 fn compose_pod_file_is_valid() {
     let path = repository("examples/pod/pod.yaml");
     let file = PodFile::from_yaml("pod.yaml", &fs::read_to_string(path).unwrap());

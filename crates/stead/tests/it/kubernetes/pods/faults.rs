@@ -410,6 +410,13 @@ fn lose(pods: &Pods<'_>, parts: &mut Parts) {
             wait::within(EMULATED, instance, || pods.instance_location(0, instance) == "RUNNING,lab-0");
         }
     });
+    parts.run("an upgrade keeps the size that kubectl set, and refuses another LAN", || {
+        let notes = pods.helm(&["upgrade", RELEASE, CHART, "--reuse-values"]);
+        assert!(notes.contains("1 member of") && notes.contains("scaled outside Helm"), "{notes}");
+        let refused =
+            pods.try_helm(&["upgrade", RELEASE, CHART, "--reuse-values", "--set", "lan=10.99.0.0/16"]);
+        assert!(refused.stderr.contains("cannot be changed to 10.99.0.0/16"), "{refused:?}");
+    });
 }
 
 #[stead_test(vm, exclusive("kubernetes"), long)]

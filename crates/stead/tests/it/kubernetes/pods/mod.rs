@@ -49,10 +49,14 @@ struct Pods<'a> {
 
 impl Pods<'_> {
     #[track_caller]
-    fn helm(&self, args: &[&str]) -> String {
+    fn try_helm(&self, args: &[&str]) -> CommandOutput {
         let mut command = Command::new(&self.helm);
         command.args(args).env("KUBECONFIG", &self.kube.config).env("HOME", &self.w.state);
-        let CommandOutput { code, stdout, stderr } = decode_output(command.output().unwrap());
+        decode_output(command.output().unwrap())
+    }
+
+    fn helm(&self, args: &[&str]) -> String {
+        let CommandOutput { code, stdout, stderr } = self.try_helm(args);
         assert!(code == 0, "helm {args:?}: {stdout}{stderr}");
         stdout
     }
