@@ -81,6 +81,7 @@ pub const TARGETS: &[(&str, Target)] = &[
     ("engine_operations", engine_operations),
     ("fleet_answers", fleet_answers),
     ("kernel_config", kernel_config),
+    ("kind_file", kind_file),
     ("kubeadm_documents", kubeadm_documents),
     ("machine_file", machine_file),
     ("machine_words", machine_words),
@@ -194,6 +195,21 @@ pub fn pod_file(data: &[u8]) {
             assert_eq!(pod, again);
         }
         Err(error) => assert!(error.to_string().starts_with("pod.yaml")),
+    }
+}
+
+/// Converting a kind configuration must give a valid cluster file.
+pub fn kind_file(data: &[u8]) {
+    const BASE: &str =
+        "{name: a, image: kubernetes-node, nodes: 1, engine: kubernetes, kubernetes: {control_planes: 1},
+        networks: [{name: lan, ipv4: 10.88.0.0/24, ipv6: 'fd88::/64', nat: true}],
+        machine: {backend: namespace, disks: [{name: data, size: 20GiB, role: data}]}}";
+    let Ok(text) = std::str::from_utf8(data) else { return };
+    let base = ClusterSpec::from_yaml("", BASE).expect("a valid cluster file");
+    let template =
+        stead_model::cluster::template::Template::from_spec(&base).expect("a generated cluster file");
+    if let Ok(converted) = stead_model::kind::convert("kind.yaml", text, &template, None) {
+        ClusterSpec::from_yaml("cluster.yaml", &converted.text).expect("the converted file is valid");
     }
 }
 

@@ -19,6 +19,7 @@ pub mod go;
 mod home;
 pub mod instance;
 pub mod kernel_source;
+pub mod kind;
 pub mod kubeadm;
 pub mod kubernetes;
 pub mod linuxkit;

@@ -3,9 +3,10 @@
 use super::cluster_options::{ClusterOptions, DEFAULT_NAME};
 use crate::{
     cli::{App, Exit, Run},
+    commands::read_text,
     error::{Error, Result, ResultExt},
 };
-use clap::{Args, ValueHint};
+use clap::{Args, ValueHint, builder::ArgPredicate};
 use std::{
     fs,
     io::{self, Write},
@@ -13,13 +14,18 @@ use std::{
     path::PathBuf,
 };
 use stead_cluster::{Record, create};
-use stead_model::{ClusterName, cluster::template::Template};
+use stead_model::{
+    ClusterName,
+    cluster::template::Template,
+    kind::{self, Converted},
+};
 
 /// Write a commented cluster file to edit and pass to `stead up`.
 ///
 /// The file describes the cluster that `stead create` would create with the same options. An existing file is never
 /// overwritten.
 #[derive(Debug, Args)]
+#[command(mut_arg("engine", |engine| engine.default_value_if("from_kind", ArgPredicate::IsPresent, "kubernetes")))]
 pub struct Init {
     /// The file to create, or `-` for stdout. A name without `.` or `/` creates NAME.yaml for a cluster of that name.
     #[arg(default_value = "cluster.yaml", value_hint = ValueHint::FilePath)]
@@ -30,6 +36,10 @@ pub struct Init {
     /// Write the settings of an existing cluster instead.
     #[arg(long, value_name = "CLUSTER", conflicts_with = "name", conflicts_with_all = ClusterOptions::IDS)]
     from: Option<ClusterName>,
+    /// Convert a kind configuration, or `-` for stdin. Whatever cannot be converted is listed on stderr.
+    #[arg(long, value_name = "FILE", value_hint = ValueHint::FilePath)]
+    #[arg(conflicts_with_all = ["from", "engine", "nodes", "control_planes"])]
+    from_kind: Option<PathBuf>,
     #[command(flatten)]
     options: ClusterOptions,
 }
@@ -41,10 +51,23 @@ impl Run for Init {
         if named.is_some() {
             self.file.set_extension("yaml");
         }
-        let cluster = self.name.or(named).map_or_else(|| DEFAULT_NAME.parse(), Ok)?;
-        let (text, mode) = match &self.from {
-            None => (self.options.resolve(app, cluster, None)?.0.render(), 0o666),
-            Some(cluster) => {
+        let chosen = self.name.or(named);
+        let cluster = chosen.clone().map_or_else(|| DEFAULT_NAME.parse(), Ok)?;
+        let (text, mode) = match (&self.from, &self.from_kind) {
+            (None, None) => (self.options.resolve(app, cluster, None)?.0.render(), 0o666),
+            (None, Some(path)) => {
+                let (file, text) = read_text(app, path)?;
+                let template = self.options.resolve(app, cluster, None)?.0;
+                let Converted { text, skipped, changed } = kind::convert(&file, &text, &template, chosen)?;
+                skipped
+                    .iter()
+                    .for_each(|what| app.output.print_err(format_args!("stead: not converted: {what}")));
+                changed.iter().for_each(|what| {
+                    app.output.print_err(format_args!("stead: different from kind: {what}"))
+                });
+                (text, 0o666)
+            }
+            (Some(cluster), _) => {
                 let record = Record::require(&app.host.any_layout(cluster))?;
                 // A file that the user wrote may contain passwords.
                 let mode = if Template::from_spec(&record.spec).is_some() { 0o666 } else { 0o600 };

@@ -13,7 +13,8 @@ const CLUSTER: &str = "name: a\nimage: base\nnodes: 2\nengine: incus\n";
 const CONTAINER: &str = "name: a\nkind: container\nbase: scratch\n";
 
 /// Commands that take a configuration file as their next argument.
-const READERS: [&[&str]; 9] = [
+const READERS: [&[&str]; 10] = [
+    &["init", "-", "--from-kind"],
     &["up", "--dry-run"],
     &["graph"],
     &["serve"],

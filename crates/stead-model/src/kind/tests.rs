@@ -1,0 +1,117 @@
+use super::*;
+use crate::ClusterSpec;
+use proptest::{prelude::*, sample::subsequence, test_runner::RngSeed};
+
+const HEAD: &str = "kind: Cluster\napiVersion: kind.x-k8s.io/v1alpha4\n";
+
+/// Top-level sections that together use every key of kind's file.
+const SECTIONS: [&str; 7] = [
+    "name: shop\n",
+    "featureGates: {InPlacePodVerticalScaling: true}\nruntimeConfig: {api/alpha: \"true\"}\n",
+    "networking: {ipFamily: dual, apiServerPort: 7443, podSubnet: '10.1.0.0/16, fd00:1::/56', serviceSubnet: 10.88.0.0/16,
+  disableDefaultCNI: true, kubeProxyMode: ipvs, dnsSearch: [example.org]}\n",
+    r#"nodes:
+- role: worker
+  image: kindest/node:v1.35.1
+  labels: {tier: 1.10}
+  extraMounts: [{hostPath: ./src, containerPath: /src}, {hostPath: /srv/db, containerPath: /db, readOnly: true, propagation: Bidirectional}]
+  kubeadmConfigPatches:
+  - "kind: JoinConfiguration\nnodeRegistration: {taints: [{key: gpu, effect: NoSchedule}], kubeletExtraArgs: [{name: max-pods, value: '50'}]}"
+- image: kindest/node:v1.34.3@sha256:00
+  extraMounts: [{hostPath: ./src, containerPath: /src}]
+  extraPortMappings:
+  - {containerPort: 80, hostPort: 8080}
+  - {containerPort: 443, hostPort: 8443, listenAddress: "::1", protocol: tcp}
+  - {containerPort: 53, hostPort: 5353, protocol: UDP}
+  kubeadmConfigPatches:
+  - "kind: InitConfiguration\nnodeRegistration: {kubeletExtraArgs: {node-labels: 'ingress-ready=true,a=b'}}"
+"#,
+    r#"kubeadmConfigPatches:
+- |
+  kind: ClusterConfiguration
+  imageRepository: example.org
+  apiServer:
+    extraArgs: {audit-log-maxage: 3, secure-port: "1"}
+    extraVolumes: [{name: a, hostPath: /audit, mountPath: /audit}]
+  etcd: {local: {extraArgs: {unsafe-no-fsync: "true"}}}
+- "kind: KubeletConfiguration\nserializeImagePulls: false"
+- "{"
+"#,
+    r#"kubeadmConfigPatchesJSON6902:
+- {group: kubeadm.k8s.io, version: v1beta3, kind: ClusterConfiguration,
+   patch: "[{op: add, path: /apiServer/certSANs/-, value: api.example.org}, {op: remove, path: /dns}]"}
+"#,
+    r#"containerdConfigPatches:
+- |
+  [plugins."io.containerd.grpc.v1.cri".registry.mirrors."docker.io"]
+    endpoint = ["https://mirror.example.org", "http://kind-registry:5000"]
+  [debug]
+    level = "debug"
+"#,
+];
+
+fn converted(body: &str) -> Result<Converted, SpecError> {
+    let file =
+        "name: a\nimage: kubernetes-node\nnodes: 1\nengine: kubernetes\nkubernetes: {control_planes: 1}
+networks: [{name: lan, ipv4: 10.88.0.0/24, ipv6: 'fd88::/64', nat: true}]
+machine: {backend: namespace, disks: [{name: data, size: 20GiB, role: data}]}";
+    let template = Template::from_spec(&ClusterSpec::from_yaml("", file).unwrap()).unwrap();
+    convert("kind.yaml", &format!("{HEAD}{body}"), &template, None)
+}
+
+fn spec(converted: &Converted) -> ClusterSpec {
+    ClusterSpec::from_yaml("cluster.yaml", &converted.text).unwrap()
+}
+
+#[test]
+fn every_key_is_converted_or_reported() {
+    let converted = converted(&SECTIONS.concat()).unwrap();
+    assert_eq!(spec(&converted).unused_keys().len(), 0);
+    insta::assert_snapshot!(converted.text);
+}
+
+#[test]
+fn nodes_keep_their_names() {
+    let names = |body: &str| {
+        let converted = converted(body).unwrap();
+        let names: Vec<String> = spec(&converted).node_names().iter().map(ToString::to_string).collect();
+        (names.join(" "), converted.changed.len())
+    };
+    assert_eq!(names(""), ("kind-control-plane".to_owned(), 0));
+    assert_eq!(
+        names("nodes: [{role: worker}, {}, {role: worker}, {}]"),
+        ("kind-control-plane kind-control-plane2 kind-worker kind-worker2".to_owned(), 1)
+    );
+}
+
+#[test]
+fn bad_input_names_its_line() {
+    let many_labels: Vec<String> = (0..=MAX_SETTINGS).map(|n| format!("l{n}: a")).collect();
+    for (body, expected) in [
+        ("node: []", "kind.yaml:3:1: unknown key"),
+        ("name: My_Cluster", "choose another name with --name"),
+        ("nodes: [{role: worker}]", "kind.yaml:3: nodes: at least one"),
+        (&format!("nodes: [{}]", ["{}"; MAX_NODES + 1].join(",")), "limit of 100"),
+        (&format!("nodes: [{{labels: {{{}}}}}]", many_labels.join(",")), "limit of 1024"),
+    ] {
+        let error = converted(body).unwrap_err().to_string();
+        assert!(error.contains(expected), "{error}");
+    }
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig { cases: 24, rng_seed: RngSeed::Fixed(1), ..ProptestConfig::default() })]
+
+    #[test]
+    fn the_result_is_valid_and_text_stays_text(
+        sections in subsequence(SECTIONS[..3].to_vec(), 0..=3),
+        text in "[a-z0-9 :#'\"\n\r\u{85}\u{2028}{}~-]{0,12}",
+    ) {
+        let patch = json!({ "kind": "ClusterConfiguration", &text: 1, "scheduler": { "extraArgs": { "a": text } } });
+        let body = format!("{}kubeadmConfigPatches: [{}]", sections.concat(), json!(patch.to_string()));
+        let Ok(converted) = converted(&body) else { return Ok(()) };
+        let file = serde_json::to_value(spec(&converted)).unwrap();
+        let argument = &file["kubernetes"]["components"]["scheduler"]["arguments"]["a"];
+        prop_assert!(argument.is_null() || *argument == text || text.contains(['\u{85}', '\u{2028}']), "{argument}");
+    }
+}
