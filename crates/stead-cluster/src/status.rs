@@ -10,7 +10,7 @@ use serde::Serialize;
 use std::{collections::BTreeMap, net::SocketAddr, time::Duration};
 use stead_model::{
     ClusterName, EngineKind, NodeName,
-    agent::{ContainerFeatures, EngineState, InstanceStatus, NodePhase, NodeStatus},
+    agent::{ContainerFeatures, EngineState, InstanceStatus, NodePhase, NodeStatus, ServiceState},
     cluster::{BackendChoice, Kubernetes, ResolvedNode},
 };
 use stead_network::HostNetworkSpec;
@@ -179,11 +179,17 @@ pub async fn status_with_agents(
         let containers = agent.as_ref().and_then(|s| s.engine.as_ref()?.containers.clone());
         if let Some(s) = &agent {
             warnings.extend(s.rescue.iter().map(|r| format!("{}: rescue: {r}", resolved.name)));
-            for text in s.unmet.iter().cloned().chain(containers.iter().flat_map(container_warnings)) {
+            let crash_loop = s.engine.as_ref().and_then(|engine| engine.crash_loop.as_ref());
+            let problems = s.unmet.iter().cloned().chain(crash_loop.map(ToString::to_string));
+            for text in problems.chain(containers.iter().flat_map(container_warnings)) {
                 unmet.entry(text).or_default().push(resolved.name.to_string());
             }
             if s.phase == NodePhase::Degraded {
-                warnings.extend(s.services.iter().filter_map(|v| {
+                let failing = s.services.iter().filter(|v| {
+                    !matches!(v.state, ServiceState::Ready | ServiceState::Done | ServiceState::Stopped)
+                        && crash_loop.is_none_or(|found| found.component != v.name)
+                });
+                warnings.extend(failing.filter_map(|v| {
                     Some(format!("{}: service {}: {}", resolved.name, v.name, v.last_exit.as_ref()?))
                 }));
             }

@@ -20,10 +20,19 @@
 //! | `POST /v1/engine/backup` | | 204 after writing a backup to [`BACKUP`] |
 //! | `POST /v1/engine/rest` | | 204 after stopping the node's workloads until its next boot |
 //! | `POST /v1/engine/reset` | [`ResetRequest`] | 204 after leaving the cluster or restoring it from a backup |
+//! | `POST /v1/engine/reconcile` | [`ReconcileRequest`] | [`ReconcileReport`] after one attempt to apply everything |
+//! | `GET /v1/engine/readiness` | | [`Readiness`] |
 //! | `GET /v1/engine/instances` | | a list of [`InstanceStatus`] for all members |
 //! | `POST /v1/reboot`, `POST /v1/shutdown` | [`StopRequest`] | 202; the services then stop in order |
 //!
 //! Errors use a 4xx or 5xx status with an [`ErrorBody`].
+
+mod kubernetes;
+
+pub use kubernetes::{
+    CrashLoop, FailureCause, NodeSettings, Readiness, ReadinessCheck, ReconcileFailure, ReconcileReport,
+    ReconcileRequest, Unready,
+};
 
 use crate::{
     EngineFacts,
@@ -239,7 +248,8 @@ pub enum EngineState {
     Forming,
     /// Other nodes can join the cluster through this node, but the node itself is not ready yet. Kubernetes only.
     Serving,
-    /// The node is a member, and the cluster reports it as online.
+    /// The node is a member, and the cluster reports it as online. A Kubernetes node that lacks only the user's network
+    /// plugin is also online, and [`EngineStatus::detail`] then says so.
     Online,
     /// The node is a member, but the cluster is unreachable or reports it as offline.
     Offline,
@@ -275,6 +285,9 @@ pub struct EngineStatus {
     /// report this.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub containers: Option<ContainerFeatures>,
+    /// The component that keeps crashing, if any. Kubernetes only.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub crash_loop: Option<CrashLoop>,
 }
 
 /// The optional features that an Incus or LXD member provides to the containers that it starts.
@@ -313,6 +326,9 @@ pub struct InstanceStatus {
     pub state: String,
     /// The instance's global-scope IP addresses.
     pub addresses: Vec<String>,
+    /// Whether this is a pod whose `emptyDir` volumes a drain would delete.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub empty_dir: bool,
 }
 
 /// Requests a one-time join token for a new member.

@@ -2,7 +2,7 @@
 //!
 //! A step starts once its dependencies have succeeded, and never if one of them failed. Steps that change the
 //! membership run one at a time. If the cluster no longer matches the plan, no further step starts, and [`converge`]
-//! observes and replans a bounded number of times.
+//! observes and replans a bounded number of times. A crash loop on a node that the plan will not restart ends the plan.
 
 use super::verify::verified;
 use crate::{
@@ -10,7 +10,8 @@ use crate::{
     plan::{Action, Deletion, Step, StepId, desired::Desired, observed::Observed},
 };
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
-use std::collections::BTreeSet;
+use std::{collections::BTreeSet, future::pending};
+use stead_model::NodeName;
 
 /// How many times one command may replan. The member that a plan chose for a step rarely fails, so four failed plans in
 /// a row suggest a different cause.
@@ -38,6 +39,10 @@ pub(crate) trait Target {
     async fn begin(&mut self, plan: &Plan) -> Result<(), ClusterError>;
     /// Executes a step.
     async fn perform(&self, action: &Action) -> Result<(), StepError>;
+    /// Resolves once a component keeps crashing on a node that is not in `except`.
+    async fn crash_loop(&self, _except: &BTreeSet<&NodeName>) -> ClusterError {
+        pending().await
+    }
 }
 
 /// Plans, verifies and executes until the cluster matches the desired state. Returns the first plan and any replans.
@@ -90,6 +95,12 @@ pub(crate) struct Outcome {
     pub(crate) stale: Vec<String>,
 }
 
+/// Returns whether a step only waits for a node. A node finishes or cleans up its own bootstrap and join.
+fn only_waits_for_node(action: &Action) -> bool {
+    action.only_waits()
+        || matches!(action, Action::Initialise { .. } | Action::Join { .. } | Action::Readmit { .. })
+}
+
 /// Executes as many steps of a plan as possible.
 pub(crate) async fn execute(plan: &Plan, target: &impl Target) -> Outcome {
     let mut outcome = Outcome::default();
@@ -97,6 +108,8 @@ pub(crate) async fn execute(plan: &Plan, target: &impl Target) -> Outcome {
     let mut waiting: Vec<&Step> = plan.steps.iter().collect();
     let mut exclusive: Option<StepId> = None;
     let mut running = FuturesUnordered::new();
+    // The running steps that must not be abandoned halfway.
+    let mut changing: BTreeSet<StepId> = BTreeSet::new();
     loop {
         if outcome.stale.is_empty() {
             waiting.retain(|step| {
@@ -108,11 +121,27 @@ pub(crate) async fn execute(plan: &Plan, target: &impl Target) -> Outcome {
                 if step.action.is_exclusive() {
                     exclusive = Some(step.id);
                 }
+                if !only_waits_for_node(&step.action) {
+                    changing.insert(step.id);
+                }
                 running.push(async { (step.id, target.perform(&step.action).await) });
                 false
             });
         }
-        let Some((id, result)) = running.next().await else { return outcome };
+        // A restart may be the cure for a crash loop, and a node that is being removed does not matter.
+        let stops =
+            plan.steps.iter().filter(|s| matches!(s.action, Action::Stop { .. }) && !done.contains(&s.id));
+        let restarting = stops.filter_map(|step| step.action.node()).collect();
+        let next = tokio::select! {
+            biased;
+            next = running.next() => next,
+            error = target.crash_loop(&restarting), if changing.is_empty() => {
+                outcome.failed.push(error);
+                None
+            }
+        };
+        let Some((id, result)) = next else { return outcome };
+        changing.remove(&id);
         if exclusive == Some(id) {
             exclusive = None;
         }
@@ -138,9 +167,16 @@ mod tests {
         in_progress: RefCell<Vec<Action>>,
         fails: Option<Action>,
         goes_stale: Option<Action>,
+        crashes: Option<NodeName>,
     }
 
     impl Target for Recorder {
+        async fn crash_loop(&self, except: &BTreeSet<&NodeName>) -> ClusterError {
+            match self.crashes.clone().filter(|node| !except.contains(node)) {
+                Some(node) => ClusterError::Program { node, reason: "keeps crashing".into() },
+                None => pending().await,
+            }
+        }
         async fn observe(&mut self) -> Result<Observed, ClusterError> {
             Ok(Observed::default())
         }
@@ -216,6 +252,15 @@ mod tests {
         assert!(!log[moved..].iter().any(|l| l.starts_with("begin")), "{log:#?}");
         // The executor waits for steps that are already running.
         at(&log, "end node1: start as the first incus member");
+    }
+
+    #[test]
+    fn a_crash_loop_ends_the_waits_but_not_the_changes() {
+        let (_, outcome, log) =
+            run_first_up(&Recorder { crashes: Some(name("node1")), ..Recorder::default() });
+        assert_eq!(outcome.failed.len(), 1);
+        at(&log, "end node4: start");
+        assert!(!log.iter().any(|l| l.contains("join")), "{log:#?}");
     }
 
     #[test]

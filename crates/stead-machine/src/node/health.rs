@@ -123,6 +123,7 @@ mod tests {
                 is_leader: false,
                 failed_permanently: false,
                 containers: None,
+                crash_loop: None,
             }),
             addresses: vec![],
             kernel: String::new(),

@@ -12,6 +12,8 @@ use stead_model::ClusterName;
 /// Show the log of a node or one of its services.
 ///
 /// Each line starts with a timestamp, followed by `+` and the milliseconds since boot.
+///
+/// To export the logs of all nodes, services and pods, use `stead support-bundle`.
 #[derive(Debug, Args)]
 pub struct Logs {
     /// Cluster name.
@@ -34,6 +36,9 @@ pub struct Part {
     /// Show the last N lines.
     #[arg(long, short = 'n', value_name = "N", default_value_t = 100)]
     tail: u32,
+    /// Show the entire log.
+    #[arg(long, conflicts_with = "tail")]
+    all: bool,
 }
 
 impl Run for Logs {
@@ -46,7 +51,7 @@ impl Part {
     /// Prints the selected log lines.
     pub fn show(&self, app: &App, agent: &Client) -> Result<Exit> {
         app.block_on(async {
-            let tail = Some(u64::from(self.tail));
+            let tail = (!self.all).then_some(u64::from(self.tail));
             let mut chunks = agent.logs(Some(&self.service), tail, self.follow).await?;
             loop {
                 match chunks.next_chunk().await {

@@ -98,13 +98,11 @@ fn kubernetes(status: &ClusterStatus, verbose: bool) -> String {
     let mut nodes = Vec::new();
     for node in &status.nodes {
         let engine = node.agent.as_ref().and_then(|a| a.engine.as_ref());
-        let state = match engine.map(|e| e.state) {
-            Some(EngineState::Online) => "Ready".to_owned(),
-            Some(EngineState::Evacuated) => "Ready, cordoned".to_owned(),
-            _ => match engine.and_then(|e| e.detail.as_ref()) {
-                Some(reason) => format!("NotReady: {reason}"),
-                None => format!("NotReady: {}", node.engine.state),
-            },
+        let state = match (engine.map(|e| e.state), engine.and_then(|e| e.detail.as_ref())) {
+            (_, Some(reason)) => format!("NotReady: {reason}"),
+            (Some(EngineState::Online), None) => "Ready".to_owned(),
+            (Some(EngineState::Evacuated), None) => "Ready, cordoned".to_owned(),
+            (_, None) => format!("NotReady: {}", node.engine.state),
         };
         let part = match node.engine.part {
             Some(KubernetesRole::ControlPlane) => "control plane",

@@ -9,6 +9,7 @@ use super::{
     kubeadm,
     membership::{Membership, Phase},
     now, paths, pki, pod_network,
+    warnings::Warnings,
 };
 use crate::{chain, init::services::Supervisor, sys::blocking::blocking};
 use std::{
@@ -36,6 +37,7 @@ const REREGISTER_DELAY: Duration = Duration::from_secs(20);
 impl Member {
     /// Bootstraps and monitors the node until it stops.
     pub(super) async fn run(self: Arc<Self>, services: Supervisor) {
+        let exits = services.component_exits();
         let _ = self.services.set(services);
         let directory = self.directory.clone();
         for warning in blocking(move || host_setup::prepare(&directory)).await {
@@ -51,7 +53,8 @@ impl Member {
                 if let Ok(settled) = self.forming.try_lock() {
                     if let Err(e) = self.check_etcd(&mut health) {
                         drop(settled);
-                        self.handle.warn(format!("kubernetes: {}", chain(&e)));
+                        let mut until_repaired = Warnings::new(&self.handle);
+                        until_repaired.set([format!("kubernetes: {}", chain(&e))]);
                         self.stop_all().await;
                         self.bootstrap().await;
                         continue;
@@ -70,7 +73,7 @@ impl Member {
             }
         };
         tokio::select! {
-            () = work => {}
+            _ = async { tokio::join!(work, self.watch_services(exits), self.watch_unsupervised()) } => {}
             _ = self.handle.stop_requested() => self.hand_over().await,
         }
     }
@@ -107,8 +110,10 @@ impl Member {
 
     /// Resumes the existing membership, forms a new cluster, or waits for a join token. Retries until it succeeds.
     pub(super) async fn bootstrap(self: &Arc<Self>) {
+        let mut has_failed = false;
         loop {
             let _forming = self.forming.lock().await;
+            let began_ms = self.handle.uptime_ms();
             let attempt = async {
                 let membership = self.load_membership().await?;
                 match (membership.phase, self.role) {
@@ -126,7 +131,15 @@ impl Member {
                     }
                 }
             };
-            let Err(e) = attempt.await else { return };
+            let result = attempt.await;
+            // Report a repeated failure during the next attempt too, unless that attempt gets much further.
+            let now_ms = self.handle.uptime_ms();
+            let until_ms = now_ms + 2 * (now_ms - began_ms + RETRY_INTERVAL.as_millis() as u64);
+            let persistent = result.as_ref().err().filter(|e| e.is_persistent());
+            *self.refusal.lock().unwrap_or_else(PoisonError::into_inner) =
+                persistent.filter(|_| has_failed).map(|e| (chain(e), until_ms));
+            has_failed = persistent.is_some();
+            let Err(e) = result else { return };
             self.set(EngineState::Failed, Some(chain(&e)));
             self.handle.event(EventKind::Engine, format!("kubernetes: {}", chain(&e)));
             self.stop_all().await;
@@ -270,10 +283,8 @@ impl Member {
         self.block_api_clients(false).await;
         self.control_planes.send_modify(|all| *all = api_targets(true, all));
         self.start_controllers(&context);
-        if self.role == EngineRole::Init {
-            let me = Arc::clone(self);
-            self.spawn_task(async move { me.apply_manifests_with_retry().await });
-        }
+        let (me, administrator) = (Arc::clone(self), api.clone());
+        self.spawn_task(async move { me.run_reconciler(administrator).await });
         let me = Arc::clone(self);
         self.spawn_task(async move { me.run_csr_approver(api).await });
         Ok(())
@@ -284,10 +295,11 @@ impl Member {
     /// instead.
     async fn block_api_clients(&self, refuse: bool) {
         // Retry, so that a briefly overloaded host does not leave clients locked out.
-        for _ in 0..NFT_ATTEMPTS {
+        for attempt in 1..=NFT_ATTEMPTS {
             match pod_network::block_api_clients(refuse, self.handle.reaper()).await {
                 Ok(()) => return,
-                Err(e) => self.handle.warn(format!("kubernetes: {}", chain(&e))),
+                Err(e) if attempt == NFT_ATTEMPTS => self.handle.warn(format!("kubernetes: {}", chain(&e))),
+                Err(_) => {}
             }
             sleep(FAST_POLL_INTERVAL).await;
         }

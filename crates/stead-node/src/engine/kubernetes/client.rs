@@ -36,6 +36,9 @@ const WATCH_SECONDS: u32 = 240;
 /// Delay before a watch is restarted.
 const WATCH_RETRY_INTERVAL: Duration = Duration::from_millis(500);
 
+/// The name under which the API server records the fields that Stead has applied.
+pub const FIELD_MANAGER: &str = "stead";
+
 /// A request failed.
 #[derive(Debug, thiserror::Error)]
 pub enum ApiError {
@@ -104,6 +107,12 @@ impl ApiClient {
         self.call(Method::GET, path, None, "").await
     }
 
+    /// Reads plain text, such as a pod's log.
+    pub async fn get_text(&self, path: &str) -> Result<String, ApiError> {
+        let response = self.get(path).await?;
+        Ok(response.as_str().map_or_else(|| response.to_string(), str::to_owned))
+    }
+
     /// Creates a resource or invokes an action.
     pub async fn post(&self, path: &str, document: &Value) -> Result<Value, ApiError> {
         self.call(Method::POST, path, Some(document), "application/json").await
@@ -121,7 +130,7 @@ impl ApiClient {
                 self.call(Method::PATCH, path, Some(document), "application/merge-patch+json").await
             }
             Patch::Apply => {
-                let path = format!("{path}?fieldManager=stead&force=true");
+                let path = format!("{path}?fieldManager={FIELD_MANAGER}&force=true");
                 self.call(Method::PATCH, &path, Some(document), "application/apply-patch+yaml").await
             }
         }
@@ -210,7 +219,7 @@ impl ApiClient {
         }
     }
 
-    /// Reads the response body as JSON. Returns `null` for other content, such as that of `/readyz`.
+    /// Reads the response body as JSON. Returns other content, such as that of `/readyz`, as a string.
     async fn read(
         &self,
         response: Response<Incoming>,
@@ -223,7 +232,8 @@ impl ApiClient {
             Ok(body) => body.map_err(|e| self.no_response(method, path)(e.into()))?,
             Err(elapsed) => return Err(self.no_response(method, path)(elapsed.into())),
         };
-        let document = serde_json::from_slice::<Value>(&text).unwrap_or_default();
+        let document =
+            serde_json::from_slice::<Value>(&text).unwrap_or_else(|_| String::from_utf8_lossy(&text).into());
         if code.is_success() {
             return Ok(document);
         }

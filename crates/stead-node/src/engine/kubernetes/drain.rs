@@ -2,10 +2,10 @@
 
 use super::client::{ApiClient, ApiError, Patch};
 use serde_json::{Value, json};
-use std::time::Duration;
+use std::{collections::BTreeSet, time::Duration};
 use stead_model::NodeName;
 use stead_os::poll::Poller;
-use tokio::time::Instant;
+use tokio::time::{Instant, sleep};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
@@ -16,6 +16,9 @@ const CONTROLLER_LEASE: &str =
 const LEADER_TIMEOUT: Duration = Duration::from_secs(40);
 /// Time that a new leader needs to sync its caches.
 const LEADER_SETTLE_TIME: Duration = Duration::from_secs(3);
+
+/// The longest termination grace period that a drain waits for. Clients allow for it in their timeout.
+const MAX_GRACE_PERIOD: Duration = Duration::from_secs(3600);
 
 /// A node could not be drained.
 #[derive(Debug, thiserror::Error)]
@@ -101,6 +104,35 @@ fn should_evict(pod: &Value, comes_back: bool) -> bool {
     !of_daemon && !mirror && !finished
 }
 
+/// Returns whether a drain evicts this pod and thereby deletes an `emptyDir` volume.
+pub fn deletes_empty_dir(pod: &Value) -> bool {
+    let mut volumes = pod["spec"]["volumes"].as_array().into_iter().flatten();
+    should_evict(pod, true) && volumes.any(|volume| volume["emptyDir"].is_object())
+}
+
+/// Returns whether a rejected eviction can succeed later or become unnecessary. That is the case while a disruption
+/// budget forbids it, and while the pod's namespace is being deleted.
+fn is_postponed(code: u16, message: &str) -> bool {
+    code == 429 || (code == 403 && message.contains("is being terminated"))
+}
+
+/// When a drain gives up. Each pod that starts to terminate postpones that.
+struct Deadline {
+    at: Instant,
+    timeout: Duration,
+    terminating: BTreeSet<String>,
+}
+
+impl Deadline {
+    fn extend_for(&mut self, pod: &Value, now: Instant) {
+        if let Some(grace) = pod["metadata"]["deletionGracePeriodSeconds"].as_u64()
+            && self.terminating.insert(pod["metadata"]["uid"].to_string())
+        {
+            self.at = self.at.max(now + Duration::from_secs(grace).min(MAX_GRACE_PERIOD) + self.timeout);
+        }
+    }
+}
+
 /// Requests a pod's eviction. Fails with status 429 while a disruption budget forbids it.
 pub async fn evict(api: &ApiClient, pod: &Value) -> Result<Value, ApiError> {
     let (namespace, name) = (&pod["metadata"]["namespace"], &pod["metadata"]["name"]);
@@ -139,8 +171,8 @@ pub async fn await_controllers(api: &ApiClient) {
     }
 }
 
-/// Cordons a node and evicts its pods. `comes_back` means that the node is only being restarted. On failure the node
-/// stays cordoned.
+/// Cordons a node and evicts its pods. `comes_back` means that the node is only being restarted. `timeout` starts again
+/// at the end of each pod's grace period. On failure the node stays cordoned.
 pub async fn drain(
     api: &ApiClient,
     node: &NodeName,
@@ -149,7 +181,8 @@ pub async fn drain(
 ) -> Result<(), DrainError> {
     let failed = |source| DrainError::Api { node: node.clone(), source };
     set_schedulable(api, node, false).await.map_err(failed)?;
-    let poller = Poller::new(timeout, POLL_INTERVAL);
+    let began = Instant::now();
+    let mut deadline = Deadline { at: began + timeout, timeout, terminating: BTreeSet::new() };
     let list = format!("/api/v1/pods?fieldSelector=spec.nodeName={node}");
     loop {
         let found = api.get(&list).await.map_err(failed)?;
@@ -163,16 +196,19 @@ pub async fn drain(
             match evict(api, pod).await {
                 Ok(_) => {}
                 Err(e) if e.is_not_found() => {}
-                // A disruption budget currently forbids the eviction.
-                Err(ApiError::Status { code: 429, message, .. }) => reason = Some(message),
+                Err(ApiError::Status { code, message, .. }) if is_postponed(code, &message) => {
+                    reason = Some(message)
+                }
                 Err(e) => return Err(failed(e)),
             }
         }
-        if !poller.wait().await {
+        pods.iter().for_each(|pod| deadline.extend_for(pod, Instant::now()));
+        if Instant::now() > deadline.at {
             let names = pods.iter().filter_map(|p| p["metadata"]["name"].as_str());
             let pods = names.take(5).collect::<Vec<_>>().join(", ");
-            return Err(DrainError::Timeout { node: node.clone(), timeout, pods, reason });
+            return Err(DrainError::Timeout { node: node.clone(), timeout: began.elapsed(), pods, reason });
         }
+        sleep(POLL_INTERVAL).await;
     }
 }
 
@@ -200,6 +236,23 @@ mod tests {
         let pods = [pod("lone", Value::Null), pod("replica", json!([{ "kind": "ReplicaSet" }]))];
         let lost = lost_with(&NodeName::new("node3").unwrap(), &volumes, &pods);
         assert_eq!(lost, ["volume of default/here", "pod a/lone"]);
+    }
+
+    #[test]
+    fn a_drain_waits_for_grace_periods_and_terminating_namespaces() {
+        let (start, s) = (Instant::now(), Duration::from_secs);
+        let mut deadline = Deadline { at: start + s(120), timeout: s(120), terminating: BTreeSet::new() };
+        deadline.extend_for(&json!({ "metadata": { "uid": "running" } }), start + s(100));
+        assert_eq!(deadline.at, start + s(120));
+        let slow = json!({ "metadata": { "uid": "slow", "deletionGracePeriodSeconds": 690 } });
+        deadline.extend_for(&slow, start + s(1));
+        deadline.extend_for(&slow, start + s(500));
+        assert_eq!(deadline.at, start + s(811));
+        assert!(is_postponed(
+            403,
+            "unable to create new content in namespace a because it is being terminated"
+        ));
+        assert!(!is_postponed(403, "denied by a policy"));
     }
 
     #[test]

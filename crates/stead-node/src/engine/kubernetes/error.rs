@@ -84,6 +84,22 @@ pub enum KubernetesError {
     RoleChanged { current: &'static str, requested: &'static str },
 }
 
+impl KubernetesError {
+    /// Returns whether the same attempt would fail again, because the cause is on this node and not a delay.
+    pub(super) fn is_persistent(&self) -> bool {
+        match self {
+            Self::File { .. } | Self::DiskFull { .. } | Self::Occupied { .. } | Self::RoleChanged { .. } => {
+                true
+            }
+            Self::Program { source, .. } => !matches!(source, CommandError::TimedOut { .. }),
+            Self::Kubeadm { output, .. } => {
+                !["deadline exceeded", "timed out"].iter().any(|sign| output.contains(sign))
+            }
+            _ => false,
+        }
+    }
+}
+
 fn reason_suffix(reason: &Option<String>) -> String {
     reason.as_ref().map(|w| format!(": {w}")).unwrap_or_default()
 }

@@ -124,6 +124,13 @@ impl Member {
         }
     }
 
+    /// Records the crashes of the components that do not run as node services.
+    pub(super) async fn watch_unsupervised(&self) {
+        if self.uses_kubeadm() && self.spec.control_plane {
+            self.watch_static_pods().await;
+        }
+    }
+
     /// Stops the components that do not run as node services.
     pub(super) async fn stop_static_pods(&self) {
         if self.uses_kubeadm() {

@@ -1,5 +1,5 @@
-//! Builds and applies a new cluster's initial resources: RBAC for certificate renewal, and the manifests bundled in the
-//! image.
+//! Builds a cluster's built-in resources: RBAC for certificate renewal, and the manifests bundled in the image.
+//! `reconcile` keeps them applied.
 
 use super::{
     client::{ApiClient, ApiError, Patch},
@@ -31,6 +31,9 @@ const KINDS: [(&str, &str, bool); 17] = [
     ("StorageClass", "storageclasses", false),
 ];
 
+/// The API path of the ConfigMap that advertises the built-in registry.
+pub const HOSTING: &str = "/api/v1/namespaces/kube-public/configmaps/local-registry-hosting";
+
 /// A manifest cannot be applied.
 #[derive(Debug, thiserror::Error)]
 pub enum ManifestError {
@@ -51,7 +54,7 @@ impl ManifestError {
 }
 
 /// Returns a resource's API path, or `None` if it has no name or its kind is not in [`KINDS`].
-fn path(resource: &Value) -> Option<String> {
+pub fn path(resource: &Value) -> Option<String> {
     let (version, kind) = (resource["apiVersion"].as_str()?, resource["kind"].as_str()?);
     let (_, collection, in_namespace) = KINDS.iter().find(|(known, ..)| *known == kind)?;
     let name = resource["metadata"]["name"].as_str()?;

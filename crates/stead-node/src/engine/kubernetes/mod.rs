@@ -6,7 +6,8 @@
 //! Forming ---------------> Serving -------------> Online <--> Offline, Evacuated (cordoned)
 //! Waiting (for a token) --> Forming --------------^
 //! ```
-//! [`bootstrap`] sequences these steps, and [`controllers`] runs the background tasks of a member. [`components`]
+//! [`bootstrap`] sequences these steps, and [`controllers`] runs the background tasks of a member.
+//! [`reconcile`] applies add-ons and manifests, and [`crash_loop`] and [`readiness`] report what does not work. [`components`]
 //! defines arguments and configuration, and [`pki`] and [`credentials`] the certificates. A node that was interrupted
 //! while forming or joining starts over; an established member resumes its role.
 
@@ -17,12 +18,14 @@ mod bootstrap;
 mod client;
 mod components;
 mod controllers;
+mod crash_loop;
 mod credentials;
 mod csr;
 mod drain;
 mod error;
 mod etcd;
 mod etcd_repair;
+mod host_ports;
 mod host_setup;
 mod image_import;
 mod join_token;
@@ -34,8 +37,11 @@ mod membership;
 mod paths;
 mod pki;
 mod pod_network;
+mod readiness;
+mod reconcile;
 mod requests;
 mod standalone;
+mod warnings;
 
 use super::{Engine, EngineError, EngineFuture};
 use crate::{handle::Handle, init::services::Supervisor, sys::blocking::blocking};
@@ -55,7 +61,8 @@ use stead_model::{
     EngineFacts, NodeName,
     agent::{
         Access, AccessRequest, EngineState, EngineStatus, InstanceStatus, JoinRequest, JoinTokenRequest,
-        RemoveMemberRequest, ResetRequest, RestoreMemberRequest, Token,
+        Readiness, ReconcileReport, ReconcileRequest, RemoveMemberRequest, ResetRequest,
+        RestoreMemberRequest, Token,
     },
     kubernetes::{API_PORT, KubernetesSpec},
     node::{EngineRole, EngineSpec},
@@ -75,7 +82,7 @@ const STATUS_TIMEOUT: Duration = Duration::from_secs(3);
 const API_TIMEOUT: Duration = Duration::from_secs(300);
 /// Timeout for a new node to become ready.
 const READY_TIMEOUT: Duration = Duration::from_secs(120);
-/// Timeout for draining a node.
+/// How long a drain may make no progress, in addition to the grace periods of its pods.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(120);
 /// Delay before a failed operation is retried.
 const RETRY_INTERVAL: Duration = Duration::from_secs(2);
@@ -117,6 +124,10 @@ struct Member {
     can_forward: watch::Sender<bool>,
     /// Background tasks that run while the node is a member.
     tasks: Arc<Mutex<Vec<AbortHandle>>>,
+    crashes: Arc<Mutex<crash_loop::Crashes>>,
+    /// The error with which bootstrap keeps failing, and the uptime in milliseconds until which it is reported.
+    refusal: Arc<Mutex<Option<(String, u64)>>>,
+    reconciler: Arc<reconcile::Reconciler>,
 }
 
 fn local_api_server() -> SocketAddr {
@@ -138,9 +149,11 @@ impl Kubernetes {
     pub fn new(spec: EngineSpec, node: NodeName, handle: Handle) -> Option<Self> {
         let facts = &EngineFacts::KUBERNETES;
         let directory = PathBuf::from(facts.directory);
+        let kubernetes = *spec.kubernetes?;
         Some(Self(Arc::new(Member {
+            reconciler: Arc::new(reconcile::Reconciler::new(&handle, spec.role, &kubernetes.manifests)),
             role: spec.role,
-            spec: *spec.kubernetes?,
+            spec: kubernetes,
             node,
             handle,
             membership: MembershipFile::new(&directory),
@@ -161,6 +174,7 @@ impl Kubernetes {
                 is_leader: false,
                 failed_permanently: false,
                 containers: None,
+                crash_loop: None,
             })),
             forming: Arc::default(),
             changing: Arc::default(),
@@ -169,6 +183,8 @@ impl Kubernetes {
             imported: watch::Sender::new(false),
             can_forward: watch::Sender::new(false),
             tasks: Arc::default(),
+            crashes: Arc::default(),
+            refusal: Arc::default(),
         })))
     }
 }
@@ -194,11 +210,20 @@ impl Member {
         let mut s = self.state.lock().unwrap_or_else(PoisonError::into_inner);
         s.state = state;
         s.detail = detail;
-        s.failed_permanently = false;
     }
 
     fn cached_status(&self) -> EngineStatus {
         self.state.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+
+    /// Adds the reason why the node cannot make progress, if there is one, to the cached status.
+    fn reported_status(&self) -> EngineStatus {
+        let mut status = EngineStatus { crash_loop: self.crash_loop(), ..self.cached_status() };
+        let refusal = self.refusal.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        if let Some((error, _)) = refusal.filter(|(_, until_ms)| self.handle.uptime_ms() < *until_ms) {
+            (status.detail, status.failed_permanently) = (Some(error), true);
+        }
+        status
     }
 
     fn add_services(&self, services: Vec<stead_model::recipe::Service>) {
@@ -251,7 +276,7 @@ impl Engine for Kubernetes {
         Box::pin(Arc::clone(&self.0).run(services))
     }
     fn status(&self) -> EngineStatus {
-        self.0.cached_status()
+        self.0.reported_status()
     }
     fn status_now(&self) -> EngineFuture<'_, EngineStatus> {
         Box::pin(self.0.fresh_status())
@@ -289,6 +314,15 @@ impl Engine for Kubernetes {
             reset.map_err(EngineError::new)
         })
     }
+    fn reconcile<'a>(
+        &'a self,
+        request: &'a ReconcileRequest,
+    ) -> EngineFuture<'a, Result<ReconcileReport, EngineError>> {
+        Box::pin(async { self.0.reconcile(request).await.map_err(EngineError::new) })
+    }
+    fn readiness(&self) -> EngineFuture<'_, Result<Readiness, EngineError>> {
+        Box::pin(async { Ok(self.0.readiness().await) })
+    }
     fn workloads(&self) -> EngineFuture<'_, Result<Vec<InstanceStatus>, EngineError>> {
         Box::pin(async { self.0.pods().await.map_err(EngineError::new) })
     }
@@ -302,18 +336,20 @@ mod tests {
     use super::*;
     use requests::{NodeReadError, engine_state, pod_status};
     use serde_json::{Value, json};
+    use stead_model::kubernetes::PodNetwork;
 
     fn node(ready: &str, unschedulable: bool) -> Result<Value, NodeReadError> {
         Ok(json!({
             "spec": { "unschedulable": unschedulable },
-            "status": { "conditions": [{ "type": "Ready", "status": ready, "message": "no network" }] },
+            "status": { "conditions": [{ "type": "Ready", "status": ready, "message": "NetworkPluginNotReady" }] },
         }))
     }
 
     #[test]
     fn engine_state_follows_the_node_object() {
         use EngineState::{Evacuated, Forming, Offline, Online, Serving};
-        let of = |fetched, last, control_plane| engine_state(fetched, last, control_plane).0;
+        let of =
+            |fetched, last, control_plane| engine_state(fetched, last, control_plane, PodNetwork::Bridge).0;
         assert_eq!(of(node("True", false), Forming, false), Online);
         assert_eq!(of(node("True", true), Online, false), Evacuated);
         assert_eq!(of(node("False", false), Forming, true), Serving);
@@ -321,7 +357,10 @@ mod tests {
         assert_eq!(of(node("Unknown", false), Online, false), Offline);
         assert_eq!(of(Err(NodeReadError::NotFound(String::new())), Forming, true), Serving);
         assert_eq!(of(Err(NodeReadError::Unavailable(String::new())), Online, true), Offline);
-        assert_eq!(engine_state(node("False", false), Forming, true).1.as_deref(), Some("no network"));
+        let (state, detail) = engine_state(node("False", false), Forming, true, PodNetwork::Bridge);
+        assert_eq!((state, detail.as_deref()), (Serving, Some("NetworkPluginNotReady")));
+        let (state, detail) = engine_state(node("False", false), Forming, false, PodNetwork::None);
+        assert_eq!((state, detail.as_deref()), (Online, Some(requests::NO_NETWORK_PLUGIN)));
     }
 
     #[test]

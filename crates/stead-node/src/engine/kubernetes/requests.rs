@@ -13,18 +13,20 @@ use super::{
 };
 use crate::{chain, sys::blocking::blocking};
 use serde_json::Value;
-use std::{net::SocketAddr, sync::PoisonError};
+use std::{net::SocketAddr, sync::PoisonError, time::Duration};
 use stead_model::{
     agent::{
         Access, AccessRequest, EngineState, EngineStatus, InstanceStatus, JoinTokenRequest,
         RemoveMemberRequest, Token,
     },
-    kubernetes::API_PORT,
+    kubernetes::{API_PORT, PodNetwork},
 };
 use tokio::time::timeout;
 
 /// Status detail of a member whose Node object was deleted.
 const NO_NODE: &str = "its Node object is missing from the cluster";
+/// Status detail of a member that is NotReady only because the user's network plugin does not run on it.
+pub(super) const NO_NETWORK_PLUGIN: &str = "waiting for a network plugin";
 
 impl Member {
     pub(super) fn record_ca(&self, ca: &str) {
@@ -45,14 +47,14 @@ impl Member {
             Ok(Err(e)) => Err(NodeReadError::Unavailable(chain(&e))),
             Err(_) => Err(NodeReadError::Unavailable("timed out waiting for the API server".to_owned())),
         };
-        let (state, detail) = engine_state(fetched, last, self.spec.control_plane);
-        self.set(state, detail);
-        if self.cached_status().version.is_none()
-            && let Ok(version) = api.get("/version").await
-        {
-            let version = version["gitVersion"].as_str().map(str::to_owned);
-            self.state.lock().unwrap_or_else(PoisonError::into_inner).version = version;
+        // The API server that responds may belong to a node with another version.
+        let kubelet =
+            fetched.as_ref().ok().and_then(|node| node["status"]["nodeInfo"]["kubeletVersion"].as_str());
+        if let Some(version) = kubelet.filter(|version| !version.is_empty()) {
+            self.state.lock().unwrap_or_else(PoisonError::into_inner).version = Some(version.to_owned());
         }
+        let (state, detail) = engine_state(fetched, last, self.spec.control_plane, self.spec.pod_network);
+        self.set(state, detail);
     }
 
     /// Returns whether the API server reports that this member's Node does not exist.
@@ -62,10 +64,12 @@ impl Member {
     }
 
     pub(super) async fn fresh_status(&self) -> EngineStatus {
-        if let Ok(_settled) = timeout(STATUS_TIMEOUT, self.forming.lock()).await {
+        // A bootstrap that is stuck in a crash loop holds the lock for minutes.
+        let wait = if self.crash_loop().is_some() { Duration::ZERO } else { STATUS_TIMEOUT };
+        if let Ok(_settled) = timeout(wait, self.forming.lock()).await {
             self.refresh().await;
         }
-        self.cached_status()
+        self.reported_status()
     }
 
     pub(super) async fn create_join_token(
@@ -196,6 +200,7 @@ pub(super) fn engine_state(
     fetched: Result<Value, NodeReadError>,
     last: EngineState,
     control_plane: bool,
+    pod_network: PodNetwork,
 ) -> (EngineState, Option<String>) {
     let formed = matches!(last, EngineState::Online | EngineState::Offline | EngineState::Evacuated);
     let node = match fetched {
@@ -210,24 +215,32 @@ pub(super) fn engine_state(
             return (if formed { EngineState::Offline } else { EngineState::Forming }, Some(reason));
         }
     };
-    let conditions = node["status"]["conditions"].as_array();
-    let ready = conditions.into_iter().flatten().find(|c| c["type"] == "Ready");
-    if ready.is_some_and(|c| c["status"] == "True") {
-        return match node["spec"]["unschedulable"].as_bool() {
-            Some(true) => (EngineState::Evacuated, None),
-            _ => (EngineState::Online, None),
-        };
+    let ready = ready_condition(&node).unwrap_or(&Value::Null);
+    let reason =
+        ready["message"].as_str().unwrap_or("the kubelet has not reported its status yet").to_owned();
+    // The user installs the plugin once the cluster is up, so joins and restarts must not wait for it.
+    let awaits_plugin =
+        pod_network == PodNetwork::None && ready["status"] == "False" && lacks_network_plugin(&reason);
+    if ready["status"] == "True" || awaits_plugin {
+        let state =
+            if node["spec"]["unschedulable"] == true { EngineState::Evacuated } else { EngineState::Online };
+        return (state, awaits_plugin.then(|| NO_NETWORK_PLUGIN.to_owned()));
     }
-    let reason = ready
-        .and_then(|c| c["message"].as_str())
-        .unwrap_or("the kubelet has not reported its status yet")
-        .to_owned();
     let state = match (formed, control_plane) {
         (true, _) => EngineState::Offline,
         (false, true) => EngineState::Serving,
         (false, false) => EngineState::Forming,
     };
     (state, Some(reason))
+}
+
+pub(super) fn ready_condition(node: &Value) -> Option<&Value> {
+    node["status"]["conditions"].as_array()?.iter().find(|condition| condition["type"] == "Ready")
+}
+
+/// Returns whether the message of a Ready condition says that the runtime has no CNI configuration.
+pub(super) fn lacks_network_plugin(message: &str) -> bool {
+    message.contains("NetworkPluginNotReady")
 }
 
 /// Summarises a pod. Its state is its phase, or the reason why a container is not running.
@@ -246,5 +259,6 @@ pub(super) fn pod_status(pod: &Value) -> InstanceStatus {
         node: text(&pod["spec"]["nodeName"]),
         state: ending.or(reason).or(unready).map_or_else(|| text(&pod["status"]["phase"]), str::to_owned),
         addresses: addresses.into_iter().flatten().map(|a| text(&a["ip"])).collect(),
+        empty_dir: drain::deletes_empty_dir(pod),
     }
 }

@@ -37,12 +37,16 @@ use stead_model::{
     recipe::{Onboot, Restart, Service},
 };
 use stead_os::cgroup::CgroupHandles;
-use tokio::sync::watch;
+use tokio::sync::{broadcast, watch};
 
 /// Initial delay before a service is restarted.
 const INITIAL_BACKOFF: Duration = Duration::from_millis(100);
 /// Maximum restart delay.
 const MAX_BACKOFF: Duration = Duration::from_secs(30);
+/// Maximum restart delay of an engine's components. It is short, so that `stead up` soon sees whether one still crashes.
+const MAX_COMPONENT_BACKOFF: Duration = Duration::from_secs(5);
+/// Number of exits that a slow subscriber can fall behind.
+const EXIT_QUEUE: usize = 32;
 /// A run of at least this length resets the restart delay.
 const BACKOFF_RESET: Duration = Duration::from_secs(60);
 /// Default number of seconds between the stop signal and SIGKILL.
@@ -160,6 +164,16 @@ struct Progress {
     stopped: bool,
 }
 
+/// An unrequested exit of an engine's component. Times are on the clock of [`Handle::uptime_ms`].
+#[derive(Debug, Clone)]
+pub struct ServiceExit {
+    pub name: String,
+    /// As in [`ServiceStatus::last_exit`].
+    pub status: String,
+    pub started_ms: u64,
+    pub ended_ms: u64,
+}
+
 /// The service supervisor. Clones share the same services.
 #[derive(Debug, Clone)]
 pub struct Supervisor(Arc<Shared>);
@@ -170,6 +184,7 @@ struct Shared {
     tree: Tree,
     states: Mutex<HashMap<String, (ServiceState, u32)>>,
     entries: Mutex<Entries>,
+    exits: broadcast::Sender<ServiceExit>,
 }
 
 /// The services that have a running task.
@@ -197,14 +212,25 @@ impl Supervisor {
             tree: tree.clone(),
             states: Mutex::default(),
             entries: Mutex::default(),
+            exits: broadcast::Sender::new(EXIT_QUEUE),
         }));
-        supervisor.add(services);
+        supervisor.spawn(services, false);
         supervisor.0.update_phase();
         supervisor
     }
 
-    /// Starts additional services, which may depend on existing ones. A name can be reused after [`Self::stop_some`].
+    /// Starts an engine's components, which may depend on existing services. A name can be reused after
+    /// [`Self::stop_some`].
     pub fn add(&self, services: Vec<Service>) {
+        self.spawn(services, true);
+    }
+
+    /// Subscribes to the exits of the services that were started with [`Self::add`].
+    pub fn component_exits(&self) -> broadcast::Receiver<ServiceExit> {
+        self.0.exits.subscribe()
+    }
+
+    fn spawn(&self, services: Vec<Service>, is_component: bool) {
         let shared = &self.0;
         {
             let mut states = shared.states.lock().unwrap_or_else(PoisonError::into_inner);
@@ -235,6 +261,7 @@ impl Supervisor {
                 },
                 dependencies: service.after.iter().filter_map(|name| entries.progress_of(name)).collect(),
                 service,
+                is_component,
                 shared: Arc::clone(shared),
                 progress,
                 stop,
@@ -334,6 +361,8 @@ fn phase_of(states: impl Iterator<Item = (ServiceState, u32)>) -> NodePhase {
 
 struct Task {
     service: Service,
+    /// Whether the engine added the service.
+    is_component: bool,
     shared: Arc<Shared>,
     log: Log,
     status: ServiceStatus,
@@ -358,7 +387,7 @@ impl Task {
         }
         let mut backoff = None;
         loop {
-            let start = Instant::now();
+            let (start, started_ms) = (Instant::now(), self.shared.handle.uptime_ms());
             let (exit, reason) = match self.run_once().await {
                 RunOutcome::Stopping(running, group, deadline) => {
                     return self.shut_down(running, group, deadline).await;
@@ -376,7 +405,17 @@ impl Task {
                 let deadline = stop_requested(&mut self.stop).await;
                 return self.shut_down(None, Group::default(), deadline).await;
             }
-            let wait = next_backoff(backoff, start.elapsed());
+            let mut wait = next_backoff(backoff, start.elapsed());
+            if self.is_component {
+                wait = wait.min(MAX_COMPONENT_BACKOFF);
+                let (name, ended_ms) = (self.service.name.clone(), self.shared.handle.uptime_ms());
+                let _ = self.shared.exits.send(ServiceExit {
+                    name,
+                    status: reason.clone(),
+                    started_ms,
+                    ended_ms,
+                });
+            }
             backoff = Some(wait);
             let delay_ms = wait.as_millis();
             self.log.line(format!("stead-node: {reason}; restarting in {delay_ms} ms").as_bytes());

@@ -1,12 +1,10 @@
 //! Approves or denies the nodes' certificate signing requests. The `csr` module makes the decisions.
 
-use crate::{
-    chain,
-    engine::kubernetes::{
-        Member,
-        client::{ApiClient, ApiError},
-        csr,
-    },
+use crate::engine::kubernetes::{
+    Member,
+    client::{ApiClient, ApiError},
+    csr,
+    warnings::Warnings,
 };
 use serde_json::Value;
 use tokio::sync::watch;
@@ -17,11 +15,10 @@ impl Member {
         let (requests, mut seen) = watch::channel(Vec::new());
         let follow = api.list_and_watch(csr::REQUESTS, "", |items| drop(requests.send(items.all.clone())));
         let review = async {
+            let mut warnings = Warnings::new(&self.handle);
             while seen.changed().await.is_ok() {
                 let all = seen.borrow_and_update().clone();
-                if let Err(e) = review_requests(&api, all).await {
-                    self.handle.warn(format!("kubernetes: {}", chain(&e)));
-                }
+                warnings.report(&review_requests(&api, all).await);
             }
         };
         tokio::join!(follow, review);

@@ -1,6 +1,5 @@
 //! Background tasks that run while the node is a member, one module per task. `bootstrap` starts and stops them.
 
-mod addons;
 mod control_planes;
 mod csr_approver;
 mod dns_spread;

@@ -1,6 +1,6 @@
 //! Applies the pod network plan whenever the cluster's Nodes change.
 
-use crate::engine::kubernetes::{Member, RETRY_INTERVAL, pod_network};
+use crate::engine::kubernetes::{Member, RETRY_INTERVAL, pod_network, warnings::Warnings};
 use serde_json::Value;
 use stead_model::kubernetes::PodNetwork;
 use tokio::{sync::watch, time::timeout};
@@ -10,6 +10,7 @@ impl Member {
     pub async fn sync_pod_network(&self, mut nodes: watch::Receiver<Vec<Value>>) {
         let link = self.handle.spec().network.interfaces.first().map(|i| i.name.clone()).unwrap_or_default();
         let mut network = pod_network::PodNetworkState::default();
+        let mut warnings = Warnings::new(&self.handle);
         loop {
             let planned = pod_network::plan(&nodes.borrow_and_update(), &self.node);
             let mut desired = match self.spec.pod_network {
@@ -21,9 +22,7 @@ impl Member {
             desired.retain_on_link(&self.node_addresses().collect::<Vec<_>>());
             desired.add_service_routes(&self.spec);
             let done = network.apply(&desired, &self.context(true), &link, &self.handle).await;
-            if let Err(e) = &done {
-                self.handle.warn(pod_network::describe(e));
-            }
+            warnings.set(done.as_ref().err().map(pod_network::describe));
             let changed = async { nodes.changed().await.is_ok() };
             match done {
                 Ok(()) => {

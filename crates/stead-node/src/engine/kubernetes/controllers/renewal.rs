@@ -2,10 +2,9 @@
 
 use super::kubelet_client;
 use crate::{
-    chain,
     engine::kubernetes::{
         KubernetesError, Member, READY_TIMEOUT, RETRY_INTERVAL, credentials, csr, error::api as failed, now,
-        pki,
+        pki, warnings::Warnings,
     },
     sys::blocking::blocking,
 };
@@ -23,6 +22,7 @@ impl Member {
     /// Renews this node's certificates after half of their lifetime. The components reload the renewed certificates.
     /// The kubelet's certificates are excluded, because the kubelet rotates them itself.
     pub async fn renew_certificates(&self) {
+        let mut warnings = Warnings::new(&self.handle);
         loop {
             let due = blocking(|| match credentials::viewer() {
                 Ok(identity) => pki::needs_renewal(&identity.certificate_pem, now()),
@@ -36,13 +36,11 @@ impl Member {
                 true => self.renew_control_plane().await,
                 false => self.renew_proxy().await,
             };
+            warnings.report(&renewed);
             match renewed {
                 Ok(()) => self.handle.event(EventKind::Engine, "kubernetes: certificates renewed"),
                 // The API server may not be up yet, if the certificate expired while the node was off.
-                Err(e) => {
-                    self.handle.warn(format!("kubernetes: {}", chain(&e)));
-                    sleep(RENEWAL_RETRY).await;
-                }
+                Err(_) => sleep(RENEWAL_RETRY).await,
             }
         }
     }

@@ -7,7 +7,8 @@ use crate::{
     engine::kubernetes::{
         FAST_POLL_INTERVAL, Member, READY_TIMEOUT, STATUS_TIMEOUT,
         client::{ApiClient, ApiError, Patch},
-        components, drain, load_balancer,
+        components, drain, host_ports, load_balancer,
+        warnings::Warnings,
     },
     init::network::netlink::{Netlink, NetworkError},
     sys::blocking::blocking,
@@ -22,7 +23,11 @@ use std::{
     time::Duration,
 };
 use stead_http::client::Connection;
-use stead_model::{kubernetes::ProxyMode, names::MacAddress};
+use stead_model::{
+    agent::EventKind,
+    kubernetes::{PodNetwork, ProxyMode},
+    names::MacAddress,
+};
 use stead_os::poll::poll_until;
 use tokio::{
     net::TcpStream,
@@ -53,7 +58,8 @@ impl Member {
         let ranges = self.ranges();
         let mut can_forward = self.can_forward.subscribe();
         let reconcile = async {
-            let mut own = BTreeSet::new();
+            let (mut own, mut marked) = (BTreeSet::new(), BTreeSet::new());
+            let mut warnings = Warnings::new(&self.handle);
             loop {
                 tokio::select! {
                     changed = seen.changed() => if changed.is_err() { return },
@@ -67,21 +73,21 @@ impl Member {
                 };
                 // The annotation may be left over from before a reboot, so also check the local state.
                 let desired = if *can_forward.borrow_and_update() { plan.own } else { BTreeSet::new() };
-                if let Err(e) = self.sync_addresses(&mut own, &desired).await {
-                    self.handle.warn(format!(
-                        "kubernetes: cannot update the load balancer addresses: {}",
-                        chain(&e)
-                    ));
-                }
-                if plan.assignments.is_empty() {
-                    continue;
-                }
-                let Ok(admin) = self.admin() else { continue };
-                for (path, change) in &plan.assignments {
-                    if let Err(e) = admin.patch(path, Patch::Merge, change).await {
-                        self.handle.warn(format!("kubernetes: {}", chain(&e)));
+                let mut errors = Vec::new();
+                if self.spec.pod_network == PodNetwork::Bridge && marked != desired {
+                    match host_ports::mark(&desired, self.handle.reaper()).await {
+                        Ok(()) => marked.clone_from(&desired),
+                        Err(e) => errors.push(chain(&e)),
                     }
                 }
+                errors.extend(self.sync_addresses(&mut own, &desired).await.err().map(|e| chain(&e)));
+                if let Ok(admin) = self.admin() {
+                    for (path, change) in &plan.assignments {
+                        errors.extend(admin.patch(path, Patch::Merge, change).await.err().map(|e| chain(&e)));
+                    }
+                }
+                let describe = |e| format!("kubernetes: cannot update the load balancer addresses: {e}");
+                warnings.set(errors.into_iter().map(describe));
             }
         };
         tokio::join!(follow, follow_pods, reconcile);
@@ -172,7 +178,7 @@ impl Member {
             });
             let (address, index, mac) = (*address, link.index, link.mac.unwrap_or(MacAddress([0; 6])));
             if let Err(e) = blocking(move || load_balancer::announce(address, unused, mac, index)).await {
-                self.handle.warn(format!("kubernetes: cannot announce {address}: {e}"));
+                self.handle.event(EventKind::Engine, format!("kubernetes: cannot announce {address}: {e}"));
             }
         }
         own.clone_from(desired);

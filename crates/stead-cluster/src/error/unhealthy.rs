@@ -1,0 +1,37 @@
+//! Reasons why a Kubernetes cluster whose machines are running does not work.
+
+use stead_model::{
+    ClusterName, Failure, FailureKind, NodeName,
+    agent::{CrashLoop, ReconcileFailure},
+};
+
+#[derive(Debug, thiserror::Error)]
+pub enum Unhealthy {
+    #[error("node {node}: {crash_loop}")]
+    CrashLoop { cluster: ClusterName, node: NodeName, crash_loop: CrashLoop },
+    #[error("{}", .failures.iter().map(ToString::to_string).collect::<Vec<_>>().join("\n"))]
+    NotApplied { cluster: ClusterName, failures: Vec<ReconcileFailure> },
+    #[error("node {node} is not ready for workloads: {reason}")]
+    NotReady { cluster: ClusterName, node: NodeName, reason: String },
+}
+
+impl Failure for Unhealthy {
+    fn failure_kind(&self) -> FailureKind {
+        FailureKind::Failed
+    }
+    fn hint(&self) -> Option<String> {
+        Some(match self {
+            Self::CrashLoop { cluster, node, crash_loop } => format!(
+                "fix the cause, then run `stead up` again; `stead logs {cluster} {node} {}` shows the log",
+                crash_loop.component
+            ),
+            Self::NotApplied { cluster, .. } => format!(
+                "cluster {cluster} is running, and everything else was applied; fix the cause, then run `stead up` again"
+            ),
+            Self::NotReady { cluster, .. } => format!(
+                "`stead status {cluster}` lists the components and the pods that are not running; fix the cause, then \
+                 run `stead up` again"
+            ),
+        })
+    }
+}
