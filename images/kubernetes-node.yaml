@@ -21,6 +21,9 @@ base:
       - nftables
       - socat
       - util-linux
+      # For the iptables and IPVS modes of kube-proxy, and for CNI plugins that run the iptables of the node.
+      - ipset
+      - iptables
       # For clusters with a private registry.
       - docker-registry
       # For interactive use.

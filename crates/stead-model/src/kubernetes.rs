@@ -3,6 +3,8 @@
 //! All values, including IP families, address ranges and labels, are fully resolved, so the node makes no choices of
 //! its own.
 
+pub mod proxy_flags;
+
 use crate::{ParseError, text::Scalar};
 use ipnet::IpNet;
 use schemars::JsonSchema;
@@ -15,6 +17,8 @@ use std::{
 
 /// The Kubernetes API port on every control plane node.
 pub const API_PORT: u16 = 6443;
+/// The port of kube-proxy's health endpoint.
+pub const PROXY_HEALTH_PORT: u16 = 10256;
 /// The port on which a node serves the cluster's container registry.
 pub const REGISTRY_PORT: u16 = 5000;
 /// The Debian package that provides the container registry.
@@ -54,6 +58,12 @@ pub struct KubernetesSpec {
     /// The kube-proxy mode.
     #[serde(default)]
     pub proxy: ProxyMode,
+    /// Whether the node enforces NetworkPolicies on the built-in pod network.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub network_policy: bool,
+    /// The CPU and memory that the node offers to pods.
+    #[serde(default, skip_serializing_if = "NodeResources::is_host")]
+    pub node_resources: NodeResources,
     /// Labels to set on the Node object.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub labels: BTreeMap<String, String>,
@@ -70,6 +80,24 @@ pub struct KubernetesSpec {
     /// The cluster's container registry, if it has one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub registry: Option<Registry>,
+}
+
+impl KubernetesSpec {
+    /// Returns a setting that needs [`NodeRevision::KUBERNETES_OPTIONS`](crate::node::NodeRevision), if there is one.
+    pub(crate) fn newer_setting(&self) -> Option<&'static str> {
+        let arguments = self.components.get(&Component::Apiserver).map(|options| &options.arguments);
+        let has = |prefix: &str| arguments.is_some_and(|all| all.keys().any(|name| name.starts_with(prefix)));
+        // Earlier nodes pass arguments that exclude these, unless the user overrides them.
+        let authenticates = (has("oidc-") || has("anonymous-auth")) && !has("authentication-config");
+        let authorizes = has("authorization-config") && !has("authorization-mode");
+        let settings = [
+            (self.network_policy, "`kubernetes.network_policy`"),
+            (!self.node_resources.is_host(), "`kubernetes.node_resources`"),
+            (authenticates, "the API server's `oidc-*` and `anonymous-auth` arguments"),
+            (authorizes, "the API server's `authorization-config` argument"),
+        ];
+        settings.into_iter().find(|(used, _)| *used).map(|(_, name)| name)
+    }
 }
 
 /// A container registry that runs on one of the nodes, without TLS or authentication.
@@ -117,6 +145,35 @@ pub enum ProxyMode {
     Ipvs,
     /// Do not run kube-proxy. Use this if the CNI plugin replaces it.
     None,
+}
+
+impl ProxyMode {
+    /// Returns the Debian packages that kube-proxy needs in this mode, besides those that every node has.
+    pub fn packages(self) -> &'static [&'static str] {
+        match self {
+            Self::Nftables | Self::None => &[],
+            Self::Iptables => &["iptables"],
+            Self::Ipvs => &["iptables", "ipset"],
+        }
+    }
+}
+
+/// The CPU and memory that a node offers to pods.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema, Default)]
+#[serde(rename_all = "lowercase")]
+pub enum NodeResources {
+    /// Offer the machine's CPUs and memory, minus a reservation for the system.
+    Machine,
+    /// Offer everything that the kernel has, and reserve nothing. A node that shares the host's kernel offers the whole
+    /// host, whatever its limits are.
+    #[default]
+    Host,
+}
+
+impl NodeResources {
+    fn is_host(&self) -> bool {
+        *self == Self::Host
+    }
 }
 
 /// A Kubernetes component that accepts additional arguments or configuration.
@@ -251,6 +308,31 @@ pub fn is_qualified_name(text: &str) -> bool {
     !name.is_empty() && is_label_value(name) && prefix.is_none_or(domain)
 }
 
+/// Returns whether the NodeRestriction admission plugin lets a kubelet set this label on its own Node. See
+/// `IsKubeletLabel` in `k8s.io/kubelet/pkg/apis`.
+pub fn is_kubelet_label(key: &str) -> bool {
+    const WELL_KNOWN: [&str; 10] = [
+        "beta.kubernetes.io/arch",
+        "beta.kubernetes.io/instance-type",
+        "beta.kubernetes.io/os",
+        "failure-domain.beta.kubernetes.io/region",
+        "failure-domain.beta.kubernetes.io/zone",
+        "kubernetes.io/arch",
+        "kubernetes.io/hostname",
+        "kubernetes.io/os",
+        "topology.kubernetes.io/region",
+        "topology.kubernetes.io/zone",
+    ];
+    let Some((domain, _)) = key.split_once('/') else { return true };
+    let is_under =
+        |zone: &str| domain.strip_suffix(zone).is_some_and(|rest| rest.is_empty() || rest.ends_with('.'));
+    let is_reserved = is_under("kubernetes.io") || is_under("k8s.io");
+    !is_reserved
+        || is_under("kubelet.kubernetes.io")
+        || is_under("node.kubernetes.io")
+        || WELL_KNOWN.contains(&key)
+}
+
 /// Returns whether `text` is a valid label value: empty, or up to 63 letters, digits, `-`, `_` and `.`, starting and
 /// ending with a letter or digit.
 pub fn is_label_value(text: &str) -> bool {
@@ -278,6 +360,16 @@ mod tests {
             ["", "a", "a:Never", "=b:NoSchedule", "a b:NoSchedule", "-a:NoSchedule", "A.B/c:NoSchedule"]
         {
             assert!(invalid.parse::<Taint>().is_err(), "{invalid}");
+        }
+    }
+
+    #[test]
+    fn kubelets_may_set_topology_labels_but_not_roles() {
+        for key in ["disk", "notkubernetes.io/a", "topology.kubernetes.io/zone", "a.node.kubernetes.io/b"] {
+            assert!(is_kubelet_label(key), "{key}");
+        }
+        for key in ["node-role.kubernetes.io/worker", "topology.kubernetes.io/rack", "k8s.io/a"] {
+            assert!(!is_kubelet_label(key), "{key}");
         }
     }
 

@@ -3,6 +3,8 @@
 //! This module applies the defaults, validates the section and derives each node's Kubernetes configuration. It does
 //! not read the manifests that the section references.
 
+mod components;
+
 use super::{
     ClusterSpec, Network, Publish, ResolvedNode,
     check::{conflicting_publish, overlap, prefixes_of, unusable},
@@ -10,14 +12,15 @@ use super::{
 use crate::{
     KeyError,
     kubernetes::{
-        API_PORT, Bootstrap, Component, ComponentOptions, KubernetesSpec, PodNetwork, ProxyMode,
-        REGISTRY_PORT, Registry, Taint, TaintEffect, is_label_value, is_qualified_name,
+        API_PORT, Bootstrap, Component, ComponentOptions, KubernetesSpec, NodeResources, PodNetwork,
+        ProxyMode, REGISTRY_PORT, Registry, Taint, TaintEffect, is_label_value, is_qualified_name,
     },
     names::NodeName,
     oci,
     oci::ImageSource,
     recipe::Scalar,
 };
+use components::check_components;
 use ipnet::{IpNet, Ipv4Net, Ipv6Net};
 use schemars::JsonSchema;
 use serde::{Deserialize, Deserializer, Serialize};
@@ -56,6 +59,8 @@ const MIN_SERVICE_BITS: u8 = 4;
 const MAX_KUBEADM_SERVICE_BITS: u8 = 20;
 /// The standard taint that keeps pods off control plane nodes.
 const CONTROL_PLANE_TAINT: &str = "node-role.kubernetes.io/control-plane";
+/// Labels that the kubelet derives from the machine.
+const PLATFORM_LABELS: [&str; 2] = ["kubernetes.io/os", "kubernetes.io/arch"];
 
 /// Options for a Kubernetes cluster. All keys are optional.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema, Default)]
@@ -94,6 +99,17 @@ pub struct Kubernetes {
     /// The kube-proxy mode. Defaults to `nftables`.
     #[serde(default)]
     pub proxy: ProxyMode,
+    /// Whether the built-in pod network enforces NetworkPolicies, for IPv4 and IPv6. Defaults to false.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub network_policy: bool,
+    /// Feature gates for all Kubernetes components, such as `{MutatingAdmissionPolicy: true}`. A gate in a component's
+    /// own arguments or configuration takes precedence.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub feature_gates: BTreeMap<String, bool>,
+    /// The CPU and memory that each node offers to pods. Defaults to `machine`, except in a cluster that was created
+    /// without support for this key.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub node_resources: Option<NodeResources>,
     /// Manifest files or directories to apply when the cluster is created. Paths are relative to the cluster file.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub manifests: Vec<String>,
@@ -241,8 +257,10 @@ impl ClusterSpec {
         };
         check_control_planes(options, nodes.len())?;
         let families = families(options, lan)?;
+        components::check_node_masks(options, &families)?;
         let ranges = Ranges::resolve(self, options, &families, &nodes)?;
         check_components(options)?;
+        check_network_policy(options)?;
         check_labels(self, options)?;
         let api_names = self.api_names(options)?;
         oci::check_all(&options.images).or_else(|KeyError { key, reason }| fail(&key, reason))?;
@@ -261,6 +279,7 @@ impl ClusterSpec {
             .and_then(|(nic, family)| nic.addresses.iter().map(IpNet::addr).find(|a| family.contains(a)));
         let registry = options.registry.zip(serves);
         let registry = registry.map(|(port, ip)| Registry { port, address: (ip, REGISTRY_PORT).into() });
+        let components = components::with_feature_gates(options);
         let workers = nodes.len() > options.control_planes() as usize;
         let spec = |(at, node): (usize, &ResolvedNode)| {
             let control_plane = at < options.control_planes() as usize;
@@ -291,11 +310,12 @@ impl ClusterSpec {
                 api_names: if control_plane { api_names.clone() } else { Vec::new() },
                 pod_network: options.cni.pod_network(),
                 proxy: options.proxy,
+                network_policy: options.network_policy,
+                node_resources: options.node_resources.unwrap_or_default(),
                 labels: labels.map(|(key, value)| (key.clone(), value.0.clone())).collect(),
                 taints: own.and_then(|own| own.taints.clone()).unwrap_or(default),
                 manifests: BTreeMap::new(),
-                components: options
-                    .components
+                components: components
                     .iter()
                     .filter(|(component, _)| has(**component))
                     .map(|(component, options)| (*component, options.clone()))
@@ -369,6 +389,14 @@ fn check_control_planes(options: &Kubernetes, nodes: usize) -> Result<(), KeyErr
             }
         );
         return fail("control_planes", reason);
+    }
+    Ok(())
+}
+
+fn check_network_policy(options: &Kubernetes) -> Result<(), KeyError> {
+    if options.network_policy && options.cni.pod_network() != PodNetwork::Bridge {
+        let reason = "this key requires `cni: bridge`; another CNI plugin must enforce policies itself";
+        return fail("network_policy", reason.to_owned());
     }
     Ok(())
 }
@@ -493,15 +521,14 @@ fn default_ranges(
 /// Checks that the controller manager can allocate a subnet of each pod CIDR to every node.
 fn check_pod_capacity(options: &Kubernetes, pods: &[IpNet], nodes: usize) -> Result<(), KeyError> {
     for range in pods {
-        let (argument, default_length) = match range {
-            // Single-stack clusters use a different argument name.
-            _ if pods.len() == 1 => ("node-cidr-mask-size", if range.addr().is_ipv4() { 24 } else { 64 }),
+        let (own, default_length) = match range {
             IpNet::V4(_) => ("node-cidr-mask-size-ipv4", 24),
             IpNet::V6(_) => ("node-cidr-mask-size-ipv6", 64),
         };
         let manager = options.components.get(&Component::ControllerManager);
-        let part = match manager.and_then(|m| m.arguments.get(argument)) {
-            Some(value) => {
+        let given = [own, "node-cidr-mask-size"].map(|name| manager?.arguments.get_key_value(name));
+        let part = match given.into_iter().flatten().next() {
+            Some((argument, value)) => {
                 match value.0.parse().ok().filter(|part| *part <= IpFamily::of_range(range).bits()) {
                     Some(part) => part,
                     None => {
@@ -630,149 +657,15 @@ fn candidates(prefix: IpNet) -> Vec<IpNet> {
     }
 }
 
-/// Returns the component's arguments that Stead manages and that users cannot override. Each argument is paired with
-/// the cluster file key that controls it, if there is one. A trailing `*` in an argument's name matches any suffix.
-fn managed_arguments(component: Component) -> &'static [(&'static str, Option<&'static str>)] {
-    match component {
-        Component::Etcd => &[
-            ("name", None),
-            ("data-dir", None),
-            ("listen-*", None),
-            ("advertise-client-urls", None),
-            ("initial-*", None),
-            ("cert-file", None),
-            ("key-file", None),
-            ("trusted-ca-file", None),
-            ("peer-*", None),
-            ("config-file", None),
-        ],
-        Component::Apiserver => &[
-            ("etcd-servers", None),
-            ("etcd-cafile", None),
-            ("etcd-certfile", None),
-            ("etcd-keyfile", None),
-            ("secure-port", None),
-            ("bind-address", None),
-            ("advertise-address", None),
-            ("client-ca-file", None),
-            ("tls-cert-file", Some("api_names")),
-            ("tls-private-key-file", None),
-            ("service-cluster-ip-range", Some("service_cidrs")),
-            ("service-account-key-file", None),
-            ("service-account-signing-key-file", None),
-            ("kubelet-client-certificate", None),
-            ("kubelet-client-key", None),
-        ],
-        Component::ControllerManager => &[
-            ("kubeconfig", None),
-            ("allocate-node-cidrs", Some("cni")),
-            ("cluster-cidr", Some("pod_cidrs")),
-            ("service-cluster-ip-range", Some("service_cidrs")),
-            ("cluster-signing-cert-file", None),
-            ("cluster-signing-key-file", None),
-            ("root-ca-file", None),
-            ("service-account-private-key-file", None),
-        ],
-        Component::Scheduler => &[("kubeconfig", None)],
-        Component::Kubelet => &[
-            ("config", Some("components.kubelet.configuration")),
-            ("kubeconfig", None),
-            ("bootstrap-kubeconfig", None),
-            ("cert-dir", None),
-            ("root-dir", None),
-            ("hostname-override", None),
-            ("node-ip", None),
-            ("node-labels", Some("labels")),
-            ("register-with-taints", Some("nodes.NAME.taints")),
-            ("container-runtime-endpoint", None),
-        ],
-        Component::Proxy => &[
-            ("config", Some("components.proxy.configuration")),
-            ("kubeconfig", None),
-            ("hostname-override", None),
-            ("cluster-cidr", Some("pod_cidrs")),
-            ("proxy-mode", Some("proxy")),
-        ],
-    }
-}
-
-/// Returns the configuration keys that Stead manages, or `None` if the component has no configuration file.
-fn managed_configuration(component: Component) -> Option<&'static [(&'static str, Option<&'static str>)]> {
-    match component {
-        Component::Kubelet => Some(&[
-            ("apiVersion", None),
-            ("kind", None),
-            ("clusterDNS", None),
-            ("clusterDomain", None),
-            ("containerRuntimeEndpoint", None),
-            ("registerWithTaints", Some("nodes.NAME.taints")),
-        ]),
-        Component::Proxy => Some(&[
-            ("apiVersion", None),
-            ("kind", None),
-            ("clientConnection", None),
-            ("hostnameOverride", None),
-            ("mode", Some("proxy")),
-            ("clusterCIDR", Some("pod_cidrs")),
-        ]),
-        _ => None,
-    }
-}
-
-fn check_components(options: &Kubernetes) -> Result<(), KeyError> {
-    for (component, extra) in &options.components {
-        let own = |list: &[(&str, Option<&str>)], name: &str| {
-            let is = |pattern: &str| match pattern.strip_suffix('*') {
-                Some(begin) => name.starts_with(begin),
-                None => name == pattern,
-            };
-            let (_, instead) = list.iter().find(|(pattern, _)| is(pattern))?;
-            Some(match instead {
-                Some(key) => format!("{name:?} is managed by Stead; set kubernetes.{key} instead"),
-                None => {
-                    format!("{name:?} is managed by Stead and cannot be overridden")
-                }
-            })
-        };
-        for name in extra.arguments.keys() {
-            let key = format!("components.{component}.arguments.{name}");
-            let plain = name.bytes().all(|b| b.is_ascii_alphanumeric() || b"-_.".contains(&b));
-            if !plain || name.is_empty() || name.starts_with('-') {
-                return fail(
-                    &key,
-                    format!("{name:?} is not a valid argument name; write it without the leading \"--\""),
-                );
-            }
-            if let Some(reason) = own(managed_arguments(*component), name) {
-                return fail(&key, reason);
-            }
-        }
-        let key = format!("components.{component}.configuration");
-        match (&extra.configuration, managed_configuration(*component)) {
-            (serde_json::Value::Null, _) => {}
-            (_, None) => {
-                return fail(
-                    &key,
-                    "only kubelet and proxy have a configuration file; use `arguments` instead".to_owned(),
-                );
-            }
-            (serde_json::Value::Object(keys), Some(list)) => {
-                if let Some((name, reason)) = keys.keys().find_map(|name| Some((name, own(list, name)?))) {
-                    return fail(&format!("{key}.{name}"), reason);
-                }
-            }
-            _ => return fail(&key, "expected a mapping".to_owned()),
-        }
-    }
-    Ok(())
-}
-
 fn check_labels(spec: &ClusterSpec, options: &Kubernetes) -> Result<(), KeyError> {
     let check = |path: &str, labels: &BTreeMap<String, Scalar>| {
         for (key, value) in labels {
             let reject = |reason: String| fail(&format!("{path}labels.{key}"), reason);
             if !is_qualified_name(key) {
                 return reject(format!("{key:?} is not a valid label key; expected NAME or DOMAIN/NAME"));
+            }
+            if PLATFORM_LABELS.contains(&key.strip_prefix("beta.").unwrap_or(key)) {
+                return reject(format!("the kubelet sets {key} itself, and overwrites any other value"));
             }
             if !is_label_value(&value.0) {
                 return reject(format!(
@@ -1001,6 +894,9 @@ mod tests {
                 "set kubernetes.proxy instead",
             ),
             (section("components:\n  kubelt: {}"), 7, "did you mean \"kubelet\"?"),
+            (section("cni: none\nnetwork_policy: true"), 7, "requires `cni: bridge`"),
+            (section("feature_gates:\n  'A=true': true"), 7, "is not the name of a feature gate"),
+            (section("labels:\n  kubernetes.io/os: plan9"), 7, "the kubelet sets kubernetes.io/os itself"),
             (section("labels:\n  a b: c"), 7, "is not a valid label key"),
             (section("labels:\n  a: b c"), 7, "is not a valid label value"),
             (section("nodes:\n  node4: {}"), 7, "node4 is not a node of this cluster"),

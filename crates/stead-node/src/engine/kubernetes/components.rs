@@ -3,7 +3,7 @@
 //! Everything here is a plain value, with the user's overrides from the node spec merged over Stead's defaults. Other
 //! modules write the files and start the services.
 
-use super::paths;
+use super::{node_facts::NodeFacts, paths};
 use serde_json::{Value, json};
 use std::{
     collections::BTreeMap,
@@ -18,14 +18,17 @@ use stead_model::{
     recipe::{Readiness, Restart, Service},
 };
 
+pub use stead_model::kubernetes::PROXY_HEALTH_PORT;
+use stead_model::kubernetes::{Bootstrap, NodeResources, is_kubelet_label, proxy_flags};
+
 /// Loopback port on every node that forwards to a reachable API server.
 pub const LOCAL_API_PORT: u16 = 6444;
-/// Port of kube-proxy's health endpoint.
-pub const PROXY_HEALTH_PORT: u16 = 10256;
 /// Name of the bridge for a node's pods.
 pub const BRIDGE: &str = "cni0";
 /// etcd's client and peer ports.
 pub const ETCD_PORTS: (u16, u16) = (2379, 2380);
+/// Port of etcd's metrics and health endpoints, which kubeadm serves without TLS on the loopback address.
+const ETCD_METRICS_PORT: u16 = 2381;
 /// Service names, in shutdown order.
 pub const ALL: [&str; 8] =
     [REGISTRY, PROXY, KUBELET, SCHEDULER, CONTROLLER_MANAGER, API_SERVER, ETCD, RUNTIME];
@@ -43,6 +46,10 @@ const REGISTRY: &str = "registry";
 const NOFILE: u64 = 1_048_576;
 /// Prefix length of each node's pod CIDR, for IPv4 and IPv6.
 const NODE_MASKS: (u8, u8) = (24, 64);
+/// The millicores and MiB that are reserved for the components outside pods, on a worker and on a control plane.
+const RESERVED: [(u64, u64); 2] = [(100, 256), (200, 768)];
+/// The label with which kubeadm keeps load balancer traffic off control planes.
+const EXCLUDE_FROM_LOAD_BALANCERS: &str = "node.kubernetes.io/exclude-from-external-load-balancers";
 
 /// The inputs to the components' configuration.
 #[derive(Debug, Clone, Copy)]
@@ -55,6 +62,7 @@ pub struct Context<'a> {
     pub single_control_plane: bool,
     /// Whether OOM scores can be lowered, which requires CAP_SYS_RESOURCE.
     pub can_adjust_oom: bool,
+    pub facts: &'a NodeFacts,
 }
 
 /// A file's path and contents. The file is only readable by root.
@@ -88,6 +96,11 @@ impl Context<'_> {
             .iter()
             .filter_map(|range| range.hosts().nth(if range.addr().is_ipv4() { 9 } else { 10 }))
             .collect()
+    }
+
+    /// Returns the value that the user gives an argument.
+    fn user_argument(&self, component: Component, name: &str) -> Option<&str> {
+        Some(self.spec.components.get(&component)?.arguments.get(name)?.0.as_str())
     }
 
     /// Builds a component's service, with the user's arguments overriding the defaults.
@@ -226,6 +239,7 @@ conf_dir = "/etc/cni/net.d"
             ("listen-client-urls", joined([url(loopback, ETCD_PORTS.0), url(own, ETCD_PORTS.0)])),
             ("advertise-client-urls", url(own, ETCD_PORTS.0)),
             ("listen-peer-urls", url(own, ETCD_PORTS.1)),
+            ("listen-metrics-urls", format!("http://{loopback}:{ETCD_METRICS_PORT}")),
             ("initial-advertise-peer-urls", url(own, ETCD_PORTS.1)),
             ("initial-cluster", members.to_owned()),
             ("initial-cluster-state", if joins { "existing" } else { "new" }.into()),
@@ -254,13 +268,16 @@ conf_dir = "/etc/cni/net.d"
     /// Returns the kube-apiserver service.
     pub fn api_server(&self) -> Service {
         let pki = paths::PKI;
-        let defaults = arguments([
+        let user = |name| self.user_argument(Component::Apiserver, name).unwrap_or_default();
+        // The API server refuses to start if a plugin is both enabled and disabled.
+        let restricts =
+            !user("disable-admission-plugins").split(',').any(|plugin| plugin == "NodeRestriction");
+        let mut defaults = arguments([
             ("advertise-address", self.address().to_string()),
             ("secure-port", API_PORT.to_string()),
             ("allow-privileged", "true".into()),
             ("authorization-mode", "Node,RBAC".into()),
-            ("authentication-config", format!("{}/authentication.json", paths::ETC)),
-            ("enable-admission-plugins", "NodeRestriction".into()),
+            ("enable-admission-plugins", if restricts { "NodeRestriction" } else { "" }.into()),
             ("enable-bootstrap-token-auth", "true".into()),
             ("client-ca-file", format!("{pki}/clients.crt")),
             ("tls-cert-file", format!("{pki}/apiserver.crt")),
@@ -268,7 +285,7 @@ conf_dir = "/etc/cni/net.d"
             ("kubelet-certificate-authority", format!("{pki}/ca.crt")),
             ("kubelet-client-certificate", format!("{pki}/apiserver-kubelet-client.crt")),
             ("kubelet-client-key", format!("{pki}/apiserver-kubelet-client.key")),
-            ("kubelet-preferred-address-types", "InternalIP,Hostname".into()),
+            ("kubelet-preferred-address-types", "InternalIP,ExternalIP,Hostname".into()),
             ("etcd-servers", url(IpAddr::from([127, 0, 0, 1]), ETCD_PORTS.0)),
             ("etcd-cafile", format!("{pki}/etcd/ca.crt")),
             ("etcd-certfile", format!("{pki}/apiserver-etcd-client.crt")),
@@ -293,22 +310,17 @@ conf_dir = "/etc/cni/net.d"
             // Otherwise a stopping server waits a minute for open watches.
             ("shutdown-watch-termination-grace-period", "2s".into()),
         ]);
+        if !user("authorization-config").is_empty() {
+            defaults.remove("authorization-mode");
+        }
         Service {
             ready: Some(Readiness::TcpPort(API_PORT)),
             ..self.service(API_SERVER, Component::Apiserver, defaults, &[ETCD])
         }
     }
 
-    /// Returns the API server's authentication and audit configuration.
+    /// Returns the API server's audit policy.
     pub fn api_files(&self) -> Vec<ConfigFile> {
-        let paths =
-            ["/livez", "/readyz", "/healthz", "/api/v1/namespaces/kube-public/configmaps/cluster-info"];
-        let conditions: Vec<Value> = paths.iter().map(|path| json!({ "path": path })).collect();
-        let authentication = json!({
-            "apiVersion": "apiserver.config.k8s.io/v1", "kind": "AuthenticationConfiguration", "jwt": [],
-            // Allow health checks, and `cluster-info`, which `kubeadm join` uses for discovery.
-            "anonymous": { "enabled": true, "conditions": conditions },
-        });
         // Log metadata of writes and of access to Secrets, but skip routine traffic such as leases.
         let audit = json!({
             "apiVersion": "audit.k8s.io/v1", "kind": "Policy", "omitStages": ["RequestReceived"],
@@ -324,10 +336,7 @@ conf_dir = "/etc/cni/net.d"
                 { "level": "Metadata" },
             ],
         });
-        [("authentication.json", authentication), ("audit.json", audit)]
-            .into_iter()
-            .map(|(name, document)| (format!("{}/{name}", paths::ETC), format!("{document:#}\n")))
-            .collect()
+        vec![(format!("{}/audit.json", paths::ETC), format!("{audit:#}\n"))]
     }
 
     /// Returns the kube-controller-manager service.
@@ -351,19 +360,16 @@ conf_dir = "/etc/cni/net.d"
             ("kube-api-qps", "200".into()),
             ("kube-api-burst", "400".into()),
         ]));
-        for (range, (name, size)) in self.spec.pod_cidrs.iter().map(|range| {
-            let v4 = range.addr().is_ipv4();
-            (
-                range,
-                if v4 {
-                    ("node-cidr-mask-size-ipv4", NODE_MASKS.0)
-                } else {
-                    ("node-cidr-mask-size-ipv6", NODE_MASKS.1)
-                },
-            )
-        }) {
-            let single = if self.spec.pod_cidrs.len() == 1 { "node-cidr-mask-size" } else { name };
-            defaults.insert(single.to_owned(), size.max(range.prefix_len()).to_string());
+        // The argument for a single IP family and those that name a family exclude each other.
+        if self.user_argument(Component::ControllerManager, "node-cidr-mask-size").is_none() {
+            for range in &self.spec.pod_cidrs {
+                let (family, size) =
+                    if range.addr().is_ipv4() { ("ipv4", NODE_MASKS.0) } else { ("ipv6", NODE_MASKS.1) };
+                defaults.insert(
+                    format!("node-cidr-mask-size-{family}"),
+                    size.max(range.prefix_len()).to_string(),
+                );
+            }
         }
         self.service(CONTROLLER_MANAGER, Component::ControllerManager, defaults, &[API_SERVER])
     }
@@ -395,9 +401,15 @@ conf_dir = "/etc/cni/net.d"
             ("hostname-override", self.node.to_string()),
             ("node-ip", joined(&self.spec.addresses)),
         ]);
-        // The kubelet may not set labels under kubernetes.io, so a control plane sets them.
-        let own = self.spec.labels.iter().filter(|(key, _)| !is_restricted(key));
-        let labels = joined(own.map(|(key, value)| format!("{key}={value}")));
+        let mut own = self.spec.labels.clone();
+        own.retain(|key, _| !is_restricted(key));
+        // A control plane that runs ordinary pods must also receive their traffic.
+        if self.spec.control_plane
+            && self.spec.taints.iter().any(|t| t.key == "node-role.kubernetes.io/control-plane")
+        {
+            own.entry(EXCLUDE_FROM_LOAD_BALANCERS.to_owned()).or_default();
+        }
+        let labels = joined(own.iter().map(|(key, value)| format!("{key}={value}")));
         if !labels.is_empty() {
             defaults.insert("node-labels".into(), labels);
         }
@@ -416,23 +428,31 @@ conf_dir = "/etc/cni/net.d"
             },
             "authorization": { "mode": "Webhook" },
             "cgroupDriver": "cgroupfs",
-            // Kubernetes plans to drop cgroup v1, but such hosts still exist.
-            "failCgroupV1": false,
             "clusterDNS": self.dns(),
             "clusterDomain": DOMAIN,
             "containerRuntimeEndpoint": format!("unix://{}", paths::RUNTIME),
             "enableProfilingHandler": false,
             "enforceNodeAllocatable": ["pods"],
             "failSwapOn": false,
-            // With verification enabled, a preloaded image can no longer be used under its name once the same content
-            // has been pulled from a registry.
-            "imagePullCredentialsVerificationPolicy": "NeverVerify",
-            "makeIPTablesUtilChains": self.spec.proxy == ProxyMode::Iptables,
+            "makeIPTablesUtilChains": !self.spec.proxy.packages().is_empty(),
             "resolvConf": "/etc/resolv.conf",
             "rotateCertificates": true,
             "serverTLSBootstrap": true,
-            "staticPodPath": "",
+            "staticPodPath": paths::STATIC_PODS,
         });
+        if self.facts.kubelet_is_at_least(31) {
+            // Kubernetes plans to drop cgroup v1, but such hosts still exist.
+            document["failCgroupV1"] = false.into();
+        }
+        // With verification enabled, a preloaded image can no longer be used under its name once the same content has
+        // been pulled from a registry. The kubelet refuses this key if the feature is off.
+        if self.kubelet_gate("KubeletEnsureSecretPulledImages").unwrap_or(self.facts.kubelet_is_at_least(35))
+        {
+            document["imagePullCredentialsVerificationPolicy"] = "NeverVerify".into();
+        }
+        if self.spec.node_resources == NodeResources::Machine {
+            document["kubeReserved"] = self.reserved();
+        }
         if !self.spec.taints.is_empty() {
             document["registerWithTaints"] = self.spec.taints.iter().map(taint).collect();
         }
@@ -440,6 +460,24 @@ conf_dir = "/etc/cni/net.d"
             document["oomScoreAdj"] = 0.into();
         }
         (format!("{}/kubelet.json", paths::ETC), self.configured(Component::Kubelet, document))
+    }
+
+    /// Returns the value that the user gives one of the kubelet's feature gates. An argument overrides the file.
+    fn kubelet_gate(&self, name: &str) -> Option<bool> {
+        let flag = self.user_argument(Component::Kubelet, "feature-gates");
+        let flag = flag.and_then(|gates| proxy_flags::parse_gates(gates).ok()?.get(name)?.as_bool());
+        flag.or_else(|| {
+            self.spec.components.get(&Component::Kubelet)?.configuration["featureGates"][name].as_bool()
+        })
+    }
+
+    /// Returns the resources that pods cannot use. A small machine keeps at least half of its memory for pods.
+    fn reserved(&self) -> Value {
+        // kubeadm runs the control plane in pods, which have requests of their own.
+        let runs_control_plane = self.spec.control_plane && self.spec.bootstrap == Bootstrap::Direct;
+        let (millicores, mib) = RESERVED[usize::from(runs_control_plane)];
+        let mib = self.facts.memory.get().map_or(mib, |total| mib.min((total.0 >> 20) / 2));
+        json!({ "cpu": format!("{millicores}m"), "memory": format!("{mib}Mi") })
     }
 
     /// Returns the kube-proxy service, or `None` if the network plugin replaces it.
@@ -458,15 +496,28 @@ conf_dir = "/etc/cni/net.d"
             // Leave the conntrack limits and timeouts to the host.
             "conntrack": { "maxPerCore": 0, "min": 0, "tcpEstablishedTimeout": none, "tcpCloseWaitTimeout": none },
             "detectLocalMode": "ClusterCIDR",
-            "healthzBindAddress": format!("127.0.0.1:{PROXY_HEALTH_PORT}"),
+            // External load balancers check this port on every node.
+            "healthzBindAddress": format!("0.0.0.0:{PROXY_HEALTH_PORT}"),
             "hostnameOverride": self.node,
             "metricsBindAddress": "127.0.0.1:10249",
             "mode": self.spec.proxy,
         });
+        if self.spec.proxy == ProxyMode::Ipvs {
+            // Every node has all LoadBalancer addresses on kube-ipvs0, but only one may answer ARP requests for each.
+            document["ipvs"] = json!({ "strictARP": true });
+        }
         if !self.can_adjust_oom {
             document["oomScoreAdj"] = 0.into();
         }
-        (format!("{}/kube-proxy.json", paths::ETC), self.configured(Component::Proxy, document))
+        if let Some(options) = self.spec.components.get(&Component::Proxy) {
+            merge(&mut document, &options.configuration);
+            // The host has checked the syntax, and kube-proxy checks it again when it parses its arguments.
+            let flags = options.arguments.iter();
+            let settings = flags
+                .filter_map(|(name, value)| proxy_flags::settings(&name.replace('_', "-"), &value.0).ok());
+            settings.flatten().for_each(|setting| merge(&mut document, &setting));
+        }
+        (format!("{}/kube-proxy.json", paths::ETC), format!("{document:#}\n"))
     }
 
     /// Returns the CNI configuration for this node's pod CIDRs.
@@ -482,11 +533,14 @@ conf_dir = "/etc/cni/net.d"
         let routes: Vec<Value> = ranges.iter().map(|range| json!({ "dst": default_route(range) })).collect();
         // Keep the allocations in /run, because all pods are recreated after a reboot.
         let ipam = json!({ "type": "host-local", "ranges": subnets, "routes": routes, "dataDir": "/run/cni/networks" });
-        let link = if bridged {
+        let mut link = if bridged {
             json!({ "type": "bridge", "bridge": BRIDGE, "isGateway": true, "hairpinMode": true, "ipam": ipam })
         } else {
             json!({ "type": "ptp", "ipam": ipam })
         };
+        if let Some(mtu) = self.facts.mtu.get() {
+            link["mtu"] = (*mtu).into();
+        }
         let ports =
             json!({ "type": "portmap", "backend": "nftables", "capabilities": { "portMappings": true } });
         let document = json!({ "cniVersion": "1.0.0", "name": "stead", "plugins": [link, ports] });
@@ -499,15 +553,9 @@ const REGISTRIES: &str = "/etc/containerd/certs.d";
 /// The sandbox image.
 const PAUSE: &str = "localhost/pause:1";
 
-/// Returns whether the NodeRestriction admission plugin forbids a kubelet to set this label
-/// (`k8s.io/component-helpers/node/util`).
+/// Returns whether the NodeRestriction admission plugin forbids a kubelet to set this label.
 pub fn is_restricted(key: &str) -> bool {
-    let Some((domain, _)) = key.split_once('/') else { return false };
-    let reserved = |zone: &str| domain == zone || domain.ends_with(&format!(".{zone}"));
-    let allowed = |zone: &str| domain == zone || domain.ends_with(&format!(".{zone}"));
-    (reserved("kubernetes.io") || reserved("k8s.io"))
-        && !allowed("kubelet.kubernetes.io")
-        && !allowed("node.kubernetes.io")
+    !is_kubelet_label(key)
 }
 
 fn service(name: &str, command: Vec<String>, after: &[&str]) -> Service {
@@ -564,6 +612,10 @@ mod tests {
     }
 
     fn with<T>(more: Value, act: impl FnOnce(Context<'_>) -> T) -> T {
+        with_facts(&NodeFacts::default(), more, act)
+    }
+
+    fn with_facts<T>(facts: &NodeFacts, more: Value, act: impl FnOnce(Context<'_>) -> T) -> T {
         let (node, cluster) = (NodeName::new("node1").unwrap(), ClusterName::new("demo").unwrap());
         let context = Context {
             node: &node,
@@ -571,6 +623,7 @@ mod tests {
             spec: &spec(more),
             single_control_plane: true,
             can_adjust_oom: false,
+            facts,
         };
         act(context)
     }
@@ -647,6 +700,93 @@ mod tests {
             assert_eq!(document["registerWithTaints"][0]["effect"], "NoSchedule");
             assert!(c.kubelet().command.contains(&"--node-labels=disk=ssd".to_owned()));
         });
+    }
+
+    fn parsed(file: ConfigFile) -> Value {
+        serde_json::from_str(&file.1).unwrap()
+    }
+
+    #[test]
+    fn defaults_give_way_to_arguments_that_exclude_them() {
+        let more = json!({
+            "pod_cidrs": ["10.244.0.0/16"],
+            "components": {
+                "apiserver": { "arguments": { "authorization-config": "/a", "disable-admission-plugins": "NodeRestriction" } },
+                "controller_manager": { "arguments": { "node-cidr-mask-size": "26" } },
+            },
+        });
+        with(more, |c| {
+            let command = [c.api_server().command, c.controller_manager().command].concat().join(" ");
+            for absent in
+                ["--authorization-mode", "--enable-admission-plugins=Node", "--node-cidr-mask-size-"]
+            {
+                assert!(!command.contains(absent), "{absent}: {command}");
+            }
+        });
+    }
+
+    #[test]
+    fn kubelet_configuration_fits_the_version_and_its_gates() {
+        use super::super::node_facts::Minor;
+        let gate = "KubeletEnsureSecretPulledImages";
+        for (minor, kubelet, verifies, knows_cgroup_key) in [
+            (30, json!({}), false, false),
+            (34, json!({}), false, true),
+            (34, json!({ "configuration": { "featureGates": { gate: true } } }), true, true),
+            (35, json!({}), true, true),
+            (37, json!({ "arguments": { "feature-gates": format!("{gate}=false") } }), false, true),
+        ] {
+            let facts = NodeFacts { kubelet: Some(Minor(minor)).into(), ..NodeFacts::default() };
+            let file = with_facts(&facts, json!({ "components": { "kubelet": kubelet } }), |c| {
+                parsed(c.kubelet_file())
+            });
+            let has =
+                ["imagePullCredentialsVerificationPolicy", "failCgroupV1"].map(|key| file.get(key).is_some());
+            assert_eq!(has, [verifies, knows_cgroup_key], "1.{minor}");
+        }
+    }
+
+    #[test]
+    fn reservations_depend_on_the_role_and_the_machine() {
+        let facts = NodeFacts { memory: stead_model::Bytes(1 << 30).into(), ..NodeFacts::default() };
+        let reserved = |more| with_facts(&facts, more, |c| parsed(c.kubelet_file())["kubeReserved"].take());
+        assert_eq!(reserved(json!({})), Value::Null);
+        assert_eq!(
+            reserved(json!({ "node_resources": "machine" })),
+            json!({ "cpu": "200m", "memory": "512Mi" })
+        );
+        let worker = json!({ "node_resources": "machine", "control_plane": false });
+        assert_eq!(reserved(worker), json!({ "cpu": "100m", "memory": "256Mi" }));
+    }
+
+    #[test]
+    fn proxy_arguments_reach_its_configuration_file() {
+        let proxy = json!({ "arguments": { "ipvs-scheduler": "sh" }, "configuration": { "ipvs": { "scheduler": "rr" } } });
+        let file =
+            with(json!({ "proxy": "ipvs", "components": { "proxy": proxy } }), |c| parsed(c.proxy_file()));
+        assert_eq!(file["ipvs"], json!({ "strictARP": true, "scheduler": "sh" }));
+    }
+
+    #[test]
+    fn overlays_cannot_replace_generated_files() {
+        use super::super::{credentials, now, pki::ClusterKeys};
+        with(json!({}), |c| {
+            let keys = ClusterKeys::create([7; 32], now()).unwrap();
+            let identity = credentials::identity(&keys, c.node, &c.spec.addresses, now()).unwrap();
+            let mut files = credentials::control_plane(&keys, &c, None, now()).unwrap();
+            files.extend(credentials::node(&identity, c.node).into_iter().chain(c.api_files()));
+            files.extend([c.kubelet_file(), c.proxy_file(), c.kubeadm_init("v1"), c.kubeadm_join()]);
+            for (path, _) in files {
+                assert!(paths::is_generated(path.as_ref()), "{path}");
+            }
+        });
+        for path in [
+            "/etc/kubernetes/pki/oidc-ca.crt",
+            "/etc/kubernetes/manifests/a.yaml",
+            "/var/lib/kubelet/config.json",
+        ] {
+            assert!(!paths::is_generated(path.as_ref()), "{path}");
+        }
     }
 
     #[test]

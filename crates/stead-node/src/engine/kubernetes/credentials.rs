@@ -13,7 +13,7 @@ use serde_json::{Value, json};
 use std::{
     fs, io,
     net::IpAddr,
-    os::unix::fs::symlink,
+    os::unix::fs::{PermissionsExt as _, symlink},
     path::{Path, PathBuf},
 };
 use stead_agent::Identity;
@@ -68,7 +68,7 @@ pub fn control_plane(
     }
     let etcd = |name: &'static str| Subject {
         client: true,
-        ..Subject::server(name, vec!["localhost".into()], own.clone())
+        ..Subject::server(name, vec!["localhost".into(), node.to_owned()], own.clone())
     };
     let issue = |authority: &Pair, subject: &Subject<'_>| authority.issue(subject, now);
     let mut all = cluster_keys(keys);
@@ -82,6 +82,8 @@ pub fn control_plane(
         ),
         ("apiserver-etcd-client", &keys.etcd_ca, Subject::client("kube-apiserver-etcd-client", None)),
         ("front-proxy-client", &keys.front_proxy_ca, Subject::client("front-proxy-client", None)),
+        // Monitoring charts use this certificate to scrape etcd.
+        ("etcd/healthcheck-client", &keys.etcd_ca, Subject::client("kube-etcd-healthcheck-client", None)),
         ("etcd/server", &keys.etcd_ca, etcd("etcd-server")),
         ("etcd/peer", &keys.etcd_ca, etcd("etcd-peer")),
     ] {
@@ -197,7 +199,13 @@ fn issued(name: &str) -> String {
 pub fn write(all: &[ConfigFile]) -> Result<(), (PathBuf, io::Error)> {
     for (path, text) in all {
         let path = Path::new(path);
-        files::replace(path, text.as_bytes()).map_err(|e| (path.to_owned(), e))?;
+        // As with kubeadm, pods that mount a certificate need not run as root.
+        let is_public = path.starts_with(paths::PKI) && path.extension().is_some_and(|e| e == "crt");
+        let written = files::replace_with(path, |file| {
+            io::Write::write_all(file, text.as_bytes())?;
+            if is_public { file.set_permissions(fs::Permissions::from_mode(0o644)) } else { Ok(()) }
+        });
+        written.map_err(|e| (path.to_owned(), e))?;
     }
     for name in ["kubelet-client", "kubelet-server"] {
         if all.iter().any(|(path, _)| *path == issued(name)) {

@@ -17,11 +17,12 @@ use std::{
 use stead_os::{PathContext, PathError};
 
 /// Sysctls that let the node forward its pods' traffic.
-const FORWARDING: [(&str, &str); 3] = [
+const FORWARDING: [(&str, &str); 4] = [
     ("net.ipv4.ip_forward", "1"),
     ("net.ipv6.conf.all.forwarding", "1"),
-    // Lets Services reach pods on the same bridge. It only exists with br_netfilter.
+    // These apply Services and NetworkPolicies between pods on the same bridge. They only exist with br_netfilter.
     ("net.bridge.bridge-nf-call-iptables", "1"),
+    ("net.bridge.bridge-nf-call-ip6tables", "1"),
 ];
 /// The kubelet requires this device, which a namespace node does not have.
 const KMSG: &str = "/dev/kmsg";

@@ -16,6 +16,7 @@ use crate::sys::{
 };
 use serde_json::{Value, json};
 use std::{
+    collections::BTreeSet,
     fs, io,
     os::unix::fs::OpenOptionsExt,
     path::{Path, PathBuf},
@@ -47,7 +48,7 @@ const STATIC_POD_COMPONENTS: [(&str, &str); 3] = [
     ("scheduler", components::SCHEDULER),
 ];
 /// Arguments that kubeadm already sets to equivalent values, so they are left out of `extraArgs`.
-const KUBEADM_MANAGED_ARGS: [&str; 38] = [
+const KUBEADM_MANAGED_ARGS: [&str; 37] = [
     "advertise-address",
     "allocate-node-cidrs",
     "allow-privileged",
@@ -60,7 +61,6 @@ const KUBEADM_MANAGED_ARGS: [&str; 38] = [
     "cluster-signing-cert-file",
     "cluster-signing-key-file",
     "controllers",
-    "enable-admission-plugins",
     "enable-bootstrap-token-auth",
     "etcd-cafile",
     "etcd-certfile",
@@ -132,7 +132,7 @@ impl Context<'_> {
             let include = |name: &str| {
                 !KUBEADM_MANAGED_ARGS.contains(&name) || users.is_some_and(|u| u.contains_key(name))
             };
-            json!({ "extraArgs": arguments(service, include) })
+            json!({ "extraArgs": arguments(service, include), "extraVolumes": self.file_mounts(component) })
         };
         let own = json!({
             "apiVersion": API_VERSION, "kind": "InitConfiguration",
@@ -162,18 +162,34 @@ impl Context<'_> {
             .into_iter()
             .chain(spec.api_names.iter().map(String::as_str))
             .collect();
-        all["apiServer"]["extraVolumes"] = json!([
-            { "name": "configuration", "hostPath": paths::ETC, "mountPath": paths::ETC, "readOnly": true, "pathType": "Directory" },
-            { "name": "audit", "hostPath": AUDIT, "mountPath": AUDIT, "pathType": "DirectoryOrCreate" },
-        ]);
+        if let Some(volumes) = all["apiServer"]["extraVolumes"].as_array_mut() {
+            volumes.extend([
+                json!({ "name": "configuration", "hostPath": paths::ETC, "mountPath": paths::ETC, "readOnly": true, "pathType": "Directory" }),
+                json!({ "name": "audit", "hostPath": AUDIT, "mountPath": AUDIT, "pathType": "DirectoryOrCreate" }),
+            ]);
+        }
         use_node_binaries(&mut all);
         let mut kubelet: Value = serde_json::from_str(&self.kubelet_file().1).unwrap_or_default();
-        kubelet["staticPodPath"] = paths::STATIC_PODS.into();
         if let Some(kubelet) = kubelet.as_object_mut() {
             // This configuration is shared by all nodes, but taints are per node.
             kubelet.remove("registerWithTaints");
         }
         (paths::KUBEADM_INIT.into(), to_yaml_stream(&[own, all, kubelet]))
+    }
+
+    /// Returns volumes for the files that the user's arguments name, which a static pod would otherwise not see.
+    fn file_mounts(&self, component: Component) -> Vec<Value> {
+        let arguments = self.spec.components.get(&component).into_iter().flat_map(|o| &o.arguments);
+        let names_file =
+            |name: &str| name.ends_with("-file") || name.ends_with("-config") || name == "config";
+        let files: BTreeSet<&str> = arguments
+            .filter(|(name, value)| names_file(name) && value.0.starts_with('/'))
+            .map(|(_, value)| value.0.as_str())
+            // The API server's pod mounts that whole directory.
+            .filter(|path| component != Component::Apiserver || !Path::new(path).starts_with(paths::ETC))
+            .collect();
+        let mount = |(n, path): (usize, &str)| json!({ "name": format!("file-{n}"), "hostPath": path, "mountPath": path, "readOnly": true, "pathType": "File" });
+        files.into_iter().enumerate().map(mount).collect()
     }
 
     /// Returns the configuration for `kubeadm join`.
@@ -280,6 +296,7 @@ fn error_summary(log: &str) -> String {
 impl Member {
     /// Returns the version of kubeadm, which matches that of the other Kubernetes binaries.
     pub(super) async fn version(&self) -> Result<String, KubernetesError> {
+        self.read_kubelet_version().await;
         let program = Program::new("kubeadm").args(["version", "--output=short"]);
         let text = output(&program, IMPORT_TIMEOUT, self.handle.reaper()).await;
         let text =
@@ -355,7 +372,18 @@ impl Member {
         if !flags.ends_with('\n') {
             return false;
         }
-        self.add_services(vec![self.context(true).kubelet_from_kubeadm(&flags)]);
+        let context = self.context(true);
+        if self.handle.spec().engine.as_ref().is_none_or(|engine| engine.kubernetes.is_none()) {
+            self.add_services(vec![context.kubelet_from_kubeadm(&flags)]);
+            return true;
+        }
+        // A member uses the settings in its spec. kubeadm writes a worker's files only when it joins, so they would miss
+        // later changes to the cluster file and to the version.
+        self.read_kubelet_version().await;
+        if let Err(e) = self.write_files(vec![context.kubelet_file()]).await {
+            self.handle.warn(format!("kubernetes: {}", crate::chain(&e)));
+        }
+        self.add_services(vec![context.kubelet()]);
         true
     }
 
@@ -404,7 +432,8 @@ mod tests {
             "control_plane": true, "bootstrap": "kubeadm", "addresses": ["10.88.0.2", "fd88::2"],
             "pod_cidrs": ["10.244.0.0/16", "fd99:244::/56"], "service_cidrs": ["10.96.0.0/16", "fd99:96::/112"],
             "labels": { "site": "lab" }, "taints": ["node-role.kubernetes.io/control-plane:NoSchedule"],
-            "components": { "apiserver": { "arguments": { "authorization-mode": "RBAC" } } },
+            "components": { "apiserver": { "arguments": { "authorization-mode": "RBAC" } },
+                "scheduler": { "arguments": { "config": "/etc/kubernetes/scheduler.yaml" } } },
         }))
         .unwrap();
         let (node, cluster) = (NodeName::new("node1").unwrap(), ClusterName::new("demo").unwrap());
@@ -414,6 +443,7 @@ mod tests {
             spec: &spec,
             single_control_plane: true,
             can_adjust_oom: false,
+            facts: &Default::default(),
         })
     }
 

@@ -3,12 +3,14 @@
 //! They follow kubeadm and the components' defaults, so that upstream tools and documentation apply. Persistent state
 //! lives under the engine's directory and is bind-mounted to these paths.
 
+use std::path::Path;
+
 /// Subdirectories of the engine's directory, and where each is bind-mounted.
 pub const BINDS: [(&str, &str); 6] = [
     ("containerd", "/var/lib/containerd"),
     ("etc", ETC),
     ("etcd", ETCD),
-    ("kubelet", "/var/lib/kubelet"),
+    ("kubelet", KUBELET),
     ("registry", REGISTRY),
     ("volumes", VOLUMES),
 ];
@@ -22,6 +24,8 @@ pub const ETCD: &str = "/var/lib/etcd";
 pub const REGISTRY: &str = "/var/lib/docker-registry";
 /// Volumes of the local storage class.
 pub const VOLUMES: &str = "/opt/local-path-provisioner";
+/// The kubelet's root directory.
+pub const KUBELET: &str = "/var/lib/kubelet";
 /// The kubelet's certificates.
 pub const KUBELET_PKI: &str = "/var/lib/kubelet/pki";
 /// The CNI configuration.
@@ -52,6 +56,39 @@ pub const KUBEADM_PATCHES: &str = "/etc/kubernetes/patches";
 pub const KUBEADM_IMAGES: &str = "/run/stead/kubeadm-images.yaml";
 /// kubeadm's output.
 pub const KUBEADM_LOG: &str = "/var/log/kubeadm.out.log";
+
+/// The files and directories that the node, kubeadm or the kubelet writes in each directory. A name that ends in `.`
+/// stands for a certificate and its key.
+const GENERATED: [(&str, &str); 4] = [
+    (
+        ETC,
+        "admin.conf applied audit.json bootstrap-kubelet.conf controller-manager.conf encryption.json kube-proxy.conf \
+         kube-proxy.json kubeadm-init.yaml kubeadm-join.yaml kubelet.conf kubelet.json pod-ranges.json scheduler.conf \
+         super-admin.conf",
+    ),
+    (
+        PKI,
+        "admin. apiserver. apiserver-etcd-client. apiserver-kubelet-client. ca. clients.crt controller-manager. etcd \
+         front-proxy-ca. front-proxy-client. kube-proxy. sa.key sa.pub scheduler.",
+    ),
+    (STATIC_PODS, "kube-apiserver.yaml kube-controller-manager.yaml kube-scheduler.yaml"),
+    (KUBELET, "config.yaml instance-config.yaml kubeadm-flags.env pki pods"),
+];
+
+/// Returns whether a path below one of the [`BINDS`] belongs to the node, so that no overlay may replace it.
+pub fn is_generated(path: &Path) -> bool {
+    let is_listed = |(dir, names): &(&str, &str)| {
+        let Some(first) = path.strip_prefix(dir).ok().and_then(|rest| rest.iter().next()?.to_str()) else {
+            return path == Path::new(dir);
+        };
+        let is = |name: &str| match first.strip_prefix(name) {
+            Some(rest) if name.ends_with('.') => ["crt", "key"].contains(&rest),
+            rest => rest == Some(""),
+        };
+        names.split_whitespace().any(is)
+    };
+    !(path.starts_with(ETC) || path.starts_with(KUBELET)) || GENERATED.iter().any(is_listed)
+}
 
 /// Returns the path of the symlink to the kubelet's current certificate and key. The kubelet updates it on rotation.
 pub fn kubelet_pem(name: &str) -> String {

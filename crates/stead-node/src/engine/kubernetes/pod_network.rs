@@ -151,10 +151,7 @@ impl PodNetworkState {
             self.route(desired, link).await?;
         }
         if desired.own != self.applied.own || desired.nodes != self.applied.nodes {
-            let file = |source| PodNetworkError::File(RULES.into(), source);
-            files::replace(Path::new(RULES), rules(context.spec, desired).as_bytes()).map_err(file)?;
-            run(&Program::new("nft").package("nftables").args(["-f", RULES]), NFT_TIMEOUT, handle.reaper())
-                .await?;
+            load_rules(RULES, &rules(context.spec, desired), handle.reaper()).await?;
         }
         self.applied = desired.clone();
         Ok(())
@@ -179,6 +176,12 @@ impl PodNetworkState {
         self.applied.routes.clone_from(&desired.routes);
         Ok(())
     }
+}
+
+/// Writes an nftables script to `path`, where it stays for inspection, and runs it.
+pub async fn load_rules(path: &str, text: &str, reaper: &Reaper) -> Result<(), PodNetworkError> {
+    files::replace(Path::new(path), text.as_bytes()).map_err(|e| PodNetworkError::File(path.into(), e))?;
+    Ok(run(&Program::new("nft").package("nftables").args(["-f", path]), NFT_TIMEOUT, reaper).await?)
 }
 
 /// Returns the CNI file for the pod CIDRs of the previous boot. A kubelet that starts without a CNI file reports

@@ -12,7 +12,7 @@ use super::{
     client::ApiClient,
     components, credentials,
     error::{KubernetesError, api as failed},
-    host_setup, kubeadm, paths,
+    kubeadm, paths,
 };
 use crate::{
     chain,
@@ -196,6 +196,8 @@ pub async fn serve(handle: Handle, services: Supervisor) {
         api_names: Vec::new(),
         pod_network: PodNetwork::Bridge,
         proxy: ProxyMode::Nftables,
+        network_policy: false,
+        node_resources: Default::default(),
         labels: Default::default(),
         taints: Vec::new(),
         manifests: Default::default(),
@@ -215,10 +217,7 @@ pub async fn serve(handle: Handle, services: Supervisor) {
     let name = handle.spec().name.clone();
     let Some(Kubernetes(member)) = Kubernetes::new(spec, name, handle.clone()) else { return };
     let _ = member.services.set(services);
-    let directory = member.directory.clone();
-    for warning in blocking(move || host_setup::prepare(&directory)).await {
-        handle.warn(warning);
-    }
+    member.prepare_node().await;
     let work = async {
         for done in [member.write_patches().await, member.start_runtime().await] {
             if let Err(e) = done {

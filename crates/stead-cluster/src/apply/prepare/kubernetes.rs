@@ -1,0 +1,78 @@
+//! Decides and checks the Kubernetes settings that depend on the image or on this host.
+
+use crate::{
+    ClusterError, Record,
+    blocking::blocking,
+    error::{NodeProblem, RequestError},
+    plan::desired::Desired,
+};
+use std::fs;
+use stead_image::{
+    Store,
+    kernel::config::{Config, Setting},
+};
+use stead_machine::node::compat::ImageNode;
+use stead_model::{EngineKind, Manifest, kubernetes::ProxyMode, node::NodeRevision};
+
+/// Returns the value of [`Record::machine_resources`]: that of the existing record, or for a new cluster, whether all of
+/// its images support it.
+pub(crate) fn machine_resources<'a>(
+    old: Option<&Record>,
+    engine: EngineKind,
+    store: &Store,
+    images: impl IntoIterator<Item = &'a Manifest>,
+) -> Result<bool, ClusterError> {
+    if old.is_some() || !engine.has_control_planes() {
+        return Ok(old.is_some_and(|old| old.machine_resources));
+    }
+    for image in images.into_iter().filter(|image| image.engine == engine) {
+        if ImageNode::read(image, |digest| store.blob(digest))?.revision < NodeRevision::KUBERNETES_OPTIONS {
+            return Ok(false);
+        }
+    }
+    Ok(true)
+}
+
+/// Fails if kube-proxy would use IPVS on this host's kernel, and the kernel's configuration shows that it cannot.
+pub(super) async fn check_ipvs(desired: &Desired) -> Result<(), ClusterError> {
+    let mut shared = desired
+        .nodes
+        .iter()
+        .filter(|node| !node.machine.backend.has_kernel() && node.machine.hosting.is_none());
+    let Some(node) = shared.find(|node| {
+        let kubernetes = node.spec.engine.as_ref().and_then(|engine| engine.kubernetes.as_ref());
+        kubernetes.is_some_and(|spec| spec.proxy == ProxyMode::Ipvs)
+    }) else {
+        return Ok(());
+    };
+    if blocking("inspect the host kernel", host_config).await?.as_ref().is_none_or(supports_ipvs) {
+        return Ok(());
+    }
+    let problem = NodeProblem::NoDriver("`kubernetes.proxy: ipvs` (IP_VS, IP_VS_NFCT and DUMMY)");
+    Err(RequestError::Node { node: node.machine.name.clone(), problem }.into())
+}
+
+fn supports_ipvs(config: &Config) -> bool {
+    ["IP_VS", "IP_VS_NFCT", "DUMMY"].iter().all(|option| *config.get(option) != Setting::No)
+}
+
+/// Returns the running kernel's configuration, if the host has it.
+fn host_config() -> Option<Config> {
+    let installed = || {
+        let release = fs::read_to_string("/proc/sys/kernel/osrelease")?;
+        fs::read(format!("/boot/config-{}", release.trim()))
+    };
+    Config::read(&fs::read("/proc/config.gz").or_else(|_| installed()).ok()?).ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn ipvs_may_be_built_in_or_a_module() {
+        let supports = |text: &str| supports_ipvs(&Config::parse(text).unwrap());
+        assert!(supports("CONFIG_IP_VS=m\nCONFIG_IP_VS_NFCT=y\nCONFIG_DUMMY=y\n"));
+        assert!(!supports("CONFIG_IP_VS=m\nCONFIG_IP_VS_NFCT=y\n# CONFIG_DUMMY is not set\n"));
+    }
+}
