@@ -1,6 +1,6 @@
 //! Determines what a cluster needs from this host, and checks for missing programs before anything is created.
 
-use crate::Host;
+use crate::{ClusterError, Host, apply::prepare::binaries};
 use std::{fs, io, path::Path, time::Duration};
 use stead_image::programs::elf::{Executable, identify};
 use stead_machine::{
@@ -8,7 +8,10 @@ use stead_machine::{
     doctor::{Check, Facts, Needs, NodeBinary, Verdict},
     host::HostFacts,
 };
-use stead_model::{ClusterSpec, EngineKind, Failure, FailureKind, node::NodeRevision};
+use stead_model::{
+    ClusterSpec, EngineKind, Failure, FailureKind, node::NodeRevision,
+    programs::kubernetes::KubernetesVersion,
+};
 use stead_os::Program;
 
 /// The timeout for `stead-node --version`.
@@ -54,6 +57,21 @@ pub fn needs(spec: &ClusterSpec, host: &HostFacts) -> Needs {
         overlays: nodes.iter().any(|node| !node.overlays.is_empty()),
         ..Needs::default()
     }
+}
+
+/// Returns the Kubernetes release that must be downloaded before `up`. The cluster's image must be in a store.
+pub fn missing_release(host: &Host, spec: &ClusterSpec) -> Result<Option<KubernetesVersion>, ClusterError> {
+    if spec.kubernetes.as_ref().is_none_or(|kubernetes| kubernetes.version.is_none()) {
+        return Ok(None);
+    }
+    let (image_store, store) = (host.stores().of(&spec.image)?, host.store()?);
+    let (_, image) = image_store.native_manifest(&spec.image)?;
+    if !image.engine.has_control_planes() {
+        // `up` reports that the cluster file does not fit the image.
+        return Ok(None);
+    }
+    let needed = binaries::needed_release(spec, (&image_store, &image), &store)?;
+    Ok(needed.filter(|version| stead_image::kubernetes::release::cached(&store, version).is_none()).cloned())
 }
 
 /// Returns whether an engine runs system containers.

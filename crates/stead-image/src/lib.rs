@@ -12,7 +12,7 @@
 //! |---|---|
 //! | `build`, `boot_media` | plan and run a recipe; write a disk, an ISO or network boot files |
 //! | `transfer` | push, pull, save and import the images of a store |
-//! | `kernel`, `overlay` | kernels, their configuration and the initrd; overlays and their scripts |
+//! | `kernel`, `kubernetes`, `overlay` | kernels, their configuration and the initrd; Kubernetes binaries; overlays and their scripts |
 //! | `debian`, `oci`, `programs`, `layer` | sources of files, and packing them into a layer |
 //! | `archive`, `secrets` | tar, cpio, squashfs and merging; private keys and host identities |
 //! | `store`, `stores` | blobs, image names and the step cache; the shared store and a user's own |
@@ -27,6 +27,7 @@ mod debian;
 pub mod digest;
 mod error;
 pub mod kernel;
+pub mod kubernetes;
 mod layer;
 pub mod oci;
 pub mod overlay;

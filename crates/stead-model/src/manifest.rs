@@ -113,7 +113,8 @@ pub struct Manifest {
     /// The OCI artifacts. Present only for container images.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub container: Option<ContainerImage>,
-    /// The versions of the installed packages and of the Go modules that programs were built from.
+    /// The versions of the installed packages and of the Go modules that programs were built from. The entry
+    /// `k8s.io/kubernetes` of a Kubernetes node image is the version of its binaries.
     pub packages: BTreeMap<String, String>,
 }
 
@@ -122,10 +123,14 @@ impl Stored for Manifest {
 }
 
 impl Manifest {
-    /// Returns the upstream version of the image's engine, without the Debian epoch and revision.
+    /// Returns the upstream version of the image's engine, without the Debian epoch and revision. A Go module
+    /// version keeps its suffix, which marks a pre-release.
     pub fn engine_version(&self) -> Option<&str> {
         let mut names = self.engine.facts()?.packages.iter();
         let version = names.find_map(|name| self.packages.get(*name))?.as_str();
+        if version.starts_with('v') {
+            return Some(version);
+        }
         let version = version.split_once(':').map_or(version, |(_epoch, version)| version);
         Some(version.split_once('-').map_or(version, |(version, _revision)| version))
     }

@@ -1,6 +1,8 @@
 //! Programs that a recipe installs in addition to its base packages. They are built from Go modules, downloaded or
 //! copied from a path.
 
+pub mod kubernetes;
+
 use crate::{Architecture, Digest, KeyError, ParseError};
 use schemars::JsonSchema;
 use serde::{Deserialize, Deserializer, Serialize};

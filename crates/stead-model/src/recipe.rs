@@ -44,6 +44,9 @@ pub struct Recipe {
     // Always `None` once the recipe has been resolved.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub extends: Option<String>,
+    /// The lists that are not inherited from the recipe that `extends` names.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub replace: Vec<InheritedList>,
     /// The type of image: `node`, `instance` or `container`. Defaults to `node`.
     #[serde(default)]
     pub kind: RecipeKind,
@@ -438,6 +441,18 @@ pub struct Onboot {
     /// Defaults to 60.
     #[serde(default)]
     pub timeout_s: Option<u32>,
+}
+
+/// A list that a recipe appends to its parent's, unless `replace` names it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "lowercase")]
+pub enum InheritedList {
+    /// The parent's `programs`.
+    Programs,
+    /// The parent's `overlays`.
+    Overlays,
+    /// The parent's container `images`.
+    Images,
 }
 
 /// When to restart a service that has exited.

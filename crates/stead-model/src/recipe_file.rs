@@ -4,7 +4,7 @@
 //! |---|---|
 //! | `name`, `container.names` | never inherited |
 //! | `kind` | inherited, and cannot change |
-//! | `programs`, `overlays`, `images`, `kernel.initrd_modules`, `kernel.patches` | appended |
+//! | `programs`, `overlays`, `images`, `kernel.initrd_modules`, `kernel.patches` | appended; `replace` discards the parent's `programs`, `overlays` or `images` |
 //! | `base.debian.packages`, `files`, `onboot`, `services`, `disks` | appended; an entry replaces the parent's entry with the same name or path |
 //! | `base.debian`, `container`, `container.environment`, `sysctl` | merged by key |
 //! | all others | replaced |
@@ -14,7 +14,10 @@ use crate::{
     oci::{ImageSource, OciBase},
     programs,
     programs::Programs,
-    recipe::{Base, ContainerConfig, Debian, File, Kernel, OverlaySource, RecipeKind, SystemSpec, merge_by},
+    recipe::{
+        Base, ContainerConfig, Debian, File, InheritedList, Kernel, OverlaySource, RecipeKind, SystemSpec,
+        merge_by,
+    },
     text,
 };
 use serde::{Deserialize, Deserializer, de::IgnoredAny};
@@ -42,6 +45,8 @@ pub struct RecipeFile<'a> {
 struct Keys {
     name: ImageName,
     extends: Option<String>,
+    #[serde(default)]
+    replace: Vec<InheritedList>,
     base: Option<PartialBase>,
     kind: Option<RecipeKind>,
     description: Option<String>,
@@ -177,6 +182,9 @@ impl<'a> RecipeFile<'a> {
             None if self.keys.extends.is_some() => {
                 return Err(self.error("extends", "expected a recipe that extends no other"));
             }
+            None if !self.keys.replace.is_empty() => {
+                return Err(self.error("replace", "`replace` is valid only with `extends`"));
+            }
             // Parse the file again, so that the parser reports a missing key with its position.
             None => Recipe {
                 files: self.keys.files.clone(),
@@ -205,13 +213,20 @@ impl<'a> RecipeFile<'a> {
         resolved.unused_keys().into_iter().filter_map(local).collect()
     }
 
-    fn merge(&self, parent: Recipe) -> Result<Recipe, KeyError> {
+    fn merge(&self, mut parent: Recipe) -> Result<Recipe, KeyError> {
         let keys = self.keys.clone();
         if keys.kind.is_some_and(|kind| kind != parent.kind) {
             return Err(KeyError::new(
                 "kind",
                 "a recipe must have the same kind as the recipe that it extends",
             ));
+        }
+        for list in &keys.replace {
+            match list {
+                InheritedList::Programs => parent.programs.clear(),
+                InheritedList::Overlays => parent.overlays.clear(),
+                InheritedList::Images => parent.images.clear(),
+            }
         }
         // Merging would hide a service that is defined twice.
         self.system.check_partial()?;
@@ -222,6 +237,7 @@ impl<'a> RecipeFile<'a> {
         Ok(Recipe {
             name: keys.name,
             extends: None,
+            replace: Vec::new(),
             kind: parent.kind,
             description: keys.description.or(parent.description),
             base: merge_base(parent.base, keys.base)?,

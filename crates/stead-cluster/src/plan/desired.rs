@@ -14,7 +14,7 @@ use std::{
     path::PathBuf,
 };
 use stead_agent::Identity;
-use stead_image::digest;
+use stead_image::{digest, kubernetes::versions::Versions};
 use stead_machine::{
     NodeMachine, backend,
     host::HostFacts,
@@ -42,11 +42,24 @@ const MAX_ARP_TARGETS: usize = 4;
 pub struct Desired {
     pub network: HostNetworkSpec,
     pub engine: EngineKind,
-    /// The engine version in the image, if its manifest records one.
+    /// The engine version, if it is known. For Kubernetes, it is the version of the API server.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub version: Option<String>,
     /// All nodes, in cluster file order.
     pub nodes: Vec<DesiredNode>,
+    /// The Kubernetes programs in each layer that a member will boot or has last booted.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub binaries: BTreeMap<PathBuf, Versions>,
+}
+
+impl Desired {
+    /// Returns the Kubernetes programs that a desired or observed machine boots. The result is empty if one of its
+    /// layers has not been read.
+    pub(crate) fn versions(&self, machine: &NodeMachine) -> Versions {
+        let layers: Option<Vec<_>> =
+            machine.layers.iter().map(|layer| self.binaries.get(layer).cloned()).collect();
+        layers.into_iter().flatten().flatten().collect()
+    }
 }
 
 /// The desired state of one node.
@@ -204,7 +217,13 @@ pub fn desired(inputs: &Inputs<'_>) -> Result<Desired, ClusterError> {
         });
     }
     let version = inputs.manifest.engine_version().filter(|_| !kind.is_none()).map(str::to_owned);
-    Ok(Desired { network: host_network(inputs, &resolved, &parts), engine: kind, version, nodes })
+    Ok(Desired {
+        network: host_network(inputs, &resolved, &parts),
+        engine: kind,
+        version,
+        nodes,
+        binaries: BTreeMap::new(),
+    })
 }
 
 /// Returns the node's placement on a remote, or `None` if it runs on this host. Nodes with `anti_affinity` get their

@@ -9,6 +9,7 @@ mod deletions;
 pub(crate) mod desired;
 mod non_members;
 pub(crate) mod observed;
+pub(crate) mod own_binaries;
 mod planner;
 pub(crate) mod state_disk;
 mod steps;

@@ -1,6 +1,6 @@
 //! The observed state of a cluster, which is the planner's input.
 
-use crate::plan::{Deletion, DeletionKind, state_disk};
+use crate::plan::{Deletion, DeletionKind, own_binaries::Running, state_disk};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use stead_machine::{MachinePhase, MachineState, NodeMachine};
@@ -57,6 +57,9 @@ pub struct ObservedNode {
     /// Whether the node's storage disk has been written to.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub has_pool: bool,
+    /// The binaries from `kubernetes.from` that the node runs, if it reported them.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub own_binaries: Option<Running>,
 }
 
 impl ObservedNode {

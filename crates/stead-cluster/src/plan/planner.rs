@@ -1,7 +1,7 @@
 //! The planner: computes the steps that lead from the observed state to the desired state.
 //!
 //! A plan has these phases, each only if needed:
-//! 1. Create, update or repair the network.
+//! 1. Create, update or repair the network. Then replace the user's own Kubernetes binaries on running nodes.
 //! 2. Start, in parallel, all nodes that are stopped or unusable. Wait for members that recover on their own, and join
 //!    the others via an online member.
 //! 3. Remove surplus members that are down, because they count as missing voters.
@@ -25,7 +25,7 @@ use crate::plan::{
     state_disk,
 };
 use std::collections::BTreeMap;
-use stead_model::{NodeName, agent::EngineState, node::EngineRole};
+use stead_model::{NodeName, agent::EngineState, node::EngineRole, programs::kubernetes::KUBELET};
 
 /// Returns the plan that leads from the observed state to the desired state.
 pub fn plan(desired: &Desired, observed: &Observed) -> Plan {
@@ -38,9 +38,24 @@ pub fn plan(desired: &Desired, observed: &Observed) -> Plan {
         }
     };
     plan.warnings.extend_from_slice(&observed.network_warnings);
+    name_version_changes(&mut plan, desired, observed);
     plan.deletes = deletions::collect(&plan, observed);
     plan.summary = summary::summarise(&plan, desired, observed);
     plan
+}
+
+/// Adds the change of its Kubernetes version to the reasons for each node's restart.
+fn name_version_changes(plan: &mut Plan, desired: &Desired, observed: &Observed) {
+    for step in &mut plan.steps {
+        let Action::Stop { node, reasons, .. } = &mut step.action else { continue };
+        let is = observed.nodes.get(node).and_then(|seen| seen.machine.as_ref());
+        let should = desired.nodes.iter().map(|want| &want.machine).find(|machine| machine.name == *node);
+        let [from, to] = [is, should].map(|machine| desired.versions(machine?).remove(KUBELET)?);
+        if let Some((from, to)) = from.zip(to).filter(|(from, to)| from != to) {
+            let change = if from < to { "upgrade" } else { "downgrade" };
+            reasons.insert(0, format!("{change} from {from} to {to}"));
+        }
+    }
 }
 
 fn plan_part(desired: &Desired, observed: &Observed) -> Plan {
@@ -50,6 +65,7 @@ fn plan_part(desired: &Desired, observed: &Observed) -> Plan {
     let quorum = views.iter().any(|v| v.membership == Membership::Online && !v.is_worker());
     let with_state = views.iter().filter(|v| !v.is_worker()).count();
     let mut planner = Planner { plan, observed, views, first: network.into_iter().collect(), quorum };
+    planner.replace_binaries();
     if desired.engine.is_none() {
         planner.without_engine();
     } else if planner.views.iter().any(|v| v.survives(with_state)) {
@@ -105,7 +121,7 @@ struct Planner<'a> {
     plan: Plan,
     observed: &'a Observed,
     views: Vec<View<'a>>,
-    /// Steps that every other step depends on: the network step, if there is one.
+    /// Steps that every other step depends on: the network step and the replacements of binaries, if there are any.
     first: Vec<StepId>,
     /// Whether any member is online. If so, the cluster has quorum, and restarts must preserve it.
     quorum: bool,
@@ -156,6 +172,31 @@ impl<'a> Planner<'a> {
         let unlinked = self.views[at].observed.is_some_and(|o| o.unlinked);
         let reasons = if unlinked { "its network link was removed" } else { "it was already stopping" };
         self.restart(at, StopMode::Clean, vec![reasons.into()], initialises)
+    }
+
+    /// Replaces binaries on one control plane at a time, and then on all workers at once. This precedes every wait,
+    /// because the new binary may be the fix for a failing component.
+    fn replace_binaries(&mut self) {
+        let (workers, control_planes): (Vec<_>, Vec<_>) =
+            self.views.iter().partition(|view| view.is_worker());
+        let mut ends = Vec::new();
+        for view in control_planes.into_iter().chain(workers) {
+            let mut last = None;
+            for (program, digest) in view.outdated_binaries() {
+                let action =
+                    Action::Replace { node: view.name().clone(), program: program.to_owned(), digest };
+                last =
+                    Some(self.plan.push(action, &last.map_or_else(|| self.first.clone(), |last| vec![last])));
+            }
+            match last {
+                Some(last) if view.is_worker() => ends.push(last),
+                Some(last) => self.first = vec![last],
+                None => {}
+            }
+        }
+        if !ends.is_empty() {
+            self.first = ends;
+        }
     }
 
     fn without_engine(&mut self) {

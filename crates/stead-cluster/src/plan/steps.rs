@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 use std::fmt;
-use stead_model::NodeName;
+use stead_model::{Digest, NodeName};
 
 /// A step's number in its plan, starting at 1.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
@@ -64,6 +64,14 @@ pub enum Action {
     Backup {
         /// The control plane that creates the backup.
         node: NodeName,
+    },
+    /// Replaces a Kubernetes binary on a running node, and restarts only its component.
+    Replace {
+        node: NodeName,
+        /// The binary's name, such as `kube-proxy`.
+        program: String,
+        /// The digest of the new binary.
+        digest: Digest,
     },
     /// Cordons and drains a member that is about to be restarted.
     Drain {
@@ -153,6 +161,7 @@ impl Action {
             | Self::Initialise { node }
             | Self::AwaitMember { node }
             | Self::Backup { node }
+            | Self::Replace { node, .. }
             | Self::Drain { node, .. }
             | Self::Readmit { node, .. }
             | Self::Join { node, .. }

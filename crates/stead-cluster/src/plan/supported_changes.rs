@@ -3,10 +3,18 @@
 //! For Kubernetes, this module enforces the version skew policy. The planner also follows that policy by restarting
 //! control planes before workers. For Incus and LXD, this module rejects rolling upgrades across release series.
 
-use crate::plan::{desired::Desired, observed::Observed};
+use crate::plan::{
+    desired::Desired,
+    observed::{Observed, ObservedNode},
+};
 use ipnet::IpNet;
 use std::net::IpAddr;
-use stead_model::{NodeName, NodeSpec, agent::EngineState, kubernetes::Bootstrap};
+use stead_model::{
+    NodeName, NodeSpec,
+    agent::EngineState,
+    kubernetes::Bootstrap,
+    programs::kubernetes::{API_SERVER, KUBELET, KubernetesVersion},
+};
 
 /// How many minor versions a kubelet may lag behind the API server.
 const MAX_KUBELET_SKEW: u32 = 3;
@@ -20,7 +28,7 @@ pub(crate) fn unsupported_change(desired: &Desired, observed: &Observed) -> Opti
         return Some(reason);
     }
     let control_plane = |spec: &NodeSpec| Some(spec.engine.as_ref()?.kubernetes.as_ref()?.control_plane);
-    let mut running: Vec<(&NodeName, bool, &String)> = Vec::new();
+    let mut running: Vec<(&NodeName, bool, KubernetesVersion)> = Vec::new();
     for (name, node) in observed.nodes.iter().filter(|(name, _)| observed.members.contains(*name)) {
         let Some(was) = node.spec.as_ref().and_then(control_plane) else { continue };
         let wanted = desired.nodes.iter().find(|d| d.machine.name == *name);
@@ -33,26 +41,50 @@ pub(crate) fn unsupported_change(desired: &Desired, observed: &Observed) -> Opti
                 word(becomes),
             ));
         }
-        let engine = node.status.as_ref().and_then(|s| s.engine.as_ref());
-        let member = engine.filter(|e| e.state != EngineState::Waiting);
-        running.extend(member.and_then(|e| e.version.as_ref()).map(|version| (name, was, version)));
+        running.extend(current_version(desired, node, was).map(|version| (name, was, version)));
     }
-    let to = desired.version.as_ref()?;
-    let next = minor(to)?;
-    for (node, was_control_plane, from) in running {
-        let Some(now) = minor(from) else { continue };
-        let reason = if now > next {
-            "Kubernetes does not support downgrading to an older minor version"
-        } else if was_control_plane && next > now + 1 {
-            "control planes can only be upgraded one minor version at a time"
-        } else if next > now + MAX_KUBELET_SKEW {
-            "a worker may be at most three minor versions older than the control planes"
+    let to: KubernetesVersion = desired.version.as_ref()?.parse().ok()?;
+    let next = to.minor();
+    let is_upgrade =
+        running.iter().any(|(_, is_control_plane, from)| *is_control_plane && from.minor() < next);
+    for (node, is_control_plane, from) in running {
+        let now = from.minor();
+        let reason = if is_control_plane && now > next {
+            "Kubernetes does not support downgrading to an older minor version".to_owned()
+        } else if is_control_plane && next > now + 1 {
+            format!(
+                "control planes can only be upgraded one minor version at a time, so go to 1.{} first",
+                now + 1
+            )
+        } else if is_upgrade && next > now + MAX_KUBELET_SKEW {
+            "a worker may be at most three minor versions older than the control planes".to_owned()
         } else {
             continue;
         };
-        return Some(format!("{node} runs {from}, but the image has {to}: {reason}"));
+        return Some(format!(
+            "{node} has Kubernetes {from}, and the cluster cannot change to {to}: {reason}"
+        ));
     }
     None
+}
+
+/// Returns the version of a control plane's API server or of a worker's kubelet, or `None` if the member has no state
+/// that depends on it.
+fn current_version(
+    desired: &Desired,
+    node: &ObservedNode,
+    is_control_plane: bool,
+) -> Option<KubernetesVersion> {
+    let program = if is_control_plane { API_SERVER } else { KUBELET };
+    let booted = || desired.versions(node.machine.as_ref()?).remove(program)?;
+    if !node.is_up() {
+        return booted().filter(|_| node.has_data_disk());
+    }
+    let engine =
+        node.status.as_ref()?.engine.as_ref().filter(|engine| engine.state != EngineState::Waiting)?;
+    // A node reports a version once an API server has responded. Until then, a failed upgrade can be undone.
+    let reported = engine.version.as_ref()?;
+    booted().or_else(|| reported.parse().ok())
 }
 
 /// Rejects a rolling upgrade of Incus or LXD to a version with a different database schema. An upgraded member blocks
@@ -112,11 +144,6 @@ fn immutable_setting_change(desired: &Desired, observed: &Observed) -> Option<St
     ))
 }
 
-/// Returns the minor version of a string such as `v1.37.2`.
-fn minor(version: &str) -> Option<u32> {
-    version.strip_prefix("v1.")?.split('.').next()?.parse().ok()
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -137,10 +164,30 @@ mod tests {
         let error_for =
             |to: &str| unsupported_change(&kubernetes("nodes: 2", to), &observed).unwrap_or_default();
         assert_eq!((error_for("v1.37.0"), error_for("v1.38.1"), error_for("unknown")), Default::default());
-        assert!(error_for("v1.39.0").ends_with("one minor version at a time"));
+        assert!(error_for("v1.39.0").ends_with("one minor version at a time, so go to 1.38 first"));
         assert!(error_for("v1.36.9").starts_with(
-            "node1 runs v1.37.2, but the image has v1.36.9: Kubernetes does not support downgrading"
+            "node1 has Kubernetes v1.37.2, and the cluster cannot change to v1.36.9: Kubernetes does not support"
         ));
+        assert_eq!(
+            (error_for("v1.38.0-alpha.0.12+0a1b2c"), error_for("v1.37.0-rc.1+checkout")),
+            Default::default()
+        );
+    }
+
+    #[test]
+    fn a_stopped_cluster_has_the_version_of_its_binaries() {
+        let error_for = |disks: &str, to: &str| {
+            let mut desired = kubernetes(&format!("nodes: 1\n{disks}"), to);
+            let mut observed = as_applied(&desired, EngineState::Online, &["node1"]);
+            observed.nodes.values_mut().for_each(|node| (node.running, node.status) = (None, None));
+            for layer in desired.nodes[0].machine.layers.clone() {
+                desired.binaries.insert(layer, [(API_SERVER.to_owned(), "1.35.1".parse().ok())].into());
+            }
+            unsupported_change(&desired, &observed).unwrap_or_default()
+        };
+        let data = "machine: {disks: [{name: data, size: 8GiB, role: data}]}";
+        assert!(error_for(data, "v1.34.3").contains("downgrading"));
+        assert_eq!((error_for(data, "v1.36.0"), error_for("", "v1.34.3")), Default::default());
     }
 
     #[test]

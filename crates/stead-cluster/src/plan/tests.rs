@@ -1,5 +1,7 @@
 //! Planner tests on hand-built cluster states. Multi-step sequences are tested in `scenarios`.
 
+mod own_binaries;
+
 use super::{Deletion, DeletionKind, Plan, plan};
 use crate::{
     fixtures::{DATA, POOL, as_applied, desired_state, name, try_desired_state},

@@ -76,6 +76,9 @@ pub(crate) fn text(action: &Action, engine: EngineKind) -> String {
         Action::Initialise { node } => format!("{node}: initialise {engine}"),
         Action::AwaitMember { node } => format!("{node}: wait until {engine} is online"),
         Action::Backup { node } => format!("{node}: save a backup of the cluster on this host"),
+        Action::Replace { node, program, digest } => {
+            format!("{node}: replace {program} ({})", digest.short())
+        }
         Action::Drain { node, through } => format!("{node}: drain through {through}"),
         Action::Readmit { node, through, drained: true } => format!("{node}: uncordon through {through}"),
         Action::Readmit { node, through, .. } if node == through => {

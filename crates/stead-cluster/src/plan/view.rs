@@ -3,11 +3,11 @@
 use crate::plan::{
     desired::DesiredNode,
     observed::{Observed, ObservedNode},
-    state_disk,
+    own_binaries, state_disk,
 };
 use std::collections::BTreeMap;
 use stead_model::{
-    NodeName, NodeSpec,
+    Digest, NodeName, NodeSpec,
     agent::{EngineState, NodeStatus},
     kubernetes::{KubernetesSpec, TaintEffect},
     node::EngineRole,
@@ -103,6 +103,19 @@ impl<'a> View<'a> {
     pub(super) fn is_unchanged(&self) -> bool {
         self.changes.as_ref().is_some_and(Vec::is_empty)
     }
+    /// Returns the own binaries that a node must take while it keeps running. If the node has not reported what it runs,
+    /// and has booted other binaries, all of them are returned; replacing a binary by itself does nothing.
+    pub(super) fn outdated_binaries(&self) -> Vec<(&'a str, Digest)> {
+        let Some(seen) = self.observed.filter(|_| self.is_unchanged()) else { return Vec::new() };
+        let mut binaries = own_binaries::of_spec(&self.desired.spec).unwrap_or_default();
+        binaries.retain(|(name, digest)| match &seen.own_binaries {
+            Some(running) => !running.has(name, digest),
+            None => {
+                seen.machine.as_ref().is_some_and(|machine| machine.layers != self.desired.machine.layers)
+            }
+        });
+        binaries
+    }
     /// Returns whether the node is running and must be restarted.
     pub(super) fn is_changed(&self) -> bool {
         self.changes.as_ref().is_some_and(|c| !c.is_empty())
@@ -160,6 +173,12 @@ fn changes(desired: &DesiredNode, observed: &ObservedNode) -> Vec<String> {
                 // A missing automatic disk does not cause a restart. The disk is added at the next restart.
                 wanted.disks.retain(|disk| !state_disk::is_automatic(disk));
             }
+            let has_own_layer = |spec| own_binaries::of_spec(spec).is_some();
+            if has_own_layer(&desired.spec) && observed.spec.as_ref().is_some_and(has_own_layer) {
+                // The binaries in the last layer are replaced without a restart.
+                wanted.layers.pop();
+                wanted.layers.extend(m.layers.last().cloned());
+            }
             let (is, should) = (fields(m), fields(&wanted));
             let differs = |key: &&String| is.get(*key) != should.get(*key);
             let mut keys: Vec<&String> =
@@ -186,6 +205,7 @@ fn changes(desired: &DesiredNode, observed: &ObservedNode) -> Vec<String> {
 /// node's certificate, which takes effect at the next boot; and settings that are applied through the Kubernetes API.
 fn comparable(spec: &NodeSpec) -> NodeSpec {
     let mut spec = spec.clone();
+    own_binaries::clear_digests(&mut spec);
     if let Some(e) = &mut spec.engine {
         e.role = EngineRole::Join;
         if let Some(part) = &mut e.kubernetes {

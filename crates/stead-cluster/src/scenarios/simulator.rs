@@ -409,6 +409,7 @@ impl Simulator {
                 }
                 self.remember(node);
             }
+            Action::Replace { .. } => unreachable!("simulated clusters have no own binaries"),
             Action::Backup { node } => {
                 self.until(node, "its engine to come online", |f| f.online(node)).await?;
             }

@@ -3,6 +3,8 @@
 
 use crate::{
     error::{ImageError, Result},
+    kubernetes::versions,
+    store::Store,
     tools,
     tools::UNSQUASHFS,
 };
@@ -12,7 +14,11 @@ use std::{
 };
 use stead_model::{
     EngineFacts, Recipe,
-    programs::image_path,
+    kubernetes::MODULE,
+    programs::{
+        image_path,
+        kubernetes::{API_SERVER, KUBELET},
+    },
     recipe::{Base, Readiness, RecipeKind, Service},
 };
 
@@ -71,7 +77,8 @@ pub(super) fn check_recipe(recipe: &Recipe) -> Result<(), String> {
         || recipe.programs.iter().any(|source| source.program_names().is_empty())
         || recipe.files.iter().any(|file| file.optional)
         || debian.packages.iter().any(|package| package.contains(&kind.to_string()))
-        || has_file_named(&declared_paths(recipe), daemon);
+        || has_file_named(&declared_paths(recipe), daemon)
+        || engine.control_planes && debian.packages.iter().any(|package| package.starts_with("etcd"));
     if may_have_daemon {
         return Ok(());
     }
@@ -81,6 +88,23 @@ pub(super) fn check_recipe(recipe: &Recipe) -> Result<(), String> {
     ))
 }
 
+/// Sets the Kubernetes version in `packages` to that of the binaries. A go.mod may name another version, or require the
+/// module only for other programs.
+pub(super) fn record_version(
+    store: &Store,
+    recipe: &Recipe,
+    layers: &[PathBuf],
+    packages: &mut BTreeMap<String, String>,
+) -> Result<()> {
+    if engine(recipe).is_some_and(|engine| engine.control_planes) {
+        let mut found = versions::of_layers(store, layers)?;
+        let version = found.remove(API_SERVER).or_else(|| found.remove(KUBELET)).flatten();
+        packages.remove(MODULE);
+        packages.extend(version.map(|version| (MODULE.to_owned(), version.to_string())));
+    }
+    Ok(())
+}
+
 /// Rejects built layers that lack the engine's programs. Returns warnings about programs that only some nodes need.
 pub(super) fn check_layers(
     recipe: &Recipe,
@@ -88,11 +112,17 @@ pub(super) fn check_layers(
     layers: &[PathBuf],
 ) -> Result<Vec<String>> {
     let Some(engine) = engine(recipe) else { return Ok(Vec::new()) };
-    let missing = |paths: &BTreeSet<String>| -> (Vec<String>, Vec<String>) {
+    let missing = |paths: &BTreeSet<String>, is_complete: bool| -> (Vec<String>, Vec<String>) {
         if engine.control_planes {
             let absent = |names: &[&str]| -> Vec<String> {
                 names.iter().map(|name| format!("/usr/bin/{name}")).filter(|p| !paths.contains(p)).collect()
             };
+            let has = |name: &str| absent(&[name]).is_empty();
+            let is_base = has("containerd") && has("etcd") && !has(KUBELET) && !has(API_SERVER);
+            if is_base && is_complete {
+                // The cluster file supplies Kubernetes itself.
+                return Default::default();
+            }
             return (absent(&KUBERNETES_NODE), absent(&KUBERNETES_OTHERS));
         }
         let found =
@@ -101,14 +131,14 @@ pub(super) fn check_layers(
     };
     let mut paths = declared_paths(recipe);
     for layer in layers {
-        if missing(&paths) == (Vec::new(), Vec::new()) {
+        if missing(&paths, false) == (Vec::new(), Vec::new()) {
             break;
         }
         let list = UNSQUASHFS.program().args(["-no-progress", "-d", "root", "-lc"]).arg(layer);
         let listed = tools::output(&list.output_limit(MAX_LISTING_BYTES))?.text();
         paths.extend(listed.lines().filter_map(|line| Some(image_path("", line.strip_prefix("root/")?))));
     }
-    let (required, others) = missing(&paths);
+    let (required, others) = missing(&paths, true);
     if !required.is_empty() {
         let reason = format!("the image lacks {}; {}", required.join(" and "), advice(engine));
         return Err(ImageError::input(format!("engine: {}", engine.kind), reason));

@@ -46,7 +46,7 @@ pub(crate) fn build_all(
             keys.extend(image_keys);
             continue;
         }
-        let refresh = steps.refresh && matches!(source.origin, Origin::Registry(_));
+        let refresh = steps.refresh && matches!(source.origin, Origin::Registry { .. });
         let blobs = |image: &ContainerImage| vec![image.archive.digest.clone()];
         images.push(steps.step(
             &source.step,

@@ -494,6 +494,7 @@ impl Builder<'_> {
         let mut packages = base.packages;
         packages.extend(kernel.as_ref().and_then(|k| k.package.clone()));
         packages.extend(job.programs.iter().flat_map(|p| p.modules.clone()));
+        engine::record_version(self.store, &job.recipe, &blobs, &mut packages)?;
         let release = kernel.as_ref().map(|k| k.release.clone()).filter(|r| !r.is_empty());
         let manifest = Manifest {
             schema: 1,

@@ -106,6 +106,14 @@ pub enum ImageError {
         /// Whether the server reported that the resource does not exist.
         missing: bool,
     },
+    /// A file of a Kubernetes release is unavailable, or is not what it should be.
+    #[error("cannot download {url}: {detail}")]
+    KubernetesRelease {
+        url: String,
+        detail: String,
+        /// Whether the server reported that the file does not exist.
+        missing: bool,
+    },
     #[error("cannot reach the Go module proxy: {detail}")]
     GoProxy { detail: String },
     #[error("cannot download Go {version}: {detail}")]
@@ -208,6 +216,14 @@ impl Failure for ImageError {
                 "install {tool} {needed} or newer and put it first in PATH (on Debian: golang-go from \
                  backports or a newer suite)"
             )),
+            Self::KubernetesRelease { missing: true, .. } => Some(
+                "check the version against https://kubernetes.io/releases/, and that the mirror has it".to_owned(),
+            ),
+            Self::KubernetesRelease { .. } => Some(
+                "set STEAD_KUBERNETES_MIRROR to a working mirror; or remove the version and use the image \
+                 kubernetes-node, which is built from Go modules"
+                    .to_owned(),
+            ),
             Self::Rootless(problem) => Some(problem.hint()),
             Self::GoToolchain { version, .. } => Some(format!(
                 "set GOPROXY to a module proxy that serves golang.org/toolchain, or install Go {version} or newer"
@@ -242,6 +258,7 @@ impl ImageError {
                     ..
                 }
                 | Self::Download { missing: true, .. }
+                | Self::KubernetesRelease { missing: true, .. }
                 | Self::GoBuild { .. }
                 | Self::Kernel { source: BzImageError::NotAmd64 | BzImageError::NotArm64, .. }
                 | Self::KernelOptions { .. }

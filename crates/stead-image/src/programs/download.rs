@@ -63,6 +63,28 @@ pub fn download(
     to: &Path,
     mut note: impl FnMut(&str),
 ) -> Result<()> {
+    let (found, len) =
+        save(canceller, run, url, limit, to, |size| note(&format!("downloaded {size} of {url}")))?;
+    if found != *sha256 {
+        let reason = format!(
+            "checksum mismatch: the download ({len} bytes) has SHA-256 {}, but {} was expected",
+            found.hex(),
+            sha256.hex()
+        );
+        return Err(ImageError::input(url, reason));
+    }
+    Ok(())
+}
+
+/// Like [`download`], but returns the digest and length for the caller to verify. `note` receives the size so far.
+pub fn save(
+    canceller: &Canceller,
+    run: &Program,
+    url: &str,
+    limit: u64,
+    to: &Path,
+    mut note: impl FnMut(Bytes),
+) -> Result<(Digest, u64)> {
     let mut file = HashWriter::new(File::create(to).at("create", to)?);
     let (mut len, mut noted) = (0u64, 0u64);
     let read = |mut stdout: std::process::ChildStdout| {
@@ -79,7 +101,7 @@ pub fn download(
             file.write_all(&buf[..n]).at("write", to)?;
             if len - noted >= NOTE_EVERY_BYTES {
                 noted = len;
-                note(&format!("downloaded {} of {url}", Bytes(len >> 20 << 20)));
+                note(Bytes(len >> 20 << 20));
             }
         }
     };
@@ -91,15 +113,7 @@ pub fn download(
         return Err(download_error(url, status.code(), &String::from_utf8_lossy(&stderr)));
     }
     let (_, found, len) = file.finish();
-    if found != *sha256 {
-        let reason = format!(
-            "checksum mismatch: the download ({len} bytes) has SHA-256 {}, but {} was expected",
-            found.hex(),
-            sha256.hex()
-        );
-        return Err(ImageError::input(url, reason));
-    }
-    Ok(())
+    Ok((found, len))
 }
 
 /// Converts curl's exit code and stderr into an error.

@@ -32,7 +32,7 @@ use stead_model::{
 use stead_os::Program;
 
 /// Returns the fixed values of the variables that affect the output.
-fn build_variables(architecture: Architecture) -> [(&'static str, &'static str); 12] {
+pub fn build_variables(architecture: Architecture) -> [(&'static str, &'static str); 12] {
     [
         ("CGO_ENABLED", "0"),
         ("GO111MODULE", "on"),
@@ -52,7 +52,7 @@ fn build_variables(architecture: Architecture) -> [(&'static str, &'static str);
 /// Prefix of every cache key. Increase the number when the build procedure changes.
 const BUILD: &str = "program-go-2";
 /// Skips DWARF generation, since the linker strips it anyway.
-const GCFLAGS: &str = "-gcflags=all=-dwarf=false";
+pub const GCFLAGS: &str = "-gcflags=all=-dwarf=false";
 /// Maximum number of lines of Go's output to include in an error.
 const SHOWN_LINES: usize = 12;
 
@@ -293,7 +293,7 @@ fn local_module(dir: &Path) -> Result<GoMod> {
     Ok(module)
 }
 
-fn read_gomod(dir: &Path) -> Result<GoMod> {
+pub fn read_gomod(dir: &Path) -> Result<GoMod> {
     let path = dir.join("go.mod");
     let mut text = Vec::new();
     let file = match File::open(&path) {
@@ -357,12 +357,12 @@ fn check_program(package: &str, path: &Path) -> Result<()> {
 }
 
 /// Returns whether a line of `go build -v` output is the name of a compiled package.
-fn is_package(line: &str) -> bool {
+pub fn is_package(line: &str) -> bool {
     !line.is_empty() && line.bytes().all(|b| b.is_ascii_alphanumeric() || b"-._~/+@".contains(&b))
 }
 
 /// Converts the output of a failed Go command into a specific error.
-fn classify_error(version: &str, module: &str, package: &str, status: &str, output: &str) -> ImageError {
+pub fn classify_error(version: &str, module: &str, package: &str, status: &str, output: &str) -> ImageError {
     // Unescape the output of `-json` commands.
     let output = output.replace("\\n", "\n").replace("\\t", "\t").replace("\\\"", "\"");
     let mut lines: Vec<&str> = output

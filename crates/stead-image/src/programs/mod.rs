@@ -6,9 +6,9 @@
 
 pub(crate) mod download;
 pub mod elf;
-mod go;
+pub(crate) mod go;
 pub mod gomod;
-mod toolchain;
+pub(crate) mod toolchain;
 
 use crate::{
     archive::{
@@ -40,7 +40,7 @@ use stead_model::{
 /// The file mode of every program.
 const MODE: u32 = 0o755;
 /// Size limit for a program. The combined Kubernetes binary is 178 MB.
-const MAX_PROGRAM_BYTES: u64 = 2 << 30;
+pub(crate) const MAX_PROGRAM_BYTES: u64 = 2 << 30;
 /// Maximum number of archive members to list in an error.
 const SHOWN_FILES: usize = 10;
 
@@ -201,7 +201,7 @@ impl Observed {
 }
 
 /// Checks that a file is an executable for `target`, and returns its interpreter.
-fn check_executable(file: &Path, target: Architecture, shown: &str) -> Result<Option<String>> {
+pub(crate) fn check_executable(file: &Path, target: Architecture, shown: &str) -> Result<Option<String>> {
     let size = fs::metadata(file).at("stat", file)?.len();
     if size > MAX_PROGRAM_BYTES {
         return Err(ImageError::input(

@@ -7,6 +7,7 @@
 //! DIR/cache/<hex>.json      result of a build step, by the hash of its inputs
 //! DIR/stat/<hex>.json       digests of source files, by their stat(2) data
 //! DIR/kernels/              kernel sources and interrupted kernel builds
+//! DIR/work/<hex>/           binaries of Kubernetes checkouts and of interrupted release downloads
 //! DIR/partial/<hex>         interrupted downloads, which the next pull resumes
 //! DIR/tmp/<random>/         scratch directories, each locked by its owner
 //! DIR/lock                  shared by builds and transfers, exclusive for gc
@@ -350,7 +351,8 @@ impl Store {
             fs::remove_file(&path).at("remove", &path)?;
             report.blobs += 1;
         }
-        for dir in [self.kernels()?, self.partial_dir()?] {
+        let work = Some(self.dir.join("work")).filter(|dir| dir.is_dir());
+        for dir in [self.kernels()?, self.partial_dir()?].into_iter().chain(work) {
             report.freed.0 += tree_bytes(&dir);
             remove_tree(&dir)?;
         }
@@ -393,6 +395,13 @@ impl Store {
     /// removes.
     pub(crate) fn kernels(&self) -> Result<PathBuf> {
         let dir = self.dir.join("kernels");
+        fs::create_dir_all(&dir).at("create", &dir)?;
+        Ok(dir)
+    }
+
+    /// Returns a directory for intermediate files that stays until gc runs. The caller must hold the lock for `key`.
+    pub(crate) fn work_dir(&self, key: &Digest) -> Result<PathBuf> {
+        let dir = self.dir.join("work").join(key.hex());
         fs::create_dir_all(&dir).at("create", &dir)?;
         Ok(dir)
     }

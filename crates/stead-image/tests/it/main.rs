@@ -5,6 +5,7 @@ mod container;
 mod debian;
 mod hard_links;
 mod images;
+mod kubernetes;
 mod programs;
 mod recipes;
 mod store;

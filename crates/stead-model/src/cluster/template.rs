@@ -4,7 +4,10 @@
 //! same cluster.
 
 use super::{BackendChoice, ClusterSpec, Nodes};
-use crate::{Bytes, ClusterName, EngineKind, ImageName, KeyError, Memory, SpecError};
+use crate::{
+    Bytes, ClusterName, EngineKind, ImageName, KeyError, Memory, SpecError,
+    programs::kubernetes::KubernetesVersion,
+};
 use serde_json::Value;
 use std::collections::BTreeSet;
 
@@ -25,9 +28,14 @@ pub struct Template {
     pub disk_size: Bytes,
     /// Valid only for Kubernetes.
     pub control_planes: Option<u32>,
+    /// The Kubernetes release to run instead of the image's.
+    pub kubernetes_version: Option<KubernetesVersion>,
     /// Whether the network has NAT.
     pub internet: bool,
 }
+
+/// The built-in Kubernetes image that has no Kubernetes binaries, and that is built without compiling.
+pub const KUBERNETES_BASE_IMAGE: &str = "kubernetes-base";
 
 /// Returns the name of the built-in node image for an engine.
 pub fn default_image(engine: EngineKind) -> String {
@@ -107,6 +115,11 @@ engine:
 ",
                 self.control_planes.unwrap_or(1)
             );
+            let version =
+                setting("version", self.kubernetes_version.as_ref().map(ToString::to_string), "v1.34.3");
+            text += &format!(
+                "  # An upstream release to download and run instead of the image's version.\n  {version}\n"
+            );
         }
         text + "\n# Forward ports from this host to a node.\n# publish: [\"127.0.0.1:8080:node1:80\"]\n"
     }
@@ -130,6 +143,7 @@ engine:
             memory: spec.machine.memory,
             disk_size: spec.machine.disks.as_ref()?.first()?.size,
             control_planes: spec.kubernetes.as_ref().and_then(|kubernetes| kubernetes.control_planes),
+            kubernetes_version: spec.kubernetes.as_ref().and_then(|kubernetes| kubernetes.version.clone()),
             internet: spec.networks.first()?.nat,
         };
         (template.spec().ok()? == *spec).then_some(template)
@@ -197,6 +211,7 @@ mod tests {
             memory: None,
             disk_size: Bytes::gib(20),
             control_planes: engine.has_control_planes().then_some(1),
+            kubernetes_version: None,
             internet: true,
         }
     }
@@ -210,13 +225,26 @@ mod tests {
             let spec = template(engine).spec().unwrap();
             assert!(spec.networks[0].nat && spec.unused_keys().is_empty(), "{engine}");
             assert!(spec.resolve().iter().all(|node| node.disks[0].stores_state()), "{engine}");
-            let enabled = ["cpus:", "memory:", "publish:", "- {"]
+            let enabled = ["cpus:", "memory:", "publish:", "version:", "- {"]
                 .iter()
                 .fold(template(engine).render(), |text, key| text.replace(&format!("# {key}"), key));
             let edited = ClusterSpec::from_yaml("cluster.yaml", &enabled).unwrap();
             assert_eq!((edited.machine.cpus, edited.publish.len()), (Some(2), 1));
             assert_eq!(Template::from_spec(&edited), None);
         }
+    }
+
+    #[test]
+    fn the_kubernetes_version_is_written_and_checked() {
+        let with = |version: &str| Template {
+            kubernetes_version: Some(version.parse().unwrap()),
+            ..template(EngineKind::Kubernetes)
+        };
+        assert_eq!(Template::from_spec(&with("1.34.3").spec().unwrap()), Some(with("1.34.3")));
+        assert_eq!(with("1.20.0").spec().unwrap_err().key, "kubernetes.version");
+        let error =
+            ClusterSpec::from_yaml("c", &with("1.34.3").render().replace("v1.34.3", "1.30")).unwrap_err();
+        assert!(error.to_string().contains("such as 1.34.3, found \"1.30\""), "{error}");
     }
 
     #[test]

@@ -1,6 +1,6 @@
 //! The options that `stead create` and `stead init` share, and their defaults.
 
-use super::preflight;
+use super::{image::missing, preflight};
 use crate::{
     cli::App,
     error::{Error, Result},
@@ -10,13 +10,15 @@ use clap::{
     builder::{PossibleValuesParser, TypedValueParser},
 };
 use serde::de::DeserializeOwned;
+use stead_cluster::Record;
 use stead_machine::{backend, doctor};
 use stead_model::{
     Bytes, ClusterName, ClusterSpec, EngineFacts, EngineKind, ImageName, KeyError, Memory,
     cluster::{
         BackendChoice, MAX_NODES,
-        template::{Template, default_image},
+        template::{KUBERNETES_BASE_IMAGE, Template, default_image},
     },
+    programs::kubernetes::KubernetesVersion,
 };
 
 pub const DEFAULT_NAME: &str = "dev";
@@ -24,7 +26,7 @@ pub const DEFAULT_ENGINE: EngineKind = EngineFacts::INCUS.kind;
 
 #[derive(Debug, Args)]
 pub struct ClusterOptions {
-    /// The engine to run [default: the engine of --image, or incus]
+    /// The engine to run [default: the engine of --image, kubernetes with --kubernetes-version, or incus]
     #[arg(long, value_parser = one_of::<EngineKind>(engines()))]
     engine: Option<EngineKind>,
     /// The number of nodes.
@@ -48,6 +50,9 @@ pub struct ClusterOptions {
     /// The number of Kubernetes control planes: 1, 3 or 5. They are included in --nodes [default: 1]
     #[arg(long, value_name = "N")]
     control_planes: Option<u32>,
+    /// The Kubernetes release to download and run, such as 1.34.3 [default: the version in the image]
+    #[arg(long, value_name = "VERSION")]
+    kubernetes_version: Option<KubernetesVersion>,
     /// Do not give the nodes internet access.
     #[arg(long)]
     no_internet: bool,
@@ -55,7 +60,7 @@ pub struct ClusterOptions {
 
 impl ClusterOptions {
     /// The clap IDs of all options.
-    pub const IDS: [&str; 9] = [
+    pub const IDS: [&str; 10] = [
         "engine",
         "nodes",
         "backend",
@@ -64,6 +69,7 @@ impl ClusterOptions {
         "memory",
         "disk_size",
         "control_planes",
+        "kubernetes_version",
         "no_internet",
     ];
 
@@ -75,7 +81,11 @@ impl ClusterOptions {
         backend: Option<BackendChoice>,
     ) -> Result<(Template, ClusterSpec)> {
         let of_image = self.image.as_ref().and_then(|image| engine_of(app, image));
-        let engine = self.engine.or(of_image).unwrap_or(DEFAULT_ENGINE);
+        let engine = self
+            .engine
+            .or(of_image)
+            .or(self.kubernetes_version.as_ref().map(|_| EngineFacts::KUBERNETES.kind))
+            .unwrap_or(DEFAULT_ENGINE);
         if let Some((image, found)) =
             self.image.as_ref().zip(of_image).filter(|(_, e)| !engine.is_none() && *e != engine)
         {
@@ -86,9 +96,13 @@ impl ClusterOptions {
         if self.control_planes.is_some() && !engine.has_control_planes() {
             return Err(Error::bad_input("--control-planes requires --engine kubernetes"));
         }
+        if self.kubernetes_version.is_some() && !engine.has_control_planes() {
+            return Err(Error::bad_input("--kubernetes-version requires --engine kubernetes"));
+        }
         let template = Template {
+            image: self.image(app, &name, engine)?,
             name,
-            image: self.image.clone().map_or_else(|| default_image(engine).parse(), Ok)?,
+            kubernetes_version: self.kubernetes_version.clone(),
             engine,
             nodes: self.nodes,
             backend: self
@@ -103,6 +117,7 @@ impl ClusterOptions {
         };
         let spec = template.spec().map_err(|KeyError { key, reason }| {
             let flag = match key.rsplit('.').next().unwrap_or_default() {
+                "version" => "--kubernetes-version".to_owned(),
                 "disks" => "--disk-size".to_owned(),
                 id if Self::IDS.contains(&id) => format!("--{}", id.replace('_', "-")),
                 _ => key,
@@ -111,14 +126,29 @@ impl ClusterOptions {
         })?;
         Ok((template, spec))
     }
+
+    /// Returns the node image. A cluster that downloads its Kubernetes gets the image that needs no compiler, unless
+    /// the full image is available without one. An existing cluster keeps the choice.
+    fn image(&self, app: &App, cluster: &ClusterName, engine: EngineKind) -> Result<ImageName> {
+        if let Some(image) = &self.image {
+            return Ok(image.clone());
+        }
+        let (full, base): (ImageName, ImageName) =
+            (default_image(engine).parse()?, KUBERNETES_BASE_IMAGE.parse()?);
+        let uses_base = self.kubernetes_version.is_some()
+            && match Record::load(&app.host.layout(cluster)).ok().flatten() {
+                Some(record) => record.spec.image == base,
+                None => missing::would_build(app, &full)?,
+            };
+        Ok(if uses_base { base } else { full })
+    }
 }
 
-/// Returns the engine of an image that is in the store or is the default image of an engine.
+/// Returns the engine of an image that is in the store or is built in.
 fn engine_of(app: &App, image: &ImageName) -> Option<EngineKind> {
     let stored = app.host.stores().of(image).ok().and_then(|store| store.manifest(image).ok());
-    stored
-        .map(|(_, manifest)| manifest.engine)
-        .or_else(|| engines().find(|e| default_image(*e) == image.as_str()))
+    let built_in = || stead_image::builtin_recipe(image.as_str()).map(|recipe| recipe.system.engine);
+    stored.map(|(_, manifest)| manifest.engine).or_else(built_in)
 }
 
 fn engines() -> impl Iterator<Item = EngineKind> {

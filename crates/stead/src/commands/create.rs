@@ -2,6 +2,7 @@
 
 use super::{
     cluster_options::{ClusterOptions, DEFAULT_NAME},
+    image::missing,
     preflight, up,
 };
 use crate::{
@@ -36,6 +37,7 @@ const INSTANCE_IMAGE: &str = "debian-12";
 /// Examples:
 ///   stead create --launch web
 ///   stead create k8s --engine kubernetes --nodes 5 --control-planes 3
+///   stead create k8s --kubernetes-version 1.34.3
 #[derive(Debug, Args)]
 #[command(verbatim_doc_comment)]
 pub struct Create {
@@ -81,6 +83,7 @@ impl Run for Create {
         let request = UpRequest { spec: spec.clone(), base_dir: "/".into() };
         if self.dry_run {
             let fetch = preflight::images_to_fetch(app, &spec, more);
+            missing::ensure_release(app, &request.spec)?;
             app.join_session()?;
             return app.block_on(up::dry_run(app, request, &fetch, &self.launch, self.json));
         }

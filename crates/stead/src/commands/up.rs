@@ -89,6 +89,7 @@ impl Run for Up {
             return up(app, request, self.json);
         }
         let fetch = preflight::images_to_fetch(app, &request.spec, &[]);
+        missing::ensure_release(app, &request.spec)?;
         app.join_session()?;
         app.block_on(dry_run(app, request, &fetch, &[], self.json))
     }

@@ -35,6 +35,12 @@ pub enum Flaw {
     NotRunning { node: NodeName },
     #[error("{node} does not have its desired configuration when the plan ends")]
     NotAsDesired { node: NodeName },
+    #[error("step {step} gives {node} a binary that it should not run, or at a time when it may be down")]
+    WrongReplacement { step: StepId, node: NodeName },
+    #[error(
+        "step {first} replaces a binary on a control plane, and could run concurrently with step {second}"
+    )]
+    ConcurrentReplacements { first: StepId, second: StepId },
     #[error("{node} starts on a remote, but is not assigned to one of the remote's members")]
     NotPlaced { node: NodeName },
     #[error("{node} is assigned to a member of a remote, but does not start on a clustered remote")]

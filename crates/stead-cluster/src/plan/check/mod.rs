@@ -14,6 +14,7 @@
 //!   first control plane restarts.
 //! - Machines with data are shut down cleanly. Only nodes that are no longer desired are deleted, after being evacuated
 //!   and stopped.
+//! - A node that keeps running gets exactly its desired Kubernetes binaries. Control planes take them one at a time.
 //! - In-memory state is saved before its member is stopped.
 //! - The plan lists exactly the instances, volumes and disks that it deletes.
 //! - Every node that starts on a clustered remote is assigned to one of its members. See [`members`].
@@ -22,6 +23,7 @@ mod deletions;
 mod flaw;
 pub(crate) mod members;
 mod order;
+mod replacements;
 
 pub use flaw::Flaw;
 
@@ -30,7 +32,7 @@ use crate::plan::{
     desired::{Desired, DesiredNode},
     non_members,
     observed::{Observed, ObservedNode},
-    state_disk,
+    own_binaries, state_disk,
 };
 use order::Order;
 use std::collections::BTreeSet;
@@ -87,6 +89,7 @@ fn check_part(plan: &Plan, desired: &Desired, observed: &Observed) -> Result<(),
         check.drains()?;
         check.steady()?;
     }
+    check.replacements()?;
     check.surplus()
 }
 
@@ -671,5 +674,14 @@ fn is_as_desired(want: &DesiredNode, seen: &ObservedNode) -> bool {
             .disks
             .extend(want.machine.disks.iter().filter(|disk| state_disk::is_automatic(disk)).cloned());
     }
-    machine == want.machine && spec == want.spec
+    // The rule on replacements covers the digests of own binaries, and the layer that holds them.
+    let mut wanted = want.spec.clone();
+    own_binaries::clear_digests(&mut spec);
+    own_binaries::clear_digests(&mut wanted);
+    if let (Some(_), Some(is), Some(should)) =
+        (own_binaries::of_spec(&wanted), machine.layers.last_mut(), want.machine.layers.last())
+    {
+        is.clone_from(should);
+    }
+    machine == want.machine && spec == wanted
 }

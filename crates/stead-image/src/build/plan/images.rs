@@ -39,7 +39,7 @@ pub(crate) struct Observed {
 pub(crate) enum Origin {
     Recipe(Box<Job>),
     Archive { path: PathBuf, selector: oci::Selector, name: Option<String> },
-    Registry(Reference),
+    Registry { reference: Reference, name: Option<String> },
 }
 
 /// Resolves an image source and computes its cache key.
@@ -79,13 +79,16 @@ pub(crate) fn observe(
         let reference =
             name.parse::<Reference>().map_err(|e| ImageError::input("images: registry", e.to_string()))?;
         key.text("registry").text(&reference.to_string());
+        if let Some(name) = &source.name {
+            key.text(name);
+        }
         return Ok(Observed {
             step,
             description: format!("pull {reference}"),
             argv: pull::command(&reference, architecture, Path::new("LAYOUT")).argv(),
             inputs: key.digest(),
             architecture,
-            origin: Origin::Registry(reference),
+            origin: Origin::Registry { reference, name: source.name.clone() },
         });
     }
     let Some(oci) = &source.oci else {
@@ -120,7 +123,7 @@ impl Observed {
     pub fn import(&self, store: &Store, scratch: &Scratch, canceller: &Canceller) -> Result<ContainerImage> {
         let (path, selector, names) = match &self.origin {
             Origin::Archive { path, selector, name } => (path.clone(), selector.clone(), full_names(name)),
-            Origin::Registry(reference) => {
+            Origin::Registry { reference, name } => {
                 let layout = scratch.path("pulled");
                 // skopeo stages layers in TMPDIR.
                 pull::run(
@@ -129,7 +132,7 @@ impl Observed {
                     canceller,
                 )?;
                 let selector = oci::Selector { architecture: self.architecture.to_string(), reference: None };
-                (layout, selector, reference.names())
+                (layout, selector, if name.is_some() { full_names(name) } else { reference.names() })
             }
             Origin::Recipe(_) => unreachable!("recipes are built, not imported"),
         };

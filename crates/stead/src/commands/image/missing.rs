@@ -1,4 +1,5 @@
 //! Gets a built-in image that is in no store: from the configured registry if possible, otherwise from its recipe.
+//! Also downloads the Kubernetes release that a cluster needs.
 
 use super::{build, pull};
 use crate::{
@@ -8,12 +9,68 @@ use crate::{
     version,
 };
 use std::time::Instant;
-use stead_image::{BuildRequest, ImageError, Store, builtin, builtin_recipe, transfer::Cause};
-use stead_model::{ImageName, SpecError, config::Config, oci::Reference};
+use stead_image::{
+    BuildRequest, ImageError, Progress, Store, builtin, builtin_recipe, kubernetes::release, transfer::Cause,
+};
+use stead_model::{
+    ClusterSpec, ImageName, ParseError, SpecError,
+    cluster::template::{KUBERNETES_BASE_IMAGE, default_image},
+    config::Config,
+    oci::Reference,
+    programs::kubernetes::Mirror,
+};
 
 /// Returns whether [`ensure`] would pull or build the image.
 pub fn would_fetch(app: &App, name: &ImageName) -> bool {
     builtin::contains(name.as_str()) && !app.host.stores().contains(name).unwrap_or(true)
+}
+
+/// Returns whether [`ensure`] would build the image, because it is missing and there is no registry to pull it from.
+pub fn would_build(app: &App, name: &ImageName) -> Result<bool> {
+    Ok(would_fetch(app, name) && reference(app, name)?.is_none())
+}
+
+/// Prints a note if a cluster that downloads its Kubernetes is about to wait for another one to be compiled.
+pub fn suggest_base_image(app: &App, spec: &ClusterSpec) -> Result<()> {
+    let has_version = spec.kubernetes.as_ref().is_some_and(|kubernetes| kubernetes.version.is_some());
+    let is_full = spec.image.as_str() == default_image(stead_model::EngineFacts::KUBERNETES.kind);
+    if has_version && is_full && would_build(app, &spec.image)? {
+        app.output.print_err(format_args!(
+            "note: image {} is compiled from source; to skip that, press Ctrl-C and set `image: {KUBERNETES_BASE_IMAGE}`",
+            spec.image
+        ));
+    }
+    Ok(())
+}
+
+/// Downloads the release in `kubernetes.version`, unless it is cached or the image has it. Does nothing while the image
+/// is missing.
+pub fn ensure_release(app: &App, spec: &ClusterSpec) -> Result<()> {
+    if would_fetch(app, &spec.image) {
+        return Ok(());
+    }
+    let Some(version) = stead_cluster::preflight::missing_release(&app.host, spec)? else { return Ok(()) };
+    let variable = ("STEAD_KUBERNETES_MIRROR", app.context.kubernetes_mirror.as_deref());
+    let mirror = setting(
+        app,
+        variable,
+        ("kubernetes_mirror", |config| config.kubernetes_mirror),
+        str::parse::<Mirror>,
+    )?;
+    let (mirror, store, started) = (mirror.unwrap_or_default(), app.host.store()?, Instant::now());
+    app.output.print_err(format_args!("downloading Kubernetes {version} from {mirror}"));
+    build::with_spinner(app, |show| {
+        release::fetch(&store, &version, &mirror, &mut |progress| match progress {
+            // Without a terminal, print one line for each file. The lines about its size have a colon.
+            Progress::Note { text, .. } if !app.context.terminals.stderr && !text.contains(':') => {
+                app.output.print_err(format_args!("  {text}"));
+            }
+            other => show(other),
+        })
+    })?;
+    let seconds = started.elapsed().as_secs_f64();
+    app.output.print_err(format_args!("Kubernetes {version} downloaded and verified ({seconds:.1} s)"));
+    Ok(())
 }
 
 /// Pulls or builds a built-in image that is missing. Fails if the image exists, but is for another architecture.
@@ -73,16 +130,26 @@ fn try_pull(app: &App, store: &Store, reference: &Reference, name: &ImageName) -
 pub fn reference(app: &App, name: &ImageName) -> Result<Option<Reference>> {
     let in_registry =
         |registry: &str| stead_model::config::builtin_reference(registry, name, version::NUMBER);
-    if let Some(registry) = &app.context.image_registry {
-        return in_registry(registry).map_err(|e| Error::bad_input(format!("STEAD_IMAGE_REGISTRY: {e}")));
+    let variable = ("STEAD_IMAGE_REGISTRY", app.context.image_registry.as_deref());
+    Ok(setting(app, variable, ("image_registry", |config| config.image_registry), in_registry)?.flatten())
+}
+
+/// Parses a setting from its environment variable, or else from the first configuration file that has its key.
+fn setting<T>(
+    app: &App,
+    (variable, value): (&str, Option<&str>),
+    (key, read): (&str, fn(Config) -> Option<String>),
+    parse: impl Fn(&str) -> Result<T, ParseError>,
+) -> Result<Option<T>> {
+    if let Some(value) = value {
+        return parse(value).map(Some).map_err(|e| Error::bad_input(format!("{variable}: {e}")));
     }
     for path in app.context.config_files.iter().filter(|path| path.exists()) {
         let (file, text) = read_text(app, path)?;
-        if let Some(registry) = Config::from_yaml(&file, &text)?.image_registry {
-            let at_key = |e: stead_model::ParseError| {
-                SpecError::for_key(&file, &text, "image_registry", e.to_string())
-            };
-            return Ok(in_registry(&registry).map_err(at_key)?);
+        if let Some(value) = read(Config::from_yaml(&file, &text)?) {
+            return Ok(Some(
+                parse(&value).map_err(|e| SpecError::for_key(&file, &text, key, e.to_string()))?,
+            ));
         }
     }
     Ok(None)

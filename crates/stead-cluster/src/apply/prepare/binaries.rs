@@ -1,0 +1,223 @@
+//! Gives the members the Kubernetes binaries that `kubernetes.version` and `kubernetes.from` name, and reads and checks
+//! the versions that the nodes will run, wherever their binaries come from.
+
+use crate::{
+    ClusterError, Events, Layout, Record,
+    blocking::blocking,
+    error::RequestError,
+    plan::{
+        desired::{Desired, DesiredNode},
+        own_binaries,
+    },
+};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    path::PathBuf,
+};
+use stead_files::state;
+use stead_image::{
+    ImageError, Progress, Store,
+    kubernetes::{
+        BinaryLayer, own, release, versions,
+        versions::{CRICTL, Versions},
+    },
+};
+use stead_machine::NodeMachine;
+use stead_model::{
+    ClusterSpec, Digest, Manifest, NodeName,
+    kubernetes::{Bootstrap, KubernetesSpec},
+    programs::kubernetes::{ALL, API_SERVER, CONTROL_PLANE, KUBEADM, KUBELET, KubernetesVersion, NODE},
+};
+
+/// Returns the release that must be added to the cluster's image. There is none if the image has that version already.
+/// `image_store` holds the image, and `store` caches the versions.
+pub(crate) fn needed_release<'a>(
+    spec: &'a ClusterSpec,
+    (image_store, image): (&Store, &Manifest),
+    store: &Store,
+) -> Result<Option<&'a KubernetesVersion>, ClusterError> {
+    let Some(version) = spec.kubernetes.as_ref().and_then(|kubernetes| kubernetes.version.as_ref()) else {
+        return Ok(None);
+    };
+    if spec.resolve().iter().any(|node| node.is_member && node.image.is_some()) {
+        return Ok(Some(version));
+    }
+    let layers: Vec<_> = image.layers.iter().map(|layer| image_store.blob(&layer.artifact.digest)).collect();
+    let found = versions::of_layers(store, &layers)?;
+    let has = |name: &&str| found.get(*name).is_some_and(|found| found.as_ref() == Some(version));
+    Ok((!ALL.iter().all(has)).then_some(version))
+}
+
+/// Adds the layers of binaries to the desired members, and fills in the versions. A release goes below a node's
+/// `overlays`, and the user's own binaries go above them.
+pub(super) async fn add(
+    desired: &mut Desired,
+    (layout, record, image): (&Layout, &Record, &Manifest),
+    store: &Store,
+    overlays: &BTreeMap<NodeName, Vec<Digest>>,
+    events: &Events,
+) -> Result<(), ClusterError> {
+    if !record.engine.has_control_planes() {
+        return Ok(());
+    }
+    let inputs = (record.clone(), image.clone(), store.clone(), events.clone());
+    let build = move || build_layers(&inputs.0, &inputs.1, &inputs.2, &inputs.3);
+    let (release, own) = blocking("prepare the Kubernetes binaries", build).await??;
+    let mut layers = BTreeSet::new();
+    for node in desired.nodes.iter_mut().filter(|node| node.spec.engine.is_some()) {
+        let machine = &mut node.machine;
+        if let Some(release) = &release {
+            let at = machine.layers.len() - overlays.get(&machine.name).map_or(0, Vec::len);
+            machine.layers.insert(at, store.blob(&release.digest));
+        }
+        if let Some(own) = &own {
+            machine.layers.push(store.blob(&own.digest));
+            own_binaries::add_to_spec(&mut node.spec, own);
+        }
+        layers.extend(machine.layers.iter().cloned());
+    }
+    for node in layout.existing_nodes()? {
+        let last: Option<NodeMachine> = state::read_json(&layout.node(&node).join("machine.json")).unwrap_or_default();
+        layers.extend(last.into_iter().flat_map(|machine| machine.layers).filter(|layer| layer.exists()));
+    }
+    let store = store.clone();
+    let read = move || -> Result<BTreeMap<PathBuf, Versions>, ImageError> {
+        layers.into_iter().map(|layer| versions::of_layer(&store, &layer).map(|found| (layer, found))).collect()
+    };
+    desired.binaries = match blocking("read the Kubernetes versions", read).await? {
+        // A host that only runs pulled images does not need unsquashfs. The image's manifest has its version.
+        Err(ImageError::ToolMissing { .. }) if release.is_none() && own.is_none() => return Ok(()),
+        other => other?,
+    };
+    check(desired, record, events)
+}
+
+/// Returns the layers of the release and of the user's own binaries.
+fn build_layers(
+    record: &Record,
+    image: &Manifest,
+    store: &Store,
+    events: &Events,
+) -> Result<(Option<BinaryLayer>, Option<BinaryLayer>), ClusterError> {
+    let from_cache = |version| {
+        release::cached(store, version).ok_or_else(|| RequestError::Key {
+            key: "kubernetes.version".to_owned(),
+            reason: format!("{version} has not been downloaded; run `stead up {}` first", record.spec.name),
+        })
+    };
+    let release = needed_release(&record.spec, (store, image), store)?.map(from_cache).transpose()?;
+    let mut report = |progress| {
+        if let Progress::Started { what: text, .. } | Progress::Note { text, .. } = progress {
+            events.step(format!("kubernetes ({text})"));
+        }
+    };
+    let from = record.spec.kubernetes.as_ref().and_then(|kubernetes| kubernetes.from.as_ref());
+    let own = from.map(|path| own::layer(store, &record.base_dir.join(path), &mut report)).transpose()?;
+    Ok((release, own))
+}
+
+fn kubernetes(node: &DesiredNode) -> Option<&KubernetesSpec> {
+    node.spec.engine.as_ref()?.kubernetes.as_deref()
+}
+
+/// Sets the cluster's version to that of its first API server, and checks every member's binaries against it.
+fn check(desired: &mut Desired, record: &Record, events: &Events) -> Result<(), ClusterError> {
+    let members = desired.nodes.iter().filter_map(|node| Some((node, kubernetes(node)?)));
+    let members: Vec<_> = members.map(|(node, part)| (node, part, desired.versions(&node.machine))).collect();
+    let api = members.first().and_then(|(.., found)| found.get(API_SERVER)?.clone());
+    let mut warnings = BTreeSet::new();
+    for (node, part, found) in &members {
+        if let Some((key, reason)) = problem(part, found, api.as_ref()) {
+            let reason = format!("{} (image {}) {reason}", node.machine.name, record.spec.image);
+            return Err(RequestError::Key { key: key.to_owned(), reason }.into());
+        }
+        warnings.extend(api.iter().flat_map(|api| skew(part.control_plane, found, api)));
+    }
+    warnings.into_iter().for_each(|text| events.warning(text));
+    desired.version = api.map(|version| version.to_string());
+    Ok(())
+}
+
+/// Returns the key and the reason if a member cannot run with these programs.
+fn problem(
+    part: &KubernetesSpec,
+    found: &Versions,
+    api: Option<&KubernetesVersion>,
+) -> Option<(&'static str, String)> {
+    let control_plane = CONTROL_PLANE.into_iter().filter(|_| part.control_plane);
+    let missing: Vec<_> = control_plane.chain([KUBELET]).filter(|name| !found.contains_key(*name)).collect();
+    if !missing.is_empty() {
+        return Some(("kubernetes.version", format!("has no {}; set a version to download", missing.join(", "))));
+    }
+    if part.bootstrap != Bootstrap::Kubeadm {
+        return None;
+    }
+    let key = "kubernetes.bootstrap";
+    if let Some(name) = [KUBEADM, CRICTL].into_iter().find(|name| !found.contains_key(*name)) {
+        return Some((key, format!("has no {name}, which `bootstrap: kubeadm` requires")));
+    }
+    // kubeadm writes arguments and configuration for its own version.
+    let kubeadm = found.get(KUBEADM)?.as_ref()?;
+    let (name, other) = [(API_SERVER, api), (KUBELET, found.get(KUBELET)?.as_ref())]
+        .into_iter()
+        .find_map(|(name, version)| Some((name, version.filter(|v| v.minor() != kubeadm.minor())?)))?;
+    Some((key, format!("has kubeadm {kubeadm}, but {name} is {other}; they must have the same minor version")))
+}
+
+/// Describes the components whose version is outside Kubernetes' version skew policy. They are not refused, because
+/// trying a component from the main branch against the latest release is a reasonable test.
+fn skew(is_control_plane: bool, found: &Versions, api: &KubernetesVersion) -> Vec<String> {
+    let control_plane = CONTROL_PLANE.into_iter().filter(|_| is_control_plane).map(|name| (name, 1));
+    let outside = control_plane.chain(NODE.map(|name| (name, 3))).filter_map(|(name, max_lag)| {
+        let version = found.get(name)?.as_ref()?;
+        let how = match api.minor().checked_sub(version.minor()) {
+            None => "newer than",
+            Some(lag) if lag > max_lag => "too old for",
+            Some(_) => return None,
+        };
+        Some(format!("{name} {version} is {how} {API_SERVER} {api}; Kubernetes does not support this combination"))
+    });
+    outside.collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::fixtures::desired_state;
+    use stead_model::EngineKind;
+
+    /// Returns all programs with version 1.37.2, except for `others`. An empty version removes the program.
+    fn programs(others: &[(&str, &str)]) -> Versions {
+        let all = ALL.into_iter().chain([CRICTL]).map(|name| (name, "1.37.2"));
+        let all: BTreeMap<_, _> = all.chain(others.iter().copied()).collect();
+        let present = all.into_iter().filter(|(_, version)| !version.is_empty());
+        present.map(|(name, version)| (name.to_owned(), version.parse().ok())).collect()
+    }
+
+    #[test]
+    fn missing_programs_and_a_foreign_kubeadm_are_refused() {
+        let reason = |bootstrap: &str, others: &[(&str, &str)]| {
+            let yaml = format!("nodes: 1\nkubernetes: {{bootstrap: {bootstrap}}}");
+            let desired = desired_state(&yaml, 1, EngineKind::Kubernetes);
+            let found = programs(others);
+            let problem = problem(kubernetes(&desired.nodes[0]).unwrap(), &found, found[API_SERVER].as_ref());
+            problem.map(|(key, reason)| format!("{key}: {reason}")).unwrap_or_default()
+        };
+        assert_eq!(reason("kubeadm", &[(KUBELET, "1.37.0-rc.1"), ("kube-proxy", "1.34.3")]), "");
+        assert_eq!(reason("direct", &[(KUBEADM, "1.34.3"), (CRICTL, ""), (KUBELET, "a script")]), "");
+        assert!(reason("direct", &[(KUBELET, "")]).starts_with("kubernetes.version: has no kubelet;"));
+        assert!(reason("kubeadm", &[(CRICTL, "")]).starts_with("kubernetes.bootstrap: has no crictl"));
+        assert!(reason("kubeadm", &[(KUBELET, "1.36.0")]).contains("kubeadm v1.37.2, but kubelet is v1.36.0"));
+    }
+
+    #[test]
+    fn skew_follows_the_policy_of_each_component() {
+        let api = "1.37.2".parse().unwrap();
+        let found = programs(&[(KUBELET, "1.34.3"), ("kube-proxy", "1.38.0-alpha.1"), ("kube-scheduler", "1.35.0")]);
+        let starts = |warnings: Vec<String>| -> Vec<String> {
+            warnings.iter().map(|text| text.split(" kube-apiserver").next().unwrap().to_owned()).collect()
+        };
+        assert_eq!(starts(skew(false, &found, &api)), ["kube-proxy v1.38.0-alpha.1 is newer than"]);
+        assert_eq!(starts(skew(true, &found, &api))[0], "kube-scheduler v1.35.0 is too old for");
+    }
+}

@@ -1,0 +1,43 @@
+//! Checks the steps that replace Kubernetes binaries on running nodes.
+
+use super::{Check, Flaw};
+use crate::plan::{Action, Step, own_binaries};
+
+impl Check<'_> {
+    /// Checks that a node that keeps running ends up with its desired binaries, and gets no others. A control plane
+    /// takes a binary only while no other node does.
+    pub(super) fn replacements(&self) -> Result<(), Flaw> {
+        let mut all: Vec<(&Step, bool)> = Vec::new();
+        for want in &self.desired.nodes {
+            let node = &want.machine.name;
+            let binaries = own_binaries::of_spec(&want.spec).unwrap_or_default();
+            let mut replaced = Vec::new();
+            for step in self.steps(node) {
+                let Action::Replace { program, digest, .. } = &step.action else { continue };
+                let is_desired = binaries.iter().any(|(name, wanted)| name == program && wanted == digest);
+                let precedes_restarts = self.stops(node).all(|stop| self.before(step, stop));
+                if !is_desired || !self.is_up(node) || !precedes_restarts {
+                    return Err(Flaw::WrongReplacement { step: step.id, node: node.clone() });
+                }
+                replaced.push(program.as_str());
+                all.push((step, self.is_worker(node)));
+            }
+            let running = self.observed_node(node).and_then(|seen| seen.own_binaries.as_ref());
+            if let Some(running) = running.filter(|_| self.starts(node).next().is_none())
+                && binaries
+                    .iter()
+                    .any(|(name, digest)| !running.has(name, digest) && !replaced.contains(name))
+            {
+                return Err(Flaw::NotAsDesired { node: node.clone() });
+            }
+        }
+        for (first, _) in all.iter().filter(|(_, is_worker)| !is_worker) {
+            let overlaps =
+                |step: &Step| step.id != first.id && !self.before(step, first) && !self.before(first, step);
+            if let Some((second, _)) = all.iter().find(|(step, _)| overlaps(step)) {
+                return Err(Flaw::ConcurrentReplacements { first: first.id, second: second.id });
+            }
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,128 @@
+//! Downloads the binaries of an upstream release.
+//!
+//! The layout is that of `CopyBinaries` and `WriteChecksums` in kubernetes/release: every binary has a `.sha256` file
+//! next to it that holds only the hexadecimal digest. A release is downloaded once, and then needs no network.
+
+use super::{Binary, BinaryLayer, pack};
+use crate::{
+    digest,
+    digest::Key,
+    error::{ImageError, IoContext, Result},
+    programs::download,
+    store::{
+        Scratch, Store, space, steps,
+        steps::{Progress, Steps},
+    },
+};
+use std::{
+    collections::BTreeMap,
+    fs,
+    path::{Path, PathBuf},
+};
+use stead_model::{
+    Architecture, Digest,
+    programs::kubernetes::{ALL, KubernetesVersion, Mirror},
+};
+use stead_os::Program;
+
+const STEP: &str = "kubernetes";
+/// Size limit for a checksum file.
+const MAX_CHECKSUM_BYTES: u64 = 4096;
+/// Disk space for the binaries and their layer, in bytes. The binaries of 1.34 take about 0.5 GB.
+const SPACE_NEEDED: u64 = 1 << 30;
+
+fn key(version: &KubernetesVersion) -> Digest {
+    let mut key = Key::new("kubernetes-release-1");
+    key.text(Architecture::HOST.name()).text(&version.to_string());
+    key.digest()
+}
+
+/// Returns the release's layer if it has been downloaded.
+pub fn cached(store: &Store, version: &KubernetesVersion) -> Option<BinaryLayer> {
+    store.cached(&key(version))
+}
+
+/// Returns the release's layer, after downloading it if necessary. After an interruption, the binaries that were
+/// complete are not downloaded again.
+pub fn fetch(
+    store: &Store,
+    version: &KubernetesVersion,
+    mirror: &Mirror,
+    progress: &mut dyn FnMut(Progress),
+) -> Result<BinaryLayer> {
+    let _shared = store.lock_shared()?;
+    let (key, what) = (key(version), format!("download {version} from {mirror}"));
+    let fetched = steps::run(store, false, progress, |steps| {
+        steps.step(STEP, &what, &key, false, BinaryLayer::blobs, |scratch| {
+            space::check(store.dir(), SPACE_NEEDED)?;
+            let dir = store.work_dir(&key)?;
+            let mut files = BTreeMap::new();
+            for name in ALL {
+                files.insert(name.to_owned(), fetch_binary(&steps, scratch, (mirror, version, name), &dir)?);
+            }
+            steps.note(STEP, "packing the binaries");
+            let layer = pack(store, scratch, files, Vec::new())?;
+            fs::remove_dir_all(&dir).at("remove", &dir)?;
+            Ok(layer)
+        })
+    });
+    fetched.map_err(|error| match error {
+        ImageError::Download { url, detail, missing } => {
+            ImageError::KubernetesRelease { url, detail, missing }
+        }
+        other => other,
+    })
+}
+
+fn curl(url: &str) -> Program {
+    download::curl("=https,http,file").args(["--netrc-optional", "--url", url])
+}
+
+/// Downloads and verifies one binary, unless `dir` has it already.
+fn fetch_binary(
+    steps: &Steps<'_>,
+    scratch: &Scratch,
+    (mirror, version, name): (&Mirror, &KubernetesVersion, &str),
+    dir: &Path,
+) -> Result<(PathBuf, Binary)> {
+    let url = mirror.url(version, Architecture::HOST, name);
+    let position = ALL.iter().position(|other| *other == name).unwrap_or_default() + 1;
+    let label = format!("downloading {name} ({position} of {})", ALL.len());
+    steps.note(STEP, &label);
+    let sha256 = checksum(steps, scratch, &format!("{url}.sha256"))?;
+    let file = dir.join(name);
+    if !digest::of_file(&file).is_ok_and(|(found, _)| found == sha256) {
+        let note = |size| steps.note(STEP, &format!("{label}: {size}"));
+        let (found, _) =
+            download::save(steps.canceller, &curl(&url), &url, download::MAX_BYTES, &file, note)?;
+        if found != sha256 {
+            fs::remove_file(&file).at("remove", &file)?;
+            let detail = format!(
+                "checksum mismatch: the download has SHA-256 {}, but {name}.sha256 has {}",
+                found.hex(),
+                sha256.hex()
+            );
+            return Err(ImageError::Download { url, detail, missing: false });
+        }
+    }
+    let binary = Binary::read(&file, &url)?;
+    if binary.version != *version {
+        let detail = format!("the binary has version {}", binary.version);
+        return Err(ImageError::Download { url, detail, missing: false });
+    }
+    Ok((file, binary))
+}
+
+/// Downloads a checksum file. The output of `sha256sum` is accepted too, so that a mirror is easy to fill.
+fn checksum(steps: &Steps<'_>, scratch: &Scratch, url: &str) -> Result<Digest> {
+    let file = scratch.path("checksum");
+    download::save(steps.canceller, &curl(url), url, MAX_CHECKSUM_BYTES, &file, |_| ())?;
+    let text = fs::read(&file).at("read", &file)?;
+    let hex =
+        String::from_utf8_lossy(&text).split_whitespace().next().unwrap_or_default().to_ascii_lowercase();
+    format!("sha256:{hex}").parse().map_err(|_| ImageError::Download {
+        url: url.to_owned(),
+        detail: "the file does not contain a SHA-256 checksum".to_owned(),
+        missing: false,
+    })
+}
