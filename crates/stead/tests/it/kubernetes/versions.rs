@@ -120,7 +120,6 @@ fn a_release_is_downloaded_and_upgraded_to_the_next_minor_version() {
         expect(up(&w, &empty, &[&file(&from)]), 2, "does not support downgrading");
     });
     w.down(c);
-    parts.finish();
 }
 
 #[stead_test(engine, exclusive("kubernetes"), long)]
@@ -226,5 +225,4 @@ fn a_changed_component_is_replaced_without_restarting_the_nodes() {
         assert_eq!(nodes.map(build_on), ["first"; 2]);
     });
     w.down(c);
-    parts.finish();
 }
