@@ -199,6 +199,18 @@ impl std::str::FromStr for Reference {
     }
 }
 
+/// Returns the image names in an archive's `index.json` (OCI) or `manifest.json` (Docker).
+pub fn archive_names(document: &serde_json::Value) -> Vec<String> {
+    let docker =
+        document.as_array().into_iter().flatten().filter_map(|image| image["RepoTags"].as_array()).flatten();
+    let manifests = document["manifests"].as_array().into_iter().flatten();
+    let oci = manifests.filter_map(|manifest| {
+        let annotations = &manifest["annotations"];
+        annotations.get("io.containerd.image.name").or(annotations.get("org.opencontainers.image.ref.name"))
+    });
+    docker.chain(oci).filter_map(|name| Some(name.as_str()?.to_owned())).collect()
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -9,7 +9,7 @@ mod redact;
 
 pub use bundle::{Bundle, Missing};
 
-use crate::{Events, Host, Layout, Record, access::remote, create, error::chain, status, up};
+use crate::{Events, Host, Layout, Record, access::remote, create, downloads, error::chain, status, up};
 use base64::{Engine as _, prelude::BASE64_STANDARD};
 use bundle::MAX_LOG_BYTES;
 use futures_util::{StreamExt as _, stream};
@@ -109,7 +109,7 @@ async fn collect_cluster(bundle: &mut Bundle, host: &Host, cluster: &ClusterName
 fn learn_stored_secrets(bundle: &mut Bundle, layout: &Layout, nodes: &BTreeSet<NodeName>) {
     bundle.redactor.learn(&fs::read_to_string(layout.pki().join("ca.key")).unwrap_or_default());
     let specs = nodes.iter().map(|node| layout.node_spec_dir(node).join("node.json"));
-    for file in specs.chain([layout.operator(), layout.record()]) {
+    for file in specs.chain([layout.operator(), layout.record(), downloads::file(layout)]) {
         if let Ok(mut value) = serde_json::from_slice(&fs::read(file).unwrap_or_default()) {
             bundle.redactor.settings(&mut value);
         }

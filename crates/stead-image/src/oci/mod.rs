@@ -1,6 +1,7 @@
 //! OCI container images: reads and writes layouts, pulls a recipe's images with skopeo, and has the registry
-//! client.
+//! client and the pull-through cache.
 
+pub mod cache;
 pub mod export;
 mod layout;
 pub(crate) mod pull;

@@ -13,6 +13,7 @@ pub use revision::NodeRevision;
 use crate::{
     engine::EngineKind,
     format::{Format, Stored},
+    http_proxy::HttpProxy,
     kubernetes::KubernetesSpec,
     names::{ClusterName, MacAddress, NodeName},
     pressure::Pressure,
@@ -64,6 +65,9 @@ pub struct NodeSpec {
     /// The agent API configuration. The agent is disabled if this is omitted.
     #[serde(default)]
     pub agent: Option<AgentSpec>,
+    /// The proxy for the node's services, its onboot commands and its container runtime.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub http_proxy: Option<HttpProxy>,
 }
 
 impl Stored for NodeSpec {

@@ -43,6 +43,11 @@ impl Auth {
         Self { files, helpers, scopes: BTreeSet::from([scope]), ..Self::default() }
     }
 
+    /// Uses these credentials instead of searching for any.
+    pub fn fixed(credentials: Option<Credentials>, scope: String) -> Self {
+        Self { credentials: Some(credentials), scopes: BTreeSet::from([scope]), ..Self::default() }
+    }
+
     /// Adds a scope to the token for later requests.
     pub fn add_scope(&mut self, scope: String) {
         if self.scopes.insert(scope) && self.renew_at.is_some() {

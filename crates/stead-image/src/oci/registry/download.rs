@@ -31,6 +31,18 @@ impl Download {
 }
 
 impl Registry {
+    /// Returns the digest that a tag points to, if the registry reports it in response to HEAD. Docker Hub does not
+    /// count this request against its pull limit.
+    pub fn tag_digest(&mut self, tag: &str) -> Result<Option<Digest>> {
+        let mut request = Request::new(Method::HEAD, self.url(&format!("manifests/{tag}"))?);
+        request.headers.push((header::ACCEPT, [MANIFEST_TYPES, INDEX_TYPES].concat().join(", ")));
+        let response = self.request(request)?;
+        let digest = response.header("docker-content-digest").filter(|_| response.status.is_success());
+        let digest = digest.and_then(|digest| digest.parse().ok());
+        self.discard(response);
+        Ok(digest)
+    }
+
     /// Returns a manifest or index, and the digest that the registry reports for it. Returns `None` if the
     /// repository or the manifest does not exist.
     pub fn manifest(&mut self, tag_or_digest: &str) -> Result<Option<(Vec<u8>, Option<Digest>)>> {

@@ -4,7 +4,7 @@
 //! | modules | job |
 //! |---|---|
 //! | `upload`, `download` | the endpoints of the specification |
-//! | `auth`, `challenge`, `credentials` | passwords and tokens |
+//! | `auth`, `challenge`, `credentials`, `login` | passwords and tokens |
 //! | `http`, `tls`, `proxy`, `location` | connections and URLs |
 //! | `access`, `config`, `files` | the configuration that is shared with skopeo, podman and Docker |
 
@@ -18,6 +18,7 @@ mod error;
 mod files;
 mod http;
 mod location;
+mod login;
 mod proxy;
 mod retry;
 #[cfg(test)]
@@ -25,7 +26,7 @@ mod tests;
 mod tls;
 mod upload;
 
-pub use self::{access::Access, error::RegistryError, proxy::Proxies};
+pub use self::{access::Access, error::RegistryError, login::find_login, proxy::Proxies, tls::read_ca};
 pub(crate) use self::{
     config::{Config, Endpoint},
     retry::{Backoff, with_retries},
@@ -39,6 +40,7 @@ use self::{
     tls::Tls,
 };
 use ::http::{StatusCode, header};
+use stead_model::container_runtime;
 use url::Url;
 
 const MAX_REDIRECTS: usize = 10;
@@ -63,6 +65,8 @@ pub(crate) struct Registry {
     /// Whether the registry may refer from HTTPS to HTTP.
     insecure: bool,
     auth: Auth,
+    /// For a mirror, the registry that it stands in for. It is sent as `?ns=`, as containerd does.
+    namespace: Option<String>,
 }
 
 impl Registry {
@@ -102,7 +106,32 @@ impl Registry {
         };
         let scope = format!("repository:{path}:{actions}");
         let auth = Auth::new(access.credentials.clone(), config.credential_helpers.clone(), scope);
-        Ok(Self { client, server, base, repository, insecure, auth })
+        Ok(Self { client, server, base, repository, insecure, auth, namespace: None })
+    }
+
+    /// Returns a client that pulls the repository `path` from an endpoint of a node's runtime. The host's own registry
+    /// configuration is not used.
+    pub fn for_endpoint(
+        endpoint: &container_runtime::Endpoint,
+        path: &str,
+        namespace: Option<&str>,
+        login: Option<&container_runtime::Credentials>,
+        proxies: Proxies,
+    ) -> Result<Self> {
+        let (name, insecure) = (endpoint.url.authority(), endpoint.insecure);
+        let base = Url::parse(&format!("{}/{path}/", endpoint.url)).ok();
+        let Some((server, base)) = base.and_then(|base| Some((Server::of(&base)?, base))) else {
+            return Err(RegistryError::Protocol {
+                registry: name,
+                detail: "invalid registry address".to_owned(),
+            });
+        };
+        let tls = Tls::with_pem(endpoint.ca_pem.as_deref().unwrap_or_default(), insecure);
+        // In `/v2/PROJECT`, the project is a part of the repository's name.
+        let full_path = base.path().split_once("/v2/").map_or(path, |(_, rest)| rest.trim_end_matches('/'));
+        let auth = Auth::fixed(login.map(login::to_credentials), format!("repository:{full_path}:pull"));
+        let (repository, namespace) = (format!("{name}/{path}"), namespace.map(str::to_owned));
+        Ok(Self { client: Client::new(tls, proxies)?, server, base, repository, insecure, auth, namespace })
     }
 
     /// Returns a client for another thread, with the same credentials and its own connections.
@@ -114,6 +143,7 @@ impl Registry {
             repository: self.repository.clone(),
             insecure: self.insecure,
             auth: self.auth.clone(),
+            namespace: self.namespace.clone(),
         })
     }
 
@@ -123,7 +153,12 @@ impl Registry {
     }
 
     fn url(&self, path: &str) -> Result<Url> {
-        self.base.join(path).map_err(|_| self.protocol_error("invalid repository name or tag"))
+        let mut url =
+            self.base.join(path).map_err(|_| self.protocol_error("invalid repository name or tag"))?;
+        if let Some(namespace) = &self.namespace {
+            url.query_pairs_mut().append_pair("ns", namespace);
+        }
+        Ok(url)
     }
 
     fn protocol_error(&self, what: &str) -> RegistryError {

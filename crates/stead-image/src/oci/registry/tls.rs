@@ -4,6 +4,7 @@ use super::{
     error::{RegistryError, Result},
     files,
 };
+use base64::{Engine as _, engine::general_purpose::STANDARD};
 use rustls::{
     CertificateError, ClientConfig, DigitallySignedStruct, RootCertStore, SignatureScheme,
     client::{
@@ -58,6 +59,21 @@ impl Tls {
             }
         }
         let key = client_files.first().map(|path| client_key(path, &provider)).transpose()?;
+        Ok(Self::with(provider, extra, key, insecure))
+    }
+
+    /// Trusts the system's CAs and the certificates in `pem`, which [`read_ca`] has validated.
+    pub fn with_pem(pem: &str, insecure: bool) -> Self {
+        let extra = CertificateDer::pem_slice_iter(pem.as_bytes()).flatten().collect();
+        Self::with(Arc::new(crypto::ring::default_provider()), extra, None, insecure)
+    }
+
+    fn with(
+        provider: Arc<CryptoProvider>,
+        extra: Vec<CertificateDer<'static>>,
+        key: Option<Arc<CertifiedKey>>,
+        insecure: bool,
+    ) -> Self {
         let identity = Arc::new(Identity { key, was_requested: AtomicBool::new(false) });
         let algorithms = provider.signature_verification_algorithms;
         let config = ClientConfig::builder_with_provider(provider)
@@ -71,13 +87,27 @@ impl Tls {
                 trust: OnceLock::new(),
             }))
             .with_client_cert_resolver(identity.clone());
-        Ok(Self { connector: TlsConnector::from(Arc::new(config)), identity })
+        Self { connector: TlsConnector::from(Arc::new(config)), identity }
     }
 
     /// Returns whether a server has requested a client certificate.
     pub fn was_certificate_requested(&self) -> bool {
         self.identity.was_requested.load(Ordering::Relaxed)
     }
+}
+
+/// Reads a file of CA certificates and returns them as PEM. Everything else in the file, such as a key, is dropped.
+pub fn read_ca(path: &Path) -> Result<String> {
+    let mut text = String::new();
+    for certificate in certificates(path)? {
+        text += "-----BEGIN CERTIFICATE-----\n";
+        for line in certificate.chunks(48) {
+            text += &(STANDARD.encode(line) + "\n");
+        }
+        text += "-----END CERTIFICATE-----\n";
+        RootCertStore::empty().add(certificate).map_err(|e| RegistryError::file(path, e))?;
+    }
+    Ok(text)
 }
 
 fn pem(path: &Path) -> Result<Vec<u8>> {

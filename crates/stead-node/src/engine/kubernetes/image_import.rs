@@ -1,4 +1,5 @@
-//! Imports the container images bundled in the node image into containerd.
+//! Imports the container images bundled in the node image and its overlays, and pins them, so that the kubelet's
+//! garbage collection never removes an image that cannot be pulled again.
 //!
 //! A normal import reads, hashes and copies every layer, which would take a third of a new cluster's CPU time. Layers
 //! are therefore written straight into containerd's content store, and containerd is only asked to register them. They
@@ -7,7 +8,11 @@
 use super::{FAST_POLL_INTERVAL, IMPORT_TIMEOUT, Member, error::KubernetesError, paths};
 use crate::{
     chain,
-    sys::{blocking::blocking, command::run_with_input, files},
+    sys::{
+        blocking::blocking,
+        command::{output, run, run_with_input},
+        files,
+    },
 };
 use rustix::fs::{MemfdFlags, memfd_create};
 use std::{
@@ -18,6 +23,10 @@ use std::{
     path::{Path, PathBuf},
     sync::Arc,
 };
+use stead_model::{
+    container_runtime::{PINNED_LABEL, Runtime},
+    oci::archive_names,
+};
 use stead_os::{CommandError, Program};
 use tokio::time::sleep;
 
@@ -27,6 +36,11 @@ const CONTENT: &str = "/var/lib/containerd/io.containerd.content.v1.content/blob
 const BLOBS: &str = "blobs/sha256";
 /// Blobs of at least this many bytes are treated as layers. containerd can import an image without its layers.
 const LAYER_BYTES: u64 = 1 << 20;
+
+/// The containerd label of the images that were imported at boot.
+const BUNDLED_LABEL: &str = "stead.bundled";
+/// The size limit of an archive's `index.json`.
+const MAX_INDEX_BYTES: u64 = 4 << 20;
 
 /// Import attempts per image. An overloaded containerd can time out.
 const ATTEMPTS: u32 = 3;
@@ -43,10 +57,28 @@ fn files_in(dir: &str) -> impl Iterator<Item = PathBuf> {
     fs::read_dir(dir).into_iter().flatten().flatten().map(|entry| entry.path())
 }
 
+/// Returns the names of all bundled images. Blocks on I/O.
+pub(super) fn bundled_names() -> Vec<String> {
+    let names = |archive: PathBuf| -> io::Result<Vec<String>> {
+        for entry in tar::Archive::new(File::open(archive)?).entries_with_seek()? {
+            let entry = entry?;
+            if entry.path()?.ends_with("index.json") {
+                return Ok(archive_names(&serde_json::from_reader(io::BufReader::new(
+                    entry.take(MAX_INDEX_BYTES),
+                ))?));
+            }
+        }
+        Ok(Vec::new())
+    };
+    // The import reports a damaged archive.
+    files_in(paths::CONTAINERS).flat_map(|archive| names(archive).unwrap_or_default()).collect()
+}
+
 impl Member {
     /// Imports all bundled images. Their layers are only unpacked when a pod uses them.
     pub(super) async fn import_images(self: Arc<Self>) {
-        while !Path::new(paths::RUNTIME).exists() {
+        let runtime = self.spec.runtime.kind;
+        while !Path::new(runtime.socket()).exists() {
             sleep(FAST_POLL_INTERVAL / 5).await;
         }
         // Remove partial files left by a power loss. containerd's garbage collection stops when it finds a file whose
@@ -58,7 +90,11 @@ impl Member {
         archives.sort();
         for archive in archives {
             for _ in 0..ATTEMPTS {
-                let Err(e) = self.import_one(archive.clone()).await else { break };
+                let imported = match runtime {
+                    Runtime::Containerd => self.import_one(archive.clone()).await,
+                    Runtime::Crio => self.import_with_podman(archive.clone()).await,
+                };
+                let Err(e) = imported else { break };
                 self.handle.warn(format!("kubernetes: {}", chain(&e)));
                 // Retry only if containerd failed, because that could leave an image without its layers. Retrying does
                 // not help with a damaged archive or a full disk.
@@ -68,6 +104,33 @@ impl Member {
             }
         }
         self.imported.send_replace(true);
+        if runtime == Runtime::Containerd
+            && let Err(source) = self.unpin_former_images().await
+        {
+            let error = KubernetesError::Program { action: "unpin the images of an earlier boot", source };
+            self.handle.warn(format!("kubernetes: {}", chain(&error)));
+        }
+    }
+
+    /// Unpins the images that are no longer bundled, so that upgrades do not fill the data disk.
+    async fn unpin_former_images(&self) -> Result<(), CommandError> {
+        let images = || Program::new("ctr").args(["--namespace=k8s.io", "images"]);
+        let list = images().args(["list", "--quiet", &format!("labels.\"{BUNDLED_LABEL}\"==true")]);
+        let (labelled, bundled) =
+            (output(&list, IMPORT_TIMEOUT, self.handle.reaper()).await?, blocking(bundled_names).await);
+        for name in labelled.lines().filter(|name| !bundled.iter().any(|bundled| bundled == name)) {
+            let clear =
+                images().args(["label", name, &format!("{PINNED_LABEL}="), &format!("{BUNDLED_LABEL}=")]);
+            run(&clear, IMPORT_TIMEOUT, self.handle.reaper()).await?;
+        }
+        Ok(())
+    }
+
+    /// Imports an archive for CRI-O, whose configuration pins the images by name.
+    async fn import_with_podman(&self, archive: PathBuf) -> Result<(), KubernetesError> {
+        let load = Program::new("podman").args(["load", "--quiet", "--input"]).arg(archive);
+        let result = run(&load, IMPORT_TIMEOUT, self.handle.reaper()).await;
+        result.map_err(|source| KubernetesError::Program { action: "import a container image", source })
     }
 
     async fn import_one(&self, archive: PathBuf) -> Result<(), KubernetesError> {
@@ -78,7 +141,9 @@ impl Member {
             _ => KubernetesError::File { path, source },
         })?;
         // Import the image first, because containerd garbage-collects unreferenced content.
-        self.run_ctr(&["images", "import", "--local", "--no-unpack", "-"], image).await?;
+        let (pinned, bundled) =
+            (format!("--label={PINNED_LABEL}=pinned"), format!("--label={BUNDLED_LABEL}=true"));
+        self.run_ctr(&["images", "import", "--local", "--no-unpack", &pinned, &bundled, "-"], image).await?;
         for Layer { hash, size, content } in layers {
             let size = format!("--expected-size={size}");
             let digest = format!("--expected-digest=sha256:{hash}");

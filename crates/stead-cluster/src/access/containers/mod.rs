@@ -1,34 +1,40 @@
 //! Imports container images into the running nodes of a Kubernetes cluster. Container images that must be present at
 //! boot are handled by `stead-image`, which builds them into a layer.
 
+mod source;
+
+pub use source::{Archive, ContainerEngine, SourceError};
+
 use crate::{ClusterError, Events, Host, Record, access::remote};
 use futures_util::future::join_all;
-use std::{
-    fs, io,
-    path::{Path, PathBuf},
-};
+use std::os::unix::fs::FileExt as _;
 use stead_agent::{Client, Event};
 use stead_model::{ClusterName, NodeName, agent::ExecRequest};
-use tokio::{fs::File, io::AsyncReadExt as _};
 
 const CHUNK_BYTES: usize = 256 << 10;
-/// Imports an archive from stdin into the containerd namespace that the kubelet uses.
-const IMPORT: [&str; 6] = ["ctr", "--namespace", "k8s.io", "images", "import", "-"];
+
+/// Fails unless the cluster exists and runs Kubernetes. Call it before the slow work of creating an [`Archive`].
+pub fn check_cluster(host: &Host, cluster: &ClusterName) -> Result<Record, ClusterError> {
+    let record = Record::require(&host.layout(cluster))?;
+    record.require_kubernetes("container images")?;
+    Ok(record)
+}
 
 /// Imports container image archives into all nodes of a running Kubernetes cluster, in parallel.
 pub async fn load(
     host: &Host,
     cluster: &ClusterName,
-    archives: &[PathBuf],
+    archives: &[Archive],
     events: &Events,
 ) -> Result<Vec<NodeName>, ClusterError> {
-    let record = Record::require(&host.layout(cluster))?;
-    record.require_kubernetes("container images")?;
-    let nodes = record.spec.node_names();
+    let spec = check_cluster(host, cluster)?.spec;
+    let members = spec.resolve().into_iter().filter(|node| node.is_member);
+    let nodes: Vec<NodeName> = members.map(|node| node.name).collect();
+    let request = ExecRequest::new(spec.kubernetes.unwrap_or_default().runtime.import_command());
     let loads = nodes.iter().map(|node| async {
         let agent = remote::connect(host, cluster, node.as_str())?;
         for archive in archives {
-            import(&agent, archive, events).await?;
+            import(&agent, &request, archive, events).await?;
         }
         events.node(node, "running", format!("{} imported", archives.len()));
         Ok(())
@@ -37,24 +43,26 @@ pub async fn load(
     Ok(nodes)
 }
 
-async fn import(agent: &Client, archive: &Path, events: &Events) -> Result<(), ClusterError> {
-    let node = agent.node();
-    let mut file = File::open(archive).await.map_err(ClusterError::file("read", archive))?;
-    let size = file.metadata().await.map_err(ClusterError::file("read", archive))?.len();
-    let session = agent.exec(&ExecRequest::new(IMPORT)).await?;
+async fn import(
+    agent: &Client,
+    request: &ExecRequest,
+    archive: &Archive,
+    events: &Events,
+) -> Result<(), ClusterError> {
+    let (node, Archive { label: name, file, size }) = (agent.node(), archive);
+    let session = agent.exec(request).await?;
     let (mut input, mut output) = session.split();
-    let name = archive.file_name().unwrap_or_default().to_string_lossy().into_owned();
     let send = async {
         let (mut buffer, mut sent, mut last_percent) = (vec![0; CHUNK_BYTES], 0, None);
         loop {
-            let read = file.read(&mut buffer).await.map_err(ClusterError::file("read", archive))?;
+            let read = file.read_at(&mut buffer, sent).map_err(ClusterError::file("read", name))?;
             // If the command has exited, its output explains why.
             if read == 0 || input.stdin(buffer[..read].to_vec()).await.is_err() {
                 let _ = input.close_stdin().await;
                 return Ok::<(), ClusterError>(());
             }
             sent += read as u64;
-            let percent = sent * 100 / size.max(1);
+            let percent = sent * 100 / (*size).max(1);
             if last_percent.replace(percent) != Some(percent) {
                 events.node(node, "importing", format!("{name} {percent}%"));
             }
@@ -80,15 +88,6 @@ async fn import(agent: &Client, archive: &Path, events: &Events) -> Result<(), C
     sent?;
     imported.map_err(|reason| ClusterError::Program {
         node: node.clone(),
-        reason: format!("cannot import {}: {reason}", archive.display()),
+        reason: format!("cannot import {name}: {reason}"),
     })
-}
-
-/// Checks that an archive is a readable regular file.
-pub fn check_archive(path: &Path) -> io::Result<()> {
-    // Opening a named pipe would block.
-    match path.metadata()?.is_file() {
-        true => fs::File::open(path).map(drop),
-        false => Err(io::Error::other("not a regular file")),
-    }
 }

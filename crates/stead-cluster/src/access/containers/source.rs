@@ -1,0 +1,189 @@
+//! The sources of `stead image load`: a file, a pipe, or an image in Docker or podman. All functions block.
+//!
+//! A stream is first copied to an unnamed file, so that every node reads it at its own pace and nothing is left behind.
+
+use std::{
+    fs::File,
+    io::{self, Read, Seek as _},
+    os::unix::fs::FileTypeExt as _,
+    path::{Path, PathBuf},
+    process::Stdio,
+    thread,
+    time::Duration,
+};
+use stead_model::{Failure, FailureKind, oci::archive_names};
+use stead_os::{CommandError, Program, chain, command};
+
+/// The timeout for looking up an image in Docker or podman.
+const INSPECT_TIMEOUT: Duration = Duration::from_secs(60);
+/// The size limit of an archive's `manifest.json` or `index.json`.
+const MAX_INDEX_BYTES: u64 = 4 << 20;
+
+/// A container engine on this host.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum ContainerEngine {
+    Docker,
+    Podman,
+}
+
+impl ContainerEngine {
+    /// The engines in the order in which they are searched.
+    pub const ALL: [Self; 2] = [Self::Docker, Self::Podman];
+
+    fn name(self) -> &'static str {
+        match self {
+            Self::Docker => "docker",
+            Self::Podman => "podman",
+        }
+    }
+
+    /// The user's environment selects the daemon, the context and the storage.
+    fn program(self) -> Program {
+        let path = command::find_preferring_user_path(self.name());
+        Program::new(path.unwrap_or_else(|| self.name().into())).inherit_env()
+    }
+}
+
+#[derive(Debug, thiserror::Error)]
+pub enum SourceError {
+    #[error("cannot read {label}")]
+    Read {
+        label: String,
+        #[source]
+        source: io::Error,
+    },
+    #[error("{0} is empty")]
+    Empty(String),
+    #[error("cannot copy {label} to a temporary file in {}", .dir.display())]
+    Spool {
+        label: String,
+        dir: PathBuf,
+        #[source]
+        source: io::Error,
+    },
+    /// `reasons` has the answer of each engine.
+    #[error("{name} is neither a file nor a local image ({})", .reasons.join("; "))]
+    NotFound { name: String, reasons: Vec<String> },
+    #[error("cannot export {name}")]
+    Export {
+        name: String,
+        #[source]
+        source: Box<CommandError>,
+    },
+}
+
+impl Failure for SourceError {
+    fn failure_kind(&self) -> FailureKind {
+        match self {
+            Self::Read { .. } | Self::Empty(_) | Self::NotFound { .. } => FailureKind::BadInput,
+            Self::Spool { .. } | Self::Export { .. } => FailureKind::Failed,
+        }
+    }
+    fn hint(&self) -> Option<String> {
+        let hint = "with sudo, Stead sees root's images; for your own, run \
+                    `podman save IMAGE | sudo stead image load CLUSTER -`";
+        matches!(self, Self::NotFound { .. }).then(|| hint.to_owned())
+    }
+}
+
+/// An open archive of container images.
+#[derive(Debug)]
+pub struct Archive {
+    /// The name to show in progress and in errors.
+    pub label: String,
+    pub(super) file: File,
+    pub(super) size: u64,
+}
+
+impl Archive {
+    fn new(label: String, file: File) -> Result<Self, SourceError> {
+        match file.metadata().map(|metadata| metadata.len()) {
+            Ok(0) => Err(SourceError::Empty(label)),
+            Ok(size) => Ok(Self { label, file, size }),
+            Err(source) => Err(SourceError::Read { label, source }),
+        }
+    }
+
+    /// Opens a file or a named pipe. `spool` is the directory for temporary files.
+    pub fn from_path(path: &Path, spool: &Path) -> Result<Self, SourceError> {
+        let label = path.display().to_string();
+        let unreadable = |source| SourceError::Read { label: label.clone(), source };
+        match path.metadata().map_err(unreadable)?.file_type() {
+            kind if kind.is_file() => Self::new(label.clone(), File::open(path).map_err(unreadable)?),
+            kind if kind.is_fifo() => {
+                Self::from_stream(&label, stead_files::input::open(path).map_err(unreadable)?, spool)
+            }
+            _ => Err(unreadable(io::Error::other("not a regular file or a pipe"))),
+        }
+    }
+
+    pub fn from_stream(label: &str, mut stream: impl Read, spool: &Path) -> Result<Self, SourceError> {
+        let copied =
+            tempfile::tempfile_in(spool).and_then(|mut file| io::copy(&mut stream, &mut file).map(|_| file));
+        let file =
+            copied.map_err(|source| SourceError::Spool { label: label.into(), dir: spool.into(), source })?;
+        Self::new(label.to_owned(), file)
+    }
+
+    /// Exports an image from the first of `engines` that has it.
+    pub fn from_engine(name: &str, engines: &[ContainerEngine], spool: &Path) -> Result<Self, SourceError> {
+        let mut reasons = Vec::new();
+        for engine in engines {
+            let inspect = engine.program().args(["image", "inspect", "--format={{.Id}}", "--", name]);
+            let reason = match inspect.timeout(INSPECT_TIMEOUT).run() {
+                Ok(_) => return Self::export(name, *engine, spool),
+                Err(CommandError::Missing { .. }) => "not installed".to_owned(),
+                Err(CommandError::Failed { output, .. }) => {
+                    output.trim().lines().last().unwrap_or_default().to_owned()
+                }
+                Err(e) => chain(&e),
+            };
+            reasons.push(format!("{}: {reason}", engine.name()));
+        }
+        Err(SourceError::NotFound { name: name.to_owned(), reasons })
+    }
+
+    fn export(name: &str, engine: ContainerEngine, spool: &Path) -> Result<Self, SourceError> {
+        let label = format!("{name} from {}", engine.name());
+        let failed = |source| SourceError::Export { name: label.clone(), source: Box::new(source) };
+        let save = engine.program().args(["save", "--", name]);
+        let mut command = save.command().map_err(failed)?;
+        let child = command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn();
+        let mut child = child.map_err(|e| failed(save.io_error("start", e)))?;
+        let stream = child.stdout.take().ok_or_else(|| SourceError::Empty(label.clone()))?;
+        let (archive, output) = thread::scope(|scope| {
+            let copy = scope.spawn(|| Self::from_stream(&label, stream, spool));
+            let output = child.wait_with_output();
+            (copy.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic)), output)
+        });
+        let output = output.map_err(|e| failed(save.io_error("wait for", e)))?;
+        // A failed copy also makes the engine fail, with a broken pipe.
+        match output.status.success() || matches!(archive, Err(SourceError::Spool { .. })) {
+            true => archive,
+            false => Err(failed(save.failed(output.status, &output.stderr, &[]))),
+        }
+    }
+
+    /// Returns the names of the archive's images, or `None` if it is not an uncompressed tar with an index.
+    pub fn image_names(&self) -> Option<Vec<String>> {
+        (&self.file).rewind().ok()?;
+        let mut found = None;
+        for entry in tar::Archive::new(&self.file).entries_with_seek().ok()? {
+            let entry = entry.ok()?;
+            let path = entry.path().ok()?.into_owned();
+            if ["manifest.json", "index.json"]
+                .iter()
+                .any(|name| path.strip_prefix(".").unwrap_or(&path) == Path::new(name))
+            {
+                let document =
+                    serde_json::from_reader(io::BufReader::new(entry.take(MAX_INDEX_BYTES))).ok()?;
+                let names = archive_names(&document);
+                if !names.is_empty() {
+                    return Some(names);
+                }
+                found = Some(names);
+            }
+        }
+        found
+    }
+}
