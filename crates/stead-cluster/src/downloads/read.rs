@@ -52,7 +52,7 @@ pub(super) fn inputs(
     {
         let reason = format!(
             "image {} does not contain CRI-O and the package {CRIO_IMPORTER}; build an image from the recipe \
-             images/crio/kubernetes-crio-node.yaml",
+             examples/crio/kubernetes-crio-node.yaml",
             image.name
         );
         return Err(RequestError::Key { key: "kubernetes.runtime".to_owned(), reason }.into());
