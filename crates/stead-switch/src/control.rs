@@ -3,6 +3,7 @@
 //! ```text
 //! {"status":{}}
 //! {"fault":{"port":"2","directions":["to"],"change":{"delay_us":20000,"loss_percent":1.0}}}
+//! {"partition":{"groups":[["web","2"],["db"]]}}
 //! {"transports":{}}
 //! {"plug":{"socket":"/m/nic.sock","transport":"vhost-user"}}
 //! ```
@@ -64,6 +65,11 @@ pub enum Request {
         directions: Vec<Direction>,
         change: Change,
     },
+    /// Replaces the partition, and returns the status of the switch. Older switches reject this request.
+    Partition {
+        /// Groups of port numbers or machine names. The other ports form one more group.
+        groups: Vec<Vec<String>>,
+    },
     /// Connects the switch to a machine that listens on its own socket. This request also reconnects a machine, because
     /// QEMU listens again after its previous switch has exited.
     Plug {
@@ -106,6 +112,9 @@ pub fn handle_request(
         Ok(Request::Fault { port, directions, change }) => {
             change_faults(switch, &port, &directions, &change, now).map(Response::Port)
         }
+        Ok(Request::Partition { groups }) => {
+            change_partition(switch, &groups).map(|()| Response::Status(switch.status(now)))
+        }
         Ok(Request::Transports {}) => Ok(Response::Transports(vec![Transport::Stream, Transport::VhostUser])),
         // Reject the request now. Otherwise QEMU would wait forever for a vhost-user back-end.
         Ok(Request::Plug { transport: Transport::VhostUser, .. }) if switch.is_full() => Err(Refusal {
@@ -124,14 +133,8 @@ pub fn handle_request(
     response.unwrap_or_else(Response::Refused)
 }
 
-fn change_faults(
-    switch: &mut Switch,
-    port: &str,
-    directions: &[Direction],
-    change: &Change,
-    now: Duration,
-) -> Result<PortStatus, Refusal> {
-    let index = switch.find(port).map_err(|several| match several[..] {
+fn find_port(switch: &Switch, port: &str) -> Result<usize, Refusal> {
+    switch.find(port).map_err(|several| match several[..] {
         [] => Refusal {
             message: format!("the switch has no port or machine {port:?}"),
             hint: Some("list the ports and machines with `stead switch status SOCKET`".to_owned()),
@@ -141,7 +144,30 @@ fn change_faults(
             let message = format!("{port} is connected to several ports: {}", numbers.join(", "));
             Refusal { message, hint: Some("specify the port by number".to_owned()) }
         }
-    })?;
+    })
+}
+
+fn change_partition(switch: &mut Switch, groups: &[Vec<String>]) -> Result<(), Refusal> {
+    let mut indexes: Vec<Vec<usize>> = Vec::new();
+    for group in groups {
+        let ports = group.iter().map(|port| find_port(switch, port)).collect::<Result<Vec<_>, _>>()?;
+        if let Some(twice) = ports.iter().find(|port| indexes.iter().any(|other| other.contains(port))) {
+            return Err(Refusal { message: format!("port {} is in two groups", twice + 1), hint: None });
+        }
+        indexes.push(ports);
+    }
+    switch.partition(&indexes);
+    Ok(())
+}
+
+fn change_faults(
+    switch: &mut Switch,
+    port: &str,
+    directions: &[Direction],
+    change: &Change,
+    now: Duration,
+) -> Result<PortStatus, Refusal> {
+    let index = find_port(switch, port)?;
     let directions = if directions.is_empty() { &[Direction::From, Direction::To] } else { directions };
     switch
         .change_faults(index, directions, change, now)
@@ -181,6 +207,17 @@ pub fn fault(
 ) -> Result<PortStatus, SwitchError> {
     match send_request(socket, &Request::Fault { port, directions, change })? {
         Response::Port(port) => Ok(port),
+        _ => Err(SwitchError::InvalidResponse(socket.to_owned(), io::ErrorKind::InvalidData.into())),
+    }
+}
+
+/// Replaces the partition with groups of port numbers or machine names. Without groups, removes the partition.
+///
+/// # Errors
+/// Fails if the switch is not running, or a port does not exist or is in two groups.
+pub fn partition(socket: &Path, groups: Vec<Vec<String>>) -> Result<Status, SwitchError> {
+    match send_request(socket, &Request::Partition { groups })? {
+        Response::Status(status) => Ok(status),
         _ => Err(SwitchError::InvalidResponse(socket.to_owned(), io::ErrorKind::InvalidData.into())),
     }
 }

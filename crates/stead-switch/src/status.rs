@@ -30,6 +30,9 @@ pub struct PortStatus {
     /// Whether the current or most recent connection is a tunnel to another switch. Omitted from JSON when false.
     #[serde(rename = "trunk", default, skip_serializing_if = "std::ops::Not::not")]
     pub is_trunk: bool,
+    /// The port's group in a partition, starting at 1. Omitted for ports that the partition does not list.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub group: Option<usize>,
     /// Traffic from the machine.
     pub from: DirectionStatus,
     /// Traffic to the machine.

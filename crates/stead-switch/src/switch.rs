@@ -87,6 +87,8 @@ struct Port {
     name: Option<String>,
     /// Whether the most recent connection was a trunk.
     is_trunk: bool,
+    /// The port's side of a partition. Ports that the partition does not list are in group 0.
+    group: usize,
     format: FrameFormat,
     from: PortDirection,
     to: PortDirection,
@@ -138,6 +140,7 @@ impl Switch {
             machine: None,
             name: None,
             is_trunk: false,
+            group: 0,
             format: FrameFormat::default(),
             from: side(),
             to: side(),
@@ -297,7 +300,8 @@ impl Switch {
         for to in targets {
             let target = &self.ports[to];
             let is_connected = target.machine.is_some() && target.format != FrameFormat::Disabled;
-            if to != port && is_connected && (can_leave_by_trunk || !target.is_trunk) {
+            let is_same_group = target.group == self.ports[port].group;
+            if to != port && is_connected && is_same_group && (can_leave_by_trunk || !target.is_trunk) {
                 self.enter(to, Direction::To, frame, now);
             }
         }
@@ -393,6 +397,13 @@ impl Switch {
         Ok(())
     }
 
+    /// Replaces the partition with groups of port indexes. The other ports form one more group.
+    pub fn partition(&mut self, groups: &[Vec<usize>]) {
+        for (index, port) in self.ports.iter_mut().enumerate() {
+            port.group = groups.iter().position(|group| group.contains(&index)).map_or(0, |at| at + 1);
+        }
+    }
+
     /// Removes and returns the matching delayed frames, in arrival order.
     fn take_held(&mut self, which: impl Fn(&Held) -> bool) -> Vec<Held> {
         let taken: Vec<Held> =
@@ -411,7 +422,9 @@ impl Switch {
             seed: self.seed,
             size: self.ports.len(),
             ports: ports
-                .filter(|port| port.is_connected || port.name.is_some() || port.has_faults())
+                .filter(|port| {
+                    port.is_connected || port.name.is_some() || port.has_faults() || port.group.is_some()
+                })
                 .collect(),
             addresses: self.table.entries(now),
         }
@@ -425,6 +438,7 @@ impl Switch {
             pid: port.machine.as_ref().and_then(|machine| machine.pid),
             is_connected: port.machine.is_some(),
             is_trunk: port.is_trunk,
+            group: Some(port.group).filter(|group| *group > 0),
             from: port.from.status(),
             to: port.to.status(),
         }
@@ -501,6 +515,26 @@ mod tests {
         s.unplug(1);
         s.receive(0, &frame(1, 2, b"2?"), NOW);
         assert_eq!([0, 1, 2].map(|p| drain(&mut s, p).len()), [0, 0, 1]);
+    }
+
+    #[test]
+    fn a_partition_keeps_frames_within_their_group() {
+        let mut s = switch(5);
+        let mut request =
+            |line: &str| crate::control::handle_request(&mut s, line.as_bytes(), NOW, |_, _| Ok(()));
+        let is_refused = |response| matches!(response, crate::control::Response::Refused(_));
+        assert!(!is_refused(request(r#"{"partition":{"groups":[["m1","2"],["m3"]]}}"#)));
+        assert!(is_refused(request(r#"{"partition":{"groups":[["m1"],["1"]]}}"#)));
+        assert!(is_refused(request(r#"{"partition":{"groups":[["m9"]]}}"#)));
+        let receivers = |s: &mut Switch, from: u8, to: u8| {
+            s.receive(usize::from(from) - 1, &frame(from, to, b"x"), NOW);
+            [0, 1, 2, 3, 4].map(|p| drain(s, p).len())
+        };
+        assert_eq!(receivers(&mut s, 1, 0), [0, 1, 0, 0, 0]);
+        assert_eq!(receivers(&mut s, 4, 0), [0, 0, 0, 0, 1]);
+        assert_eq!(receivers(&mut s, 3, 1), [0; 5]);
+        s.partition(&[]);
+        assert_eq!(receivers(&mut s, 3, 1), [1, 0, 0, 0, 0]);
     }
 
     #[test]

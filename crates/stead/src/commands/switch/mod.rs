@@ -1,6 +1,7 @@
 //! `stead switch`: one module per subcommand.
 
 mod fault;
+mod partition;
 mod run;
 mod status;
 
@@ -9,7 +10,11 @@ use crate::{
     error::Result,
 };
 use clap::Args;
-use stead_switch::{control::PortStatus, fault::Faults};
+use std::collections::BTreeMap;
+use stead_switch::{
+    control::{PortStatus, Status},
+    fault::Faults,
+};
 
 /// Connect machines with a rootless Ethernet switch.
 ///
@@ -25,12 +30,23 @@ subcommands! {
     Run(run::Start),
     Status(status::Status),
     Fault(fault::Fault),
+    Partition(partition::Partition),
 }
 
 impl Run for Switch {
     fn run(self, app: &App) -> Result<Exit> {
         self.subcommand.run(app)
     }
+}
+
+/// Describes the partition, such as `partition: web,db | 3 | all other ports`. Returns `None` if there is none.
+fn partition_line(status: &Status) -> Option<String> {
+    let mut groups: BTreeMap<usize, Vec<String>> = BTreeMap::new();
+    for (group, port) in status.ports.iter().filter_map(|port| Some((port.group?, port))) {
+        groups.entry(group).or_default().push(port.name.clone().unwrap_or_else(|| port.number.to_string()));
+    }
+    let sides: Vec<String> = groups.values().map(|names| names.join(",")).collect();
+    (!sides.is_empty()).then(|| format!("partition: {} | all other ports\n", sides.join(" | ")))
 }
 
 /// Describes a port's faults, such as `delay 20ms`. The two directions are listed separately if their faults differ.

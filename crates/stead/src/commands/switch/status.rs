@@ -1,6 +1,6 @@
 //! `stead switch status`.
 
-use super::faults;
+use super::{faults, partition_line};
 use crate::{
     cli::{App, Exit, Run},
     error::Result,
@@ -37,6 +37,7 @@ impl Run for Status {
         let rows: Vec<Vec<String>> = status.ports.iter().map(row).collect();
         let header = ["PORT", "MACHINE", "PROCESS", "SENT", "RECEIVED", "LOST", "DROPPED", "FAULTS"];
         let mut text = table(&header, &rows);
+        text.extend(partition_line(&status));
         if !status.addresses.is_empty() {
             let rows = status.addresses.iter().map(|learnt| {
                 let vlan = if learnt.vlan == 0 { "-".to_owned() } else { learnt.vlan.to_string() };
