@@ -13,7 +13,7 @@ use stead_agent::Client;
 use stead_files::state;
 use stead_machine::supervise;
 use stead_model::{ClusterName, NodeName};
-use stead_network::HostNetworkSpec;
+use stead_network::{HostNetworkSpec, host_routes};
 
 /// How a cluster is taken down.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -90,7 +90,7 @@ pub async fn down(
     events.step("network");
     // Remove the network first. Deleting the namespace together with all its links is much faster than deleting the
     // links one by one.
-    if let Err(e) = network_down(&layout, cluster).await {
+    if let Err(e) = network_down(&layout, cluster, events).await {
         errors.push(e);
     }
     if let Err(e) = machines::clean_up_all(&layout, &nodes).await {
@@ -198,7 +198,7 @@ pub(crate) async fn stop_cleanly(layout: &Layout, nodes: &[NodeName]) -> Vec<Res
     join_all(stops).await
 }
 
-async fn network_down(layout: &Layout, cluster: &ClusterName) -> Result<(), ClusterError> {
+async fn network_down(layout: &Layout, cluster: &ClusterName, events: &Events) -> Result<(), ClusterError> {
     // If the spec is unreadable, an empty one works too, because all names derive from the cluster name.
     let spec =
         state::read_json::<HostNetworkSpec>(&layout.network().join("network.json")).unwrap_or_default();
@@ -207,9 +207,14 @@ async fn network_down(layout: &Layout, cluster: &ClusterName) -> Result<(), Clus
         dir: layout.network(),
         bridges: Vec::new(),
         publish: Vec::new(),
+        host_routes: Vec::new(),
     });
     // The state directory may have been moved.
     spec.dir = layout.network();
+    let without_routes = HostNetworkSpec { host_routes: Vec::new(), ..spec.clone() };
+    for change in host_routes::changes(&without_routes, Some(&spec)) {
+        events.step(format!("this host: {change}"));
+    }
     blocking("tear down the network", move || stead_network::down(&spec))
         .await?
         .map_err(|e| ClusterError::Network { cluster: cluster.clone(), source: Box::new(e) })

@@ -27,6 +27,8 @@ pub enum MachineError {
     #[error(transparent)]
     Layer(#[from] LayerError),
     #[error(transparent)]
+    Mounts(#[from] stead_os::mount_tree::MountTreeError),
+    #[error(transparent)]
     Cgroup(#[from] CgroupError),
     #[error(transparent)]
     Link(#[from] LinkError),

@@ -14,6 +14,7 @@ pub mod console;
 pub mod disks;
 pub mod doctor;
 mod error;
+mod export;
 mod guest;
 pub mod host;
 pub mod layers;

@@ -15,6 +15,7 @@ use stead_model::{
     Bytes, ClusterName, MacAddress, NodeSpec, RemoteName,
     cluster::Backend,
     machine::{ConsoleRate, MachineType, PublishArg, RngArg},
+    mounts::HostMount,
     node::{Fork, RootUpper, VmBoot},
     rate_limit::Limits,
 };
@@ -155,6 +156,9 @@ pub struct Extras {
     /// If set, the VMM runs in a chroot jail as this user.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub jail: Option<Owner>,
+    /// The host directories and files that the node mounts, in the order of its node spec.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub mounts: Vec<HostMount>,
 }
 
 impl Extras {

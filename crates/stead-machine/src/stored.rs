@@ -14,6 +14,7 @@ use stead_model::{
     Bytes, ClusterName, MacAddress, NodeName,
     cluster::Backend,
     format::{Format, Stored},
+    mounts::HostMount,
 };
 use stead_os::{PathContext, chain, note};
 use stead_supervisor::files;
@@ -137,6 +138,9 @@ pub struct NodeMachine {
     /// The remote that runs the machine, or `None` for this host.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub hosting: Option<Hosting>,
+    /// The host directories and files that the node mounts, in the order of its node spec.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub mounts: Vec<HostMount>,
 }
 
 impl Stored for NodeMachine {
@@ -175,7 +179,7 @@ impl StoredMachine for NodeMachine {
             drives,
             node: Some(node),
             nics: self.nics.iter().cloned().enumerate().map(nic).collect(),
-            extras: Extras::default(),
+            extras: Extras { mounts: self.mounts.clone(), ..Extras::default() },
             stop_timeout_s: self.stop_timeout_s,
             templates: self.templates.clone(),
         }
@@ -242,6 +246,7 @@ pub(crate) mod tests {
             templates: None,
             kernel_arguments: vec![],
             hosting: None,
+            mounts: vec![],
         }
     }
 

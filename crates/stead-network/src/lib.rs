@@ -30,7 +30,7 @@ mod uplink_log;
 
 pub use cluster::{
     BridgeSpec, Drift, HostEntry, HostNetworkSpec, Inspection, NatError, NetworkError, NetworkState,
-    PublishTarget, SUPERVISOR_VERSION, capture, down, faults, forward, inspect, observe, pcapng,
+    PublishTarget, SUPERVISOR_VERSION, capture, down, faults, forward, host_routes, inspect, observe, pcapng,
     refuse_newer, run, up,
 };
 pub use netlink::{Drivers, LinkError, drivers};

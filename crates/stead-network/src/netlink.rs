@@ -170,6 +170,16 @@ impl Links {
         self.0.link().change(message).execute().await.map_err(failed("bring up link", name))
     }
 
+    /// Sets a link down, unless it is down already.
+    pub(crate) async fn down(&self, name: &str) -> Result<()> {
+        let Some(link) = self.find(name).await?.filter(|link| link.header.flags.contains(LinkFlags::Up))
+        else {
+            return Ok(());
+        };
+        let message = LinkUnspec::new_with_index(link.header.index).down().build();
+        self.0.link().change(message).execute().await.map_err(failed("set down link", name))
+    }
+
     /// Creates or updates a bridge so that it is up and has the given MTU and exactly these addresses.
     pub(crate) async fn ensure_bridge(
         &self,
@@ -442,6 +452,29 @@ impl Links {
         Ok(routes.iter().filter(|r| r.header.destination_prefix_length > 0).filter_map(destination).collect())
     }
 
+    /// Returns the destination and the output interface of every route in all tables, except default routes.
+    pub(crate) async fn routes_by_link(&self) -> Result<Vec<(IpNet, Option<String>)>> {
+        let (names, routes) = (self.list().await?, self.routes().await?);
+        let name = |index| names.iter().find(|(_, own, _)| *own == index).map(|(name, ..)| name.clone());
+        Ok(routes.iter().filter_map(|r| Some((destination(r)?, output_link(r).and_then(name)))).collect())
+    }
+
+    /// Returns the destinations that are routed through a gateway on a link.
+    pub(crate) async fn gateway_routes(&self, link: &str) -> Result<Vec<IpNet>> {
+        let (index, routes) = (self.index(link).await?, self.routes().await?);
+        let has_gateway =
+            |r: &&RouteMessage| r.attributes.iter().any(|a| matches!(a, RouteAttribute::Gateway(_)));
+        let own = routes.iter().filter(has_gateway).filter(|r| output_link(r) == Some(index));
+        Ok(own.filter_map(destination).collect())
+    }
+
+    /// Adds a route. Fails if the same destination already has one.
+    pub(crate) async fn add_route(&self, to: IpNet, gateway: IpAddr) -> Result<()> {
+        let route = RouteMessageBuilder::<IpAddr>::new().destination_prefix(to.addr(), to.prefix_len());
+        let route = route.and_then(|route| route.gateway(gateway)).map_err(failed("add a route to", to))?;
+        self.0.route().add(route.build()).execute().await.map_err(failed("add a route to", to))
+    }
+
     /// Returns the output interface of each route whose prefix is at most `max_prefix` bits long, paired with `true` if
     /// the route is IPv6.
     pub(crate) async fn route_interfaces(&self, max_prefix: u8) -> Result<Vec<(String, bool)>> {
@@ -455,10 +488,7 @@ impl Links {
                 r.header.destination_prefix_length <= max_prefix && r.header.kind == RouteType::Unicast
             })
             .filter_map(|r| {
-                let index = r.attributes.iter().find_map(|a| match a {
-                    RouteAttribute::Oif(index) => Some(*index),
-                    _ => None,
-                })?;
+                let index = output_link(r)?;
                 let (name, _, _) = names.iter().find(|(_, i, _)| *i == index)?;
                 Some((name.clone(), r.header.address_family == AddressFamily::Inet6))
             })
@@ -526,6 +556,13 @@ fn neighbour_of(message: &NeighbourMessage) -> Option<(IpAddr, Vec<u8>)> {
         }
     }
     Some((address?, mac?))
+}
+
+fn output_link(route: &RouteMessage) -> Option<u32> {
+    route.attributes.iter().find_map(|a| match a {
+        RouteAttribute::Oif(index) => Some(*index),
+        _ => None,
+    })
 }
 
 fn destination(route: &RouteMessage) -> Option<IpNet> {

@@ -10,9 +10,12 @@ pub use trace::{Hop, TracedPath, trace};
 use crate::{
     ClusterError, Host, Layout, Record,
     blocking::blocking,
-    error::{NotUp, RequestError},
+    error::{NodeProblem, NotUp, RequestError},
 };
-use std::{collections::BTreeMap, path::PathBuf};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    path::PathBuf,
+};
 use stead_files::state;
 use stead_machine::{Machine, NodeMachine, StoredMachine, backend};
 use stead_model::{
@@ -24,7 +27,7 @@ use stead_network::{
     HostNetworkSpec, NetworkError, capture,
     capture::CaptureError,
     faults,
-    faults::{Schedule, TimedFault, Wire, WireFaults, WiresState},
+    faults::{Group, Partition, Schedule, TimedFault, TimedPartition, VmNic, Wire, WireFaults, WiresState},
 };
 
 /// A cluster's topology, with the host side of its machines' links.
@@ -36,6 +39,14 @@ pub struct Lab {
     /// The network's state directory.
     dir: PathBuf,
     netns: String,
+}
+
+/// The cluster file's faults, with the host's names for the links.
+#[derive(Debug, Default)]
+struct Timeline {
+    faults: Vec<TimedFault>,
+    partitions: Vec<TimedPartition>,
+    vm_nics: BTreeMap<String, VmNic>,
 }
 
 impl Lab {
@@ -106,22 +117,63 @@ impl Lab {
         })
     }
 
+    /// Checks that a link's carrier can be removed. Returns its entry for [`Schedule::vm_nics`] if it needs one.
+    fn carrier_control(&self, link: &str) -> Result<Option<(String, VmNic)>, ClusterError> {
+        let found = self.topology.wire(link).map_err(RequestError::UnknownLink)?;
+        let machine = self.machines.get(found.node).ok_or_else(|| NotUp::NeverStarted(found.node.clone()))?;
+        if !machine.backend.supports_carrier_loss() {
+            let problem = NodeProblem::CarrierLoss(machine.backend);
+            return Err(RequestError::Node { node: found.node.clone(), problem }.into());
+        }
+        Ok(backend::device(machine, found.index).zip(backend::vm_nic(machine, found.index)))
+    }
+
+    /// Adds the host side of their links to groups of nodes.
+    fn with_devices(&self, groups: Vec<Vec<NodeName>>) -> Partition {
+        let group = |nodes: Vec<NodeName>| {
+            let machines = nodes.iter().filter_map(|node| self.machines.get(node));
+            let devices =
+                machines.flat_map(|machine| (0..).map_while(move |nic| backend::device(machine, nic)));
+            Group { devices: devices.collect(), nodes }
+        };
+        Partition { groups: groups.into_iter().map(group).collect() }
+    }
+
+    fn resolve_partition(&self, groups: &[Vec<NodeName>]) -> Result<Partition, ClusterError> {
+        Ok(self.with_devices(self.topology.partition(groups).map_err(RequestError::Partition)?))
+    }
+
+    /// Returns all sides of a partition, including the nodes that it does not list.
+    pub fn sides<'a>(&'a self, partition: &'a Partition) -> Vec<Vec<&'a NodeName>> {
+        let mut sides: Vec<Vec<&NodeName>> =
+            partition.groups.iter().map(|g| g.nodes.iter().collect()).collect();
+        let listed: BTreeSet<&NodeName> = sides.iter().flatten().copied().collect();
+        sides.push(
+            self.topology.nodes.iter().map(|node| &node.name).filter(|n| !listed.contains(n)).collect(),
+        );
+        sides.retain(|side| !side.is_empty());
+        sides
+    }
+
     /// Converts the cluster file's faults into a timeline.
-    fn timeline(&self, spec: &ClusterSpec) -> Result<Vec<TimedFault>, ClusterError> {
-        let timed = spec.faults.iter().map(|rule| {
-            let faults = rule.faults();
-            Ok(TimedFault {
-                wire: self.wire(&rule.link)?,
-                faults: WireFaults {
-                    from: faults,
-                    to: if rule.one_way { Faults::default() } else { faults },
-                },
-                at_us: rule.at.0,
-                lasts_us: rule.lasts.map(|lasts| lasts.0),
-                every_us: rule.every.map(|every| every.0),
-            })
-        });
-        timed.collect()
+    fn timeline(&self, spec: &ClusterSpec) -> Result<Timeline, ClusterError> {
+        let mut timeline = Timeline::default();
+        for rule in &spec.faults {
+            let (at_us, lasts_us, every_us) = (rule.at.0, rule.lasts.map(|t| t.0), rule.every.map(|t| t.0));
+            if let Some(groups) = &rule.partition {
+                let partition = self.resolve_partition(groups)?;
+                timeline.partitions.push(TimedPartition { partition, at_us, lasts_us, every_us });
+            }
+            let Some(link) = &rule.link else { continue };
+            if rule.no_carrier {
+                timeline.vm_nics.extend(self.carrier_control(link)?);
+            }
+            let from = rule.faults();
+            let to = if rule.one_way { Faults::default() } else { from };
+            let faults = WireFaults { from, to, no_carrier: rule.no_carrier };
+            timeline.faults.push(TimedFault { wire: self.wire(link)?, faults, at_us, lasts_us, every_us });
+        }
+        Ok(timeline)
     }
 
     async fn change(
@@ -138,26 +190,50 @@ impl Lab {
     }
 
     /// Changes a link's persistent faults, in both directions or only for frames that its node sends. Returns the
-    /// link's new state.
+    /// link's new state. `no_carrier` removes or restores the carrier; `None` keeps it unless `change` clears all faults.
     ///
     /// # Errors
     /// Fails if the link is unknown, a value is out of range, or the cluster's network is not up.
-    pub async fn fault(&self, link: &str, one_way: bool, change: Change) -> Result<WiresState, ClusterError> {
+    pub async fn fault(
+        &self,
+        link: &str,
+        one_way: bool,
+        change: Change,
+        no_carrier: Option<bool>,
+    ) -> Result<WiresState, ClusterError> {
         let wire = self.wire(link)?;
         Faults::default().changed(&change).map_err(RequestError::Fault)?;
+        let vm_nic = if no_carrier == Some(true) { self.carrier_control(link)? } else { None };
         let own = wire.clone();
         let state = self.change(move |schedule| {
             let now = schedule.persistent(&wire);
             let changed = |faults: Faults| faults.changed(&change).unwrap_or(faults);
             let to = if one_way { now.to } else { changed(now.to) };
-            schedule.set(wire, WireFaults { from: changed(now.from), to });
+            let no_carrier = no_carrier.unwrap_or(now.no_carrier && !change.clear);
+            schedule.vm_nics.extend(vm_nic);
+            schedule.set(wire, WireFaults { from: changed(now.from), to, no_carrier });
         });
         let mut state = state.await?;
         state.wires.retain(|one| one.wire.device == own.device);
         Ok(state)
     }
 
-    /// Clears the faults of one link, or all faults and the timeline.
+    /// Replaces the persistent partition; see [`Topology::partition`].
+    ///
+    /// # Errors
+    /// Fails if the groups are invalid or the cluster's network is not up.
+    pub async fn partition(&self, groups: &[Vec<NodeName>]) -> Result<WiresState, ClusterError> {
+        let partition = self.resolve_partition(groups)?;
+        let own = partition.clone();
+        let state = self.change(move |schedule| schedule.partition = Some(own)).await?;
+        if !state.partitions.contains(&partition) {
+            // Withdraw the request, so that it does not take effect after the command has failed.
+            self.change(|schedule| schedule.partition = None).await?;
+        }
+        Ok(state)
+    }
+
+    /// Clears the faults of one link, or all faults, partitions and the timeline.
     pub async fn heal(&self, link: Option<&str>) -> Result<WiresState, ClusterError> {
         let wire = link.map(|link| self.wire(link)).transpose()?;
         self.change(move |schedule| match wire {
@@ -165,7 +241,10 @@ impl Lab {
                 schedule.timeline.retain(|timed| timed.wire.device != wire.device);
                 schedule.set(wire, WireFaults::default());
             }
-            None => *schedule = Schedule { revision: schedule.revision, ..Schedule::default() },
+            None => {
+                let vm_nics = std::mem::take(&mut schedule.vm_nics);
+                *schedule = Schedule { revision: schedule.revision, vm_nics, ..Schedule::default() };
+            }
         })
         .await
     }
@@ -193,7 +272,8 @@ pub(crate) async fn start_timeline(
     is_new: bool,
 ) -> Result<(), ClusterError> {
     let now = faults::schedule(&layout.network());
-    if spec.faults.is_empty() && now.timeline.is_empty() && now.persistent.is_empty() {
+    let has_partitions = now.partition.is_some() || !now.timed_partitions.is_empty();
+    if spec.faults.is_empty() && now.timeline.is_empty() && now.persistent.is_empty() && !has_partitions {
         return Ok(());
     }
     let lab = Lab::from_spec(layout, spec)?;
@@ -208,11 +288,26 @@ pub(crate) async fn start_timeline(
         })
         .await?;
     }
+    // The nodes of a persistent partition may have gained links or been removed.
+    if let Some(old) = &now.partition {
+        let existing = |group: &Group| {
+            let nodes = group.nodes.iter().filter(|node| lab.machines.contains_key(*node));
+            Some(nodes.cloned().collect::<Vec<_>>()).filter(|nodes| !nodes.is_empty())
+        };
+        let new = lab.with_devices(old.groups.iter().filter_map(existing).collect());
+        if new != *old {
+            let new = Some(new).filter(|new| lab.sides(new).len() > 1);
+            lab.change(move |schedule| schedule.partition = new).await?;
+        }
+    }
     let timeline = lab.timeline(spec)?;
-    if !is_new && now.timeline == timeline {
+    if !is_new && now.timeline == timeline.faults && now.timed_partitions == timeline.partitions {
         return Ok(());
     }
-    start(&lab, timeline).await.map(drop)
+    match start(&lab, timeline).await?.error {
+        Some(message) => Err(lab.network_error(NetworkError::Supervisor { message })),
+        None => Ok(()),
+    }
 }
 
 /// Restarts the cluster file's fault timeline. Fails if the file defines no faults.
@@ -226,10 +321,11 @@ pub async fn play(host: &Host, cluster: &ClusterName) -> Result<WiresState, Clus
     start(&lab, timeline).await
 }
 
-async fn start(lab: &Lab, timeline: Vec<TimedFault>) -> Result<WiresState, ClusterError> {
+async fn start(lab: &Lab, timeline: Timeline) -> Result<WiresState, ClusterError> {
     lab.change(move |schedule| {
         schedule.began_us = Some(faults::since_boot().as_micros() as u64);
-        schedule.timeline = timeline;
+        (schedule.timeline, schedule.timed_partitions) = (timeline.faults, timeline.partitions);
+        schedule.vm_nics.extend(timeline.vm_nics);
     })
     .await
 }

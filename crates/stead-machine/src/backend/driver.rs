@@ -186,6 +186,11 @@ pub(crate) trait Driver: Sync {
     }
     /// Returns the kind of device on the host side of each NIC.
     fn link_kind(&self) -> LinkKind;
+
+    /// Returns how to set the carrier of a NIC, or `None` if it follows the host side of the link or cannot be set.
+    fn vm_nic(&self, _: &Machine, _: stead_model::MacAddress) -> Option<stead_network::faults::VmNic> {
+        None
+    }
     /// Creates the resources that persist across a machine's reboots. Resources that an earlier supervisor left behind
     /// are reused or replaced.
     ///

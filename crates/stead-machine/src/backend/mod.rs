@@ -270,6 +270,11 @@ pub fn device(machine: &Machine, nic: usize) -> Option<String> {
     machine.bridge_ports().nth(nic).map(|(port, _)| driver(machine.backend).link_kind().device(port))
 }
 
+/// Returns how to set the carrier of a VM's NIC, or `None` if the VMM has no part in that.
+pub fn vm_nic(machine: &Machine, nic: usize) -> Option<stead_network::faults::VmNic> {
+    driver(machine.backend).vm_nic(machine, machine.bridge_ports().nth(nic)?.1)
+}
+
 /// The backend that `auto` selected, and why.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Choice {

@@ -23,6 +23,12 @@ pub struct Needs {
     pub user_network: bool,
     /// Incus or LXD, which run system containers.
     pub containers: bool,
+    /// Sharing host directories with VMs.
+    pub virtiofs: bool,
+    /// Routes from the host to a cluster.
+    pub host_routes: bool,
+    /// Network partitions on the fault timeline.
+    pub partitions: bool,
     /// Packing boot overlays.
     pub overlays: bool,
     /// Building an image from Debian packages.
@@ -52,13 +58,15 @@ impl Needs {
         let required = |is_needed: bool| is_needed.then_some(Verdict::Fail);
         let optional = |is_useful: bool| is_useful.then_some(Verdict::Warn);
         let (build, rootless) = (self.build, !is_root);
+        let nft = self.nat || self.host_routes || self.partitions;
         let no_debian = "images cannot be built from Debian packages";
         // The program, its Debian package, the verdict if it is missing, and the impact.
         let table = [
             ("dnsmasq", "dnsmasq-base", required(self.network), "clusters have no DHCP or DNS"),
-            ("nft", "nftables", required(self.nat), "clusters have no internet access"),
+            ("nft", "nftables", required(nft), "clusters have no internet access, host routes or partitions"),
             ("pasta", "passt", required(self.nat && rootless), "rootless clusters have no internet access"),
             ("passt", "passt", optional(self.user_network), "standalone VMs have no user-mode network"),
+            ("virtiofsd", "virtiofsd", required(self.virtiofs), "VMs cannot mount host directories"),
             ("mksquashfs", "squashfs-tools", required(build || self.overlays), "layers cannot be packed"),
             ("mmdebstrap", "mmdebstrap", required(build), no_debian),
             ("apt-get", "apt", required(build), no_debian),

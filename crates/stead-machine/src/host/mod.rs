@@ -9,6 +9,7 @@ mod observe;
 
 pub use access::{DeviceProblem, Platform};
 pub use container_limits::containers;
+pub(crate) use observe::find_program;
 pub use observe::{go_version, host_boot, observe};
 
 use serde::Serialize;
@@ -105,6 +106,9 @@ pub struct Tool {
     /// The Debian package that provides the program, if any.
     pub package: Option<&'static str>,
 }
+
+/// The daemon that shares host directories with a VM.
+pub(crate) const VIRTIOFSD: Tool = Tool { name: "virtiofsd", package: Some("virtiofsd") };
 
 /// The download pages of programs that have no Debian package.
 const RELEASES: [(&str, &str); 1] =

@@ -1,6 +1,6 @@
 //! Collects host facts from /proc, /sys and /dev without changing anything.
 
-use super::{CgroupFacts, Device, HostFacts, KVM_CAPABILITIES};
+use super::{CgroupFacts, Device, HostFacts, KVM_CAPABILITIES, VIRTIOFSD};
 use rustix::io::Errno;
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -31,7 +31,7 @@ pub fn observe(state_dir: &Path, programs: impl IntoIterator<Item = &'static str
     let limit = memory_limit(&mounts);
     let (disk_at, disk_free) = disk(state_dir);
     let tools: BTreeMap<String, Option<PathBuf>> =
-        programs.into_iter().map(|p| (p.to_owned(), command::find(p))).collect();
+        programs.into_iter().map(|p| (p.to_owned(), find_program(p))).collect();
     HostFacts {
         ipv6: UdpSocket::bind((Ipv6Addr::UNSPECIFIED, 0))
             .err()
@@ -60,6 +60,13 @@ pub fn observe(state_dir: &Path, programs: impl IntoIterator<Item = &'static str
         disk_at,
         kernel,
     }
+}
+
+/// Looks up a program in the search path. Distributions install virtiofsd outside it.
+pub(crate) fn find_program(name: &str) -> Option<PathBuf> {
+    let private: &[&str] =
+        if name == VIRTIOFSD.name { &["/usr/libexec", "/usr/lib/qemu", "/usr/lib"] } else { &[] };
+    command::find(name).or_else(|| private.iter().find_map(|dir| command::find(Path::new(dir).join(name))))
 }
 
 /// Returns the host's boot ID, which changes on every reboot.

@@ -92,6 +92,7 @@ fn spec(up: &Up, name: &str, n: u8) -> NodeMachine {
         templates: None,
         kernel_arguments: vec![],
         hosting: None,
+        mounts: vec![],
     }
 }
 

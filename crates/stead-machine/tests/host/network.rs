@@ -52,6 +52,7 @@ pub fn spec(cluster: &str, dir: &Path) -> HostNetworkSpec {
             reserved: vec![],
         }],
         publish: vec![],
+        host_routes: vec![],
     }
 }
 

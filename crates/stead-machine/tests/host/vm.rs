@@ -94,6 +94,7 @@ pub fn spec(up: &Up, image: &Image) -> NodeMachine {
         templates: None,
         kernel_arguments: vec![],
         hosting: None,
+        mounts: vec![],
     }
 }
 

@@ -53,6 +53,7 @@ pub(super) fn check(spec: &ClusterSpec) -> Result<(), KeyError> {
     let topology = Topology::from_spec(spec)?;
     check_faults(spec, &topology)?;
     check_publish(&spec.publish)?;
+    check_host_routes(spec)?;
     check_names(spec)?;
     if let Some(Engine::Full(options)) = &spec.engine {
         preseed::check(options.kind, &options.preseed)
@@ -295,19 +296,41 @@ fn check_vlans_and_bonds(spec: &ClusterSpec) -> Result<(), KeyError> {
     Ok(())
 }
 
-/// Checks that each fault rule names an existing link and describes a valid fault.
+/// Checks that each fault rule describes a valid partition, or valid faults of an existing link.
 fn check_faults(spec: &ClusterSpec, topology: &Topology) -> Result<(), KeyError> {
+    let nodes = if spec.faults.iter().any(|rule| rule.no_carrier) { spec.resolve() } else { Vec::new() };
     for (i, rule) in spec.faults.iter().enumerate() {
         let fail = |key: &str, reason: String| Err(KeyError::new(format!("faults[{i}]{key}"), reason));
-        if let Err(reason) = topology.wire(&rule.link) {
-            return fail(".link", reason.to_string());
-        }
         let faults = rule.faults();
-        if faults == Default::default() {
-            return fail(
-                "",
-                format!("the rule for {} has no fault; set `delay`, `loss`, `rate` or `down`", rule.link),
-            );
+        let has_fault = !faults.is_none() || rule.no_carrier;
+        match (&rule.link, &rule.partition) {
+            (None, Some(_)) if has_fault || rule.one_way => {
+                return fail("", "a rule with `partition` accepts only `at`, `for` and `every`".to_owned());
+            }
+            (None, Some(groups)) => {
+                topology.partition(groups).map(drop).or_else(|e| fail(".partition", e.to_string()))?;
+            }
+            (Some(link), None) => {
+                let wire = match topology.wire(link) {
+                    Ok(wire) => wire,
+                    Err(reason) => return fail(".link", reason.to_string()),
+                };
+                if !has_fault {
+                    let keys = "`delay`, `loss`, `rate`, `down` or `no_carrier`";
+                    return fail("", format!("the rule for {link} has no fault; set {keys}"));
+                }
+                if rule.no_carrier && rule.one_way {
+                    return fail(".one_way", "a carrier is always lost in both directions".to_owned());
+                }
+                if let Some(node) = nodes.iter().find(|node| rule.no_carrier && node.name == *wire.node)
+                    && let BackendChoice::Fixed(backend) = node.backend
+                    && !backend.supports_carrier_loss()
+                {
+                    let reason = format!("the {backend} backend cannot remove a carrier; use `down: true`");
+                    return fail(".no_carrier", reason);
+                }
+            }
+            _ => return fail("", "a rule needs either `link` or `partition`".to_owned()),
         }
         if let Err(e) = faults.changed(&Default::default()) {
             return fail("", e.to_string());
@@ -515,6 +538,18 @@ pub(super) fn conflicting_publish<'a>(all: &'a [Publish], one: &Publish) -> Opti
             || ip.is_unspecified() && (ip.is_ipv6() || other.listen.is_ipv4());
         one.listen.port() != 0 && other.listen.port() == one.listen.port() && same_address
     })
+}
+
+fn check_host_routes(spec: &ClusterSpec) -> Result<(), KeyError> {
+    let ranges = spec.kubernetes.as_ref().and_then(|options| options.load_balancer_cidrs.as_ref());
+    let reason = if spec.machine.remote.is_some() {
+        "the network of a cluster on a remote cannot be routed from this host; forward a NodePort with `publish`"
+    } else if ranges.is_some_and(Vec::is_empty) {
+        "there is nothing to route, because `load_balancer_cidrs` is empty"
+    } else {
+        return Ok(());
+    };
+    if spec.has_host_routes() { Err(KeyError::new("kubernetes.host_routes", reason)) } else { Ok(()) }
 }
 
 /// Rejects reserved node names.

@@ -172,12 +172,17 @@ impl LinkRule {
     }
 }
 
-/// Network faults to inject on a link, with their schedule.
+/// Network faults to inject on a link, or a network partition, with a schedule.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct FaultRule {
     /// The affected link: a link name, or a node with an interface or network, such as `node1:eth1` or `node1:lan`.
-    pub link: String,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub link: Option<String>,
+    /// Instead of a link: groups of nodes or roles that cannot reach each other, such as `[[node1, node2], [node3]]`.
+    /// The nodes that are not listed form one more group.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub partition: Option<Vec<Vec<NodeName>>>,
     /// When the faults start, relative to the moment the cluster is up. Defaults to immediately.
     #[serde(default)]
     pub at: Time,
@@ -211,6 +216,9 @@ pub struct FaultRule {
     /// Drop all frames.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub down: bool,
+    /// Remove the interface's carrier, like unplugging its cable. Requires the `namespace` or `qemu` backend.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub no_carrier: bool,
 }
 
 impl FaultRule {

@@ -9,8 +9,10 @@ use crate::{
 };
 use serde::Serialize;
 
-/// Maximum number of entries in `publish` and in `faults`.
+/// Maximum number of entries in `publish` and in `faults`, and of names in all partitions or all mounts.
 const MAX_RULES: usize = 4096;
+/// Maximum number of entries in `mounts`.
+const MAX_MOUNTS: usize = 64;
 /// Maximum number of networks in one bond.
 const MAX_BOND_LINKS: usize = 64;
 /// The maximum total number of interfaces in a cluster. The same limit applies to the total number of next hops in
@@ -29,6 +31,11 @@ pub(super) fn check_lists(spec: &ClusterSpec) -> Result<(), KeyError> {
     check_count("roles", "roles", spec.roles.len(), MAX_ENTRIES)?;
     check_count("publish", "ports", spec.publish.len(), MAX_RULES)?;
     check_count("faults", "faults", spec.faults.len(), MAX_RULES)?;
+    let grouped = spec.faults.iter().flat_map(|rule| &rule.partition).flatten().map(Vec::len).sum();
+    check_count("faults", "names in partitions", grouped, MAX_RULES)?;
+    check_count("mounts", "mounts", spec.mounts.len(), MAX_MOUNTS)?;
+    let selected = spec.mounts.iter().flat_map(|mount| &mount.nodes).map(Vec::len).sum();
+    check_count("mounts", "names in `nodes`", selected, MAX_RULES)?;
     match &spec.nodes {
         Nodes::Count(_) => {}
         Nodes::Roles(counts) => check_count("nodes", "roles", counts.0.len(), MAX_ENTRIES)?,

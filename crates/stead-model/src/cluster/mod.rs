@@ -4,6 +4,8 @@ mod check;
 mod kubernetes;
 pub mod lab;
 mod limits;
+mod mounts;
+mod partition;
 mod resolve;
 pub mod template;
 pub mod topology;
@@ -12,6 +14,7 @@ use crate::{KeyError, ParseError};
 pub use crate::{engine::EngineKind, node::BondMode};
 pub use kubernetes::{Cni, CniManifests, IpFamily, Kubernetes, NodeOptions};
 pub use lab::{FaultRule, LinkRule, Naming, Role, RoleCounts, RouteRule};
+pub use mounts::Mount;
 pub use resolve::{NicKind, ResolvedNic, ResolvedNode};
 
 use crate::{
@@ -64,6 +67,16 @@ impl Backend {
     /// Returns whether the backend's rate limits support a one-time burst.
     pub fn supports_bursts(self) -> bool {
         self == Self::Firecracker
+    }
+
+    /// Returns whether machines can mount directories and files of this host.
+    pub fn supports_mounts(self) -> bool {
+        matches!(self, Self::Namespace | Self::Qemu)
+    }
+
+    /// Returns whether this host can remove the carrier of a machine's interface.
+    pub fn supports_carrier_loss(self) -> bool {
+        matches!(self, Self::Namespace | Self::Qemu)
     }
 
     /// Returns `None` if images built by Stead's first release can run on this backend. Otherwise, returns the
@@ -172,6 +185,9 @@ pub struct ClusterSpec {
     /// Overlays to apply on top of the image at boot, in order.
     #[serde(default)]
     pub overlays: Vec<OverlaySource>,
+    /// Directories and files of this host to share with the nodes. Requires the `namespace` or `qemu` backend.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub mounts: Vec<Mount>,
     /// Kernel parameters (sysctls) to set on every node.
     #[serde(default)]
     pub sysctl: BTreeMap<String, Scalar>,
@@ -679,7 +695,8 @@ impl ClusterSpec {
                 );
             }
         }
-        check::check(self)
+        check::check(self)?;
+        mounts::check(self)
     }
 
     /// Returns the engine, if the file specifies one.
@@ -688,6 +705,11 @@ impl ClusterSpec {
             Engine::Kind(k) => *k,
             Engine::Full(o) => o.kind,
         })
+    }
+
+    /// Returns whether the host must route the load balancer ranges to the cluster.
+    pub fn has_host_routes(&self) -> bool {
+        self.kubernetes.as_ref().is_some_and(|options| options.host_routes)
     }
 
     /// Returns the user's preseed, or null if there is none.

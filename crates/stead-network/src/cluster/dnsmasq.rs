@@ -303,6 +303,7 @@ mod tests {
             dir: "/var/lib/x".into(),
             bridges: vec![lan, storage],
             publish: vec![],
+            host_routes: vec![],
         };
         let all = config(&spec, Some("127.0.0.1:1053".parse().unwrap())).unwrap();
         let changing = all.split_once("cache-size=1000\n").unwrap().1;
@@ -343,6 +344,7 @@ mod tests {
             dir: dir.clone(),
             bridges: vec![bridge("10.88.0.0/24", 1)],
             publish: vec![],
+            host_routes: vec![],
         };
         let text = config(&spec, None).unwrap();
         assert!(!text.contains("evil") && !text.contains("/var/lib"), "{text}");

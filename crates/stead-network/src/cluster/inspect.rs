@@ -1,6 +1,6 @@
 //! Compares a running network with its spec by reading the kernel's state. Changes nothing.
 
-use super::{HostNetworkSpec, NetworkError, nat};
+use super::{HostNetworkSpec, NetworkError, host_routes, nat};
 use crate::{
     firewall::{Blocker, Firewall},
     netlink,
@@ -22,6 +22,8 @@ pub enum Drift {
     InnerTable,
     /// Forwarding is disabled on an interface of the host.
     Forwarding(String),
+    /// The veth for the host routes, one of the routes or one of their rules is missing.
+    HostRoutes(String),
 }
 
 impl fmt::Display for Drift {
@@ -31,6 +33,7 @@ impl fmt::Display for Drift {
             Self::Uplink(name) => write!(f, "link {name} was removed or changed"),
             Self::HostTable(name) => write!(f, "nftables table {name} was removed or changed"),
             Self::InnerTable => write!(f, "the NAT rules in the cluster's namespace were removed or changed"),
+            Self::HostRoutes(name) => write!(f, "the host routes on {name} were removed or changed"),
             Self::Forwarding(interface) => write!(f, "forwarding is disabled on {interface}"),
         }
     }
@@ -61,6 +64,9 @@ pub fn inspect(spec: &HostNetworkSpec) -> Result<Inspection, NetworkError> {
         })?;
         if spec.has_nat() && !nat::has_inner_rules(spec, ns)? {
             drift.push(Drift::InnerTable);
+        }
+        if !spec.host_routes.is_empty() && !host_routes::is_intact(spec, ns)? {
+            drift.push(Drift::HostRoutes(host_routes::link_name(spec)));
         }
     }
     // A rootless cluster has nothing on the host, and pasta's connections are not forwarded packets.

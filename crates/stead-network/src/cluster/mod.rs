@@ -9,6 +9,7 @@ mod dns_probe;
 mod dnsmasq;
 pub mod faults;
 pub mod forward;
+pub mod host_routes;
 mod inspect;
 mod nat;
 mod pasta;
@@ -84,6 +85,8 @@ pub enum NetworkError {
     #[error(transparent)]
     Nat(#[from] NatError),
     #[error(transparent)]
+    HostRoute(#[from] host_routes::Refusal),
+    #[error(transparent)]
     Firewall(#[from] FirewallError),
     #[error(transparent)]
     Daemon(#[from] DaemonError),
@@ -115,6 +118,11 @@ pub enum NetworkError {
          `stead up CLUSTER` to replace it"
     )]
     NoFaults,
+    #[error(
+        "the network supervisor is from an older Stead without partitions and carrier loss: run `stead up CLUSTER` \
+         to replace it"
+    )]
+    OlderFaults,
     #[error("the cluster's network is not running")]
     NotRunning,
     #[error("the network is not ready after {} s", UP_TIMEOUT.as_secs())]
@@ -161,6 +169,7 @@ pub fn up(exe: &Path, spec: &HostNetworkSpec) -> Result<NetworkState, NetworkErr
     }
     create_links(spec)?;
     nat::ensure(spec)?;
+    host_routes::ensure(spec)?;
     let file = spec.dir.join("network.json");
     files::write_json(&file, spec, Durability::Durable).at("write", &file)?;
     let spec_digest = digest(spec);
@@ -336,7 +345,7 @@ pub fn observe(spec: &HostNetworkSpec) -> Option<NetworkState> {
     supervisor_state(spec)
 }
 
-/// Removes the network's supervisor, NAT and namespace. Idempotent. Any machines that are still running lose their
+/// Removes the network's supervisor, NAT, host routes and namespace. Idempotent. Any machines that are still running lose their
 /// network.
 ///
 /// # Errors
@@ -347,6 +356,7 @@ pub fn down(spec: &HostNetworkSpec) -> Result<(), TeardownError> {
     let _one_at_a_time = Lock::wait(&spec.dir.join("up.lock")).ok();
     failures.record(stop_supervisor(spec));
     failures.merge(nat::remove(spec));
+    failures.record(host_routes::remove(spec));
     let netns = spec.netns();
     failures.record(netns::remove(&netns).map_err(|source| NetworkError::Namespace {
         operation: "remove",

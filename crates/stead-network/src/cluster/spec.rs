@@ -24,6 +24,9 @@ pub struct HostNetworkSpec {
     pub bridges: Vec<BridgeSpec>,
     /// The published ports, which listen in the host's network namespace.
     pub publish: Vec<PublishTarget>,
+    /// The ranges on the bridges that the host gets routes to.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub host_routes: Vec<IpNet>,
 }
 
 impl Stored for HostNetworkSpec {
@@ -113,7 +116,7 @@ pub struct NetworkState {
 
 /// The version of this release's network supervisor. `up` replaces a supervisor with a lower version, so increase it
 /// whenever the supervisor's behaviour or [`HostNetworkSpec`] changes.
-pub const SUPERVISOR_VERSION: u32 = 1;
+pub const SUPERVISOR_VERSION: u32 = 2;
 
 impl NetworkState {
     /// Returns whether the supervisor is from an older release.

@@ -6,6 +6,7 @@ pub(crate) mod data_disk;
 pub mod disks;
 mod gpio_button;
 pub(crate) mod hardware;
+pub(crate) mod host_mounts;
 pub(crate) mod identity;
 pub(crate) mod instance_sysctls;
 pub(crate) mod lxcfs;

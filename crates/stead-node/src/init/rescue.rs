@@ -34,6 +34,7 @@ pub fn placeholder_spec() -> Option<NodeSpec> {
         network: Default::default(),
         system: Default::default(),
         root: Default::default(),
+        mounts: Vec::new(),
         engine: None,
         agent: None,
     })

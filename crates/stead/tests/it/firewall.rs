@@ -16,7 +16,7 @@ fn sh(script: &str) -> String {
 }
 
 /// Moves this thread into a new network namespace, which lasts as long as the returned file is open.
-fn enter_new_namespace() -> File {
+pub fn enter_new_namespace() -> File {
     let name = format!("{CLUSTER}-{}", std::process::id());
     sh(&format!("ip netns add {name}"));
     let namespace = File::open(format!("/run/netns/{name}")).unwrap();

@@ -194,7 +194,7 @@ const AS_USER: &str = "mount -t tmpfs none /dev/net && mknod -m 666 /dev/net/tun
     exec setpriv --reuid=\"$0\" --regid=\"$0\" --clear-groups \"$@\"";
 
 /// Gives the state directory to [`USER`], and returns a function that runs `stead` as that user.
-fn rootless(w: &World) -> impl Fn(&[&str]) -> CommandOutput {
+pub fn rootless(w: &World) -> impl Fn(&[&str]) -> CommandOutput {
     chown(&w.state, Some(USER), Some(USER)).unwrap();
     // The user may not have access to the build directory, so copy the binary.
     let program = w.state.join("stead");

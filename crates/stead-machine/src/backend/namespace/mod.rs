@@ -15,7 +15,7 @@ use super::driver::{Driver, LaunchPlan, Prepared, Profile, StartupTimeouts};
 use crate::{
     Accelerator, MachineError, TeardownError, cgroup,
     cgroup::Cgroups,
-    console, disks,
+    console, disks, export,
     guest::{Exit, Guest},
     host::{Device, HostFacts, NAMESPACES, Tool},
     layers, links,
@@ -38,7 +38,7 @@ use std::{
     sync::Arc,
     time::Duration,
 };
-use stead_model::{Bytes, node::NamespaceBoot};
+use stead_model::{Bytes, mounts::EXPORT, node::NamespaceBoot};
 use stead_network::{netns, passt};
 use stead_os::{LoopDevice, PathContext, cgroup::CgroupHandles};
 use stead_supervisor::{
@@ -114,6 +114,7 @@ impl Driver for Namespace {
             disks.insert(disk.serial.clone(), device.path().to_owned());
             attached.push(device);
         }
+        disks.extend(export::dir(machine).map(|dir| (EXPORT.to_owned(), dir)));
         // Without a limit, the node would size its root filesystem at half of the host's memory.
         let root_limit = machine.memory.map(|memory| Bytes(memory.0 / 2));
         let boot = NamespaceBoot {
@@ -286,6 +287,7 @@ fn start(
     let (failed, (_, stead_node)) = (MachineError::start(&machine.name), check(machine)?);
     netns::enter(netns.as_fd()).map_err(failed)?;
     network::add_veths(machine, netns)?;
+    let mounts = export::build(machine)?;
     // After this, the thread cannot spawn threads and can fork only one child.
     sys::unshare_thread(UnshareFlags::NEWPID).map_err(failed)?;
     let mut command = Command::new(stead_node);
@@ -304,6 +306,7 @@ fn start(
         die_with_parent: true,
         new_session: true,
         cgroups,
+        mounts,
         unshare: Some(
             UnshareFlags::NEWNS | UnshareFlags::NEWUTS | UnshareFlags::NEWIPC | UnshareFlags::NEWCGROUP,
         ),

@@ -14,6 +14,7 @@ use std::{
 use stead_model::{
     Architecture,
     machine::{MachineType, PublishArg},
+    mounts::EXPORT,
 };
 use stead_network::passt::{ADDRESS, GATEWAY, RESOLVER};
 
@@ -33,6 +34,8 @@ pub(crate) struct LaunchContext {
     pub netdevs: Vec<Netdev>,
     pub console: Console,
     pub start: StartMode,
+    /// The connection to the virtiofsd that serves the machine's mounts, as a descriptor that QEMU inherits.
+    pub virtiofs: Option<i32>,
 }
 
 /// How a machine starts.
@@ -118,7 +121,9 @@ fn invocation_on(
     if vm.extras.screen && host == Architecture::Arm64 {
         return Err(vm.unsupported("`screen` is not supported on arm64"));
     }
-    let extra = usize::from(vm.extras.balloon.is_some()) + usize::from(vm.extras.screen);
+    let extra = usize::from(vm.extras.balloon.is_some())
+        + usize::from(vm.extras.screen)
+        + usize::from(facts.virtiofs.is_some());
     let devices = vm.drives.len() + vm.nics.len() + extra;
     if devices > MAX_DEVICES {
         return Err(vm.unsupported(format!(
@@ -162,7 +167,8 @@ fn invocation_on(
         let file = escaped(&file.to_string_lossy());
         format!("memory-backend-file,id=ram,size={memory},mem-path={file},share={shared}")
     };
-    let is_shared = facts.netdevs.iter().any(|netdev_kind| matches!(netdev_kind, Netdev::VhostUser(_)));
+    let is_shared = facts.virtiofs.is_some()
+        || facts.netdevs.iter().any(|netdev_kind| matches!(netdev_kind, Netdev::VhostUser(_)));
     let backend = match &facts.start {
         // Use a memfd, which is sealed against shrinking. The switch maps the memory only if it has that seal.
         StartMode::Kernel | StartMode::Resume(_) if is_shared => {
@@ -218,6 +224,10 @@ fn invocation_on(
         }
         argv.pair("-netdev", netdev(nic, netdev_kind, has_vhost));
         argv.pair("-device", device.to_string());
+    }
+    if let Some(socket) = facts.virtiofs {
+        argv.pair("-chardev", format!("socket,id=mounts,fd={socket}"));
+        argv.pair("-device", format!("vhost-user-fs-pci,chardev=mounts,tag={EXPORT}"));
     }
     Ok(Invocation { program: program(host), argv: argv.0, cwd: vm.dir.clone() })
 }
@@ -309,6 +319,7 @@ mod tests {
 
     fn facts() -> LaunchContext {
         LaunchContext {
+            virtiofs: None,
             vhost: true,
             netdevs: vec![Netdev::Tap(7)],
             console: Console::Listen(9),
@@ -437,8 +448,13 @@ mod tests {
         let ports = Netdev::Ports(vec!["8022:22".parse().unwrap()]);
         let own = Netdev::User(vec!["0.0.0.0:8443:8443".parse().unwrap()]);
         let netdevs = vec![Netdev::Connected(6), Netdev::Tap(5), ports, own];
-        let facts =
-            LaunchContext { vhost: false, netdevs, console: Console::Connected(4), start: StartMode::Kernel };
+        let facts = LaunchContext {
+            vhost: false,
+            netdevs,
+            console: Console::Connected(4),
+            start: StartMode::Kernel,
+            virtiofs: None,
+        };
         let created = invocation(&vm, &facts).unwrap();
         let line = lines(&created);
         for expected in [

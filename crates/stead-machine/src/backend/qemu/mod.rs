@@ -12,6 +12,7 @@ mod monitor;
 mod ports;
 mod slots;
 mod template;
+mod virtiofs;
 
 use super::driver::{Driver, LaunchPlan, LiveControl, Prepared, Profile};
 use crate::{
@@ -45,7 +46,9 @@ use std::{
     path::{Path, PathBuf},
     process::{Command, ExitStatus, Stdio},
 };
+use stead_model::MacAddress;
 use stead_network::{
+    faults::VmNic,
     frame_relay,
     frame_relay::{Endpoint, FrameRelay},
     metadata::Metadata,
@@ -85,6 +88,11 @@ impl Driver for Qemu {
 
     fn link_kind(&self) -> LinkKind {
         LinkKind::Tap
+    }
+
+    fn vm_nic(&self, vm: &Machine, mac: MacAddress) -> Option<VmNic> {
+        let [id, _] = devices::nic_ids(mac);
+        Some(VmNic { qmp_socket: vm.dir.join(CONTROL_SOCKET), id })
     }
 
     fn probe(&self) -> Option<(Tool, Probed)> {
@@ -151,7 +159,8 @@ impl Driver for Qemu {
             });
         }
         let console = Console::Connected(descriptors.next().unwrap_or_default());
-        let qemu = invocation(vm, &LaunchContext { vhost: has_vhost(), netdevs, console, start })?;
+        let qemu =
+            invocation(vm, &LaunchContext { vhost: has_vhost(), netdevs, console, start, virtiofs: None })?;
         let words = qemu.argv.iter().map(|word| word.to_string_lossy().into_owned());
         commands.push([qemu.program.name.to_owned()].into_iter().chain(words).collect());
         Ok(LaunchPlan { commands, ..LaunchPlan::default() })
@@ -165,6 +174,7 @@ impl Driver for Qemu {
             CONSOLE_SOCKET,
             template::SOCKET,
             passt::SOCKET,
+            virtiofs::SOCKET,
             NEW_SUSPENDED,
         ]
     }
@@ -402,13 +412,16 @@ impl PreparedVm {
                 Console::Listen(keep[keep.len() - 1].as_raw_fd())
             }
         };
-        let qemu = invocation(vm, &LaunchContext { vhost: has_vhost(), netdevs, console, start })?;
+        let (_virtiofsd, connection) = virtiofs::start(vm).await?.unzip();
+        let virtiofs = connection.as_ref().map(AsRawFd::as_raw_fd);
+        keep.extend(connection);
+        let qemu = invocation(vm, &LaunchContext { vhost: has_vhost(), netdevs, console, start, virtiofs })?;
         for socket in [QMP_SOCKET, CONSOLE_SOCKET] {
             let _ = fs::remove_file(vm.dir.join(socket));
         }
         let netns = self.vm.netns().map(links::open_netns).transpose()?;
         let child = launch(&qemu, &vm.dir, netns, keep).await?;
-        Ok((Process { child, needs: installed::required_features(&qemu) }, network))
+        Ok((Process { child, needs: installed::required_features(&qemu), _virtiofsd }, network))
     }
 }
 
@@ -488,6 +501,7 @@ struct Process {
     child: SupervisedChild,
     /// The QEMU features that the command line uses.
     needs: BTreeSet<installed::Feature>,
+    _virtiofsd: Option<virtiofs::Virtiofsd>,
 }
 
 impl Process {
@@ -519,7 +533,7 @@ impl Process {
         let needs = self.needs.clone();
         let probed = spawn_blocking(move || installed::probe(&needs)).await.ok().flatten();
         let problems = probed.into_iter().flat_map(|probed| probed.problems);
-        problems.chain([log_tail(dir)]).collect::<Vec<_>>().join("; ")
+        problems.chain(virtiofs::log_tail(dir)).chain([log_tail(dir)]).collect::<Vec<_>>().join("; ")
     }
 }
 

@@ -200,7 +200,7 @@ fn template_invocation(
     console: i32,
 ) -> Result<Invocation, TemplateError> {
     let (console, start) = (Console::Connected(console), StartMode::Template(dir.join("memory")));
-    let facts = LaunchContext { vhost: has_vhost(), netdevs, console, start };
+    let facts = LaunchContext { vhost: has_vhost(), netdevs, console, start, virtiofs: None };
     Ok(invocation(template, &facts).map_err(Box::new)?)
 }
 

@@ -97,11 +97,14 @@ pub(super) fn choose(faults: &WireFaults, has_netem: bool) -> ImpairmentBackend 
     // netem can reorder only frames that it also delays.
     let by_netem = |f: &Faults| f.reorder_percent == 0.0;
     match faults {
-        WireFaults { from: Faults { down: true, .. }, to: Faults { down: true, .. } } => {
+        WireFaults { no_carrier: true, .. }
+        | WireFaults { from: Faults { down: true, .. }, to: Faults { down: true, .. }, .. } => {
             ImpairmentBackend::Cut
         }
-        WireFaults { from, to } if only_rate(from) && only_rate(to) => ImpairmentBackend::Tbf,
-        WireFaults { from, to } if has_netem && by_netem(from) && by_netem(to) => ImpairmentBackend::Netem,
+        WireFaults { from, to, .. } if only_rate(from) && only_rate(to) => ImpairmentBackend::Tbf,
+        WireFaults { from, to, .. } if has_netem && by_netem(from) && by_netem(to) => {
+            ImpairmentBackend::Netem
+        }
         WireFaults { .. } => ImpairmentBackend::Userspace,
     }
 }
@@ -261,7 +264,7 @@ mod tests {
     use super::*;
 
     fn one_way(from: Faults) -> WireFaults {
-        WireFaults { from, to: Faults::default() }
+        WireFaults { from, to: Faults::default(), no_carrier: false }
     }
 
     #[test]
@@ -273,7 +276,7 @@ mod tests {
         let down = Faults { down: true, ..Faults::default() };
         let odd = Faults { reorder_percent: 1.0, ..late };
         for (faults, has_netem, by) in [
-            (WireFaults { from: down, to: down }, false, ImpairmentBackend::Cut),
+            (WireFaults { from: down, to: down, no_carrier: false }, false, ImpairmentBackend::Cut),
             (one_way(down), false, ImpairmentBackend::Userspace),
             (one_way(down), true, ImpairmentBackend::Netem),
             (one_way(slow), false, ImpairmentBackend::Tbf),

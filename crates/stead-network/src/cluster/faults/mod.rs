@@ -4,15 +4,18 @@
 //! [`change`] writes `faults.json`, sends SIGUSR1 to the network's supervisor, and waits for the supervisor to update
 //! `wires.json`. [`FaultController`] implements the supervisor's part. Callers decide which links exist.
 
+mod carrier;
 mod impairment;
+mod partition;
 mod schedule;
 mod userspace;
 
 pub use impairment::{HELPER, ImpairmentBackend};
-pub use schedule::{Schedule, TimedFault, Wire, WireFaults};
+pub use schedule::{Group, Partition, Schedule, TimedFault, TimedPartition, VmNic, Wire, WireFaults};
 
-use super::NetworkError;
+use super::{NatError, NetworkError, NetworkState};
 use crate::{LinkError, netlink::Links};
+use carrier::Carriers;
 use impairment::Impairment;
 use rustix::{
     process::{Pid, Signal, kill_process},
@@ -47,6 +50,12 @@ pub struct WiresState {
     pub is_settled: bool,
     /// The links that have faults.
     pub wires: Vec<WireState>,
+    /// The partitions that are in effect.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub partitions: Vec<Partition>,
+    /// The error, if the partitions could not be changed or a carrier could not be restored.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub error: Option<String>,
 }
 
 impl Stored for WiresState {
@@ -120,6 +129,10 @@ pub fn change(dir: &Path, change: impl FnOnce(&mut Schedule)) -> Result<WiresSta
     }
     let mut new = schedule(dir);
     change(&mut new);
+    let running: Option<NetworkState> = files::read_json(&dir.join("state.json"));
+    if new.needs_version_2() && running.is_some_and(|state| state.supervisor_version < 2) {
+        return Err(NetworkError::OlderFaults);
+    }
     new.revision += 1;
     let file = schedule_file(dir);
     files::write_json(&file, &new, Durability::Volatile).at("write", &file)?;
@@ -142,6 +155,11 @@ pub(super) struct FaultController {
     dir: PathBuf,
     netns: OwnedFd,
     impairments: BTreeMap<Wire, Impairment>,
+    carriers: Carriers,
+    /// The partitions that were last applied.
+    partitions: Vec<Partition>,
+    /// Whether the kernel may have other rules than those of `partitions`, because a supervisor was killed.
+    has_stale_rules: bool,
     /// Whether the host's kernel has netem and tbf. Both are assumed to work until they fail.
     has_netem: bool,
     has_tbf: bool,
@@ -152,11 +170,23 @@ impl FaultController {
     /// Creates the controller and restores any links that an earlier supervisor left impaired. Blocks.
     pub(super) fn new(dir: PathBuf, netns: OwnedFd) -> Self {
         let left = state(&dir);
+        let has_stale_rules = partition::may_exist(&dir);
         for left in left.wires {
             // The machine may be gone. Any leftover helper links are removed the next time the link gets faults.
             let _ = impairment::restore(netns.as_fd(), &left.wire);
         }
-        Self { dir, netns, impairments: BTreeMap::new(), has_netem: true, has_tbf: true, reported: None }
+        let carriers = Carriers::new(schedule(&dir).vm_nics);
+        Self {
+            dir,
+            netns,
+            impairments: BTreeMap::new(),
+            carriers,
+            partitions: Vec::new(),
+            has_stale_rules,
+            has_netem: true,
+            has_tbf: true,
+            reported: None,
+        }
     }
 
     /// Applies the faults that are due. Returns the time until the next check, or `None` if none is needed. Blocks.
@@ -164,6 +194,7 @@ impl FaultController {
         let schedule = schedule(&self.dir);
         let now = since_boot();
         let (active, next) = schedule.at(now);
+        let (partitions, next_partition) = schedule.partitions_at(now);
         let expired: Vec<Wire> =
             self.impairments.keys().filter(|wire| !active.contains_key(wire)).cloned().collect();
         // Record the links before changing them, so that the next supervisor can restore them.
@@ -173,7 +204,12 @@ impl FaultController {
         let reported = self.reported.iter().flat_map(|reported| &reported.wires);
         let known: Vec<&Wire> = reported.map(|reported| &reported.wire).collect();
         if intent.iter().any(|one| !known.contains(&&one.wire)) {
-            self.report(WiresState { revision: schedule.revision, is_settled: false, wires: intent });
+            self.report(WiresState {
+                revision: schedule.revision,
+                wires: intent,
+                partitions: self.partitions.clone(),
+                ..WiresState::default()
+            });
         }
         let mut wires = Vec::new();
         for wire in expired {
@@ -182,16 +218,37 @@ impl FaultController {
                 wires.push(self.state_of(&wire, WireFaults::default(), Some(chain(&e))));
             }
         }
+        let unplugged = active.iter().filter(|(_, faults)| faults.no_carrier);
+        let unplugged: Vec<&str> = unplugged.map(|(wire, _)| wire.device.as_str()).collect();
+        let unrestored = self.carriers.restore_except(self.netns.as_fd(), &unplugged);
         for (wire, faults) in active {
-            let error = self.impair(&wire, faults).err().map(|e| chain(&e));
+            let mut error = self.impair(&wire, faults).err().map(|e| chain(&e));
+            if faults.no_carrier && error.is_none() {
+                let vm_nic = schedule.vm_nics.get(&wire.device);
+                error =
+                    self.carriers.remove(self.netns.as_fd(), &wire.device, vm_nic).err().map(|e| chain(&e));
+            }
             wires.push(self.state_of(&wire, faults, error));
         }
-        self.report(WiresState { revision: schedule.revision, is_settled: true, wires });
-        let until = next.map(|next| next.saturating_sub(now));
-        match self.impairments.is_empty() {
+        let error =
+            self.partition(partitions).err().map(|e| format!("cannot change the partitions: {}", chain(&e)));
+        let error = error.or_else(|| unrestored.first().map(|(device, e)| format!("{device}: {}", chain(e))));
+        let partitions = self.partitions.clone();
+        self.report(WiresState { revision: schedule.revision, is_settled: true, wires, partitions, error });
+        let until = [next, next_partition].into_iter().flatten().min().map(|next| next.saturating_sub(now));
+        match self.impairments.is_empty() && self.carriers.is_empty() {
             true => until,
             false => Some(until.unwrap_or(POLL_INTERVAL).min(POLL_INTERVAL)),
         }
+    }
+
+    fn partition(&mut self, partitions: Vec<Partition>) -> Result<(), NatError> {
+        if self.has_stale_rules || self.partitions != partitions {
+            self.has_stale_rules = false;
+            partition::apply(&self.dir, self.netns.as_fd(), &partitions)?;
+            self.partitions = partitions;
+        }
+        Ok(())
     }
 
     fn impair(&mut self, wire: &Wire, faults: WireFaults) -> Result<(), impairment::ImpairmentError> {

@@ -1,8 +1,9 @@
 //! The desired faults of a network's links, both persistent and timed, and which of them apply at a given time.
 
 use serde::{Deserialize, Serialize};
-use std::{collections::BTreeMap, time::Duration};
+use std::{collections::BTreeMap, path::PathBuf, time::Duration};
 use stead_model::{
+    NodeName,
     faults::Faults,
     format::{Format, Stored},
 };
@@ -30,16 +31,55 @@ pub struct WireFaults {
     /// Faults applied to frames that the node receives.
     #[serde(default)]
     pub to: Faults,
+    /// Whether the node's interface has no carrier, which also stops all frames.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub no_carrier: bool,
+}
+
+/// The NIC of a QEMU machine, whose carrier is set over QMP.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct VmNic {
+    pub qmp_socket: PathBuf,
+    /// The device's ID in QEMU.
+    pub id: String,
+}
+
+/// Groups of nodes that exchange no frames with any node outside their own group.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Partition {
+    pub groups: Vec<Group>,
+}
+
+/// One side of a [`Partition`].
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Group {
+    pub nodes: Vec<NodeName>,
+    /// The [`Wire::device`] of each link of these nodes.
+    pub devices: Vec<String>,
+}
+
+/// A partition that is scheduled on the timeline. The times are those of a [`TimedFault`].
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct TimedPartition {
+    pub partition: Partition,
+    pub at_us: u64,
+    pub lasts_us: Option<u64>,
+    pub every_us: Option<u64>,
 }
 
 impl WireFaults {
     /// Returns whether neither direction has faults.
     pub fn is_none(&self) -> bool {
-        self.from.is_none() && self.to.is_none()
+        self.from.is_none() && self.to.is_none() && !self.no_carrier
     }
 
     fn with(self, other: &Self) -> Self {
-        Self { from: self.from.with(&other.from), to: self.to.with(&other.to) }
+        let no_carrier = self.no_carrier || other.no_carrier;
+        Self { from: self.from.with(&other.from), to: self.to.with(&other.to), no_carrier }
     }
 }
 
@@ -59,20 +99,24 @@ pub struct TimedFault {
     pub every_us: Option<u64>,
 }
 
+/// Returns whether an entry of the timeline is active at `now_us`, and the next time at which it starts or ends.
+fn phase(at_us: u64, lasts_us: Option<u64>, every_us: Option<u64>, now_us: u64) -> (bool, Option<u64>) {
+    let Some(since) = now_us.checked_sub(at_us) else { return (false, Some(at_us)) };
+    let Some(lasts) = lasts_us else { return (true, None) };
+    let (begun, phase) = match every_us.filter(|every| *every > 0) {
+        Some(every) => (now_us - since % every, since % every),
+        None => (at_us, since),
+    };
+    match (phase < lasts, every_us) {
+        (true, _) => (true, begun.checked_add(lasts)),
+        (false, Some(every)) => (false, begun.checked_add(every)),
+        (false, None) => (false, None),
+    }
+}
+
 impl TimedFault {
-    /// Returns whether the fault is active at `now_us` on the timeline, and the next time at which it starts or ends.
     fn at(&self, now_us: u64) -> (bool, Option<u64>) {
-        let Some(since) = now_us.checked_sub(self.at_us) else { return (false, Some(self.at_us)) };
-        let Some(lasts) = self.lasts_us else { return (true, None) };
-        let (begun, phase) = match self.every_us.filter(|every| *every > 0) {
-            Some(every) => (now_us - since % every, since % every),
-            None => (self.at_us, since),
-        };
-        match (phase < lasts, self.every_us) {
-            (true, _) => (true, begun.checked_add(lasts)),
-            (false, Some(every)) => (false, begun.checked_add(every)),
-            (false, None) => (false, None),
-        }
+        phase(self.at_us, self.lasts_us, self.every_us, now_us)
     }
 }
 
@@ -92,6 +136,16 @@ pub struct Schedule {
     /// The start of the timeline, in microseconds since the host booted. `None` means the timeline is not running.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub began_us: Option<u64>,
+    /// The partition that stays in effect until it is cleared.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub partition: Option<Partition>,
+    /// Partitions that start and end at scheduled times.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub timed_partitions: Vec<TimedPartition>,
+    /// The NIC behind each VM's device that has or had a carrier fault. Entries outlive their faults, so that a new
+    /// supervisor can restore a carrier that a killed one has removed.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub vm_nics: BTreeMap<String, VmNic>,
 }
 
 impl Stored for Schedule {
@@ -117,6 +171,26 @@ impl Schedule {
         }
         active.retain(|_, faults| !faults.is_none());
         (active, next)
+    }
+
+    /// Returns the active partitions at `now` (time since boot), and when they next change.
+    pub fn partitions_at(&self, now: Duration) -> (Vec<Partition>, Option<Duration>) {
+        let (mut active, mut next) = (Vec::from_iter(self.partition.clone()), None);
+        let Some(began) = self.began_us else { return (active, next) };
+        let now_us = (now.as_micros() as u64).saturating_sub(began);
+        for timed in &self.timed_partitions {
+            let (is_active, changes) = phase(timed.at_us, timed.lasts_us, timed.every_us, now_us);
+            active.extend(is_active.then(|| timed.partition.clone()));
+            let changes = changes.and_then(|at| at.checked_add(began)).map(Duration::from_micros);
+            next = [next, changes].into_iter().flatten().min();
+        }
+        (active, next)
+    }
+
+    /// Returns whether the schedule has partitions or carrier faults, which supervisors before version 2 cannot read.
+    pub(super) fn needs_version_2(&self) -> bool {
+        let mut all = self.persistent.iter().map(|(_, f)| f).chain(self.timeline.iter().map(|t| &t.faults));
+        self.partition.is_some() || !self.timed_partitions.is_empty() || all.any(|faults| faults.no_carrier)
     }
 
     /// Replaces a link's persistent faults.
@@ -146,7 +220,11 @@ mod tests {
         Wire { name: format!("node{n}:eth1"), device: format!("v{n}"), bridge: "lan".into(), mtu: 1500 }
     }
     fn faults(delay_us: u64) -> WireFaults {
-        WireFaults { from: Faults { delay_us, ..Faults::default() }, to: Faults::default() }
+        WireFaults {
+            from: Faults { delay_us, ..Faults::default() },
+            to: Faults::default(),
+            no_carrier: false,
+        }
     }
     fn s(seconds: u64) -> Duration {
         Duration::from_secs(seconds)

@@ -171,7 +171,9 @@ mod tests {
     fn frames_are_delayed_dropped_or_passed_as_configured() {
         let ((mut node, a), (mut network, b)) = (pair(), pair());
         let late = Faults { delay_us: 50_000, ..Faults::default() };
-        let netem = UserspaceNetem::start(a, b, WireFaults { from: late, to: Faults::default() }).unwrap();
+        let netem =
+            UserspaceNetem::start(a, b, WireFaults { from: late, to: Faults::default(), no_carrier: false })
+                .unwrap();
         let cross = |from: &mut File, to: &mut File, sent: Vec<u8>| {
             let began = Instant::now();
             from.write_all(&sent).unwrap();
@@ -183,7 +185,7 @@ mod tests {
         assert!(cross(&mut node, &mut network, frame(1, 2, 1)) >= Duration::from_millis(50));
         cross(&mut network, &mut node, frame(2, 1, 2));
         let down = Faults { down: true, ..Faults::default() };
-        netem.change(WireFaults { from: down, to: Faults::default() });
+        netem.change(WireFaults { from: down, to: Faults::default(), no_carrier: false });
         // The thread applies an update before it reads any frame that was sent after the update.
         node.write_all(&frame(1, 2, 3)).unwrap();
         cross(&mut network, &mut node, frame(2, 1, 4));

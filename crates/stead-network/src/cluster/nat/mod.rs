@@ -140,7 +140,7 @@ impl Plan {
     }
 
     /// Returns the addresses of the host's end and the cluster's end of the uplink.
-    fn ends(&self, family_v6: bool) -> (IpNet, IpNet) {
+    pub(super) fn ends(&self, family_v6: bool) -> (IpNet, IpNet) {
         let at = |n: u32| -> IpNet {
             if family_v6 {
                 IpNet::new_assert(Ipv6Addr::from(u128::from(self.v6.network()) + u128::from(n)).into(), 126)
@@ -253,17 +253,31 @@ pub(super) fn follow(spec: &HostNetworkSpec, known: EgressInterfaces) -> Result<
 }
 
 fn choose(cluster: &ClusterName) -> Result<Plan, NatError> {
-    let used = netlink::with(None, async |links: Links| {
+    free_candidate(cluster, &used_networks()?).ok_or_else(|| NatError::NoFreeSubnet(cluster.clone()))
+}
+
+/// Chooses subnets for another veth to the cluster. They differ from the uplink's, even while it does not exist.
+pub(super) fn choose_second(cluster: &ClusterName) -> Result<Plan, NatError> {
+    let plan = first_free((MAX_TRIES..2 * MAX_TRIES).map(|n| candidate(cluster, n)), &used_networks()?);
+    plan.ok_or_else(|| NatError::NoFreeSubnet(cluster.clone()))
+}
+
+/// Returns the host's addresses and the destinations of its routes.
+fn used_networks() -> Result<Vec<IpNet>, LinkError> {
+    netlink::with(None, async |links: Links| {
         let mut used: Vec<IpNet> = links.addresses(None).await?.into_iter().map(|(_, net)| net).collect();
         used.extend(links.destinations().await?);
         Ok(used)
-    })?;
-    free_candidate(cluster, &used).ok_or_else(|| NatError::NoFreeSubnet(cluster.clone()))
+    })
+}
+
+fn free_candidate(cluster: &ClusterName, used: &[IpNet]) -> Option<Plan> {
+    first_free((0..MAX_TRIES).map(|n| candidate(cluster, n)), used)
 }
 
 /// Returns the first candidate that overlaps none of the `used` networks. A network that contains all candidates, such
 /// as a VPN's route, is ignored: the uplink's route is more specific, and hides only four of its addresses.
-fn free_candidate(cluster: &ClusterName, used: &[IpNet]) -> Option<Plan> {
+fn first_free(mut candidates: impl Iterator<Item = Plan>, used: &[IpNet]) -> Option<Plan> {
     let overlaps = |plan: &Plan| {
         used.iter().any(|net| match net {
             IpNet::V4(n) => plan.v4.contains(&n.addr()) || (n.contains(&plan.v4) && !n.contains(&UPLINKS)),
@@ -272,7 +286,7 @@ fn free_candidate(cluster: &ClusterName, used: &[IpNet]) -> Option<Plan> {
             }
         })
     };
-    (0..MAX_TRIES).map(|n| candidate(cluster, n)).find(|plan| !overlaps(plan))
+    candidates.find(|plan| !overlaps(plan))
 }
 
 /// Returns the address families that a link on the host supports, as `true` for IPv6.
@@ -311,7 +325,7 @@ fn create_uplink(plan: &Plan, ns: BorrowedFd<'_>) -> Result<(), NatError> {
 }
 
 /// Writes `rules` to `path` and applies them as one nft transaction, inside `ns` if given.
-fn nft(path: &Path, rules: &str, ns: Option<BorrowedFd<'_>>) -> Result<(), NatError> {
+pub(super) fn nft(path: &Path, rules: &str, ns: Option<BorrowedFd<'_>>) -> Result<(), NatError> {
     files::write(path, rules.as_bytes(), Durability::Volatile).at("write", path)?;
     let program = nftables::program().arg("-f").arg(path);
     let run = || {

@@ -1,6 +1,6 @@
 //! `stead net fault`.
 
-use super::show;
+use super::{show, show_partitions};
 use crate::{
     cli::{App, Exit, Run},
     error::Result,
@@ -26,6 +26,9 @@ pub struct Fault {
     /// Affect only the frames that the node sends. If the link is given by name, this means the link's first node.
     #[arg(long)]
     one_way: bool,
+    /// Remove the interface's carrier, like unplugging its cable. Undo it with --up. Not supported by Firecracker.
+    #[arg(long, group = "change", conflicts_with_all = ["one_way", "up"])]
+    no_carrier: bool,
     #[command(flatten)]
     faults: FaultArgs,
 }
@@ -34,10 +37,14 @@ impl Run for Fault {
     fn run(self, app: &App) -> Result<Exit> {
         let lab = Lab::open(&app.host, &self.cluster)?;
         let change = self.faults.change();
-        let state = app.block_on(async { Ok(lab.fault(&self.link, self.one_way, change).await?) })?;
+        let is_up = change.down == Some(false);
+        let no_carrier = (self.no_carrier || is_up).then_some(self.no_carrier);
+        let state =
+            app.block_on(async { Ok(lab.fault(&self.link, self.one_way, change, no_carrier).await?) })?;
         if state.wires.is_empty() {
             app.output.print(format!("{}: no faults\n", self.link))?;
         }
-        show(app, &state.wires)
+        show(app, &state.wires)?;
+        show_partitions(app, &lab, &state)
     }
 }

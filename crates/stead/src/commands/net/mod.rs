@@ -3,6 +3,7 @@
 mod fault;
 mod firewall;
 mod heal;
+mod partition;
 mod play;
 mod status;
 mod trace;
@@ -13,9 +14,11 @@ use crate::{
     output,
 };
 use clap::Args;
-use stead_network::faults::{WireFaults, WireState};
+use stead_cluster::lab::Lab;
+use stead_model::NodeName;
+use stead_network::faults::{WireFaults, WireState, WiresState};
 
-/// Trace packets, show traffic, inject link faults and open the host's firewall.
+/// Trace packets, show traffic, inject link faults and partitions, and open the host's firewall.
 ///
 /// Refer to a link by its name in the cluster file (`r1-r2`), or by a node and its interface or network (`node1:eth1`,
 /// `node1:lan`).
@@ -29,6 +32,7 @@ subcommands! {
     Trace(trace::Trace),
     Status(status::Status),
     Fault(fault::Fault),
+    Partition(partition::Partition),
     Heal(heal::Heal),
     Play(play::Play),
     Firewall(firewall::Firewall),
@@ -42,12 +46,25 @@ impl Run for Net {
 
 /// Formats a link's faults. The two directions are listed separately if their faults differ.
 pub fn faults(of: &WireFaults) -> String {
+    let others = WireFaults { no_carrier: false, ..*of };
     match (of.from.is_none(), of.to.is_none()) {
+        (true, true) if of.no_carrier => "no carrier".to_owned(),
+        _ if of.no_carrier => format!("no carrier, {}", faults(&others)),
         _ if of.from == of.to => of.from.to_string(),
         (true, _) => format!("to the node: {}", of.to),
         (_, true) => format!("from the node: {}", of.from),
         _ => format!("from the node: {}; to the node: {}", of.from, of.to),
     }
+}
+
+/// Prints one line for each partition. Fails if the supervisor reports an error that belongs to no link.
+fn show_partitions(app: &App, lab: &Lab, state: &WiresState) -> Result<Exit> {
+    for partition in &state.partitions {
+        let names = |side: &Vec<&NodeName>| side.iter().map(|n| n.as_str()).collect::<Vec<_>>().join(",");
+        let sides: Vec<String> = lab.sides(partition).iter().map(names).collect();
+        app.output.print(format!("partition: {}\n", sides.join(" | ")))?;
+    }
+    state.error.clone().map_or(Ok(Exit::SUCCESS), |reason| Err(Error::failed(reason)))
 }
 
 /// Prints each link with its faults and the backend that applies them. Fails if a fault could not be applied.

@@ -1,12 +1,12 @@
 //! `stead net play`.
 
-use super::show;
+use super::{show, show_partitions};
 use crate::{
     cli::{App, Exit, Run},
     error::Result,
 };
 use clap::Args;
-use stead_cluster::lab;
+use stead_cluster::{lab, lab::Lab};
 use stead_model::ClusterName;
 
 /// Replay the cluster file's fault timeline. `stead up` plays it the first time.
@@ -19,6 +19,7 @@ pub struct Play {
 impl Run for Play {
     fn run(self, app: &App) -> Result<Exit> {
         let state = app.block_on(async { Ok(lab::play(&app.host, &self.cluster).await?) })?;
-        show(app, &state.wires)
+        show(app, &state.wires)?;
+        show_partitions(app, &Lab::open(&app.host, &self.cluster)?, &state)
     }
 }

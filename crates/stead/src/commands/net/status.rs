@@ -1,16 +1,18 @@
 //! `stead net status`.
 
-use super::faults;
+use super::{faults, show_partitions};
 use crate::{
     cli::{App, Exit, Run},
     error::Result,
     output::{size, table},
 };
 use clap::Args;
+use std::collections::BTreeSet;
 use stead_cluster::{lab, lab::Lab};
 use stead_model::ClusterName;
+use stead_network::faults::WiresState;
 
-/// Show the traffic and faults on a cluster's links.
+/// Show the traffic and faults on a cluster's links, and its partitions.
 #[derive(Debug, Args)]
 pub struct Status {
     /// Cluster name.
@@ -28,7 +30,12 @@ impl Run for Status {
         let state = lab.faults();
         let mut rows = Vec::new();
         let mut list = Vec::new();
+        let partitions: Vec<_> = state.partitions.iter().map(|partition| lab.sides(partition)).collect();
         for wire in lab.wires() {
+            let node = wire.name.split(':').next().unwrap_or_default();
+            let other_sides =
+                partitions.iter().flatten().filter(|side| side.iter().all(|n| n.as_str() != node));
+            let partitioned_from: BTreeSet<_> = other_sides.flatten().collect();
             let (sent, got) = traffic.get(&wire.name).copied().unwrap_or_default();
             let bad = state.wires.iter().find(|bad| bad.wire.device == wire.device);
             rows.push(vec![
@@ -41,15 +48,18 @@ impl Run for Status {
             ]);
             list.push(serde_json::json!({
                 "link": wire.name, "network": wire.bridge, "sent_bytes": sent, "received_bytes": got,
-                "faults": bad.map(|bad| bad.faults), "carried_by": bad.map(|bad| bad.backend)
+                "faults": bad.map(|bad| bad.faults), "carried_by": bad.map(|bad| bad.backend),
+                "partitioned_from": partitioned_from
             }));
         }
-        match self.json {
-            true => app.output.json(&list)?,
-            false => {
-                app.output.print(table(&["LINK", "NETWORK", "SENT", "RECEIVED", "FAULTS", ""], &rows))?
-            }
+        if self.json {
+            app.output.json(&list)?;
+            return Ok(Exit::SUCCESS);
         }
-        Ok(Exit::SUCCESS)
+        app.output.print(table(&["LINK", "NETWORK", "SENT", "RECEIVED", "FAULTS", ""], &rows))?;
+        if let Some(error) = &state.error {
+            app.output.print_err(format_args!("warning: {error}"));
+        }
+        show_partitions(app, &lab, &WiresState { error: None, ..state })
     }
 }

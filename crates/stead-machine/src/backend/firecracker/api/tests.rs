@@ -39,6 +39,7 @@ fn full() -> Machine {
         vsock: Some("/v.sock".into()),
         console_rate: rate(0).map(ConsoleRate),
         jail: None,
+        mounts: Vec::new(),
         machine_type: None,
         root_ports: None,
         screen: false,

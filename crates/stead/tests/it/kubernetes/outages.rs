@@ -1,0 +1,173 @@
+//! Tests a Kubernetes cluster from the host's side: mounts, routes to load balancers, and the outage example.
+//!
+//! The host is a network namespace of the test.
+
+use super::{IMAGE, client::Kube};
+use crate::{
+    common::{World, decode_output, eventually, faults::kill_after},
+    firewall::enter_new_namespace,
+    qemu::rootless,
+};
+use std::{
+    env, fs,
+    net::{SocketAddr, TcpStream},
+    path::Path,
+    process::Command,
+    time::Duration,
+};
+use stead_testkit::{host::run, parts::Parts, stead_test};
+
+const EXAMPLE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../examples/outage");
+const CLUSTER: &str = "t-routed";
+
+const WORKLOAD: &str = r#"
+apiVersion: v1
+kind: Pod
+metadata: { name: web, labels: { app: web } }
+spec:
+  containers:
+    - name: web
+      image: localhost/toolbox:1
+      volumeMounts: [{ name: src, mountPath: /src }, { name: out, mountPath: /out }]
+  volumes:
+    - { name: src, hostPath: { path: /src, type: Directory } }
+    - { name: out, hostPath: { path: /out, type: Directory } }
+---
+apiVersion: v1
+kind: Service
+metadata: { name: web }
+spec:
+  type: LoadBalancer
+  ipFamilyPolicy: PreferDualStack
+  selector: { app: web }
+  ports: [{ port: 80, targetPort: 8080 }]
+"#;
+
+fn sh(script: &str) -> String {
+    run("sh", &["-ec", script]).trim().to_owned()
+}
+
+fn cluster_file(name: &str) -> String {
+    format!("name: {name}\nimage: {IMAGE}\nnodes: 1\nkubernetes: {{host_routes: true}}\n")
+}
+
+/// Returns the host's links, routes, firewall rules and forwarding settings.
+fn host_network() -> String {
+    sh("ip -o link; ip route show table all; ip -6 route show table all; nft list ruleset
+        grep -r . /proc/sys/net/ipv[46]/conf/*/forwarding")
+}
+
+#[stead_test(engine, programs("nft"), exclusive("kubernetes"))]
+fn the_host_reaches_load_balancers_and_pods_see_its_files() {
+    let w = World::new(&[IMAGE]);
+    let _host = enter_new_namespace();
+    sh("ip link set lo up");
+    let before = host_network();
+    let project = tempfile::tempdir().unwrap();
+    let dir = project.path().to_str().unwrap();
+    sh(&format!("mkdir -m 777 {dir}/src {dir}/out; echo code >{dir}/src/code"));
+    let more = format!(
+        "machine: {{backend: namespace}}\n\
+         mounts: [{{source: {dir}/src, target: /src, read_only: true}}, {{source: {dir}/out, target: /out}}]\n"
+    );
+    let file = w.file(CLUSTER, &(cluster_file(CLUSTER) + &more));
+    let mut parts = Parts::new();
+    parts.run("a_routed_range_is_refused", || {
+        sh("ip route add blackhole 10.0.0.0/8");
+        let up = w.stead(&["up", &file]);
+        sh("ip route del blackhole 10.0.0.0/8");
+        assert!(up.code == 2 && up.stderr.contains("route to 10.0.0.0/8"), "{up:?}");
+    });
+    let change = "and its routes to 10.88.0.192/27";
+    parts.run("the_plan_names_the_change", || {
+        let plan = w.ok(&["up", &file, "--dry-run"]);
+        assert!(plan.contains("this host: add link steadlb-") && plan.contains(change), "{plan}");
+        assert_eq!(host_network(), before);
+    });
+    let up = w.stead(&["up", &file]);
+    assert!(up.code == 0 && up.stderr.contains(change), "{up:?}");
+    let kube = Kube::new(&w, CLUSTER);
+    let workload = w.file("web", WORKLOAD);
+    // A pod is refused until the default service account exists.
+    eventually("the workload is accepted", || kube.run(&["apply", "-f", &workload]).code == 0);
+    let connects = |address: SocketAddr| TcpStream::connect_timeout(&address, Duration::from_secs(1)).is_ok();
+    eventually("the Service has addresses", || !kube.addresses("web").is_empty());
+    let addresses = kube.addresses("web");
+    let assert_reachable = || eventually("the host connects", || addresses.iter().all(|ip| connects((*ip, 80).into())));
+    parts.run("only_load_balancers_are_reachable", || {
+        assert_reachable();
+        assert!(!connects(([10, 88, 0, 2], 6443).into()));
+    });
+    parts.run("host_paths", || {
+        let write = kube.run(&["exec", "web", "--", "sh", "-c", "cp /src/code /out/copy; echo changed >/src/code"]);
+        assert!(write.stderr.contains("Read-only file system"), "{write:?}");
+        assert_eq!(sh(&format!("cat {dir}/src/code {dir}/out/copy")), "code\ncode");
+    });
+    parts.run("another_cluster_is_refused", || {
+        let up = w.stead(&["up", &w.file("other", &cluster_file("t-routed-2"))]);
+        assert!(up.code == 2 && up.stderr.contains("another cluster"), "{up:?}");
+    });
+    parts.run("up_repairs_the_routes", || {
+        let link = sh("ip -o link | grep -o 'steadlb-[0-9a-f]*' | head -n 1");
+        for damage in [
+            "ip route del 10.88.0.192/27".to_owned(),
+            format!("ip link del {link}"),
+            format!("ip netns exec stead-{CLUSTER} nft flush ruleset"),
+        ] {
+            assert!(w.ok(&["up", CLUSTER, "--dry-run"]).contains("nothing to do"));
+            sh(&damage);
+            assert!(w.status(CLUSTER)["warnings"].to_string().contains("host routes"), "{damage}");
+            w.ok(&["up", CLUSTER]);
+            assert_reachable();
+        }
+    });
+    parts.run("down_restores_the_host_after_a_kill", || {
+        kill_after(&w, &["down", CLUSTER], Duration::from_millis(30));
+        w.stead(&["down", CLUSTER]);
+        w.assert_nothing_left(CLUSTER);
+        assert_eq!(host_network(), before);
+        assert_eq!(sh(&format!("cat {dir}/out/copy")), "code");
+    });
+    parts.end();
+}
+
+#[stead_test(host, programs("unshare", "setpriv"))]
+fn host_routes_are_refused_without_root() {
+    let w = World::new(&[IMAGE]);
+    let _host = enter_new_namespace();
+    let up = rootless(&w)(&["up", &w.file("c", &cluster_file("t-own-routed")), "--dry-run"]);
+    assert!(up.code == 2 && up.stderr.contains("only root") && up.stderr.contains("`publish`"), "{up:?}");
+}
+
+#[test]
+fn the_tutorial_shows_the_files_of_the_outage_example() {
+    let tutorial = include_str!("../../../../../docs/getting-started/kubernetes.md");
+    for name in ["cluster.yaml", "web.yaml", "outage.sh"] {
+        let text = fs::read_to_string(Path::new(EXAMPLE).join(name)).unwrap();
+        assert!(tutorial.contains(&text), "the tutorial's {name} differs from the example's");
+    }
+}
+
+#[stead_test(engine, programs("curl", "nft"), exclusive("kubernetes"), long)]
+fn a_workload_outlives_its_etcd_leader_and_a_worker() {
+    let w = World::new(&[IMAGE]);
+    let _host = enter_new_namespace();
+    sh("ip link set lo up");
+    w.ok(&["up", &format!("{EXAMPLE}/cluster.yaml")]);
+    let programs = Path::new(env!("CARGO_BIN_EXE_stead")).parent().unwrap();
+    let mut script = Command::new("bash");
+    script.arg(format!("{EXAMPLE}/outage.sh")).env("STEAD_STATE_DIR", &w.state);
+    script.env("PATH", format!("{}:{}", programs.display(), env::var("PATH").unwrap()));
+    let result = decode_output(script.output().unwrap());
+    println!("{}{}", result.stdout, result.stderr);
+    assert_eq!(result.code, 0);
+    // The lines end in `FAILED of SENT requests failed, for SECONDS s`.
+    let counts = |line: &str| {
+        let (failed, sent) = line.split_once(": ")?.1.split_once(" requests failed")?.0.split_once(" of ")?;
+        Some((failed.parse::<u32>().ok()?, sent.parse::<u32>().ok()?))
+    };
+    let counts: Vec<(u32, u32)> = result.stdout.lines().filter_map(counts).collect();
+    let [(leader_failed, leader_sent), (worker_failed, worker_sent)] = counts[..] else { panic!("{counts:?}") };
+    assert!(leader_failed < leader_sent && (1..worker_sent).contains(&worker_failed), "{counts:?}");
+    w.down("outage");
+}
