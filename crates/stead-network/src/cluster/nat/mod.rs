@@ -27,6 +27,7 @@ use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 use std::{
     fs, io,
+    ops::Range,
     net::{Ipv4Addr, Ipv6Addr},
     os::fd::{AsFd, BorrowedFd},
     path::{Path, PathBuf},
@@ -148,7 +149,7 @@ impl Plan {
     }
 
     /// Returns the addresses of the host's end and the cluster's end of the uplink.
-    fn ends(&self, family_v6: bool) -> (IpNet, IpNet) {
+    pub(super) fn ends(&self, family_v6: bool) -> (IpNet, IpNet) {
         let at = |n: u32| -> IpNet {
             if family_v6 {
                 IpNet::new_assert(Ipv6Addr::from(u128::from(self.v6.network()) + u128::from(n)).into(), 126)
@@ -267,12 +268,21 @@ pub(super) fn follow(spec: &HostNetworkSpec, known: EgressInterfaces) -> Result<
 }
 
 fn choose(cluster: &ClusterName) -> Result<Plan, NatError> {
+    choose_among(cluster, 0..MAX_TRIES)
+}
+
+/// Chooses subnets for another veth to the cluster. They differ from the uplink's, even while it does not exist.
+pub(super) fn choose_second(cluster: &ClusterName) -> Result<Plan, NatError> {
+    choose_among(cluster, MAX_TRIES..2 * MAX_TRIES)
+}
+
+fn choose_among(cluster: &ClusterName, tries: Range<u32>) -> Result<Plan, NatError> {
     let (addresses, routes) = netlink::with(None, async |links: Links| {
         let addresses: Vec<IpNet> = links.addresses(None).await?.into_iter().map(|(_, net)| net).collect();
         Ok((addresses, links.destinations().await?))
     })?;
     let range = range_for(&addresses);
-    free_candidate(cluster, range, &[addresses, routes].concat())
+    first_free(tries.map(|n| candidate(cluster, range, n)), range, &[addresses, routes].concat())
         .ok_or_else(|| NatError::NoFreeSubnet(cluster.clone(), range))
 }
 
@@ -284,7 +294,7 @@ fn range_for(addresses: &[IpNet]) -> Ipv4Net {
 
 /// Returns the first candidate that overlaps none of the `used` networks. A network that contains all candidates, such
 /// as a VPN's route, is ignored: the uplink's route is more specific, and hides only four of its addresses.
-fn free_candidate(cluster: &ClusterName, range: Ipv4Net, used: &[IpNet]) -> Option<Plan> {
+fn first_free(mut candidates: impl Iterator<Item = Plan>, range: Ipv4Net, used: &[IpNet]) -> Option<Plan> {
     let overlaps = |plan: &Plan| {
         used.iter().any(|net| match net {
             IpNet::V4(n) => plan.v4.contains(&n.addr()) || (n.contains(&plan.v4) && !n.contains(&range)),
@@ -293,7 +303,7 @@ fn free_candidate(cluster: &ClusterName, range: Ipv4Net, used: &[IpNet]) -> Opti
             }
         })
     };
-    (0..MAX_TRIES).map(|n| candidate(cluster, range, n)).find(|plan| !overlaps(plan))
+    candidates.find(|plan| !overlaps(plan))
 }
 
 /// Returns the address families that a link on the host supports, as `true` for IPv6.
@@ -332,7 +342,7 @@ fn create_uplink(plan: &Plan, ns: BorrowedFd<'_>) -> Result<(), NatError> {
 }
 
 /// Writes `rules` to `path` and applies them as one nft transaction, inside `ns` if given.
-fn nft(path: &Path, rules: &str, ns: Option<BorrowedFd<'_>>) -> Result<(), NatError> {
+pub(super) fn nft(path: &Path, rules: &str, ns: Option<BorrowedFd<'_>>) -> Result<(), NatError> {
     files::write(path, rules.as_bytes(), Durability::Volatile).at("write", path)?;
     let program = nftables::program().arg("-f").arg(path);
     let run = || {
@@ -404,7 +414,7 @@ mod tests {
     #[test]
     fn only_networks_inside_the_range_make_a_subnet_unusable() {
         let cluster: ClusterName = "demo".parse().unwrap();
-        let chosen = |used: &str| free_candidate(&cluster, UPLINKS, &[used.parse().unwrap()]);
+        let chosen = |used: &str| first_free((0..MAX_TRIES).map(|n| candidate(&cluster, UPLINKS, n)), UPLINKS, &[used.parse().unwrap()]);
         let first = candidate(&cluster, UPLINKS, 0);
         for wide in ["0.0.0.0/1", "100.64.0.0/10", "8000::/1", "fc00::/7"] {
             assert_eq!(chosen(wide).as_ref(), Some(&first), "{wide}");
