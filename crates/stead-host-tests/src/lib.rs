@@ -3,8 +3,10 @@
 //! That host is the reference host of `tools/reference-host.sh`, or this machine with `make test-hosts DIRECT=1`. The
 //! tests always run on this machine, so they survive a logout or a reboot of the reference host.
 
+mod guest;
 mod target;
 
+pub use guest::{CLOCK_TOLERANCE_S, Guest};
 use serde_json::Value;
 use std::{
     fs,

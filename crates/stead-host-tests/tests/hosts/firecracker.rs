@@ -1,12 +1,9 @@
 //! Tests the Firecracker backend with real guests, as root and as an ordinary user.
 
-use stead_host_tests::{Host, Login, quote};
+use stead_host_tests::{Guest, Host, Login, quote};
 use stead_testkit::{parts::Parts, stead_test};
 
 const RUN: &str = "stead machine run base --backend firecracker --memory 256MiB --grace 300";
-/// A guest script that prints values that each fork must have of its own, one per line.
-const IDENTITY: &str = "cat /proc/sys/kernel/random/boot_id /sys/class/net/eth0/address /etc/hostname
-    od -An -tx1 -N16 /dev/urandom";
 /// A guest script that answers each connection to TCP port 80 and vsock port 52 with a line. 40 is `AF_VSOCK`.
 const SERVERS: &str = r#"serve() {
         setsid perl -e 'socket S, $ARGV[0], 1, 0; bind S, eval $ARGV[1] or die; listen S, 5;
@@ -29,44 +26,6 @@ const READ_METADATA: &str = r#"ip route replace 169.254.169.254 dev eth0
 const METADATA: &str = r#"{"colour":"green"}"#;
 /// A rate at which the 2 MiB that the tests transfer take half a minute.
 const SLOW: &str = "64KiB/s";
-/// How far a guest's clock may be from the host's, in seconds.
-const CLOCK_TOLERANCE_S: i64 = 2;
-
-/// A node or a standalone machine.
-struct Guest<'a> {
-    login: Login<'a>,
-    /// The command that runs a program in it.
-    exec: String,
-}
-
-impl<'a> Guest<'a> {
-    fn node(login: Login<'a>, name: &str) -> Self {
-        Self { login, exec: format!("stead exec -T fc {name} --") }
-    }
-
-    fn machine(login: Login<'a>, name: &str) -> Self {
-        Self { login, exec: format!("stead machine exec -T {name} --") }
-    }
-
-    /// Returns the host command that runs `script` in the guest.
-    fn command(&self, script: &str) -> String {
-        format!("{} bash -ec {}", self.exec, quote(script))
-    }
-
-    #[track_caller]
-    fn run(&self, script: &str) -> String {
-        self.login.run(&self.command(script))
-    }
-
-    /// Reads the guest's clock between two readings of the host's, so that slow commands cannot fail the check.
-    #[track_caller]
-    fn assert_right_time(&self) {
-        let times = self.login.run(&format!("date +%s; {} date +%s; date +%s", self.exec));
-        let times: Vec<i64> = times.lines().map(|line| line.parse().unwrap()).collect();
-        let range = times[0] - CLOCK_TOLERANCE_S..=times[2] + CLOCK_TOLERANCE_S;
-        assert!(range.contains(&times[1]), "host, guest and host again: {times:?}");
-    }
-}
 
 fn host() -> Host {
     let host = Host::fresh();
@@ -165,8 +124,7 @@ fn rootless_machine() {
             fork.assert_right_time();
             fork
         });
-        let [one, two] = forks.each_ref().map(|fork| fork.run(IDENTITY));
-        assert_eq!(one.lines().zip(two.lines()).filter(|(a, b)| a != b).count(), 4, "{one}\n{two}");
+        forks[0].assert_differs_from(&forks[1]);
         let download = forks[1].command("head -c 1000 </dev/tcp/$0/18099 | wc -c");
         assert_eq!(user.run(&with_server(&format!("{download} $address"))), "1000");
     });
@@ -254,7 +212,7 @@ fn clusters() {
         let machine = format!("{{backend: firecracker, cpus: 1, memory: 256MiB, fork: {fork}}}");
         login.write("fc.yaml", &format!("name: fc\nimage: base\nnodes: 2\nmachine: {machine}\n"));
         login.run("stead up fc.yaml");
-        login.wait(&Guest::node(login, "node1").command("ping -c 1 -W 10 -s 60000 node2"));
+        login.wait(&Guest::node(login, "fc", "node1").command("ping -c 1 -W 10 -s 60000 node2"));
     };
     parts.run("two nodes as root", || up(host.root(), false));
     parts.run("down as root", || {

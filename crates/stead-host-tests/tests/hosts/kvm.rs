@@ -1,83 +1,19 @@
 //! Tests the QEMU backend with KVM, from inside the guests.
 
-use stead_host_tests::{Host, Login, quote};
+use stead_host_tests::{CLOCK_TOLERANCE_S, Guest, Host, Login, quote};
 use stead_testkit::{parts::Parts, stead_test};
 
 /// A guest script that prints `kvm` only under KVM. QEMU's emulator provides no kvmclock.
 const ACCELERATOR: &str = "grep -o kvm /sys/devices/system/clocksource/clocksource0/available_clocksource";
-/// A guest script that prints values that each fork must have of its own, one per line.
-const IDENTITY: &str = "cat /proc/sys/kernel/random/boot_id /sys/class/net/eth0/address /etc/hostname
-    od -An -tx1 -N16 /dev/urandom";
 /// Prints how many taps of this account's QEMU processes use vhost-net.
 const VHOST_TAPS: &str = "ps -ww -o args= -u $(id -u) | grep -c 'tap,[i]d=[^ ]*,vhost=on' || true";
-/// How far a guest's clock may be from the host's, in seconds. Both are read in whole seconds, and the guest corrects
-/// only pauses of two seconds or more.
-const CLOCK_TOLERANCE_S: i64 = 3;
-
-/// A node or a standalone machine.
-struct Guest<'a> {
-    login: Login<'a>,
-    /// The command that runs a program in it.
-    exec: String,
-}
-
-impl<'a> Guest<'a> {
-    fn node(login: Login<'a>, name: &str) -> Self {
-        Self { login, exec: format!("stead exec -T kvm {name} --") }
-    }
-
-    fn machine(login: Login<'a>, name: &str) -> Self {
-        Self { login, exec: format!("stead machine exec -T {name} --") }
-    }
-
-    /// Returns the host command that runs `script` in the guest.
-    fn command(&self, script: &str) -> String {
-        format!("{} bash -ec {}", self.exec, quote(script))
-    }
-
-    #[track_caller]
-    fn run(&self, script: &str) -> String {
-        self.login.run(&self.command(script))
-    }
-
-    #[track_caller]
-    fn wait(&self, script: &str) {
-        self.login.wait(&self.command(script));
-    }
-
-    #[track_caller]
-    fn reaches(&self, other: &str) {
-        self.wait(&format!("ping -c 1 -W 10 {other}"));
-    }
-
-    #[track_caller]
-    fn cannot_reach(&self, other: &str) {
-        let output = self.login.fails(1, &self.command(&format!("ping -c 2 -W 2 {other}")));
-        assert!(output.contains("100% packet loss"), "{output}");
-    }
-
-    /// Reads the guest's clock between two readings of the host's, so that slow commands cannot fail the check.
-    #[track_caller]
-    fn assert_right_time(&self) {
-        let times = self.login.run(&format!("date +%s; {} date +%s; date +%s", self.exec));
-        let times: Vec<i64> = times.lines().map(|line| line.parse().unwrap()).collect();
-        let range = times[0] - CLOCK_TOLERANCE_S..=times[2] + CLOCK_TOLERANCE_S;
-        assert!(range.contains(&times[1]), "host, guest and host again: {times:?}");
-    }
-
-    #[track_caller]
-    fn assert_differs_from(&self, other: &Self) {
-        let (own, others) = (self.run(IDENTITY), other.run(IDENTITY));
-        assert_eq!(own.lines().zip(others.lines()).filter(|(a, b)| a != b).count(), 4, "{own}\n{others}");
-    }
-}
 
 /// Starts the two-node cluster `kvm` with the backend that `auto` selects.
 fn up(login: Login<'_>, fork: bool) -> [Guest<'_>; 2] {
     let machine = format!("{{cpus: 1, memory: 256MiB, fork: {fork}}}");
     login.write("kvm.yaml", &format!("name: kvm\nimage: base\nnodes: 2\nmachine: {machine}\n"));
     login.run("stead up kvm.yaml");
-    ["node1", "node2"].map(|name| Guest::node(login, name))
+    ["node1", "node2"].map(|name| Guest::node(login, "kvm", name))
 }
 
 fn down(login: Login<'_>) {
