@@ -97,10 +97,13 @@ pub fn reset() {
     reset_signals();
     let _ = setpriority_process(None, 0);
     let _ = std::fs::write("/proc/self/oom_score_adj", "0");
-    // The kernel ignores CPUs that do not exist.
-    let mut all = CpuSet::new();
-    (0..CpuSet::MAX_CPU).for_each(|cpu| all.set(cpu));
-    let _ = sched_setaffinity(None, &all);
+    // On arm64, KVM may need all threads on one type of core, which users select with taskset.
+    if !cfg!(target_arch = "aarch64") {
+        // The kernel ignores CPUs that do not exist.
+        let mut all = CpuSet::new();
+        (0..CpuSet::MAX_CPU).for_each(|cpu| all.set(cpu));
+        let _ = sched_setaffinity(None, &all);
+    }
     reset_scheduling();
     if geteuid().is_root() {
         let _ = set_thread_groups(&[]);

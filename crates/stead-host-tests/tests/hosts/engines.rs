@@ -29,6 +29,8 @@ fn kubernetes_runs_a_pod_with_limits() {
     root.write("kube.yaml", "name: kube\nimage: kubernetes-node\nnodes: 1\nmachine: {backend: namespace}\n");
     root.write("workload.yaml", WORKLOAD);
     root.run("stead up kube.yaml");
+    // The host's AppArmor profiles must not attach to the programs of pods.
+    root.run("grep '^:stead-kube.node1' /proc/$(pgrep -x containerd)/attr/current");
     // Pods are refused until the default service account exists.
     root.wait(&format!("{} <workload.yaml", kubectl("apply -f -")));
     root.run(&kubectl("wait --for=condition=Ready pod/server --timeout=240s"));

@@ -50,6 +50,12 @@ impl Resident {
     }
 }
 
+/// Returns whether the host has no IPv4 default route. Debian 12's pasta refuses to start without one.
+pub(super) fn host_is_offline() -> bool {
+    let routes = netlink::with(None, async |links: Links| links.egress_interfaces().await);
+    routes.is_ok_and(|routes| routes.iter().all(|(_, v6)| *v6))
+}
+
 /// Starts pasta and waits until the uplink exists.
 pub(super) async fn start(spec: &HostNetworkSpec) -> Result<SupervisedChild, NetworkError> {
     let name = spec.netns();

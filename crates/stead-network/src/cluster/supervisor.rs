@@ -141,6 +141,12 @@ async fn supervise(spec: HostNetworkSpec) -> Result<(), NetworkError> {
                 supervisor.write_state(outcome.is_ok(), outcome.as_ref().err())?;
             }
             () = tokio::time::sleep(ROUTE_POLL), if supervisor.has_egress() && !session::is_inside() => supervisor.follow_route().await,
+            () = tokio::time::sleep(ROUTE_POLL), if supervisor.lacks_pasta() => {
+                if !pasta::host_is_offline() {
+                    let outcome = supervisor.converge().await;
+                    supervisor.write_state(outcome.is_ok(), outcome.as_ref().err())?;
+                }
+            }
         }
     };
     supervisor.stop_dnsmasq().await;
@@ -211,13 +217,21 @@ impl Supervisor {
             failed => failed,
         };
         let outcome = match outcome {
-            Ok(()) if self.has_egress() && session::is_inside() && self.uplink.is_none() => {
-                pasta::start(&self.spec).await.map(|started| self.uplink = Some(started))
-            }
+            Ok(()) if self.lacks_pasta() => match pasta::start(&self.spec).await {
+                Err(e) if pasta::host_is_offline() => {
+                    note(format!("no egress until the host has a default route: {}", chain(&e)));
+                    Ok(())
+                }
+                started => started.map(|started| self.uplink = Some(started)),
+            },
             outcome => outcome,
         };
         self.attempts += 1;
         outcome
+    }
+
+    fn lacks_pasta(&self) -> bool {
+        self.has_egress() && session::is_inside() && self.uplink.is_none()
     }
 
     async fn publish(&mut self) -> Result<(), NetworkError> {

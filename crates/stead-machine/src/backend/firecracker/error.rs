@@ -37,7 +37,7 @@ impl ApiError {
 pub(super) enum FirecrackerError {
     #[error("firecracker")]
     Api(#[source] ApiError),
-    #[error("cannot resume the machine: {}; delete {} to boot from scratch", chain(.cause.as_ref()), .snapshot.display())]
+    #[error("cannot resume the machine: {}; use the version of Firecracker that suspended it, or delete {} to boot from scratch", chain(.cause.as_ref()), .snapshot.display())]
     Restore { cause: Box<Self>, snapshot: PathBuf },
     /// A template exited, timed out or entered rescue mode before it was ready.
     #[error("the machine did not reach the snapshot point: {console}; {log}")]

@@ -45,6 +45,8 @@ use stead_supervisor::{child::SupervisedChild, sys, sys::ChildSetup};
 /// Memory that the jail may use in addition to the guest's memory. It covers Firecracker itself and the host's disk
 /// buffers.
 const MEMORY_OVERHEAD: Bytes = Bytes::mib(128);
+/// The jail also gets one part in this many of the guest's memory. The host's page tables and KVM's need 1/512 each.
+const PAGE_TABLE_DIVISOR: u64 = 128;
 /// CPUs allowed on top of the guest's vCPUs.
 const CPU_OVERHEAD: u32 = 1;
 /// The device nodes that Firecracker opens, with major and minor numbers from Documentation/admin-guide/devices.txt.
@@ -292,7 +294,7 @@ impl Jail {
 
 /// Creates empty cgroups for the jailed process.
 pub(super) fn cgroups(vm: &Machine) -> Result<Cgroups, MachineError> {
-    let memory = Bytes(vm.ram().0 + MEMORY_OVERHEAD.0);
+    let memory = Bytes(vm.ram().0 + vm.ram().0 / PAGE_TABLE_DIVISOR + MEMORY_OVERHEAD.0);
     let mut cgroups = Cgroups::create(&vm.cgroup(), Some(vm.vcpus() + CPU_OVERHEAD), Some(memory))?;
     cgroups.empty().map_err(MachineError::Teardown)?;
     Ok(cgroups)

@@ -1,5 +1,4 @@
-//! Names and removes the AppArmor policy namespace of a namespace machine. The node creates and enters it, if its image
-//! can use AppArmor.
+//! Names and removes the AppArmor policy namespace of a namespace machine. The node creates and enters it.
 
 use crate::{TeardownError, machine::Machine};
 use sha2::{Digest, Sha256};

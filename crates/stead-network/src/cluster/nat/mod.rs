@@ -43,6 +43,11 @@ pub(super) const UPLINK: &str = "uplink";
 /// The range from which uplink subnets are allocated: the shared address space of RFC 6598, which private networks do
 /// not use.
 const UPLINKS: Ipv4Net = Ipv4Net::new_assert(Ipv4Addr::new(100, 64, 0, 0), 10);
+/// The range for a host that uses [`UPLINKS`] itself, because Tailscale then drops packets from any address in it. This
+/// is the half of RFC 2544's range that proxies with fake DNS answers usually leave free.
+const OTHER_UPLINKS: Ipv4Net = Ipv4Net::new_assert(Ipv4Addr::new(198, 19, 0, 0), 16);
+/// The prefix length of an IPv4 uplink subnet.
+const UPLINK_PREFIX_V4: u8 = 30;
 /// The length of the prefix that all IPv6 uplink subnets share.
 const UPLINK_PREFIX_V6: u8 = 48;
 /// The number of candidate subnets to try. On most hosts the first or second is free.
@@ -63,8 +68,8 @@ pub enum NatError {
     #[error("cannot enter the cluster's network namespace to run nft")]
     Enter(#[source] io::Error),
     /// Every candidate subnet is in use.
-    #[error("no free subnet in {UPLINKS} for the uplink of cluster {0}")]
-    NoFreeSubnet(ClusterName),
+    #[error("no free subnet in {1} for the uplink of cluster {0}")]
+    NoFreeSubnet(ClusterName, Ipv4Net),
 }
 
 /// The names and subnets chosen for a cluster's uplink. Stored as `<dir>/nat.json` so that `down` can remove them.
@@ -80,18 +85,18 @@ impl Stored for Plan {
     const FORMAT: Format = Format::new("NAT plan");
 }
 
-/// Returns the `n`th candidate plan, derived only from the cluster's name.
-fn candidate(cluster: &ClusterName, n: u32) -> Plan {
+/// Returns the `n`th candidate plan in `range`, derived only from the cluster's name.
+fn candidate(cluster: &ClusterName, range: Ipv4Net, n: u32) -> Plan {
     let digest = Sha256::digest(format!("{cluster}/{n}"));
     let hash = u32::from_be_bytes([digest[0], digest[1], digest[2], digest[3]]);
-    // A /10 contains 2^20 subnets of four addresses.
-    let v4 = u32::from(UPLINKS.network()) + (hash >> 12) * 4;
+    let subnet_bits = UPLINK_PREFIX_V4 - range.prefix_len();
+    let v4 = u32::from(range.network()) + (hash >> (32 - subnet_bits)) * 4;
     // fd53:7465:6164 is a unique local prefix that spells "Stead".
     let v6 = Ipv6Addr::from(0xfd53_7465_6164_0000_0000_0000_0000_0000 | u128::from(hash) << 32);
     Plan {
         link: link_name(cluster),
         table: format!("stead_{cluster}"),
-        v4: Ipv4Net::new_assert(v4.into(), 30),
+        v4: Ipv4Net::new_assert(v4.into(), UPLINK_PREFIX_V4),
         v6: Ipv6Net::new_assert(v6, 126),
     }
 }
@@ -104,7 +109,7 @@ fn link_name(cluster: &ClusterName) -> String {
 impl Plan {
     /// Returns the cluster's stored plan, or the first candidate if there is none.
     pub(super) fn stored(spec: &HostNetworkSpec) -> Self {
-        files::read_json(&plan_file(spec)).unwrap_or_else(|| candidate(&spec.cluster, 0))
+        files::read_json(&plan_file(spec)).unwrap_or_else(|| candidate(&spec.cluster, UPLINKS, 0))
     }
 
     /// Returns the source address of the cluster's packets as they enter the host.
@@ -128,9 +133,12 @@ impl Plan {
         Ok(on_host && inside)
     }
 
-    /// Returns whether the host's table has the two rules of [`Self::host_rules`] and no others.
+    /// Returns whether the host's table has the rules of [`Self::host_rules`] and no others. Earlier releases did not
+    /// clamp the segment size, so that rule is optional.
     pub(super) fn has_host_rules(&self, ruleset: &Ruleset) -> bool {
-        let rules: Vec<_> = ruleset.rules_in("inet", &self.table).collect();
+        let clamps =
+            |rule: &nftables::Rule| rule.expr.iter().any(|statement| statement.get("mangle").is_some());
+        let rules: Vec<_> = ruleset.rules_in("inet", &self.table).filter(|rule| !clamps(rule)).collect();
         rules.len() == 2 && rules.iter().all(|rule| masquerades(rule))
     }
 
@@ -152,6 +160,8 @@ impl Plan {
     }
 
     /// Returns the host's nftables rules. They replace the table in a single transaction.
+    ///
+    /// The TCP segment size is clamped to the route's MTU, because path MTU discovery fails on many VPNs and clouds.
     fn host_rules(&self) -> String {
         let Self { link, table, v4, v6 } = self;
         format!(
@@ -160,6 +170,10 @@ impl Plan {
              \t\ttype nat hook postrouting priority srcnat; policy accept;\n\
              \t\tip saddr {v4} oifname != \"{link}\" masquerade\n\
              \t\tip6 saddr {v6} oifname != \"{link}\" masquerade\n\
+             \t}}\n\
+             \tchain forward {{\n\
+             \t\ttype filter hook forward priority mangle; policy accept;\n\
+             \t\tiifname \"{link}\" tcp flags syn tcp option maxseg size set rt mtu\n\
              \t}}\n}}\n"
         )
     }
@@ -253,26 +267,33 @@ pub(super) fn follow(spec: &HostNetworkSpec, known: EgressInterfaces) -> Result<
 }
 
 fn choose(cluster: &ClusterName) -> Result<Plan, NatError> {
-    let used = netlink::with(None, async |links: Links| {
-        let mut used: Vec<IpNet> = links.addresses(None).await?.into_iter().map(|(_, net)| net).collect();
-        used.extend(links.destinations().await?);
-        Ok(used)
+    let (addresses, routes) = netlink::with(None, async |links: Links| {
+        let addresses: Vec<IpNet> = links.addresses(None).await?.into_iter().map(|(_, net)| net).collect();
+        Ok((addresses, links.destinations().await?))
     })?;
-    free_candidate(cluster, &used).ok_or_else(|| NatError::NoFreeSubnet(cluster.clone()))
+    let range = range_for(&addresses);
+    free_candidate(cluster, range, &[addresses, routes].concat())
+        .ok_or_else(|| NatError::NoFreeSubnet(cluster.clone(), range))
+}
+
+/// Returns the range for a host with these addresses, which include the uplinks of other clusters.
+fn range_for(addresses: &[IpNet]) -> Ipv4Net {
+    let is_foreign = |address: &IpNet| matches!(address, IpNet::V4(net) if UPLINKS.contains(&net.addr()) && net.prefix_len() != UPLINK_PREFIX_V4);
+    if addresses.iter().any(is_foreign) { OTHER_UPLINKS } else { UPLINKS }
 }
 
 /// Returns the first candidate that overlaps none of the `used` networks. A network that contains all candidates, such
 /// as a VPN's route, is ignored: the uplink's route is more specific, and hides only four of its addresses.
-fn free_candidate(cluster: &ClusterName, used: &[IpNet]) -> Option<Plan> {
+fn free_candidate(cluster: &ClusterName, range: Ipv4Net, used: &[IpNet]) -> Option<Plan> {
     let overlaps = |plan: &Plan| {
         used.iter().any(|net| match net {
-            IpNet::V4(n) => plan.v4.contains(&n.addr()) || (n.contains(&plan.v4) && !n.contains(&UPLINKS)),
+            IpNet::V4(n) => plan.v4.contains(&n.addr()) || (n.contains(&plan.v4) && !n.contains(&range)),
             IpNet::V6(n) => {
                 plan.v6.contains(&n.addr()) || (n.contains(&plan.v6) && n.prefix_len() > UPLINK_PREFIX_V6)
             }
         })
     };
-    (0..MAX_TRIES).map(|n| candidate(cluster, n)).find(|plan| !overlaps(plan))
+    (0..MAX_TRIES).map(|n| candidate(cluster, range, n)).find(|plan| !overlaps(plan))
 }
 
 /// Returns the address families that a link on the host supports, as `true` for IPv6.
@@ -370,7 +391,7 @@ mod tests {
     #[test]
     fn candidates_lie_in_shared_space_and_differ() {
         let cluster: ClusterName = "demo".parse().unwrap();
-        let (a, b) = (candidate(&cluster, 0), candidate(&cluster, 1));
+        let (a, b) = (candidate(&cluster, UPLINKS, 0), candidate(&cluster, UPLINKS, 1));
         assert!(UPLINKS.contains(&a.v4) && UPLINKS.contains(&b.v4) && a.v4 != b.v4 && a.v6 != b.v6);
         assert_eq!(a.link, b.link);
         assert!(a.link.len() <= 15);
@@ -383,21 +404,32 @@ mod tests {
     #[test]
     fn only_networks_inside_the_range_make_a_subnet_unusable() {
         let cluster: ClusterName = "demo".parse().unwrap();
-        let chosen = |used: &str| free_candidate(&cluster, &[used.parse().unwrap()]);
-        let first = candidate(&cluster, 0);
+        let chosen = |used: &str| free_candidate(&cluster, UPLINKS, &[used.parse().unwrap()]);
+        let first = candidate(&cluster, UPLINKS, 0);
         for wide in ["0.0.0.0/1", "100.64.0.0/10", "8000::/1", "fc00::/7"] {
             assert_eq!(chosen(wide).as_ref(), Some(&first), "{wide}");
         }
         let host = first.ends(false).0.addr();
         for narrow in [format!("{host}/32"), format!("{host}/24"), format!("{host}/10"), first.v6.to_string()]
         {
-            assert_eq!(chosen(&narrow), Some(candidate(&cluster, 1)), "{narrow}");
+            assert_eq!(chosen(&narrow), Some(candidate(&cluster, UPLINKS, 1)), "{narrow}");
         }
     }
 
     #[test]
+    fn a_host_with_an_address_in_the_shared_space_gets_another_range() {
+        let range = |address: &str| range_for(&[address.parse().unwrap()]);
+        assert_eq!(
+            ["10.0.0.2/24", "100.70.0.1/30", "100.101.5.9/32"].map(range),
+            [UPLINKS, UPLINKS, OTHER_UPLINKS]
+        );
+        let cluster: ClusterName = "demo".parse().unwrap();
+        assert!((0..MAX_TRIES).all(|n| OTHER_UPLINKS.contains(&candidate(&cluster, OTHER_UPLINKS, n).v4)));
+    }
+
+    #[test]
     fn host_rules_touch_only_the_uplink() {
-        let mut plan = candidate(&"a-b".parse().unwrap(), 0);
+        let mut plan = candidate(&"a-b".parse().unwrap(), UPLINKS, 0);
         plan.link = "stead-x".into();
         plan.v4 = "100.64.0.0/30".parse().unwrap();
         plan.v6 = "fd53::/126".parse().unwrap();
@@ -409,6 +441,10 @@ mod tests {
         		type nat hook postrouting priority srcnat; policy accept;
         		ip saddr 100.64.0.0/30 oifname != "stead-x" masquerade
         		ip6 saddr fd53::/126 oifname != "stead-x" masquerade
+        	}
+        	chain forward {
+        		type filter hook forward priority mangle; policy accept;
+        		iifname "stead-x" tcp flags syn tcp option maxseg size set rt mtu
         	}
         }
         "#);
