@@ -397,6 +397,7 @@ fn node_spec(
         schema: 1,
         cluster: spec.name.clone(),
         name: node.name.clone(),
+        shutdown_timeout_s: None,
         network: NetworkSpec {
             interfaces,
             nameservers,

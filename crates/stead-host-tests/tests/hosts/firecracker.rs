@@ -222,7 +222,7 @@ fn clusters() {
     parts.run("two forks as an ordinary user", || {
         up(host.user(), true);
         host.user().run("stead console fc node2 | grep 'restored from a boot snapshot'");
-        Guest::node(host.user(), "node2").assert_right_time();
+        Guest::node(host.user(), "fc", "node2").assert_right_time();
     });
     parts.run("down as an ordinary user", || {
         host.user().run("stead down fc");

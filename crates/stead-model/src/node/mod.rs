@@ -64,6 +64,9 @@ pub struct NodeSpec {
     /// The agent API configuration. The agent is disabled if this is omitted.
     #[serde(default)]
     pub agent: Option<AgentSpec>,
+    /// How long a shutdown may take after a signal or the power button, in seconds. The default is 25.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub shutdown_timeout_s: Option<u32>,
 }
 
 impl Stored for NodeSpec {

@@ -18,6 +18,8 @@ impl NodeRevision {
     pub const SECOND: Self = Self(2);
     /// Adds the agent and the clock service on vsock.
     pub const FOURTH: Self = Self(4);
+    /// Adds `shutdown_timeout_s`.
+    pub const SHUTDOWN_TIMEOUT: Self = Self(5);
     /// Adds shared directories, registry settings and more Kubernetes options.
     pub const KUBERNETES_OPTIONS: Self = Self(5);
     /// The revision of this build.
@@ -54,6 +56,7 @@ impl NodeRevision {
             (Self::SECOND, "routing", spec.network.forwards || !spec.network.routes.is_empty()),
             (Self::SECOND, "`engine.pressure`", engine.is_some_and(|e| e.pressure.is_some())),
             (Self::SECOND, "Kubernetes", engine.is_some_and(|e| e.kubernetes.is_some())),
+            (Self::SHUTDOWN_TIMEOUT, "`shutdown_timeout_s`", spec.shutdown_timeout_s.is_some()),
         ];
         features.into_iter().find(|(since, _, used)| *used && self < *since).map(|(_, feature, _)| feature)
     }

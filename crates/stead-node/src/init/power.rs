@@ -19,21 +19,25 @@ use std::{
 use stead_model::agent::EventKind;
 use tokio::signal::unix::{SignalKind, signal};
 
-/// Time allowed for services to stop after a signal or a power button press. It is shorter than the timeout after which
-/// the machine's supervisor kills the node, which leaves time to unmount the disks.
-pub const DEADLINE: Duration = Duration::from_secs(25);
+/// The default time for services to stop after a signal or a power button press. It is shorter than the timeout after
+/// which the machine's supervisor kills the node, which leaves time to unmount the disks.
+const DEFAULT_TIMEOUT_S: u32 = 25;
 /// Grace period after SIGTERM for processes that belong to no service.
 const STRAGGLER_GRACE: Duration = Duration::from_millis(500);
 /// Grace period for pod processes that handle SIGTERM, such as a database.
 const POD_GRACE: Duration = Duration::from_secs(10);
 
+fn timeout(handle: &Handle) -> Duration {
+    Duration::from_secs(handle.spec().shutdown_timeout_s.unwrap_or(DEFAULT_TIMEOUT_S).into())
+}
+
 /// Turns signals into stop requests. SIGTERM and SIGPWR power off. SIGINT, which the kernel sends for Ctrl-Alt-Del,
 /// reboots.
 pub fn listen(handle: &Handle) {
     let handlers = [
-        (SignalKind::terminate(), Stop::Shutdown(DEADLINE)),
-        (SignalKind::from_raw(Signal::POWER.as_raw()), Stop::Shutdown(DEADLINE)),
-        (SignalKind::interrupt(), Stop::Reboot(DEADLINE)),
+        (SignalKind::terminate(), Stop::Shutdown(timeout(handle))),
+        (SignalKind::from_raw(Signal::POWER.as_raw()), Stop::Shutdown(timeout(handle))),
+        (SignalKind::interrupt(), Stop::Reboot(timeout(handle))),
     ];
     for (kind, stop) in handlers {
         match signal(kind) {
@@ -70,7 +74,7 @@ pub fn watch_buttons(handle: &Handle) {
     let pressed = handle.clone();
     super::gpio_button::watch(move || {
         pressed.event(EventKind::Stop, "power button");
-        pressed.request_stop(Stop::Shutdown(DEADLINE));
+        pressed.request_stop(Stop::Shutdown(timeout(&pressed)));
     });
     for entry in fs::read_dir("/dev/input").into_iter().flatten().flatten() {
         if !entry.file_name().to_string_lossy().starts_with("event") {
@@ -88,7 +92,7 @@ pub fn watch_buttons(handle: &Handle) {
                 match guard.try_io(|d| d.get_ref().read(&mut event)) {
                     Ok(Ok(EVENT_BYTES)) if is_power_button(&event) => {
                         handle.event(EventKind::Stop, "power button");
-                        return handle.request_stop(Stop::Shutdown(DEADLINE));
+                        return handle.request_stop(Stop::Shutdown(timeout(&handle)));
                     }
                     Ok(Ok(EVENT_BYTES)) | Err(_) => {}
                     Ok(_) => return,

@@ -36,5 +36,6 @@ pub fn placeholder_spec() -> Option<NodeSpec> {
         root: Default::default(),
         engine: None,
         agent: None,
+        shutdown_timeout_s: None,
     })
 }

@@ -110,6 +110,20 @@ fn a_service_that_does_not_stop_is_killed_with_its_children() {
     assert!(console.contains("service stubborn stopped"), "{console}");
 }
 
+/// With the default timeout, the service would have time to finish.
+#[stead_test(host, programs("unshare", "busybox"))]
+fn the_spec_sets_the_shutdown_timeout() {
+    let layers = Layers::new();
+    let slow = "trap 'sleep 15; exit 0' TERM; trap 'echo stead-node: finished >/proc/1/fd/2' EXIT; touch /run/up; \
+                while :; do sleep 0.1; done";
+    let spec = services(&[sh("slow", slow, r#""ready":{"path":"/run/up"}"#)]);
+    let mut node = Node::boot(&layers, &format!(r#"{spec},"shutdown_timeout_s":1"#), &[]);
+    node.wait_for("] running");
+    node.signal(Signal::TERM);
+    let (_, console) = node.wait();
+    assert!(console.contains("service slow stopped") && !console.contains("finished"), "{console}");
+}
+
 #[stead_test(host, programs("unshare", "busybox"))]
 fn leftover_processes_of_a_service_end_before_its_next_start() {
     let layers = Layers::new();

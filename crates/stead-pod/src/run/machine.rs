@@ -14,7 +14,8 @@ use crate::{
 use std::{
     fs::File,
     io::{Read, Write},
-    path::PathBuf,
+    path::{Path, PathBuf},
+    sync::mpsc,
     thread,
     time::Duration,
 };
@@ -118,26 +119,31 @@ pub(super) async fn record_membership(
     std::future::pending().await
 }
 
+/// Copies a growing file until `is_over` disconnects, including everything that was written before then.
+fn copy_until(path: &Path, screen: &mut impl Write, is_over: &mpsc::Receiver<()>) {
+    let mut buffer = [0; 8192];
+    let (mut file, mut is_last_pass) = (None, false);
+    loop {
+        file = file.or_else(|| File::open(path).ok());
+        match file.as_mut().map_or(Ok(0), |file| file.read(&mut buffer)) {
+            Ok(n @ 1..) => drop(screen.write_all(&buffer[..n]).and_then(|()| screen.flush())),
+            _ if is_last_pass => return,
+            _ => {
+                is_last_pass =
+                    is_over.recv_timeout(CONSOLE_POLL_INTERVAL) != Err(mpsc::RecvTimeoutError::Timeout)
+            }
+        }
+    }
+}
+
 /// Copies the node's console to `screen` until the returned guard is dropped.
 pub(super) fn follow_console<W: Write + Send + 'static>(
     machine: &Detached,
     mut screen: W,
 ) -> Result<impl Drop + use<W>, PodError> {
     let path = console::path(machine.dir());
-    let (over, is_over) = std::sync::mpsc::channel::<()>();
-    let read = move || {
-        let mut buffer = [0; 8192];
-        let mut file = None;
-        loop {
-            file = file.or_else(|| File::open(&path).ok());
-            match file.as_mut().map_or(Ok(0), |file| file.read(&mut buffer)) {
-                Ok(n @ 1..) => drop(screen.write_all(&buffer[..n]).and_then(|()| screen.flush())),
-                _ if is_over.recv_timeout(CONSOLE_POLL_INTERVAL)
-                    == Err(std::sync::mpsc::RecvTimeoutError::Timeout) => {}
-                _ => return,
-            }
-        }
-    };
+    let (over, is_over) = mpsc::channel::<()>();
+    let read = move || copy_until(&path, &mut screen, &is_over);
     let reader = thread::Builder::new().name("console".to_owned()).spawn(read);
     let mut reader = Some(reader.at("read the console in", machine.dir())?);
     let mut over = Some(over);
@@ -147,4 +153,28 @@ pub(super) fn follow_console<W: Write + Send + 'static>(
             let _ = reader.join();
         }
     }))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Appends the node's last line and ends the pod while the reader is between two polls.
+    #[test]
+    fn the_last_console_lines_are_copied() {
+        let dir = tempfile::tempdir().unwrap();
+        let (console, screen) = (dir.path().join("console"), dir.path().join("screen"));
+        let mut log = File::create(&console).unwrap();
+        log.write_all(b"services stopped\n").unwrap();
+        let (over, is_over) = mpsc::channel();
+        let mut to = File::create(&screen).unwrap();
+        let reader = thread::spawn(move || copy_until(&console, &mut to, &is_over));
+        while std::fs::read(&screen).unwrap().is_empty() {
+            thread::sleep(Duration::from_millis(10));
+        }
+        log.write_all(b"reboot: Power down\n").unwrap();
+        drop(over);
+        reader.join().unwrap();
+        assert_eq!(std::fs::read_to_string(screen).unwrap(), "services stopped\nreboot: Power down\n");
+    }
 }

@@ -42,6 +42,8 @@ const MIN_IMAGE_MEMORY: Bytes = Bytes::mib(96);
 const MIN_MEMORY: Bytes = Bytes::mib(32);
 /// The CPU limit of QEMU's machine type.
 const MAX_CPUS: u32 = 255;
+/// The part of `grace` that remains after the node's own shutdown timeout.
+const POWER_OFF_SECONDS: u32 = 5;
 const DEFAULT_MEMORY: Bytes = Bytes::mib(512);
 
 /// A machine with all defaults filled in, ready to start.
@@ -56,6 +58,11 @@ pub struct ResolvedMachine {
     root_disk_size: Bytes,
     /// The first 16 bytes of the image digest, used as the root disk's file system UUID.
     image: [u8; 16],
+}
+
+/// Returns how long the node may take to shut down, which leaves it time to power off before `grace` ends.
+fn shutdown_timeout_s(grace: u32) -> u32 {
+    grace.saturating_sub(POWER_OFF_SECONDS).max(grace / 2)
 }
 
 impl ResolvedMachine {
@@ -101,7 +108,10 @@ impl ResolvedMachine {
         }
         let boot = match &image {
             Some(image) => {
-                let node = node_spec(params, backend, &nics)?;
+                let mut node = node_spec(params, backend, &nics)?;
+                if image.node.revision >= NodeRevision::SHUTDOWN_TIMEOUT {
+                    node.shutdown_timeout_s = node.shutdown_timeout_s.or(file.grace.map(shutdown_timeout_s));
+                }
                 image_boot(image, backend, node, params)?
             }
             None => kernel_boot(file, base)?,

@@ -71,6 +71,7 @@ pub(super) fn node_spec(params: MachineParams<'_>, backend: Backend, nics: &[Nic
         root: RootUpper::Tmpfs,
         engine: None,
         agent: params.agent.filter(|_| has_management_nic).map(|endpoint| endpoint.agent.clone()),
+        shutdown_timeout_s: None,
     })
 }
 
