@@ -11,8 +11,8 @@ programs:
       tags: [grpcnotrace]
       variables:
         main.VERSION: {version_of: github.com/rancher/local-path-provisioner}
-    to: /
+    to: /usr/bin
 container:
   names: ["localhost/local-path-provisioner:v0.0.37"]
-  entrypoint: [/local-path-provisioner]
+  entrypoint: [/usr/bin/local-path-provisioner]
   user: "65532:65532"

@@ -71,7 +71,7 @@ pub fn cluster_file(record: &Record) -> Result<String, ClusterError> {
     }
     let mut text =
         format!("# The settings of cluster {}. Apply them with `stead up FILE`.\n", record.spec.name);
-    if !record.spec.files().is_empty() {
+    if !record.spec.files().is_empty() || !record.spec.mounts.is_empty() {
         text += &format!(
             "# Keep this file in {}, because its paths are relative.\n",
             one_line(record.base_dir.display())

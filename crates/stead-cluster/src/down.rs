@@ -208,6 +208,7 @@ async fn network_down(layout: &Layout, cluster: &ClusterName, events: &Events) -
         bridges: Vec::new(),
         publish: Vec::new(),
         host_routes: Vec::new(),
+        services: Vec::new(),
     });
     // The state directory may have been moved.
     spec.dir = layout.network();

@@ -2,9 +2,11 @@
 
 mod request;
 mod runtime;
+mod unhealthy;
 
 pub use request::{FileProblem, ManifestProblem, NodeProblem, RequestError};
 pub use runtime::{ClientConfigError, NotUp, RebootError};
+pub use unhealthy::Unhealthy;
 
 use std::{io, path::PathBuf};
 use stead_agent::{ClientError, pki::PkiError};
@@ -46,6 +48,8 @@ pub enum ClusterError {
     ClientConfig { node: NodeName, problem: Box<ClientConfigError> },
     #[error(transparent)]
     Reboot(Box<RebootError>),
+    #[error(transparent)]
+    Unhealthy(Box<Unhealthy>),
     #[error(transparent)]
     Serve(Box<ServeError>),
     #[error("another `stead serve` is already serving these machines")]
@@ -211,7 +215,13 @@ macro_rules! from_boxed {
         }
     )+};
 }
-from_boxed!(Agent(ClientError), Request(RequestError), Reboot(RebootError), Serve(ServeError));
+from_boxed!(
+    Agent(ClientError),
+    Request(RequestError),
+    Reboot(RebootError),
+    Unhealthy(Unhealthy),
+    Serve(ServeError)
+);
 
 impl From<StateError> for ClusterError {
     fn from(error: StateError) -> Self {
@@ -309,6 +319,7 @@ impl Failure for ClusterError {
             Self::Engine { source, .. } => source.hint(),
             Self::NoQuorum { source, .. } => source.hint(),
             Self::Reboot(source) => source.hint(),
+            Self::Unhealthy(source) => source.hint(),
             Self::Serve(source) => source.hint(),
             Self::Several(errors) => errors.iter().find_map(Failure::hint),
             _ => None,

@@ -77,6 +77,7 @@ pub(crate) fn try_desired_state(yaml: &str, layer: u8, engine: EngineKind) -> Re
         leaving: BTreeMap::new(),
         restoring: None,
         stopped: false,
+        machine_resources: false,
         spec,
     };
     let mut wanted = desired(&Inputs {
@@ -142,6 +143,7 @@ pub(crate) fn status(node: &NodeName, engine: Option<(EngineState, Option<String
             is_leader: false,
             failed_permanently: false,
             containers: None,
+            crash_loop: None,
         }),
         addresses: vec![],
         kernel: String::new(),

@@ -15,6 +15,7 @@ pub mod backup;
 mod blocking;
 pub mod create;
 pub mod down;
+pub mod downloads;
 pub mod error;
 mod event;
 #[cfg(test)]
@@ -51,6 +52,8 @@ pub struct Host {
     pub user_dir: PathBuf,
     /// The `stead` binary, used to start supervisors.
     pub exe: PathBuf,
+    /// The proxy variables, and the locations of the user's registry logins.
+    pub registry: stead_image::transfer::Access,
 }
 
 impl Host {

@@ -52,6 +52,9 @@ pub fn needs(spec: &ClusterSpec, host: &HostFacts) -> Needs {
     Needs {
         backends: backend::ALL.iter().copied().filter(is_used).collect(),
         network: true,
+        virtiofs: nodes.iter().any(|node| node.has_kernel(auto) && spec.mounts_of(node).next().is_some()),
+        host_routes: spec.has_host_routes(),
+        partitions: spec.faults.iter().any(|rule| rule.partition.is_some()),
         nat: spec.networks.iter().any(|network| network.nat),
         containers: spec.engine_kind().is_some_and(runs_instances),
         overlays: nodes.iter().any(|node| !node.overlays.is_empty()),

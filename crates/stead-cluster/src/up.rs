@@ -30,6 +30,9 @@ pub struct UpReport {
     /// Further plans, made because the cluster changed while a plan was being applied.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub later: Vec<Plan>,
+    /// The Kubernetes add-ons, manifests, labels and taints that were applied after the plan's other steps.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub applied: Vec<String>,
     /// Total duration.
     pub seconds: f64,
     /// Open agent connections, for [`crate::status::status_with_agents`].
@@ -151,10 +154,18 @@ async fn up_to(
     crate::apply::compat::replace_network_supervisor(host, &layout, events).await?;
     let desired = prepared.desired.clone();
     let spec = prepared.record.spec.clone();
+    let downloads = prepared.downloads.clone();
     let mut target = LocalCluster::new(host, prepared, events);
     let (plan, later) = execute::converge(&mut target, &desired, events).await?;
+    downloads.send_credentials(host, &spec, events).await;
     lab::start_timeline(&layout, &spec, !plan.is_empty()).await?;
-    Ok(UpReport { plan, later, seconds: began.elapsed().as_secs_f64(), agents: target.into_agents() })
+    Ok(UpReport {
+        applied: target.take_applied(),
+        plan,
+        later,
+        seconds: began.elapsed().as_secs_f64(),
+        agents: target.into_agents(),
+    })
 }
 
 /// Sets the number of nodes, or the number of nodes with a given role, and applies the change. If the cluster has roles

@@ -73,7 +73,11 @@ impl Home<'_> {
         }
         if let Some(kubernetes) = &mut spec.kubernetes {
             self.strings(&mut kubernetes.manifests);
+            self.strings(&mut kubernetes.from);
             self.images(&mut kubernetes.images);
+            for registry in kubernetes.registries.values_mut() {
+                self.strings(registry.ca.iter_mut().chain(&mut registry.credentials));
+            }
             if let Cni::Installed(plugin) = &mut kubernetes.cni {
                 self.strings(&mut plugin.manifests);
             }
@@ -127,7 +131,7 @@ mod tests {
         );
         check(
             "name: a\nimage: a\nnodes: [{name: a, overlays: [~/p]}]\nroles: {r: {overlays: [~/p]}}\noverlays: [~/p]\n\
-             kubernetes: {manifests: [~/p], images: [{oci: ~/p}], cni: {manifests: [~/p]}}\n",
+             kubernetes: {manifests: [~/p], registries: {a: {ca: ~/p, credentials: ~/p}}, images: [{oci: ~/p}], cni: {manifests: [~/p]}}\n",
             Home::cluster,
         );
         check(

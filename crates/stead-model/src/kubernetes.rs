@@ -5,6 +5,7 @@
 
 pub mod proxy_flags;
 
+use crate::container_runtime::RuntimeSpec;
 use crate::{ParseError, text::Scalar};
 use ipnet::IpNet;
 use schemars::JsonSchema;
@@ -80,6 +81,9 @@ pub struct KubernetesSpec {
     /// The cluster's container registry, if it has one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub registry: Option<Registry>,
+    /// The container runtime, and how it reaches registries.
+    #[serde(default, skip_serializing_if = "RuntimeSpec::is_default")]
+    pub runtime: RuntimeSpec,
 }
 
 impl KubernetesSpec {

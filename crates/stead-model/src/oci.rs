@@ -23,7 +23,7 @@ pub struct ImageSource {
     /// An image reference with a tag or digest, such as `registry.example/app:1.2`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub registry: Option<String>,
-    /// The name to import the image as. Valid only with `oci`, and required if the archive has no fully qualified name.
+    /// The name to import the image as. Not valid with `recipe`. Required if an archive has no fully qualified name.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub name: Option<String>,
 }
@@ -53,10 +53,10 @@ impl ImageSource {
             name.parse::<Reference>().map_err(|reason| KeyError::new("registry", reason))?;
         }
         if let Some(name) = &self.name {
-            if self.oci.is_none() {
+            if self.recipe.is_some() {
                 return Err(KeyError::new(
                     "name",
-                    "`name` is valid only with `oci`, because other sources already have a name",
+                    "`name` is not valid with `recipe`; set `container.names` in that recipe",
                 ));
             }
             match name.parse::<Reference>() {
@@ -262,10 +262,7 @@ mod tests {
             ("{}", "r.yaml:5: images[1]: set exactly one of"),
             ("{recipe: a, oci: b}", "r.yaml:5: images[1]: set exactly one of"),
             ("{registry: nginx}", "r.yaml:5: images[1].registry: \"nginx\" has no tag"),
-            (
-                "{registry: \"nginx:1\", name: \"a:1\"}",
-                "r.yaml:5: images[1].name: `name` is valid only with `oci`",
-            ),
+            ("{recipe: a, name: \"a:1\"}", "r.yaml:5: images[1].name: `name` is not valid with `recipe`"),
             ("{oci: a, name: A}", "images[1].name: \"A\" has no tag"),
             ("{oci: {path: a, ref: \"\"}}", "images[1].oci.ref: the value is empty"),
             ("{file: a}", "file"),

@@ -33,4 +33,5 @@ pub use cluster::{
     PublishTarget, SUPERVISOR_VERSION, capture, down, faults, forward, host_routes, inspect, observe, pcapng,
     refuse_newer, run, up,
 };
+pub use cluster::{CacheHandler, HostService, ServiceTarget, run_with_cache};
 pub use netlink::{Drivers, LinkError, drivers};

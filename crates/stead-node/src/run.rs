@@ -193,6 +193,9 @@ async fn boot(state: &BootState, handle: &Handle) -> Booted {
         // The engine's directory must be mounted before this call.
         Arc::clone(engine).prepare().await;
     }
+    if let Err(e) = crate::init::host_mounts::set_up(handle, in_namespace).await {
+        return Booted { failed: Some(crate::chain(&e)), ..Booted::default() };
+    }
     warn_of_lost_state(state, &outcomes, handle);
     if !leases.is_empty() {
         wait_for_leases(leases, handle).await;
@@ -223,7 +226,11 @@ fn system_spec(spec: &NodeSpec) -> Result<SystemSpec, BootError> {
         Err(e) if e.kind() == io::ErrorKind::NotFound => SystemSpec::default(),
         Err(e) => return Err(PathError::new("read", Path::new(SYSTEM_SPEC_PATH))(e).into()),
     };
-    let merged = image.merged(&spec.system);
+    let mut merged = image.merged(&spec.system);
+    if let Some(proxy) = &spec.http_proxy {
+        merged.services.iter_mut().for_each(|service| proxy.export_to(&mut service.environment));
+        merged.onboot.iter_mut().for_each(|step| proxy.export_to(&mut step.environment));
+    }
     merged.check().map_err(|stead_model::KeyError { key, reason }| BootError::SystemSpec { key, reason })?;
     Ok(merged)
 }

@@ -11,6 +11,7 @@ mod error;
 pub mod file_lock;
 pub mod gpt;
 pub mod loop_device;
+pub mod mount_tree;
 pub mod mountinfo;
 pub mod packet;
 mod path;

@@ -145,7 +145,8 @@ fn add(bind: &Bind) -> Result<(), Errno> {
 }
 
 fn copy_tree(path: &CStr) -> Result<OwnedFd, Errno> {
-    let flags = OpenTreeFlags::OPEN_TREE_CLONE | OpenTreeFlags::OPEN_TREE_CLOEXEC | OpenTreeFlags::AT_RECURSIVE;
+    let flags =
+        OpenTreeFlags::OPEN_TREE_CLONE | OpenTreeFlags::OPEN_TREE_CLOEXEC | OpenTreeFlags::AT_RECURSIVE;
     open_tree(CWD, path, flags)
 }
 
@@ -187,7 +188,12 @@ fn in_child(work: impl FnOnce() -> Outcome) -> io::Result<Outcome> {
         if tree.is_some() {
             control.push(SendAncillaryMessage::ScmRights(tree.as_slice()));
         }
-        let _ = sendmsg(&theirs, &[IoSlice::new(&step), IoSlice::new(&number)], &mut control, SendFlags::NOSIGNAL);
+        let _ = sendmsg(
+            &theirs,
+            &[IoSlice::new(&step), IoSlice::new(&number)],
+            &mut control,
+            SendFlags::NOSIGNAL,
+        );
         // SAFETY: `_exit` is async-signal-safe.
         unsafe { libc::_exit(0) }
     };

@@ -119,6 +119,7 @@ commands! {
     DeviceAdd: "device_add" => Done,
     DeviceDel: "device_del" => Done,
     Screendump: "screendump" => Done,
+    SetLink: "set_link" => Done,
     Capabilities: "qmp_capabilities" => Done,
 }
 
@@ -323,6 +324,14 @@ pub struct DeviceAdd(pub Value);
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct DeviceDel {
     pub id: String,
+}
+
+/// Sets the carrier of a NIC.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+pub struct SetLink {
+    /// The device's ID.
+    pub name: String,
+    pub up: bool,
 }
 
 /// Saves a screenshot to a file.

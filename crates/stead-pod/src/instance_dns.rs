@@ -103,6 +103,7 @@ mod tests {
     #[test]
     fn only_lan_addresses_get_dns_records() {
         let instance = |name: &str, addresses: &[&str]| InstanceStatus {
+            empty_dir: false,
             name: name.to_owned(),
             node: "stead-0".to_owned(),
             state: "Running".to_owned(),

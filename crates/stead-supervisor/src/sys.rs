@@ -20,7 +20,7 @@ use std::{
     process::Command,
     sync::Once,
 };
-use stead_os::cgroup::CgroupHandles;
+use stead_os::{cgroup::CgroupHandles, mount_tree::MountTree};
 
 /// Moves the calling thread, and the children it forks later, into new namespaces.
 pub fn unshare_thread(flags: UnshareFlags) -> io::Result<()> {
@@ -43,6 +43,8 @@ pub struct ChildSetup {
     pub cgroups: CgroupHandles,
     /// The namespaces to create, after joining the cgroups.
     pub unshare: Option<UnshareFlags>,
+    /// The mounts to attach. They are attached only if the child has its own mount namespace.
+    pub mounts: Option<MountTree>,
     /// The descriptors that the program inherits.
     pub keep: Vec<OwnedFd>,
 }
@@ -80,6 +82,7 @@ fn setup_child(setup: &ChildSetup, parent: Option<&OwnedFd>) -> io::Result<()> {
         if flags.contains(UnshareFlags::NEWNS) {
             let private = MountPropagationFlags::PRIVATE | MountPropagationFlags::REC;
             report(rustix::mount::mount_change(c"/", private), b"cannot make the mounts private\n")?;
+            report(setup.mounts.as_ref().map_or(Ok(()), MountTree::attach), b"cannot attach the mounts\n")?;
         }
     }
     for fd in &setup.keep {

@@ -42,6 +42,9 @@ impl Skip {
             Self::MissingProgram(program) if program == "firecracker" => {
                 Some("neither Debian nor conda-forge packages Firecracker")
             }
+            Self::MissingImage(image) if image == "kubernetes-crio-node" => {
+                Some("neither Debian nor conda-forge packages CRI-O")
+            }
             _ => None,
         }
     }

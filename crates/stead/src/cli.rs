@@ -65,7 +65,7 @@ pub struct App {
 impl App {
     /// Returns the host paths for standalone machines. They are the same as the paths for this user's clusters.
     pub fn standalone_host(&self) -> stead_standalone::Host {
-        let Host { state_dir, user_dir, exe } = self.host.clone();
+        let Host { state_dir, user_dir, exe, .. } = self.host.clone();
         stead_standalone::Host { state_dir, user_dir, exe }
     }
 
@@ -109,7 +109,7 @@ impl App {
 
 /// Returns the host paths. `own` is the directory for this user's state.
 pub fn host(state_dir: PathBuf, own: &Path, context: &Context) -> Host {
-    Host { state_dir, exe: context.exe.clone(), user_dir: own.to_owned() }
+    Host { state_dir, exe: context.exe.clone(), registry: context.registry.clone(), user_dir: own.to_owned() }
 }
 
 fn runtime() -> Result<tokio::runtime::Runtime> {

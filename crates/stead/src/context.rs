@@ -34,6 +34,8 @@ pub struct Context {
     pub registry: Access,
     /// `STEAD_IMAGE_REGISTRY`. An empty value overrides the configuration files too.
     pub image_registry: Option<String>,
+    /// `STEAD_KUBERNETES_MIRROR`, unless it is empty.
+    pub kubernetes_mirror: Option<String>,
     /// The user's configuration file, then the host's. They need not exist.
     pub config_files: Vec<PathBuf>,
     /// Whether the effective user is root.
@@ -75,6 +77,9 @@ impl Context {
                 rustix::process::geteuid().as_raw(),
             ),
             image_registry: std::env::var_os("STEAD_IMAGE_REGISTRY")
+                .map(|value| value.to_string_lossy().into()),
+            kubernetes_mirror: std::env::var_os("STEAD_KUBERNETES_MIRROR")
+                .filter(|value| !value.is_empty())
                 .map(|value| value.to_string_lossy().into()),
             config_files: config
                 .into_iter()

@@ -37,8 +37,8 @@ use stead_model::{
     NodeName,
     agent::{
         Access, AccessRequest, EngineStatus, ExecRequest, InstanceStatus, JoinRequest, JoinTokenRequest,
-        NodeStatus, RemoveMemberRequest, ResetRequest, RestoreMemberRequest, StopRequest, Token,
-        TrustTokenRequest,
+        NodeStatus, Readiness, ReconcileReport, ReconcileRequest, RemoveMemberRequest, ResetRequest,
+        RestoreMemberRequest, StopRequest, Token, TrustTokenRequest,
     },
 };
 use tokio::{
@@ -407,6 +407,17 @@ impl Client {
     /// Stops the node's workloads until its next boot. Call this on every node before shutting any of them down.
     pub async fn stop_workloads(&self) -> Result<(), ClientError> {
         self.post_empty("stop the workloads", "/v1/engine/rest", &(), self.timeouts.engine).await
+    }
+    /// Makes a Kubernetes control plane apply the built-in add-ons and the request.
+    ///
+    /// # Errors
+    /// The agent of an older image responds with 404, as it does for [`Self::readiness`].
+    pub async fn reconcile(&self, request: &ReconcileRequest) -> Result<ReconcileReport, ClientError> {
+        self.post("apply the manifests", "/v1/engine/reconcile", request, self.timeouts.engine).await
+    }
+    /// Checks whether a Kubernetes node can run workloads.
+    pub async fn readiness(&self) -> Result<Readiness, ClientError> {
+        self.get("check the readiness", "/v1/engine/readiness").await
     }
     /// Lists the instances on all cluster members.
     pub async fn instances(&self) -> Result<Vec<InstanceStatus>, ClientError> {

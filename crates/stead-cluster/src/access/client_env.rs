@@ -365,10 +365,12 @@ mod tests {
             identity: None,
         };
         let network = |published: &[&str]| HostNetworkSpec {
+            host_routes: Vec::new(),
             cluster: "demo".parse().unwrap(),
             dir: "/s".into(),
             bridges: Vec::new(),
             publish: published.iter().map(|text| publish(text)).collect(),
+            services: Vec::new(),
         };
         let listening: [SocketAddr; 3] =
             ["127.0.0.1:40001", "0.0.0.0:80", "0.0.0.0:8443"].map(|a| a.parse().unwrap());

@@ -6,7 +6,7 @@ use crate::{
     access::{backup_file, dial, remote},
     apply::{
         execute::{StepError, Target},
-        machines,
+        kubernetes, machines,
         machines::save_state,
         members,
         members::{JoinOptions, Peer, Removal},
@@ -17,6 +17,7 @@ use crate::{
         wait::Watch,
     },
     blocking::blocking,
+    downloads::Downloads,
     plan::{
         Action, Deletion, StopMode,
         desired::{Desired, DesiredNode},
@@ -45,6 +46,7 @@ pub(crate) struct LocalCluster {
     engine: EngineKind,
     record: Mutex<Record>,
     pki: Pki,
+    downloads: Downloads,
     desired: Desired,
     events: Events,
     /// Why the backend was chosen.
@@ -52,6 +54,8 @@ pub(crate) struct LocalCluster {
     /// Cached agent clients for the desired nodes. An entry is dropped when its machine restarts.
     agents: Mutex<BTreeMap<NodeName, Client>>,
     starts: StartLimiter,
+    /// The Kubernetes objects that this command has changed.
+    applied: Mutex<Vec<String>>,
     /// The deletions that the current plan lists. No step may delete any other instance or volume.
     deletes: Vec<Deletion>,
     /// See [`Plan::members`].
@@ -61,21 +65,42 @@ pub(crate) struct LocalCluster {
 impl LocalCluster {
     /// Creates the target for a prepared request. Changes nothing yet.
     pub(crate) fn new(host: &Host, prepared: Prepared, events: &Events) -> Self {
-        let Prepared { layout, record, desired, pki, backend_reason: backend_why } = prepared;
+        let Prepared { layout, record, desired, pki, downloads, backend_reason: backend_why } = prepared;
         Self {
             exe: host.exe.clone(),
             engine: record.engine,
             events: events.clone(),
             agents: Mutex::default(),
+            applied: Mutex::default(),
             starts: StartLimiter::new(record.engine, available_parallelism().map_or(1, NonZero::get)),
             record: Mutex::new(record),
             layout,
             pki,
+            downloads,
             desired,
             backend_reason: backend_why,
             deletes: Vec::new(),
             remote_members: BTreeMap::new(),
         }
+    }
+
+    /// Returns the Kubernetes objects that were changed, such as `manifest app.yaml`.
+    pub(crate) fn take_applied(&mut self) -> Vec<String> {
+        std::mem::take(self.applied.get_mut())
+    }
+
+    async fn kubernetes_members(&self) -> Result<Vec<kubernetes::Member<'_>>, ClusterError> {
+        let mut members = Vec::new();
+        for desired in &self.desired.nodes {
+            if let Some(spec) = desired.spec.engine.as_ref().and_then(|engine| engine.kubernetes.as_deref()) {
+                members.push(kubernetes::Member {
+                    desired,
+                    spec,
+                    agent: self.agent(&desired.machine.name).await?,
+                });
+            }
+        }
+        Ok(members)
     }
 
     /// Returns the cached agent clients, with their open connections.
@@ -186,7 +211,10 @@ impl LocalCluster {
             record.leaving.insert(node.clone(), through.clone());
             record.save(&self.layout)?;
         }
-        let agent = self.agent(through).await?;
+        let mut agent = self.agent(through).await?;
+        if how != Removal::Force && self.engine.has_control_planes() {
+            agent = kubernetes::prepare_drain(&agent, node, &self.events).await;
+        }
         let through = Peer { machine: &self.desired(through)?.machine, agent: &agent };
         let spec_dir = self.layout.node_spec_dir(node);
         if how == Removal::Evacuate
@@ -269,7 +297,11 @@ impl LocalCluster {
         ClusterError::all(all.into_iter().filter_map(Result::err).collect())?;
         let peers: Vec<Peer<'_>> = agents.iter().map(|(machine, agent)| Peer { machine, agent }).collect();
         members::await_forwarding(&peers, &statuses, self.engine).await;
-        members::await_steady(&peers).await
+        members::await_steady(&peers).await?;
+        let spec = self.record.lock().await.spec.clone();
+        let applied = kubernetes::finish(&self.kubernetes_members().await?, &spec, &self.events).await?;
+        self.applied.lock().await.extend(applied);
+        Ok(())
     }
 
     async fn act(&self, action: &Action) -> Result<(), StepError> {
@@ -296,6 +328,10 @@ impl LocalCluster {
             Action::Backup { node } => {
                 let file = backup_file::save_automatic(&self.layout, &self.agent(node).await?).await?;
                 self.events.node(node, "engine", format!("saved a backup to {}", file.display()));
+            }
+            Action::Replace { node, program, digest } => {
+                let (desired, agent) = (self.desired(node)?, self.agent(node).await?);
+                super::replace::replace(desired, &agent, (program, digest), &self.events).await?;
             }
             Action::Drain { node, through } => self.remove(node, through, Removal::Drain).await?,
             Action::Evacuate { node, through, .. } => self.remove(node, through, Removal::Evacuate).await?,
@@ -337,6 +373,7 @@ impl Target for LocalCluster {
             record.save(&self.layout)?;
         }
         self.pki.save(&self.layout)?;
+        self.downloads.save(&self.layout)?;
         state::private_dir(&self.layout.network())?;
         plan.host_changes.iter().for_each(|change| self.events.step(format!("this host: {change}")));
         let started: BTreeSet<&NodeName> = plan.started().collect();
@@ -349,6 +386,13 @@ impl Target for LocalCluster {
             self.events.step(format!("nodes ({} to start; {})", started.len(), self.backend_reason));
         }
         Ok(())
+    }
+
+    async fn crash_loop(&self, except: &BTreeSet<&NodeName>) -> ClusterError {
+        // A client that cannot be created also fails the step that needs it.
+        let mut members = self.kubernetes_members().await.unwrap_or_default();
+        members.retain(|member| !except.contains(&member.desired.machine.name));
+        kubernetes::watch_crash_loops(&members).await
     }
 
     async fn perform(&self, action: &Action) -> Result<(), StepError> {

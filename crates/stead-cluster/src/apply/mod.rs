@@ -2,6 +2,8 @@
 
 pub(crate) mod compat;
 pub(crate) mod execute;
+pub(crate) mod host_access;
+pub(crate) mod kubernetes;
 pub(crate) mod local;
 pub(crate) mod machines;
 pub(crate) mod manifests;
@@ -10,6 +12,7 @@ pub(crate) mod network;
 pub(crate) mod observe;
 pub(crate) mod placement;
 pub(crate) mod prepare;
+pub(crate) mod replace;
 pub(crate) mod start_limiter;
 pub(crate) mod verify;
 pub(crate) mod wait;

@@ -137,6 +137,7 @@ pub(crate) async fn settled(
     let findings = network::inspect(&desired.network).await;
     (observed.network_drift, observed.network_warnings) = (findings.drift, findings.warnings);
     observed.members.clone_from(&record.members);
+    crate::apply::replace::observe(&mut observed, &agents).await;
     observed.leaving.clone_from(&record.leaving);
     if state_disk::has_pools(record.engine)
         && !observed.members.is_empty()
@@ -237,6 +238,8 @@ async fn settle_engines(
             };
             let timeout = match engine.as_ref().map(|e| e.state) {
                 Some(EngineState::Waiting) => Duration::ZERO,
+                // An engine with a component in a crash loop will not settle.
+                _ if engine.as_ref().is_some_and(|e| e.crash_loop.is_some()) => Duration::ZERO,
                 Some(EngineState::Online | EngineState::Evacuated) => online_timeout,
                 Some(EngineState::Offline | EngineState::Failed) => ELECTION_TIMEOUT,
                 _ => start_timeout,

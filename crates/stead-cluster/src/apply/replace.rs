@@ -72,7 +72,9 @@ pub(crate) async fn replace(
         match running(agent).await {
             Some(running) if running.has(name, digest) => return Ok(()),
             Some(_) => break,
-            None if Instant::now() > deadline => return Err(failed("the node does not report its binaries".into())),
+            None if Instant::now() > deadline => {
+                return Err(failed("the node does not report its binaries".into()));
+            }
             None => sleep(POLL_INTERVAL).await,
         }
     }
@@ -106,7 +108,11 @@ pub(crate) async fn replace(
 }
 
 /// Returns a function that sends a binary from a layer to `chunks`.
-fn reader(layer: PathBuf, name: String, chunks: mpsc::Sender<Vec<u8>>) -> impl FnOnce() -> stead_image::Result<()> {
+fn reader(
+    layer: PathBuf,
+    name: String,
+    chunks: mpsc::Sender<Vec<u8>>,
+) -> impl FnOnce() -> stead_image::Result<()> {
     struct Sender(mpsc::Sender<Vec<u8>>);
     impl io::Write for Sender {
         fn write(&mut self, data: &[u8]) -> io::Result<usize> {
@@ -123,15 +129,22 @@ fn reader(layer: PathBuf, name: String, chunks: mpsc::Sender<Vec<u8>>) -> impl F
 }
 
 async fn is_serving(agent: &Client) -> bool {
-    agent.engine().await.is_ok_and(|engine| matches!(engine.state, EngineState::Online | EngineState::Evacuated))
+    agent
+        .engine()
+        .await
+        .is_ok_and(|engine| matches!(engine.state, EngineState::Online | EngineState::Evacuated))
 }
 
 /// Returns the component's service and the node's uptime in milliseconds. The service is `None` if the node has not
 /// started it, as for `kubectl`, or on a node that has yet to join.
 async fn service(agent: &Client, name: &str) -> Result<(Option<ServiceStatus>, u64), String> {
     let status = agent.status().await.map_err(|e| format!("cannot be observed: {}", stead_os::chain(&e)))?;
-    let is_started = |service: &ServiceStatus| !matches!(service.state, ServiceState::Waiting | ServiceState::Stopped);
-    Ok((status.services.into_iter().find(|service| service.name == name && is_started(service)), status.uptime_ms))
+    let is_started =
+        |service: &ServiceStatus| !matches!(service.state, ServiceState::Waiting | ServiceState::Stopped);
+    Ok((
+        status.services.into_iter().find(|service| service.name == name && is_started(service)),
+        status.uptime_ms,
+    ))
 }
 
 /// Ends the component's process, if it has one, and returns the service as it was before.
@@ -179,9 +192,14 @@ async fn log_tail(agent: &Client, name: &str) -> String {
 }
 
 /// Runs a command of the script with `stdin` as its input. Returns its output, or the reason why it failed.
-async fn script(agent: &Client, words: &[&str], stdin: Option<mpsc::Receiver<Vec<u8>>>) -> Result<String, String> {
+async fn script(
+    agent: &Client,
+    words: &[&str],
+    stdin: Option<mpsc::Receiver<Vec<u8>>>,
+) -> Result<String, String> {
     let request = ExecRequest::new([SCRIPT_PATH].iter().chain(words).copied());
-    let (mut input, mut output) = agent.exec(&request).await.map_err(|e| stead_os::chain(&e).to_string())?.split();
+    let (mut input, mut output) =
+        agent.exec(&request).await.map_err(|e| stead_os::chain(&e).to_string())?.split();
     let send = async {
         if let Some(mut chunks) = stdin {
             // If the command has exited, its output explains why.
@@ -197,7 +215,9 @@ async fn script(agent: &Client, words: &[&str], stdin: Option<mpsc::Receiver<Vec
             match output.next().await.map_err(|e| e.to_string())? {
                 Some(Event::Stdout(bytes)) => stdout.extend_from_slice(&bytes),
                 Some(Event::Stderr(bytes)) => stderr.extend_from_slice(&bytes),
-                Some(Event::Exit(exit)) if exit.code == 0 => return Ok(String::from_utf8_lossy(&stdout).into_owned()),
+                Some(Event::Exit(exit)) if exit.code == 0 => {
+                    return Ok(String::from_utf8_lossy(&stdout).into_owned());
+                }
                 Some(Event::Exit(exit)) => {
                     let stderr = String::from_utf8_lossy(&stderr);
                     return Err(exit.error.unwrap_or_else(|| stead_model::text::one_line(stderr.trim())));

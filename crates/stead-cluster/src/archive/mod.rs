@@ -268,6 +268,10 @@ fn read(host: &Host, file: &Path) -> Result<UpRequest, ClusterError> {
         return Err(RequestError::AlreadyExists(name.clone()).into());
     }
     import_images(host, &mut record, scratch.path())?;
+    // The archive does not contain the sources of mounts, so they keep their original paths.
+    for mount in &mut record.spec.mounts {
+        mount.source = record.base_dir.join(&mount.source).to_string_lossy().into_owned();
+    }
     record.base_dir = layout.dir().join(FILES);
     record.stopped = false;
     state::write_json(&scratch.path().join("cluster.json"), &record)?;

@@ -7,6 +7,7 @@ mod netboot;
 
 pub use netboot::{Netboot, NetbootOptions, Source};
 
+use crate::downloads::{Downloads, NodeLocation};
 use crate::{
     ClusterError, Events, Host, Layout, Record,
     access::{dial, dial::HostDialer},
@@ -78,6 +79,7 @@ struct SpecInputs {
     overlays: Vec<Digest>,
     manifest: stead_model::Manifest,
     manifests: BTreeMap<String, String>,
+    downloads: Downloads,
 }
 
 impl MetalCluster {
@@ -94,13 +96,16 @@ impl MetalCluster {
         let store = host.stores().of(&spec.image)?;
         let (image, manifest) = store.manifest(&spec.image)?;
         stead_image::boot_media::check_architecture(&spec.image, &manifest)?;
-        stead_machine::node::compat::ImageNode::read(&manifest, |digest| store.blob(digest))?
-            .require(stead_model::node::NodeRevision::SECOND, "bare metal")?;
+        let image_node =
+            stead_machine::node::compat::ImageNode::read(&manifest, |digest| store.blob(digest))?;
+        image_node.require(stead_model::node::NodeRevision::SECOND, "bare metal")?;
         let engine = resolve_engine(&spec, &manifest)?;
         let layout = host.metal_layout(&spec.name);
         crate::state::formats::check_cluster(&layout)?;
         let old = Record::load(&layout)?;
         let is_new = old.is_none();
+        let machine_resources =
+            crate::apply::prepare::kubernetes::machine_resources(old.as_ref(), engine, &store, [&manifest])?;
         let members = old.map(|old| old.members).unwrap_or_default();
         let record = Record {
             schema: 1,
@@ -112,6 +117,7 @@ impl MetalCluster {
             leaving: BTreeMap::new(),
             restoring: None,
             stopped: false,
+            machine_resources,
         };
         let overlays = overlay_layers(&store, &record, events).await?;
         let shared = overlays.values().next().cloned().unwrap_or_default();
@@ -119,13 +125,19 @@ impl MetalCluster {
             return Err(RequestError::MetalOverlays(node.clone()).into());
         }
         let pki = Pki::load(&layout, &record)?;
+        let images = vec![manifest.clone()];
         let inputs = SpecInputs {
+            downloads: Downloads::prepare(host, &layout, &record, images, NodeLocation::Elsewhere, events)
+                .await?,
             overlays: shared,
             manifest,
             manifests: manifests::read(&record.spec, &record.base_dir)?,
         };
         let mut cluster = Self { layout, record, inputs, nodes: Vec::new(), pki, is_new };
         cluster.generate_specs()?;
+        for node in &cluster.nodes {
+            image_node.check(&node.spec, stead_machine::backend::ALL[0], false)?;
+        }
         Ok(cluster)
     }
 
@@ -148,7 +160,8 @@ impl MetalCluster {
         let macs = self.record.spec.resolve();
         let mac = |node: &ResolvedNode| node.nics.first().map(|nic| nic.mac);
         self.nodes.clear();
-        for (spec, node) in specs.into_iter().zip(&macs) {
+        for (mut spec, node) in specs.into_iter().zip(&macs) {
+            self.inputs.downloads.configure(&mut spec);
             self.nodes.extend(mac(node).map(|mac| MetalNode {
                 mac,
                 spec,
@@ -163,6 +176,7 @@ impl MetalCluster {
         let _lock = self.layout.take_lock()?;
         self.record.save(&self.layout)?;
         self.pki.save(&self.layout)?;
+        self.inputs.downloads.save(&self.layout)?;
         for node in &self.nodes {
             let directory = self.layout.node_spec_dir(&node.spec.name);
             let path = directory.join("node.json");

@@ -26,6 +26,7 @@ use stead_model::{
     cluster::{Backend, DiskRole, NicKind, Publish, ResolvedNic, ResolvedNode, topology::TopologyNode},
     kubernetes::{KubernetesSpec, REGISTRY_PACKAGE},
     manifest::Artifact,
+    mounts::{HostMount, NodeMount},
     node::{
         AGENT_PORT, AgentSpec, Bond, EngineRole, EngineSpec, Interface, NetworkSpec, NodeSpec, RootUpper,
         Route, Vlan,
@@ -207,6 +208,10 @@ pub fn desired(inputs: &Inputs<'_>) -> Result<Desired, ClusterError> {
             stop_timeout_s: engine.stop_seconds(),
             templates: forks.then(|| inputs.templates.clone()),
             kernel_arguments: node.kernel_arguments.clone(),
+            mounts: spec
+                .mounts_of(node)
+                .map(|m| HostMount { source: inputs.record.base_dir.join(&m.source), read_only: m.read_only })
+                .collect(),
             dir,
         };
         nodes.push(DesiredNode {
@@ -314,6 +319,21 @@ fn kubernetes(inputs: &Inputs<'_>) -> Result<Vec<KubernetesSpec>, ClusterError> 
         }
         .into());
     }
+    let mut needed = parts.iter().flat_map(|part| part.proxy.packages());
+    if let Some(package) = needed.find(|package| !image.packages.contains_key(**package)) {
+        let reason = format!(
+            "this mode needs the package {package}, which image {} does not contain; rebuild the image, or add the \
+             package to its recipe",
+            image.name
+        );
+        return Err(RequestError::Key { key: "kubernetes.proxy".to_owned(), reason }.into());
+    }
+    if inputs.record.machine_resources && spec.kubernetes.as_ref().is_none_or(|k| k.node_resources.is_none())
+    {
+        parts
+            .iter_mut()
+            .for_each(|part| part.node_resources = stead_model::kubernetes::NodeResources::Machine);
+    }
     for part in parts.iter_mut().filter(|part| part.control_plane) {
         part.manifests.clone_from(inputs.manifests);
     }
@@ -416,6 +436,7 @@ fn node_spec(
         schema: 1,
         cluster: spec.name.clone(),
         name: node.name.clone(),
+        shutdown_timeout_s: None,
         network: NetworkSpec {
             interfaces,
             nameservers,
@@ -429,6 +450,10 @@ fn node_spec(
             services: spec.services.clone(),
             ..SystemSpec::default()
         },
+        mounts: spec
+            .mounts_of(node)
+            .map(|m| NodeMount { target: m.target.clone().into(), read_only: m.read_only })
+            .collect(),
         root: match disk_of(DiskRole::Data) {
             Some(serial) if node.persistent_root => RootUpper::Disk(serial),
             _ => RootUpper::Tmpfs,
@@ -449,6 +474,7 @@ fn node_spec(
             certificate_pem: identity.certificate_pem.clone(),
             key_pem: identity.key_pem.clone(),
         }),
+        http_proxy: None,
     }
 }
 
@@ -492,11 +518,13 @@ fn host_network(inputs: &Inputs<'_>, nodes: &[ResolvedNode], parts: &[Kubernetes
         cluster: spec.name.clone(),
         dir: inputs.layout.network(),
         bridges,
+        host_routes: if spec.has_host_routes() { load_balancers.to_vec() } else { Vec::new() },
         publish: engine_publish(inputs.record, nodes, parts)
             .into_iter()
             .chain(spec.publish.iter().filter_map(target))
             .chain(registry)
             .collect(),
+        services: Vec::new(),
     }
 }
 

@@ -42,6 +42,9 @@ pub struct Plan {
     /// Everything that the steps delete.
     #[serde(default)]
     pub deletes: Vec<Deletion>,
+    /// The changes to this host's own links and routes for `kubernetes.host_routes`, as text.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub host_changes: Vec<String>,
     /// If the nodes are instances on a clustered remote, maps each node that the plan starts to the remote's member
     /// that hosts it.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
@@ -60,6 +63,7 @@ impl Plan {
             steps,
             warnings: Vec::new(),
             deletes: Vec::new(),
+            host_changes: Vec::new(),
             members: BTreeMap::new(),
             summary: Summary::default(),
         }

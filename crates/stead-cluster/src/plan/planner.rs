@@ -39,6 +39,8 @@ pub fn plan(desired: &Desired, observed: &Observed) -> Plan {
     };
     plan.warnings.extend_from_slice(&observed.network_warnings);
     name_version_changes(&mut plan, desired, observed);
+    let applied = observed.network.as_ref().filter(|_| observed.network_runs);
+    plan.host_changes = stead_network::host_routes::changes(&desired.network, applied);
     plan.deletes = deletions::collect(&plan, observed);
     plan.summary = summary::summarise(&plan, desired, observed);
     plan

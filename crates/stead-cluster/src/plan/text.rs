@@ -34,6 +34,7 @@ impl fmt::Display for Plan {
                 }
             }
         }
+        self.host_changes.iter().try_for_each(|change| writeln!(f, "  this host: {change}"))?;
         Deletion::by_node(&self.deletes).try_for_each(|line| writeln!(f, "  deletes {line}"))?;
         self.warnings.iter().try_for_each(|w| writeln!(f, "  warning: {w}"))
     }

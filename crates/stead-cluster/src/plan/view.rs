@@ -212,6 +212,8 @@ fn comparable(spec: &NodeSpec) -> NodeSpec {
             part.labels.clear();
             part.taints.clear();
             part.manifests.clear();
+            // `up` sends new passwords to running nodes.
+            part.runtime.credentials.values_mut().for_each(|login| *login = Default::default());
         }
     }
     if let Some(a) = &mut spec.agent {

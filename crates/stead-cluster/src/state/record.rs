@@ -40,6 +40,10 @@ pub struct Record {
     /// Whether the cluster was stopped deliberately. `up --all` skips such clusters.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub stopped: bool,
+    /// Whether `kubernetes.node_resources` defaults to `machine`. This is decided when the cluster is created, so that an
+    /// upgrade never shrinks the nodes under their pods.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub machine_resources: bool,
 }
 
 impl Stored for Record {

@@ -53,6 +53,7 @@ pub fn spec(cluster: &str, dir: &Path) -> HostNetworkSpec {
         }],
         publish: vec![],
         host_routes: vec![],
+        services: Vec::new(),
     }
 }
 

@@ -11,6 +11,7 @@ use super::{
 };
 use crate::{
     KeyError,
+    container_runtime::Runtime,
     kubernetes::{
         API_PORT, Bootstrap, Component, ComponentOptions, KubernetesSpec, NodeResources, PodNetwork,
         ProxyMode, REGISTRY_PORT, Registry, Taint, TaintEffect, is_label_value, is_qualified_name,
@@ -66,6 +67,13 @@ const PLATFORM_LABELS: [&str; 2] = ["kubernetes.io/os", "kubernetes.io/arch"];
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema, Default)]
 #[serde(deny_unknown_fields)]
 pub struct Kubernetes {
+    /// An upstream release to download and run instead of the image's version, such as `1.34.3`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub version: Option<crate::programs::kubernetes::KubernetesVersion>,
+    /// Your own build of Kubernetes: a source checkout, a server tarball, a directory of binaries or one binary. The
+    /// path is relative to the cluster file. Binaries that it lacks come from `version`, or else from the image.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub from: Option<String>,
     /// The number of control plane nodes: 1, 3 or 5. The first nodes in the cluster become the control planes. Defaults
     /// to 1.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -87,6 +95,10 @@ pub struct Kubernetes {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(with = "Option<Vec<String>>")]
     pub load_balancer_cidrs: Option<Vec<IpNet>>,
+    /// Whether to add routes to this host, so that its programs can reach the load balancer addresses. `stead down`
+    /// removes them. Requires root. Defaults to false.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub host_routes: bool,
     /// Additional DNS names and IP addresses to include in the API server's certificate.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub api_names: Vec<String>,
@@ -120,6 +132,17 @@ pub struct Kubernetes {
     /// `localhost:PORT/NAME` is available under that name on all nodes. Disabled by default.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub registry: Option<u16>,
+    /// Mirrors, CA certificates and credentials, keyed by the registry in an image's name, such as `docker.io`. The
+    /// mirrors of `*` apply to every registry without mirrors of its own.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub registries: BTreeMap<String, super::registries::RegistryOptions>,
+    /// Whether nodes pull through a cache on this host, which all clusters share and which outlives them. It covers the
+    /// large public registries and those in `registries`.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub image_cache: bool,
+    /// The container runtime: `containerd` or `crio`. Defaults to `containerd`.
+    #[serde(default, skip_serializing_if = "Runtime::is_default")]
+    pub runtime: Runtime,
     /// Additional arguments and configuration for Kubernetes components.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub components: BTreeMap<Component, ComponentOptions>,
@@ -255,6 +278,12 @@ impl ClusterSpec {
         let Some(lan) = self.networks.first() else {
             return fail("networks", "Kubernetes requires at least one network".to_owned());
         };
+        if let Some(version) = &options.version {
+            version.check_release().or_else(|reason| fail("version", reason.to_string()))?;
+        }
+        if options.from.as_ref().is_some_and(String::is_empty) {
+            return fail("from", "the path is empty".to_owned());
+        }
         check_control_planes(options, nodes.len())?;
         let families = families(options, lan)?;
         components::check_node_masks(options, &families)?;
@@ -321,6 +350,7 @@ impl ClusterSpec {
                     .map(|(component, options)| (*component, options.clone()))
                     .collect(),
                 registry: registry.clone(),
+                runtime: Default::default(),
             }
         };
         let specs: Vec<KubernetesSpec> = nodes.iter().enumerate().map(spec).collect();

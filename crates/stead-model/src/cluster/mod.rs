@@ -6,6 +6,7 @@ pub mod lab;
 mod limits;
 mod mounts;
 mod partition;
+pub mod registries;
 mod resolve;
 pub mod template;
 pub mod topology;
@@ -198,6 +199,10 @@ pub struct ClusterSpec {
     /// to any reachable node.
     #[serde(default)]
     pub publish: Vec<Publish>,
+    /// The HTTP proxy for the nodes' services and container runtime: a mapping, `environment` or `none`. By default, a
+    /// cluster with NAT keeps the proxy of the environment in which it was created.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub http_proxy: Option<crate::http_proxy::ProxyChoice>,
 }
 
 /// A node count, a count per role, or a list of nodes.
@@ -761,9 +766,12 @@ impl ClusterSpec {
                 overlays(&format!("nodes[{i}].overlays"), &node.overlays);
             }
         }
+        files.extend(self.kubernetes.iter().flat_map(registries::ca_files));
         for (key, paths) in self.kubernetes.iter().flat_map(Kubernetes::manifests_by_key) {
             files.extend(paths.iter().enumerate().map(|(i, path)| (format!("{key}[{i}]"), path.clone())));
         }
+        let from = self.kubernetes.as_ref().and_then(|kubernetes| kubernetes.from.clone());
+        files.extend(from.map(|path| ("kubernetes.from".to_owned(), path)));
         files
     }
 }

@@ -35,6 +35,14 @@ pub fn cluster(file: &str, yaml: &str, spec: &ClusterSpec) -> Result<Vec<SpecErr
     let Nodes::List(nodes) = &spec.nodes else {
         return Err(error("nodes", format!("must be a list: {MAC}")));
     };
+    if !spec.mounts.is_empty() {
+        let reason = "bare-metal nodes cannot mount this host's files; copy them with `overlays`";
+        return Err(error("mounts", reason.to_owned()));
+    }
+    if spec.has_host_routes() {
+        let reason = "Stead does not change this host's routes for a bare-metal cluster";
+        return Err(error("kubernetes.host_routes", reason.to_owned()));
+    }
     if let Some((name, _)) = spec.roles.iter().find(|(_, role)| role.image.is_some()) {
         return Err(error(
             &format!("roles.{name}.image"),
@@ -77,6 +85,11 @@ fn unsupported(
     }
     when(!spec.publish.is_empty(), "publish", "connect to the nodes directly");
     when(spec.publish_registry().is_some(), "kubernetes.registry", "its port cannot be published");
+    if let Some(kubernetes) = &spec.kubernetes {
+        let reason = "put the binaries into the image with a recipe's `programs`";
+        when(kubernetes.version.is_some(), "kubernetes.version", reason);
+        when(kubernetes.from.is_some(), "kubernetes.from", reason);
+    }
     when(!spec.faults.is_empty(), "faults", "Stead does not control the links");
     when(!raw.links.is_empty(), "links", "Stead does not control the links");
     for (i, (network, as_written)) in spec.networks.iter().zip(&raw.networks).enumerate() {

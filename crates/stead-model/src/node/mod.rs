@@ -59,6 +59,9 @@ pub struct NodeSpec {
     /// Where changes to the root filesystem are stored.
     #[serde(default)]
     pub root: RootUpper,
+    /// The host directories and files to mount, in the order in which the machine provides them.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub mounts: Vec<crate::mounts::NodeMount>,
     /// The engine to run, and this node's role in it.
     #[serde(default)]
     pub engine: Option<EngineSpec>,
@@ -68,6 +71,9 @@ pub struct NodeSpec {
     /// The proxy for the node's services, its onboot commands and its container runtime.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub http_proxy: Option<HttpProxy>,
+    /// How long a shutdown may take after a signal or the power button, in seconds. The default is 25.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub shutdown_timeout_s: Option<u32>,
 }
 
 impl Stored for NodeSpec {

@@ -18,6 +18,8 @@ impl NodeRevision {
     pub const SECOND: Self = Self(2);
     /// Adds the agent and the clock service on vsock.
     pub const FOURTH: Self = Self(4);
+    /// Adds `shutdown_timeout_s`.
+    pub const SHUTDOWN_TIMEOUT: Self = Self(5);
     /// Adds shared directories, registry settings and more Kubernetes options.
     pub const KUBERNETES_OPTIONS: Self = Self(5);
     /// The revision of this build.
@@ -48,12 +50,22 @@ impl NodeRevision {
     pub fn missing_feature(self, spec: &NodeSpec) -> Option<&'static str> {
         let any_interface = |uses: fn(&Interface) -> bool| spec.network.interfaces.iter().any(uses);
         let engine = spec.engine.as_ref();
+        let setting = engine.and_then(|e| e.kubernetes.as_ref()?.newer_setting());
         let features = [
             (Self::SECOND, "VLAN interfaces", any_interface(|i| i.vlan.is_some())),
+            (Self::KUBERNETES_OPTIONS, "`mounts`", !spec.mounts.is_empty()),
             (Self::SECOND, "bonds", any_interface(|i| i.bond.is_some())),
             (Self::SECOND, "routing", spec.network.forwards || !spec.network.routes.is_empty()),
             (Self::SECOND, "`engine.pressure`", engine.is_some_and(|e| e.pressure.is_some())),
             (Self::SECOND, "Kubernetes", engine.is_some_and(|e| e.kubernetes.is_some())),
+            (Self::KUBERNETES_OPTIONS, setting.unwrap_or_default(), setting.is_some()),
+            (Self::SHUTDOWN_TIMEOUT, "`shutdown_timeout_s`", spec.shutdown_timeout_s.is_some()),
+            (Self::KUBERNETES_OPTIONS, "`http_proxy`", spec.http_proxy.is_some()),
+            (
+                Self::KUBERNETES_OPTIONS,
+                "`kubernetes.registries`, `kubernetes.image_cache` and `kubernetes.runtime`",
+                engine.and_then(|e| e.kubernetes.as_ref()).is_some_and(|k| !k.runtime.is_default()),
+            ),
         ];
         features.into_iter().find(|(since, _, used)| *used && self < *since).map(|(_, feature, _)| feature)
     }

@@ -304,6 +304,7 @@ mod tests {
             bridges: vec![lan, storage],
             publish: vec![],
             host_routes: vec![],
+            services: Vec::new(),
         };
         let all = config(&spec, Some("127.0.0.1:1053".parse().unwrap())).unwrap();
         let changing = all.split_once("cache-size=1000\n").unwrap().1;
@@ -345,6 +346,7 @@ mod tests {
             bridges: vec![bridge("10.88.0.0/24", 1)],
             publish: vec![],
             host_routes: vec![],
+            services: Vec::new(),
         };
         let text = config(&spec, None).unwrap();
         assert!(!text.contains("evil") && !text.contains("/var/lib"), "{text}");

@@ -10,6 +10,7 @@ mod dnsmasq;
 pub mod faults;
 pub mod forward;
 pub mod host_routes;
+mod host_services;
 mod inspect;
 mod nat;
 mod pasta;
@@ -17,10 +18,11 @@ pub mod pcapng;
 mod spec;
 mod supervisor;
 
+pub use host_services::CacheHandler;
 pub use inspect::{Drift, Inspection, inspect};
 pub use nat::NatError;
 pub use spec::*;
-pub use supervisor::run;
+pub use supervisor::{run, run_with_cache};
 
 use crate::{LinkError, firewall::FirewallError, netlink, netlink::Links, netns};
 use rtnetlink::packet_route::link::InfoKind;

@@ -24,6 +24,9 @@ pub struct HostNetworkSpec {
     pub bridges: Vec<BridgeSpec>,
     /// The published ports, which listen in the host's network namespace.
     pub publish: Vec<PublishTarget>,
+    /// The services that the host offers to the nodes.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub services: Vec<HostService>,
     /// The ranges on the bridges that the host gets routes to.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub host_routes: Vec<IpNet>,
@@ -71,6 +74,25 @@ pub struct HostEntry {
     pub name: NodeName,
     pub mac: MacAddress,
     pub addresses: Vec<IpAddr>,
+}
+
+/// A service that listens inside the cluster's network namespace and connects from the host's.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct HostService {
+    /// One of the host's addresses on a bridge.
+    pub listen: SocketAddr,
+    pub target: ServiceTarget,
+}
+
+/// What a [`HostService`] does with a connection.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case", deny_unknown_fields)]
+pub enum ServiceTarget {
+    /// Forwards it to a server on the host's loopback interface.
+    Loopback { host: String, port: u16 },
+    /// Serves the pull-through image cache. The settings are in a separate file, because they contain secrets.
+    ImageCache { settings: PathBuf },
 }
 
 /// A published port and its resolved target.

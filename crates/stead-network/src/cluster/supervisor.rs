@@ -9,6 +9,7 @@ use super::{
     dns_probe, dnsmasq,
     faults::FaultController,
     forward::{Connector, Forwarder},
+    host_services::{CacheHandler, HostServices},
     nat, pasta,
 };
 use crate::{netns, session};
@@ -51,17 +52,26 @@ const STOP_TIMEOUT: Duration = Duration::from_secs(2);
 /// # Errors
 /// Returns [`NetworkError::AlreadyRunning`], or the error that prevented the initial startup.
 pub fn run(spec: HostNetworkSpec) -> Result<(), NetworkError> {
+    run_with_cache(spec, None)
+}
+
+/// Like [`run`], but can also serve the image cache.
+pub fn run_with_cache(spec: HostNetworkSpec, cache: Option<CacheHandler>) -> Result<(), NetworkError> {
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()
         .at("supervise the network in", &spec.dir)?;
-    runtime.block_on(supervise(spec))
+    let ended = runtime.block_on(supervise(spec, cache));
+    // Do not wait for the cache's downloads.
+    runtime.shutdown_background();
+    ended
 }
 
 struct Supervisor {
     spec: HostNetworkSpec,
     connector: Connector,
     forwarders: Vec<Forwarder>,
+    services: HostServices,
     /// The ports allocated to `publish` entries with port 0, keyed by entry.
     ports: BTreeMap<String, SocketAddr>,
     config: Option<String>,
@@ -74,7 +84,7 @@ struct Supervisor {
     reload_error: Option<String>,
 }
 
-async fn supervise(spec: HostNetworkSpec) -> Result<(), NetworkError> {
+async fn supervise(spec: HostNetworkSpec, cache: Option<CacheHandler>) -> Result<(), NetworkError> {
     let dir = spec.dir.clone();
     let taken = |signals: io::Result<_>| signals.at("install signal handlers for", &dir);
     let mut end = taken(signal(SignalKind::terminate()))?;
@@ -96,6 +106,7 @@ async fn supervise(spec: HostNetworkSpec) -> Result<(), NetworkError> {
     let mut supervisor = Supervisor {
         connector: Connector::open(netns).at("publish ports of", &dir)?,
         forwarders: Vec::new(),
+        services: HostServices::new(cache),
         ports: files::read_json::<Plain<_>>(&dir.join("ports.json")).unwrap_or_default().0,
         config: None,
         dnsmasq: None,
@@ -226,6 +237,7 @@ impl Supervisor {
             },
             outcome => outcome,
         };
+        let outcome = outcome.and(self.services.converge(&self.spec).await);
         self.attempts += 1;
         outcome
     }

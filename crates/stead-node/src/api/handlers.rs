@@ -20,12 +20,15 @@ use serde::de::DeserializeOwned;
 use std::{collections::BTreeSet, io, sync::Arc, time::Duration};
 use stead_model::agent::{
     AccessRequest, FIRST_PROTOCOL, JoinRequest, JoinTokenRequest, NodeStatus, PROTOCOL, PROTOCOL_HEADER,
-    RemoveMemberRequest, ResetRequest, RestoreMemberRequest, StopRequest, TrustTokenRequest,
+    ReconcileRequest, RemoveMemberRequest, ResetRequest, RestoreMemberRequest, StopRequest,
+    TrustTokenRequest,
 };
 use tokio::{sync::Semaphore, time::timeout};
 
 /// Maximum size of a JSON request, in bytes. A join token takes a few KiB.
 const MAX_JSON: usize = 64 * 1024;
+/// Maximum size of a request that contains manifests, in bytes. They take up to 2 MiB before escaping.
+const MAX_MANIFESTS_JSON: usize = 8 << 20;
 /// Timeout for receiving a JSON request body.
 const BODY_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum number of concurrent commands. Each uses a process and up to about 200 KiB of buffers.
@@ -143,6 +146,15 @@ impl Api {
                 run_to_completion(async move { engine.reset(&message).await }).await?;
                 Ok(response::empty(StatusCode::NO_CONTENT))
             }
+            Route::Reconcile => {
+                let message: ReconcileRequest = json_up_to(request, MAX_MANIFESTS_JSON).await?;
+                let engine = self.engine()?;
+                response::json(&run_to_completion(async move { engine.reconcile(&message).await }).await?)
+            }
+            Route::Readiness => {
+                let engine = self.engine()?;
+                response::json(&engine.readiness().await.map_err(engine_error)?)
+            }
             Route::Instances => {
                 let engine = self.engine()?;
                 response::json(&engine.workloads().await.map_err(engine_error)?)
@@ -248,17 +260,18 @@ fn negotiate(request: &Request<Incoming>) -> Result<u32, ApiError> {
 
 /// Reads a JSON request body, with limits on size and time.
 async fn json<T: DeserializeOwned>(request: Request<Incoming>) -> Result<T, ApiError> {
+    json_up_to(request, MAX_JSON).await
+}
+
+async fn json_up_to<T: DeserializeOwned>(request: Request<Incoming>, limit: usize) -> Result<T, ApiError> {
     let too_long = || {
-        ApiError::new(
-            StatusCode::PAYLOAD_TOO_LARGE,
-            format!("the request body is larger than {MAX_JSON} bytes"),
-        )
+        ApiError::new(StatusCode::PAYLOAD_TOO_LARGE, format!("the request body is larger than {limit} bytes"))
     };
     let body = request.into_body();
-    if body.size_hint().lower() > MAX_JSON as u64 {
+    if body.size_hint().lower() > limit as u64 {
         return Err(too_long());
     }
-    let bytes = match timeout(BODY_TIMEOUT, Limited::new(body, MAX_JSON).collect()).await {
+    let bytes = match timeout(BODY_TIMEOUT, Limited::new(body, limit).collect()).await {
         Ok(Ok(collected)) => collected.to_bytes(),
         Ok(Err(error)) if error.is::<LengthLimitError>() => return Err(too_long()),
         Ok(Err(error)) => {

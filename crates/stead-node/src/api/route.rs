@@ -51,6 +51,10 @@ pub enum Route {
     Rest,
     /// `POST /v1/engine/reset`
     Reset,
+    /// `POST /v1/engine/reconcile`
+    Reconcile,
+    /// `GET /v1/engine/readiness`
+    Readiness,
     /// `GET /v1/engine/instances`
     Instances,
     /// `POST /v1/reboot`
@@ -80,7 +84,7 @@ pub enum RouteError {
 pub fn route(method: &str, path_and_query: &str) -> Result<Route, RouteError> {
     let (path, query) = path_and_query.split_once('?').unwrap_or((path_and_query, ""));
     let allowed = match path {
-        "/v1/status" | "/v1/logs" | "/v1/engine" | "/v1/engine/instances" => "GET",
+        "/v1/status" | "/v1/logs" | "/v1/engine" | "/v1/engine/instances" | "/v1/engine/readiness" => "GET",
         "/v1/files" => "GET, PUT",
         "/v1/exec"
         | "/v1/engine/join-token"
@@ -92,6 +96,7 @@ pub fn route(method: &str, path_and_query: &str) -> Result<Route, RouteError> {
         | "/v1/engine/backup"
         | "/v1/engine/rest"
         | "/v1/engine/reset"
+        | "/v1/engine/reconcile"
         | "/v1/reboot"
         | "/v1/shutdown" => "POST",
         _ => return Err(RouteError::NotFound),
@@ -143,6 +148,8 @@ pub fn route(method: &str, path_and_query: &str) -> Result<Route, RouteError> {
                 "/v1/engine/backup" => Route::Backup,
                 "/v1/engine/rest" => Route::Rest,
                 "/v1/engine/reset" => Route::Reset,
+                "/v1/engine/reconcile" => Route::Reconcile,
+                "/v1/engine/readiness" => Route::Readiness,
                 "/v1/reboot" => Route::Reboot,
                 "/v1/shutdown" => Route::Shutdown,
                 _ => return Err(RouteError::NotFound),
@@ -204,6 +211,8 @@ mod tests {
             ("POST", "/v1/engine/backup", Route::Backup),
             ("POST", "/v1/engine/rest", Route::Rest),
             ("POST", "/v1/engine/reset", Route::Reset),
+            ("POST", "/v1/engine/reconcile", Route::Reconcile),
+            ("GET", "/v1/engine/readiness", Route::Readiness),
             ("GET", "/v1/engine/instances", Route::Instances),
             ("POST", "/v1/reboot", Route::Reboot),
             ("POST", "/v1/shutdown", Route::Shutdown),

@@ -23,8 +23,8 @@ use stead_incus::Dialect;
 use stead_model::{
     EngineKind, NodeName,
     agent::{
-        Access, AccessRequest, EngineStatus, InstanceStatus, JoinRequest, JoinTokenRequest,
-        RemoveMemberRequest, ResetRequest, RestoreMemberRequest, Token,
+        Access, AccessRequest, EngineStatus, InstanceStatus, JoinRequest, JoinTokenRequest, Readiness,
+        ReconcileReport, ReconcileRequest, RemoveMemberRequest, ResetRequest, RestoreMemberRequest, Token,
     },
     node::EngineSpec,
 };
@@ -115,6 +115,19 @@ pub trait Engine: Send + Sync {
     /// store.
     fn trust_token<'a>(&'a self, _client: &'a str) -> EngineFuture<'a, Result<Token, EngineError>> {
         Box::pin(std::future::ready(Err(EngineError::unsupported("issue trust tokens"))))
+    }
+
+    /// Makes one attempt to apply the built-in add-ons and the request. What fails is listed in the report.
+    fn reconcile<'a>(
+        &'a self,
+        _: &'a ReconcileRequest,
+    ) -> EngineFuture<'a, Result<ReconcileReport, EngineError>> {
+        Box::pin(std::future::ready(Err(EngineError::unsupported("apply manifests"))))
+    }
+
+    /// Checks once whether this member can run workloads.
+    fn readiness(&self) -> EngineFuture<'_, Result<Readiness, EngineError>> {
+        Box::pin(std::future::ready(Err(EngineError::unsupported("check its readiness"))))
     }
 
     /// Lists the instances or pods of the entire cluster.

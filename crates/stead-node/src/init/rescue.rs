@@ -37,5 +37,7 @@ pub fn placeholder_spec() -> Option<NodeSpec> {
         mounts: Vec::new(),
         engine: None,
         agent: None,
+        shutdown_timeout_s: None,
+        http_proxy: None,
     })
 }

@@ -20,6 +20,7 @@ pub(super) fn resolve(params: MachineParams<'_>, memory: Bytes) -> Result<Extras
         return Err(StandaloneError::BalloonTooLarge { balloon, memory });
     }
     Ok(Extras {
+        mounts: Vec::new(),
         metadata: file.metadata.as_ref().map(|path| check_metadata(base.join(path))).transpose()?,
         rng: file.rng,
         balloon: file.balloon,

@@ -60,6 +60,7 @@ pub(super) fn node_spec(params: MachineParams<'_>, backend: Backend, nics: &[Nic
         network.interfaces.push(interface);
     }
     Ok(NodeSpec {
+        mounts: Vec::new(),
         schema: 1,
         cluster: ClusterName::new(PLACEHOLDER_CLUSTER)?,
         name: params.name.clone(),
@@ -71,6 +72,8 @@ pub(super) fn node_spec(params: MachineParams<'_>, backend: Backend, nics: &[Nic
         root: RootUpper::Tmpfs,
         engine: None,
         agent: params.agent.filter(|_| has_management_nic).map(|endpoint| endpoint.agent.clone()),
+        shutdown_timeout_s: None,
+        http_proxy: None,
     })
 }
 

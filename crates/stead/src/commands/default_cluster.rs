@@ -25,12 +25,14 @@ enum Next {
     Nothing,
     Node,
     Link,
+    /// Nodes or roles, separated by commas.
+    Group,
     Count,
     File,
 }
 
 /// The commands that require a cluster name as their first positional argument.
-const COMMANDS: [(&str, Next); 24] = [
+const COMMANDS: [(&str, Next); 25] = [
     ("capture", Next::Link),
     ("console", Next::Node),
     ("env", Next::Nothing),
@@ -43,6 +45,7 @@ const COMMANDS: [(&str, Next); 24] = [
     ("logs", Next::Node),
     ("net fault", Next::Link),
     ("net heal", Next::Link),
+    ("net partition", Next::Group),
     ("net play", Next::Nothing),
     ("net status", Next::Nothing),
     ("net trace", Next::Node),
@@ -123,6 +126,7 @@ impl Next {
         match self {
             Self::Nothing | Self::Node => false,
             Self::Link => word.contains(':'),
+            Self::Group => word.contains(','),
             Self::Count => !word.is_empty() && word.bytes().all(|b| b.is_ascii_digit()),
             Self::File => word.contains(['.', '/']),
         }
@@ -132,6 +136,9 @@ impl Next {
     fn is_in(self, host: &Host, cluster: &ClusterName, word: &str) -> bool {
         match self {
             Self::Node => remote::require_node(host, cluster, word).is_ok(),
+            Self::Group => Lab::open(host, cluster).is_ok_and(|lab| {
+                lab.topology().nodes.iter().any(|n| n.name.as_str() == word || n.role.as_str() == word)
+            }),
             Self::Link => Lab::open(host, cluster).is_ok_and(|lab| lab.wire(word).is_ok()),
             Self::Nothing | Self::Count | Self::File => false,
         }
@@ -140,7 +147,7 @@ impl Next {
     fn unknown(self, word: &str) -> Error {
         let word = excerpt(word, 80);
         let (what, hint) = match self {
-            Self::Node => {
+            Self::Node | Self::Group => {
                 ("cluster or node", "run `stead ls` to list clusters, or `stead status` to list nodes".into())
             }
             Self::Link => (

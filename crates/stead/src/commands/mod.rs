@@ -117,14 +117,12 @@ impl Subcommand {
     /// Returns whether the command may access cluster nodes. For such a command, a non-root user first joins a rootless
     /// session: a user namespace in which the user can create networks.
     fn needs_session(&self) -> bool {
-        if let Self::Image(image) = self {
-            return image.is_for_cluster();
-        }
         !matches!(
             self,
-            // These two join the session themselves, after getting their images.
+            // These three join the session themselves, after getting their images.
             Self::Up(_)
                 | Self::Create(_)
+                | Self::Image(_)
                 | Self::Ls(_)
                 | Self::Console(_)
                 | Self::Machine(_)

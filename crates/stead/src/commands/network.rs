@@ -29,7 +29,10 @@ impl Run for Network {
         let NetworkCommand::Run { file } = self.subcommand;
         stead_os::process_state::reset();
         stead_os::process_state::raise_open_file_limit();
-        stead_network::run(super::read_spec(app, &file)?)?;
+        stead_network::run_with_cache(
+            super::read_spec(app, &file)?,
+            Some(stead_cluster::downloads::serve_cache),
+        )?;
         Ok(Exit::SUCCESS)
     }
 }

@@ -46,9 +46,11 @@ pub fn prepare(app: &App, spec: &ClusterSpec, more: &[ImageName]) -> Result<()> 
     let (facts, images, stores) = (facts(app), images_of(spec, more), app.host.stores());
     // `up` reports an unknown image. Do not make the user install packages or wait for other images first.
     if images.iter().all(|image| would_fetch(app, image) || stores.contains(image).unwrap_or(false)) {
+        missing::suggest_base_image(app, spec)?;
         let needs = with_builds(app, preflight::needs(spec, &facts), &images)?;
         preflight::require(&app.host, facts, &needs)?;
         images.iter().try_for_each(|image| missing::ensure(app, image))?;
+        missing::ensure_release(app, spec)?;
     }
     app.join_session()
 }

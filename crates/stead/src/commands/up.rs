@@ -123,7 +123,9 @@ fn read_request(app: &App, file: &Path) -> Result<UpRequest> {
     // Paths in the file are relative to its directory, or to the working directory for stdin.
     let file = app.context.absolute(file);
     let base_dir = file.parent().unwrap_or(Path::new("/")).to_owned();
-    if let Some((key, path)) = spec.files().into_iter().find(|(_, path)| !base_dir.join(path).exists()) {
+    if let Some((key, path)) =
+        spec.files().into_iter().chain(spec.mount_sources()).find(|(_, path)| !base_dir.join(path).exists())
+    {
         let missing = base_dir.join(path);
         let reason = format!("{} does not exist", missing.display());
         return Err(SpecError::for_key(&name, &text, &key, reason).into());
@@ -259,7 +261,11 @@ pub async fn finish(app: &App, cluster: &ClusterName, report: &UpReport, json: b
     }
     let seconds = report.seconds;
     if report.plan.is_empty() && report.later.is_empty() {
-        app.output.print(format!("cluster {cluster}: nothing to do ({seconds:.1} s)\n"))?;
+        let outcome = match &report.applied[..] {
+            [] => "nothing to do".to_owned(),
+            applied => format!("applied {}", stead_model::text::one_line(applied.join(", "))),
+        };
+        app.output.print(format!("cluster {cluster}: {outcome} ({seconds:.1} s)\n"))?;
         return Ok(Exit::SUCCESS);
     }
     show(app, cluster, report).await?;

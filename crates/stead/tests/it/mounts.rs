@@ -54,7 +54,8 @@ impl Project {
 
     fn assert_shared(&self, stead: &dyn Fn(&[&str]) -> CommandOutput) {
         let sh = |script: &str| stead(&["exec", "-T", self.cluster, "node1", "--", "sh", "-ec", script]);
-        let read = sh("cat /work/deep/notes /srv/src/code /etc/app/settings.conf; echo node >/work/from-node");
+        let read =
+            sh("cat /work/deep/notes /srv/src/code /etc/app/settings.conf; echo node >/work/from-node");
         assert_eq!((read.code, &*read.stdout), (0, "precious notes\ncode\nsetting\n"), "{read:?}");
         assert_eq!(fs::read_to_string(self.path("work/from-node")).unwrap(), "node\n");
         fs::write(self.path("read, only/later"), "later\n").unwrap();
@@ -62,7 +63,9 @@ impl Project {
 
         // Container runtimes remount volumes, so the flag that the node sees must not be what protects the files.
         let before = self.snapshot();
-        for (target, file) in [("/srv/src", "/srv/src/code"), ("/etc/app/settings.conf", "/etc/app/settings.conf")] {
+        for (target, file) in
+            [("/srv/src", "/srv/src/code"), ("/etc/app/settings.conf", "/etc/app/settings.conf")]
+        {
             let write = sh(&format!("mount -o remount,bind,rw {target} || true; echo changed >{file}"));
             assert!(write.code != 0 && write.stderr.contains("Read-only file system"), "{write:?}");
         }
@@ -90,8 +93,11 @@ fn mounts_are_shared_and_survive_every_command() {
         assert_eq!(run("find", &[w.state.join("clusters").to_str().unwrap(), "-name", "notes"]), "");
     });
     parts.run("bad_sources", || {
-        for (source, expected) in [("missing", "bad.yaml:4"), (".", "state directory"), ("/dev/null", "regular file")] {
-            let text = format!("name: t-bad\nimage: base\nnodes: 1\nmounts: [{{source: {source}, target: /a}}]\n");
+        for (source, expected) in
+            [("missing", "bad.yaml:4"), (".", "state directory"), ("/dev/null", "regular file")]
+        {
+            let text =
+                format!("name: t-bad\nimage: base\nnodes: 1\nmounts: [{{source: {source}, target: /a}}]\n");
             let up = w.stead(&["up", &w.file("bad", &text)]);
             assert!(up.code == 2 && up.stderr.contains(expected), "{up:?}");
         }
@@ -153,7 +159,8 @@ fn check_vm(w: &World, project: &Project, stead: &dyn Fn(&[&str]) -> CommandOutp
     parts.run("shared", || project.assert_shared(stead));
     parts.run("carrier", || {
         let link = || ok(&["exec", "-T", cluster, "node1", "--", "ip", "link", "show", "eth1"]);
-        let reaches = || stead(&["exec", cluster, "node1", "--", "ping", "-c1", "-W2", "10.33.1.1"]).code == 0;
+        let reaches =
+            || stead(&["exec", cluster, "node1", "--", "ping", "-c1", "-W2", "10.33.1.1"]).code == 0;
         ok(&["net", "fault", cluster, "node1:eth1", "--no-carrier"]);
         eventually("the guest sees no carrier", || link().contains("NO-CARRIER"));
         ok(&["net", "heal", cluster]);

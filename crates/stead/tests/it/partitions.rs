@@ -39,7 +39,9 @@ impl Lab {
 
     fn heal(&self) {
         assert_eq!(self.net("heal", &[]), "");
-        eventually("all nodes are connected", || self.reaches(1, 3) && self.reaches(1, 2) && self.has_carrier());
+        eventually("all nodes are connected", || {
+            self.reaches(1, 3) && self.reaches(1, 2) && self.has_carrier()
+        });
     }
 
     fn replace_supervisor(&self) {

@@ -77,12 +77,16 @@ pub(super) async fn add(
         layers.extend(machine.layers.iter().cloned());
     }
     for node in layout.existing_nodes()? {
-        let last: Option<NodeMachine> = state::read_json(&layout.node(&node).join("machine.json")).unwrap_or_default();
+        let last: Option<NodeMachine> =
+            state::read_json(&layout.node(&node).join("machine.json")).unwrap_or_default();
         layers.extend(last.into_iter().flat_map(|machine| machine.layers).filter(|layer| layer.exists()));
     }
     let store = store.clone();
     let read = move || -> Result<BTreeMap<PathBuf, Versions>, ImageError> {
-        layers.into_iter().map(|layer| versions::of_layer(&store, &layer).map(|found| (layer, found))).collect()
+        layers
+            .into_iter()
+            .map(|layer| versions::of_layer(&store, &layer).map(|found| (layer, found)))
+            .collect()
     };
     desired.binaries = match blocking("read the Kubernetes versions", read).await? {
         // A host that only runs pulled images does not need unsquashfs. The image's manifest has its version.
@@ -147,7 +151,10 @@ fn problem(
     let control_plane = CONTROL_PLANE.into_iter().filter(|_| part.control_plane);
     let missing: Vec<_> = control_plane.chain([KUBELET]).filter(|name| !found.contains_key(*name)).collect();
     if !missing.is_empty() {
-        return Some(("kubernetes.version", format!("has no {}; set a version to download", missing.join(", "))));
+        return Some((
+            "kubernetes.version",
+            format!("has no {}; set a version to download", missing.join(", ")),
+        ));
     }
     if part.bootstrap != Bootstrap::Kubeadm {
         return None;
@@ -161,7 +168,10 @@ fn problem(
     let (name, other) = [(API_SERVER, api), (KUBELET, found.get(KUBELET)?.as_ref())]
         .into_iter()
         .find_map(|(name, version)| Some((name, version.filter(|v| v.minor() != kubeadm.minor())?)))?;
-    Some((key, format!("has kubeadm {kubeadm}, but {name} is {other}; they must have the same minor version")))
+    Some((
+        key,
+        format!("has kubeadm {kubeadm}, but {name} is {other}; they must have the same minor version"),
+    ))
 }
 
 /// Describes the components whose version is outside Kubernetes' version skew policy. They are not refused, because
@@ -175,7 +185,9 @@ fn skew(is_control_plane: bool, found: &Versions, api: &KubernetesVersion) -> Ve
             Some(lag) if lag > max_lag => "too old for",
             Some(_) => return None,
         };
-        Some(format!("{name} {version} is {how} {API_SERVER} {api}; Kubernetes does not support this combination"))
+        Some(format!(
+            "{name} {version} is {how} {API_SERVER} {api}; Kubernetes does not support this combination"
+        ))
     });
     outside.collect()
 }
@@ -207,13 +219,16 @@ mod tests {
         assert_eq!(reason("direct", &[(KUBEADM, "1.34.3"), (CRICTL, ""), (KUBELET, "a script")]), "");
         assert!(reason("direct", &[(KUBELET, "")]).starts_with("kubernetes.version: has no kubelet;"));
         assert!(reason("kubeadm", &[(CRICTL, "")]).starts_with("kubernetes.bootstrap: has no crictl"));
-        assert!(reason("kubeadm", &[(KUBELET, "1.36.0")]).contains("kubeadm v1.37.2, but kubelet is v1.36.0"));
+        assert!(
+            reason("kubeadm", &[(KUBELET, "1.36.0")]).contains("kubeadm v1.37.2, but kubelet is v1.36.0")
+        );
     }
 
     #[test]
     fn skew_follows_the_policy_of_each_component() {
         let api = "1.37.2".parse().unwrap();
-        let found = programs(&[(KUBELET, "1.34.3"), ("kube-proxy", "1.38.0-alpha.1"), ("kube-scheduler", "1.35.0")]);
+        let found =
+            programs(&[(KUBELET, "1.34.3"), ("kube-proxy", "1.38.0-alpha.1"), ("kube-scheduler", "1.35.0")]);
         let starts = |warnings: Vec<String>| -> Vec<String> {
             warnings.iter().map(|text| text.split(" kube-apiserver").next().unwrap().to_owned()).collect()
         };

@@ -1,11 +1,14 @@
 //! The first stage of `up`: resolves the image, builds overlays, loads certificates and computes the desired state.
 
+pub(crate) mod binaries;
 mod disks;
+pub(crate) mod kubernetes;
 
 use crate::{
     ClusterError, Events, Host, Layout, Record,
     apply::{compat, manifests},
     blocking::blocking,
+    downloads::{Downloads, NodeLocation},
     error::{NodeProblem, RequestError},
     plan::{
         desired,
@@ -45,6 +48,7 @@ pub(crate) struct Prepared {
     pub(crate) record: Record,
     pub(crate) desired: Desired,
     pub(crate) pki: Pki,
+    pub(crate) downloads: Downloads,
     /// Why the backend was chosen.
     pub(crate) backend_reason: String,
 }
@@ -107,8 +111,10 @@ pub(crate) async fn prepare(
                 spec.name) }.into());
         }
     }
+    let all_images = images.values().chain([&manifest]);
     let record = Record {
         schema: 1,
+        machine_resources: kubernetes::machine_resources(old.as_ref(), engine, &store, all_images)?,
         members: old.as_ref().map(|r| r.members.clone()).unwrap_or_default(),
         leaving: old.map(|r| r.leaving).unwrap_or_default(),
         restoring: None,
@@ -135,6 +141,12 @@ pub(crate) async fn prepare(
         templates: host.templates(),
         fleet: host.fleet(),
     })?;
+    binaries::add(&mut desired, (&layout, &record, &manifest), &store, &overlays, events).await?;
+    let all_images = [&manifest].into_iter().chain(images.values()).cloned().collect();
+    let downloads =
+        Downloads::prepare(host, &layout, &record, all_images, NodeLocation::ThisHost, events).await?;
+    desired.nodes.iter_mut().for_each(|node| downloads.configure(&mut node.spec));
+    desired.network.services.clone_from(&downloads.services);
     compat::adapt(&mut desired, &record.spec, &store, images.values().chain([&manifest]))?;
     if let Some(hosting) = desired.nodes.first().and_then(|node| node.machine.hosting.as_ref()) {
         let hint = "list remotes with `stead fleet remotes`, or add one with `stead fleet trust`";
@@ -143,9 +155,11 @@ pub(crate) async fn prepare(
             reason: format!("{e}; {hint}"),
         })?;
     }
+    super::host_access::resolve(host, &record, &mut desired).await?;
     disks::check_pools(&layout, &record, &desired, events)?;
     check_drivers(&desired).await?;
-    Ok(Prepared { layout, record, desired, pki, backend_reason: choice.reason })
+    kubernetes::check_ipvs(&desired).await?;
+    Ok(Prepared { layout, record, desired, pki, downloads, backend_reason: choice.reason })
 }
 
 /// Fails if namespace nodes use bonds or VLANs and the host kernel does not support them.

@@ -27,8 +27,8 @@ use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 use std::{
     fs, io,
-    ops::Range,
     net::{Ipv4Addr, Ipv6Addr},
+    ops::Range,
     os::fd::{AsFd, BorrowedFd},
     path::{Path, PathBuf},
 };
@@ -414,7 +414,13 @@ mod tests {
     #[test]
     fn only_networks_inside_the_range_make_a_subnet_unusable() {
         let cluster: ClusterName = "demo".parse().unwrap();
-        let chosen = |used: &str| first_free((0..MAX_TRIES).map(|n| candidate(&cluster, UPLINKS, n)), UPLINKS, &[used.parse().unwrap()]);
+        let chosen = |used: &str| {
+            first_free(
+                (0..MAX_TRIES).map(|n| candidate(&cluster, UPLINKS, n)),
+                UPLINKS,
+                &[used.parse().unwrap()],
+            )
+        };
         let first = candidate(&cluster, UPLINKS, 0);
         for wide in ["0.0.0.0/1", "100.64.0.0/10", "8000::/1", "fc00::/7"] {
             assert_eq!(chosen(wide).as_ref(), Some(&first), "{wide}");

@@ -146,6 +146,7 @@ impl Incus {
                 is_leader: false,
                 failed_permanently: false,
                 containers: None,
+                crash_loop: None,
             }),
             features: containers::Detector::new(handle.log_dir().join(format!("{}.log", facts.daemon))),
             journal: Journal::new(&directory),
@@ -269,6 +270,7 @@ impl Incus {
         Ok(found
             .into_iter()
             .map(|i| InstanceStatus {
+                empty_dir: false,
                 addresses: i.global_addresses(),
                 node: if i.location == "none" { self.node.to_string() } else { i.location },
                 name: match i.project.as_str() {

@@ -4,7 +4,7 @@ use super::{
     API_TIMEOUT, FAST_POLL_INTERVAL, Member, POLL_INTERVAL, READY_TIMEOUT, RETRY_INTERVAL, STOP_TIMEOUT,
     api_balancer, api_targets, components, credentials,
     error::KubernetesError,
-    etcd, etcd_client, etcd_repair, host_setup,
+    etcd, etcd_client, etcd_repair,
     join_token::JoinToken,
     kubeadm,
     membership::{Membership, Phase},
@@ -39,10 +39,7 @@ impl Member {
     pub(super) async fn run(self: Arc<Self>, services: Supervisor) {
         let exits = services.component_exits();
         let _ = self.services.set(services);
-        let directory = self.directory.clone();
-        for warning in blocking(move || host_setup::prepare(&directory)).await {
-            self.handle.warn(warning);
-        }
+        self.prepare_node().await;
         let work = async {
             if let Err(e) = self.start_runtime().await {
                 self.handle.warn(chain(&e));
@@ -94,11 +91,7 @@ impl Member {
 
     /// Starts what every node runs, even before it joins: containerd, the image import and the API load balancer.
     pub(super) async fn start_runtime(self: &Arc<Self>) -> Result<(), KubernetesError> {
-        let context = self.context(true);
-        let mut files = vec![context.runtime_file()];
-        files.extend(context.registry_host_files(self.operator_ca().unwrap_or_default()));
-        self.write_files(files).await?;
-        self.add_services(vec![context.runtime()]);
+        self.start_container_runtime().await?;
         tokio::spawn(Arc::clone(self).import_images());
         let port = components::LOCAL_API_PORT;
         let listener = api_balancer::listen(port).await;
@@ -347,6 +340,7 @@ impl Member {
     pub(super) fn start_node_controllers(self: &Arc<Self>) {
         let viewer = self.viewer.clone();
         let (nodes, seen) = watch::channel(Vec::new());
+        self.start_settings_tasks(seen.clone());
         let api = viewer.clone();
         self.spawn_task(async move {
             api.list_and_watch("/api/v1/nodes", "", |items| drop(nodes.send(items.all.clone()))).await
@@ -455,6 +449,7 @@ impl Member {
             kubeadm::remove_kubelet_config()
         });
         emptied.await?;
+        self.restore_overlay_files().await;
         self.save_membership(Membership::default()).await
     }
 }

@@ -127,73 +127,6 @@ impl Context<'_> {
         format!("{defaults:#}\n")
     }
 
-    /// Returns the containerd service. Containers keep running when it stops.
-    pub fn runtime(&self) -> Service {
-        let command = [format!("/usr/bin/{RUNTIME}"), "--config=/etc/containerd/config.toml".into()];
-        Service {
-            cgroup: Some(format!("podruntime/{RUNTIME}")),
-            nofile: Some(NOFILE),
-            ready: Some(Readiness::UnixSocket(paths::RUNTIME.into())),
-            stop_main_only: true,
-            ..service(RUNTIME, command.into(), &[])
-        }
-    }
-
-    /// Returns containerd's configuration, which works with versions 1.7 and 2.
-    pub fn runtime_file(&self) -> ConfigFile {
-        let text = format!(
-            r#"version = 2
-# Snapshotters and services that no node of this image uses.
-disabled_plugins = ["io.containerd.snapshotter.v1.aufs", "io.containerd.snapshotter.v1.btrfs", "io.containerd.snapshotter.v1.devmapper", "io.containerd.snapshotter.v1.zfs", "io.containerd.tracing.processor.v1.otlp", "io.containerd.internal.v1.tracing"]
-
-[plugins."io.containerd.grpc.v1.cri"]
-sandbox_image = "{PAUSE}"
-restrict_oom_score_adj = {restricted}
-disable_apparmor = true
-
-[plugins."io.containerd.grpc.v1.cri".containerd]
-snapshotter = "overlayfs"
-discard_unpacked_layers = false
-
-[plugins."io.containerd.grpc.v1.cri".containerd.runtimes.runc]
-runtime_type = "io.containerd.runc.v2"
-
-[plugins."io.containerd.grpc.v1.cri".containerd.runtimes.runc.options]
-SystemdCgroup = false
-
-# For pods with user namespaces, which Debian's runc is too old for. Not for all: it cannot set kernel parameters of pods here.
-[plugins."io.containerd.grpc.v1.cri".containerd.runtimes.crun]
-runtime_type = "io.containerd.runc.v2"
-
-[plugins."io.containerd.grpc.v1.cri".containerd.runtimes.crun.options]
-BinaryName = "/usr/bin/crun"
-SystemdCgroup = false
-
-[plugins."io.containerd.grpc.v1.cri".registry]
-config_path = "{REGISTRIES}"
-
-[plugins."io.containerd.grpc.v1.cri".cni]
-bin_dir = "/opt/cni/bin"
-conf_dir = "/etc/cni/net.d"
-"#,
-            restricted = !self.can_adjust_oom
-        );
-        ("/etc/containerd/config.toml".into(), text)
-    }
-
-    /// Returns the files that point containerd at the built-in registry, authenticating with the kubelet's certificate.
-    /// `authority` is the registry's CA.
-    pub fn registry_host_files(&self, authority: &str) -> Vec<ConfigFile> {
-        let Some(Registry { port, address }) = &self.spec.registry else { return Vec::new() };
-        let dir = format!("{REGISTRIES}/localhost:{port}");
-        let text = format!(
-            "server = \"https://{address}\"\ncapabilities = [\"pull\", \"resolve\", \"push\"]\nca = \"{dir}/ca.crt\"\n\
-             client = \"{}\"\n",
-            paths::kubelet_pem("kubelet-client")
-        );
-        vec![(format!("{dir}/hosts.toml"), text), (format!("{dir}/ca.crt"), authority.to_owned())]
-    }
-
     /// Returns the built-in registry's service and files, if this node hosts the registry. The registry uses the node's
     /// certificate for TLS, and accepts the cluster's nodes and operators as clients.
     pub fn registry(&self, identity: &AgentSpec) -> Option<(Service, Vec<ConfigFile>)> {
@@ -413,7 +346,7 @@ conf_dir = "/etc/cni/net.d"
         if !labels.is_empty() {
             defaults.insert("node-labels".into(), labels);
         }
-        self.service(KUBELET, Component::Kubelet, defaults, &[RUNTIME])
+        self.service(KUBELET, Component::Kubelet, defaults, &[self.spec.runtime.kind.name()])
     }
 
     /// Returns the kubelet's configuration file.
@@ -430,7 +363,7 @@ conf_dir = "/etc/cni/net.d"
             "cgroupDriver": "cgroupfs",
             "clusterDNS": self.dns(),
             "clusterDomain": DOMAIN,
-            "containerRuntimeEndpoint": format!("unix://{}", paths::RUNTIME),
+            "containerRuntimeEndpoint": format!("unix://{}", self.spec.runtime.kind.socket()),
             "enableProfilingHandler": false,
             "enforceNodeAllocatable": ["pods"],
             "failSwapOn": false,
@@ -543,15 +476,11 @@ conf_dir = "/etc/cni/net.d"
         }
         let ports =
             json!({ "type": "portmap", "backend": "nftables", "capabilities": { "portMappings": true } });
+        let ports = super::host_ports::exclude_services(ports, self.spec);
         let document = json!({ "cniVersion": "1.0.0", "name": "stead", "plugins": [link, ports] });
         Some((paths::CNI.into(), format!("{document:#}\n")))
     }
 }
-
-/// containerd's `config_path`, which has one directory per registry.
-const REGISTRIES: &str = "/etc/containerd/certs.d";
-/// The sandbox image.
-const PAUSE: &str = "localhost/pause:1";
 
 /// Returns whether the NodeRestriction admission plugin forbids a kubelet to set this label.
 pub fn is_restricted(key: &str) -> bool {
@@ -632,7 +561,6 @@ mod tests {
     fn components_of_a_control_plane() {
         with(json!({}), |c| {
             let all = [
-                c.runtime(),
                 c.etcd(&c.etcd_member(), false),
                 c.api_server(),
                 c.controller_manager(),
@@ -642,7 +570,7 @@ mod tests {
             let commands: Vec<String> =
                 all.into_iter().chain(c.proxy()).map(|s| s.command.join("\n  ")).collect();
             insta::assert_snapshot!(commands.join("\n"));
-            let files: Vec<ConfigFile> = [c.runtime_file(), c.kubelet_file(), c.proxy_file()]
+            let files: Vec<ConfigFile> = [c.kubelet_file(), c.proxy_file()]
                 .into_iter()
                 .chain(c.api_files())
                 .chain(c.pod_network_file(
@@ -666,14 +594,12 @@ mod tests {
             key_pem: "key\n".into(),
         };
         with(registry("10.88.0.2:5000"), |c| {
-            let (service, mut files) = c.registry(&identity).unwrap();
-            files.extend(c.registry_host_files(&identity.ca_pem));
+            let (service, files) = c.registry(&identity).unwrap();
             let files: String = files.iter().map(|(path, text)| format!("--- {path}\n{text}")).collect();
             insta::assert_snapshot!(format!("{}\n{files}", service.command.join(" ")));
         });
         with(registry("10.88.0.3:5000"), |c| {
             assert!(c.registry(&identity).is_none());
-            assert!(c.registry_host_files("")[0].0.contains("localhost:5001"));
         });
     }
 

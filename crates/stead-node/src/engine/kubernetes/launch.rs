@@ -88,6 +88,7 @@ impl Member {
     /// Starts the kubelet, running `kubeadm join` first if necessary.
     pub(super) async fn start_kubelet(&self, context: &Context<'_>) -> Result<(), KubernetesError> {
         if !self.uses_kubeadm() {
+            self.read_kubelet_version().await;
             self.write_files(vec![context.kubelet_file()]).await?;
             self.add_services(vec![context.kubelet()]);
             return Ok(());

@@ -21,6 +21,7 @@ mod controllers;
 mod crash_loop;
 mod credentials;
 mod csr;
+mod dns_port;
 mod drain;
 mod error;
 mod etcd;
@@ -34,13 +35,20 @@ mod launch;
 mod load_balancer;
 mod manifests;
 mod membership;
+mod network_policy;
+mod node_facts;
+mod node_setup;
+mod overlay_files;
 mod paths;
 mod pki;
 mod pod_network;
 mod readiness;
 mod reconcile;
 mod requests;
+mod resources;
+mod runtime;
 mod standalone;
+mod unknown_settings;
 mod warnings;
 
 use super::{Engine, EngineError, EngineFuture};
@@ -105,6 +113,7 @@ struct Member {
     directory: PathBuf,
     membership: MembershipFile,
     can_adjust_oom: bool,
+    facts: Arc<node_facts::NodeFacts>,
     /// An administrator client for the local API server. `viewer` reads Nodes and Services from any API server, and
     /// `etcd` connects to the local etcd member.
     administrator: ApiClient,
@@ -159,6 +168,7 @@ impl Kubernetes {
             membership: MembershipFile::new(&directory),
             directory,
             can_adjust_oom: host_setup::can_adjust_oom(),
+            facts: Arc::default(),
             administrator: ApiClient::new(local_api_server(), credentials::admin),
             viewer: ApiClient::new(
                 (Ipv4Addr::LOCALHOST, components::LOCAL_API_PORT).into(),
@@ -198,6 +208,7 @@ impl Member {
             spec: &self.spec,
             single_control_plane,
             can_adjust_oom: self.can_adjust_oom,
+            facts: &self.facts,
         }
     }
 

@@ -203,6 +203,7 @@ pub async fn serve(handle: Handle, services: Supervisor) {
         manifests: Default::default(),
         components: Default::default(),
         registry: None,
+        runtime: Default::default(),
     };
     let spec = EngineSpec {
         kind: facts.kind,

@@ -19,6 +19,9 @@ use stead_standalone::Detached;
 /// machines and clusters need.
 #[derive(Debug, Args)]
 pub struct Gc {
+    /// Also empty the pull-through cache of Kubernetes clusters (`kubernetes.image_cache`).
+    #[arg(long)]
+    cache: bool,
     /// Print JSON.
     #[arg(long)]
     json: bool,
@@ -40,6 +43,13 @@ impl Run for Gc {
             report.kept += container_report.kept;
         }
         report.freed.0 += backend::remove_templates(&app.host.templates())?;
+        if self.cache {
+            let dir = stead_cluster::downloads::cache_dir(&app.host);
+            let (files, bytes) =
+                stead_image::oci::cache::clear(&dir).context(format!("cannot empty {}", dir.display()))?;
+            report.blobs += files;
+            report.freed.0 += bytes;
+        }
         if self.json {
             app.output.json(&report)?;
         } else {

@@ -61,13 +61,6 @@ impl Run for Image {
     }
 }
 
-impl Image {
-    /// Returns whether the command acts on a cluster's nodes rather than on the image store.
-    pub fn is_for_cluster(&self) -> bool {
-        matches!(self.subcommand, Subcommand::Load(_))
-    }
-}
-
 /// Returns the path and size of a container image's archive in the store.
 fn archive(app: &App, name: &ImageName) -> Result<(PathBuf, u64)> {
     let store = app.host.stores().of(name)?;

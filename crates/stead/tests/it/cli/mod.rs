@@ -50,6 +50,7 @@ impl Sandbox {
             leaving: Default::default(),
             restoring: None,
             stopped: false,
+            machine_resources: false,
             image: format!("sha256:{}", "0".repeat(64)).parse().unwrap(),
             base_dir: self.path("cwd"),
             spec,

@@ -19,6 +19,7 @@ use stead_testkit::stead_test;
 
 const README: &str = "README.md";
 const TEST_CLUSTER: &str = "docs/getting-started/test-cluster.md";
+const KUBERNETES: &str = "docs/getting-started/kubernetes.md";
 const OPERATE_A_CLUSTER: &str = "docs/getting-started/operate-a-cluster.md";
 
 const RETRY_TIMEOUT: Duration = Duration::from_secs(120);
@@ -103,7 +104,9 @@ impl Drop for Shell<'_> {
 }
 
 fn run_page(path: &str) {
-    let world = World::new(&["incus-node", "debian-12"]);
+    let images: &[&str] =
+        if path == KUBERNETES { &["kubernetes-node"] } else { &["incus-node", "debian-12"] };
+    let world = World::new(images);
     let mut shell = Shell::start(&world);
     for step in steps(&read(path)).unwrap() {
         match step {
@@ -119,11 +122,12 @@ fn run_page(path: &str) {
 fn every_tutorial_has_a_test_and_valid_steps() {
     let mut tutorials = markdown_files();
     tutorials.retain(|path| path.starts_with("docs/getting-started/"));
-    assert_eq!(tutorials, [OPERATE_A_CLUSTER, TEST_CLUSTER]);
-    let problems = [README, TEST_CLUSTER, OPERATE_A_CLUSTER].map(|path| match steps(&read(path)) {
-        Ok(steps) => steps.is_empty().then(|| format!("{path}: no command is run")),
-        Err(e) => Some(format!("{path}: {e}")),
-    });
+    assert_eq!(tutorials, [KUBERNETES, OPERATE_A_CLUSTER, TEST_CLUSTER]);
+    let problems =
+        [README, KUBERNETES, TEST_CLUSTER, OPERATE_A_CLUSTER].map(|path| match steps(&read(path)) {
+            Ok(steps) => steps.is_empty().then(|| format!("{path}: no command is run")),
+            Err(e) => Some(format!("{path}: {e}")),
+        });
     assert_no_problems(&problems.into_iter().flatten().collect::<Vec<_>>());
 }
 
@@ -136,6 +140,11 @@ fn readme_runs_as_written() {
 #[stead_test(engine, programs("incus", "unshare", "nft"), exclusive("cluster-dev"))]
 fn test_cluster_tutorial_runs_as_written() {
     run_page(TEST_CLUSTER);
+}
+
+#[stead_test(engine, programs("curl", "unshare", "nft"), exclusive("kubernetes"), long)]
+fn kubernetes_tutorial_runs_as_written() {
+    run_page(KUBERNETES);
 }
 
 #[stead_test(engine, programs("jq", "unshare", "nft"))]

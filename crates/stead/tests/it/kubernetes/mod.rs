@@ -2,7 +2,11 @@
 
 pub mod client;
 mod faults;
+mod outages;
 mod pods;
+mod registries;
+mod settings;
+mod versions;
 
 use crate::common::{World, eventually};
 use client::Kube;

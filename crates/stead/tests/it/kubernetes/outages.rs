@@ -93,13 +93,15 @@ fn the_host_reaches_load_balancers_and_pods_see_its_files() {
     let connects = |address: SocketAddr| TcpStream::connect_timeout(&address, Duration::from_secs(1)).is_ok();
     eventually("the Service has addresses", || !kube.addresses("web").is_empty());
     let addresses = kube.addresses("web");
-    let assert_reachable = || eventually("the host connects", || addresses.iter().all(|ip| connects((*ip, 80).into())));
+    let assert_reachable =
+        || eventually("the host connects", || addresses.iter().all(|ip| connects((*ip, 80).into())));
     parts.run("only_load_balancers_are_reachable", || {
         assert_reachable();
         assert!(!connects(([10, 88, 0, 2], 6443).into()));
     });
     parts.run("host_paths", || {
-        let write = kube.run(&["exec", "web", "--", "sh", "-c", "cp /src/code /out/copy; echo changed >/src/code"]);
+        let write =
+            kube.run(&["exec", "web", "--", "sh", "-c", "cp /src/code /out/copy; echo changed >/src/code"]);
         assert!(write.stderr.contains("Read-only file system"), "{write:?}");
         assert_eq!(sh(&format!("cat {dir}/src/code {dir}/out/copy")), "code\ncode");
     });
@@ -167,7 +169,9 @@ fn a_workload_outlives_its_etcd_leader_and_a_worker() {
         Some((failed.parse::<u32>().ok()?, sent.parse::<u32>().ok()?))
     };
     let counts: Vec<(u32, u32)> = result.stdout.lines().filter_map(counts).collect();
-    let [(leader_failed, leader_sent), (worker_failed, worker_sent)] = counts[..] else { panic!("{counts:?}") };
+    let [(leader_failed, leader_sent), (worker_failed, worker_sent)] = counts[..] else {
+        panic!("{counts:?}")
+    };
     assert!(leader_failed < leader_sent && (1..worker_sent).contains(&worker_failed), "{counts:?}");
     w.down("outage");
 }

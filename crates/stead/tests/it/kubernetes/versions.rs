@@ -62,7 +62,9 @@ fn world() -> World {
     let store = w.state.join("images");
     let shared = fs::canonicalize(&store).unwrap();
     fs::remove_file(&store).unwrap();
-    let copy = |flags| Command::new("cp").arg(flags).arg(&shared).arg(&store).stderr(Stdio::null()).status().unwrap();
+    let copy = |flags| {
+        Command::new("cp").arg(flags).arg(&shared).arg(&store).stderr(Stdio::null()).status().unwrap()
+    };
     assert!(copy("-alT").success() || copy("-afT").success());
     w
 }
@@ -75,7 +77,11 @@ fn up(w: &World, mirror: &str, args: &[&str]) -> CommandOutput {
 #[track_caller]
 fn expect(output: CommandOutput, code: i32, text: &str) {
     let all = format!("{}{}", output.stdout, output.stderr);
-    assert!(output.code == code && all.contains(text), "exit {}, expected {code} and {text:?}:\n{all}", output.code);
+    assert!(
+        output.code == code && all.contains(text),
+        "exit {}, expected {code} and {text:?}:\n{all}",
+        output.code
+    );
 }
 
 fn kubectl(w: &World, cluster: &str, args: &[&str]) -> String {
@@ -85,7 +91,8 @@ fn kubectl(w: &World, cluster: &str, args: &[&str]) -> String {
 /// Returns the versions of the API server and of each kubelet.
 fn versions(w: &World, cluster: &str) -> Vec<String> {
     let api: Value = serde_json::from_str(&kubectl(w, cluster, &["get", "--raw=/version"])).unwrap();
-    let kubelets = kubectl(w, cluster, &["get", "nodes", "-o=jsonpath={.items[*].status.nodeInfo.kubeletVersion}"]);
+    let kubelets =
+        kubectl(w, cluster, &["get", "nodes", "-o=jsonpath={.items[*].status.nodeInfo.kubeletVersion}"]);
     api["gitVersion"].as_str().into_iter().chain(kubelets.split_whitespace()).map(str::to_owned).collect()
 }
 
@@ -95,7 +102,9 @@ fn a_release_is_downloaded_and_upgraded_to_the_next_minor_version() {
     let (w, c, url) = (world(), "t-version", mirror(vec![old.clone(), new.clone()]));
     // A mirror without any release proves that nothing is downloaded.
     let empty = mirror(Vec::new());
-    let file = |keys: &str| w.file(c, &format!("name: {c}\nimage: {IMAGE}\nnodes: 2\n{DATA}\nkubernetes: {{{keys}}}\n"));
+    let file = |keys: &str| {
+        w.file(c, &format!("name: {c}\nimage: {IMAGE}\nnodes: 2\n{DATA}\nkubernetes: {{{keys}}}\n"))
+    };
     let (from, to) = (format!("version: {}", old.1), format!("version: {}", new.1));
     expect(up(&w, &empty, &[&file(&from)]), 2, "404");
     expect(up(&w, &url, &[&file(&from)]), 0, "downloaded and verified");
@@ -155,7 +164,9 @@ fn write_checkout(dir: &Path, minor: &str, proxy_text: &str) {
              var gitVersion = \"v0.0.0-master\"\nfunc Get() string {{ return gitVersion }}\n"
         ),
     );
-    for (name, real, text) in [("kube-proxy", "kube-node", proxy_text), ("kube-scheduler", "kube-control-plane", "same")] {
+    for (name, real, text) in
+        [("kube-proxy", "kube-node", proxy_text), ("kube-scheduler", "kube-control-plane", "same")]
+    {
         let source = format!(
             "package main\nimport (\"os\"; \"syscall\"; \"k8s.io/component-base/version\")\nfunc main() {{\n\
              println(\"build\", \"{text}\", version.Get())\nif \"{text}\" == \"broken\" {{ os.Exit(3) }}\n\
@@ -168,14 +179,20 @@ fn write_checkout(dir: &Path, minor: &str, proxy_text: &str) {
 #[stead_test(engine, programs("go"), exclusive("kubernetes"), long)]
 fn a_changed_component_is_replaced_without_restarting_the_nodes() {
     let (w, c, empty) = (world(), "t-version-own", mirror(Vec::new()));
-    let image = stead_image::Store::open(&w.state.join("images")).unwrap().manifest(&IMAGE.parse().unwrap()).unwrap().1;
+    let image = stead_image::Store::open(&w.state.join("images"))
+        .unwrap()
+        .manifest(&IMAGE.parse().unwrap())
+        .unwrap()
+        .1;
     let (minor, _patch) = image.engine_version().unwrap()[1..].rsplit_once('.').unwrap();
     let edit = |text: &str| write_checkout(&w.state.join("checkout"), minor, text);
-    let file = w.file(c, &format!("name: {c}\nimage: {IMAGE}\nnodes: 2\n{DATA}\nkubernetes: {{from: checkout}}\n"));
+    let file =
+        w.file(c, &format!("name: {c}\nimage: {IMAGE}\nnodes: 2\n{DATA}\nkubernetes: {{from: checkout}}\n"));
     let nodes = ["node1", "node2"];
     // The text that the most recently started kube-proxy has logged.
     let build_on = |node: &str| {
-        let log = w.exec(c, node, &["sh", "-c", "grep -h '^build ' /var/log/stead/kube-proxy.log | tail -n 1"]);
+        let log =
+            w.exec(c, node, &["sh", "-c", "grep -h '^build ' /var/log/stead/kube-proxy.log | tail -n 1"]);
         log.split(' ').nth(1).unwrap_or_default().to_owned()
     };
     // The start times of the other components. A restart of the node would change all of them.
@@ -193,7 +210,11 @@ fn a_changed_component_is_replaced_without_restarting_the_nodes() {
         expect(up(&w, &empty, &[&file]), 0, "nothing to do");
         edit("second");
         let plan = up(&w, &empty, &[&file, "--dry-run"]).stdout;
-        assert_eq!((plan.matches(": replace ").count(), plan.matches("replace kube-proxy").count()), (2, 2), "{plan}");
+        assert_eq!(
+            (plan.matches(": replace ").count(), plan.matches("replace kube-proxy").count()),
+            (2, 2),
+            "{plan}"
+        );
         expect(up(&w, &empty, &[&file]), 0, "is up");
         assert_eq!((nodes.map(build_on), others()), (["second"; 2].map(String::from), before.clone()));
         expect(up(&w, &empty, &[&file]), 0, "nothing to do");
@@ -205,7 +226,8 @@ fn a_changed_component_is_replaced_without_restarting_the_nodes() {
     });
     parts.run("a killed command is resumed", || {
         edit("third");
-        let mut child = w.command(&["up", &file]).stdout(Stdio::null()).stderr(Stdio::null()).spawn().unwrap();
+        let mut child =
+            w.command(&["up", &file]).stdout(Stdio::null()).stderr(Stdio::null()).spawn().unwrap();
         eventually("the first node has started the new binary", || build_on("node1") == "third");
         child.kill().unwrap();
         child.wait().unwrap();
