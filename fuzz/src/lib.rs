@@ -287,12 +287,14 @@ pub fn agent_requests(data: &[u8]) {
         Route::RemoveMember => read::<agent::RemoveMemberRequest>(body),
         Route::RestoreMember => read::<agent::RestoreMemberRequest>(body),
         Route::Reset => read::<agent::ResetRequest>(body),
+        Route::Reconcile => read::<agent::ReconcileRequest>(body),
         Route::Reboot | Route::Shutdown => read::<agent::StopRequest>(body),
         Route::Status
         | Route::Logs { .. }
         | Route::Exec
         | Route::Engine
         | Route::Instances
+        | Route::Readiness
         | Route::Backup
         | Route::Rest => {}
     }

@@ -74,6 +74,7 @@ impl Sandbox {
             ssh_agent: None,
             registry: Default::default(),
             image_registry: None,
+            kubernetes_mirror: None,
             config_files: vec![self.path("cwd").join("config.yaml")],
             is_root: true,
             terminals: Terminals::default(),
