@@ -2,6 +2,7 @@
 
 pub mod client;
 mod faults;
+mod health;
 mod outages;
 mod pods;
 mod registries;
