@@ -1,14 +1,13 @@
 #!/usr/bin/env bash
-# Runs upstream's end-to-end tests on a cluster of Stead's: those that count for a certificate and can run beside others, or
+# Runs upstream's end-to-end tests on a cluster of Stead's: those that count for a certificate, or
 # those whose names match $FOCUS. The cluster is taken down afterwards, unless KEEP=1. Results are in build/conformance/.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 
 readonly stead=build/stead out=$PWD/build/conformance cluster=conformance
 readonly focus=${FOCUS-'\[Conformance\]'}
-# Serial tests want the cluster for themselves, disruptive ones break it. The last one wants the words of another shell than
-# the one in our image.
-skip=${SKIP-'\[Serial\]|\[Disruptive\]|\[Slow\]|\[Flaky\]|\[Feature:|should not write to root filesystem'}
+# This test expects an error message of another shell than the one in our image. Ginkgo runs serial tests last, one at a time.
+skip=${SKIP-'should not write to root filesystem'}
 
 [ "$(id -u)" = 0 ] || { echo "conformance: the namespace backend needs root" >&2; exit 1; }
 version() { awk '$1 == "k8s.io/kubernetes" { print $2 } $2 == "k8s.io/kubernetes" { print $3 }' "$1/go.mod"; }

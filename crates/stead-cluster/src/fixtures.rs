@@ -54,7 +54,7 @@ fn manifest(layer: u8, engine: EngineKind) -> Manifest {
         }),
         instance: None,
         container: None,
-        packages: BTreeMap::new(),
+        packages: BTreeMap::from([("iptables".to_owned(), "1.8".to_owned())]),
     }
 }
 

@@ -375,7 +375,6 @@ impl Target for LocalCluster {
         self.pki.save(&self.layout)?;
         self.downloads.save(&self.layout)?;
         state::private_dir(&self.layout.network())?;
-        plan.host_changes.iter().for_each(|change| self.events.step(format!("this host: {change}")));
         let started: BTreeSet<&NodeName> = plan.started().collect();
         for node in self.desired.nodes.iter().filter(|d| !started.contains(&d.machine.name)) {
             // Store changes that take effect at the next boot, such as a renewed certificate.

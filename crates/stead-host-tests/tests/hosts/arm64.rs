@@ -4,11 +4,17 @@ use std::fs;
 use stead_host_tests::{Host, stead_here};
 use stead_testkit::{parts::Parts, stead_test};
 
-/// A system container whose packages are only unpacked, so that building it needs no emulator.
+/// A root filesystem whose packages are only unpacked, so that building it needs no emulator.
+const ROOT: &str = r#"
+name: tiny-root
+kind: container
+base: {debian: {suite: trixie, essential: false, packages: [busybox-static]}}
+container: {names: ["localhost/tiny:1"], command: [/usr/bin/busybox]}
+"#;
 const INSTANCE: &str = r#"
 name: tiny
 kind: instance
-base: {debian: {suite: trixie, essential: false, packages: [busybox-static]}}
+base: {oci: tiny-root.tar}
 files:
   - {path: /sbin, symlink: usr/sbin}
   - {path: /usr/sbin/init, symlink: ../bin/busybox}
@@ -54,10 +60,15 @@ fn base_boots_and_amd64_images_are_refused() {
 #[stead_test(hosts)]
 fn incus_runs_a_container() {
     let host = Host::arm64();
-    let (recipe, archive) = (host.shared("tiny.yaml"), host.shared("tiny.tar"));
-    fs::write(&recipe, INSTANCE).unwrap();
-    stead_here(&["image", "build", "--arch", "arm64", recipe.to_str().unwrap()]);
-    stead_here(&["image", "save", "tiny-arm64", "-o", archive.to_str().unwrap()]);
+    let path = |name: &str| host.shared(name).to_str().unwrap().to_owned();
+    let build = |recipe: &str| {
+        fs::write(path("tiny.yaml"), recipe).unwrap();
+        stead_here(&["image", "build", "--arch", "arm64", &path("tiny.yaml")]);
+    };
+    build(ROOT);
+    stead_here(&["image", "export", "tiny-root-arm64", "-o", &path("tiny-root.tar")]);
+    build(INSTANCE);
+    stead_here(&["image", "save", "tiny-arm64", "-o", &path("tiny.tar")]);
     let root = host.root();
     root.run("stead image import $SHARE/tiny.tar; stead create --nodes 1 --no-internet");
     let machine = root.run(

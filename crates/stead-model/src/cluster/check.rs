@@ -55,7 +55,6 @@ pub(super) fn check(spec: &ClusterSpec) -> Result<(), KeyError> {
     check_publish(&spec.publish)?;
     check_host_routes(spec)?;
     check_names(spec)?;
-    super::registries::check(spec)?;
     if let Some(Engine::Full(options)) = &spec.engine {
         preseed::check(options.kind, &options.preseed)
             .map_err(|KeyError { key, reason }| KeyError::new(format!("engine.preseed{key}"), reason))?;

@@ -4,6 +4,7 @@
 //! not read the manifests that the section references.
 
 mod components;
+pub mod registries;
 
 use super::{
     ClusterSpec, Network, Publish, ResolvedNode,
@@ -135,7 +136,7 @@ pub struct Kubernetes {
     /// Mirrors, CA certificates and credentials, keyed by the registry in an image's name, such as `docker.io`. The
     /// mirrors of `*` apply to every registry without mirrors of its own.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
-    pub registries: BTreeMap<String, super::registries::RegistryOptions>,
+    pub registries: BTreeMap<String, registries::RegistryOptions>,
     /// Whether nodes pull through a cache on this host, which all clusters share and which outlives them. It covers the
     /// large public registries and those in `registries`.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]

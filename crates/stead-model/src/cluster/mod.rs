@@ -6,14 +6,13 @@ pub mod lab;
 mod limits;
 mod mounts;
 mod partition;
-pub mod registries;
 mod resolve;
 pub mod template;
 pub mod topology;
 
 use crate::{KeyError, ParseError};
 pub use crate::{engine::EngineKind, node::BondMode};
-pub use kubernetes::{Cni, CniManifests, IpFamily, Kubernetes, NodeOptions};
+pub use kubernetes::{Cni, CniManifests, IpFamily, Kubernetes, NodeOptions, registries};
 pub use lab::{FaultRule, LinkRule, Naming, Role, RoleCounts, RouteRule};
 pub use mounts::Mount;
 pub use resolve::{NicKind, ResolvedNic, ResolvedNode};
@@ -701,6 +700,7 @@ impl ClusterSpec {
             }
         }
         check::check(self)?;
+        registries::check(self)?;
         mounts::check(self)
     }
 

@@ -277,6 +277,9 @@ pub async fn show(app: &App, cluster: &ClusterName, report: &UpReport) -> Result
     let seconds = report.seconds;
     let status = stead_cluster::status::status_with_agents(&app.host, cluster, report.agents.clone()).await?;
     app.output.print(status::render(&status, false))?;
+    for change in &report.plan.host_changes {
+        app.output.print(format!("\nthis host: {change}\n"))?;
+    }
     app.output.print(format!("\ncluster {cluster} is up ({seconds:.1} s)\n"))?;
     warn_of_few_containers(app, &status);
     Ok(())

@@ -18,7 +18,7 @@ allnoconfig:
 \tcp $(KCONFIG_ALLCONFIG) $(O)/.config
 bzImage:
 \t! grep error src/*.c
-\ttest ! -e src/stop -o -e $(O)/stopped || { touch $(O)/stopped; kill $$PPID; }
+\ttest ! -e src/stop -o -e $(O)/stopped || { touch $(O)/stopped; kill -9 $$PPID; }
 \tmkdir -p $(O)/arch/x86/boot $(O)/include/config
 \tcat header src/*.c >$(O)/arch/x86/boot/bzImage
 \techo 6.0.0-stead >$(O)/include/config/kernel.release

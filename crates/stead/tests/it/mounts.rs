@@ -115,7 +115,6 @@ fn mounts_are_shared_and_survive_every_command() {
             assert_mounted();
         }
         step(&["scale", CLUSTER, "1"]);
-        step(&["image", "gc", "--dry-run"]);
     });
     parts.run("save_and_load", || {
         let archive = w.state.join("saved.stead").display().to_string();

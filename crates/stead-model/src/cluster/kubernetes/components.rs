@@ -7,7 +7,7 @@ use super::{IpFamily, Kubernetes, fail};
 use crate::{
     KeyError,
     kubernetes::{
-        Bootstrap, Component, ComponentOptions, DOMAIN, PROXY_HEALTH_PORT,
+        Bootstrap, Component, ComponentOptions, PROXY_HEALTH_PORT,
         proxy_flags::{self, parse_bool, parse_gates},
     },
     text::Scalar,
@@ -30,10 +30,6 @@ struct Constraint {
 
 fn is_enabled(value: &str, _: &Kubernetes) -> bool {
     parse_bool(value) != Some(false)
-}
-
-fn elects_leader_if_needed(value: &str, options: &Kubernetes) -> bool {
-    options.control_planes() == 1 || is_enabled(value, options)
 }
 
 const CONSTRAINTS: &[Constraint] = &[
@@ -76,20 +72,6 @@ const CONSTRAINTS: &[Constraint] = &[
         reason: "the API server only accepts an https:// URL",
     },
     Constraint {
-        component: Component::ControllerManager,
-        argument: "leader-elect",
-        key: None,
-        allows: elects_leader_if_needed,
-        reason: "several control planes must elect a leader",
-    },
-    Constraint {
-        component: Component::Scheduler,
-        argument: "leader-elect",
-        key: None,
-        allows: elects_leader_if_needed,
-        reason: "several control planes must elect a leader",
-    },
-    Constraint {
         component: Component::Kubelet,
         argument: "register-node",
         key: Some("registerNode"),
@@ -102,27 +84,6 @@ const CONSTRAINTS: &[Constraint] = &[
         key: Some("cgroupDriver"),
         allows: |value, _| value == "cgroupfs",
         reason: "nodes do not run systemd, so the driver must be cgroupfs",
-    },
-    Constraint {
-        component: Component::Kubelet,
-        argument: "cluster-domain",
-        key: None,
-        allows: |value, _| value == DOMAIN,
-        reason: "the cluster's DNS serves cluster.local",
-    },
-    Constraint {
-        component: Component::Kubelet,
-        argument: "rotate-certificates",
-        key: Some("rotateCertificates"),
-        allows: is_enabled,
-        reason: "the kubelet's client certificate would expire after 90 days",
-    },
-    Constraint {
-        component: Component::Kubelet,
-        argument: "rotate-server-certificates",
-        key: Some("serverTLSBootstrap"),
-        allows: is_enabled,
-        reason: "the API server verifies the kubelet's certificate, so `kubectl logs` and `exec` would fail",
     },
     Constraint {
         component: Component::Proxy,
@@ -433,7 +394,6 @@ mod tests {
             ("", "apiserver: {arguments: {oidc-client-id: a, oidc-issuer-url: 'http://a'}}", "https://"),
             ("", "apiserver: {arguments: {oidc-client-id: a, authentication-config: /a}}", "together with"),
             ("bootstrap: kubeadm,", "apiserver: {arguments: {anonymous-auth: false}}", "health probes"),
-            ("control_planes: 3,", "scheduler: {arguments: {leader-elect: false}}", "elect a leader"),
             ("", "controller_manager: {arguments: {node-cidr-mask-size: 25}}", "two IP families"),
             (
                 "ip_families: [ipv4],",
@@ -446,7 +406,6 @@ mod tests {
                 "fits only 2 nodes",
             ),
             ("", "kubelet: {configuration: {cgroupDriver: systemd}}", "configuration.cgroupDriver"),
-            ("", "kubelet: {configuration: {serverTLSBootstrap: false}}", "`kubectl logs`"),
             ("", "kubelet: {configuration: {featureGates: [A]}}", "mapping to true or false"),
             ("", "proxy: {arguments: {masquerade-all: maybe}}", "is not true or false"),
             ("", "proxy: {configuration: {healthzBindAddress: '0.0.0.0:1'}}", "127.0.0.1:10256"),
@@ -462,6 +421,7 @@ mod tests {
             "etcd: {arguments: {listen-metrics-urls: 'http://0.0.0.0:2381'}}",
             "apiserver: {arguments: {anonymous-auth: false, authorization-config: /a}}",
             "apiserver: {arguments: {oidc-client-id: a, oidc-issuer-url: 'https://a'}}",
+            "kubelet: {configuration: {rotateCertificates: false}}",
             "scheduler: {arguments: {leader-elect: false, bind-address: 0.0.0.0}}",
             "proxy: {arguments: {metrics-bind-address: 0.0.0.0, healthz-bind-address: '0.0.0.0:10256', v: 4}}",
         ] {

@@ -18,7 +18,7 @@ use stead_cluster::lab::Lab;
 use stead_model::NodeName;
 use stead_network::faults::{WireFaults, WireState, WiresState};
 
-/// Trace packets, show traffic, inject link faults and partitions, and open the host's firewall.
+/// Trace packets, show traffic, inject faults, and open the host's firewall.
 ///
 /// Refer to a link by its name in the cluster file (`r1-r2`), or by a node and its interface or network (`node1:eth1`,
 /// `node1:lan`).

@@ -277,6 +277,7 @@ fn bad_input_exits_with_2() {
         &["image", "rm", "nosuch"],
         &["image", "load", "demo", "nosuch.tar"],
         &["image", "load", "demo", "empty.yaml"],
+        &["image", "load", "demo", "app:1"],
         &["image", "export", "nosuch"],
         &["image", "disk", "nosuch"],
         &["image", "iso", "nosuch"],

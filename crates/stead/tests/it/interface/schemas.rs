@@ -51,6 +51,12 @@ fn keys_of_input_files_and_chart_values_only_grow() {
     }
     let chart = fs::read(super::checkout().join("charts/stead/values.schema.json")).unwrap_or_default();
     add_schema("chart", &chart, &mut all);
+    // Helm validates the values after it has merged them with the defaults, so users can omit a key that has one.
+    let defaults = fs::read_to_string(super::checkout().join("charts/stead/values.yaml")).unwrap_or_default();
+    let keys =
+        defaults.lines().filter_map(|line| line.split_once(':')).map(|(key, _)| format!("chart.{key}"));
+    let known: Vec<String> = keys.filter(|key| all.contains(key)).collect();
+    all.extend(known.iter().map(|key| format!("{key} optional")));
     assert_only_grows("schemas", &all);
 }
 

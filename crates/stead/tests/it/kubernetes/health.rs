@@ -67,7 +67,9 @@ fn up_names_what_does_not_work() {
     });
 
     let service = |port: u32| {
-        format!("{{apiVersion: v1, kind: Service, metadata: {{name: odd, namespace: later}}, spec: {{ports: [{{port: {port}}}]}}}}")
+        format!(
+            "{{apiVersion: v1, kind: Service, metadata: {{name: odd, namespace: later}}, spec: {{ports: [{{port: {port}}}]}}}}"
+        )
     };
     write(&w, "manifests/app.yaml", APP);
     write(&w, "manifests/bad.yaml", &service(70_000));
@@ -115,16 +117,24 @@ fn nodes_register_without_a_network_plugin_and_with_their_labels() {
     let w = World::new(&[IMAGE]);
     let up = |labels: &str| {
         let section = format!("kubernetes: {{cni: none, nodes: {{node2: {{labels: {{{labels}}}}}}}}}");
-        w.stead(&["up", &w.file(NAME, &format!("name: {NAME}\nimage: {IMAGE}\nnodes: 2\n{DATA}\n{section}\n"))])
+        w.stead(&[
+            "up",
+            &w.file(NAME, &format!("name: {NAME}\nimage: {IMAGE}\nnodes: 2\n{DATA}\n{section}\n")),
+        ])
     };
     let output = up("node-role.kubernetes.io/worker: '', topology.kubernetes.io/rack: a");
     assert!(output.code == 0 && output.stderr.contains("install a network plugin"), "{output:?}");
     let kube = Kube::new(&w, NAME);
     let labels = || kube.json(&["get", "node", "node2"])["metadata"]["labels"].take();
     assert!(kube.ready().is_empty());
-    assert!(labels()["node-role.kubernetes.io/worker"] == "" && labels()["topology.kubernetes.io/rack"] == "a");
+    assert!(
+        labels()["node-role.kubernetes.io/worker"] == "" && labels()["topology.kubernetes.io/rack"] == "a"
+    );
     assert_eq!(up("topology.kubernetes.io/rack: b").code, 0);
-    assert!(labels()["node-role.kubernetes.io/worker"].is_null() && labels()["topology.kubernetes.io/rack"] == "b");
+    assert!(
+        labels()["node-role.kubernetes.io/worker"].is_null()
+            && labels()["topology.kubernetes.io/rack"] == "b"
+    );
     w.down(NAME);
 }
 
@@ -132,10 +142,13 @@ fn nodes_register_without_a_network_plugin_and_with_their_labels() {
 fn an_upgrade_updates_the_add_ons_and_keeps_edits() {
     const NAME: &str = "t-kaddons";
     let w = World::new(&[IMAGE]);
-    let file = w.file(NAME, &format!("name: {NAME}\nimage: {IMAGE}\nnodes: 1\n{DATA}\noverlays: [./overlay]\n"));
+    let file =
+        w.file(NAME, &format!("name: {NAME}\nimage: {IMAGE}\nnodes: 1\n{DATA}\noverlays: [./overlay]\n"));
     let manifest = "overlay/usr/lib/stead/kubernetes/10-coredns.json";
     // The first version has the DNS port of earlier releases.
-    let old = DNS_MANIFEST.replace(".:53 {", ".:1053 {").replace("\"containerPort\": 53", "\"containerPort\": 1053");
+    let old = DNS_MANIFEST
+        .replace(".:53 {", ".:1053 {")
+        .replace("\"containerPort\": 53", "\"containerPort\": 1053");
     write(&w, manifest, &old);
     w.ok(&["up", &file]);
     let kube = Kube::new(&w, NAME);

@@ -85,7 +85,7 @@ fn the_host_reaches_load_balancers_and_pods_see_its_files() {
         assert_eq!(host_network(), before);
     });
     let up = w.stead(&["up", &file]);
-    assert!(up.code == 0 && up.stderr.contains(change), "{up:?}");
+    assert!(up.code == 0 && up.stdout.contains(change), "{up:?}");
     let kube = Kube::new(&w, CLUSTER);
     let workload = w.file("web", WORKLOAD);
     // A pod is refused until the default service account exists.

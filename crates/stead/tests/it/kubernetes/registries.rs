@@ -129,7 +129,7 @@ fn nodes_pull_from_mirrors_and_private_registries() {
     fs::write(overlay.join("conf.d/a.toml"), handler(3, "io.containerd.cri.v1.runtime", "dropin")).unwrap();
     let file = cluster_file(&w, &servers, "t-kpull", "", &(nodes(IMAGE, 1) + "overlays: [overlay]\n"));
     let mut printed = with_proxy(&w, &servers.proxy.url(), &["up", "--dry-run", "--json", &file]).stdout;
-    printed += &with_proxy(&w, &servers.proxy.url(), &["-v", "up", &file]).stderr;
+    printed += &with_proxy(&w, &servers.proxy.url(), &["--verbose", "up", &file]).stderr;
     let (node, mut parts) = (first_node(&w, "t-kpull"), Parts::new());
 
     check_pulls(&mut parts, &servers, node);
@@ -144,7 +144,7 @@ fn nodes_pull_from_mirrors_and_private_registries() {
     });
     parts.run("no password is printed or put in a support bundle", || {
         let bundle = w.state.join("bundle.tar.gz");
-        with_proxy(&w, "", &["support", "t-kpull", "--output", bundle.to_str().unwrap()]);
+        with_proxy(&w, "", &["support-bundle", "t-kpull", "--output", bundle.to_str().unwrap()]);
         let contents = succeed(Command::new("tar").arg("-xOf").arg(&bundle));
         assert!(contents.contains(PRIVATE));
         for text in [

@@ -1,7 +1,7 @@
 //! containerd's configuration.
 //!
 //! The root file only imports others, and containerd merges them in order: Stead's defaults, /etc/containerd/config.toml
-//! and /etc/containerd/conf.d/*.toml. Registries are configured in `certs.d` (docs/hosts.md in containerd's source).
+//! and /etc/containerd/conf.d/*.toml. Registries are configured in `certs.d` (see containerd's documentation of `hosts.toml`).
 
 use super::{MARKER, PAUSE, Settings, quoted};
 use crate::engine::kubernetes::{components::ConfigFile, paths};

@@ -106,14 +106,14 @@ impl Kubernetes {
 }
 
 /// Returns the CA files, each with the path of its key.
-pub(super) fn ca_files(options: &Kubernetes) -> impl Iterator<Item = (String, String)> {
+pub(crate) fn ca_files(options: &Kubernetes) -> impl Iterator<Item = (String, String)> {
     let file = |(name, registry): (&String, &RegistryOptions)| {
         Some((format!("kubernetes.registries.{name}.ca"), registry.ca.clone()?))
     };
     options.registries.iter().filter_map(file)
 }
 
-pub(super) fn check(spec: &ClusterSpec) -> Result<(), KeyError> {
+pub(crate) fn check(spec: &ClusterSpec) -> Result<(), KeyError> {
     if let Some(ProxyChoice::Fixed(proxy)) = &spec.http_proxy {
         proxy.check()?;
     }
