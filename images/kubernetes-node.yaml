@@ -102,6 +102,7 @@ files:
   - {path: /usr/lib/stead/kubernetes/10-coredns.json, source: manifests/10-coredns.json}
   - {path: /usr/lib/stead/kubernetes/20-storage.json, source: manifests/20-storage.json}
   - {path: /usr/lib/stead/kubernetes/30-runtimes.json, source: manifests/30-runtimes.json}
+  - {path: /etc/crictl.yaml, contents: "runtime-endpoint: unix:///run/containerd/containerd.sock\n"}
 
 sysctl:
   # Every container needs inotify watches.

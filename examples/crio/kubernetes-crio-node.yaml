@@ -14,6 +14,7 @@ programs:
     to: /usr/bin
 
 files:
+  - {path: /etc/crictl.yaml, contents: "runtime-endpoint: unix:///run/crio/crio.sock\n"}
   # CRI-O and podman share this storage. It is in the engine's directory, which is on the data disk if there is one.
   - path: /etc/containers/storage.conf
     contents: |

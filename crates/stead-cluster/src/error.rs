@@ -234,6 +234,13 @@ impl From<StateError> for ClusterError {
 }
 
 impl ClusterError {
+    /// Returns the key of the cluster file and the reason, if the error is about the value of one key.
+    pub fn key(&self) -> Option<(&str, &str)> {
+        let Self::Request(request) = self else { return None };
+        let RequestError::Key { key, reason } = &**request else { return None };
+        Some((key, reason))
+    }
+
     /// Returns a closure for `map_err` that wraps an I/O error.
     pub fn file(action: &'static str, path: impl Into<PathBuf>) -> impl FnOnce(io::Error) -> Self {
         let path = path.into();

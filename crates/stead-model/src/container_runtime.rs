@@ -58,6 +58,24 @@ impl Runtime {
         };
         words.iter().map(|word| (*word).to_owned()).collect()
     }
+
+    /// Returns the commands that give an imported image exactly these names. podman needs none.
+    pub fn rename_commands(self, imported_as: &str, names: &[&String]) -> Vec<Vec<String>> {
+        let ctr = |words: &[&str]| {
+            ["ctr", "--namespace=k8s.io", "images"]
+                .iter()
+                .chain(words)
+                .map(|word| (*word).to_owned())
+                .collect()
+        };
+        let added = names.iter().filter(|name| name.as_str() != imported_as);
+        // `--local` copies the labels, so the new name is pinned too.
+        let tags = added.map(|name| ctr(&["tag", "--local", "--force", imported_as, name]));
+        // containerd cannot create containers from an image that has a name in short form.
+        let is_kept = names.iter().any(|name| name.as_str() == imported_as);
+        let all = tags.chain((!is_kept).then(|| ctr(&["remove", imported_as])));
+        if self == Self::Containerd { all.collect() } else { Vec::new() }
+    }
 }
 
 /// The settings of a node's container runtime.

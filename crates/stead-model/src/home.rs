@@ -67,6 +67,7 @@ impl Home<'_> {
     /// Expands the paths of a cluster file.
     pub fn cluster(self, spec: &mut ClusterSpec) {
         self.overlays(&mut spec.overlays);
+        self.strings(spec.mounts.iter_mut().map(|mount| &mut mount.source));
         spec.roles.values_mut().for_each(|role| self.overlays(&mut role.overlays));
         if let Nodes::List(nodes) = &mut spec.nodes {
             nodes.iter_mut().for_each(|node| self.overlays(&mut node.overlays));

@@ -7,6 +7,7 @@
 use crate::{
     ClusterError, Events,
     blocking::blocking,
+    error::Unhealthy,
     plan::{desired::DesiredNode, observed::Observed, own_binaries, own_binaries::Running},
 };
 use futures_util::future::{join, join_all};
@@ -95,12 +96,8 @@ pub(crate) async fn replace(
             Ok(()) => "the node has returned to the previous binary".to_owned(),
             Err(reason) => format!("the previous binary could not be restored ({reason})"),
         };
-        return Err(ClusterError::Node {
-            cluster: node.machine.cluster.clone(),
-            node: agent.node().clone(),
-            reason: format!("the new {name} {reason}; {outcome}"),
-            tail,
-        });
+        let (node, reason) = (agent.node().clone(), format!("{reason}; {outcome}"));
+        return Err(Unhealthy::Replacement { node, component: name.to_owned(), reason, tail }.into());
     }
     script(agent, &["commit", name, digest.hex()], None).await.map_err(failed)?;
     events.node(agent.node(), "online", format!("replaced {name}"));

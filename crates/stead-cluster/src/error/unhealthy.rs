@@ -13,6 +13,9 @@ pub enum Unhealthy {
     NotApplied { cluster: ClusterName, failures: Vec<ReconcileFailure> },
     #[error("node {node} is not ready for workloads: {reason}")]
     NotReady { cluster: ClusterName, node: NodeName, reason: String },
+    /// `tail` has the last lines of the component's log.
+    #[error("node {node}: the new {component} {reason}\n{tail}")]
+    Replacement { node: NodeName, component: String, reason: String, tail: String },
 }
 
 impl Failure for Unhealthy {
@@ -25,6 +28,7 @@ impl Failure for Unhealthy {
                 "fix the cause, then run `stead up` again; `stead logs {cluster} {node} {}` shows the log",
                 crash_loop.component
             ),
+            Self::Replacement { component, .. } => format!("fix {component}, then run `stead up` again"),
             Self::NotApplied { cluster, .. } => format!(
                 "cluster {cluster} is running, and everything else was applied; fix the cause, then run `stead up` again"
             ),

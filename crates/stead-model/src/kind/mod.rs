@@ -19,7 +19,10 @@ use draft::Draft;
 use format::{Cluster, IpFamily, JsonPatch, Networking, Node, Role};
 use kubeadm::Scope;
 use serde_json::{Value, json};
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::{
+    net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr},
+    path::Path,
+};
 
 const API_VERSION: &str = "kind.x-k8s.io/v1alpha4";
 /// The name that kind gives a cluster by default.
@@ -75,6 +78,10 @@ pub fn convert(
     };
     let mut output: Value = text::from_yaml("", &template.render())?;
     output["nodes"] = names.iter().map(|name| json!({ "name": name })).collect();
+    // kind's nodes keep all their files across a restart, including hostPath volumes.
+    if output["machine"]["disks"].is_array() {
+        output["machine"]["persistent_root"] = true.into();
+    }
 
     if output["kubernetes"]["version"].is_null() {
         version(&mut draft, &nodes);
@@ -280,7 +287,7 @@ fn node_options(
                 name,
                 port.container_port,
             ),
-            false => draft.skip(&origin, "only TCP ports can be published"),
+            false => draft.skip(&origin, "only TCP ports can be published; see `kubernetes.host_routes`"),
         }
     }
     patches(draft, &format!("{origin}."), scope, &node.kubeadm_config_patches, &node.kubeadm_json_patches);
@@ -292,6 +299,13 @@ fn mounts(draft: &mut Draft, nodes: &[NamedNode<'_>]) {
     for NamedNode { name, origin, node } in nodes {
         for (at, mount) in node.extra_mounts.iter().enumerate().take(MAX_SETTINGS + 1) {
             let origin = format!("{origin}.extraMounts[{at}]");
+            let target = Path::new(&mount.container_path);
+            if target.starts_with("/etc/containerd/certs.d")
+                || target == Path::new("/var/lib/kubelet/config.json")
+            {
+                draft.skip(&origin, "set mirrors, CAs and credentials in `kubernetes.registries`");
+                continue;
+            }
             if mount.propagation.as_ref().is_some_and(|mode| mode != "None") {
                 draft.skip(
                     &format!("{origin}.propagation"),

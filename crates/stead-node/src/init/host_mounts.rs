@@ -76,7 +76,14 @@ fn mount_all(mounts: &[NodeMount], in_namespace: bool) -> Result<(), MountError>
 
 /// Creates a directory or an empty file, to match `source`. An existing file is left unchanged.
 fn create_mount_point(source: &Path, target: &Path) -> io::Result<()> {
-    if source.metadata()?.is_dir() {
+    let is_dir = source.metadata()?.is_dir();
+    if target.metadata().is_ok_and(|existing| existing.is_dir() != is_dir) {
+        let (given, found) = if is_dir { ("directory", "file") } else { ("file", "directory") };
+        return Err(io::Error::other(format!(
+            "the source in `mounts` is a {given}, but the node has a {found} there"
+        )));
+    }
+    if is_dir {
         return fs::create_dir_all(target);
     }
     if target.exists() {

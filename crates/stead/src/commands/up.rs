@@ -10,7 +10,7 @@ use clap::{Args, ValueHint};
 use serde::Serialize;
 use std::path::{Path, PathBuf};
 use stead_cluster::{
-    Plan, archive,
+    ClusterError, Plan, archive,
     status::{ClusterStatus, NodeLine},
     up as cluster,
     up::{UpReport, UpRequest},
@@ -82,9 +82,26 @@ impl Run for Up {
             None => cluster::recorded_request(&app.host, &default_cluster::only(&app.host)?)?,
             Some(file) => match existing_cluster(app, file) {
                 Some(name) => cluster::recorded_request(&app.host, &name)?,
-                None => read_request(app, file)?,
+                None => return self.apply_file(app, file),
             },
         };
+        self.apply(app, request)
+    }
+}
+
+impl Up {
+    /// Applies a cluster file. An error about one of its keys gets the file's name and the line.
+    fn apply_file(&self, app: &App, file: &Path) -> Result<Exit> {
+        let (request, name, text) = read_request(app, file)?;
+        self.apply(app, request).map_err(|e| {
+            match e.source_as::<ClusterError>().and_then(ClusterError::key) {
+                Some((key, reason)) => SpecError::for_key(&name, &text, key, reason).into(),
+                None => e,
+            }
+        })
+    }
+
+    fn apply(&self, app: &App, request: UpRequest) -> Result<Exit> {
         if !self.dry_run {
             return up(app, request, self.json);
         }
@@ -108,7 +125,8 @@ fn existing_cluster(app: &App, argument: &Path) -> Option<ClusterName> {
     (exists && !is_file).then_some(name)
 }
 
-fn read_request(app: &App, file: &Path) -> Result<UpRequest> {
+/// Returns the request, and the file's name and text.
+fn read_request(app: &App, file: &Path) -> Result<(UpRequest, String, String)> {
     if file.to_str().is_some_and(|word| word.parse::<ClusterName>().is_ok())
         && !app.context.absolute(file).exists()
     {
@@ -130,7 +148,7 @@ fn read_request(app: &App, file: &Path) -> Result<UpRequest> {
         let reason = format!("{} does not exist", missing.display());
         return Err(SpecError::for_key(&name, &text, &key, reason).into());
     }
-    Ok(UpRequest { spec, base_dir })
+    Ok((UpRequest { spec, base_dir }, name, text))
 }
 
 /// Starts every cluster that was not stopped deliberately, continuing after failures.

@@ -1,8 +1,10 @@
 //! Imports container images into the running nodes of a Kubernetes cluster. Container images that must be present at
 //! boot are handled by `stead-image`, which builds them into a layer.
 
+mod contents;
 mod source;
 
+pub use contents::Image;
 pub use source::{Archive, ContainerEngine, SourceError};
 
 use crate::{ClusterError, Events, Host, Record, access::remote};
@@ -30,11 +32,17 @@ pub async fn load(
     let spec = check_cluster(host, cluster)?.spec;
     let members = spec.resolve().into_iter().filter(|node| node.is_member);
     let nodes: Vec<NodeName> = members.map(|node| node.name).collect();
-    let request = ExecRequest::new(spec.kubernetes.unwrap_or_default().runtime.import_command());
+    let runtime = spec.kubernetes.unwrap_or_default().runtime;
     let loads = nodes.iter().map(|node| async {
         let agent = remote::connect(host, cluster, node.as_str())?;
         for archive in archives {
-            import(&agent, &request, archive, events).await?;
+            run(&agent, runtime.import_command(), archive, archive.size, events).await?;
+            for image in &archive.images {
+                let names: Vec<&String> = [&image.name].into_iter().chain(&image.by_digest).collect();
+                for command in runtime.rename_commands(&image.imported_as, &names) {
+                    run(&agent, command, archive, 0, events).await?;
+                }
+            }
         }
         events.node(node, "running", format!("{} imported", archives.len()));
         Ok(())
@@ -43,26 +51,28 @@ pub async fn load(
     Ok(nodes)
 }
 
-async fn import(
+/// Runs one command of an archive's import, with the first `size` bytes of the archive as its input.
+async fn run(
     agent: &Client,
-    request: &ExecRequest,
+    command: Vec<String>,
     archive: &Archive,
+    size: u64,
     events: &Events,
 ) -> Result<(), ClusterError> {
-    let (node, Archive { label: name, file, size }) = (agent.node(), archive);
-    let session = agent.exec(request).await?;
+    let (node, Archive { label: name, file, .. }) = (agent.node(), archive);
+    let session = agent.exec(&ExecRequest::new(command)).await?;
     let (mut input, mut output) = session.split();
     let send = async {
         let (mut buffer, mut sent, mut last_percent) = (vec![0; CHUNK_BYTES], 0, None);
         loop {
             let read = file.read_at(&mut buffer, sent).map_err(ClusterError::file("read", name))?;
             // If the command has exited, its output explains why.
-            if read == 0 || input.stdin(buffer[..read].to_vec()).await.is_err() {
+            if read == 0 || sent >= size || input.stdin(buffer[..read].to_vec()).await.is_err() {
                 let _ = input.close_stdin().await;
                 return Ok::<(), ClusterError>(());
             }
             sent += read as u64;
-            let percent = sent * 100 / (*size).max(1);
+            let percent = sent * 100 / size;
             if last_percent.replace(percent) != Some(percent) {
                 events.node(node, "importing", format!("{name} {percent}%"));
             }

@@ -2,6 +2,7 @@
 //!
 //! A stream is first copied to an unnamed file, so that every node reads it at its own pace and nothing is left behind.
 
+use super::contents::{self, Image};
 use std::{
     fs::File,
     io::{self, Read, Seek as _},
@@ -11,13 +12,12 @@ use std::{
     thread,
     time::Duration,
 };
-use stead_model::{Failure, FailureKind, oci::archive_names};
+use stead_image::archive::compression::decompressed;
+use stead_model::{Failure, FailureKind};
 use stead_os::{CommandError, Program, chain, command};
 
 /// The timeout for looking up an image in Docker or podman.
 const INSPECT_TIMEOUT: Duration = Duration::from_secs(60);
-/// The size limit of an archive's `manifest.json` or `index.json`.
-const MAX_INDEX_BYTES: u64 = 4 << 20;
 
 /// A container engine on this host.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -54,6 +54,10 @@ pub enum SourceError {
     },
     #[error("{0} is empty")]
     Empty(String),
+    #[error("{0} is truncated, or is not a tar archive")]
+    Damaged(String),
+    #[error("{0} is not an archive of container images: it has no index.json or manifest.json")]
+    NoImages(String),
     #[error("cannot copy {label} to a temporary file in {}", .dir.display())]
     Spool {
         label: String,
@@ -75,7 +79,11 @@ pub enum SourceError {
 impl Failure for SourceError {
     fn failure_kind(&self) -> FailureKind {
         match self {
-            Self::Read { .. } | Self::Empty(_) | Self::NotFound { .. } => FailureKind::BadInput,
+            Self::Read { .. }
+            | Self::Empty(_)
+            | Self::Damaged(_)
+            | Self::NoImages(_)
+            | Self::NotFound { .. } => FailureKind::BadInput,
             Self::Spool { .. } | Self::Export { .. } => FailureKind::Failed,
         }
     }
@@ -91,16 +99,24 @@ impl Failure for SourceError {
 pub struct Archive {
     /// The name to show in progress and in errors.
     pub label: String,
+    /// The images that have a name.
+    pub images: Vec<Image>,
     pub(super) file: File,
     pub(super) size: u64,
 }
 
 impl Archive {
     fn new(label: String, file: File) -> Result<Self, SourceError> {
-        match file.metadata().map(|metadata| metadata.len()) {
-            Ok(0) => Err(SourceError::Empty(label)),
-            Ok(size) => Ok(Self { label, file, size }),
-            Err(source) => Err(SourceError::Read { label, source }),
+        let open = || Ok((file.metadata()?.len(), (&file).rewind().and_then(|()| file.try_clone())?));
+        let (size, copy) = open().map_err(|source| SourceError::Read { label: label.clone(), source })?;
+        if size == 0 {
+            return Err(SourceError::Empty(label));
+        }
+        match decompressed(io::BufReader::new(copy)).and_then(contents::read) {
+            Ok(Some(images)) => Ok(Self { label, images, file, size }),
+            Ok(None) => Err(SourceError::NoImages(label)),
+            Err(source) if source.raw_os_error().is_some() => Err(SourceError::Read { label, source }),
+            Err(_) => Err(SourceError::Damaged(label)),
         }
     }
 
@@ -162,28 +178,5 @@ impl Archive {
             true => archive,
             false => Err(failed(save.failed(output.status, &output.stderr, &[]))),
         }
-    }
-
-    /// Returns the names of the archive's images, or `None` if it is not an uncompressed tar with an index.
-    pub fn image_names(&self) -> Option<Vec<String>> {
-        (&self.file).rewind().ok()?;
-        let mut found = None;
-        for entry in tar::Archive::new(&self.file).entries_with_seek().ok()? {
-            let entry = entry.ok()?;
-            let path = entry.path().ok()?.into_owned();
-            if ["manifest.json", "index.json"]
-                .iter()
-                .any(|name| path.strip_prefix(".").unwrap_or(&path) == Path::new(name))
-            {
-                let document =
-                    serde_json::from_reader(io::BufReader::new(entry.take(MAX_INDEX_BYTES))).ok()?;
-                let names = archive_names(&document);
-                if !names.is_empty() {
-                    return Some(names);
-                }
-                found = Some(names);
-            }
-        }
-        found
     }
 }

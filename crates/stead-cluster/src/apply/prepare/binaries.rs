@@ -24,7 +24,7 @@ use stead_image::{
 };
 use stead_machine::NodeMachine;
 use stead_model::{
-    ClusterSpec, Digest, Manifest, NodeName,
+    ClusterSpec, Digest, Failure as _, FailureKind, Manifest, NodeName,
     kubernetes::{Bootstrap, KubernetesSpec},
     programs::kubernetes::{ALL, API_SERVER, CONTROL_PLANE, KUBEADM, KUBELET, KubernetesVersion, NODE},
 };
@@ -116,7 +116,11 @@ fn build_layers(
         }
     };
     let from = record.spec.kubernetes.as_ref().and_then(|kubernetes| kubernetes.from.as_ref());
-    let own = from.map(|path| own::layer(store, &record.base_dir.join(path), &mut report)).transpose()?;
+    let own = from.map(|path| own::layer(store, &record.base_dir.join(path), &mut report)).transpose();
+    let own = own.map_err(|e| match e.failure_kind() == FailureKind::BadInput {
+        true => RequestError::Key { key: "kubernetes.from".to_owned(), reason: stead_os::chain(&e) }.into(),
+        false => ClusterError::from(e),
+    })?;
     Ok((release, own))
 }
 

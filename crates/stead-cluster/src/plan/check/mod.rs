@@ -661,6 +661,10 @@ fn is_as_desired(want: &DesiredNode, seen: &ObservedNode) -> bool {
             is.labels.clone_from(&should.labels);
             is.taints.clone_from(&should.taints);
             is.manifests.clone_from(&should.manifests);
+            // `up` sends new passwords for the same registries to the running node.
+            if is.runtime.credentials.keys().eq(should.runtime.credentials.keys()) {
+                is.runtime.credentials.clone_from(&should.runtime.credentials);
+            }
         }
     }
     if let (Some(is), Some(should)) = (&mut spec.agent, &want.spec.agent) {

@@ -245,7 +245,9 @@ pub(super) fn check_components(options: &Kubernetes) -> Result<(), KeyError> {
 fn argument_problem(component: Component, name: &str, value: &str) -> Option<String> {
     let plain = name.bytes().all(|b| b.is_ascii_alphanumeric() || b"-_.".contains(&b));
     if !plain || name.is_empty() || name.starts_with('-') {
-        return Some(format!("{name:?} is not a valid argument name; write it without the leading \"--\""));
+        return Some(format!(
+            "{name:?} is not a valid argument name; write NAME: VALUE, without the leading \"--\""
+        ));
     }
     // The components treat `_` in a flag's name as `-`.
     let flag = name.replace('_', "-");

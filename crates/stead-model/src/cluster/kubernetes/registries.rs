@@ -182,6 +182,12 @@ fn check_registry(name: &str, registry: &RegistryOptions, options: &Kubernetes) 
     if registry.ca.is_some() && registry.insecure {
         return fail(".ca", "this has no effect with `insecure: true`");
     }
+    if registry.credentials.as_ref().is_some_and(|text| text.contains(':') && !text.contains('/')) {
+        return fail(
+            ".credentials",
+            "expected `host` or the path of an auth file, not a user name and password",
+        );
+    }
     match [(".ca", &registry.ca), (".credentials", &registry.credentials)]
         .iter()
         .find(|(_, v)| v.as_deref() == Some(""))

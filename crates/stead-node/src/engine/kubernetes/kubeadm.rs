@@ -18,6 +18,7 @@ use serde_json::{Value, json};
 use std::{
     collections::BTreeSet,
     fs, io,
+    io::Read as _,
     os::unix::fs::OpenOptionsExt,
     path::{Path, PathBuf},
     pin::pin,
@@ -96,14 +97,29 @@ pub fn binary_mount(name: &str) -> Value {
     })
 }
 
+/// Returns the volumes with the node's loader and libraries, if `start` is the first page of a dynamically linked binary.
+fn library_mounts(start: &[u8]) -> Vec<Value> {
+    let names_loader = |path: &&str| start.windows(path.len()).any(|window| window == path.as_bytes());
+    let loaders = ["/lib64/ld-linux-x86-64.so.2", "/lib/ld-linux-aarch64.so.1"];
+    let Some(loader) = loaders.into_iter().find(names_loader) else { return Vec::new() };
+    let libraries = format!("/usr/lib/{}-linux-gnu", std::env::consts::ARCH);
+    [("loader", loader, "File"), ("libraries", &libraries, "Directory")]
+        .map(|(name, path, kind)| json!({ "name": name, "hostPath": path, "mountPath": path, "readOnly": true, "pathType": kind }))
+        .into()
+}
+
 /// Modifies a `ClusterConfiguration` so that the control plane runs the node's own binaries.
 pub fn use_node_binaries(cluster: &mut Value) {
     cluster["imageRepository"] = REPOSITORY.into();
     for (key, name) in STATIC_POD_COMPONENTS {
-        match &mut cluster[key]["extraVolumes"] {
-            Value::Array(all) => all.push(binary_mount(name)),
-            none => *none = json!([binary_mount(name)]),
+        let mut volumes = cluster[key]["extraVolumes"].as_array().cloned().unwrap_or_default();
+        volumes.push(binary_mount(name));
+        let mut start = [0; 4096];
+        if fs::File::open(format!("/usr/bin/{name}")).and_then(|mut file| file.read_exact(&mut start)).is_ok()
+        {
+            volumes.extend(library_mounts(&start));
         }
+        cluster[key]["extraVolumes"] = volumes.into();
     }
 }
 

@@ -28,6 +28,8 @@ pub struct LoadBalancerPlan {
     pub own: BTreeSet<IpAddr>,
     /// Status patches that assign addresses to Services, each with its API path. Empty unless this node is the leader.
     pub assignments: Vec<(String, Value)>,
+    /// An Event for each assignment that ignores the Service's `loadBalancerIP`, with the API path of its collection.
+    pub events: Vec<(String, Value)>,
 }
 
 /// The address ranges that Services may use.
@@ -76,19 +78,22 @@ pub fn plan(
         let external = service["spec"]["externalIPs"].as_array().into_iter().flatten();
         let external = external.filter_map(parsed).filter(|a| is_in(network, a) && !machines.contains(a));
         addresses.extend(external.map(|a| (a, preferred.clone())));
-        if !is_managed(service) {
+        // Without a pool, the addresses belong to another load balancer, such as MetalLB.
+        if pool.is_empty() || !is_managed(service) {
             continue;
         }
         let has = ingress(service);
         let mut desired: Vec<IpAddr> = has.iter().copied().filter(|a| taken.get(a) == Some(&i)).collect();
+        let requested = parsed(&service["spec"]["loadBalancerIP"]);
+        let granted = requested.filter(|a| is_in(pool, a) && !taken.contains_key(a));
+        desired.retain(|current| granted.is_none_or(|new| new.is_ipv4() != current.is_ipv4()));
         for family in service["spec"]["ipFamilies"].as_array().into_iter().flatten() {
             let v4 = family == "IPv4";
             if desired.iter().any(|a| a.is_ipv4() == v4) {
                 continue;
             }
-            let requested = parsed(&service["spec"]["loadBalancerIP"]).filter(|a| is_in(pool, a));
             let ranges = pool.iter().filter(|range| range.addr().is_ipv4() == v4);
-            let free = requested.into_iter().chain(ranges.flat_map(IpNet::hosts));
+            let free = granted.into_iter().chain(ranges.flat_map(IpNet::hosts));
             if let Some(address) = free.into_iter().find(|a| a.is_ipv4() == v4 && !taken.contains_key(a)) {
                 taken.insert(address, i);
                 desired.push(address);
@@ -100,6 +105,7 @@ pub fn plan(
             let path = format!("/api/v1/namespaces/{}/services/{}/status", text("namespace"), text("name"));
             let ingress: Vec<Value> = desired.iter().map(|a| json!({ "ip": a })).collect();
             plan.assignments.push((path, json!({ "status": { "loadBalancer": { "ingress": ingress } } })));
+            plan.events.extend(requested.filter(|a| !desired.contains(a)).map(|a| refusal(service, a, pool)));
         }
     }
     let if_owned = |(address, preferred): (IpAddr, BTreeSet<&str>)| {
@@ -111,6 +117,22 @@ pub fn plan(
     };
     plan.own = addresses.into_iter().filter_map(if_owned).collect();
     plan
+}
+
+/// Returns the Event that says why a Service does not get the address that it requests.
+fn refusal(service: &Value, address: IpAddr, pool: &[IpNet]) -> (String, Value) {
+    let [name, namespace, uid] =
+        ["name", "namespace", "uid"].map(|key| service["metadata"][key].as_str().unwrap_or_default());
+    let reason = match is_in(pool, &address) {
+        true => "belongs to another Service, or to an IP family that this Service lacks",
+        false => "is outside kubernetes.load_balancer_cidrs",
+    };
+    let event = json!({
+        "metadata": { "generateName": format!("{name}.") }, "type": "Warning", "reason": "AddressUnavailable",
+        "involvedObject": { "apiVersion": "v1", "kind": "Service", "namespace": namespace, "name": name, "uid": uid },
+        "message": format!("loadBalancerIP {address} {reason}"), "source": { "component": "stead" },
+    });
+    (format!("/api/v1/namespaces/{namespace}/events"), event)
 }
 
 /// Returns whether a Service preserves client addresses. Traffic for such a Service is forwarded only by nodes that run
@@ -252,6 +274,30 @@ mod tests {
             machines: ["10.88.0.1".parse().unwrap()].into(),
         };
         plan(services, nodes, slices, &NodeName::new(own).unwrap(), &ranges)
+    }
+
+    #[test]
+    fn a_requested_address_is_followed_or_explained() {
+        let nodes = [node("node1", "True", true)];
+        let assigned = |has: &[&str], requested: &str| {
+            let mut services = [service("a", &["IPv4"], &["10.88.0.241"]), service("b", &["IPv4"], has)];
+            services[1]["spec"]["loadBalancerIP"] = requested.into();
+            let plan = plan_for(&services, &nodes, "node1");
+            let first = plan.assignments.first().map(|(_, patch)| ingress(patch)[0].to_string());
+            (first.unwrap_or_default(), plan.events.len())
+        };
+        assert_eq!(assigned(&["10.88.0.242"], "10.88.0.245"), ("10.88.0.245".to_owned(), 0));
+        assert_eq!(assigned(&["10.88.0.245"], "10.88.0.245"), (String::new(), 0));
+        for unavailable in ["10.88.0.241", "10.88.0.100"] {
+            assert_eq!(assigned(&[], unavailable), ("10.88.0.242".to_owned(), 1));
+        }
+    }
+
+    #[test]
+    fn without_a_pool_addresses_from_elsewhere_stay() {
+        let (services, nodes) = ([service("a", &["IPv4"], &["10.88.0.100"])], [node("node1", "True", true)]);
+        let own = NodeName::new("node1").unwrap();
+        assert_eq!(plan(&services, &nodes, &[], &own, &Ranges::default()), LoadBalancerPlan::default());
     }
 
     #[test]

@@ -32,7 +32,7 @@ impl Member {
         tokio::spawn(async move { me.read_kubelet_version().await });
         let me = Arc::clone(self);
         blocking(move || {
-            let (files, ignored) = OverlayFiles::read(Path::new("/"));
+            let (files, ignored) = OverlayFiles::read(Path::new("/"), &me.handle.spec().mounts);
             let _ = OVERLAY_FILES.set(files);
             ignored.into_iter().for_each(|warning| me.handle.warn_unmet(warning));
             host_setup::prepare(&me.directory).into_iter().for_each(|warning| me.handle.warn(warning));

@@ -16,6 +16,7 @@ use std::{
 use stead_model::{
     format,
     format::{Format, Stored},
+    mounts::NodeMount,
 };
 use stead_os::{PathContext, PathError, ignore_missing};
 
@@ -46,10 +47,12 @@ enum Content {
 pub struct OverlayFiles(Vec<(PathBuf, Content)>);
 
 impl OverlayFiles {
-    /// Reads the files below `root`, and returns them with a warning for each file that cannot be kept. Blocks on I/O.
-    pub fn read(root: &Path) -> (Self, Vec<String>) {
+    /// Reads the files below `root`, and returns them with a warning for each file that cannot be kept. `mounts`
+    /// are the host's directories, which are left out. Blocks on I/O.
+    pub fn read(root: &Path, mounts: &[NodeMount]) -> (Self, Vec<String>) {
         let (mut kept, mut warnings, mut size) = (Vec::new(), Vec::new(), 0);
         let mut pending: Vec<PathBuf> = paths::BINDS.iter().map(|(_, at)| PathBuf::from(&at[1..])).collect();
+        pending.retain(|path| !mounts.iter().any(|mount| mount.target == Path::new("/").join(path)));
         while let Some(path) = pending.pop() {
             let (source, shown) = (root.join(&path), Path::new("/").join(&path));
             let Ok(metadata) = fs::symlink_metadata(&source) else { continue };
@@ -151,7 +154,7 @@ mod tests {
         fs::set_permissions(image.path().join(audit), fs::Permissions::from_mode(0o640)).unwrap();
         files::replace(&node.path().join(key), b"the cluster's key").unwrap();
         let boot = || {
-            let (files, warnings) = OverlayFiles::read(image.path());
+            let (files, warnings) = OverlayFiles::read(image.path(), &[]);
             files.install(node.path(), state.path()).unwrap();
             warnings
         };

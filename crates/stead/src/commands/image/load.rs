@@ -7,6 +7,7 @@ use crate::{
 };
 use clap::{Args, ValueEnum, ValueHint};
 use std::{
+    collections::BTreeMap,
     io,
     path::{Path, PathBuf},
 };
@@ -41,28 +42,22 @@ enum Engine {
 
 impl Run for Load {
     fn run(self, app: &App) -> Result<Exit> {
+        if self.archives.iter().filter(|argument| argument.as_os_str() == "-").count() > 1 {
+            return Err(Error::bad_input("`-` can be given only once"));
+        }
         let sources: Vec<Source<'_>> =
             self.archives.iter().map(|a| self.source(app, a)).collect::<Result<_>>()?;
-        // Report an unreadable file before anything else. Streams can be slow, so they are read only for a valid cluster.
-        for source in &sources {
-            if let Source::Path(path) = source
-                && path.metadata().map_or(true, |metadata| metadata.is_file() || metadata.is_dir())
-            {
-                source.open(app)?;
-            }
-        }
+        // Report a bad file before anything else. Streams can be slow, so they are read only for a valid cluster.
+        let (files, streams): (Vec<_>, Vec<_>) =
+            sources.iter().enumerate().partition(|(_, source)| source.is_file());
+        let open = |(at, source): (usize, &Source<'_>)| Ok((at, source.open(app)?));
+        let mut opened: BTreeMap<usize, Archive> = files.into_iter().map(open).collect::<Result<_>>()?;
         containers::check_cluster(&app.host, &self.cluster)?;
-        let archives: Vec<Archive> = sources.iter().map(|source| source.open(app)).collect::<Result<_>>()?;
-        let mut images = Vec::new();
-        for archive in &archives {
-            match archive.image_names() {
-                Some(names) if names.is_empty() => app.output.print_err(format_args!(
-                    "warning: {} contains no image name; tag the image, and give its name instead of its ID",
-                    archive.label
-                )),
-                names => images.extend(names.unwrap_or_default()),
-            }
-        }
+        opened.extend(streams.into_iter().map(open).collect::<Result<Vec<_>>>()?);
+        let archives: Vec<Archive> = opened.into_values().collect();
+        archives.iter().for_each(|archive| warn_of_unusable_images(app, archive));
+        let images: Vec<&str> =
+            archives.iter().flat_map(|a| &a.images).map(|image| image.name.as_str()).collect();
         // Join only now, because rootless podman finds no images from inside the session's user namespace.
         app.join_session()?;
         let nodes = app.block_on(async {
@@ -81,14 +76,39 @@ impl Run for Load {
             app.output.json(&serde_json::json!({ "images": images, "nodes": nodes }))?;
             return Ok(Exit::SUCCESS);
         }
-        let noun = if archives.len() == 1 { "archive" } else { "archives" };
-        let names: String = images.iter().map(|name| format!("  {}\n", name.escape_debug())).collect();
+        let count = |n: usize, noun: &str| format!("{n} {noun}{}", if n == 1 { "" } else { "s" });
+        let names: String = images
+            .iter()
+            .map(|name| {
+                format!(
+                    "  {name}
+"
+                )
+            })
+            .collect();
+        let (archives, nodes) = (count(archives.len(), "archive"), count(nodes.len(), "node"));
         app.output.print(format!(
-            "{} {noun} imported into {} nodes\n{names}",
-            archives.len(),
-            nodes.len()
+            "{archives} imported into {nodes}
+{names}"
         ))?;
         Ok(Exit::SUCCESS)
+    }
+}
+
+fn warn_of_unusable_images(app: &App, archive: &Archive) {
+    if archive.images.is_empty() {
+        app.output.print_err(format_args!(
+            "warning: {} contains no image name, so pods cannot use it; save the image as NAME:TAG",
+            archive.label
+        ));
+    }
+    for image in archive.images.iter().filter(|image| !image.foreign.is_empty()) {
+        app.output.print_err(format_args!(
+            "warning: {} is built for {}, but the nodes are {}",
+            image.name,
+            stead_model::text::one_line(image.foreign.join(" and ")),
+            stead_model::Architecture::HOST
+        ));
     }
 }
 
@@ -125,6 +145,11 @@ impl Load {
 }
 
 impl Source<'_> {
+    /// Returns whether this is a path, other than that of a pipe or a device.
+    fn is_file(&self) -> bool {
+        matches!(self, Self::Path(path) if path.metadata().map_or(true, |found| found.is_file() || found.is_dir()))
+    }
+
     fn open(&self, app: &App) -> Result<Archive> {
         let spool = &app.host.user_dir;
         Ok(match self {

@@ -99,6 +99,22 @@ fn up_names_what_does_not_work() {
             eventually("the Service answers", || answers(address, "shop"));
         }
     });
+    parts.run("an image with a short name runs by that name and by its digest", || {
+        let export = "ctr -n k8s.io images tag localhost/toolbox:1 short:1 >&2 && \
+                      ctr -n k8s.io images export --local --skip-manifest-json - short:1 && \
+                      ctr -n k8s.io images rm short:1 >&2";
+        let archive = w.state.join("short.tar");
+        let mut command = w.command(&["exec", "-T", NAME, "node1", "--", "sh", "-c", export]);
+        assert!(command.stdout(fs::File::create(&archive).unwrap()).status().unwrap().success());
+        let loaded = w.ok(&["image", "load", NAME, archive.to_str().unwrap()]);
+        assert!(loaded.contains("docker.io/library/short:1"), "{loaded}");
+        let names = w.exec(NAME, "node1", &["ctr", "-n", "k8s.io", "images", "ls", "-q"]);
+        let by_digest = names.lines().find(|name| name.contains("short@sha256:")).expect(&names);
+        for (pod, image) in [("tag", "short:1"), ("digest", by_digest)] {
+            kube.ok(&["run", pod, "--image", image, "--image-pull-policy=Never"]);
+        }
+        kube.ok(&["wait", "--for=condition=Ready", "pod/tag", "pod/digest", "--timeout=120s"]);
+    });
     parts.run("a deleted add-on returns, and a deleted pod of a manifest does not", || {
         kube.ok(&["delete", "storageclass", "local-path"]);
         kube.ok(&["delete", "pod", "door", "--now"]);

@@ -85,6 +85,10 @@ impl Member {
                     for (path, change) in &plan.assignments {
                         errors.extend(admin.patch(path, Patch::Merge, change).await.err().map(|e| chain(&e)));
                     }
+                    for (path, event) in &plan.events {
+                        // An Event is only informative.
+                        let _ = admin.post(path, event).await;
+                    }
                 }
                 let describe = |e| format!("kubernetes: cannot update the load balancer addresses: {e}");
                 warnings.set(errors.into_iter().map(describe));
