@@ -21,8 +21,8 @@ use tokio::time::sleep;
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// How long a node must report that it is stuck. The status of a pod lags behind a fix.
 const STUCK_TIMEOUT: Duration = Duration::from_secs(15);
-/// How long a network plugin from the cluster file may take to provide Services in place of kube-proxy.
-const PROXY_REPLACEMENT_TIMEOUT: Duration = Duration::from_secs(60);
+/// How long a network plugin may take to start on a node, or to provide Services in place of kube-proxy.
+const PLUGIN_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// What the cluster file provides.
 #[derive(Debug, Clone, Copy)]
@@ -46,12 +46,10 @@ impl Provided {
                 "cluster DNS is turned off; to turn it on, run `kubectl -n kube-system scale deployment coredns \
                  --replicas=2`",
             ),
-            ReadinessCheck::Dns if !self.proxy && (!self.plugin || waited >= PROXY_REPLACEMENT_TIMEOUT) => {
-                Some(
-                    "the cluster has no kube-proxy (`proxy: none`), so Services and DNS do not answer; install a \
+            ReadinessCheck::Dns if !self.proxy && (!self.plugin || waited >= PLUGIN_TIMEOUT) => Some(
+                "the cluster has no kube-proxy (`proxy: none`), so Services and DNS do not answer; install a \
                  replacement next, with kubectl or Helm",
-                )
-            }
+            ),
             ReadinessCheck::Dns if !self.one_network && !self.plugin && waited >= STUCK_TIMEOUT => Some(
                 "cluster DNS does not answer on all nodes, because the built-in pod network does not connect nodes on \
                  different networks; use a network plugin (`cni`)",
@@ -59,6 +57,10 @@ impl Provided {
             _ => None,
         }
     }
+}
+
+fn precedes_dns(check: ReadinessCheck) -> bool {
+    !matches!(check, ReadinessCheck::Dns | ReadinessCheck::DnsDisabled)
 }
 
 async fn check(member: &Member<'_>) -> Option<Unready> {
@@ -94,6 +96,13 @@ pub(super) async fn wait(
         let general = [ReadinessCheck::NetworkPlugin, ReadinessCheck::DnsDisabled]
             .into_iter()
             .find(|check| any(*check));
+        // If another node has a network plugin, the user has installed one, and it is probably still starting here.
+        let without_plugin = failed.iter().filter(|(_, unready)| precedes_dns(unready.check)).count();
+        let is_installed = without_plugin < members.len() && began.elapsed() < PLUGIN_TIMEOUT;
+        let provided = Provided {
+            plugin: provided.plugin || is_installed && any(ReadinessCheck::NetworkPlugin),
+            ..provided
+        };
         let excuse = |unready: &Unready| {
             let check = general.filter(|_| unready.check == ReadinessCheck::Dns).unwrap_or(unready.check);
             provided.excuse(check, waited.unwrap_or_default())

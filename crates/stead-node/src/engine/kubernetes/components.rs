@@ -476,7 +476,7 @@ impl Context<'_> {
         }
         let ports =
             json!({ "type": "portmap", "backend": "nftables", "capabilities": { "portMappings": true } });
-        let ports = super::host_ports::exclude_services(ports, self.spec);
+        let ports = super::host_ports::exclude_services(ports, self.spec, self.facts.portmap_has_nftables());
         let document = json!({ "cniVersion": "1.0.0", "name": "stead", "plugins": [link, ports] });
         Some((paths::CNI.into(), format!("{document:#}\n")))
     }

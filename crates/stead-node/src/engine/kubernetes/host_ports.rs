@@ -5,8 +5,8 @@
 //! them. External addresses have no fixed range, so their packets are recognised by a mark.
 
 use crate::sys::{command::run, reaper::Reaper};
-use serde_json::Value;
-use std::{collections::BTreeSet, net::IpAddr, time::Duration};
+use serde_json::{Value, json};
+use std::{collections::BTreeSet, fs, io::BufRead as _, iter, net::IpAddr, time::Duration};
 use stead_model::kubernetes::KubernetesSpec;
 use stead_os::{CommandError, Program};
 
@@ -17,13 +17,26 @@ const NFT_TIMEOUT: Duration = Duration::from_secs(20);
 /// Each family's nftables name, its portmap key, and whether it is IPv4.
 const FAMILIES: [(&str, &str, bool); 2] = [("ip", "conditionsV4", true), ("ip6", "conditionsV6", false)];
 
-/// Adds the conditions to portmap's configuration.
-pub fn exclude_services(mut portmap: Value, spec: &KubernetesSpec) -> Value {
+/// Returns whether the node's portmap plugin has the nftables backend, which Debian 13's lacks. Blocks on I/O.
+pub fn portmap_has_nftables() -> bool {
+    let Ok(binary) = fs::read("/opt/cni/bin/portmap") else { return true };
+    // Look for the library `knftables`. `skip_until` uses memchr.
+    let mut rest = &binary[..];
+    iter::from_fn(|| (rest.skip_until(b'k').ok()? > 0).then_some(rest))
+        .any(|rest| rest.starts_with(b"nftables"))
+}
+
+/// Adds the conditions to portmap's configuration. An iptables rule can exclude only one range.
+pub fn exclude_services(mut portmap: Value, spec: &KubernetesSpec, has_nftables: bool) -> Value {
     for (family, key, is_ipv4) in FAMILIES {
         let ranges = spec.service_cidrs.iter().chain(&spec.load_balancer_cidrs);
-        let ranges = ranges.filter(|range| range.addr().is_ipv4() == is_ipv4);
-        let outside = ranges.map(|range| format!("{family} daddr != {range}"));
-        portmap[key] = outside.chain([format!("meta mark & {MARK} == 0")]).collect();
+        let mut ranges = ranges.filter(|range| range.addr().is_ipv4() == is_ipv4);
+        if has_nftables {
+            let outside = ranges.map(|range| format!("{family} daddr != {range}"));
+            portmap[key] = outside.chain([format!("meta mark & {MARK} == 0")]).collect();
+        } else if let Some(range) = ranges.next_back() {
+            portmap[key] = json!(["!", "-d", range]);
+        }
     }
     portmap
 }

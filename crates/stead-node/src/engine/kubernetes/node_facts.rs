@@ -13,6 +13,8 @@ pub struct NodeFacts {
     pub mtu: OnceLock<u32>,
     /// The memory that the kubelet reports as the node's capacity.
     pub memory: OnceLock<Bytes>,
+    /// Whether the portmap plugin has its nftables backend.
+    pub portmap_nftables: OnceLock<bool>,
 }
 
 /// The minor version of Kubernetes 1.
@@ -28,6 +30,10 @@ impl Minor {
 }
 
 impl NodeFacts {
+    pub fn portmap_has_nftables(&self) -> bool {
+        self.portmap_nftables.get() != Some(&false)
+    }
+
     /// Returns whether the kubelet is version 1.`minor` or later. An unknown version counts as the newest, because
     /// only a development build has none.
     pub fn kubelet_is_at_least(&self, minor: u32) -> bool {

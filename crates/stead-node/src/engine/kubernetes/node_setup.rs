@@ -1,7 +1,7 @@
 //! Prepares a node before any component starts, and starts the background tasks that apply the user's settings.
 
 use super::{
-    IMPORT_TIMEOUT, Member, POLL_INTERVAL, components, host_setup, node_facts::Minor,
+    IMPORT_TIMEOUT, Member, POLL_INTERVAL, components, host_ports, host_setup, node_facts::Minor,
     overlay_files::OverlayFiles, paths, resources,
 };
 use crate::{
@@ -37,6 +37,7 @@ impl Member {
             ignored.into_iter().for_each(|warning| me.handle.warn_unmet(warning));
             host_setup::prepare(&me.directory).into_iter().for_each(|warning| me.handle.warn(warning));
             me.read_mtu();
+            let _ = me.facts.portmap_nftables.set(host_ports::portmap_has_nftables());
             if me.spec.control_plane {
                 me.report(write_root_kubeconfig());
             }

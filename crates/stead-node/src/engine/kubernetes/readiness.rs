@@ -134,6 +134,19 @@ impl Member {
         Ok(())
     }
 
+    /// Returns the message of a DNS pod's latest warning, such as a failure of the network plugin. Warnings are normal
+    /// while the node is young.
+    async fn latest_warning(&self, pod: Option<&Value>) -> Option<String> {
+        let uid = pod.filter(|_| self.handle.uptime_ms() >= YOUNG_MS)?["metadata"]["uid"].as_str()?;
+        let path = format!(
+            "/api/v1/namespaces/kube-system/events?fieldSelector=type%3DWarning,involvedObject.uid%3D{uid}"
+        );
+        let events = self.admin().ok()?.get(&path).await.ok()?;
+        let latest =
+            events["items"].as_array()?.iter().max_by_key(|event| event["lastTimestamp"].as_str())?;
+        latest["message"].as_str().map(str::to_owned)
+    }
+
     /// Explains why no DNS pod is ready. Returns `None` on a worker, and if one is ready.
     async fn diagnose_dns(&self) -> Option<Unready> {
         let api = self.admin().ok()?;
@@ -148,7 +161,11 @@ impl Member {
         let problems: Option<Vec<String>> = pods.iter().map(pod_problem).collect();
         let Some((pod, mut problem)) = pods.first().zip(problems.and_then(|all| all.into_iter().next()))
         else {
-            return Some(unready(ReadinessCheck::Dns, "no DNS pod is ready"));
+            let warning = self.latest_warning(pods.first()).await.map(|text| format!(": {text}"));
+            return Some(unready(
+                ReadinessCheck::Dns,
+                format!("no DNS pod is ready{}", warning.unwrap_or_default()),
+            ));
         };
         let name = pod["metadata"]["name"].as_str()?;
         if pod["spec"]["nodeName"].is_null() {

@@ -294,15 +294,20 @@ fn with_services(w: &World, name: &'static str, settings: &str, more: impl FnOnc
 #[stead_test(engine, exclusive("kubernetes"), long)]
 fn iptables_mode_with_structured_authorization() {
     let w = World::new(&[IMAGE]);
-    let authorizers =
-        [json!({ "type": "Node", "name": "node" }), json!({ "type": "RBAC", "name": "own-rbac" })];
+    let authorizers = [
+        json!({ "type": "Node", "name": "node" }),
+        json!({ "type": "RBAC", "name": "rbac" }),
+        json!({ "type": "AlwaysDeny", "name": "alwaysdeny" }),
+    ];
     let config = json!({ "apiVersion": "apiserver.config.k8s.io/v1", "kind": "AuthorizationConfiguration", "authorizers": authorizers });
     write(&w, "overlay/etc/kubernetes/authorization.json", &config.to_string());
     let settings = "proxy: iptables, node_resources: host, components: {apiserver: {arguments: \
                     {anonymous-auth: false, authorization-config: /etc/kubernetes/authorization.json}}}";
     with_services(&w, "t-kiptables", settings, |kube| {
         assert!(w.exec("t-kiptables", "node2", &["ip6tables-save"]).contains("default/web"));
-        assert!(kube.ok(&["get", "--raw=/metrics"]).contains("name=\"own-rbac\""));
+        // Only the last authorizer in the file gives this reason.
+        let denied = kube.run(&["get", "pods", "--as=nobody"]);
+        assert!(denied.stderr.contains("Everything is forbidden"), "{denied:?}");
         let status = &kube.json(&["get", "node", "node2"])["status"];
         assert_eq!(status["allocatable"]["cpu"], status["capacity"]["cpu"]);
     });

@@ -125,9 +125,10 @@ fn a_release_is_downloaded_and_upgraded_to_the_next_minor_version() {
     });
     parts.run("a downgrade is refused, also while the cluster is stopped", || {
         expect(up(&w, &empty, &[&file(&from)]), 2, "does not support downgrading");
-        w.ok(&["stop", c]);
+        w.ok(&["down", c, "--keep-disks"]);
         expect(up(&w, &empty, &[&file(&from)]), 2, "does not support downgrading");
     });
+    parts.end();
     w.down(c);
 }
 
@@ -191,8 +192,11 @@ fn a_changed_component_is_replaced_without_restarting_the_nodes() {
     let nodes = ["node1", "node2"];
     // The text that the most recently started kube-proxy has logged.
     let build_on = |node: &str| {
-        let log =
-            w.exec(c, node, &["sh", "-c", "grep -h '^build ' /var/log/stead/kube-proxy.log | tail -n 1"]);
+        let log = w.exec(
+            c,
+            node,
+            &["sh", "-c", "grep -o 'build [a-z]* v1.*' /var/log/stead/kube-proxy.log | tail -n 1"],
+        );
         log.split(' ').nth(1).unwrap_or_default().to_owned()
     };
     // The start times of the other components. A restart of the node would change all of them.
@@ -246,5 +250,6 @@ fn a_changed_component_is_replaced_without_restarting_the_nodes() {
         expect(up(&w, &empty, &[&file]), 0, "is up");
         assert_eq!(nodes.map(build_on), ["first"; 2]);
     });
+    parts.end();
     w.down(c);
 }

@@ -74,7 +74,10 @@ impl Member {
                 // The annotation may be left over from before a reboot, so also check the local state.
                 let desired = if *can_forward.borrow_and_update() { plan.own } else { BTreeSet::new() };
                 let mut errors = Vec::new();
-                if self.spec.pod_network == PodNetwork::Bridge && marked != desired {
+                if self.spec.pod_network == PodNetwork::Bridge
+                    && self.facts.portmap_has_nftables()
+                    && marked != desired
+                {
                     match host_ports::mark(&desired, self.handle.reaper()).await {
                         Ok(()) => marked.clone_from(&desired),
                         Err(e) => errors.push(chain(&e)),

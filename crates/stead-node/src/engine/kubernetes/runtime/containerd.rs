@@ -40,7 +40,9 @@ pub fn prepare(settings: &Settings) -> (Vec<ConfigFile>, Vec<String>) {
     let user_files = drop_ins.chain([PathBuf::from(USER_CONFIG)]);
     let version = user_files.filter_map(|path| version_of(&read(&path)?)).fold(VERSION, u32::max);
     let (mut files, mut warnings) = (config_files(settings, version), Vec::new());
-    if read(Path::new(USER_CONFIG)).is_none_or(|text| text.starts_with(OLD_CONFIG)) {
+    if read(Path::new(USER_CONFIG))
+        .is_none_or(|text| text.starts_with(OLD_CONFIG) || is_debian_default(&text))
+    {
         let note =
             format!("# Settings in this file and in {DROP_INS}/*.toml override {GENERATED}/defaults.toml.");
         files.push((USER_CONFIG.to_owned(), format!("{note}\nversion = {VERSION}\n")));
@@ -57,6 +59,18 @@ pub fn prepare(settings: &Settings) -> (Vec<ConfigFile>, Vec<String>) {
     }
     files.extend(cluster_registry_files(settings));
     (files, warnings)
+}
+
+/// Returns whether a file has exactly the settings of Debian's package. They would replace all of Stead's, because
+/// containerd 1.7 does not merge the section of a plugin.
+fn is_debian_default(toml: &str) -> bool {
+    let settings = toml.lines().map(str::trim).filter(|line| line.contains('=') && !line.starts_with('#'));
+    settings.eq([
+        "version = 2",
+        "bin_dir = \"/usr/lib/cni\"",
+        "conf_dir = \"/etc/cni/net.d\"",
+        "path = \"/var/lib/containerd/opt\"",
+    ])
 }
 
 /// Returns the `version` of a configuration file.
