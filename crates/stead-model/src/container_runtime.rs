@@ -48,19 +48,18 @@ impl Runtime {
         }
     }
 
-    /// Returns the command that imports an image archive from stdin. containerd also pins the images.
+    /// Returns the command that imports an image archive from stdin.
     pub fn import_command(self) -> Vec<String> {
-        let pin = format!("--label={PINNED_LABEL}=pinned");
         let words: &[&str] = match self {
-            Self::Containerd => &["ctr", "--namespace=k8s.io", "images", "import", &pin, "-"],
+            Self::Containerd => &["ctr", "--namespace=k8s.io", "images", "import", "-"],
             // CRI-O has no import command, but it shares its storage with podman.
             Self::Crio => &["podman", "load", "--quiet"],
         };
         words.iter().map(|word| (*word).to_owned()).collect()
     }
 
-    /// Returns the commands that give an imported image exactly these names. podman needs none.
-    pub fn rename_commands(self, imported_as: &str, names: &[&String]) -> Vec<Vec<String>> {
+    /// Returns the commands that pin an imported image and give it exactly these names. podman needs none.
+    pub fn naming_commands(self, imported_as: &str, names: &[&String]) -> Vec<Vec<String>> {
         let ctr = |words: &[&str]| {
             ["ctr", "--namespace=k8s.io", "images"]
                 .iter()
@@ -73,7 +72,8 @@ impl Runtime {
         let tags = added.map(|name| ctr(&["tag", "--local", "--force", imported_as, name]));
         // containerd cannot create containers from an image that has a name in short form.
         let is_kept = names.iter().any(|name| name.as_str() == imported_as);
-        let all = tags.chain((!is_kept).then(|| ctr(&["remove", imported_as])));
+        let pin = ctr(&["label", imported_as, &format!("{PINNED_LABEL}=pinned")]);
+        let all = [pin].into_iter().chain(tags).chain((!is_kept).then(|| ctr(&["remove", imported_as])));
         if self == Self::Containerd { all.collect() } else { Vec::new() }
     }
 }

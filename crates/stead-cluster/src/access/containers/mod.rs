@@ -39,7 +39,7 @@ pub async fn load(
             run(&agent, runtime.import_command(), archive, archive.size, events).await?;
             for image in &archive.images {
                 let names: Vec<&String> = [&image.name].into_iter().chain(&image.by_digest).collect();
-                for command in runtime.rename_commands(&image.imported_as, &names) {
+                for command in runtime.naming_commands(&image.imported_as, &names) {
                     run(&agent, command, archive, 0, events).await?;
                 }
             }

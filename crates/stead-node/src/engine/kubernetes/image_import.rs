@@ -105,15 +105,16 @@ impl Member {
         }
         self.imported.send_replace(true);
         if runtime == Runtime::Containerd
-            && let Err(source) = self.unpin_former_images().await
+            && let Err(source) = self.pin_bundled_images().await
         {
-            let error = KubernetesError::Program { action: "unpin the images of an earlier boot", source };
+            let error = KubernetesError::Program { action: "pin the bundled images", source };
             self.handle.warn(format!("kubernetes: {}", chain(&error)));
         }
     }
 
-    /// Unpins the images that are no longer bundled, so that upgrades do not fill the data disk.
-    async fn unpin_former_images(&self) -> Result<(), CommandError> {
+    /// Pins the bundled images, and unpins those that are no longer bundled, so that upgrades do not fill the data disk.
+    /// The `ctr` of containerd 1.7 cannot set labels during the import.
+    async fn pin_bundled_images(&self) -> Result<(), CommandError> {
         let images = || Program::new("ctr").args(["--namespace=k8s.io", "images"]);
         let list = images().args(["list", "--quiet", &format!("labels.\"{BUNDLED_LABEL}\"==true")]);
         let (labelled, bundled) =
@@ -122,6 +123,15 @@ impl Member {
             let clear =
                 images().args(["label", name, &format!("{PINNED_LABEL}="), &format!("{BUNDLED_LABEL}=")]);
             run(&clear, IMPORT_TIMEOUT, self.handle.reaper()).await?;
+        }
+        for name in &bundled {
+            let pin = images().args([
+                "label",
+                name,
+                &format!("{PINNED_LABEL}=pinned"),
+                &format!("{BUNDLED_LABEL}=true"),
+            ]);
+            run(&pin, IMPORT_TIMEOUT, self.handle.reaper()).await?;
         }
         Ok(())
     }
@@ -141,9 +151,7 @@ impl Member {
             _ => KubernetesError::File { path, source },
         })?;
         // Import the image first, because containerd garbage-collects unreferenced content.
-        let (pinned, bundled) =
-            (format!("--label={PINNED_LABEL}=pinned"), format!("--label={BUNDLED_LABEL}=true"));
-        self.run_ctr(&["images", "import", "--local", "--no-unpack", &pinned, &bundled, "-"], image).await?;
+        self.run_ctr(&["images", "import", "--local", "--no-unpack", "-"], image).await?;
         for Layer { hash, size, content } in layers {
             let size = format!("--expected-size={size}");
             let digest = format!("--expected-digest=sha256:{hash}");
