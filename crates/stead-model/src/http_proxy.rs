@@ -37,7 +37,7 @@ pub enum ProxyChoice {
     /// Use no proxy, or follow the environment.
     Source(ProxySource),
     /// Use these proxies.
-    Fixed(HttpProxy),
+    Fixed(Box<HttpProxy>),
 }
 
 /// Where the proxy settings come from.

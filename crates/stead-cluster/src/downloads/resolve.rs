@@ -64,7 +64,7 @@ pub(super) fn resolve(
     let is_relevant = |proxy: &HttpProxy| options.image_cache || is_reachable(proxy);
     let environment_proxy = environment_proxy(spec, &inputs, is_relevant, warn)?;
     let host_proxy = match &spec.http_proxy {
-        Some(ProxyChoice::Fixed(proxy)) => Some(proxy.clone()),
+        Some(ProxyChoice::Fixed(proxy)) => Some(HttpProxy::clone(proxy)),
         _ => environment_proxy.clone(),
     };
     let proxy = match (&host_proxy, &spec.http_proxy, &inputs.outdated_image) {

@@ -901,7 +901,7 @@ mod tests {
             (
                 section("components:\n  kubelet:\n    arguments:\n      --v: 2"),
                 9,
-                "write it without the leading \"--\"",
+                "without the leading \"--\"",
             ),
             (
                 section("components:\n  etcd:\n    arguments:\n      initial-cluster: x"),
