@@ -304,7 +304,7 @@ impl Failure for ClusterError {
                 Some("rerun the command with the previous number of nodes to start the node, so that it can be evacuated".into())
             }
             Self::Busy(_) => Some("wait for the other command to finish, or interrupt it; it can be resumed later".into()),
-            Self::NotUp(cluster) => Some(format!("run `stead up {cluster}` to start it")),
+            Self::NotUp(reason) => Some(format!("run `stead up {}` to start it", reason.cluster())),
             Self::Node { tail, .. } if tail.is_empty() => Some("run `stead up CLUSTER` to resume".into()),
             Self::Node { cluster, node, .. } => Some(format!(
                 "check `stead logs {cluster} {node}` and `stead console {cluster} {node}`, then run `stead \

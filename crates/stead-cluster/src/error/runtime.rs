@@ -22,6 +22,19 @@ pub enum NotUp {
     Unreachable { cluster: ClusterName, address: SocketAddr, error: io::Error },
 }
 
+impl NotUp {
+    /// Returns the cluster's name for a hint, or a placeholder if the error names only a node.
+    pub(super) fn cluster(&self) -> &str {
+        match self {
+            Self::Cluster(cluster)
+            | Self::Incomplete(cluster)
+            | Self::Network(cluster)
+            | Self::Unreachable { cluster, .. } => cluster.as_str(),
+            Self::Stopped(_) | Self::NeverStarted(_) | Self::Engine { .. } => "CLUSTER",
+        }
+    }
+}
+
 /// Why the client configuration that a node sent cannot be used. Each message continues a sentence whose subject is
 /// that configuration.
 #[derive(Debug, thiserror::Error)]
