@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Runs upstream's end-to-end tests on a cluster of Stead's: those that count for a certificate, or
+# Runs upstream's end-to-end tests on a Stead cluster: those that count for a certificate, or
 # those whose names match $FOCUS. The cluster is taken down afterwards, unless KEEP=1. Results are in build/conformance/.
 set -euo pipefail
 cd "$(dirname "$0")/.."

@@ -70,7 +70,7 @@ pub(super) fn resolve(
     let proxy = match (&host_proxy, &spec.http_proxy, &inputs.outdated_image) {
         (None, ..) => None,
         (Some(proxy), Some(_), _) => Some(node_proxy(proxy, &internal, &mut services)?),
-        // Without the key, the environment must neither open a way out of an isolated cluster nor make `up` fail.
+        // Without the key, the environment must neither give an isolated cluster egress nor make `up` fail.
         (Some(proxy), None, _) if !is_reachable(proxy) => None,
         (Some(_), None, Some(image)) => {
             warn(format!(

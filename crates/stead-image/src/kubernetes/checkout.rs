@@ -1,7 +1,7 @@
 //! Compiles the components of a Kubernetes source checkout, without writing to it.
 //!
 //! Upstream's `make` links the build date and the commit into every binary, so every build changes all of them. Here a
-//! binary depends only on its sources and on the latest tag, which tells the changed components from the others.
+//! binary depends only on its sources and on the latest tag, so only changed components get a new digest.
 
 use crate::{
     digest::Key,

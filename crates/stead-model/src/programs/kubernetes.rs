@@ -238,8 +238,8 @@ mod tests {
 
     #[test]
     fn only_supported_releases_can_be_downloaded() {
-        for good in ["1.34.3", "v1.33.0", "1.38.0-rc.1"] {
-            assert_eq!(version(good).check_release(), Ok(()));
+        for valid in ["1.34.3", "v1.33.0", "1.38.0-rc.1"] {
+            assert_eq!(version(valid).check_release(), Ok(()));
         }
         for bad in ["1.32.9", "1.34.3+k3s1", "1.34.3-dirty", "1.38.0-alpha.0.123"] {
             assert!(version(bad).check_release().is_err(), "{bad}");
@@ -256,10 +256,10 @@ mod tests {
         let url = |mirror: Mirror| mirror.url(&version("1.34.3"), crate::Architecture::Arm64, KUBELET);
         assert_eq!(url(Mirror::default()), "https://dl.k8s.io/release/v1.34.3/bin/linux/arm64/kubelet");
         assert_eq!(url("file:///k/".parse().unwrap()), "file:///k/release/v1.34.3/bin/linux/arm64/kubelet");
-        for good in
+        for valid in
             ["https://example.com/k8s", "http://127.0.0.1:80", "http://[::1]:80/k", "http://localhost"]
         {
-            assert!(good.parse::<Mirror>().is_ok(), "{good}");
+            assert!(valid.parse::<Mirror>().is_ok(), "{valid}");
         }
         for bad in
             ["", "example.com", "http://example.com", "http://localhost.example.com", "https://u:secret@h"]

@@ -61,7 +61,7 @@ pub fn prepare(settings: &Settings) -> (Vec<ConfigFile>, Vec<String>) {
     (files, warnings)
 }
 
-/// Returns whether a file has exactly the settings of Debian's package. They would replace all of Stead's, because
+/// Returns whether a file has exactly the settings of Debian's package. They would replace Stead's settings, because
 /// containerd 1.7 does not merge the section of a plugin.
 fn is_debian_default(toml: &str) -> bool {
     let settings = toml.lines().map(str::trim).filter(|line| line.contains('=') && !line.starts_with('#'));
