@@ -5,7 +5,9 @@
 use super::{
     DiskError, export, filesystem, fstab,
     journal::Journal,
-    mounts, nbd,
+    mounts,
+    mounts::Access,
+    nbd,
     paths::HostPaths,
     plan,
     plan::{HostSupport, MountPlan, PlanError},
@@ -154,25 +156,27 @@ impl<'a> Mapper<'a> {
         partitions: &[Partition],
         at: &Path,
     ) -> Result<Mapped, DiskError> {
+        let read_fstab = || mounts::read_in_root(at, Path::new("/etc/fstab"), fstab::MAX_BYTES);
         for root in partitions.iter().filter(|p| p.filesystem.as_ref().is_some_and(plan::is_mountable)) {
             let before = self.journal.entries().len();
             // Mount read-only while searching, so that other partitions are never modified.
-            let probe_steps = plan::partition(bytes, root, at, true);
-            let found = self
-                .perform_all(disk.id, &probe_steps, None)
-                .ok()
-                .and_then(|()| mounts::read_in_root(at, Path::new("/etc/fstab"), fstab::MAX_BYTES));
-            let Some(text) = found else {
-                self.undo_from(before)?;
-                continue;
+            let found = match self.perform_all(disk.id, &plan::inspect(bytes, root, at), None) {
+                Ok(()) => read_fstab().is_some(),
+                Err(error) => {
+                    let cause = stead_os::chain(&error);
+                    self.warnings.push(format!("disk {}: skipping {root}: {cause}", disk.id));
+                    false
+                }
             };
-            if !disk.readonly {
-                self.undo_from(before)?;
-                self.perform_all(disk.id, &plan::partition(bytes, root, at, false), None)?;
+            self.undo_from(before)?;
+            if !found {
+                continue;
             }
+            self.perform_all(disk.id, &plan::partition(bytes, root, at, disk.readonly), None)?;
             let mut kinds = Vec::new();
             let mut mounted = vec![(root, at.to_owned())];
-            for entry in fstab::parse(&text) {
+            // Read the file again, because replaying the filesystem's journal may have changed it.
+            for entry in fstab::parse(&read_fstab().unwrap_or_default()) {
                 let inside = mounts::resolve_dir_in_root(at, &entry.at);
                 let (Some(partition), Some(inside)) = (plan::find_partition(partitions, &entry), inside)
                 else {
@@ -195,8 +199,7 @@ impl<'a> Mapper<'a> {
                 mounted.push((partition, inside));
                 kinds.extend(partition.filesystem.as_ref().map(|f| f.kind.clone()));
             }
-            let filesystem = root.filesystem.as_ref().map(|f| f.kind.clone()).unwrap_or_default();
-            return Ok(Mapped { at: at.to_owned(), filesystem, submounts: kinds });
+            return Ok(Mapped { at: at.to_owned(), filesystem: root.kind().to_owned(), submounts: kinds });
         }
         Err(PlanError::NoRoot(disk.id).into())
     }
@@ -314,17 +317,12 @@ impl<'a> Mapper<'a> {
                 Ok(None)
             }
             Step::Mount { filesystem, at, readonly } => {
-                let path = need()?;
-                if !at.exists() {
-                    self.journal.add(disk, Undo::RemoveDirectory { path: at.clone() })?;
-                    fs::create_dir_all(at).at("create", at)?;
-                }
-                self.journal.add(disk, Undo::Unmount { at: at.clone() })?;
-                mounts::attach(path, filesystem, at, *readonly)?;
-                if let Some(Device::Loop(device)) = device {
-                    // From here on, the kernel detaches the loop device automatically on unmount.
-                    device.release()?;
-                }
+                let access = if *readonly { Access::ReadOnly } else { Access::ReadWrite };
+                self.mount(disk, device, filesystem, at, access)?;
+                Ok(None)
+            }
+            Step::Inspect { filesystem, at } => {
+                self.mount(disk, device, filesystem, at, Access::WithoutRecovery)?;
                 Ok(None)
             }
             Step::Grow { filesystem, at } => {
@@ -332,6 +330,28 @@ impl<'a> Mapper<'a> {
                 Ok(None)
             }
         }
+    }
+
+    fn mount(
+        &mut self,
+        disk: DiskId,
+        device: Option<&Device>,
+        filesystem: &str,
+        at: &Path,
+        access: Access,
+    ) -> Result<(), DiskError> {
+        let device = device.ok_or(DiskError::NoDevice(disk))?;
+        if !at.exists() {
+            self.journal.add(disk, Undo::RemoveDirectory { path: at.to_owned() })?;
+            fs::create_dir_all(at).at("create", at)?;
+        }
+        self.journal.add(disk, Undo::Unmount { at: at.to_owned() })?;
+        mounts::attach(device.path(), filesystem, at, access)?;
+        if let Device::Loop(device) = device {
+            // From here on, the kernel detaches the loop device automatically on unmount.
+            device.release()?;
+        }
+        Ok(())
     }
 }
 

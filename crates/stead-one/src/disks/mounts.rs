@@ -23,13 +23,25 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Maximum number of processes to list in a "busy" error.
 const MAX_USERS: usize = 5;
 
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Access {
+    ReadWrite,
+    ReadOnly,
+    /// Read-only, and without the changes that are only in the filesystem's journal.
+    WithoutRecovery,
+}
+
 /// Mounts a filesystem with `nodev`, because its contents are untrusted.
-pub(super) fn attach(device: &Path, filesystem: &str, at: &Path, readonly: bool) -> Result<(), DiskError> {
+pub(super) fn attach(device: &Path, filesystem: &str, at: &Path, access: Access) -> Result<(), DiskError> {
     let mut flags = MountFlags::NODEV;
-    if readonly {
+    if access != Access::ReadWrite {
         flags |= MountFlags::RDONLY;
     }
+    let skip_recovery = access == Access::WithoutRecovery;
     let data = match filesystem {
+        "ext3" | "ext4" | "f2fs" if skip_recovery => Some(c"norecovery"),
+        "xfs" if skip_recovery => Some(c"nouuid,norecovery"),
+        "btrfs" if skip_recovery => Some(c"rescue=nologreplay"),
         // Clones of an image share a UUID, and XFS rejects duplicates unless nouuid is set.
         "xfs" => Some(c"nouuid"),
         // The files on a context CD belong to a user that is not mapped in the instance. Make the files world-readable

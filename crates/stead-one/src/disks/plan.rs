@@ -166,10 +166,15 @@ pub fn mount(
 
 /// Returns the steps that mount one partition.
 pub fn partition(bytes: &Path, partition: &Partition, at: &Path, readonly: bool) -> Vec<Step> {
-    let kind = partition.filesystem.as_ref().map_or("", |f| f.kind.as_str());
-    let part = Some((partition.offset_bytes, partition.length_bytes));
-    let window = Extent { bytes: bytes.to_owned(), part };
-    vec![Step::Loop { window, readonly }, mount_step(kind, at, readonly)]
+    vec![Step::Loop { window: partition.extent(bytes), readonly }, mount_step(partition.kind(), at, readonly)]
+}
+
+/// Returns the steps that show the files of a partition without writing to it, even after an unclean shutdown.
+pub fn inspect(bytes: &Path, partition: &Partition, at: &Path) -> Vec<Step> {
+    vec![
+        Step::Loop { window: partition.extent(bytes), readonly: true },
+        Step::Inspect { filesystem: partition.kind().to_owned(), at: at.to_owned() },
+    ]
 }
 
 /// Finds the partition that an fstab entry refers to.

@@ -139,6 +139,18 @@ pub(super) fn read_first_sector(bytes: &Path) -> Result<Vec<u8>, DiskError> {
     Ok(start)
 }
 
+impl Partition {
+    /// Returns the filesystem type, or an empty string if the partition has none.
+    pub(super) fn kind(&self) -> &str {
+        self.filesystem.as_ref().map_or("", |f| f.kind.as_str())
+    }
+
+    /// Returns the partition's byte range in the disk `bytes`.
+    pub(super) fn extent(&self, bytes: &Path) -> Extent {
+        Extent { bytes: bytes.to_owned(), part: Some((self.offset_bytes, self.length_bytes)) }
+    }
+}
+
 impl std::fmt::Display for Partition {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         write!(f, "partition {}", self.number)

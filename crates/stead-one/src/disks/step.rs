@@ -64,6 +64,11 @@ pub enum Step {
         at: PathBuf,
         readonly: bool,
     },
+    /// Mounts a filesystem read-only without replaying its journal, which a read-only device does not allow.
+    Inspect {
+        filesystem: String,
+        at: PathBuf,
+    },
     /// Grows a mounted filesystem to fill its device.
     Grow {
         filesystem: String,

@@ -300,6 +300,32 @@ fn partitioned(w: &Datastores, path: &Path, table: &str) {
     }
 }
 
+/// A copy of a mounted disk is in the state that a power cut leaves behind.
+#[stead_test(host)]
+fn partitioned_disk_is_mounted_after_a_power_cut() {
+    for filesystem in ["ext4", "xfs", "btrfs"] {
+        let mkfs = format!("mkfs.{filesystem}");
+        let w = Datastores::new(&["sfdisk", &mkfs]);
+        let [running, crashed] = [0, 1].map(|id| w.disk(id).to_str().unwrap().to_owned());
+        fs::create_dir_all(w.at(0)).unwrap();
+        let script = r#"truncate -s 330M "$1"; echo 'start=1MiB' | sfdisk -q "$1"
+            device=$(losetup --find --show --offset 1MiB "$1"); trap 'losetup --detach $device' EXIT
+            "$0" -q $device
+            mount $device "$3"; mkdir "$3/etc"; echo '# empty' >"$3/etc/fstab"; umount "$3"
+            mount $device "$3"; echo kept >"$3/late"; sync "$3/late"; cp --sparse=always "$1" "$2"; umount "$3""#;
+        run(
+            "unshare",
+            &["--mount", "sh", "-ec", script, &mkfs, &running, &crashed, w.at(0).to_str().unwrap()],
+        );
+        let vm = vm("<DISK><DISK_ID>1</DISK_ID></DISK>");
+        let mut mapper = w.mapper(&vm);
+        mapper.map(&vm, &vm.disks[0], &w.at(1)).expect(filesystem);
+        assert_eq!(fs::read_to_string(w.at(1).join("late")).unwrap(), "kept\n", "{filesystem}");
+        mapper.unmap_all().unwrap();
+        w.assert_clean();
+    }
+}
+
 #[stead_test(host)]
 fn partitions_are_mounted_according_to_fstab() {
     for table in ["dos", "gpt"] {
@@ -442,21 +468,19 @@ fn a_crash_before_any_step_leaves_nothing() {
     for crash_at in 0.. {
         // A panic simulates the crash. Unwinding only closes file descriptors, as the kernel would on exit.
         let mut done = 0;
-        let crashed = catch_unwind(AssertUnwindSafe(|| {
+        let outcome = catch_unwind(AssertUnwindSafe(|| {
             let mut mapper = w.mapper(&vm).with_observer(|_, _| {
                 assert!(done < crash_at, "crash");
                 done += 1;
             });
-            for disk in &vm.disks {
-                mapper.map(&vm, disk, &w.at(disk.id.0)).unwrap();
-            }
-        }))
-        .is_err();
+            vm.disks.iter().try_for_each(|disk| mapper.map(&vm, disk, &w.at(disk.id.0)).map(drop))
+        }));
         let mut mapper = w.mapper(&vm);
         mapper.unmap_all().unwrap();
         w.assert_clean();
         assert!(Journal::open(&w.dir.join("run/one-7")).unwrap().entries().is_empty());
-        if !crashed {
+        if let Ok(mapped) = outcome {
+            mapped.unwrap();
             steps = done;
             break;
         }
