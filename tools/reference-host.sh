@@ -51,7 +51,8 @@ packages=(
   incus-client jq curl iputils-ping busybox-static socat strace
 )
 case $arch in
-  amd64) packages+=(qemu-system-x86 qemu-utils iptables ufw firewalld docker.io docker-cli docker-compose podman) ;;
+  amd64) packages+=(qemu-system-x86 qemu-utils virtiofsd iptables ufw firewalld docker.io docker-cli docker-compose
+    podman) ;;
   # Packages are installed under emulation, so this host has only what its tests need.
   arm64) packages=(linux-image-arm64 systemd-sysv udev dbus libpam-systemd apparmor sudo openssh-server procps iproute2
     nftables dnsmasq-base kmod passt e2fsprogs squashfs-tools ca-certificates gpg mmdebstrap unzip xz-utils zstd

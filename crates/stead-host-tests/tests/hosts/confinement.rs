@@ -1,8 +1,8 @@
-//! Tests of Incus 6, Incus 7 and LXD in namespace nodes on a host with AppArmor and cgroup v2: containers are confined
-//! and see their limits, and the nodes keep their profiles apart from each other and from the host.
+//! Tests of Incus 6, Incus 7 and LXD on a host with AppArmor and cgroup v2: containers are confined and see their
+//! limits, and namespace nodes keep their profiles apart from each other and from the host.
 
 use serde_json::json;
-use stead_host_tests::{Host, Login, quote};
+use stead_host_tests::{Guest, Host, Login, quote};
 use stead_testkit::{image, parts::Parts, stead_test};
 
 const NAMESPACES: &str = "/sys/kernel/security/apparmor/policy/namespaces";
@@ -17,9 +17,12 @@ struct Cluster<'a> {
 
 impl<'a> Cluster<'a> {
     fn up(host: &'a Host, name: &'a str, client: &'a str, nodes: u32) -> Self {
+        Self::up_with(host, name, client, &format!("nodes: {nodes}\nmachine: {{backend: namespace}}"))
+    }
+
+    fn up_with(host: &'a Host, name: &'a str, client: &'a str, keys: &str) -> Self {
         let cluster = Self { root: host.root(), name, client };
-        let file =
-            format!("name: {name}\nimage: {name}-node\nnodes: {nodes}\nmachine: {{backend: namespace}}\n");
+        let file = format!("name: {name}\nimage: {name}-node\n{keys}\n");
         cluster.root.write("cluster.yaml", &file);
         image::tiny(&host.shared(""), "confinement").expect("the container image");
         cluster.root.run(&format!(
@@ -121,4 +124,38 @@ fn lxd_confines_containers_in_namespace_nodes() {
     lxd.assert_reported();
     lxd.down();
     assert_eq!(profiles(&host), before);
+}
+
+#[stead_test(hosts)]
+fn incus_confines_containers_in_firecracker() {
+    let host = Host::fresh();
+    host.require_programs(&["firecracker"]);
+    let keys = "nodes: 1\nmachine: {backend: firecracker, cpus: 1, memory: 1GiB}";
+    let seven = Cluster::up_with(&host, "incus7", "incus", keys);
+    seven.launch();
+    seven.assert_confined("node1");
+    seven.assert_reported();
+    seven.down();
+}
+
+#[stead_test(hosts)]
+fn nodes_on_a_remote_run_confined() {
+    let host = Host::fresh();
+    let root = host.root();
+    let keys =
+        "nodes: 1\nnetworks: [{name: lan, ipv4: 10.71.0.0/24, nat: true}]\nmachine: {backend: namespace}";
+    let home = Cluster::up_with(&host, "incus", "incus", keys);
+    let machine =
+        "{backend: incus, remote: home, memory: 256MiB, disks: [{name: data, size: 128MiB, role: data}]}";
+    root.write("away.yaml", &format!("name: away\nimage: base\nnodes: 2\nmachine: {machine}\n"));
+    root.run(
+        "stead exec incus node1 -- incus config trust add stead | stead fleet trust home
+         stead up away.yaml",
+    );
+    Guest::node(root, "away", "node1").reaches("node2");
+    let label = home.on("node1", "cat /proc/$($client list away-node1 -c p -f csv)/attr/current");
+    assert!(label.contains("incus-away-node1_") && label.ends_with("(enforce)"), "{label}");
+    root.run("stead down away");
+    assert_eq!(home.on("node1", "$client list -f csv"), "");
+    home.down();
 }

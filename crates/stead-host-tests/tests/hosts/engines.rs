@@ -1,7 +1,16 @@
 //! Kubernetes in a namespace node on cgroup v2. `confinement` runs Incus and LXD in the same way.
 
-use stead_host_tests::{Host, quote};
-use stead_testkit::stead_test;
+use stead_host_tests::{Guest, Host};
+use stead_testkit::{parts::Parts, stead_test};
+
+/// The development host may lack IPVS, which a distribution's kernel has as modules.
+const CLUSTER: &str = "
+name: kube
+image: kubernetes-node
+nodes: 1
+kubernetes: { proxy: ipvs, components: { proxy: { arguments: { ipvs-scheduler: wrr } } } }
+machine: { backend: namespace, memory: 3GiB, disks: [{ name: data, size: 4GiB, role: data }] }
+";
 
 const WORKLOAD: &str = r#"
 apiVersion: v1
@@ -14,27 +23,42 @@ spec:
 apiVersion: v1
 kind: Service
 metadata: { name: web }
-spec: { selector: { app: server }, ports: [{ port: 81, targetPort: 8080 }] }
+spec: { type: NodePort, selector: { app: server }, ports: [{ port: 81, targetPort: 8080, nodePort: 30081 }] }
 "#;
 
 #[stead_test(hosts)]
 fn kubernetes_runs_a_pod_with_limits() {
     let host = Host::fresh();
     host.share("tools/leftovers.sh");
-    let root = host.root();
-    let kubectl = |arguments: &str| {
-        let script = format!("KUBECONFIG=/etc/kubernetes/admin.conf kubectl {arguments}");
-        format!("stead exec -T kube node1 -- sh -ec {}", quote(&script))
-    };
-    root.write("kube.yaml", "name: kube\nimage: kubernetes-node\nnodes: 1\nmachine: {backend: namespace}\n");
+    let (root, mut parts) = (host.root(), Parts::new());
+    let node = Guest::node(root, "kube", "node1");
+    let kubectl = |arguments: &str| node.command(&format!("kubectl {arguments}"));
+    let service_answers = || root.wait(&kubectl("exec server -- wget -qO- -T10 http://web:81 | grep server"));
+    root.write("kube.yaml", CLUSTER);
     root.write("workload.yaml", WORKLOAD);
     root.run("stead up kube.yaml");
-    // The host's AppArmor profiles must not attach to the programs of pods.
-    root.run("grep '^:stead-kube.node1' /proc/$(pgrep -x containerd)/attr/current");
-    // Pods are refused until the default service account exists.
-    root.wait(&format!("{} <workload.yaml", kubectl("apply -f -")));
+    root.run(&format!("{} <workload.yaml", kubectl("apply -f -")));
     root.run(&kubectl("wait --for=condition=Ready pod/server --timeout=240s"));
-    assert_eq!(root.run(&kubectl("exec server -- cat /sys/fs/cgroup/memory.max")), (64 << 20).to_string());
-    root.wait(&format!("{} | grep server", kubectl("exec server -- wget -qO- -T10 http://web:81")));
+    parts.run("the host's AppArmor profiles do not attach to the node's programs", || {
+        root.run("grep '^:stead-kube.node1' /proc/$(pgrep -x containerd)/attr/current");
+    });
+    parts.run("the pod and the node have their memory limits", || {
+        assert_eq!(
+            root.run(&kubectl("exec server -- cat /sys/fs/cgroup/memory.max")),
+            (64 << 20).to_string()
+        );
+        assert_eq!(root.run(&kubectl("get node node1 -o jsonpath={.status.capacity.memory}")), "3Gi");
+    });
+    parts.run("a Service answers through IPVS, also on its node port", || {
+        service_answers();
+        node.run("grep ':0051 wrr' /proc/net/ip_vs");
+        let address = root.run(&kubectl("get pod server -o jsonpath={.status.hostIP}"));
+        root.wait(&kubectl(&format!("exec server -- wget -qO- -T10 http://{address}:30081 | grep server")));
+    });
+    parts.run("stopping the scope leaves nothing, and the pod returns", || {
+        root.run(r#"systemctl stop stead-cluster-kube.scope; bash "$SHARE/leftovers.sh"; stead up kube"#);
+        service_answers();
+    });
     root.run(r#"stead down kube; bash "$SHARE/leftovers.sh""#);
+    parts.end();
 }

@@ -9,9 +9,9 @@ const ACCELERATOR: &str = "grep -o kvm /sys/devices/system/clocksource/clocksour
 const VHOST_TAPS: &str = "ps -ww -o args= -u $(id -u) | grep -c 'tap,[i]d=[^ ]*,vhost=on' || true";
 
 /// Starts the two-node cluster `kvm` with the backend that `auto` selects.
-fn up(login: Login<'_>, fork: bool) -> [Guest<'_>; 2] {
+fn up<'a>(login: Login<'a>, fork: bool, keys: &str) -> [Guest<'a>; 2] {
     let machine = format!("{{cpus: 1, memory: 256MiB, fork: {fork}}}");
-    login.write("kvm.yaml", &format!("name: kvm\nimage: base\nnodes: 2\nmachine: {machine}\n"));
+    login.write("kvm.yaml", &format!("name: kvm\nimage: base\nnodes: 2\nmachine: {machine}\n{keys}"));
     login.run("stead up kvm.yaml");
     ["node1", "node2"].map(|name| Guest::node(login, "kvm", name))
 }
@@ -24,7 +24,7 @@ fn down(login: Login<'_>) {
 fn root_cluster_of_forks() {
     let (host, mut parts) = (Host::fresh(), Parts::new());
     let root = host.root();
-    let [one, two] = up(root, true);
+    let [one, two] = up(root, true, "");
     parts.run("auto selects KVM with q35 and vhost-net", || {
         assert_eq!(one.run(ACCELERATOR), "kvm");
         one.run("grep Q35 /sys/class/dmi/id/product_name");
@@ -44,7 +44,15 @@ fn root_cluster_of_forks() {
 fn rootless_cluster() {
     let (host, mut parts) = (Host::fresh(), Parts::new());
     let user = host.user();
-    let [one, _] = up(user, false);
+    user.run("mkdir shared; echo host >shared/in");
+    let mounts = "mounts: [{source: shared, target: /rw, nodes: [node1]}, \
+                  {source: shared, target: /ro, read_only: true, nodes: [node2]}]";
+    let [one, two] = up(user, false, mounts);
+    parts.run("nodes share a directory of the host", || {
+        assert_eq!(one.run("cat /rw/in; echo node >/rw/out"), "host");
+        assert_eq!(two.run("cat /ro/out; mount -o remount,rw /ro || true; ! touch /ro/new"), "node");
+        assert_eq!(user.run("ls shared; cat shared/out"), "in\nout\nnode");
+    });
     parts.run("auto selects KVM", || assert_eq!(one.run(ACCELERATOR), "kvm"));
     parts.run("a link fault cuts off a node until it is healed", || {
         one.reaches("node2");

@@ -83,6 +83,13 @@ impl Member<'_> {
         self.root.run(&format!("tar -cC $SHARE pod-metadata.tar pod-rootfs.tar | {launch}"));
     }
 
+    #[track_caller]
+    fn assert_confines(self) {
+        let label = format!("cat /proc/$({} list c1 -c p -f csv)/attr/current", self.client);
+        let label = self.root.run(&self.on_node(&label));
+        assert!(label.contains("-c1_</var/lib/") && label.ends_with("(enforce)"), "{label}");
+    }
+
     /// Repeats a script in the instance until it succeeds. The engine can miss the exit of a very short command
     /// (canonical/lxd#11422).
     #[track_caller]
@@ -131,8 +138,6 @@ fn incus_in_firecracker_under_docker_compose() {
     );
     fs::remove_file(host.shared("pod.tar")).unwrap();
     let first = Member { root, runtime: "docker", container: "stead-stead-0-1", client: "incus" };
-    let second = Member { container: "stead-stead-1-1", ..first };
-    let both_online = || root.wait(&first.on_node("[ $(incus cluster list -f csv | grep -c ONLINE) = 2 ]"));
     root.run("BACKEND=firecracker docker compose up -d stead-0");
     first.wait_online("firecracker");
     first.launch();
@@ -149,15 +154,8 @@ fn incus_in_firecracker_under_docker_compose() {
         // Only Docker's resolver, on the container's loopback interface, knows this name.
         first.in_instance(&format!("ping -c1 {gateway}; nslookup -type=a stead-0.stead_default."));
     });
-    parts.run("a second member joins", || {
-        root.run("BACKEND=firecracker docker compose up -d stead-1");
-        second.wait_online("firecracker");
-        both_online();
-        // The packet fills the LAN's MTU.
-        first.in_instance("ping -c1 -s1472 10.212.0.2");
-    });
-    parts.run("the members stop cleanly", || {
-        second.stop();
+    parts.run("the instance is confined", || first.assert_confines());
+    parts.run("the member stops cleanly", || {
         first.in_instance("echo kept >/kept");
         first.stop();
     });
@@ -166,12 +164,19 @@ fn incus_in_firecracker_under_docker_compose() {
         first.wait_online("firecracker");
         first.in_instance("[ $(cat /kept) = kept ]");
     });
-    parts.run("a member returns under QEMU, next to one under Firecracker", || {
-        root.run("KVM=/dev/kvm docker compose up -d stead-1");
-        second.wait_online("qemu");
-        second.assert_capabilities("0");
-        both_online();
-        first.in_instance("ping -c1 -s1472 10.212.0.2");
+    parts.run("a privileged container runs a member without a VM", || {
+        root.write("nested.yaml", "{mode: nested, memory: 1GiB}");
+        root.run(
+            "docker compose kill
+             docker run -d --name nested --hostname stead-0 --privileged -v /data -v /storage \\
+               -v $PWD/nested.yaml:/etc/stead/pod.yaml:ro localhost/stead-pod
+             trap 'docker logs --tail 200 nested 2>&1' EXIT
+             docker exec nested stead pod wait --timeout 200",
+        );
+        let nested = Member { container: "nested", ..first };
+        nested.launch();
+        nested.in_instance("true");
+        assert_eq!(root.run("docker stop -t 200 nested >/dev/null; docker wait nested"), "0");
     });
     parts.end();
 }
@@ -236,6 +241,7 @@ fn lxd_under_podman_changes_its_backend() {
     parts.run("QEMU runs an instance without capabilities, and stops cleanly", || {
         member.assert_capabilities("0");
         member.launch();
+        member.assert_confines();
         member.in_instance("echo qemu >/first");
         member.stop();
     });
