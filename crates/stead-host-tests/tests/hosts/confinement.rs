@@ -131,11 +131,11 @@ fn incus_confines_containers_in_firecracker() {
     let host = Host::fresh();
     host.require_programs(&["firecracker"]);
     let keys = "nodes: 1\nmachine: {backend: firecracker, cpus: 1, memory: 1GiB}";
-    let seven = Cluster::up_with(&host, "incus7", "incus", keys);
-    seven.launch();
-    seven.assert_confined("node1");
-    seven.assert_reported();
-    seven.down();
+    let incus = Cluster::up_with(&host, "incus", "incus", keys);
+    incus.launch();
+    incus.assert_confined("node1");
+    incus.assert_reported();
+    incus.down();
 }
 
 #[stead_test(hosts)]
@@ -149,7 +149,8 @@ fn nodes_on_a_remote_run_confined() {
         "{backend: incus, remote: home, memory: 256MiB, disks: [{name: data, size: 128MiB, role: data}]}";
     root.write("away.yaml", &format!("name: away\nimage: base\nnodes: 2\nmachine: {machine}\n"));
     root.run(
-        "stead exec incus node1 -- incus config trust add stead | stead fleet trust home
+        "address=$(stead status incus | awk '$2 == \"node1:8443\" { print $1 }')
+         stead exec incus node1 -- incus config trust add stead | stead fleet trust home --address $address
          stead up away.yaml",
     );
     Guest::node(root, "away", "node1").reaches("node2");
