@@ -1,4 +1,4 @@
-//! Differences between the APIs of Incus 6 and LXD 5.0. Differences outside the API are in [`EngineFacts`].
+//! Differences between the APIs of Incus and LXD. Differences outside the API are in [`EngineFacts`].
 
 use stead_model::{EngineFacts, EngineKind};
 
@@ -7,7 +7,7 @@ use stead_model::{EngineFacts, EngineKind};
 pub enum Dialect {
     /// Incus 6 and later.
     Incus,
-    /// LXD 5.0, the last version that Debian packages.
+    /// LXD 5.0 and later.
     Lxd,
 }
 
@@ -44,6 +44,18 @@ impl Dialect {
             Self::Incus => "trust_token",
             Self::Lxd => "password",
         }
+    }
+    /// Returns the major and minor number of the newest release whose behaviour this library accounts for.
+    pub fn newest_known(self) -> [u32; 2] {
+        match self {
+            Self::Incus => [7, 3],
+            Self::Lxd => [6, 9],
+        }
+    }
+    /// Returns whether a `server_version` belongs to a later release than [`Self::newest_known`].
+    pub fn is_newer_than_known(self, version: &str) -> bool {
+        let numbers: Vec<u32> = version_numbers(version).take(2).collect();
+        numbers[..] > self.newest_known()[..]
     }
     /// Returns the name of the engine's command-line client.
     pub fn client(self) -> &'static str {
@@ -95,6 +107,11 @@ impl Dialect {
     }
 }
 
+/// Returns the leading numbers of a version such as `5.21.3 LTS`.
+pub(crate) fn version_numbers(version: &str) -> impl Iterator<Item = u32> {
+    version.split(['.', ' ', '-']).map_while(|part| part.parse().ok())
+}
+
 /// HTTP headers whose names differ between the engines; see [`Dialect::header`].
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum Header {
@@ -120,6 +137,13 @@ impl std::fmt::Display for Dialect {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_a_later_release_is_newer() {
+        let newer = |version| Dialect::Lxd.is_newer_than_known(version);
+        assert_eq!(["5.21.7 LTS", "6.9", "6.9.1", ""].map(newer), [false; 4]);
+        assert_eq!(["6.10", "7.0-rc1", "10"].map(newer), [true; 3]);
+    }
 
     #[test]
     fn dialect_and_engine_facts_agree() {

@@ -43,7 +43,7 @@ features! {
     /// Evacuating a member by live migration.
     EvacuationLive: "evacuation by live migration", Some("clustering_evacuation_live"), Some("clustering_evacuation_live");
     /// Moving a running container through a series of incremental copies. The container is stopped only for the last
-    /// copy. Requires an Incus version newer than 7.1; LXD does not support it.
+    /// copy. Requires an Incus version newer than 7.3; LXD does not support it.
     RefreshMigration: "refresh migration", Some("instance_refresh_migration"), None;
     /// Recreating an instance's root disk.
     Rebuild: "rebuilding an instance", Some("instances_rebuild"), Some("instances_rebuild");

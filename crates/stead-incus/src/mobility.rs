@@ -15,6 +15,7 @@ mod instance;
 
 use crate::{
     Client, Dialect, Error, Request,
+    dialect::version_numbers,
     request::encode,
     types::{Config, Instance, Network, StoragePool},
 };
@@ -210,6 +211,13 @@ impl MoveRules {
         self.shared_pools.contains(pool)
     }
 
+    /// Returns whether the root pool of an instance allows the engine's refresh migration
+    /// (`nearLiveMigrationSupported` in Incus). The server also needs [`crate::Feature::RefreshMigration`].
+    pub fn pool_supports_refresh(&self, instance: &Instance, pools: &[StoragePool]) -> bool {
+        let pool = instance.root_pool().and_then(|name| pools.iter().find(|p| p.name == name));
+        pool.is_some_and(|p| self.is_shared(&p.name) || ["btrfs", "zfs"].contains(&p.driver.as_str()))
+    }
+
     /// Returns the first reason why an instance cannot be moved off its member, if any.
     ///
     /// Backups and leased addresses are checked only if the instance was fetched with its state. Settings that
@@ -355,7 +363,7 @@ fn forces_migration(instance: &Instance) -> bool {
 /// (`instancePostClusteringMigrate`). Versions before 5.0.3 do this, as do versions 5.1 to 5.11. The version number is
 /// checked because no API extension indicates this behaviour.
 fn lxd_deletes_original(version: &str) -> bool {
-    let numbers: Vec<u32> = version.split(['.', ' ', '-']).map_while(|part| part.parse().ok()).collect();
+    let numbers: Vec<u32> = version_numbers(version).collect();
     let version = numbers.as_slice();
     version < &[5, 0, 3][..] || (&[5, 1][..]..&[5, 12][..]).contains(&version)
 }

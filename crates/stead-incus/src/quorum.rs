@@ -43,11 +43,8 @@ pub struct KnownMember {
 impl KnownMember {
     /// Converts an entry from the cluster's member list.
     pub fn from_member(member: &Member) -> Self {
-        let votes = |role: &String| role == "database" || role == "database-leader";
-        // Old servers do not report roles.
-        let votes = member.roles.iter().any(votes) || member.roles.is_empty() && member.database;
         let address = member.url.trim_start_matches("https://").to_owned();
-        Self { name: member.server_name.clone(), address, votes }
+        Self { name: member.server_name.clone(), address, votes: member.is_voter() }
     }
 }
 

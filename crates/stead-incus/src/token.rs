@@ -55,6 +55,11 @@ fn encode(token: &impl Serialize) -> String {
     base64::engine::general_purpose::STANDARD.encode(serde_json::to_vec(token).unwrap_or_default())
 }
 
+/// Returns whether a trust token belongs to a pending LXD identity. Only those tokens have a type.
+pub(crate) fn is_for_identity(text: &str) -> bool {
+    decode::<serde_json::Value>(text).is_ok_and(|token| token["type"].as_str().is_some_and(|t| !t.is_empty()))
+}
+
 impl JoinToken {
     /// Decodes a join token.
     pub fn decode(text: &str) -> Result<Self, TokenError> {
@@ -102,6 +107,13 @@ mod tests {
         };
         assert_eq!(JoinToken::decode(&t.encode()).unwrap(), t);
         assert!(!format!("{t:?}").contains("SECRET"));
+    }
+
+    #[test]
+    fn identity_tokens_have_a_type() {
+        let token = |kind: &str| encode(&serde_json::json!({ "secret": "s", "type": kind }));
+        assert!(is_for_identity(&token("Client certificate")));
+        assert!(!is_for_identity(&token("")) && !is_for_identity("e30=") && !is_for_identity("!"));
     }
 
     #[test]

@@ -230,16 +230,12 @@ impl Engine {
     /// still running after the shutdown timeout plus [`BUSY_TIMEOUT`].
     pub async fn wait_for_operations(&self, name: &InstanceName) -> Result<(), EngineError> {
         let poller = Poller::new(self.shutdown_timeout + BUSY_TIMEOUT, POLL_INTERVAL);
-        let path = format!("/1.0/instances/{name}");
         loop {
             let all = self.with_quorum(self.client.operations(Scope::Project(PROJECT))).await??;
             // Consider only operations of the task class. Exec sessions have a different class and can run
             // indefinitely.
             let is_pending = |o: &OperationStatus| {
-                let mut paths = o.resources.values().flatten().flatten();
-                o.class == "task"
-                    && o.is_in_progress()
-                    && paths.any(|p| p.split_once('?').map_or(p.as_str(), |(path, _)| path) == path)
+                o.class == "task" && o.is_in_progress() && o.affects_instance(name.as_str())
             };
             if !all.iter().any(is_pending) || !poller.wait().await {
                 return Ok(());

@@ -31,6 +31,9 @@ const MAX_CLOCK_SKEW_S: i64 = 5;
 /// A certificate that expires within 30 days causes a warning.
 const EXPIRES_SOON_S: i64 = 30 * 86_400;
 
+/// The statuses of a member, in lower case. The status is empty without a quorum.
+const KNOWN_STATES: [&str; 7] = ["", "online", "offline", "blocked", "evacuated", "evacuating", "restoring"];
+
 /// The raw health data of a cluster.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Observation {
@@ -129,6 +132,8 @@ pub enum Role {
     StandBy,
     /// Does not hold the database.
     None,
+    /// Has a database role that Stead does not know.
+    Unknown,
 }
 
 impl Role {
@@ -136,7 +141,8 @@ impl Role {
         let has = |role: &str| member.roles.iter().any(|r| r == role);
         match () {
             () if has("database-leader") => Self::Leader,
-            () if KnownMember::from_member(member).votes => Self::Voter,
+            () if member.is_voter() => Self::Voter,
+            () if member.unknown_database_role().is_some() => Self::Unknown,
             () if has("database-standby") => Self::StandBy,
             () => Self::None,
         }
@@ -154,6 +160,7 @@ impl fmt::Display for Role {
             Self::Voter => "voter",
             Self::StandBy => "stand-by",
             Self::None => "none",
+            Self::Unknown => "unknown",
         })
     }
 }
@@ -362,6 +369,13 @@ fn problems(health: &Health, now: Timestamp) -> Vec<Problem> {
                 "is blocked until it is upgraded to the version of the other members".to_owned(),
             );
         }
+        if !KNOWN_STATES.contains(&state) {
+            add(Level::Warning, Some(m), format!("has the status {state:?}, which Stead does not know"));
+        }
+        if m.role == Some(Role::Unknown) {
+            let text = "has a database role that Stead does not know, so the number of voters may be wrong";
+            add(Level::Warning, Some(m), text.to_owned());
+        }
         if let Some(ahead) = m.clock_ahead_s.filter(|s| s.abs() > MAX_CLOCK_SKEW_S) {
             let direction = if ahead > 0 { "ahead of" } else { "behind" };
             add(
@@ -517,6 +531,20 @@ mod tests {
         let Quorum { answering, voters, may_lose, .. } = health.quorum;
         let problems: String = health.problems.iter().map(|p| format!("{p}\n")).collect();
         format!("{} ({answering} of {voters}, {may_lose} may be lost)\n{problems}", health.level)
+    }
+
+    #[test]
+    fn unknown_roles_and_statuses_are_not_healthy() {
+        let with = |role: &str, status: &str| {
+            let mut observed = observation(true, &[("a", &["leader"]), ("b", &[]), ("c", &[])]);
+            let listed = observed.members[1].listed.as_mut().unwrap();
+            (listed.roles, listed.status) = (vec![role.into()], status.into());
+            let health = evaluate(&observed);
+            (health.level, health.quorum.voters)
+        };
+        assert_eq!(with("database-voter", "Online"), (Level::Healthy, 3));
+        assert_eq!(with("database", "Sleeping"), (Level::Warning, 3));
+        assert_eq!(with("database-witness", "Online"), (Level::Warning, 2));
     }
 
     #[test]

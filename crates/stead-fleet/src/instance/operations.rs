@@ -15,16 +15,12 @@ pub(crate) async fn operations(
     project: &str,
     name: &str,
 ) -> Result<Vec<OperationStatus>, Error> {
-    let path = format!("/instances/{name}");
     let mut all = client.operations(Scope::Project(project)).await?;
     all.retain(|o| {
-        // LXD 6.8 replaced `resources` with `entity_url`.
-        let entity = o.metadata.get("entity_url").and_then(|url| url.as_str());
-        let mut urls = o.resources.values().flatten().flatten().map(String::as_str).chain(entity);
         o.is_in_progress()
             && o.class != "token"
             && !SESSIONS.contains(&o.description.as_str())
-            && urls.any(|url| url.split('?').next().is_some_and(|url| url.ends_with(&path)))
+            && o.affects_instance(name)
     });
     Ok(all)
 }

@@ -98,11 +98,9 @@ impl ClusterResources {
         self.rules.is_shared(pool)
     }
 
-    /// Returns whether an instance's root pool supports the engine's refresh migration (`nearLiveMigrationSupported` in
-    /// Incus).
+    /// Returns whether an instance's root pool supports the engine's refresh migration.
     pub fn supports_refresh(&self, instance: &Instance) -> bool {
-        let pool = instance.root_pool().and_then(|name| self.pools.iter().find(|p| p.name == name));
-        pool.is_some_and(|p| self.is_shared(&p.name) || ["btrfs", "zfs"].contains(&p.driver.as_str()))
+        self.rules.pool_supports_refresh(instance, &self.pools)
     }
 
     /// Returns the constraint that prevents moving `instance` to `member`, if there is one.

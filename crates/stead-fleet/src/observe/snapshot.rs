@@ -93,9 +93,10 @@ fn member(m: &MemberFacts, facts: &Facts) -> Member {
             _ => MemberState::Offline,
         },
         schedulable: match m.member.config.get("scheduler.instance").map(String::as_str) {
-            Some("manual") => Schedulable::Manual,
+            None | Some("" | "all") => Schedulable::All,
             Some("group") => Schedulable::Group,
-            _ => Schedulable::All,
+            // An unknown value may be another restriction.
+            Some(_) => Schedulable::Manual,
         },
         cluster_groups: m.member.groups.iter().cloned().collect(),
         domain: domain(&m.member),
@@ -191,7 +192,7 @@ pub fn workload(
         id,
         kind,
         architecture: architecture.to_owned(),
-        cluster_group: config.get(CLUSTER_GROUP).filter(|g| !g.is_empty()).cloned(),
+        cluster_group: EngineInstance::cluster_group_of(config).map(str::to_owned),
         limits: limits(config, member_mib),
         disk_mib,
         networks: networks.collect(),

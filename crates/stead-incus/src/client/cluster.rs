@@ -4,7 +4,7 @@ use super::{Client, OPERATION_TIMEOUT, TRANSFER_TIMEOUT, decode};
 use crate::{
     ETag, Error, Request, Tagged,
     requests::{self, cluster::Join, cluster::MemberAction},
-    tls,
+    tls, token,
     token::{JoinToken, TrustToken},
     types::{Certificate, Cluster, ClusterGroup, Member, MemberPut, MemberState, OperationStatus},
 };
@@ -118,9 +118,17 @@ impl Client {
             expires_at: m.expires_at,
         })
     }
-    /// Uses a trust token to add this client's certificate to the trust store. Requires HTTPS.
+    /// Uses a trust token to add this client's certificate to the trust store, or to the LXD identity that the token
+    /// was created for. Requires HTTPS.
     pub async fn add_own_certificate(&self, name: &str, token: &str) -> Result<(), Error> {
-        self.send(&requests::certificates::add_own(name, token)).await?;
+        let request = if token::is_for_identity(token) {
+            requests::certificates::activate_identity(token)
+        } else if self.server_info().await?.has("explicit_trust_token") {
+            requests::certificates::add_own_without_password(name, token)
+        } else {
+            requests::certificates::add_own(name, token)
+        };
+        self.send(&request).await?;
         // The cached server information may be the reduced version that untrusted clients receive.
         self.invalidate_server_info().await;
         Ok(())

@@ -4,7 +4,9 @@
 //! errors of [`Client::wait`]. Each method documents only its additional errors.
 
 mod cluster;
+mod cluster_group;
 mod files;
+mod identity;
 mod images;
 mod instances;
 mod migration;

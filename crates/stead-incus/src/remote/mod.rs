@@ -318,8 +318,11 @@ impl Remote {
 
     /// Returns the projects that this host's certificate is restricted to, or `None` if it is unrestricted.
     pub async fn restriction(&self, client: &Client) -> Result<Option<Vec<String>>, RemoteError> {
-        let own = client.certificate(&self.own_fingerprint()?).await;
-        let own = own.map_err(request_failed("get the permissions of the client certificate"))?;
+        let failed = request_failed("get the permissions of the client certificate");
+        if let Some(identity) = client.own_identity().await.map_err(&failed)? {
+            return Ok(identity.restriction());
+        }
+        let own = client.certificate(&self.own_fingerprint()?).await.map_err(failed)?;
         Ok(own.restricted.then_some(own.projects))
     }
 
@@ -327,7 +330,14 @@ impl Remote {
     pub async fn revoke(&self) -> Result<(), RemoteError> {
         let own = self.own_fingerprint()?;
         let client = self.connect().await?;
-        match client.send(&requests::certificates::delete(&own)).await {
+        let delete = async {
+            let request = match client.own_identity().await? {
+                Some(_) => requests::certificates::delete_identity(&own),
+                None => requests::certificates::delete(&own),
+            };
+            client.send(&request).await
+        };
+        match delete.await {
             // The certificate was already removed.
             Err(e) if e.is_not_found() => Ok(()),
             other => {

@@ -14,10 +14,26 @@ pub fn trust_token(name: &str) -> Request {
 /// Uses a token to add the certificate of the current TLS connection to the trust store.
 ///
 /// The token is sent both as `trust_token` and as `password`, the field that LXD 5.0 expects. An untrusted client
-/// cannot always detect which engine it is connected to.
+/// cannot always detect which engine it is connected to. LXD 6.2 and later need [`add_own_without_password`].
 pub fn add_own(name: &str, token: &str) -> Request {
     let body = json!({ "name": name, "type": "client", "trust_token": token, "password": token });
     Request::post("/1.0/certificates", &body)
+}
+/// Like [`add_own`], for a server that has the extension `explicit_trust_token`.
+pub fn add_own_without_password(name: &str, token: &str) -> Request {
+    Request::post("/1.0/certificates", &json!({ "name": name, "type": "client", "trust_token": token }))
+}
+/// Uses the token of a pending LXD identity to give it the certificate of the current TLS connection.
+pub fn activate_identity(token: &str) -> Request {
+    Request::post("/1.0/auth/identities/tls", &json!({ "trust_token": token }))
+}
+/// Gets the caller's LXD identity and its permissions.
+pub fn own_identity() -> Request {
+    Request::get("/1.0/auth/identities/current")
+}
+/// Deletes a fine-grained LXD identity. An identity can always delete itself.
+pub fn delete_identity(fingerprint: &str) -> Request {
+    Request::delete(format!("/1.0/auth/identities/tls/{}", encode(fingerprint)))
 }
 /// Gets a trusted certificate. A client can always read its own certificate.
 pub fn get(fingerprint: &str) -> Request {

@@ -67,7 +67,22 @@ pub struct Member {
     pub groups: Vec<String>,
 }
 
+/// The roles of a database voter. LXD 6.7 renamed `database` to `database-voter`.
+const VOTER_ROLES: [&str; 3] = ["database", "database-voter", "database-leader"];
+const NON_VOTER_ROLES: [&str; 2] = ["database-standby", "database-client"];
+
 impl Member {
+    /// Returns whether the member is known to count towards the database quorum.
+    pub fn is_voter(&self) -> bool {
+        // Old servers do not report roles.
+        self.roles.iter().any(|role| VOTER_ROLES.contains(&role.as_str()))
+            || self.roles.is_empty() && self.database
+    }
+    /// Returns a database role that this library does not know. Such a member may or may not be a voter.
+    pub fn unknown_database_role(&self) -> Option<&str> {
+        let is_known = |role: &str| VOTER_ROLES.contains(&role) || NON_VOTER_ROLES.contains(&role);
+        self.roles.iter().map(String::as_str).find(|role| role.starts_with("database") && !is_known(role))
+    }
     /// Returns the fields that a `PUT` can change.
     pub fn writable(&self) -> MemberPut {
         MemberPut {

@@ -99,6 +99,15 @@ impl OperationStatus {
     pub fn is_in_progress(&self) -> bool {
         self.outcome() == Outcome::Running && self.status_code != PENDING
     }
+    /// Returns whether the operation acts on the instance `name`, in whichever project the operation belongs to.
+    pub fn affects_instance(&self, name: &str) -> bool {
+        // LXD 6.8 replaced `resources` with `entity_url`.
+        let entity = self.metadata.get("entity_url").and_then(Value::as_str);
+        let mut urls = self.resources.values().flatten().flatten().map(String::as_str).chain(entity);
+        urls.any(|url| {
+            url.split('?').next().and_then(|path| path.strip_prefix("/1.0/instances/")) == Some(name)
+        })
+    }
     /// Returns the operation's progress. Servers report it as text in the metadata key `<stage>_progress`. Some
     /// operations also have numeric values in the key `progress`.
     pub fn progress(&self) -> Option<Progress> {
@@ -164,6 +173,15 @@ mod tests {
         );
         assert_eq!(operation(Value::Null).progress(), None);
         assert_eq!(operation(json!({ "fds": {} })).progress(), None);
+    }
+
+    #[test]
+    fn instance_is_named_by_resources_or_entity_url() {
+        let resources = [("instances".to_owned(), Some(vec!["/1.0/instances/web".to_owned()]))].into();
+        let old = OperationStatus { resources, ..operation(Value::Null) };
+        for o in [old, operation(json!({ "entity_url": "/1.0/instances/web?project=shop" }))] {
+            assert!(o.affects_instance("web") && !o.affects_instance("we"), "{o:?}");
+        }
     }
 
     #[test]

@@ -24,6 +24,7 @@ use std::{
     path::PathBuf,
 };
 use stead_incus::types::{Config, Devices};
+use stead_model::instance::is_true;
 
 /// The configuration key that stores an instance's [`Visibility`].
 pub const STATUS_KEY: &str = "user.one_status";
@@ -170,7 +171,7 @@ pub fn build_spec(
         config.insert(DATASTORE_KEY.into(), mount.display().to_string());
     }
 
-    let privileged = config.get("security.privileged").is_some_and(|v| v == "true" || v == "1");
+    let privileged = is_true(config.get("security.privileged").map(String::as_str));
     let mut devices = Devices::new();
     for nic in &vm.nics {
         devices.insert(nic.name(), nic_device(nic)?);

@@ -10,6 +10,7 @@ use crate::{
     instance::{DOCUMENT_KEY, Facts},
 };
 use stead_incus::{Dialect, types::Config};
+use stead_model::instance::is_true;
 
 /// Parses the arguments of `attach_disk`, which attaches the disk marked ATTACH=YES in the document.
 pub(super) fn attach_disk(args: &ScriptArgs<'_>) -> ParseResult {
@@ -65,7 +66,7 @@ impl Job<'_, '_> {
             self.log.info(format_args!("disk {} is already attached", disk.id));
             return Ok(());
         }
-        let privileged = instance.expanded_config.get("security.privileged").is_some_and(|v| v == "true");
+        let privileged = is_true(instance.setting("security.privileged"));
         let mut mapper = self.mapper()?;
         let mapped = mapper.map(vm, disk, &at)?;
         let mut facts = Facts::default();

@@ -18,6 +18,7 @@ use crate::{
 use std::{path::Path, time::Duration};
 use stead_incus::{
     Feature,
+    mobility::MoveRules,
     requests::instances::{Move, StateAction},
 };
 
@@ -160,8 +161,14 @@ impl Job<'_, '_> {
         let instance = self.instance().await?;
         self.require_persistent(&instance, "migrating")?;
         let running = instance.status == "Running";
-        let incremental =
-            running && client.has(Feature::RefreshMigration).await.map_err(EngineError::from)?;
+        let can_refresh = async {
+            if !client.has(Feature::RefreshMigration).await? {
+                return Ok::<_, stead_incus::Error>(false);
+            }
+            let pools = client.storage_pools().await?;
+            Ok(MoveRules::fetch(client, &pools, &[]).await?.pool_supports_refresh(&instance, &pools))
+        };
+        let incremental = running && can_refresh.await.map_err(EngineError::from)?;
         if running && !incremental {
             self.engine.set_state(&self.name, StateAction::Stop).await?;
         }

@@ -783,7 +783,8 @@ impl<F: Fn(Event)> Mover<'_, F> {
         (live, refresh): (bool, bool),
     ) -> Result<(), RetryReason> {
         let request = MoveRequest { target: Some(to.to_owned()), live, refresh, ..MoveRequest::default() };
-        self.run_request(ends, self.client.move_instance(&instance.project, &instance.name, &request)).await
+        self.run_request(ends, self.client.move_within_group(&instance.project, &instance.name, &request))
+            .await
     }
 
     /// Stops an instance for its move and starts the downtime measurement.

@@ -233,6 +233,12 @@ pub fn blockers(
 
 /// Returns an explanation if the cluster would have no quorum without `member`.
 pub fn quorum_risk(health: &Health, member: &MemberName) -> Option<String> {
+    if let Some(unknown) = health.members.iter().find(|m| m.role == Some(Role::Unknown)) {
+        let name = &unknown.name;
+        return Some(format!(
+            "Stead does not know the database role of {name}, so it cannot check the quorum"
+        ));
+    }
     let own = health.member(&member.0);
     let Quorum { voters, answering, needed, .. } = health.quorum;
     let left = answering
@@ -313,6 +319,16 @@ mod tests {
 
     fn observed(health: Health) -> Observed {
         Observed { unfinished: None, health, kernels: BTreeMap::new(), evacuations: BTreeMap::new() }
+    }
+
+    #[test]
+    fn no_member_goes_down_while_a_database_role_is_unknown() {
+        let with = |role| {
+            let ready = [("a", Role::Leader), ("b", Role::Voter), ("c", Role::Voter), ("d", role)];
+            quorum_risk(&health(&ready.map(|(name, role)| (name, role, ApiState::Ready))), &"b".into())
+        };
+        assert_eq!(with(Role::StandBy), None);
+        assert!(with(Role::Unknown).unwrap().contains("the database role of d"));
     }
 
     #[test]

@@ -78,9 +78,7 @@ pub async fn observe(
     let mut networks = Vec::new();
     let mut profiles = Vec::new();
     for project in &all_projects {
-        let own = |feature: &str| {
-            project.name == "default" || project.config.get(feature).is_some_and(|v| v == "true")
-        };
+        let own = |feature: &str| project.name == "default" || project.is(feature);
         if own("features.networks") {
             let found = client.networks(&project.name).await?;
             networks.extend(found.into_iter().filter(|n| n.managed).map(|n| (project.name.clone(), n)));

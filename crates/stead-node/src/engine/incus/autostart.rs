@@ -13,6 +13,7 @@ use crate::{
 use std::{collections::BTreeSet, fs, time::Duration};
 use stead_incus::{requests::instances::StateAction, types::Instance};
 use stead_model::agent::{EngineState, EventKind};
+use stead_model::instance::is_true;
 use tokio::time::{Instant, sleep};
 
 /// Name of the list in the engine's state directory.
@@ -95,10 +96,7 @@ impl Incus {
     pub(super) async fn start_recovered(&self) {
         self.recovered.notified().await;
         let Ok((member, all)) = self.member_and_instances().await else { return };
-        let autostarts = |i: &Instance| {
-            i.location == member
-                && i.expanded_config.get("boot.autostart").is_some_and(|value| value == "true")
-        };
+        let autostarts = |i: &Instance| i.location == member && is_true(i.setting("boot.autostart"));
         for instance in all.iter().filter(|i| autostarts(i) || needs_restart(i, &member, &BTreeSet::new())) {
             self.restart_instance(&id(instance)).await;
         }

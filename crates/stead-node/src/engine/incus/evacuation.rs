@@ -154,7 +154,7 @@ async fn apply_transfer(client: &Client, member: &str, transfer: &Transfer) -> R
         // The instance either did not stop in time or was already stopped. The move reveals any real problem.
         let _ = set(StateAction::Kill, STOP_TIMEOUT).await;
     }
-    let moved = client.move_instance(project, name, &Move::to(to)).await;
+    let moved = client.move_within_group(project, name, &Move::to(to)).await;
     if moved.is_ok() {
         // Record the origin as the engine does, so that restoring the member brings the instance back.
         let origin = Config::from([(ORIGIN.to_owned(), member.to_owned())]);
@@ -222,7 +222,7 @@ async fn restart_stopped(client: &Client, member: &str, ran: &[Instance]) -> (Ve
 
 /// Moves a stopped instance back to `member` and starts it. Returns whether it started.
 async fn move_back(client: &Client, member: &str, project: &str, name: &str) -> bool {
-    let _ = client.move_instance(project, name, &Move::to(member)).await;
+    let _ = client.move_within_group(project, name, &Move::to(member)).await;
     client.set_instance_state(project, name, StateAction::Start, START_TIMEOUT).await.is_ok()
 }
 

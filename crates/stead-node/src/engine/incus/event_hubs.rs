@@ -12,8 +12,6 @@ const MIN_MEMBERS: usize = 5;
 /// Number of hubs. Two are needed, and the third allows one to restart.
 const HUBS: usize = 3;
 const HUB: &str = "event-hub";
-/// Role of a database voter. Voters make good hubs, because the cluster depends on them anyway.
-const VOTER: &str = "database";
 
 /// Assigns the hub role if the cluster is large enough and has no hubs yet. Roles that an operator assigned are left
 /// unchanged.
@@ -30,13 +28,13 @@ pub async fn assign(client: &Client) -> Result<(), IncusError> {
     Ok(())
 }
 
-/// Returns the members that should become hubs.
+/// Returns the members that should become hubs. Voters make good hubs, because the cluster depends on them anyway.
 fn choose_hubs(members: &[Member]) -> Vec<&str> {
     let has = |m: &Member, role: &str| m.roles.iter().any(|r| r == role);
     if members.len() < MIN_MEMBERS || members.iter().any(|m| has(m, HUB)) {
         return Vec::new();
     }
-    members.iter().filter(|m| has(m, VOTER)).map(|m| m.server_name.as_str()).take(HUBS).collect()
+    members.iter().filter(|m| m.is_voter()).map(|m| m.server_name.as_str()).take(HUBS).collect()
 }
 
 #[cfg(test)]

@@ -166,7 +166,7 @@ pub async fn restore(client: &Client, target: MemberRef<'_>) -> Result<(), Incus
         if instance.status == "Stopped" {
             if instance.location != name {
                 // The engine stopped the instance without moving it. If this move fails too, start it where it is.
-                let _ = client.move_instance(&instance.project, &instance.name, &Move::to(name)).await;
+                let _ = client.move_within_group(&instance.project, &instance.name, &Move::to(name)).await;
             }
             let started = client.set_instance_state(
                 &instance.project,

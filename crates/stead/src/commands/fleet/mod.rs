@@ -30,7 +30,10 @@ use crate::{
 use clap::{Args, ValueHint};
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
-use std::path::PathBuf;
+use std::{
+    path::PathBuf,
+    sync::atomic::{AtomicBool, Ordering},
+};
 use stead_cluster::{
     access::client_env,
     fleet,
@@ -141,12 +144,34 @@ impl Target {
 
     /// Connects with unrestricted access. Fails if the remote's certificate is restricted to projects.
     pub async fn client(&self, app: &App) -> Result<Client> {
-        Ok(self.resolve(app).client().await?)
+        let client = self.resolve(app).client().await?;
+        self.warn_if_newer(app, &client).await;
+        Ok(client)
     }
 
     /// Connects with any access level.
     pub async fn any_client(&self, app: &App) -> Result<Client> {
-        Ok(self.resolve(app).any_client().await?)
+        let client = self.resolve(app).any_client().await?;
+        self.warn_if_newer(app, &client).await;
+        Ok(client)
+    }
+
+    /// Warns, once for each command, about an engine that is newer than any that Stead knows.
+    async fn warn_if_newer(&self, app: &App, client: &Client) {
+        static CHECKED: AtomicBool = AtomicBool::new(false);
+        // Connecting to Stead's own cluster sends no request, and this one would hang without a quorum.
+        if self.cluster.is_some() || CHECKED.swap(true, Ordering::Relaxed) {
+            return;
+        }
+        let Ok(server) = client.server_info().await else { return };
+        let (engine, version) = (client.dialect(), &server.environment.server_version);
+        if engine.is_newer_than_known(version) {
+            let [major, minor] = engine.newest_known();
+            app.output.print_err(format!(
+                "warning: {engine} {version} is newer than {major}.{minor}, the newest release that this version of \
+                 Stead knows; check plans with --dry-run first"
+            ));
+        }
     }
 
     /// Like [`Target::client`], but fails early if the cluster has no quorum, because later requests would hang.

@@ -63,17 +63,17 @@ pub async fn mark(client: &Client, id: &Id, now: OffsetDateTime) -> Result<(), E
 /// Live-migrates an instance. On failure it keeps running on this member.
 pub async fn move_live(client: &Client, id: &Id, to: &str) -> Result<(), Error> {
     let live = Move { live: true, ..Move::to(to) };
-    client.move_instance(&id.project, &id.name, &live).await.map(drop)
+    client.move_within_group(&id.project, &id.name, &live).await.map(drop)
 }
 
 /// Moves a stopped instance and starts it on `to`. If it does not start, it is moved back and stays stopped.
 pub async fn move_stopped(client: &Client, id: &Id, to: &str) -> Result<(), Error> {
     let Id { project, name } = id;
     let from = client.instance(project, name).await?.value.location;
-    client.move_instance(project, name, &Move::to(to)).await?;
+    client.move_within_group(project, name, &Move::to(to)).await?;
     let started = client.set_instance_state(project, name, StateAction::Start, START_TIMEOUT).await;
     if started.is_err() {
-        let _ = client.move_instance(project, name, &Move::to(from)).await;
+        let _ = client.move_within_group(project, name, &Move::to(from)).await;
     }
     started
 }

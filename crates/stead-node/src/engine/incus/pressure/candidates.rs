@@ -66,7 +66,8 @@ fn targets(i: &Instance, all: &[Instance], others: &[&Member], projects: &[Proje
     let admits = |m: &&&Member| {
         let excluded = projects.iter().any(|p| p.name == i.project && p.excludes(m));
         let is_manual = m.config.get("scheduler.instance").is_some_and(|v| v != "all");
-        let in_group = setting("volatile.cluster.group").is_none_or(|g| m.groups.iter().any(|of| of == g));
+        let in_group =
+            Instance::cluster_group_of(&i.expanded_config).is_none_or(|g| m.groups.iter().any(|of| of == g));
         let has_roles = setting(ROLES)
             .is_none_or(|roles| roles.split(',').all(|role| m.roles.iter().any(|r| r == role.trim())));
         let is_spread = setting(GROUP).is_none_or(|group| {

@@ -1,0 +1,59 @@
+//! Keeps an instance in its cluster group when it is moved to a named member.
+//!
+//! LXD deletes the instance's group as soon as it accepts such a request (`instancePost` in lxd/instance_post.go). A later
+//! evacuation could then place the instance on any member.
+
+use super::{Client, MoveOutcome};
+use crate::{
+    Dialect, Error,
+    requests::instances::Move,
+    types::{Config, Instance},
+};
+
+/// The engine's record of the cluster group that an instance was placed in.
+const GROUP: &str = "volatile.cluster.group";
+/// Holds the group during a move. It remains after a crash, or if the project forbids changing `volatile.*` keys.
+const SAVED_GROUP: &str = "user.stead.cluster-group";
+
+impl Instance {
+    /// Returns the cluster group that an instance with this configuration must stay in.
+    pub fn cluster_group_of(config: &Config) -> Option<&str> {
+        [GROUP, SAVED_GROUP]
+            .into_iter()
+            .filter_map(|key| config.get(key))
+            .map(String::as_str)
+            .find(|g| !g.is_empty())
+    }
+}
+
+impl Client {
+    /// Like [`Self::move_instance`], but the instance keeps its cluster group. The move must not change the instance's
+    /// name or project.
+    pub async fn move_within_group(
+        &self,
+        project: &str,
+        name: &str,
+        to: &Move,
+    ) -> Result<MoveOutcome, Error> {
+        let group = match self.dialect() {
+            Dialect::Incus => None,
+            Dialect::Lxd => Instance::cluster_group_of(&self.instance(project, name).await?.value.config)
+                .map(str::to_owned),
+        };
+        let Some(group) = group else { return self.move_instance(project, name, to).await };
+        let set = |key: &'static str| {
+            let group = &group;
+            self.change_instance(project, name, move |instance| {
+                let mut new = instance.writable();
+                new.config.remove(SAVED_GROUP);
+                new.config.insert(key.to_owned(), group.clone());
+                new
+            })
+        };
+        set(SAVED_GROUP).await?;
+        let moved = self.move_instance(project, name, to).await;
+        // If this fails, the saved key still holds the group.
+        let _ = set(GROUP).await;
+        moved
+    }
+}
