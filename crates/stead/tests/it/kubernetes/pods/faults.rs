@@ -143,7 +143,8 @@ fn check_examples_and_preflight(pods: &Pods<'_>, parts: &mut Parts) {
                     &objects,
                 ]);
                 assert!(output.code == 0 && output.stdout.contains("statefulset"), "{path:?}: {output:?}");
-                let is_privileged = path.ends_with("nested.yaml") || path.ends_with("taps.yaml");
+                let is_privileged =
+                    ["firecracker.yaml", "nested.yaml", "taps.yaml"].iter().any(|name| path.ends_with(name));
                 assert_eq!(output.stderr.contains("PodSecurity"), is_privileged, "{path:?}: {output:?}");
             }
         },
