@@ -94,6 +94,30 @@ pub async fn rebalanced(fake: &Fake, policy: &Policy, dir: &Path) -> (Summary, V
 }
 
 #[tokio::test]
+async fn an_instance_on_lxd_keeps_its_cluster_group() {
+    // The saved key is what a crash in the middle of an earlier move leaves behind.
+    for (key, fails) in [
+        ("volatile.cluster.group", false),
+        ("volatile.cluster.group", true),
+        ("user.stead.cluster-group", false),
+    ] {
+        let (fake, dir) = (Fake::cluster(Dialect::Lxd, 3).start(), tempfile::tempdir().unwrap());
+        let config =
+            Config::from([(key.into(), "default".into()), ("security.nesting".into(), "true".into())]);
+        let new = NewInstance { name: "c0".into(), config, ..NewInstance::default() };
+        fake.put_instance("default", "node1", &new, true, Usage::default());
+        if fails {
+            fake.inject(Fault::Fail { operation: "Migrating".into(), message: "no space left".into() }, 9);
+        }
+        rebalanced(&fake, &drain("node1"), dir.path()).await;
+        let now = fake.client().instance("default", "c0").await.unwrap().value;
+        assert_eq!(now.location == "node1", fails, "{key}");
+        assert_eq!(now.config.get("volatile.cluster.group").map(String::as_str), Some("default"), "{key}");
+        assert!(!now.config.contains_key("user.stead.cluster-group"), "{key}");
+    }
+}
+
+#[tokio::test]
 async fn ephemeral_instances_are_not_destroyed() {
     let (fake, dir) = (unbalanced_cluster(6, |n, new| new.ephemeral = n < 3), tempfile::tempdir().unwrap());
     for policy in [Policy::default(), drain("node1")] {

@@ -70,6 +70,14 @@ pub(super) fn relocate(shared: &Arc<Shared>, request: &ParsedRequest, project: &
     let body = request.body.clone();
     let (project, name) = (project.to_owned(), name.to_owned());
     drop(inner);
+    // LXD 5.21 and later forget the cluster group as soon as they accept a move to a named member.
+    if lxd
+        && request.target().is_some_and(|target| !target.starts_with('@'))
+        && let Some(instance) =
+            shared.lock().world.projects.get_mut(&project).and_then(|p| p.instances.get_mut(&name))
+    {
+        instance.config.remove("volatile.cluster.group");
+    }
     let events = vec![("instance-migrated", format!("/1.0/instances/{new_name}"))];
     begin(
         shared,
