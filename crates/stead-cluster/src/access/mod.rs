@@ -4,6 +4,7 @@ pub(crate) mod backup_file;
 pub mod client_env;
 pub mod containers;
 pub mod dial;
+pub(crate) mod forwarding;
 pub mod kubeconfig;
 pub(crate) mod quorum;
 pub mod remote;

@@ -3,7 +3,7 @@
 use super::placement;
 use crate::{
     ClusterError, Events, Host, Layout, Plan, Record,
-    access::{backup_file, dial, remote},
+    access::{backup_file, dial, forwarding, remote},
     apply::{
         execute::{StepError, Target},
         kubernetes, machines,
@@ -296,7 +296,8 @@ impl LocalCluster {
         let statuses: Vec<NodeStatus> = all.iter().flatten().cloned().collect();
         ClusterError::all(all.into_iter().filter_map(Result::err).collect())?;
         let peers: Vec<Peer<'_>> = agents.iter().map(|(machine, agent)| Peer { machine, agent }).collect();
-        members::await_forwarding(&peers, &statuses, self.engine).await;
+        let clients: Vec<_> = peers.iter().map(|peer| peer.agent).collect();
+        forwarding::wait(&clients, &statuses, self.engine).await;
         members::await_steady(&peers).await?;
         let spec = self.record.lock().await.spec.clone();
         let applied = kubernetes::finish(&self.kubernetes_members().await?, &spec, &self.events).await?;

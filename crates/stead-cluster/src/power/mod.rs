@@ -3,6 +3,7 @@
 //! A node restarts with the configuration it last had. The planner and the engine are not involved. `up` also
 //! starts stopped nodes.
 
+pub mod forwarding;
 pub mod losses;
 pub mod reboot;
 mod slots;
@@ -36,7 +37,8 @@ pub enum Power {
     Restart,
 }
 
-/// Applies a power operation to nodes in parallel. Returns once they have stopped or their services are running.
+/// Applies a power operation to nodes in parallel. Returns once they have stopped, or once their services are running
+/// and the other members can reach them.
 ///
 /// # Errors
 /// Fails without changes if a node does not exist or the cluster is not up. Otherwise reports each node's failure.
@@ -74,7 +76,11 @@ pub async fn switch(
             }
         }
     });
-    ClusterError::all(join_all(switched).await.into_iter().filter_map(Result::err).collect())
+    ClusterError::all(join_all(switched).await.into_iter().filter_map(Result::err).collect())?;
+    if !names.is_empty() {
+        forwarding::wait(host, cluster).await;
+    }
+    Ok(())
 }
 
 /// Returns whether the node must get its data disk before it reboots. A plain reboot would lose such a node's engine

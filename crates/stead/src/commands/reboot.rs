@@ -76,5 +76,6 @@ async fn reboot(app: &App, args: Reboot) -> Result<Exit> {
             "{node} has no data disk and lost its {engine} membership; run `stead up {cluster}` to rejoin it"
         ));
     }
+    power::forwarding::wait(host, cluster).await;
     Ok(Exit::SUCCESS)
 }

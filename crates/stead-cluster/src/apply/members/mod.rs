@@ -31,8 +31,8 @@ use stead_machine::{NodeMachine, supervise};
 use stead_model::{
     EngineKind, NodeName, NodeSpec,
     agent::{
-        EngineState, EventKind, JoinRequest, JoinTokenRequest, NodeStatus, RemoveMemberRequest,
-        RestoreMemberRequest, Token,
+        EngineState, JoinRequest, JoinTokenRequest, NodeStatus, RemoveMemberRequest, RestoreMemberRequest,
+        Token,
     },
 };
 use stead_os::poll::Poller;
@@ -388,40 +388,6 @@ pub(crate) async fn remove(
         Ok(()) => Ok(()),
         Err(e) => Err(classify_error(node, through, e.into()).await),
     }
-}
-
-/// Waits until Incus or LXD members can forward requests to members that have just rebooted. Returns silently on
-/// timeout.
-///
-/// After a member has failed to reach a peer, it refuses to forward requests to that peer until the next heartbeat,
-/// even if both are online.
-pub(crate) async fn await_forwarding(peers: &[Peer<'_>], statuses: &[NodeStatus], engine: EngineKind) {
-    /// Maximum number of members to check. This limits the number of requests in a large cluster.
-    const MEMBERS: usize = 5;
-    /// Three heartbeats, which are ten seconds apart.
-    const HEARTBEATS: Duration = Duration::from_secs(30);
-    let facts = engine.facts().filter(|_| state_disk::has_pools(engine));
-    let Some(client) = facts.and_then(|facts| facts.client_token.first()) else { return };
-    // A node that has initialised or joined the cluster since it booted has engine events in its timeline. Such a node
-    // is already connected to its peers.
-    let has_rebooted = |status: &&NodeStatus| {
-        Duration::from_millis(status.uptime_ms) < HEARTBEATS * 2
-            && !status.timeline.iter().any(|event| event.kind == EventKind::Engine)
-    };
-    let pairs = statuses.iter().filter(has_rebooted).take(MEMBERS).flat_map(|to| {
-        peers.iter().take(MEMBERS).filter(move |from| *from.name() != to.name).map(move |from| (from, to))
-    });
-    let waits = pairs.map(|(from, to)| async move {
-        let path = format!("/1.0?target={}", to.name);
-        let is_early = |e: ClusterError| {
-            ["isn't ready yet", "Missing event connection"].iter().any(|text| e.to_string().contains(text))
-        };
-        while crate::access::remote::run(from.agent, &[client, "query", &path], "").await.is_err_and(is_early)
-        {
-            tokio::time::sleep(POLL_INTERVAL * 10).await;
-        }
-    });
-    let _ = tokio::time::timeout(HEARTBEATS, join_all(waits)).await;
 }
 
 /// Waits until all members report that they are online in the same round of queries. This keeps `up` from succeeding

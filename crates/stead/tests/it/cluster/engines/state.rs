@@ -108,6 +108,9 @@ impl Lab {
         self.assert_intact("the move of the state to a disk");
         assert!(!self.has_state_in_memory());
         self.w.ok(&["reset", self.name, "node1", "node2"]);
+        for (from, to) in [("node1", "/1.0?target=node2"), ("node2", "/1.0?target=node1")] {
+            self.w.exec(self.name, from, &[self.client, "query", to]);
+        }
         self.assert_intact("a power loss of all nodes");
     }
 }

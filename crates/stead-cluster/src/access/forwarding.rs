@@ -1,0 +1,54 @@
+//! Waits until Incus or LXD members can forward requests to members that have just rebooted.
+//!
+//! After a member has failed to reach a peer, it refuses to forward requests to that peer until the next heartbeat,
+//! even if both are online.
+
+use super::remote;
+use crate::{ClusterError, plan::state_disk};
+use futures_util::future::join_all;
+use std::time::Duration;
+use stead_agent::Client;
+use stead_model::{
+    EngineKind,
+    agent::{EventKind, NodeStatus},
+};
+
+/// Maximum number of members to check. This limits the number of requests in a large cluster.
+const MAX_MEMBERS: usize = 5;
+/// Three heartbeats, which are ten seconds apart.
+const TIMEOUT: Duration = Duration::from_secs(30);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
+
+/// Returns whether the engine's members forward requests to each other.
+pub(crate) fn applies_to(engine: EngineKind) -> bool {
+    state_disk::has_pools(engine)
+}
+
+/// Waits until the members behind `agents` reach those in `statuses` that have rebooted. Returns silently on timeout.
+pub(crate) async fn wait(agents: &[&Client], statuses: &[NodeStatus], engine: EngineKind) {
+    let facts = engine.facts().filter(|_| applies_to(engine));
+    let Some(client) = facts.and_then(|facts| facts.client_token.first()) else { return };
+    // A node that has initialised or joined the cluster since it booted has engine events in its timeline. Such a node
+    // is already connected to its peers.
+    let has_rebooted = |status: &&NodeStatus| {
+        Duration::from_millis(status.uptime_ms) < TIMEOUT * 2
+            && !status.timeline.iter().any(|event| event.kind == EventKind::Engine)
+    };
+    let pairs = statuses.iter().filter(has_rebooted).take(MAX_MEMBERS).flat_map(|to| {
+        agents
+            .iter()
+            .take(MAX_MEMBERS)
+            .filter(move |from| *from.node() != to.name)
+            .map(move |from| (from, to))
+    });
+    let waits = pairs.map(|(from, to)| async move {
+        let path = format!("/1.0?target={}", to.name);
+        let is_early = |e: ClusterError| {
+            ["isn't ready yet", "Missing event connection"].iter().any(|text| e.to_string().contains(text))
+        };
+        while remote::run(from, &[client, "query", &path], "").await.is_err_and(is_early) {
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+    });
+    let _ = tokio::time::timeout(TIMEOUT, join_all(waits)).await;
+}
