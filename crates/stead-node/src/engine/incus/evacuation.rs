@@ -145,14 +145,20 @@ fn plan_transfers(
     Ok(all)
 }
 
+/// Stops an instance for a move, and kills it if it does not stop in time. The move reveals any real problem.
+pub async fn stop(client: &Client, project: &str, name: &str) {
+    if client.set_instance_state(project, name, StateAction::Stop, STOP_TIMEOUT).await.is_err() {
+        let _ = client.set_instance_state(project, name, StateAction::Kill, STOP_TIMEOUT).await;
+    }
+}
+
 /// Stops an instance and moves it. An instance that was running is then started again: on the new member, or on the
 /// original member if the move failed.
 async fn apply_transfer(client: &Client, member: &str, transfer: &Transfer) -> Result<(), IncusError> {
     let Transfer { project, name, to, runs } = transfer;
     let set = |action, timeout| client.set_instance_state(project, name, action, timeout);
-    if *runs && set(StateAction::Stop, STOP_TIMEOUT).await.is_err() {
-        // The instance either did not stop in time or was already stopped. The move reveals any real problem.
-        let _ = set(StateAction::Kill, STOP_TIMEOUT).await;
+    if *runs {
+        stop(client, project, name).await;
     }
     let moved = client.move_within_group(project, name, &Move::to(to)).await;
     if moved.is_ok() {

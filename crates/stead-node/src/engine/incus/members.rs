@@ -143,8 +143,9 @@ async fn instances_on(client: &Client, member: &str) -> Result<Vec<String>, Incu
     Ok(rows.filter_map(|row| Some(row.get(0)?.as_str()?.to_owned())).collect())
 }
 
-/// Restores an evacuated member. Instances that have to be stopped for the move back are started again. Does nothing if
-/// the member does not exist, and can be repeated after an interruption.
+/// Restores an evacuated member, also after an evacuation that failed midway. Instances that have to be stopped for
+/// the move back are started again. Does nothing if the member does not exist, and can be repeated after an
+/// interruption.
 pub async fn restore(client: &Client, target: MemberRef<'_>) -> Result<(), IncusError> {
     let Some(member) = target.find_in(members(client).await?) else { return Ok(()) };
     let name = member.server_name.as_str();
@@ -159,13 +160,22 @@ pub async fn restore(client: &Client, target: MemberRef<'_>) -> Result<(), Incus
         }
         wait_for_heartbeat(client, name).await;
         client.set_member_state(name, MemberAction::Restore).await.map_err(engine("restore the member"))?;
+    } else if member.status == "Online" {
+        // After a failed evacuation the engine reports the member as online, and restores nothing.
+        let is_away =
+            |i: &Instance| comes_from_here(i) && i.location != name && i.status == "Running" && !i.ephemeral;
+        for instance in instances(client).await?.into_iter().filter(is_away) {
+            wait_for_heartbeat(client, name).await;
+            mark(client, &instance, "true").await?;
+            evacuation::stop(client, &instance.project, &instance.name).await;
+        }
     }
     let returning =
         |i: &Instance| i.config.contains_key(RETURNING_KEY) && (i.location == name || comes_from_here(i));
     for instance in instances(client).await?.into_iter().filter(returning) {
         if instance.status == "Stopped" {
             if instance.location != name {
-                // The engine stopped the instance without moving it. If this move fails too, start it where it is.
+                // The instance was stopped but not moved. If this move fails too, start it where it is.
                 let _ = client.move_within_group(&instance.project, &instance.name, &Move::to(name)).await;
             }
             let started = client.set_instance_state(
@@ -191,7 +201,13 @@ async fn mark(client: &Client, instance: &Instance, value: &str) -> Result<(), I
 
 /// Waits for a fresh heartbeat from a member that may have just started. Until then, nothing can be moved to it.
 async fn wait_for_heartbeat(client: &Client, name: &str) {
-    let is_fresh = || async { (*client.heartbeat_ages().await.ok()?.get(name)? < FRESH_MS).then_some(()) };
+    let is_fresh = || async {
+        match client.heartbeat_ages().await {
+            Ok(ages) => (*ages.get(name)? < FRESH_MS).then_some(()),
+            // An engine without the SQL route never reports a heartbeat.
+            Err(error) => error.is_not_found().then_some(()),
+        }
+    };
     poll_until(HEARTBEAT_TIMEOUT, HEARTBEAT_POLL_INTERVAL, is_fresh).await;
 }
 
@@ -294,6 +310,22 @@ async fn first_instance(client: &Client, name: &str) -> Result<Option<String>, I
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[tokio::test]
+    async fn instances_return_after_a_failed_evacuation() {
+        use stead_incus::{Dialect, requests::instances::NewInstance};
+        use stead_testkit::fake::{Fake, Usage};
+        let fake = Fake::cluster(Dialect::Incus, 3).start();
+        for (name, origin) in [("moved", "node1"), ("other", "node3")] {
+            let config = Config::from([(evacuation::ORIGIN.to_owned(), origin.to_owned())]);
+            let new = NewInstance { name: name.into(), config, ..NewInstance::default() };
+            fake.put_instance("default", "node2", &new, true, Usage::default());
+        }
+        restore(&fake.client(), MemberRef { name: "node1", address: None }).await.unwrap();
+        let place = |name: &str| fake.location_and_status("default", name).unwrap();
+        assert_eq!(place("moved"), ("node1".into(), "Running".into()));
+        assert_eq!(place("other"), ("node2".into(), "Running".into()));
+    }
 
     #[test]
     fn a_renamed_member_is_found_by_its_address() {
