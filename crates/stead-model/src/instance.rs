@@ -14,6 +14,10 @@ pub const GROUP_DOMAINS: &str = "user.stead.group.domains";
 pub const DOMAIN: &str = "user.stead.domain";
 /// Set to `true` to prevent the instance from ever being moved.
 pub const PIN: &str = "user.stead.pin";
+/// The engine's record of the cluster group that an instance was placed in.
+pub const CLUSTER_GROUP: &str = "volatile.cluster.group";
+/// Holds [`CLUSTER_GROUP`] during a move on LXD. It remains after a crash, or if the project forbids changing `volatile.*`.
+pub const SAVED_CLUSTER_GROUP: &str = "user.stead.cluster-group";
 /// A comma-separated list of the instance's devices that have an equivalent on every cluster member. These devices do
 /// not prevent the instance from being moved.
 pub const PORTABLE_DEVICES: &str = "user.stead.portable-devices";

@@ -19,9 +19,6 @@ use stead_placement::snapshot::{
     Migration, PoolName, Schedulable, Snapshot, Workload,
 };
 
-/// The key in which the engine stores the cluster group that an instance was created for.
-pub(crate) const CLUSTER_GROUP: &str = "volatile.cluster.group";
-
 /// Members that rejected an instance for a reason that the API does not show.
 pub type Rejections = BTreeMap<(InstanceId, MemberName), Constraint>;
 

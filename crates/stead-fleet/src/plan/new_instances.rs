@@ -203,7 +203,7 @@ fn expanded(profiles: &[Profile], options: &LaunchOptions) -> (Config, Devices) 
     }
     config.extend(options.config.clone());
     if let Some(group) = &options.cluster_group {
-        config.insert(snapshot::CLUSTER_GROUP.to_owned(), group.clone());
+        config.insert(stead_model::instance::CLUSTER_GROUP.to_owned(), group.clone());
     }
     for (name, settings) in &options.devices {
         devices.entry(name.clone()).or_default().extend(settings.clone());

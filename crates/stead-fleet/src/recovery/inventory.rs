@@ -28,7 +28,11 @@ const CUSTOM_VOLUME: &str = "2";
 /// `nodes.state` of a member that is neither pending nor evacuated.
 const MEMBER_CREATED: &str = "0";
 /// Settings that restrict an instance, or the instances of a project, to cluster groups.
-const GROUP_KEYS: [&str; 2] = ["volatile.cluster.group", "restricted.cluster.groups"];
+const GROUP_KEYS: [&str; 3] = [
+    stead_model::instance::CLUSTER_GROUP,
+    stead_model::instance::SAVED_CLUSTER_GROUP,
+    "restricted.cluster.groups",
+];
 
 /// The columns to read. Tables with a `key` column are filtered by [`GROUP_KEYS`].
 const TABLES: [(&str, &[&str]); 12] = [

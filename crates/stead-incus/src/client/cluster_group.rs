@@ -9,16 +9,12 @@ use crate::{
     requests::instances::Move,
     types::{Config, Instance},
 };
-
-/// The engine's record of the cluster group that an instance was placed in.
-const GROUP: &str = "volatile.cluster.group";
-/// Holds the group during a move. It remains after a crash, or if the project forbids changing `volatile.*` keys.
-const SAVED_GROUP: &str = "user.stead.cluster-group";
+use stead_model::instance::{CLUSTER_GROUP, SAVED_CLUSTER_GROUP};
 
 impl Instance {
     /// Returns the cluster group that an instance with this configuration must stay in.
     pub fn cluster_group_of(config: &Config) -> Option<&str> {
-        [GROUP, SAVED_GROUP]
+        [CLUSTER_GROUP, SAVED_CLUSTER_GROUP]
             .into_iter()
             .filter_map(|key| config.get(key))
             .map(String::as_str)
@@ -45,15 +41,15 @@ impl Client {
             let group = &group;
             self.change_instance(project, name, move |instance| {
                 let mut new = instance.writable();
-                new.config.remove(SAVED_GROUP);
+                new.config.remove(SAVED_CLUSTER_GROUP);
                 new.config.insert(key.to_owned(), group.clone());
                 new
             })
         };
-        set(SAVED_GROUP).await?;
+        set(SAVED_CLUSTER_GROUP).await?;
         let moved = self.move_instance(project, name, to).await;
         // If this fails, the saved key still holds the group.
-        let _ = set(GROUP).await;
+        let _ = set(CLUSTER_GROUP).await;
         moved
     }
 }
