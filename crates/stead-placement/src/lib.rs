@@ -10,6 +10,7 @@
 pub mod check;
 pub mod load;
 mod model;
+mod objective;
 pub mod place;
 pub mod plan;
 mod planner;
@@ -19,10 +20,11 @@ pub mod scriptlet;
 pub mod settings;
 pub mod snapshot;
 
-pub use check::check;
+pub use check::{check, check_for};
+pub use objective::Objective;
 pub use place::place;
 pub use plan::{Plan, Report};
-pub use planner::plan;
+pub use planner::{plan, plan_for};
 pub use policy::Policy;
 pub use resource::Resource;
 pub use snapshot::Snapshot;

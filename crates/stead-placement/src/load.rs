@@ -1,7 +1,10 @@
 //! Summarises member load for display, using the planner's accounting rules.
 
 use crate::{
-    model::problem::{Problem, UNTRACKED},
+    model::{
+        fair_share::utilisation_ppm,
+        problem::{Problem, UNTRACKED},
+    },
     plan::Plan,
     policy::Policy,
     resource::Resource,
@@ -51,6 +54,20 @@ pub fn loads(snapshot: &Snapshot, policy: &Policy, plan: &Plan) -> BTreeMap<Memb
     problem.members.iter().map(|m| m.name.clone()).enumerate().map(of_member).collect()
 }
 
+/// Returns the highest utilisation of any member and resource before and after `plan`, in parts per million. A
+/// resource with less than the highest weight counts in proportion to its weight.
+pub fn peak_ppm(snapshot: &Snapshot, policy: &Policy, plan: &Plan) -> (u64, u64) {
+    let w = policy.weight_percent;
+    let highest = u64::from(w.memory.max(w.cpu).max(w.disk).max(1));
+    let weighted = |load: &Load| {
+        let weight = u64::from(w.of(&load.resource));
+        let ppm = |used| utilisation_ppm(used, load.usable).saturating_mul(weight) / highest;
+        (ppm(load.now), ppm(load.planned))
+    };
+    let all = loads(snapshot, policy, plan);
+    all.values().flatten().map(weighted).fold((0, 0), |a, b| (a.0.max(b.0), a.1.max(b.1)))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -76,5 +93,6 @@ mod tests {
             all.iter().find(|l| l.resource == Resource::Memory).map(|l| (l.now, l.planned))
         };
         assert_eq!([memory("a"), memory("b"), memory("c")], [Some((2048, 1024)), Some((0, 1024)), None]);
+        assert_eq!(peak_ppm(&snapshot, &policy, &plan), (500_000, 250_000));
     }
 }

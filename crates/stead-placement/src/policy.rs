@@ -3,7 +3,10 @@
 //! This module defines the policy file's format, defaults and validation. It also computes how much of each resource is
 //! reserved for an instance.
 
-use crate::snapshot::{Amounts, Instance, InstanceKind, Member, MemberName, Workload};
+use crate::{
+    resource::Resource,
+    snapshot::{Amounts, Instance, InstanceKind, Member, MemberName, Workload},
+};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
@@ -19,6 +22,17 @@ pub struct PerResource {
     pub cpu: u32,
     /// The percentage for each member-local storage pool.
     pub disk: u32,
+}
+
+impl PerResource {
+    /// Returns the percentage for a resource.
+    pub(crate) fn of(self, resource: &Resource) -> u32 {
+        match resource {
+            Resource::Memory => self.memory,
+            Resource::Cpu => self.cpu,
+            Resource::Disk(_) => self.disk,
+        }
+    }
 }
 
 /// The memory and CPU reserved for an instance.

@@ -47,6 +47,8 @@ pub struct Measured {
     pub large: Seconds,
     /// Timings for 3,000 members and 60,000 instances.
     pub huge: Seconds,
+    /// Timings for both sizes with [`workloads::skewed`] and the default policy.
+    pub skewed: [Seconds; 2],
     /// The imbalance of the 1,000-member cluster after its plan. 1 is perfectly balanced.
     pub imbalance: f64,
     /// A proven lower bound on the imbalance.
@@ -65,6 +67,9 @@ pub fn run(recorded: &Path, runs: usize) -> Result<()> {
     let policy = policy();
     let (large, last) = timed(&workloads::large(1000), &policy, runs)?;
     let (huge, _) = timed(&workloads::large(3000), &policy, 1)?;
+    let skewed =
+        |members| timed(&workloads::skewed(members), &Policy::default(), runs).map(|(seconds, _)| seconds);
+    let skewed = [skewed(1000)?, skewed(3000)?];
     let mut comparisons = Vec::new();
     for (name, snapshot, extra) in workloads::ten() {
         comparisons.push(compare(&name, &snapshot, &Policy { drain: extra, ..policy.clone() })?);
@@ -79,6 +84,7 @@ pub fn run(recorded: &Path, runs: usize) -> Result<()> {
     let measured = Measured {
         large,
         huge,
+        skewed,
         imbalance: i.after_ppm as f64 / 1e6,
         bound: i.bound_ppm as f64 / 1e6,
         comparisons,

@@ -115,6 +115,26 @@ pub fn large(members: usize) -> Snapshot {
     s
 }
 
+/// Like [`large`], but the members have four sizes, the instances' sizes follow a Pareto distribution, and the groups
+/// are of all four kinds.
+pub fn skewed(members: usize) -> Snapshot {
+    let (random, mut s) = (&mut Random(3), large(members));
+    for m in &mut s.members {
+        let (memory_gib, threads) = random.of(&[(64, 16), (128, 32), (256, 48), (512, 96)]);
+        *m = Member { name: m.name.clone(), domain: m.domain.take(), ..member(0, memory_gib, threads) };
+    }
+    for (n, i) in s.instances.iter_mut().enumerate() {
+        let scale = ((1 + random.below(1_000_000)) as f64 / 1e6).powf(-1.0 / 1.2).min(48.0);
+        let size = ((scale * 1280.0) as u64, (scale * random.of(&[250.0, 500.0, 1000.0])) as u64);
+        *i = instance(n, random.below(members), size, (scale * random.of(&[4.0, 8.0, 16.0])) as u64);
+        if n % 5 == 0 {
+            let g = n / 15;
+            group(i, &format!("group{g}"), ["spread", "compact"][g / 2 % 2], ["strict", "preferred"][g % 2]);
+        }
+    }
+    s
+}
+
 /// Generates empty members in racks of 20, and the machines to place on them. The machines of each Stead cluster form
 /// one placement group, as they do with `backend: incus`.
 pub fn tenants(members: usize, clusters: usize, machines: usize) -> (Snapshot, Vec<Workload>) {

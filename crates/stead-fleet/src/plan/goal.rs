@@ -5,19 +5,19 @@
 
 use std::collections::BTreeSet;
 use stead_placement::{
-    Plan, Policy, Snapshot, plan,
+    Objective, Plan, Policy, Snapshot,
     plan::Violation,
+    plan_for,
     policy::MAX_PERCENT,
     settings::ROLES,
     snapshot::{InstanceId, MemberName, SnapshotError},
 };
 
 /// The result that a plan should achieve.
-#[derive(Debug, Clone, PartialEq, Eq, Default)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Goal {
     /// Place all instances according to the policy.
-    #[default]
-    Balance,
+    Balance(Objective),
     /// Drain a member. Instances on other members move only if that frees capacity for the drain.
     Drain(MemberName),
     /// Move instances back to a member. No other instance moves.
@@ -39,13 +39,22 @@ pub struct GoalPlan {
 }
 
 impl Goal {
+    /// Returns the objective that the checker needs to verify a plan for this goal.
+    pub fn objective(&self) -> Objective {
+        if let Self::Balance(objective) = self { *objective } else { Objective::default() }
+    }
+
     /// Computes a plan for this goal.
     ///
     /// # Errors
     /// Fails if the snapshot is inconsistent.
     pub fn plan(&self, snapshot: &Snapshot, policy: &Policy) -> Result<GoalPlan, SnapshotError> {
+        let plan_with = |snapshot: Snapshot, policy: Policy| -> Result<GoalPlan, SnapshotError> {
+            let plan = plan_for(&snapshot, &policy, self.objective())?;
+            Ok(GoalPlan { snapshot, policy, plan })
+        };
         match self {
-            Self::Balance => plan_with(snapshot.clone(), policy.clone()),
+            Self::Balance(_) => plan_with(snapshot.clone(), policy.clone()),
             Self::Drain(member) => {
                 let mut policy = policy.clone();
                 policy.drain.insert(member.clone());
@@ -80,11 +89,6 @@ impl Goal {
             }
         }
     }
-}
-
-fn plan_with(snapshot: Snapshot, policy: Policy) -> Result<GoalPlan, SnapshotError> {
-    let plan = plan(&snapshot, &policy)?;
-    Ok(GoalPlan { snapshot, policy, plan })
 }
 
 /// Returns a copy of the snapshot in which every instance that the goal does not allow to move is pinned to its member.

@@ -21,7 +21,9 @@ use crate::{
 use std::collections::HashMap;
 use stead_incus::{Client, Error};
 use stead_model::{Failure, FailureKind};
-use stead_placement::{Plan, Policy, Snapshot, check, plan, plan::Violation, snapshot::SnapshotError};
+use stead_placement::{
+    Objective, Plan, Policy, Snapshot, check_for, plan::Violation, plan_for, snapshot::SnapshotError,
+};
 
 /// Maximum number of times to replan after measuring the instances that a plan moves.
 const MAX_ROUNDS: usize = 4;
@@ -93,10 +95,10 @@ impl Failure for PlanError {
 }
 
 /// Computes and verifies a plan for a snapshot, without contacting the cluster.
-pub fn for_snapshot(snapshot: &Snapshot, policy: &Policy) -> Result<Plan, PlanError> {
+pub fn for_snapshot(snapshot: &Snapshot, policy: &Policy, objective: Objective) -> Result<Plan, PlanError> {
     check_drain_names(snapshot, policy)?;
-    let plan = plan(snapshot, policy).map_err(PlanError::Inconsistent)?;
-    verify(snapshot, policy, &plan)?;
+    let plan = plan_for(snapshot, policy, objective).map_err(PlanError::Inconsistent)?;
+    verify(snapshot, policy, objective, &plan)?;
     Ok(plan)
 }
 
@@ -105,8 +107,8 @@ fn check_drain_names(snapshot: &Snapshot, policy: &Policy) -> Result<(), PlanErr
     unknown.map_or(Ok(()), |name| Err(PlanError::NoMember(name.to_string())))
 }
 
-fn verify(snapshot: &Snapshot, policy: &Policy, plan: &Plan) -> Result<(), PlanError> {
-    check(snapshot, policy, plan)
+fn verify(snapshot: &Snapshot, policy: &Policy, objective: Objective, plan: &Plan) -> Result<(), PlanError> {
+    check_for(snapshot, policy, objective, plan)
         .map_err(|faults| PlanError::Refused(faults.iter().map(ToString::to_string).collect()))
 }
 
@@ -145,7 +147,7 @@ pub async fn for_cluster(
             sizes.insert(id_of(instance), size.map_err(|e| PlanError::Size(Box::new(e)))?);
         }
     };
-    verify(&snapshot, &policy, &plan)?;
+    verify(&snapshot, &policy, goal.objective(), &plan)?;
     explain_ties(&mut plan, &facts);
     Ok(ClusterPlan { fingerprint: facts.fingerprint, snapshot, plan })
 }

@@ -319,7 +319,7 @@ async fn rebalance_in_windows(
     let request = Request {
         client: &client,
         policy: &Policy::default(),
-        goal: &Goal::Balance,
+        goal: &Goal::Balance(stead_placement::Objective::Even),
         windows: &windows,
         outside_window: outside,
         limits: &Limits::default(),

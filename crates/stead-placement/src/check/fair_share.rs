@@ -3,6 +3,7 @@
 
 use super::cluster::Cluster;
 use crate::{
+    objective::Objective,
     resource::Resource,
     snapshot::{MemberState, Schedulable},
 };
@@ -23,7 +24,7 @@ type Loads = Vec<u128>;
 
 impl FairShares {
     /// Computes the fair shares from the initial placement.
-    pub fn new(cluster: &Cluster<'_>) -> Self {
+    pub fn new(cluster: &Cluster<'_>, objective: Objective) -> Self {
         let (count, width) = (cluster.members.len(), cluster.resources.len());
         let receives = |m: &usize| {
             let member = cluster.members[*m];
@@ -88,11 +89,18 @@ impl FairShares {
         }
         let mut shares = vec![None; count];
         for (members, total) in members.values() {
-            let columns: Vec<(u128, Vec<Option<u128>>)> =
+            let columns: Vec<Column> =
                 (0..width).map(|r| column(cluster, r, members, &held, total[r])).collect();
-            let scale = columns.iter().map(|(scale, _)| *scale).max().unwrap_or(0);
+            let scale = columns.iter().map(|column| column.scale).max().unwrap_or(0);
+            let weight_of = |r: usize| u128::from(weight(cluster, r));
+            let highest = (0..width).map(|r| weight_of(r) * columns[r].level).max().unwrap_or(0);
+            let level = |r: usize| match objective {
+                Objective::Even => columns[r].level,
+                Objective::Peak => highest.checked_div(weight_of(r)).unwrap_or(columns[r].level),
+            };
             for (n, m) in members.iter().enumerate() {
-                shares[*m] = Some((scale, columns.iter().map(|(_, column)| column[n]).collect()));
+                let row = (0..width).map(|r| columns[r].fixed[n].map(|fixed| fixed.max(level(r))));
+                shares[*m] = Some((scale, row.collect()));
             }
         }
         Self { shares }
@@ -122,14 +130,17 @@ fn weight(cluster: &Cluster<'_>, r: usize) -> u32 {
     }
 }
 
-/// Returns the weighted mean utilisation of one resource in one balancing set, and each member's fair share of it.
-fn column(
-    cluster: &Cluster<'_>,
-    r: usize,
-    members: &[usize],
-    held: &[Loads],
-    total: u128,
-) -> (u128, Vec<Option<u128>>) {
+/// One resource in one balancing set. All values are utilisations.
+struct Column {
+    /// The weighted mean.
+    scale: u128,
+    /// The water-filling level.
+    level: u128,
+    /// Each member's fixed load, or `None` if the member does not track the resource.
+    fixed: Vec<Option<u128>>,
+}
+
+fn column(cluster: &Cluster<'_>, r: usize, members: &[usize], held: &[Loads], total: u128) -> Column {
     let counted: Vec<Option<(u128, u128)>> = members
         .iter()
         .map(|m| {
@@ -139,13 +150,14 @@ fn column(
         .collect();
     let capacity: u128 = counted.iter().flatten().map(|(usable, _)| usable).sum();
     if capacity == 0 {
-        return (0, vec![None; members.len()]);
+        return Column { scale: 0, level: 0, fixed: vec![None; members.len()] };
     }
     let rows: Vec<(u128, u128)> = counted.iter().flatten().copied().collect();
-    let level = water_level(&rows, total);
-    let share =
-        counted.into_iter().map(|c| c.map(|(usable, fixed)| level.max(fixed * MILLION / usable))).collect();
-    (u128::from(weight(cluster, r)) * (total * MILLION / capacity) / 100, share)
+    Column {
+        scale: u128::from(weight(cluster, r)) * (total * MILLION / capacity) / 100,
+        level: water_level(&rows, total),
+        fixed: counted.into_iter().map(|c| c.map(|(usable, fixed)| fixed * MILLION / usable)).collect(),
+    }
 }
 
 /// Computes the water-filling level: the lowest integer utilisation at which the members together hold the load

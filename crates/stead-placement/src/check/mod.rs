@@ -7,6 +7,7 @@ mod cluster;
 mod fair_share;
 
 use crate::{
+    objective::Objective,
     plan::{GroupReport, Move, Plan, Reason, Violation},
     policy::{GroupMode, GroupStrength, Policy},
     snapshot::Snapshot,
@@ -40,12 +41,25 @@ impl fmt::Display for Fault {
 /// # Errors
 /// Returns every error found in the plan.
 pub fn check(snapshot: &Snapshot, policy: &Policy, plan: &Plan) -> Result<(), Vec<Fault>> {
+    check_for(snapshot, policy, Objective::default(), plan)
+}
+
+/// Like [`check()`], for a plan that was computed for the given objective.
+///
+/// # Errors
+/// Returns every error found in the plan.
+pub fn check_for(
+    snapshot: &Snapshot,
+    policy: &Policy,
+    objective: Objective,
+    plan: &Plan,
+) -> Result<(), Vec<Fault>> {
     let mut faults = Vec::new();
     if let Err(error) = snapshot.check() {
         return Err(vec![Fault { at: None, what: error.to_string() }]);
     }
     let mut cluster = Cluster::new(snapshot, policy);
-    let shares = fair_share::FairShares::new(&cluster);
+    let shares = fair_share::FairShares::new(&cluster, objective);
     let begin = Initial { violations: cluster.violations(), pairs: pairs(&cluster) };
     let mut peak = Peak::new(&cluster, &shares);
     let begin_ppm = peak.ppm();

@@ -5,7 +5,7 @@
 
 use crate::{
     model::problem::{Problem, UNTRACKED},
-    resource::Resource,
+    objective::Objective,
 };
 
 /// Utilisation is expressed in parts per million of a member's capacity.
@@ -91,16 +91,7 @@ impl FairShares {
                 }
             }
         }
-        let w = p.policy.weight_percent;
-        let weight: Vec<u64> = p
-            .resources
-            .iter()
-            .map(|r| match r {
-                Resource::Memory => w.memory.into(),
-                Resource::Cpu => w.cpu.into(),
-                Resource::Disk(_) => w.disk.into(),
-            })
-            .collect();
+        let weight: Vec<u64> = p.resources.iter().map(|r| p.policy.weight_percent.of(r).into()).collect();
         let mut shares = Self { sets, set_of, share_ppm: vec![0; n * width], fixed, immovable, home, weight };
         shares.fill(p, &total);
         shares
@@ -110,7 +101,7 @@ impl FairShares {
         let width = p.width();
         for d in 0..self.sets.len() {
             let members = std::mem::take(&mut self.sets[d].members);
-            let mut scale = 0;
+            let (mut scale, mut levels) = (0, vec![0; width]);
             for r in 0..width {
                 // Skip members on which this resource is not tracked.
                 let counted: Vec<(u64, u64)> = members
@@ -124,8 +115,15 @@ impl FairShares {
                 if capacity == 0 {
                     continue;
                 }
-                let level = water_level_ppm(&counted, total);
+                levels[r] = water_level_ppm(&counted, total);
                 scale = scale.max(u128::from(self.weight[r]) * (total * PPM / capacity) / 100);
+            }
+            let weighted = levels.iter().zip(&self.weight).map(|(l, w)| u128::from(*l) * u128::from(*w));
+            let highest = weighted.max().unwrap_or(0);
+            for (r, mut level) in levels.into_iter().enumerate() {
+                if p.objective == Objective::Peak && self.weight[r] > 0 {
+                    level = u64::try_from(highest / u128::from(self.weight[r])).unwrap_or(u64::MAX);
+                }
                 for m in &members {
                     let at = *m as usize * width + r;
                     if counts(p.usable[at]) {

@@ -5,6 +5,7 @@
 //! the planner.
 
 use crate::{
+    objective::Objective,
     plan::{FilterReason, Finding, ImmovableReason},
     policy::{Downtime, GroupMode, GroupStrength, Policy},
     resource::Resource,
@@ -75,6 +76,8 @@ pub struct Group {
     pub domains: GroupStrength,
     /// The indices of the group's instances, in ascending order.
     pub instances: Vec<u32>,
+    /// The total demand of the instances, per resource.
+    pub demand: Vec<u64>,
 }
 
 /// The numbers of instance pairs that are placed against their group's mode (spread or compact). When two values are
@@ -124,6 +127,7 @@ impl Group {
 #[derive(Debug, Clone)]
 pub struct Problem<'a> {
     pub policy: &'a Policy,
+    pub objective: Objective,
     /// The members, sorted by name.
     pub members: Vec<&'a Member>,
     /// Each member's failure domain index. A member without a known domain gets an index of its own.
@@ -187,6 +191,7 @@ impl<'a> Problem<'a> {
 
         let mut problem = Self {
             policy,
+            objective: Objective::default(),
             resources,
             usable,
             demand,
@@ -351,6 +356,9 @@ impl<'a> Problem<'a> {
                 mode: mode.map_or(self.policy.group.mode, |(v, ..)| v),
                 strength: strength.map_or(self.policy.group.strength, |(v, ..)| v),
                 domains: domains.map_or(self.policy.group.domains, |(v, ..)| v),
+                demand: (0..self.width())
+                    .map(|r| instances.iter().map(|i| self.demand_of(*i as usize)[r]).sum())
+                    .collect(),
                 instances,
             });
         }

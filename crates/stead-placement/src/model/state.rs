@@ -33,6 +33,12 @@ pub struct State<'p> {
     pub used: Vec<u64>,
     /// For each group, the members that host its instances and the count on each.
     group_counts: Vec<Vec<(u32, u32)>>,
+    /// Whether each group is compact, has several instances, and has only movable instances.
+    movable_as_unit: Vec<bool>,
+    /// Whether each group is movable as a unit and is on one member.
+    pub whole: Vec<bool>,
+    /// The number of instance pairs, over all groups, that are placed against their group's mode.
+    pairs: Pairs,
     /// Each member's excess over its fair share, relative to the mean utilisation of its balancing set. Negative if the
     /// member is below its share.
     pub excess: Vec<f64>,
@@ -70,6 +76,11 @@ impl<'p> State<'p> {
                 }
             }
         }
+        let is_movable_as_unit = |group: &Group| {
+            group.mode == GroupMode::Compact
+                && group.instances.len() > 1
+                && group.instances.iter().all(|i| p.fixed[*i as usize].is_none())
+        };
         let mut state = Self {
             p,
             shares,
@@ -77,6 +88,9 @@ impl<'p> State<'p> {
             on: vec![Vec::new(); n],
             used: vec![0; n * width],
             group_counts: vec![Vec::new(); p.groups.len()],
+            movable_as_unit: p.groups.iter().map(is_movable_as_unit).collect(),
+            whole: vec![false; p.groups.len()],
+            pairs: Pairs::default(),
             excess: vec![f64::NEG_INFINITY; n],
             by_excess: vec![BTreeSet::new(); shares.sets.len()],
             slope,
@@ -95,6 +109,7 @@ impl<'p> State<'p> {
                 state.update_group_count(g, m as u32, 1);
             }
         }
+        state.pairs = (0..p.groups.len() as u32).map(|g| state.violating_pairs(g)).sum();
         for m in 0..n {
             state.excess[m] = state.excess_with(m, None, None);
             if let Some(d) = shares.set_of[m] {
@@ -142,15 +157,23 @@ impl<'p> State<'p> {
         self.used[at] as f64 * self.slope[at] - self.share[at]
     }
 
-    /// Returns the largest amount of resource `r` that member `m` can have committed without its excess going above
-    /// `over`.
-    pub fn max_usage_within(&self, m: u32, r: usize, over: f64) -> u64 {
-        let at = m as usize * self.p.width() + r;
-        match self.slope[at] > 0.0 {
-            // Add a margin that covers rounding error but is far below one unit.
-            true => ((over + self.share[at]) / self.slope[at] + 1e-3) as u64,
-            false => u64::MAX,
-        }
+    /// Returns the largest amount of each resource that member `m` can have committed without its excess going above
+    /// `over`. No amount is above both the capacity and the current commitment.
+    pub fn caps_within(&self, m: u32, over: f64) -> impl Iterator<Item = u64> {
+        let base = m as usize * self.p.width();
+        (base..base + self.p.width()).map(move |at| {
+            let capacity = self.used[at].max(self.p.usable[at]);
+            match self.slope[at] > 0.0 {
+                // Add a margin that covers rounding error but is far below one unit.
+                true => capacity.min(((over + self.share[at]) / self.slope[at] + 1e-3) as u64),
+                false => capacity,
+            }
+        })
+    }
+
+    /// Returns true if member `m` has more of some resource committed than its capacity.
+    pub fn is_overcommitted(&self, m: u32) -> bool {
+        self.used_of(m as usize).iter().zip(self.p.usable_of(m as usize)).any(|(used, usable)| used > usable)
     }
 
     /// Returns true if the demand `more` fits on member `m` once the demand `less` has been removed. Resources with
@@ -191,7 +214,7 @@ impl<'p> State<'p> {
 
     /// Counts the instance pairs, over all groups, that are placed against their group's mode.
     pub fn all_violating_pairs(&self) -> Pairs {
-        (0..self.p.groups.len() as u32).map(|g| self.violating_pairs(g)).sum()
+        self.pairs
     }
 
     /// Returns the index and definition of instance `i`'s group, if it has one.
@@ -255,6 +278,12 @@ impl<'p> State<'p> {
 
     /// Moves an instance without recording it in the journal.
     pub fn put(&mut self, i: u32, to: u32) {
+        if self.at[i as usize] == to {
+            return;
+        }
+        let (domain, member) = self.pairs_change(i, to);
+        self.pairs.domain = self.pairs.domain.saturating_add_signed(domain);
+        self.pairs.member = self.pairs.member.saturating_add_signed(member);
         let (i, from) = (i as usize, self.at[i as usize]);
         let (a, b, width) = (from as usize, to as usize, self.p.width());
         let start = self.p.start[i];
@@ -297,6 +326,7 @@ impl<'p> State<'p> {
             }
             None => mates.push((m, change.unsigned_abs())),
         }
+        self.whole[g as usize] = self.movable_as_unit[g as usize] && mates.len() == 1;
     }
 }
 

@@ -76,13 +76,9 @@ impl Search {
         };
         let mut groups = HashSet::new();
         for (n, m) in members.iter().enumerate() {
-            let (used, usable) = (state.used_of(*m as usize), p.usable_of(*m as usize));
-            let limit = limit(*m);
-            for (r, (used, usable)) in used.iter().zip(usable).enumerate() {
-                search.closed |= u64::from(used > usable) << n;
-                search.caps.push((*used.max(usable)).min(state.max_usage_within(*m, r, limit)));
-                search.used.push(*used);
-            }
+            search.closed |= u64::from(state.is_overcommitted(*m)) << n;
+            search.caps.extend(state.caps_within(*m, limit(*m)));
+            search.used.extend(state.used_of(*m as usize));
             for item in items.on(state, *m, usize::MAX) {
                 let (first, ungrouped) = match items.parts(p, item) {
                     Parts::One(i) => (i, p.group[i as usize].is_none()),
@@ -145,23 +141,13 @@ impl Search {
         self.descend(any);
         let Some(found) = self.found.take() else { return false };
         let moves = self.units.iter().zip(found).map(|(unit, to)| (unit.item, self.members[to]));
-        let mut left: Vec<(Item, u32)> = moves.filter(|(item, to)| items.at(state, *item) != *to).collect();
-        let mark = state.journal.len();
-        while !left.is_empty() {
-            let before = left.len();
-            left.retain(|(item, to)| {
-                let can = !any || items.can_move(state, *item, *to);
-                if can {
-                    items.move_to(state, *item, *to);
-                }
-                !can
-            });
-            if left.len() == before {
-                state.roll_back_to(mark);
-                return false;
+        match any {
+            true => items.move_in_order(state, moves.collect()),
+            false => {
+                moves.for_each(|(item, to)| items.move_to(state, item, to));
+                true
             }
         }
-        true
     }
 
     fn put(&mut self, u: usize, to: usize) {

@@ -13,53 +13,31 @@ use crate::{
 
 /// How many of the least loaded members to try before scanning all members.
 const NEAREST: usize = 12;
+/// In balancing sets above this size, grouped instances also try the least loaded members first.
+pub const LARGE_SET: usize = 64;
 
 /// Identifies an item. For a single instance, this is the instance index. For a group, it is the group index plus the
 /// number of instances.
 pub type Item = u32;
 
-/// Records which groups move as a unit, and their total demand.
+/// Records which groups move as a unit.
 #[derive(Debug)]
 pub struct Items {
     instances: u32,
     whole: Vec<bool>,
-    demand: Vec<u64>,
-    width: usize,
 }
 
 impl Items {
-    /// Finds the compact groups that are on a single member and have only movable instances.
+    /// Records the compact groups that are now on a single member and have only movable instances.
     pub fn new(state: &State<'_>) -> Self {
-        let p = state.p;
-        let width = p.width();
-        let mut demand = vec![0; p.groups.len() * width];
-        let whole = p
-            .groups
-            .iter()
-            .enumerate()
-            .map(|(g, group)| {
-                let whole = group.mode == GroupMode::Compact
-                    && group.instances.len() > 1
-                    && state.spread_of(g as u32).len() == 1
-                    && group.instances.iter().all(|i| p.fixed[*i as usize].is_none());
-                if whole {
-                    for i in &group.instances {
-                        for (r, d) in p.demand_of(*i as usize).iter().enumerate() {
-                            demand[g * width + r] += d;
-                        }
-                    }
-                }
-                whole
-            })
-            .collect();
-        Self { instances: p.instances.len() as u32, whole, demand, width }
+        Self { instances: state.p.instances.len() as u32, whole: state.whole.clone() }
     }
 
     /// Returns an item's demand per resource.
     pub fn demand<'a>(&'a self, p: &'a Problem<'_>, item: Item) -> &'a [u64] {
         match item.checked_sub(self.instances) {
             None => p.demand_of(item as usize),
-            Some(g) => &self.demand[g as usize * self.width..][..self.width],
+            Some(g) => &p.groups[g as usize].demand,
         }
     }
 
@@ -116,7 +94,33 @@ impl Items {
         }
     }
 
+    /// Moves items to their targets in an order in which each move is valid. If there is no such order, returns false
+    /// and leaves the placement unchanged.
+    pub fn move_in_order(&self, state: &mut State<'_>, mut moves: Vec<(Item, u32)>) -> bool {
+        let mark = state.journal.len();
+        moves.retain(|(item, to)| self.at(state, *item) != *to);
+        while !moves.is_empty() {
+            let before = moves.len();
+            moves.retain(|(item, to)| {
+                let can = self.can_move(state, *item, *to);
+                if can {
+                    self.move_to(state, *item, *to);
+                }
+                !can
+            });
+            if moves.len() == before {
+                state.roll_back_to(mark);
+                return false;
+            }
+        }
+        true
+    }
+
+    /// Moves an item, unless it is already on member `to`.
     pub fn move_to(&self, state: &mut State<'_>, item: Item, to: u32) {
+        if self.at(state, item) == to {
+            return;
+        }
         match self.parts(state.p, item) {
             Parts::One(i) => state.move_to(i, to),
             Parts::Group(instances) => instances.iter().for_each(|i| state.move_to(*i, to)),
@@ -157,9 +161,21 @@ impl Items {
             )
         };
         let set = eligible.iter().find_map(|m| state.shares.set_of[m]);
-        let grouped = p.group[first as usize].is_some();
-        if let (Some(d), false) = (set, grouped) {
-            let near = state.by_excess[d as usize].iter().take(NEAREST).filter_map(|(_, m)| score(*m)).min();
+        if let Some(members) = set.map(|d| &state.by_excess[d as usize]) {
+            let coldest = members.iter().map(|(_, m)| *m);
+            let near = match state.group_of(first) {
+                None => coldest.take(NEAREST).filter_map(score).min(),
+                Some(_) if members.len() <= LARGE_SET => None,
+                Some((g, group)) if group.mode == GroupMode::Compact => {
+                    let hosts = state.spread_of(g).iter().map(|(m, _)| *m);
+                    hosts.chain(coldest.take(NEAREST)).filter_map(score).min()
+                }
+                // No member suits a spread group better than one in an unused failure domain.
+                Some((g, _)) => {
+                    let unused = coldest.filter(|m| state.count_in_domain(g, p.domain[*m as usize]) == 0);
+                    unused.take(NEAREST).filter_map(score).min()
+                }
+            };
             if let Some((_, _, m)) = near {
                 return Some(m);
             }
@@ -187,6 +203,14 @@ pub enum Parts<'a> {
 }
 
 impl Parts<'_> {
+    /// Returns true if member `m` is eligible for all of the instances, ignoring capacity and group rules.
+    pub fn is_eligible(&self, p: &Problem<'_>, m: u32) -> bool {
+        match self {
+            Self::One(i) => p.is_eligible(*i as usize, m as usize),
+            Self::Group(instances) => instances.iter().all(|i| p.is_eligible(*i as usize, m as usize)),
+        }
+    }
+
     fn first(&self) -> Option<u32> {
         match self {
             Self::One(i) => Some(*i),

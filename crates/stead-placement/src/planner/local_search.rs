@@ -2,14 +2,15 @@
 //! moves and swaps cannot, and finds cheaper ways to reach an equally good result.
 //!
 //! This module chooses the neighbourhoods (small sets of members that are searched together) and the step budgets. The
-//! search itself is in [`super::branch_and_bound`].
+//! searches themselves are in [`super::branch_and_bound`] and [`super::tabu_search`].
 
 use crate::{
     model::state::State,
     planner::{
         branch_and_bound::{MAX_MEMBERS, Search},
         item::{Item, Items},
-        score::ACCEPTABLE_EXCESS,
+        score::acceptable_excess,
+        tabu_search::TabuSearch,
     },
 };
 
@@ -26,6 +27,14 @@ const MAX_MEMBERS_FOR_TRIPLES: usize = 12;
 const MAX_NEIGHBOURHOODS: usize = 2_000;
 /// How many times the search bisects the range between the current highest excess and the tolerance.
 const PEAK_BISECTIONS: usize = 6;
+/// How many candidates the tabu search evaluates per pair of items: to lower the peak, and to lower the cost.
+const TABU_EFFORT: [u64; 2] = [100, 800];
+/// The number of items above which the effort of the tabu search no longer grows.
+const TABU_ITEMS: usize = 150;
+
+fn tabu_effort(search: &TabuSearch, per_pair: u64) -> u64 {
+    per_pair * (search.len().min(TABU_ITEMS) as u64).pow(2)
+}
 
 /// Lowers the highest excess in each balancing set that is small enough to search in full.
 pub fn lower_peaks(state: &mut State<'_>) {
@@ -46,7 +55,11 @@ pub fn lower_peaks(state: &mut State<'_>) {
             }
             let steps = FULL_SEARCH_BUDGET / region.len() as u32;
             if !Search::new(state, &items, &region, |_| next).find_any(state, &items, steps) {
-                low = next;
+                let search = TabuSearch::new(state, &items, &region, |_| next);
+                let effort = tabu_effort(&search, TABU_EFFORT[0]);
+                if !search.find_any(effort).is_some_and(|moves| items.move_in_order(state, moves)) {
+                    low = next;
+                }
             }
             next = (low + peak(state)) / 2.0;
         }
@@ -67,6 +80,11 @@ pub fn reduce_cost(state: &mut State<'_>) {
             search.find_cheaper(state, &items, steps)
         };
         if members.len() <= MAX_MEMBERS {
+            let search = TabuSearch::new(state, &items, &members, |m| limits[m as usize]);
+            let effort = tabu_effort(&search, TABU_EFFORT[1]);
+            for (item, to) in search.find_cheaper(effort).unwrap_or_default() {
+                items.move_to(state, item, to);
+            }
             save_in(state, &members, FULL_SEARCH_BUDGET / members.len() as u32);
         }
         let steps = NEIGHBOURHOOD_STEPS[usize::from(members.len() > MAX_MEMBERS_FOR_TRIPLES)];
@@ -89,7 +107,7 @@ pub fn reduce_cost(state: &mut State<'_>) {
 fn limits(state: &State<'_>) -> Vec<f64> {
     let policy = state.p.policy;
     let goal = f64::from(policy.tolerance_percent) / 100.0;
-    let acceptable = if policy.max_moves.is_some() { goal } else { goal.max(ACCEPTABLE_EXCESS) };
+    let acceptable = acceptable_excess(state.p);
     let peak = |d: u32| {
         let last = state.by_excess[d as usize].last();
         last.map_or(goal, |(_, m)| state.excess[*m as usize].max(goal))

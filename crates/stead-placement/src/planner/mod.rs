@@ -13,6 +13,7 @@ mod matching;
 mod repair;
 mod schedule;
 mod score;
+mod tabu_search;
 mod violations;
 
 use crate::{
@@ -21,6 +22,7 @@ use crate::{
         problem::{Pairs, Problem, UNTRACKED},
         state::{State, Step},
     },
+    objective::Objective,
     plan::{Finding, GroupReport, Imbalance, Move, Plan, Reason, Refusal, Report, Verdict},
     planner::{
         balance::Balancer,
@@ -41,13 +43,21 @@ const MAX_ROUNDS: usize = 32;
 /// that limit.
 const TRUNCATION_CANDIDATES: usize = 64;
 
-/// Computes the moves that repair violations and balance the cluster.
+/// Computes the moves that repair violations and balance the cluster, with the default [`Objective`].
 ///
 /// # Errors
 /// Fails if the snapshot is inconsistent.
 pub fn plan(snapshot: &Snapshot, policy: &Policy) -> Result<Plan, SnapshotError> {
+    plan_for(snapshot, policy, Objective::default())
+}
+
+/// Like [`plan()`], for the given objective. Verify the result with [`check_for`](crate::check_for).
+///
+/// # Errors
+/// Fails if the snapshot is inconsistent.
+pub fn plan_for(snapshot: &Snapshot, policy: &Policy, objective: Objective) -> Result<Plan, SnapshotError> {
     snapshot.check()?;
-    let p = Problem::new(snapshot, policy);
+    let p = Problem { objective, ..Problem::new(snapshot, policy) };
     let shares = FairShares::new(&p);
     Ok(Planner { p: &p, shares: &shares, initial_violations: Vec::new(), exact: None }.run())
 }

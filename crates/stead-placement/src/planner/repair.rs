@@ -6,7 +6,7 @@
 
 use crate::{
     model::{problem::Pairs, state::State},
-    planner::item::{Item, Items},
+    planner::item::{Item, Items, LARGE_SET},
     policy::{GroupMode, GroupStrength},
 };
 use std::cmp::Reverse;
@@ -41,7 +41,9 @@ fn misplaced(state: &mut State<'_>) {
     let mut leaving: Vec<u32> = (0..p.instances.len() as u32)
         .filter(|i| is_misplaced(state, *i as usize) && p.fixed[*i as usize].is_none())
         .collect();
-    leaving.sort_by_key(|i| (Reverse(size(state, *i)), *i));
+    let largest = |r| (0..p.members.len()).map(|m| p.usable_of(m)[r]).max().unwrap_or(0);
+    let largest: Vec<u64> = (0..p.width()).map(largest).collect();
+    leaving.sort_by_cached_key(|i| (Reverse(size(p.demand_of(*i as usize), &largest)), *i));
     for i in leaving {
         // The instance may already have moved along with its group.
         if !is_misplaced(state, i as usize) {
@@ -57,16 +59,9 @@ fn misplaced(state: &mut State<'_>) {
 
 /// Returns an instance's demand relative to the capacity of the largest member, in parts per million. Large instances
 /// are the hardest to fit, so they are placed first.
-fn size(state: &State<'_>, i: u32) -> u64 {
-    let p = state.p;
-    let demand = p.demand_of(i as usize);
-    (0..p.width())
-        .map(|r| {
-            let largest = (0..p.members.len()).map(|m| p.usable[m * p.width() + r]).max().unwrap_or(0);
-            crate::model::fair_share::utilisation_ppm(demand[r], largest)
-        })
-        .max()
-        .unwrap_or(0)
+fn size(demand: &[u64], largest: &[u64]) -> u64 {
+    let sizes = demand.iter().zip(largest).map(|(d, l)| crate::model::fair_share::utilisation_ppm(*d, *l));
+    sizes.max().unwrap_or(0)
 }
 
 /// Moves an item to any member except `not`, freeing capacity on the target if necessary. Returns true on success.
@@ -104,14 +99,8 @@ fn relocate(state: &mut State<'_>, items: &Items, item: Item, not: Option<u32>, 
 /// Returns true if the item would fit on member `to` once all movable instances had been moved off that member.
 fn could_fit(state: &State<'_>, items: &Items, item: Item, to: u32) -> bool {
     let p = state.p;
-    let is_eligible = match items.parts(p, item) {
-        crate::planner::item::Parts::One(i) => p.is_eligible(i as usize, to as usize),
-        crate::planner::item::Parts::Group(instances) => {
-            instances.iter().all(|i| p.is_eligible(*i as usize, to as usize))
-        }
-    };
     let base = to as usize * p.width();
-    is_eligible
+    items.parts(p, item).is_eligible(p, to)
         && !items.splits_group(state, item, to)
         && items.demand(p, item).iter().enumerate().all(|(r, d)| {
             *d == 0 || state.shares.immovable[base + r].saturating_add(*d) <= p.usable[base + r]
@@ -295,11 +284,26 @@ fn strict_groups(state: &mut State<'_>) {
 
 /// Moves all of a group's instances to one member. On failure, returns false and leaves the placement unchanged.
 fn gather(state: &mut State<'_>, g: u32) -> bool {
+    let count = state.p.members.len();
+    if count > LARGE_SET {
+        // Try the group's own members and the least loaded ones before scanning all members.
+        let mut near: Vec<u32> = state.spread_of(g).iter().map(|(m, _)| *m).collect();
+        let set = near.iter().find_map(|m| state.shares.set_of[*m as usize]);
+        near.extend(set.iter().flat_map(|d| &state.by_excess[*d as usize]).take(WIDTH).map(|(_, m)| *m));
+        if gather_on(state, g, near.into_iter()) {
+            return true;
+        }
+    }
+    gather_on(state, g, 0..count as u32)
+}
+
+/// Like [`gather`], but considers only the given members.
+fn gather_on(state: &mut State<'_>, g: u32, members: impl Iterator<Item = u32>) -> bool {
     let p = state.p;
     let group = &p.groups[g as usize];
     let stays = |i: &u32| p.fixed[*i as usize].is_some();
     let held: Vec<u32> = group.instances.iter().filter(|i| stays(i)).map(|i| state.at[*i as usize]).collect();
-    let mut places: Vec<(u64, u64, i64, u32)> = (0..p.members.len() as u32)
+    let mut places: Vec<(u64, u64, i64, u32)> = members
         .filter(|m| held.iter().all(|h| h == m))
         .filter(|m| {
             group.instances.iter().all(|i| {

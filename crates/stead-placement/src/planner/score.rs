@@ -2,15 +2,27 @@
 
 use crate::{
     model::{
-        problem::Pairs,
+        problem::{Pairs, Problem},
         state::{State, sort_key},
     },
+    objective::Objective,
     planner::violations::find_violations,
 };
 
 /// If the highest excess cannot be lowered, members with an excess up to this value are left alone. Reducing their load
 /// would not be worth the cost of a move.
-pub const ACCEPTABLE_EXCESS: f64 = 0.5;
+const ACCEPTABLE_EXCESS: f64 = 0.5;
+
+/// Returns the excess up to which a member is left alone if that does not raise the highest excess.
+pub fn acceptable_excess(p: &Problem<'_>) -> f64 {
+    let tolerance = f64::from(p.policy.tolerance_percent) / 100.0;
+    match p.objective {
+        // With `max_moves`, a partial plan counts as progress even if it does not lower the peak.
+        _ if p.policy.max_moves.is_some() => tolerance,
+        Objective::Even => tolerance.max(ACCEPTABLE_EXCESS),
+        Objective::Peak => f64::INFINITY,
+    }
+}
 
 /// Excesses are compared at a resolution of 0.0001, so smaller differences never cause a move.
 const RESOLUTION: i64 = 100_000;
@@ -32,9 +44,7 @@ impl Score {
         let left = find_violations(state);
         let policy = state.p.policy;
         let goal = sort_key(f64::from(policy.tolerance_percent) / 100.0);
-        // With `max_moves`, a partial plan counts as progress even if it does not lower the peak.
-        let acceptable =
-            if policy.max_moves.is_some() { goal } else { goal.max(sort_key(ACCEPTABLE_EXCESS)) };
+        let acceptable = sort_key(acceptable_excess(state.p));
         let descending = |mut all: Vec<i64>| {
             all.sort_unstable_by(|a, b| b.cmp(a));
             all

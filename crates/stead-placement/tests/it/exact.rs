@@ -2,29 +2,13 @@
 //! peak imbalance is from the optimum. They also measure how many more moves the plan uses than are needed to reach
 //! that peak.
 
-use crate::common::{instance, member};
+use crate::common::{Random, instance, member};
 use stead_placement::{
     Policy, Snapshot, check, plan,
     snapshot::{MemberName, PoolName},
 };
 
 const CLUSTERS: u64 = 3_000;
-
-/// A seeded SplitMix64 generator.
-struct Random(u64);
-
-impl Random {
-    fn below(&mut self, n: usize) -> usize {
-        self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
-        let mut z = self.0;
-        z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-        z = (z ^ (z >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-        ((z ^ (z >> 31)) % n as u64) as usize
-    }
-    fn choose<T: Copy>(&mut self, these: &[T]) -> T {
-        these[self.below(these.len())]
-    }
-}
 
 /// Generates a cluster with typical sizes. In every third cluster, some instances need a pool that only two members
 /// have.

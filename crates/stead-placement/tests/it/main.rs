@@ -2,6 +2,7 @@
 
 mod common;
 mod exact;
+mod milp;
 mod place;
 mod properties;
 mod scenarios;

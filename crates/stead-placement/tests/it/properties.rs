@@ -4,8 +4,9 @@ use crate::common::{Oracle, ViolationKey, policy, snapshot};
 use proptest::prelude::*;
 use std::collections::BTreeSet;
 use stead_placement::{
-    Plan, Policy, Snapshot, check, plan,
+    Objective, Plan, Policy, Snapshot, check, check_for, plan,
     plan::{Verdict, Violation},
+    plan_for,
 };
 
 fn planned(s: &Snapshot, p: &Policy) -> Plan {
@@ -30,6 +31,13 @@ proptest! {
         let again = planned(&after(&s, &result), &p);
         prop_assert!(again.moves.is_empty(), "first {:#?}\nthen {:#?}", result.moves, again.moves);
         prop_assert_eq!(again.report.imbalance.before_ppm, result.report.imbalance.after_ppm);
+    }
+
+    #[test]
+    fn the_same_holds_for_the_peak_objective(s in snapshot(1..=9, 0..=40), p in policy()) {
+        let result = plan_for(&s, &p, Objective::Peak).unwrap();
+        prop_assert_eq!(check_for(&s, &p, Objective::Peak, &result), Ok(()));
+        prop_assert_eq!(plan_for(&after(&s, &result), &p, Objective::Peak).unwrap().moves, []);
     }
 
     #[test]

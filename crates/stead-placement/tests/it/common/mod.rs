@@ -15,6 +15,22 @@ use stead_placement::{
     },
 };
 
+/// A seeded SplitMix64 generator.
+pub struct Random(pub u64);
+
+impl Random {
+    pub fn below(&mut self, n: usize) -> usize {
+        self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
+        let mut z = self.0;
+        z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
+        z = (z ^ (z >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
+        ((z ^ (z >> 31)) % n as u64) as usize
+    }
+    pub fn choose<T: Copy>(&mut self, these: &[T]) -> T {
+        these[self.below(these.len())]
+    }
+}
+
 pub fn id(n: usize) -> InstanceId {
     InstanceId {
         project: if n % 5 == 4 { "other".to_owned() } else { "default".to_owned() },

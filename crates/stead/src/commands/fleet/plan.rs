@@ -8,7 +8,7 @@ use crate::{
     member_shell::ShellArgument,
     output,
 };
-use clap::{Args, ValueHint};
+use clap::{Args, ValueEnum, ValueHint};
 use jiff::Timestamp;
 use std::path::PathBuf;
 use stead_fleet::{
@@ -19,7 +19,7 @@ use stead_fleet::{
 };
 use stead_incus::Client;
 use stead_model::text::one_line;
-use stead_placement::{Plan as Planned, Policy, Snapshot, plan::Move};
+use stead_placement::{Objective, Plan as Planned, Policy, Snapshot, load::peak_ppm, plan::Move};
 
 /// Show which instances a rebalance would move, and why.
 #[derive(Debug, Args)]
@@ -43,12 +43,55 @@ pub struct PlanArgs {
     /// Plan at most N moves.
     #[arg(long, value_name = "N")]
     max_moves: Option<usize>,
+    /// What the moves optimise.
+    #[arg(long, value_enum, default_value = "even")]
+    objective: ObjectiveArg,
     /// Print JSON.
     #[arg(long)]
     pub json: bool,
 }
 
+#[derive(Debug, Clone, Copy, ValueEnum)]
+enum ObjectiveArg {
+    /// Spread every resource evenly.
+    Even,
+    /// Only lower the highest load, which usually takes fewer moves.
+    Peak,
+}
+
+/// Larger clusters are not planned a second time to compare the objectives.
+const MAX_MEMBERS_TO_COMPARE: usize = 64;
+
 impl PlanArgs {
+    pub fn objective(&self) -> Objective {
+        match self.objective {
+            ObjectiveArg::Even => Objective::Even,
+            ObjectiveArg::Peak => Objective::Peak,
+        }
+    }
+
+    /// Prints a plan. If [`Objective::Peak`] would take fewer moves, also shows what the other moves achieve.
+    pub fn show(&self, app: &App, snapshot: &Snapshot, policy: &Policy, plan: &Planned) -> Result<Exit> {
+        let mut text = table(plan);
+        let compare = self.objective() == Objective::Even && snapshot.members.len() <= MAX_MEMBERS_TO_COMPARE;
+        if compare && !self.json && !plan.moves.is_empty() {
+            let other = plan::for_snapshot(snapshot, policy, Objective::Peak)?;
+            if other.moves.len() < plan.moves.len() {
+                let ((before, after), (_, alternative)) =
+                    (peak_ppm(snapshot, policy, plan), peak_ppm(snapshot, policy, &other));
+                let [before, after, alternative] =
+                    [before, after, alternative].map(|ppm| (ppm + 5_000) / 10_000);
+                text += &format!(
+                    "peak load {before}% -> {after}%; `--objective peak` reaches {alternative}% with {}, but leaves \
+                     the other members and resources less even\n",
+                    count_moves(other.moves.len())
+                );
+            }
+        }
+        print_result(app, self.json, plan, text)?;
+        Ok(Exit::SUCCESS)
+    }
+
     /// Reads the policy and applies the command-line overrides.
     pub fn policy(&self, app: &App) -> Result<Policy> {
         let mut policy = self.policy.read(app)?;
@@ -69,7 +112,8 @@ impl PlanArgs {
         let rejections = recorded_rejections(app, client).await?;
         let gather = GatherOptions { cache_dir: Some(&journals), on_wait };
         let options = ObserveOptions { gather, shell: shell.as_ref(), rejections: &rejections };
-        self.target.with_quorum(app, plan::for_cluster(client, policy, &Goal::Balance, options)).await
+        let goal = Goal::Balance(self.objective());
+        self.target.with_quorum(app, plan::for_cluster(client, policy, &goal, options)).await
     }
 }
 
@@ -79,22 +123,21 @@ impl Run for Plan {
         let policy = how.policy(app)?;
         if let Some(file) = snapshot {
             let (name, text) = crate::input::read_text_within(app, &file, crate::input::MAX_LARGE_BYTES)?;
-            let plan = plan::for_snapshot(&Snapshot::from_json(&name, &text)?, &policy)?;
+            let snapshot = Snapshot::from_json(&name, &text)?;
+            let plan = plan::for_snapshot(&snapshot, &policy, how.objective())?;
             if !plan.moves.is_empty() {
                 app.output.print_err(
                     "this plan is offline: it cannot check that the members still accept these instances, \
                      or measure sizes that the snapshot lacks",
                 );
             }
-            return show(app, &plan, how.json);
+            return how.show(app, &snapshot, &policy, &plan);
         }
         app.block_on(async {
             let client = how.target.client(app).await?;
-            show(
-                app,
-                &how.compute(app, &client, &policy, &|message| app.output.print_err(message)).await?.plan,
-                how.json,
-            )
+            let planned =
+                how.compute(app, &client, &policy, &|message| app.output.print_err(message)).await?;
+            how.show(app, &planned.snapshot, &policy, &planned.plan)
         })
     }
 }
@@ -104,11 +147,6 @@ pub async fn recorded_rejections(app: &App, client: &Client) -> Result<Rejection
     let fingerprint = client.server_info().await?.environment.certificate_fingerprint.clone();
     let now_s = Timestamp::now().as_second().try_into().unwrap_or(0);
     Ok(Journal::peek(&directory(app), &fingerprint)?.active_rejections(now_s))
-}
-
-pub fn show(app: &App, plan: &Planned, json: bool) -> Result<Exit> {
-    print_result(app, json, plan, table(plan))?;
-    Ok(Exit::SUCCESS)
 }
 
 /// Renders a plan's moves as a table, followed by its refusals and findings.
@@ -130,14 +168,18 @@ fn table(plan: &Planned) -> String {
     text += &match plan.moves.len() {
         0 => format!("nothing to move; imbalance {}\n", ratio(i.before_ppm)),
         n => format!(
-            "{n} {}; imbalance {} -> {} (lower bound {})\n",
-            if n == 1 { "move" } else { "moves" },
+            "{}; imbalance {} -> {} (lower bound {})\n",
+            count_moves(n),
             ratio(i.before_ppm),
             ratio(i.after_ppm),
             ratio(i.bound_ppm)
         ),
     };
     text
+}
+
+fn count_moves(n: usize) -> String {
+    format!("{n} {}", if n == 1 { "move" } else { "moves" })
 }
 
 fn row(m: &Move) -> Vec<String> {

@@ -1,6 +1,6 @@
 //! `stead fleet rebalance`, and the rendering of its progress.
 
-use super::{directory, plan, plan::PlanArgs, reasons_json, session::with_lock};
+use super::{directory, plan::PlanArgs, reasons_json, session::with_lock};
 use crate::{
     cli::{App, Exit, Run},
     error::Result,
@@ -63,7 +63,7 @@ async fn rebalance(app: &App, args: Rebalance) -> Result<Exit> {
         let planned =
             args.plan.compute(app, &client, &policy, &|message| app.output.print_err(message)).await?;
         note_cleanup(app, &client).await?;
-        return plan::show(app, &planned.plan, args.plan.json);
+        return args.plan.show(app, &planned.snapshot, &policy, &planned.plan);
     }
     // Fail early if the cluster has no quorum, because later requests would hang.
     args.plan.target.with_quorum(app, client.members()).await?;
@@ -77,7 +77,7 @@ async fn rebalance(app: &App, args: Rebalance) -> Result<Exit> {
     let request = rebalance::Request {
         client: &client,
         policy: &policy,
-        goal: &Goal::Balance,
+        goal: &Goal::Balance(args.plan.objective()),
         windows: &args.window,
         outside_window: if args.no_wait { OutsideWindow::Exit } else { OutsideWindow::Wait },
         limits: &limits,

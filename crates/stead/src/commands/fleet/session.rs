@@ -73,7 +73,7 @@ impl Session {
         Request {
             client: &self.client,
             policy: &self.policy,
-            goal: &Goal::Balance,
+            goal: &Goal::Balance(stead_placement::Objective::Even),
             windows: &[],
             outside_window: OutsideWindow::Wait,
             limits: &self.limits,

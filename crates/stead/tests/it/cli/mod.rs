@@ -243,6 +243,31 @@ fn a_plan_from_a_snapshot_needs_no_server() {
     assert!(result.stderr.starts_with("this plan is offline"), "{}", result.stderr);
 }
 
+#[test]
+fn a_plan_shows_what_its_extra_moves_achieve() {
+    let member = |name: &str| {
+        serde_json::json!({ "name": name, "architectures": ["x86_64"], "state": "online", "schedulable": "all",
+            "memory_mib": 8192, "cpu_milli": 4000 })
+    };
+    // Memory is the most used resource and is even. CPU is not.
+    let instances = [("a", "node1", 2000), ("b", "node1", 2000), ("c", "node2", 100), ("d", "node2", 100)].map(
+        |(name, member, cpu_milli)| {
+            serde_json::json!({ "workload": { "id": { "project": "default", "name": name }, "kind": "container",
+                "architecture": "x86_64", "limits": { "memory_mib": 2048, "cpu_milli": cpu_milli } },
+                "member": member, "running": true, "migration": "stopped", "size_mib": 100 })
+        },
+    );
+    let sandbox = Sandbox::new();
+    let snapshot =
+        serde_json::json!({ "members": [member("node1"), member("node2")], "instances": instances });
+    sandbox.file("lab.json", snapshot.to_string());
+    let even = sandbox.run(&["fleet", "plan", "--snapshot", "lab.json"]).stdout;
+    assert!(even.contains("\n2 moves; "), "{even}");
+    assert!(even.contains("\npeak load 50% -> 50%; `--objective peak` reaches 50% with 0 moves"), "{even}");
+    let peak = sandbox.run(&["fleet", "plan", "--snapshot", "lab.json", "--objective", "peak"]).stdout;
+    assert_eq!(peak, "nothing to move; imbalance 1.00\n");
+}
+
 /// Checks the message and exit code 2 for bad input to each command, as text and as JSON.
 #[test]
 fn bad_input_exits_with_2() {
