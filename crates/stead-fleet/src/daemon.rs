@@ -3,7 +3,7 @@
 //! These commands are needed when the API is unavailable: after the loss of quorum, or while the cluster waits for
 //! members with an older version to be upgraded. Callers decide when to run them.
 
-use crate::shell::{Shell, ShellError};
+use crate::shell::{Shell, ShellError, stdout_of};
 use futures_util::future::join_all;
 use std::{collections::BTreeMap, time::Duration};
 use stead_incus::Dialect;
@@ -187,17 +187,20 @@ impl Daemon {
             Dialect::Incus => &["--", "--quiet"][..],
             Dialect::Lxd => &["--quiet"],
         };
-        to_argv(&[socket_override, self.admin(), &["cluster", "recover-from-quorum-loss"], quietly].concat())
+        to_argv(
+            &[socket_override, admin(self.dialect), &["cluster", "recover-from-quorum-loss"], quietly]
+                .concat(),
+        )
     }
 
     /// Returns the command that prints this member's view of the raft configuration as YAML.
     pub fn show_raft_config(&self) -> Vec<String> {
-        to_argv(&[self.admin(), &["cluster", "show"]].concat())
+        to_argv(&[admin(self.dialect), &["cluster", "show"]].concat())
     }
 
     /// Returns the command that runs SQL on the global database.
     pub fn sql(&self, query: &str) -> Vec<String> {
-        to_argv(&[self.admin(), &["sql", "global", query]].concat())
+        sql_command(self.dialect, query)
     }
 
     /// Returns the command that queues SQL to run on the global database when the daemon next starts.
@@ -227,13 +230,29 @@ impl Daemon {
     pub fn list_members(&self) -> Vec<String> {
         to_argv(&[self.dialect.client(), "cluster", "list", &local("")])
     }
+}
 
-    fn admin(&self) -> &'static [&'static str] {
-        match self.dialect {
-            Dialect::Incus => &["incus", "admin"],
-            Dialect::Lxd => &["lxd"],
-        }
+/// Returns the start of the engine's administrative commands.
+fn admin(dialect: Dialect) -> &'static [&'static str] {
+    match dialect {
+        Dialect::Incus => &["incus", "admin"],
+        Dialect::Lxd => &["lxd"],
     }
+}
+
+/// Returns the command that runs SQL on the global database.
+pub(crate) fn sql_command(dialect: Dialect, query: &str) -> Vec<String> {
+    to_argv(&[admin(dialect), &["sql", "global", query]].concat())
+}
+
+/// The LXD snap's state directory, as seen through its mount namespace. Its pools are mounted only there.
+const SNAP_DIRECTORY: &str = "/var/snap/lxd/common/mntns/var/snap/lxd/common/lxd";
+
+/// Returns the directory below which a member's storage pools are mounted.
+pub(crate) async fn pools_parent(shell: &dyn Shell, member: &str, dialect: Dialect) -> &'static str {
+    let is_snap =
+        dialect == Dialect::Lxd && stdout_of(shell, member, &["test", "-d", SNAP_DIRECTORY]).await.is_ok();
+    if is_snap { SNAP_DIRECTORY } else { dialect.facts().directory }
 }
 
 /// Prefixes a name with the `local:` remote, because root's default remote may be another cluster.

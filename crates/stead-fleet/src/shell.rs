@@ -199,8 +199,17 @@ pub(crate) async fn run_user_command(
     member: &str,
     command: &str,
 ) -> Result<(), ShellError> {
-    let CommandOutput { code, stdout, stderr } =
-        shell.run(member, &["sh", "-c", command].map(str::to_owned)).await?;
+    run_user_script(shell, member, &["sh", "-c", command]).await
+}
+
+/// Like [`run_user_command`], for a command line that wraps the user's command.
+pub(crate) async fn run_user_script(
+    shell: &dyn Shell,
+    member: &str,
+    argv: &[&str],
+) -> Result<(), ShellError> {
+    let argv: Vec<String> = argv.iter().map(|word| (*word).to_owned()).collect();
+    let CommandOutput { code, stdout, stderr } = shell.run(member, &argv).await?;
     let last_line = stdout.lines().chain(stderr.lines()).rfind(|line| !line.trim().is_empty());
     match code {
         0 => Ok(()),

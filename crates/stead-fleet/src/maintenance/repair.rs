@@ -10,7 +10,7 @@
 //! has been checked again.
 
 use crate::{
-    daemon::sql_string,
+    daemon::{pools_parent, sql_command, sql_string},
     instance::{id_of, operations::is_busy, project_of},
     observe::{
         Facts, FactsError,
@@ -351,10 +351,7 @@ fn delete_record_command(dialect: Dialect, instance: &Instance, member: &str, po
          projects.id=instances.project_id WHERE instances.name={name} AND nodes.name={member} AND \
          projects.name={project})"
     );
-    match dialect {
-        Dialect::Incus => Command::new(&["incus", "admin", "sql", "global", &query]),
-        Dialect::Lxd => Command::new(&["lxd", "sql", "global", &query]),
-    }
+    Command { argv: sql_command(dialect, &query), may_fail: false }
 }
 
 /// Runs commands on one verified member.
@@ -451,24 +448,25 @@ pub async fn repair(
 ) -> Result<(), RepairError> {
     let layout = leftover.layout()?;
     let target = MemberHost::connect(shell, &leftover.member, client.dialect(), cluster).await?;
-    let (dir, name) = leftover.path.rsplit_once('/').unwrap_or(("", &leftover.path));
+    let directory = pools_parent(shell, &leftover.member.0, client.dialect()).await;
+    let path = leftover.path.replacen(client.dialect().facts().directory, directory, 1);
+    let (dir, name) = path.rsplit_once('/').unwrap_or(("", &path));
     if layout == VolumeLayout::Directories {
         let home = MemberHost::connect(shell, &leftover.instance_member, client.dialect(), cluster).await?;
         check_not_shared(&target, &home, dir, leftover).await?;
     }
     check_idle(client, leftover).await?;
-    // Require the pool's directory to be visible. If it is not, as with the LXD snap, the repair would remove the
-    // database record but leave the volume on disk.
+    // If the pool's directory is not visible, the repair would remove the database record but leave the volume on disk.
     target.run(&Command::new(&["test", "-d", dir])).await?;
     check_has_own_volume(client, shell, cluster, leftover).await?;
     let aside = format!("{dir}/.stead-left-{name}");
     // Clean up after an interrupted repair.
     target.delete(layout, &aside).await?;
-    target.rename(&leftover.path, &aside).await?;
+    target.rename(&path, &aside).await?;
     // The instance may have moved to this member since the last check. Any move that starts after the rename gets a new
     // volume.
     if let Err(moving) = check_idle(client, leftover).await {
-        target.rename(&aside, &leftover.path).await?;
+        target.rename(&aside, &path).await?;
         return Err(moving);
     }
     target.delete(layout, &aside).await?;
@@ -495,7 +493,8 @@ async fn check_has_own_volume(
         return Ok(());
     }
     let home = MemberHost::connect(shell, &leftover.instance_member, client.dialect(), cluster).await?;
-    match now.root_pool().and_then(|pool| volume_path(client.dialect().facts().directory, pool, &now)) {
+    let directory = pools_parent(shell, &at.0, client.dialect()).await;
+    match now.root_pool().and_then(|pool| volume_path(directory, pool, &now)) {
         Some(path) if home.exists(&path).await? => Ok(()),
         _ => Err(RepairError::OnlyCopy { instance, member, at }),
     }

@@ -82,7 +82,7 @@ async fn du_usage(client: &Client, shell: &dyn Shell, pool: &str, instance: &Ins
     if !shell.reaches(&instance.location) {
         return None;
     }
-    let directory = client.dialect().facts().directory;
+    let directory = crate::daemon::pools_parent(shell, &instance.location, client.dialect()).await;
     let path = volume_path(directory, pool, instance)?;
     let mut argv = ["du", "-s", "-k", path.as_str()].map(str::to_owned).to_vec();
     if instance.snapshots.as_ref().is_some_and(|s| !s.is_empty()) {

@@ -120,8 +120,11 @@ async fn is_on_disk(
     pool: &str,
     instance: &Instance,
 ) -> bool {
-    let path = volume_path(client.dialect().facts().directory, pool, instance);
-    let Some(path) = path.filter(|_| shell.reaches(member)) else { return false };
+    if !shell.reaches(member) {
+        return false;
+    }
+    let directory = crate::daemon::pools_parent(shell, member, client.dialect()).await;
+    let Some(path) = volume_path(directory, pool, instance) else { return false };
     let argv = ["test", "-e", path.as_str()].map(str::to_owned);
     shell.run(member, &argv).await.is_ok_and(|output| output.code == 0)
 }

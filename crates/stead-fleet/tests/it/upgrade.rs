@@ -7,6 +7,7 @@ use std::{
     cell::{Cell, RefCell},
     collections::{BTreeMap, BTreeSet},
     fs,
+    sync::atomic::{AtomicBool, Ordering},
     time::Duration,
 };
 use stead_fleet::{
@@ -95,8 +96,14 @@ async fn killed_at_any_moment_no_host_reboots_twice() {
     let request = request(&client, &policy, &limits, dir.path());
     let timeout = Duration::from_secs(30);
     let has_begun = Cell::new(false);
-    let context =
-        Context { world: &hosts, request, timeout, clock: &Zoned::now, emit: &|_| has_begun.set(true) };
+    let context = Context {
+        world: &hosts,
+        request,
+        timeout,
+        check_storage: true,
+        clock: &Zoned::now,
+        emit: &|_| has_begun.set(true),
+    };
     let options = UpgradeOptions { reboot: true, ..UpgradeOptions::default() };
     let (_keep, stop) = watch::channel(false);
     let (mut kills, mut steps) = (0, 1);
@@ -180,7 +187,14 @@ impl<'a> Operator<'a> {
         emit: impl Fn(Event),
     ) -> Result<Report, UpgradeError> {
         let (world, request) = (&self.hosts, self.request());
-        let context = Context { world, request, timeout: Duration::ZERO, clock: &noon, emit: &emit };
+        let context = Context {
+            world,
+            request,
+            timeout: Duration::ZERO,
+            check_storage: true,
+            clock: &noon,
+            emit: &emit,
+        };
         Box::pin(upgrade(context, options, restart, self.stop.subscribe())).await
     }
 
@@ -338,4 +352,32 @@ async fn previously_evacuated_member_stays_evacuated() {
     assert_eq!(ann.turns(&options, drop).await, ["node1", ""]);
     assert_eq!(ann.client.member("node1").await.unwrap().value.status, "Evacuated");
     assert_ne!(placement_of(&fake, "c0").0, "node1");
+}
+
+/// A shell on which the user's command changes the installed version of the engine.
+struct UpgradingShell(AtomicBool);
+
+impl Shell for UpgradingShell {
+    fn reaches(&self, _: &str) -> bool {
+        true
+    }
+    fn run<'a>(&'a self, _: &'a str, argv: &'a [String]) -> BoxFuture<'a, Result<CommandOutput, ShellError>> {
+        let is_upgraded =
+            self.0.fetch_or(argv.last().is_some_and(|word| word == "dnf upgrade"), Ordering::Relaxed);
+        let stdout = if is_upgraded { "6.0.5\n" } else { "6.0.4\n" }.to_owned();
+        Box::pin(async move { Ok(CommandOutput { code: 0, stdout, stderr: String::new() }) })
+    }
+}
+
+#[tokio::test]
+async fn a_command_that_upgrades_the_engine_stops_the_upgrade_before_the_reboot() {
+    let fake = unbalanced_cluster(1, |_, _| {});
+    let (ann, shell) = (Operator::new(&fake), UpgradingShell(AtomicBool::new(false)));
+    let (world, request) = (&ann.hosts, Request { shell: &shell, ..ann.request() });
+    let context =
+        Context { world, request, timeout: Duration::ZERO, check_storage: true, clock: &noon, emit: &drop };
+    let options = UpgradeOptions { run: Some("dnf upgrade".into()), ..reboot() };
+    let error = Box::pin(upgrade(context, &options, false, ann.stop.subscribe())).await.unwrap_err();
+    assert_eq!(error.to_string(), "the command upgraded the engine on node2 from 6.0.4 to 6.0.5");
+    assert!(ann.hosts.booted().is_empty());
 }

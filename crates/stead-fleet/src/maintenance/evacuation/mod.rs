@@ -6,6 +6,7 @@
 //! again.
 
 mod remaining;
+mod stuck;
 
 use crate::{
     instance::operations::is_busy,
@@ -198,6 +199,16 @@ pub enum EvacuationError {
     /// The engine's restore would stop ephemeral instances in order to move them back.
     #[error("restoring {member} would stop, and therefore delete, these ephemeral instances: {}", instances.join(", "))]
     RestoreDeletes { member: MemberName, instances: Vec<String> },
+    #[error("{0} is being restored by another command")]
+    BeingRestored(MemberName),
+    /// The engine has no request that ends this status. `command` resets it in the database.
+    #[error("{member} is stuck in the status Restoring, and resetting that failed")]
+    Stuck {
+        member: MemberName,
+        command: String,
+        #[source]
+        source: crate::shell::ShellError,
+    },
     #[error(transparent)]
     Plan(#[from] PlanError),
     #[error(transparent)]
@@ -222,6 +233,8 @@ impl Failure for EvacuationError {
             | Self::Stop { .. }
             | Self::Record { .. }
             | Self::Mark { .. }
+            | Self::BeingRestored(_)
+            | Self::Stuck { .. }
             | Self::RestoreDeletes { .. } => FailureKind::Failed,
         }
     }
@@ -239,6 +252,10 @@ impl Failure for EvacuationError {
                  with `incus config edit` or `lxc config edit`"
                     .into(),
             ),
+            Self::BeingRestored(_) => Some("rerun the command when that has finished".into()),
+            Self::Stuck { command, .. } => {
+                Some(format!("pass --shell, or run this on a member and then rerun the command: {command}"))
+            }
             Self::NoEvacuationMode { .. } => {
                 Some("set cluster.evacuate=stop on these instances and rerun the command".into())
             }
@@ -422,6 +439,9 @@ pub async fn restore(
     emit: &dyn Fn(Event),
 ) -> Result<Report, EvacuationError> {
     let client = request.client;
+    if get_member(client, member).await?.status == "Restoring" {
+        Box::pin(stuck::end_restore(client, request.shell, member)).await?;
+    }
     // A daemon that is killed during an evacuation leaves its member in the status `Evacuating`.
     if matches!(get_member(client, member).await?.status.as_str(), "Evacuated" | "Evacuating") {
         Box::pin(remaining::restore_member(client, member)).await?;

@@ -10,6 +10,7 @@ use super::{
     plan::{Observed, Plan, Step, Turn, UpgradeOptions, blockers, not_ready_reason, quorum_risk},
     progress,
     progress::Progress,
+    storage,
 };
 use crate::{
     maintenance::{
@@ -18,7 +19,7 @@ use crate::{
     },
     rebalance,
     rebalance::{Clock, Request, StartWindow},
-    shell::{Shell, check_substitution, run_user_command},
+    shell::{Shell, check_substitution, run_user_script, stdout_of},
     upgrade::{AccessError, OPTIONS_DIFFER_HINT, RESUME_HINT, Wait, World, progress::ProgressFile},
 };
 use std::{
@@ -37,6 +38,8 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Maximum number of attempts at the safety checks before a member is upgraded. Retrying gives a leader election time
 /// to finish.
 const MAX_CHECK_ATTEMPTS: u32 = 20;
+/// Runs the shell command `$1`, and keeps apt from installing another release of the engine.
+pub const KEEP_ENGINE_SCRIPT: &str = include_str!("keep-engine.sh");
 
 /// Progress of a host upgrade.
 #[derive(Debug, Clone, PartialEq)]
@@ -76,6 +79,10 @@ pub enum UpgradeError {
     /// The safety checks failed.
     #[error("cannot take {member} out of service: {}", obstacles.join("; "))]
     Unsafe { member: MemberName, obstacles: Vec<String> },
+    #[error("cannot take {member} out of service: {reason}")]
+    Storage { member: MemberName, reason: String },
+    #[error("the command upgraded the engine on {member} from {from} to {to}")]
+    EngineUpgraded { member: MemberName, from: String, to: String },
     #[error("{member}: cannot {step}: {reason}")]
     Step { member: MemberName, step: Step, reason: StepError },
     #[error("{member} did not become healthy within {after_s} s: {reason}")]
@@ -127,6 +134,13 @@ impl Failure for UpgradeError {
             Self::Unsafe { .. } => Some(format!(
                 "no member was taken out of service; check the cluster with `stead fleet health`, then {RESUME_HINT}"
             )),
+            Self::Storage { .. } => Some(format!(
+                "no member was taken out of service; check `ceph status`, then {RESUME_HINT}; --skip-storage-check \
+                 disables this check"
+            )),
+            Self::EngineUpgraded { .. } => Some(format!(
+                "no other member was changed; upgrade the others with `stead fleet upgrade-engine`, then {RESUME_HINT}"
+            )),
             Self::Unhealthy { member, .. } => Some(format!(
                 "no other member was changed; repair {member} until `stead fleet health` reports it as \
                  healthy, then {RESUME_HINT}"
@@ -150,6 +164,8 @@ pub struct Context<'a> {
     pub request: Request<'a>,
     /// Time allowed for a member to become healthy again.
     pub timeout: Duration,
+    /// Whether to wait for Ceph before each member.
+    pub check_storage: bool,
     pub clock: Clock<'a>,
     pub emit: &'a dyn Fn(Event),
 }
@@ -186,6 +202,28 @@ pub async fn check_access<E: From<stead_incus::Error> + From<UpgradeError>>(
 
 /// Observes the cluster and plans the upgrade of its hosts.
 pub async fn plan(context: Context<'_>, options: &UpgradeOptions) -> Result<Plan, UpgradeError> {
+    let mut plan = plan_turns(context, options).await?;
+    if let Some(Turn { member, .. }) = plan.turns.first()
+        && let Some(risk) = storage_risk(context, member).await
+    {
+        plan.obstacles.entry(member.clone()).or_default().push(risk);
+    }
+    Ok(plan)
+}
+
+/// Returns the reason why the cluster's storage cannot lose a host now.
+async fn storage_risk(context: Context<'_>, member: &MemberName) -> Option<String> {
+    if !context.check_storage {
+        return None;
+    }
+    let pools = async { Ok::<_, AccessError>(context.world.connect().await?.storage_pools().await?) };
+    match pools.await {
+        Ok(pools) => storage::risk(context.request.shell, &member.0, &pools).await,
+        Err(error) => Some(error.to_string()),
+    }
+}
+
+async fn plan_turns(context: Context<'_>, options: &UpgradeOptions) -> Result<Plan, UpgradeError> {
     let health = context.world.health().await?;
     if let Some(unknown) = options.members.iter().find(|m| health.member(&m.0).is_none()) {
         return Err(EvacuationError::NoMember(unknown.clone()).into());
@@ -241,6 +279,12 @@ async fn installed_kernels(shell: &dyn Shell, member: &MemberName) -> Option<Hos
     HostKernels::parse(&output.stdout)
 }
 
+/// Returns the version of the engine that is installed on a member, which may differ from the running one.
+async fn installed_engine(context: Context<'_>, member: &MemberName) -> Option<String> {
+    let argv = [context.request.client.dialect().client(), "--version"];
+    Some(stdout_of(context.request.shell, &member.0, &argv).await.ok()?.trim().to_owned())
+}
+
 /// Upgrades the members one at a time and aborts at the first failure. Once `stop` is true, the upgrade finishes the
 /// current member and then returns. `restart` discards the progress of an interrupted upgrade.
 pub async fn upgrade(
@@ -268,7 +312,7 @@ pub async fn upgrade(
             saved
         }
         None => {
-            let turns = plan(context, options).await?.turns;
+            let turns = plan_turns(context, options).await?.turns;
             Progress { options: options.clone(), turns, step: 0, voters: 0, boot_id: None }
         }
     };
@@ -281,6 +325,13 @@ pub async fn upgrade(
                 break;
             }
             progress.voters = check_before_turn(context, &turn.member, options).await?;
+            let risk = async || storage_risk(context, &turn.member).await.filter(|_| !*stop.borrow());
+            if let Some(reason) = wait_while(context, &turn.member, risk).await {
+                return Err(UpgradeError::Storage { member: turn.member, reason });
+            }
+            if *stop.borrow() {
+                break;
+            }
         }
         take_turn(context, &turn, &file, &mut progress, &mut report).await?;
         (context.emit)(Event::Done(turn.member.clone()));
@@ -394,9 +445,18 @@ async fn take_turn(
                     return Err(failed(StepError::HookFailed(status)));
                 }
             }
-            Step::Run { command } => run_user_command(context.request.shell, &member.0, command)
-                .await
-                .map_err(|e| no_access(e.into()))?,
+            Step::Run { command } => {
+                let before = installed_engine(context, member).await;
+                let script = ["sh", "-c", KEEP_ENGINE_SCRIPT, "sh", command];
+                run_user_script(context.request.shell, &member.0, &script)
+                    .await
+                    .map_err(|e| no_access(e.into()))?;
+                // The script stops only apt, so also check the result.
+                let versions = before.zip(installed_engine(context, member).await);
+                if let Some((from, to)) = versions.filter(|(from, to)| from != to) {
+                    return Err(UpgradeError::EngineUpgraded { member: member.clone(), from, to });
+                }
+            }
             Step::BootImage { image } => {
                 context.world.boot_image(&member.0, image).await.map_err(no_access)?
             }

@@ -4,7 +4,10 @@ mod apply;
 pub mod kernel;
 mod plan;
 mod progress;
+mod storage;
 
-pub use apply::{Context, Event, Report, StepError, UpgradeError, check_access, plan, upgrade};
+pub use apply::{
+    Context, Event, KEEP_ENGINE_SCRIPT, Report, StepError, UpgradeError, check_access, plan, upgrade,
+};
 pub use plan::{Plan, Step, UpgradeOptions};
 pub use progress::member_in_downtime;

@@ -118,10 +118,15 @@ async fn an_endless_operation_is_reported_and_blocks_no_other_move() {
         let (fake, dir) = (unbalanced_cluster(2, |_, _| {}), tempfile::tempdir().unwrap());
         let client = fake.client();
         if was_interrupted {
-            let plan = for_cluster(&client, &drain("node1"), &Goal::Balance, ObserveOptions::API_ONLY)
-                .await
-                .unwrap()
-                .plan;
+            let plan = for_cluster(
+                &client,
+                &drain("node1"),
+                &Goal::Balance(stead_placement::Objective::Even),
+                ObserveOptions::API_ONLY,
+            )
+            .await
+            .unwrap()
+            .plan;
             let number = plan.moves.iter().position(|m| m.instance.name == "c0").unwrap();
             let (mut journal, _) = Journal::open(dir.path(), "").unwrap();
             journal.begin("", &plan, vec![], vec![], 1).unwrap();

@@ -43,6 +43,7 @@ pub struct Upgrade {
     #[arg(long, value_name = "NAME")]
     member: Vec<String>,
     /// A shell command to run on each member. It must be idempotent, because it is repeated after an interruption.
+    /// It must not install another release of the engine.
     #[arg(long, value_name = "COMMAND")]
     run: Option<String>,
     /// Boot each member from this Stead image. Requires --cluster.
@@ -77,6 +78,9 @@ pub struct Upgrade {
     /// Time allowed for a member to become healthy again.
     #[arg(long, alias = "patience", value_name = "SECONDS", default_value_t = 900)]
     timeout: u64,
+    /// Do not wait for Ceph to be healthy before each member.
+    #[arg(long)]
+    skip_storage_check: bool,
     /// Discard an unfinished upgrade and start again with the first member.
     #[arg(long, alias = "anew")]
     restart: bool,
@@ -145,7 +149,14 @@ async fn attempt(app: &App, args: &Upgrade, options: &UpgradeOptions, has_lock: 
     };
     let emit = |event| app.output.print_err(line(event));
     let timeout = Duration::from_secs(args.timeout);
-    let context = Context { world: &hosts, request, timeout, clock: &clock, emit: &emit };
+    let context = Context {
+        world: &hosts,
+        request,
+        timeout,
+        check_storage: !args.skip_storage_check,
+        clock: &clock,
+        emit: &emit,
+    };
     if args.dry_run {
         let plan = host::plan(context, options).await?;
         print_result(app, args.json, &plan, plan.to_string())?;

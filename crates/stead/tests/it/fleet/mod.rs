@@ -1,6 +1,7 @@
 //! Tests of `stead fleet` on real clusters. This module has the shared fixture and the tests of trust, rebalancing,
 //! placement and resuming after kills and daemon restarts.
 
+mod ceph;
 pub mod channel;
 mod client;
 pub mod differential;
@@ -8,6 +9,7 @@ pub mod engine_upgrade;
 pub mod faults;
 pub mod host_upgrade;
 pub mod safety;
+mod stuck_member;
 pub mod sysctl;
 pub mod unmovable;
 
