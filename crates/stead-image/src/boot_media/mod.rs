@@ -6,6 +6,7 @@
 
 pub mod disk;
 mod fat;
+pub mod filesystem;
 mod grub;
 pub mod iso;
 pub mod pxe;

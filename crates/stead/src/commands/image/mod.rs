@@ -15,6 +15,7 @@ mod push;
 mod pxe;
 mod recipes;
 mod rm;
+mod rootfs;
 mod save;
 mod show;
 mod transfer;
@@ -52,6 +53,7 @@ subcommands! {
     Disk(disk::Disk),
     Iso(iso::Iso),
     Pxe(pxe::Pxe),
+    Rootfs(rootfs::Rootfs),
     ImportLinuxkit(import_linuxkit::ImportLinuxkit),
 }
 
