@@ -165,6 +165,13 @@ impl schemars::JsonSchema for MacAddress {
     }
 }
 
+/// Returns whether `text` is a valid Debian package, suite or component name.
+pub(crate) fn is_debian_name(text: &str) -> bool {
+    !text.is_empty()
+        && !text.starts_with('-')
+        && text.bytes().all(|b| b.is_ascii_alphanumeric() || b"+-.:_~=*/".contains(&b))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -3,7 +3,7 @@
 
 pub mod kubernetes;
 
-use crate::{Architecture, Digest, KeyError, ParseError};
+use crate::{Architecture, Digest, KeyError, ParseError, names::is_debian_name};
 use schemars::JsonSchema;
 use serde::{Deserialize, Deserializer, Serialize};
 use serde_untagged::UntaggedEnumVisitor;
@@ -72,6 +72,10 @@ pub struct GoSource {
     /// Go build tags.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub tags: Vec<String>,
+    /// Enables cgo, with these Debian packages for headers and libraries, such as `libacl1-dev`. They come from the suite
+    /// of the recipe's base. List the libraries that the program needs at run time in the base's packages.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub cgo: Option<Vec<String>>,
     /// String variables for the linker to set, as `package.name: value`.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub variables: BTreeMap<String, Variable>,
@@ -355,6 +359,9 @@ impl GoSource {
         let word = |b: u8| b.is_ascii_alphanumeric() || b"_.".contains(&b);
         if let Some(bad) = self.tags.iter().find(|t| t.is_empty() || !t.bytes().all(word)) {
             return err("tags", format!("{bad:?} is not a valid build tag"));
+        }
+        if let Some(bad) = self.cgo.iter().flatten().find(|package| !is_debian_name(package)) {
+            return err("cgo", format!("{bad:?} is not a valid Debian package name"));
         }
         for (name, value) in &self.variables {
             let named = name.rsplit_once('.').is_some_and(|(package, variable)| {

@@ -8,7 +8,7 @@ pub use crate::{oci::OciBase, text::Scalar};
 use crate::{
     engine::EngineKind,
     kernel_source::KernelSource,
-    names::ImageName,
+    names::{ImageName, is_debian_name},
     oci,
     oci::{ImageSource, Reference},
     programs::Programs,
@@ -202,6 +202,13 @@ pub enum Base {
     Scratch,
 }
 
+impl Base {
+    /// Returns the Debian settings, if this is a Debian base.
+    pub fn debian(&self) -> Option<&Debian> {
+        if let Self::Debian(debian) = self { Some(debian) } else { None }
+    }
+}
+
 /// A root filesystem built from Debian packages.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
@@ -251,13 +258,6 @@ impl Debian {
             essential: true,
         })
     }
-}
-
-/// Returns whether `text` is a valid package, suite or component name.
-fn is_debian_name(text: &str) -> bool {
-    !text.is_empty()
-        && !text.starts_with('-')
-        && text.bytes().all(|b| b.is_ascii_alphanumeric() || b"+-.:_~=*/".contains(&b))
 }
 
 fn yes() -> bool {

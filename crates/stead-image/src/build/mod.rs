@@ -307,7 +307,14 @@ impl Builder<'_> {
                     let note = |text: &str| self.steps.note(&observed.step, text);
                     let parts = observed.build(self.store, scratch, self.steps.canceller, &note)?;
                     let mut again = Inputs::open(self.store, &format!("programs {}", observed.inputs));
-                    if programs::observe(source, self.job.architecture, &self.job.dir, &mut again)?.inputs
+                    if programs::observe(
+                        source,
+                        self.job.recipe.base.debian(),
+                        self.job.architecture,
+                        &self.job.dir,
+                        &mut again,
+                    )?
+                    .inputs
                         != observed.inputs
                     {
                         return Err(ImageError::Io {

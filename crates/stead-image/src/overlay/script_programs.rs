@@ -60,7 +60,7 @@ pub(crate) fn observe(
             return Err(invalid(n, "to", reason.to_owned()));
         }
     }
-    all.iter().map(|one| programs::observe(one, architecture, base_dir, inputs)).collect()
+    all.iter().map(|one| programs::observe(one, None, architecture, base_dir, inputs)).collect()
 }
 
 /// Builds the programs unless they are cached, and copies them into `bin` or into archives in `archives`. The programs

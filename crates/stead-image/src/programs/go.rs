@@ -12,6 +12,8 @@ use crate::{
     programs::{
         elf, gomod,
         gomod::GoMod,
+        sysroot,
+        sysroot::Sysroot,
         toolchain::{Go, Toolchain},
     },
     store::{Scratch, Store, inputs::Inputs},
@@ -28,6 +30,7 @@ use std::{
 use stead_model::{
     Architecture, Digest,
     programs::{GoSource, Variable},
+    recipe::Debian,
 };
 use stead_os::Program;
 
@@ -65,6 +68,8 @@ pub struct Module {
     /// The directory with go.mod, for a local module.
     dir: Option<PathBuf>,
     ldflags: String,
+    /// Present if the module uses cgo.
+    sysroot: Option<Sysroot>,
     /// The modules that go into the programs, with their versions.
     pub modules: BTreeMap<String, String>,
     /// Hash of everything the programs depend on.
@@ -78,6 +83,7 @@ impl Module {
     /// Fails if no Go toolchain is new enough, a file is missing, or the module depends on files outside its directory.
     pub fn observe(
         source: &GoSource,
+        base: Option<&Debian>,
         architecture: Architecture,
         base_dir: &Path,
         inputs: &mut Inputs,
@@ -113,6 +119,9 @@ impl Module {
         source.packages.iter().for_each(|pick| {
             key.text(&pick.path);
         });
+        let cgo = source.cgo.as_deref();
+        let sysroot =
+            cgo.map(|packages| Sysroot::observe(packages, base, architecture, &mut key)).transpose()?;
         let modules = if dir.is_some() { module.direct_dependencies() } else { module.require };
         Ok(Self {
             toolchain,
@@ -120,6 +129,7 @@ impl Module {
             architecture,
             dir,
             ldflags,
+            sysroot,
             modules,
             inputs: key.digest(),
         })
@@ -163,11 +173,14 @@ impl Module {
             Some(dir) => dir.clone(),
             None => self.fetch(&go, canceller, scratch, note)?,
         };
+        let root = scratch.join("sysroot");
+        self.sysroot.iter().try_for_each(|sysroot| sysroot.unpack(&root, scratch, note))?;
         let mut programs = Vec::new();
         for (n, pick) in self.source.packages.iter().enumerate() {
             let out = scratch.join(format!("program-{n}"));
             // If Go is interrupted, its temporary files are removed with the scratch directory.
             let run = self.build_invocation(go.program(), n, &dir, &out).env("GOTMPDIR", scratch);
+            let run = if self.sysroot.is_some() { sysroot::enable_cgo(run, &root) } else { run };
             let mut compiled = 0u32;
             self.run(canceller, &run, &pick.path, &dir, |line| {
                 if is_package(line) {
@@ -177,7 +190,7 @@ impl Module {
                     note(&line["go: ".len()..]);
                 }
             })?;
-            check_program(&pick.path, &out)?;
+            check_program(&pick.path, &out, self.sysroot.is_some())?;
             programs.push(out);
         }
         // Run `go mod verify` only once for each go.sum in a build, because it hashes about 500 MB for Kubernetes. Go
@@ -343,12 +356,12 @@ fn ldflags(source: &GoSource, module: &GoMod) -> Result<String> {
     Ok(flags)
 }
 
-/// Checks that the build produced a static executable.
-fn check_program(package: &str, path: &Path) -> Result<()> {
+/// Checks that the build produced an executable, which must be static unless it uses cgo.
+fn check_program(package: &str, path: &Path, cgo: bool) -> Result<()> {
     let refuse =
         |reason: &str| Err(ImageError::GoBuild { package: package.to_owned(), detail: reason.to_owned() });
     match elf::identify(&fs::read(path).at("read", path)?) {
-        elf::Executable::Elf { interpreter: None, .. } => Ok(()),
+        elf::Executable::Elf { interpreter, .. } if cgo || interpreter.is_none() => Ok(()),
         elf::Executable::Elf { interpreter: Some(i), .. } => {
             refuse(&format!("the executable is not static: it requires {i}"))
         }

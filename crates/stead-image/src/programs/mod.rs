@@ -8,6 +8,7 @@ pub(crate) mod download;
 pub mod elf;
 pub(crate) mod go;
 pub mod gomod;
+mod sysroot;
 pub(crate) mod toolchain;
 
 use crate::{
@@ -35,6 +36,7 @@ use std::{
 use stead_model::{
     Architecture, Artifact, Digest,
     programs::{Programs, image_path},
+    recipe::Debian,
 };
 
 /// The file mode of every program.
@@ -91,16 +93,17 @@ enum Origin {
     Files(Vec<PathBuf>),
 }
 
-/// Resolves a program source and computes its cache key.
+/// Resolves a program source and computes its cache key. `base` is the recipe's Debian base, if it has one.
 pub(crate) fn observe(
     programs: &Programs,
+    base: Option<&Debian>,
     architecture: Architecture,
     base_dir: &Path,
     inputs: &mut Inputs,
 ) -> Result<Observed> {
     let step = format!("programs:{}", programs.label());
     if let Some(source) = &programs.go {
-        let module = go::Module::observe(source, architecture, base_dir, inputs)?;
+        let module = go::Module::observe(source, base, architecture, base_dir, inputs)?;
         let from = match (&source.dir, &source.module, &source.version) {
             (Some(dir), ..) => dir.clone(),
             (_, Some(module), Some(version)) => format!("{module}@{version}"),
@@ -476,7 +479,7 @@ mod tests {
         let get = |path: &str, sha256: &str, keys: &str, trusted: Option<&Path>| {
             let yaml = format!("{{url: \"{}{path}\", sha256: {sha256}{keys}}}", server.address);
             let mut observed =
-                observe(&source(&yaml), Architecture::HOST, dir.path(), &mut Inputs::open(&store, "t"))
+                observe(&source(&yaml), None, Architecture::HOST, dir.path(), &mut Inputs::open(&store, "t"))
                     .unwrap();
             let Origin::Download { run, .. } = &mut observed.origin else { panic!("{observed:?}") };
             **run = (**run).clone().env("no_proxy", "*");

@@ -94,6 +94,53 @@ fn unpacked(squashfs: &Path, to: &Path) {
     assert!(out.status.success(), "{}", String::from_utf8_lossy(&out.stderr));
 }
 
+/// Prints the version of the C library that it was compiled against, and calls another library.
+const CGO: &str = "package main\n\n// #cgo LDFLAGS: -lacl\n// #include <features.h>\n// #include <sys/acl.h>\nimport \"C\"\n\n\
+    func main() { println(C.__GLIBC__, C.__GLIBC_MINOR__, C.acl_init(1) != nil) }\n";
+
+#[stead_test(host, programs("go", "gcc", "mmdebstrap", "mksquashfs", "unsquashfs"), long)]
+fn a_cgo_program_is_built_against_the_suite_of_its_image() {
+    let fixture = Fixture::new();
+    fixture.write("acl/go.mod", "module example.com/acl\n\ngo 1.21\n");
+    fixture.write("acl/main.go", CGO);
+    let programs = "- go: {dir: acl, packages: [{path: ., name: acl}], cgo: [libacl1-dev]}\n  to: /opt\n";
+    fixture.recipe(programs);
+    let refused = fixture.build(&fixture.store("tar")).unwrap_err();
+    assert!(refused.to_string().contains("requires a recipe with a Debian base"), "{refused}");
+
+    let build_for = |suite: &str, store: &str| {
+        let base = format!("{{debian: {{suite: {suite}, packages: [libacl1]}}}}");
+        fixture.write("t.yaml", format!("name: t\nbase: {base}\nprograms:\n{programs}"));
+        let (store, root) = (fixture.store(store), fixture.path(&format!("root-{store}")));
+        let built = fixture.build(&store).unwrap();
+        unpacked(&layer(&store, &built), &root);
+        (store.blob(&built.manifest.layers[0].artifact.digest), root)
+    };
+    for (suite, expected, loader) in
+        [("bookworm", "2 36 true\n", "lib"), ("trixie", "2 41 true\n", "usr/lib")]
+    {
+        let (base, root) = build_for(suite, suite);
+        let libraries = root.join("base");
+        unpacked(&base, &libraries);
+        let directory = libraries.join(loader).join(format!("{}-linux-gnu", std::env::consts::ARCH));
+        let is_loader = |path: &PathBuf| path.file_name().unwrap().to_string_lossy().starts_with("ld-linux");
+        let loader =
+            fs::read_dir(&directory).unwrap().map(|entry| entry.unwrap().path()).find(is_loader).unwrap();
+        let output = Command::new(loader)
+            .arg("--library-path")
+            .arg(&directory)
+            .arg(root.join("opt/acl"))
+            .output()
+            .unwrap();
+        assert_eq!(String::from_utf8_lossy(&output.stderr), expected);
+    }
+    let program = |root: PathBuf| fs::read(root.join("opt/acl")).unwrap();
+    assert!(
+        program(build_for("trixie", "again").1) == program(fixture.path("root-trixie")),
+        "the builds differ"
+    );
+}
+
 #[stead_test(files)]
 fn a_go_module_becomes_a_layer_with_all_names_of_its_program() {
     require_programs(&WITH_GO);

@@ -158,7 +158,7 @@ impl Job {
         let mut programs = recipe
             .programs
             .iter()
-            .map(|source| programs::observe(source, architecture, &dir, &mut inputs))
+            .map(|source| programs::observe(source, recipe.base.debian(), architecture, &dir, &mut inputs))
             .collect::<Result<Vec<_>>>()?;
         let mut images = recipe
             .images
