@@ -2,15 +2,16 @@
 # Packs two existing binaries into a .deb, an .rpm and a tarball, and writes SHA256SUMS. It compiles nothing. The same
 # binaries, commit and tools always give the same bytes.
 #
-# The packages have no maintainer scripts and own nothing in /etc or /var. Installing, upgrading and removing them
-# therefore never starts or stops a service, and never touches clusters or images.
+# The packages have no maintainer scripts and own nothing in /var. Installing, upgrading and removing them therefore
+# never starts or stops a service, and never touches clusters or images. Only the additional .deb for OpenNebula hosts has
+# a file in /etc.
 set -euo pipefail
 export LC_ALL=C TZ=UTC
 umask 022
 
 usage() {
   cat <<'END'
-usage: tools/dist.sh [--bin DIRECTORY] [--out DIRECTORY] [--quick] [deb] [rpm] [tar]
+usage: tools/dist.sh [--bin DIRECTORY] [--out DIRECTORY] [--quick] [deb] [rpm] [tar] [opennebula]
 
   --bin DIRECTORY  where stead and stead-node are (default: build, or build/arm64 for ARCH=arm64 on amd64)
   --out DIRECTORY  where to write the packages (default: dist in that default directory)
@@ -36,13 +37,13 @@ while [ $# -gt 0 ]; do
       shift
       ;;
     --quick) quick=1 ;;
-    deb | rpm | tar) formats+=("$1") ;;
+    deb | rpm | tar | opennebula) formats+=("$1") ;;
     -h | --help) usage; exit ;;
     *) usage >&2; exit 2 ;;
   esac
   shift
 done
-[ ${#formats[@]} -gt 0 ] || formats=(deb rpm tar)
+[ ${#formats[@]} -gt 0 ] || formats=(deb rpm tar opennebula)
 cd "$top"
 
 # The .invalid domain is reserved (RFC 2606): the project has no address yet.
@@ -150,6 +151,24 @@ pack_deb() {
   dpkg-deb --root-owner-group "${compression[@]}" --build "$root" "$work/out/stead_${version}_$architecture.deb" >/dev/null
 }
 
+pack_opennebula() {
+  local name=stead-opennebula-node control
+  local root=$work/$name
+  install -D -m 440 packaging/opennebula/sudoers "$root/etc/sudoers.d/stead-one"
+  install -D packaging/opennebula/vmdk-mapper.sh "$root/usr/libexec/stead/vmdk-mapper"
+  echo nbd | put /dev/stdin "$root/usr/lib/modules-load.d/$name.conf"
+  echo 'options nbd nbds_max=64' | put /dev/stdin "$root/usr/lib/modprobe.d/$name.conf"
+  mkdir -p "$root/usr/share/doc" "$root/DEBIAN"
+  ln -s stead "$root/usr/share/doc/$name"
+  control=$(<packaging/opennebula/control)
+  control=${control//@VERSION@/"$package_version"}
+  printf '%s\n' "${control/@MAINTAINER@/"$maintainer"}" >"$root/DEBIAN/control"
+  echo /etc/sudoers.d/stead-one >"$root/DEBIAN/conffiles"
+  (cd "$root" && find usr -type f -print0 | sort -z | xargs -0 md5sum >DEBIAN/md5sums)
+  set_times "$root"
+  dpkg-deb --root-owner-group -Zxz --build "$root" "$work/out/${name}_${version}_all.deb" >/dev/null
+}
+
 pack_rpm() {
   local root=$work/rpm payload=w6.xzdio
   stage "$root/usr"
@@ -181,12 +200,13 @@ for format in "${formats[@]}"; do
     deb) pack_deb ;;
     rpm) pack_rpm ;;
     tar) pack_tar ;;
+    opennebula) pack_opennebula ;;
   esac
 done
 cd "$work/out"
 sha256sum -- * >"$work/SHA256SUMS"
 mkdir -p "$out"
-rm -f "$out"/stead_*.deb "$out"/stead-*.rpm "$out"/stead-*.tar.gz
+rm -f "$out"/stead*.deb "$out"/stead-*.rpm "$out"/stead-*.tar.gz
 for file in * ../SHA256SUMS; do
   echo "dist: ${out#"$top/"}/${file#../}, $(($(stat -c %s "$file") / 1024)) KiB"
   mv "$file" "$out/"

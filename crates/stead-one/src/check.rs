@@ -4,8 +4,8 @@
 
 use crate::{
     context::Context,
-    driver::Driver,
-    engine::{Engine, EngineError},
+    engine::{DEFAULT_POOL, Engine, EngineError, is_usable},
+    install::NETWORK_PLUGIN,
     lxdrc::Lxdrc,
 };
 use serde::Serialize;
@@ -56,15 +56,19 @@ pub async fn check(context: &Context, rc: &Lxdrc) -> Vec<CheckResult> {
             );
             results.push(CheckResult { name: "engine", verdict: CheckStatus::Good, text });
             results.push(match engine.client.storage_pools().await.map_err(EngineError::from) {
+                Ok(pools) if rc.storage_pool.is_none() && !pools.iter().any(is_usable) => CheckResult {
+                    name: "storage pool",
+                    verdict: CheckStatus::Good,
+                    text: format!("the first deploy creates the pool {DEFAULT_POOL} with the dir driver"),
+                },
                 Ok(pools) => check_result(
                     "storage pool",
                     pools
                         .iter()
-                        .any(|p| p.driver == "dir" && rc.storage_pool.as_ref().is_none_or(|n| *n == p.name)),
+                        .any(|p| is_usable(p) && rc.storage_pool.as_ref().is_none_or(|n| *n == p.name)),
                     Bad,
                     "found a storage pool that uses the dir driver",
-                    "no usable storage pool with the dir driver: create one with `incus storage create one \
-                     dir` or `lxc storage create one dir`",
+                    "the :storage_pool: in lxdrc is not a pool with the dir driver: create it, or remove the key",
                 ),
                 Err(error) => {
                     CheckResult { name: "storage pool", verdict: Bad, text: stead_os::chain(&error) }
@@ -152,15 +156,24 @@ pub async fn check(context: &Context, rc: &Lxdrc) -> Vec<CheckResult> {
         "ruby, ps and lspci are installed for OpenNebula's monitoring client",
         "OpenNebula cannot monitor this host without ruby, ps and lspci: install the packages ruby, procps and pciutils",
     ));
-    if context.driver() == Driver::Lxd {
+    results.push(check_result(
+        "networks",
+        context.remotes().join(NETWORK_PLUGIN).is_file(),
+        Limited,
+        "OpenNebula's network drivers can find the interfaces of instances",
+        &format!(
+            "{} not found, so VLANs and security groups do not work: run `stead one install` and `onehost sync \
+             --force` on the frontend",
+            context.remotes().join(NETWORK_PLUGIN).display()
+        ),
+    ));
+    for (format, mapper) in &rc.mappers {
         results.push(check_result(
-            "networks",
-            installed(&["lxc"]),
+            "mapper",
+            stead_os::command::find(mapper).is_some(),
             Limited,
-            "lxc is installed; OpenNebula's network drivers run it for VMs that use the lxd driver",
-            "lxc not found: OpenNebula's network drivers (up to 6.8) run it for VMs that use the lxd \
-             driver. With Incus, either use the incus driver, or link /usr/local/bin/lxc to incus and add \
-             oneadmin to the incus-admin group",
+            &format!("{} maps {format} images", mapper.display()),
+            &format!("{} is not an executable, so {format} images cannot be used", mapper.display()),
         ));
     }
     results.push(check_sudo(context));

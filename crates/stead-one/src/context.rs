@@ -42,14 +42,19 @@ impl Context {
         self.remotes().join("etc/vmm").join(self.driver().name()).join("lxdrc")
     }
     /// Returns true if OpenNebula calls the `reboot` and `reset` scripts twice. Releases 5.10 to 6.8 do so for a driver
-    /// named `lxd`.
-    ///
-    /// The release is read from `VERSION` in the remotes directory. If that file is missing, two calls are assumed.
+    /// named `lxd`, and an unknown release is assumed to.
     pub fn restarts_twice(&self) -> bool {
-        let version = fs::read_to_string(self.remotes().join("VERSION")).unwrap_or_default();
-        let mut numbers = version.trim().split('.').map(|n| n.parse::<u32>().unwrap_or(0));
-        let version = (numbers.next().unwrap_or(0), numbers.next().unwrap_or(0));
-        let twice = version == (0, 0) || ((5, 10)..=(6, 8)).contains(&version);
-        self.driver() == Driver::Lxd && twice
+        self.driver() == Driver::Lxd
+            && self.release().is_none_or(|release| ((5, 10)..=(6, 8)).contains(&release))
+    }
+    /// Returns true if OpenNebula may look for a failure message between markers, as it does up to 6.0.
+    pub fn needs_error_markers(&self) -> bool {
+        self.release().is_none_or(|release| release < (6, 2))
+    }
+    /// Returns OpenNebula's major and minor version, from `VERSION` in the remotes directory.
+    fn release(&self) -> Option<(u32, u32)> {
+        let version = fs::read_to_string(self.remotes().join("VERSION")).ok()?;
+        let mut numbers = version.trim().split('.').map(|n| n.parse().ok());
+        Some((numbers.next()??, numbers.next().flatten().unwrap_or(0)))
     }
 }

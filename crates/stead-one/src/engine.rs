@@ -43,6 +43,13 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 const MAX_LOG_BYTES: u64 = 1 << 20;
 /// How many log errors to report. The first few usually show the cause.
 const MAX_LOG_ERRORS: usize = 5;
+/// The storage pool that the driver creates if the engine has no usable pool.
+pub const DEFAULT_POOL: &str = "one";
+
+/// Returns true if a VM's root filesystem can be mounted into this pool.
+pub fn is_usable(pool: &stead_incus::types::StoragePool) -> bool {
+    pool.driver == "dir" && !matches!(pool.status.as_str(), "Pending" | "Errored")
+}
 
 #[derive(Debug, thiserror::Error)]
 pub enum EngineError {
@@ -52,9 +59,9 @@ pub enum EngineError {
     #[error("no Incus or LXD socket found on this host; tried {}", .0.join(", "))]
     NoSocket(Vec<String>),
     #[error(
-        "the engine has no storage pool with the dir driver, which is required for mounting a VM's root filesystem"
+        "the engine has no storage pool with the dir driver, and creating the pool {DEFAULT_POOL} failed"
     )]
-    NoPool,
+    NoPool(#[source] Error),
     #[error("storage pool {name:?} (set in lxdrc) uses the {driver} driver, but the dir driver is required")]
     PoolDriver { name: String, driver: String },
     #[error("storage pool {0:?} (set in lxdrc) not found")]
@@ -250,7 +257,7 @@ impl Engine {
     /// Collects the server state that is needed to map a VM to an instance, and selects the storage pool.
     ///
     /// # Errors
-    /// Fails if there is no usable `dir` pool.
+    /// Fails if there is no `dir` pool and none can be created.
     pub async fn facts(&self, rc: &Lxdrc, vm: &Vm) -> Result<Facts, EngineError> {
         let profiles = self.with_quorum(self.client.profiles(PROJECT)).await??;
         let pools = self.with_quorum(self.client.storage_pools()).await??;
@@ -266,7 +273,7 @@ impl Engine {
                 name.clone()
             }
             None => {
-                let is_dir = |name: &&String| pools.iter().any(|p| p.name == **name && p.driver == "dir");
+                let is_dir = |name: &&String| pools.iter().any(|p| p.name == **name && is_usable(p));
                 let profile_pool = profiles
                     .iter()
                     .filter(|p| p.name == profile_name)
@@ -274,8 +281,11 @@ impl Engine {
                     .filter(|d| d.get("path").is_some_and(|p| p == "/"))
                     .filter_map(|d| d.get("pool"))
                     .find(is_dir);
-                let any = || pools.iter().find(|p| p.driver == "dir").map(|p| &p.name);
-                profile_pool.or_else(any).cloned().ok_or(EngineError::NoPool)?
+                let any = || pools.iter().find(|p| is_usable(p)).map(|p| &p.name);
+                match profile_pool.or_else(any) {
+                    Some(name) => name.clone(),
+                    None => self.with_quorum(self.create_pool()).await?.map_err(EngineError::NoPool)?,
+                }
             }
         };
         Ok(Facts {
@@ -284,6 +294,22 @@ impl Engine {
             member: self.member.clone(),
             ..Facts::default()
         })
+    }
+
+    /// Creates [`DEFAULT_POOL`] on all members, and returns its name.
+    async fn create_pool(&self) -> Result<String, Error> {
+        let request = || requests::storage::create_pool(DEFAULT_POOL, "dir", &Config::new(), "");
+        if self.member.is_some() {
+            for member in self.client.members().await? {
+                // This fails if an earlier or concurrent deploy has done it. The last request reports any other cause.
+                let _ = self.client.send(&request().query("target", &member.server_name)).await;
+            }
+        }
+        let created = self.client.send(&request()).await;
+        if !self.client.storage_pools().await?.iter().any(|p| p.name == DEFAULT_POOL && is_usable(p)) {
+            created?;
+        }
+        Ok(DEFAULT_POOL.to_owned())
     }
 
     /// Creates an empty, stopped instance on the local member.

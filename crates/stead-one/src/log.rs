@@ -2,14 +2,14 @@
 //!
 //! Lines of the form `INFO: <script>: …`, `ERROR: <script>: …` and `DEBUG: <script>: …` are copied to the VM's log.
 //! OpenNebula 6.2 and later report all of stderr as the failure message, but 5.8 to 6.0 report only the text between
-//! two markers. A failure is therefore written in both forms.
+//! two markers.
 
 use std::{fmt::Display, io::Write};
 
 /// The marker line before a failure message.
-pub(crate) const ERROR_BEGIN_MARKER: &str = "ERROR MESSAGE --8<------";
+const ERROR_BEGIN_MARKER: &str = "ERROR MESSAGE --8<------";
 /// The marker line after a failure message.
-pub(crate) const ERROR_END_MARKER: &str = "ERROR MESSAGE ------>8--";
+const ERROR_END_MARKER: &str = "ERROR MESSAGE ------>8--";
 /// Longer log lines are truncated.
 const MAX_LINE_CHARS: usize = 4000;
 
@@ -34,6 +34,8 @@ impl ScriptStatus {
 pub struct Log<'a> {
     script: &'static str,
     writer: Box<dyn Write + 'a>,
+    /// Whether a failure is repeated between the markers.
+    pub markers: bool,
 }
 
 impl std::fmt::Debug for Log<'_> {
@@ -45,7 +47,7 @@ impl std::fmt::Debug for Log<'_> {
 impl<'a> Log<'a> {
     /// Creates a log that prefixes each line with `script`. The writer is stderr, except in tests.
     pub fn new(script: &'static str, writer: impl Write + 'a) -> Self {
-        Self { script, writer: Box::new(writer) }
+        Self { script, writer: Box::new(writer), markers: true }
     }
     pub fn info(&mut self, text: impl Display) {
         self.line("INFO", &text.to_string());
@@ -57,11 +59,13 @@ impl<'a> Log<'a> {
     pub fn debug(&mut self, text: impl Display) {
         self.line("DEBUG", &text.to_string());
     }
-    /// Logs a fatal error and its causes, both as an ERROR line and between the markers.
+    /// Logs a fatal error and its causes.
     pub fn failure(&mut self, error: &(dyn std::error::Error + 'static)) {
         let text = stead_os::chain(error);
         self.line("ERROR", &text);
-        let _ = writeln!(self.writer, "{ERROR_BEGIN_MARKER}\n{}\n{ERROR_END_MARKER}", one_line(&text));
+        if self.markers {
+            let _ = writeln!(self.writer, "{ERROR_BEGIN_MARKER}\n{}\n{ERROR_END_MARKER}", one_line(&text));
+        }
         let _ = self.writer.flush();
     }
 

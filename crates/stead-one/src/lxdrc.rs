@@ -5,7 +5,10 @@
 //! value for a known key is an error.
 
 use serde_json::{Map, Value};
-use std::path::{Path, PathBuf};
+use std::{
+    collections::BTreeMap,
+    path::{Path, PathBuf},
+};
 use stead_model::{Failure, FailureKind};
 
 const MAX_BYTES: usize = 1 << 20;
@@ -29,7 +32,11 @@ pub struct Lxdrc {
     pub socket: Option<PathBuf>,
     /// How long an instance may take to shut down, in seconds.
     pub shutdown_timeout_s: u32,
+    pub mappers: Mappers,
 }
+
+/// The executables that map further image formats, by the format's name in lower case.
+pub type Mappers = BTreeMap<String, PathBuf>;
 
 /// The console settings under `:vnc:`.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -61,6 +68,7 @@ impl Default for Lxdrc {
             storage_pool: None,
             socket: None,
             shutdown_timeout_s: SHUTDOWN_TIMEOUT_S,
+            mappers: Mappers::new(),
         }
     }
 }
@@ -141,6 +149,7 @@ pub fn parse(file: &str, text: &str) -> Result<(Lxdrc, Vec<String>), LxdrcError>
             "shutdown_timeout" => {
                 rc.shutdown_timeout_s = reader.number(&key, value, 1, 3600, "1 to 3600 seconds")?;
             }
+            "mappers" => rc.mappers = reader.mappers(value)?,
             "socket" => rc.socket = Some(reader.path(&key, value)?),
             _ => reader.unknown.push(key),
         }
@@ -202,6 +211,20 @@ impl Reader<'_> {
         number.ok_or_else(|| self.error(key, &value, expected))
     }
 
+    fn mappers(&self, value: Value) -> Result<Mappers, LxdrcError> {
+        let mapper = |(format, value): (String, Value)| {
+            let name = format.to_ascii_lowercase();
+            if matches!(name.as_str(), "" | "raw" | "qcow2")
+                || !name.bytes().all(|b| b.is_ascii_alphanumeric())
+            {
+                let expected = "a format of letters and digits, other than raw and qcow2";
+                return Err(self.error("mappers", &Value::String(format), expected));
+            }
+            Ok((name, self.path(&format!("mappers.{format}"), value)?))
+        };
+        self.map("mappers", value)?.into_iter().map(mapper).collect()
+    }
+
     fn vnc(&mut self, vnc: &mut Vnc, value: Value) -> Result<(), LxdrcError> {
         for (key, value) in self.map("vnc", value)? {
             let path = format!("vnc.{key}");
@@ -255,6 +278,8 @@ mod tests {
         insta::assert_snapshot!(error(":datastore_location: ../x\n"), @r#"lxdrc: invalid value "../x" for :datastore_location: (expected an absolute path without ".." components)"#);
         insta::assert_snapshot!(error(":filesystem: ntfs\n"), @r#"lxdrc: invalid value "ntfs" for :filesystem: (expected ext4, xfs or btrfs)"#);
         insta::assert_snapshot!(error("- a\n"), @r#"lxdrc: invalid value ["a"] for :: (expected a mapping)"#);
+        insta::assert_snapshot!(error(":mappers:\n  :raw: /bin/x\n"), @r#"lxdrc: invalid value "raw" for :mappers: (expected a format of letters and digits, other than raw and qcow2)"#);
+        assert!(error(":mappers:\n  :vmdk: x\n").contains(":mappers.vmdk: (expected an absolute path"));
         assert!(error(":vnc: [\n").starts_with("lxdrc is not valid YAML"));
     }
 

@@ -3,7 +3,7 @@
 //! The steps themselves are chosen by [`super::plan`].
 
 use super::{
-    DiskError, export, filesystem, fstab,
+    DiskError, custom, export, filesystem, fstab,
     journal::Journal,
     mounts,
     mounts::Access,
@@ -19,6 +19,7 @@ use super::{
 use crate::{
     document::{Disk, DiskKind, ImageFormat, Vm},
     ids::{DiskId, InstanceName},
+    lxdrc::Mappers,
 };
 use std::{
     collections::BTreeSet,
@@ -54,6 +55,7 @@ pub struct Mapper<'a> {
     paths: &'a HostPaths,
     name: InstanceName,
     filesystem: &'a str,
+    mappers: Mappers,
     journal: Journal,
     observer: Observer<'a>,
     /// Warnings for the VM's log.
@@ -67,10 +69,17 @@ impl<'a> Mapper<'a> {
             paths,
             name: name.clone(),
             filesystem,
+            mappers: Mappers::new(),
             journal: Journal::open(&paths.runtime_dir(name))?,
             observer: Box::new(|_, _| {}),
             warnings: Vec::new(),
         })
+    }
+    /// Adds mappers for further image formats.
+    #[must_use]
+    pub fn with_mappers(mut self, mappers: Mappers) -> Self {
+        self.mappers = mappers;
+        self
     }
     /// Registers a callback that receives each step before it runs.
     #[must_use]
@@ -103,7 +112,7 @@ impl<'a> Mapper<'a> {
             DiskKind::File | DiskKind::Block => {
                 let directory = self.paths.vm_dir(vm.id, vm.datastore)?;
                 let (source, allowed) = self.paths.source(&directory, disk)?;
-                let format = match disk.format {
+                let format = match disk.format.clone() {
                     Some(format) => format,
                     None if qcow2::is_image(&probe::read_first_sector(&source)?) => ImageFormat::Qcow2,
                     None => ImageFormat::Raw,
@@ -120,7 +129,9 @@ impl<'a> Mapper<'a> {
             _ => None,
         };
         let (offer, lock) = program.map(|p| self.reserve_device(p)).transpose()?.unwrap_or_default();
-        if let Some(step) = plan::expose(self.paths, &self.name, disk, &bytes, format, &offer)? {
+        if let Some(step) =
+            plan::expose(self.paths, &self.name, disk, &bytes, &format, &offer, &self.mappers)?
+        {
             let exposed = self.perform(disk.id, &step, None)?;
             bytes = exposed.map(|device| device.path().to_owned()).ok_or(DiskError::NoDevice(disk.id))?;
         }
@@ -302,6 +313,15 @@ impl<'a> Mapper<'a> {
                     nbd::map_rbd(image, device.as_deref(), user.as_deref(), conf.as_deref(), *readonly)?;
                 Ok(Some(Device::Path(device)))
             }
+            Step::Custom { mapper, image, directory, readonly } => {
+                let undo = Undo::UnmapCustom {
+                    mapper: mapper.clone(),
+                    image: image.clone(),
+                    directory: directory.clone(),
+                };
+                self.journal.add(disk, undo)?;
+                Ok(Some(Device::Path(custom::map(mapper, image, directory, *readonly)?)))
+            }
             Step::Loop { window, readonly } => {
                 let offset_bytes = window.part.map_or(0, |(offset, _)| offset);
                 self.journal.add(disk, Undo::DetachLoop { bytes: window.bytes.clone(), offset_bytes })?;
@@ -425,6 +445,7 @@ fn undo(undo: &Undo) -> Result<(), DiskError> {
         Undo::EndExport { pidfile, at } => export::stop(pidfile, at),
         Undo::DisconnectNbd { device, image } => nbd::disconnect(device, image),
         Undo::UnmapRbd { image } => nbd::unmap_rbd(image),
+        Undo::UnmapCustom { mapper, image, directory } => custom::unmap(mapper, image, directory),
         Undo::DetachLoop { bytes, offset_bytes } => detach(bytes, *offset_bytes),
         Undo::Unmount { at } => mounts::detach(at),
         Undo::RemoveDirectory { path } => match fs::remove_dir(path) {
@@ -450,6 +471,7 @@ mod tests {
             Undo::DisconnectNbd { device: "/dev/nbd255".into(), image: nowhere.clone() },
             Undo::DetachLoop { bytes: nowhere.clone(), offset_bytes: 0 },
             Undo::EndExport { pidfile: nowhere.clone(), at: nowhere.clone() },
+            Undo::UnmapCustom { mapper: nowhere.clone(), image: nowhere.clone(), directory: nowhere.clone() },
             Undo::Unmount { at: nowhere.clone() },
             Undo::RemoveDirectory { path: nowhere },
         ];

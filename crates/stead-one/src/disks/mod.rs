@@ -8,6 +8,7 @@
 //! The instance's devices are defined in [`crate::instance`]. OpenNebula's transfer drivers create and move the disk
 //! files.
 
+mod custom;
 mod export;
 mod filesystem;
 pub mod fstab;
@@ -125,6 +126,8 @@ pub enum DiskError {
         /// The loop device that the file is attached to.
         device: PathBuf,
     },
+    #[error("mapper {} printed {output:?} instead of the path of a file or device", .mapper.display())]
+    MapperOutput { mapper: PathBuf, output: String },
     #[error("disk {0} is not mounted on this host")]
     NotMounted(DiskId),
     #[error("{} is not mounted", .0.display())]

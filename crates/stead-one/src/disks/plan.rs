@@ -10,6 +10,7 @@ use super::{
 use crate::{
     document::{Disk, DiskKind, ImageFormat, Role},
     ids::{DiskId, InstanceName},
+    lxdrc::Mappers,
 };
 use std::path::Path;
 
@@ -47,6 +48,22 @@ pub enum PlanError {
          and rbd-nbd hangs on such devices: reload the nbd module with a larger nbds_max"
     )]
     NoRbdDevice(DiskId),
+    #[error(
+        "disk {disk} has the format {format}: use raw or qcow2, or add a mapper for it under :mappers: in lxdrc"
+    )]
+    NoMapper { disk: DiskId, format: String },
+}
+
+/// Returns the mapper for a disk that is neither raw nor qcow2.
+///
+/// # Errors
+/// Fails if the disk needs a mapper and has none. Ceph images cannot have one.
+pub fn custom_mapper<'m>(disk: &Disk, mappers: &'m Mappers) -> Result<Option<&'m Path>, PlanError> {
+    let Some(ImageFormat::Other(format)) = &disk.format else { return Ok(None) };
+    match mappers.get(format).filter(|_| !matches!(disk.kind, DiskKind::Rbd { .. })) {
+        Some(mapper) => Ok(Some(mapper)),
+        None => Err(PlanError::NoMapper { disk: disk.id, format: format.clone() }),
+    }
 }
 
 /// The ways in which this host can expose an image as a file or device.
@@ -67,9 +84,18 @@ pub fn expose(
     name: &InstanceName,
     disk: &Disk,
     source: &Path,
-    format: ImageFormat,
+    format: &ImageFormat,
     support: &HostSupport,
+    mappers: &Mappers,
 ) -> Result<Option<Step>, PlanError> {
+    if let Some(mapper) = custom_mapper(disk, mappers)? {
+        return Ok(Some(Step::Custom {
+            mapper: mapper.to_owned(),
+            image: source.to_owned(),
+            directory: paths.runtime_dir(name).join(format!("mapper.{}", disk.id)),
+            readonly: disk.readonly,
+        }));
+    }
     let cache = disk.cache.clone().map(Cache);
     if let DiskKind::Rbd { image, user, conf } = &disk.kind {
         let device = match &support.nbd {
@@ -80,7 +106,7 @@ pub fn expose(
         let (image, user, conf) = (image.clone(), user.clone(), conf.clone());
         return Ok(Some(Step::Rbd { image, device, user, conf, readonly: disk.readonly }));
     }
-    if format == ImageFormat::Raw {
+    if *format == ImageFormat::Raw {
         return Ok(None);
     }
     let (image, readonly) = (source.to_owned(), disk.readonly);

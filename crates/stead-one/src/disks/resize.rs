@@ -40,6 +40,10 @@ impl Mapper<'_> {
                     let reason = "qemu-nbd does not support resizing a qcow2 image that is in use: power off the VM first";
                     return Err(DiskError::OnlineResizeUnsupported { disk, reason });
                 }
+                Undo::UnmapCustom { .. } => {
+                    let reason = "an image with a custom mapper cannot grow while it is in use: power off the VM first";
+                    return Err(DiskError::OnlineResizeUnsupported { disk, reason });
+                }
                 Undo::DetachLoop { bytes, .. } => extend_file(bytes, size_mib << 20)?,
                 _ => {}
             }

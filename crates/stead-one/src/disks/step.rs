@@ -44,6 +44,14 @@ pub enum Step {
         conf: Option<PathBuf>,
         readonly: bool,
     },
+    /// Exposes an image as a raw file or device through a mapper from lxdrc.
+    Custom {
+        mapper: PathBuf,
+        image: PathBuf,
+        /// The directory for the mapper's own files.
+        directory: PathBuf,
+        readonly: bool,
+    },
     /// Attaches a file, or a byte range of a file or device, to a loop device.
     Loop {
         window: Extent,
@@ -97,6 +105,12 @@ pub enum Undo {
     UnmapRbd {
         /// The image name as `pool/image`.
         image: String,
+    },
+    /// Runs the `unmap` command of a mapper from lxdrc.
+    UnmapCustom {
+        mapper: PathBuf,
+        image: PathBuf,
+        directory: PathBuf,
     },
     /// Detaches the loop devices that map a file at the given offset.
     DetachLoop {

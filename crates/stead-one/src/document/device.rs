@@ -31,11 +31,13 @@ pub enum DiskKind {
 /// that root controls.
 const CEPH_DIRECTORY: &str = "/etc/ceph";
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "snake_case")]
 pub enum ImageFormat {
     Raw,
     Qcow2,
+    /// A format that needs a mapper in lxdrc. The name is in lower case.
+    Other(String),
 }
 
 /// The purpose of a disk, from its TYPE attribute.
@@ -97,14 +99,15 @@ impl Disk {
             "swap" => Role::Swap,
             _ => Role::Image,
         };
-        let format = match disk.text("FORMAT").or_else(|| disk.text("DRIVER")) {
-            None => None,
-            Some(text) => match text.to_ascii_lowercase().as_str() {
-                "raw" => Some(ImageFormat::Raw),
-                "qcow2" => Some(ImageFormat::Qcow2),
-                _ => return Err(IdError::new("the disk's FORMAT", &text, "raw or qcow2").into()),
-            },
-        };
+        let format =
+            match alphanumeric(disk, if disk.text("FORMAT").is_some() { "FORMAT" } else { "DRIVER" })? {
+                None => None,
+                Some(text) => match text.to_ascii_lowercase().as_str() {
+                    "raw" => Some(ImageFormat::Raw),
+                    "qcow2" => Some(ImageFormat::Qcow2),
+                    other => Some(ImageFormat::Other(other.to_owned())),
+                },
+            };
         let (size, original) = (disk.number("SIZE")?, disk.number("ORIGINAL_SIZE")?);
         Ok(Self {
             id,
@@ -214,12 +217,16 @@ pub struct Nic {
     pub inbound_kbytes: Option<u64>,
     /// From OUTBOUND_AVG_BW, in kB/s (1 kB = 1000 bytes).
     pub outbound_kbytes: Option<u64>,
-    /// True if VN_MAD is an Open vSwitch driver. Open vSwitch keeps a port after its interface is deleted.
+    /// From VLAN_ID, if the NIC is on Open vSwitch.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub vlan: Option<u64>,
+    /// True if VN_MAD is an Open vSwitch driver.
     pub open_vswitch: bool,
 }
 
 impl Nic {
     pub(super) fn parse(nic: Element<'_>) -> Result<Self, DocumentError> {
+        let open_vswitch = nic.text("VN_MAD").is_some_and(|m| m.contains("ovswitch"));
         Ok(Self {
             id: nic.value("NIC_ID")?.ok_or(DocumentError::Missing("NIC/NIC_ID"))?,
             mac: nic.text("MAC").map(mac).transpose()?,
@@ -227,7 +234,8 @@ impl Nic {
             target: interface(nic, "TARGET")?,
             inbound_kbytes: nic.number("INBOUND_AVG_BW")?,
             outbound_kbytes: nic.number("OUTBOUND_AVG_BW")?,
-            open_vswitch: nic.text("VN_MAD").is_some_and(|m| m.contains("ovswitch")),
+            vlan: if open_vswitch { nic.number("VLAN_ID")? } else { None },
+            open_vswitch,
         })
     }
     /// Returns the interface name in the instance, which is also the name of the engine device.

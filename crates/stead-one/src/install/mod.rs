@@ -24,6 +24,8 @@ use stead_os::{PathContext, PathError};
 const MARKER: &str = "Installed by stead one install";
 /// The directory in the remotes that holds replaced files under their original relative paths.
 const BACKUP_DIR: &str = "before-stead";
+/// The plugin for OpenNebula's network drivers, which load every file in its directory.
+pub(crate) const NETWORK_PLUGIN: &str = "vnm/vnmmad-load.d/stead.rb";
 /// The hypervisors whose probes can serve as link targets, in order of preference. Every release includes the KVM
 /// probes.
 const REFERENCES: [&str; 3] = ["kvm", "lxc", "qemu"];
@@ -54,7 +56,7 @@ pub struct Inspection {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 #[serde(tag = "step", rename_all = "snake_case")]
 pub enum Step {
-    /// An executable stub.
+    /// An executable stub or plugin.
     Script { path: PathBuf, text: String },
     /// A symlink to one of OpenNebula's scripts. It is skipped if the path already exists.
     Link {
@@ -339,7 +341,8 @@ fn detect(remotes: &Path) -> Option<Layout> {
 /// Returns the installation steps. `program` is the path of the `stead` binary on the hosts.
 pub fn plan(program: &Path, found: &Inspection) -> Vec<Step> {
     let layout = found.layout;
-    let mut steps = Vec::new();
+    let mut steps =
+        vec![Step::Script { path: NETWORK_PLUGIN.into(), text: include_str!("network.rb").to_owned() }];
     for driver in [Driver::Lxd, Driver::Incus] {
         let vmm = Path::new("vmm").join(driver.name());
         for script in SCRIPTS {

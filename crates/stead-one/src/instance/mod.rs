@@ -151,6 +151,10 @@ pub fn build_spec(
     config.insert("security.nesting".into(), vm.nesting.unwrap_or(false).to_string());
     // Without this key, LXD assumes that the files mounted into an empty instance are already shifted.
     config.insert(IDMAP_KEY.into(), facts.idmap.clone().unwrap_or_else(|| UNSHIFTED.to_owned()));
+    if vm.context.is_some() {
+        // OpenNebula's context service waits 90 s for a CD drive, which a container never gets. Only systemd reads this.
+        config.insert("environment.SYSTEMD_PROC_CMDLINE".into(), "systemd.mask=dev-sr0.device".into());
+    }
     if let Some(raw) = &vm.raw {
         config.extend(raw::parse(raw)?);
     }
@@ -292,12 +296,13 @@ fn pinned(cpus: &[u32]) -> Option<String> {
 /// Builds the engine device for a NIC. Fails if the NIC has no bridge.
 pub fn nic_device(nic: &Nic) -> Result<Config, InstanceError> {
     let bridge = nic.bridge.as_ref().ok_or_else(|| InstanceError::NoBridge(nic.id.to_string()))?;
-    let mut device = Config::from([
-        ("type".to_owned(), "nic".to_owned()),
-        ("nictype".to_owned(), "bridged".to_owned()),
-        ("name".to_owned(), nic.name()),
-        ("parent".to_owned(), bridge.clone()),
-    ]);
+    let mut device = Config::from([("type".to_owned(), "nic".to_owned()), ("name".to_owned(), nic.name())]);
+    if nic.open_vswitch && nic.target.is_some() {
+        // The driver adds the interface to the bridge itself, so that the port outlives a reboot.
+        device.insert("nictype".into(), "p2p".into());
+    } else {
+        device.extend([("nictype".into(), "bridged".into()), ("parent".into(), bridge.clone())]);
+    }
     if let Some(target) = &nic.target {
         device.insert("host_name".into(), target.clone());
     }

@@ -127,7 +127,7 @@ impl<'a> Job<'a, '_> {
         Ok(self.engine.instance(&self.name).await?.map(|t| t.value))
     }
     pub(super) fn mapper(&self) -> Result<Mapper<'a>, ScriptError> {
-        Ok(Mapper::open(self.paths, &self.name, &self.rc.filesystem)?)
+        Ok(Mapper::open(self.paths, &self.name, &self.rc.filesystem)?.with_mappers(self.rc.mappers.clone()))
     }
     /// Fetches the instance and fails if it does not exist.
     pub(super) async fn instance(&self) -> Result<Instance, ScriptError> {

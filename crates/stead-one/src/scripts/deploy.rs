@@ -75,7 +75,7 @@ impl Job<'_, '_> {
             if instance.status != "Running" {
                 self.engine.set_state(&self.name, StateAction::Start).await?;
             }
-            self.start_console(vm)?;
+            self.after_start(vm)?;
             return Ok(self.name.to_string());
         }
         if let Some(instance) = existing {
@@ -103,6 +103,7 @@ impl Job<'_, '_> {
         self.log_warnings(&mut mapper);
         if created.is_err() || result.is_err() {
             self.roll_back(&mut mapper, created.is_ok()).await;
+            vm.nics.iter().filter(|_| created.is_ok()).for_each(|nic| self.remove_ovs_port(nic));
         }
         created?;
         result?;
@@ -208,7 +209,7 @@ impl Job<'_, '_> {
         self.correct_idmap(pool).await?;
         self.remove_stale_interfaces(vm, &vm.nics);
         self.first_start(vm).await?;
-        self.start_console(vm)?;
+        self.after_start(vm)?;
         self.engine.set_visibility(&self.name, Visibility::Visible).await?;
         Ok(())
     }
@@ -383,8 +384,9 @@ impl Job<'_, '_> {
         self.remove_directory();
     }
 
-    /// Starts the console of a running instance, if the document configures one.
-    pub(super) fn start_console(&mut self, vm: &Vm) -> Result<(), ScriptError> {
+    /// Adds the Open vSwitch ports of a running instance, and starts its console if the document configures one.
+    pub(super) fn after_start(&mut self, vm: &Vm) -> Result<(), ScriptError> {
+        vm.nics.iter().try_for_each(|nic| self.add_ovs_port(nic))?;
         if let Some(graphics) = &vm.graphics {
             let warnings =
                 console::start(self.context, self.paths, self.rc, self.engine, &self.name, graphics)?;

@@ -2,7 +2,7 @@
 
 use super::{Job, ParseResult, ScriptArgs, ScriptError, local_action, no_output};
 use crate::{
-    disks::{is_mounted, program, require_idle},
+    disks::{is_mounted, require_idle},
     document::{Disk, Nic, Vm},
     engine::{EngineError, stored_document},
     ids::DiskId,
@@ -155,7 +155,7 @@ impl Job<'_, '_> {
                 config.extend(encoded.iter().map(|encoded| (DOCUMENT_KEY.to_owned(), encoded.clone())));
             })
             .await?;
-        Ok(())
+        self.add_ovs_port(nic)
     }
 
     pub(super) async fn detach_nic(&mut self, vm: &Vm, mac: &str) -> Result<(), ScriptError> {
@@ -180,14 +180,6 @@ impl Job<'_, '_> {
             self.remove_ovs_port(nic);
         }
         Ok(())
-    }
-
-    /// Removes the NIC's Open vSwitch port, if any. Open vSwitch keeps the port after the interface is deleted.
-    pub(super) fn remove_ovs_port(&mut self, nic: &Nic) {
-        let (true, Some(bridge), Some(target)) = (nic.open_vswitch, &nic.bridge, &nic.target) else { return };
-        if let Err(error) = program("ovs-vsctl").args(["--if-exists", "del-port", bridge, target]).run() {
-            self.log.error(stead_os::chain(&error));
-        }
     }
 }
 

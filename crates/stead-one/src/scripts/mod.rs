@@ -14,6 +14,7 @@ mod hotplug;
 mod migrate;
 mod peer;
 mod poll;
+mod ports;
 mod resize;
 mod restart;
 mod save;
@@ -438,6 +439,7 @@ pub fn run(
     stderr: impl Write,
 ) -> ScriptStatus {
     let mut log = Log::new(script.name, stderr);
+    log.markers = context.needs_error_markers();
     match execute(script, arguments, context, stdin, &mut log) {
         Ok(output) => {
             if !output.is_empty() && writeln!(stdout, "{output}").and_then(|()| stdout.flush()).is_err() {

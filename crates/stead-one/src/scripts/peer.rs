@@ -6,11 +6,10 @@
 use super::{Job, ParseResult, ScriptArgs, ScriptError, cluster_action, local_action, no_output};
 use crate::{
     context::Context,
-    disks::DiskError,
+    disks::{DiskError, plan},
     document::{DiskKind, Vm},
     ids::{HostName, VmId},
     instance,
-    log::{ERROR_BEGIN_MARKER, ERROR_END_MARKER},
     quoting::shell_word,
 };
 use std::{
@@ -117,14 +116,14 @@ pub(super) fn run_on_peer(
 
 /// Extracts the failure message from a remote script's stderr, falling back to the end of the output.
 fn failure_message(stderr: &str) -> String {
-    let message =
-        stderr.split_once(ERROR_BEGIN_MARKER).and_then(|(_, rest)| rest.split_once(ERROR_END_MARKER));
-    let text = message.map_or(stderr, |(message, _)| message).trim();
+    let last_error =
+        stderr.lines().filter_map(|line| line.strip_prefix("ERROR: ")?.split_once(": ")).next_back();
+    let text = last_error.map_or(stderr, |(_script, message)| message).trim();
     let skip = text.chars().count().saturating_sub(TAIL_CHARS);
     text.chars().skip(skip).collect::<String>().replace('\n', " | ")
 }
 
-/// Parses the arguments of `ready`, which checks that this host can receive a VM. It changes nothing.
+/// Parses the arguments of `ready`, which checks that this host can receive a VM.
 pub(super) fn ready(args: &ScriptArgs<'_>) -> ParseResult {
     cluster_action(args.instance(0)?, (), async |job, ()| {
         let (vm, document) = job.document()?;
@@ -144,7 +143,7 @@ pub(super) fn release(args: &ScriptArgs<'_>) -> ParseResult {
 }
 
 impl Job<'_, '_> {
-    /// Checks the document, the storage pool and the VM's disk files, without changing anything.
+    /// Checks the document, the storage pool and the VM's disk files, without changing the VM.
     pub(super) async fn check_deployable(&mut self, vm: &Vm, document: &str) -> Result<(), ScriptError> {
         let mut facts = self.engine.facts(self.rc, vm).await?;
         let directory = self.paths.vm_dir(vm.id, vm.datastore)?;
@@ -156,6 +155,7 @@ impl Job<'_, '_> {
             vm.disks.iter().filter(|d| !d.is_swap() && matches!(d.kind, DiskKind::File | DiskKind::Block))
         {
             self.paths.source(&directory, disk)?;
+            plan::custom_mapper(disk, &self.rc.mappers).map_err(DiskError::from)?;
         }
         Ok(())
     }
@@ -264,7 +264,9 @@ mod tests {
         let line = command_line(&context, &"host2".parse().unwrap(), "restore", &["a".into()]).unwrap();
         insta::assert_snapshot!(line.join(" "), @"runuser -u oneadmin -- ssh -o BatchMode=yes -o ConnectTimeout=15 -o ServerAliveInterval=15 -o ServerAliveCountMax=4 -- host2 /var/tmp/one/vmm/incus/restore a");
         assert_eq!(
-            failure_message("INFO: restore: x\nERROR MESSAGE --8<------\nno\nERROR MESSAGE ------>8--\n"),
+            failure_message(
+                "ERROR: restore: x\nERROR: restore: no\nERROR MESSAGE --8<------\nno\nERROR MESSAGE ------>8--\n"
+            ),
             "no"
         );
         assert_eq!(failure_message("ssh: connect to host x: refused\n"), "ssh: connect to host x: refused");

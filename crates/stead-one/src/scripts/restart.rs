@@ -32,10 +32,10 @@ impl Job<'_, '_> {
         let is_second = self.context.restarts_twice() && self.take_restart_marker()?;
         if !is_second {
             self.halt(&instance, force).await?;
-            for nic in stored.iter().flat_map(|vm| &vm.nics) {
-                self.remove_ovs_port(nic);
-            }
             if self.context.restarts_twice() {
+                for nic in stored.iter().flat_map(|vm| &vm.nics) {
+                    self.remove_ovs_port(nic);
+                }
                 // OpenNebula now runs the network drivers' scripts. The second call starts the instance.
                 self.engine.set_visibility(&self.name, Visibility::Busy).await?;
                 return self.write_restart_marker();
@@ -86,7 +86,7 @@ impl Job<'_, '_> {
             Err(error) => return Err(error.into()),
         }
         if let Some(vm) = vm {
-            self.start_console(vm)?;
+            self.after_start(vm)?;
         }
         Ok(())
     }

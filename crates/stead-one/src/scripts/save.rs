@@ -178,7 +178,7 @@ impl Job<'_, '_> {
                 self.engine.set_visibility(&self.name, Visibility::Saved).await?;
                 return Err(error);
             }
-            self.start_console(&vm)?;
+            self.after_start(&vm)?;
             self.engine.set_visibility(&self.name, Visibility::Visible).await?;
             return Ok(());
         }

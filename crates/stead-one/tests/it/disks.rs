@@ -355,6 +355,40 @@ fn partitions_are_mounted_according_to_fstab() {
 }
 
 #[stead_test(host)]
+fn vmdk_images_are_mapped_by_the_example_mapper() {
+    let w = Datastores::new(&["qemu-img", "qemu-storage-daemon", "mkfs.ext4"]);
+    require_device("/dev/fuse");
+    let (raw, disk) = (w.dir.join("raw"), w.disk(0));
+    image(&w, &raw, "ext4", 16);
+    run("qemu-img", &["convert", "-O", "vmdk", raw.to_str().unwrap(), disk.to_str().unwrap()]);
+    let vm = vm("<DISK><DISK_ID>0</DISK_ID><FORMAT>VMDK</FORMAT></DISK>");
+    let error =
+        |mut mapper: Mapper<'_>| stead_os::chain(&mapper.map(&vm, &vm.disks[0], &w.at(0)).unwrap_err());
+    let with = |program: PathBuf| w.mapper(&vm).with_mappers([("vmdk".to_owned(), program)].into());
+    let example = || with(stead_testkit::released::checkout().join("packaging/opennebula/vmdk-mapper.sh"));
+    assert!(error(w.mapper(&vm)).contains("add a mapper for it"));
+    assert!(error(with("/bin/true".into())).contains("instead of the path"));
+    for round in 0..2 {
+        let mut mapper = example();
+        mapper.map(&vm, &vm.disks[0], &w.at(0)).unwrap();
+        assert_eq!(fs::read_to_string(w.at(0).join("inside")).unwrap(), "kept");
+        assert_eq!(w.at(0).join("written").exists(), round == 1);
+        fs::write(w.at(0).join("written"), "").unwrap();
+        assert!(block_on(mapper.grow(&vm.disks[0], &w.at(0), 64)).is_err());
+        // The journal is enough to unmap the disk, even if lxdrc no longer names the mapper.
+        w.mapper(&vm).unmap_all().unwrap();
+        w.assert_clean();
+    }
+    // This descriptor refers to a file outside the VM's directory.
+    let extent = format!("createType=\"monolithicFlat\"\nRW 32768 FLAT \"{}\" 0\n", raw.display());
+    fs::write(&disk, format!("# Disk DescriptorFile\nversion=1\nCID=1\nparentCID=ffffffff\n{extent}"))
+        .unwrap();
+    assert!(error(example()).contains("not a single-file sparse VMDK image"));
+    assert!(w.mapper(&vm).is_empty());
+    w.assert_clean();
+}
+
+#[stead_test(host)]
 fn qcow2_images_with_backing_files() {
     let w = Datastores::new(&["qemu-img", "qemu-storage-daemon", "mkfs.xfs"]);
     require_device("/dev/fuse");

@@ -129,7 +129,9 @@ impl Host {
         match status {
             ScriptStatus::Failure => {
                 assert!(
-                    failed && stderr.contains("ERROR MESSAGE --8<------\n"),
+                    failed
+                        && stderr.contains("ERROR MESSAGE --8<------\n")
+                            == self.context.needs_error_markers(),
                     "the script failed without an error message: {case}"
                 );
                 assert_eq!(stdout, "", "{case}");

@@ -9,20 +9,20 @@ use stead_testkit::{
 };
 
 /// The extra packages for the node image: disk tools and a minimal Ceph cluster.
-const PACKAGES: [&str; 8] =
+pub const PACKAGES: [&str; 8] =
     ["gdisk", "lvm2", "qemu-utils", "rbd-nbd", "xorriso", "ceph-common", "ceph-mon", "ceph-osd"];
 /// A script that starts a Ceph cluster on a node. It takes the node's address as its argument.
 const CEPH: &str = include_str!("ceph.sh");
 
-/// Builds the node image from the shipped recipe plus [`PACKAGES`], and returns its name. Skips the test if the Debian
+/// Builds the node image from the shipped recipe plus `packages`, and returns its name. Skips the test if the Debian
 /// mirror is unreachable.
-pub fn build(w: &World, driver: &str) -> String {
+pub fn build(w: &World, name: &str, driver: &str, packages: &[&str]) -> String {
     let base = format!("{driver}-node");
     let shown: serde_json::Value = serde_json::from_str(&w.ok(&["image", "show", &base, "--json"])).unwrap();
     let program = shown["paths"]["stead-node"].as_str().unwrap();
     let shipped = Path::new(env!("CARGO_MANIFEST_DIR")).join(format!("../../images/{base}.yaml"));
-    let image = format!("one-disks-{driver}-node");
-    let packages: String = PACKAGES.iter().map(|p| format!("      - {p}\n")).collect();
+    let image = format!("{name}-{driver}-node");
+    let packages: String = packages.iter().map(|p| format!("      - {p}\n")).collect();
     let recipe = fs::read_to_string(shipped).unwrap();
     let recipe = recipe.replacen(&format!("name: {base}\n"), &format!("name: {image}\n"), 1);
     let recipe = recipe.replacen("    packages:\n", &format!("    packages:\n{packages}"), 1);

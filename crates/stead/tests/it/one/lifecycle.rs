@@ -111,9 +111,6 @@ impl TestVm<'_> {
             "{}",
             again.stderr
         );
-        assert!(again.stderr.contains(
-            "ERROR MESSAGE --8<------\ninstance one-7 is already running\nERROR MESSAGE ------>8--"
-        ));
         assert_eq!(host.status("one-7"), "RUNNING");
 
         monitoring(host);
@@ -207,10 +204,11 @@ impl TestVm<'_> {
         assert_eq!(host.setting("one-7", "limits.memory"), "128MiB");
         assert!(host.inside("one-7", "cat /sys/class/net/eth1/address").contains("02:00:c0:a8:00:02"));
         host.inside("one-7", "touch /root/again && ls -ln /root/again /data/written | grep -q ' 0  *0 '");
-        // Stopping the instance also removes the Open vSwitch port of a hotplugged NIC.
+        // The Open vSwitch port is removed only if OpenNebula configures the network again.
         ports_dropped(host);
         restart(host, "reset");
-        assert_eq!(ports_dropped(host), "--if-exists del-port onebr0 one-7-1\n");
+        let removed = if host.driver == "lxd" { "--if-exists del-port onebr0 one-7-1\n" } else { "" };
+        assert_eq!(ports_dropped(host), removed);
         assert!(host.inside("one-7", "ls /sys/class/net").contains("eth1"));
 
         // A reboot starts an instance that had stopped on its own. This works whether the script is called once or

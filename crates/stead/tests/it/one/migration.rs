@@ -9,35 +9,48 @@ use stead_testkit::stead_test;
 /// node.
 #[stead_test(engine, exclusive("one"))]
 fn vms_move_between_members_of_a_cluster() {
-    with_two_hosts([("one-move", "node1"), ("one-move", "node2")], |hosts| {
-        moves(hosts);
-        migrate_imported_instance(hosts);
-        members::another_members_instance(hosts);
-    });
+    with_two_hosts(
+        &World::new(&["incus-node"]),
+        "incus-node",
+        [("one-move", "node1"), ("one-move", "node2")],
+        |hosts| {
+            moves(hosts);
+            migrate_imported_instance(hosts);
+            members::another_members_instance(hosts);
+        },
+    );
 }
 
 #[stead_test(engine, exclusive("one"), long)]
 fn vms_move_between_hosts_that_share_datastores_only() {
-    with_two_hosts([("one-move-a", "node1"), ("one-move-b", "node1")], moves);
+    with_two_hosts(
+        &World::new(&["incus-node"]),
+        "incus-node",
+        [("one-move-a", "node1"), ("one-move-b", "node1")],
+        moves,
+    );
 }
 
 /// OpenNebula's names for the two hosts.
 pub const NAMES: [&str; 2] = ["host-a", "host-b"];
 
-fn with_two_hosts(places: [(&'static str, &'static str); 2], work: impl Fn(&[Host<'_>; 2])) {
-    let w = World::new(&["incus-node"]);
-    let image = image(&w);
+pub fn with_two_hosts(
+    w: &World,
+    base: &str,
+    places: [(&'static str, &'static str); 2],
+    work: impl Fn(&[Host<'_>; 2]),
+) {
+    let image = image(w);
     let mut clusters: Vec<&str> = places.iter().map(|(cluster, _)| *cluster).collect();
     clusters.dedup();
     let nodes = places.len() / clusters.len();
     for cluster in &clusters {
         let file = format!(
-            "name: {cluster}\nimage: incus-node\nnodes: {nodes}\nengine: incus\nmachine: {{backend: namespace}}\n"
+            "name: {cluster}\nimage: {base}\nnodes: {nodes}\nengine: incus\nmachine: {{backend: namespace}}\n"
         );
         w.ok(&["up", &w.file(cluster, &file)]);
     }
-    let hosts =
-        places.map(|(cluster, node)| Host { world: &w, cluster, node, driver: "incus", local: false });
+    let hosts = places.map(|(cluster, node)| Host { world: w, cluster, node, driver: "incus", local: false });
     for host in &hosts {
         host.install(&image, "6.6.0");
     }

@@ -1,11 +1,13 @@
 //! Tests the OpenNebula driver against real engines on Stead nodes, calling its scripts the way `one_vmm_exec` does.
 
 mod console;
-mod disks;
+pub mod disks;
 mod host;
 mod lifecycle;
 mod members;
 pub mod migration;
+mod networks;
+mod new_host;
 pub mod quorum;
 
 use crate::common::World;
@@ -278,10 +280,13 @@ fn installed_and_uninstalled(host: &Host<'_>) {
         assert!(check.lines().any(|l| l.starts_with(line)), "{line} is missing:\n{check}");
     }
     assert!(check.contains("oneadmin ALL=(root) NOPASSWD: /usr/local/bin/stead one run *"), "{check}");
-    // With the lxd driver, OpenNebula's network drivers run `lxc`, but this node has only Incus.
-    let check = host.run(&[&one[..], &["check", "--driver", "lxd"], &remotes].concat(), "").stdout;
-    assert!(check.lines().any(|l| l.starts_with("networks") && l.contains("limited")), "{check}");
+    let networks = || {
+        let check = host.run(&[&one[..], &["check"], &remotes].concat(), "").stdout;
+        check.lines().find_map(|l| l.strip_prefix("networks")).unwrap().trim().to_owned()
+    };
+    assert!(networks().starts_with("good"), "{}", networks());
     host.ok(&[&one[..], &["uninstall"], &remotes].concat());
+    assert!(networks().starts_with("limited"), "{}", networks());
     let twice = host.ok(&[&one[..], &["uninstall"], &remotes].concat());
     assert_eq!(twice, "the driver is not installed\n");
     assert_eq!(host.ok(&["sh", "-c", Host::REMOTES]), host.ok(&["cat", "/var/lib/one/remotes"]));
@@ -346,7 +351,7 @@ fn oneadmin_runs_scripts_through_sudo() {
 fn disks_of_every_kind(cluster: &'static str, driver: &'static str) {
     require_programs(&["qemu-system-x86_64"]);
     let w = World::new(&[&format!("{driver}-node")]);
-    let image = disks::build(&w, driver);
+    let image = disks::build(&w, "one-disks", driver, &disks::PACKAGES);
     with_node(&w, cluster, driver, "6.6.0", &image, disks::NODES, disks::every_kind);
 }
 

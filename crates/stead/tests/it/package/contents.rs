@@ -24,10 +24,13 @@ fn packages_are_complete_reproducible_and_pass_lintian() {
     let sums = |packages: &Packages| fs::read_to_string(packages.file("SHA256SUMS")).unwrap();
     assert_eq!(sums(&first), sums(&second));
     let checked = succeed(Command::new("sha256sum").args(["--check", "SHA256SUMS"]).current_dir(&*first.0));
-    assert_eq!(checked.lines().count(), 3);
+    assert_eq!(checked.lines().count(), 4);
 
+    let deb = format!("_{}.deb", stead_model::Architecture::HOST);
     let run = |program, option, suffix| succeed(Command::new(program).arg(option).arg(first.file(suffix)));
-    for listing in [run("dpkg-deb", "-c", ".deb"), run("rpm", "-qlp", ".rpm"), run("tar", "-tf", ".tar.gz")] {
+    for listing in
+        [run("dpkg-deb", "-c", deb.as_str()), run("rpm", "-qlp", ".rpm"), run("tar", "-tf", ".tar.gz")]
+    {
         let expected = [
             "/bin/stead\n",
             "/bin/stead-node\n",
@@ -47,5 +50,11 @@ fn packages_are_complete_reproducible_and_pass_lintian() {
     // The packages of tests are not compressed.
     let expected =
         "--suppress-tags=uses-no-compression-for-control-tarball,uses-no-compression-for-data-tarball";
-    assert_eq!(run("lintian", expected, ".deb"), "");
+    assert_eq!(run("lintian", expected, deb.as_str()), "");
+    assert_eq!(run("lintian", expected, "_all.deb"), "");
+    let opennebula = run("dpkg-deb", "-c", "_all.deb");
+    assert!(
+        opennebula.lines().any(|l| l.starts_with("-r--r-----") && l.ends_with("sudoers.d/stead-one")),
+        "{opennebula}"
+    );
 }
