@@ -33,12 +33,13 @@ use stead_incus::{
 use stead_model::{Failure, FailureKind, format::FormatError};
 use stead_os::poll::Poller;
 use stead_placement::{
-    plan::{Move, Violation},
+    plan::{Finding, Move, Violation},
     snapshot::{Evacuation as Wish, Instance, InstanceId, MemberName},
 };
 use tokio::sync::watch;
 
-/// Maximum number of drain rounds. Another round is needed if instances are created on the member during a drain.
+/// Maximum number of rounds of moves. Another round is needed if instances are created on the member during a drain, or
+/// if the member goes offline during a restore.
 const MAX_ROUNDS: usize = 3;
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// Time allowed for a restored member to come online. This is long enough for two heartbeats.
@@ -457,7 +458,7 @@ pub async fn restore(
     }
     let goal = Goal::Return { member: member.clone(), instances: instances.clone() };
     let mut moved =
-        Box::pin(rebalance::rebalance(Request { goal: &goal, ..request }, clock, stop, emit)).await?;
+        Box::pin(move_back(Request { goal: &goal, ..request }, member, clock, stop, emit)).await?;
     let now = client.instances().await.map_err(request_failed("list the cluster's instances"))?;
     let away: BTreeSet<InstanceId> = now
         .iter()
@@ -478,6 +479,30 @@ pub async fn restore(
     let is_done = away.is_empty() && not_started.is_empty();
     moved.summary.pending_restarts.extend(not_started);
     Ok(Report { summary: moved.summary, remaining, is_done })
+}
+
+/// Moves instances back to a restored member. A member that has just started can miss a heartbeat and count as offline
+/// again, so a plan that finds it offline is repeated once it is online.
+async fn move_back(
+    request: Request<'_>,
+    member: &MemberName,
+    clock: Clock<'_>,
+    stop: watch::Receiver<bool>,
+    emit: &dyn Fn(Event),
+) -> Result<rebalance::Report, EvacuationError> {
+    let is_offline = |f: &Finding| matches!(f, Finding::Offline { member: name, .. } if name == member);
+    let mut moved = Box::pin(rebalance::rebalance(request, clock, stop.clone(), emit)).await?;
+    for _ in 1..MAX_ROUNDS {
+        if *stop.borrow() || !moved.plan.report.findings.iter().any(is_offline) {
+            break;
+        }
+        emit(Event::Waiting(format!("waiting for {member}, which is offline again")));
+        wait_until_online(request.client, member).await?;
+        let earlier = moved.summary.moves;
+        moved = Box::pin(rebalance::rebalance(request, clock, stop.clone(), emit)).await?;
+        moved.summary.moves.splice(0..0, earlier);
+    }
+    Ok(moved)
 }
 
 /// Asks the engine to evacuate or restore a member. A request from an interrupted run may complete before this one, so

@@ -55,6 +55,31 @@ async fn an_unknown_evacuation_mode_is_neither_moved_nor_stopped() {
 }
 
 #[tokio::test]
+async fn restore_waits_for_a_member_that_misses_a_heartbeat() {
+    let (fake, dir) = (unbalanced_cluster(1, |_, _| {}), tempfile::tempdir().unwrap());
+    assert!(on_node1(&fake, dir.path(), Command::Evacuate { stop: false }).await.unwrap().is_done);
+    // The clock is first read after the member is restored, and before the moves are planned.
+    let first = std::sync::Once::new();
+    let clock = || {
+        first.call_once(|| fake.set_online("node1", false));
+        Zoned::now()
+    };
+    let waited = std::cell::Cell::new(false);
+    let emit = |event| {
+        if matches!(event, Event::Waiting(_)) {
+            waited.set(true);
+            fake.set_online("node1", true);
+        }
+    };
+    let (_keep, stopping) = watch::channel(false);
+    let (client, policy, limits) = (fake.client(), Policy::default(), Limits::default());
+    let (request, member) = (request(&client, &policy, &limits, dir.path()), "node1".into());
+    let report = Box::pin(evacuation::restore(request, &member, &clock, stopping, &emit)).await.unwrap();
+    assert!(waited.get() && report.is_done, "{report:?}");
+    assert_eq!(placement_of(&fake, "c0"), ("node1".into(), "Running".into()));
+}
+
+#[tokio::test]
 async fn evacuation_mode_does_not_override_force_stop() {
     let fake = with_settings(&[("cluster.evacuate", "force-stop"), ("cluster.evacuate", "live-migrate")]);
     let dir = tempfile::tempdir().unwrap();
