@@ -1,6 +1,6 @@
 //! Tests that an evacuation continues with the other instances when one instance cannot be moved, stopped or started.
 
-use super::{drain, placement_of, rebalance, rebalanced, request, unbalanced_cluster};
+use super::{BALANCE, drain, placement_of, rebalance, rebalanced, request, unbalanced_cluster};
 use jiff::Zoned;
 use std::{path::Path, time::Duration};
 use stead_fleet::{
@@ -9,7 +9,7 @@ use stead_fleet::{
         evacuation,
         evacuation::{EvacuationError, Report},
     },
-    plan::{ObserveOptions, for_cluster, goal::Goal},
+    plan::{ObserveOptions, for_cluster},
     rebalance::{
         Event, Limits, Outcome,
         journal::{Entry, Journal},
@@ -143,15 +143,8 @@ async fn an_endless_operation_is_reported_and_blocks_no_other_move() {
         let (fake, dir) = (unbalanced_cluster(2, |_, _| {}), tempfile::tempdir().unwrap());
         let client = fake.client();
         if was_interrupted {
-            let plan = for_cluster(
-                &client,
-                &drain("node1"),
-                &Goal::Balance(stead_placement::Objective::Even),
-                ObserveOptions::API_ONLY,
-            )
-            .await
-            .unwrap()
-            .plan;
+            let plan =
+                for_cluster(&client, &drain("node1"), &BALANCE, ObserveOptions::API_ONLY).await.unwrap().plan;
             let number = plan.moves.iter().position(|m| m.instance.name == "c0").unwrap();
             let (mut journal, _) = Journal::open(dir.path(), "").unwrap();
             journal.begin("", &plan, vec![], vec![], 1).unwrap();

@@ -39,6 +39,8 @@ use stead_placement::{
 use stead_testkit::fake::{Fake, Fault, Usage, Volume, VolumeKind};
 use tokio::sync::watch;
 
+const BALANCE: Goal = Goal::Balance(stead_placement::Objective::Even);
+
 /// Starts a three-member cluster with `instances` running instances of 1 GiB on the first member.
 pub fn unbalanced_cluster(instances: usize, change: impl Fn(usize, &mut NewInstance)) -> Fake {
     let fake = Fake::cluster(Dialect::Incus, 3).start();
@@ -69,7 +71,7 @@ pub fn request<'a>(
     limits: &'a Limits,
     journals: &'a Path,
 ) -> Request<'a> {
-    let (goal, outside_window) = (&Goal::Balance(stead_placement::Objective::Even), OutsideWindow::Exit);
+    let (goal, outside_window) = (&BALANCE, OutsideWindow::Exit);
     Request { client, policy, goal, windows: &[], outside_window, limits, journals, shell: &NoShell }
 }
 
@@ -329,15 +331,8 @@ async fn resumed_move_finds_the_instance_under_its_temporary_name() {
     let new =
         |name: &str| NewInstance { name: name.into(), config: config.clone(), ..NewInstance::default() };
     fake.put_instance("default", "node1", &new("c0"), true, Usage::default());
-    let plan = for_cluster(
-        &fake.client(),
-        &drain("node1"),
-        &Goal::Balance(stead_placement::Objective::Even),
-        ObserveOptions::API_ONLY,
-    )
-    .await
-    .unwrap()
-    .plan;
+    let plan =
+        for_cluster(&fake.client(), &drain("node1"), &BALANCE, ObserveOptions::API_ONLY).await.unwrap().plan;
     let (mut journal, _) = Journal::open(dir.path(), "").unwrap();
     journal.begin("", &plan, vec![], vec![], 1).unwrap();
     let uuid = Some("5eed".to_owned());
@@ -371,15 +366,7 @@ async fn pending_restart_survives_errors_and_never_starts_another_instance() {
     let (mut journal, _) = Journal::open(dir.path(), "").unwrap();
     let pending = vec![restart("gone", "5eed"), restart("replaced", "old")];
     let still = Policy { max_moves: Some(0), ..Policy::default() };
-    let plan = for_cluster(
-        &fake.client(),
-        &still,
-        &Goal::Balance(stead_placement::Objective::Even),
-        ObserveOptions::API_ONLY,
-    )
-    .await
-    .unwrap()
-    .plan;
+    let plan = for_cluster(&fake.client(), &still, &BALANCE, ObserveOptions::API_ONLY).await.unwrap().plan;
     journal.begin("", &plan, pending, vec![], 1).unwrap();
     drop(journal);
 
@@ -465,15 +452,8 @@ async fn failures_survive_replanning() {
 }
 
 async fn planned_target(fake: &Fake) -> String {
-    let plan = for_cluster(
-        &fake.client(),
-        &drain("node1"),
-        &Goal::Balance(stead_placement::Objective::Even),
-        ObserveOptions::API_ONLY,
-    )
-    .await
-    .unwrap()
-    .plan;
+    let plan =
+        for_cluster(&fake.client(), &drain("node1"), &BALANCE, ObserveOptions::API_ONLY).await.unwrap().plan;
     plan.moves[0].to.0.clone()
 }
 
@@ -541,15 +521,10 @@ async fn plan_avoids_an_offline_member() {
     let new = NewInstance { name: "far".into(), ..NewInstance::default() };
     fake.put_instance("default", "node3", &new, true, Usage::default());
     fake.set_online("node3", false);
-    let plan = for_cluster(
-        &fake.client(),
-        &Policy::default(),
-        &Goal::Balance(stead_placement::Objective::Even),
-        ObserveOptions::API_ONLY,
-    )
-    .await
-    .unwrap()
-    .plan;
+    let plan = for_cluster(&fake.client(), &Policy::default(), &BALANCE, ObserveOptions::API_ONLY)
+        .await
+        .unwrap()
+        .plan;
     assert!(!plan.moves.is_empty() && plan.moves.iter().all(|m| m.to.0 == "node2"), "{plan:?}");
     assert_eq!(plan.report.violations, []);
     let messages: Vec<String> = plan.report.findings.iter().map(ToString::to_string).collect();
@@ -580,15 +555,7 @@ async fn bandwidth_limit_needs_known_sizes() {
             && error.to_string().contains("c0"),
         "{error}"
     );
-    let plan = for_cluster(
-        &client,
-        &drain(&on[0]),
-        &Goal::Balance(stead_placement::Objective::Even),
-        ObserveOptions::API_ONLY,
-    )
-    .await
-    .unwrap()
-    .plan;
+    let plan = for_cluster(&client, &drain(&on[0]), &BALANCE, ObserveOptions::API_ONLY).await.unwrap().plan;
     assert!(plan.moves.iter().all(|m| m.size_mib.is_none()), "an unknown size must not count as 0: {plan:?}");
 }
 
@@ -626,14 +593,7 @@ async fn terraform_instances_are_recognized() {
     let dir = tempfile::tempdir().unwrap();
     let gather = GatherOptions { cache_dir: Some(dir.path()), on_wait: &|_| {} };
     let options = ObserveOptions { gather, shell: &NoShell, rejections: &Default::default() };
-    let planned = for_cluster(
-        &fake.client(),
-        &drain("node1"),
-        &Goal::Balance(stead_placement::Objective::Even),
-        options,
-    )
-    .await
-    .unwrap();
+    let planned = for_cluster(&fake.client(), &drain("node1"), &BALANCE, options).await.unwrap();
     let managed = planned.snapshot.instances.iter().filter(|i| i.terraform);
     assert_eq!(managed.map(|i| i.workload.id.name.as_str()).collect::<Vec<_>>(), ["c1"]);
 }
@@ -643,15 +603,8 @@ async fn a_mistyped_member_is_refused_and_an_absurd_limit_is_not() {
     let fake = unbalanced_cluster(2, |n, new| {
         new.config.extend((n == 1).then(|| ("limits.memory".into(), "2EiB".into())));
     });
-    let plan = async |member| {
-        for_cluster(
-            &fake.client(),
-            &drain(member),
-            &Goal::Balance(stead_placement::Objective::Even),
-            ObserveOptions::API_ONLY,
-        )
-        .await
-    };
+    let plan =
+        async |member| for_cluster(&fake.client(), &drain(member), &BALANCE, ObserveOptions::API_ONLY).await;
     let refused = plan("nod1").await.unwrap_err();
     assert_eq!(refused.to_string(), "the policy drains nod1, which is not a member of the cluster");
     assert_eq!(plan("node1").await.unwrap().plan.moves.len(), 1);
