@@ -547,7 +547,9 @@ impl Builder<'_> {
         sources.push(programs::tree(self.store, &job.recipe.programs, programs)?);
         sources.push(files::tree(&job.recipe, &job.dir)?);
         for (options, observed) in &job.overlays {
-            sources.push(overlay::source(self.store, observed, options, scratch)?);
+            let (source, warning) = overlay::source(self.store, observed, options, scratch)?;
+            self.steps.warn(warning.as_slice());
+            sources.push(source);
         }
         Ok(sources)
     }

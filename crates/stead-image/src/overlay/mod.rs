@@ -220,11 +220,12 @@ pub(crate) fn build_layer_locked(
         return Ok(built(parts, true));
     }
     let scratch = store.scratch()?;
-    let source = source(store, &observed, options, &scratch)?;
+    let (source, warning) = source(store, &observed, options, &scratch)?;
     let sources = [source];
     let merged = Merged::new(&sources)?;
     crate::store::space::check(store.dir(), merged.summary().bytes)?;
-    let parts = layer::pack(store, &scratch, &observed.name, &merged, &sources)?;
+    let mut parts = layer::pack(store, &scratch, &observed.name, &merged, &sources)?;
+    parts.warnings.extend(warning);
     // Hash the inputs again. If a file changed during the build, the layer would be cached under the wrong key.
     let again = observe(store, options, architecture, base_dir)?;
     if again.declared != observed.declared {
@@ -239,42 +240,37 @@ pub(crate) fn build_layer_locked(
     Ok(built(parts, false))
 }
 
-/// Returns the overlay as a source to merge. For a script overlay, this runs the script.
+/// Returns the overlay as a source to merge. For a script overlay, this runs the script, and also returns a warning with
+/// what it printed on stderr.
 pub(crate) fn source(
     store: &Store,
     observed: &Observed,
     options: &OverlayOptions,
     scratch: &Scratch,
-) -> Result<Source> {
+) -> Result<(Source, Option<String>)> {
     let name = observed.path.display().to_string();
+    let tar = |path, name| Source::Tar { path, range: None, name, policy: TarPolicy::OVERLAY };
     Ok(match observed.kind {
-        OverlayKind::Directory => Source::Directory {
-            path: observed.path.clone(),
-            keep_owners: options.keep_owners,
-            portable_modes: options.portable_modes,
-        },
-        OverlayKind::Tar => {
-            Source::Tar { path: observed.path.clone(), range: None, name, policy: TarPolicy::OVERLAY }
+        OverlayKind::Directory => {
+            let OverlayOptions { keep_owners, portable_modes, .. } = *options;
+            (Source::Directory { path: observed.path.clone(), keep_owners, portable_modes }, None)
         }
+        OverlayKind::Tar => (tar(observed.path.clone(), name), None),
         OverlayKind::Script => {
-            let path = run_script(store, observed, options, scratch)?;
-            Source::Tar {
-                path,
-                range: None,
-                name: format!("output of {name}/tar"),
-                policy: TarPolicy::OVERLAY,
-            }
+            let (path, stderr) = run_script(store, observed, options, scratch)?;
+            (tar(path, format!("output of {name}/tar")), script::stderr_warning(&observed.name, &stderr))
         }
     })
 }
 
-/// Runs `./tar -` in the overlay's directory with a clean environment.
+/// Runs `./tar -` in the overlay's directory with a clean environment. Returns the archive's path and the end of the
+/// script's stderr.
 fn run_script(
     store: &Store,
     observed: &Observed,
     options: &OverlayOptions,
     scratch: &Scratch,
-) -> Result<PathBuf> {
+) -> Result<(PathBuf, Vec<u8>)> {
     let out = scratch.path(&format!("{}.tar", observed.inputs.short()));
     let home = scratch.path(&format!("{}.home", observed.inputs.short()));
     fs::create_dir_all(&home).at("create", &home)?;
@@ -327,7 +323,7 @@ fn run_script(
         let names: BTreeSet<&str> = names.lines().collect();
         store.put_cached(&observed.declared, Vec::new(), &names)?;
     }
-    Ok(out)
+    Ok((out, stderr))
 }
 
 /// Directories under the script's HOME for programs and for program archives.

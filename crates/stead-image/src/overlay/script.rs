@@ -1,5 +1,5 @@
-//! Diagnoses why an overlay's `tar` script cannot run. The kernel reports most causes only as "No such file or
-//! directory".
+//! Diagnoses problems with an overlay's `tar` script. The kernel reports most reasons why it cannot run only as "No
+//! such file or directory".
 
 use crate::{
     error::{ImageError, IoContext, Result},
@@ -10,6 +10,8 @@ use std::{fs::File, io, io::Read, path::Path};
 
 /// Number of bytes that the kernel reads to find a script's interpreter (`BINPRM_BUF_SIZE`).
 const HEADER_BYTES: u64 = 256;
+/// How many of the last lines of a script's stderr are shown, and how many characters of each.
+const STDERR_SHOWN: (usize, usize) = (10, 200);
 
 /// Returns the script's first line, without the line feed.
 fn first_line(script: &Path) -> io::Result<Vec<u8>> {
@@ -53,4 +55,30 @@ pub(crate) fn not_executable(overlay: &Observed) -> Option<String> {
     is_script.then(|| {
         format!("{} is not executable, so it is packed as a file instead of being run", script.display())
     })
+}
+
+/// Returns a warning if a script that succeeded wrote to stderr. Many scripts continue after a missing file.
+pub(crate) fn stderr_warning(overlay: &str, stderr: &[u8]) -> Option<String> {
+    let (max_lines, max_characters) = STDERR_SHOWN;
+    let text = String::from_utf8_lossy(stderr);
+    let lines: Vec<&str> = text.lines().map(str::trim).filter(|line| !line.is_empty()).collect();
+    let (omitted, last) = lines.split_at(lines.len().saturating_sub(max_lines));
+    let shown = last.iter().map(|line| line.chars().take(max_characters).collect::<String>());
+    let shown: Vec<String> = (!omitted.is_empty()).then(|| "…".to_owned()).into_iter().chain(shown).collect();
+    let shown = stead_model::text::one_line(shown.join("; "));
+    (!last.is_empty()).then(|| format!("overlay {overlay} may be incomplete; its script printed: {shown}"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn stderr_is_shown_without_control_characters() {
+        assert_eq!(stderr_warning("a", b" \n"), None);
+        let warning =
+            stderr_warning("a", &[&b"early\n".repeat(50)[..], b"cp: \x1b[2Jno etcd\n"].concat()).unwrap();
+        assert!(warning.ends_with("no etcd") && !warning.contains('\x1b'), "{warning}");
+        assert_eq!(warning.matches("early").count(), 9);
+    }
 }
