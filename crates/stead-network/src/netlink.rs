@@ -6,7 +6,8 @@ use crate::netns;
 use futures_util::{StreamExt, TryStreamExt};
 use ipnet::IpNet;
 use rtnetlink::{
-    Handle, LinkBond, LinkBridge, LinkUnspec, LinkVeth, LinkVlan, LinkVxlan, RouteMessageBuilder,
+    Handle, LinkBond, LinkBridge, LinkBridgePort, LinkUnspec, LinkVeth, LinkVlan, LinkVxlan,
+    RouteMessageBuilder,
     packet_core::{NLM_F_ACK, NLM_F_APPEND, NLM_F_CREATE, NLM_F_REQUEST, NetlinkMessage, NetlinkPayload},
     packet_route::{
         AddressFamily, RouteNetlinkMessage,
@@ -28,6 +29,10 @@ use stead_supervisor::sys;
 
 /// The all-zeros MAC address, which marks a VXLAN device's default (flood) destinations.
 const FLOOD_MAC: [u8; 6] = [0; 6];
+/// The link-local multicast groups 01:80:c2:00:00:0X that a transparent bridge forwards, one bit for each X. The kernel
+/// allows LACP only in a port's mask, and never allows pause frames.
+const BRIDGE_GROUPS: u16 = 0xfff8;
+const PORT_GROUPS: u16 = 0xfffd;
 
 /// A failed netlink request.
 #[derive(Debug, thiserror::Error)]
@@ -222,6 +227,30 @@ impl Links {
         Ok(())
     }
 
+    /// Makes a bridge behave like a cable: ports that are attached from now on also forward LLDP, LACP and other
+    /// link-local protocols.
+    pub(crate) async fn make_transparent(&self, bridge: &str) -> Result<()> {
+        let message =
+            LinkBridge::new(bridge).append_info_data(InfoBridge::GroupFwdMask(BRIDGE_GROUPS)).build();
+        self.0.link().change(message).execute().await.map_err(failed("set up bridge", bridge))
+    }
+
+    /// Returns a bridge's index, and whether it is [transparent](Self::make_transparent).
+    async fn bridge(&self, name: &str) -> Result<(u32, bool)> {
+        let link = self.find(name).await?.ok_or_else(|| failed("find link", name)("no such link"))?;
+        let has_mask = |info: &LinkInfo| matches!(info, LinkInfo::Data(InfoData::Bridge(all)) if all.contains(&InfoBridge::GroupFwdMask(BRIDGE_GROUPS)));
+        let is_transparent = link
+            .attributes
+            .iter()
+            .any(|a| matches!(a, LinkAttribute::LinkInfo(infos) if infos.iter().any(has_mask)));
+        Ok((link.header.index, is_transparent))
+    }
+
+    async fn forward_link_local(&self, port: &str) -> Result<()> {
+        let message = LinkBridgePort::new(self.index(port).await?).group_fwd_mask(PORT_GROUPS).build();
+        self.0.link().set_port(message).execute().await.map_err(failed("set up bridge port", port))
+    }
+
     /// Adds an address to a link, without duplicate address detection.
     pub async fn add_address_to(&self, link: &str, address: IpNet) -> Result<()> {
         let index = self.index(link).await?;
@@ -327,8 +356,11 @@ impl Links {
             .set_info_data(InfoData::Veth(InfoVeth::Peer(peer_link.build())))
             .mtu(u32::from(mtu))
             .up();
+        let mut is_transparent = false;
         if let Some(bridge) = bridge {
-            local_link = local_link.controller(self.index(bridge).await?);
+            let controller;
+            (controller, is_transparent) = self.bridge(bridge).await?;
+            local_link = local_link.controller(controller);
         }
         let pair = local_link.build();
         let mut created = self.0.link().add(pair.clone()).execute().await;
@@ -337,6 +369,9 @@ impl Links {
             created = self.0.link().add(pair).execute().await;
         }
         created.map_err(failed("create veth", name))?;
+        if is_transparent {
+            self.forward_link_local(name).await?;
+        }
         if let Some(mac) = peer.mac.filter(|_| bridge.is_some()) {
             // Add a static FDB entry. Without it, the bridge would flood the machine's traffic to all ports until it
             // learned the MAC address.
@@ -402,7 +437,7 @@ impl Links {
 
     /// Attaches a link to a bridge and brings it up.
     pub async fn attach(&self, name: &str, bridge: &str, mtu: u16) -> Result<()> {
-        let controller = self.index(bridge).await?;
+        let (controller, is_transparent) = self.bridge(bridge).await?;
         let message = LinkUnspec::new_with_index(self.index(name).await?)
             .controller(controller)
             .mtu(u32::from(mtu))
@@ -413,7 +448,11 @@ impl Links {
             .change(message)
             .execute()
             .await
-            .map_err(failed("attach", format!("{name} to bridge {bridge}")))
+            .map_err(failed("attach", format!("{name} to bridge {bridge}")))?;
+        if is_transparent {
+            self.forward_link_local(name).await?;
+        }
+        Ok(())
     }
 
     /// Disables ARP on a link, so that this namespace does not answer ARP requests on that link for the addresses of

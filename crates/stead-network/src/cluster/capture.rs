@@ -17,7 +17,7 @@ use std::{
     fs, io,
     io::Write,
     os::fd::{AsFd, BorrowedFd, OwnedFd},
-    time::{Duration, Instant},
+    time::{Duration, Instant, SystemTime},
 };
 use stead_model::{Failure, FailureKind, MacAddress};
 use stead_os::{
@@ -105,7 +105,8 @@ fn links(netns: &str) -> Result<(OwnedFd, BTreeMap<String, u32>), CaptureError> 
 /// Writes the frames on `wires` to `out` as pcapng, until `stop` becomes readable or `limit` frames are written.
 /// Returns the number of frames. Blocks.
 ///
-/// If a link disappears because its machine restarts, capturing resumes when it returns.
+/// Frames are written in the order in which they were seen, across all links. If a link disappears because its machine
+/// restarts, capturing resumes when it returns.
 pub fn capture(
     netns: &str,
     wires: &[Wire],
@@ -118,6 +119,9 @@ pub fn capture(
     let mut sockets: Vec<Option<PacketSocket>> = wires.iter().map(|_| None).collect();
     let mut last_retry: Option<Instant> = None;
     let mut buffer = vec![0; SNAP_BYTES as usize + 8];
+    // The oldest unwritten frame of each link, with its time.
+    let mut heads: Vec<Option<(Duration, Vec<u8>)>> = vec![None; wires.len()];
+    let mut stopped_at = None;
     let mut captured = 0;
     out.write_all(&pcapng::header(wires.iter().map(|wire| wire.name.as_str())))
         .map_err(CaptureError::Write)?;
@@ -137,21 +141,22 @@ pub fn capture(
         }
         let mut watched = vec![PollFd::from_borrowed_fd(stop, PollFlags::IN)];
         watched.extend(sockets.iter().flatten().map(|socket| PollFd::new(socket, PollFlags::IN)));
-        let pause = Timespec { tv_sec: 0, tv_nsec: i64::from(RETRY_INTERVAL.subsec_nanos()) };
+        let pause = if heads.iter().any(Option::is_some) { Duration::ZERO } else { RETRY_INTERVAL };
+        let pause = Timespec { tv_sec: 0, tv_nsec: i64::from(pause.subsec_nanos()) };
         match poll(&mut watched, Some(&pause)) {
             Ok(_) | Err(Errno::INTR) => {}
             Err(e) => return Err(CaptureError::Write(e.into())),
         }
         if !watched[0].revents().is_empty() {
-            break;
+            stopped_at = stopped_at.or(SystemTime::UNIX_EPOCH.elapsed().ok());
         }
         let ready: Vec<bool> = watched[1..].iter().map(|fd| !fd.revents().is_empty()).collect();
         drop(watched);
         let open_sockets = sockets.iter_mut().enumerate().filter(|(_, socket)| socket.is_some());
         for ((wire, socket), _) in open_sockets.zip(ready).filter(|(_, is_ready)| *is_ready) {
             let received = match socket {
-                Some(open) => open.receive(&mut buffer),
-                None => continue,
+                Some(open) if heads[wire].is_none() => open.receive(&mut buffer),
+                _ => continue,
             };
             let Ok(packet) = received else {
                 // The link was deleted.
@@ -165,8 +170,20 @@ pub fn capture(
                 bytes: packet.bytes,
                 length: packet.length as u32,
             };
-            out.write_all(&frame.block()).and_then(|()| out.flush()).map_err(CaptureError::Write)?;
-            captured += 1;
+            heads[wire] = Some((frame.at, frame.block()));
+        }
+        let oldest = heads
+            .iter_mut()
+            .filter(|head| head.is_some())
+            .min_by_key(|head| head.as_ref().map(|(at, _)| *at));
+        // After a stop, the frames that were already queued are still written.
+        match oldest.and_then(Option::take).filter(|(at, _)| stopped_at.is_none_or(|end| *at <= end)) {
+            Some((_, block)) => {
+                out.write_all(&block).and_then(|()| out.flush()).map_err(CaptureError::Write)?;
+                captured += 1;
+            }
+            None if stopped_at.is_some() => break,
+            None => {}
         }
     }
     Ok(captured)

@@ -301,6 +301,9 @@ fn create_links(spec: &HostNetworkSpec) -> Result<(), NetworkError> {
             if bridge.addresses.is_empty() {
                 // The host is not on this network and must not reply to ARP for its other addresses.
                 links.disable_arp(&bridge.name).await?;
+                if bridge.hosts.len() == 2 {
+                    links.make_transparent(&bridge.name).await?;
+                }
                 continue;
             }
             // Add static neighbour entries. Otherwise each address lookup would be broadcast to every node, and

@@ -9,6 +9,7 @@ use crate::{
 use clap::{Args, ValueHint};
 use rustix::event::{EventfdFlags, eventfd};
 use std::{
+    collections::BTreeSet,
     fs::File,
     io,
     io::{BufWriter, Write},
@@ -50,6 +51,8 @@ impl Run for Capture {
         let more = self.words[1..].iter().map_while(|word| lab.wire(word).ok());
         wires.extend(more);
         let filter = capture::filter(&self.words[wires.len()..])?;
+        let mut devices = BTreeSet::new();
+        wires.retain(|wire| devices.insert(wire.device.clone()));
         let to_stdout = self.write.as_os_str() == "-";
         if to_stdout && app.context.terminals.stdout {
             let message = "cannot write a binary capture to a terminal";

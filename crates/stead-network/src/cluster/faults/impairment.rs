@@ -173,6 +173,8 @@ pub(super) fn impair(
         links.delete(&near).await?;
         links.delete(&far).await?;
         links.ensure_bridge(&bridge, HELPER_MAC, wire.mtu, &[]).await?;
+        // The network's own bridge decides which link-local protocols pass.
+        links.make_transparent(&bridge).await?;
         links.disable_arp(&bridge).await
     })?;
     let mut thread = None;
