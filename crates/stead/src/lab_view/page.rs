@@ -14,12 +14,19 @@ events.onmessage = event => {
     const shown = document.getElementById(id);
     if (!shown) continue;
     shown.setAttribute("class", name);
-    (shown.querySelector("text:last-of-type") ?? shown).textContent = text;
+    if (!id.startsWith("w")) (shown.querySelector("text:last-of-type") ?? shown).textContent = text;
   }
 };
 events.onerror = () => { document.getElementById("state").textContent = "stead has exited"; };
+const picture = document.querySelector("svg");
+const zoom = factor => {
+  picture.style.width = factor ? `${picture.getBoundingClientRect().width * factor}px` : "";
+  picture.style.maxWidth = factor ? "none" : "";
+};
+for (const button of document.querySelectorAll("button")) button.onclick = () => zoom(Number(button.value));
 "#;
-const STYLE: &str = "body { font: 15px/1.45 system-ui, sans-serif; margin: 1.5rem } h1 { font-size: 1.4rem; margin: 0 } #state { color: #777 }";
+const STYLE: &str = "body { font: 15px/1.45 system-ui, sans-serif; margin: 1.5rem } h1 { font-size: 1.4rem; margin: 0 } #state { color: #777 } \
+    main { overflow: auto } svg { max-width: 100%; height: auto } button { margin: 0 .3rem .5rem 0 }";
 
 /// The current state of a lab, keyed by link and node name.
 #[derive(Debug, Clone, Default, PartialEq)]
@@ -50,7 +57,10 @@ pub fn text(name: &str, picture: &Picture<'_>) -> String {
             body {
                 h1 { (name) }
                 p #state {}
-                (picture.svg())
+                button value="1.25" { "Zoom in" }
+                button value="0.8" { "Zoom out" }
+                button value="0" { "Fit" }
+                main { (picture.svg()) }
                 script { (PreEscaped(SCRIPT)) }
             }
         }
@@ -66,12 +76,13 @@ pub fn elements(picture: &Picture<'_>, seen: &LabState) -> BTreeMap<String, Elem
         let rate: u64 = names.iter().filter_map(|name| seen.rates.get(name)).sum();
         let faults: Vec<&String> = names.iter().filter_map(|name| seen.faults.get(name)).collect();
         let (text, class) = match faults[..] {
-            [] if rate < 1000 => (String::new(), "wire"),
-            [] => (format!("{}/s", size(rate)), "wire busy"),
-            [one] => (one.clone(), "wire bad"),
-            _ => (format!("{} with faults", faults.len()), "wire bad"),
+            [] if rate < 1000 => (String::new(), "idle"),
+            [] => (format!("{}/s", size(rate)), "busy"),
+            [one] => (one.clone(), "bad"),
+            _ => (format!("{} with faults", faults.len()), "bad"),
         };
-        shown.insert(format!("w{at}"), Element(text, class.to_owned()));
+        shown.insert(format!("w{at}"), Element(String::new(), format!("wire {class}")));
+        shown.insert(format!("l{at}"), Element(text, format!("label {class}")));
     }
     let (mut all, mut total_running) = (0, 0);
     for (at, group) in picture.groups.iter().enumerate() {
@@ -129,11 +140,14 @@ mod tests {
         );
         let report = "<script>function report() {
             const cut = [...document.querySelectorAll('.nodes text, .network text')].filter(text => {
-                const box = text.parentNode.firstElementChild.getBBox(), own = text.getBBox();
+                const box = text.parentNode.querySelector('rect, ellipse').getBBox(), own = text.getBBox();
                 return own.x < box.x || own.x + own.width > box.x + box.width;
             });
             const of = name => [...document.querySelectorAll(name)].map(e => e.textContent).join(',');
-            document.title = [of('.bad text'), of('.unwell .name'), document.querySelectorAll('.busy').length, cut.length].join('|');
+            const before = picture.getBoundingClientRect().width;
+            document.querySelector('button').click();
+            const zoomed = (picture.getBoundingClientRect().width / before).toFixed(2);
+            document.title = [of('.bad .state'), of('.unwell .name'), document.querySelectorAll('.busy line').length, cut.length, zoomed].join('|');
         }</script>";
         let dir = tempfile::tempdir().unwrap();
         let file = dir.path().join("page.html");
@@ -144,6 +158,6 @@ mod tests {
         shell.arg(format!("--user-data-dir={}", dir.path().join("profile").display()));
         let shown = String::from_utf8(shell.arg(&file).output().unwrap().stdout).unwrap();
         let title = shown.split_once("<title>").and_then(|(_, rest)| rest.split_once("</title>")).unwrap().0;
-        assert_eq!(title, "delay 20ms &lt;b&gt;|router4|1|0");
+        assert_eq!(title, "delay 20ms &lt;b&gt;|router4|1|0|1.25");
     }
 }

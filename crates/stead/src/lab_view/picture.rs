@@ -1,6 +1,6 @@
 //! Draws a topology as SVG, with networks as ellipses and nodes as boxes, in columns from left to right.
 //!
-//! Similar nodes share a box, so that a lab with hundreds of nodes fits in a window.
+//! In a large lab, similar nodes share a box, so that hundreds of nodes fit in a window.
 
 use maud::{Markup, PreEscaped, html};
 use std::collections::{BTreeMap, VecDeque};
@@ -11,11 +11,15 @@ use stead_model::{
 
 const STYLE: &str = include_str!("picture.css");
 /// Column and row spacing and box sizes, in pixels.
-const COLUMN: usize = 240;
-const ROW: usize = 92;
+const COLUMN: usize = 290;
+const ROW: usize = 110;
 const WIDTH: usize = 140;
 const HEIGHT: usize = 54;
 const MARGIN: usize = 20;
+/// The size of the legend below the picture, in pixels.
+const LEGEND: (usize, usize) = (700, 44);
+/// Up to this many nodes, each node has its own box.
+const MAX_SINGLE_NODES: usize = 20;
 /// How many times rows are re-sorted by their neighbours' positions, to reduce line crossings.
 const ROUNDS: usize = 8;
 
@@ -43,7 +47,10 @@ impl<'a> Picture<'a> {
     pub fn new(topology: &'a Topology) -> Self {
         let skipped = usize::from(topology.networks.len() > 1);
         let networks: Vec<&Segment> = topology.networks.iter().skip(skipped).collect();
-        let groups = topology.groups();
+        let groups = match topology.nodes.len() {
+            ..=MAX_SINGLE_NODES => topology.nodes.iter().map(|node| Group { nodes: vec![node] }).collect(),
+            _ => topology.groups(),
+        };
         let is_on = |group: &Group<'_>, network: &Segment| group.nodes[0].nic_on(&network.name).is_some();
         let wires: Vec<(usize, usize)> = groups
             .iter()
@@ -63,30 +70,62 @@ impl<'a> Picture<'a> {
         (MARGIN + WIDTH / 2 + column * COLUMN, MARGIN + HEIGHT / 2 + row * ROW / 2)
     }
 
-    /// Renders the SVG. Boxes have the IDs `g0`, `g1` and so on. Lines have the IDs `w0`, `w1` and so on.
+    /// Renders the SVG. Boxes have the IDs `g0`, `g1` and so on. Lines have the IDs `w0` and so on, and their labels
+    /// `l0` and so on.
     pub fn svg(&self) -> Markup {
         let all = || self.places.keys().map(|shape| self.at(*shape));
-        let width = all().map(|(x, _)| x).max().unwrap_or(0) + WIDTH / 2 + MARGIN;
-        let height = all().map(|(_, y)| y).max().unwrap_or(0) + HEIGHT / 2 + MARGIN;
+        let width = (all().map(|(x, _)| x).max().unwrap_or(0) + WIDTH / 2 + MARGIN).max(LEGEND.0);
+        let bottom = all().map(|(_, y)| y).max().unwrap_or(0) + HEIGHT / 2 + MARGIN;
+        let height = bottom + LEGEND.1;
         html! {
             svg xmlns="http://www.w3.org/2000/svg" viewBox={ "0 0 " (width) " " (height) } width=(width) height=(height) role="img" {
                 style { (PreEscaped(STYLE)) }
+                rect width="100%" height="100%" fill="#fff" {}
                 @for (at, wire) in self.wires.iter().enumerate() { (self.wire(at, *wire)) }
                 @for (at, network) in self.networks.iter().enumerate() { (self.network(at, network)) }
                 @for (at, group) in self.groups.iter().enumerate() { (self.nodes(at, group)) }
+                // Labels come last, so that no line or box covers them.
+                @for (at, wire) in self.wires.iter().enumerate() { (self.label(at, *wire)) }
+                (legend(bottom))
             }
         }
     }
 
-    fn wire(&self, at: usize, (group, network): (usize, usize)) -> Markup {
+    /// Returns the ends of a line: at the side of the box, and at the side of the ellipse. The lines of one box are
+    /// spread over its side.
+    fn ends(&self, (group, network): (usize, usize)) -> [(usize, usize); 2] {
         let ((x1, y1), (x2, y2)) = (self.at(Shape::Nodes(group)), self.at(Shape::Network(network)));
-        let (x, y) = ((x1 + x2) / 2, (y1 + y2) / 2);
-        let nic = self.groups[group].nodes[0].nic_on(&self.networks[network].name);
+        let same_side =
+            self.wires.iter().filter(|wire| wire.0 == group).map(|wire| self.at(Shape::Network(wire.1)));
+        let rows: Vec<usize> = same_side.filter(|(x, _)| *x == x2).map(|(_, y)| y).collect();
+        let y1 = y1 - HEIGHT / 2
+            + HEIGHT * (2 * rows.iter().filter(|y| **y < y2).count() + 1) / (2 * rows.len().max(1));
+        match x1 < x2 {
+            true => [(x1 + WIDTH / 2, y1), (x2 - WIDTH / 2, y2)],
+            false => [(x1 - WIDTH / 2, y1), (x2 + WIDTH / 2, y2)],
+        }
+    }
+
+    fn wire(&self, at: usize, wire: (usize, usize)) -> Markup {
+        let [(x1, y1), (x2, y2)] = self.ends(wire);
+        html! { g.wire id={ "w" (at) } { line x1=(x1) y1=(y1) x2=(x2) y2=(y2) {} } }
+    }
+
+    /// Renders a line's interface and address next to its box, and below them a text for traffic or faults.
+    fn label(&self, at: usize, wire @ (group, network): (usize, usize)) -> Markup {
+        let [(x1, y1), (x2, _)] = self.ends(wire);
+        let (x, class) = if x1 < x2 { (x1 + 5, "start") } else { (x1 - 5, "end") };
+        let nodes = &self.groups[group].nodes;
+        let nic = nodes[0].nic_on(&self.networks[network].name);
+        let addresses = nic.filter(|_| nodes.len() == 1).map_or(&[][..], |nic| &nic.addresses);
         html! {
-            g.wire id={ "w" (at) } {
-                title { (self.groups[group].name()) " " (nic.map(|nic| nic.name.as_str()).unwrap_or_default()) }
-                line x1=(x1) y1=(y1) x2=(x2) y2=(y2) {}
-                text x=(x) y=(y - 7) {}
+            g.label id={ "l" (at) } {
+                title { @for address in addresses { (address) " " } }
+                text class=(class) x=(x) y=(y1 - 2) {
+                    (nic.map_or("", |nic| &nic.name))
+                    @if let Some(address) = addresses.first() { " " (address.addr()) }
+                }
+                text class={ (class) " state" } x=(x) y=(y1 + 10) {}
             }
         }
     }
@@ -96,6 +135,7 @@ impl<'a> Picture<'a> {
         let prefix = network.prefixes.first().map(ToString::to_string).unwrap_or_default();
         html! {
             g.network {
+                title { (network) }
                 ellipse cx=(x) cy=(y) rx=(WIDTH / 2) ry=(HEIGHT / 2 - 4) {}
                 text.name x=(x) y=(y - 3) { (network.name) }
                 text.more x=(x) y=(y + 13) { (prefix) }
@@ -129,6 +169,26 @@ impl<'a> Picture<'a> {
     }
 }
 
+fn legend(top: usize) -> Markup {
+    let y = top + LEGEND.1 / 2;
+    let x = |at: usize| MARGIN + at * 110;
+    let boxes = [("nodes", "node"), ("nodes forwards", "router"), ("nodes unwell", "not running")];
+    html! {
+        g.legend {
+            @for (at, (class, _)) in boxes.iter().enumerate() {
+                g class=(class) { rect x=(x(at)) y=(y - 11) width="24" height="14" rx="4" {} }
+            }
+            g.network { ellipse cx=(x(3) + 12) cy=(y - 4) rx="12" ry="7" {} }
+            @for (at, class) in [(4, "wire busy"), (5, "wire bad")] {
+                g class=(class) { path d={ "M" (x(at)) " " (y - 4) "h24" } {} }
+            }
+            @for (at, text) in boxes.iter().map(|(_, text)| *text).chain(["network", "traffic", "fault"]).enumerate() {
+                text.more.start x=(x(at) + 30) y=(y) { (text) }
+            }
+        }
+    }
+}
+
 /// Assigns a column and a row to each shape. The column is the shape's distance from the first group. The row is chosen
 /// to keep the shape close to its neighbours.
 fn arrange(groups: usize, networks: usize, wires: &[(usize, usize)]) -> BTreeMap<Shape, (usize, usize)> {
@@ -142,7 +202,9 @@ fn arrange(groups: usize, networks: usize, wires: &[(usize, usize)]) -> BTreeMap
     let all = || (0..groups).map(Shape::Nodes).chain((0..networks).map(Shape::Network));
     let mut columns: BTreeMap<Shape, usize> = BTreeMap::new();
     for first in all() {
-        let mut next = VecDeque::from([(first, 0)]);
+        // Boxes with the same networks start in the same column.
+        let peers = all().filter(|shape| *shape == first || neighbours(*shape) == neighbours(first));
+        let mut next: VecDeque<_> = peers.map(|shape| (shape, 0)).collect();
         while let Some((shape, column)) = next.pop_front() {
             if columns.contains_key(&shape) {
                 continue;
@@ -199,6 +261,17 @@ mod tests {
             let svg = picture.svg().into_string();
             assert_eq!(svg.matches("<line").count(), picture.wires.len());
             assert!(picture.wires.iter().all(|wire| picture.names(*wire).next().is_some()), "{svg}");
+        }
+    }
+
+    #[test]
+    fn a_small_lab_shows_each_router_with_its_addresses() {
+        let xnet = lab(include_str!("../../../../examples/labs/xnet.yaml"));
+        let svg = Picture::new(&xnet).svg().into_string();
+        for node in xnet.nodes.iter().filter(|node| node.forwards) {
+            let (nic, name) = (&node.nics[2], &node.name);
+            assert!(svg.contains(&format!(">{name}<")), "{svg}");
+            assert!(svg.contains(&format!(">{} {}<", nic.name, nic.addresses[0].addr())), "{svg}");
         }
     }
 
