@@ -6,7 +6,7 @@
 
 use crate::{
     names::{ImageName, NameError},
-    recipe::{DiskMatch, DiskRule, File, Filesystem, Onboot, Restart, Service},
+    recipe::{DiskMatch, DiskRule, File, Filesystem, Onboot, Service},
     text,
     text::SpecError,
 };
@@ -62,6 +62,9 @@ struct Container {
     image: String,
     #[serde(default)]
     command: Vec<String>,
+    /// The keys that configure the container itself, such as `binds` and `env`.
+    #[serde(flatten)]
+    settings: BTreeMap<String, Value>,
 }
 
 #[derive(Deserialize)]
@@ -90,14 +93,16 @@ struct RecipeOutput {
     base: Value,
     kernel: Value,
     files: Vec<File>,
+    sysctl: BTreeMap<String, String>,
     onboot: Vec<Onboot>,
     services: Vec<Service>,
     disks: Vec<DiskRule>,
 }
 
-/// LinuxKit containers whose function is built into a node, such as sysctls, entropy, the power button and
-/// pseudo-filesystem mounts.
-const BUILT_IN: [&str; 8] = ["acpid", "binfmt", "init", "rngd", "runc", "sysctl", "sysfs", "losetup"];
+/// LinuxKit containers whose function is built into a node, such as entropy and the power button.
+const BUILT_IN: [&str; 4] = ["acpid", "init", "rngd", "runc"];
+/// The directory that LinuxKit's `sysctl` container reads.
+const SYSCTL_DIR: &str = "/etc/sysctl.d/";
 /// Packages that all built-in recipes install.
 const PACKAGES: [&str; 3] = ["iproute2", "kmod", "mount"];
 
@@ -130,7 +135,8 @@ pub fn import(file: &str, yaml: &str, name: ImageName) -> Result<Imported, SpecE
         .skipped
         .extend(from.onshutdown.iter().map(|c| format!("shutdown container {} ({})", c.name, c.image)));
     parts.skipped.extend((!from.volumes.is_empty()).then(|| "volumes".to_owned()));
-    let files = from.files.into_iter().map(|file| parts.file(file)).collect();
+    let files: Vec<File> = from.files.into_iter().map(|file| parts.file(file)).collect();
+    let sysctl = parts.sysctl(&files);
     let disks = parts.disk().into_iter().collect();
     let packages: BTreeSet<&str> = PACKAGES.into_iter().chain(parts.packages).collect();
     let out = RecipeOutput {
@@ -139,6 +145,7 @@ pub fn import(file: &str, yaml: &str, name: ImageName) -> Result<Imported, SpecE
         base: serde_json::json!({ "debian": { "suite": "trixie", "packages": packages } }),
         kernel: serde_json::json!({ "package": "linux-image-amd64" }),
         files,
+        sysctl,
         onboot: parts.onboot,
         services: parts.services,
         disks,
@@ -188,6 +195,8 @@ struct Parts {
     format: Option<(Filesystem, String)>,
     /// The disk's mount point.
     mount: Option<String>,
+    /// Whether the configuration applies the files in [`SYSCTL_DIR`].
+    applies_sysctls: bool,
 }
 
 /// Returns the short name of a standard LinuxKit container, such as `sshd` for `linuxkit/sshd:v1.0`.
@@ -202,6 +211,50 @@ impl Parts {
         self.skipped.push(format!(
             "{name}: {image} has no Stead equivalent; add a package or program that replaces it"
         ));
+    }
+
+    /// Reports the container settings of a converted container, which runs as a plain process.
+    fn skip_settings(&mut self, Container { name, settings, .. }: &Container) {
+        if !settings.is_empty() {
+            let keys: Vec<&str> = settings.keys().map(String::as_str).collect();
+            self.skipped.push(format!("{name}: the container's settings ({})", keys.join(", ")));
+        }
+    }
+
+    /// Returns the kernel parameters in the sysctl.d(5) files. Later file names take precedence.
+    fn sysctl(&mut self, files: &[File]) -> BTreeMap<String, String> {
+        let mut files: Vec<&File> = files
+            .iter()
+            .filter(|file| self.applies_sysctls && !file.directory && file.path.starts_with(SYSCTL_DIR))
+            .collect();
+        files.sort_by_key(|file| &file.path);
+        let mut values = BTreeMap::new();
+        for File { path, contents, .. } in files {
+            let Some(contents) = contents else {
+                self.skipped
+                    .push(format!("{path}: nodes do not read this file; copy its parameters to `sysctl`"));
+                continue;
+            };
+            for line in contents
+                .lines()
+                .map(str::trim)
+                .filter(|line| !line.is_empty() && !line.starts_with(['#', ';']))
+            {
+                let is_key = |key: &str| {
+                    key.contains('.') && key.bytes().all(|b| b.is_ascii_alphanumeric() || b"._-".contains(&b))
+                };
+                match line
+                    .split_once('=')
+                    .map(|(key, value)| (key.trim().trim_start_matches('-'), value.trim()))
+                {
+                    Some((key, value)) if is_key(key) && !value.is_empty() => {
+                        values.insert(key.to_owned(), value.to_owned());
+                    }
+                    _ => self.skipped.push(format!("{path}: the line {line:?}")),
+                }
+            }
+        }
+        values
     }
 
     fn init(&mut self, image: &str) {
@@ -219,13 +272,17 @@ impl Parts {
     }
 
     fn onboot(&mut self, container: &Container) {
-        let args: Vec<&str> = container.command.iter().map(String::as_str).collect();
+        let Container { name, command, .. } = container;
+        let args: Vec<&str> = command.iter().map(String::as_str).collect();
+        let shown = command.join(" ");
         match standard_name(&container.image) {
             Some("dhcpcd") => self.note_dhcp(),
-            Some("ip") => self
-                .skipped
-                .push(format!("{}: configure addresses and routes in the node spec", container.name)),
-            Some("format") => {
+            Some("ip") => self.skipped.push(format!("{name}: configure addresses and routes in the node spec")),
+            Some("sysctl") => {
+                self.applies_sysctls = true;
+                self.skipped.push(format!("{name}: LinuxKit's default sysctl values; only those in `files` are converted"));
+            }
+            Some("format") if self.format.is_none() => {
                 let filesystem = match option(&args, "-type") {
                     Some("xfs") => Filesystem::Xfs,
                     Some("btrfs") => Filesystem::Btrfs,
@@ -233,37 +290,49 @@ impl Parts {
                 };
                 let label = option(&args, "-label").unwrap_or("linuxkit").chars().take(12).collect();
                 self.format = Some((filesystem, label));
+                self.skip_device(name, &args);
             }
-            Some("mount") => {
-                self.mount = args.last().filter(|path| path.starts_with('/')).map(|p| (*p).to_owned());
+            Some("mount") if self.mount.is_none() && is_plain_mount(&args) => {
+                self.mount = args.last().map(|path| (*path).to_owned());
+                self.skip_device(name, &args);
             }
+            Some("format" | "mount") => self.skipped.push(format!(
+                "{name}: `{shown}`; only one disk is converted, and only if it is not a loop or encrypted device"
+            )),
             Some("modprobe") if !args.is_empty() => self.onboot.push(Onboot {
-                name: container.name.clone(),
-                command: container.command.clone(),
+                name: name.clone(),
+                command: command.clone(),
                 environment: BTreeMap::new(),
                 timeout_s: None,
             }),
             Some(name) if BUILT_IN.contains(&name) => {}
-            _ => self.skip(container),
+            _ => return self.skip(container),
+        }
+        self.skip_settings(container);
+    }
+
+    /// Reports a device that a container names, because the disk rule selects a disk by its label.
+    fn skip_device(&mut self, name: &str, args: &[&str]) {
+        if let Some(device) =
+            args.iter().copied().find(|arg| arg.starts_with("/dev/")).or(option(args, "-uuid"))
+        {
+            self.skipped.push(format!(
+                "{name}: the device {device}; `disks` selects by label, or takes a blank disk"
+            ));
         }
     }
 
     fn service(&mut self, container: &Container) {
         let mut add = |package, args: &[&str]| {
             self.packages.push(package);
-            self.services.push(Service {
-                name: container.name.clone(),
-                command: args.iter().map(|word| (*word).to_owned()).collect(),
-                environment: BTreeMap::new(),
-                after: Vec::new(),
-                restart: Restart::default(),
-                cgroup: None,
-                ready: None,
-                stop_signal: None,
-                stop_timeout_s: None,
-                nofile: None,
-                stop_main_only: false,
-            });
+            self.services.push(Service::new(&container.name, args.iter().copied()));
+            if !container.command.is_empty() {
+                self.skipped.push(format!(
+                    "{}: the command `{}`",
+                    container.name,
+                    container.command.join(" ")
+                ));
+            }
         };
         match standard_name(&container.image) {
             Some("sshd") => {
@@ -283,8 +352,9 @@ impl Parts {
                 .skipped
                 .push("getty: use `stead shell` instead, or add a service for console logins".to_owned()),
             Some(name) if BUILT_IN.contains(&name) => {}
-            _ => self.skip(container),
+            _ => return self.skip(container),
         }
+        self.skip_settings(container);
     }
 
     fn note_dhcp(&mut self) {
@@ -347,6 +417,12 @@ impl Parts {
     }
 }
 
+/// Returns whether the arguments of LinuxKit's `mountie` name a mount point for an ordinary disk.
+fn is_plain_mount(args: &[&str]) -> bool {
+    let is_virtual = |arg: &&str| arg.starts_with("/dev/loop") || arg.starts_with("/dev/mapper/");
+    args.len() > 1 && args.last().is_some_and(|path| path.starts_with('/')) && !args.iter().any(is_virtual)
+}
+
 /// Returns the argument that follows the option `name`.
 fn option<'a>(args: &[&'a str], name: &str) -> Option<&'a str> {
     let at = args.iter().position(|word| word.trim_start_matches('-') == name.trim_start_matches('-'))?;
@@ -404,7 +480,31 @@ trust: {org: [linuxkit]}
         ] {
             assert!(reported(what), "{what} was not reported: {left_out:#?}");
         }
-        assert!(!reported("sysctl"), "{left_out:#?}");
+        assert!(reported("sshd: the container's settings (binds)"), "{left_out:#?}");
+    }
+
+    #[test]
+    fn sysctl_files_apply_and_further_disks_are_reported() {
+        let yaml = r##"
+onboot:
+  - {name: tune, image: "linuxkit/sysctl:v1"}
+  - {name: first, image: "linuxkit/mount:v1", command: [/usr/bin/mountie, /dev/sda1, /var/first]}
+  - {name: looped, image: "linuxkit/losetup:v1", command: [/usr/bin/loopy, --create, /srv/image]}
+  - {name: second, image: "linuxkit/mount:v1", command: [/usr/bin/mountie, /dev/loop0, /var/second]}
+  - {name: formats, image: "linuxkit/binfmt:v1"}
+files:
+  - {path: etc/sysctl.d/60-late.conf, contents: "vm.swappiness=0\nnonsense\n"}
+  - {path: etc/sysctl.d/50-own.conf, contents: "# x\nnet.ipv4.ip_forward = 1\nvm.swappiness = 9\n"}
+  - {path: etc/sysctl.d/70-file.conf, source: own.conf}
+"##;
+        let Imported { recipe, skipped } = import("a.yml", yaml, recipe_name("a").unwrap()).unwrap();
+        let system = Recipe::from_yaml("recipe.yaml", &recipe).unwrap().system;
+        let values = Vec::from_iter(system.sysctl.iter().map(|(key, value)| format!("{key}={}", value.0)));
+        assert_eq!(values, ["net.ipv4.ip_forward=1", "vm.swappiness=0"]);
+        assert_eq!(system.disks[0].mount.as_deref(), Some("/var/first"));
+        for what in ["/dev/sda1", "losetup", "/var/second", "binfmt", "nonsense", "70-file.conf"] {
+            assert!(skipped.iter().any(|message| message.contains(what)), "{what}: {skipped:#?}");
+        }
     }
 
     #[test]

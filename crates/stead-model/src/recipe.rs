@@ -506,6 +506,25 @@ pub struct Service {
     pub stop_main_only: bool,
 }
 
+impl Service {
+    /// Creates a service with default settings.
+    pub fn new<'a>(name: &str, command: impl IntoIterator<Item = &'a str>) -> Self {
+        Self {
+            name: name.to_owned(),
+            command: command.into_iter().map(str::to_owned).collect(),
+            environment: BTreeMap::new(),
+            after: Vec::new(),
+            restart: Restart::default(),
+            cgroup: None,
+            ready: None,
+            stop_signal: None,
+            stop_timeout_s: None,
+            nofile: None,
+            stop_main_only: false,
+        }
+    }
+}
+
 /// A readiness check. Set exactly one key.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "snake_case", deny_unknown_fields)]
