@@ -88,9 +88,16 @@ impl Home<'_> {
     /// Expands the paths of a machine file.
     pub fn machine(self, file: &mut MachineFile) {
         self.strings(file.container.as_mut().map(|container| &mut container.path));
-        let single =
-            [&mut file.kernel, &mut file.initrd, &mut file.keep, &mut file.metadata, &mut file.vsock];
+        let single = [
+            &mut file.kernel,
+            &mut file.initrd,
+            &mut file.keep,
+            &mut file.metadata,
+            &mut file.vsock,
+            &mut file.user_data,
+        ];
         single.into_iter().flatten().for_each(|path| self.expand(path));
+        file.mounts.iter_mut().for_each(|mount| self.expand(&mut mount.source));
         file.disks.iter_mut().for_each(|disk| self.expand(&mut disk.path));
         for nic in file.nics.iter_mut().flatten() {
             if let NicKind::Switch(socket) = &mut nic.kind {

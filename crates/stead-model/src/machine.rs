@@ -4,6 +4,7 @@
 use crate::{
     KeyError, ParseError,
     cluster::BackendChoice,
+    mounts::MountArg,
     names::{ImageName, MacAddress, NodeName},
     oci::OciBase,
     rate_limit::{Limits, Rate, RateUnit},
@@ -15,6 +16,7 @@ use ipnet::Ipv4Net;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use std::{
+    collections::BTreeMap,
     fmt,
     net::{IpAddr, Ipv4Addr, SocketAddr},
     path::PathBuf,
@@ -43,7 +45,8 @@ pub struct MachineFile {
     /// The machine's name. A name is generated if this is omitted.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub name: Option<NodeName>,
-    /// The image to boot. Set exactly one of `image`, `container` and `kernel`.
+    /// The image to boot. Set at most one of `image`, `container` and `kernel`. With none of them, the first disk boots
+    /// by itself.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub image: Option<ImageName>,
     /// A container image to run: an OCI layout (a directory or tar archive), or an archive from `docker save`.
@@ -53,6 +56,15 @@ pub struct MachineFile {
     /// command exits.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub command: Vec<String>,
+    /// Environment variables for `command` or the container's own command.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub environment: BTreeMap<String, String>,
+    /// A file with cloud-init user data, which a disk or kernel receives on a NoCloud drive.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub user_data: Option<PathBuf>,
+    /// Host directories or files to share with an image or container, as `SOURCE:TARGET` or `SOURCE:TARGET:ro`.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub mounts: Vec<MountArg>,
     /// A kernel to boot, as an uncompressed vmlinux or a bzImage.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub kernel: Option<PathBuf>,
@@ -135,10 +147,63 @@ impl MachineFile {
         self.nics.clone().unwrap_or_else(|| vec![NicArg::default()])
     }
 
+    /// Returns whether the machine runs `stead-node`, as opposed to the user's own kernel or disk.
+    pub fn boots_node(&self) -> bool {
+        self.image.is_some() || self.container.is_some()
+    }
+
+    /// Returns the disk whose own boot loader starts the machine, if there is no image and no kernel.
+    pub fn boot_disk(&self) -> Option<&DiskArg> {
+        self.disks.first().filter(|_| !self.boots_node() && self.kernel.is_none())
+    }
+
+    /// Rejects the keys that do not apply to what the machine boots.
+    fn check_boot_keys(&self) -> Result<(), KeyError> {
+        let (is_disk, is_node, forks) =
+            (self.boot_disk().is_some(), self.boots_node(), self.fork == Some(true));
+        let has_program = self.container.is_some() || !self.command.is_empty();
+        let is_variable = |(name, value): (&String, &String)| {
+            !name.is_empty() && !name.contains(['=', '\0']) && !value.contains('\0')
+        };
+        let shares_files =
+            !matches!(self.backend, BackendChoice::Fixed(backend) if !backend.supports_mounts());
+        let own_loader = "cannot be used with a disk that boots by itself";
+        let rules = [
+            ("cmdline", is_disk && self.cmdline.is_some(), own_loader),
+            ("command", is_disk && !self.command.is_empty(), own_loader),
+            ("keep", is_disk && (self.keep.is_some() || self.keep_size.is_some()), own_loader),
+            ("fork", is_disk && forks, own_loader),
+            (
+                "user_data",
+                is_node && self.user_data.is_some(),
+                "needs a disk or kernel, because images have no cloud-init",
+            ),
+            (
+                "environment",
+                !has_program && !self.environment.is_empty(),
+                "needs a command or a container image",
+            ),
+            ("environment", !self.environment.iter().all(is_variable), "has an invalid name or value"),
+            ("mounts", !is_node && !self.mounts.is_empty(), "needs an image or a container image"),
+            ("mounts", forks && !self.mounts.is_empty(), "cannot be used with `fork`"),
+            ("mounts", !shares_files && !self.mounts.is_empty(), "needs the qemu or namespace backend"),
+            ("mounts", MountArg::any_overlap(&self.mounts), "has a target that is inside another one"),
+        ];
+        rules
+            .into_iter()
+            .find(|(_, fails, _)| *fails)
+            .map_or(Ok(()), |(key, _, reason)| Err(KeyError::new(key, reason)))
+    }
+
     /// Validates the combination of keys. An error's key and reason read as one sentence, with the key as its subject.
     pub fn check(&self) -> Result<(), KeyError> {
         let nics = self.nics.as_ref().map_or(0, Vec::len);
-        for (key, count) in [("disks", self.disks.len()), ("nics", nics), ("publish", self.publish.len())] {
+        for (key, count) in [
+            ("disks", self.disks.len()),
+            ("nics", nics),
+            ("publish", self.publish.len()),
+            ("mounts", self.mounts.len()),
+        ] {
             if count > MAX_ENTRIES {
                 return Err(KeyError::new(
                     key,
@@ -149,6 +214,7 @@ impl MachineFile {
         let given = [self.image.is_some(), self.container.is_some(), self.kernel.is_some()];
         match given.into_iter().filter(|given| *given).count() {
             1 => {}
+            0 if !self.disks.is_empty() => {}
             0 => {
                 return Err(KeyError::new(
                     "image",
@@ -162,6 +228,7 @@ impl MachineFile {
                 ));
             }
         }
+        self.check_boot_keys()?;
         if self.kernel.is_none() && self.initrd.is_some() {
             return Err(KeyError::new("initrd", "requires `kernel`, because an image has its own initrd"));
         }
@@ -210,10 +277,10 @@ impl MachineFile {
             ));
         }
         for nic in self.nics().iter().filter(|nic| nic.address.is_some()) {
-            if self.kernel.is_some() || nic.kind == NicKind::User {
+            if !self.boots_node() || nic.kind == NicKind::User {
                 let reason = match nic.kind == NicKind::User {
                     true => "a `user` interface already has one",
-                    false => "a machine booted with `kernel` configures its own network",
+                    false => "a machine booted with `kernel` or from a disk configures its own network",
                 };
                 return Err(KeyError::new("nics", format!("cannot set `address`, because {reason}")));
             }
@@ -362,6 +429,8 @@ pub struct DiskArg {
     /// Whether the image may reference other host files, such as qcow2 backing files or external data files.
     pub has_backing: bool,
 }
+string_value!(MountArg, "MountArg", "A shared directory or file, as SOURCE:TARGET or SOURCE:TARGET:ro.");
+
 impl FromStr for DiskArg {
     type Err = ParseError;
     fn from_str(s: &str) -> Result<Self, ParseError> {
@@ -771,6 +840,11 @@ mod tests {
     fn invalid_key_combinations_are_rejected() {
         let rejected_key = |yaml: &str| MachineFile::from_yaml("m", yaml).unwrap().check().unwrap_err().key;
         assert_eq!(rejected_key("{}"), "image");
+        assert_eq!(rejected_key("{disks: [a.raw], cmdline: quiet}"), "cmdline");
+        assert_eq!(rejected_key("{disks: [a.raw], mounts: ['a:/a']}"), "mounts");
+        assert_eq!(rejected_key("{image: base, mounts: ['a:/a', 'b:/a/b:ro']}"), "mounts");
+        assert_eq!(rejected_key("{image: base, user_data: u}"), "user_data");
+        assert_eq!(rejected_key("{image: base, environment: {A: b}}"), "environment");
         assert_eq!(rejected_key("{image: base, kernel: k}"), "image");
         assert_eq!(rejected_key("{image: base, initrd: i}"), "initrd");
         assert_eq!(rejected_key("{container: a.tar, kernel: k}"), "image");

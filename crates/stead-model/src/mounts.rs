@@ -4,10 +4,14 @@
 //! A VM receives the export over virtiofs, and a namespace machine as a volume. The node then binds each entry to its
 //! target. Host paths therefore never reach the node spec.
 
-use crate::EngineFacts;
+use crate::{EngineFacts, ParseError};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
-use std::path::{Component, Path, PathBuf};
+use std::{
+    fmt,
+    path::{Component, Path, PathBuf},
+    str::FromStr,
+};
 
 /// The virtiofs tag and the volume serial of the export. No disk can have this name.
 pub const EXPORT: &str = "stead.mounts";
@@ -57,6 +61,45 @@ pub struct NodeMount {
     /// Whether to mount it read-only.
     #[serde(default)]
     pub read_only: bool,
+}
+
+/// A mount of a standalone machine, written as `SOURCE:TARGET[:ro]`.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct MountArg {
+    pub source: PathBuf,
+    pub target: PathBuf,
+    pub read_only: bool,
+}
+
+impl MountArg {
+    /// Returns whether one target contains another. A nested mount would create its mount point among the user's files.
+    pub(crate) fn any_overlap(all: &[Self]) -> bool {
+        all.iter()
+            .enumerate()
+            .any(|(i, one)| all[..i].iter().any(|other| overlap(&one.target, &other.target)))
+    }
+}
+
+impl FromStr for MountArg {
+    type Err = ParseError;
+    fn from_str(text: &str) -> Result<Self, ParseError> {
+        let (paths, read_only) = match text.rsplit_once(':') {
+            Some((paths, mode @ ("ro" | "rw"))) => (paths, mode == "ro"),
+            _ => (text, false),
+        };
+        let Some((source, target)) = paths.rsplit_once(':').filter(|(source, _)| !source.is_empty()) else {
+            return Err(ParseError("expected SOURCE:TARGET or SOURCE:TARGET:ro".to_owned()));
+        };
+        check_target(Path::new(target)).map_err(|e| ParseError(e.to_string()))?;
+        Ok(Self { source: source.into(), target: target.into(), read_only })
+    }
+}
+
+impl fmt::Display for MountArg {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let mode = if self.read_only { ":ro" } else { "" };
+        write!(f, "{}:{}{mode}", self.source.display(), self.target.display())
+    }
 }
 
 /// A path on a node cannot be the target of a mount.

@@ -32,5 +32,5 @@ pub use resolve::{
     member::Member,
     params::{AgentEndpoint, Console, MachineParams, TerminalSize},
 };
-pub use source::{BootSource, Program, parse_container_reference};
+pub use source::{BootSource, Program, is_boot_disk, parse_container_reference};
 pub use temp_dir::TempMachineDir;

@@ -18,8 +18,8 @@ pub fn check_no_pipes(file: &MachineFile, base: &Path) -> Result<()> {
 /// Returns whether a published port depends on a version of passt that drops connections after 80 s.
 pub fn may_drop_connections(file: &MachineFile) -> bool {
     // A management NIC takes over the loopback ports of an image.
-    let has_no_workaround = file.kernel.is_some()
-        || matches!(file.backend, BackendChoice::Fixed(one) if backend::uses_vsock(one));
+    let has_no_workaround =
+        !file.boots_node() || matches!(file.backend, BackendChoice::Fixed(one) if backend::uses_vsock(one));
     let uses_passt = |port: &PublishArg| !port.udp && (has_no_workaround || !port.listen.ip().is_loopback());
     file.publish.iter().any(uses_passt) && !passt::keeps_connections()
 }

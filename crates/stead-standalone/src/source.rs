@@ -9,6 +9,7 @@ use std::{
     collections::BTreeMap,
     fs::File,
     io::Read,
+    os::unix::fs::FileTypeExt,
     path::{Path, PathBuf},
 };
 use stead_files::state;
@@ -57,6 +58,7 @@ impl BootSource {
             if !file.command.is_empty() {
                 program.command.clone_from(&file.command);
             }
+            program.environment.extend(file.environment.clone());
             if program.command.is_empty() {
                 return Err(StandaloneError::NoCommand(container.path.clone()));
             }
@@ -65,6 +67,7 @@ impl BootSource {
         let command = Some(&file.command).filter(|command| !command.is_empty());
         let program = command.map(|command| Program {
             command: command.clone(),
+            environment: file.environment.clone(),
             directory: "/".into(),
             ..Program::default()
         });
@@ -116,6 +119,17 @@ pub fn parse_container_reference(text: &str, resolve_path: impl Fn(&Path) -> Pat
         let (path, reference) = text.rsplit_once(':')?;
         Some(OciBase { path: at(path)?, reference: Some(reference.to_owned()) })
     })
+}
+
+/// Returns whether `path` is a disk to boot from: a block device, or a file with a qcow2 header or a boot sector. A
+/// bzImage also has a boot sector, followed by its own magic number.
+pub fn is_boot_disk(path: &Path) -> bool {
+    let Ok(kind) = path.metadata().map(|metadata| metadata.file_type()) else { return false };
+    let mut first = [0; 0x206];
+    let is_read = kind.is_file() && File::open(path).and_then(|mut file| file.read_exact(&mut first)).is_ok();
+    let has_boot_sector =
+        first[510..512] == [0x55, 0xaa] && !first.ends_with(b"HdrS") && !first.starts_with(b"MZ");
+    kind.is_block_device() || (is_read && (first.starts_with(b"QFI\xfb") || has_boot_sector))
 }
 
 /// Returns whether `path` is an OCI layout directory or an image archive, as opposed to a kernel or a missing file.

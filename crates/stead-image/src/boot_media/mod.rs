@@ -9,6 +9,7 @@ mod fat;
 pub mod filesystem;
 mod grub;
 pub mod iso;
+pub mod nocloud;
 pub mod pxe;
 
 use crate::{

@@ -65,7 +65,8 @@ impl Detached {
             }
         }
         let supports_snapshots = |backend| backend::forks(backend, Some(true)).is_ok();
-        if file.kernel.is_none()
+        if file.boots_node()
+            && file.mounts.is_empty()
             && file.metadata.is_none()
             && file.jail.is_none()
             && spec.is_some_and(|spec| supports_snapshots(spec.backend))

@@ -79,7 +79,10 @@ impl Detached {
             boots: match (&file.image, &file.container, &file.kernel) {
                 (Some(image), ..) => image.to_string(),
                 (_, Some(container), _) => container.path.clone(),
-                (.., kernel) => kernel.as_ref().map_or(String::new(), |path| path.display().to_string()),
+                (.., kernel) => {
+                    let path = kernel.as_ref().or(file.boot_disk().map(|disk| &disk.path));
+                    path.map_or(String::new(), |path| path.display().to_string())
+                }
             },
             backend: spec.as_ref().map(|spec| spec.backend),
             cpus: spec.as_ref().and_then(|spec| spec.cpus),

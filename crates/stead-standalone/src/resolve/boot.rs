@@ -1,4 +1,4 @@
-//! Selects the kernel, initrd and root drives for an image or a plain kernel.
+//! Selects the kernel, initrd and root drives for an image, a plain kernel or a disk that boots by itself.
 
 use super::{
     disk::{ROOT_DISK_SERIAL, check_no_loop_device},
@@ -29,6 +29,7 @@ use stead_model::{
 const BOOT_HEADER: u64 = 0x206;
 
 /// The kernel, initrd and root drives of a machine.
+#[derive(Default)]
 pub(super) struct BootConfig {
     pub kernel: Option<PathBuf>,
     pub initrd: Option<PathBuf>,

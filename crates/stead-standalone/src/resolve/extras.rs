@@ -1,4 +1,4 @@
-//! Resolves and validates the optional features of a machine file: metadata, balloon, vsock and jail.
+//! Resolves and validates the optional features of a machine file: mounts, metadata, balloon, vsock and jail.
 
 use super::params::MachineParams;
 use crate::error::{MetadataProblem, Result, StandaloneError};
@@ -8,7 +8,10 @@ use std::{
     path::{Path, PathBuf},
 };
 use stead_machine::machine::{Extras, Owner};
-use stead_model::Bytes;
+use stead_model::{
+    Bytes,
+    mounts::{HostMount, MountArg},
+};
 
 /// Maximum size of a metadata file in bytes. The guest kernel or Firecracker holds the entire file in memory.
 const MAX_METADATA_BYTES: u64 = 1 << 20;
@@ -20,7 +23,7 @@ pub(super) fn resolve(params: MachineParams<'_>, memory: Bytes) -> Result<Extras
         return Err(StandaloneError::BalloonTooLarge { balloon, memory });
     }
     Ok(Extras {
-        mounts: Vec::new(),
+        mounts: file.mounts.iter().map(|mount| host_mount(mount, base)).collect::<Result<_>>()?,
         metadata: file.metadata.as_ref().map(|path| check_metadata(base.join(path))).transpose()?,
         rng: file.rng,
         balloon: file.balloon,
@@ -34,6 +37,31 @@ pub(super) fn resolve(params: MachineParams<'_>, memory: Bytes) -> Result<Extras
             Owner { uid, gid }
         }),
     })
+}
+
+/// Fails if a mount's source is in the directory of machines, where removing a machine would delete it.
+pub(super) fn check_mount_sources(params: MachineParams<'_>, machines: &Path) -> Result<()> {
+    let Ok(machines) = machines.canonicalize() else { return Ok(()) };
+    let mut sources =
+        params.file.mounts.iter().filter_map(|m| params.base.join(&m.source).canonicalize().ok());
+    match sources.find(|source| source.starts_with(&machines)) {
+        Some(source) => Err(StandaloneError::InvalidKey {
+            key: "mounts".to_owned(),
+            reason: format!("cannot share {}, because Stead deletes the files of machines", source.display()),
+        }),
+        None => Ok(()),
+    }
+}
+
+fn host_mount(mount: &MountArg, base: &Path) -> Result<HostMount> {
+    let (what, path) = ("mount source", base.join(&mount.source));
+    match path.metadata() {
+        Ok(found) if found.is_dir() || found.is_file() => {
+            Ok(HostMount { source: path, read_only: mount.read_only })
+        }
+        Ok(_) => Err(StandaloneError::NotAFile { what, path }),
+        Err(source) => Err(StandaloneError::Unreadable { what, path, source }),
+    }
 }
 
 /// Checks that the file contains a JSON object. Errors never quote the contents, which may be secret.

@@ -7,13 +7,14 @@ pub(crate) mod member;
 pub(crate) mod nic;
 pub(crate) mod node;
 pub(crate) mod params;
+mod user_data;
 
 use crate::{
     error::{Result, StandaloneError},
     host::Host,
     source::check_file,
 };
-use boot::{Image, image_boot, kernel_boot};
+use boot::{BootConfig, Image, image_boot, kernel_boot};
 use disk::{ROOT_DISK_SERIAL, check_disk_unlocked, resolve_disk};
 use nic::{mac_seed, management_nic, resolve_nic};
 use node::node_spec;
@@ -54,6 +55,7 @@ pub struct ResolvedMachine {
     node: Option<NodeSpec>,
     /// Why the backend cannot reach the agent of this image, if it cannot. The machine then runs without an agent.
     pub(crate) agent_obstacle: Option<CompatError>,
+    cloud_init: Option<user_data::Seed>,
     /// The size for the root disk, if it has to be created.
     root_disk_size: Bytes,
     /// The first 16 bytes of the image digest, used as the root disk's file system UUID.
@@ -73,6 +75,7 @@ impl ResolvedMachine {
     pub fn resolve(host: &Host, facts: &HostFacts, params: MachineParams<'_>) -> Result<Self> {
         let MachineParams { file, base, name, .. } = params;
         check_file(file)?;
+        extras::check_mount_sources(params, &host.machines())?;
         let backend = choose_backend(file.backend)?;
         let usable = thread::available_parallelism().map_or(1, |n| n.get() as u32);
         let cpus = file.cpus.map_or(1, |cpus| cpus.count(usable));
@@ -114,6 +117,7 @@ impl ResolvedMachine {
                 }
                 image_boot(image, backend, node, params)?
             }
+            None if file.boot_disk().is_some() => BootConfig::default(),
             None => kernel_boot(file, base)?,
         };
         let boots_image = params.image.is_some() && backend.has_kernel();
@@ -148,6 +152,8 @@ impl ResolvedMachine {
             }
             drives.push(new);
         }
+        let cloud_init = user_data::Seed::read(params)?;
+        drives.extend(cloud_init.as_ref().map(user_data::Seed::drive));
         let mut spec = Machine {
             backend,
             cluster: None,
@@ -180,6 +186,7 @@ impl ResolvedMachine {
             spec,
             node,
             agent_obstacle,
+            cloud_init,
             root_disk_size: file.keep_size.unwrap_or(KEEP_SIZE),
             image: params.image.map(Digest::prefix_bytes).unwrap_or_default(),
         })
@@ -235,6 +242,7 @@ impl ResolvedMachine {
             let written = stead_files::write_json(&path, spec, Durability::Volatile);
             written.map_err(StateError::io("write", &path))?;
         }
+        self.cloud_init.iter().try_for_each(user_data::Seed::write)?;
         for root_disk in self.spec.drives.iter().filter(|drive| drive.serial == ROOT_DISK_SERIAL) {
             let is_new = !root_disk.path.exists();
             disks::ensure_filesystem(&root_disk.path, self.root_disk_size, DATA_LABEL, self.image)

@@ -11,6 +11,7 @@ use stead_machine::{
 use stead_model::{
     ClusterName, NodeSpec,
     cluster::Backend,
+    mounts::NodeMount,
     node::{Interface, NetworkSpec, RootUpper, Route},
     recipe::{Restart, Service, SystemSpec},
 };
@@ -60,7 +61,12 @@ pub(super) fn node_spec(params: MachineParams<'_>, backend: Backend, nics: &[Nic
         network.interfaces.push(interface);
     }
     Ok(NodeSpec {
-        mounts: Vec::new(),
+        mounts: params
+            .file
+            .mounts
+            .iter()
+            .map(|m| NodeMount { target: m.target.clone(), read_only: m.read_only })
+            .collect(),
         schema: 1,
         cluster: ClusterName::new(PLACEHOLDER_CLUSTER)?,
         name: params.name.clone(),
@@ -79,19 +85,7 @@ pub(super) fn node_spec(params: MachineParams<'_>, backend: Backend, nics: &[Nic
 
 /// Returns the service that runs on the serial console, if any.
 fn console_service(console: Console<'_>, backend: Backend) -> Option<Service> {
-    let service = Service {
-        name: "console".to_owned(),
-        command: Vec::new(),
-        environment: BTreeMap::new(),
-        after: Vec::new(),
-        restart: Restart::Always,
-        cgroup: None,
-        ready: None,
-        stop_signal: None,
-        stop_timeout_s: None,
-        nofile: None,
-        stop_main_only: false,
-    };
+    let service = Service { restart: Restart::Always, ..Service::new("console", []) };
     let terminal = match console {
         Console::Nothing => return None,
         // Only VMs have a serial port.

@@ -105,6 +105,14 @@ pub(crate) fn invocation(vm: &Machine, facts: &LaunchContext) -> Result<Invocati
     invocation_on(Architecture::HOST, vm, facts)
 }
 
+/// Returns the machine's accelerator. Fails if the machine has neither a kernel nor a disk that boots by itself.
+pub(super) fn accelerator(vm: &Machine) -> Result<Accelerator, MachineError> {
+    match vm.accelerator {
+        Some(accelerator) if vm.node.is_none() && !vm.drives.is_empty() => Ok(accelerator),
+        _ => Ok(vm.own_kernel()?.1),
+    }
+}
+
 fn invocation_on(
     host: Architecture,
     vm: &Machine,
@@ -137,7 +145,10 @@ fn invocation_on(
     // Disable default devices and ignore the host's QEMU configuration.
     argv.push_all(&["-nodefaults", "-no-user-config", "-display", "none"]);
     argv.push_all(&["-sandbox", "on,obsolete=deny,elevateprivileges=deny,spawn=deny,resourcecontrol=deny"]);
-    let (kernel, accelerator) = vm.own_kernel()?;
+    let accelerator = accelerator(vm)?;
+    if vm.kernel.is_none() && host == Architecture::Arm64 {
+        return Err(vm.unsupported("a disk cannot boot by itself on arm64; pass a kernel"));
+    }
     match accelerator {
         Accelerator::Kvm => argv.push_all(&["-accel", "kvm", "-cpu", "host"]),
         Accelerator::Tcg => {
@@ -183,12 +194,16 @@ fn invocation_on(
     argv.pair("-m", memory);
     if let StartMode::Fork(_) | StartMode::Resume(_) = facts.start {
         argv.push_all(&["-S", "-incoming", "defer"]);
-    } else {
+    } else if let Some(kernel) = &vm.kernel {
         argv.pair("-kernel", kernel);
         if let Some(initrd) = &vm.initrd {
             argv.pair("-initrd", initrd);
         }
         argv.pair("-append", kernel_command_line(host, vm));
+    }
+    if vm.kernel.is_none() {
+        // The BIOS boots the first disk, and prints its errors on the serial console.
+        argv.push_all(&["-boot", "order=c,strict=on", "-machine", "graphics=off"]);
     }
     // QEMU exits on reset, and the supervisor restarts it with a freshly read configuration.
     argv.push_all(&["-no-reboot"]);

@@ -120,7 +120,7 @@ impl Driver for Qemu {
         console: Option<OwnedFd>,
     ) -> Result<Box<dyn Prepared>, MachineError> {
         machine.drives.iter().try_for_each(disks::ensure)?;
-        machine.own_kernel()?;
+        invocation::accelerator(machine)?;
         // Slots are not assigned here. Only machines whose devices can change need them, and their specs record them.
         let mut vm = machine.clone();
         slots::choose_type(&mut vm);

@@ -38,12 +38,14 @@ use stead_model::{
     agent::ExecRequest,
     cluster::{Backend, BackendChoice},
     machine::{ConsoleRate, Cpus, DiskArg, JailArg, MachineType, NicArg, PublishArg, RngArg},
+    mounts::MountArg,
     recipe::OciBase,
 };
 use stead_os::{PathContext, chain};
 use stead_standalone::{
     BootSource, Completion, Detached, MachineParams, MachineRecord, Program, ResolvedMachine, Startup,
-    TempMachineDir, TerminalSize, check_no_pipes, may_drop_connections, parse_container_reference,
+    TempMachineDir, TerminalSize, check_no_pipes, is_boot_disk, may_drop_connections,
+    parse_container_reference,
 };
 
 /// Exit code for a guest kernel panic.
@@ -51,7 +53,7 @@ const PANICKED: Exit = Exit(3);
 /// Ctrl-], which stops the machine.
 const ESCAPE: u8 = 0x1d;
 
-/// Run an image, a container image or a kernel as a machine.
+/// Run an image, a container image, a disk or a kernel as a machine.
 ///
 /// By default the serial console is attached to this terminal. Ctrl-] or SIGTERM shuts the machine
 /// down cleanly; a second Ctrl-] or SIGTERM kills it. With -d the machine runs in the background and
@@ -64,13 +66,14 @@ const ESCAPE: u8 = 0x1d;
 ///   stead machine run base
 ///   stead machine run alpine.tar -- uname -a
 ///   stead machine run -d base --name web --publish 8080:80
+///   stead machine run cloud.qcow2 --user-data user.yaml --publish 2222:22
 ///   stead machine run vmlinux --disk root.img --memory 1GiB --publish 8080:80
 #[derive(Debug, Args)]
 #[command(verbatim_doc_comment)]
 pub struct Start {
-    /// An image name, a kernel file (vmlinux or bzImage), or a container image. A container image is an OCI layout
-    /// (directory or tar) or the output of `docker save`; append `:TAG` if it holds several images.
-    #[arg(value_name = "IMAGE|CONTAINER|KERNEL", required_unless_present = "spec", value_parser = NonEmptyStringValueParser::new())]
+    /// An image name, a bootable disk, a kernel file (vmlinux or bzImage), or a container image. The machine writes to
+    /// the disk. A container image is an OCI layout (directory or tar) or the output of `docker save`; append `:TAG` if it holds several images.
+    #[arg(value_name = "IMAGE|CONTAINER|DISK|KERNEL", required_unless_present = "spec", value_parser = NonEmptyStringValueParser::new())]
     what: Option<String>,
     /// Read settings from a machine file. Command-line options extend or override it.
     #[arg(long, value_name = "FILE", value_hint = ValueHint::FilePath)]
@@ -110,6 +113,15 @@ pub struct Start {
     /// `:tx-ops=500/s` set rate limits.
     #[arg(long = "nic", value_name = "WORD[/MAC][:OPTION]")]
     nics: Vec<String>,
+    /// Share a host directory or file with an image or container; may be repeated.
+    #[arg(long = "mount", value_name = "SOURCE:TARGET[:ro]")]
+    mounts: Vec<MountArg>,
+    /// Set an environment variable for the command; may be repeated. Put secrets into a machine file instead.
+    #[arg(long = "env", value_name = "NAME=VALUE", value_parser = variable)]
+    environment: Vec<(String, String)>,
+    /// Give this cloud-init user data to a disk or kernel, on a NoCloud drive.
+    #[arg(long, value_name = "FILE", value_hint = ValueHint::FilePath)]
+    user_data: Option<PathBuf>,
     /// Forward a host port to the machine; may be repeated.
     #[arg(long, value_name = "[ADDRESS:]PORT:PORT[/udp]")]
     publish: Vec<PublishArg>,
@@ -160,6 +172,12 @@ pub struct Start {
     /// Print JSON with the machine's resolved settings and the commands that would run it. The machine is not started.
     #[arg(long)]
     dry_run: bool,
+}
+
+/// Parses the value of `--env`.
+fn variable(text: &str) -> std::result::Result<(String, String), &'static str> {
+    let (name, value) = text.split_once('=').ok_or("expected NAME=VALUE")?;
+    Ok((name.to_owned(), value.to_owned()))
 }
 
 /// Parses the value of `--backend`.
@@ -363,6 +381,9 @@ impl Start {
                 file.image = what.parse().ok();
             } else if let Some(container) = parse_container_reference(&what, here) {
                 file.container = Some(container);
+            } else if is_boot_disk(&here(what.as_ref())) {
+                let disk = DiskArg { path: here(what.as_ref()), ..DiskArg::default() };
+                file.disks.insert(0, disk);
             } else if here(what.as_ref()).exists() {
                 file.kernel = Some(here(what.as_ref()));
             } else {
@@ -404,6 +425,10 @@ impl Start {
         file.jail = self.jail.or(file.jail);
         file.disks.extend(self.disks.into_iter().map(|disk| DiskArg { path: here(&disk.path), ..disk }));
         file.publish.extend(self.publish);
+        file.mounts
+            .extend(self.mounts.into_iter().map(|mount| MountArg { source: here(&mount.source), ..mount }));
+        file.user_data = self.user_data.map(|path| here(&path)).or(file.user_data);
+        file.environment.extend(self.environment);
         if matches!(&self.nics[..], [only] if only.eq_ignore_ascii_case("none")) {
             file.nics = Some(Vec::new());
         } else if !self.nics.is_empty() {
