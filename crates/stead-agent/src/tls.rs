@@ -119,6 +119,11 @@ pub(crate) fn validity(chain: &[CertificateDer<'_>]) -> Option<RangeInclusive<u6
     (!validity.is_empty()).then_some(validity)
 }
 
+/// Returns the start of a PEM certificate's validity period, in Unix seconds.
+pub fn valid_from(certificate_pem: &str) -> Option<u64> {
+    Some(*validity(&[CertificateDer::from_pem_slice(certificate_pem.as_bytes()).ok()?])?.start())
+}
+
 /// The node's clock, corrected to lie within the validity period of the node's certificate.
 ///
 /// Root on the node can set the clock to any date. The correction ensures that the host can still connect.

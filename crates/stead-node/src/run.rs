@@ -6,7 +6,7 @@ use crate::{
     handle::{Handle, Stop, print_console},
     init::{
         boot::BootError,
-        clock, disks, identity, instance_sysctls, lxcfs, modules,
+        boot_clock, clock, disks, identity, instance_sysctls, lxcfs, modules,
         modules::Module,
         netboot,
         network::{dhcp, files, netlink::Netlink},
@@ -14,7 +14,7 @@ use crate::{
         services::Supervisor,
         slots,
         state::{BootState, Mode, Upper},
-        vsock,
+        vsock, watchdog,
     },
     sys::{
         blocking::blocking, cgroups, cgroups::Tree, command::base_command, mounts, mounts::mount_filesystem,
@@ -71,9 +71,13 @@ pub fn node(state: BootState) -> io::Result<()> {
 async fn run_until_stopped(mut state: BootState) -> io::Result<()> {
     let reaper = Reaper::start(rustix::process::getpid() == rustix::process::Pid::INIT)?;
     let mode = state.mode;
+    boot_clock::correct(&mut state);
     netboot::acquire_spec_and_disk(&mut state, &reaper).await;
     let handle = new_handle(&state, reaper)?;
     power::listen(&handle);
+    if state.metal.is_some() {
+        tokio::spawn(watchdog::run(handle.clone()));
+    }
     if let Some(slots) = state.metal.as_ref().and_then(|metal| metal.slots.clone()) {
         if let Err(e) = slots.publish() {
             handle.warn(format!("A/B updates are unavailable: {e}"));
@@ -208,7 +212,8 @@ async fn boot(state: &BootState, handle: &Handle) -> Booted {
         tokio::spawn(disks::health::monitor(handle.clone()));
         tokio::spawn(disks::resize::monitor(handle.clone(), in_namespace));
     }
-    if !in_namespace {
+    // On bare metal, a jump of the hardware clock means that NTP has corrected it, not that the machine was paused.
+    if !in_namespace && state.metal.is_none() {
         tokio::spawn(clock::monitor(handle.clone()));
     }
     if let Some(engine) = engine.clone() {

@@ -22,7 +22,7 @@ use stead_machine::{
     stored::{MachineDisk, MachineNic},
 };
 use stead_model::{
-    Digest, EngineKind, ImageName, Manifest, NodeName, Topology,
+    ClusterSpec, Digest, EngineKind, ImageName, Manifest, NodeName, Topology,
     cluster::{Backend, DiskRole, NicKind, Publish, ResolvedNic, ResolvedNode, topology::TopologyNode},
     kubernetes::{KubernetesSpec, REGISTRY_PACKAGE},
     manifest::Artifact,
@@ -31,7 +31,6 @@ use stead_model::{
         AGENT_PORT, AgentSpec, Bond, EngineRole, EngineSpec, Interface, NetworkSpec, NodeSpec, RootUpper,
         Route, Vlan,
     },
-    recipe::SystemSpec,
 };
 use stead_network::{BridgeSpec, HostEntry, HostNetworkSpec, PublishTarget};
 
@@ -127,6 +126,7 @@ pub fn desired(inputs: &Inputs<'_>) -> Result<Desired, ClusterError> {
         let Some(boot) = &image.boot else {
             return Err(RequestError::NotBootable(image.name.clone()).into());
         };
+        check_ssh_server(spec, image)?;
         let backend = node.backend.or(inputs.auto);
         let profile = backend::profile(backend);
         // Skip this check for namespaces: the host kernel may load missing modules on demand.
@@ -268,6 +268,7 @@ fn hosting(
 /// initialises it.
 pub(crate) fn node_specs(inputs: &Inputs<'_>) -> Result<Vec<NodeSpec>, ClusterError> {
     let spec = &inputs.record.spec;
+    check_ssh_server(spec, inputs.manifest)?;
     let topology = Topology::from_spec(spec)
         .map_err(|stead_model::KeyError { key, reason }| RequestError::Key { key, reason })?;
     let parts = kubernetes(inputs)?;
@@ -340,6 +341,16 @@ fn kubernetes(inputs: &Inputs<'_>) -> Result<Vec<KubernetesSpec>, ClusterError> 
     Ok(parts)
 }
 
+/// Fails if the cluster file has SSH keys and the image has no SSH server.
+fn check_ssh_server(spec: &ClusterSpec, image: &Manifest) -> Result<(), RequestError> {
+    let package = ClusterSpec::SSH_PACKAGE;
+    if spec.ssh_authorized_keys.is_empty() || image.packages.contains_key(package) {
+        return Ok(());
+    }
+    let reason = format!("image {} does not contain the package {package}; add it to the recipe", image.name);
+    Err(RequestError::Key { key: "ssh_authorized_keys".to_owned(), reason })
+}
+
 fn node_error(node: &NodeName, problem: NodeProblem) -> ClusterError {
     RequestError::Node { node: node.clone(), problem }.into()
 }
@@ -397,18 +408,23 @@ fn node_spec(
     let spec = &inputs.record.spec;
     let facts = engine.facts();
     let mut interfaces = Vec::new();
-    let mut nameservers = Vec::new();
+    let (mut nameservers, mut named_servers) = (Vec::new(), 0);
     for (i, nic) in node.nics.iter().enumerate() {
         let Some(network) = spec.networks.iter().find(|n| n.name == nic.network) else { continue };
-        let gateways: Vec<IpAddr> = network.host_addresses().iter().map(IpNet::addr).collect();
-        nameservers.extend(&gateways);
+        // Servers that the file names come first, because a node uses only three.
+        let at = if network.nameservers.is_some() { named_servers } else { nameservers.len() };
+        nameservers.splice(at..at, network.dns_servers());
+        named_servers += network.nameservers.as_ref().map_or(0, Vec::len);
         // The cluster file may define its own default route.
         let has_default = |v4: bool| {
             place.routes.iter().any(|route| route.to.prefix_len() == 0 && route.to.addr().is_ipv4() == v4)
         };
-        let routes = gateways
+        // A node may itself be the gateway.
+        let is_own = |gateway: &IpAddr| nic.addresses.iter().any(|own| own.addr() == *gateway);
+        let routes = network
+            .gateways()
             .iter()
-            .filter(|gateway| network.nat && !has_default(gateway.is_ipv4()))
+            .filter(|gateway| !is_own(gateway) && !has_default(gateway.is_ipv4()))
             .filter_map(|g| {
                 let to = if g.is_ipv4() { "0.0.0.0/0" } else { "::/0" };
                 Some(Route { to: to.parse().ok()?, via: Some(*g) })
@@ -445,11 +461,7 @@ fn node_spec(
             routes: place.routes.clone(),
             forwards: place.forwards,
         },
-        system: SystemSpec {
-            sysctl: spec.sysctl.clone(),
-            services: spec.services.clone(),
-            ..SystemSpec::default()
-        },
+        system: spec.system(),
         mounts: spec
             .mounts_of(node)
             .map(|m| NodeMount { target: m.target.clone().into(), read_only: m.read_only })

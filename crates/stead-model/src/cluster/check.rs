@@ -10,7 +10,6 @@ use crate::{
     KeyError,
     cluster::topology::Topology,
     preseed,
-    recipe::SystemSpec,
     sizes::{Bytes, Memory},
 };
 use ipnet::{IpNet, Ipv4Net, Ipv6Net};
@@ -44,10 +43,12 @@ const UNUSABLE_V6: [(&str, &str); 3] =
 /// Runs all checks in this module.
 pub(super) fn check(spec: &ClusterSpec) -> Result<(), KeyError> {
     check_machines(spec)?;
-    check_mac_addresses(&spec.nodes)?;
+    check_mac_addresses(spec)?;
     check_roles(spec)?;
     check_host_address(spec)?;
     check_networks(&spec.networks)?;
+    super::gateways::check(&spec.networks)?;
+    super::ssh::check(spec)?;
     check_vlans_and_bonds(spec)?;
     check_addresses(spec)?;
     let topology = Topology::from_spec(spec)?;
@@ -78,8 +79,7 @@ pub(super) fn check(spec: &ClusterSpec) -> Result<(), KeyError> {
         // image is known.
         _ => {}
     }
-    SystemSpec { sysctl: spec.sysctl.clone(), services: spec.services.clone(), ..Default::default() }
-        .check_partial()
+    spec.system().check_partial()
 }
 
 fn check_machines(spec: &ClusterSpec) -> Result<(), KeyError> {
@@ -351,19 +351,31 @@ fn check_faults(spec: &ClusterSpec, topology: &Topology) -> Result<(), KeyError>
     Ok(())
 }
 
-fn check_mac_addresses(nodes: &Nodes) -> Result<(), KeyError> {
-    let Nodes::List(nodes) = nodes else { return Ok(()) };
-    for (i, node) in nodes.iter().enumerate() {
-        let Some(mac) = node.mac else { continue };
-        let fail = |reason: String| Err(KeyError::new(format!("nodes[{i}].mac"), format!("{mac} {reason}")));
-        if mac.0[0] & 1 != 0 {
-            return fail("is a multicast address".to_owned());
+fn check_mac_addresses(spec: &ClusterSpec) -> Result<(), KeyError> {
+    let Nodes::List(nodes) = &spec.nodes else { return Ok(()) };
+    let mut owners = BTreeMap::new();
+    for ((i, node), resolved) in nodes.iter().enumerate().zip(spec.resolve()) {
+        let fail = |key: &str, reason: String| Err(KeyError::new(format!("nodes[{i}].{key}"), reason));
+        let further = || resolved.nics.iter().skip(1).filter(|nic| nic.is_physical());
+        if let Some(name) = node.macs.keys().find(|name| !further().any(|nic| nic.network == **name)) {
+            let reason = format!(
+                "{} has no physical interface on a further network {name:?}; the first network uses `mac`",
+                node.name
+            );
+            return fail("macs", reason);
         }
-        if mac.0.starts_with(&GENERATED_MAC_PREFIX) {
-            return fail("is in the range that Stead reserves for virtual machines".to_owned());
-        }
-        if let Some(other) = nodes[..i].iter().find(|other| other.mac == Some(mac)) {
-            return fail(format!("is already used by {}", other.name));
+        for (key, mac) in
+            node.mac.iter().map(|mac| ("mac", mac)).chain(node.macs.values().map(|mac| ("macs", mac)))
+        {
+            if mac.0[0] & 1 != 0 {
+                return fail(key, format!("{mac} is a multicast address"));
+            }
+            if mac.0.starts_with(&GENERATED_MAC_PREFIX) {
+                return fail(key, format!("{mac} is in the range that Stead reserves for virtual machines"));
+            }
+            if let Some(other) = owners.insert(mac, &node.name) {
+                return fail(key, format!("{mac} is already used by {other}"));
+            }
         }
     }
     Ok(())
@@ -388,6 +400,9 @@ fn check_networks(networks: &[Network]) -> Result<(), KeyError> {
         let fail = |key: &str, reason: String| Err(KeyError::new(format!("networks[{i}].{key}"), reason));
         if RESERVED_INTERFACE_NAMES.contains(&name) {
             return fail("name", format!("{name:?} is a reserved interface name"));
+        }
+        if network.unnumbered && prefixes_of(network).next().is_some() {
+            return fail("unnumbered", "cannot be combined with `ipv4` or `ipv6`".to_owned());
         }
         if let Some(p) = network.ipv4
             && let Some(reason) = unusable(p.into())

@@ -145,7 +145,8 @@ impl<'de> Deserialize<'de> for LinkRule {
 pub struct LinkOptions {
     /// The two nodes to connect.
     pub between: Vec<NodeName>,
-    /// The link's name. Defaults to `LEFT-RIGHT`, or to `link<number>` if that is too long.
+    /// The link's name. Defaults to `LEFT-RIGHT`, or to `link<number>` if that has more than 10 characters. Commands accept
+    /// `LEFT-RIGHT` for such a link too.
     #[serde(default)]
     pub name: Option<String>,
     /// The IPv4 prefix. Defaults to one from the `addresses` template.
@@ -156,6 +157,9 @@ pub struct LinkOptions {
     #[serde(default)]
     #[schemars(with = "Option<String>")]
     pub ipv6: Option<Ipv6Net>,
+    /// Whether the link has no addresses, even if there is an `addresses` template.
+    #[serde(default)]
+    pub unnumbered: bool,
     /// The MTU in bytes. Defaults to 1500.
     #[serde(default)]
     pub mtu: Option<u16>,
@@ -165,9 +169,14 @@ impl LinkRule {
     fn options(&self) -> LinkOptions {
         match self {
             Self::Full(options) => options.clone(),
-            Self::Between(between) => {
-                LinkOptions { between: between.clone(), name: None, ipv4: None, ipv6: None, mtu: None }
-            }
+            Self::Between(between) => LinkOptions {
+                between: between.clone(),
+                name: None,
+                ipv4: None,
+                ipv6: None,
+                unnumbered: false,
+                mtu: None,
+            },
         }
     }
 }
@@ -278,7 +287,7 @@ pub(super) fn normalize(spec: &mut ClusterSpec) -> Result<(), KeyError> {
     let carriers: Vec<bool> = spec.networks.iter().map(|n| carries(&n.name)).collect();
     for (net, is_carrier) in carriers.into_iter().enumerate() {
         let network = &spec.networks[net];
-        if is_carrier || network.ipv4.is_some() || network.ipv6.is_some() {
+        if is_carrier || network.unnumbered || network.ipv4.is_some() || network.ipv6.is_some() {
             continue;
         }
         let (ipv4, ipv6) = prefixes(&spec.addresses, net)?;
@@ -333,14 +342,10 @@ fn link_network(spec: &ClusterSpec, at: usize, link: LinkOptions) -> Result<Netw
             format!("a link or network named {name} already exists; set a different `name`"),
         ));
     }
-    if link.ipv4.is_none() && link.ipv6.is_none() && spec.addresses.is_empty() {
-        let reason = "has no addresses; set `ipv4` or `ipv6` on the link, or add a template such as `addresses: \
-         [10.1.{net}.{index}/24]`";
-        return Err(KeyError::new(format!("links[{at}]"), format!("{name} {reason}")));
-    }
     Ok(Network {
         ipv4: link.ipv4,
         ipv6: link.ipv6,
+        unnumbered: link.unnumbered,
         mtu: link.mtu,
         dhcp: false,
         host: Some(0),

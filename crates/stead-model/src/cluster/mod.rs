@@ -1,12 +1,14 @@
 //! The cluster file, which describes a cluster's nodes, networks and engine.
 
 mod check;
+mod gateways;
 mod kubernetes;
 pub mod lab;
 mod limits;
 mod mounts;
 mod partition;
 mod resolve;
+mod ssh;
 pub mod template;
 pub mod topology;
 
@@ -194,6 +196,9 @@ pub struct ClusterSpec {
     /// Services to run on every node, in addition to the image's services.
     #[serde(default)]
     pub services: Vec<Service>,
+    /// OpenSSH public keys that may log in as root on every node. The image needs the package `openssh-server`.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub ssh_authorized_keys: Vec<String>,
     /// Node ports to forward from this host, such as `127.0.0.1:8443:node1:8443`. Use `any` as the node name to forward
     /// to any reachable node.
     #[serde(default)]
@@ -260,6 +265,9 @@ pub struct NodeEntry {
     /// The MAC address on the first network. Set this to identify a bare-metal machine for `stead serve`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub mac: Option<MacAddress>,
+    /// The MAC addresses on further networks, keyed by network name. On bare metal, they identify the interfaces.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub macs: BTreeMap<String, MacAddress>,
     /// Static routes for this node. They override role routes and computed routes to the same destination.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub routes: Vec<RouteRule>,
@@ -381,6 +389,18 @@ pub struct Network {
     /// serves neither DNS nor DHCP on this network.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub host: Option<u32>,
+    /// The nodes' default gateways, at most one per address family. Defaults to the host's addresses with `nat`, and on
+    /// the first network of a bare-metal cluster. An empty list means no gateway.
+    #[serde(default, deserialize_with = "gateways::addresses", skip_serializing_if = "Option::is_none")]
+    #[schemars(schema_with = "lab::one_or_more_schema")]
+    pub gateway: Option<Vec<IpAddr>>,
+    /// Up to three DNS servers to use instead of the host's addresses on this network.
+    #[serde(default, deserialize_with = "gateways::addresses", skip_serializing_if = "Option::is_none")]
+    #[schemars(schema_with = "lab::one_or_more_schema")]
+    pub nameservers: Option<Vec<IpAddr>>,
+    /// Whether the nodes get no addresses on this network, even if there is an `addresses` template.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub unnumbered: bool,
     /// For a VLAN, the parent network. For a bond, the networks to aggregate. No bridge is created if this is set.
     #[serde(default, deserialize_with = "lab::one_or_more", skip_serializing_if = "Vec::is_empty")]
     #[schemars(schema_with = "lab::one_or_more_schema")]
@@ -843,7 +863,7 @@ mod tests {
         assert_eq!(err("nodes: 0"), "c.yaml:3: nodes: 0 is not between 1 and 1000");
         assert!(err("nodes: [{name: a}, {name: a}]").contains("a is listed twice"));
         // Errors inside an untagged enum have the same format as other errors.
-        insta::assert_snapshot!(err("nodes:\n  - name: a\n    disk: []"), @r#"c.yaml:5:5: unknown key "disk", expected one of name, role, machine, overlays, addresses, mac, routes"#);
+        insta::assert_snapshot!(err("nodes:\n  - name: a\n    disk: []"), @r#"c.yaml:5:5: unknown key "disk", expected one of name, role, machine, overlays, addresses, mac, macs, routes"#);
         insta::assert_snapshot!(err("nodes:\n  - {name: a, machine: {memmory: 1GiB}}"), @r#"c.yaml:4:25: unknown key "memmory", expected one of backend, cpus, memory, disks, persistent_root, fork, kernel_arguments, remote, privileged; did you mean "memory"?"#);
         insta::assert_snapshot!(err("nodes: many"), @r#"c.yaml:3:1: invalid type: string "many", expected a node count, a count per role, or a list of nodes"#);
         insta::assert_snapshot!(err("nodes: -1"), @"c.yaml:3:1: invalid type: integer `-1`, expected a node count, a count per role, or a list of nodes");

@@ -261,7 +261,11 @@ impl ClusterSpec {
     }
 
     fn mac(&self, net: usize, entry: &Entry<'_>) -> MacAddress {
-        if let Some(own) = entry.own.and_then(|own| own.mac).filter(|_| net == 0) {
+        let given = |own: &NodeEntry| match net {
+            0 => own.mac,
+            _ => own.macs.get(&self.networks[net].name).copied(),
+        };
+        if let Some(own) = entry.own.and_then(given) {
             return own;
         }
         let ([x, y], [_, b, c, d]) = (GENERATED_MAC_PREFIX, entry.number.to_be_bytes());
@@ -328,6 +332,9 @@ impl Network {
             dhcp: true,
             nodes: None,
             host: None,
+            gateway: None,
+            nameservers: None,
+            unnumbered: false,
             over: Vec::new(),
             vlan: None,
             bond: None,

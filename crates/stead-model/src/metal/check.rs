@@ -93,8 +93,8 @@ fn unsupported(
     when(!spec.faults.is_empty(), "faults", "Stead does not control the links");
     when(!raw.links.is_empty(), "links", "Stead does not control the links");
     for (i, (network, as_written)) in spec.networks.iter().zip(&raw.networks).enumerate() {
-        let reason = "only the first network has a MAC address; other networks must use `over` and `vlan`";
-        when(i > 0 && network.over.is_empty(), &format!("networks[{i}]"), reason);
+        let reason = "a node on this network has no entry for it in `macs`";
+        when(i > 0 && lacks_macs(spec, &network.name), &format!("networks[{i}]"), reason);
         when(
             as_written.dhcp == Some(true),
             &format!("networks[{i}].dhcp"),
@@ -102,6 +102,15 @@ fn unsupported(
         );
     }
     found
+}
+
+/// Returns whether a node has a physical interface on a further network, but no MAC address to find it by.
+fn lacks_macs(spec: &ClusterSpec, network: &str) -> bool {
+    let Nodes::List(entries) = &spec.nodes else { return false };
+    entries.iter().zip(spec.resolve()).any(|(entry, node)| {
+        node.nics.iter().any(|nic| nic.network == network && nic.is_physical())
+            && !entry.macs.contains_key(network)
+    })
 }
 
 /// Returns whether `name` is safe to use as a single field in /etc/hosts and resolv.conf.
@@ -164,6 +173,25 @@ mod tests {
             first_problem(&format!("{RACK}networks: [{{name: lan, ipv4: 10.0.0.0/24, host: 0}}]")),
             None
         );
+    }
+
+    #[test]
+    fn further_interfaces_are_found_by_their_mac_addresses() {
+        let rack = |macs: &str| {
+            let two = "- {name: two, ipv4: 10.1.0.0/24, nodes: [c]}";
+            format!("{RACK}- {{name: c, mac: '52:54:00:00:00:03', macs: {macs}}}\n{LAN}{two}\n")
+        };
+        let good = rack("{two: '52:54:00:00:01:03'}");
+        assert_eq!(first_problem(&good), None);
+        let nodes = ClusterSpec::from_yaml("c.yaml", &good).unwrap().resolve();
+        assert_eq!(nodes[2].nics[1].mac.to_string(), "52:54:00:00:01:03");
+        for (macs, reason) in [
+            ("{lan: '52:54:00:00:01:03'}", "uses `mac`"),
+            ("{two: '52:54:00:00:00:01'}", "already used by a"),
+        ] {
+            let error = ClusterSpec::from_yaml("c.yaml", &rack(macs)).unwrap_err();
+            assert!(error.line == Some(6) && error.to_string().contains(reason), "{error}");
+        }
     }
 
     #[test]

@@ -15,6 +15,8 @@ const DISK: &str = "stead.disk=";
 const WAIT: &str = "stead.disk_wait=";
 /// `stead.state=new|existing`
 const STATE: &str = "stead.state=";
+const WATCHDOG_ON: &str = "stead.watchdog=on";
+const WATCHDOG_OFF: &str = "stead.watchdog=off";
 /// The default time to wait for disks. A controller with many drives can take this long to enumerate them.
 const DEFAULT_WAIT: Duration = Duration::from_secs(60);
 /// The maximum time to wait for disks, in seconds. The node may double the wait while devices keep appearing, and must
@@ -35,7 +37,7 @@ pub enum CmdlineError {
     TooLong(usize),
     /// A `stead.` argument is unknown or malformed.
     #[error(
-        "kernel arguments: {0:?} is not one of {DISK}data|storage|other:SERIAL[:BYTES], {WAIT}0..{MAX_WAIT_S} and {STATE}new|existing"
+        "kernel arguments: {0:?} is not one of {DISK}data|storage|other:SERIAL[:BYTES], {WAIT}0..{MAX_WAIT_S}, {WATCHDOG_ON}|off and {STATE}new|existing"
     )]
     Invalid(String),
 }
@@ -64,12 +66,19 @@ pub fn check(arguments: &str) -> Result<(), CmdlineError> {
             return Err(CmdlineError::IpxeSyntax(argument.to_owned()));
         }
         // Stead sets all other `stead.` arguments itself, so a value from the user would be ignored.
-        if argument.starts_with("stead.") && ![DISK, WAIT, STATE].iter().any(|key| argument.starts_with(key))
-        {
+        let is_known = [DISK, WAIT, STATE].iter().any(|key| argument.starts_with(key))
+            || [WATCHDOG_ON, WATCHDOG_OFF].contains(&argument);
+        if argument.starts_with("stead.") && !is_known {
             return Err(CmdlineError::Invalid(argument.to_owned()));
         }
     }
     DiskArguments::parse(arguments).map(drop)
+}
+
+/// Returns whether a kernel command line enables the hardware watchdog. The last argument wins.
+pub fn wants_watchdog(command_line: &str) -> bool {
+    let mut arguments = command_line.split_ascii_whitespace();
+    arguments.rfind(|argument| [WATCHDOG_ON, WATCHDOG_OFF].contains(argument)) == Some(WATCHDOG_ON)
 }
 
 /// Returns a node's kernel arguments from the cluster file: its disks, followed by its `kernel_arguments`.

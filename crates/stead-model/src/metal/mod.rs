@@ -19,6 +19,7 @@ use std::{
     fmt::Write as _,
     net::{IpAddr, Ipv4Addr, SocketAddr},
     str::FromStr,
+    time::Duration,
 };
 
 /// One of a disk's two A/B image slots. One slot is running while the other receives the next image.
@@ -341,6 +342,8 @@ pub struct Ticket {
 impl Ticket {
     /// The file name in the initrd.
     pub const FILE: &str = "ticket.json";
+    /// How long a ticket is valid. A slow machine needs minutes to load an image.
+    pub const LIFETIME: Duration = Duration::from_secs(1800);
     /// The name in the server's certificate.
     pub const SERVER: &str = "stead-serve";
     /// The URL path to which the node POSTs its [`Claim`].

@@ -211,6 +211,8 @@ pub enum BondMode {
     BalanceRr,
     /// Assign each connection to one link by hashing.
     BalanceXor,
+    /// Like `balance-xor`, but negotiate the links with the switch by LACP (IEEE 802.3ad).
+    Lacp,
 }
 
 /// A route with one or more next hops. Connections are balanced across them (ECMP).

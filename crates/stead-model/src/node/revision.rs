@@ -3,7 +3,7 @@
 //! An image contains the `stead-node` of the release that built it, and that binary rejects unknown keys in its node
 //! spec. The host must therefore use only the keys that the revision in the node's image supports.
 
-use super::{Interface, NodeSpec};
+use super::{BondMode, Interface, NodeSpec};
 use std::{io::BufRead, iter};
 
 /// The revision of a `stead-node` binary. Increment it when the node spec gains a key, or when the host starts to rely
@@ -22,11 +22,13 @@ impl NodeRevision {
     pub const SHUTDOWN_TIMEOUT: Self = Self(5);
     /// Adds shared directories, registry settings and more Kubernetes options.
     pub const KUBERNETES_OPTIONS: Self = Self(5);
+    /// Adds LACP bonds.
+    pub const LACP: Self = Self(6);
     /// The revision of this build.
-    pub const CURRENT: Self = Self(5);
+    pub const CURRENT: Self = Self(6);
 
     /// The line that `stead-node --revision` prints. The host searches the binary for it instead of running the binary.
-    pub const MARKER: &str = "stead-node-revision=5\n";
+    pub const MARKER: &str = "stead-node-revision=6\n";
 
     /// Detects the revision of a `stead-node` binary.
     ///
@@ -55,6 +57,11 @@ impl NodeRevision {
             (Self::SECOND, "VLAN interfaces", any_interface(|i| i.vlan.is_some())),
             (Self::KUBERNETES_OPTIONS, "`mounts`", !spec.mounts.is_empty()),
             (Self::SECOND, "bonds", any_interface(|i| i.bond.is_some())),
+            (
+                Self::LACP,
+                "LACP bonds",
+                any_interface(|i| i.bond.as_ref().is_some_and(|b| b.mode == BondMode::Lacp)),
+            ),
             (Self::SECOND, "routing", spec.network.forwards || !spec.network.routes.is_empty()),
             (Self::SECOND, "`engine.pressure`", engine.is_some_and(|e| e.pressure.is_some())),
             (Self::SECOND, "Kubernetes", engine.is_some_and(|e| e.kubernetes.is_some())),

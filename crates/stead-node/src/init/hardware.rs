@@ -15,15 +15,25 @@ use stead_os::Program;
 pub const BUSES: &str = "/sys/bus";
 /// Timeout for `modprobe`. It is long because network card drivers may load firmware.
 const MODPROBE_TIMEOUT: Duration = Duration::from_secs(60);
+/// The longest chain of drivers in which each one reveals the next one's device.
+const MAX_ROUNDS: usize = 8;
 
 /// Returns the modalias of every device that the kernel has detected.
 pub fn modaliases(buses: &Path) -> Vec<String> {
     let all = |dir: &Path| fs::read_dir(dir).into_iter().flatten().flatten().map(|entry| entry.path());
     let names = all(buses).flat_map(|bus| all(&bus.join("devices")).collect::<Vec<_>>());
-    let names = names.filter_map(|device| fs::read_to_string(device.join("modalias")).ok());
+    let names = names.filter_map(|device| modalias(&device));
     let names: BTreeSet<String> =
         names.map(|name| name.trim().to_owned()).filter(|name| !name.is_empty()).collect();
     names.into_iter().collect()
+}
+
+/// Some devices, such as eMMC and SD cards, have their modalias only in `uevent`.
+fn modalias(device: &Path) -> Option<String> {
+    fs::read_to_string(device.join("modalias")).ok().or_else(|| {
+        let uevent = fs::read_to_string(device.join("uevent")).ok()?;
+        uevent.lines().find_map(|line| line.strip_prefix("MODALIAS=")).map(str::to_owned)
+    })
 }
 
 /// Loads drivers from the initrd. Call it repeatedly, because one driver can reveal devices that need another.
@@ -60,15 +70,19 @@ impl Loader {
     }
 }
 
-/// Loads drivers for all present devices from the root filesystem.
+/// Loads drivers from the root filesystem for all present devices, and for the devices that those drivers reveal.
 pub async fn load_drivers(reaper: &Reaper) {
-    let devices = modaliases(Path::new(BUSES));
-    if devices.is_empty() {
-        return;
+    let mut tried = BTreeSet::new();
+    for _ in 0..MAX_ROUNDS {
+        let mut devices = modaliases(Path::new(BUSES));
+        devices.retain(|device| tried.insert(device.clone()));
+        if devices.is_empty() {
+            return;
+        }
+        // Ignore the result: modprobe fails for devices that have no driver at all.
+        let program = Program::new("modprobe").args(["-a", "-b", "-q", "--"]).args(devices);
+        let _ = command::run(&program, MODPROBE_TIMEOUT, reaper).await;
     }
-    // Ignore the result: modprobe fails for devices that have no driver at all.
-    let program = Program::new("modprobe").args(["-a", "-b", "-q", "--"]).args(devices);
-    let _ = command::run(&program, MODPROBE_TIMEOUT, reaper).await;
 }
 
 #[cfg(test)]
@@ -85,7 +99,10 @@ mod tests {
             fs::write(dir.path().join(device).join("modalias"), name).unwrap();
         }
         fs::create_dir_all(dir.path().join("cpu/devices/3")).unwrap();
-        assert_eq!(modaliases(dir.path()), ["pci:v1", "scsi:t-0x00"]);
+        let card = dir.path().join("mmc/devices/4");
+        fs::create_dir_all(&card).unwrap();
+        fs::write(card.join("uevent"), "MMC_TYPE=SD\nMODALIAS=mmc:block\n").unwrap();
+        assert_eq!(modaliases(dir.path()), ["mmc:block", "pci:v1", "scsi:t-0x00"]);
     }
 
     #[test]

@@ -1,6 +1,7 @@
 //! The init system: boot, disks, network, services and power. It does not depend on the engines or the agent API.
 
 pub mod boot;
+pub(crate) mod boot_clock;
 pub(crate) mod clock;
 pub(crate) mod data_disk;
 pub mod disks;
@@ -19,3 +20,4 @@ pub mod services;
 pub mod slots;
 pub mod state;
 pub(crate) mod vsock;
+pub(crate) mod watchdog;

@@ -3,7 +3,7 @@
 //! The load order is computed when the image is built. Modules outside the initrd are left to the image's `modprobe`.
 
 use rustix::{io::Errno, system::finit_module};
-use std::{fs, fs::File, io, path::Path, sync::Arc};
+use std::{ffi::CString, fs, fs::File, io, path::Path, sync::Arc};
 
 /// File in the initrd that lists module paths in dependency order, one per line.
 pub const ORDER: &str = "/modules.order.stead";
@@ -30,10 +30,26 @@ impl Module {
         let file = self.path.rsplit('/').next().unwrap_or(&self.path);
         file.split('.').next().unwrap_or(file).replace('-', "_")
     }
-    fn load(&self) -> io::Result<()> {
+    /// Returns the options that a kernel command line gives this module as `MODULE.OPTION[=VALUE]`. The kernel applies
+    /// them only to built-in drivers.
+    fn options(&self, command_line: &str) -> String {
+        let (name, mut is_quoted) = (self.name(), false);
+        let arguments = command_line.split(|c: char| {
+            is_quoted ^= c == '"';
+            c.is_ascii_whitespace() && !is_quoted
+        });
+        // The arguments after `--` are for init.
+        let own = arguments.take_while(|argument| *argument != "--").filter_map(|argument| {
+            let (module, option) = argument.split_once('.')?;
+            (module.replace('-', "_") == name).then_some(option)
+        });
+        own.collect::<Vec<_>>().join(" ")
+    }
+    fn load(&self, command_line: &str) -> io::Result<()> {
+        let options = CString::new(self.options(command_line))?;
         let loaded = match &self.file {
-            Some(file) => finit_module(file, c"", 0),
-            None => finit_module(File::open(&self.path)?, c"", 0),
+            Some(file) => finit_module(file, &options, 0),
+            None => finit_module(File::open(&self.path)?, &options, 0),
         };
         match loaded {
             Err(Errno::EXIST) => Ok(()),
@@ -88,7 +104,9 @@ pub fn split(modules: Vec<Module>, virtio_devices: &Path) -> (Vec<Module>, Vec<M
 /// Loads modules in order, skipping any that are already loaded. Continues after errors and returns them all, since the
 /// boot fails later anyway if a required driver is missing.
 pub fn load(modules: &[Module]) -> Vec<String> {
-    let failed = |module: &Module| module.load().err().map(|e| format!("module {}: {e}", module.path));
+    let command_line = fs::read_to_string("/proc/cmdline").unwrap_or_default();
+    let failed =
+        |module: &Module| module.load(&command_line).err().map(|e| format!("module {}: {e}", module.path));
     modules.iter().filter_map(failed).collect()
 }
 
@@ -119,6 +137,14 @@ mod tests {
         let (now, later) = split(modules(), found.path());
         assert_eq!(paths(&now), [order[0], order[5]]);
         assert_eq!(later.len(), 4);
+    }
+
+    #[test]
+    fn a_module_gets_only_its_own_options() {
+        let line =
+            "nvme-core.a=0 nvme.b=1 root=nvme_core.c nvme_core.d=\"x y\" nvme_core.e -- nvme_core.f=1\n";
+        assert_eq!(Module::new("/l/nvme-core.ko").options(line), "a=0 d=\"x y\" e");
+        assert_eq!(Module::new("/l/ahci.ko").options(line), "");
     }
 
     #[test]

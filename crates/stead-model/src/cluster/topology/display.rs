@@ -87,7 +87,10 @@ impl fmt::Display for Topology {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         writeln!(f, "networks:")?;
         for network in &self.networks {
-            writeln!(f, "  {network}")?;
+            match self.link_aliases(network) {
+                Some([alias, _]) => writeln!(f, "  {network}  ({alias})")?,
+                None => writeln!(f, "  {network}")?,
+            }
         }
         writeln!(f, "nodes:")?;
         for group in self.groups() {

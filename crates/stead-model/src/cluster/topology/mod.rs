@@ -126,7 +126,26 @@ impl Topology {
         }
     }
 
+    /// Returns `LEFT-RIGHT` for a link whose name is `link<number>`, in both orders. That default name is used when the
+    /// nodes' names are too long for an interface name.
+    fn link_aliases(&self, network: &Segment) -> Option<[String; 2]> {
+        network.name.strip_prefix("link")?.parse::<u32>().ok()?;
+        let ends: Vec<&TopologyNode> =
+            self.nodes.iter().filter(|node| node.nic_on(&network.name).is_some()).collect();
+        let [left, right] = ends[..] else { return None };
+        Some([format!("{}-{}", left.name, right.name), format!("{}-{}", right.name, left.name)])
+    }
+
     fn link(&self, name: &str) -> Result<Wire<'_>, ParseError> {
+        let has_alias =
+            |network: &&Segment| self.link_aliases(network).is_some_and(|all| all.iter().any(|a| a == name));
+        let name = match self.networks.iter().filter(has_alias).collect::<Vec<_>>()[..] {
+            [one] => &one.name,
+            [one, other, ..] => {
+                return Err(ParseError(format!("{name} is ambiguous; use {} or {}", one.name, other.name)));
+            }
+            [] => name,
+        };
         let on_it = |topo_node: &&TopologyNode| {
             topo_node.nics.iter().any(|nic| nic.network == name && nic.is_physical())
         };

@@ -87,7 +87,11 @@ fn validation_errors_report_the_line() {
     for (yaml, line, expected) in [
         (format!("{two}links: [[a, c]]\n"), 4, "links[0]: c is not a node"),
         (format!("{two}links:\n- [a]\n"), 5, "a link must connect exactly two nodes, not 1"),
-        (format!("{two}links:\n- [a, b]\n"), 5, "a-b has no addresses"),
+        (
+            format!("{two}links:\n- {{between: [a, b], ipv4: 10.1.0.0/24, unnumbered: true}}\n"),
+            5,
+            "cannot be combined",
+        ),
         (
             format!("{two}{RULE}\nlinks:\n- [a, b]\n- [b, a]\n- {{between: [a, b], name: a-b}}\n"),
             8,
@@ -240,4 +244,22 @@ proptest! {
             }
         }
     }
+}
+
+#[test]
+fn links_need_no_addresses_and_long_names_are_aliases() {
+    let lab = |more: &str| {
+        let yaml = format!("name: c\nimage: x\nnodes: {{router: 2}}\n{more}\n");
+        Topology::from_spec(&ClusterSpec::from_yaml("c.yaml", &yaml).unwrap()).unwrap()
+    };
+    let template =
+        "addresses: ['10.1.{net}.{index}/24']\nlinks: [{between: [router1, router2], unnumbered: true}]";
+    for topology in [lab("links: [[router1, router2]]"), lab(template)] {
+        for name in ["link1", "router1-router2", "router2-router1"] {
+            let nic = topology.wire(name).unwrap().nic;
+            assert_eq!((nic.network.as_str(), nic.addresses.len()), ("link1", 0));
+        }
+    }
+    let parallel = lab("links: [[router1, router2], [router1, router2]]");
+    assert!(parallel.wire("router1-router2").unwrap_err().to_string().contains("ambiguous"));
 }

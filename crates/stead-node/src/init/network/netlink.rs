@@ -174,10 +174,7 @@ impl Netlink {
                 let message = LinkUnspec::new_with_index(index(name)?).controller(index(bridge)?).build();
                 self.set(message, || format!("attach {name} to {bridge}")).await
             }
-            Step::Mtu { name, mtu } => {
-                let message = LinkUnspec::new_with_index(index(name)?).mtu(u32::from(*mtu)).build();
-                self.set(message, || format!("set the MTU of {name} to {mtu}")).await
-            }
+            Step::Mtu { name, mtu } => self.set_mtu(index(name)?, name, *mtu).await,
             Step::Sysctl { key, value } => {
                 // Ignore errors: the IPv6 sysctls do not exist on a kernel without IPv6.
                 let _ = std::fs::write(sysctl::path(key), value);
@@ -210,6 +207,12 @@ impl Netlink {
             .execute()
             .await
             .map_err(|source| NetworkError::Netlink { what: what(), source })
+    }
+
+    /// Sets the MTU of a link. `name` is used in the error.
+    pub async fn set_mtu(&self, index: u32, name: &str, mtu: u16) -> Result<(), NetworkError> {
+        let message = LinkUnspec::new_with_index(index).mtu(u32::from(mtu)).build();
+        self.set(message, || format!("set the MTU of {name} to {mtu}")).await
     }
 
     /// Adds an address. Succeeds if it already exists.
@@ -333,13 +336,15 @@ fn bond_message(name: &str, bond: &Bond) -> LinkMessage {
         BondMode::ActiveBackup => Mode::ActiveBackup,
         BondMode::BalanceRr => Mode::BalanceRr,
         BondMode::BalanceXor => Mode::BalanceXor,
+        BondMode::Lacp => Mode::Ieee8023Ad,
     };
     let message = LinkBond::new(name).mode(mode);
     let message = match bond.mode {
-        BondMode::BalanceXor => message.xmit_hash_policy(BondXmitHashPolicy::Layer34),
+        BondMode::BalanceXor | BondMode::Lacp => message.xmit_hash_policy(BondXmitHashPolicy::Layer34),
         BondMode::ActiveBackup | BondMode::BalanceRr => message,
     };
-    match bond.arp_targets.is_empty() {
+    // The kernel has no ARP monitoring for LACP, which detects dead links itself.
+    match bond.arp_targets.is_empty() || bond.mode == BondMode::Lacp {
         true => message.miimon(BOND_MONITOR_MS).build(),
         false => {
             let targets = bond.arp_targets.iter().copied().take(MAX_ARP_TARGETS).collect();

@@ -6,23 +6,28 @@ use dhcproto::{
 };
 use ipnet::Ipv4Net;
 use std::{net::Ipv4Addr, time::Duration};
+use stead_model::node::Route;
 
 /// Size of the fixed fields and the magic cookie, which precede the options.
 const HEADER_BYTES: usize = 240;
 /// Shorter leases are extended to this, so that a misconfigured server cannot cause a busy loop.
 const MIN_LEASE: Duration = Duration::from_secs(30);
+/// A smaller MTU is ignored, because every IPv4 host must accept datagrams of this size (RFC 791).
+const MIN_MTU: u16 = 576;
 
-/// Only these options are decoded, because `dhcproto` can panic on others that have the wrong length.
-const USED_OPTIONS: [OptionCode; 8] = [
-    OptionCode::MessageType,
-    OptionCode::ServerIdentifier,
+/// The options that the client asks for. Classless routes must precede the routers (RFC 3442).
+const REQUESTED_OPTIONS: [OptionCode; 8] = [
     OptionCode::SubnetMask,
+    OptionCode::ClasslessStaticRoute,
     OptionCode::Router,
     OptionCode::DomainNameServer,
     OptionCode::DomainName,
+    OptionCode::InterfaceMtu,
     OptionCode::AddressLeaseTime,
     OptionCode::Renewal,
 ];
+/// The options that servers send without being asked.
+const PROTOCOL_OPTIONS: [OptionCode; 2] = [OptionCode::MessageType, OptionCode::ServerIdentifier];
 
 /// Returns a reference to the value of a message's option, if it is present.
 macro_rules! option {
@@ -56,7 +61,6 @@ impl Request {
     }
 
     pub fn encode(self, transaction: u32, mac: [u8; 6], hostname: &str) -> Option<Vec<u8>> {
-        use OptionCode::{AddressLeaseTime, DomainName, DomainNameServer, Renewal, Router, SubnetMask};
         let none = Ipv4Addr::UNSPECIFIED;
         let mut header = Message::new_with_id(transaction, none, none, none, none, &mac);
         match self {
@@ -68,8 +72,7 @@ impl Request {
         if (1..64).contains(&hostname.len()) {
             options.push(DhcpOption::Hostname(hostname.to_owned()));
         }
-        let parameters = vec![SubnetMask, Router, DomainNameServer, DomainName, AddressLeaseTime, Renewal];
-        options.push(DhcpOption::ParameterRequestList(parameters));
+        options.push(DhcpOption::ParameterRequestList(REQUESTED_OPTIONS.to_vec()));
         if let Self::Select { address, server } = self {
             options.extend([DhcpOption::RequestedIpAddress(address), DhcpOption::ServerIdentifier(server)]);
         }
@@ -97,7 +100,8 @@ pub fn decode_reply(packet: &[u8], transaction: u32, mac: [u8; 6]) -> Option<Mes
     }
     for option in split_options(options) {
         let code = OptionCode::from(option[0]);
-        if USED_OPTIONS.contains(&code)
+        // Decode no other options, because `dhcproto` can panic on some that have the wrong length.
+        if (REQUESTED_OPTIONS.contains(&code) || PROTOCOL_OPTIONS.contains(&code))
             && reply.opts().get(code).is_none()
             && let Ok(option) = DhcpOption::from_bytes(option)
         {
@@ -124,8 +128,9 @@ fn split_options(mut bytes: &[u8]) -> impl Iterator<Item = &[u8]> {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Lease {
     pub address: Ipv4Net,
-    /// Default gateways.
-    pub routers: Vec<Ipv4Addr>,
+    /// The routes, in the order in which they can be added.
+    pub routes: Vec<Route>,
+    pub mtu: Option<u16>,
     pub nameservers: Vec<Ipv4Addr>,
     /// The DNS search domain.
     pub domain: Option<String>,
@@ -149,9 +154,11 @@ impl Lease {
             !name.is_empty() && name.bytes().all(|b| b.is_ascii_alphanumeric() || b == b'-' || b == b'.')
         };
         let domain = option!(ack, DomainName).map(|name| name.trim_end_matches('\0')).filter(is_domain);
+        let address = Ipv4Net::with_netmask(ack.yiaddr(), mask).ok()?;
         Some(Self {
-            address: Ipv4Net::with_netmask(ack.yiaddr(), mask).ok()?,
-            routers: option!(ack, Router).cloned().unwrap_or_default(),
+            address,
+            routes: routes(ack, address),
+            mtu: option!(ack, InterfaceMtu).copied().filter(|mtu| *mtu >= MIN_MTU),
             nameservers: option!(ack, DomainNameServer).cloned().unwrap_or_default(),
             domain: domain.map(str::to_owned),
             server: *option!(ack, ServerIdentifier)?,
@@ -159,6 +166,25 @@ impl Lease {
             renew: option!(ack, Renewal).map_or(duration / 2, seconds).clamp(MIN_LEASE / 2, duration),
         })
     }
+}
+
+/// Returns a lease's routes. Classless routes replace the router option (RFC 3442). A gateway outside the leased subnet,
+/// as with a /32, gets an on-link route first.
+fn routes(ack: &Message, subnet: Ipv4Net) -> Vec<Route> {
+    let classless = option!(ack, ClasslessStaticRoute).filter(|routes| !routes.is_empty()).cloned();
+    let router = option!(ack, Router).and_then(|routers| routers.first());
+    let given = classless.unwrap_or_else(|| Vec::from_iter(router.map(|via| (Ipv4Net::default(), *via))));
+    let (direct, routed): (Vec<_>, Vec<_>) = given.into_iter().partition(|(_, via)| via.is_unspecified());
+    let mut on_link: Vec<Ipv4Net> = direct.into_iter().map(|(to, _)| to).collect();
+    for (_, via) in &routed {
+        if !subnet.contains(via) && !on_link.iter().any(|prefix| prefix.contains(via)) {
+            on_link.push((*via).into());
+        }
+    }
+    let on_link = on_link.into_iter().map(|to| Route { to: to.into(), via: None });
+    on_link
+        .chain(routed.into_iter().map(|(to, via)| Route { to: to.into(), via: Some(via.into()) }))
+        .collect()
 }
 
 #[cfg(test)]
@@ -191,11 +217,11 @@ mod tests {
         assert_eq!(bytes[28..34], MAC);
         assert_eq!(bytes[236..243], [99, 130, 83, 99, 53, 1, 1]);
         assert_eq!(bytes[243..250], *b"\x0c\x05node1");
-        assert_eq!(bytes[250..259], [55, 6, 1, 3, 6, 15, 51, 58, 255]);
+        assert_eq!(bytes[250..261], [55, 8, 1, 121, 3, 6, 15, 26, 51, 58, 255]);
         let offer = decode_reply(&reply(&[ACK]), 1, MAC).unwrap();
         let select = Request::accepting(&offer).unwrap().encode(1, MAC, "").unwrap();
         assert_eq!(select[240..243], [53, 1, 3]);
-        assert_eq!(select[251..264], [50, 4, 10, 0, 0, 5, 54, 4, 10, 0, 0, 1, 255]);
+        assert_eq!(select[253..266], [50, 4, 10, 0, 0, 5, 54, 4, 10, 0, 0, 1, 255]);
         let renew = Request::Renew { address: offer.yiaddr() }.encode(1, MAC, "").unwrap();
         assert_eq!(renew[10..16], [0, 0, 10, 0, 0, 5], "no broadcast flag, and the client's address");
     }
@@ -206,9 +232,30 @@ mod tests {
         let found =
             lease(&reply(&[invalid_hostname, ACK, &[3, 4, 10, 0, 0, 254], b"\x0f\x04lan\0\xff"])).unwrap();
         assert_eq!(found.address.to_string(), "10.0.0.5/24");
-        assert_eq!((found.routers, found.domain), (vec![[10, 0, 0, 254].into()], Some("lan".into())));
+        assert_eq!((found.routes[0].via, found.domain), (Some([10, 0, 0, 254].into()), Some("lan".into())));
         assert_eq!((found.duration.as_secs(), found.renew.as_secs()), (120, 60));
         assert_eq!(lease(&reply(&[ACK, b"\x0f\x17demo\nnameserver 6.6.6.6"])).unwrap().domain, None);
+    }
+
+    #[test]
+    fn routes_of_a_single_address_reach_their_gateway() {
+        let (single, router): (&[u8], &[u8]) = (&[1, 4, 255, 255, 255, 255], &[3, 4, 10, 0, 0, 254]);
+        let routes = |options: &[&[u8]]| {
+            let routes = lease(&reply(options)).unwrap().routes;
+            Vec::from_iter(routes.iter().map(|route| format!("{} {:?}", route.to, route.via)))
+        };
+        assert_eq!(routes(&[ACK, single, router]), ["10.0.0.254/32 None", "0.0.0.0/0 Some(10.0.0.254)"]);
+        let classless = &[121, 15, 16, 10, 9, 10, 0, 0, 1, 24, 10, 0, 0, 0, 0, 0, 0];
+        assert_eq!(
+            routes(&[ACK, single, router, classless]),
+            ["10.0.0.0/24 None", "10.9.0.0/16 Some(10.0.0.1)"]
+        );
+    }
+
+    #[test]
+    fn a_tiny_mtu_is_ignored() {
+        let mtu = |option: &[u8]| lease(&reply(&[ACK, option])).unwrap().mtu;
+        assert_eq!((mtu(&[26, 2, 5, 120]), mtu(&[26, 2, 0, 68])), (Some(1400), None));
     }
 
     #[test]

@@ -1,4 +1,4 @@
-//! A small DHCPv4 client (RFC 2131) that configures an interface's address, default route and nameservers, and renews
+//! A small DHCPv4 client (RFC 2131) that configures an interface's address, routes, MTU and nameservers, and renews
 //! the lease.
 //!
 //! Requests set the broadcast flag while the interface has no address.
@@ -8,7 +8,7 @@ mod message;
 use super::{files, netlink::Netlink};
 use crate::handle::Handle;
 use dhcproto::v4::{CLIENT_PORT, Message, MessageType, SERVER_PORT};
-use ipnet::{IpNet, Ipv4Net};
+use ipnet::IpNet;
 use message::{Lease, Request, decode_reply};
 use rustix::net::{AddressFamily, SocketFlags, SocketType, bind, socket_with};
 use std::{
@@ -17,10 +17,7 @@ use std::{
     path::Path,
     time::Duration,
 };
-use stead_model::{
-    agent::EventKind,
-    node::{NetworkSpec, Route},
-};
+use stead_model::{agent::EventKind, node::NetworkSpec};
 use tokio::{net::UdpSocket, sync::oneshot, time::Instant};
 
 /// Resolves when an interface has obtained its first lease.
@@ -107,6 +104,9 @@ impl Client {
                     if new.address != lease.address {
                         netlink.remove_address(self.index, IpNet::V4(lease.address)).await;
                     }
+                    for route in lease.routes.iter().filter(|route| !new.routes.contains(route)) {
+                        let _ = netlink.remove_route(self.index, route.to).await;
+                    }
                     lease = new;
                 }
                 None => {
@@ -177,14 +177,16 @@ impl Client {
         if let Err(e) = netlink.add_address(self.index, IpNet::V4(lease.address)).await {
             errors.push(crate::chain(&e));
         }
-        if let Some(router) = lease.routers.first() {
-            let to = IpNet::V4(Ipv4Net::default());
-            if let Err(e) = netlink.add_route(self.index, &Route { to, via: Some(IpAddr::V4(*router)) }).await
-            {
-                errors.push(crate::chain(&e));
-            }
+        for route in &lease.routes {
+            errors.extend(netlink.add_route(self.index, route).await.err().map(|e| crate::chain(&e)));
         }
         // The spec takes precedence over the server.
+        let has_own_mtu = spec.interfaces.iter().any(|own| own.name == self.interface && own.mtu.is_some());
+        if let Some(mtu) = lease.mtu.filter(|_| !has_own_mtu) {
+            errors.extend(
+                netlink.set_mtu(self.index, &self.interface, mtu).await.err().map(|e| crate::chain(&e)),
+            );
+        }
         if spec.nameservers.is_empty() && !lease.nameservers.is_empty() {
             let servers: Vec<IpAddr> = lease.nameservers.iter().map(|a| IpAddr::V4(*a)).collect();
             let search = if spec.search.is_empty() {
