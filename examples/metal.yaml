@@ -1,5 +1,5 @@
 # Bare-metal machines for `stead serve examples/metal.yaml` to boot over the network. Each is identified by the MAC address of its
-# boot interface. This host must have the network's first address; see docs/guides/bare-metal.md.
+# boot interface. The network's first address is the nodes' gateway and DNS server; see docs/guides/bare-metal.md.
 name: rack
 image: metal
 nodes:

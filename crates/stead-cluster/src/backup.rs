@@ -33,7 +33,7 @@ pub async fn save(host: &Host, cluster: &ClusterName, file: &Path) -> Result<u64
         return Err(RequestError::NoDirectory(dir.to_owned()).into());
     }
     let (_, agent) = client_env::api_node(host, cluster, &record).await?;
-    backup_file::fetch(&host.layout(cluster), &agent, file).await
+    backup_file::fetch(&host.any_layout(cluster), &agent, file).await
 }
 
 /// Restores a cluster from a backup, which may come from another cluster.
@@ -50,6 +50,7 @@ pub async fn restore(
     file: &Path,
     events: &Events,
 ) -> Result<UpReport, ClusterError> {
+    host.require_local(cluster, "a restore")?;
     let layout = host.layout(cluster);
     let lock = layout.take_lock()?;
     let mut record = load_kubernetes_record(host, cluster)?;
@@ -99,7 +100,7 @@ fn failures<T>(results: Vec<Result<T, ClientError>>) -> Vec<ClusterError> {
 }
 
 fn load_kubernetes_record(host: &Host, cluster: &ClusterName) -> Result<Record, ClusterError> {
-    let record = Record::require(&host.layout(cluster))?;
+    let record = Record::require(&host.any_layout(cluster))?;
     record.require_kubernetes("backups")?;
     Ok(record)
 }

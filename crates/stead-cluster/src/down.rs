@@ -5,6 +5,8 @@ use crate::{
     access::remote,
     apply::{machines, machines::save_state},
     blocking::blocking,
+    error::RequestError,
+    metal,
     state::claim,
 };
 use futures_util::future::join_all;
@@ -38,6 +40,12 @@ pub async fn down(
     events: &Events,
 ) -> Result<(), ClusterError> {
     let layout = host.layout(cluster);
+    if !layout.dir().exists() && host.is_bare_metal(cluster)? {
+        return match mode {
+            DownMode::KeepDisks => metal::nodes::power_off(&host.metal_layout(cluster), events).await,
+            DownMode::Delete | DownMode::UntilBoot => Err(RequestError::MetalDelete(cluster.clone()).into()),
+        };
+    }
     let deleted = !layout.dir().exists() && claim::is_held(&layout);
     if !deleted && !layout.dir().exists() && !layout.trash().exists() {
         return Err(ClusterError::NoCluster(cluster.clone()));

@@ -87,6 +87,18 @@ impl Host {
         Ok(Record::load(&self.layout(cluster))?.is_none()
             && Record::load(&self.metal_layout(cluster))?.is_some())
     }
+    /// Fails if `cluster` is a bare-metal cluster. `operation` is the subject of the error message.
+    pub(crate) fn require_local(
+        &self,
+        cluster: &stead_model::ClusterName,
+        operation: &'static str,
+    ) -> Result<(), ClusterError> {
+        match self.is_bare_metal(cluster) {
+            Ok(true) => Err(error::RequestError::NotOnMetal { cluster: cluster.clone(), operation }.into()),
+            // The caller reports a damaged record when it reads it.
+            _ => Ok(()),
+        }
+    }
     /// Returns the names of this user's local and bare-metal clusters, sorted.
     pub fn all_clusters(&self) -> Result<Vec<stead_model::ClusterName>, ClusterError> {
         let mut names = [self.clusters()?, Layout::list(&self.metal())?].concat();

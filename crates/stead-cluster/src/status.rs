@@ -1,13 +1,15 @@
 //! `stead status`: reports the state of a cluster's nodes, engine and instances.
 
 use crate::{
-    ClusterError, Host, Layout, Record,
+    ClusterError, Host, Record,
+    access::bare_metal,
     apply::{observe, observe::Agents},
+    metal,
     plan::{health::serde_name, observed::ObservedNode, state_disk},
     state::identities,
 };
 use serde::Serialize;
-use std::{collections::BTreeMap, net::SocketAddr, time::Duration};
+use std::{collections::BTreeMap, fmt, net::SocketAddr, time::Duration};
 use stead_model::{
     ClusterName, EngineKind, NodeName,
     agent::{ContainerFeatures, EngineState, InstanceStatus, NodePhase, NodeStatus, ServiceState},
@@ -50,12 +52,28 @@ pub struct NodeLine {
     /// `stopped`, `unreachable`, or the phase that the agent reports: `booting`, `starting`, `running`, `degraded`,
     /// `rescue` or `stopping`.
     pub phase: String,
-    pub backend: BackendChoice,
+    pub backend: NodeBackend,
     pub addresses: Vec<String>,
     pub engine: EngineLine,
     /// The agent's full status report.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub agent: Option<NodeStatus>,
+}
+
+/// What runs a node.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "lowercase")]
+pub enum NodeBackend {
+    Metal,
+    /// A machine that Stead creates.
+    #[serde(untagged)]
+    Managed(BackendChoice),
+}
+
+impl fmt::Display for NodeBackend {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.serialize(f)
+    }
 }
 
 /// The state of the engine on one node.
@@ -107,9 +125,14 @@ fn container_warnings(features: &ContainerFeatures) -> impl Iterator<Item = Stri
     })
 }
 
-/// Returns how many of a cluster's machines are running. Contacts no agent.
-pub async fn running_nodes(layout: &Layout) -> Result<usize, ClusterError> {
-    let (observed, _) = observe::observe(layout, None, Agents::new()).await?;
+/// Returns how many of a cluster's machines are running. Agents are contacted only on bare metal.
+pub async fn running_nodes(host: &Host, cluster: &ClusterName) -> Result<usize, ClusterError> {
+    let layout = host.any_layout(cluster);
+    if host.is_bare_metal(cluster)? {
+        let (observed, _) = metal::nodes::observe(&layout, &Record::require(&layout)?).await?;
+        return Ok(observed.nodes.values().filter(|node| node.status.is_some()).count());
+    }
+    let (observed, _) = observe::observe(&layout, None, Agents::new()).await?;
     Ok(observed.nodes.values().filter(|node| node.running.is_some()).count())
 }
 
@@ -126,23 +149,31 @@ pub async fn status_with_agents(
 ) -> Result<ClusterStatus, ClusterError> {
     // Each node needs a file descriptor for its connection.
     stead_os::process_state::raise_open_file_limit();
-    let layout = host.layout(cluster);
+    let layout = host.any_layout(cluster);
     crate::state::formats::check_cluster(&layout)?;
     let record = Record::require(&layout)?;
     let operator = identities::operator(&layout).ok();
-    let (observed, agents) = observe::observe(&layout, operator.as_ref(), known).await?;
+    let is_metal = host.is_bare_metal(cluster)?;
+    let (observed, agents) = match is_metal {
+        true => metal::nodes::observe(&layout, &record).await?,
+        false => observe::observe(&layout, operator.as_ref(), known).await?,
+    };
     let mut nodes = Vec::new();
-    let mut warnings = Vec::new();
+    let specs = observed.nodes.values().filter(|_| is_metal).filter_map(|node| node.spec.as_ref());
+    let mut warnings = Vec::from_iter(bare_metal::route_warning(specs));
     warnings.extend(record.check_not_restoring().err().map(|e| e.to_string()));
     let mut unmet: BTreeMap<String, Vec<String>> = BTreeMap::new();
     let control_planes = record.spec.kubernetes.as_ref().map_or(1, Kubernetes::control_planes);
     let mut all: Vec<NodeInfo> = record.spec.resolve().into_iter().map(NodeInfo::from_spec).collect();
     for name in record.remaining(&layout) {
-        warnings.push(format!(
-            "the removal of {name} has not finished; rerun the command to resume it, or keep the node with \
-             `stead scale {cluster} {}`",
-            all.len() + 1
-        ));
+        warnings.push(match is_metal {
+            true => format!("{name} is no longer in the cluster file, but Stead has not removed it from the engine"),
+            false => format!(
+                "the removal of {name} has not finished; rerun the command to resume it, or keep the node with \
+                 `stead scale {cluster} {}`",
+                all.len() + 1
+            ),
+        });
         let seen = observed.nodes.get(&name);
         all.push(NodeInfo::remaining(name, seen));
     }
@@ -153,7 +184,7 @@ pub async fn status_with_agents(
         let agent = seen.and_then(|o| o.status.clone());
         let running = seen.is_some_and(|o| o.running.is_some());
         let stopping = seen.is_some_and(ObservedNode::is_stopping);
-        let phase = match (&agent, running) {
+        let phase = match (&agent, running || is_metal) {
             _ if stopping => "stopping".to_owned(),
             (Some(s), _) => serde_name(&s.phase),
             (None, true) => "unreachable".to_owned(),
@@ -196,7 +227,10 @@ pub async fn status_with_agents(
         }
         nodes.push(NodeLine {
             phase,
-            backend: seen.and_then(|o| o.machine.as_ref()).map_or(resolved.backend, |m| m.backend.into()),
+            backend: match seen.and_then(|o| o.machine.as_ref()) {
+                _ if is_metal => NodeBackend::Metal,
+                machine => NodeBackend::Managed(machine.map_or(resolved.backend, |m| m.backend.into())),
+            },
             addresses: resolved.addresses,
             engine: EngineLine {
                 kind: engine,

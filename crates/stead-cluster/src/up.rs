@@ -49,6 +49,7 @@ async fn prepare(host: &Host, request: UpRequest, events: &Events) -> Result<Pre
 
 /// Returns the plan for a request without applying it. Only the image store's layer cache may change.
 pub async fn dry_run(host: &Host, request: UpRequest, events: &Events) -> Result<Plan, ClusterError> {
+    host.require_local(&request.spec.name, "`up`")?;
     crate::state::formats::check_cluster(&host.layout(&request.spec.name))?;
     let prepared = prepare(host, request, events).await?;
     let observed = observe::settled(
@@ -77,6 +78,7 @@ pub async fn up_if<E: From<ClusterError>>(
     events: &Events,
     check: impl FnOnce() -> Result<(), E>,
 ) -> Result<UpReport, E> {
+    host.require_local(&request.spec.name, "`up`")?;
     let _lock = host.layout(&request.spec.name).take_lock()?;
     check()?;
     Ok(up_to(host, request, None, events).await?)
@@ -181,6 +183,7 @@ pub async fn scale(
     count: u32,
     events: &Events,
 ) -> Result<UpReport, ClusterError> {
+    host.require_local(cluster, "`scale`")?;
     let record = Record::require(&host.layout(cluster))?;
     let mut spec = record.spec;
     let roles = if let Nodes::Roles(RoleCounts(counts)) = &spec.nodes { &counts[..] } else { &[] };
@@ -227,6 +230,7 @@ pub fn autostart_clusters(host: &Host) -> Result<Vec<ClusterName>, ClusterError>
 
 /// Returns the request that an existing cluster was last brought up with.
 pub fn recorded_request(host: &Host, cluster: &ClusterName) -> Result<UpRequest, ClusterError> {
+    host.require_local(cluster, "`up`")?;
     let Record { spec, base_dir, .. } = Record::require(&host.layout(cluster))?;
     Ok(UpRequest { spec, base_dir })
 }

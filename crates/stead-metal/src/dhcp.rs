@@ -8,6 +8,7 @@ use dhcproto::{
     Decodable, Decoder, Encodable, Encoder,
     v4::{DhcpOption, Message, MessageType, Opcode, OptionCode},
 };
+use rustix::net::{AddressFamily, SocketFlags, SocketType, bind, socket_with, sockopt::set_socket_reuseaddr};
 use std::{
     io,
     net::{Ipv4Addr, SocketAddr, SocketAddrV4},
@@ -22,6 +23,13 @@ pub const BOOT_SERVER_PORT: u16 = 4011;
 const DHCP_CLIENT_PORT: u16 = 68;
 /// The vendor class identifier used by both PXE clients and servers.
 const PXE: &[u8] = b"PXEClient";
+/// The vendor class identifier of UEFI HTTP boot (UEFI specification, section 24.7).
+const HTTP: &[u8] = b"HTTPClient";
+/// The architecture code of UEFI HTTP boot on amd64.
+const HTTP_AMD64: u16 = 16;
+/// The option in which iPXE lists its features, and the code for HTTP in that list.
+const IPXE_FEATURES: u8 = 175;
+const IPXE_HTTP: u8 = 19;
 /// The user class that iPXE sends.
 const IPXE: &[u8] = b"iPXE";
 /// Vendor options that make the client boot the named file without further discovery (PXE_DISCOVERY_CONTROL, bit 3).
@@ -36,7 +44,7 @@ const MAX_FILE_NAME: usize = 127;
 pub struct Offer {
     /// This server's address.
     pub server: Ipv4Addr,
-    /// The URL of the iPXE script.
+    /// The URL of the iPXE script. The iPXE binaries are next to it.
     pub script: String,
 }
 
@@ -56,44 +64,68 @@ pub fn answer(message: &[u8], port: u16, offer: &Offer) -> Option<(MacAddress, S
         MessageType::Request if port == BOOT_SERVER_PORT => MessageType::Ack,
         _ => return None,
     };
-    match request.opts().get(OptionCode::ClassIdentifier)? {
-        DhcpOption::ClassIdentifier(class) if class.starts_with(PXE) => {}
-        _ => return None,
-    }
-    let is_ipxe = matches!(request.opts().get(OptionCode::UserClass), Some(DhcpOption::UserClass(class))
-        if class.windows(IPXE.len()).any(|part| part == IPXE));
-    let file = if is_ipxe {
-        offer.script.as_str()
-    } else {
-        match request.opts().get(OptionCode::ClientSystemArchitecture) {
-            Some(DhcpOption::ClientSystemArchitecture(architecture)) => ipxe_binary(architecture.0)?,
-            _ => tftp::FOR_BIOS,
+    let DhcpOption::ClassIdentifier(class) = request.opts().get(OptionCode::ClassIdentifier)? else {
+        return None;
+    };
+    let class = [PXE, HTTP].into_iter().find(|known| class.starts_with(known))?;
+    let architecture = match request.opts().get(OptionCode::ClientSystemArchitecture) {
+        Some(DhcpOption::ClientSystemArchitecture(architecture)) => architecture.0,
+        _ => 0,
+    };
+    let runs_scripts = is_ipxe_with_http(&request);
+    let file = match class {
+        _ if runs_scripts => offer.script.clone(),
+        HTTP if architecture == HTTP_AMD64 => {
+            format!("{}/{}", offer.script.rsplit_once('/')?.0, tftp::FOR_UEFI)
         }
+        HTTP => return None,
+        _ => ipxe_binary(architecture)?.to_owned(),
     };
     if file.len() > MAX_FILE_NAME {
         return None;
     }
     let mut reply = Message::new_with_id(
         request.xid(),
-        Ipv4Addr::UNSPECIFIED,
+        if kind == MessageType::Ack { request.ciaddr() } else { Ipv4Addr::UNSPECIFIED },
         Ipv4Addr::UNSPECIFIED,
         offer.server,
         request.giaddr(),
         request.chaddr(),
     );
-    reply.set_opcode(Opcode::BootReply).set_flags(request.flags()).set_fname_str(file);
+    reply.set_opcode(Opcode::BootReply).set_flags(request.flags()).set_fname_str(&file);
     let options = reply.opts_mut();
     options.insert(DhcpOption::MessageType(kind));
     options.insert(DhcpOption::ServerIdentifier(offer.server));
-    options.insert(DhcpOption::ClassIdentifier(PXE.to_vec()));
-    options.insert(DhcpOption::VendorExtensions(SKIP_DISCOVERY.to_vec()));
+    options.insert(DhcpOption::ClassIdentifier(class.to_vec()));
+    // Some UEFI firmware ignores an offer with this option. Without it, UEFI asks again on the boot server port.
+    if runs_scripts || architecture == 0 {
+        options.insert(DhcpOption::VendorExtensions(SKIP_DISCOVERY.to_vec()));
+    }
     if let Some(id) = request.opts().get(OptionCode::ClientMachineIdentifier) {
         options.insert(id.clone());
     }
     let mut bytes = Vec::new();
     reply.encode(&mut Encoder::new(&mut bytes)).ok()?;
     bytes.resize(bytes.len().max(MIN_MESSAGE_BYTES), 0);
-    Some((mac, file.to_owned(), bytes))
+    Some((mac, file, bytes))
+}
+
+/// Returns whether the client is an iPXE that can load the script. Some NICs have an iPXE without HTTP in their ROM, and
+/// must load the complete one first.
+fn is_ipxe_with_http(request: &Message) -> bool {
+    let is_ipxe = matches!(request.opts().get(OptionCode::UserClass), Some(DhcpOption::UserClass(class))
+        if class.windows(IPXE.len()).any(|part| part == IPXE));
+    let Some(DhcpOption::Unknown(features)) = request.opts().get(IPXE_FEATURES.into()) else {
+        return is_ipxe;
+    };
+    let mut rest = features.data();
+    while let [code, length, tail @ ..] = rest {
+        if *code == IPXE_HTTP {
+            return is_ipxe;
+        }
+        rest = tail.get(usize::from(*length)..).unwrap_or_default();
+    }
+    false
 }
 
 /// Returns the iPXE binary for a client architecture code (see RFC 4578 and the IANA registry). UEFI on amd64 has two
@@ -117,11 +149,14 @@ pub async fn serve(
     for port in [DHCP_SERVER_PORT, BOOT_SERVER_PORT] {
         let address = SocketAddr::from((Ipv4Addr::UNSPECIFIED, port));
         let listen = |source| ServeError::Listen { what: "UDP", address, source };
-        let socket = UdpSocket::bind(address).await.map_err(listen)?;
-        socket.set_broadcast(true).map_err(listen)?;
-        // Bind to the interface so that broadcast replies go out on the network that the request came from.
-        socket.bind_device(Some(interface.as_bytes())).map_err(listen)?;
-        sockets.push(socket);
+        let socket = match open(address, interface, false) {
+            // A DHCP server runs on this host. Share only the broadcasts, so that it still gets all unicast renewals.
+            Err(e) if e.kind() == io::ErrorKind::AddrInUse && port == DHCP_SERVER_PORT => {
+                open((Ipv4Addr::BROADCAST, port).into(), interface, true)
+            }
+            opened => opened,
+        };
+        sockets.push(socket.map_err(listen)?);
     }
     let [first, second] = &sockets[..] else { return Ok(()) };
     tokio::join!(
@@ -129,6 +164,19 @@ pub async fn serve(
         answer_on(second, BOOT_SERVER_PORT, &offer, &is_known, emit)
     );
     Ok(())
+}
+
+fn open(address: SocketAddr, interface: &str, is_shared: bool) -> io::Result<UdpSocket> {
+    let flags = SocketFlags::CLOEXEC | SocketFlags::NONBLOCK;
+    let socket =
+        UdpSocket::from_std(socket_with(AddressFamily::INET, SocketType::DGRAM, flags, None)?.into())?;
+    // Bind to the interface first, so that servers on other interfaces do not conflict. Broadcast replies then also go
+    // out on the network that the request came from.
+    socket.bind_device(Some(interface.as_bytes()))?;
+    socket.set_broadcast(true)?;
+    set_socket_reuseaddr(&socket, is_shared)?;
+    bind(&socket, &address)?;
+    Ok(socket)
 }
 
 async fn answer_on(
@@ -164,7 +212,7 @@ async fn reply(socket: &UdpSocket, from: SocketAddr, bytes: &[u8]) -> io::Result
 #[cfg(test)]
 mod tests {
     use super::*;
-    use dhcproto::v4::Architecture;
+    use dhcproto::v4::{Architecture, UnknownOption};
     use proptest::prelude::*;
 
     fn offer() -> Offer {
@@ -195,9 +243,17 @@ mod tests {
     fn firmware_gets_ipxe_and_ipxe_its_script() {
         let architecture = |n| DhcpOption::ClientSystemArchitecture(Architecture(n));
         let ipxe = DhcpOption::UserClass(b"iPXE".to_vec());
+        let features =
+            |list: &[u8]| DhcpOption::Unknown(UnknownOption::new(IPXE_FEATURES.into(), list.into()));
         for (options, file) in [
             (vec![class(), architecture(0)], "undionly.kpxe"),
             (vec![class(), architecture(7)], "ipxe.efi"),
+            (vec![class(), ipxe.clone(), features(&[21, 1, 19])], "undionly.kpxe"),
+            (vec![class(), ipxe.clone(), features(&[21, 1, 1, 19, 1, 1])], "http://10.0.0.1:8080/boot.ipxe"),
+            (
+                vec![DhcpOption::ClassIdentifier(HTTP.into()), architecture(16)],
+                "http://10.0.0.1:8080/ipxe.efi",
+            ),
             (vec![class(), architecture(7), ipxe], "http://10.0.0.1:8080/boot.ipxe"),
         ] {
             let (mac, offered, bytes) = answer(&discover(&options), DHCP_SERVER_PORT, &offer()).unwrap();

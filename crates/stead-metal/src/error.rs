@@ -73,7 +73,7 @@ impl Failure for ServeError {
                 Some(format!("port {} requires root; run as root, or disable the service that uses this port", address.port()))
             }
             Self::Listen { source, .. } if source.kind() == io::ErrorKind::AddrInUse => Some(
-                "run `ss -lntup` to see which process is using the port; a DHCP server on this host would use port 67".to_owned(),
+                "run `ss -lntup` to see which process is using the port; a DHCP server on this host must share port 67, as dnsmasq does with --bind-interfaces".to_owned(),
             ),
             Self::File { path, .. } if path.starts_with(crate::IPXE_DIR) => {
                 Some("install iPXE with `apt-get install ipxe`".to_owned())

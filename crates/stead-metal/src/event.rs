@@ -46,7 +46,7 @@ impl fmt::Display for Event {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::UnknownMachine { mac } => {
-                write!(f, "{mac}  unknown machine; add it and restart `stead serve`")
+                write!(f, "{mac}  unknown machine; it boots once it is added")
             }
             Self::Offered { mac, file } => write!(f, "{mac}  offered {file}"),
             Self::Booting { mac, node } => write!(f, "{mac}  booting as {node}"),

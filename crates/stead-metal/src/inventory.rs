@@ -15,19 +15,16 @@ use std::{
     collections::{BTreeMap, BTreeSet},
     fs,
     path::{Path, PathBuf},
-    time::{Duration, Instant},
+    time::Instant,
 };
 use stead_files::Durability;
 use stead_image::boot_media::{join_arguments, spec_arguments};
 use stead_model::{
     Digest, MacAddress,
     format::{Format, Stored},
-    metal::{Claim, check, cmdline::InstallState},
+    metal::{Claim, Ticket, check, cmdline::InstallState},
     text::MAX_TEXT_BYTES,
 };
-
-/// How long a ticket is valid. A slow machine needs minutes to load an image.
-const TICKET_LIFETIME: Duration = Duration::from_secs(1800);
 
 /// A machine and the node it boots as.
 #[derive(Clone, PartialEq, Eq)]
@@ -128,13 +125,7 @@ impl Inventory {
     ) -> Result<Self, ServeError> {
         let read = |source| ServeError::File { what: "read", path: file.to_owned(), source };
         let given: Delivered = stead_files::read_json(file).map_err(read)?.unwrap_or_default();
-        let mut known = BTreeMap::new();
-        for machine in machines {
-            let mac = machine.mac;
-            if known.insert(mac, machine).is_some() {
-                return Err(ServeError::DuplicateMac(mac));
-            }
-        }
+        let known = by_mac(machines)?;
         for mac in reissue {
             if !known.contains_key(mac) {
                 return Err(ServeError::UnknownMac(*mac));
@@ -183,16 +174,15 @@ impl Inventory {
         self.machines.values()
     }
 
-    /// Replaces a machine's spec. The machine may claim the new spec once.
-    pub fn change(&mut self, mac: MacAddress, spec: String) {
-        if let Some(machine) = self.machines.get_mut(&mac) {
-            machine.spec = spec;
-        }
+    /// Replaces the known machines. A machine whose spec has changed may claim the new spec once.
+    pub fn replace(&mut self, machines: Vec<Machine>) -> Result<(), ServeError> {
+        self.machines = by_mac(machines)?;
+        Ok(())
     }
 
     /// Issues a ticket with this token, invalidating the machine's previous ticket.
     pub fn issue(&mut self, mac: MacAddress, token: &str, now: Instant) {
-        let issued = Issued { token: hash(token), until: now + TICKET_LIFETIME };
+        let issued = Issued { token: hash(token), until: now + Ticket::LIFETIME };
         self.tickets.insert(mac, issued);
     }
 
@@ -234,9 +224,19 @@ impl Inventory {
         self.save().inspect_err(|_| self.delivered.given = before)?;
         self.tickets.remove(&claim.mac);
         self.granted
-            .extend(secret.map(|secret| (claim.mac, Granted { secret, until: now + TICKET_LIFETIME })));
+            .extend(secret.map(|secret| (claim.mac, Granted { secret, until: now + Ticket::LIFETIME })));
         Ok(Ok(machine))
     }
+}
+
+fn by_mac(machines: Vec<Machine>) -> Result<BTreeMap<MacAddress, Machine>, ServeError> {
+    let mut known = BTreeMap::new();
+    for machine in machines {
+        if let Some(twice) = known.insert(machine.mac, machine) {
+            return Err(ServeError::DuplicateMac(twice.mac));
+        }
+    }
+    Ok(known)
 }
 
 fn hash(token: &str) -> [u8; 32] {
@@ -310,7 +310,7 @@ mod tests {
         inventory.commit().unwrap();
         inventory.issue(MAC, "d", now);
         assert!(inventory.claim(&claim("d"), None, now).unwrap().is_ok());
-        inventory.change(MAC, "two".into());
+        inventory.replace(vec![machine("two")]).unwrap();
         inventory.issue(MAC, "e", now);
         assert_eq!(inventory.claim(&claim("e"), None, now).unwrap(), Ok(machine("two")));
     }
@@ -332,7 +332,7 @@ mod tests {
             assert_eq!(inventory.claim(&claim("a"), secret, now).unwrap(), Err(Refusal::InvalidTicket));
         }
         assert_eq!(
-            inventory.claim(&claim("a"), Some("secret"), now + TICKET_LIFETIME).unwrap(),
+            inventory.claim(&claim("a"), Some("secret"), now + Ticket::LIFETIME).unwrap(),
             Err(Refusal::InvalidTicket)
         );
     }
@@ -362,9 +362,9 @@ mod tests {
         let now = Instant::now();
         let mut inventory = Inventory::open(vec![machine("one")], &dir.path().join("g"), &[], true).unwrap();
         inventory.issue(MAC, "a", now);
-        assert_eq!(inventory.ticket(MAC, "a", now + TICKET_LIFETIME), None);
+        assert_eq!(inventory.ticket(MAC, "a", now + Ticket::LIFETIME), None);
         assert_eq!(
-            inventory.claim(&claim("a"), None, now + TICKET_LIFETIME).unwrap(),
+            inventory.claim(&claim("a"), None, now + Ticket::LIFETIME).unwrap(),
             Err(Refusal::InvalidTicket)
         );
         // With `is_open`, the spec is delivered for every claim.

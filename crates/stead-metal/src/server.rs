@@ -2,7 +2,7 @@
 //!
 //! This module handles connections and routing. The [`Inventory`] decides whether a machine may receive its spec.
 
-use crate::{Event, EventSink, Inventory, ServeError, dhcp, tftp};
+use crate::{Event, EventSink, Inventory, Machine, ServeError, dhcp, tftp};
 use bytes::Bytes;
 use http_body_util::{BodyExt, Full, LengthLimitError, Limited, StreamBody, combinators::UnsyncBoxBody};
 use hyper::{
@@ -17,6 +17,7 @@ use std::{
     io,
     net::{IpAddr, Ipv4Addr, SocketAddr},
     os::unix::fs::FileExt,
+    path::Path,
     pin::Pin,
     sync::{Arc, Mutex, MutexGuard, PoisonError},
     task::{Context, Poll},
@@ -68,6 +69,12 @@ pub struct Settings {
 }
 
 impl Settings {
+    /// Checks that a machine's kernel arguments, together with the common ones, can be passed to its kernel.
+    pub fn check_arguments(&self, machine: &Machine) -> Result<(), ServeError> {
+        cmdline::check(&join_arguments(&[&machine.arguments, &self.arguments]))
+            .map_err(|e| ServeError::KernelArguments { node: machine.node.clone(), reason: e.to_string() })
+    }
+
     /// Returns the proxyDHCP interface and the address to announce on it.
     fn proxy(&self) -> Result<Option<(String, Ipv4Addr)>, ServeError> {
         let Some(interface) = &self.proxy_dhcp else { return Ok(None) };
@@ -117,6 +124,8 @@ pub struct Server {
 
 struct Shared {
     inventory: Arc<Mutex<Inventory>>,
+    /// iPXE for UEFI, if it is installed.
+    ipxe: Option<Part>,
     kernel: Part,
     initrd: Vec<Part>,
     ca_pem: String,
@@ -140,13 +149,7 @@ impl Server {
         inventory: Arc<Mutex<Inventory>>,
         emit: EventSink,
     ) -> Result<Self, ServeError> {
-        for machine in lock(&inventory).machines() {
-            let arguments = join_arguments(&[&machine.arguments, &settings.arguments]);
-            cmdline::check(&arguments).map_err(|e| ServeError::KernelArguments {
-                node: machine.node.clone(),
-                reason: e.to_string(),
-            })?;
-        }
+        lock(&inventory).machines().try_for_each(|machine| settings.check_arguments(machine))?;
         let proxy = settings.proxy()?;
         let tftp = settings.tftp.then(|| tftp::files(crate::IPXE_DIR.as_ref())).transpose()?;
         let address = settings.listen;
@@ -163,6 +166,9 @@ impl Server {
         let size = file.metadata().map_err(open)?.len();
         let shared = Shared {
             inventory,
+            ipxe: std::fs::read(Path::new(crate::IPXE_DIR).join(tftp::FOR_UEFI))
+                .ok()
+                .map(|b| Part::Bytes(b.into())),
             kernel: Part::File(Arc::new(file), size),
             initrd: pxe::initrd(image)?.into_iter().map(Part::from_piece).collect(),
             ca_pem: ca.certificate_pem().to_owned(),
@@ -267,6 +273,8 @@ pub enum Route {
     Entry,
     /// `/machine/MAC`: one machine's script.
     Machine(MacAddress),
+    /// `/ipxe.efi`: iPXE for UEFI HTTP boot.
+    Ipxe,
     /// `/kernel`
     Kernel,
     /// `/initrd/MAC/TOKEN`: the image and the machine's ticket.
@@ -285,6 +293,7 @@ impl Route {
             ("POST", ["claim"]) => Some(Self::Claim),
             ("GET" | "HEAD", ["boot.ipxe"]) => Some(Self::Entry),
             ("GET" | "HEAD", ["machine", address]) => Some(Self::Machine(mac(address)?)),
+            ("GET" | "HEAD", [tftp::FOR_UEFI]) => Some(Self::Ipxe),
             ("GET" | "HEAD", ["kernel"]) => Some(Self::Kernel),
             ("GET" | "HEAD", ["initrd", address, token]) => {
                 Some(Self::Initrd(mac(address)?, (*token).to_owned()))
@@ -305,6 +314,16 @@ impl Shared {
             Some(Route::Claim) if caller.is_tls => self.claim(request, caller).await,
             Some(Route::Entry) => text(StatusCode::OK, ENTRY_SCRIPT.to_owned()),
             Some(Route::Machine(mac)) => self.script(mac),
+            Some(Route::Ipxe) => match &self.ipxe {
+                Some(ipxe) => {
+                    let mut response = send(vec![ipxe.clone()], request.method());
+                    response
+                        .headers_mut()
+                        .insert(header::CONTENT_TYPE, HeaderValue::from_static("application/efi"));
+                    response
+                }
+                None => refused(StatusCode::NOT_FOUND),
+            },
             Some(Route::Kernel) => send(vec![self.kernel.clone()], request.method()),
             Some(Route::Initrd(mac, token)) => {
                 let server =

@@ -160,7 +160,13 @@ pub async fn serve(listen: IpAddr, files: Files) -> Result<(), ServeError> {
     let mut packet = [0; 600];
     loop {
         let Ok((length, from)) = socket.recv_from(&mut packet).await else { continue };
-        let Some(request) = Request::parse(&packet[..length]) else { continue };
+        let Some(request) = Request::parse(&packet[..length]) else {
+            // Refuse only requests. Replying to an error packet could start an endless exchange.
+            if let [0, 1 | 2, ..] = packet[..length] {
+                let _ = socket.send_to(b"\0\x05\0\x04only octet reads\0", from).await;
+            }
+            continue;
+        };
         // Some firmware requests a path, so use only the file name.
         let name = request.file.rsplit(['/', '\\']).next().unwrap_or_default();
         let Some(file) = files.get(name) else {

@@ -4,8 +4,8 @@
 //! needs. This module validates and writes them.
 
 use crate::{
-    ClusterError, Host, Record,
-    access::{kubeconfig, quorum::probe, remote},
+    ClusterError, Host, Layout, Record,
+    access::{bare_metal, kubeconfig, quorum::probe, remote},
     error::{ClientConfigError, NotUp, RequestError},
     state::identities,
 };
@@ -41,7 +41,7 @@ pub struct ClientEnv {
     pub environment: BTreeMap<String, String>,
     /// Directory that contains the client's files.
     pub dir: PathBuf,
-    /// URL of the engine on this host, as `https://127.0.0.1:PORT`.
+    /// URL of the engine on this host, as `https://127.0.0.1:PORT`, or a node's own URL on bare metal.
     pub url: String,
     /// The node that supplied the configuration.
     #[serde(skip)]
@@ -64,20 +64,20 @@ async fn engine_access(
     cluster: &ClusterName,
     record: &Record,
 ) -> Result<EngineAccess, ClusterError> {
-    let layout = host.layout(cluster);
+    let layout = host.any_layout(cluster);
     if record.engine.is_none() {
         return Err(RequestError::NoEngine(cluster.clone()).into());
     }
-    let network: Option<HostNetworkSpec> = state::read_json(&layout.network().join("network.json"))?;
-    // A control plane's certificate only covers addresses that are known in advance.
-    let port = record.engine.facts().filter(|facts| !facts.control_planes).map(|facts| facts.port);
-    let address = network
-        .as_ref()
-        .and_then(|network| address(network, &stead_network::observe(network)?.listening, port))
-        .ok_or_else(|| NotUp::Cluster(cluster.clone()))?;
-    let netns = network.map(|n| n.netns()).unwrap_or_default();
+    let published = match host.is_bare_metal(cluster)? {
+        true => None,
+        false => Some(published_address(&layout, record)?),
+    };
+    let netns = member_netns(host, cluster)?;
     let operator = identities::operator(&layout)?;
     let (node, agent) = api_node(host, cluster, record).await?;
+    // Clients connect to a bare-metal node directly.
+    let address = published.or_else(|| bare_metal::engine_address(&layout, &node));
+    let address = address.ok_or_else(|| remote::never_started(&node))?;
     let request = AccessRequest {
         cluster: cluster.clone(),
         address,
@@ -87,10 +87,30 @@ async fn engine_access(
     };
     // This is the first request that needs the engine's database.
     let access = request_access(&agent, &request, &operator);
-    let access = quorum::with_quorum_check(async || probe(record, &netns, &agent).await, access)
+    let access = quorum::with_quorum_check(async || probe(record, netns.as_deref(), &agent).await, access)
         .await
         .map_err(|source| ClusterError::NoQuorum { cluster: cluster.clone(), source })??;
     Ok(EngineAccess { access, operator, address, node, agent })
+}
+
+/// Returns the address at which a local cluster's engine is published on this host.
+fn published_address(layout: &Layout, record: &Record) -> Result<SocketAddr, ClusterError> {
+    let network: Option<HostNetworkSpec> = state::read_json(&layout.network().join("network.json"))?;
+    // A control plane's certificate only covers addresses that are known in advance.
+    let port = record.engine.facts().filter(|facts| !facts.control_planes).map(|facts| facts.port);
+    network
+        .and_then(|network| address(&network, &stead_network::observe(&network)?.listening, port))
+        .ok_or_else(|| NotUp::Cluster(layout.cluster().clone()).into())
+}
+
+/// Returns the network namespace from which the members are reachable, or `None` for this host's own.
+fn member_netns(host: &Host, cluster: &ClusterName) -> Result<Option<String>, ClusterError> {
+    if host.is_bare_metal(cluster)? {
+        return Ok(None);
+    }
+    let network: Option<HostNetworkSpec> =
+        state::read_json(&host.layout(cluster).network().join("network.json"))?;
+    Ok(Some(network.map(|network| network.netns()).unwrap_or_default()))
 }
 
 /// Makes the engine trust the operator's certificate. Protocol 1 agents have no route for this, so with them the
@@ -173,12 +193,11 @@ pub async fn with_quorum<T, E>(
     cluster: &ClusterName,
     request: impl Future<Output = Result<T, E>>,
 ) -> Result<Result<T, E>, ClusterError> {
-    let layout = host.layout(cluster);
+    let layout = host.any_layout(cluster);
     let record = Record::require(&layout)?;
-    let network: Option<HostNetworkSpec> = state::read_json(&layout.network().join("network.json"))?;
-    let netns = network.map(|n| n.netns()).unwrap_or_default();
+    let netns = member_netns(host, cluster)?;
     let (_, agent) = api_node(host, cluster, &record).await?;
-    quorum::with_quorum_check(async || probe(&record, &netns, &agent).await, request)
+    quorum::with_quorum_check(async || probe(&record, netns.as_deref(), &agent).await, request)
         .await
         .map_err(|source| ClusterError::NoQuorum { cluster: cluster.clone(), source })
 }
@@ -192,16 +211,17 @@ pub async fn probe_members(
     host: &Host,
     cluster: &ClusterName,
 ) -> Result<Vec<(quorum::KnownMember, quorum::Reachability)>, ClusterError> {
-    let layout = host.layout(cluster);
+    let layout = host.any_layout(cluster);
     let record = Record::require(&layout)?;
-    let network: Option<HostNetworkSpec> = state::read_json(&layout.network().join("network.json"))?;
-    let netns = network.map(|n| n.netns()).unwrap_or_default();
+    let netns = member_netns(host, cluster)?;
     for node in record.spec.node_names() {
         let Ok(agent) = remote::connect(host, cluster, node.as_str()) else { continue };
         let known =
             tokio::time::timeout(AGENT_TIMEOUT, crate::access::quorum::known_members(&record, &agent)).await;
         if let Ok(Some(known)) = known {
-            return Ok(crate::access::quorum::probe_members(known, &netns).await.unwrap_or_default());
+            return Ok(crate::access::quorum::probe_members(known, netns.as_deref())
+                .await
+                .unwrap_or_default());
         }
     }
     Err(NotUp::Cluster(cluster.clone()).into())
@@ -249,7 +269,7 @@ fn is_serving(engine: EngineState) -> bool {
 /// # Errors
 /// Fails if the cluster does not run Kubernetes, or for the same reasons as [`client_env`].
 pub async fn kubeconfig(host: &Host, cluster: &ClusterName) -> Result<Value, ClusterError> {
-    Record::require(&host.layout(cluster))?.require_kubernetes("kubeconfigs")?;
+    Record::require(&host.any_layout(cluster))?.require_kubernetes("kubeconfigs")?;
     let env = client_env(host, cluster).await?;
     let invalid = |problem| ClusterError::ClientConfig { node: env.node.clone(), problem: Box::new(problem) };
     let path = env.environment.get(EngineFacts::KUBERNETES.client_variable).map(PathBuf::from);
@@ -266,7 +286,7 @@ pub async fn kubeconfig(host: &Host, cluster: &ClusterName) -> Result<Value, Clu
 /// # Errors
 /// Fails if the cluster runs neither engine, is not up, or does not respond.
 pub async fn engine_client(host: &Host, cluster: &ClusterName) -> Result<Client, ClusterError> {
-    let record = Record::require(&host.layout(cluster))?;
+    let record = Record::require(&host.any_layout(cluster))?;
     let EngineAccess { operator, address, agent, .. } = engine_access(host, cluster, &record).await?;
     Ok(connect(cluster, &agent, address, &operator).await?.0)
 }
@@ -277,7 +297,7 @@ pub async fn engine_client(host: &Host, cluster: &ClusterName) -> Result<Client,
 /// Fails if the cluster has no engine, is not up or does not respond, or if the node sends files or variables that are
 /// not allowed.
 pub async fn client_env(host: &Host, cluster: &ClusterName) -> Result<ClientEnv, ClusterError> {
-    let layout = host.layout(cluster);
+    let layout = host.any_layout(cluster);
     let EngineAccess { access, operator, address, node, .. } =
         engine_access(host, cluster, &Record::require(&layout)?).await?;
     let dir = layout.client();

@@ -1,6 +1,7 @@
 //! Connections to a cluster's agents and engine, and client configuration for users.
 
 pub(crate) mod backup_file;
+pub(crate) mod bare_metal;
 pub mod client_env;
 pub mod containers;
 pub mod dial;

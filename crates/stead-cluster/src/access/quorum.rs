@@ -1,4 +1,4 @@
-//! Probes whether a local cluster's engine has quorum, from inside the cluster's network namespace.
+//! Probes whether a cluster's engine has quorum. A local cluster is probed from inside its network namespace.
 
 use crate::Record;
 use stead_agent::Client;
@@ -15,10 +15,10 @@ const VOTERS: usize = 3;
 
 /// Probes the engine on every node. `agent` supplies the cluster certificate. If the certificate is unavailable, the
 /// result is empty.
-pub(crate) async fn probe(record: &Record, netns: &str, agent: &Client) -> ProbeResult {
+pub(crate) async fn probe(record: &Record, netns: Option<&str>, agent: &Client) -> ProbeResult {
     match known_members(record, agent).await {
         Some(known) => {
-            in_netns(netns.to_owned(), async move || known.probe().await).await.unwrap_or_default()
+            in_netns(netns.map(str::to_owned), async move || known.probe().await).await.unwrap_or_default()
         }
         None => ProbeResult::default(),
     }
@@ -27,9 +27,9 @@ pub(crate) async fn probe(record: &Record, netns: &str, agent: &Client) -> Probe
 /// Contacts each member and returns how it responded, or `None` if the namespace no longer exists.
 pub(crate) async fn probe_members(
     known: MemberList,
-    netns: &str,
+    netns: Option<&str>,
 ) -> Option<Vec<(KnownMember, Reachability)>> {
-    in_netns(netns.to_owned(), async move || known.ping_all().await).await
+    in_netns(netns.map(str::to_owned), async move || known.ping_all().await).await
 }
 
 /// Returns the engine's members, or `None` if the agent is unreachable or does not know the cluster certificate yet.
@@ -51,14 +51,15 @@ pub(crate) async fn known_members(record: &Record, agent: &Client) -> Option<Mem
     })
 }
 
-/// Runs a future on a dedicated thread inside a network namespace. Returns `None` if the namespace no longer exists.
+/// Runs a future on a dedicated thread inside a network namespace, if one is given. Returns `None` if the namespace no longer exists.
 async fn in_netns<T: Send + 'static>(
-    netns: String,
+    netns: Option<String>,
     probe: impl AsyncFnOnce() -> T + Send + 'static,
 ) -> Option<T> {
     let (sender, receiver) = oneshot::channel();
     let run = move || {
-        let runtime = stead_network::netns::enter_thread(&netns)
+        let runtime = netns
+            .map_or(Ok(()), |netns| stead_network::netns::enter_thread(&netns))
             .and_then(|()| tokio::runtime::Builder::new_current_thread().enable_all().build());
         // The receiver may have been dropped, because the caller stops waiting once the engine responds.
         let _ = sender.send(runtime.ok().map(|runtime| runtime.block_on(probe())));

@@ -2,14 +2,11 @@
 
 use crate::{
     ClusterError, Host, Layout, Record,
-    access::{
-        dial,
-        dial::{HostDialer, NetnsDialer},
-    },
+    access::{bare_metal, dial, dial::NetnsDialer},
     error::NotUp,
     state::identities,
 };
-use std::{net::SocketAddr, sync::Arc, time::Duration};
+use std::{net::SocketAddr, time::Duration};
 use stead_agent::{Dial, Identity, client::Client};
 use stead_files::state;
 use stead_machine::{NodeMachine, backend, supervise};
@@ -27,11 +24,7 @@ const METAL_BOOT_TIMEOUT: Duration = Duration::from_secs(900);
 pub fn connect(host: &Host, cluster: &ClusterName, node: &str) -> Result<Client, ClusterError> {
     let name = require_node(host, cluster, node)?;
     if host.is_bare_metal(cluster)? {
-        let layout = host.metal_layout(cluster);
-        let spec: Option<NodeSpec> = state::read_json(&layout.node_spec_dir(&name).join("node.json"))?;
-        if let Some(address) = spec.as_ref().and_then(dial::agent_address) {
-            return Ok(Client::new(&identities::operator(&layout)?, &name, address, Arc::new(HostDialer))?);
-        }
+        return bare_metal::agent(&host.metal_layout(cluster), &name)?.ok_or_else(|| never_started(&name));
     }
     let layout = host.layout(cluster);
     let agent = agent(&layout, &identities::operator(&layout)?, &name)?;

@@ -70,6 +70,13 @@ pub async fn observe(
         let agent = known.remove(name).or_else(|| node.agent(operator?, name, agents.values().next()));
         agents.extend(agent.map(|agent| (name.clone(), agent)));
     }
+    query_agents(&mut nodes, &agents).await;
+    let observed = Observed { network, network_runs, nodes, ..Observed::default() };
+    Ok((observed, agents))
+}
+
+/// Stores the status of each node whose agent responds in time.
+pub(crate) async fn query_agents(nodes: &mut BTreeMap<NodeName, ObservedNode>, agents: &Agents) {
     // Each timeout starts when its query is sent.
     let results = agents.values().map(|agent| tokio::time::timeout(STATUS_TIMEOUT, agent.status()));
     let results: Vec<_> = stream::iter(results).buffered(MAX_CONCURRENT_QUERIES).collect().await;
@@ -83,8 +90,6 @@ pub async fn observe(
             _ => {}
         }
     }
-    let observed = Observed { network, network_runs, nodes, ..Observed::default() };
-    Ok((observed, agents))
 }
 
 /// Marks machines that are running without their network links. A rebooting machine briefly has no links, so they must

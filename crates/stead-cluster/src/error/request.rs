@@ -105,6 +105,14 @@ pub enum RequestError {
     MetalOverlays(NodeName),
     #[error("{0} is a bare-metal cluster; Stead cannot power its machines on or off")]
     MetalPower(ClusterName),
+    #[error(
+        "{operation} is not available for the bare-metal cluster {cluster}; change it with its file and `stead serve`"
+    )]
+    NotOnMetal { cluster: ClusterName, operation: &'static str },
+    #[error(
+        "Stead cannot delete the disks of the bare-metal cluster {0}; power its machines off with `stead down {0} --keep-disks`"
+    )]
+    MetalDelete(ClusterName),
 }
 
 /// Why a node cannot run as the cluster file describes it.

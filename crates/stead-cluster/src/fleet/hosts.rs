@@ -21,7 +21,8 @@ const STOP_TIMEOUT_S: u32 = 60;
 pub fn check_image(target: &Target<'_>, image: &ImageName) -> Result<Option<String>, FleetError> {
     let (_, manifest) = target.host.stores().of(image)?.manifest(image)?;
     if let Some(cluster) = target.cluster() {
-        let expected = Record::require(&target.host.layout(cluster))?.engine;
+        let expected = Record::require(&target.host.any_layout(cluster))?.engine;
+        target.host.require_local(cluster, "booting another image")?;
         target.host.stores().of(image)?.native_manifest(image)?;
         if manifest.engine != expected {
             return Err(FleetError::WrongEngine { image: image.clone(), found: manifest.engine, expected });
@@ -45,7 +46,7 @@ impl Hosts<'_> {
         let Some(cluster) = self.target.cluster() else { return Ok(()) };
         let status = remote::connect(self.target.host, cluster, member)?.status().await?;
         let is_kept = |outcome| matches!(outcome, DiskOutcome::Formatted | DiskOutcome::Found);
-        let nodes = Record::require(&self.target.host.layout(cluster))?.spec.resolve();
+        let nodes = Record::require(&self.target.host.any_layout(cluster))?.spec.resolve();
         let has_persistent_root = nodes.iter().any(|n| n.name == status.name && n.persistent_root);
         match has_persistent_root || status.disks.iter().any(|disk| is_kept(disk.outcome)) {
             true => Ok(()),

@@ -1,16 +1,17 @@
 //! Bare-metal clusters: generates the node specs that `stead serve` hands out, and joins the nodes into one cluster.
 //!
 //! These clusters use the usual [`Layout`], under `metal` in the state directory. Stead creates no machines or networks
-//! for them, so `up` and `down` do not manage them.
+//! for them, so `stead serve` takes the place of `up`.
 
 mod netboot;
+pub(crate) mod nodes;
 
 pub use netboot::{Netboot, NetbootOptions, Source};
 
 use crate::downloads::{Downloads, NodeLocation};
 use crate::{
     ClusterError, Events, Host, Layout, Record,
-    access::{dial, dial::HostDialer},
+    access::{bare_metal, dial, dial::HostDialer},
     apply::{
         manifests,
         prepare::{UpRequest, overlay_layers, resolve_engine},
@@ -89,7 +90,8 @@ impl MetalCluster {
     /// # Errors
     /// Fails if another cluster has the same name or the image is unsuitable.
     async fn prepare(host: &Host, request: UpRequest, events: &Events) -> Result<Self, ClusterError> {
-        let UpRequest { spec, base_dir } = request;
+        let UpRequest { mut spec, base_dir } = request;
+        spec.default_to_host_gateway();
         if Record::load(&host.layout(&spec.name))?.is_some() {
             return Err(RequestError::LocalClusterExists(spec.name).into());
         }
@@ -190,19 +192,41 @@ impl MetalCluster {
         Ok(())
     }
 
+    /// Fails if `new` cannot replace this cluster while the server runs.
+    fn check_replacement(&self, new: &Self) -> Result<(), RequestError> {
+        let refuse = |key: &str, reason: String| Err(RequestError::Key { key: key.to_owned(), reason });
+        if (&new.record.image, &new.inputs.overlays) != (&self.record.image, &self.inputs.overlays) {
+            return refuse(
+                "image",
+                "the image or its overlays have changed; restart `stead serve`".to_owned(),
+            );
+        }
+        for old in &self.nodes {
+            let name = &old.spec.name;
+            let same = new.nodes.iter().find(|node| node.spec.name == *name);
+            // Removing or inserting a list entry renumbers the nodes after it.
+            if same.is_some_and(|node| dial::agent_address(&node.spec) != dial::agent_address(&old.spec)) {
+                let reason = format!(
+                    "the address of {name} would change; keep it with `addresses`, or restart `stead serve` to change it"
+                );
+                return refuse("nodes", reason);
+            }
+        }
+        Ok(())
+    }
+
     /// Returns warnings about settings and host conditions that the operator may not expect.
     fn warnings(&self) -> Vec<String> {
-        let mut warnings = Vec::new();
-        let addresses = self.nodes.iter().filter_map(|node| dial::agent_address(&node.spec));
-        if let Some(e) = addresses.filter_map(|address| HostDialer::check(address).err()).next() {
-            warnings.push(format!("this host cannot manage the nodes: {}", e.into_io_error_with_hint()));
-        }
-        let first = self.nodes.first().and_then(|node| node.spec.network.nameservers.first());
+        let mut warnings =
+            Vec::from_iter(bare_metal::route_warning(self.nodes.iter().map(|node| &node.spec)));
+        let is_default = self.record.spec.networks.iter().all(|network| network.nameservers.is_none());
+        let first =
+            self.nodes.first().and_then(|node| node.spec.network.nameservers.first()).filter(|_| is_default);
         // Binding succeeds only if this host has the address.
         if let Some(address) = first.filter(|address| UdpSocket::bind((**address, 0)).is_err()) {
             warnings.push(format!(
                 "the nodes use {address} as their DNS server, but this host does not have that address; \
-                 set `host` in the first network to change it"
+                 set `nameservers` in the first network to change it"
             ));
         }
         if self.nodes.iter().any(|node| node.spec.root != RootUpper::Tmpfs) {
@@ -219,7 +243,7 @@ impl MetalCluster {
     /// Calls `changed` whenever the node specs change. They change as soon as the engine's cluster exists, so that no
     /// node can initialise a second cluster.
     async fn run_join_loop(
-        mut self,
+        &mut self,
         events: &Events,
         mut changed: impl FnMut(&[MetalNode]) -> Result<(), ClusterError>,
     ) -> Result<(), ClusterError> {

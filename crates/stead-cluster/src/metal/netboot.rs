@@ -1,7 +1,7 @@
 //! `stead serve`: connects the netboot server of `stead-metal` to a cluster file or a directory of node specs.
 
 use super::{MetalCluster, MetalNode};
-use crate::{ClusterError, Events, Host, apply::prepare::UpRequest, blocking::blocking};
+use crate::{ClusterError, Events, Host, apply::prepare::UpRequest, blocking::blocking, error::RequestError};
 use std::{
     path::PathBuf,
     sync::{Arc, Mutex, PoisonError},
@@ -11,6 +11,7 @@ use stead_files::{Lock, state};
 use stead_image::{boot_media::BootImage, digest};
 use stead_metal::{EventSink, Inventory, Machine, Server, Settings, read_spec_dir};
 use stead_model::{ImageName, MacAddress};
+use tokio::sync::mpsc::Receiver;
 
 /// The machines to serve.
 #[derive(Debug)]
@@ -37,6 +38,7 @@ pub struct Netboot {
     /// Total size of the boot files.
     pub image_bytes: u64,
     server: Server,
+    settings: Settings,
     inventory: Arc<Mutex<Inventory>>,
     cluster: Option<MetalCluster>,
     /// Prevents a second server from starting, because it would deliver each node spec a second time.
@@ -69,7 +71,7 @@ impl Netboot {
             Source::Directory { path, image } => (read_spec_dir(&path)?, image, Vec::new(), None),
             Source::Cluster(request) => {
                 let cluster = MetalCluster::prepare(host, *request, events).await?;
-                let machines = cluster.nodes.iter().map(machine).collect::<Result<Vec<_>, _>>()?;
+                let machines = machines(&cluster.nodes)?;
                 if cluster.is_new {
                     // An earlier cluster with the same name may have delivered specs to these machines. Let them claim
                     // their specs again.
@@ -84,7 +86,7 @@ impl Netboot {
         let store = host.stores().of(&image)?;
         let image = blocking("read the image", move || BootImage::load(&store, &image, &overlays)).await??;
         // The server keeps the image's files open, so the store may be pruned once `image` is dropped.
-        let server = Server::bind(settings, &image, Arc::clone(&inventory), boot_events).await?;
+        let server = Server::bind(settings.clone(), &image, Arc::clone(&inventory), boot_events).await?;
         inventory.lock().unwrap_or_else(PoisonError::into_inner).commit()?;
         if let Some(cluster) = &cluster {
             cluster.save()?;
@@ -92,7 +94,7 @@ impl Netboot {
         }
         let image_bytes = image.files.iter().filter_map(|(_, path)| Some(path.metadata().ok()?.len())).sum();
         let image = image.contents.name.to_string();
-        Ok(Self { machines: count, image, image_bytes, server, inventory, cluster, _lock: lock })
+        Ok(Self { machines: count, image, image_bytes, server, settings, inventory, cluster, _lock: lock })
     }
 
     pub fn port(&self) -> u16 {
@@ -100,24 +102,74 @@ impl Netboot {
     }
 
     /// Serves the machines and joins their nodes into a cluster, until the future is dropped.
-    pub async fn run(self, events: &Events) -> Result<(), ClusterError> {
-        let Self { server, inventory, cluster, _lock, .. } = self;
-        let joining = async {
-            let Some(cluster) = cluster else { return std::future::pending().await };
-            let changed = |nodes: &[MetalNode]| -> Result<(), ClusterError> {
-                let mut inventory = inventory.lock().unwrap_or_else(PoisonError::into_inner);
-                for node in nodes {
-                    inventory.change(node.mac, node.spec_json()?);
+    ///
+    /// Each source from `changes` replaces the machines. If that fails, a warning is sent and nothing changes.
+    pub async fn run(
+        self,
+        host: &Host,
+        mut changes: Receiver<Source>,
+        events: &Events,
+    ) -> Result<(), ClusterError> {
+        let Self { server, settings, inventory, mut cluster, _lock, .. } = self;
+        let publish = |machines: Vec<Machine>| -> Result<(), ClusterError> {
+            machines.iter().try_for_each(|machine| settings.check_arguments(machine))?;
+            Ok(inventory.lock().unwrap_or_else(PoisonError::into_inner).replace(machines)?)
+        };
+        let manage = async {
+            loop {
+                let joining = async {
+                    let Some(cluster) = &mut cluster else { return std::future::pending().await };
+                    cluster.run_join_loop(events, |nodes| publish(machines(nodes)?)).await
+                };
+                let source = tokio::select! {
+                    result = joining => return result,
+                    Some(source) = changes.recv() => source,
+                };
+                match reload(host, source, &mut cluster, publish, events).await {
+                    Ok(()) => events.step("reloaded the machines; changes apply at their next boot"),
+                    Err(e) => {
+                        events.warning(format!("the change was not applied: {}", crate::error::chain(&e)))
+                    }
                 }
-                Ok(())
-            };
-            cluster.run_join_loop(events, changed).await
+            }
         };
         tokio::select! {
             result = server.run() => Ok(result?),
-            result = joining => result,
+            result = manage => result,
         }
     }
+}
+
+async fn reload(
+    host: &Host,
+    source: Source,
+    cluster: &mut Option<MetalCluster>,
+    publish: impl Fn(Vec<Machine>) -> Result<(), ClusterError>,
+    events: &Events,
+) -> Result<(), ClusterError> {
+    match (source, cluster) {
+        (Source::Directory { path, .. }, None) => publish(read_spec_dir(&path)?),
+        (Source::Cluster(request), Some(old)) if request.spec.name == old.record.spec.name => {
+            let new = MetalCluster::prepare(host, *request, events).await?;
+            old.check_replacement(&new)?;
+            publish(machines(&new.nodes)?)?;
+            if let Err(e) = new.save() {
+                // Never deliver a certificate that is not stored.
+                publish(machines(&old.nodes)?)?;
+                return Err(e);
+            }
+            *old = new;
+            Ok(())
+        }
+        _ => {
+            let reason = "this is another cluster; restart `stead serve`".to_owned();
+            Err(RequestError::Key { key: "name".to_owned(), reason }.into())
+        }
+    }
+}
+
+fn machines(nodes: &[MetalNode]) -> Result<Vec<Machine>, ClusterError> {
+    nodes.iter().map(machine).collect()
 }
 
 fn machine(node: &MetalNode) -> Result<Machine, ClusterError> {

@@ -47,6 +47,12 @@ pub struct Part {
 impl Run for Console {
     fn run(self, app: &App) -> Result<Exit> {
         let node = remote::require_node(&app.host, &self.cluster, &self.node)?;
+        if app.host.is_bare_metal(&self.cluster)? {
+            return Err(crate::error::Error::bad_input_hint(
+                format!("{node} is a bare-metal node, so this host has no log of its console"),
+                format!("read the node's own log with `stead logs {} {node}`", self.cluster),
+            ));
+        }
         self.part.show(app, &console::path(&app.host.layout(&self.cluster).node(&node)))
     }
 }

@@ -70,7 +70,7 @@ impl Run for Cp {
             if self.source.iter().any(|source| source == "-") {
                 return Err(Error::bad_input("cannot copy standard input to several nodes"));
             }
-            for node in Record::require(&app.host.layout(&cluster.parse()?))?.spec.node_names() {
+            for node in Record::require(&app.host.any_layout(&cluster.parse()?))?.spec.node_names() {
                 copy(app, &self.source, &format!("{cluster}/{node}:{path}"), &CLUSTER_SYNTAX)?;
             }
             return Ok(Exit::SUCCESS);
@@ -78,7 +78,7 @@ impl Run for Cp {
         let Some((cluster, _)) = self.source.iter().find_map(|source| split_all_nodes(source)) else {
             return copy(app, &self.source, &self.destination, &CLUSTER_SYNTAX);
         };
-        for node in Record::require(&app.host.layout(&cluster.parse()?))?.spec.node_names() {
+        for node in Record::require(&app.host.any_layout(&cluster.parse()?))?.spec.node_names() {
             let own = |source: &String| match split_all_nodes(source) {
                 Some((cluster, path)) => format!("{cluster}/{node}:{path}"),
                 None => source.clone(),

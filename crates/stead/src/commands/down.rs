@@ -60,7 +60,8 @@ impl Run for Down {
             Err(ClusterError::NoCluster(_)) if self.if_exists => {}
             other => {
                 other?;
-                let kept = if self.keep_disks { "; its disks were kept for the next `stead up`" } else { "" };
+                let is_restartable = self.keep_disks && !app.host.is_bare_metal(cluster).unwrap_or(false);
+                let kept = if is_restartable { "; its disks were kept for the next `stead up`" } else { "" };
                 let seconds = began.elapsed().as_secs_f64();
                 app.output.print(format!("cluster {cluster} is down ({seconds:.1} s){kept}\n"))?;
             }

@@ -24,7 +24,7 @@ impl Run for Env {
     fn run(self, app: &App) -> Result<Exit> {
         let host = &app.host;
         if self.unset {
-            let record = Record::require(&host.layout(&self.cluster))?;
+            let record = Record::require(&host.any_layout(&self.cluster))?;
             if let Some(facts) = record.engine.facts() {
                 app.output.print(format!("unset {}\n", facts.client_variable))?;
             }

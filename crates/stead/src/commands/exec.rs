@@ -134,7 +134,7 @@ impl ExecOptions {
 /// Runs a command on every node of a cluster.
 async fn on_all(app: &App, cluster: &ClusterName, request: &ExecRequest) -> Result<Exit> {
     stead_os::process_state::raise_open_file_limit();
-    let nodes = Record::require(&app.host.layout(cluster))?.spec.node_names();
+    let nodes = Record::require(&app.host.any_layout(cluster))?.spec.node_names();
     let width = nodes.iter().map(|node| node.as_str().len()).max().unwrap_or(0);
     let runs = nodes.iter().map(|node| async move {
         let ended = on_one(app, cluster, node, width, request).await;

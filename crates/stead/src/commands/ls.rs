@@ -21,8 +21,8 @@ impl Run for Ls {
     fn run(self, app: &App) -> Result<Exit> {
         let mut rows = Vec::new();
         let mut list = Vec::new();
-        for name in app.host.clusters()? {
-            let layout = app.host.layout(&name);
+        for name in app.host.all_clusters()? {
+            let layout = app.host.any_layout(&name);
             let record = match Record::load(&layout) {
                 Ok(Some(record)) => record,
                 // The cluster is being created, or its files were deleted manually.
@@ -44,7 +44,7 @@ impl Run for Ls {
                     continue;
                 }
             };
-            let running = app.block_on(async { Ok(status::running_nodes(&layout).await?) })?;
+            let running = app.block_on(async { Ok(status::running_nodes(&app.host, &name).await?) })?;
             let total = record.spec.node_names().len() + record.remaining(&layout).len();
             rows.push(vec![
                 name.to_string(),

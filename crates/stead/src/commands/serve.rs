@@ -8,9 +8,12 @@ use crate::{
 };
 use clap::{Args, ValueHint};
 use std::{
-    net::SocketAddr,
+    collections::BTreeMap,
+    fs::Metadata,
+    net::{IpAddr, SocketAddr},
     path::{Path, PathBuf},
     sync::Arc,
+    time::{Duration, SystemTime},
 };
 use stead_cluster::{
     Event as ClusterEvent, Events,
@@ -25,12 +28,15 @@ use stead_model::{
 };
 use tokio::sync::mpsc;
 
+/// How often the cluster file or directory is checked for changes.
+const WATCH_INTERVAL: Duration = Duration::from_secs(1);
+
 /// Network-boot bare-metal machines, until Ctrl-C
 ///
 /// Pass a cluster file whose nodes have a `mac`, or a directory with one node spec per machine,
 /// named like `52-54-00-12-34-56.json`. Point the machines' firmware or iPXE at
 /// http://THIS-HOST:8080/boot.ipxe, or use --tftp and --proxy-dhcp so that the machines find this
-/// server automatically.
+/// server automatically. Changes to the file or directory are applied while the server runs.
 ///
 /// Each machine receives its spec once, over TLS, and stores it on its disk. The boot network must be
 /// trusted, because firmware loads the image without authentication.
@@ -85,15 +91,17 @@ async fn serve(app: &App, args: Serve) -> Result<Exit> {
     let (events, receiver) = mpsc::unbounded_channel();
     let events = Events::to(events);
     cmdline::check(&args.cmdline)?;
+    let path = app.context.absolute(&args.what);
+    let loaded = version(&path);
     let source = source(app, &args)?;
     let settings = Settings {
         listen: args.listen,
-        arguments: args.cmdline,
+        arguments: args.cmdline.clone(),
         is_strict: args.strict,
         tftp: args.tftp,
-        proxy_dhcp: args.proxy_dhcp,
+        proxy_dhcp: args.proxy_dhcp.clone(),
     };
-    let options = NetbootOptions { settings, reissue: args.reissue, every_time: args.every_time };
+    let options = NetbootOptions { settings, reissue: args.reissue.clone(), every_time: args.every_time };
     let netboot = Netboot::bind(&app.host, source, options, event_printer(app, args.json), &events).await?;
     app.output.print_err(format_args!(
         "stead: serving {} machine{} with image {} ({}) at http://{}:{}/boot.ipxe",
@@ -101,15 +109,57 @@ async fn serve(app: &App, args: Serve) -> Result<Exit> {
         if netboot.machines == 1 { "" } else { "s" },
         netboot.image,
         output::size(netboot.image_bytes),
-        args.listen.ip(),
+        match args.listen.ip() {
+            address if address.is_unspecified() => "THIS-HOST".to_owned(),
+            IpAddr::V4(address) => address.to_string(),
+            IpAddr::V6(address) => format!("[{address}]"),
+        },
         netboot.port()
     ));
+    let (sender, changes) = mpsc::channel(1);
     tokio::select! {
-        result = netboot.run(&events) => result?,
+        result = netboot.run(&app.host, changes, &events) => result?,
+        () = watch(app, &args, loaded, sender) => {}
         () = show(app, receiver, args.json) => {}
         signal = interrupted() => signal?,
     }
     Ok(Exit::SUCCESS)
+}
+
+/// The modification time and size of a file, or of each file in a directory.
+type Version = BTreeMap<PathBuf, (Option<SystemTime>, u64)>;
+
+fn version(path: &Path) -> Version {
+    let files = match path.read_dir() {
+        Ok(entries) => entries.flatten().map(|entry| entry.path()).collect(),
+        Err(_) => vec![path.to_owned()],
+    };
+    let stamp = |file: PathBuf| {
+        let metadata = file.metadata().ok().filter(Metadata::is_file)?;
+        Some((file, (metadata.modified().ok(), metadata.len())))
+    };
+    files.into_iter().filter_map(stamp).collect()
+}
+
+/// Sends the source again after each change. Never returns.
+async fn watch(app: &App, args: &Serve, mut loaded: Version, changes: mpsc::Sender<Source>) {
+    let path = app.context.absolute(&args.what);
+    let mut last = loaded.clone();
+    loop {
+        tokio::time::sleep(WATCH_INTERVAL).await;
+        let now = version(&path);
+        // A file that has changed since the last poll may be half written.
+        if now == last && now != loaded {
+            loaded.clone_from(&now);
+            match source(app, args) {
+                Ok(source) => drop(changes.send(source).await),
+                Err(e) => {
+                    app.output.print_err(format_args!("warning: the change was not applied: {}", e.message()))
+                }
+            }
+        }
+        last = now;
+    }
 }
 
 fn source(app: &App, args: &Serve) -> Result<Source> {
@@ -156,6 +206,7 @@ async fn show(app: &App, mut receiver: mpsc::UnboundedReceiver<ClusterEvent>, js
             ClusterEvent::Node { node, phase, detail } if !json => {
                 let _ = app.output.print(format!("{node}  {phase}, {detail}\n"));
             }
+            ClusterEvent::Step { text } if !json => app.output.print_err(format_args!("stead: {text}")),
             ClusterEvent::Warning { text } => app.output.print_err(format_args!("warning: {text}")),
             event if json => {
                 let _ = serde_json::to_string(&event).map(|line| app.output.print(line + "\n"));

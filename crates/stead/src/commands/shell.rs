@@ -24,7 +24,7 @@ pub struct Shell {
 
 impl Run for Shell {
     fn run(self, app: &App) -> Result<Exit> {
-        let record = Record::require(&app.host.layout(&self.cluster))?;
+        let record = Record::require(&app.host.any_layout(&self.cluster))?;
         let first = record.spec.node_names().first().map(ToString::to_string).unwrap_or_default();
         let request = exec::interactive_request(app, LOGIN_SHELL.map(str::to_owned).to_vec());
         let agent = remote::connect(&app.host, &self.cluster, self.node.as_deref().unwrap_or(&first))?;

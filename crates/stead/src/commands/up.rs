@@ -11,7 +11,7 @@ use serde::Serialize;
 use std::path::{Path, PathBuf};
 use stead_cluster::{
     ClusterError, Plan, archive,
-    status::{ClusterStatus, NodeLine},
+    status::{ClusterStatus, NodeBackend, NodeLine},
     up as cluster,
     up::{UpReport, UpRequest},
 };
@@ -116,7 +116,7 @@ impl Up {
 fn existing_cluster(app: &App, argument: &Path) -> Option<ClusterName> {
     let name: ClusterName = argument.to_str()?.parse().ok()?;
     let is_file = app.context.absolute(argument).metadata().is_ok_and(|metadata| !metadata.is_dir());
-    let exists = app.host.layout(&name).dir().exists();
+    let exists = app.host.any_layout(&name).dir().exists();
     if exists && is_file {
         app.output.print_err(format_args!(
             "note: applying the file ./{name}, not the recorded settings of cluster {name}"
@@ -263,7 +263,7 @@ fn warn_of_few_containers(app: &App, status: &ClusterStatus) {
     let holds_containers = |node: &NodeLine| {
         // Kubernetes clusters are exempt. It is the init system in each container that uses up these limits, and pods
         // do not run one.
-        matches!(node.backend, BackendChoice::Fixed(backend) if !backend.has_kernel())
+        matches!(node.backend, NodeBackend::Managed(BackendChoice::Fixed(backend)) if !backend.has_kernel())
             && node.engine.kind.facts().is_some_and(|engine| !engine.control_planes)
     };
     if check.ok != Verdict::Ok && status.instances.is_empty() && status.nodes.iter().any(holds_containers) {

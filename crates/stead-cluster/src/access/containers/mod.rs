@@ -17,7 +17,7 @@ const CHUNK_BYTES: usize = 256 << 10;
 
 /// Fails unless the cluster exists and runs Kubernetes. Call it before the slow work of creating an [`Archive`].
 pub fn check_cluster(host: &Host, cluster: &ClusterName) -> Result<Record, ClusterError> {
-    let record = Record::require(&host.layout(cluster))?;
+    let record = Record::require(&host.any_layout(cluster))?;
     record.require_kubernetes("container images")?;
     Ok(record)
 }

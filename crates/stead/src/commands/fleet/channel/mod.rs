@@ -77,7 +77,7 @@ async fn connect_to_source(app: &App, name: &RemoteName) -> Result<Client> {
         Ok(remote) => Ok(remote.connect().await?),
         Err(unknown @ RemoteError::Unknown(_)) => {
             let Ok(cluster) = name.as_str().parse() else { return Err(unknown.into()) };
-            if !app.host.layout(&cluster).dir().exists() {
+            if !app.host.any_layout(&cluster).dir().exists() {
                 return Err(unknown.into());
             }
             Target { remote: None, cluster: Some(cluster), socket: None }.client(app).await

@@ -1,6 +1,9 @@
 //! Bare-metal boot tests, using QEMU as the hardware: the firmware boots from disk or network, and GRUB or iPXE loads
 //! the image.
 
+mod hardware;
+mod operation;
+
 use crate::common::{World, decode_output};
 use serde_json::Value;
 use std::{
@@ -161,8 +164,8 @@ struct Server {
     child: Child,
     port: u16,
     events_file: PathBuf,
-    /// Keeps the stderr pipe open while the server runs.
-    _notes: BufReader<ChildStderr>,
+    /// The server's stderr.
+    notes: BufReader<ChildStderr>,
 }
 
 impl Server {
@@ -180,7 +183,12 @@ impl Server {
                 break address.rsplit_once(':').unwrap().1.parse().unwrap();
             }
         };
-        Self { child, port, events_file, _notes: notes }
+        Self { child, port, events_file, notes }
+    }
+
+    /// Reads stderr until a line contains `text`.
+    fn expect_note(&mut self, text: &str) {
+        assert!(self.notes.by_ref().lines().any(|line| line.unwrap().contains(text)), "the server exited");
     }
 
     fn events(&self) -> Vec<Value> {
@@ -520,6 +528,7 @@ fn machines_of_a_rack_become_a_cluster() {
         let listed = stead_in_netns(&w, lan.name, &members).output().unwrap();
         String::from_utf8_lossy(&listed.stdout).to_uppercase().matches("ONLINE").count() == 2
     });
+    operation::assert_engine_is_usable(&w, &lan, "t-rack");
 }
 
 #[stead_test(vm, programs(QEMU, "ip", "dnsmasq", "grub-mkimage"), long)]
