@@ -1,7 +1,7 @@
 //! Describes drives and NICs in the JSON form that QEMU accepts both on its command line and over QMP.
 
 use super::slots::set_address;
-use crate::machine::{Drive, Nic};
+use crate::machine::{Drive, Link, Nic};
 use serde_json::{Map, Value, json};
 use std::ffi::OsString;
 use stead_model::{MacAddress, machine::MachineType, rate_limit::Limits};
@@ -115,6 +115,10 @@ pub(super) fn nic(nic: &Nic, machine: MachineType) -> Value {
     if let Some(mtu) = nic.mtu {
         device["host_mtu"] = mtu.into();
     }
+    if let Link::Bridge(_) = nic.link {
+        // Linux runs LACP only on links with a known speed and full duplex. The speed does not limit traffic.
+        (device["speed"], device["duplex"]) = (10_000.into(), "full".into());
+    }
     set_address(&mut device, nic.slot, machine);
     device
 }
@@ -122,7 +126,6 @@ pub(super) fn nic(nic: &Nic, machine: MachineType) -> Value {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::machine::Link;
     use stead_model::rate_limit::Rate;
 
     #[test]

@@ -392,7 +392,7 @@ mod tests {
         -blockdev {"driver":"raw","node-name":"disk-data","read-only":false,"discard":"unmap","file":"file-data"}
         -device {"driver":"virtio-blk-pci","id":"drive-data","drive":"disk-data","serial":"data","write-cache":"on"}
         -netdev tap,id=net-020000000001,fd=7
-        -device {"driver":"virtio-net-pci","id":"nic-020000000001","netdev":"net-020000000001","mac":"02:00:00:00:00:01","romfile":""}
+        -device {"driver":"virtio-net-pci","id":"nic-020000000001","netdev":"net-020000000001","mac":"02:00:00:00:00:01","romfile":"","speed":10000,"duplex":"full"}
         "#);
     }
 
