@@ -32,12 +32,10 @@ fn a_small_pc_with_a_flat_battery_boots_from_its_sd_card() {
         format!("{KERNEL_ARGUMENTS} sdhci.debug_quirks2=2 iTCO_wdt.heartbeat=20 stead.watchdog=on");
     w.ok(&["image", "disk", "metal", "--output", &card, "--spec", &spec, "--cmdline", &arguments]);
     File::options().write(true).open(&card).unwrap().set_len(4 << 30).unwrap();
-    let unused = w.state.join("unused.raw");
-    File::create(&unused).unwrap().set_len(1 << 20).unwrap();
     let drive = format!("file={card},if=none,id=card,format=raw");
     let devices = ["-drive", &drive, "-device", "sdhci-pci", "-device", "sd-card,drive=card"];
     let board = ["-M", "q35", "-rtc", "base=2019-01-01", "-global", "ICH9-LPC.noreboot=false"];
-    let mut machine = lan.machine(&w, 1, &unused, &[&devices[..], &board].concat());
+    let mut machine = lan.diskless(&w, 1, &[&devices[..], &board].concat());
     machine.expect_output("] running");
     machine.expect_output("the hardware clock is wrong");
 

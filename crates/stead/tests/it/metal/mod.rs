@@ -474,13 +474,18 @@ impl Lan {
 
     /// Boots a machine on this network with the given disk.
     fn machine(&self, w: &World, n: u32, disk: &Path, more: &[&str]) -> Machine {
+        self.diskless(w, n, &[&["-drive", &drive(disk)], more].concat())
+    }
+
+    /// Boots a machine on this network with only the given devices.
+    fn diskless(&self, w: &World, n: u32, devices: &[&str]) -> Machine {
         let tap = format!("tap{n}");
         run("ip", &["-n", self.name, "tuntap", "add", &tap, "mode", "tap"]);
         run("ip", &["-n", self.name, "link", "set", &tap, "master", "lan", "up"]);
         let mut qemu = in_netns(self.name, QEMU);
         qemu.args(["-netdev", &format!("tap,id=n,ifname={tap},script=no,downscript=no")]);
         qemu.args(["-device", &format!("virtio-net-pci,netdev=n,mac=52:54:00:00:00:0{n}")]);
-        Machine::boot(w, &tap, qemu, &[&["-drive", &drive(disk)], more].concat())
+        Machine::boot(w, &tap, qemu, devices)
     }
 }
 
