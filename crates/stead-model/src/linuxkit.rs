@@ -493,7 +493,7 @@ onboot:
   - {name: second, image: "linuxkit/mount:v1", command: [/usr/bin/mountie, /dev/loop0, /var/second]}
   - {name: formats, image: "linuxkit/binfmt:v1"}
 files:
-  - {path: etc/sysctl.d/60-late.conf, contents: "vm.swappiness=0\nnonsense\n"}
+  - {path: etc/sysctl.d/60-late.conf, contents: "vm.swappiness=0\nmalformed\n"}
   - {path: etc/sysctl.d/50-own.conf, contents: "# x\nnet.ipv4.ip_forward = 1\nvm.swappiness = 9\n"}
   - {path: etc/sysctl.d/70-file.conf, source: own.conf}
 "##;
@@ -502,7 +502,7 @@ files:
         let values = Vec::from_iter(system.sysctl.iter().map(|(key, value)| format!("{key}={}", value.0)));
         assert_eq!(values, ["net.ipv4.ip_forward=1", "vm.swappiness=0"]);
         assert_eq!(system.disks[0].mount.as_deref(), Some("/var/first"));
-        for what in ["/dev/sda1", "losetup", "/var/second", "binfmt", "nonsense", "70-file.conf"] {
+        for what in ["/dev/sda1", "losetup", "/var/second", "binfmt", "malformed", "70-file.conf"] {
             assert!(skipped.iter().any(|message| message.contains(what)), "{what}: {skipped:#?}");
         }
     }

@@ -51,7 +51,8 @@ pub(crate) async fn known_members(record: &Record, agent: &Client) -> Option<Mem
     })
 }
 
-/// Runs a future on a dedicated thread inside a network namespace, if one is given. Returns `None` if the namespace no longer exists.
+/// Runs a future on a dedicated thread inside a network namespace, if one is given. Returns `None` if the
+/// namespace no longer exists.
 async fn in_netns<T: Send + 'static>(
     netns: Option<String>,
     probe: impl AsyncFnOnce() -> T + Send + 'static,

@@ -83,9 +83,9 @@ mod tests {
             let yaml = format!("name: c\nimage: x\nnodes: 1\nssh_authorized_keys:\n- {key:?}\n");
             ClusterSpec::from_yaml("c.yaml", &yaml)
         };
-        for good in ["ssh-ed25519 AAAAC3 $(reboot)\n", "restrict,pty ecdsa-sha2-nistp256 AAAAE2"] {
-            let system = parse(good).unwrap().system();
-            assert_eq!(system.onboot[0].environment["KEYS"], good.trim());
+        for valid in ["ssh-ed25519 AAAAC3 $(reboot)\n", "restrict,pty ecdsa-sha2-nistp256 AAAAE2"] {
+            let system = parse(valid).unwrap().system();
+            assert_eq!(system.onboot[0].environment["KEYS"], valid.trim());
             assert!(!system.onboot[0].command.concat().contains("AAAA"));
         }
         for bad in ["~/.ssh/id.pub", "ssh-rsa AAAAB3\nssh-rsa AAAAB4", "-----BEGIN OPENSSH PRIVATE KEY-----"]

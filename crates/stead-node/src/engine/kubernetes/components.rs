@@ -489,17 +489,10 @@ pub fn is_restricted(key: &str) -> bool {
 
 fn service(name: &str, command: Vec<String>, after: &[&str]) -> Service {
     Service {
-        name: name.to_owned(),
         command,
-        environment: BTreeMap::new(),
         after: after.iter().map(|a| (*a).to_owned()).collect(),
         restart: Restart::Always,
-        cgroup: None,
-        ready: None,
-        stop_signal: None,
-        stop_timeout_s: None,
-        nofile: None,
-        stop_main_only: false,
+        ..Service::new(name, [])
     }
 }
 
