@@ -97,13 +97,15 @@ pub struct Needs {
     /// The names of host resources that the test needs exclusively. Tests that list the same name never run at the same
     /// time.
     pub exclusive: Vec<String>,
+    /// Whether no other test may run at the same time.
+    pub is_alone: bool,
     programs: Vec<String>,
     length: Length,
 }
 
 impl Needs {
     pub fn new(tier: Tier) -> Self {
-        Self { tier, exclusive: Vec::new(), programs: Vec::new(), length: Length::Standard }
+        Self { tier, exclusive: Vec::new(), is_alone: false, programs: Vec::new(), length: Length::Standard }
     }
 
     pub fn files() -> Self {
@@ -137,6 +139,12 @@ impl Needs {
     pub fn exclusive(mut self, resources: &[&str]) -> Self {
         self.exclusive.extend(resources.iter().map(|&resource| resource.to_owned()));
         self
+    }
+
+    /// Runs the test while no other test runs. Emulated machines that form a quorum miss their heartbeats if they have to
+    /// share the CPUs.
+    pub fn alone(self) -> Self {
+        Self { is_alone: true, ..self }
     }
 
     /// Includes the test in the long run only.

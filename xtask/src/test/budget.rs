@@ -12,6 +12,8 @@ pub struct Budget {
     /// The names of host resources that the test needs exclusively. Tests that list the same name never run at the same
     /// time.
     pub exclusive: Vec<String>,
+    /// Whether no other test may run at the same time.
+    pub is_alone: bool,
     /// The test is killed after this time, which is many times its duration on an idle host.
     pub timeout: Duration,
     /// The expected duration in seconds. It is used only until the test's real duration has been measured.
@@ -28,6 +30,13 @@ impl Budget {
             Tier::Vm => (2048, 2400, 60.0),
         };
         let timeout = Duration::from_secs(if run == Run::Long { 3 * timeout_s } else { timeout_s });
-        Self { tier: needs.tier, memory_mib, exclusive: needs.exclusive.clone(), timeout, expected_s }
+        Self {
+            tier: needs.tier,
+            memory_mib,
+            exclusive: needs.exclusive.clone(),
+            is_alone: needs.is_alone,
+            timeout,
+            expected_s,
+        }
     }
 }

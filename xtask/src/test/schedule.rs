@@ -85,6 +85,8 @@ impl Queue {
         let same_tier = running().filter(|r| r.tier == budget.tier).count();
         let memory: u64 = running().map(|r| r.memory_mib).sum();
         self.running.len() < self.limits.all()
+            && !budget.is_alone
+            && running().all(|r| !r.is_alone)
             && same_tier < self.limits.of(budget.tier)
             && (budget.memory_mib == 0 || memory + budget.memory_mib <= self.limits.memory_mib)
             && running().all(|r| r.exclusive.iter().all(|resource| !budget.exclusive.contains(resource)))
@@ -135,6 +137,16 @@ mod tests {
         assert_eq!([q.next(), q.next()], [Some(0), None]);
         q.ended(0);
         assert_eq!([q.next(), q.next()], [Some(1), Some(2)]);
+    }
+
+    #[test]
+    fn a_test_can_have_the_machine_to_itself() {
+        let alone = |expected_s| Budget { is_alone: true, ..budget(Tier::Engine, expected_s, 0, None) };
+        let mut q = Queue::new(vec![alone(9.0), budget(Tier::Unit, 5.0, 0, None), alone(1.0)], LIMITS);
+        for n in 0..3 {
+            assert_eq!([q.next(), q.next()], [Some(n), None]);
+            q.ended(n);
+        }
     }
 
     #[test]

@@ -241,7 +241,7 @@ fn rootless_kubernetes_cluster() {
     );
 }
 
-#[stead_test(vm, programs(QEMU, "incus", "passt", "unshare", "setpriv"))]
+#[stead_test(vm, programs(QEMU, "incus", "passt", "unshare", "setpriv"), alone)]
 fn rootless_incus_cluster() {
     let w = World::new(&["incus-node"]);
     // Simulate a concurrent image build by root.

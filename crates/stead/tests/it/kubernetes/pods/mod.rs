@@ -208,7 +208,7 @@ fn an_incus_cluster_in_pods() {
     w.down(CLUSTER);
 }
 
-#[stead_test(vm, exclusive("kubernetes"), long)]
+#[stead_test(vm, exclusive("kubernetes"), alone, long)]
 fn an_incus_cluster_in_emulated_pods() {
     let w = World::new(&[IMAGE, "pod"]);
     let pods = kubernetes(&w, "pod", 3, EMULATE);
