@@ -50,9 +50,8 @@ pub async fn restore(
     file: &Path,
     events: &Events,
 ) -> Result<UpReport, ClusterError> {
-    host.require_local(cluster, "a restore")?;
-    let layout = host.layout(cluster);
-    let lock = layout.take_lock()?;
+    let layout = host.any_layout(cluster);
+    let lock = host.lock(&Record::require(&layout)?.spec, events).await?;
     let mut record = load_kubernetes_record(host, cluster)?;
     backup_file::check(file)?;
     let (first, agent) = client_env::api_node(host, cluster, &record).await?;

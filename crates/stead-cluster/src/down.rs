@@ -42,7 +42,7 @@ pub async fn down(
     let layout = host.layout(cluster);
     if !layout.dir().exists() && host.is_bare_metal(cluster)? {
         return match mode {
-            DownMode::KeepDisks => metal::nodes::power_off(&host.metal_layout(cluster), events).await,
+            DownMode::KeepDisks => metal::nodes::power_off_all(&host.metal_layout(cluster), events).await,
             DownMode::Delete | DownMode::UntilBoot => Err(RequestError::MetalDelete(cluster.clone()).into()),
         };
     }

@@ -28,6 +28,7 @@ pub mod metal;
 pub mod plan;
 pub mod power;
 pub mod preflight;
+pub mod reboot;
 #[cfg(test)]
 mod scenarios;
 pub mod state;
@@ -87,16 +88,20 @@ impl Host {
         Ok(Record::load(&self.layout(cluster))?.is_none()
             && Record::load(&self.metal_layout(cluster))?.is_some())
     }
-    /// Fails if `cluster` is a bare-metal cluster. `operation` is the subject of the error message.
-    pub(crate) fn require_local(
+    /// Returns whether a cluster file selects bare metal or names an existing bare-metal cluster.
+    pub fn targets_bare_metal(&self, spec: &stead_model::ClusterSpec) -> bool {
+        // The caller reports a damaged record when it reads it.
+        spec.is_bare_metal() || self.is_bare_metal(&spec.name).unwrap_or(false)
+    }
+    /// Takes the lock of a local or bare-metal cluster.
+    pub(crate) async fn lock(
         &self,
-        cluster: &stead_model::ClusterName,
-        operation: &'static str,
-    ) -> Result<(), ClusterError> {
-        match self.is_bare_metal(cluster) {
-            Ok(true) => Err(error::RequestError::NotOnMetal { cluster: cluster.clone(), operation }.into()),
-            // The caller reports a damaged record when it reads it.
-            _ => Ok(()),
+        spec: &stead_model::ClusterSpec,
+        events: &Events,
+    ) -> Result<stead_files::Lock, ClusterError> {
+        match self.targets_bare_metal(spec) {
+            true => metal::lock(&self.metal_layout(&spec.name), events).await,
+            false => self.layout(&spec.name).take_lock(),
         }
     }
     /// Returns the names of this user's local and bare-metal clusters, sorted.

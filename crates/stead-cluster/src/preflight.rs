@@ -44,7 +44,7 @@ impl Failure for MissingSoftware {
 
 /// Returns what running a cluster needs, not counting image builds.
 pub fn needs(spec: &ClusterSpec, host: &HostFacts) -> Needs {
-    if spec.machine.remote.is_some() {
+    if spec.machine.remote.is_some() || spec.is_bare_metal() {
         return Needs::default();
     }
     let (nodes, auto) = (spec.resolve(), backend::choose(host).backend);

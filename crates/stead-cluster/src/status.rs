@@ -9,7 +9,7 @@ use crate::{
     state::identities,
 };
 use serde::Serialize;
-use std::{collections::BTreeMap, fmt, net::SocketAddr, time::Duration};
+use std::{collections::BTreeMap, net::SocketAddr, time::Duration};
 use stead_model::{
     ClusterName, EngineKind, NodeName,
     agent::{ContainerFeatures, EngineState, InstanceStatus, NodePhase, NodeStatus, ServiceState},
@@ -52,28 +52,12 @@ pub struct NodeLine {
     /// `stopped`, `unreachable`, or the phase that the agent reports: `booting`, `starting`, `running`, `degraded`,
     /// `rescue` or `stopping`.
     pub phase: String,
-    pub backend: NodeBackend,
+    pub backend: BackendChoice,
     pub addresses: Vec<String>,
     pub engine: EngineLine,
     /// The agent's full status report.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub agent: Option<NodeStatus>,
-}
-
-/// What runs a node.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
-#[serde(rename_all = "lowercase")]
-pub enum NodeBackend {
-    Metal,
-    /// A machine that Stead creates.
-    #[serde(untagged)]
-    Managed(BackendChoice),
-}
-
-impl fmt::Display for NodeBackend {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.serialize(f)
-    }
 }
 
 /// The state of the engine on one node.
@@ -129,8 +113,7 @@ fn container_warnings(features: &ContainerFeatures) -> impl Iterator<Item = Stri
 pub async fn running_nodes(host: &Host, cluster: &ClusterName) -> Result<usize, ClusterError> {
     let layout = host.any_layout(cluster);
     if host.is_bare_metal(cluster)? {
-        let (observed, _) = metal::nodes::observe(&layout, &Record::require(&layout)?).await?;
-        return Ok(observed.nodes.values().filter(|node| node.status.is_some()).count());
+        return Ok(metal::nodes::observe(&layout, Agents::new()).await?.1.len());
     }
     let (observed, _) = observe::observe(&layout, None, Agents::new()).await?;
     Ok(observed.nodes.values().filter(|node| node.running.is_some()).count())
@@ -155,7 +138,7 @@ pub async fn status_with_agents(
     let operator = identities::operator(&layout).ok();
     let is_metal = host.is_bare_metal(cluster)?;
     let (observed, agents) = match is_metal {
-        true => metal::nodes::observe(&layout, &record).await?,
+        true => metal::nodes::observe(&layout, known).await?,
         false => observe::observe(&layout, operator.as_ref(), known).await?,
     };
     let mut nodes = Vec::new();
@@ -167,7 +150,7 @@ pub async fn status_with_agents(
     let mut all: Vec<NodeInfo> = record.spec.resolve().into_iter().map(NodeInfo::from_spec).collect();
     for name in record.remaining(&layout) {
         warnings.push(match is_metal {
-            true => format!("{name} is no longer in the cluster file, but Stead has not removed it from the engine"),
+            true => format!("{name} is no longer in the cluster file, but is still a member; run `stead up {cluster}` to remove it"),
             false => format!(
                 "the removal of {name} has not finished; rerun the command to resume it, or keep the node with \
                  `stead scale {cluster} {}`",
@@ -228,8 +211,8 @@ pub async fn status_with_agents(
         nodes.push(NodeLine {
             phase,
             backend: match seen.and_then(|o| o.machine.as_ref()) {
-                _ if is_metal => NodeBackend::Metal,
-                machine => NodeBackend::Managed(machine.map_or(resolved.backend, |m| m.backend.into())),
+                _ if is_metal => stead_machine::backend::BARE_METAL.into(),
+                machine => machine.map_or(resolved.backend, |m| m.backend.into()),
             },
             addresses: resolved.addresses,
             engine: EngineLine {

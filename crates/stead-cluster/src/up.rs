@@ -2,11 +2,16 @@
 
 use crate::{
     ClusterError, Events, Host, Plan, Record,
-    apply::{execute, local::LocalCluster, observe, observe::Agents, prepare, prepare::Prepared, verify},
+    apply::{
+        execute, execute::Target as _, local::LocalCluster, member_steps::MemberSteps, observe,
+        observe::Agents, prepare, prepare::Prepared, verify,
+    },
     down,
     down::DownMode,
     error::RequestError,
-    lab, plan,
+    lab,
+    metal::MetalCluster,
+    plan,
     plan::state_disk,
 };
 use serde::Serialize;
@@ -40,6 +45,13 @@ pub struct UpReport {
     pub agents: Agents,
 }
 
+impl UpReport {
+    fn new((plan, later): (Plan, Vec<Plan>), mut steps: MemberSteps, began: Instant) -> Self {
+        let (applied, seconds) = (steps.take_applied(), began.elapsed().as_secs_f64());
+        Self { plan, later, applied, seconds, agents: steps.into_agents() }
+    }
+}
+
 /// Prepares the request and adds the automatic data disks.
 async fn prepare(host: &Host, request: UpRequest, events: &Events) -> Result<Prepared, ClusterError> {
     let mut prepared = prepare::prepare(host, request, events).await?;
@@ -49,7 +61,11 @@ async fn prepare(host: &Host, request: UpRequest, events: &Events) -> Result<Pre
 
 /// Returns the plan for a request without applying it. Only the image store's layer cache may change.
 pub async fn dry_run(host: &Host, request: UpRequest, events: &Events) -> Result<Plan, ClusterError> {
-    host.require_local(&request.spec.name, "`up`")?;
+    if host.targets_bare_metal(&request.spec) {
+        let mut target = MetalCluster::new(host, request, None, events).await?;
+        let (observed, desired) = (target.observe().await?, &target.steps.desired);
+        return verify::verified(plan::plan(desired, &observed), desired, &observed).await;
+    }
     crate::state::formats::check_cluster(&host.layout(&request.spec.name))?;
     let prepared = prepare(host, request, events).await?;
     let observed = observe::settled(
@@ -78,8 +94,7 @@ pub async fn up_if<E: From<ClusterError>>(
     events: &Events,
     check: impl FnOnce() -> Result<(), E>,
 ) -> Result<UpReport, E> {
-    host.require_local(&request.spec.name, "`up`")?;
-    let _lock = host.layout(&request.spec.name).take_lock()?;
+    let _lock = host.lock(&request.spec, events).await?;
     check()?;
     Ok(up_to(host, request, None, events).await?)
 }
@@ -93,9 +108,9 @@ pub async fn reimage_node(
     image: ImageName,
     events: &Events,
 ) -> Result<UpReport, ClusterError> {
-    let Record { mut spec, base_dir, .. } = Record::require(&host.layout(cluster))?;
+    let Record { mut spec, base_dir, .. } = Record::require(&host.any_layout(cluster))?;
     spec.image = image;
-    let _lock = host.layout(cluster).take_lock()?;
+    let _lock = host.lock(&spec, events).await?;
     up_to(host, UpRequest { spec, base_dir }, Some(node), events).await
 }
 
@@ -111,18 +126,26 @@ pub async fn reimage_together(
     image: ImageName,
     events: &Events,
 ) -> Result<(), ClusterError> {
-    let layout = host.layout(cluster);
-    let _lock = layout.take_lock()?;
+    let layout = host.any_layout(cluster);
+    let _lock = host.lock(&Record::require(&layout)?.spec, events).await?;
     stead_os::process_state::raise_open_file_limit();
-    down::finish_pending_stops(&layout).await?;
     let Record { mut spec, base_dir, .. } = Record::require(&layout)?;
     spec.image = image;
+    if host.targets_bare_metal(&spec) {
+        let mut target = MetalCluster::new(host, UpRequest { spec, base_dir }, Some(nodes), events).await?;
+        let plan = verify::start_plan(cluster, target.steps.desired.engine, nodes, Vec::new()).await?;
+        // A bare-metal start reboots a node that the observation has found running.
+        target.observe().await?;
+        target.begin(&plan).await?;
+        return ClusterError::all(execute::execute(&plan, &target).await.failed);
+    }
+    down::finish_pending_stops(&layout).await?;
     let mut prepared = prepare(host, UpRequest { spec, base_dir }, events).await?;
     prepared.keep_others(nodes)?;
     let machines = prepared.desired.nodes.iter().map(|node| &node.machine).collect();
     let plan = verify::start_plan(cluster, prepared.desired.engine, nodes, machines).await?;
     let mut target = LocalCluster::new(host, prepared, events);
-    execute::Target::begin(&mut target, &plan).await?;
+    target.begin(&plan).await?;
     let stopped = down::stop_cleanly(&layout, nodes).await;
     ClusterError::all(stopped.into_iter().filter_map(Result::err).collect())?;
     ClusterError::all(execute::execute(&plan, &target).await.failed)
@@ -136,9 +159,17 @@ async fn up_to(
     events: &Events,
 ) -> Result<UpReport, ClusterError> {
     let began = Instant::now();
-    let layout = host.layout(&request.spec.name);
     // Each node needs a file descriptor for its connection.
     stead_os::process_state::raise_open_file_limit();
+    if host.targets_bare_metal(&request.spec) {
+        let spec = request.spec.clone();
+        let mut target = MetalCluster::new(host, request, only.map(std::slice::from_ref), events).await?;
+        let desired = target.steps.desired.clone();
+        let plans = execute::converge(&mut target, &desired, events).await?;
+        target.downloads.send_credentials(host, &spec, events).await;
+        return Ok(UpReport::new(plans, target.steps, began));
+    }
+    let layout = host.layout(&request.spec.name);
     // Finish interrupted shutdowns first, so that the plan does not rely on machines that are stopping.
     down::finish_pending_stops(&layout).await?;
     let is_gone = |node: &NodeName| !layout.node(node).join("lock").exists();
@@ -161,13 +192,7 @@ async fn up_to(
     let (plan, later) = execute::converge(&mut target, &desired, events).await?;
     downloads.send_credentials(host, &spec, events).await;
     lab::start_timeline(&layout, &spec, !plan.is_empty()).await?;
-    Ok(UpReport {
-        applied: target.take_applied(),
-        plan,
-        later,
-        seconds: began.elapsed().as_secs_f64(),
-        agents: target.into_agents(),
-    })
+    Ok(UpReport::new((plan, later), target.steps, began))
 }
 
 /// Sets the number of nodes, or the number of nodes with a given role, and applies the change. If the cluster has roles
@@ -183,8 +208,7 @@ pub async fn scale(
     count: u32,
     events: &Events,
 ) -> Result<UpReport, ClusterError> {
-    host.require_local(cluster, "`scale`")?;
-    let record = Record::require(&host.layout(cluster))?;
+    let record = Record::require(&host.any_layout(cluster))?;
     let mut spec = record.spec;
     let roles = if let Nodes::Roles(RoleCounts(counts)) = &spec.nodes { &counts[..] } else { &[] };
     if let Some(role) = role.filter(|role| !roles.iter().any(|(own, _)| own == *role)) {
@@ -230,8 +254,7 @@ pub fn autostart_clusters(host: &Host) -> Result<Vec<ClusterName>, ClusterError>
 
 /// Returns the request that an existing cluster was last brought up with.
 pub fn recorded_request(host: &Host, cluster: &ClusterName) -> Result<UpRequest, ClusterError> {
-    host.require_local(cluster, "`up`")?;
-    let Record { spec, base_dir, .. } = Record::require(&host.layout(cluster))?;
+    let Record { spec, base_dir, .. } = Record::require(&host.any_layout(cluster))?;
     Ok(UpRequest { spec, base_dir })
 }
 

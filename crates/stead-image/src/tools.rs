@@ -32,6 +32,7 @@ pub const APT_CACHE: Tool = Tool { name: "apt-cache", package: "apt" };
 pub const APT_CONFIG: Tool = Tool { name: "apt-config", package: "apt" };
 pub const DPKG_DEB: Tool = Tool { name: "dpkg-deb", package: "dpkg" };
 pub const UNSHARE: Tool = Tool { name: "unshare", package: "util-linux" };
+pub const QEMU_IMG: Tool = Tool { name: "qemu-img", package: "qemu-utils" };
 pub const DEPMOD: Tool = Tool { name: "depmod", package: "kmod" };
 
 pub const MAKE: Tool = Tool { name: "make", package: "make" };

@@ -8,7 +8,7 @@
 //! This module's only side effect is writing the file that records delivered specs. The current time and random values
 //! are passed in as arguments.
 
-use crate::ServeError;
+use crate::{ImageFiles, ServeError};
 use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
 use std::{
@@ -36,6 +36,9 @@ pub struct Machine {
     pub spec: String,
     /// Machine-specific kernel arguments.
     pub arguments: String,
+    /// A kernel argument by which the caller can later recognise what the machine has booted. May be empty.
+    pub label: String,
+    pub image: ImageFiles,
 }
 
 impl std::fmt::Debug for Machine {
@@ -66,9 +69,11 @@ impl Stored for Delivered {
 }
 
 /// An issued ticket. Only the token's hash is stored.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 struct Issued {
     token: [u8; 32],
+    /// The machine's image when the ticket was issued, so that its kernel and its initrd always match.
+    image: ImageFiles,
     until: Instant,
 }
 
@@ -150,15 +155,15 @@ impl Inventory {
         self.save()
     }
 
-    /// Returns a machine's kernel arguments. The first argument says whether a spec has ever been delivered to the
-    /// machine. It is followed by the machine's own arguments and then by `common`.
+    /// Returns a machine's kernel arguments: its label, whether a spec has ever been delivered to it, its own
+    /// arguments, and `common`.
     pub fn arguments(&self, machine: &Machine, common: &str) -> String {
         let history = if self.delivered.given.contains_key(&machine.mac) {
             InstallState::Existing
         } else {
             InstallState::New
         };
-        join_arguments(&[&history.argument(), &machine.arguments, common])
+        join_arguments(&[&machine.label, &history.argument(), &machine.arguments, common])
     }
 
     fn save(&self) -> Result<(), ServeError> {
@@ -182,8 +187,13 @@ impl Inventory {
 
     /// Issues a ticket with this token, invalidating the machine's previous ticket.
     pub fn issue(&mut self, mac: MacAddress, token: &str, now: Instant) {
-        let issued = Issued { token: hash(token), until: now + Ticket::LIFETIME };
-        self.tickets.insert(mac, issued);
+        let Some(image) = self.machine(mac).map(|machine| machine.image.clone()) else { return };
+        self.tickets.insert(mac, Issued { token: hash(token), image, until: now + Ticket::LIFETIME });
+    }
+
+    /// Returns the image that a ticket grants, or `None` if the ticket is not valid.
+    pub fn image(&self, mac: MacAddress, token: &str, now: Instant) -> Option<ImageFiles> {
+        self.ticket(mac, token, now).and(self.tickets.get(&mac)).map(|issued| issued.image.clone())
     }
 
     /// Returns the digest of the spec that a ticket grants, or `None` if the ticket is not valid.
@@ -245,7 +255,7 @@ fn hash(token: &str) -> [u8; 32] {
 
 /// Reads a directory of node specs. Each file is named after a MAC address, as in `52:54:00:12:34:56.json` or
 /// `52-54-00-12-34-56.json`.
-pub fn read_spec_dir(dir: &Path) -> Result<Vec<Machine>, ServeError> {
+pub fn read_spec_dir(dir: &Path, image: &ImageFiles) -> Result<Vec<Machine>, ServeError> {
     let failed = |path: &Path| {
         let path = path.to_owned();
         move |source: std::io::Error| ServeError::UnreadableSpec { path, error: source }
@@ -265,7 +275,8 @@ pub fn read_spec_dir(dir: &Path) -> Result<Vec<Machine>, ServeError> {
             .map_err(ServeError::InvalidSpec)?
             .name
             .to_string();
-        machines.push(Machine { mac, node, spec, arguments: spec_arguments(&path)? });
+        let arguments = spec_arguments(&path)?;
+        machines.push(Machine { mac, node, spec, arguments, label: String::new(), image: image.clone() });
     }
     machines.sort_by_key(|machine| machine.mac);
     Ok(machines)
@@ -278,7 +289,15 @@ mod tests {
     const MAC: MacAddress = MacAddress([0x52, 0x54, 0, 0, 0, 1]);
 
     fn machine(spec: &str) -> Machine {
-        Machine { mac: MAC, node: "n1".into(), spec: spec.into(), arguments: "own".into() }
+        static IMAGE: std::sync::LazyLock<ImageFiles> = std::sync::LazyLock::new(ImageFiles::default);
+        Machine {
+            mac: MAC,
+            node: "n1".into(),
+            spec: spec.into(),
+            arguments: "own".into(),
+            label: String::new(),
+            image: IMAGE.clone(),
+        }
     }
 
     fn claim(token: &str) -> Claim {
@@ -392,11 +411,31 @@ mod tests {
         let write = |name: &str, text: &str| fs::write(dir.path().join(name), text).unwrap();
         write("52-54-00-00-00-01.json", r#"{"schema":1,"cluster":"c","name":"n1"}"#);
         write("README", "");
-        assert_eq!(read_spec_dir(dir.path()).unwrap()[0].node, "n1");
+        assert_eq!(read_spec_dir(dir.path(), &ImageFiles::default()).unwrap()[0].node, "n1");
         assert!(
             Inventory::open([machine("a"), machine("b")].into(), &dir.path().join("g"), &[], true).is_err()
         );
         write("node2.json", r#"{"schema":1,"cluster":"c","name":"n2"}"#);
-        assert!(read_spec_dir(dir.path()).unwrap_err().to_string().contains("MAC address, such as"));
+        assert!(
+            read_spec_dir(dir.path(), &ImageFiles::default())
+                .unwrap_err()
+                .to_string()
+                .contains("MAC address, such as")
+        );
+    }
+
+    #[test]
+    fn a_booting_machine_keeps_the_image_of_its_ticket() {
+        let (dir, now) = (tempfile::tempdir().unwrap(), Instant::now());
+        let mut inventory = Inventory::open(vec![machine("one")], &dir.path().join("g"), &[], false).unwrap();
+        inventory.issue(MAC, "first", now);
+        let image = ImageFiles::default();
+        inventory.replace(vec![Machine { image: image.clone(), ..machine("one") }]).unwrap();
+        assert_eq!(inventory.image(MAC, "first", now), Some(machine("one").image));
+        inventory.issue(MAC, "second", now);
+        assert_eq!(
+            (inventory.image(MAC, "first", now), inventory.image(MAC, "second", now)),
+            (None, Some(image))
+        );
     }
 }

@@ -12,12 +12,14 @@
 pub mod dhcp;
 mod error;
 mod event;
+mod image;
 mod inventory;
 pub mod server;
 pub mod tftp;
 
 pub use error::ServeError;
 pub use event::{Event, EventSink};
+pub use image::ImageFiles;
 pub use inventory::{Inventory, Machine, Refusal, read_spec_dir};
 pub use server::{Server, Settings};
 

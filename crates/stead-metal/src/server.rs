@@ -2,7 +2,7 @@
 //!
 //! This module handles connections and routing. The [`Inventory`] decides whether a machine may receive its spec.
 
-use crate::{Event, EventSink, Inventory, Machine, ServeError, dhcp, tftp};
+use crate::{Event, EventSink, Inventory, Machine, ServeError, dhcp, image::Part, tftp};
 use bytes::Bytes;
 use http_body_util::{BodyExt, Full, LengthLimitError, Limited, StreamBody, combinators::UnsyncBoxBody};
 use hyper::{
@@ -13,7 +13,6 @@ use hyper::{
 };
 use std::{
     collections::BTreeMap,
-    fs::File,
     io,
     net::{IpAddr, Ipv4Addr, SocketAddr},
     os::unix::fs::FileExt,
@@ -25,7 +24,7 @@ use std::{
 };
 use stead_agent::{pki::ClusterCa, tls};
 use stead_http::server::{Limits, accept_loop, serve_connection};
-use stead_image::boot_media::{BootImage, initrd_part, join_arguments, pxe, pxe::Chunk};
+use stead_image::boot_media::{initrd_part, join_arguments, pxe};
 use stead_model::{
     ClusterName, MacAddress, NodeName,
     metal::{Claim, Ticket, cmdline},
@@ -89,28 +88,6 @@ impl Settings {
     }
 }
 
-/// A piece of a response body that is shared by all machines.
-#[derive(Debug, Clone)]
-enum Part {
-    Bytes(Bytes),
-    File(Arc<File>, u64),
-}
-
-impl Part {
-    fn from_piece(piece: Chunk) -> Self {
-        match piece {
-            Chunk::Bytes(bytes) => Self::Bytes(bytes.into()),
-            Chunk::File(file, size) => Self::File(Arc::new(file), size),
-        }
-    }
-    fn size(&self) -> u64 {
-        match self {
-            Self::Bytes(bytes) => bytes.len() as u64,
-            Self::File(_, size) => *size,
-        }
-    }
-}
-
 /// The netboot server.
 pub struct Server {
     shared: Arc<Shared>,
@@ -126,8 +103,6 @@ struct Shared {
     inventory: Arc<Mutex<Inventory>>,
     /// iPXE for UEFI, if it is installed.
     ipxe: Option<Part>,
-    kernel: Part,
-    initrd: Vec<Part>,
     ca_pem: String,
     port: u16,
     arguments: String,
@@ -141,11 +116,9 @@ fn lock(inventory: &Mutex<Inventory>) -> MutexGuard<'_, Inventory> {
 }
 
 impl Server {
-    /// Binds the HTTP port and opens the image's files. The files stay open, so the image may be removed from the store
-    /// while the server runs.
+    /// Binds the HTTP port.
     pub async fn bind(
         settings: Settings,
-        image: &BootImage,
         inventory: Arc<Mutex<Inventory>>,
         emit: EventSink,
     ) -> Result<Self, ServeError> {
@@ -160,17 +133,11 @@ impl Server {
         let now = SystemTime::now().into();
         let ca = ClusterCa::create(&ClusterName::new("serve")?, now)?;
         let identity = ca.issue_node(&NodeName::new(Ticket::SERVER)?, &[], now)?;
-        let kernel = image.file("kernel")?;
-        let open = |source| ServeError::File { what: "open", path: kernel.to_owned(), source };
-        let file = File::open(kernel).map_err(open)?;
-        let size = file.metadata().map_err(open)?.len();
         let shared = Shared {
             inventory,
             ipxe: std::fs::read(Path::new(crate::IPXE_DIR).join(tftp::FOR_UEFI))
                 .ok()
                 .map(|b| Part::Bytes(b.into())),
-            kernel: Part::File(Arc::new(file), size),
-            initrd: pxe::initrd(image)?.into_iter().map(Part::from_piece).collect(),
             ca_pem: ca.certificate_pem().to_owned(),
             port,
             arguments: settings.arguments.clone(),
@@ -275,8 +242,8 @@ pub enum Route {
     Machine(MacAddress),
     /// `/ipxe.efi`: iPXE for UEFI HTTP boot.
     Ipxe,
-    /// `/kernel`
-    Kernel,
+    /// `/kernel/MAC/TOKEN`
+    Kernel(MacAddress, String),
     /// `/initrd/MAC/TOKEN`: the image and the machine's ticket.
     Initrd(MacAddress, String),
     /// `/claim`
@@ -294,7 +261,9 @@ impl Route {
             ("GET" | "HEAD", ["boot.ipxe"]) => Some(Self::Entry),
             ("GET" | "HEAD", ["machine", address]) => Some(Self::Machine(mac(address)?)),
             ("GET" | "HEAD", [tftp::FOR_UEFI]) => Some(Self::Ipxe),
-            ("GET" | "HEAD", ["kernel"]) => Some(Self::Kernel),
+            ("GET" | "HEAD", ["kernel", address, token]) => {
+                Some(Self::Kernel(mac(address)?, (*token).to_owned()))
+            }
             ("GET" | "HEAD", ["initrd", address, token]) => {
                 Some(Self::Initrd(mac(address)?, (*token).to_owned()))
             }
@@ -324,13 +293,18 @@ impl Shared {
                 }
                 None => refused(StatusCode::NOT_FOUND),
             },
-            Some(Route::Kernel) => send(vec![self.kernel.clone()], request.method()),
+            Some(Route::Kernel(mac, token)) => match lock(&self.inventory).image(mac, &token, Instant::now())
+            {
+                Some(image) => send(image.kernel.to_vec(), request.method()),
+                None => refused(StatusCode::NOT_FOUND),
+            },
             Some(Route::Initrd(mac, token)) => {
                 let server =
                     SocketAddr::new(requested_host(&request).unwrap_or(caller.local.ip()), self.port);
-                match self.ticket(mac, &token, server) {
-                    Some(ticket) => {
-                        let mut parts = self.initrd.clone();
+                let image = lock(&self.inventory).image(mac, &token, Instant::now());
+                match image.zip(self.ticket(mac, &token, server)) {
+                    Some((image, ticket)) => {
+                        let mut parts = image.initrd.to_vec();
                         parts.push(Part::Bytes(ticket.into()));
                         send(parts, request.method())
                     }
@@ -358,8 +332,8 @@ impl Shared {
         inventory.issue(mac, &token, Instant::now());
         drop(inventory);
         (self.emit)(Event::Booting { mac, node });
-        let address = mac.to_string().replace(':', "-");
-        text(StatusCode::OK, pxe::script("/kernel", &format!("/initrd/{address}/{token}"), &arguments))
+        let path = |file| format!("/{file}/{}/{token}", mac.to_string().replace(':', "-"));
+        text(StatusCode::OK, pxe::script(&path("kernel"), &path("initrd"), &arguments))
     }
 
     /// Builds a cpio archive that contains a machine's ticket. The archive is appended to the machine's initrd.
@@ -509,7 +483,11 @@ mod tests {
         for (method, path, route) in [
             ("GET", "/boot.ipxe", Some(Route::Entry)),
             ("GET", "/machine/52-54-00-00-00-01", Some(Route::Machine(mac))),
-            ("HEAD", "/kernel", Some(Route::Kernel)),
+            (
+                "HEAD",
+                "/kernel/52-54-00-00-00-01/ab",
+                Some(Route::Kernel("52:54:00:00:00:01".parse().unwrap(), "ab".into())),
+            ),
             ("GET", "/initrd/52-54-00-00-00-01/ab", Some(Route::Initrd(mac, "ab".into()))),
             ("POST", "/claim", Some(Route::Claim)),
             ("GET", "/claim", None),

@@ -53,6 +53,9 @@ pub struct KubernetesSpec {
     /// Additional DNS names and IP addresses to include in the API server's certificate.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub api_names: Vec<String>,
+    /// The floating address of the API, which one control plane holds at a time.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub api_address: Option<IpAddr>,
     /// Whether Stead provides the pod network.
     #[serde(default)]
     pub pod_network: PodNetwork,

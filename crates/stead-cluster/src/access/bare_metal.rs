@@ -17,9 +17,11 @@ pub(crate) fn agent(layout: &Layout, node: &NodeName) -> Result<Option<Client>, 
     Ok(Some(Client::new(&identities::operator(layout)?, node, address, Arc::new(HostDialer))?))
 }
 
-/// Returns the address of a member's engine API.
-pub(crate) fn engine_address(layout: &Layout, node: &NodeName) -> Option<SocketAddr> {
-    Some(spec(layout, node).ok()??.engine?.address)
+/// Returns the address for the engine's clients: `kubernetes.api_address`, or else the member's own.
+pub(crate) fn api_address(layout: &Layout, node: &NodeName) -> Option<SocketAddr> {
+    let engine = spec(layout, node).ok()??.engine?;
+    let floating = engine.kubernetes.and_then(|kubernetes| kubernetes.api_address);
+    Some(floating.map_or(engine.address, |ip| SocketAddr::new(ip, engine.address.port())))
 }
 
 /// Returns a warning if this host has no suitable route to the nodes.

@@ -76,7 +76,7 @@ async fn engine_access(
     let operator = identities::operator(&layout)?;
     let (node, agent) = api_node(host, cluster, record).await?;
     // Clients connect to a bare-metal node directly.
-    let address = published.or_else(|| bare_metal::engine_address(&layout, &node));
+    let address = published.or_else(|| bare_metal::api_address(&layout, &node));
     let address = address.ok_or_else(|| remote::never_started(&node))?;
     let request = AccessRequest {
         cluster: cluster.clone(),

@@ -14,9 +14,6 @@ use stead_model::{ClusterName, NodeName, NodeSpec, agent::ExecRequest};
 use stead_network::HostNetworkSpec;
 use tokio::net::TcpStream;
 
-/// How long a bare-metal machine may take to boot. Firmware on large servers needs minutes.
-const METAL_BOOT_TIMEOUT: Duration = Duration::from_secs(900);
-
 /// Returns a client for the named node's agent.
 ///
 /// # Errors
@@ -73,7 +70,7 @@ pub fn exit_reason(host: &Host, cluster: &ClusterName, node: &str) -> Result<Opt
 pub fn boot_timeout(host: &Host, cluster: &ClusterName, node: &str) -> Result<Duration, ClusterError> {
     let name = require_node(host, cluster, node)?;
     if host.is_bare_metal(cluster)? {
-        return Ok(METAL_BOOT_TIMEOUT);
+        return Ok(backend::startup_timeouts(backend::BARE_METAL, None).running);
     }
     let machine = machine(&host.layout(cluster), &name)?;
     Ok(backend::startup_timeouts(machine.backend, machine.accelerator).running)
@@ -90,7 +87,7 @@ pub(crate) fn never_started(node: &NodeName) -> ClusterError {
 
 /// Returns the node's name, or fails with [`ClusterError::NoCluster`] or [`ClusterError::NoNode`].
 pub fn require_node(host: &Host, cluster: &ClusterName, node: &str) -> Result<NodeName, ClusterError> {
-    let layout = if host.is_bare_metal(cluster)? { host.metal_layout(cluster) } else { host.layout(cluster) };
+    let layout = host.any_layout(cluster);
     let record = Record::require(&layout)?;
     let mut names = record.spec.node_names();
     names.extend(record.remaining(&layout));

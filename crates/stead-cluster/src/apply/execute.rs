@@ -32,12 +32,15 @@ impl From<ClusterError> for StepError {
 }
 
 /// The cluster that plans are applied to: a real one on this host, or a simulated one in tests.
-pub(crate) trait Target {
+pub(crate) trait Target: Perform {
     /// Observes the current state of the cluster.
     async fn observe(&mut self) -> Result<Observed, ClusterError>;
     /// Records the plan's intent before anything is changed.
     async fn begin(&mut self, plan: &Plan) -> Result<(), ClusterError>;
-    /// Executes a step.
+}
+
+/// Executes the steps of a plan.
+pub(crate) trait Perform {
     async fn perform(&self, action: &Action) -> Result<(), StepError>;
     /// Resolves once a component keeps crashing on a node that is not in `except`.
     async fn crash_loop(&self, _except: &BTreeSet<&NodeName>) -> ClusterError {
@@ -102,7 +105,7 @@ fn only_waits_for_node(action: &Action) -> bool {
 }
 
 /// Executes as many steps of a plan as possible.
-pub(crate) async fn execute(plan: &Plan, target: &impl Target) -> Outcome {
+pub(crate) async fn execute(plan: &Plan, target: &impl Perform) -> Outcome {
     let mut outcome = Outcome::default();
     let mut done: BTreeSet<StepId> = BTreeSet::new();
     let mut waiting: Vec<&Step> = plan.steps.iter().collect();
@@ -171,17 +174,20 @@ mod tests {
     }
 
     impl Target for Recorder {
-        async fn crash_loop(&self, except: &BTreeSet<&NodeName>) -> ClusterError {
-            match self.crashes.clone().filter(|node| !except.contains(node)) {
-                Some(node) => ClusterError::Program { node, reason: "keeps crashing".into() },
-                None => pending().await,
-            }
-        }
         async fn observe(&mut self) -> Result<Observed, ClusterError> {
             Ok(Observed::default())
         }
         async fn begin(&mut self, _: &Plan) -> Result<(), ClusterError> {
             Ok(())
+        }
+    }
+
+    impl Perform for Recorder {
+        async fn crash_loop(&self, except: &BTreeSet<&NodeName>) -> ClusterError {
+            match self.crashes.clone().filter(|node| !except.contains(node)) {
+                Some(node) => ClusterError::Program { node, reason: "keeps crashing".into() },
+                None => pending().await,
+            }
         }
         async fn perform(&self, action: &Action) -> Result<(), StepError> {
             let text = plan::text(action, EngineKind::Incus);

@@ -7,6 +7,7 @@ pub(crate) mod kubernetes;
 pub(crate) mod local;
 pub(crate) mod machines;
 pub(crate) mod manifests;
+pub(crate) mod member_steps;
 pub(crate) mod members;
 pub(crate) mod network;
 pub(crate) mod observe;

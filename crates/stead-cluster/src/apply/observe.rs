@@ -135,20 +135,31 @@ pub(crate) async fn settled(
 ) -> Result<Observed, ClusterError> {
     crate::state::formats::check_cluster(layout)?;
     let (mut observed, agents) = observe(layout, Some(operator), Agents::new()).await?;
-    crate::apply::compat::refuse_newer_agents(&observed)?;
-    if !record.engine.is_none() {
-        settle_engines(&mut observed, &record.members, &agents, events).await;
-    }
     let findings = network::inspect(&desired.network).await;
     (observed.network_drift, observed.network_warnings) = (findings.drift, findings.warnings);
+    with_engines(observed, &agents, record, desired, events).await
+}
+
+/// Adds the membership and the settled state of the engines to an observation of the machines.
+pub(crate) async fn with_engines(
+    mut observed: Observed,
+    agents: &Agents,
+    record: &Record,
+    desired: &Desired,
+    events: &Events,
+) -> Result<Observed, ClusterError> {
+    crate::apply::compat::refuse_newer_agents(&observed)?;
+    if !record.engine.is_none() {
+        settle_engines(&mut observed, &record.members, agents, events).await;
+    }
     observed.members.clone_from(&record.members);
-    crate::apply::replace::observe(&mut observed, &agents).await;
+    crate::apply::replace::observe(&mut observed, agents).await;
     observed.leaving.clone_from(&record.leaving);
     if state_disk::has_pools(record.engine)
         && !observed.members.is_empty()
         && plan::plan(desired, &observed).abandoned(&observed).next().is_some()
     {
-        observed.records = records(&observed, record, &agents).await;
+        observed.records = records(&observed, record, agents).await;
     }
     Ok(observed)
 }

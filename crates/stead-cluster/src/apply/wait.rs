@@ -49,9 +49,14 @@ pub(crate) fn node_error(machine: &NodeMachine, reason: String) -> ClusterError 
 }
 
 fn target(machine: &NodeMachine) -> WaitTarget<'_> {
-    WaitTarget { name: &machine.name, dir: &machine.dir }
+    WaitTarget { name: &machine.name, dir: &machine.dir, is_supervised: !machine.backend.is_bare_metal() }
 }
 
 fn in_cluster(machine: &NodeMachine, NotReady { node, reason, tail }: NotReady) -> ClusterError {
+    // The hint that goes with a log excerpt names commands that only work on supervised machines.
+    let (reason, tail) = match machine.backend.is_bare_metal() && !tail.is_empty() {
+        true => (format!("{reason}\n{tail}"), String::new()),
+        false => (reason, tail),
+    };
     ClusterError::Node { cluster: machine.cluster.clone(), node, reason, tail }
 }

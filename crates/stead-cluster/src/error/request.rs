@@ -105,10 +105,17 @@ pub enum RequestError {
     MetalOverlays(NodeName),
     #[error("{0} is a bare-metal cluster; Stead cannot power its machines on or off")]
     MetalPower(ClusterName),
+    #[error("{0}")]
+    MetalRoute(String),
     #[error(
-        "{operation} is not available for the bare-metal cluster {cluster}; change it with its file and `stead serve`"
+        "{0} boots over the network, so it cannot be restarted without a server; start `stead serve FILE` first"
     )]
-    NotOnMetal { cluster: ClusterName, operation: &'static str },
+    MetalNotServed(NodeName),
+    #[error(
+        "cannot apply the change, because {node} {reason}; start `stead serve FILE` to generate the new spec, and \
+         write the machine's boot medium again"
+    )]
+    MetalBootMedium { node: NodeName, reason: &'static str },
     #[error(
         "Stead cannot delete the disks of the bare-metal cluster {0}; power its machines off with `stead down {0} --keep-disks`"
     )]

@@ -22,7 +22,6 @@ pub fn check_image(target: &Target<'_>, image: &ImageName) -> Result<Option<Stri
     let (_, manifest) = target.host.stores().of(image)?.manifest(image)?;
     if let Some(cluster) = target.cluster() {
         let expected = Record::require(&target.host.any_layout(cluster))?.engine;
-        target.host.require_local(cluster, "booting another image")?;
         target.host.stores().of(image)?.native_manifest(image)?;
         if manifest.engine != expected {
             return Err(FleetError::WrongEngine { image: image.clone(), found: manifest.engine, expected });

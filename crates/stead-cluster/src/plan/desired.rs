@@ -74,6 +74,17 @@ pub struct DesiredNode {
     pub data_disk: Option<String>,
 }
 
+impl DesiredNode {
+    /// Returns the spec that the node boots with.
+    pub(crate) fn boot_spec(&self, initialises: bool) -> NodeSpec {
+        let mut spec = self.spec.clone();
+        if let Some(engine) = spec.engine.as_mut().filter(|_| initialises) {
+            engine.role = EngineRole::Init;
+        }
+        spec
+    }
+}
+
 /// Inputs of [`desired`].
 #[derive(Debug)]
 pub struct Inputs<'a> {
@@ -264,8 +275,7 @@ fn hosting(
     }))
 }
 
-/// Returns the node specs of a bare-metal cluster, in order. If the engine's cluster does not exist yet, the first node
-/// initialises it.
+/// Returns the node specs of a bare-metal cluster, in order.
 pub(crate) fn node_specs(inputs: &Inputs<'_>) -> Result<Vec<NodeSpec>, ClusterError> {
     let spec = &inputs.record.spec;
     check_ssh_server(spec, inputs.manifest)?;
@@ -274,7 +284,7 @@ pub(crate) fn node_specs(inputs: &Inputs<'_>) -> Result<Vec<NodeSpec>, ClusterEr
     let parts = kubernetes(inputs)?;
     let mut member_parts = parts.iter();
     let mut specs = Vec::new();
-    for (at, (node, place)) in spec.resolve().iter().zip(&topology.nodes).enumerate() {
+    for (node, place) in spec.resolve().iter().zip(&topology.nodes) {
         let Some(identity) = inputs.identities.get(&node.name) else {
             return Err(ClusterError::NoCertificate(node.name.clone()));
         };
@@ -282,11 +292,7 @@ pub(crate) fn node_specs(inputs: &Inputs<'_>) -> Result<Vec<NodeSpec>, ClusterEr
             true => (inputs.record.engine, member_parts.next()),
             false => (EngineKind::None, None),
         };
-        let mut spec = node_spec(inputs, (node, place, &topology), engine, identity, part);
-        if let Some(engine) = spec.engine.as_mut().filter(|_| at == 0 && inputs.record.members.is_empty()) {
-            engine.role = EngineRole::Init;
-        }
-        specs.push(spec);
+        specs.push(node_spec(inputs, (node, place, &topology), engine, identity, part));
     }
     Ok(specs)
 }
@@ -493,6 +499,7 @@ fn node_spec(
 fn host_network(inputs: &Inputs<'_>, nodes: &[ResolvedNode], parts: &[KubernetesSpec]) -> HostNetworkSpec {
     let spec = &inputs.record.spec;
     let load_balancers = parts.first().map_or(&[][..], |part| &part.load_balancer_cidrs);
+    let api_address = parts.first().and_then(|part| part.api_address).map(IpNet::from);
     let bridges = spec
         .networks
         .iter()
@@ -515,7 +522,7 @@ fn host_network(inputs: &Inputs<'_>, nodes: &[ResolvedNode], parts: &[Kubernetes
                     })
                 })
                 .collect(),
-            reserved: if at == 0 { load_balancers.to_vec() } else { Vec::new() },
+            reserved: load_balancers.iter().copied().chain(api_address).filter(|_| at == 0).collect(),
         })
         .collect();
     let target = |p: &Publish| {

@@ -25,6 +25,7 @@ pub(crate) use stead_machine::node::health;
 pub use steps::{Action, Deletion, DeletionKind, NetworkChange, Step, StepId, StopMode};
 #[cfg(test)]
 pub(crate) use text::text;
+pub(crate) use view::comparable;
 
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;

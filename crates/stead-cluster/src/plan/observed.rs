@@ -60,12 +60,27 @@ pub struct ObservedNode {
     /// The binaries from `kubernetes.from` that the node runs, if it reported them.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub own_binaries: Option<Running>,
+    /// Set for a bare-metal node, whose machine spec describes neither its disks nor its image.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub hardware: Option<Hardware>,
+}
+
+/// What a bare-metal node reports about its machine.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+pub struct Hardware {
+    /// Whether the node keeps its state in memory. A node that does not respond is assumed to have a disk.
+    pub is_diskless: bool,
+    /// How the image and the spec that the node has booted differ from the desired ones.
+    pub outdated: Vec<String>,
 }
 
 impl ObservedNode {
     /// Returns whether the node was last started with a data disk. A cluster loaded from an archive has no
     /// `machine.json`. In that case, a node whose only disk is its storage pool is assumed to have no data disk.
     pub(crate) fn has_data_disk(&self) -> bool {
+        if let Some(hardware) = &self.hardware {
+            return !hardware.is_diskless;
+        }
         match &self.machine {
             Some(machine) => state_disk::data_disk(machine).is_some(),
             None => !self.has_pool || self.disk_files.len() > 1,

@@ -160,6 +160,9 @@ impl<'a> View<'a> {
 
 /// Lists the differences between a running machine and the desired one.
 fn changes(desired: &DesiredNode, observed: &ObservedNode) -> Vec<String> {
+    if let Some(hardware) = &observed.hardware {
+        return hardware.outdated.clone();
+    }
     let mut reasons = Vec::new();
     match &observed.machine {
         None => reasons.push("its machine.json is damaged".to_owned()),
@@ -203,7 +206,7 @@ fn changes(desired: &DesiredNode, observed: &ObservedNode) -> Vec<String> {
 
 /// Returns the spec without the fields that never require a restart: the engine role, which the plan decides; the
 /// node's certificate, which takes effect at the next boot; and settings that are applied through the Kubernetes API.
-fn comparable(spec: &NodeSpec) -> NodeSpec {
+pub(crate) fn comparable(spec: &NodeSpec) -> NodeSpec {
     let mut spec = spec.clone();
     own_binaries::clear_digests(&mut spec);
     if let Some(e) = &mut spec.engine {

@@ -5,8 +5,6 @@
 
 pub mod forwarding;
 pub mod losses;
-pub mod reboot;
-mod slots;
 
 use crate::{
     ClusterError, Events, Host, Layout, Record,

@@ -3,7 +3,7 @@
 
 use crate::{
     ClusterError, Events, Plan,
-    apply::execute::{StepError, Target, converge},
+    apply::execute::{Perform, StepError, Target, converge},
     event::Event,
     fixtures::{desired_state, machine_state, name, status},
     plan::{
@@ -472,6 +472,7 @@ impl Target for Simulator {
     async fn observe(&mut self) -> Result<Observed, ClusterError> {
         Ok(self.observed())
     }
+
     async fn begin(&mut self, plan: &Plan) -> Result<(), ClusterError> {
         let f = self.state.get_mut();
         f.new_cluster = plan.initialises().is_some();
@@ -481,6 +482,9 @@ impl Target for Simulator {
         }
         Ok(())
     }
+}
+
+impl Perform for Simulator {
     async fn perform(&self, action: &Action) -> Result<(), StepError> {
         self.fire_triggers(action);
         // A single-member cluster cannot restart without an outage, so it is exempt.

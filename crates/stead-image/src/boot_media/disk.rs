@@ -8,6 +8,8 @@ use crate::{
     digest::Key,
     error::{ImageError, IoContext, Result},
     store::Store,
+    tools,
+    tools::QEMU_IMG,
 };
 use serde::Serialize;
 use std::{
@@ -214,6 +216,23 @@ pub fn write(store: &Store, image: &BootImage, options: &Options, to: &Path) -> 
         io::copy(&mut File::open(store.blob(&slot.digest))?, file).map(drop)
     })?;
     Ok(Disk { image: image.contents.image.clone(), id, layout })
+}
+
+/// Like [`write`], but in the qcow2 format that clouds import.
+pub fn write_qcow2(store: &Store, image: &BootImage, options: &Options, to: &Path) -> Result<Disk> {
+    ensure_absent(to)?;
+    let parent = to.parent().unwrap_or(Path::new("/"));
+    // The raw image may contain keys, so it stays in a private directory next to the result.
+    let mut staging = tempfile::Builder::new();
+    let staging = staging.prefix(".new-").permissions(Permissions::from_mode(0o700)).tempdir_in(parent);
+    let staging = staging.at("create a directory in", parent)?;
+    let (raw, converted) = (staging.path().join("raw"), staging.path().join("qcow2"));
+    let disk = write(store, image, options, &raw)?;
+    tools::output(
+        &QEMU_IMG.program().args(["convert", "-f", "raw", "-O", "qcow2"]).arg(&raw).arg(&converted),
+    )?;
+    new_file(to, options.spec.is_some(), |file| io::copy(&mut File::open(&converted)?, file).map(drop))?;
+    Ok(disk)
 }
 
 /// Writes `bytes` at offset `at`, skipping all-zero chunks so that the file stays sparse.

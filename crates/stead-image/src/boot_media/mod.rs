@@ -79,8 +79,14 @@ impl BootImage {
     /// # Errors
     /// Fails if the image does not exist or cannot boot on bare metal.
     pub fn load(store: &Store, name: &ImageName, overlays: &[Digest]) -> Result<Self> {
+        let _shared = store.lock_shared()?;
+        Self::load_build(store, name, store.manifest(name)?.0, overlays)
+    }
+
+    /// Like [`Self::load`], for the build with the manifest digest `image`. `name` may refer to a newer build by now.
+    pub fn load_build(store: &Store, name: &ImageName, image: Digest, overlays: &[Digest]) -> Result<Self> {
         let shared = store.lock_shared()?;
-        let (image, manifest) = store.manifest(name)?;
+        let manifest = store.manifest_of(&image)?;
         check_architecture(name, &manifest)?;
         let unbootable = |reason: &str| ImageError::input(format!("image {name}"), reason);
         let boot = manifest.boot.as_ref().ok_or_else(|| unbootable("not a node image, so it cannot boot"))?;
@@ -169,7 +175,7 @@ fn bare_metal_initrd(store: &Store, manifest: &Manifest) -> Result<Artifact> {
     let release = boot.kernel_release.as_deref().filter(|release| !release.is_empty());
     // A kernel without modules has its drivers built in.
     let (Some(modules), Some(release)) = (modules, release) else { return Ok(base.clone()) };
-    let mut key = Key::new("initrd for bare machines 1");
+    let mut key = Key::new("initrd for bare machines 2");
     key.text(base.digest.as_str()).text(modules.artifact.digest.as_str()).text(release);
     let key = key.digest();
     if let Some(artifact) = store.cached(&key) {

@@ -42,7 +42,7 @@ const VSOCK_FILE: &str = "modules.vsock.stead";
 /// Path prefixes of the storage drivers for bare-metal machines. All other drivers are loaded from the root filesystem.
 ///
 /// Debian's cloud kernel has only a few of these; `linux-image-amd64` has them all.
-const HARDWARE: [&str; 14] = [
+const HARDWARE: [&str; 17] = [
     "kernel/drivers/ata/",
     "kernel/drivers/block/virtio_blk",
     "kernel/drivers/block/xen-blkfront",
@@ -56,8 +56,11 @@ const HARDWARE: [&str; 14] = [
     "kernel/drivers/usb/host/",
     "kernel/drivers/usb/storage/",
     "kernel/drivers/virtio/",
-    // The ISO 9660 filesystem is listed explicitly, because no device alias causes it to be loaded.
+    // Boot media and a cloud's configuration drive use these filesystems.
+    "kernel/fs/fat/",
     "kernel/fs/isofs/",
+    "kernel/fs/nls/nls_ascii",
+    "kernel/fs/nls/nls_cp437",
     "kernel/fs/nls/nls_utf8",
 ];
 

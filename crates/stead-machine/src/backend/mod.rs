@@ -5,6 +5,7 @@
 mod driver;
 pub(crate) mod firecracker;
 mod incus;
+mod metal;
 mod namespace;
 mod qemu;
 mod templates;
@@ -51,7 +52,11 @@ table! {
     Namespace => namespace::Namespace,
     Firecracker => firecracker::Firecracker,
     Incus => incus::Incus,
+    Metal => metal::Metal,
 }
+
+/// The backend of every node in a bare-metal cluster, including a cluster whose file names no backend.
+pub const BARE_METAL: Backend = Backend::Metal;
 
 /// Startup timeouts for emulated nodes on any backend. Measured on a two-core host, the agent responded after 18 s and
 /// the engine after 40 s.
@@ -397,7 +402,7 @@ pub(crate) mod tests {
 
     #[test]
     fn only_emulation_gets_the_long_timeouts() {
-        for backend in ALL {
+        for backend in ALL.iter().filter(|backend| !backend.is_bare_metal()) {
             let ours = profile(*backend).timeouts;
             assert!(ours.agent < ours.running && ours.running < EMULATED.running);
             assert_eq!(startup_timeouts(*backend, Some(Accelerator::Kvm)), ours);
@@ -413,7 +418,7 @@ pub(crate) mod tests {
     #[test]
     fn only_vm_backends_have_an_accelerator() {
         for host in [healthy_host(), HostFacts::default()] {
-            for backend in ALL {
+            for backend in ALL.iter().filter(|backend| !backend.is_bare_metal()) {
                 assert_eq!(backend.has_kernel(), accelerator(*backend, &host).is_some());
                 assert_eq!(
                     unmet_requirements(*backend, &host).is_empty(),

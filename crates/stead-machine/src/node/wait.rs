@@ -15,6 +15,8 @@ use stead_model::{NodeName, agent::NodeStatus};
 const POLL_INTERVAL: Duration = Duration::from_millis(15);
 /// Poll interval while the agent is not listening yet.
 const POLL_UNREACHABLE: Duration = Duration::from_millis(10);
+/// Poll interval for a machine without a supervisor, which takes minutes to boot.
+const POLL_UNSUPERVISED: Duration = Duration::from_millis(500);
 /// How long an engine must keep rejecting its configuration for the same reason before the failure counts as permanent.
 /// A single rejection is not enough, because the cause may just have been fixed and the node retries every second.
 const REFUSED_FOR: Duration = Duration::from_secs(4);
@@ -48,6 +50,8 @@ pub struct WaitTarget<'a> {
     pub name: &'a NodeName,
     /// The machine's state directory.
     pub dir: &'a Path,
+    /// Whether the machine has a supervisor. Without one, only the deadline ends the wait for a silent agent.
+    pub is_supervised: bool,
 }
 
 impl WaitTarget<'_> {
@@ -119,7 +123,7 @@ impl WaitTarget<'_> {
                 return Err(self.error_without_logs(format!("its machine failed to start: {reason}")));
             }
             let gone = match state {
-                None => Some("its machine exited".to_owned()),
+                None => self.is_supervised.then(|| "its machine exited".to_owned()),
                 Some(s) => s.error.filter(|_| s.phase == MachinePhase::Failed),
             };
             if let Some(reason) = gone {
@@ -129,7 +133,7 @@ impl WaitTarget<'_> {
                 let last = last.unwrap_or_else(|| "its agent never responded".to_owned());
                 return self.fail(format!("timed out waiting for {what}"), Some(&last), &[]);
             }
-            tokio::time::sleep(pause).await;
+            tokio::time::sleep(if self.is_supervised { pause } else { POLL_UNSUPERVISED }).await;
         }
     }
 

@@ -119,6 +119,10 @@ fn check_machines(spec: &ClusterSpec) -> Result<(), KeyError> {
         Ok(())
     };
     check("machine", &spec.machine, spec.machine.backend, true)?;
+    if spec.resolve().iter().any(|node| node.backend.is_bare_metal() != spec.is_bare_metal()) {
+        let reason = "`backend: metal` applies to all nodes or to none; set it only in the top-level `machine` section";
+        return Err(KeyError::new("machine.backend", reason));
+    }
     for (name, role) in &spec.roles {
         let backend = role.machine.backend.or(spec.machine.backend);
         check(&format!("roles.{name}.machine"), &role.machine, backend, role.is_member(name))?;

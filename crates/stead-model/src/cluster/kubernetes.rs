@@ -103,6 +103,10 @@ pub struct Kubernetes {
     /// Additional DNS names and IP addresses to include in the API server's certificate.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub api_names: Vec<String>,
+    /// An unused address in the first network at which the API is served. One healthy control plane holds it, and
+    /// another one takes it over within 20 seconds if that control plane fails.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub api_address: Option<IpAddr>,
     /// How the components are started: `direct` (by the node itself) or `kubeadm`. Defaults to `direct`.
     #[serde(default)]
     pub bootstrap: Bootstrap,
@@ -338,6 +342,7 @@ impl ClusterSpec {
                 service_cidrs: ranges.services.clone(),
                 load_balancer_cidrs: ranges.load_balancers.clone(),
                 api_names: if control_plane { api_names.clone() } else { Vec::new() },
+                api_address: options.api_address,
                 pod_network: options.cni.pod_network(),
                 proxy: options.proxy,
                 network_policy: options.network_policy,
@@ -394,7 +399,9 @@ impl ClusterSpec {
         }
         let api = self.publish.iter().filter(|p| p.port == API_PORT).map(|p| p.listen.ip());
         let published = api.filter(|ip| !ip.is_unspecified() && !ip.is_loopback()).map(|ip| ip.to_string());
-        let all: BTreeSet<String> = options.api_names.iter().cloned().chain(published).collect();
+        let floating = options.api_address.map(|address| address.to_string());
+        let all: BTreeSet<String> =
+            options.api_names.iter().cloned().chain(published).chain(floating).collect();
         Ok(all.into_iter().collect())
     }
 }
@@ -612,6 +619,20 @@ fn check_service_capacity(options: &Kubernetes, services: &[IpNet]) -> Result<()
     Ok(())
 }
 
+/// Checks that the API address is in the first network, and is not in `used`.
+fn check_api_address(address: IpAddr, lan: &Network, used: &[(IpAddr, String)]) -> Result<(), KeyError> {
+    let reject = |reason: &str| fail("api_address", format!("{address} is {reason}"));
+    if !prefixes_of(lan).any(|(_, prefix)| prefix.contains(&address)) {
+        return reject(&format!("outside the first network ({})", lan.name));
+    }
+    match used.iter().find(|(other, _)| *other == address) {
+        Some((_, owner)) => reject(owner),
+        None if lan.gateways().contains(&address) => reject("the gateway"),
+        None if lan.dns_servers().contains(&address) => reject("a name server"),
+        None => Ok(()),
+    }
+}
+
 /// Returns the LoadBalancer ranges. They lie within the first network and exclude the host, node, network and broadcast
 /// addresses.
 fn load_balancers(
@@ -632,7 +653,11 @@ fn load_balancers(
             prefix.addr().is_ipv4().then(|| (prefix.broadcast(), "the broadcast address".to_owned()));
         [(prefix.network(), "the network address".to_owned())].into_iter().chain(broadcast)
     });
-    let used: Vec<(IpAddr, String)> = host.chain(of_nodes).chain(special).collect();
+    let mut used: Vec<(IpAddr, String)> = host.chain(of_nodes).chain(special).collect();
+    if let Some(address) = options.api_address {
+        check_api_address(address, lan, &used)?;
+        used.push((address, "the API address".to_owned()));
+    }
     let clash = |range: &IpNet| used.iter().find(|(address, _)| range.contains(address));
     let Some(given) = &options.load_balancer_cidrs else {
         let of = |family: &IpFamily| {
@@ -882,6 +907,7 @@ mod tests {
                 6,
                 "overlaps with 10.88.0.64/28",
             ),
+            (section("api_address: 192.0.2.9"), 6, "is outside the first network"),
             (section("api_names: ['a b']"), 6, "not a valid DNS name or IP address"),
             (section("bootstrap: direkt"), 6, "did you mean \"direct\"?"),
             (section("cni: calico"), 6, "calico"),

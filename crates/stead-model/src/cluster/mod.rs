@@ -56,13 +56,15 @@ pub enum Backend {
     Firecracker,
     /// A system container on a remote Incus or LXD cluster that trusts this host.
     Incus,
+    /// A physical machine that boots from `stead serve` or from its own disk.
+    Metal,
 }
 impl Backend {
     /// Returns whether machines boot the image's own kernel instead of sharing the host's.
     pub fn has_kernel(self) -> bool {
         match self {
             Self::Namespace | Self::Incus => false,
-            Self::Qemu | Self::Firecracker => true,
+            Self::Qemu | Self::Firecracker | Self::Metal => true,
         }
     }
 
@@ -88,12 +90,18 @@ impl Backend {
             Self::Namespace | Self::Qemu => None,
             Self::Firecracker => Some("the firecracker backend"),
             Self::Incus => Some("the incus backend"),
+            Self::Metal => Some("bare metal"),
         }
     }
 
     /// Returns whether machines run on the remote cluster given by [`MachineDefaults::remote`].
     pub fn is_remote(self) -> bool {
         self == Self::Incus
+    }
+
+    /// Returns whether machines are hardware, which Stead can neither create nor power on.
+    pub fn is_bare_metal(self) -> bool {
+        self == Self::Metal
     }
 }
 impl fmt::Display for Backend {
@@ -120,6 +128,11 @@ impl BackendChoice {
             Self::Auto => auto,
             Self::Fixed(backend) => backend,
         }
+    }
+
+    /// See [`Backend::is_bare_metal`].
+    pub fn is_bare_metal(self) -> bool {
+        matches!(self, Self::Fixed(backend) if backend.is_bare_metal())
     }
 }
 impl From<Backend> for BackendChoice {
@@ -868,7 +881,7 @@ mod tests {
         insta::assert_snapshot!(err("nodes: many"), @r#"c.yaml:3:1: invalid type: string "many", expected a node count, a count per role, or a list of nodes"#);
         insta::assert_snapshot!(err("nodes: -1"), @"c.yaml:3:1: invalid type: integer `-1`, expected a node count, a count per role, or a list of nodes");
         insta::assert_snapshot!(err("engine: docker"), @r#"c.yaml:3:1: unknown variant "docker", expected one of none, incus, lxd, kubernetes"#);
-        insta::assert_snapshot!(err("nodes: 1\nmachine: {backend: quemu}"), @r#"c.yaml:4:20: unknown variant "quemu", expected one of "namespace", "qemu", "firecracker", "incus", or "auto"; did you mean "qemu"?"#);
+        insta::assert_snapshot!(err("nodes: 1\nmachine: {backend: quemu}"), @r#"c.yaml:4:20: unknown variant "quemu", expected one of "namespace", "qemu", "firecracker", "incus", "metal", or "auto"; did you mean "qemu"?"#);
         insta::assert_snapshot!(err("engine: {kind: incus, pressed: {}}"), @r#"c.yaml:3:23: unknown key "pressed", expected one of kind, preseed, pressure; did you mean "preseed"?"#);
         insta::assert_snapshot!(err("overlays: [{paht: x}]"), @r#"c.yaml:3:13: unknown key "paht", expected one of path, environment, inputs, search, programs, keep_owners, portable_modes; did you mean "path"?"#);
         assert!(err("nodes: 1\npublish: ['127.0.0.1:1:b:2']").contains("b is not a node"));

@@ -26,6 +26,13 @@ struct RawNetwork {
     dhcp: Option<bool>,
 }
 
+impl ClusterSpec {
+    /// Returns whether the file selects `backend: metal`. `stead serve` also accepts a file that names no backend.
+    pub fn is_bare_metal(&self) -> bool {
+        self.machine.backend.is_some_and(BackendChoice::is_bare_metal)
+    }
+}
+
 /// Checks that a cluster file is valid for bare-metal machines. `spec` is the parsed `yaml`.
 ///
 /// On success, returns one error for each key that has no effect on bare metal.
@@ -75,7 +82,7 @@ fn unsupported(
     let mut when = |is_set: bool, key: &str, reason| found.extend(is_set.then(|| (key.to_owned(), reason)));
     for (path, machine) in machines {
         for (key, is_set) in [
-            ("backend", machine.backend.is_some_and(|backend| backend != BackendChoice::Auto)),
+            ("backend", machine.backend.is_some_and(|b| b != BackendChoice::Auto && !b.is_bare_metal())),
             ("cpus", machine.cpus.is_some()),
             ("memory", machine.memory.is_some()),
             ("fork", machine.fork == Some(true)),

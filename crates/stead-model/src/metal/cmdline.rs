@@ -22,7 +22,7 @@ const DEFAULT_WAIT: Duration = Duration::from_secs(60);
 /// The maximum time to wait for disks, in seconds. The node may double the wait while devices keep appearing, and must
 /// still finish before its boot ticket expires after 30 minutes.
 const MAX_WAIT_S: u64 = 600;
-/// The maximum length of the arguments, in bytes. The amd64 kernel truncates at 2047 bytes, and Stead adds up to 200.
+/// The maximum length of the arguments, in bytes. The amd64 kernel truncates at 2047 bytes, and Stead adds up to 240.
 pub const MAX_BYTES: usize = 1800;
 
 /// The kernel arguments are invalid or would not reach the kernel unchanged.

@@ -24,11 +24,13 @@ impl NodeRevision {
     pub const KUBERNETES_OPTIONS: Self = Self(5);
     /// Adds LACP bonds.
     pub const LACP: Self = Self(6);
+    /// Adds `kubernetes.api_address`, and reads the node spec from a cloud's user data.
+    pub const API_ADDRESS: Self = Self(7);
     /// The revision of this build.
-    pub const CURRENT: Self = Self(6);
+    pub const CURRENT: Self = Self(7);
 
     /// The line that `stead-node --revision` prints. The host searches the binary for it instead of running the binary.
-    pub const MARKER: &str = "stead-node-revision=6\n";
+    pub const MARKER: &str = "stead-node-revision=7\n";
 
     /// Detects the revision of a `stead-node` binary.
     ///
@@ -66,6 +68,11 @@ impl NodeRevision {
             (Self::SECOND, "`engine.pressure`", engine.is_some_and(|e| e.pressure.is_some())),
             (Self::SECOND, "Kubernetes", engine.is_some_and(|e| e.kubernetes.is_some())),
             (Self::KUBERNETES_OPTIONS, setting.unwrap_or_default(), setting.is_some()),
+            (
+                Self::API_ADDRESS,
+                "`kubernetes.api_address`",
+                engine.and_then(|e| e.kubernetes.as_ref()?.api_address).is_some(),
+            ),
             (Self::SHUTDOWN_TIMEOUT, "`shutdown_timeout_s`", spec.shutdown_timeout_s.is_some()),
             (Self::KUBERNETES_OPTIONS, "`http_proxy`", spec.http_proxy.is_some()),
             (

@@ -157,7 +157,11 @@ fn engines() -> impl Iterator<Item = EngineKind> {
 
 /// Returns the backends that need no further settings.
 fn backends() -> impl Iterator<Item = BackendChoice> {
-    backend::ALL.iter().filter(|b| !b.is_remote()).map(|b| (*b).into()).chain([BackendChoice::Auto])
+    backend::ALL
+        .iter()
+        .filter(|b| !b.is_remote() && !b.is_bare_metal())
+        .map(|b| (*b).into())
+        .chain([BackendChoice::Auto])
 }
 
 /// Returns a parser that accepts the names of `values`.

@@ -47,10 +47,17 @@ pub fn prepare(app: &App, spec: &ClusterSpec, more: &[ImageName]) -> Result<()> 
     // `up` reports an unknown image. Do not make the user install packages or wait for other images first.
     if images.iter().all(|image| would_fetch(app, image) || stores.contains(image).unwrap_or(false)) {
         missing::suggest_base_image(app, spec)?;
-        let needs = with_builds(app, preflight::needs(spec, &facts), &images)?;
+        let needs =
+            if app.host.targets_bare_metal(spec) { Needs::default() } else { preflight::needs(spec, &facts) };
+        let needs = with_builds(app, needs, &images)?;
         preflight::require(&app.host, facts, &needs)?;
         images.iter().try_for_each(|image| missing::ensure(app, image))?;
         missing::ensure_release(app, spec)?;
     }
-    app.join_session()
+    join_session(app, spec)
+}
+
+/// Joins the rootless session, unless the nodes are on bare metal and reached through this host's own network.
+pub fn join_session(app: &App, spec: &ClusterSpec) -> Result<()> {
+    if app.host.targets_bare_metal(spec) { Ok(()) } else { app.join_session() }
 }

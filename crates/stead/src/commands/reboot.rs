@@ -7,11 +7,7 @@ use crate::{
 };
 use clap::Args;
 use std::time::Instant;
-use stead_cluster::{
-    access::remote,
-    power,
-    power::{Power, reboot, reboot::RebootOptions},
-};
+use stead_cluster::{access::remote, power, power::Power, reboot, reboot::RebootOptions};
 use stead_model::{ClusterName, ImageName};
 
 /// Reboot a node cleanly.

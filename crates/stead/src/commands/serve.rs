@@ -36,7 +36,8 @@ const WATCH_INTERVAL: Duration = Duration::from_secs(1);
 /// Pass a cluster file whose nodes have a `mac`, or a directory with one node spec per machine,
 /// named like `52-54-00-12-34-56.json`. Point the machines' firmware or iPXE at
 /// http://THIS-HOST:8080/boot.ipxe, or use --tftp and --proxy-dhcp so that the machines find this
-/// server automatically. Changes to the file or directory are applied while the server runs.
+/// server automatically. Changes to the file or directory apply at each machine's next boot.
+/// While the server runs, `stead up FILE` reboots the machines into them, one at a time.
 ///
 /// Each machine receives its spec once, over TLS, and stores it on its disk. The boot network must be
 /// trusted, because firmware loads the image without authentication.

@@ -11,12 +11,12 @@ use serde::Serialize;
 use std::path::{Path, PathBuf};
 use stead_cluster::{
     ClusterError, Plan, archive,
-    status::{ClusterStatus, NodeBackend, NodeLine},
+    status::{ClusterStatus, NodeLine},
     up as cluster,
     up::{UpReport, UpRequest},
 };
 use stead_machine::{doctor, doctor::Verdict, host};
-use stead_model::{ClusterName, FailureKind, ImageName, SpecError, Topology, cluster::BackendChoice};
+use stead_model::{ClusterName, FailureKind, ImageName, SpecError, Topology, cluster::BackendChoice, metal};
 
 pub const INTERRUPTED: Exit = Exit(FailureKind::Interrupted.exit_code());
 
@@ -107,7 +107,7 @@ impl Up {
         }
         let fetch = preflight::images_to_fetch(app, &request.spec, &[]);
         missing::ensure_release(app, &request.spec)?;
-        app.join_session()?;
+        preflight::join_session(app, &request.spec)?;
         app.block_on(dry_run(app, request, &fetch, &[], self.json))
     }
 }
@@ -138,6 +138,11 @@ fn read_request(app: &App, file: &Path) -> Result<(UpRequest, String, String)> {
     }
     let (name, text) = super::read_text(app, file)?;
     let spec = crate::input::cluster_file(app, &name, &text)?;
+    if app.host.targets_bare_metal(&spec)
+        && let Some(unsupported) = metal::check::cluster(&name, &text, &spec)?.into_iter().next()
+    {
+        return Err(unsupported.into());
+    }
     // Paths in the file are relative to its directory, or to the working directory for stdin.
     let file = app.context.absolute(file);
     let base_dir = file.parent().unwrap_or(Path::new("/")).to_owned();
@@ -233,7 +238,8 @@ pub async fn apply(
 ) -> Result<Option<UpReport>> {
     let host = &app.host;
     let cluster = request.spec.name.clone();
-    let is_new = cluster::is_new(host, &cluster)?;
+    // A bare-metal machine may already have stored its keys, so its cluster is never rolled back.
+    let is_new = !host.targets_bare_metal(&request.spec) && cluster::is_new(host, &cluster)?;
     let (events, display) = progress::start(app);
     let result = tokio::select! {
         result = cluster::up_if(host, request, &events, check) => Some(result),
@@ -263,7 +269,7 @@ fn warn_of_few_containers(app: &App, status: &ClusterStatus) {
     let holds_containers = |node: &NodeLine| {
         // Kubernetes clusters are exempt. It is the init system in each container that uses up these limits, and pods
         // do not run one.
-        matches!(node.backend, NodeBackend::Managed(BackendChoice::Fixed(backend)) if !backend.has_kernel())
+        matches!(node.backend, BackendChoice::Fixed(backend) if !backend.has_kernel())
             && node.engine.kind.facts().is_some_and(|engine| !engine.control_planes)
     };
     if check.ok != Verdict::Ok && status.instances.is_empty() && status.nodes.iter().any(holds_containers) {

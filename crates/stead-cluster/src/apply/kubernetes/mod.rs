@@ -60,12 +60,7 @@ pub(crate) async fn finish(
     events: &Events,
 ) -> Result<Vec<String>, ClusterError> {
     let Some(first) = members.first() else { return Ok(Vec::new()) };
-    let settings =
-        |spec: &KubernetesSpec| NodeSettings { labels: spec.labels.clone(), taints: spec.taints.clone() };
-    let request = ReconcileRequest {
-        nodes: members.iter().map(|member| (member.name().clone(), settings(member.spec))).collect(),
-        manifests: first.spec.manifests.clone(),
-    };
+    let request = request(first, members);
     let mut applied = Vec::new();
     // The manifests may contain the network plugin, so they come first. Some of them may in turn need running pods.
     let is_complete = reconcile(first, &request, false, &mut applied, events).await?;
@@ -74,6 +69,21 @@ pub(crate) async fn finish(
         reconcile(first, &request, true, &mut applied, events).await?;
     }
     Ok(applied)
+}
+
+/// Like [`finish`], but does not wait for anything.
+pub(crate) async fn reconcile_once(members: &[Member<'_>], events: &Events) -> Result<(), ClusterError> {
+    let Some(first) = members.first() else { return Ok(()) };
+    reconcile(first, &request(first, members), false, &mut Vec::new(), events).await.map(drop)
+}
+
+fn request(control_plane: &Member<'_>, members: &[Member<'_>]) -> ReconcileRequest {
+    let settings =
+        |spec: &KubernetesSpec| NodeSettings { labels: spec.labels.clone(), taints: spec.taints.clone() };
+    ReconcileRequest {
+        nodes: members.iter().map(|member| (member.name().clone(), settings(member.spec))).collect(),
+        manifests: control_plane.spec.manifests.clone(),
+    }
 }
 
 /// Has a control plane apply `request`, and returns whether everything is applied. Failures that can go away are

@@ -71,6 +71,8 @@ pub(crate) struct JoinOptions<'a> {
     pub(crate) worker: bool,
     /// The deletions that the plan lists.
     pub(crate) deletes: &'a [Deletion],
+    /// Whether an existing membership with the node's name may be removed.
+    pub(crate) may_replace: bool,
 }
 
 /// A node and a client for its agent.
@@ -91,7 +93,7 @@ impl<'a> Peer<'a> {
 async fn unusable_reason(peer: Peer<'_>) -> Option<String> {
     let began = Instant::now();
     loop {
-        if supervise::observe(&peer.machine.dir).is_none() {
+        if !peer.machine.backend.is_bare_metal() && supervise::observe(&peer.machine.dir).is_none() {
             return Some("its machine has stopped".into());
         }
         let (reason, timeout) = match peer.agent.engine().await {
@@ -161,7 +163,7 @@ pub(crate) async fn await_healthy(watch: &Watch<'_>) -> Result<NodeStatus, Clust
 }
 
 /// Waits until a member is online. Other nodes can then join through it, even while its services are still starting.
-async fn await_online(watch: &Watch<'_>) -> Result<NodeStatus, ClusterError> {
+pub(crate) async fn await_online(watch: &Watch<'_>) -> Result<NodeStatus, ClusterError> {
     watch.until("its engine to come online", |s| health::engine_state(s).is_some_and(is_online)).await
 }
 
@@ -203,7 +205,10 @@ pub(crate) async fn join(
             }
             // Tokens are single-use. If a join is interrupted, for example by a daemon crash or a reboot, the node
             // cleans up and needs a new token.
-            if attempt == JOIN_ATTEMPTS || matches!(error, ClusterError::WouldDelete { .. }) {
+            if attempt == JOIN_ATTEMPTS
+                || !options.may_replace
+                || matches!(error, ClusterError::WouldDelete { .. })
+            {
                 return Err(StepError::Failed(error));
             }
             if !needs_token(watch, options).await? {
@@ -239,6 +244,14 @@ async fn join_once(
         if rejoin { None } else { token_unless_refused(through.agent.join_token(&token_request).await)? };
     let token = match issued {
         Some(token) => token,
+        None if !options.may_replace => {
+            let reason = format!(
+                "it has lost its {engine} state, but is still a member; check its data disk, or run `stead up {}` \
+                 to replace the membership",
+                node.machine.cluster
+            );
+            return Err(ClusterError::Program { node: name.clone(), reason });
+        }
         None => {
             protect_records(node, through, options, events).await?;
             events.warning(format!("{name}: removing its old {engine} membership before it rejoins"));

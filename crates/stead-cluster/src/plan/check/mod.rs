@@ -652,6 +652,9 @@ impl<'a> Check<'a> {
 /// Returns whether a machine runs with its desired configuration. Ignores settings that only matter at the next boot,
 /// such as the engine role and the node's certificate.
 fn is_as_desired(want: &DesiredNode, seen: &ObservedNode) -> bool {
+    if let Some(hardware) = &seen.hardware {
+        return hardware.outdated.is_empty();
+    }
     let (Some(machine), Some(spec)) = (&seen.machine, &seen.spec) else { return false };
     let mut spec = spec.clone();
     if let (Some(is), Some(should)) = (&mut spec.engine, &want.spec.engine) {

@@ -348,6 +348,8 @@ impl Member {
         if self.spec.control_plane {
             let (me, lists) = (Arc::clone(self), seen.clone());
             self.spawn_task(async move { me.spread_dns(lists).await });
+            let me = Arc::clone(self);
+            self.spawn_task(async move { me.hold_api_address().await });
         }
         let me = Arc::clone(self);
         let (api, lists) = (viewer.clone(), seen.clone());

@@ -194,6 +194,7 @@ pub async fn serve(handle: Handle, services: Supervisor) {
         service_cidrs: Vec::new(),
         load_balancer_cidrs: Vec::new(),
         api_names: Vec::new(),
+        api_address: None,
         pod_network: PodNetwork::Bridge,
         proxy: ProxyMode::Nftables,
         network_policy: false,

@@ -64,8 +64,17 @@ pub(crate) enum BootError {
     NoLease,
     #[error(
         "this machine has no node spec: build its disk or boot medium with --spec, write a tar archive containing \
-         node.json to partition {}, or boot it from `stead serve`",
+         node.json to partition {}, attach a NoCloud or config drive, or boot it from `stead serve`",
         Partition::Spec.label()
     )]
     NoSpec,
+    #[error("{} and {} are both NoCloud or config drives; detach one of them", .0.display(), .1.display())]
+    DuplicateUserData(PathBuf, PathBuf),
+    #[error("cannot read {file} on {}; the user data must be a node spec", .device.display())]
+    UserData {
+        device: PathBuf,
+        file: &'static str,
+        #[source]
+        source: io::Error,
+    },
 }

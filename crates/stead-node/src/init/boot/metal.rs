@@ -4,7 +4,7 @@
 //! the initrd; see [`ImageLocation`]. When booting from disk, the free space after the image slots becomes the data
 //! partition. Otherwise the `data_disk` module selects a data disk once the spec is known.
 
-use super::{BootError, data_partition, spec_archive::read_spec_tar};
+use super::{BootError, data_partition, spec_archive::read_spec_tar, user_data};
 use crate::{
     init::{disks, hardware::Loader, slots::Slots, state::MetalState},
     sys::mounts::{Flag, mount_filesystem},
@@ -111,7 +111,20 @@ fn on_disk(
     let (layers, contents) = layers(Path::new(IMAGE))?;
     slots.contents = Some(contents);
     let spec = File::open(part(Partition::Spec)?).map_err(BootError::SpecDrive).and_then(read_spec_tar);
-    Ok(BootSource::new(layers, spec.ok().map(|(node, _)| node)))
+    let spec = match spec {
+        Ok((node, _)) => Some(node),
+        Err(_) => in_user_data(loader, warn)?,
+    };
+    Ok(BootSource::new(layers, spec))
+}
+
+/// Waits for a cloud's configuration drive, and returns its user data.
+fn in_user_data(loader: &mut Loader, warn: &mut dyn FnMut(String)) -> Result<Option<String>, BootError> {
+    let Some(drive) = until_found(loader, || user_data::find(&media()))? else { return Ok(None) };
+    for module in drive.modules() {
+        loader.load_named(module).into_iter().for_each(&mut *warn);
+    }
+    drive.read().map(Some)
 }
 
 fn on_medium(loader: &mut Loader, warn: &mut dyn FnMut(String)) -> Result<BootSource, BootError> {

@@ -11,6 +11,7 @@ pub mod first_stage;
 mod fork;
 mod metal;
 mod spec_archive;
+mod user_data;
 
 pub(crate) use error::BootError;
 

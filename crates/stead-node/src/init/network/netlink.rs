@@ -222,11 +222,18 @@ impl Netlink {
 
     /// Adds a load balancer address, marked as deprecated so that outgoing connections do not use it as their source.
     /// The kernel would otherwise prefer it as the longest prefix match (RFC 6724, rules 3 and 8).
-    pub async fn add_service_address(&self, index: u32, address: IpAddr) -> Result<(), NetworkError> {
+    ///
+    /// The kernel removes the address after `lifetime_s`, unless it is added again.
+    pub async fn add_service_address(
+        &self,
+        index: u32,
+        address: IpAddr,
+        lifetime_s: Option<u32>,
+    ) -> Result<(), NetworkError> {
         let address = IpNet::from(address);
         let mut message = address_message(index, address);
         let mut lifetimes = CacheInfo::default();
-        (lifetimes.ifa_preferred, lifetimes.ifa_valid) = (0, u32::MAX);
+        (lifetimes.ifa_preferred, lifetimes.ifa_valid) = (0, lifetime_s.unwrap_or(u32::MAX));
         message.attributes.push(AddressAttribute::CacheInfo(lifetimes));
         self.put_address(address, message).await
     }

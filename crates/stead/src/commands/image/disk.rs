@@ -31,6 +31,9 @@ pub struct Disk {
     /// Use signed boot loaders for machines with Secure Boot.
     #[arg(long)]
     secure_boot: bool,
+    /// Write qcow2 instead of a raw image. Without --spec, the node takes its spec from a cloud's user data.
+    #[arg(long)]
+    qcow2: bool,
     /// Print JSON.
     #[arg(long)]
     json: bool,
@@ -103,7 +106,7 @@ pub fn note_missing_spec(app: &App, or_else: &str) {
 impl Run for Disk {
     fn run(self, app: &App) -> Result<Exit> {
         let store = self.common.store(app)?;
-        let (typed, to) = self.common.output(app, ".raw");
+        let (typed, to) = self.common.output(app, if self.qcow2 { ".qcow2" } else { ".raw" });
         let options = disk::Options {
             spec: self.common.spec(app)?,
             arguments: self.common.arguments(app)?,
@@ -111,7 +114,8 @@ impl Run for Disk {
             secure_boot: self.secure_boot,
         };
         let has_spec = options.spec.is_some();
-        let written = disk::write(&store, &self.common.image(app)?, &options, &to)?;
+        let write = if self.qcow2 { disk::write_qcow2 } else { disk::write };
+        let written = write(&store, &self.common.image(app)?, &options, &to)?;
         if self.json {
             app.output.json(&written)?;
             return Ok(Exit::SUCCESS);
@@ -121,7 +125,10 @@ impl Run for Disk {
         if !has_spec {
             note_missing_spec(
                 app,
-                &format!(", or write a tar containing node.json to partition {}", Partition::Spec.number()),
+                &format!(
+                    ", in a cloud's user data, or as a tar containing node.json in partition {}",
+                    Partition::Spec.number()
+                ),
             );
         }
         Ok(Exit::SUCCESS)

@@ -2,7 +2,7 @@
 //!
 //! The host is a network namespace of the test.
 
-use super::{IMAGE, client::Kube};
+use super::{DATA, IMAGE, client::Kube};
 use crate::{
     common::{World, decode_output, eventually, faults::kill_after},
     firewall::enter_new_namespace,
@@ -174,4 +174,49 @@ fn a_workload_outlives_its_etcd_leader_and_a_worker() {
     };
     assert!(leader_failed < leader_sent && (1..worker_sent).contains(&worker_failed), "{counts:?}");
     w.down("outage");
+}
+
+#[stead_test(engine, programs("nft"), exclusive("kubernetes"), long)]
+fn the_api_address_moves_to_a_healthy_control_plane() {
+    let w = World::new(&[IMAGE]);
+    let kubernetes = "kubernetes: {control_planes: 3, api_address: 10.88.0.50}";
+    w.ok(&[
+        "up",
+        &w.file("t-vip", &format!("name: t-vip\nimage: {IMAGE}\nnodes: 3\n{DATA}\n{kubernetes}\n")),
+    ]);
+    let kube = Kube::new(&w, "t-vip");
+    let all = ["node1", "node2", "node3"];
+    let holders = || -> Vec<&str> {
+        let addresses = |node| w.stead(&["exec", "-T", "t-vip", node, "--", "ip", "-o", "address"]).stdout;
+        all.into_iter().filter(|node| addresses(node).contains(" 10.88.0.50/")).collect()
+    };
+    let await_holder = |previous: &str| {
+        let mut found = Vec::new();
+        eventually("another control plane holds the address", || {
+            found = holders();
+            assert!(found.len() <= 1, "{found:?}");
+            found.iter().any(|node| *node != previous)
+        });
+        eventually("the API answers at the address", || {
+            let ask = || {
+                stead_network::netns::enter_thread("stead-t-vip").unwrap();
+                kube.run(&["--server=https://10.88.0.50:6443", "--request-timeout=5s", "get", "nodes"]).code
+                    == 0
+            };
+            std::thread::scope(|scope| scope.spawn(ask).join().unwrap())
+        });
+        found[0]
+    };
+    // A holder that is cut off from the others must give the address up before they take it.
+    let first = await_holder("");
+    let others = all.into_iter().filter(|node| *node != first).collect::<Vec<_>>().join(",");
+    w.ok(&["net", "partition", "t-vip", first, &others]);
+    let second = await_holder(first);
+    w.ok(&["net", "heal", "t-vip"]);
+    eventually("all nodes are ready", || {
+        kube.run(&["wait", "--for=condition=Ready", "nodes", "--all"]).code == 0
+    });
+    w.ok(&["stop", "t-vip", second]);
+    await_holder(second);
+    w.down("t-vip");
 }

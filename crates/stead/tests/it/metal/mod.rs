@@ -1,8 +1,10 @@
 //! Bare-metal boot tests, using QEMU as the hardware: the firmware boots from disk or network, and GRUB or iPXE loads
 //! the image.
 
+mod cloud;
 mod hardware;
 mod operation;
+mod racks;
 
 use crate::common::{World, decode_output};
 use serde_json::Value;
@@ -480,6 +482,8 @@ impl Lan {
     /// Boots a machine on this network with only the given devices.
     fn diskless(&self, w: &World, n: u32, devices: &[&str]) -> Machine {
         let tap = format!("tap{n}");
+        // The machine may have been on before.
+        let _ = command("ip", &["-n", self.name, "link", "del", &tap]).output();
         run("ip", &["-n", self.name, "tuntap", "add", &tap, "mode", "tap"]);
         run("ip", &["-n", self.name, "link", "set", &tap, "master", "lan", "up"]);
         let mut qemu = in_netns(self.name, QEMU);
@@ -507,33 +511,6 @@ fn stead_in_netns(w: &World, namespace: &str, arguments: &[&str]) -> Command {
     let mut stead = in_netns(namespace, env!("CARGO_BIN_EXE_stead"));
     stead.arg("--state-dir").arg(&w.state).args(arguments);
     stead
-}
-
-#[stead_test(vm, programs(QEMU, "ip", "dnsmasq"), long)]
-fn machines_of_a_rack_become_a_cluster() {
-    let w = World::new(&["incus-node"]);
-    let file = w.file(
-        "t-rack",
-        "name: t-rack\nimage: incus-node\nnetworks: [{name: lan, ipv4: 10.99.0.0/24}]\n\
-         machine: {disks: [{name: data, size: 8GiB, role: data}]}\nnodes:\n\
-         - {name: one, mac: '52:54:00:00:00:01'}\n- {name: two, mac: '52:54:00:00:00:02'}\n",
-    );
-    let lan = Lan::new("t-rack");
-    let serve =
-        ["serve", &file, "--listen", Lan::SERVER, "--cmdline", KERNEL_ARGUMENTS, "--strict", "--json"];
-    let _server = Server::start(&w, stead_in_netns(&w, lan.name, &serve));
-    let _machines = [1, 2].map(|n| {
-        let disk = w.state.join(format!("disk{n}.raw"));
-        File::create(&disk).unwrap().set_len(8 << 30).unwrap();
-        // The last `-m` option wins.
-        lan.machine(&w, n, &disk, &["-boot", "n", "-m", "2048"])
-    });
-    let members = ["exec", "-T", "t-rack", "two", "--", "incus", "cluster", "list", "-f", "csv", "-c", "ns"];
-    wait::within(wait::EMULATED * 3, "both machines are members", || {
-        let listed = stead_in_netns(&w, lan.name, &members).output().unwrap();
-        String::from_utf8_lossy(&listed.stdout).to_uppercase().matches("ONLINE").count() == 2
-    });
-    operation::assert_engine_is_usable(&w, &lan, "t-rack");
 }
 
 #[stead_test(vm, programs(QEMU, "ip", "dnsmasq", "grub-mkimage"), long)]
@@ -568,6 +545,14 @@ fn a_new_image_stays_unless_its_kernel_panics() {
     assert_eq!(stays.code, 0, "{stays:?}");
     let given_up = stead(&["reboot", "t-disk", "one", "--image", "test-panics"]);
     assert!(given_up.code == 1 && given_up.stderr.contains("rolled back to test-new"), "{given_up:?}");
+
+    // `up` needs no server to return the disk to the image of the cluster file, but it cannot change the spec.
+    let back = stead(&["up", &file]);
+    assert!(back.code == 0 && back.stdout.contains("is up"), "{back:?}");
+    assert!(stead(&["up", &file]).stdout.contains("nothing to do"));
+    fs::write(&file, fs::read_to_string(&file).unwrap() + "machine: {kernel_arguments: [quiet]}\n").unwrap();
+    let refused = stead(&["up", &file]);
+    assert!(refused.code == 2 && refused.stderr.contains("boots from its own disk"), "{refused:?}");
     w.ok(&["image", "rm", "test-new", "test-panics"]);
 }
 

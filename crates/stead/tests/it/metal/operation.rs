@@ -4,7 +4,7 @@ use super::{Lan, Server, stead_in_netns};
 use crate::common::{CommandOutput, World, decode_output, eventually};
 use serde_json::Value;
 use std::fs;
-use stead_testkit::{stead_test, wait};
+use stead_testkit::stead_test;
 
 /// Runs `stead` on a host that is attached to the network.
 pub(super) fn stead(w: &World, lan: &Lan, arguments: &[&str]) -> CommandOutput {
@@ -18,22 +18,8 @@ pub(super) fn json(w: &World, lan: &Lan, arguments: &[&str]) -> Value {
     serde_json::from_str(&output.stdout).unwrap()
 }
 
-/// Checks `status`, `env` and `fleet` on a running Incus cluster with the nodes `one` and `two`.
-pub(super) fn assert_engine_is_usable(w: &World, lan: &Lan, cluster: &str) {
-    wait::within(wait::EMULATED, "status reports both members", || {
-        let status = json(w, lan, &["status", cluster, "--json"]);
-        [0, 1].iter().all(|at| status["nodes"][at]["engine"]["state"] == "online")
-    });
-    let env = stead(w, lan, &["env", cluster]);
-    let dir = env.stdout.trim().strip_prefix("export INCUS_CONF=").unwrap_or_else(|| panic!("{env:?}"));
-    let config = fs::read_to_string(format!("{}/config.yml", dir.trim_matches('\''))).unwrap();
-    assert!(config.contains("https://10.99.0.2:8443"), "{config}");
-    let fleet = stead(w, lan, &["fleet", "status", "--cluster", cluster]);
-    assert!(fleet.code == 0 && fleet.stdout.contains("one") && fleet.stdout.contains("two"), "{fleet:?}");
-}
-
 #[stead_test(vm, programs("ip", "dnsmasq"))]
-fn a_rack_is_listed_and_local_commands_do_not_replace_it() {
+fn a_rack_is_listed_and_planned_but_not_deleted() {
     let w = World::new(&["base"]);
     let lan = Lan::new("t-listed");
     let file = w.file(
@@ -45,11 +31,30 @@ fn a_rack_is_listed_and_local_commands_do_not_replace_it() {
     assert!(listed["name"] == "t-listed" && listed["running"] == 0, "{listed}");
     let node = &json(&w, &lan, &["status", "--json"])["nodes"][0];
     assert!(node["phase"] == "unreachable" && node["backend"] == "metal", "{node}");
-    for arguments in
-        [&["up", &file][..], &["up", "t-listed"], &["scale", "t-listed", "1"], &["down", "t-listed"]]
-    {
+    for target in [&file[..], "t-listed"] {
+        let plan = json(&w, &lan, &["up", target, "--dry-run", "--json"]);
+        assert!(plan["network"] == "keep" && plan["nodes"][0]["action"] == "start", "{plan}");
+    }
+    let text = fs::read_to_string(&file).unwrap();
+    let other = |name: &str, text: String| w.file(name, &text);
+    for (arguments, expected) in [
+        (&["down", "t-listed"][..], "cannot delete the disks"),
+        (&["scale", "t-listed", "2"], "lists"),
+        (
+            &["up", &other("vm", text.clone() + "machine: {backend: qemu}")],
+            "machine.backend: is not supported",
+        ),
+        (
+            &["up", &other("moved", text.replace("10.99.0.0/24", "10.99.0.128/25"))],
+            "address of one would change",
+        ),
+        (
+            &["up", &other("count", "name: n\nimage: base\nnodes: 2\nmachine: {backend: metal}".into())],
+            "`mac`",
+        ),
+    ] {
         let refused = stead(&w, &lan, arguments);
-        assert!(refused.code == 2 && refused.stderr.contains("bare-metal cluster"), "{refused:?}");
+        assert!(refused.code == 2 && refused.stderr.contains(expected), "{refused:?}");
     }
     assert!(
         w.state.join("metal/clusters/t-listed/pki/ca.key").exists()

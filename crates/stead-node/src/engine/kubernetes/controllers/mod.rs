@@ -1,5 +1,6 @@
 //! Background tasks that run while the node is a member, one module per task. `bootstrap` starts and stops them.
 
+mod api_address;
 mod control_planes;
 mod csr_approver;
 mod dns_spread;

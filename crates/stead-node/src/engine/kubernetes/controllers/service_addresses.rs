@@ -10,7 +10,10 @@ use crate::{
         components, drain, host_ports, load_balancer,
         warnings::Warnings,
     },
-    init::network::netlink::{Netlink, NetworkError},
+    init::network::{
+        Link,
+        netlink::{Netlink, NetworkError},
+    },
     sys::blocking::blocking,
 };
 use http_body_util::Full;
@@ -111,7 +114,7 @@ impl Member {
             IpNet::V4(v4) => v4.hosts().next().map(IpAddr::from),
             IpNet::V6(v6) => Some(Ipv6Addr::from(u128::from(v6.network()) + 1).into()),
         });
-        let machines = machines.chain(hosts).collect();
+        let machines = machines.chain(hosts).chain(self.spec.api_address).collect();
         load_balancer::Ranges { pool: self.spec.load_balancer_cidrs.clone(), network, machines }
     }
 
@@ -140,11 +143,13 @@ impl Member {
         }
     }
 
-    /// Hands this node's load balancer addresses over to other nodes before it stops.
+    /// Hands this node's load balancer addresses and the API address over to other nodes before it stops.
     pub async fn hand_over(&self) {
         let api = self.node_client();
         // If this fails, the other nodes take over the addresses once this Node is no longer Ready.
-        let _ = timeout(HANDOVER_TIMEOUT, self.set_serves_annotation(&api, false)).await;
+        let release =
+            async { tokio::join!(self.set_serves_annotation(&api, false), self.release_api_address()) };
+        let _ = timeout(HANDOVER_TIMEOUT, release).await;
     }
 
     /// Returns a client that may modify this node's Node object.
@@ -166,30 +171,39 @@ impl Member {
         if own == desired {
             return Ok(());
         }
-        let name = self.handle.spec().network.interfaces.first().map(|i| i.name.clone()).unwrap_or_default();
         let netlink = Netlink::open()?;
-        let links = netlink.links().await?;
-        let link = links.iter().find(|l| l.name == name).ok_or(NetworkError::NoLink(name))?;
+        let link = self.first_link(&netlink).await?;
         for address in own.difference(desired) {
             netlink.remove_address(link.index, IpNet::from(*address)).await;
         }
         for address in desired.difference(own) {
-            netlink.add_service_address(link.index, *address).await?;
-            // The announcement needs an unassigned address. Use the network's last host address, which is rarely
-            // assigned.
-            let unused = self.node_addresses().find_map(|n| match n {
-                IpNet::V4(v4) if n.contains(address) => {
-                    Some(IpAddr::from((u32::from(v4.broadcast()) - 1).to_be_bytes()))
-                }
-                _ => None,
-            });
-            let (address, index, mac) = (*address, link.index, link.mac.unwrap_or(MacAddress([0; 6])));
-            if let Err(e) = blocking(move || load_balancer::announce(address, unused, mac, index)).await {
-                self.handle.event(EventKind::Engine, format!("kubernetes: cannot announce {address}: {e}"));
-            }
+            netlink.add_service_address(link.index, *address, None).await?;
+            self.announce(*address, &link).await;
         }
         own.clone_from(desired);
         Ok(())
+    }
+
+    /// Returns the node's interface on the cluster network.
+    pub(super) async fn first_link(&self, netlink: &Netlink) -> Result<Link, NetworkError> {
+        let name = self.handle.spec().network.interfaces.first().map(|i| i.name.clone()).unwrap_or_default();
+        netlink.links().await?.into_iter().find(|link| link.name == name).ok_or(NetworkError::NoLink(name))
+    }
+
+    /// Updates the neighbours' caches after an address has moved to this node.
+    pub(super) async fn announce(&self, address: IpAddr, link: &Link) {
+        // The announcement needs an unassigned address. Use the network's last host address, which is rarely assigned.
+        let unused = self.node_addresses().find_map(|n| match n {
+            IpNet::V4(v4) if n.contains(&address) => {
+                let last = u32::from(v4.broadcast()) - 1;
+                [last, last - 1].map(|n| IpAddr::from(n.to_be_bytes())).into_iter().find(|n| *n != address)
+            }
+            _ => None,
+        });
+        let (index, mac) = (link.index, link.mac.unwrap_or(MacAddress([0; 6])));
+        if let Err(e) = blocking(move || load_balancer::announce(address, unused, mac, index)).await {
+            self.handle.event(EventKind::Engine, format!("kubernetes: cannot announce {address}: {e}"));
+        }
     }
 }
 

@@ -1,6 +1,7 @@
 //! Reboots a node through its agent, optionally into a new image.
 
-use super::slots;
+pub(crate) mod slots;
+
 use crate::{ClusterError, Host, access::remote, error::RebootError};
 use std::time::Duration;
 use stead_agent::Client;

@@ -39,6 +39,11 @@ pub(super) async fn install(
     Ok(digest)
 }
 
+/// Returns the manifest digest of the image in the running slot, if the node could read it.
+pub(crate) async fn running_image(agent: &Client) -> Result<Option<Digest>, ClusterError> {
+    Ok(run_on_node(agent, &["slots"], None).await?.contents.map(|contents| contents.image))
+}
+
 /// Waits until the node marks the new image as good. Fails if the node rolled back to the previous image. `rescue` is
 /// the error from the trial boot, if known.
 pub(super) async fn await_marked_good(

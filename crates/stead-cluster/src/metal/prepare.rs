@@ -1,0 +1,204 @@
+//! Resolves a bare-metal cluster file into each machine's configuration. Changes nothing except the store's cache.
+
+use super::published::{BootFile, Image, NodeConfig};
+use crate::{
+    ClusterError, Events, Host, Layout, Record,
+    access::{bare_metal, dial},
+    apply::{
+        manifests,
+        prepare::{UpRequest, kubernetes::machine_resources, overlay_layers, resolve_engine},
+    },
+    blocking::blocking,
+    downloads::{Downloads, NodeLocation},
+    error::RequestError,
+    plan::{
+        desired,
+        desired::{Desired, DesiredNode, Inputs},
+    },
+    state::identities::Pki,
+};
+use std::{collections::BTreeMap, net::UdpSocket, path::PathBuf};
+use stead_image::boot_media::{self, BootImage};
+use stead_machine::{NodeMachine, backend::BARE_METAL, node::compat::ImageNode};
+use stead_metal::ImageFiles;
+use stead_model::{cluster::DATA_SERIAL, metal::cmdline, node::RootUpper};
+use stead_network::HostNetworkSpec;
+
+pub(super) struct Prepared {
+    pub(super) layout: Layout,
+    pub(super) record: Record,
+    /// The nodes in the order of the file. No spec has the role `Init`.
+    pub(super) configs: Vec<NodeConfig>,
+    /// The engine's version, if it is known.
+    pub(super) version: Option<String>,
+    pub(super) pki: Pki,
+    pub(super) downloads: Downloads,
+    /// Whether the cluster had no saved state, which means that none of its machines has been set up.
+    pub(super) is_new: bool,
+}
+
+/// Prepares a cluster file that has passed [`stead_model::metal::check::cluster`].
+///
+/// # Errors
+/// Fails if a local cluster has the same name or the image is unsuitable.
+pub(super) async fn prepare(
+    host: &Host,
+    request: UpRequest,
+    events: &Events,
+) -> Result<Prepared, ClusterError> {
+    let UpRequest { mut spec, base_dir } = request;
+    spec.default_to_host_gateway();
+    if Record::load(&host.layout(&spec.name))?.is_some() {
+        return Err(RequestError::LocalClusterExists(spec.name).into());
+    }
+    let store = host.stores().of(&spec.image)?;
+    let (digest, manifest) = store.manifest(&spec.image)?;
+    boot_media::check_architecture(&spec.image, &manifest)?;
+    let image_node = ImageNode::read(&manifest, |digest| store.blob(digest))?;
+    let engine = resolve_engine(&spec, &manifest)?;
+    let layout = host.metal_layout(&spec.name);
+    crate::state::formats::check_cluster(&layout)?;
+    let old = Record::load(&layout)?;
+    let record = Record {
+        schema: 1,
+        machine_resources: machine_resources(old.as_ref(), engine, &store, [&manifest])?,
+        members: old.as_ref().map(|old| old.members.clone()).unwrap_or_default(),
+        leaving: old.as_ref().map(|old| old.leaving.clone()).unwrap_or_default(),
+        restoring: old.as_ref().and_then(|old| old.restoring.clone()),
+        stopped: false,
+        image: digest.clone(),
+        spec,
+        base_dir,
+        engine,
+    };
+    let overlays = overlay_layers(&store, &record, events).await?;
+    let shared = overlays.values().next().cloned().unwrap_or_default();
+    if let Some((node, _)) = overlays.iter().find(|(_, own)| **own != shared) {
+        return Err(RequestError::MetalOverlays(node.clone()).into());
+    }
+    let image = Image { name: record.spec.image.clone(), digest, overlays: shared };
+    let pki = Pki::load(&layout, &record)?;
+    let downloads =
+        Downloads::prepare(host, &layout, &record, vec![manifest.clone()], NodeLocation::Elsewhere, events)
+            .await?;
+    let specs = desired::node_specs(&Inputs {
+        layout: &layout,
+        record: &record,
+        manifest: &manifest,
+        images: &BTreeMap::new(),
+        blobs: PathBuf::new(),
+        overlays: &overlays,
+        manifests: &manifests::read(&record.spec, &record.base_dir)?,
+        identities: &pki.nodes,
+        host: &Default::default(),
+        auto: BARE_METAL,
+        templates: PathBuf::new(),
+        fleet: PathBuf::new(),
+    })?;
+    let mut configs = Vec::new();
+    for (mut spec, node) in specs.into_iter().zip(record.spec.resolve()) {
+        downloads.configure(&mut spec);
+        image_node.check(&spec, BARE_METAL, false)?;
+        let boot = |mac| BootFile { mac, image: image.clone(), arguments: cmdline::for_node(&node) };
+        configs.extend(node.nics.first().map(|nic| NodeConfig { boot: boot(nic.mac), spec }));
+    }
+    // This proves that the image can boot, and caches its initrd for the server.
+    open_image(host, &image).await?;
+    let version = manifest.engine_version().filter(|_| !engine.is_none()).map(str::to_owned);
+    Ok(Prepared { layout, record, configs, version, pki, downloads, is_new: old.is_none() })
+}
+
+pub(super) async fn open_image(host: &Host, image: &Image) -> Result<ImageFiles, ClusterError> {
+    let (store, Image { name, digest, overlays }) = (host.stores().of(&image.name)?, image.clone());
+    let load = move || BootImage::load_build(&store, &name, digest, &overlays);
+    Ok(ImageFiles::open(&blocking("read the image", load).await??)?)
+}
+
+impl Prepared {
+    /// Fails if a node's address differs from the published one. Stead could no longer reach that node, and removing or
+    /// inserting a list entry renumbers the nodes after it.
+    pub(super) fn check_addresses(&self) -> Result<(), ClusterError> {
+        for NodeConfig { spec, .. } in &self.configs {
+            let old = bare_metal::spec(&self.layout, &spec.name)?;
+            if old.is_some_and(|old| dial::agent_address(&old) != dial::agent_address(spec)) {
+                let reason = format!(
+                    "the address of {} would change; keep it with `addresses`, or restart `stead serve` to change it",
+                    spec.name
+                );
+                return Err(RequestError::Key { key: "nodes".to_owned(), reason }.into());
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns warnings about settings and host conditions that the operator may not expect.
+    pub(super) fn warnings(&self) -> Vec<String> {
+        let specs = || self.configs.iter().map(|config| &config.spec);
+        let mut warnings = Vec::from_iter(bare_metal::route_warning(specs()));
+        let is_default = self.record.spec.networks.iter().all(|network| network.nameservers.is_none());
+        let first = specs().next().and_then(|spec| spec.network.nameservers.first()).filter(|_| is_default);
+        // Binding succeeds only if this host has the address.
+        if let Some(address) = first.filter(|address| UdpSocket::bind((**address, 0)).is_err()) {
+            warnings.push(format!(
+                "the nodes use {address} as their DNS server, but this host does not have that address; \
+                 set `nameservers` in the first network to change it"
+            ));
+        }
+        if specs().any(|spec| spec.root != RootUpper::Tmpfs) {
+            warnings.push(
+                "persistent_root only applies to nodes that boot from a disk or CD built with their node spec"
+                    .to_owned(),
+            );
+        }
+        warnings
+    }
+}
+
+/// Returns the planner's input for these configurations. The machines and the network are empty, because Stead creates
+/// neither.
+pub(super) fn desired(
+    layout: &Layout,
+    record: &Record,
+    configs: &[NodeConfig],
+    version: Option<String>,
+) -> Desired {
+    let node = |config: &NodeConfig| {
+        let spec = config.with_role(false).spec;
+        let machine = NodeMachine {
+            cluster: layout.cluster().clone(),
+            name: spec.name.clone(),
+            backend: BARE_METAL,
+            accelerator: None,
+            dir: layout.node(&spec.name),
+            cpus: None,
+            memory: None,
+            vmlinux: None,
+            initrd: None,
+            stead_node: PathBuf::new(),
+            layers: Vec::new(),
+            layers_dir: PathBuf::new(),
+            spec_dir: layout.node_spec_dir(&spec.name),
+            disks: Vec::new(),
+            nics: Vec::new(),
+            netns: String::new(),
+            stop_timeout_s: record.engine.stop_seconds(),
+            templates: None,
+            kernel_arguments: Vec::new(),
+            hosting: None,
+            mounts: Vec::new(),
+        };
+        // A node finds its own data disk.
+        let data_disk = Some(DATA_SERIAL.to_owned());
+        Some(DesiredNode { machine, agent: dial::agent_address(&spec)?, spec, data_disk })
+    };
+    let network = HostNetworkSpec {
+        cluster: layout.cluster().clone(),
+        dir: layout.network(),
+        bridges: Vec::new(),
+        publish: Vec::new(),
+        services: Vec::new(),
+        host_routes: Vec::new(),
+    };
+    let nodes = configs.iter().filter_map(node).collect();
+    Desired { network, engine: record.engine, version, nodes, binaries: BTreeMap::new() }
+}

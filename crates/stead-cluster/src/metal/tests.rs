@@ -1,0 +1,158 @@
+//! Tests of the plans for bare-metal clusters, and of the labels that they are based on.
+
+use super::{
+    boot::Boot,
+    joins::plan_joins,
+    nodes::describe_machines,
+    prepare::desired,
+    published::{BootFile, Image, Label, NodeConfig},
+};
+use crate::{
+    Layout, Record,
+    fixtures::{desired_state, name, status},
+    plan,
+    plan::{
+        Action,
+        check::check,
+        desired::Desired,
+        observed::{Observed, ObservedNode},
+    },
+};
+use std::path::Path;
+use stead_model::{
+    ClusterSpec, Digest, EngineKind, MacAddress,
+    agent::{
+        DiskOutcome, DiskStatus, EngineState,
+        EngineState::{Offline, Online, Starting, Waiting},
+    },
+    metal::cmdline,
+};
+
+fn configs(engine: EngineKind) -> Vec<NodeConfig> {
+    let image =
+        Image { name: "i".parse().unwrap(), digest: Digest::from_bytes(&[1; 32]), overlays: Vec::new() };
+    let boot = BootFile { mac: MacAddress([2; 6]), image, arguments: String::new() };
+    let nodes = desired_state("nodes: 3", 1, engine).nodes;
+    nodes.into_iter().map(|node| NodeConfig { boot: boot.clone(), spec: node.spec }).collect()
+}
+
+/// Returns a rack of three nodes as a server would have published it. `None` is a machine that does not respond.
+fn rack(
+    engine: EngineKind,
+    states: [Option<EngineState>; 3],
+    members: &[&str],
+) -> (Desired, Record, Observed) {
+    let record = Record {
+        schema: 1,
+        spec: ClusterSpec::from_yaml("c", "name: demo\nimage: i\nnodes: 3").unwrap(),
+        base_dir: "/".into(),
+        image: Digest::from_bytes(&[1; 32]),
+        engine,
+        members: members.iter().map(|member| name(member)).collect(),
+        leaving: Default::default(),
+        restoring: None,
+        stopped: false,
+        machine_resources: false,
+    };
+    let configs = configs(engine);
+    let mut observed = Observed { members: record.members.clone(), ..Observed::default() };
+    for (at, (config, state)) in configs.iter().zip(states).enumerate() {
+        let spec = config.with_role(at == 0 && members.is_empty()).spec;
+        let disk = DiskStatus {
+            name: "data".into(),
+            device: None,
+            outcome: DiskOutcome::Found,
+            detail: String::new(),
+        };
+        let mut status = state.map(|state| status(&spec.name, Some((state, None))));
+        status.iter_mut().for_each(|status| status.disks.push(disk.clone()));
+        observed
+            .nodes
+            .insert(spec.name.clone(), ObservedNode { spec: Some(spec), status, ..Default::default() });
+    }
+    (desired(&Layout::new(Path::new("/s"), &record.spec.name), &record, &configs, None), record, observed)
+}
+
+fn changes(plan: &plan::Plan) -> Vec<String> {
+    let actions = plan.steps.iter().map(|step| &step.action).filter(|action| !action.only_waits());
+    actions.map(|action| plan::text(action, plan.engine)).collect()
+}
+
+#[test]
+fn the_server_joins_the_machines_that_are_on() {
+    let joins = |states, members: &[&str]| {
+        let (desired, record, observed) = rack(EngineKind::Incus, states, members);
+        plan_joins(desired, &record, observed).map(|(plan, ..)| changes(&plan).join("; "))
+    };
+    let formed = joins([Some(Online), None, Some(Waiting)], &[]);
+    assert_eq!(formed.unwrap(), "node1: initialise incus; node3: join incus through node1");
+    let later = joins([None, Some(Online), Some(Waiting)], &["node1", "node2"]);
+    assert_eq!(later.unwrap(), "node3: join incus through node2");
+    assert_eq!(joins([None, Some(Waiting), Some(Waiting)], &[]), None);
+    assert_eq!(joins([Some(Online), Some(Online), None], &["node1", "node2"]), None);
+}
+
+#[test]
+fn every_plan_is_sound_and_the_server_only_adds_members() {
+    let states = [None, Some(Starting), Some(Waiting), Some(Online), Some(Offline)];
+    for engine in [EngineKind::Incus, EngineKind::Kubernetes] {
+        for case in 0..125 * 4 {
+            let members = &["node1", "node2", "node3"][..case / 125];
+            let (desired, record, mut observed) =
+                rack(engine, [1, 5, 25].map(|n| states[case / n % 5]), members);
+            if let Some((plan, desired, observed)) = plan_joins(desired.clone(), &record, observed.clone()) {
+                assert_eq!(check(&plan, &desired, &observed), Ok(()), "{plan}");
+                assert!(plan.deletes.is_empty() && plan.started().next().is_none(), "{plan}");
+                assert!(members.is_empty() || plan.initialises().is_none(), "{plan}");
+            }
+            describe_machines(&mut observed, &desired);
+            let plan = plan::plan(&desired, &observed);
+            assert_eq!(check(&plan, &desired, &observed), Ok(()), "{plan}");
+            // A member that does not respond may still have the cluster's state.
+            let is_silent = !members.is_empty() && observed.nodes[&name("node1")].status.is_none();
+            assert!(!is_silent || plan.initialises().is_none(), "{plan}");
+        }
+    }
+}
+
+#[test]
+fn outdated_nodes_must_restart_one_at_a_time() {
+    let (desired, _, mut observed) = rack(EngineKind::Incus, [Some(Online); 3], &["node1", "node2", "node3"]);
+    describe_machines(&mut observed, &desired);
+    let idle = plan::plan(&desired, &observed);
+    assert!(idle.is_empty(), "{idle}");
+    for node in observed.nodes.values_mut().skip(1) {
+        node.hardware.as_mut().unwrap().outdated = vec!["its image changed".into()];
+    }
+    assert!(check(&idle, &desired, &observed).is_err());
+    let plan = plan::plan(&desired, &observed);
+    assert_eq!(check(&plan, &desired, &observed), Ok(()));
+    assert_eq!(Vec::from_iter(plan.started()), [&name("node2"), &name("node3")]);
+    let mut stops = plan.steps.iter().filter(|step| matches!(step.action, Action::Stop { .. }));
+    assert!(!stops.nth(1).unwrap().after.is_empty(), "{plan}");
+}
+
+#[test]
+fn a_label_changes_only_with_what_needs_a_reboot() {
+    let config = configs(EngineKind::Incus).remove(0);
+    let label = config.with_role(true).label();
+    assert_eq!(Label::from_cmdline(&format!("quiet {label} panic=10")), Some(label.clone()));
+    assert!(cmdline::check(&label.to_string()).is_err(), "users must not be able to set a label");
+    let changed = |change: fn(&mut NodeConfig)| {
+        let mut config = config.clone();
+        change(&mut config);
+        config
+    };
+    let renewed = changed(|config| config.spec.agent.as_mut().unwrap().certificate_pem.push('x'));
+    let image = changed(|config| config.boot.image.digest = Digest::from_bytes(&[2; 32]));
+    let arguments = changed(|config| config.boot.arguments.push_str("quiet"));
+    let outdated =
+        |boot: Boot| [&renewed, &image, &arguments].map(|desired| boot.outdated(desired).join(", "));
+    assert_eq!(outdated(Boot::Network(Some(label))), ["", "its image changed", "its node spec changed"]);
+    assert_eq!(outdated(Boot::Network(None)), ["its configuration is unknown"; 3]);
+
+    let refuses =
+        |boot: Boot| [&renewed, &image, &arguments].map(|desired| boot.obstacle(&config, desired).is_some());
+    assert_eq!(refuses(Boot::Disk(None)), [false, false, true]);
+    assert_eq!(refuses(Boot::Medium), [false, true, true]);
+}
