@@ -104,7 +104,7 @@ pub struct Kubernetes {
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub api_names: Vec<String>,
     /// An unused address in the first network at which the API is served. One healthy control plane holds it, and
-    /// another one takes it over within 20 seconds if that control plane fails.
+    /// another one takes it over if that control plane fails.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub api_address: Option<IpAddr>,
     /// How the components are started: `direct` (by the node itself) or `kubeadm`. Defaults to `direct`.
