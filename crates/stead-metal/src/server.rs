@@ -242,6 +242,8 @@ pub enum Route {
     Machine(MacAddress),
     /// `/ipxe.efi`: iPXE for UEFI HTTP boot.
     Ipxe,
+    /// `/kernel`: the first machine's kernel, for handwritten scripts. During an update it may not match an initrd.
+    FirstKernel,
     /// `/kernel/MAC/TOKEN`
     Kernel(MacAddress, String),
     /// `/initrd/MAC/TOKEN`: the image and the machine's ticket.
@@ -261,6 +263,7 @@ impl Route {
             ("GET" | "HEAD", ["boot.ipxe"]) => Some(Self::Entry),
             ("GET" | "HEAD", ["machine", address]) => Some(Self::Machine(mac(address)?)),
             ("GET" | "HEAD", [tftp::FOR_UEFI]) => Some(Self::Ipxe),
+            ("GET" | "HEAD", ["kernel"]) => Some(Self::FirstKernel),
             ("GET" | "HEAD", ["kernel", address, token]) => {
                 Some(Self::Kernel(mac(address)?, (*token).to_owned()))
             }
@@ -291,6 +294,10 @@ impl Shared {
                         .insert(header::CONTENT_TYPE, HeaderValue::from_static("application/efi"));
                     response
                 }
+                None => refused(StatusCode::NOT_FOUND),
+            },
+            Some(Route::FirstKernel) => match lock(&self.inventory).machines().next() {
+                Some(machine) => send(machine.image.kernel.to_vec(), request.method()),
                 None => refused(StatusCode::NOT_FOUND),
             },
             Some(Route::Kernel(mac, token)) => match lock(&self.inventory).image(mac, &token, Instant::now())
@@ -483,6 +490,7 @@ mod tests {
         for (method, path, route) in [
             ("GET", "/boot.ipxe", Some(Route::Entry)),
             ("GET", "/machine/52-54-00-00-00-01", Some(Route::Machine(mac))),
+            ("HEAD", "/kernel", Some(Route::FirstKernel)),
             (
                 "HEAD",
                 "/kernel/52-54-00-00-00-01/ab",

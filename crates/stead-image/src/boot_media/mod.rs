@@ -175,7 +175,7 @@ fn bare_metal_initrd(store: &Store, manifest: &Manifest) -> Result<Artifact> {
     let release = boot.kernel_release.as_deref().filter(|release| !release.is_empty());
     // A kernel without modules has its drivers built in.
     let (Some(modules), Some(release)) = (modules, release) else { return Ok(base.clone()) };
-    let mut key = Key::new("initrd for bare machines 2");
+    let mut key = Key::new("bare-metal initrd 2");
     key.text(base.digest.as_str()).text(modules.artifact.digest.as_str()).text(release);
     let key = key.digest();
     if let Some(artifact) = store.cached(&key) {
