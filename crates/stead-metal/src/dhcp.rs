@@ -10,8 +10,11 @@ use dhcproto::{
 };
 use rustix::net::{AddressFamily, SocketFlags, SocketType, bind, socket_with, sockopt::set_socket_reuseaddr};
 use std::{
+    collections::BTreeMap,
     io,
-    net::{Ipv4Addr, SocketAddr, SocketAddrV4},
+    net::{Ipv4Addr, SocketAddr},
+    sync::{Mutex, PoisonError},
+    time::{Duration, Instant},
 };
 use stead_model::MacAddress;
 use tokio::net::UdpSocket;
@@ -34,6 +37,13 @@ const IPXE_HTTP: u8 = 19;
 const IPXE: &[u8] = b"iPXE";
 /// Vendor options that make the client boot the named file without further discovery (PXE_DISCOVERY_CONTROL, bit 3).
 const SKIP_DISCOVERY: [u8; 4] = [6, 1, 8, 255];
+/// Options that a reply repeats (RFC 4578, section 2.3; RFC 6842; RFC 3046, section 2.2).
+const ECHOED: [OptionCode; 3] =
+    [OptionCode::ClientMachineIdentifier, OptionCode::ClientIdentifier, OptionCode::RelayAgentInformation];
+/// Position of the relay's address (`giaddr`) in a message.
+const GIADDR: std::ops::Range<usize> = 24..28;
+/// How long UEFI firmware may take to download and start iPXE.
+const IPXE_START_TIMEOUT: Duration = Duration::from_secs(60);
 /// Minimum BOOTP message size. Some firmware drops shorter messages.
 const MIN_MESSAGE_BYTES: usize = 300;
 /// Maximum length of the boot file name field.
@@ -92,7 +102,10 @@ pub fn answer(message: &[u8], port: u16, offer: &Offer) -> Option<(MacAddress, S
         request.giaddr(),
         request.chaddr(),
     );
-    reply.set_opcode(Opcode::BootReply).set_flags(request.flags()).set_fname_str(&file);
+    // The offer has no address to which a relay could forward it.
+    let is_relayed = !request.giaddr().is_unspecified();
+    let flags = if is_relayed { request.flags().set_broadcast() } else { request.flags() };
+    reply.set_opcode(Opcode::BootReply).set_flags(flags).set_fname_str(&file);
     let options = reply.opts_mut();
     options.insert(DhcpOption::MessageType(kind));
     options.insert(DhcpOption::ServerIdentifier(offer.server));
@@ -101,8 +114,8 @@ pub fn answer(message: &[u8], port: u16, offer: &Offer) -> Option<(MacAddress, S
     if runs_scripts || architecture == 0 {
         options.insert(DhcpOption::VendorExtensions(SKIP_DISCOVERY.to_vec()));
     }
-    if let Some(id) = request.opts().get(OptionCode::ClientMachineIdentifier) {
-        options.insert(id.clone());
+    for option in ECHOED.iter().filter_map(|code| request.opts().get(*code)) {
+        options.insert(option.clone());
     }
     let mut bytes = Vec::new();
     reply.encode(&mut Encoder::new(&mut bytes)).ok()?;
@@ -159,9 +172,17 @@ pub async fn serve(
         sockets.push(socket.map_err(listen)?);
     }
     let [first, second] = &sockets[..] else { return Ok(()) };
+    let awaiting = AwaitingIpxe::default();
+    let report = async {
+        loop {
+            tokio::time::sleep(IPXE_START_TIMEOUT / 12).await;
+            awaiting.overdue(Instant::now()).into_iter().for_each(|mac| emit(Event::IpxeNotStarted { mac }));
+        }
+    };
     tokio::join!(
-        answer_on(first, DHCP_SERVER_PORT, &offer, &is_known, emit),
-        answer_on(second, BOOT_SERVER_PORT, &offer, &is_known, emit)
+        report,
+        answer_on(first, DHCP_SERVER_PORT, &offer, &is_known, &awaiting, emit),
+        answer_on(second, BOOT_SERVER_PORT, &offer, &is_known, &awaiting, emit)
     );
     Ok(())
 }
@@ -184,6 +205,7 @@ async fn answer_on(
     port: u16,
     offer: &Offer,
     is_known: &impl Fn(MacAddress) -> bool,
+    awaiting: &AwaitingIpxe,
     emit: &EventSink,
 ) {
     let mut message = [0; 1500];
@@ -194,19 +216,45 @@ async fn answer_on(
         if !is_known(mac) {
             continue;
         }
-        if reply(socket, from, &bytes).await.is_ok() {
+        if socket.send_to(&bytes, destination(from, &bytes)).await.is_ok() {
+            awaiting.offered(mac, &file, Instant::now());
             emit(Event::Offered { mac, file });
         }
     }
 }
 
-/// Sends a reply, by broadcast if the client has no address yet.
-async fn reply(socket: &UdpSocket, from: SocketAddr, bytes: &[u8]) -> io::Result<()> {
-    let to = match from {
-        SocketAddr::V4(from) if !from.ip().is_unspecified() => SocketAddr::V4(from),
-        _ => SocketAddr::V4(SocketAddrV4::new(Ipv4Addr::BROADCAST, DHCP_CLIENT_PORT)),
-    };
-    socket.send_to(bytes, to).await.map(drop)
+/// Returns where to send `reply` (RFC 2131, section 4.1).
+fn destination(from: SocketAddr, reply: &[u8]) -> SocketAddr {
+    match (reply.get(GIADDR), from) {
+        (Some(&[a, b, c, d]), _) if [a, b, c, d] != [0; 4] => ([a, b, c, d], DHCP_SERVER_PORT).into(),
+        (_, SocketAddr::V4(client)) if !client.ip().is_unspecified() => from,
+        _ => (Ipv4Addr::BROADCAST, DHCP_CLIENT_PORT).into(),
+    }
+}
+
+/// The UEFI machines that were offered iPXE and have not run it, with the time of the first offer. `None` means that
+/// the machine has been reported.
+#[derive(Debug, Default)]
+struct AwaitingIpxe(Mutex<BTreeMap<MacAddress, Option<Instant>>>);
+
+impl AwaitingIpxe {
+    fn offered(&self, mac: MacAddress, file: &str, now: Instant) {
+        let mut machines = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        if file.ends_with(tftp::FOR_UEFI) {
+            machines.entry(mac).or_insert(Some(now));
+        } else {
+            machines.remove(&mac);
+        }
+    }
+
+    /// Returns the machines whose time has run out, each only once.
+    fn overdue(&self, now: Instant) -> Vec<MacAddress> {
+        let mut machines = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let expire = |(mac, since): (&MacAddress, &mut Option<Instant>)| {
+            since.take_if(|since| now >= *since + IPXE_START_TIMEOUT).map(|_| *mac)
+        };
+        machines.iter_mut().filter_map(expire).collect()
+    }
 }
 
 #[cfg(test)]
@@ -266,6 +314,38 @@ mod tests {
         }
         // An ARM client is not supported.
         assert_eq!(answer(&discover(&[class(), architecture(11)]), DHCP_SERVER_PORT, &offer()), None);
+    }
+
+    #[test]
+    fn a_relayed_request_is_answered_through_the_relay() {
+        let id = DhcpOption::ClientIdentifier(vec![1, 2, 0, 0, 0, 0, 1]);
+        let mut request = discover(&[class(), id.clone()]);
+        let direct = answer(&request, DHCP_SERVER_PORT, &offer()).unwrap().2;
+        assert_eq!(destination(([0; 4], 68).into(), &direct).to_string(), "255.255.255.255:68");
+        request[GIADDR].copy_from_slice(&[10, 0, 7, 1]);
+        let circuit = [82, 4, 1, 2, 0, 9];
+        request.splice(request.len() - 1.., circuit.into_iter().chain([255]));
+        let bytes = answer(&request, DHCP_SERVER_PORT, &offer()).unwrap().2;
+        assert_eq!(destination(([10, 0, 0, 254], 67).into(), &bytes).to_string(), "10.0.7.1:67");
+        let reply = Message::decode(&mut Decoder::new(&bytes)).unwrap();
+        assert!(reply.flags().broadcast() && bytes.windows(6).any(|option| option == circuit));
+        assert_eq!(reply.opts().get(OptionCode::ClientIdentifier), Some(&id));
+    }
+
+    #[test]
+    fn firmware_that_never_starts_ipxe_is_reported_once() {
+        let (awaiting, start) = (AwaitingIpxe::default(), Instant::now());
+        let (stuck, fine) = (MacAddress([2, 0, 0, 0, 0, 1]), MacAddress([2, 0, 0, 0, 0, 2]));
+        for (mac, file) in [(stuck, "ipxe.efi"), (fine, "ipxe.efi"), (fine, &offer().script)] {
+            awaiting.offered(mac, file, start);
+        }
+        assert_eq!(awaiting.overdue(start), []);
+        // Firmware that retries must not postpone or repeat the report.
+        for (minutes, expected) in [(1, &[stuck][..]), (5, &[])] {
+            let now = start + IPXE_START_TIMEOUT * minutes;
+            awaiting.offered(stuck, "ipxe.efi", now);
+            assert_eq!(awaiting.overdue(now), expected);
+        }
     }
 
     #[test]

@@ -20,6 +20,8 @@ pub enum Event {
         /// The boot file name or script URL.
         file: String,
     },
+    /// UEFI firmware was offered iPXE, but did not start it.
+    IpxeNotStarted { mac: MacAddress },
     /// A machine fetched its iPXE script.
     Booting { mac: MacAddress, node: String },
     /// A machine started downloading the image.
@@ -49,6 +51,11 @@ impl fmt::Display for Event {
                 write!(f, "{mac}  unknown machine; it boots once it is added")
             }
             Self::Offered { mac, file } => write!(f, "{mac}  offered {file}"),
+            Self::IpxeNotStarted { mac } => write!(
+                f,
+                "{mac}  has not started iPXE, which is not signed; turn Secure Boot off, or boot from a disk \
+                 written with `stead image disk --secure-boot`"
+            ),
             Self::Booting { mac, node } => write!(f, "{mac}  booting as {node}"),
             Self::Loading { mac, node } => write!(f, "{mac}  {node} is downloading its image"),
             Self::Claimed { mac, node, to } => write!(f, "{mac}  {node} received its spec at {to}"),

@@ -25,9 +25,9 @@ const DEFAULT_BLOCK_SIZE: usize = 512;
 /// The largest block that fits in one Ethernet frame.
 const MAX_BLOCK_SIZE: usize = 1468;
 const MAX_TRANSFERS: usize = 64;
-/// How long to wait for an acknowledgement before retransmitting.
-const ACK_TIMEOUT: Duration = Duration::from_secs(1);
-const MAX_RETRANSMITS: u32 = 6;
+/// How long to wait for an acknowledgement before retransmitting. It doubles each time (RFC 1123, section 4.2.3.2).
+const ACK_TIMEOUT: Duration = Duration::from_millis(500);
+const MAX_RETRANSMITS: u32 = 4;
 
 /// A read request (RRQ).
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -188,7 +188,7 @@ async fn send(listen: IpAddr, to: SocketAddr, mut transfer: Transfer) -> io::Res
     let mut tries = 0;
     while let Some(next) = transfer.next() {
         socket.send(&next).await?;
-        match timeout(ACK_TIMEOUT, await_reply(&socket, &mut transfer)).await {
+        match timeout(ACK_TIMEOUT * (1 << tries), await_reply(&socket, &mut transfer)).await {
             Ok(Reply::Abort) => break,
             Ok(_) => tries = 0,
             Err(_) if tries == MAX_RETRANSMITS => break,
