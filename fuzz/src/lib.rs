@@ -49,7 +49,11 @@ use stead_model::{
 };
 use stead_node::api::{Route, route};
 use stead_one::{disks, document, instance, instance::raw, lxdrc, payload};
-use stead_os::{gpt::Table, mountinfo, qmp, qmp::Message as QmpMessage};
+use stead_os::{
+    gpt::{SectorSize, Table},
+    mountinfo, qmp,
+    qmp::Message as QmpMessage,
+};
 use stead_placement::{Policy, check, place, plan};
 use stead_switch::{
     control,
@@ -759,8 +763,10 @@ pub fn dhcp_messages(data: &[u8]) {
 
 /// A valid partition table or A/B slot selection must round-trip.
 pub fn disk_tables(data: &[u8]) {
-    if let Ok(table) = Table::parse(data) {
-        assert_eq!(Table::parse(&table.primary()).as_ref(), Ok(&table));
+    for size in [SectorSize::Bytes512, SectorSize::Bytes4096] {
+        if let Ok(table) = Table::parse(data, size) {
+            assert_eq!(Table::parse(&table.primary(), size).as_ref(), Ok(&table));
+        }
     }
     if let Some(choice) = BootChoice::from_block(data) {
         assert_eq!(BootChoice::from_block(&choice.to_block()), Some(choice));

@@ -120,7 +120,9 @@ pub fn import(file: &str, yaml: &str, name: ImageName) -> Result<Imported, SpecE
         ));
     }
     parts.skipped.extend(
-        from.kernel.ucode.map(|_| "CPU microcode: the firmware's version is used instead".to_owned()),
+        from.kernel
+            .ucode
+            .map(|_| "CPU microcode: add the package intel-microcode or amd64-microcode".to_owned()),
     );
     for image in &from.init {
         parts.init(image);

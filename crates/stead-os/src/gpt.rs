@@ -1,23 +1,51 @@
-//! Parses and serialises GUID partition tables (UEFI specification, chapter 5). Does no I/O, and supports only 512-byte
-//! sectors.
+//! Parses and serialises GUID partition tables (UEFI specification, chapter 5). Does no I/O.
 //!
 //! The `gpt` crate is not used because it renumbers partitions when writing and does not move the backup table after a
 //! disk has grown.
 
-/// The logical sector size. Disks with larger sectors store their tables at other offsets.
-pub const SECTOR: u64 = 512;
 /// The conventional number of partition entries.
 const ENTRIES: usize = 128;
 /// Size of a partition entry, in bytes.
 const ENTRY: usize = 128;
 /// Size of the header without padding, in bytes.
 const HEADER: usize = 92;
-/// Number of sectors in the partition entry array.
-const ENTRY_SECTORS: u64 = (ENTRIES * ENTRY) as u64 / SECTOR;
-/// Size of the primary GPT (header and entries), which starts at LBA 1.
-pub const PRIMARY_BYTES: usize = (1 + ENTRY_SECTORS as usize) * SECTOR as usize;
 /// Maximum length of a partition name, in UTF-16 code units.
 const NAME: usize = 36;
+
+/// The logical sector size of a disk, which is the unit of all LBAs.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub enum SectorSize {
+    #[default]
+    Bytes512 = 512,
+    Bytes4096 = 4096,
+}
+
+impl SectorSize {
+    pub const fn bytes(self) -> u64 {
+        self as u64
+    }
+
+    /// Returns the size in bytes of the primary GPT (header and entries), which starts at LBA 1.
+    pub const fn primary_bytes(self) -> usize {
+        self as usize + ENTRIES * ENTRY
+    }
+
+    /// Returns the number of sectors in the partition entry array.
+    const fn entry_sectors(self) -> u64 {
+        (ENTRIES * ENTRY) as u64 / self.bytes()
+    }
+}
+
+impl std::str::FromStr for SectorSize {
+    type Err = &'static str;
+    fn from_str(text: &str) -> Result<Self, Self::Err> {
+        match text {
+            "512" => Ok(Self::Bytes512),
+            "4096" => Ok(Self::Bytes4096),
+            _ => Err("expected 512 or 4096"),
+        }
+    }
+}
 
 /// A GUID in on-disk byte order, where the first three fields are little-endian.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
@@ -66,6 +94,7 @@ pub struct Partition {
 pub struct Table {
     /// The disk GUID.
     pub disk: Guid,
+    pub sector_size: SectorSize,
     /// The size of the disk in sectors when the table was written.
     pub sectors: u64,
     /// The partitions, sorted by number.
@@ -86,8 +115,8 @@ pub enum GptError {
 }
 
 impl Table {
-    /// Parses the primary GPT, given the [`PRIMARY_BYTES`] that start at LBA 1.
-    pub fn parse(copy: &[u8]) -> Result<Self, GptError> {
+    /// Parses the primary GPT, given the [`SectorSize::primary_bytes`] that start at LBA 1.
+    pub fn parse(copy: &[u8], sector_size: SectorSize) -> Result<Self, GptError> {
         let header = copy.get(..HEADER).ok_or(GptError::Missing)?;
         if !header.starts_with(b"EFI PART") {
             return Err(GptError::Missing);
@@ -101,7 +130,7 @@ impl Table {
         }
         let mut blank = header.to_vec();
         blank[16..20].fill(0);
-        let entries = copy.get(SECTOR as usize..PRIMARY_BYTES).ok_or(GptError::Corrupt)?;
+        let entries = copy.get(sector_size as usize..sector_size.primary_bytes()).ok_or(GptError::Corrupt)?;
         if u64::from(crc32fast::hash(&blank)) != number(header, 16, 4)
             || u64::from(crc32fast::hash(entries)) != number(header, 88, 4)
         {
@@ -110,6 +139,7 @@ impl Table {
         let partitions = (1..).zip(entries.chunks_exact(ENTRY)).filter(|(_, e)| e[..16] != [0; 16]);
         Ok(Self {
             disk: guid(header, 56),
+            sector_size,
             sectors: number(header, 32, 8).checked_add(1).ok_or(GptError::Corrupt)?,
             partitions: partitions.map(|(number, entry)| partition(number, entry)).collect(),
         })
@@ -118,12 +148,12 @@ impl Table {
     /// Returns the first sector after the primary GPT and all partitions.
     pub fn free_from(&self) -> u64 {
         let ends = self.partitions.iter().map(|p| p.last.saturating_add(1));
-        ends.max().unwrap_or_default().max(2 + ENTRY_SECTORS)
+        ends.max().unwrap_or_default().max(2 + self.sector_size.entry_sectors())
     }
 
     /// Returns the last usable LBA.
     pub fn last_usable(&self) -> u64 {
-        self.sectors.saturating_sub(2 + ENTRY_SECTORS)
+        self.sectors.saturating_sub(2 + self.sector_size.entry_sectors())
     }
 
     /// Serialises the primary GPT, which starts at LBA 1.
@@ -174,7 +204,7 @@ impl Table {
 
     /// Serialises a header, padded to one sector.
     fn header(&self, entries: &[u8], my_lba: u64, alternate_lba: u64, entries_at: u64) -> Vec<u8> {
-        let mut header = vec![0; SECTOR as usize];
+        let mut header = vec![0; self.sector_size as usize];
         let mut put = |at: usize, bytes: &[u8]| header[at..at + bytes.len()].copy_from_slice(bytes);
         put(0, b"EFI PART");
         // Revision 1.0.
@@ -182,7 +212,7 @@ impl Table {
         put(12, &(HEADER as u32).to_le_bytes());
         put(24, &my_lba.to_le_bytes());
         put(32, &alternate_lba.to_le_bytes());
-        put(40, &(2 + ENTRY_SECTORS).to_le_bytes());
+        put(40, &(2 + self.sector_size.entry_sectors()).to_le_bytes());
         put(48, &self.last_usable().to_le_bytes());
         put(56, &self.disk.0);
         put(72, &entries_at.to_le_bytes());
@@ -222,6 +252,9 @@ mod tests {
     use super::*;
     use proptest::prelude::*;
 
+    const SMALL: SectorSize = SectorSize::Bytes512;
+    const PRIMARY_BYTES: usize = SMALL.primary_bytes();
+
     fn table(sectors: u64) -> Table {
         let part = |number, first, last, name: &str| Partition {
             number,
@@ -232,7 +265,7 @@ mod tests {
             name: name.into(),
         };
         let partitions = vec![part(1, 2048, 4095, "one"), part(3, 4096, 8191, "drei ü")];
-        Table { disk: Guid::from_random([7; 16]), sectors, partitions }
+        Table { disk: Guid::from_random([7; 16]), sector_size: SMALL, sectors, partitions }
     }
 
     #[test]
@@ -240,12 +273,20 @@ mod tests {
         let table = table(100_000);
         let copy = table.primary();
         assert_eq!(copy.len(), PRIMARY_BYTES);
-        assert_eq!(Table::parse(&copy).as_ref(), Ok(&table));
+        assert_eq!(Table::parse(&copy, SMALL).as_ref(), Ok(&table));
         assert_eq!((table.free_from(), table.last_usable()), (8192, 99_966));
         let (at, second) = table.backup();
-        assert_eq!((at, at + second.len() as u64 / SECTOR), (99_967, 100_000));
+        assert_eq!((at, at + second.len() as u64 / 512), (99_967, 100_000));
         // The primary and the backup have the same entries.
-        assert_eq!(second[..ENTRIES * ENTRY], copy[SECTOR as usize..]);
+        assert_eq!(second[..ENTRIES * ENTRY], copy[512..]);
+    }
+
+    #[test]
+    fn large_sectors_shorten_the_entry_array() {
+        let table = Table { sector_size: SectorSize::Bytes4096, ..table(100_000) };
+        assert_eq!(Table::parse(&table.primary(), table.sector_size).as_ref(), Ok(&table));
+        let (at, backup) = table.backup();
+        assert_eq!((table.last_usable(), at, backup.len()), (99_994, 99_995, 5 * 4096));
     }
 
     #[test]
@@ -254,10 +295,10 @@ mod tests {
         for at in [9, 40, 60, 600, PRIMARY_BYTES - 1] {
             let mut damaged = copy.clone();
             damaged[at] ^= 1;
-            assert_eq!(Table::parse(&damaged), Err(GptError::Corrupt), "byte {at}");
+            assert_eq!(Table::parse(&damaged, SMALL), Err(GptError::Corrupt), "byte {at}");
         }
-        assert_eq!(Table::parse(&[0; PRIMARY_BYTES]), Err(GptError::Missing));
-        assert_eq!(Table::parse(&copy[..600]), Err(GptError::Corrupt));
+        assert_eq!(Table::parse(&[0; PRIMARY_BYTES], SMALL), Err(GptError::Missing));
+        assert_eq!(Table::parse(&copy[..600], SMALL), Err(GptError::Corrupt));
     }
 
     #[test]
@@ -273,7 +314,7 @@ mod tests {
             if head && copy.len() > 8 {
                 copy[..8].copy_from_slice(b"EFI PART");
             }
-            let _ = Table::parse(&copy);
+            let _ = Table::parse(&copy, SMALL);
         }
     }
 }

@@ -27,14 +27,11 @@ use stead_model::{
 };
 use stead_os::{
     gpt,
-    gpt::{Guid, SECTOR, Table},
+    gpt::{Guid, SectorSize, Table},
 };
 
 /// Partition alignment in bytes. It is a multiple of the physical block size of any drive.
 const ALIGNMENT: u64 = 1 << 20;
-/// Size of the EFI system partition. This is the smallest power of two that allows FAT32, and is ten times the space
-/// that GRUB and shim need.
-const ESP: u64 = 64 << 20;
 /// Size of the partition for the node spec tar. A node spec is at most 4 MiB.
 const SPEC: u64 = 5 << 20;
 /// Lower bound for the default slot size, which leaves space for larger images later.
@@ -42,6 +39,14 @@ const MIN_DEFAULT_SLOT: u64 = 512 << 20;
 
 /// Maximum slot size in bytes. A larger value was almost certainly given in the wrong unit.
 const MAX_SLOT: u64 = 1 << 41;
+
+/// Returns the size of the EFI system partition. UEFI requires FAT32, which has at least 65,525 clusters of one sector.
+const fn esp_bytes(sector_size: SectorSize) -> u64 {
+    match sector_size {
+        SectorSize::Bytes512 => 64 << 20,
+        SectorSize::Bytes4096 => 260 << 20,
+    }
+}
 
 /// Options for writing a disk image.
 #[derive(Clone, Default)]
@@ -55,6 +60,8 @@ pub struct Options {
     pub slot: Option<Bytes>,
     /// Whether to use the signed boot loaders that Secure Boot accepts.
     pub secure_boot: bool,
+    /// The logical sector size of the target disk. A BIOS boots only from 512-byte sectors.
+    pub sector_size: SectorSize,
 }
 
 /// The partition layout of a disk.
@@ -76,7 +83,7 @@ pub struct Extent {
 ///
 /// # Errors
 /// Fails if `slot` is smaller than the image or larger than the limit.
-pub fn layout(image: Bytes, slot: Option<Bytes>) -> Result<Layout> {
+pub fn layout(image: Bytes, slot: Option<Bytes>, sector_size: SectorSize) -> Result<Layout> {
     let slot = slot.map_or_else(|| image.0.saturating_mul(2).max(MIN_DEFAULT_SLOT), |slot| slot.0);
     if slot < image.0 {
         let reason = format!("{} is too small for the image, which needs {image}", Bytes(slot));
@@ -88,7 +95,7 @@ pub fn layout(image: Bytes, slot: Option<Bytes>) -> Result<Layout> {
     }
     let sizes = [
         (Partition::Bios, ALIGNMENT),
-        (Partition::Esp, ESP),
+        (Partition::Esp, esp_bytes(sector_size)),
         (Partition::State, ALIGNMENT),
         (Partition::Spec, SPEC),
         (Partition::A, slot.next_multiple_of(ALIGNMENT)),
@@ -109,7 +116,8 @@ impl Layout {
         self.partitions.iter().find(|extent| extent.part == part).map_or(0, |extent| extent.start.0)
     }
 
-    fn table(&self, disk: Guid) -> Table {
+    fn table(&self, disk: Guid, sector_size: SectorSize) -> Table {
+        let sector = sector_size.bytes();
         let partition = |extent: &Extent| gpt::Partition {
             number: extent.part.number(),
             kind: match extent.part {
@@ -118,13 +126,14 @@ impl Layout {
                 _ => Guid::LINUX,
             },
             id: partition_guid(disk, extent.part),
-            first: extent.start.0 / SECTOR,
-            last: (extent.start.0 + extent.size.0) / SECTOR - 1,
+            first: extent.start.0 / sector,
+            last: (extent.start.0 + extent.size.0) / sector - 1,
             name: extent.part.label().to_owned(),
         };
         Table {
             disk,
-            sectors: self.size.0 / SECTOR,
+            sector_size,
+            sectors: self.size.0 / sector,
             partitions: self.partitions.iter().map(partition).collect(),
         }
     }
@@ -157,13 +166,14 @@ pub fn write(store: &Store, image: &BootImage, options: &Options, to: &Path) -> 
     let arguments = format!("{ARGUMENTS} {}", options.arguments);
     grub::check_arguments(&arguments)?;
     let slot = image.slot(store)?;
-    let layout = layout(slot.size, options.slot)?;
+    let (sector_size, sector) = (options.sector_size, options.sector_size.bytes());
+    let layout = layout(slot.size, options.slot, sector_size)?;
     let spec = options.spec.as_deref().unwrap_or_default();
     if spec.len() as u64 > SPEC {
         return Err(ImageError::input("node spec", "too large for its partition"));
     }
     let bios = grub::Bios::link(&store.scratch()?)?;
-    let (boot, core) = bios.install_at(layout.start(Partition::Bios) / SECTOR)?;
+    let (boot, core) = bios.install_at(layout.start(Partition::Bios) / sector)?;
     let uefi = grub::for_uefi(options.secure_boot)?;
 
     let mut key = Key::new("disk 1");
@@ -176,7 +186,7 @@ pub fn write(store: &Store, image: &BootImage, options: &Options, to: &Path) -> 
         let _ = write!(id, "{byte:02x}");
         id
     });
-    let table = layout.table(guid);
+    let table = layout.table(guid, sector_size);
     let [a, b, c, d, ..] = guid.0;
     let volume = u32::from_le_bytes([a, b, c, d]);
 
@@ -184,12 +194,19 @@ pub fn write(store: &Store, image: &BootImage, options: &Options, to: &Path) -> 
     let config_path = format!("{}/grub.cfg", grub::CONFIG_DIR);
     let mut files: Vec<(&str, &[u8])> = uefi.iter().map(|(name, program)| (*name, &program[..])).collect();
     files.push((&config_path, config.as_bytes()));
-    let params = fat::Params { size: ESP as usize, cluster: 512, label: *b"STEAD-ESP  ", id: volume };
+    let params = fat::Params {
+        size: esp_bytes(sector_size) as usize,
+        sector_size,
+        cluster: sector as u32,
+        label: *b"STEAD-ESP  ",
+        id: volume,
+    };
     let esp = fat::filesystem(params, &files)?;
     let choice = BootChoice::mark_good(Slot::A).to_block();
     let params = fat::Params {
         size: ALIGNMENT as usize,
-        cluster: BootChoice::BYTES as u32,
+        sector_size,
+        cluster: (BootChoice::BYTES as u32).max(sector as u32),
         label: *b"STEAD-STATE",
         id: volume.wrapping_add(1),
     };
@@ -202,12 +219,12 @@ pub fn write(store: &Store, image: &BootImage, options: &Options, to: &Path) -> 
         let chunks: [(u64, &[u8]); 8] = [
             (0, &boot),
             (446, &table.protective_mbr()),
-            (SECTOR, &table.primary()),
+            (sector, &table.primary()),
             (layout.start(Partition::Bios), &core),
             (layout.start(Partition::Esp), &esp),
             (layout.start(Partition::State), &state),
             (layout.start(Partition::Spec), spec),
-            (second_at * SECTOR, &second),
+            (second_at * sector, &second),
         ];
         for (at, bytes) in chunks {
             write_sparse(file, at, bytes)?;
@@ -293,10 +310,16 @@ mod tests {
     use super::*;
     use proptest::prelude::*;
 
+    const SMALL: SectorSize = SectorSize::Bytes512;
+
+    fn layout(image: Bytes, slot: Option<Bytes>) -> Result<Layout> {
+        super::layout(image, slot, SMALL)
+    }
+
     #[test]
     fn partitions_are_where_the_boot_loader_expects_them() {
         let layout = layout(Bytes::mib(150), None).unwrap();
-        let table = layout.table(Guid::from_random([1; 16]));
+        let table = layout.table(Guid::from_random([1; 16]), SMALL);
         let shown: Vec<String> = table
             .partitions
             .iter()
@@ -311,7 +334,7 @@ mod tests {
         6 stead-b 1196032..=2244607
         ");
         assert_eq!(table.sectors, 2_246_656);
-        assert_eq!(Table::parse(&table.primary()), Ok(table));
+        assert_eq!(Table::parse(&table.primary(), SMALL), Ok(table));
     }
 
     #[test]
@@ -342,11 +365,11 @@ mod tests {
         #[test]
         fn partitions_are_contiguous_and_aligned(image in 1u64..1 << 40) {
             let layout = layout(Bytes(image), None).unwrap();
-            let table = layout.table(Guid::default());
+            let table = layout.table(Guid::default(), SMALL);
             for pair in table.partitions.windows(2) {
                 prop_assert_eq!(pair[0].last + 1, pair[1].first);
             }
-            prop_assert!(table.partitions.iter().all(|p| (p.first * SECTOR).is_multiple_of(ALIGNMENT) && p.last <= table.last_usable()));
+            prop_assert!(table.partitions.iter().all(|p| (p.first * 512).is_multiple_of(ALIGNMENT) && p.last <= table.last_usable()));
         }
     }
 }

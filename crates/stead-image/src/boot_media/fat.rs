@@ -7,12 +7,14 @@ use std::{
     io,
     io::{Cursor, Write},
 };
+use stead_os::gpt::SectorSize;
 
 /// Parameters for formatting a FAT filesystem.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Params {
     /// Total size in bytes.
     pub size: usize,
+    pub sector_size: SectorSize,
     /// Cluster size in bytes. A filesystem with more than 65,525 clusters is FAT32, which UEFI requires on hard disks.
     pub cluster: u32,
     /// The volume label.
@@ -31,6 +33,7 @@ pub(super) fn filesystem(params: Params, files: &[(&str, &[u8])]) -> Result<Vec<
 fn fill(bytes: &mut [u8], params: Params, files: &[(&str, &[u8])]) -> io::Result<()> {
     let mut disk = Cursor::new(bytes);
     let options = FormatVolumeOptions::new()
+        .bytes_per_sector(params.sector_size as u16)
         .bytes_per_cluster(params.cluster)
         .volume_label(params.label)
         .volume_id(params.id)
@@ -63,7 +66,13 @@ mod tests {
 
     #[test]
     fn output_is_readable_and_reproducible() {
-        let params = Params { size: 64 << 20, cluster: 512, label: *b"STEAD-ESP  ", id: 7 };
+        let params = Params {
+            size: 64 << 20,
+            sector_size: SectorSize::Bytes512,
+            cluster: 512,
+            label: *b"STEAD-ESP  ",
+            id: 7,
+        };
         let long = vec![7; 100_000];
         let files: [(&str, &[u8]); 2] = [("EFI/BOOT/BOOTX64.EFI", &long), ("EFI/debian/grub.cfg", b"boot\n")];
         let mut image = filesystem(params, &files).unwrap();
@@ -79,7 +88,13 @@ mod tests {
     /// The node edits this file in place without mounting the filesystem.
     #[test]
     fn small_file_is_contiguous() {
-        let params = Params { size: 1 << 20, cluster: 1024, label: *b"STEAD-STATE", id: 7 };
+        let params = Params {
+            size: 1 << 20,
+            sector_size: SectorSize::Bytes512,
+            cluster: 1024,
+            label: *b"STEAD-STATE",
+            id: 7,
+        };
         let block = BootChoice::mark_good(stead_model::metal::Slot::A).to_block();
         let image = filesystem(params, &[(BootChoice::FILE, &block)]).unwrap();
         let at = BootChoice::find(&image).unwrap();

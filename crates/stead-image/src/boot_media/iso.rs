@@ -18,6 +18,7 @@ use std::{
 };
 use stead_model::metal::ImageContents;
 use stead_os::Program;
+use stead_os::gpt::SectorSize;
 
 const XORRISO: Tool = Tool { name: "xorriso", package: "xorriso" };
 /// Size of the EFI boot filesystem. The El Torito catalog can describe at most 32 MiB.
@@ -58,7 +59,13 @@ pub fn write(store: &Store, image: &BootImage, options: &Options, to: &Path) -> 
     // When booting from a USB stick, GRUB reads its configuration from the EFI filesystem.
     let mut for_uefi: Vec<(&str, &[u8])> = programs.iter().map(|(name, bytes)| (*name, &bytes[..])).collect();
     for_uefi.push((&config_path, config.as_bytes()));
-    let params = Params { size: EFI_BYTES, cluster: 2048, label: *b"STEAD-EFI  ", id: EPOCH as u32 };
+    let params = Params {
+        size: EFI_BYTES,
+        sector_size: SectorSize::Bytes512,
+        cluster: 2048,
+        label: *b"STEAD-EFI  ",
+        id: EPOCH as u32,
+    };
     add("boot/efi.img".to_owned(), &fat::filesystem(params, &for_uefi)?)?;
     add("boot/bios.img".to_owned(), &grub::for_cd(&scratch)?)?;
     add(config_path.clone(), config.as_bytes())?;

@@ -9,6 +9,7 @@ mod fat;
 pub mod filesystem;
 mod grub;
 pub mod iso;
+mod microcode;
 pub mod nocloud;
 pub mod pxe;
 
@@ -94,7 +95,7 @@ impl BootImage {
             unbootable("no kernel that a boot loader can start; add one to the recipe, for example `kernel: {package: \
              linux-image-amd64}`")
         })?;
-        let initrd = bare_metal_initrd(store, &manifest)?;
+        let initrd = microcode::prepend(store, &manifest, bare_metal_initrd(store, &manifest)?)?;
         let image_layers = manifest.layers.iter().map(|layer| &layer.artifact.digest);
         let layers: Vec<PathBuf> = image_layers.chain(overlays).map(|digest| store.blob(digest)).collect();
         let contents = ImageContents {

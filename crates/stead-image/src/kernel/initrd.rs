@@ -176,7 +176,7 @@ pub(crate) fn hardware(scratch: &Scratch, layer: &Path, release: &str) -> Result
 }
 
 /// Extracts the given files from a squashfs layer.
-fn extract(
+pub(crate) fn extract(
     scratch: &Scratch,
     layer: &Path,
     name: &str,

@@ -15,14 +15,13 @@ use std::{
 use stead_model::{metal::Partition, node::DATA_LABEL, recipe::Filesystem};
 use stead_os::{
     gpt,
-    gpt::{Guid, SECTOR, Table},
+    gpt::{Guid, Table},
     loop_device,
 };
 
-/// Partition alignment, in sectors (1 MiB).
-const ALIGNMENT: u64 = 2048;
-/// Minimum size of the data partition, in sectors (256 MiB).
-const MIN_SECTORS: u64 = 512 << 10;
+const ALIGNMENT_BYTES: u64 = 1 << 20;
+/// Minimum size of the data partition.
+const MIN_BYTES: u64 = 256 << 20;
 /// Number of samples read from the free space, in addition to the signature offsets. They detect a previously used disk
 /// whose partition table was overwritten. On a hard disk this takes a few seconds, on first boot only.
 const SAMPLES: u64 = 500;
@@ -39,7 +38,8 @@ pub(super) fn ensure_exists(disk: &Path, table: &Table) -> io::Result<Option<Str
         return Ok(None);
     }
     let mut file = File::open(disk)?;
-    let sectors = file.seek(SeekFrom::End(0))? / SECTOR;
+    let sector = table.sector_size.bytes();
+    let sectors = file.seek(SeekFrom::End(0))? / sector;
     let Some(grown) = with_data(table, sectors) else {
         return Ok(Some(format!(
             "{} has no free space for a data partition: state will be lost at reboot",
@@ -47,7 +47,7 @@ pub(super) fn ensure_exists(disk: &Path, table: &Table) -> io::Result<Option<Str
         )));
     };
     let (first, last) = grown.partitions.last().map_or((0, 0), |data| (data.first, data.last));
-    let mut room = Region { file, start: first * SECTOR, size: (last + 1 - first) * SECTOR, at: 0 };
+    let mut room = Region { file, start: first * sector, size: (last + 1 - first) * sector, at: 0 };
     let content = probe_region(&mut room)?;
     if !is_usable(&content) {
         return Ok(Some(format!(
@@ -74,13 +74,15 @@ fn is_usable(content: &Content) -> bool {
 /// Returns the table with a data partition added for a disk of `sectors` sectors, or `None` if there is too little free
 /// space.
 fn with_data(table: &Table, sectors: u64) -> Option<Table> {
+    let sector = table.sector_size.bytes();
+    let alignment = ALIGNMENT_BYTES / sector;
     let mut grown = Table { sectors: sectors.max(table.sectors), ..table.clone() };
     // If the disk is larger than the image, skip the image's backup GPT.
     let used_end = if sectors > table.sectors { table.sectors } else { table.free_from() };
-    let first = used_end.next_multiple_of(ALIGNMENT);
+    let first = used_end.next_multiple_of(alignment);
     // Align the end too, so that the partition holds a whole number of filesystem blocks.
-    let last = (grown.last_usable() + 1) / ALIGNMENT * ALIGNMENT;
-    if last < first + MIN_SECTORS {
+    let last = (grown.last_usable() + 1) / alignment * alignment;
+    if last < first + MIN_BYTES / sector {
         return None;
     }
     let Guid(mut id) = table.disk;
@@ -101,10 +103,11 @@ fn with_data(table: &Table, sectors: u64) -> Option<Table> {
 /// before the primary GPT is changed, and the `gpt` kernel argument makes the kernel fall back to the backup.
 fn write(disk: &Path, table: &Table) -> io::Result<()> {
     let file = File::options().read(true).write(true).open(disk)?;
+    let sector = table.sector_size.bytes();
     let (at, second) = table.backup();
-    file.write_all_at(&second, at * SECTOR)?;
+    file.write_all_at(&second, at * sector)?;
     file.sync_all()?;
-    file.write_all_at(&table.primary(), SECTOR)?;
+    file.write_all_at(&table.primary(), sector)?;
     file.sync_all()?;
     drop(file);
     loop_device::reread_partitions(disk).map_err(io::Error::other)
@@ -181,7 +184,7 @@ mod tests {
             last: 100 * MIB - 1,
             name: Partition::B.label().into(),
         };
-        Table { disk: Guid([1; 16]), sectors, partitions: vec![b] }
+        Table { disk: Guid([1; 16]), sector_size: gpt::SectorSize::Bytes512, sectors, partitions: vec![b] }
     }
 
     #[test]
@@ -192,10 +195,7 @@ mod tests {
         assert_eq!((data.number, data.name.as_str()), (7, "stead-data"));
         assert_eq!((data.first, data.last + 1), (101 * MIB, 10 * 1024 * MIB - MIB));
         let (at, copy) = table(101 * MIB).backup();
-        assert!(
-            data.first >= at + copy.len() as u64 / SECTOR,
-            "the data partition overlaps the old backup GPT"
-        );
+        assert!(data.first >= at + copy.len() as u64 / 512, "the data partition overlaps the old backup GPT");
         assert_eq!(grown.sectors, 10 * 1024 * MIB);
         assert!(data.last <= grown.last_usable());
         // A disk that is no larger than the image.

@@ -24,7 +24,7 @@ use stead_model::{
 };
 use stead_os::{
     LoopDevice, PathContext, PathError,
-    gpt::{PRIMARY_BYTES, SECTOR, Table},
+    gpt::{SectorSize, Table},
     loop_device,
     poll::poll_until_blocking,
 };
@@ -216,10 +216,12 @@ fn partition(disk: &Path, part: Partition) -> Option<PathBuf> {
 }
 
 fn read_table(disk: &Path) -> Option<Table> {
-    let mut copy = vec![0; PRIMARY_BYTES];
+    let size = Path::new(SYS_BLOCK).join(disk.file_name()?).join("queue/logical_block_size");
+    let size: SectorSize = fs::read_to_string(size).ok()?.trim().parse().ok()?;
+    let mut copy = vec![0; size.primary_bytes()];
     let mut file = File::open(disk).ok()?;
-    file.seek(SeekFrom::Start(SECTOR)).and_then(|_| file.read_exact(&mut copy)).ok()?;
-    Table::parse(&copy).ok()
+    file.seek(SeekFrom::Start(size.bytes())).and_then(|_| file.read_exact(&mut copy)).ok()?;
+    Table::parse(&copy, size).ok()
 }
 
 fn mount(device: &Path, filesystem: &'static str) -> Result<(), BootError> {

@@ -15,6 +15,7 @@ use stead_model::{
     Bytes, ImageName,
     metal::{Partition, cmdline},
 };
+use stead_os::gpt::SectorSize;
 
 /// Write a bootable disk image for a bare-metal machine (BIOS and UEFI).
 ///
@@ -31,6 +32,9 @@ pub struct Disk {
     /// Use signed boot loaders for machines with Secure Boot.
     #[arg(long)]
     secure_boot: bool,
+    /// Logical sector size of the target disk. A disk with 4096-byte sectors boots only with UEFI.
+    #[arg(long, value_name = "512|4096", default_value = "512")]
+    sector_size: SectorSize,
     /// Write qcow2 instead of a raw image. Without --spec, the node takes its spec from a cloud's user data.
     #[arg(long)]
     qcow2: bool,
@@ -112,6 +116,7 @@ impl Run for Disk {
             arguments: self.common.arguments(app)?,
             slot: self.slot_size,
             secure_boot: self.secure_boot,
+            sector_size: self.sector_size,
         };
         let has_spec = options.spec.is_some();
         let write = if self.qcow2 { disk::write_qcow2 } else { disk::write };

@@ -1,12 +1,12 @@
 //! Tests with the hardware and firmware of ordinary machines, as far as QEMU emulates them.
 
 use super::{
-    IDLE, KERNEL_ARGUMENTS, Lan, QEMU, Server, UEFI, in_netns,
+    IDLE, KERNEL_ARGUMENTS, Lan, Machine, QEMU, Server, UEFI, in_netns,
     operation::{json, stead},
-    stead_in_netns,
+    stead_in_netns, try_a_broken_image,
 };
 use crate::common::{World, decode_output};
-use std::{fs, fs::File, time::SystemTime};
+use std::{fs, fs::File, process::Command, time::SystemTime};
 use stead_testkit::{host::run, stead_test, wait};
 
 #[stead_test(vm, programs(QEMU, "ip", "dnsmasq", "grub-mkimage", "ssh", "ssh-keygen"), long)]
@@ -68,11 +68,11 @@ fn a_small_pc_with_a_flat_battery_boots_from_its_sd_card() {
     assert!(!machine.wait_for_reboot().contains("Rebooting in"));
 }
 
-/// The DHCP server runs on the same host as `stead serve`, and has no boot options.
-#[stead_test(vm, programs(QEMU, "ip", "dnsmasq"), long)]
-fn uefi_boots_over_http_beside_a_dhcp_server() {
-    let w = World::new(&["base"]);
-    let lan = Lan::with("t-http", &["--bind-interfaces"]);
+/// QEMU options that make UEFI use its own network stack, which needs a source of random numbers.
+const NO_BOOT_ROM: [&str; 4] = ["-global", "virtio-net-pci.romfile=", "-device", "virtio-rng-pci"];
+
+/// Starts `stead serve` next to the network's DHCP server, which has no boot options.
+fn serve_with_proxy_dhcp(w: &World, lan: &Lan) -> Server {
     let has_dhcp =
         || in_netns(lan.name, "grep").args(["-q", ":0043 ", "/proc/net/udp"]).status().unwrap().success();
     wait::within(wait::SOON, "dnsmasq listens", has_dhcp);
@@ -81,14 +81,21 @@ fn uefi_boots_over_http_beside_a_dhcp_server() {
     fs::write(specs.join("52-54-00-00-00-01.json"), IDLE).unwrap();
     let serve = ["serve", specs.to_str().unwrap(), "--image", "base", "--listen", Lan::SERVER, "--json"];
     let serve = [&serve[..], &["--cmdline", KERNEL_ARGUMENTS, "--tftp", "--proxy-dhcp", "lan"]].concat();
-    let server = Server::start(&w, stead_in_netns(&w, lan.name, &serve));
+    Server::start(w, stead_in_netns(w, lan.name, &serve))
+}
+
+#[stead_test(vm, programs(QEMU, "ip", "dnsmasq"), long)]
+fn uefi_boots_over_http_beside_a_dhcp_server() {
+    let w = World::new(&["base"]);
+    let lan = Lan::with("t-http", &["--bind-interfaces"]);
+    let server = serve_with_proxy_dhcp(&w, &lan);
     let disk = w.state.join("disk.raw");
     File::create(&disk).unwrap().set_len(1 << 30).unwrap();
     // The firmware tries PXE first, so give that nothing to load.
     let mut block = in_netns(lan.name, "nft");
     let rules = "add table ip t; add chain ip t c { type filter hook input priority 0; }; add rule ip t c udp dport 69 reject";
     assert!(block.arg(rules).status().unwrap().success());
-    let plain = ["-bios", UEFI, "-global", "virtio-net-pci.romfile=", "-device", "virtio-rng-pci"];
+    let plain = [&["-bios", UEFI], &NO_BOOT_ROM[..]].concat();
     let machine = lan.machine(&w, 1, &disk, &plain);
     wait::within(wait::EMULATED * 2, "the node runs", || machine.text().contains("] running"));
     let events = server.events();
@@ -116,4 +123,55 @@ fn a_netbooted_machine_gets_the_time_and_powers_off() {
     let down = stead(&w, &lan, &["down", "t-time", "--keep-disks"]);
     assert_eq!(down.code, 0, "{down:?}");
     assert!(machine.wait_for_reboot().contains("Power down"));
+}
+
+#[stead_test(vm, programs(QEMU, "grub-mkimage"), long)]
+fn a_disk_with_large_sectors_boots_an_image_with_microcode() {
+    let w = World::new(&["base"]);
+    let recipe = "name: t-microcode\nextends: base\nbase:\n  debian:\n    suite: trixie\n    \
+                  components: [main, non-free-firmware]\n    packages: [intel-microcode, amd64-microcode]\n";
+    w.ok(&["image", "build", &w.file("recipe", recipe)]);
+    let spec = w.file("node", r#"{"schema":1,"cluster":"c","name":"n1","root":{"disk":"data"}}"#);
+    let path = |name: &str| w.state.join(name).display().to_string();
+    let write = ["image", "disk", "t-microcode", "--output", &path("disk.raw"), "--spec", &spec];
+    w.ok(&[&write[..], &["--cmdline", KERNEL_ARGUMENTS, "--sector-size", "4096"]].concat());
+    w.ok(&["image", "pxe", "t-microcode", "--output", &path("pxe")]);
+    w.ok(&["image", "rm", "t-microcode"]);
+    let initrd = fs::read(path("pxe/initrd")).unwrap();
+    let contents = |name: &[u8]| {
+        let at = initrd.windows(name.len()).position(|found| found == name).unwrap();
+        &initrd[(at + name.len()).next_multiple_of(16)..][..4]
+    };
+    // AMD's container has a magic number, and Intel's header has the version 1.
+    assert_eq!(contents(b"kernel/x86/microcode/AuthenticAMD.bin\0"), b"DMA\0");
+    assert_eq!(contents(b"kernel/x86/microcode/GenuineIntel.bin\0"), [1, 0, 0, 0]);
+
+    let disk = File::options().read(true).write(true).open(path("disk.raw")).unwrap();
+    disk.set_len(4 << 30).unwrap();
+    try_a_broken_image(&disk);
+    let drive = format!("file={},if=none,id=d,format=raw", path("disk.raw"));
+    let device = "virtio-blk-pci,drive=d,logical_block_size=4096,physical_block_size=4096";
+    let options = ["-bios", UEFI, "-drive", &drive, "-device", device];
+    let boot = |name| Machine::boot(&w, name, Command::new(QEMU), &options);
+    assert!(boot("trial").wait_for_reboot().contains("rolling back from image"));
+    let machine = boot("good");
+    machine.expect_output("] running");
+    let console = machine.text();
+    assert!(console.contains("has been formatted") && !console.contains("is on trial"), "{console}");
+}
+
+#[stead_test(vm, programs(QEMU, "ip", "dnsmasq"), long)]
+fn netboot_under_secure_boot_is_reported_with_its_reason() {
+    let w = World::new(&["base"]);
+    let lan = Lan::with("t-secure", &["--bind-interfaces"]);
+    let server = serve_with_proxy_dhcp(&w, &lan);
+    let variables = w.state.join("variables.fd");
+    fs::copy("/usr/share/OVMF/OVMF_VARS_4M.ms.fd", &variables).unwrap();
+    let code = "if=pflash,format=raw,readonly=on,file=/usr/share/OVMF/OVMF_CODE_4M.secboot.fd";
+    let variables = format!("if=pflash,format=raw,file={}", variables.display());
+    let firmware = ["-M", "q35,smm=on", "-drive", code, "-drive", &variables];
+    let machine = lan.diskless(&w, 1, &[&firmware[..], &NO_BOOT_ROM].concat());
+    machine.expect_output("Access Denied");
+    let is_reported = || server.events().iter().any(|event| event["event"] == "ipxe-not-started");
+    wait::within(wait::EMULATED, "the server reports the machine", is_reported);
 }

@@ -21,7 +21,7 @@ use std::{
     process::{Child, ChildStderr, Command, Stdio},
 };
 use stead_model::metal::{BootChoice, Partition, Slot};
-use stead_os::gpt::{PRIMARY_BYTES, SECTOR, Table};
+use stead_os::gpt::{SectorSize, Table};
 use stead_testkit::{
     host::{command, run},
     stead_test, wait,
@@ -96,10 +96,14 @@ fn drive(disk: &Path) -> String {
 
 /// Returns a partition's byte offset.
 fn start(disk: &File, part: Partition) -> u64 {
-    let mut copy = vec![0; PRIMARY_BYTES];
-    disk.read_exact_at(&mut copy, SECTOR).unwrap();
-    let table = Table::parse(&copy).unwrap();
-    table.partitions.iter().find(|partition| partition.number == part.number()).unwrap().first * SECTOR
+    let read = |size: SectorSize| {
+        let mut copy = vec![0; size.primary_bytes()];
+        disk.read_exact_at(&mut copy, size.bytes()).unwrap();
+        Table::parse(&copy, size)
+    };
+    let table = read(SectorSize::Bytes512).or_else(|_| read(SectorSize::Bytes4096)).unwrap();
+    let partition = table.partitions.iter().find(|partition| partition.number == part.number());
+    partition.unwrap().first * table.sector_size.bytes()
 }
 
 /// Writes an image with a corrupt top layer to slot B and marks it for a trial boot, as `stead reboot --image` would.
