@@ -520,6 +520,16 @@ impl Store {
         Ok(artifact)
     }
 
+    /// Stores the contents of a pipe until the next garbage collection, and returns the blob's path. `label` names the
+    /// pipe in errors.
+    pub fn spool(&self, label: &str, stream: &mut dyn Read) -> Result<PathBuf> {
+        let _shared = self.lock_shared()?;
+        let scratch = self.scratch()?;
+        let path = scratch.path("stream");
+        io::copy(stream, &mut File::create(&path).at("create", &path)?).at("copy", label)?;
+        Ok(self.blob(&self.adopt(&path)?.digest))
+    }
+
     /// Copies a file into the store.
     pub(crate) fn copy_in(&self, source: &Path, scratch: &Scratch) -> Result<Artifact> {
         let mut from = File::open(source).at("open", source)?;

@@ -4,6 +4,7 @@ use crate::{
     common::{World, decode_output},
     machine::{CONTAINER, command, phase},
     machine_faults::{GATEWAY_IS_REACHABLE, kill_passt},
+    registry::Registry,
 };
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
@@ -144,12 +145,42 @@ fn container_image_runs_in_a_namespace() {
     let script = ["--", "/bin/sh", "-c", "busybox id -un; busybox pwd; exit 9"];
     let done = decode_output(command(&w, &[&run[..], &script].concat()).output().unwrap());
     assert_eq!((done.code, done.stdout.as_str()), (9, "web\n/srv/new\n"), "{done:?}");
+    let piped = |input: Stdio| {
+        let mut run = command(&w, &[&run[..4], &["-"], &script].concat());
+        decode_output(run.stdin(input).output().unwrap())
+    };
+    let done = piped(fs::File::open(&archive).unwrap().into());
+    assert_eq!((done.code, done.stdout.as_str()), (9, "web\n/srv/new\n"), "{done:?}");
+    let empty = piped(Stdio::null());
+    assert!(empty.code == 2 && empty.stderr.contains("stdin is not a container image"), "{empty:?}");
     w.ok(&[&run[..], &["-d", "--name", "served"]].concat());
     eventually("the command's output is on the console", || {
         w.ok(&["machine", "console", "served"]).contains("hello from /srv/new")
     });
     w.ok(&["machine", "rm", "--force", "served"]);
     assert_no_traces(w.state.to_str().unwrap());
+}
+
+#[stead_test(host, programs("docker-registry"))]
+fn image_from_a_registry_is_pulled_once() {
+    let w = prepared();
+    let recipe = CONTAINER.replace("test-container", "test-pushed");
+    w.ok(&["image", "build", &w.file("container", &recipe)]);
+    let registry = Registry::start(&w.state, "", "");
+    let reference = format!("localhost:{}/team/once_only:1", registry.port);
+    w.ok(&["image", "push", "test-pushed", &reference]);
+    w.ok(&["image", "rm", "test-pushed"]);
+    let run =
+        ["machine", "run", "--backend", "namespace", &reference, "--", "/bin/sh", "-c", "echo $GREETING"];
+    assert_eq!(w.ok(&run), "hello\n");
+    drop(registry);
+    assert_eq!(w.ok(&run), "hello\n");
+    let list = w.ok(&["image", "ls"]);
+    w.ok(&[
+        "image",
+        "rm",
+        list.split_whitespace().find(|word| word.starts_with("pulled-onceonly-")).unwrap(),
+    ]);
 }
 
 /// Returns a process's lowest resource usage over one second. A single sample could be too high, because finished

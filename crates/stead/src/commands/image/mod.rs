@@ -10,7 +10,7 @@ mod iso;
 mod load;
 mod ls;
 pub mod missing;
-mod pull;
+pub mod pull;
 mod push;
 mod pxe;
 mod recipes;

@@ -15,6 +15,7 @@ mod ls;
 mod rm;
 mod run;
 mod screenshot;
+mod source;
 mod ssh_config;
 mod ssh_server;
 mod start;

@@ -1,6 +1,6 @@
 //! `stead machine run`.
 
-use super::start::wait;
+use super::{source, start::wait};
 use crate::{
     cli::{App, Exit, Run},
     commands::{
@@ -27,25 +27,21 @@ use std::{
     path::{Path, PathBuf},
     thread,
 };
-use stead_image::builtin_recipe;
 use stead_machine::{
     Machine, MachineError, Terminal, backend, backend::LaunchPlan, host::HostFacts, supervise,
     supervise::StopSignals,
 };
-use stead_model::recipe::RecipeKind;
 use stead_model::{
-    Bytes, ImageName, MachineFile, Memory, NodeName,
+    Bytes, MachineFile, Memory, NodeName,
     agent::ExecRequest,
     cluster::{Backend, BackendChoice},
     machine::{ConsoleRate, Cpus, DiskArg, JailArg, MachineType, NicArg, PublishArg, RngArg},
     mounts::MountArg,
-    recipe::OciBase,
 };
 use stead_os::{PathContext, chain};
 use stead_standalone::{
     BootSource, Completion, Detached, MachineParams, MachineRecord, Program, ResolvedMachine, Startup,
-    TempMachineDir, TerminalSize, check_no_pipes, is_boot_disk, may_drop_connections,
-    parse_container_reference,
+    TempMachineDir, TerminalSize, check_no_pipes, may_drop_connections,
 };
 
 /// Exit code for a guest kernel panic.
@@ -72,7 +68,8 @@ const ESCAPE: u8 = 0x1d;
 #[command(verbatim_doc_comment)]
 pub struct Start {
     /// An image name, a bootable disk, a kernel file (vmlinux or bzImage), or a container image. The machine writes to
-    /// the disk. A container image is an OCI layout (directory or tar) or the output of `docker save`; append `:TAG` if it holds several images.
+    /// the disk. A container image is an OCI layout (directory or tar) or the output of `docker save`; append `:TAG` if
+    /// it holds several images. Use `-` to read it from stdin. `REGISTRY/NAME:TAG` is pulled on first use.
     #[arg(value_name = "IMAGE|CONTAINER|DISK|KERNEL", required_unless_present = "spec", value_parser = NonEmptyStringValueParser::new())]
     what: Option<String>,
     /// Read settings from a machine file. Command-line options extend or override it.
@@ -367,31 +364,7 @@ impl Start {
         // Paths on the command line are relative to the current directory, not to the machine file.
         let here = |path: &Path| app.context.absolute(path);
         if let Some(what) = self.what {
-            (file.image, file.container, file.kernel) = (None, None, None);
-            // A file takes precedence over a built-in image that is not in the store yet.
-            let builtin = builtin_recipe(&what).filter(|_| !here(what.as_ref()).exists());
-            if let Some(recipe) =
-                builtin.as_ref().filter(|it| it.kind == RecipeKind::Container && !self.dry_run)
-            {
-                missing::ensure(app, &recipe.name)?;
-            }
-            if let Some(archive) = archive(app, &what) {
-                file.container = Some(archive);
-            } else if is_image(app, &what) || builtin.is_some_and(|it| it.kind == RecipeKind::Node) {
-                file.image = what.parse().ok();
-            } else if let Some(container) = parse_container_reference(&what, here) {
-                file.container = Some(container);
-            } else if is_boot_disk(&here(what.as_ref())) {
-                let disk = DiskArg { path: here(what.as_ref()), ..DiskArg::default() };
-                file.disks.insert(0, disk);
-            } else if here(what.as_ref()).exists() {
-                file.kernel = Some(here(what.as_ref()));
-            } else {
-                return Err(Error::bad_input_hint(
-                    format!("image or file {what} not found"),
-                    "list the images with `stead image ls`, or pass the path of a container image or kernel",
-                ));
-            }
+            source::select(app, &what, self.dry_run, &mut file)?;
         }
         let flags = [
             ("cmdline", "--cmdline", self.cmdline.is_some()),
@@ -448,20 +421,6 @@ impl Start {
         }
         Ok((file, base))
     }
-}
-
-/// Returns the archive of the container image named `what`, if that image is in the store.
-fn archive(app: &App, what: &str) -> Option<OciBase> {
-    let name = what.parse().ok()?;
-    let store = app.host.stores().of(&name).ok()?;
-    let (_, manifest) = store.manifest(&name).ok()?;
-    let path = store.blob(&manifest.container?.archive.digest);
-    Some(OciBase { path: path.display().to_string(), reference: None })
-}
-
-fn is_image(app: &App, what: &str) -> bool {
-    let Ok(name) = what.parse::<ImageName>() else { return false };
-    app.host.stores().contains(&name).unwrap_or(false)
 }
 
 /// Where the serial console of a foreground machine is connected.

@@ -91,14 +91,14 @@ impl Fixture {
 }
 
 /// A running registry that is killed on drop.
-struct Registry {
+pub struct Registry {
     process: Child,
-    port: u16,
+    pub port: u16,
 }
 
 impl Registry {
     /// Starts a registry that stores its files in `dir`. `http` and `more` are added to its configuration.
-    fn start(dir: &Path, http: &str, more: &str) -> Self {
+    pub fn start(dir: &Path, http: &str, more: &str) -> Self {
         let config = dir.join("registry.yml");
         let storage = dir.join("registry");
         let text = format!(
