@@ -17,6 +17,7 @@ use std::{
 };
 use stead_testkit::{
     host::run,
+    skip::{Skip, skip},
     stead_test,
     wait::{EMULATED, within},
 };
@@ -142,7 +143,7 @@ fn an_incus_rack_forms_by_itself_and_is_updated_and_scaled() {
     w.ok(&["image", "rm", &next]);
 }
 
-/// Timeouts for control planes that share two emulated CPUs.
+/// Timeouts for emulated control planes.
 const SLOW_COMPONENTS: &str = "
   components:
     etcd: {arguments: {heartbeat-interval: '1000', election-timeout: '10000'}}
@@ -151,6 +152,10 @@ const SLOW_COMPONENTS: &str = "
 
 #[stead_test(vm, programs(QEMU, "ip", "dnsmasq", "curl"), alone, long)]
 fn a_kubernetes_rack_survives_a_failure_an_update_and_a_power_cut() {
+    // With two CPUs, three emulated API servers are so slow that their requests time out.
+    if std::thread::available_parallelism().unwrap().get() < 4 {
+        skip(Skip::Other("needs a CPU for each of its four emulated machines".into()));
+    }
     let w = World::new(&["kubernetes-node"]);
     let settings = format!("kubernetes:\n  control_planes: 3\n  api_address: 10.99.0.50{SLOW_COMPONENTS}");
     let rack = Rack::new(&w, "t-krack", "2560", &settings);
