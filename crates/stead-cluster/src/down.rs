@@ -12,7 +12,7 @@ use crate::{
 use futures_util::future::join_all;
 use std::fs;
 use stead_agent::Client;
-use stead_files::state;
+use stead_files::{Lock, state};
 use stead_machine::supervise;
 use stead_model::{ClusterName, NodeName};
 use stead_network::{HostNetworkSpec, host_routes};
@@ -60,11 +60,33 @@ pub async fn down(
         let _ = fs::remove_file(layout.lock());
         return Ok(());
     }
+    let guards = tear_down(&layout, mode, events).await?;
+    if mode != DownMode::Delete {
+        return Ok(());
+    }
+    events.step("files");
+    let (dir, trash) = (layout.dir(), layout.trash());
+    state::check_unmounted(&dir)?;
+    fs::rename(&dir, &trash).map_err(ClusterError::file("remove", &dir))?;
+    drop(guards);
+    state::remove_tree(&trash)?;
+    let _ = fs::remove_file(layout.lock());
+    Ok(())
+}
+
+/// Stops the machines and removes the network, but leaves the cluster's directory. The caller holds the cluster's lock.
+/// Returns the machines' locks.
+pub(crate) async fn tear_down(
+    layout: &Layout,
+    mode: DownMode,
+    events: &Events,
+) -> Result<Vec<Lock>, ClusterError> {
+    let cluster = layout.cluster();
     if mode == DownMode::KeepDisks
-        && let Ok(Some(record)) = Record::load(&layout)
+        && let Ok(Some(record)) = Record::load(layout)
     {
         // Record this first, so that `up --all` skips the cluster even if stopping it fails.
-        Record { stopped: true, ..record }.save(&layout)?;
+        Record { stopped: true, ..record }.save(layout)?;
     }
     events.step("nodes");
     let nodes = layout.existing_nodes()?;
@@ -73,8 +95,8 @@ pub async fn down(
     stead_os::process_state::raise_open_file_limit();
     nodes.iter().for_each(|node| events.node(node, "stopping", ""));
     let stopped = match mode {
-        DownMode::Delete => machines::kill_all(&layout, &nodes).await?,
-        DownMode::KeepDisks | DownMode::UntilBoot => stop_cleanly(&layout, &nodes).await,
+        DownMode::Delete => machines::kill_all(layout, &nodes).await?,
+        DownMode::KeepDisks | DownMode::UntilBoot => stop_cleanly(layout, &nodes).await,
     };
     for (node, result) in nodes.iter().zip(&stopped) {
         match result {
@@ -85,7 +107,7 @@ pub async fn down(
     errors.extend(stopped.into_iter().filter_map(Result::err));
     if errors.iter().any(|e| matches!(e, ClusterError::StateNotSaved { .. })) {
         // A node whose state could not be saved is still running and needs the network.
-        return ClusterError::all(errors);
+        return ClusterError::all(errors).map(|()| Vec::new());
     }
     // Hold the machines' locks until their directories are deleted.
     let mut guards = Vec::new();
@@ -98,10 +120,10 @@ pub async fn down(
     events.step("network");
     // Remove the network first. Deleting the namespace together with all its links is much faster than deleting the
     // links one by one.
-    if let Err(e) = network_down(&layout, cluster, events).await {
+    if let Err(e) = network_down(layout, cluster, events).await {
         errors.push(e);
     }
-    if let Err(e) = machines::clean_up_all(&layout, &nodes).await {
+    if let Err(e) = machines::clean_up_all(layout, &nodes).await {
         errors.push(e);
     }
     let layers = layout.layers();
@@ -111,26 +133,16 @@ pub async fn down(
     }
     if !errors.is_empty() {
         // Keep the state files, so that another `down` can remove what is left.
-        return ClusterError::all(errors);
+        return ClusterError::all(errors).map(|()| Vec::new());
     }
-    warn_of_forgotten_remote(&layout, &nodes, events);
+    warn_of_forgotten_remote(layout, &nodes, events);
     if mode == DownMode::Delete {
-        machines::discard_all(&layout, &nodes).await?;
+        machines::discard_all(layout, &nodes).await?;
     }
     let name = cluster.clone();
     blocking("wait for the systemd scope", move || supervise::wait_for_scope_removal(&name)).await?;
-    claim::release(&layout);
-    if mode != DownMode::Delete {
-        return Ok(());
-    }
-    events.step("files");
-    let (dir, trash) = (layout.dir(), layout.trash());
-    state::check_unmounted(&dir)?;
-    fs::rename(&dir, &trash).map_err(ClusterError::file("remove", &dir))?;
-    drop(guards);
-    state::remove_tree(&trash)?;
-    let _ = fs::remove_file(layout.lock());
-    Ok(())
+    claim::release(layout);
+    Ok(guards)
 }
 
 /// Warns if the cluster ran on a remote that is no longer configured. The cluster's resources on that remote cannot be

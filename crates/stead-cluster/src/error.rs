@@ -4,7 +4,7 @@ mod request;
 mod runtime;
 mod unhealthy;
 
-pub use request::{FileProblem, ManifestProblem, NodeProblem, RequestError};
+pub use request::{FileProblem, ManifestProblem, NodeProblem, RequestError, SnapshotProblem};
 pub use runtime::{ClientConfigError, NotUp, RebootError};
 pub use unhealthy::Unhealthy;
 

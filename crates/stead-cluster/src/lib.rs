@@ -31,6 +31,7 @@ pub mod preflight;
 pub mod reboot;
 #[cfg(test)]
 mod scenarios;
+pub mod snapshot;
 pub mod state;
 pub mod status;
 pub mod support;

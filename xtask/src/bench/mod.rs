@@ -82,6 +82,11 @@ const BENCHMARKS: &[Benchmark] = &[
         description: "up of Kubernetes on 3 and 21 namespace nodes; adding a node, rebooting, idle usage",
         run: rows::kubernetes::run,
     },
+    Benchmark {
+        name: "snapshots",
+        description: "Kubernetes and Incus clusters from a snapshot, and ten copies at once",
+        run: rows::snapshots::run,
+    },
     Benchmark { name: "rebuild", description: "image build when nothing changed", run: rows::rebuild::run },
     Benchmark {
         name: "overlay",

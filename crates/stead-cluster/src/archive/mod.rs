@@ -8,6 +8,7 @@
 //! ```
 //! Unpacking it creates a stopped cluster, which `up` can start.
 
+pub(crate) mod contents;
 mod scan;
 
 use crate::{
@@ -16,6 +17,7 @@ use crate::{
     error::{FileProblem, RequestError},
     up::UpRequest,
 };
+use contents::{COPY_TIMEOUT, FILES, command};
 use rustix::fs::{AtFlags, CWD, Mode, OFlags, linkat, open};
 use std::{
     collections::BTreeMap,
@@ -24,8 +26,7 @@ use std::{
         fd::AsRawFd,
         unix::{ffi::OsStrExt, fs::PermissionsExt},
     },
-    path::{Component, Path, PathBuf},
-    time::Duration,
+    path::{Path, PathBuf},
 };
 use stead_files::state;
 use stead_image::{Store, store::artifacts};
@@ -34,12 +35,8 @@ use stead_model::{ClusterName, Digest, ImageName};
 use stead_os::Program;
 use tempfile::{NamedTempFile, TempDir};
 
-/// Timeout for tar and cp. Disks can be very large.
-const COPY_TIMEOUT: Duration = Duration::from_secs(24 * 3600);
 /// Prefix of the temporary files and directories used while packing or unpacking.
 const SCRATCH_PREFIX: &str = ".parcel-";
-/// The archive directory for files that the cluster file refers to.
-const FILES: &str = "files";
 
 /// Packs a stopped cluster into a new file. Returns the file size in bytes.
 ///
@@ -62,42 +59,10 @@ pub async fn pack(host: &Host, cluster: &ClusterName, file: &Path) -> Result<u64
     if file.exists() {
         return Err(FileProblem::Exists.at(file).into());
     }
-    let store = host.stores().own_copy(&record.image)?;
-    let mut images: BTreeMap<ImageName, Digest> = BTreeMap::new();
-    images.insert(record.spec.image.clone(), record.image.clone());
-    for name in record.spec.resolve().into_iter().filter_map(|node| node.image) {
-        let digest = host.stores().of(&name)?.manifest(&name)?.0;
-        host.stores().own_copy(&digest)?;
-        images.insert(name, digest);
-    }
-    let named = referenced_files(&record)?;
+    let (store, images) = (host.store()?, contents::images(host, &record)?);
+    let named = contents::referenced_files(&record)?;
     let (layout, file) = (layout.clone(), file.to_owned());
     blocking("pack the cluster", move || write(&layout, &record, &store, &images, &named, &file)).await?
-}
-
-/// Returns the files that the cluster file refers to. They must be inside the cluster file's directory.
-fn referenced_files(record: &Record) -> Result<Vec<PathBuf>, ClusterError> {
-    let named = record.spec.files().into_iter().map(|(key, path)| {
-        let plain = Path::new(&path)
-            .components()
-            .all(|part| matches!(part, Component::Normal(_) | Component::CurDir));
-        match plain {
-            true => Ok(PathBuf::from(path)),
-            false => Err(RequestError::Key {
-                key: key.to_string(),
-                reason: format!(
-                    "{path} is outside the cluster file's directory and cannot be saved with the cluster"
-                ),
-            }
-            .into()),
-        }
-    });
-    named.collect()
-}
-
-fn command(action: &'static str, path: &Path, program: &Program) -> Result<(), ClusterError> {
-    let failed = |source| ClusterError::Command { action, path: path.to_owned(), source: Box::new(source) };
-    program.run().map(drop).map_err(failed)
 }
 
 /// Returns a tar command, after checking that zstd is installed.
@@ -115,16 +80,7 @@ fn write(
     file: &Path,
 ) -> Result<u64, ClusterError> {
     let scratch = scratch(&layout.dir())?;
-    let own = scratch.path().join(FILES);
-    state::private_dir(&own)?;
-    if !named.is_empty() {
-        let copy = Program::new("cp").args(["--archive", "-H", "--parents", "--"]).args(named).arg(&own);
-        command(
-            "copy files from",
-            &record.base_dir,
-            &copy.directory(&record.base_dir).timeout(COPY_TIMEOUT),
-        )?;
-    }
+    contents::copy_files(&record.base_dir, named, &scratch.path().join(FILES))?;
     // Write the digests explicitly, because the names in the store may now refer to newer images.
     let names = scratch.path().join("images");
     state::private_dir(&names)?;
@@ -268,12 +224,7 @@ fn read(host: &Host, file: &Path) -> Result<UpRequest, ClusterError> {
         return Err(RequestError::AlreadyExists(name.clone()).into());
     }
     import_images(host, &mut record, scratch.path())?;
-    // The archive does not contain the sources of mounts, so they keep their original paths.
-    for mount in &mut record.spec.mounts {
-        mount.source = record.base_dir.join(&mount.source).to_string_lossy().into_owned();
-    }
-    record.base_dir = layout.dir().join(FILES);
-    record.stopped = false;
+    contents::relocate(&mut record, &layout);
     state::write_json(&scratch.path().join("cluster.json"), &record)?;
     // Remove the images, which are now in the host's store.
     for entry in fs::read_dir(scratch.path()).map_err(ClusterError::file("read", scratch.path()))?.flatten() {
@@ -327,28 +278,12 @@ fn import_images(host: &Host, record: &mut Record, unpacked: &Path) -> Result<()
     for image in archived.list()? {
         archived.native_manifest(&image.name)?;
     }
-    let mut renamed: BTreeMap<ImageName, ImageName> = BTreeMap::new();
+    let mut images = BTreeMap::new();
     for image in archived.list()? {
         store.import_from(&archived, &image.digest)?;
-        let is_free = store.manifest(&image.name).is_ok_and(|(digest, _)| digest == image.digest)
-            || !store.list()?.iter().any(|other| other.name == image.name);
-        let name = match is_free {
-            true => image.name.clone(),
-            false => {
-                let name = format!("{:.30}-{}", image.name.as_str(), image.digest.short());
-                name.parse().map_err(RequestError::Name)?
-            }
-        };
-        store.tag(&name, &image.digest)?;
-        renamed.insert(image.name, name);
+        images.insert(image.name, image.digest);
     }
-    let roles = record.spec.roles.values_mut().filter_map(|role| role.image.as_mut());
-    for image in roles.chain([&mut record.spec.image]) {
-        if let Some(name) = renamed.get(&*image) {
-            image.clone_from(name);
-        }
-    }
-    Ok(())
+    contents::name_images(host, record, &images)
 }
 
 #[cfg(test)]

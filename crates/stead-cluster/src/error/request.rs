@@ -81,6 +81,8 @@ pub enum RequestError {
          cluster into another `--state-dir`"
     )]
     AlreadyExists(ClusterName),
+    #[error("snapshot {name} {problem}")]
+    Snapshot { name: ClusterName, problem: SnapshotProblem },
 
     #[error("the links of cluster {cluster} are on remote {remote} and cannot be accessed from this host")]
     LinksOnRemote { cluster: ClusterName, remote: String },
@@ -156,6 +158,32 @@ pub enum NodeProblem {
         "the host kernel does not support {0}; use `machine: {{backend: qemu}}` to give nodes their own kernel"
     )]
     NoDriver(&'static str),
+}
+
+/// Why a snapshot cannot be taken or used. Each message continues a sentence that starts with its name.
+#[derive(Debug, thiserror::Error)]
+pub enum SnapshotProblem {
+    #[error("does not exist; list the snapshots with `stead snapshot ls`")]
+    NotFound,
+    #[error("already exists; choose another name, or delete it with `stead snapshot rm`")]
+    Exists,
+    #[error("cannot be taken, because the disks of cluster {0} are not on this host")]
+    DisksElsewhere(ClusterName),
+    #[error(
+        "cannot be taken, because {0} keeps its state in memory; give the nodes a disk with `role: data`"
+    )]
+    NoDataDisk(NodeName),
+    #[error(
+        "cannot be taken, because a change to cluster {0} was interrupted; finish it with `stead up {0}`"
+    )]
+    Unfinished(ClusterName),
+    #[error(
+        "cannot be taken without restarting cluster {cluster} with another image, because {image} has changed; run \
+         `stead up {cluster}` or `stead down {cluster} --keep-disks` first"
+    )]
+    ImageChanged { cluster: ClusterName, image: ImageName },
+    #[error("cannot be used for {0}, because a cluster with that name exists and was not made from it")]
+    OtherCluster(ClusterName),
 }
 
 /// Why a file that the user named cannot be used. Each message continues a sentence that starts with the path.

@@ -3,7 +3,9 @@
 use super::{
     cluster_options::{ClusterOptions, DEFAULT_NAME},
     image::missing,
-    preflight, up,
+    preflight,
+    snapshot::restore,
+    up,
 };
 use crate::{
     cli::{App, Exit, Run},
@@ -16,6 +18,7 @@ use std::time::Instant;
 use stead_cluster::{
     Record, create, launch,
     preflight::runs_instances,
+    snapshot::{Existing, SnapshotName},
     up::{UpReport, UpRequest},
 };
 use stead_model::{ClusterName, EngineKind, ImageName};
@@ -49,6 +52,9 @@ pub struct Create {
     /// Also start a Debian 12 container with this name (Incus and LXD only); can be repeated.
     #[arg(long, value_name = "INSTANCE", value_parser = parse_instance_name)]
     launch: Vec<String>,
+    /// Copy a snapshot, with its settings, workloads and images. The copy shares the engine's keys with the snapshot.
+    #[arg(long, value_name = "SNAPSHOT", conflicts_with_all = ClusterOptions::IDS, conflicts_with_all = ["launch", "dry_run"])]
+    from_snapshot: Option<SnapshotName>,
     /// Print the plan without applying it.
     #[arg(long)]
     dry_run: bool,
@@ -70,6 +76,17 @@ struct Created<'a> {
 impl Run for Create {
     fn run(self, app: &App) -> Result<Exit> {
         let cluster = &self.name;
+        if let Some(snapshot) = &self.from_snapshot {
+            app.join_session()?;
+            return app.block_on(async {
+                match restore::start(app, snapshot, cluster, Existing::Keep).await? {
+                    Some(report) => {
+                        self.finish(app, &report, Record::require(&app.host.layout(cluster))?.engine).await
+                    }
+                    None => Ok(up::INTERRUPTED),
+                }
+            });
+        }
         // The default backend depends on the host, which may have changed since the cluster was created.
         let backend = Record::load(&app.host.layout(cluster))?.and_then(|record| record.spec.machine.backend);
         let (template, spec) = self.options.resolve(app, cluster.clone(), backend)?;
@@ -98,16 +115,23 @@ impl Run for Create {
                 launch_instances(app, cluster, &image, &self.launch).await?;
                 report.seconds = began.elapsed().as_secs_f64();
             }
-            if self.json {
-                app.output.json(&Created { cluster, report: &report, launch: &self.launch })?;
-                return Ok(Exit::SUCCESS);
-            }
-            up::show(app, cluster, &report).await?;
-            let is_only = app.host.all_clusters()?.len() == 1;
-            let name = if is_only { String::new() } else { format!(" {cluster}") };
-            app.output.print(next_commands(app, &name, template.engine, self.launch.first()))?;
-            Ok(Exit::SUCCESS)
+            self.finish(app, &report, template.engine).await
         })
+    }
+}
+
+impl Create {
+    async fn finish(&self, app: &App, report: &UpReport, engine: EngineKind) -> Result<Exit> {
+        let cluster = &self.name;
+        if self.json {
+            app.output.json(&Created { cluster, report, launch: &self.launch })?;
+            return Ok(Exit::SUCCESS);
+        }
+        up::show(app, cluster, report).await?;
+        let is_only = app.host.all_clusters()?.len() == 1;
+        let name = if is_only { String::new() } else { format!(" {cluster}") };
+        app.output.print(next_commands(app, &name, engine, self.launch.first()))?;
+        Ok(Exit::SUCCESS)
     }
 }
 

@@ -29,10 +29,11 @@ enum Next {
     Group,
     Count,
     File,
+    Snapshot,
 }
 
 /// The commands that require a cluster name as their first positional argument.
-const COMMANDS: [(&str, Next); 25] = [
+const COMMANDS: [(&str, Next); 27] = [
     ("capture", Next::Link),
     ("console", Next::Node),
     ("env", Next::Nothing),
@@ -54,6 +55,8 @@ const COMMANDS: [(&str, Next); 25] = [
     ("save", Next::File),
     ("scale", Next::Count),
     ("shell", Next::Node),
+    ("snapshot create", Next::Snapshot),
+    ("snapshot restore", Next::Snapshot),
     ("start", Next::Node),
     ("status", Next::Nothing),
     ("stop", Next::Node),
@@ -124,7 +127,7 @@ impl Next {
     /// Returns whether a word has a form that fits this argument and that no cluster name has.
     fn has_form(self, word: &str) -> bool {
         match self {
-            Self::Nothing | Self::Node => false,
+            Self::Nothing | Self::Node | Self::Snapshot => false,
             Self::Link => word.contains(':'),
             Self::Group => word.contains(','),
             Self::Count => !word.is_empty() && word.bytes().all(|b| b.is_ascii_digit()),
@@ -132,7 +135,7 @@ impl Next {
         }
     }
 
-    /// Returns whether a cluster has a node or link of this name.
+    /// Returns whether a cluster has a node or link of this name. Any word can name a snapshot.
     fn is_in(self, host: &Host, cluster: &ClusterName, word: &str) -> bool {
         match self {
             Self::Node => remote::require_node(host, cluster, word).is_ok(),
@@ -140,6 +143,7 @@ impl Next {
                 lab.topology().nodes.iter().any(|n| n.name.as_str() == word || n.role.as_str() == word)
             }),
             Self::Link => Lab::open(host, cluster).is_ok_and(|lab| lab.wire(word).is_ok()),
+            Self::Snapshot => true,
             Self::Nothing | Self::Count | Self::File => false,
         }
     }
@@ -155,7 +159,9 @@ impl Next {
                 "run `stead ls` to list clusters, or `stead net status` to list links".into(),
             ),
             Self::File => ("cluster", format!("if this is a file, write it as ./{word}")),
-            Self::Nothing | Self::Count => ("cluster", "run `stead ls` to list clusters".to_owned()),
+            Self::Nothing | Self::Count | Self::Snapshot => {
+                ("cluster", "run `stead ls` to list clusters".to_owned())
+            }
         };
         Error::bad_input_hint(format!("no {what} is named {word}"), hint)
     }

@@ -40,6 +40,7 @@ pub mod schema;
 pub mod serve;
 pub mod session;
 pub mod shell;
+pub mod snapshot;
 pub mod start;
 pub mod status;
 pub mod stop;
@@ -84,6 +85,7 @@ subcommands! {
     Start(start::Start),
     Reboot(reboot::Reboot),
     Reset(reset::Reset),
+    Snapshot(snapshot::Snapshot),
     Save(save::Save),
     Kubernetes(kubernetes::Kubernetes),
     Exec(exec::Exec),

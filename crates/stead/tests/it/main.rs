@@ -34,4 +34,5 @@ mod registry;
 mod releases;
 mod remote;
 mod rootless_build;
+mod snapshots;
 mod switch;

@@ -17,6 +17,7 @@ pub mod placement;
 pub mod pods;
 pub mod qemu_boot;
 pub mod rebuild;
+pub mod snapshots;
 pub mod supervisor;
 pub mod switch;
 pub mod ten_thousand;

@@ -7,13 +7,13 @@ use crate::{
 };
 use clap::Args;
 use std::collections::BTreeSet;
-use stead_cluster::{Layout, Record};
+use stead_cluster::{Layout, Record, snapshot};
 use stead_files::state;
 use stead_machine::{NodeMachine, backend};
 use stead_model::Digest;
 use stead_standalone::Detached;
 
-/// Delete boot snapshots, and image files that no image, cluster or machine uses.
+/// Delete boot snapshots, and image files that no image, cluster, snapshot or machine uses.
 ///
 /// For a non-root user this cleans the user's own store, which also holds copies of the shared images that their
 /// machines and clusters need.
@@ -71,6 +71,9 @@ fn in_use(app: &App) -> Result<BTreeSet<Digest>> {
     }
     for cluster in host.clusters()? {
         keep.extend(used_by_cluster(&host.layout(&cluster))?);
+    }
+    for name in snapshot::names(host)? {
+        keep.extend(snapshot::describe(host, &name)?.images.into_values());
     }
     Ok(keep)
 }

@@ -1,0 +1,120 @@
+//! Takes a snapshot. The cluster is shut down cleanly for it, so that the disks of all nodes agree with each other.
+
+use super::{DESCRIPTION, Snapshot, SnapshotName, copy, refuse};
+use crate::{
+    ClusterError, Events, Host, Layout, Record, archive::contents, blocking::blocking, down, down::DownMode,
+    error::SnapshotProblem, plan::observed::ObservedNode, up::UpRequest,
+};
+use rustix::fs::RenameFlags;
+use std::{
+    path::{Path, PathBuf},
+    sync::Arc,
+};
+use stead_files::state;
+use stead_model::{Bytes, ClusterName};
+
+/// The outcome of [`capture`] once it has changed the cluster.
+#[derive(Debug)]
+pub struct Captured {
+    pub snapshot: Result<Snapshot, ClusterError>,
+    /// Starts the cluster again, if it was running. This is set even if the snapshot failed.
+    pub restart: Option<UpRequest>,
+}
+
+/// Stops a cluster and copies it to a new snapshot.
+///
+/// # Errors
+/// Fails without changing anything if the name is taken, or if the cluster cannot be stopped and started without loss.
+pub async fn capture(
+    host: &Host,
+    cluster: &ClusterName,
+    name: &SnapshotName,
+    events: &Events,
+) -> Result<Captured, ClusterError> {
+    if host.is_bare_metal(cluster)? {
+        return Err(refuse(name, SnapshotProblem::DisksElsewhere(cluster.clone())));
+    }
+    let layout = host.layout(cluster);
+    Record::require(&layout)?;
+    let lock = Arc::new(layout.take_lock()?);
+    let record = Record::require(&layout)?;
+    let names = layout.existing_nodes()?;
+    let nodes: Vec<_> = names.iter().map(|node| ObservedNode::from_files(&layout, node)).collect();
+    let is_running = nodes.iter().any(|node| node.running.is_some());
+    record.check_not_restoring()?;
+    if let Some(problem) = problem(host, &record, name, is_running) {
+        return Err(refuse(name, problem));
+    }
+    // A node without an engine, such as a router, needs no disk.
+    let keeps_state = |node: &ObservedNode| !node.disk_files.is_empty() && node.has_data_disk();
+    let is_lost = |(name, node): &(_, &ObservedNode)| record.members.contains(*name) && !keeps_state(node);
+    let diskless = names.iter().zip(&nodes).find(is_lost).map(|(name, _)| name);
+    if let Some(node) = diskless.or(names.first().filter(|_| nodes.iter().all(|n| n.disk_files.is_empty()))) {
+        return Err(refuse(name, SnapshotProblem::NoDataDisk(node.clone())));
+    }
+    let files = contents::referenced_files(&record)?;
+    let mut snapshot = Snapshot {
+        schema: 1,
+        name: name.clone(),
+        cluster: cluster.clone(),
+        created: time::OffsetDateTime::now_utc().unix_timestamp(),
+        engine: record.engine,
+        nodes: names.len(),
+        size: Bytes(0),
+        images: contents::images(host, &record)?,
+    };
+    let restart =
+        is_running.then(|| UpRequest { spec: record.spec.clone(), base_dir: record.base_dir.clone() });
+    let target = super::dir(host, name);
+    let snapshot = async {
+        if is_running {
+            down::tear_down(&layout, DownMode::UntilBoot, events).await?;
+        }
+        events.step("copy the disks");
+        let (layout, lock) = (layout.clone(), Arc::clone(&lock));
+        let write = move || {
+            // The copy outlives a cancelled future, so it holds the lock too.
+            let _lock = lock;
+            write(&layout, &record, &files, &mut snapshot, &target).map(|()| snapshot)
+        };
+        blocking("copy the cluster", write).await?
+    };
+    let snapshot = snapshot.await.inspect_err(|_| drop(state::remove_tree(&layout.trash())));
+    Ok(Captured { snapshot, restart })
+}
+
+/// Returns why the record rules out a snapshot.
+fn problem(host: &Host, record: &Record, name: &SnapshotName, is_running: bool) -> Option<SnapshotProblem> {
+    let (cluster, image) = (record.spec.name.clone(), &record.spec.image);
+    let current = host.stores().of(image).and_then(|store| store.manifest(image));
+    let is_formed = record.engine.is_none() || !record.members.is_empty();
+    if super::dir(host, name).exists() {
+        Some(SnapshotProblem::Exists)
+    } else if record.spec.machine.remote.is_some() {
+        Some(SnapshotProblem::DisksElsewhere(cluster))
+    } else if !is_formed || !record.leaving.is_empty() {
+        Some(SnapshotProblem::Unfinished(cluster))
+    } else if is_running && !current.is_ok_and(|(digest, _)| digest == record.image) {
+        Some(SnapshotProblem::ImageChanged { cluster, image: image.clone() })
+    } else {
+        None
+    }
+}
+
+fn write(
+    layout: &Layout,
+    record: &Record,
+    files: &[PathBuf],
+    snapshot: &mut Snapshot,
+    target: &Path,
+) -> Result<(), ClusterError> {
+    let staged = layout.trash();
+    contents::copy_files(&record.base_dir, files, &staged.join(contents::FILES))?;
+    snapshot.size = Bytes(copy::nodes(&layout.dir(), &staged, &layout.existing_nodes()?)?);
+    state::write_json(&staged.join("cluster.json"), record)?;
+    state::write_json(&staged.join(DESCRIPTION), snapshot)?;
+    state::private_dir(target.parent().unwrap_or(target))?;
+    copy::sync(&staged)
+        .and_then(|()| copy::rename(&staged, target, RenameFlags::NOREPLACE))
+        .map_err(ClusterError::file("create", target))
+}

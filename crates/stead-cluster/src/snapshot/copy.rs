@@ -1,0 +1,56 @@
+//! Copies directories of state files and disks durably.
+
+use crate::ClusterError;
+use rustix::fs::{CWD, RenameFlags, renameat_with};
+use std::{fs, fs::File, io, os::unix::fs::MetadataExt, path::Path};
+use stead_model::NodeName;
+
+/// Copies the specs and disks of `nodes` from one cluster or snapshot directory to another. Returns the space that the
+/// copies take, in bytes.
+pub(super) fn nodes(from: &Path, to: &Path, nodes: &[NodeName]) -> Result<u64, ClusterError> {
+    let mut bytes = 0;
+    for node in nodes {
+        for part in ["spec", "disks"] {
+            bytes += if_present(from, to, &format!("nodes/{node}/{part}"))?;
+        }
+    }
+    Ok(bytes)
+}
+
+/// Copies the file or directory `name` from one directory to another, unless it is missing.
+pub(super) fn if_present(from: &Path, to: &Path, name: &str) -> Result<u64, ClusterError> {
+    let (from, to) = (from.join(name), to.join(name));
+    let copy = || match from.try_exists()? {
+        true => stead_files::private_dir(to.parent().unwrap_or(&to)).and_then(|()| tree(&from, &to)),
+        false => Ok(0),
+    };
+    copy().map_err(ClusterError::file("copy", &from))
+}
+
+fn tree(from: &Path, to: &Path) -> io::Result<u64> {
+    let kind = fs::metadata(from)?.file_type();
+    if kind.is_dir() {
+        stead_files::private_dir(to)?;
+        return fs::read_dir(from)?.map(|e| e.and_then(|e| tree(&e.path(), &to.join(e.file_name())))).sum();
+    }
+    if !kind.is_file() {
+        return Err(io::Error::other(format!("{} is not a regular file", from.display())));
+    }
+    stead_files::copy_sparse(from, to)?;
+    Ok(fs::metadata(to)?.blocks() * 512)
+}
+
+/// Syncs everything in a directory, so that a power failure cannot leave a visible but incomplete copy.
+pub(super) fn sync(path: &Path) -> io::Result<()> {
+    let kind = fs::symlink_metadata(path)?.file_type();
+    if kind.is_dir() {
+        fs::read_dir(path)?.try_for_each(|entry| sync(&entry?.path()))?;
+    }
+    if kind.is_dir() || kind.is_file() { File::open(path)?.sync_all() } else { Ok(()) }
+}
+
+/// Renames a directory durably.
+pub(super) fn rename(from: &Path, to: &Path, flags: RenameFlags) -> io::Result<()> {
+    renameat_with(CWD, from, CWD, to, flags)?;
+    stead_files::sync_dir(to.parent().unwrap_or(to))
+}

@@ -1,0 +1,118 @@
+//! Creates a cluster from a snapshot, or resets one to it.
+
+use super::{DESCRIPTION, Snapshot, SnapshotName, copy, refuse};
+use crate::{
+    ClusterError, Events, Host, Layout, Record,
+    archive::contents,
+    blocking::blocking,
+    down,
+    down::DownMode,
+    error::{RequestError, SnapshotProblem},
+    state::claim,
+    up::UpRequest,
+};
+use rustix::fs::RenameFlags;
+use std::{fs, path::Path};
+use stead_files::state;
+use stead_model::{ClusterName, ClusterSpec, NodeName};
+
+/// What a reset cluster keeps, so that its clients still work.
+const KEPT: [&str; 3] = ["pki", "client", "network/ports.json"];
+
+/// What to do if the cluster exists.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Existing {
+    /// Leave its data alone. It must have been made from the snapshot.
+    Keep,
+    /// Replace its disks and settings. It must be the snapshot's cluster, or have been made from the snapshot.
+    Reset,
+}
+
+/// Puts the contents of a snapshot into a stopped cluster, and returns the request that starts it. A new cluster gets
+/// its own CA when it starts.
+///
+/// The old cluster is stopped only when the copy is complete, and is replaced atomically.
+pub async fn restore(
+    host: &Host,
+    name: &SnapshotName,
+    cluster: &ClusterName,
+    existing: Existing,
+    events: &Events,
+) -> Result<UpRequest, ClusterError> {
+    let (source, in_use) = (super::dir(host, name), super::open(host, name)?);
+    in_use.lock_shared().map_err(ClusterError::file("lock", &source))?;
+    let snapshot = super::describe(host, name)?;
+    let layout = host.layout(cluster);
+    let _lock = layout.take_lock()?;
+    claim::check(&layout)?;
+    let exists = layout.dir().exists();
+    let origin: Option<Snapshot> = state::read_json(&layout.dir().join(DESCRIPTION))?;
+    let is_copy = origin.as_ref() == Some(&snapshot);
+    if exists && is_copy && existing == Existing::Keep {
+        return crate::up::recorded_request(host, cluster);
+    }
+    let is_local =
+        || Record::load(&layout).is_ok_and(|old| old.is_none_or(|it| it.spec.machine.remote.is_none()));
+    let may_reset = existing == Existing::Reset && (is_copy || snapshot.cluster == *cluster) && is_local();
+    if host.is_bare_metal(cluster)? || (exists && !may_reset) {
+        return Err(refuse(name, SnapshotProblem::OtherCluster(cluster.clone())));
+    }
+    let path = source.join("cluster.json");
+    let missing = || ClusterError::Damaged { path: path.clone(), reason: "the file is missing".into() };
+    let mut record: Record = state::read_json(&path)?.ok_or_else(missing)?;
+    if snapshot.cluster != *cluster {
+        for key in rename(&mut record.spec, cluster) {
+            events.warning(format!("{cluster} does not use `{key}`, which would conflict with other copies"));
+        }
+    }
+    record.spec.check().map_err(|stead_model::KeyError { key, reason }| RequestError::Key { key, reason })?;
+    contents::name_images(host, &mut record, &snapshot.images)?;
+    contents::relocate(&mut record, &layout);
+
+    events.step("copy the disks");
+    let (staged, to, copied) = (layout.trash(), layout.clone(), record.clone());
+    let replace = async {
+        blocking("copy the snapshot", move || stage(&source, &to, &copied)).await??;
+        if exists {
+            down::tear_down(&layout, DownMode::Delete, events).await?;
+            down::kill_orphans(&layout, events).await?;
+            state::check_unmounted(&layout.dir())?;
+        }
+        let flags = if exists { RenameFlags::EXCHANGE } else { RenameFlags::NOREPLACE };
+        copy::rename(&staged, &layout.dir(), flags).map_err(ClusterError::file("create", layout.dir()))
+    };
+    let replaced = replace.await;
+    // This is now the old cluster, or the unused copy after a failure.
+    let removed = if staged.exists() { state::remove_tree(&staged) } else { Ok(()) };
+    replaced?;
+    removed?;
+    Ok(UpRequest { spec: record.spec, base_dir: record.base_dir })
+}
+
+/// Renames a cluster, and removes the settings that only one cluster on a host can have. Returns their keys.
+fn rename(spec: &mut ClusterSpec, name: &ClusterName) -> Vec<&'static str> {
+    spec.name = name.clone();
+    let mut removed = vec![("publish", !std::mem::take(&mut spec.publish).is_empty())];
+    if let Some(kubernetes) = &mut spec.kubernetes {
+        removed.push(("kubernetes.host_routes", std::mem::take(&mut kubernetes.host_routes)));
+        removed.push(("kubernetes.registry", kubernetes.registry.take().is_some()));
+    }
+    removed.into_iter().filter_map(|(key, was_set)| was_set.then_some(key)).collect()
+}
+
+/// Assembles the new directory of a cluster in its trash.
+fn stage(source: &Path, layout: &Layout, record: &Record) -> Result<(), ClusterError> {
+    let (staged, dir) = (layout.trash(), source.join("nodes"));
+    let files = contents::referenced_files(record)?;
+    contents::copy_files(&source.join(contents::FILES), &files, &staged.join(contents::FILES))?;
+    let entries = fs::read_dir(&dir).map_err(ClusterError::file("read", &dir))?;
+    let nodes: Vec<NodeName> =
+        entries.flatten().filter_map(|e| e.file_name().to_str()?.parse().ok()).collect();
+    copy::nodes(source, &staged, &nodes)?;
+    copy::if_present(source, &staged, DESCRIPTION)?;
+    for name in KEPT {
+        copy::if_present(&layout.dir(), &staged, name)?;
+    }
+    state::write_json(&staged.join("cluster.json"), record)?;
+    copy::sync(&staged).map_err(ClusterError::file("sync", &staged))
+}

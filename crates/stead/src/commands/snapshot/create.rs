@@ -1,0 +1,61 @@
+//! `stead snapshot create`.
+
+use crate::{
+    cli::{App, Exit, Run},
+    commands::up,
+    error::{Error, Result},
+    output::size,
+    progress,
+};
+use clap::Args;
+use stead_cluster::{snapshot, snapshot::SnapshotName};
+use stead_model::ClusterName;
+
+/// Capture a cluster's disks, settings and images under a name.
+///
+/// A running cluster is shut down cleanly, copied, and started again. Only what is on its disks is captured.
+#[derive(Debug, Args)]
+pub struct Create {
+    /// Cluster name.
+    cluster: ClusterName,
+    /// Name of the new snapshot.
+    snapshot: SnapshotName,
+    /// Leave the cluster stopped.
+    #[arg(long)]
+    no_restart: bool,
+    /// Print JSON.
+    #[arg(long)]
+    json: bool,
+}
+
+impl Run for Create {
+    fn run(self, app: &App) -> Result<Exit> {
+        let Self { cluster, snapshot: name, .. } = &self;
+        app.block_on(async {
+            let (events, display) = progress::start(app);
+            let captured = tokio::select! {
+                result = snapshot::capture(&app.host, cluster, name, &events) => result.map_err(Error::from),
+                interrupted = progress::interrupted() => {
+                    interrupted?;
+                    Err(Error::interrupted(format!("interrupted; start the cluster with `stead up {cluster}`")))
+                }
+            };
+            display.end(events).await;
+            let captured = captured?;
+            match &captured.snapshot {
+                Ok(taken) if self.json => app.output.json(taken)?,
+                Ok(taken) => app.output.print(format!("snapshot {name} of cluster {cluster} ({})\n", size(taken.size.0)))?,
+                Err(_) => {}
+            }
+            let restarted = match captured.restart.filter(|_| !self.no_restart) {
+                Some(request) => up::apply(app, request, || Ok(())).await.map(drop),
+                None => Ok(()),
+            };
+            if let (Err(_), Err(e)) = (&captured.snapshot, &restarted) {
+                app.output.print_err(format_args!("cluster {cluster} did not start again: {}", e.message()));
+            }
+            captured.snapshot?;
+            restarted.map(|()| Exit::SUCCESS)
+        })
+    }
+}

@@ -1,0 +1,42 @@
+//! `stead snapshot ls`.
+
+use crate::{
+    cli::{App, Exit, Run},
+    error::Result,
+    output,
+};
+use clap::Args;
+use stead_cluster::{error::chain, snapshot, snapshot::Snapshot};
+
+/// List the snapshots on this host.
+#[derive(Debug, Args)]
+pub struct Ls {
+    /// Print JSON.
+    #[arg(long)]
+    json: bool,
+}
+
+impl Run for Ls {
+    fn run(self, app: &App) -> Result<Exit> {
+        let mut snapshots = Vec::new();
+        for name in snapshot::names(&app.host)? {
+            match snapshot::describe(&app.host, &name) {
+                Ok(found) => snapshots.push(found),
+                Err(e) => app.output.print_err(format_args!("warning: snapshot {name}: {}", chain(&e))),
+            }
+        }
+        if self.json {
+            app.output.json(&snapshots)?;
+        } else {
+            let rows: Vec<_> = snapshots.iter().map(row).collect();
+            let header = ["SNAPSHOT", "CLUSTER", "ENGINE", "NODES", "SIZE", "CREATED (UTC)"];
+            app.output.print(output::table(&header, &rows))?;
+        }
+        Ok(Exit::SUCCESS)
+    }
+}
+
+fn row(it: &Snapshot) -> Vec<String> {
+    let (name, cluster, engine) = (it.name.to_string(), it.cluster.to_string(), it.engine.to_string());
+    vec![name, cluster, engine, it.nodes.to_string(), output::size(it.size.0), it.created_text()]
+}

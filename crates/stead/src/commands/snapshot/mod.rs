@@ -1,0 +1,34 @@
+//! `stead snapshot`: one module per subcommand.
+
+mod create;
+mod ls;
+pub mod restore;
+mod rm;
+
+use crate::{
+    cli::{App, Exit, Run, subcommands},
+    error::Result,
+};
+use clap::Args;
+
+/// Capture a cluster under a name, and reset it later.
+///
+/// `stead create NAME --from-snapshot SNAPSHOT` makes an independent copy.
+#[derive(Debug, Args)]
+pub struct Snapshot {
+    #[command(subcommand)]
+    subcommand: Subcommand,
+}
+
+subcommands! {
+    Create(create::Create),
+    Restore(restore::Restore),
+    Ls(ls::Ls),
+    Rm(rm::Rm),
+}
+
+impl Run for Snapshot {
+    fn run(self, app: &App) -> Result<Exit> {
+        self.subcommand.run(app)
+    }
+}

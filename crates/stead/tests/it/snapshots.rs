@@ -1,0 +1,173 @@
+//! Tests `stead snapshot` and `stead create --from-snapshot`.
+
+use crate::{
+    common::{World, eventually, faults::kill_after},
+    kubernetes::client::Kube,
+};
+use serde_json::Value;
+use std::{fs, thread, time::Duration};
+use stead_testkit::stead_test;
+
+const DATA: &str = "machine: {backend: namespace, disks: [{name: data, size: 8GiB, role: data}]}";
+const NOTE: &str = "/var/lib/stead/data/note";
+
+/// Builds an image that mounts its data disk and has `text` in `/etc/build`.
+fn build(w: &World, name: &str, text: &str) {
+    let disk = "{name: data, match: {serial: data}, filesystem: ext4, label: stead-data, mount: /var/lib/stead/data}";
+    let recipe = format!(
+        "name: {name}\nextends: base\nfiles: [{{path: /etc/build, contents: {text}}}]\ndisks: [{disk}]\n"
+    );
+    w.ok(&["image", "build", &w.file("recipe", &recipe)]);
+}
+
+fn note(w: &World, cluster: &str) -> String {
+    w.exec(cluster, "node2", &["cat", NOTE]).trim().to_owned()
+}
+
+fn write_note(w: &World, cluster: &str, text: &str) {
+    w.exec(cluster, "node2", &["sh", "-c", &format!("echo {text} >{NOTE} && sync {NOTE} $(dirname {NOTE})")]);
+}
+
+#[track_caller]
+fn refused(w: &World, arguments: &[&str], message: &str) {
+    let output = w.stead(arguments);
+    assert!(output.code == 2 && output.stderr.contains(message), "{arguments:?}: {output:?}");
+}
+
+#[stead_test(host)]
+fn copies_are_independent_and_keep_their_files_and_images() {
+    let w = World::new(&["base"]);
+    build(&w, "t-snapped", "first");
+    fs::create_dir_all(w.state.join("overlay/etc")).unwrap();
+    fs::write(w.state.join("overlay/etc/mark"), "marked").unwrap();
+    let more = "overlays: [overlay]\npublish: ['127.0.0.1:0:node1:80']";
+    w.ok(&["up", &w.file("t-snap", &format!("name: t-snap\nimage: t-snapped\nnodes: 2\n{DATA}\n{more}\n"))]);
+    write_note(&w, "t-snap", "before");
+    w.ok(&["snapshot", "create", "one"]);
+    write_note(&w, "t-snap", "after");
+    refused(&w, &["snapshot", "create", "t-snap", "one"], "already exists");
+    fs::remove_dir_all(w.state.join("overlay")).unwrap();
+    build(&w, "t-snapped", "second");
+    refused(&w, &["snapshot", "create", "t-snap", "two"], "t-snapped has changed");
+
+    let created = w.stead(&["create", "t-snap-a", "--from-snapshot", "one"]);
+    assert!(created.code == 0 && created.stderr.contains("does not use `publish`"), "{created:?}");
+    assert_eq!((note(&w, "t-snap-a"), note(&w, "t-snap")), ("before".into(), "after".into()));
+    assert_eq!(w.exec("t-snap-a", "node1", &["cat", "/etc/build", "/etc/mark"]), "firstmarked");
+    let ca = |cluster: &str| fs::read(w.state.join(format!("clusters/{cluster}/pki/ca.key"))).unwrap();
+    assert_ne!(ca("t-snap-a"), ca("t-snap"));
+
+    // Rerunning `create` keeps the copy's data, and `restore` discards it.
+    write_note(&w, "t-snap-a", "own");
+    w.ok(&["create", "t-snap-a", "--from-snapshot", "one"]);
+    assert_eq!(note(&w, "t-snap-a"), "own");
+    refused(&w, &["create", "t-snap", "--from-snapshot", "one"], "was not made from it");
+    for cluster in ["t-snap-a", "t-snap"] {
+        let key = ca(cluster);
+        w.ok(&["snapshot", "restore", cluster, "one"]);
+        assert_eq!((note(&w, cluster), ca(cluster)), ("before".into(), key));
+    }
+
+    // An unrelated cluster is neither reset, nor stopped if that would lose its state.
+    w.ok(&[
+        "up",
+        &w.file("t-snap-b", "name: t-snap-b\nimage: base\nnodes: 1\nmachine: {backend: namespace}\n"),
+    ]);
+    w.exec("t-snap-b", "node1", &["touch", "/run/kept"]);
+    refused(&w, &["snapshot", "restore", "t-snap-b", "one"], "was not made from it");
+    refused(&w, &["snapshot", "create", "t-snap-b", "two"], "node1 keeps its state in memory");
+    w.exec("t-snap-b", "node1", &["ls", "/run/kept"]);
+
+    let list: Value = serde_json::from_str(&w.ok(&["snapshot", "ls", "--json"])).unwrap();
+    assert_eq!((list.as_array().unwrap().len(), list[0]["cluster"].as_str()), (1, Some("t-snap")));
+    w.ok(&["snapshot", "rm", "one"]);
+    refused(&w, &["snapshot", "restore", "t-snap", "one"], "snapshot one does not exist");
+    w.ok(&["reboot", "t-snap-a", "node2"]);
+    assert_eq!(note(&w, "t-snap-a"), "before");
+    ["t-snap-a", "t-snap-b", "t-snap"].into_iter().for_each(|cluster| w.down(cluster));
+    for name in w.ok(&["image", "ls"]).split_whitespace().filter(|word| word.starts_with("t-snapped")) {
+        w.ok(&["image", "rm", name]);
+    }
+}
+
+#[stead_test(host)]
+fn a_killed_snapshot_or_reset_is_complete_or_absent() {
+    let w = World::new(&["base"]);
+    build(&w, "t-cut", "cut");
+    w.ok(&["up", &w.file("t-cut", &format!("name: t-cut\nimage: t-cut\nnodes: 2\n{DATA}\n"))]);
+    for after_ms in [10, 30, 60, 100, 160, 250, 400] {
+        let (after, name) = (Duration::from_millis(after_ms), format!("s{after_ms}"));
+        write_note(&w, "t-cut", &name);
+        kill_after(&w, &["snapshot", "create", "t-cut", &name], after);
+        w.ok(&["up", "t-cut"]);
+        assert_eq!(note(&w, "t-cut"), name);
+        if !w.ok(&["snapshot", "ls"]).contains(&name) {
+            w.ok(&["snapshot", "create", "t-cut", &name]);
+        }
+        write_note(&w, "t-cut", "later");
+        kill_after(&w, &["snapshot", "restore", "t-cut", &name], after);
+        w.ok(&["up", "t-cut"]);
+        assert!([name.as_str(), "later"].contains(&note(&w, "t-cut").as_str()));
+        w.ok(&["snapshot", "restore", "t-cut", &name]);
+        assert_eq!(note(&w, "t-cut"), name);
+        w.ok(&["snapshot", "rm", &name]);
+    }
+    w.down("t-cut");
+    w.ok(&["image", "rm", "t-cut"]);
+    assert_eq!(fs::read_dir(w.state.join("clusters/.snapshots")).unwrap().count(), 0);
+}
+
+#[stead_test(engine)]
+fn incus_copies_run_side_by_side() {
+    let w = World::new(&["incus-node", "debian-12"]);
+    w.ok(&["create", "t-isnap", "--nodes", "2", "--launch", "web", "--no-internet"]);
+    let incus = |cluster, arguments: &[&str]| w.exec(cluster, "node1", &[&["incus"], arguments].concat());
+    incus("t-isnap", &["exec", "web", "--", "touch", "/root/before"]);
+    w.ok(&["snapshot", "create", "t-isnap", "ready", "--no-restart"]);
+    thread::scope(|scope| {
+        for copy in ["t-isnap-a", "t-isnap-b"] {
+            let w = &w;
+            scope.spawn(move || w.ok(&["create", copy, "--from-snapshot", "ready"]));
+        }
+    });
+    let has_file = |cluster| {
+        let list = ["exec", "-T", cluster, "node1", "--", "incus", "exec", "web", "--", "ls", "/root/before"];
+        eventually("the instance runs and has its file", || w.stead(&list).code == 0);
+    };
+    has_file("t-isnap-a");
+    incus("t-isnap-a", &["delete", "--force", "web"]);
+    has_file("t-isnap-b");
+    w.ok(&["scale", "t-isnap-b", "3"]);
+    assert!(w.ok(&["fleet", "status", "--cluster", "t-isnap-b"]).contains("node3"));
+    w.ok(&["snapshot", "restore", "t-isnap-a", "ready"]);
+    has_file("t-isnap-a");
+}
+
+#[stead_test(engine, exclusive("kubernetes"))]
+fn a_kubernetes_copy_has_the_workloads_and_is_reset() {
+    let w = World::new(&["kubernetes-node"]);
+    w.ok(&["create", "t-ksnap", "--engine", "kubernetes", "--nodes", "2", "--no-internet"]);
+    let original = Kube::new(&w, "t-ksnap");
+    original.ok(&[
+        "apply",
+        "-f",
+        concat!(env!("CARGO_MANIFEST_DIR"), "/../../examples/kubernetes/hello.yaml"),
+    ]);
+    original.ok(&["rollout", "status", "deployment/hello", "--timeout=120s"]);
+    w.ok(&["snapshot", "create", "t-ksnap", "installed", "--no-restart"]);
+    w.ok(&["create", "t-ksnap-a", "--from-snapshot", "installed"]);
+    let kube = Kube::new(&w, "t-ksnap-a");
+    let serves = || {
+        eventually("the Service answers", || {
+            let addresses = kube.addresses("hello");
+            addresses
+                .first()
+                .is_some_and(|at| kube.answers(*at, 4).keys().all(|pod| pod.starts_with("hello-")))
+        });
+    };
+    serves();
+    kube.ok(&["delete", "deployment", "hello"]);
+    w.ok(&["snapshot", "restore", "t-ksnap-a", "installed"]);
+    // The kubeconfig from before the reset still works.
+    serves();
+}
