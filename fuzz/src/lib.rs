@@ -1,6 +1,12 @@
 //! The fuzz targets. Each one accepts arbitrary bytes, must not panic or hang, and asserts properties of any value that
 //! it parses.
 
+mod protocols;
+mod stored;
+
+pub use protocols::{dhcp_replies, pod_handshake, vnc_messages};
+pub use stored::{kernel_image, saved_cluster, snapshot_files};
+
 use bytes::BytesMut;
 use std::{
     fs, io,
@@ -77,6 +83,7 @@ pub const TARGETS: &[(&str, Target)] = &[
     ("cluster_file", cluster_file),
     ("compressed", compressed),
     ("dhcp_messages", dhcp_messages),
+    ("dhcp_replies", dhcp_replies),
     ("disk_tables", disk_tables),
     ("engine_envelope", engine_envelope),
     ("engine_events", engine_events),
@@ -85,6 +92,7 @@ pub const TARGETS: &[(&str, Target)] = &[
     ("engine_operations", engine_operations),
     ("fleet_answers", fleet_answers),
     ("kernel_config", kernel_config),
+    ("kernel_image", kernel_image),
     ("kind_file", kind_file),
     ("kubeadm_documents", kubeadm_documents),
     ("machine_file", machine_file),
@@ -97,15 +105,19 @@ pub const TARGETS: &[(&str, Target)] = &[
     ("one_raw", one_raw),
     ("placement", placement),
     ("pod_file", pod_file),
+    ("pod_handshake", pod_handshake),
+    ("private_keys", private_keys),
     ("program_files", program_files),
     ("qmp", qmp),
-    ("private_keys", private_keys),
     ("recipe", recipe),
+    ("saved_cluster", saved_cluster),
+    ("snapshot_files", snapshot_files),
     ("switch_frames", switch_frames),
     ("switch_memory", switch_memory),
     ("switch_requests", switch_requests),
     ("tar_overlay", tar_overlay),
     ("tftp_packets", tftp_packets),
+    ("vnc_messages", vnc_messages),
 ];
 
 /// Parses a policy and a snapshot separated by `---`. For a small valid cluster, the plan must pass the checker, a

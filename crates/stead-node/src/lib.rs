@@ -18,4 +18,9 @@ pub mod run;
 pub mod subcommands;
 pub mod sys;
 
+/// The parser of DHCP replies, exported for fuzzing.
+pub mod parsers {
+    pub use crate::init::network::dhcp::message::{Lease, Request, decode_reply};
+}
+
 use stead_os::chain;

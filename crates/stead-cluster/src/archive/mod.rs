@@ -35,6 +35,8 @@ use stead_model::{ClusterName, Digest, ImageName};
 use stead_os::Program;
 use tempfile::{NamedTempFile, TempDir};
 
+pub use scan::{ScanError, entries as check_entries};
+
 /// Prefix of the temporary files and directories used while packing or unpacking.
 const SCRATCH_PREFIX: &str = ".parcel-";
 
@@ -188,8 +190,8 @@ fn read(host: &Host, file: &Path) -> Result<UpRequest, ClusterError> {
     let scratch = scratch(&clusters)?;
     let invalid = |reason: &str| ClusterError::from(FileProblem::NotSavedCluster(reason.to_owned()).at(file));
     let copy = scan::check(file, scratch.path()).map_err(|e| match e {
-        scan::ScanError::Space(e) => e.into(),
-        scan::ScanError::Io(e) => ClusterError::file("unpack", file)(e),
+        ScanError::Space(e) => e.into(),
+        ScanError::Io(e) => ClusterError::file("unpack", file)(e),
         e => invalid(&e.to_string()),
     })?;
     let archive = copy.as_ref().map_or_else(|| file.to_owned(), descriptor_path);
@@ -202,7 +204,7 @@ fn read(host: &Host, file: &Path) -> Result<UpRequest, ClusterError> {
     if let Some(unexpected) =
         find_unexpected(scratch.path(), Path::new("")).map_err(ClusterError::file("read", file))?
     {
-        return Err(invalid(&scan::ScanError::Entry(unexpected).to_string()));
+        return Err(invalid(&ScanError::Entry(unexpected).to_string()));
     }
     let record: Option<Record> = match state::read_json(&scratch.path().join("cluster.json")) {
         // Convert the error, because the hint for `Damaged` refers to state on this host and would be misleading for an
@@ -212,7 +214,7 @@ fn read(host: &Host, file: &Path) -> Result<UpRequest, ClusterError> {
         }
         record => record?,
     };
-    let mut record = record.ok_or_else(|| invalid(&scan::ScanError::NoRecord.to_string()))?;
+    let mut record = record.ok_or_else(|| invalid(&ScanError::NoRecord.to_string()))?;
     record
         .spec
         .check()

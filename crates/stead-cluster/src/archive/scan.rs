@@ -27,7 +27,7 @@ const TOP_LEVEL: [&str; 7] = ["cluster.json", "pki", "nodes", "backup.tar", supe
 
 /// Why an archive was rejected.
 #[derive(Debug, thiserror::Error)]
-pub(super) enum ScanError {
+pub enum ScanError {
     #[error("the file is not a zstd-compressed tar archive, which is what `stead save` writes")]
     Format,
     #[error("the archive is truncated or corrupt: {0}")]
@@ -70,7 +70,8 @@ pub(super) fn check(path: &Path, directory: &Path) -> Result<Option<File>, ScanE
     Ok(copy)
 }
 
-fn entries(tar: impl Read, has_space: &dyn Fn(u64) -> Result<(), ImageError>) -> Result<(), ScanError> {
+/// Checks the entries of an uncompressed archive. `has_space` is called with the bytes that are needed so far.
+pub fn entries(tar: impl Read, has_space: &dyn Fn(u64) -> Result<(), ImageError>) -> Result<(), ScanError> {
     let allowed = Rc::new(Cell::new(MAX_HEADER_BYTES));
     let mut archive = tar::Archive::new(Limited { from: tar, allowed: Rc::clone(&allowed) });
     let (mut total, mut has_record) = (0_u64, false);

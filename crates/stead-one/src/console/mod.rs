@@ -10,6 +10,11 @@ mod rfb;
 pub mod screen;
 mod serve;
 
+/// The parser of a VNC client's messages, exported for fuzzing.
+pub mod parsers {
+    pub use super::rfb::{ClientMessage, PixelFormat, ProtocolError, minor_version, parse_message};
+}
+
 pub use serve::serve;
 
 use crate::{

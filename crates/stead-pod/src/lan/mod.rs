@@ -19,6 +19,11 @@ mod peer_table;
 mod tests;
 mod tunnel;
 
+/// The parser of the handshake between pods, exported for fuzzing.
+pub mod parsers {
+    pub use super::{handshake::Hello, peer_table::Verdict};
+}
+
 pub use event::{ConnectError, DisconnectReason, Event, LanError};
 
 use certificates::{Certificates, Stream};

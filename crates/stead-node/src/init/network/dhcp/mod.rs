@@ -3,7 +3,7 @@
 //!
 //! Requests set the broadcast flag while the interface has no address.
 
-mod message;
+pub(crate) mod message;
 
 use super::{files, netlink::Netlink};
 use crate::handle::Handle;
