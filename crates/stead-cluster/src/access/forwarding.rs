@@ -15,6 +15,9 @@ use stead_model::{
 
 /// Maximum number of members to check. This limits the number of requests in a large cluster.
 const MAX_MEMBERS: usize = 5;
+/// What the engines' versions answer until a heartbeat has connected two members.
+const NOT_CONNECTED: [&str; 3] =
+    ["isn't ready yet", "Missing event connection", "Target cluster member is unavailable"];
 /// Three heartbeats, which are ten seconds apart.
 const TIMEOUT: Duration = Duration::from_secs(30);
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
@@ -43,9 +46,7 @@ pub(crate) async fn wait(agents: &[&Client], statuses: &[NodeStatus], engine: En
     });
     let waits = pairs.map(|(from, to)| async move {
         let path = format!("/1.0?target={}", to.name);
-        let is_early = |e: ClusterError| {
-            ["isn't ready yet", "Missing event connection"].iter().any(|text| e.to_string().contains(text))
-        };
+        let is_early = |e: ClusterError| NOT_CONNECTED.iter().any(|text| e.to_string().contains(text));
         while remote::run(from, &[client, "query", &path], "").await.is_err_and(is_early) {
             tokio::time::sleep(POLL_INTERVAL).await;
         }
