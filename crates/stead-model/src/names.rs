@@ -102,6 +102,10 @@ name!(
     ClusterName, "cluster name", 32
 );
 name!(
+    /// The name of a cluster's snapshot: a DNS label of at most 48 characters.
+    SnapshotName, "snapshot name", 48
+);
+name!(
     /// A node name: a DNS label of at most 48 characters. It is also the hostname and the engine member name.
     NodeName, "node name", 48
 );

@@ -3,8 +3,10 @@
 use std::{io, path::PathBuf};
 use stead_machine::backend::ForksUnsupported;
 use stead_model::{
-    ClusterName, EngineKind, ImageName, NodeName, ParseError, SpecError, cluster::Backend,
-    faults::FaultError, names::NameError,
+    ClusterName, EngineKind, ImageName, NodeName, ParseError, SpecError,
+    cluster::Backend,
+    faults::FaultError,
+    names::{NameError, SnapshotName},
 };
 
 /// Why a request is invalid for this cluster, image or host.
@@ -82,7 +84,7 @@ pub enum RequestError {
     )]
     AlreadyExists(ClusterName),
     #[error("snapshot {name} {problem}")]
-    Snapshot { name: ClusterName, problem: SnapshotProblem },
+    Snapshot { name: SnapshotName, problem: SnapshotProblem },
 
     #[error("the links of cluster {cluster} are on remote {remote} and cannot be accessed from this host")]
     LinksOnRemote { cluster: ClusterName, remote: String },
@@ -165,7 +167,7 @@ pub enum NodeProblem {
 pub enum SnapshotProblem {
     #[error("does not exist; list the snapshots with `stead snapshot ls`")]
     NotFound,
-    #[error("already exists; choose another name, or delete it with `stead snapshot rm`")]
+    #[error("already exists; choose another name, or delete it with `stead snapshot rm NAME`")]
     Exists,
     #[error("cannot be taken, because the disks of cluster {0} are not on this host")]
     DisksElsewhere(ClusterName),
@@ -182,8 +184,12 @@ pub enum SnapshotProblem {
          `stead up {cluster}` or `stead down {cluster} --keep-disks` first"
     )]
     ImageChanged { cluster: ClusterName, image: ImageName },
-    #[error("cannot be used for {0}, because a cluster with that name exists and was not made from it")]
+    #[error(
+        "cannot be used for {0}, because a cluster with that name exists and was not made from it; choose another name"
+    )]
     OtherCluster(ClusterName),
+    #[error("is damaged: {} is missing or has the wrong size; no cluster was changed", .0.display())]
+    Damaged(PathBuf),
 }
 
 /// Why a file that the user named cannot be used. Each message continues a sentence that starts with the path.

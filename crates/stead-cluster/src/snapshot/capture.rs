@@ -2,16 +2,18 @@
 
 use super::{DESCRIPTION, Snapshot, SnapshotName, copy, refuse};
 use crate::{
-    ClusterError, Events, Host, Layout, Record, archive::contents, blocking::blocking, down, down::DownMode,
-    error::SnapshotProblem, plan::observed::ObservedNode, up::UpRequest,
+    ClusterError, Events, Host, Layout, Record, apply::observe, archive::contents, blocking::blocking, down,
+    down::DownMode, error::SnapshotProblem, plan::observed::ObservedNode, up::UpRequest,
 };
 use rustix::fs::RenameFlags;
 use std::{
+    collections::BTreeMap,
+    io,
     path::{Path, PathBuf},
     sync::Arc,
 };
 use stead_files::state;
-use stead_model::{Bytes, ClusterName};
+use stead_model::ClusterName;
 
 /// The outcome of [`capture`] once it has changed the cluster.
 #[derive(Debug)]
@@ -57,10 +59,13 @@ pub async fn capture(
         schema: 1,
         name: name.clone(),
         cluster: cluster.clone(),
+        cluster_id: super::cluster_id(&layout)
+            .ok_or_else(|| refuse(name, SnapshotProblem::Unfinished(cluster.clone())))?,
         created: time::OffsetDateTime::now_utc().unix_timestamp(),
         engine: record.engine,
         nodes: names.len(),
-        size: Bytes(0),
+        size_bytes: 0,
+        disks: BTreeMap::new(),
         images: contents::images(host, &record)?,
     };
     let restart =
@@ -110,11 +115,22 @@ fn write(
 ) -> Result<(), ClusterError> {
     let staged = layout.trash();
     contents::copy_files(&record.base_dir, files, &staged.join(contents::FILES))?;
-    snapshot.size = Bytes(copy::nodes(&layout.dir(), &staged, &layout.existing_nodes()?)?);
+    let nodes = layout.existing_nodes()?;
+    snapshot.size_bytes = copy::nodes(&layout.dir(), &staged, &nodes)?;
+    for node in &nodes {
+        for file in observe::disk_files(layout, node) {
+            let disk = PathBuf::from(format!("nodes/{node}/disks/{file}"));
+            let length = staged.join(&disk).metadata().map_err(ClusterError::file("read", &disk))?.len();
+            snapshot.disks.insert(disk, length);
+        }
+    }
     state::write_json(&staged.join("cluster.json"), record)?;
     state::write_json(&staged.join(DESCRIPTION), snapshot)?;
     state::private_dir(target.parent().unwrap_or(target))?;
-    copy::sync(&staged)
-        .and_then(|()| copy::rename(&staged, target, RenameFlags::NOREPLACE))
-        .map_err(ClusterError::file("create", target))
+    copy::sync(&staged).and_then(|()| copy::rename(&staged, target, RenameFlags::NOREPLACE)).map_err(|e| {
+        match e.kind() {
+            io::ErrorKind::AlreadyExists => refuse(&snapshot.name, SnapshotProblem::Exists),
+            _ => ClusterError::file("create", target)(e),
+        }
+    })
 }

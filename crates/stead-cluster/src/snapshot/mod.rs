@@ -17,9 +17,10 @@ mod restore;
 
 pub use capture::{Captured, capture};
 pub use restore::{Existing, restore};
+pub use stead_model::names::SnapshotName;
 
 use crate::{
-    ClusterError, Host,
+    ClusterError, Host, Layout,
     error::{RequestError, SnapshotProblem},
 };
 use serde::{Deserialize, Serialize};
@@ -31,14 +32,11 @@ use std::{
 };
 use stead_files::state;
 use stead_model::{
-    Bytes, ClusterName, Digest, EngineKind, ImageName,
+    ClusterName, Digest, EngineKind, ImageName,
     format::{Format, Stored},
 };
 
-/// Snapshots follow the naming rules of clusters.
-pub type SnapshotName = ClusterName;
-
-/// The file that describes a snapshot. A cluster that was made from a snapshot has a copy.
+/// The file that describes a snapshot. A cluster that was created from a snapshot keeps a copy.
 const DESCRIPTION: &str = "snapshot.json";
 /// Where a snapshot is moved to be deleted.
 const TRASH_PREFIX: &str = ".removed-";
@@ -52,12 +50,16 @@ pub struct Snapshot {
     pub name: SnapshotName,
     /// The cluster that the snapshot was taken of.
     pub cluster: ClusterName,
+    /// The digest of that cluster's CA certificate, which distinguishes it from later clusters with the same name.
+    pub cluster_id: Digest,
     /// When it was taken, in seconds since 1970.
     pub created: i64,
     pub engine: EngineKind,
     pub nodes: usize,
     /// The space that its disks take, including blocks that they share with other files.
-    pub size: Bytes,
+    pub size_bytes: u64,
+    /// The length of each disk file, by its path in the snapshot.
+    pub disks: BTreeMap<PathBuf, u64>,
     pub images: BTreeMap<ImageName, Digest>,
 }
 
@@ -79,6 +81,11 @@ fn root(host: &Host) -> PathBuf {
 
 fn dir(host: &Host, name: &SnapshotName) -> PathBuf {
     root(host).join(name.as_str())
+}
+
+/// Returns the value for [`Snapshot::cluster_id`], or `None` if the cluster has never been started.
+fn cluster_id(layout: &Layout) -> Option<Digest> {
+    fs::read(layout.pki().join("ca.pem")).ok().map(|pem| stead_image::digest::of_bytes(&pem))
 }
 
 fn refuse(name: &SnapshotName, problem: SnapshotProblem) -> ClusterError {
@@ -127,6 +134,9 @@ pub fn remove(host: &Host, name: &SnapshotName) -> Result<(), ClusterError> {
     lock.lock().map_err(ClusterError::file("lock", &path))?;
     state::refuse_newer::<Snapshot>(&path.join(DESCRIPTION))?;
     let trash = root(host).join(format!("{TRASH_PREFIX}{name}"));
-    fs::rename(&path, &trash).map_err(ClusterError::file("remove", &path))?;
+    fs::rename(&path, &trash).map_err(|e| match e.kind() {
+        io::ErrorKind::NotFound => refuse(name, SnapshotProblem::NotFound),
+        _ => ClusterError::file("remove", &path)(e),
+    })?;
     Ok(state::remove_tree(&trash)?)
 }

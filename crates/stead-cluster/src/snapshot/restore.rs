@@ -24,7 +24,8 @@ const KEPT: [&str; 3] = ["pki", "client", "network/ports.json"];
 pub enum Existing {
     /// Leave its data alone. It must have been made from the snapshot.
     Keep,
-    /// Replace its disks and settings. It must be the snapshot's cluster, or have been made from the snapshot.
+    /// Replace its disks and settings. It must be the snapshot's cluster, or have been created from a snapshot of that
+    /// cluster.
     Reset,
 }
 
@@ -47,15 +48,21 @@ pub async fn restore(
     claim::check(&layout)?;
     let exists = layout.dir().exists();
     let origin: Option<Snapshot> = state::read_json(&layout.dir().join(DESCRIPTION))?;
-    let is_copy = origin.as_ref() == Some(&snapshot);
-    if exists && is_copy && existing == Existing::Keep {
+    if origin.as_ref() == Some(&snapshot) && existing == Existing::Keep {
+        events.warning(format!(
+            "cluster {cluster} already exists and keeps its data; reset it with `stead snapshot restore {cluster} {name}`"
+        ));
         return crate::up::recorded_request(host, cluster);
     }
-    let is_local =
-        || Record::load(&layout).is_ok_and(|old| old.is_none_or(|it| it.spec.machine.remote.is_none()));
-    let may_reset = existing == Existing::Reset && (is_copy || snapshot.cluster == *cluster) && is_local();
+    let ids = [super::cluster_id(&layout), origin.map(|origin| origin.cluster_id)];
+    let may_reset = existing == Existing::Reset && ids.iter().flatten().any(|id| *id == snapshot.cluster_id);
     if host.is_bare_metal(cluster)? || (exists && !may_reset) {
         return Err(refuse(name, SnapshotProblem::OtherCluster(cluster.clone())));
+    }
+    for (disk, length) in &snapshot.disks {
+        if !source.join(disk).metadata().is_ok_and(|found| found.len() == *length) {
+            return Err(refuse(name, SnapshotProblem::Damaged(disk.clone())));
+        }
     }
     let path = source.join("cluster.json");
     let missing = || ClusterError::Damaged { path: path.clone(), reason: "the file is missing".into() };
@@ -109,7 +116,9 @@ fn stage(source: &Path, layout: &Layout, record: &Record) -> Result<(), ClusterE
     let nodes: Vec<NodeName> =
         entries.flatten().filter_map(|e| e.file_name().to_str()?.parse().ok()).collect();
     copy::nodes(source, &staged, &nodes)?;
-    copy::if_present(source, &staged, DESCRIPTION)?;
+    // A cluster's origin does not change when it is reset.
+    let origin = if layout.dir().exists() { layout.dir() } else { source.to_owned() };
+    copy::if_present(&origin, &staged, DESCRIPTION)?;
     for name in KEPT {
         copy::if_present(&layout.dir(), &staged, name)?;
     }

@@ -10,7 +10,7 @@
 //!   nodes/<node>/   machine: machine.json, lock, state.json, console.log, spec/node.json, disks/*.raw
 //!   client/         configuration for the engine's standard client
 //!   backup.tar      the backup saved before a rolling restart of the control planes
-//!   snapshot.json   the snapshot that the cluster was created from or reset to
+//!   snapshot.json   the snapshot that the cluster was created from
 //! ```
 
 use crate::ClusterError;

@@ -53,6 +53,7 @@ pub struct Create {
     #[arg(long, value_name = "INSTANCE", value_parser = parse_instance_name)]
     launch: Vec<String>,
     /// Copy a snapshot, with its settings, workloads and images. The copy shares the engine's keys with the snapshot.
+    /// Excludes the options for settings, --launch and --dry-run.
     #[arg(long, value_name = "SNAPSHOT", conflicts_with_all = ClusterOptions::IDS, conflicts_with_all = ["launch", "dry_run"])]
     from_snapshot: Option<SnapshotName>,
     /// Print the plan without applying it.

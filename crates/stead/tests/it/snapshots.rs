@@ -68,15 +68,23 @@ fn copies_are_independent_and_keep_their_files_and_images() {
         assert_eq!((note(&w, cluster), ca(cluster)), ("before".into(), key));
     }
 
-    // An unrelated cluster is neither reset, nor stopped if that would lose its state.
-    w.ok(&[
-        "up",
-        &w.file("t-snap-b", "name: t-snap-b\nimage: base\nnodes: 1\nmachine: {backend: namespace}\n"),
-    ]);
-    w.exec("t-snap-b", "node1", &["touch", "/run/kept"]);
-    refused(&w, &["snapshot", "restore", "t-snap-b", "one"], "was not made from it");
-    refused(&w, &["snapshot", "create", "t-snap-b", "two"], "node1 keeps its state in memory");
-    w.exec("t-snap-b", "node1", &["ls", "/run/kept"]);
+    // A copy can still return to its origin after it has used a snapshot of its own.
+    write_note(&w, "t-snap-a", "own");
+    for (action, name) in [("create", "own"), ("restore", "own"), ("restore", "one")] {
+        w.ok(&["snapshot", action, "t-snap-a", name]);
+    }
+    fs::write(w.state.join("clusters/.snapshots/own/nodes/node2/disks/data.raw"), "").unwrap();
+    refused(&w, &["snapshot", "restore", "t-snap-a", "own"], "is damaged: nodes/node2/disks/data.raw");
+    assert_eq!(note(&w, "t-snap-a"), "before");
+    w.ok(&["snapshot", "rm", "own"]);
+    w.ok(&["down", "t-snap"]);
+
+    // An unrelated cluster, even one with the name of the original, is neither reset, nor stopped if that would lose its state.
+    w.ok(&["up", &w.file("t-snap", "name: t-snap\nimage: base\nnodes: 1\nmachine: {backend: namespace}\n")]);
+    w.exec("t-snap", "node1", &["touch", "/run/kept"]);
+    refused(&w, &["snapshot", "restore", "t-snap", "one"], "was not made from it");
+    refused(&w, &["snapshot", "create", "t-snap", "two"], "node1 keeps its state in memory");
+    w.exec("t-snap", "node1", &["ls", "/run/kept"]);
 
     let list: Value = serde_json::from_str(&w.ok(&["snapshot", "ls", "--json"])).unwrap();
     assert_eq!((list.as_array().unwrap().len(), list[0]["cluster"].as_str()), (1, Some("t-snap")));
@@ -84,7 +92,7 @@ fn copies_are_independent_and_keep_their_files_and_images() {
     refused(&w, &["snapshot", "restore", "t-snap", "one"], "snapshot one does not exist");
     w.ok(&["reboot", "t-snap-a", "node2"]);
     assert_eq!(note(&w, "t-snap-a"), "before");
-    ["t-snap-a", "t-snap-b", "t-snap"].into_iter().for_each(|cluster| w.down(cluster));
+    ["t-snap-a", "t-snap"].into_iter().for_each(|cluster| w.down(cluster));
     for name in w.ok(&["image", "ls"]).split_whitespace().filter(|word| word.starts_with("t-snapped")) {
         w.ok(&["image", "rm", name]);
     }

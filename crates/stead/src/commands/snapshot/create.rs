@@ -37,14 +37,14 @@ impl Run for Create {
                 result = snapshot::capture(&app.host, cluster, name, &events) => result.map_err(Error::from),
                 interrupted = progress::interrupted() => {
                     interrupted?;
-                    Err(Error::interrupted(format!("interrupted; start the cluster with `stead up {cluster}`")))
+                    Err(Error::interrupted(format!("interrupted; start the cluster with `stead up {cluster}`. The snapshot is complete if `stead snapshot ls` lists it")))
                 }
             };
             display.end(events).await;
             let captured = captured?;
             match &captured.snapshot {
                 Ok(taken) if self.json => app.output.json(taken)?,
-                Ok(taken) => app.output.print(format!("snapshot {name} of cluster {cluster} ({})\n", size(taken.size.0)))?,
+                Ok(taken) => app.output.print(format!("snapshot {name} of cluster {cluster} ({})\n", size(taken.size_bytes)))?,
                 Err(_) => {}
             }
             let restarted = match captured.restart.filter(|_| !self.no_restart) {

@@ -38,5 +38,5 @@ impl Run for Ls {
 
 fn row(it: &Snapshot) -> Vec<String> {
     let (name, cluster, engine) = (it.name.to_string(), it.cluster.to_string(), it.engine.to_string());
-    vec![name, cluster, engine, it.nodes.to_string(), output::size(it.size.0), it.created_text()]
+    vec![name, cluster, engine, it.nodes.to_string(), output::size(it.size_bytes), it.created_text()]
 }

@@ -17,8 +17,8 @@ use stead_model::ClusterName;
 
 /// Reset a cluster to a snapshot and start it. All later changes are lost.
 ///
-/// The cluster must be the one that the snapshot was taken of, or a copy that was made from the snapshot. If it does
-/// not exist, it is created.
+/// The cluster must be the one that the snapshot was taken of, or one that was created from a snapshot of that
+/// cluster. If it does not exist, it is created.
 #[derive(Debug, Args)]
 pub struct Restore {
     /// Cluster name.
@@ -49,15 +49,20 @@ pub async fn start(
     existing: Existing,
 ) -> Result<Option<UpReport>> {
     let began = Instant::now();
-    let (events, display) = progress::start(app);
-    let request = tokio::select! {
-        result = snapshot::restore(&app.host, name, cluster, existing, &events) => result.map_err(Error::from),
+    let restore = async {
+        let (events, display) = progress::start(app);
+        let request = snapshot::restore(&app.host, name, cluster, existing, &events).await;
+        display.end(events).await;
+        up::apply(app, request?, || Ok(())).await
+    };
+    // One listener covers both steps, so that no signal is lost between them.
+    let report = tokio::select! {
+        biased;
         interrupted = progress::interrupted() => {
             interrupted?;
-            Err(Error::interrupted("interrupted; rerun the command to resume"))
+            return Err(Error::interrupted("interrupted; rerun the command to finish it"));
         }
+        report = restore => report?,
     };
-    display.end(events).await;
-    let report = up::apply(app, request?, || Ok(())).await?;
     Ok(report.map(|report| UpReport { seconds: began.elapsed().as_secs_f64(), ..report }))
 }
