@@ -30,6 +30,7 @@ struct Rack<'a> {
     /// The rest of the cluster file.
     settings: String,
     memory_mib: &'static str,
+    cpus: &'static str,
 }
 
 impl<'a> Rack<'a> {
@@ -40,6 +41,7 @@ impl<'a> Rack<'a> {
             lan: Lan::new(name),
             settings: settings.to_owned(),
             memory_mib,
+            cpus: "1",
         }
     }
 
@@ -64,7 +66,7 @@ impl<'a> Rack<'a> {
         let disk = self.w.state.join(format!("disk{n}.raw"));
         File::options().create(true).append(true).open(&disk).unwrap().set_len(8 << 30).unwrap();
         // The last `-m` option wins.
-        let options = ["-boot", "n", "-m", self.memory_mib, "-action", "reboot=reset"];
+        let options = ["-boot", "n", "-m", self.memory_mib, "-smp", self.cpus, "-action", "reboot=reset"];
         self.machines.borrow_mut().insert(n, self.lan.machine(self.w, n, &disk, &options));
     }
 
@@ -143,6 +145,13 @@ fn an_incus_rack_forms_by_itself_and_is_updated_and_scaled() {
     w.ok(&["image", "rm", &next]);
 }
 
+/// Skips a test of Kubernetes on a small host, where emulated API servers are so slow that their requests time out.
+fn require_four_cpus() {
+    if std::thread::available_parallelism().unwrap().get() < 4 {
+        skip(Skip::Other("needs a host CPU for each of its four emulated CPUs".into()));
+    }
+}
+
 /// Timeouts for emulated control planes.
 const SLOW_COMPONENTS: &str = "
   components:
@@ -152,10 +161,7 @@ const SLOW_COMPONENTS: &str = "
 
 #[stead_test(vm, programs(QEMU, "ip", "dnsmasq", "curl"), alone, long)]
 fn a_kubernetes_rack_survives_a_failure_an_update_and_a_power_cut() {
-    // With two CPUs, three emulated API servers are so slow that their requests time out.
-    if std::thread::available_parallelism().unwrap().get() < 4 {
-        skip(Skip::Other("needs a CPU for each of its four emulated machines".into()));
-    }
+    require_four_cpus();
     let w = World::new(&["kubernetes-node"]);
     let settings = format!("kubernetes:\n  control_planes: 3\n  api_address: 10.99.0.50{SLOW_COMPONENTS}");
     let rack = Rack::new(&w, "t-krack", "2560", &settings);
@@ -234,12 +240,15 @@ fn a_kubernetes_rack_survives_a_failure_an_update_and_a_power_cut() {
 /// Forms a cluster with nothing but SSH, as on a distribution that has no agent.
 #[stead_test(vm, programs(QEMU, "ip", "dnsmasq", "ssh", "ssh-keygen"), alone, long)]
 fn netbooted_machines_run_kubeadm_from_two_files_written_over_ssh() {
+    require_four_cpus();
     let w = World::new(&["kubernetes-node"]);
     w.ok(&["image", "build", "kubernetes-metal"]);
     let key = w.state.join("key").display().to_string();
     run("ssh-keygen", &["-q", "-t", "ed25519", "-N", "", "-f", &key]);
     let public = fs::read_to_string(format!("{key}.pub")).unwrap();
     let rack = Rack::new(&w, "t-ssh", "3072", &format!("engine: none\nssh_authorized_keys: [{public:?}]"));
+    // kubeadm refuses a control plane with one CPU.
+    let rack = Rack { cpus: "2", ..rack };
     let _server = rack.serve(&rack.write("kubernetes-metal", 2));
     (1..=2).for_each(|n| rack.power_on(n));
     let ssh = |n: u32, script: &str| {
