@@ -82,7 +82,7 @@ impl Vm {
         let mut arguments: Vec<String> = [
             "-M", "pc", "-accel", "tcg", "-cpu", "max", "-m", "512", "-nodefaults", "-no-user-config", "-display", "none",
             "-no-reboot", "-nic", "none", "-append",
-            "console=ttyS0 quiet no_timer_check tsc=reliable mitigations=off nokaslr cryptomgr.notests init_on_alloc=0",
+            "console=ttyS0 quiet clearcpuid=141 no_timer_check tsc=reliable mitigations=off nokaslr cryptomgr.notests init_on_alloc=0",
         ]
         .map(str::to_owned)
         .to_vec();
@@ -152,7 +152,9 @@ fn a_vm_boots_from_drives_and_keeps_its_data_disk() {
         }
         assert!(console.contains(&format!("boots {boots}")), "{console}");
         assert!(!console.contains("Kernel panic"), "{console}");
-        assert!(command("e2fsck", &["-fn", disk.to_str().unwrap()]).output().unwrap().status.success());
+        assert!(!console.contains("timed out remounting"), "{console}");
+        let check = command("e2fsck", &["-fn", disk.to_str().unwrap()]).output().unwrap();
+        assert!(check.status.success(), "{check:?}\n{console}");
     }
 }
 

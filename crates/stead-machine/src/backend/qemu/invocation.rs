@@ -281,7 +281,9 @@ fn kernel_command_line(host: Architecture, vm: &Machine) -> String {
         // emulation, the guest's clocks come from the host, and every instruction is expensive. Never use these flags
         // with KVM, where they would weaken the guest's security.
         if host == Architecture::Amd64 {
-            line.push_str(" no_timer_check tsc=reliable");
+            // Feature 141 is CMPXCHG16B. QEMU 7.2 can corrupt EFLAGS when it emulates that instruction, which crashes the
+            // kernel's allocator at random. Programs in the guest can still use it.
+            line.push_str(" clearcpuid=141 no_timer_check tsc=reliable");
         }
         line.push_str(" mitigations=off nokaslr cryptomgr.notests init_on_alloc=0");
     }
@@ -371,7 +373,7 @@ mod tests {
         -m 1536M
         -kernel /store/vmlinux
         -initrd /store/initrd
-        -append console=ttyS0 panic=-1 no_timer_check tsc=reliable mitigations=off nokaslr cryptomgr.notests init_on_alloc=0 quiet
+        -append console=ttyS0 panic=-1 clearcpuid=141 no_timer_check tsc=reliable mitigations=off nokaslr cryptomgr.notests init_on_alloc=0 quiet
         -no-reboot
         -qmp unix:qmp.sock,server=on,wait=off
         -qmp unix:control.sock,server=on,wait=off
