@@ -17,6 +17,7 @@ use std::{
     time::{Duration, Instant},
 };
 use stead_model::agent::EventKind;
+use stead_os::poll::poll_until_blocking;
 use tokio::signal::unix::{SignalKind, signal};
 
 /// The default time for services to stop after a signal or a power button press. It is shorter than the timeout after
@@ -26,6 +27,8 @@ const DEFAULT_TIMEOUT_S: u32 = 25;
 const STRAGGLER_GRACE: Duration = Duration::from_millis(500);
 /// Grace period for pod processes that handle SIGTERM, such as a database.
 const POD_GRACE: Duration = Duration::from_secs(10);
+/// How long the final remount may take. The data has been synced before it.
+const REMOUNT_TIMEOUT: Duration = Duration::from_secs(5);
 
 fn timeout(handle: &Handle) -> Duration {
     Duration::from_secs(handle.spec().shutdown_timeout_s.unwrap_or(DEFAULT_TIMEOUT_S).into())
@@ -188,11 +191,33 @@ fn unmount_all(mode: Mode) {
         }
     }
     let _ = mount_remount("/", MountFlags::RDONLY, c"");
-    if mode == Mode::Vm {
-        // The filesystem under the overlay has no path, so use SysRq to remount everything read-only.
-        let _ = fs::write("/proc/sysrq-trigger", "u");
+    // The filesystem under the overlay has no path.
+    if mode == Mode::Vm && remount_all_read_only().is_ok_and(|has_finished| !has_finished) {
+        print_console(format_args!("warning: timed out remounting the disks read-only"));
     }
     rustix::fs::sync();
+}
+
+/// Remounts all filesystems with SysRq, and returns whether that finished in time. The kernel does it in the background,
+/// and reports the end only in its log.
+fn remount_all_read_only() -> std::io::Result<bool> {
+    let log = fs::File::open("/dev/kmsg").and_then(|log| {
+        rustix::io::ioctl_fionbio(&log, true)?;
+        rustix::fs::seek(&log, rustix::fs::SeekFrom::End(0))?;
+        Ok(log)
+    });
+    fs::write("/proc/sysrq-trigger", "u")?;
+    // Each read returns one record, and fails if that does not fit.
+    let (mut log, mut record) = (log?, [0; 8192]);
+    let finished = poll_until_blocking(REMOUNT_TIMEOUT, Duration::from_millis(2), || {
+        while let Ok(length @ 1..) = log.read(&mut record) {
+            if String::from_utf8_lossy(&record[..length]).contains("Emergency Remount complete") {
+                return Some(());
+            }
+        }
+        None
+    });
+    Ok(finished.is_some())
 }
 
 #[cfg(test)]
