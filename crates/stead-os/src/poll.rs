@@ -1,10 +1,20 @@
-//! Polls a condition at a fixed interval until it holds or a timeout expires.
+//! Polls a condition until it holds or a timeout expires.
 //!
 //! The condition is always checked at least once, and once more at the deadline. A check that is running is never
 //! cancelled, so a check that can hang needs its own timeout.
 
 use std::time::Duration;
 use tokio::time::Instant;
+
+/// How long [`backoff`] keeps the initial interval.
+const BACKOFF_AFTER: Duration = Duration::from_secs(5);
+const MAX_BACKOFF: Duration = Duration::from_secs(2);
+
+/// Returns the interval for a wait that has lasted for `elapsed`. It grows after five seconds, up to two seconds, and
+/// prolongs a wait by at most a tenth. On a slow machine, frequent checks starve the program that they wait for.
+pub fn backoff(initial: Duration, elapsed: Duration) -> Duration {
+    (elapsed.saturating_sub(BACKOFF_AFTER) / 10).min(MAX_BACKOFF).max(initial)
+}
 
 /// Returns the first `Some` from `check`, or `None` after `timeout`.
 pub async fn poll_until<T, F: Future<Output = Option<T>>>(
@@ -42,12 +52,18 @@ pub struct Poller {
     started: Instant,
     timeout: Duration,
     interval: Duration,
+    backs_off: bool,
 }
 
 impl Poller {
     /// Creates a timer whose timeout starts to run immediately.
     pub fn new(timeout: Duration, interval: Duration) -> Self {
-        Self { started: Instant::now(), timeout, interval }
+        Self { started: Instant::now(), timeout, interval, backs_off: false }
+    }
+
+    /// Like [`Poller::new`], but the interval grows as in [`backoff`].
+    pub fn with_backoff(timeout: Duration, initial: Duration) -> Self {
+        Self { backs_off: true, ..Self::new(timeout, initial) }
     }
 
     pub fn elapsed(&self) -> Duration {
@@ -84,13 +100,20 @@ impl Poller {
 
     fn next_delay(&self) -> Option<Duration> {
         let remaining = self.timeout.saturating_sub(self.elapsed());
-        (!remaining.is_zero()).then(|| remaining.min(self.interval))
+        let interval = if self.backs_off { backoff(self.interval, self.elapsed()) } else { self.interval };
+        (!remaining.is_zero()).then(|| remaining.min(interval))
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_a_long_wait_backs_off() {
+        let at = |second| backoff(Duration::from_millis(50), Duration::from_secs(second)).as_millis();
+        assert_eq!([0, 5, 10, 25, 3600].map(at), [50, 50, 500, 2000, 2000]);
+    }
 
     #[test]
     fn a_zero_timeout_checks_once() {

@@ -10,6 +10,7 @@ use std::{
 use stead_agent::{Client, ClientError};
 use stead_files::state;
 use stead_model::{NodeName, agent::NodeStatus};
+use stead_os::poll::backoff;
 
 /// Poll interval for a starting node. It is kept short because a node starts in about a second.
 const POLL_INTERVAL: Duration = Duration::from_millis(15);
@@ -69,6 +70,7 @@ impl WaitTarget<'_> {
         what: &str,
         is_ready: impl Fn(&NodeStatus) -> bool,
     ) -> Result<NodeStatus, WaitError> {
+        let began = Instant::now();
         let mut last = None;
         let mut agent_seen = false;
         let mut refusals = Refusals::default();
@@ -98,7 +100,7 @@ impl WaitTarget<'_> {
                         }
                         Diagnosis::Pending(reason) => last = Some(reason),
                     }
-                    POLL_INTERVAL
+                    backoff(POLL_INTERVAL, began.elapsed()).min(POLL_UNSUPERVISED)
                 }
                 Err(e) if e.is_version_mismatch() => return Err(e.into()),
                 Err(e) => {

@@ -16,6 +16,7 @@ use stead_model::{
     cluster::Cni,
     kubernetes::ProxyMode,
 };
+use stead_os::poll::backoff;
 use tokio::time::sleep;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -130,7 +131,7 @@ pub(super) async fn wait(
             events.warning(format!("still waiting for {}: {}", member.name(), unready.reason));
         }
         pending = failed.iter().map(|(member, _)| *member).collect();
-        sleep(POLL_INTERVAL).await;
+        sleep(backoff(POLL_INTERVAL, began.elapsed())).await;
     }
     Ok(())
 }

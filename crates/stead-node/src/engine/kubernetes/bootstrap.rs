@@ -22,7 +22,7 @@ use stead_model::{
     agent::{EngineState, EngineStatus, EventKind, Token},
     node::EngineRole,
 };
-use stead_os::poll::Poller;
+use stead_os::poll::{Poller, backoff};
 use tokio::{
     sync::watch,
     time::{Instant, sleep},
@@ -46,6 +46,7 @@ impl Member {
             }
             self.bootstrap().await;
             let (mut health, mut registered) = (etcd_repair::Health::default(), Instant::now());
+            let mut forming_since = None;
             loop {
                 if let Ok(settled) = self.forming.try_lock() {
                     if let Err(e) = self.check_etcd(&mut health) {
@@ -66,7 +67,11 @@ impl Member {
                 }
                 let is_forming =
                     matches!(self.cached_status().state, EngineState::Forming | EngineState::Serving);
-                sleep(if is_forming { FAST_POLL_INTERVAL } else { POLL_INTERVAL }).await;
+                forming_since = is_forming.then(|| forming_since.unwrap_or_else(Instant::now));
+                sleep(
+                    forming_since.map_or(POLL_INTERVAL, |since| backoff(FAST_POLL_INTERVAL, since.elapsed())),
+                )
+                .await;
             }
         };
         tokio::select! {
@@ -255,7 +260,7 @@ impl Member {
         }
         self.start_api(&context, single_control_plane).await?;
         let api = self.admin()?;
-        let poller = Poller::new(API_TIMEOUT, FAST_POLL_INTERVAL);
+        let poller = Poller::with_backoff(API_TIMEOUT, FAST_POLL_INTERVAL);
         let mut health = etcd_repair::Health::default();
         let restarts = || self.handle.service(components::API_SERVER).map_or(0, |s| s.restarts);
         let before = restarts();
@@ -300,7 +305,7 @@ impl Member {
 
     /// Promotes the new etcd learner, retrying until it has caught up.
     pub(super) async fn promote(&self, join: &JoinToken, learner: &str) -> Result<(), KubernetesError> {
-        let poller = Poller::new(READY_TIMEOUT, FAST_POLL_INTERVAL);
+        let poller = Poller::with_backoff(READY_TIMEOUT, FAST_POLL_INTERVAL);
         let mut reason = None;
         loop {
             for control_plane in &join.control_planes {
@@ -414,7 +419,7 @@ impl Member {
     }
 
     pub(super) async fn await_ready(&self) -> Result<(), KubernetesError> {
-        let poller = Poller::new(READY_TIMEOUT, FAST_POLL_INTERVAL);
+        let poller = Poller::with_backoff(READY_TIMEOUT, FAST_POLL_INTERVAL);
         loop {
             self.refresh().await;
             let seen = self.cached_status();

@@ -27,8 +27,8 @@ use stead_model::{
     container_runtime::{PINNED_LABEL, Runtime},
     oci::archive_names,
 };
-use stead_os::{CommandError, Program};
-use tokio::time::sleep;
+use stead_os::{CommandError, Program, poll::backoff};
+use tokio::time::{Instant, sleep};
 
 /// containerd's content store, with one file per blob named by its SHA-256 (`plugins/content/local`).
 const CONTENT: &str = "/var/lib/containerd/io.containerd.content.v1.content/blobs/sha256";
@@ -78,8 +78,9 @@ impl Member {
     /// Imports all bundled images. Their layers are only unpacked when a pod uses them.
     pub(super) async fn import_images(self: Arc<Self>) {
         let runtime = self.spec.runtime.kind;
+        let began = Instant::now();
         while !Path::new(runtime.socket()).exists() {
-            sleep(FAST_POLL_INTERVAL / 5).await;
+            sleep(backoff(FAST_POLL_INTERVAL / 5, began.elapsed())).await;
         }
         // Remove partial files left by a power loss. containerd's garbage collection stops when it finds a file whose
         // name is not a hash.

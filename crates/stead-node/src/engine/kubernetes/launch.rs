@@ -12,6 +12,7 @@ use super::{
 use crate::chain;
 use std::{path::Path, sync::Arc, time::Instant};
 use stead_model::kubernetes::Bootstrap;
+use stead_os::poll::backoff;
 use tokio::time::sleep;
 
 impl Member {
@@ -69,8 +70,9 @@ impl Member {
 
     /// Uploads the kubeadm configuration to the cluster once the API server is ready.
     async fn upload_kubeadm_config(&self) {
+        let began = Instant::now();
         while self.administrator.get("/readyz").await.is_err() {
-            sleep(FAST_POLL_INTERVAL).await;
+            sleep(backoff(FAST_POLL_INTERVAL, began.elapsed())).await;
         }
         let upload = ["init", "phase", "upload-config", "all", "--config", paths::KUBEADM_INIT];
         if let Err(e) = self.kubeadm(&upload, false).await {

@@ -1,25 +1,20 @@
 //! A layer 2 load balancer for Services.
 //!
 //! Each Service of type LoadBalancer gets an address from a pool. One node holds each address, and another takes over
-//! if it fails. Every node computes the same [`plan`] from the same watched lists, so no coordination is needed. Only
-//! [`announce`] has side effects.
+//! if it fails. Every node computes the same [`plan`] from the same watched lists, so no coordination is needed.
 
 use ipnet::IpNet;
-use rustix::net::{AddressFamily, SendFlags, SocketType, ipproto, sendto, socket_with, sockopt};
 use serde_json::{Value, json};
 use std::{
     collections::{BTreeMap, BTreeSet},
-    io,
-    net::{IpAddr, Ipv6Addr, SocketAddr, SocketAddrV6, UdpSocket},
+    net::IpAddr,
 };
-use stead_model::{NodeName, names::MacAddress};
+use stead_model::NodeName;
 
 /// Node annotation that reports whether the node can forward Service traffic. The Ready condition is not sufficient,
 /// because a Node becomes Ready before it can forward. Nodes that Stead does not manage never get this annotation.
 pub const SERVES: &str = "stead/serves";
 const CONTROL_PLANE: &str = "node-role.kubernetes.io/control-plane";
-/// The discard port (RFC 863).
-const DISCARD: u16 = 9;
 
 /// The load balancer work for one node.
 #[derive(Debug, Clone, PartialEq, Default)]
@@ -199,45 +194,6 @@ fn rank(node: &str, address: &IpAddr) -> u64 {
     let text = format!("{address} {node}");
     text.bytes()
         .fold(0xcbf2_9ce4_8422_2325, |hash, byte| (hash ^ u64::from(byte)).wrapping_mul(0x0100_0000_01b3))
-}
-
-/// Updates the neighbours' ARP or NDP caches after an address has moved to this node. If this fails, the caches correct
-/// themselves within half a minute. Blocks on I/O.
-///
-/// For IPv4, `unused` is an unassigned address on the same network. Sending to it makes the kernel broadcast an ARP
-/// request from `address`.
-pub fn announce(address: IpAddr, unused: Option<IpAddr>, mac: MacAddress, link: u32) -> io::Result<()> {
-    match address {
-        IpAddr::V4(_) => {
-            let socket = UdpSocket::bind(SocketAddr::new(address, 0))?;
-            if let Some(unused) = unused {
-                socket.send_to(&[], SocketAddr::new(unused, DISCARD))?;
-            }
-        }
-        IpAddr::V6(address) => {
-            let socket = socket_with(
-                AddressFamily::INET6,
-                SocketType::RAW,
-                rustix::net::SocketFlags::CLOEXEC,
-                Some(ipproto::ICMPV6),
-            )?;
-            sockopt::set_ipv6_multicast_hops(&socket, 255)?;
-            rustix::net::bind(&socket, &SocketAddrV6::new(address, 0, 0, 0))?;
-            let all_nodes = SocketAddrV6::new(Ipv6Addr::new(0xff02, 0, 0, 0, 0, 0, 0, 1), 0, 0, link);
-            sendto(&socket, &advertisement(address, mac), SendFlags::empty(), &all_nodes)?;
-        }
-    }
-    Ok(())
-}
-
-/// Builds an unsolicited neighbour advertisement with the override flag (RFC 4861, section 4.4). The kernel adds the
-/// checksum.
-fn advertisement(address: Ipv6Addr, mac: MacAddress) -> Vec<u8> {
-    let mut message = vec![136, 0, 0, 0, 0x20, 0, 0, 0];
-    message.extend(address.octets());
-    message.extend([2, 1]);
-    message.extend(mac.0);
-    message
 }
 
 #[cfg(test)]

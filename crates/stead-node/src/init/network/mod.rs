@@ -3,6 +3,7 @@
 //! [`plan`] computes the steps, [`netlink`] applies them, [`dhcp`] maintains leases, and [`files`] generates the files
 //! in /etc. Instance networks are left to the engine.
 
+pub mod announcement;
 pub mod dhcp;
 pub mod files;
 pub mod netlink;

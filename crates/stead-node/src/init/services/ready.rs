@@ -7,9 +7,10 @@ use crate::sys::{
 use std::{
     net::{Ipv4Addr, Ipv6Addr},
     path::Path,
-    time::Duration,
+    time::{Duration, Instant},
 };
 use stead_model::recipe::Readiness;
+use stead_os::poll::backoff;
 use tokio::net::{TcpStream, UnixStream};
 
 /// Poll interval for most checks. It is short because a check takes microseconds and dependent services are waiting.
@@ -21,10 +22,11 @@ const COMMAND_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Resolves once the service is ready. The caller drops the future if the service exits.
 pub async fn wait(readiness: &Readiness, reaper: &Reaper) {
+    let began = Instant::now();
     while !is_ready(readiness, reaper).await {
         let pause =
             if matches!(readiness, Readiness::Command(_)) { COMMAND_POLL_INTERVAL } else { POLL_INTERVAL };
-        tokio::time::sleep(pause).await;
+        tokio::time::sleep(backoff(pause, began.elapsed()).min(COMMAND_POLL_INTERVAL)).await;
     }
 }
 

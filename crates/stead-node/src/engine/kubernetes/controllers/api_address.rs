@@ -28,6 +28,8 @@ const NAME: &str = "stead-api-address";
 const LEASE_DURATION: Duration = Duration::from_secs(15);
 const ADDRESS_LIFETIME: Duration = Duration::from_secs(10);
 const RENEW_INTERVAL: Duration = Duration::from_secs(2);
+/// How many renewals announce a newly taken address. One announcement can be lost.
+const ANNOUNCEMENTS: u32 = 3;
 
 /// The last version of the Lease that this node saw, and when it first saw that version.
 #[derive(Debug, Default)]
@@ -74,7 +76,7 @@ impl Member {
     pub async fn hold_api_address(&self) {
         let (Some(address), Ok(api)) = (self.spec.api_address, self.admin()) else { return };
         let (mut election, mut warnings) = (Election::default(), Warnings::new(&self.handle));
-        let mut held_until = Instant::now();
+        let (mut held_until, mut renewals) = (Instant::now(), 0);
         let compete = async {
             loop {
                 let began = Instant::now();
@@ -82,7 +84,8 @@ impl Member {
                 // The lifetime counts from the request, because the response may have been delayed.
                 let lifetime_s = ADDRESS_LIFETIME.saturating_sub(began.elapsed()).as_secs() as u32;
                 if matches!(round, Ok(Ok(true))) && lifetime_s > 0 {
-                    let added = self.add_api_address(address, lifetime_s, held_until <= Instant::now()).await;
+                    renewals = if held_until <= Instant::now() { 0 } else { renewals + 1 };
+                    let added = self.add_api_address(address, lifetime_s, renewals).await;
                     held_until = Instant::now() + Duration::from_secs(lifetime_s.into());
                     warnings.set(
                         added
@@ -103,13 +106,15 @@ impl Member {
         &self,
         address: IpAddr,
         lifetime_s: u32,
-        is_new: bool,
+        renewals: u32,
     ) -> Result<(), NetworkError> {
         let netlink = Netlink::open()?;
         let link = self.first_link(&netlink).await?;
         netlink.add_service_address(link.index, address, Some(lifetime_s)).await?;
-        if is_new {
+        if renewals == 0 {
             self.handle.event(EventKind::Engine, format!("kubernetes: took the API address {address}"));
+        }
+        if renewals < ANNOUNCEMENTS {
             self.announce(address, &link).await;
         }
         Ok(())

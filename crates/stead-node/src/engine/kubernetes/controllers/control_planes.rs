@@ -9,7 +9,11 @@ use crate::engine::kubernetes::{
 use serde_json::json;
 use std::net::SocketAddr;
 use stead_model::kubernetes::API_PORT;
-use tokio::{sync::watch, time::sleep};
+use stead_os::poll::backoff;
+use tokio::{
+    sync::watch,
+    time::{Instant, sleep},
+};
 
 impl Member {
     /// Keeps the list of control planes in sync with the endpoints of the `kubernetes` Service.
@@ -43,13 +47,14 @@ impl Member {
             labels[key] = value.as_str().into();
         }
         let change = json!({ "metadata": { "labels": labels } });
+        let began = Instant::now();
         loop {
             if let Ok(api) = self.admin()
                 && api.patch(&drain::node_path(&self.node), Patch::Merge, &change).await.is_ok()
             {
                 return;
             }
-            sleep(FAST_POLL_INTERVAL * 4).await;
+            sleep(backoff(FAST_POLL_INTERVAL * 4, began.elapsed())).await;
         }
     }
 }

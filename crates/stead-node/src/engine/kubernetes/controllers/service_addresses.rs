@@ -11,7 +11,7 @@ use crate::{
         warnings::Warnings,
     },
     init::network::{
-        Link,
+        Link, announcement,
         netlink::{Netlink, NetworkError},
     },
     sys::blocking::blocking,
@@ -23,7 +23,7 @@ use serde_json::{Value, json};
 use std::{
     collections::BTreeSet,
     net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr},
-    time::Duration,
+    time::{Duration, Instant},
 };
 use stead_http::client::Connection;
 use stead_model::{
@@ -31,7 +31,7 @@ use stead_model::{
     kubernetes::{PodNetwork, ProxyMode},
     names::MacAddress,
 };
-use stead_os::poll::poll_until;
+use stead_os::poll::{Poller, backoff};
 use tokio::{
     net::TcpStream,
     sync::watch,
@@ -123,23 +123,26 @@ impl Member {
     pub async fn advertise_when_ready(&self) {
         self.can_forward.send_replace(false);
         let api = self.node_client();
+        let began = Instant::now();
+        let pause = || sleep(backoff(FAST_POLL_INTERVAL, began.elapsed()));
         // Clear an annotation that may be left over from before a power loss.
         while self.set_serves_annotation(&api, false).await.is_err_and(|e| !e.is_not_found()) {
-            sleep(FAST_POLL_INTERVAL).await;
+            pause().await;
         }
         // Give up eventually, because the cluster file may have moved kube-proxy's health endpoint.
         if self.spec.proxy != ProxyMode::None {
             let has_rules = || async {
                 let health = proxy_health().await;
                 let family = |range: &IpNet| if range.addr().is_ipv4() { "IPv4" } else { "IPv6" };
-                self.spec.service_cidrs.iter().all(|range| health[family(range)].is_object()).then_some(())
+                self.spec.service_cidrs.iter().all(|range| health[family(range)].is_object())
             };
-            poll_until(READY_TIMEOUT, FAST_POLL_INTERVAL, has_rules).await;
+            let poller = Poller::with_backoff(READY_TIMEOUT, FAST_POLL_INTERVAL);
+            while !has_rules().await && poller.wait().await {}
         }
         self.can_forward.send_replace(true);
         // The Node does not exist until the kubelet has registered.
         while self.set_serves_annotation(&api, true).await.is_err() {
-            sleep(FAST_POLL_INTERVAL).await;
+            pause().await;
         }
     }
 
@@ -192,16 +195,8 @@ impl Member {
 
     /// Updates the neighbours' caches after an address has moved to this node.
     pub(super) async fn announce(&self, address: IpAddr, link: &Link) {
-        // The announcement needs an unassigned address. Use the network's last host address, which is rarely assigned.
-        let unused = self.node_addresses().find_map(|n| match n {
-            IpNet::V4(v4) if n.contains(&address) => {
-                let last = u32::from(v4.broadcast()) - 1;
-                [last, last - 1].map(|n| IpAddr::from(n.to_be_bytes())).into_iter().find(|n| *n != address)
-            }
-            _ => None,
-        });
         let (index, mac) = (link.index, link.mac.unwrap_or(MacAddress([0; 6])));
-        if let Err(e) = blocking(move || load_balancer::announce(address, unused, mac, index)).await {
+        if let Err(e) = blocking(move || announcement::announce(address, mac, index)).await {
             self.handle.event(EventKind::Engine, format!("kubernetes: cannot announce {address}: {e}"));
         }
     }

@@ -122,6 +122,7 @@ impl Client {
     async fn acquire(&self) -> Lease {
         let mut wait = INITIAL_TIMEOUT;
         loop {
+            let next_attempt = Instant::now() + wait;
             let (id, all) = (transaction_id(), Ipv4Addr::BROADCAST);
             if let Some(offer) = self.exchange(Request::Discover, id, all, wait).await
                 && let Some(request) = Request::accepting(&offer)
@@ -130,6 +131,8 @@ impl Client {
             {
                 return lease;
             }
+            // An attempt fails at once if the interface is down or the server refuses.
+            tokio::time::sleep_until(next_attempt).await;
             wait = (wait * 2).min(MAX_TIMEOUT);
         }
     }
