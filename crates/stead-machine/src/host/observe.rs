@@ -129,6 +129,14 @@ fn filesystems(kernel: &str) -> BTreeSet<String> {
             found.insert(module.split('.').next().unwrap_or_default().to_owned());
         }
     }
+    // A container has no list of modules, but the host's kernel loads a filesystem when it is first opened.
+    for name in ["squashfs", "overlay"] {
+        if !found.contains(name)
+            && rustix::mount::fsopen(name, rustix::mount::FsOpenFlags::FSOPEN_CLOEXEC).is_ok()
+        {
+            found.insert(name.to_owned());
+        }
+    }
     found
 }
 
