@@ -107,7 +107,7 @@ pub(crate) async fn tear_down(
     errors.extend(stopped.into_iter().filter_map(Result::err));
     if errors.iter().any(|e| matches!(e, ClusterError::StateNotSaved { .. })) {
         // A node whose state could not be saved is still running and needs the network.
-        return ClusterError::all(errors).map(|()| Vec::new());
+        return Err(ClusterError::combined(errors));
     }
     // Hold the machines' locks until their directories are deleted.
     let mut guards = Vec::new();
@@ -133,7 +133,7 @@ pub(crate) async fn tear_down(
     }
     if !errors.is_empty() {
         // Keep the state files, so that another `down` can remove what is left.
-        return ClusterError::all(errors).map(|()| Vec::new());
+        return Err(ClusterError::combined(errors));
     }
     warn_of_forgotten_remote(layout, &nodes, events);
     if mode == DownMode::Delete {

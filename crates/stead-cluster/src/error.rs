@@ -247,12 +247,11 @@ impl ClusterError {
         move |source| Self::File { action, path, source }
     }
     /// Combines errors into one. Returns `Ok` if there are none.
-    pub fn all(mut errors: Vec<Self>) -> Result<(), Self> {
-        match errors.len() {
-            0 => Ok(()),
-            1 => Err(errors.remove(0)),
-            _ => Err(Self::Several(errors)),
-        }
+    pub fn all(errors: Vec<Self>) -> Result<(), Self> {
+        if errors.is_empty() { Ok(()) } else { Err(Self::combined(errors)) }
+    }
+    pub(crate) fn combined(mut errors: Vec<Self>) -> Self {
+        if errors.len() == 1 { errors.remove(0) } else { Self::Several(errors) }
     }
 }
 

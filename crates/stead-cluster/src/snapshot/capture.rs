@@ -3,17 +3,20 @@
 use super::{DESCRIPTION, Snapshot, SnapshotName, copy, refuse};
 use crate::{
     ClusterError, Events, Host, Layout, Record, apply::observe, archive::contents, blocking::blocking, down,
-    down::DownMode, error::SnapshotProblem, plan::observed::ObservedNode, up::UpRequest,
+    down::DownMode, error::SnapshotProblem, plan::observed::ObservedNode, power::losses, up::UpRequest,
 };
 use rustix::fs::RenameFlags;
 use std::{
     collections::BTreeMap,
     io,
+    os::unix::fs::MetadataExt,
     path::{Path, PathBuf},
     sync::Arc,
 };
 use stead_files::state;
-use stead_model::ClusterName;
+use stead_model::{ClusterName, ImageName, NodeName, manifest::Layer};
+
+type Nodes<'a> = BTreeMap<&'a NodeName, ObservedNode>;
 
 /// The outcome of [`capture`] once it has changed the cluster.
 #[derive(Debug)]
@@ -41,19 +44,15 @@ pub async fn capture(
     let lock = Arc::new(layout.take_lock()?);
     let record = Record::require(&layout)?;
     let names = layout.existing_nodes()?;
-    let nodes: Vec<_> = names.iter().map(|node| ObservedNode::from_files(&layout, node)).collect();
-    let is_running = nodes.iter().any(|node| node.running.is_some());
+    let nodes: Nodes<'_> = names.iter().map(|node| (node, ObservedNode::from_files(&layout, node))).collect();
+    let is_running = nodes.values().any(|node| node.running.is_some());
     record.check_not_restoring()?;
-    if let Some(problem) = problem(host, &record, name, is_running) {
+    if let Some(problem) = problem(host, &record, name, &nodes) {
         return Err(refuse(name, problem));
     }
-    // A node without an engine, such as a router, needs no disk.
-    let keeps_state = |node: &ObservedNode| !node.disk_files.is_empty() && node.has_data_disk();
-    let is_lost = |(name, node): &(_, &ObservedNode)| record.members.contains(*name) && !keeps_state(node);
-    let diskless = names.iter().zip(&nodes).find(is_lost).map(|(name, _)| name);
-    if let Some(node) = diskless.or(names.first().filter(|_| nodes.iter().all(|n| n.disk_files.is_empty()))) {
-        return Err(refuse(name, SnapshotProblem::NoDataDisk(node.clone())));
-    }
+    let disks = nodes.iter().flat_map(|(name, node)| node.disk_files.iter().map(move |file| (name, file)));
+    let sizes = disks.filter_map(|(name, file)| layout.node(name).join("disks").join(file).metadata().ok());
+    copy::check_space(&layout.dir(), sizes.map(|disk| disk.blocks() * 512).sum())?;
     let files = contents::referenced_files(&record)?;
     let mut snapshot = Snapshot {
         schema: 1,
@@ -73,6 +72,9 @@ pub async fn capture(
     let target = super::dir(host, name);
     let snapshot = async {
         if is_running {
+            for warning in losses::stop_warnings(host, cluster, &[], true).await {
+                events.warning(warning);
+            }
             down::tear_down(&layout, DownMode::UntilBoot, events).await?;
         }
         events.step("copy the disks");
@@ -88,10 +90,9 @@ pub async fn capture(
     Ok(Captured { snapshot, restart })
 }
 
-/// Returns why the record rules out a snapshot.
-fn problem(host: &Host, record: &Record, name: &SnapshotName, is_running: bool) -> Option<SnapshotProblem> {
-    let (cluster, image) = (record.spec.name.clone(), &record.spec.image);
-    let current = host.stores().of(image).and_then(|store| store.manifest(image));
+/// Returns why the cluster cannot be captured.
+fn problem(host: &Host, record: &Record, name: &SnapshotName, nodes: &Nodes<'_>) -> Option<SnapshotProblem> {
+    let cluster = record.spec.name.clone();
     let is_formed = record.engine.is_none() || !record.members.is_empty();
     if super::dir(host, name).exists() {
         Some(SnapshotProblem::Exists)
@@ -99,11 +100,37 @@ fn problem(host: &Host, record: &Record, name: &SnapshotName, is_running: bool) 
         Some(SnapshotProblem::DisksElsewhere(cluster))
     } else if !is_formed || !record.leaving.is_empty() {
         Some(SnapshotProblem::Unfinished(cluster))
-    } else if is_running && !current.is_ok_and(|(digest, _)| digest == record.image) {
-        Some(SnapshotProblem::ImageChanged { cluster, image: image.clone() })
+    } else if let Some(image) = changed_image(host, record, nodes) {
+        Some(SnapshotProblem::ImageChanged { cluster, image })
     } else {
-        None
+        diskless_node(record, nodes).map(SnapshotProblem::NoDataDisk)
     }
+}
+
+/// Returns an image that was rebuilt after a running node booted it. The restart would change that node.
+fn changed_image(host: &Host, record: &Record, nodes: &Nodes<'_>) -> Option<ImageName> {
+    let current = |image: &ImageName| host.stores().of(image).and_then(|store| store.manifest(image)).ok();
+    record.spec.resolve().into_iter().find_map(|node| {
+        let machine = nodes.get(&node.name).filter(|seen| seen.running.is_some())?.machine.as_ref()?;
+        let Some(image) = node.image else {
+            let image = record.spec.image.clone();
+            return current(&image).is_none_or(|(digest, _)| digest != record.image).then_some(image);
+        };
+        // The record has no digest for a role's image, so compare its layers.
+        let is_booted =
+            |layer: &Layer| machine.layers.iter().any(|path| path.ends_with(layer.artifact.digest.hex()));
+        current(&image).is_none_or(|(_, manifest)| !manifest.layers.iter().all(is_booted)).then_some(image)
+    })
+}
+
+/// Returns a member that would lose its state, or any node if the cluster has no disk at all. Otherwise a node without
+/// an engine, such as a router, needs no disk.
+fn diskless_node(record: &Record, nodes: &Nodes<'_>) -> Option<NodeName> {
+    let has_no_disks = nodes.values().all(|node| node.disk_files.is_empty());
+    let loses_state = |node: &ObservedNode| node.disk_files.is_empty() || !node.has_data_disk();
+    let mut all = nodes.iter();
+    let found = all.find(|(name, node)| has_no_disks || record.members.contains(**name) && loses_state(node));
+    found.map(|(name, _)| (*name).clone())
 }
 
 fn write(

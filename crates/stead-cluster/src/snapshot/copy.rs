@@ -1,7 +1,7 @@
 //! Copies directories of state files and disks durably.
 
 use crate::ClusterError;
-use rustix::fs::{CWD, RenameFlags, renameat_with};
+use rustix::fs::{CWD, RenameFlags, ioctl_ficlone, renameat_with};
 use std::{fs, fs::File, io, os::unix::fs::MetadataExt, path::Path};
 use stead_model::NodeName;
 
@@ -15,6 +15,16 @@ pub(super) fn nodes(from: &Path, to: &Path, nodes: &[NodeName]) -> Result<u64, C
         }
     }
     Ok(bytes)
+}
+
+/// Fails unless the filesystem of `dir` has space for a copy of `bytes`. With reflinks, a copy needs none.
+pub(super) fn check_space(dir: &Path, bytes: u64) -> Result<(), ClusterError> {
+    let probe =
+        || -> io::Result<()> { Ok(ioctl_ficlone(tempfile::tempfile_in(dir)?, tempfile::tempfile_in(dir)?)?) };
+    if probe().is_ok() {
+        return Ok(());
+    }
+    Ok(stead_image::store::space::check(dir, bytes)?)
 }
 
 /// Copies the file or directory `name` from one directory to another, unless it is missing.

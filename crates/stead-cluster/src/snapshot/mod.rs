@@ -16,7 +16,7 @@ mod copy;
 mod restore;
 
 pub use capture::{Captured, capture};
-pub use restore::{Existing, restore};
+pub use restore::{Action, Existing, Restoration};
 pub use stead_model::names::SnapshotName;
 
 use crate::{

@@ -8,12 +8,15 @@ use crate::{
     down,
     down::DownMode,
     error::{RequestError, SnapshotProblem},
+    plan::Deletion,
+    power::losses,
     state::claim,
     up::UpRequest,
 };
 use rustix::fs::RenameFlags;
-use std::{fs, path::Path};
-use stead_files::state;
+use serde::Serialize;
+use std::{fs, fs::File, path::Path};
+use stead_files::{Lock, state};
 use stead_model::{ClusterName, ClusterSpec, NodeName};
 
 /// What a reset cluster keeps, so that its clients still work.
@@ -29,71 +32,135 @@ pub enum Existing {
     Reset,
 }
 
-/// Puts the contents of a snapshot into a stopped cluster, and returns the request that starts it. A new cluster gets
-/// its own CA when it starts.
-///
-/// The old cluster is stopped only when the copy is complete, and is replaced atomically.
-pub async fn restore(
+/// A checked plan for creating a cluster from a snapshot, or for resetting one to it. It keeps other commands from
+/// changing the cluster and from deleting the snapshot.
+#[derive(Debug)]
+pub struct Restoration {
+    pub action: Action,
+    /// The instances, volumes and disks that a reset replaces.
+    pub deletions: Vec<Deletion>,
+    pub warnings: Vec<String>,
+    snapshot: Snapshot,
+    /// The cluster's new record.
+    record: Record,
+    layout: Layout,
+    _locks: (File, Lock),
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum Action {
+    Create,
+    Reset,
+    /// The cluster was made from the snapshot, and is only started.
+    Keep,
+}
+
+impl Restoration {
+    /// Checks the snapshot and the cluster, and changes neither.
+    pub async fn plan(
+        host: &Host,
+        name: &SnapshotName,
+        cluster: &ClusterName,
+        existing: Existing,
+    ) -> Result<Self, ClusterError> {
+        let (source, in_use) = (super::dir(host, name), super::open(host, name)?);
+        in_use.lock_shared().map_err(ClusterError::file("lock", &source))?;
+        let snapshot = super::describe(host, name)?;
+        let layout = host.layout(cluster);
+        let locks = (in_use, layout.take_lock()?);
+        claim::check(&layout)?;
+        let action = choose(host, &snapshot, &layout, existing)?;
+        let (mut warnings, mut deletions) = (Vec::new(), Vec::new());
+        let record = if action == Action::Keep {
+            warnings.push(format!(
+                "cluster {cluster} already exists and keeps its data; reset it with `stead snapshot restore {cluster} {name}`"
+            ));
+            Record::require(&layout)?
+        } else {
+            let mut record = read_intact(&source, &snapshot)?;
+            if snapshot.cluster != *cluster {
+                let warn =
+                    |key| format!("{cluster} does not use `{key}`, which would conflict with other copies");
+                warnings.extend(rename(&mut record.spec, cluster).into_iter().map(warn));
+            }
+            record
+                .spec
+                .check()
+                .map_err(|stead_model::KeyError { key, reason }| RequestError::Key { key, reason })?;
+            copy::check_space(&source, snapshot.size_bytes)?;
+            record
+        };
+        if action == Action::Reset {
+            deletions = losses::down_deletions(host, cluster).await;
+        }
+        Ok(Self { action, deletions, warnings, snapshot, record, layout, _locks: locks })
+    }
+
+    /// Puts the contents of the snapshot into a stopped cluster, and returns the request that starts it. A new cluster
+    /// gets its own CA when it starts.
+    ///
+    /// The old cluster is stopped only when the copy is complete, and is replaced atomically.
+    pub async fn apply(mut self, host: &Host, events: &Events) -> Result<UpRequest, ClusterError> {
+        let (layout, record) = (&self.layout, &mut self.record);
+        if self.action == Action::Keep {
+            return crate::up::recorded_request(host, layout.cluster());
+        }
+        contents::name_images(host, record, &self.snapshot.images)?;
+        contents::relocate(record, layout);
+
+        events.step("copy the disks");
+        let source = super::dir(host, &self.snapshot.name);
+        let (staged, to, copied) = (layout.trash(), layout.clone(), record.clone());
+        let replace = async {
+            blocking("copy the snapshot", move || stage(&source, &to, &copied)).await??;
+            let mut flags = RenameFlags::NOREPLACE;
+            if self.action == Action::Reset {
+                down::tear_down(layout, DownMode::Delete, events).await?;
+                down::kill_orphans(layout, events).await?;
+                state::check_unmounted(&layout.dir())?;
+                flags = RenameFlags::EXCHANGE;
+            }
+            copy::rename(&staged, &layout.dir(), flags).map_err(ClusterError::file("create", layout.dir()))
+        };
+        let replaced = replace.await;
+        // This is now the old cluster, or the unused copy after a failure.
+        let removed = if staged.exists() { state::remove_tree(&staged) } else { Ok(()) };
+        replaced?;
+        removed?;
+        Ok(UpRequest { spec: self.record.spec, base_dir: self.record.base_dir })
+    }
+}
+
+fn choose(
     host: &Host,
-    name: &SnapshotName,
-    cluster: &ClusterName,
+    snapshot: &Snapshot,
+    layout: &Layout,
     existing: Existing,
-    events: &Events,
-) -> Result<UpRequest, ClusterError> {
-    let (source, in_use) = (super::dir(host, name), super::open(host, name)?);
-    in_use.lock_shared().map_err(ClusterError::file("lock", &source))?;
-    let snapshot = super::describe(host, name)?;
-    let layout = host.layout(cluster);
-    let _lock = layout.take_lock()?;
-    claim::check(&layout)?;
-    let exists = layout.dir().exists();
+) -> Result<Action, ClusterError> {
     let origin: Option<Snapshot> = state::read_json(&layout.dir().join(DESCRIPTION))?;
-    if origin.as_ref() == Some(&snapshot) && existing == Existing::Keep {
-        events.warning(format!(
-            "cluster {cluster} already exists and keeps its data; reset it with `stead snapshot restore {cluster} {name}`"
-        ));
-        return crate::up::recorded_request(host, cluster);
+    if origin.as_ref() == Some(snapshot) && existing == Existing::Keep {
+        return Ok(Action::Keep);
     }
-    let ids = [super::cluster_id(&layout), origin.map(|origin| origin.cluster_id)];
+    let ids = [super::cluster_id(layout), origin.map(|origin| origin.cluster_id)];
     let may_reset = existing == Existing::Reset && ids.iter().flatten().any(|id| *id == snapshot.cluster_id);
-    if host.is_bare_metal(cluster)? || (exists && !may_reset) {
-        return Err(refuse(name, SnapshotProblem::OtherCluster(cluster.clone())));
+    match (host.is_bare_metal(layout.cluster())?, layout.dir().exists()) {
+        (false, false) => Ok(Action::Create),
+        (false, true) if may_reset => Ok(Action::Reset),
+        _ => Err(refuse(&snapshot.name, SnapshotProblem::OtherCluster(layout.cluster().clone()))),
     }
+}
+
+/// Checks the sizes of a snapshot's disks, and returns its cluster record.
+fn read_intact(source: &Path, snapshot: &Snapshot) -> Result<Record, ClusterError> {
     for (disk, length) in &snapshot.disks {
         if !source.join(disk).metadata().is_ok_and(|found| found.len() == *length) {
-            return Err(refuse(name, SnapshotProblem::Damaged(disk.clone())));
+            return Err(refuse(&snapshot.name, SnapshotProblem::Damaged(disk.clone())));
         }
     }
     let path = source.join("cluster.json");
-    let missing = || ClusterError::Damaged { path: path.clone(), reason: "the file is missing".into() };
-    let mut record: Record = state::read_json(&path)?.ok_or_else(missing)?;
-    if snapshot.cluster != *cluster {
-        for key in rename(&mut record.spec, cluster) {
-            events.warning(format!("{cluster} does not use `{key}`, which would conflict with other copies"));
-        }
-    }
-    record.spec.check().map_err(|stead_model::KeyError { key, reason }| RequestError::Key { key, reason })?;
-    contents::name_images(host, &mut record, &snapshot.images)?;
-    contents::relocate(&mut record, &layout);
-
-    events.step("copy the disks");
-    let (staged, to, copied) = (layout.trash(), layout.clone(), record.clone());
-    let replace = async {
-        blocking("copy the snapshot", move || stage(&source, &to, &copied)).await??;
-        if exists {
-            down::tear_down(&layout, DownMode::Delete, events).await?;
-            down::kill_orphans(&layout, events).await?;
-            state::check_unmounted(&layout.dir())?;
-        }
-        let flags = if exists { RenameFlags::EXCHANGE } else { RenameFlags::NOREPLACE };
-        copy::rename(&staged, &layout.dir(), flags).map_err(ClusterError::file("create", layout.dir()))
-    };
-    let replaced = replace.await;
-    // This is now the old cluster, or the unused copy after a failure.
-    let removed = if staged.exists() { state::remove_tree(&staged) } else { Ok(()) };
-    replaced?;
-    removed?;
-    Ok(UpRequest { spec: record.spec, base_dir: record.base_dir })
+    state::read_json(&path)?
+        .ok_or_else(|| ClusterError::Damaged { path, reason: "the file is missing".into() })
 }
 
 /// Renames a cluster, and removes the settings that only one cluster on a host can have. Returns their keys.

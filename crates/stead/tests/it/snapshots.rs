@@ -62,6 +62,10 @@ fn copies_are_independent_and_keep_their_files_and_images() {
     w.ok(&["create", "t-snap-a", "--from-snapshot", "one"]);
     assert_eq!(note(&w, "t-snap-a"), "own");
     refused(&w, &["create", "t-snap", "--from-snapshot", "one"], "was not made from it");
+    let planned = w.ok(&["snapshot", "restore", "t-snap-a", "one", "--dry-run"]);
+    assert!(planned.contains("would replace") && planned.contains("node2"), "{planned}");
+    assert!(w.ok(&["snapshot", "restore", "t-snap-b", "one", "--dry-run"]).contains("would be created"));
+    assert_eq!((note(&w, "t-snap-a"), w.state.join("clusters/t-snap-b").exists()), ("own".into(), false));
     for cluster in ["t-snap-a", "t-snap"] {
         let key = ca(cluster);
         w.ok(&["snapshot", "restore", cluster, "one"]);
@@ -96,6 +100,19 @@ fn copies_are_independent_and_keep_their_files_and_images() {
     for name in w.ok(&["image", "ls"]).split_whitespace().filter(|word| word.starts_with("t-snapped")) {
         w.ok(&["image", "rm", name]);
     }
+}
+
+#[stead_test(host)]
+fn a_rebuilt_image_of_a_role_prevents_a_restart() {
+    let w = World::new(&["base"]);
+    build(&w, "t-role", "first");
+    let nodes = "nodes: {node: 1, router: 1}\nroles: {router: {image: t-role}}";
+    w.ok(&["up", &w.file("t-role", &format!("name: t-role\nimage: base\n{nodes}\n{DATA}\n"))]);
+    w.ok(&["snapshot", "create", "t-role", "one"]);
+    build(&w, "t-role", "second");
+    refused(&w, &["snapshot", "create", "t-role", "two"], "t-role has changed");
+    w.down("t-role");
+    w.ok(&["image", "rm", "t-role"]);
 }
 
 #[stead_test(host)]

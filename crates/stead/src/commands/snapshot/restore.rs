@@ -9,8 +9,8 @@ use crate::{
 use clap::Args;
 use std::time::Instant;
 use stead_cluster::{
-    snapshot,
-    snapshot::{Existing, SnapshotName},
+    plan::Deletion,
+    snapshot::{Action, Existing, Restoration, SnapshotName},
     up::UpReport,
 };
 use stead_model::ClusterName;
@@ -25,6 +25,9 @@ pub struct Restore {
     cluster: ClusterName,
     /// Name of the snapshot.
     snapshot: SnapshotName,
+    /// Print what would be deleted, without changing anything.
+    #[arg(long)]
+    dry_run: bool,
     /// Print JSON.
     #[arg(long)]
     json: bool,
@@ -33,12 +36,42 @@ pub struct Restore {
 impl Run for Restore {
     fn run(self, app: &App) -> Result<Exit> {
         app.block_on(async {
+            if self.dry_run {
+                return self.print_plan(app).await;
+            }
             match start(app, &self.snapshot, &self.cluster, Existing::Reset).await? {
                 Some(report) => up::finish(app, &self.cluster, &report, self.json).await,
                 None => Ok(up::INTERRUPTED),
             }
         })
     }
+}
+
+impl Restore {
+    async fn print_plan(&self, app: &App) -> Result<Exit> {
+        let Self { cluster, snapshot, .. } = self;
+        let plan = plan(app, snapshot, cluster, Existing::Reset).await?;
+        if self.json {
+            app.output.json(&serde_json::json!({ "action": plan.action, "deletions": plan.deletions }))?;
+        } else {
+            let lost = Deletion::by_node(&plan.deletions).map(|line| format!("would replace {line}\n"));
+            let action = if plan.action == Action::Reset { "reset to" } else { "created from" };
+            let lost: String = lost.collect();
+            app.output.print(format!("{lost}cluster {cluster} would be {action} snapshot {snapshot}\n"))?;
+        }
+        Ok(Exit::SUCCESS)
+    }
+}
+
+async fn plan(
+    app: &App,
+    name: &SnapshotName,
+    cluster: &ClusterName,
+    existing: Existing,
+) -> Result<Restoration> {
+    let plan = Restoration::plan(&app.host, name, cluster, existing).await?;
+    plan.warnings.iter().for_each(|warning| app.output.print_err(format_args!("warning: {warning}")));
+    Ok(plan)
 }
 
 /// Restores a snapshot and starts the cluster, like [`up::apply`].
@@ -50,8 +83,12 @@ pub async fn start(
 ) -> Result<Option<UpReport>> {
     let began = Instant::now();
     let restore = async {
+        let plan = plan(app, name, cluster, existing).await?;
+        for line in Deletion::by_node(&plan.deletions) {
+            app.output.print_err(format_args!("replacing {line}"));
+        }
         let (events, display) = progress::start(app);
-        let request = snapshot::restore(&app.host, name, cluster, existing, &events).await;
+        let request = plan.apply(&app.host, &events).await;
         display.end(events).await;
         up::apply(app, request?, || Ok(())).await
     };
