@@ -3,6 +3,7 @@
 //! Callers decide where the files live and what they contain.
 
 pub mod input;
+pub mod partial;
 pub mod state;
 
 use rustix::fs::{FlockOperation, flock, ioctl_ficlone, seek};

@@ -18,22 +18,21 @@ use crate::{
     up::UpRequest,
 };
 use contents::{COPY_TIMEOUT, FILES, command};
-use rustix::fs::{AtFlags, CWD, Mode, OFlags, linkat, open};
 use std::{
     collections::BTreeMap,
     fs, io,
-    os::{
-        fd::AsRawFd,
-        unix::{ffi::OsStrExt, fs::PermissionsExt},
-    },
+    os::unix::{ffi::OsStrExt, fs::PermissionsExt},
     path::{Path, PathBuf},
 };
-use stead_files::state;
+use stead_files::{
+    partial::{PartialFile, descriptor_path},
+    state,
+};
 use stead_image::{Store, store::artifacts};
 use stead_machine::supervise;
 use stead_model::{ClusterName, Digest, ImageName};
 use stead_os::Program;
-use tempfile::{NamedTempFile, TempDir};
+use tempfile::TempDir;
 
 pub use scan::{ScanError, entries as check_entries};
 
@@ -96,7 +95,8 @@ fn write(
     }
     blobs.sort();
     blobs.dedup();
-    let part = PartialFile::create_next_to(file).map_err(ClusterError::file("create", file))?;
+    // The archive contains the cluster's keys.
+    let part = PartialFile::next_to(file, 0o600).map_err(ClusterError::file("create", file))?;
     let of_nodes = layout
         .existing_nodes()?
         .into_iter()
@@ -118,7 +118,7 @@ fn write(
     // tar exits 1 with "file changed as we read it" if another store hard-links a blob meanwhile. The content is
     // unchanged.
     command("write", file, &tar.accept(1).timeout(COPY_TIMEOUT))?;
-    part.persist(file).map_err(ClusterError::file("write", file))
+    part.persist(file).and_then(|()| Ok(file.metadata()?.len())).map_err(ClusterError::file("write", file))
 }
 
 /// Creates a temporary directory in `parent`, and removes any temporary directories left by killed commands. The caller
@@ -132,45 +132,6 @@ fn scratch(parent: &Path) -> Result<TempDir, ClusterError> {
     }
     let made = tempfile::Builder::new().prefix(SCRATCH_PREFIX).tempdir_in(parent);
     made.map_err(ClusterError::file("create a directory in", parent))
-}
-
-/// Returns a path that lets a child process open one of this process's files.
-fn descriptor_path(file: &fs::File) -> PathBuf {
-    format!("/proc/{}/fd/{}", std::process::id(), file.as_raw_fd()).into()
-}
-
-/// An archive that is still being written. It has mode 0600 because it contains the cluster's keys.
-enum PartialFile {
-    /// An `O_TMPFILE` file, which disappears when this process exits.
-    Unnamed(fs::File),
-    /// A fallback for filesystems without `O_TMPFILE`, such as NFS.
-    Hidden(NamedTempFile),
-}
-
-impl PartialFile {
-    fn create_next_to(file: &Path) -> io::Result<Self> {
-        let parent = file.parent().unwrap_or(Path::new("/"));
-        match open(parent, OFlags::TMPFILE | OFlags::WRONLY | OFlags::CLOEXEC, Mode::RUSR | Mode::WUSR) {
-            Ok(nameless) => Ok(Self::Unnamed(nameless.into())),
-            Err(_) => tempfile::Builder::new().prefix(SCRATCH_PREFIX).tempfile_in(parent).map(Self::Hidden),
-        }
-    }
-
-    /// Returns the path that tar writes to.
-    fn path(&self) -> PathBuf {
-        match self {
-            Self::Unnamed(file) => descriptor_path(file),
-            Self::Hidden(file) => file.path().to_owned(),
-        }
-    }
-
-    /// Syncs the file, links it as `name`, and returns its size in bytes. Never replaces an existing file.
-    fn persist(self, name: &Path) -> io::Result<u64> {
-        let file = fs::File::open(self.path())?;
-        file.sync_all()?;
-        linkat(CWD, self.path(), CWD, name, AtFlags::SYMLINK_FOLLOW)?;
-        Ok(file.metadata()?.len())
-    }
 }
 
 /// Unpacks an archive written by [`pack`] into a stopped cluster, and returns the request that starts it.

@@ -15,12 +15,13 @@ use serde::Serialize;
 use std::{
     fmt::Write as _,
     fs,
-    fs::{File, Permissions},
+    fs::File,
     io,
     io::{Seek, SeekFrom},
-    os::unix::fs::{FileExt, PermissionsExt},
+    os::unix::fs::FileExt,
     path::Path,
 };
+use stead_files::partial::PartialFile;
 use stead_model::{
     Bytes, Digest,
     metal::{BootChoice, Partition, Slot},
@@ -238,12 +239,11 @@ pub fn write(store: &Store, image: &BootImage, options: &Options, to: &Path) -> 
 /// Like [`write`], but in the qcow2 format that clouds import.
 pub fn write_qcow2(store: &Store, image: &BootImage, options: &Options, to: &Path) -> Result<Disk> {
     ensure_absent(to)?;
-    let parent = to.parent().unwrap_or(Path::new("/"));
-    // The raw image may contain keys, so it stays in a private directory next to the result.
-    let mut staging = tempfile::Builder::new();
-    let staging = staging.prefix(".new-").permissions(Permissions::from_mode(0o700)).tempdir_in(parent);
-    let staging = staging.at("create a directory in", parent)?;
-    let (raw, converted) = (staging.path().join("raw"), staging.path().join("qcow2"));
+    let scratch = store.scratch()?;
+    // The images may contain keys.
+    let staging = scratch.path("private");
+    stead_files::private_dir(&staging).at("create", &staging)?;
+    let (raw, converted) = (staging.join("raw"), staging.join("qcow2"));
     let disk = write(store, image, options, &raw)?;
     tools::output(
         &QEMU_IMG.program().args(["convert", "-f", "raw", "-O", "qcow2"]).arg(&raw).arg(&converted),
@@ -293,22 +293,15 @@ pub(super) fn new_file(
     is_secret: bool,
     write: impl FnOnce(&mut File) -> io::Result<()>,
 ) -> Result<()> {
-    let parent = to.parent().unwrap_or(Path::new("/"));
-    let mode = if is_secret { 0o600 } else { 0o666 };
-    let mut file = tempfile::Builder::new()
-        .prefix(".new-")
-        .permissions(Permissions::from_mode(mode))
-        .tempfile_in(parent)
-        .at("create a file in", parent)?;
-    write(file.as_file_mut()).and_then(|()| file.as_file().sync_all()).at("write", to)?;
-    file.persist_noclobber(to).map_err(|e| e.error).at("write", to)?;
-    Ok(())
+    let mut partial = PartialFile::next_to(to, if is_secret { 0o600 } else { 0o666 }).at("create", to)?;
+    write(&mut partial.file).and_then(|()| partial.persist(to)).at("write", to)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
     use proptest::prelude::*;
+    use std::os::unix::fs::PermissionsExt;
 
     const SMALL: SectorSize = SectorSize::Bytes512;
 

@@ -7,19 +7,18 @@ use crate::{
     oci,
     oci::Layout,
 };
-use rustix::fs::{AtFlags, CWD, Mode, OFlags};
 use std::{
     fs,
     fs::{File, Permissions},
     io,
     io::Read,
-    os::{fd::AsRawFd, unix::fs::PermissionsExt},
+    os::unix::fs::PermissionsExt,
     path::{Path, PathBuf},
 };
+use stead_files::partial::PartialFile;
 
 /// Offset and value of the tar magic number; see tar(5).
 const TAR_MAGIC: (usize, &[u8]) = (257, b"ustar");
-const DESCRIPTORS: &str = "/proc/self/fd";
 
 /// Copies an archive to `to`. An existing file is replaced only if it is empty or is also a tar archive.
 pub fn archive(from: &Path, to: &Path) -> Result<()> {
@@ -42,31 +41,9 @@ pub(crate) fn write_archive<T, E: From<ImageError>>(
         )
         .into());
     }
-    let parent = to.parent().unwrap_or(Path::new("/"));
-    let mut builder = tempfile::Builder::new();
-    builder.prefix(".new-");
-    // A file without a name disappears if the process is interrupted. Not every filesystem supports it.
-    let flags = OFlags::TMPFILE | OFlags::WRONLY | OFlags::CLOEXEC;
-    let unnamed = rustix::fs::open(parent, flags, Mode::from_raw_mode(0o666)).ok();
-    let (mut file, name) = match unnamed.filter(|_| Path::new(DESCRIPTORS).is_dir()) {
-        Some(descriptor) => (File::from(descriptor), None),
-        None => {
-            let named = builder.permissions(Permissions::from_mode(0o666)).tempfile_in(parent);
-            let (file, name) = named.at("create a file in", parent)?.into_parts();
-            (file, Some(name))
-        }
-    };
-    let result = write(&mut file)?;
-    file.sync_all().at("write", &to)?;
-    let name = match name {
-        Some(name) => name,
-        None => {
-            let from = format!("{DESCRIPTORS}/{}", file.as_raw_fd());
-            let link = |name: &Path| Ok(rustix::fs::linkat(CWD, &from, CWD, name, AtFlags::SYMLINK_FOLLOW)?);
-            builder.make_in(parent, link).at("create a file in", parent)?.into_temp_path()
-        }
-    };
-    name.persist(&to).map_err(|e| e.error).at("write", &to)?;
+    let mut partial = PartialFile::next_to(&to, 0o666).at("create", &to)?;
+    let result = write(&mut partial.file)?;
+    partial.replace(&to).at("write", &to)?;
     Ok(result)
 }
 

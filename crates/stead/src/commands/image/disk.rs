@@ -111,6 +111,11 @@ impl Run for Disk {
     fn run(self, app: &App) -> Result<Exit> {
         let store = self.common.store(app)?;
         let (typed, to) = self.common.output(app, if self.qcow2 { ".qcow2" } else { ".raw" });
+        if !self.qcow2 && typed.extension().is_some_and(|extension| extension == "qcow2") {
+            app.output.print_err(
+                "warning: the output is a raw image despite its name; pass --qcow2 for that format",
+            );
+        }
         let options = disk::Options {
             spec: self.common.spec(app)?,
             arguments: self.common.arguments(app)?,
