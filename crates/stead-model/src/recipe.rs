@@ -295,6 +295,10 @@ pub struct Kernel {
     /// Patch files, or directories of patches, to apply to the source for `build`, in order.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub patches: Vec<String>,
+    /// Debian packages with DKMS sources, such as `zfs-dkms`, to compile for the kernel of `package`. Only the modules
+    /// are added to the image. They are not signed.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub dkms: Vec<String>,
     /// Additional kernel modules to include in the initrd. Their dependencies are added automatically.
     #[serde(default)]
     pub initrd_modules: Vec<String>,
@@ -602,6 +606,9 @@ impl Recipe {
                 if is_set && k.build.is_none() {
                     return err(format!("kernel.{key}"), "requires `build`, such as `build: minimal`");
                 }
+            }
+            if !k.dkms.is_empty() && k.package.is_none() {
+                return err("kernel.dkms".into(), "requires `package`, which provides the kernel's headers");
             }
             k.source.iter().try_for_each(KernelSource::check)?;
             let given = [k.package.is_some(), k.path.is_some(), k.image.is_some(), k.build.is_some()];

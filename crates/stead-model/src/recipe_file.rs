@@ -4,7 +4,7 @@
 //! |---|---|
 //! | `name`, `container.names` | never inherited |
 //! | `kind` | inherited, and cannot change |
-//! | `programs`, `overlays`, `images`, `kernel.initrd_modules`, `kernel.patches` | appended; `replace` discards the parent's `programs`, `overlays` or `images` |
+//! | `programs`, `overlays`, `images`, `kernel.dkms`, `kernel.initrd_modules`, `kernel.patches` | appended; `replace` discards the parent's `programs`, `overlays` or `images` |
 //! | `base.debian.packages`, `files`, `onboot`, `services`, `disks` | appended; an entry replaces the parent's entry with the same name or path |
 //! | `base.debian`, `container`, `container.environment`, `sysctl` | merged by key |
 //! | all others | replaced |
@@ -337,7 +337,12 @@ fn merge_kernel(parent: Option<Kernel>, own: Kernel) -> Kernel {
     let Some(parent) = parent else { return own };
     let mut initrd_modules = parent.initrd_modules.clone();
     merge_by(&mut initrd_modules, &own.initrd_modules, String::clone);
-    if own.package.is_some() || own.path.is_some() || own.image.is_some() {
+    let mut dkms = parent.dkms.clone();
+    merge_by(&mut dkms, &own.dkms, String::clone);
+    if own.package.is_some() {
+        return Kernel { dkms, initrd_modules, ..own };
+    }
+    if own.path.is_some() || own.image.is_some() {
         return Kernel { initrd_modules, ..own };
     }
     let source = own.source.or(parent.source);
@@ -346,7 +351,7 @@ fn merge_kernel(parent: Option<Kernel>, own: Kernel) -> Kernel {
         return Kernel { initrd_modules, source, patches, ..own };
     }
     let modules_path = own.modules_path.or(parent.modules_path);
-    Kernel { initrd_modules, modules_path, source, patches, ..parent }
+    Kernel { dkms, initrd_modules, modules_path, source, patches, ..parent }
 }
 
 fn merge_container(parent: ContainerConfig, own: ContainerConfig) -> ContainerConfig {
@@ -393,6 +398,7 @@ mod tests {
             ("base: {tar: t}", "debian: {suite: trixie, packages: [a, b], mirror: 'http://m'}", "tar: t"),
             ("kernel: null", "kernel: {package: k, initrd_modules: [xfs]}\n", ""),
             ("kernel: {build: full}", "package: k", "build: full"),
+            ("kernel: {dkms: [zfs-dkms]}", "package: k", "package: k, dkms: [zfs-dkms]"),
             ("kernel: {initrd_modules: [nbd, xfs]}", "[xfs]", "[xfs, nbd]"),
             ("programs: [{path: two}]", "name: one}", "name: one}, {path: two}"),
             ("overlays: [q]", "[o]", "[o, q]"),

@@ -4,6 +4,7 @@
 use crate::{
     error::{ImageError, Result},
     kubernetes::versions,
+    programs,
     store::Store,
     tools,
     tools::UNSQUASHFS,
@@ -89,18 +90,27 @@ pub(super) fn check_recipe(recipe: &Recipe) -> Result<(), String> {
 }
 
 /// Sets the Kubernetes version in `packages` to that of the binaries. A go.mod may name another version, or require the
-/// module only for other programs.
+/// module only for other programs. Removes the package of Incus or LXD if the daemon that runs is not from that package.
 pub(super) fn record_version(
     store: &Store,
     recipe: &Recipe,
     layers: &[PathBuf],
     packages: &mut BTreeMap<String, String>,
 ) -> Result<()> {
-    if engine(recipe).is_some_and(|engine| engine.control_planes) {
+    let Some(engine) = engine(recipe) else { return Ok(()) };
+    if engine.control_planes {
         let mut found = versions::of_layers(store, layers)?;
         let version = found.remove(API_SERVER).or_else(|| found.remove(KUBELET)).flatten();
         packages.remove(MODULE);
         packages.extend(version.map(|version| (MODULE.to_owned(), version.to_string())));
+        return Ok(());
+    }
+    let mut words = recipe.system.services.iter().flat_map(|service| &service.command);
+    let daemon = words.find(|word| word.rsplit_once('/').is_some_and(|(_, name)| name == engine.daemon));
+    if let (Some(daemon), [_base, above @ ..]) = (daemon, layers)
+        && programs::in_layers(above, daemon)?
+    {
+        packages.retain(|name, _| !engine.packages.contains(&name.as_str()));
     }
     Ok(())
 }

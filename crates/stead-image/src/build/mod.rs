@@ -279,11 +279,15 @@ impl Builder<'_> {
                 .map(Some);
         }
         let make = |scratch: &Scratch| match (&spec.package, &spec.path, &self.job.recipe.base) {
-            (Some(package), _, Base::Debian(d)) => {
-                kernel::from_package(self.store, scratch, package, d, self.job.architecture, |text| {
-                    self.steps.note("kernel", text)
-                })
-            }
+            (Some(package), _, Base::Debian(d)) => kernel::from_package(
+                self.store,
+                scratch,
+                package,
+                &spec.dkms,
+                d,
+                self.job.architecture,
+                |text| self.steps.note("kernel", text),
+            ),
             (_, Some(path), _) => {
                 let modules = match &spec.modules_path {
                     Some(m) => Some(existing(&self.job.dir, m, "kernel.modules_path")?),

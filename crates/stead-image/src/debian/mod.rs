@@ -311,6 +311,8 @@ fn keep(path: &str, kind: &Kind) -> Keep {
         "etc/dpkg/dpkg.cfg.d/98excludes",
         "etc/dpkg/dpkg.cfg.d/99mmdebstrap",
         "etc/.pwd.lock",
+        // A published key for uploading logs to Ceph's developers, which would cause a warning in every build.
+        "usr/share/ceph/id_rsa_drop.ceph.com",
     ];
     let backup = file
         && ((path.starts_with("etc/") && path.ends_with('-') && !path[4..].contains('/'))

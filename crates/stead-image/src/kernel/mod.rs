@@ -10,6 +10,7 @@ pub mod bzimage;
 mod checkout;
 pub mod config;
 mod configure;
+mod dkms;
 pub(crate) mod initrd;
 mod kconfig;
 mod modules;
@@ -88,14 +89,16 @@ impl KernelParts {
 /// The module directory in an image. `/lib` is a symlink into `/usr`.
 pub const MODULES_DIR: &str = "usr/lib/modules";
 
-/// Downloads and extracts a kernel package. A metapackage resolves to the package it depends on.
+/// Downloads and extracts a kernel package. A metapackage resolves to the package it depends on. The modules of the
+/// `dkms` packages are compiled and added.
 pub(crate) fn from_package(
     store: &Store,
     scratch: &Scratch,
     package: &str,
+    dkms: &[String],
     debian: &Debian,
     architecture: Architecture,
-    mut note: impl FnMut(&str),
+    mut note: impl FnMut(&str) + Send,
 ) -> Result<KernelParts> {
     note("querying the archive");
     let archive = apt::Archive::open_for(architecture, debian, scratch.path("apt"))?;
@@ -117,6 +120,10 @@ pub(crate) fn from_package(
             format!("{package} depends on {real}, which has no /boot/vmlinuz"),
         ));
     };
+    if !dkms.is_empty() {
+        let job = dkms::Job { packages: dkms, release: &release, version: &version, debian, architecture };
+        job.compile(scratch, &modules.join("lib/modules").join(&release), &mut note)?;
+    }
     note("packing modules");
     let layer = modules_layer(store, scratch, &modules, &release, opened.config)?;
     let (vmlinux, bzimage) = blobs_for(architecture, store, &real, &image)?;

@@ -329,6 +329,9 @@ impl Job {
                     let origin = self.kernel_build.as_ref().map(kernel::build::Job::origin);
                     format!("build the kernel {named} from {}", origin.unwrap_or_default())
                 }
+                (Some(package), ..) if !spec.dkms.is_empty() => {
+                    format!("extract the kernel from {package}, and compile {}", spec.dkms.join(", "))
+                }
                 (Some(package), ..) => format!("extract the kernel and modules from {package}"),
                 (_, Some(image), _) => format!("use the kernel and modules of image {image}"),
                 (.., path) => format!("use the kernel {}", path.as_deref().unwrap_or_default()),
@@ -507,14 +510,17 @@ fn kernel_key(
             return Err(ImageError::input("kernel.package", reason));
         };
         let valid = |b: u8| b.is_ascii_alphanumeric() || b"+-.~".contains(&b);
-        if package.starts_with('-') || !package.bytes().all(valid) {
-            return Err(ImageError::input(
-                "kernel.package",
-                format!("{package:?} is not a valid package name"),
-            ));
+        let dkms = kernel.dkms.iter().map(|name| ("kernel.dkms", name));
+        for (key, name) in dkms.chain([("kernel.package", package)]) {
+            if name.is_empty() || name.starts_with('-') || !name.bytes().all(valid) {
+                return Err(ImageError::input(key, format!("{name:?} is not a valid package name")));
+            }
         }
         let from = (&debian.suite, &debian.mirror, &debian.snapshot, &debian.components);
         key.text("package").text(package).text(&json(&from));
+        for name in &kernel.dkms {
+            key.text("dkms").text(name);
+        }
     }
     if let Some(path) = &kernel.path {
         key.text("path").text(inputs.file(&existing(dir, path, "kernel.path")?)?.as_str());
