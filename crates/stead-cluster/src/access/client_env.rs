@@ -9,6 +9,7 @@ use crate::{
     error::{ClientConfigError, NotUp, RequestError},
     state::identities,
 };
+use futures_util::future::select_all;
 use serde::Serialize;
 use serde_json::Value;
 use std::{
@@ -227,7 +228,7 @@ pub async fn probe_members(
     Err(NotUp::Cluster(cluster.clone()).into())
 }
 
-/// Picks a node whose engine API is published: the first with a running engine, or else the first whose agent responds.
+/// Picks a node whose engine API is published: the first with a running engine, or else one whose agent responds.
 pub(crate) async fn api_node(
     host: &Host,
     cluster: &ClusterName,
@@ -238,7 +239,7 @@ pub(crate) async fn api_node(
         nodes.truncate(record.spec.kubernetes.as_ref().map_or(1, Kubernetes::control_planes) as usize);
     }
     let is_only = nodes.len() == 1;
-    let (mut answers, mut silent, mut stopped) = (None, None, None);
+    let (mut answers, mut silent, mut stopped) = (Vec::new(), None, None);
     for node in nodes {
         let agent = match remote::connect(host, cluster, node.as_str()) {
             Ok(agent) if is_only => return Ok((node, agent)),
@@ -252,11 +253,23 @@ pub(crate) async fn api_node(
             Ok(Ok(status)) if status.engine.as_ref().is_some_and(|engine| is_serving(engine.state)) => {
                 return Ok((node, agent));
             }
-            Ok(Ok(_)) => answers = answers.or(Some((node, agent))),
+            Ok(Ok(_)) => answers.push((node, agent)),
             _ => silent = silent.or(Some((node, agent))),
         }
     }
-    answers.or(silent).ok_or_else(|| stopped.unwrap_or_else(|| ClusterError::NoCluster(cluster.clone())))
+    if answers.len() > 1 && !record.engine.has_control_planes() {
+        // After an election, all members count as offline until their next heartbeat. Avoid the former leader if its
+        // daemon hangs.
+        let asked = select_all(answers.iter().map(|(_, agent)| Box::pin(agent.engine())));
+        if let Ok(fastest) = tokio::time::timeout(AGENT_TIMEOUT, async { asked.await.1 }).await {
+            answers.swap(0, fastest);
+        }
+    }
+    answers
+        .into_iter()
+        .next()
+        .or(silent)
+        .ok_or_else(|| stopped.unwrap_or_else(|| ClusterError::NoCluster(cluster.clone())))
 }
 
 fn is_serving(engine: EngineState) -> bool {

@@ -23,7 +23,7 @@ use stead_http::{
 };
 use stead_supervisor::files;
 use tokio::{
-    io::{AsyncRead, AsyncWrite},
+    io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt},
     net::{TcpListener, TcpStream},
     sync::{OwnedSemaphorePermit, Semaphore, mpsc, watch},
     task::JoinHandle,
@@ -33,6 +33,10 @@ use tokio::{
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 /// The time allowed per target when there are several. A running node's kernel responds within milliseconds.
 const FAILOVER_TIMEOUT: Duration = Duration::from_secs(1);
+/// The time that a target gets to answer a TLS handshake before the next one is also tried.
+const HANDSHAKE_DELAY: Duration = Duration::from_secs(2);
+/// The content type and major version of a TLS handshake record (RFC 8446, section 5.1).
+const TLS_HANDSHAKE: [u8; 2] = [22, 3];
 /// The idle time after which TCP keepalive probes start, for ports with several targets.
 const KEEPALIVE_IDLE: Duration = Duration::from_secs(2);
 /// The number of unanswered keepalive probes, one second apart, after which a connection is closed.
@@ -84,9 +88,15 @@ impl Targets {
     }
 
     /// Connects to a target, with mutual TLS if an identity is configured.
-    async fn open(&self) -> io::Result<Box<dyn Duplex>> {
+    async fn open(&self, client: &mut TcpStream) -> io::Result<Box<dyn Duplex>> {
         let connecting = tokio::time::timeout(CONNECT_TIMEOUT, self.connect());
-        let node = connecting.await.map_err(|_| io::ErrorKind::TimedOut)??;
+        let mut node = connecting.await.map_err(|_| io::ErrorKind::TimedOut)??;
+        if self.identity.is_none()
+            && self.addresses.len() > 1
+            && let Some(hello) = read_client_hello(client, &node).await?
+        {
+            node = self.first_to_answer(node, &hello).await?;
+        }
         // Disable Nagle's algorithm so that small requests are not delayed.
         let _ = node.set_nodelay(true);
         let Some(file) = &self.identity else { return Ok(Box::new(node)) };
@@ -94,6 +104,34 @@ impl Targets {
         let identity: Identity = files::read_json(file).ok_or(io::ErrorKind::NotFound)?;
         let handshake = tokio::time::timeout(CONNECT_TIMEOUT, tls::connect(&identity, node));
         Ok(Box::new(handshake.await.map_err(|_| io::ErrorKind::TimedOut)??))
+    }
+
+    /// Sends a ClientHello to `first`, and to the other targets while it stays silent. The kernel still accepts
+    /// connections for a server that hangs. Unlike a request, a ClientHello has no effects, so it is safe to repeat.
+    async fn first_to_answer(&self, mut first: TcpStream, hello: &[u8]) -> io::Result<TcpStream> {
+        first.write_all(hello).await?;
+        let tried = first.peer_addr()?;
+        let another = async {
+            tokio::time::sleep(HANDSHAKE_DELAY).await;
+            for (at, address) in self.addresses.iter().enumerate().filter(|(_, address)| **address != tried) {
+                let answered = async {
+                    let mut node = connect_to_node(*address).await.ok()?;
+                    enable_keepalive(&node).ok()?;
+                    node.write_all(hello).await.ok()?;
+                    (node.peek(&mut [0]).await.ok()? > 0).then_some(node)
+                };
+                if let Ok(Some(node)) = tokio::time::timeout(HANDSHAKE_DELAY, answered).await {
+                    self.preferred.store(at, Ordering::Relaxed);
+                    return Some(node);
+                }
+            }
+            None
+        };
+        let another = tokio::select! {
+            _ = async { first.peek(&mut [0]).await } => None,
+            another = another => another,
+        };
+        Ok(another.unwrap_or(first))
     }
 
     /// Connects to the first target that responds. If a target fails, later connections try it last.
@@ -121,6 +159,23 @@ impl Targets {
         }
         Err(failure)
     }
+}
+
+/// Waits until either side sends data. If the client starts a TLS handshake, consumes and returns its first record.
+async fn read_client_hello(client: &mut TcpStream, node: &TcpStream) -> io::Result<Option<Vec<u8>>> {
+    let mut record = vec![0; 5 + (1 << 14)];
+    let available = tokio::select! {
+        _ = async { node.peek(&mut [0]).await } => 0,
+        peeked = client.peek(&mut record) => peeked?,
+    };
+    let length = 5 + usize::from(u16::from_be_bytes([record[3], record[4]]));
+    // Never wait for the rest of a record, because another protocol may start with the same bytes.
+    if !record.starts_with(&TLS_HANDSHAKE) || available < length {
+        return Ok(None);
+    }
+    record.truncate(length);
+    client.read_exact(&mut record).await?;
+    Ok(Some(record))
 }
 
 /// Connects within the cluster's networks, never through the default route that NAT adds.
@@ -166,8 +221,9 @@ impl Connector {
 /// Connects to a target and copies data in both directions. Each direction is closed independently.
 async fn proxy(accepted: Accepted) {
     let Accepted { client, targets, _permit } = accepted;
-    if let Ok(client) = client.set_nonblocking(true).and_then(|()| TcpStream::from_std(client)) {
-        forward_stream(client, targets.open().await, OnFailure::Reset).await;
+    if let Ok(mut client) = client.set_nonblocking(true).and_then(|()| TcpStream::from_std(client)) {
+        let node = targets.open(&mut client).await;
+        forward_stream(client, node, OnFailure::Reset).await;
     }
 }
 
@@ -248,6 +304,33 @@ async fn accept(listener: TcpListener, targets: watch::Receiver<Arc<Targets>>, c
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    /// Returns a client's connection, which is forwarded to one of the two listeners.
+    async fn forwarded() -> (TcpStream, [TcpListener; 2]) {
+        let bind = async || TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let (front, nodes) = (bind().await, [bind().await, bind().await]);
+        let addresses = nodes.iter().map(|node| node.local_addr().unwrap()).collect();
+        let targets = Arc::new(Targets { addresses, preferred: AtomicUsize::new(0), identity: None });
+        let near = TcpStream::connect(front.local_addr().unwrap()).await.unwrap();
+        let client = front.accept().await.unwrap().0.into_std().unwrap();
+        let _permit = Arc::new(Semaphore::new(1)).acquire_owned().await.unwrap();
+        tokio::spawn(proxy(Accepted { client, targets, _permit }));
+        (near, nodes)
+    }
+
+    #[tokio::test]
+    async fn only_a_tls_handshake_leaves_a_silent_target() {
+        for (sent, answering) in
+            [(&b"\x16\x03\x01\x00\x02hi"[..], 1), (b"POST /", 0), (b"\x16\x03", 0), (b"", 0)]
+        {
+            let (mut client, nodes) = forwarded().await;
+            client.write_all(sent).await.unwrap();
+            let (mut node, mut received) = (nodes[answering].accept().await.unwrap().0, vec![0; sent.len()]);
+            node.read_exact(&mut received).await.unwrap();
+            node.write_u8(7).await.unwrap();
+            assert_eq!((&received[..], client.read_u8().await.unwrap()), (sent, 7));
+        }
+    }
 
     #[tokio::test]
     async fn connections_fail_over_to_a_listening_target() {

@@ -3,10 +3,15 @@
 use super::{IncusError, engine};
 use stead_incus::{Client, tls};
 use stead_model::agent::{Access, AccessRequest};
+use tokio::sync::Mutex;
 
 /// Adds the client's certificate to the engine's trust store if needed, and returns a client configuration with one
 /// remote.
 pub async fn grant(client: &Client, request: &AccessRequest) -> Result<Access, IncusError> {
+    // The engine stores a certificate before it notifies the other members. A concurrent request would find it stored,
+    // and return while the members still reject it.
+    static GRANTING: Mutex<()> = Mutex::const_new(());
+    let _granting = GRANTING.lock().await;
     let der = tls::certificate_from_pem(&request.certificate_pem)
         .map_err(engine("read the client's certificate"))?;
     client.trust_certificate(&request.client, &der).await.map_err(engine("trust the client"))?;
