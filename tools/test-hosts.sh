@@ -24,7 +24,7 @@ export PROFILE=${PROFILE:-ci}
 export STEAD_TEST_STORE=${STEAD_TEST_STORE:-/var/lib/stead/images}
 # The ordinary user of a direct run must be able to read this directory.
 export STEAD_TEST_HOSTS=${STEAD_TEST_HOSTS:-/var/tmp/stead-test-hosts}
-readonly images=${IMAGES:-base incus-node incus7-node lxd-node kubernetes-node debian-12}
+readonly images=${IMAGES:-base incus-node incus-full incus7-node lxd-node kubernetes-node debian-12}
 readonly arm64_images=${IMAGES:-base incus-node}
 readonly arm64_cargo=${ARM64_CARGO:-${CARGO:-cargo}} arm64_rustc=${ARM64_RUSTC:-${RUSTC:-rustc}}
 # The other scripts would build and pack for this architecture.

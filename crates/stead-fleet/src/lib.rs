@@ -5,7 +5,7 @@
 //! | [`observe`] | reads a cluster into a snapshot |
 //! | [`plan`] | computes verified plans for existing and new instances |
 //! | [`rebalance`] | executes moves, with a journal that survives crashes |
-//! | [`maintenance`] | evacuates and restores members, and repairs interrupted moves |
+//! | [`maintenance`] | evacuates, fails over and restores members, and repairs interrupted moves |
 //! | [`upgrade`] | upgrades the hosts or the engine |
 //! | [`health`] | evaluates quorum, clocks and certificates |
 //! | [`database`], [`recovery`] | backs up the database and recovers from quorum loss |
@@ -27,6 +27,7 @@ pub mod maintenance;
 pub mod observe;
 pub mod plan;
 pub mod provision;
+mod query;
 pub mod rebalance;
 pub mod recovery;
 mod request;
@@ -35,5 +36,6 @@ pub mod shell;
 pub mod sysctl;
 pub mod upgrade;
 
+pub use query::QueryError;
 pub use request::RequestError;
 pub use stead_incus::remote;

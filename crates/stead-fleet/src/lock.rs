@@ -173,6 +173,16 @@ impl Lock {
     }
 }
 
+/// Fails if another command holds the lock. Unlike taking the lock, this works while a member's daemon hangs.
+pub async fn check_free(client: &Client, directory: &Path, take_over: bool) -> Result<(), LockError> {
+    let server = client.server().await.map_err(request_failed("read"))?.value;
+    let _local = lock_locally(directory, &server.environment.certificate_fingerprint)?;
+    match current_holder(&server.config) {
+        Some(other) if !take_over && other.id != operator_id(directory)? => Err(LockError::Held(other)),
+        _ => Ok(()),
+    }
+}
+
 /// Runs `action` under the cluster lock. Neither `action` nor `abort` is polled before the lock is acquired.
 ///
 /// If `abort` completes first, its error is returned and the lock stays in place, because the action's work is

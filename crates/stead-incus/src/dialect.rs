@@ -48,7 +48,7 @@ impl Dialect {
     /// Returns the major and minor number of the newest release whose behaviour this library accounts for.
     pub fn newest_known(self) -> [u32; 2] {
         match self {
-            Self::Incus => [7, 3],
+            Self::Incus => [7, 5],
             Self::Lxd => [6, 9],
         }
     }

@@ -211,11 +211,15 @@ impl MoveRules {
         self.shared_pools.contains(pool)
     }
 
-    /// Returns whether the root pool of an instance allows the engine's refresh migration
+    /// Returns whether the pools of an instance's root disk and dependent volumes allow the engine's refresh migration
     /// (`nearLiveMigrationSupported` in Incus). The server also needs [`crate::Feature::RefreshMigration`].
     pub fn pool_supports_refresh(&self, instance: &Instance, pools: &[StoragePool]) -> bool {
-        let pool = instance.root_pool().and_then(|name| pools.iter().find(|p| p.name == name));
-        pool.is_some_and(|p| self.is_shared(&p.name) || ["btrfs", "zfs"].contains(&p.driver.as_str()))
+        let supports = |name: &str| {
+            let pool = pools.iter().find(|p| p.name == name);
+            pool.is_some_and(|p| self.is_shared(name) || ["btrfs", "zfs"].contains(&p.driver.as_str()))
+        };
+        let mut dependent = instance.expanded_devices.values().filter(|device| is_dependent(device));
+        instance.root_pool().is_some_and(supports) && dependent.all(|disk| supports(value(disk, "pool")))
     }
 
     /// Returns the first reason why an instance cannot be moved off its member, if any.

@@ -302,7 +302,8 @@ pub fn evaluate(observation: &Observation) -> Health {
     };
     health.problems = problems(&health, observation.at);
     let listed = observation.members.iter().filter_map(|m| m.listed.as_ref());
-    health.problems.extend(listed.filter(|m| record::is_unfinished(m)).map(unfinished_evacuation));
+    let unfinished = listed.filter(|m| m.status != "Offline" && record::is_unfinished(m));
+    health.problems.extend(unfinished.map(unfinished_evacuation));
     health.problems.sort_by_key(|p| std::cmp::Reverse(p.level));
     health.level = health.problems.iter().map(|p| p.level).max().unwrap_or(Level::Healthy);
     health
@@ -432,7 +433,8 @@ fn api(m: &MemberObservation) -> Option<ApiState> {
         Some(Reachability::Starting) => Some(ApiState::Starting),
         Some(Reachability::Refused) => Some(ApiState::Down),
         Some(_) => Some(ApiState::Silent),
-        None => None,
+        // This host has no route to the members, so only the cluster's heartbeats show a failure.
+        None => m.listed.as_ref().is_some_and(|l| l.status == "Offline").then_some(ApiState::Silent),
     }
 }
 
@@ -545,6 +547,15 @@ mod tests {
         assert_eq!(with("database-voter", "Online"), (Level::Healthy, 3));
         assert_eq!(with("database", "Sleeping"), (Level::Warning, 3));
         assert_eq!(with("database-witness", "Online"), (Level::Warning, 2));
+    }
+
+    #[test]
+    fn offline_member_is_critical_without_direct_contact() {
+        let mut observed =
+            observation(true, &[("a", &["leader"]), ("b", &["silent", "offline"]), ("c", &[])]);
+        observed.members.iter_mut().for_each(|m| m.contact = None);
+        let problems: Vec<String> = evaluate(&observed).problems.iter().map(Problem::to_string).collect();
+        assert_eq!(problems, ["critical: b is unreachable"]);
     }
 
     #[test]

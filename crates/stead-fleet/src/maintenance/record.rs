@@ -28,7 +28,8 @@ pub struct EvacuationRecord {
     pub scheduler: Option<String>,
     /// The instances to move back when the member is restored.
     pub instances: BTreeSet<InstanceId>,
-    /// Instances that were stopped on the member. `restore` starts them if the engine does not.
+    /// Instances that were stopped on the member. `restore` starts them if the engine does not. After a failover,
+    /// these are the instances that have not been started on their new members yet.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub stopped: BTreeSet<InstanceId>,
 }

@@ -2,6 +2,7 @@
 //!
 //! [`gather`] collects the members, instances and resources in the engine's own types. [`snapshot`] converts them.
 
+pub(crate) mod offline;
 pub(crate) mod resources;
 pub mod size;
 pub mod snapshot;
@@ -97,6 +98,18 @@ impl Facts {
     pub fn member(&self, name: &str) -> Option<&Member> {
         self.members.iter().map(|m| &m.member).find(|m| m.server_name == name)
     }
+    pub(crate) fn responding(&self) -> Vec<&str> {
+        self.members.iter().filter(|m| m.is_responding()).map(|m| m.member.server_name.as_str()).collect()
+    }
+    /// Collects the resources and kernel limits that the instances' settings refer to.
+    pub(crate) async fn gather_dependencies(&mut self, client: &Client) -> Result<(), FactsError> {
+        let instances: Vec<&Instance> = self.instances.iter().collect();
+        let resources = ClusterResources::gather(client, &self.responding(), &instances).await;
+        self.resources = resources.map_err(request_failed("pools, volumes and networks"))?;
+        self.kernels =
+            Kernels::query(client, &self.all_members(), &NoShell, &self.kernel_requirements()).await;
+        Ok(())
+    }
 }
 
 /// Options for [`gather`].
@@ -179,6 +192,7 @@ pub async fn gather(client: &Client, options: GatherOptions<'_>) -> Result<Facts
     let cache = options.cache_dir.map(|directory| directory.join(format!("{fingerprint}.members")));
     let known = cache.as_deref().map(MemberList::read).unwrap_or_default();
     let poller = Poller::new(MEMBER_TIMEOUT, POLL_INTERVAL);
+    let mut has_waited = false;
     loop {
         let members = with_quorum_check(
             async || crate::remote::probe_members(client, &known).await,
@@ -208,7 +222,12 @@ pub async fn gather(client: &Client, options: GatherOptions<'_>) -> Result<Facts
             return Err(NoQuorum::from(found).into());
         }
         // A new leader lists members as offline until it has received their heartbeats.
-        (options.on_wait)("waiting for the members' heartbeats".to_owned());
+        if !std::mem::replace(&mut has_waited, true) {
+            (options.on_wait)(format!(
+                "waiting up to {} s for the members' heartbeats",
+                MEMBER_TIMEOUT.as_secs()
+            ));
+        }
         if !poller.wait().await {
             return Ok(facts);
         }
@@ -241,9 +260,6 @@ async fn gather_details(
     };
     let instances = instances.map_err(request_failed("instances"))?;
     let listed_at = SystemTime::now();
-    let answering: Vec<&str> =
-        members.iter().filter(|m| m.is_responding()).map(|m| m.member.server_name.as_str()).collect();
-    let resources = ClusterResources::gather(client, &answering, &instances.iter().collect::<Vec<_>>()).await;
     let mut facts = Facts {
         fingerprint: server.environment.certificate_fingerprint.clone(),
         virtual_machines: server.environment.driver.contains("qemu"),
@@ -251,15 +267,14 @@ async fn gather_details(
             .has(Feature::RefreshMigration)
             .await
             .map_err(request_failed("API extensions"))?,
-        resources: resources.map_err(request_failed("pools, volumes and networks"))?,
+        resources: ClusterResources::default(),
         kernels: Kernels::default(),
         members,
         instances,
         listed_at,
         usage: Usage::default(),
     };
-    let kernels = Kernels::query(client, &facts.all_members(), &NoShell, &facts.kernel_requirements()).await;
-    facts.kernels = kernels;
+    facts.gather_dependencies(client).await?;
     Ok(facts)
 }
 

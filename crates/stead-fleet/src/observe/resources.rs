@@ -11,6 +11,7 @@ use stead_incus::{
     requests,
     types::{Devices, Instance, Member, Network, Project, StoragePool, Volume},
 };
+use stead_model::instance::EVACUATE;
 use stead_placement::snapshot::{Constraint, MemberName, PoolName};
 
 /// Number of requests in flight.
@@ -98,9 +99,13 @@ impl ClusterResources {
         self.rules.is_shared(pool)
     }
 
-    /// Returns whether an instance's root pool supports the engine's refresh migration.
-    pub fn supports_refresh(&self, instance: &Instance) -> bool {
-        self.rules.pool_supports_refresh(instance, &self.pools)
+    /// Returns whether an instance asks for the engine's refresh migration, and its pools support it.
+    ///
+    /// As in the engine's own evacuation, it is never the default. It kills a container that is slow to shut down, and
+    /// deletes the original before the copy has started (`migrateInstanceNearLive` in Incus).
+    pub fn uses_refresh(&self, instance: &Instance) -> bool {
+        instance.setting(EVACUATE) == Some("refresh-migrate")
+            && self.rules.pool_supports_refresh(instance, &self.pools)
     }
 
     /// Returns the constraint that prevents moving `instance` to `member`, if there is one.

@@ -202,7 +202,7 @@ fn migration(i: &EngineInstance, kind: InstanceKind, running: bool, facts: &Fact
     match (kind, running) {
         (_, false) => Migration::Stopped,
         (InstanceKind::VirtualMachine, true) if i.moves_live() => Migration::Live,
-        (InstanceKind::Container, true) if facts.refresh_migration && facts.resources.supports_refresh(i) => {
+        (InstanceKind::Container, true) if facts.refresh_migration && facts.resources.uses_refresh(i) => {
             Migration::Refresh
         }
         _ => Migration::Stopped,

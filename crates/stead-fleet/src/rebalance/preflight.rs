@@ -151,14 +151,14 @@ async fn check_space(
     Ok(lacks.then(|| Obstacle::NoSpace { pool: pool.to_owned(), free_mib, needs_mib }))
 }
 
-/// Returns whether the engine supports live migration and refresh migration for a running instance, in that order. If
-/// it supports neither, the instance must be stopped for the move.
+/// Returns whether a running instance moves by live migration and by refresh migration, in that order. With neither,
+/// the instance must be stopped for the move.
 pub async fn online_methods(client: &Client, instance: &Instance) -> Result<(bool, bool), Error> {
     if !power::may_run(instance) {
         return Ok((false, false));
     }
     let refresh = instance.kind != "virtual-machine"
         && client.has(Feature::RefreshMigration).await?
-        && ClusterResources::gather(client, &[], &[]).await?.supports_refresh(instance);
+        && ClusterResources::gather(client, &[], &[]).await?.uses_refresh(instance);
     Ok((instance.moves_live(), refresh))
 }

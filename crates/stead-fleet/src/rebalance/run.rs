@@ -91,7 +91,7 @@ pub enum RebalanceError {
     },
     /// The bandwidth limit cannot be enforced because some instances' sizes are unknown.
     #[error(
-        "cannot enforce a limit of {mib_per_s} MiB/s: the sizes of {} are unknown",
+        "cannot enforce a limit of {mib_per_s} MiB/s: no size is known for {}",
         instances.join(", ")
     )]
     UnknownSizes { instances: Vec<String>, mib_per_s: u64 },
@@ -152,16 +152,24 @@ pub async fn rebalance(
     Box::pin(executor.restart_pending()).await?;
     Box::pin(executor.clean_up()).await?;
     let waits = |message| emit(Event::Waiting(message));
+    let checked_plan = async || {
+        let rejections = executor.rejections();
+        let gather = GatherOptions { cache_dir: Some(request.journals), on_wait: &waits };
+        let options = ObserveOptions { gather, shell, rejections: &rejections };
+        let planned = Box::pin(plan::for_cluster(client, policy, aim, options)).await?;
+        check_sizes_known(&planned.plan, limits).map(|()| planned)
+    };
+    if limits.mib_per_s.is_some()
+        && matches!(window::state_at(request.windows, &clock()), Some(WindowState::Closed { .. }))
+    {
+        // Report an unenforceable limit now, not hours later when the window opens.
+        checked_plan().await?;
+    }
     let mut replans = 0;
     loop {
         let opening = wait_for_window(&request, clock, &mut stop, &emit).await;
         // Plan only now, because the wait and the resumed moves may have changed the cluster.
-        let rejections = executor.rejections();
-        let gather = GatherOptions { cache_dir: Some(request.journals), on_wait: &waits };
-        let options = ObserveOptions { gather, shell, rejections: &rejections };
-        let ClusterPlan { fingerprint, plan, .. } =
-            Box::pin(plan::for_cluster(client, policy, aim, options)).await?;
-        check_sizes_known(&plan, limits)?;
+        let ClusterPlan { fingerprint, plan, .. } = checked_plan().await?;
         let Summary { mut moves, .. } = executor.run(&fingerprint, &plan, opening).await?;
         let closed = executor.is_closed(opening);
         let stopped = *stop.borrow();

@@ -8,9 +8,10 @@
 //! The tables are read from a running cluster or from a backup.
 
 use crate::{
-    daemon::{Daemon, sql_list, table_rows},
+    daemon::{Daemon, sql_list},
     database::sqlite::Database,
-    shell::{Shell, ShellError},
+    query::{Connection, QueryError},
+    shell::Shell,
 };
 use serde::Serialize;
 use std::{
@@ -133,15 +134,6 @@ impl fmt::Display for Item {
     }
 }
 
-/// A failed query of the running cluster's database.
-#[derive(Debug, thiserror::Error)]
-pub enum QueryError {
-    #[error(transparent)]
-    Shell(#[from] ShellError),
-    #[error("cannot read table {table}: {stderr}")]
-    Table { table: &'static str, stderr: String },
-}
-
 impl Inventory {
     /// Reads a database that was reconstructed from a backup. Returns `None` if its schema is unknown.
     pub fn from_database(database: &Database) -> Option<Self> {
@@ -156,24 +148,17 @@ impl Inventory {
     /// Queries a cluster that has a quorum.
     pub async fn query(shell: &dyn Shell, member: &MemberName, daemon: &Daemon) -> Result<Self, QueryError> {
         let mut inventory = Self::default();
+        let database = Connection { shell, member: &member.0, dialect: daemon.dialect };
         for (table, columns) in TABLES {
-            // Hex-encode the values so that they cannot be confused with table borders. The final `end` row proves that
-            // the output is complete and was parsed correctly.
-            let values: Vec<String> = columns.iter().map(|column| format!("hex({column})")).collect();
             let filter = match columns.contains(&"key") {
-                true => format!(" WHERE key IN ({})", sql_list(GROUP_KEYS)),
+                true => format!("WHERE key IN ({})", sql_list(GROUP_KEYS)),
                 false => String::new(),
             };
-            let values = values.join(" || '.' || ");
-            let query = format!("SELECT 'x' || {values} AS v FROM {table}{filter} UNION ALL SELECT 'end'");
-            let output = shell.run(&member.0, &daemon.sql(&query)).await?;
-            if table == OPTIONAL_TABLE && output.stderr.contains("no such table") {
-                continue;
+            match database.select(columns, table, &filter).await {
+                Err(QueryError::Table { table: OPTIONAL_TABLE, stderr })
+                    if stderr.contains("no such table") => {}
+                rows => inventory.add(table, columns, rows?),
             }
-            let rows = decode(&output.stdout, columns.len()).filter(|_| output.code == 0);
-            let rows =
-                rows.ok_or_else(|| QueryError::Table { table, stderr: output.stderr.trim().to_owned() })?;
-            inventory.add(table, columns, rows);
         }
         Ok(inventory)
     }
@@ -301,18 +286,6 @@ impl Inventory {
     }
 }
 
-/// Decodes the output of one query made by [`Inventory::query`].
-fn decode(output: &str, columns: usize) -> Option<Vec<Vec<String>>> {
-    let mut cells: Vec<&str> = table_rows(output).filter_map(|row| row.first().copied()).collect();
-    cells.pop().filter(|last| *last == "end")?;
-    let value = |hex: &str| {
-        let bytes = (0..hex.len()).step_by(2).map(|at| u8::from_str_radix(hex.get(at..at + 2)?, 16).ok());
-        Some(String::from_utf8_lossy(&bytes.collect::<Option<Vec<u8>>>()?).into_owned())
-    };
-    let row = |cell: &str| cell.strip_prefix('x')?.split('.').map(value).collect::<Option<Vec<_>>>();
-    cells.into_iter().map(|cell| row(cell).filter(|row| row.len() == columns)).collect()
-}
-
 #[cfg(test)]
 pub(super) mod tests {
     use super::*;
@@ -374,15 +347,5 @@ pub(super) mod tests {
         let groups =
             "cluster_groups 1 g\nnodes_cluster_groups 1 1\nprojects_config 2 restricted.cluster.groups f,g";
         assert!(describe_items(groups)[2].starts_with("instance db on b (project shop): moved to a "));
-    }
-
-    #[test]
-    fn incomplete_query_output_is_not_an_empty_table() {
-        let output = "| v |\n| x31.617C0A62. |\n| end |\n";
-        assert_eq!(decode(output, 3).unwrap(), [["1", "a|\nb", ""]]);
-        assert_eq!(decode("| v |\n| end |\n", 3), Some(Vec::new()));
-        for bad in ["", "| v |\n| x31.32.33 |\n", "| v |\n| x31.32 |\n| end |\n"] {
-            assert_eq!(decode(bad, 3), None, "{bad}");
-        }
     }
 }

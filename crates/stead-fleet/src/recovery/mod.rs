@@ -19,10 +19,11 @@ use crate::{
         backup::{BackupError, Manifest},
     },
     health::{ApiState, Health},
+    query::QueryError,
     shell::{Shell, ShellError},
     upgrade::engine::join_names,
 };
-use inventory::{Disposition, Inventory, Item, QueryError};
+use inventory::{Disposition, Inventory, Item};
 use serde::Deserialize;
 use std::{collections::BTreeSet, path::Path};
 use stead_model::{Failure, FailureKind, text};

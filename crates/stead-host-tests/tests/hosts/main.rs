@@ -9,3 +9,4 @@ mod firewall;
 mod kvm;
 mod pods;
 mod systemd;
+mod virtual_machines;

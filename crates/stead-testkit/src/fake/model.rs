@@ -533,8 +533,14 @@ impl World {
     pub fn instance(&self, project: &str, name: &str, with_state: bool) -> Option<Value> {
         let i = self.projects.get(project)?.instances.get(name)?;
         let (expanded_config, expanded_devices) = self.expanded(project, &i.profiles, &i.config, &i.devices);
-        let reachable = self.members.get(&i.location).is_none_or(|m| m.status != "Offline");
-        let status = if reachable { i.status } else { "Error" };
+        if self.members.get(&i.location).is_some_and(|m| m.status == "Offline") {
+            // `resultErrListAppend` in the engines' instances_get.go.
+            return Some(json!({
+                "name": name, "project": project, "type": i.kind, "location": i.location,
+                "status": "Error", "status_code": 112,
+            }));
+        }
+        let status = i.status;
         let mut instance = json!({
             "architecture": i.architecture,
             "config": i.config,
@@ -559,7 +565,7 @@ impl World {
                 i.snapshots.keys().filter_map(|s| self.snapshot(project, name, s)).collect();
             instance["backups"] = Value::Null;
             instance["snapshots"] = if snapshots.is_empty() { Value::Null } else { snapshots.into() };
-            instance["state"] = if reachable { instance_state(i) } else { Value::Null };
+            instance["state"] = instance_state(i);
         }
         Some(instance)
     }

@@ -5,8 +5,12 @@
 //! stored in the cluster ([`record`]). Every step is idempotent, so an interrupted command resumes when it is run
 //! again.
 
+pub mod failover;
 mod remaining;
+mod restoration;
 mod stuck;
+
+pub use restoration::restore;
 
 use crate::{
     instance::operations::is_busy,
@@ -24,16 +28,15 @@ use crate::{
 };
 use remaining::Shutdown;
 use serde::Serialize;
-use std::{collections::BTreeSet, fmt, time::Duration};
+use std::{collections::BTreeSet, fmt};
 use stead_incus::{
     Client, Error,
     requests::cluster::MemberAction,
     types::{Member, MemberPut},
 };
 use stead_model::{Failure, FailureKind, format::FormatError};
-use stead_os::poll::Poller;
 use stead_placement::{
-    plan::{Finding, Move, Violation},
+    plan::{Finding, Move, Plan, Violation},
     snapshot::{Evacuation as Wish, Instance, InstanceId, MemberName},
 };
 use tokio::sync::watch;
@@ -41,9 +44,6 @@ use tokio::sync::watch;
 /// Maximum number of rounds of moves. Another round is needed if instances are created on the member during a drain, or
 /// if the member goes offline during a restore.
 const MAX_ROUNDS: usize = 3;
-const POLL_INTERVAL: Duration = Duration::from_millis(500);
-/// Time allowed for a restored member to come online. This is long enough for two heartbeats.
-const ONLINE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// What happens to an instance that remains on an evacuated member.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize)]
@@ -241,9 +241,10 @@ impl Failure for EvacuationError {
     }
     fn hint(&self) -> Option<String> {
         match self {
-            Self::Offline(member) => {
-                Some(format!("start or repair {member} first; `stead fleet health` shows what is wrong"))
-            }
+            Self::Offline(member) => Some(format!(
+                "start or repair {member} first; `stead fleet health` shows what is wrong, and `stead fleet \
+                     failover` starts instances with shared storage on other members"
+            )),
             Self::Blocked { stop_helps: true, .. } => Some(
                 "fix the causes above, or pass --stop to stop these instances until the member is restored"
                     .into(),
@@ -301,13 +302,22 @@ pub async fn plan_evacuation(
     let server = client.server_info().await.map_err(request_failed("get the server's information"))?;
     let learned =
         Journal::peek(journals, &server.environment.certificate_fingerprint)?.active_rejections(now_s(clock));
-    let options = ObserveOptions {
-        gather: GatherOptions { cache_dir: Some(journals), on_wait },
-        shell,
-        rejections: &learned,
-    };
-    let planned = plan::for_cluster(client, policy, &Goal::Drain(member.clone()), options).await?;
-    Ok(Evacuation::from_plan(member, &planned))
+    for _ in 0..MAX_ROUNDS {
+        let gather = GatherOptions { cache_dir: Some(journals), on_wait };
+        let options = ObserveOptions { gather, shell, rejections: &learned };
+        let planned = plan::for_cluster(client, policy, &Goal::Drain(member.clone()), options).await?;
+        // A plan moves nothing off a member that did not respond, so all its instances would count as unmovable.
+        if listed.status != "Online" || !finds_offline(&planned.plan, member) {
+            return Ok(Evacuation::from_plan(member, &planned));
+        }
+        on_wait(format!("waiting for {member}, which is offline"));
+        restoration::wait_until_online(client, member).await?;
+    }
+    Err(EvacuationError::Offline(member.clone()))
+}
+
+fn finds_offline(plan: &Plan, member: &MemberName) -> bool {
+    plan.report.findings.iter().any(|f| matches!(f, Finding::Offline { member: name, .. } if name == member))
 }
 
 /// Moves all instances off a member and marks it as evacuated. The goal in `request` is ignored.
@@ -429,82 +439,6 @@ async fn check_evacuation(
     Shutdown::plan(client, evacuation).await.map(Some)
 }
 
-/// Restores a member and moves back the instances that its evacuation moved away.
-///
-/// Instances that cannot start or return are listed in the report and are not errors. The next restore retries them.
-pub async fn restore(
-    request: Request<'_>,
-    member: &MemberName,
-    clock: Clock<'_>,
-    stop: watch::Receiver<bool>,
-    emit: &dyn Fn(Event),
-) -> Result<Report, EvacuationError> {
-    let client = request.client;
-    if get_member(client, member).await?.status == "Restoring" {
-        Box::pin(stuck::end_restore(client, request.shell, member)).await?;
-    }
-    // A daemon that is killed during an evacuation leaves its member in the status `Evacuating`.
-    if matches!(get_member(client, member).await?.status.as_str(), "Evacuated" | "Evacuating") {
-        Box::pin(remaining::restore_member(client, member)).await?;
-    }
-    wait_until_online(client, member).await?;
-    let not_started = Box::pin(remaining::start_recorded(client, member)).await?;
-    update_member(client, member, record::restore_scheduler).await?;
-    let instances = EvacuationRecord::of(&get_member(client, member).await?).unwrap_or_default().instances;
-    if instances.is_empty() {
-        let (is_done, summary) =
-            (not_started.is_empty(), Summary { moves: Vec::new(), pending_restarts: not_started });
-        return Ok(Report { summary, remaining: Vec::new(), is_done });
-    }
-    let goal = Goal::Return { member: member.clone(), instances: instances.clone() };
-    let mut moved =
-        Box::pin(move_back(Request { goal: &goal, ..request }, member, clock, stop, emit)).await?;
-    let now = client.instances().await.map_err(request_failed("list the cluster's instances"))?;
-    let away: BTreeSet<InstanceId> = now
-        .iter()
-        .filter(|i| i.location != member.0)
-        .map(crate::instance::id_of)
-        .filter(|id| instances.contains(id))
-        .collect();
-    update_member(client, member, |now| record::with_instances(now, &away)).await?;
-    let reason = |id: &InstanceId| {
-        let about = |v: &Violation| matches!(v, Violation::Misplaced { instance, .. } if instance == id);
-        let refusal = moved.plan.report.refusals.iter().find(|r| about(&r.violation));
-        refusal.map_or_else(|| "its move did not complete".to_owned(), |r| r.why.clone())
-    };
-    let remaining = away
-        .iter()
-        .map(|id| (id.clone(), format!("{id} was not moved back to {member}: {}", reason(id))))
-        .collect();
-    let is_done = away.is_empty() && not_started.is_empty();
-    moved.summary.pending_restarts.extend(not_started);
-    Ok(Report { summary: moved.summary, remaining, is_done })
-}
-
-/// Moves instances back to a restored member. A member that has just started can miss a heartbeat and count as offline
-/// again, so a plan that finds it offline is repeated once it is online.
-async fn move_back(
-    request: Request<'_>,
-    member: &MemberName,
-    clock: Clock<'_>,
-    stop: watch::Receiver<bool>,
-    emit: &dyn Fn(Event),
-) -> Result<rebalance::Report, EvacuationError> {
-    let is_offline = |f: &Finding| matches!(f, Finding::Offline { member: name, .. } if name == member);
-    let mut moved = Box::pin(rebalance::rebalance(request, clock, stop.clone(), emit)).await?;
-    for _ in 1..MAX_ROUNDS {
-        if *stop.borrow() || !moved.plan.report.findings.iter().any(is_offline) {
-            break;
-        }
-        emit(Event::Waiting(format!("waiting for {member}, which is offline again")));
-        wait_until_online(request.client, member).await?;
-        let earlier = moved.summary.moves;
-        moved = Box::pin(rebalance::rebalance(request, clock, stop.clone(), emit)).await?;
-        moved.summary.moves.splice(0..0, earlier);
-    }
-    Ok(moved)
-}
-
 /// Asks the engine to evacuate or restore a member. A request from an interrupted run may complete before this one, so
 /// errors such as "Cluster member is already restored" count as success.
 async fn mark(client: &Client, member: &MemberName, action: MemberAction) -> Result<(), Error> {
@@ -512,17 +446,6 @@ async fn mark(client: &Client, member: &MemberName, action: MemberAction) -> Res
         Err(e) if e.is_already_in_state() => Ok(()),
         marked => marked,
     }
-}
-
-/// Waits until the cluster reports a restored member as online. A member must be online to receive instances.
-async fn wait_until_online(client: &Client, member: &MemberName) -> Result<(), EvacuationError> {
-    let poller = Poller::new(ONLINE_TIMEOUT, POLL_INTERVAL);
-    while get_member(client, member).await?.status != "Online" {
-        if !poller.wait().await {
-            return Err(EvacuationError::Offline(member.clone()));
-        }
-    }
-    Ok(())
 }
 
 async fn get_member(client: &Client, member: &MemberName) -> Result<Member, EvacuationError> {

@@ -147,7 +147,10 @@ pub(super) async fn start_recorded(
 ) -> Result<Vec<(InstanceId, String)>, EvacuationError> {
     let recorded = EvacuationRecord::of(&get_member(client, member).await?).unwrap_or_default().stopped;
     let mut stopped = instances(client).await?;
-    stopped.retain(|i| i.location == member.0 && !power::is_running(i) && recorded.contains(&id_of(i)));
+    // An interrupted failover leaves instances on other members that still count as running.
+    stopped.retain(|i| {
+        (i.location == member.0 || i.was_running()) && !power::is_running(i) && recorded.contains(&id_of(i))
+    });
     let mut failed = Vec::new();
     for instance in &stopped {
         let id = id_of(instance);

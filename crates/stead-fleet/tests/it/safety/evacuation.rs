@@ -168,3 +168,19 @@ async fn an_endless_operation_is_reported_and_blocks_no_other_move() {
     };
     tokio::join!(run(false), run(true));
 }
+
+#[tokio::test]
+async fn a_missed_heartbeat_does_not_make_instances_unmovable() {
+    let (fake, dir) = (unbalanced_cluster(1, |_, _| {}), tempfile::tempdir().unwrap());
+    let (client, policy, limits) = (fake.client(), Policy::default(), Limits::default());
+    // The clock is read between the check of the member's status and the plan.
+    let clock = || {
+        fake.set_online("node1", false);
+        Zoned::now()
+    };
+    let on_wait = |_| fake.set_online("node1", true);
+    let (request, member) = (request(&client, &policy, &limits, dir.path()), "node1".into());
+    let planned = evacuation::plan_evacuation(request, &member, &clock, &on_wait);
+    let planned = Box::pin(planned).await.unwrap();
+    assert_eq!((planned.moves.len(), planned.remaining.len()), (1, 0));
+}

@@ -2,6 +2,7 @@
 //! restarts are never forgotten.
 
 mod evacuation;
+mod failover;
 
 use crate::rebalance::{CLUSTER, planned};
 use jiff::Zoned;
@@ -548,8 +549,14 @@ async fn bandwidth_limit_needs_known_sizes() {
         fake.set_usage("default", &format!("c{n}"), Usage { disk_mib: 0, ..Usage::default() });
     }
     let on: Vec<String> = (0..3).map(|n| placement_of(&fake, &format!("c{n}")).0).collect();
-    let (report, _) = rebalance(&client, &drain(&on[0]), dir.path(), limits).await;
-    let error = report.unwrap_err();
+    // The error does not wait for the maintenance window.
+    let (policy, windows) = (drain(&on[0]), ["22:00-06:00".parse().unwrap()]);
+    let request = request(&client, &policy, &limits, dir.path());
+    let request = Request { windows: &windows, outside_window: OutsideWindow::Wait, ..request };
+    let noon = || "2026-01-05T12:00[+00:00]".parse().unwrap();
+    let no_wait = |event| assert!(!matches!(event, Event::OutsideWindows { .. }));
+    let run = stead_fleet::rebalance::rebalance(request, &noon, watch::channel(false).1, no_wait);
+    let error = Box::pin(run).await.unwrap_err();
     assert!(
         matches!(&error, RebalanceError::UnknownSizes { mib_per_s: 1000, .. })
             && error.to_string().contains("c0"),

@@ -218,7 +218,7 @@ fn one(shared: &Arc<Shared>, request: &ParsedRequest, project: &str, name: &str,
     let offline = world.members.get(&instance.location).is_some_and(|m| m.status == "Offline");
     let path = instance_path(project, name);
     match (request.method.as_str(), rest) {
-        ("GET", []) => {
+        ("GET", []) if !offline => {
             tagged(world.instance(project, name, request.recursion() > 0), writable::INSTANCE, MISSING)
         }
         ("GET", ["state"]) if !offline => Reply::Done(instance_state(instance)),

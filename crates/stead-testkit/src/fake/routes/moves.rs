@@ -38,10 +38,12 @@ pub(super) fn relocate(shared: &Arc<Shared>, request: &ParsedRequest, project: &
     let Some(instance) = world.projects.get(project).and_then(|p| p.instances.get(name)) else {
         return refuse(404, "Instance not found");
     };
-    let running = instance.status != "Stopped";
+    let is_offline = world.members.get(&instance.location).is_some_and(|m| m.status == "Offline");
+    let running = instance.status != "Stopped" && !is_offline;
     let live = request.body["live"] == true;
     let refresh = request.body["refresh"] == true;
-    if world.members.get(&instance.location).is_some_and(|m| m.status == "Offline") {
+    // An instance on shared storage can leave an offline member.
+    if is_offline && world.pool_driver != "ceph" {
         return refuse(400, "Can't perform action as server is currently offline");
     }
     let lxd = world.dialect == Dialect::Lxd;
@@ -130,6 +132,9 @@ pub(super) fn relocate(shared: &Arc<Shared>, request: &ParsedRequest, project: &
             let Some(mut instance) = moved else { return Err("Instance not found".into()) };
             if let Some(target) = target {
                 instance.location = target;
+            }
+            if is_offline {
+                instance.status = "Stopped";
             }
             if body["config"].is_object() {
                 instance.config = config_of(&body);

@@ -47,6 +47,10 @@ impl Run for Health {
                 if last.as_ref().is_none_or(|last| has_changed(last, &health)) {
                     self.show(app, &health)?;
                 }
+                if last.is_none() && health.quorum.holds == Some(true) {
+                    // Connecting prints the warning about a newer engine, which must not change the exit code.
+                    let _ = self.target.any_client(app).await;
+                }
                 let Some(pause_s) = self.watch else { return Ok(Exit(health.level.exit_code())) };
                 last = Some(health);
                 tokio::time::sleep(Duration::from_secs(pause_s)).await;

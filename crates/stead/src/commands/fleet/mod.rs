@@ -3,6 +3,7 @@
 mod backup;
 mod channel;
 mod evacuate;
+mod failover;
 mod forget;
 mod frontend;
 mod health;
@@ -65,6 +66,7 @@ subcommands! {
     Plan(plan::Plan),
     Rebalance(rebalance::Rebalance),
     Evacuate(evacuate::Evacuate),
+    Failover(failover::Failover),
     Restore(restore::Restore),
     Upgrade(Box<upgrade::Upgrade>),
     UpgradeEngine(Box<upgrade_engine::UpgradeEngine>),

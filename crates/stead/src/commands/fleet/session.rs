@@ -8,7 +8,7 @@ use crate::{
 };
 use clap::Args;
 use jiff::{Timestamp, Zoned};
-use std::{path::PathBuf, time::Duration};
+use std::{cell::Cell, path::PathBuf, time::Duration};
 use stead_fleet::{
     lock,
     lock::Claim,
@@ -55,19 +55,33 @@ pub struct Session {
 
 impl MoveArgs {
     pub async fn connect(&self, app: &App) -> Result<Session> {
-        let policy = self.policy.read(app)?;
-        let client = self.target.quorate_client(app).await?;
         let limits = Limits {
             parallel: self.parallel as usize,
             stop_timeout: Duration::from_secs(self.stop_timeout.into()),
             ..Limits::default()
         };
-        let shell = self.target.shell(app, &self.shell, &client).await?;
-        Ok(Session { client, shell, policy, limits, journals: directory(app), take_over: self.take_over })
+        Ok(Session {
+            limits,
+            ..Session::open(app, &self.target, &self.shell, &self.policy, self.take_over).await?
+        })
     }
 }
 
 impl Session {
+    /// Connects with the default limits for moves.
+    pub async fn open(
+        app: &App,
+        target: &Target,
+        shell: &ShellArgument,
+        policy: &PolicyFile,
+        take_over: bool,
+    ) -> Result<Self> {
+        let policy = policy.read(app)?;
+        let client = target.quorate_client(app).await?;
+        let shell = target.shell(app, shell, &client).await?;
+        Ok(Self { client, shell, policy, limits: Limits::default(), journals: directory(app), take_over })
+    }
+
     /// Returns a request to balance the cluster. Evacuations and upgrades override its `goal` field.
     pub fn request(&self) -> Request<'_> {
         Request {
@@ -93,6 +107,8 @@ impl Session {
     }
 }
 
+const LOCK_NOTICE_DELAY: Duration = Duration::from_secs(3);
+
 /// Runs `action` under the cluster lock. The first Ctrl-C asks `action` to stop. A second Ctrl-C aborts it, and the
 /// next run resumes the unfinished work.
 pub async fn with_lock<T>(
@@ -111,7 +127,19 @@ pub async fn with_lock<T>(
             Err(error) => error,
         }
     };
-    lock::with_lock(client, claim, async { action(stopping).await }, abort).await
+    let is_locked = Cell::new(false);
+    let action = async {
+        is_locked.set(true);
+        action(stopping).await
+    };
+    let mut run = Box::pin(lock::with_lock(client, claim, action, abort));
+    if let Ok(result) = tokio::time::timeout(LOCK_NOTICE_DELAY, &mut run).await {
+        return result;
+    }
+    if !is_locked.get() {
+        app.output.print_err("taking the cluster lock, which is slow while a member is unreachable");
+    }
+    run.await
 }
 
 /// Returns the current operator as `user@host`.

@@ -67,7 +67,7 @@ const COPIED_SETTINGS: [(&str, &str); 13] = [
     ("boot.autostart.priority", "5"),
     ("boot.host_shutdown_timeout", "20"),
     ("boot.stop.priority", "2"),
-    ("cloud-init.user-data", "#cloud-config\n"),
+    ("cloud-init.user-data", "#cloud-config\n{}\n"),
     ("cluster.evacuate", "migrate"),
     ("environment.COLOUR", "blue"),
     ("limits.cpu", "1"),
@@ -491,7 +491,7 @@ fn cluster(name: &'static str, image: &str, network: u8) -> Fleet {
     f
 }
 
-fn moves_equal_those_of(name: &'static str, image: &str, network: u8) {
+pub(super) fn moves_equal_those_of(name: &'static str, image: &str, network: u8) {
     let f = cluster(name, image, network);
     let mut parts = Parts::new();
     if is_long_run() || f.client.dialect() == Dialect::Incus {

@@ -284,10 +284,7 @@ fn refused_setting(f: &Fleet) {
 
 /// Builds the image `incus-next` in a copy of the store. It is `incus-node` plus the file /etc/next.
 fn next_image(f: &Fleet) {
-    let images = f.w.state.join("images");
-    let store = fs::read_link(&images).unwrap();
-    fs::remove_file(&images).unwrap();
-    assert!(std::process::Command::new("cp").arg("-al").args([store, images]).status().unwrap().success());
+    crate::machine::use_private_store(&f.w);
     let recipe =
         include_str!("../../../../../images/incus-node.yaml").replace("name: incus-node", "name: incus-next");
     let recipe = recipe.replace("\nfiles:\n", "\nfiles:\n  - {path: /etc/next, contents: next}\n");

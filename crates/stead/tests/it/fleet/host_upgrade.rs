@@ -50,10 +50,12 @@ impl Fleet {
     }
     /// Kills a node's machine, like a power failure.
     pub fn cut_power(&self, node: &str) {
+        kill_process(self.machine_pid(node), Signal::KILL).unwrap();
+    }
+    pub fn machine_pid(&self, node: &str) -> Pid {
         let file = self.w.state.join("clusters").join(self.name).join("nodes").join(node).join("state.json");
         let state: Value = serde_json::from_str(&fs::read_to_string(file).unwrap()).unwrap();
-        let pid = state["machine_pid"].as_i64().and_then(|pid| Pid::from_raw(pid as i32)).unwrap();
-        kill_process(pid, Signal::KILL).unwrap();
+        state["machine_pid"].as_i64().and_then(|pid| Pid::from_raw(pid as i32)).unwrap()
     }
     fn member_status(&self, node: &str) -> String {
         self.runtime.block_on(self.client.member(node)).unwrap().value.status
@@ -99,6 +101,7 @@ fn a_member_of_lxd_5_is_evacuated_and_restored() {
     let mut parts = Parts::new();
     parts.run("healthy", || healthy(&f));
     parts.run("evacuate and restore", || evacuate_and_restore(&f));
+    parts.run("failover plan", || super::failover::settings_come_from_the_database(&f));
     if is_long_run() {
         parts.run("recovered", || engine_upgrade::recover_from_quorum_loss(&f, "lxc", "node2", f.name));
     }
@@ -106,7 +109,7 @@ fn a_member_of_lxd_5_is_evacuated_and_restored() {
     f.w.down(f.name);
 }
 
-fn healthy(f: &Fleet) {
+pub(super) fn healthy(f: &Fleet) {
     let (code, health) = f.health();
     assert_eq!((code, health["level"].as_str()), (0, Some("well")), "{health:#}");
     assert_eq!((&health["quorum"]["voters"], &health["quorum"]["may_lose"]), (&3.into(), &1.into()));
@@ -129,7 +132,7 @@ fn healthy(f: &Fleet) {
 
 /// An evacuation moves or stops every running instance and marks the member as evacuated. A restore brings all of these
 /// instances back.
-fn evacuate_and_restore(f: &Fleet) {
+pub(super) fn evacuate_and_restore(f: &Fleet) {
     for name in ["web", "db"] {
         f.create(name, "node2", &[("limits.memory", "256MiB")]);
     }
@@ -218,7 +221,7 @@ impl Drop for StopOnDrop<'_> {
 }
 
 /// Reboots all members in turn while one instance stays available. The run is killed in the middle and resumed.
-fn upgraded(f: &Fleet) {
+pub(super) fn upgraded(f: &Fleet) {
     f.create("web", "node2", &[]);
     let planned = f.run_fleet(&["upgrade", "--reboot", "--dry-run"]);
     assert!(planned.code == 0 && planned.stdout.contains("evacuate (1 move)"), "{}", planned.stdout);

@@ -6,9 +6,13 @@ pub mod channel;
 mod client;
 pub mod differential;
 pub mod engine_upgrade;
+mod failover;
 pub mod faults;
 pub mod host_upgrade;
+mod newest;
+mod recorded;
 pub mod safety;
+mod storage;
 mod stuck_member;
 pub mod sysctl;
 pub mod unmovable;
@@ -79,7 +83,12 @@ impl Fleet {
             "name: {name}\nimage: {image}\nnodes: 3\nmachine:\n  backend: namespace\n  disks: {disks}\n\
              networks: [{lan}]\n"
         );
-        w.ok(&["up", &w.file(name, &yaml)]);
+        Self::from_file(w, name, &yaml)
+    }
+
+    /// Starts the cluster that `yaml` describes, and uploads the tiny image.
+    pub fn from_file(w: World, name: &'static str, yaml: &str) -> Self {
+        w.ok(&["up", &w.file(name, yaml)]);
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
         let client = engine::client(&w, name);
         let files = image::tiny(&w.state, "fleet").unwrap();

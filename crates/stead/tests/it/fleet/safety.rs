@@ -122,11 +122,7 @@ fn sizes(f: &Fleet) {
     };
     assert!(by_api(&["plan"]).stdout.contains("at least"), "the image size should be a lower bound");
     let refused = by_api(&["rebalance", "--bandwidth", "1"]);
-    assert!(
-        refused.code == 2 && refused.stderr.contains("the sizes of sized are unknown"),
-        "{}",
-        refused.stderr
-    );
+    assert!(refused.code == 2 && refused.stderr.contains("no size is known for sized"), "{}", refused.stderr);
     assert_eq!(f.fleet_local(&["rebalance", "--bandwidth", "0"]).code, 2);
     f.assert_at("sized", "node1", "Running");
 

@@ -59,7 +59,7 @@ pub fn tied_instances_stay_and_start_again(f: &Fleet) {
     assert_eq!(fleet(&["evacuate", "--stop"]).code, 0);
     assert_eq!(running(), "");
 
-    cli(f, &["config", "set", "a-broken", "raw.lxc", "lxc.hook.pre-start = /bin/false"]);
+    cli(f, &["config", "set", "a-broken", "raw.lxc=lxc.hook.pre-start = /bin/false"]);
     let restored = fleet(&["restore"]);
     assert!(restored.code == 1 && restored.stdout.contains("a-broken was running and is now stopped"));
     assert_eq!(running().split(' ').filter(|name| *name != "a-broken").count(), 4);

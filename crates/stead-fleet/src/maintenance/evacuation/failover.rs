@@ -1,0 +1,318 @@
+//! Starts the instances of a dead member on other members.
+//!
+//! Only instances on shared storage can move, because no data can be copied. Two hosts that write to one disk destroy
+//! its filesystem, and the status `Offline` does not prove that a member's instances have stopped. Nothing is therefore
+//! changed until the operator's fence command has powered the member off.
+//!
+//! The instances are listed in the member's evacuation record, so an interrupted failover can be resumed, and `restore`
+//! moves them back when the member returns.
+
+use super::{EvacuationError, get_member, update_member};
+use crate::{
+    instance::{id_of, power},
+    maintenance::{record, record::EvacuationRecord},
+    observe,
+    observe::{Facts, GatherOptions, offline, snapshot::snapshot},
+    plan,
+    plan::PlanError,
+    query::{Connection, QueryError},
+    rebalance::Request,
+    request::request_failed,
+    shell::{MEMBER, ShellError, TemplateShell, check_substitution, run_user_command},
+};
+use serde::Serialize;
+use std::{collections::BTreeSet, time::Duration};
+use stead_incus::{
+    Client,
+    mobility::{MoveBlocker, is_dependent},
+    requests::instances,
+    types::{Config, Devices, Instance},
+};
+use stead_model::{
+    Failure, FailureKind,
+    instance::{CLUSTER_GROUP, is_true},
+};
+use stead_os::chain;
+use stead_placement::{
+    Policy,
+    plan::Violation,
+    snapshot::{InstanceId, MemberName},
+};
+use tokio::{sync::watch, time::timeout};
+
+/// Makes the engine itself move the instances of an offline member, without fencing it.
+const HEALING: &str = "cluster.healing_threshold";
+/// How long a fenced member gets to prove that it still runs.
+const SHELL_TIMEOUT: Duration = Duration::from_secs(15);
+/// A move copies no data, but may mount the disk and replay its journal.
+const MOVE_TIMEOUT: Duration = Duration::from_secs(600);
+
+/// An instance that moves to another member.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+pub struct Relocation {
+    pub instance: InstanceId,
+    pub to: MemberName,
+    /// Whether the instance was running, and is started on its new member.
+    pub start: bool,
+    /// False if an interrupted failover has already moved the instance.
+    #[serde(skip)]
+    needs_move: bool,
+    /// LXD forgets an instance's cluster group in a move to a named member, so it is set again afterwards.
+    #[serde(skip)]
+    cluster_group: Option<String>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Failover {
+    pub member: MemberName,
+    /// Includes the instances that an interrupted failover moved but did not start.
+    pub relocations: Vec<Relocation>,
+    /// The instances that stay on the dead member, each with the reason.
+    pub remaining: Vec<(InstanceId, String)>,
+}
+
+/// Proof that [`power_off`] has succeeded.
+#[derive(Debug)]
+pub struct Fenced(());
+
+#[derive(Debug, thiserror::Error)]
+pub enum FailoverError {
+    #[error("member {member} is not offline: its status is {status}")]
+    NotOffline { member: MemberName, status: String },
+    #[error("the fence command for {member} failed, so no instance was moved")]
+    Fence {
+        member: MemberName,
+        #[source]
+        source: ShellError,
+    },
+    #[error("{0} still runs commands after the fence command, so no instance was moved")]
+    StillRunning(MemberName),
+    #[error(
+        "a failover needs shell access to a working member, because the API hides an offline member's instances"
+    )]
+    NoShell,
+    #[error("{HEALING} is set, so the engine would move and start the same instances at the same time")]
+    Healing,
+    #[error("cannot read the instances' settings from the database on {member}")]
+    Query {
+        member: String,
+        #[source]
+        source: QueryError,
+    },
+    #[error(transparent)]
+    Evacuation(#[from] EvacuationError),
+}
+
+impl Failure for FailoverError {
+    fn failure_kind(&self) -> FailureKind {
+        match self {
+            Self::Evacuation(source) => source.failure_kind(),
+            Self::NoShell => FailureKind::BadInput,
+            _ => FailureKind::Failed,
+        }
+    }
+    fn hint(&self) -> Option<String> {
+        match self {
+            Self::NotOffline { status, .. } if status != "Online" => None,
+            Self::NotOffline { .. } => Some(
+                "a failed member is marked offline after cluster.offline_threshold, by default 20 s; to empty a \
+                 working member, use `stead fleet evacuate`"
+                    .into(),
+            ),
+            Self::Fence { .. } | Self::StillRunning(_) => {
+                Some("the fence command must power the member off, and exit with 0 only when it is off".into())
+            }
+            Self::NoShell => Some("pass --shell, for example --shell 'ssh root@{member}'".into()),
+            Self::Healing => Some(format!("power the member off and let the engine move them, or unset {HEALING}")),
+            Self::Query { .. } => None,
+            Self::Evacuation(source) => source.hint(),
+        }
+    }
+}
+
+/// Plans the failover of `member` without changing anything.
+pub async fn plan(
+    request: Request<'_>,
+    member: &MemberName,
+    on_wait: &dyn Fn(String),
+) -> Result<Failover, FailoverError> {
+    check_offline(request.client, member).await?;
+    let server = request.client.server().await.map_err(request_failed("read the server's configuration"));
+    if server
+        .map_err(EvacuationError::Request)?
+        .value
+        .config
+        .get(HEALING)
+        .is_some_and(|s| !["", "0"].contains(&s.as_str()))
+    {
+        return Err(FailoverError::Healing);
+    }
+    let options = GatherOptions { cache_dir: Some(request.journals), on_wait };
+    let unobserved = |e| EvacuationError::Plan(PlanError::from(e));
+    let mut facts = Box::pin(observe::gather(request.client, options)).await.map_err(unobserved)?;
+    let via = facts.responding().into_iter().find(|name| request.shell.reaches(name));
+    let via = via.ok_or(FailoverError::NoShell)?.to_owned();
+    let database = Connection { shell: request.shell, member: &via, dialect: request.client.dialect() };
+    let completed = offline::complete(database, &member.0, &mut facts.instances).await;
+    completed.map_err(|source| FailoverError::Query { member: via, source })?;
+    Box::pin(facts.gather_dependencies(request.client)).await.map_err(unobserved)?;
+    Ok(from_facts(facts, member, request.policy).map_err(EvacuationError::Plan)?)
+}
+
+fn from_facts(mut facts: Facts, member: &MemberName, policy: &Policy) -> Result<Failover, PlanError> {
+    present_as_evacuated(&mut facts, member);
+    let is_here = |i: &&Instance| i.location == member.0;
+    let obstacle = |i: &Instance| obstacle(&facts, i);
+    let here: Vec<&Instance> = facts.instances.iter().filter(is_here).collect();
+    let movable: BTreeSet<InstanceId> =
+        here.iter().filter(|i| obstacle(i).is_none()).map(|i| id_of(i)).collect();
+    let (mut snapshot, mut policy) = (snapshot(&facts), policy.clone());
+    snapshot.instances.iter_mut().for_each(|i| i.pinned |= !movable.contains(&i.workload.id));
+    policy.drain.insert(member.clone());
+    let plan = plan::for_snapshot(&snapshot, &policy, stead_placement::Objective::default())?;
+
+    let mut failover = Failover { member: member.clone(), relocations: Vec::new(), remaining: Vec::new() };
+    for i in here {
+        let instance = id_of(i);
+        if let Some(last) = plan.moves.iter().rfind(|m| m.instance == instance) {
+            failover.relocations.push(Relocation {
+                instance,
+                to: last.to.clone(),
+                start: i.was_running(),
+                needs_move: true,
+                cluster_group: i.config.get(CLUSTER_GROUP).cloned(),
+            });
+            continue;
+        }
+        let is_about =
+            |v: &Violation| matches!(v, Violation::Misplaced { instance: id, .. } if *id == instance);
+        let refusal = plan.report.refusals.iter().find(|r| is_about(&r.violation)).map(|r| r.why.clone());
+        let reason = obstacle(i).or(refusal).unwrap_or_else(|| "no member can take it".to_owned());
+        failover.remaining.push((instance, reason));
+    }
+    let unstarted = facts.member(&member.0).and_then(EvacuationRecord::of).unwrap_or_default().stopped;
+    for i in facts.instances.iter().filter(|i| !is_here(i) && unstarted.contains(&id_of(i))) {
+        failover.relocations.push(Relocation {
+            instance: id_of(i),
+            to: i.location.as_str().into(),
+            start: true,
+            needs_move: false,
+            cluster_group: None,
+        });
+    }
+    Ok(failover)
+}
+
+/// Returns why an instance cannot run on any other member.
+fn obstacle(facts: &Facts, instance: &Instance) -> Option<String> {
+    let is_local = |pool: &str| !facts.resources.is_shared(pool);
+    let Some(root) = instance.root_pool() else { return Some("it has no root disk".to_owned()) };
+    // An ordinary move would copy such a volume.
+    let mut dependent =
+        instance.expanded_devices.values().filter(|d| is_dependent(d)).filter_map(|d| d.get("pool"));
+    if is_local(root) {
+        Some(format!("its root disk is in the local pool {root}"))
+    } else if let Some(pool) = dependent.find(|pool| is_local(pool)) {
+        Some(format!("it has a dependent volume in the local pool {pool}"))
+    } else if instance.was_running() && is_true(instance.setting("security.protection.start")) {
+        Some(MoveBlocker::StartProtected.to_string())
+    } else {
+        facts.resources.rules.blocker(instance).map(|blocker| blocker.to_string())
+    }
+}
+
+/// The planner ignores an offline member. This presents the member as evacuated instead, with the instances that were
+/// running as stopped by the evacuation. Its size is unknown, so limits in percent refer to the largest member.
+fn present_as_evacuated(facts: &mut Facts, member: &MemberName) {
+    let largest = facts.members.iter().filter_map(|m| m.resources.clone()).max_by_key(|r| r.memory.total);
+    for dead in facts.members.iter_mut().filter(|m| m.member.server_name == member.0) {
+        dead.member.status = "Evacuated".into();
+        dead.resources.clone_from(&largest);
+    }
+    for instance in facts.instances.iter_mut().filter(|i| i.location == member.0) {
+        instance.status = "Stopped".into();
+    }
+}
+
+/// Moves and starts the instances of a fenced member.
+///
+/// Calls `on_result` for each relocation, with the error if it failed. A failed relocation does not stop the others.
+pub async fn apply(
+    request: Request<'_>,
+    failover: &Failover,
+    _fenced: Fenced,
+    stop: watch::Receiver<bool>,
+    on_result: &mut dyn FnMut(&Relocation, Option<String>),
+) -> Result<(), FailoverError> {
+    let (client, member) = (request.client, &failover.member);
+    if failover.relocations.is_empty() {
+        return Ok(());
+    }
+    check_offline(client, member).await?;
+    let ids = |only_started: bool| -> BTreeSet<InstanceId> {
+        failover.relocations.iter().filter(|r| r.start || !only_started).map(|r| r.instance.clone()).collect()
+    };
+    let members = client.members().await.map_err(request_failed("list the cluster's members"));
+    let members = members.map_err(EvacuationError::Request)?;
+    update_member(client, member, |now| record::begin(now, &ids(false), &members)).await?;
+    update_member(client, member, |now| record::with_stopped(now, |all| all.extend(ids(true)))).await?;
+    for relocation in failover.relocations.iter().take_while(|_| !*stop.borrow()) {
+        let done = relocate(client, relocation).await;
+        if done.is_ok() && relocation.start {
+            let forget = |all: &mut BTreeSet<InstanceId>| all.retain(|id| *id != relocation.instance);
+            update_member(client, member, |now| record::with_stopped(now, forget)).await?;
+        }
+        on_result(relocation, done.err().map(|e| chain(&e)));
+    }
+    Ok(())
+}
+
+async fn check_offline(client: &Client, member: &MemberName) -> Result<(), FailoverError> {
+    match get_member(client, member).await?.status {
+        status if status == "Offline" => Ok(()),
+        status => Err(FailoverError::NotOffline { member: member.clone(), status }),
+    }
+}
+
+/// Runs `fence`, a shell command for this host in which `{member}` stands for the member's name. Then checks that the
+/// member no longer responds: a member whose daemon has crashed is offline, but its instances keep running.
+///
+/// Call this before taking the cluster lock, which cannot be written while the member's daemon hangs.
+pub async fn power_off(
+    request: Request<'_>,
+    member: &MemberName,
+    fence: &str,
+) -> Result<Fenced, FailoverError> {
+    check_offline(request.client, member).await?;
+    let name = member.0.as_str();
+    let fenced = async {
+        check_substitution(fence, name)?;
+        run_user_command(&TemplateShell::local(Some(name.to_owned())), name, &fence.replace(MEMBER, name))
+            .await
+    };
+    fenced.await.map_err(|source| FailoverError::Fence { member: member.clone(), source })?;
+    match timeout(SHELL_TIMEOUT, run_user_command(request.shell, name, "true")).await {
+        Ok(Ok(())) => Err(FailoverError::StillRunning(member.clone())),
+        _ => Ok(Fenced(())),
+    }
+}
+
+async fn relocate(client: &Client, relocation: &Relocation) -> Result<(), stead_incus::Error> {
+    let InstanceId { project, name } = &relocation.instance;
+    if relocation.needs_move {
+        // `Client::move_instance` first fetches the instance, which only its own member can serve.
+        let to = instances::Move { target: Some(relocation.to.0.clone()), ..instances::Move::default() };
+        client.run(&instances::relocate(project, name, &to), MOVE_TIMEOUT).await?;
+    }
+    let moved = client.instance(project, name).await?.value;
+    let is_wanted = relocation.start && !power::is_running(&moved);
+    let started =
+        if is_wanted { client.start_instance(project, name, false).await.map(drop) } else { Ok(()) };
+    if let Some(group) =
+        relocation.cluster_group.as_ref().filter(|_| !moved.config.contains_key(CLUSTER_GROUP))
+    {
+        let config = Config::from([(CLUSTER_GROUP.to_owned(), group.clone())]);
+        client.patch_instance(project, name, &config, &Devices::new()).await?;
+    }
+    started
+}

@@ -1,0 +1,110 @@
+//! Returns an evacuated member to service, and moves its instances back.
+
+use super::{
+    EvacuationError, MAX_ROUNDS, Report, finds_offline, get_member, remaining, stuck, update_member,
+};
+use crate::{
+    maintenance::{record, record::EvacuationRecord},
+    plan::goal::Goal,
+    rebalance,
+    rebalance::{Clock, Event, Request, Summary},
+    request::request_failed,
+};
+use std::{collections::BTreeSet, time::Duration};
+use stead_incus::Client;
+use stead_os::poll::Poller;
+use stead_placement::{
+    plan::Violation,
+    snapshot::{InstanceId, MemberName},
+};
+use tokio::sync::watch;
+
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
+/// Time allowed for a restored member to come online. This is long enough for two heartbeats.
+const ONLINE_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// Restores a member and moves back the instances that its evacuation moved away.
+///
+/// Instances that cannot start or return are listed in the report and are not errors. The next restore retries them.
+pub async fn restore(
+    request: Request<'_>,
+    member: &MemberName,
+    clock: Clock<'_>,
+    stop: watch::Receiver<bool>,
+    emit: &dyn Fn(Event),
+) -> Result<Report, EvacuationError> {
+    let client = request.client;
+    if get_member(client, member).await?.status == "Restoring" {
+        Box::pin(stuck::end_restore(client, request.shell, member)).await?;
+    }
+    // A daemon that is killed during an evacuation leaves its member in the status `Evacuating`.
+    if matches!(get_member(client, member).await?.status.as_str(), "Evacuated" | "Evacuating") {
+        Box::pin(remaining::restore_member(client, member)).await?;
+    }
+    wait_until_online(client, member).await?;
+    let not_started = Box::pin(remaining::start_recorded(client, member)).await?;
+    update_member(client, member, record::restore_scheduler).await?;
+    let instances = EvacuationRecord::of(&get_member(client, member).await?).unwrap_or_default().instances;
+    if instances.is_empty() {
+        let (is_done, summary) =
+            (not_started.is_empty(), Summary { moves: Vec::new(), pending_restarts: not_started });
+        return Ok(Report { summary, remaining: Vec::new(), is_done });
+    }
+    let goal = Goal::Return { member: member.clone(), instances: instances.clone() };
+    let mut moved =
+        Box::pin(move_back(Request { goal: &goal, ..request }, member, clock, stop, emit)).await?;
+    let now = client.instances().await.map_err(request_failed("list the cluster's instances"))?;
+    let away: BTreeSet<InstanceId> = now
+        .iter()
+        .filter(|i| i.location != member.0)
+        .map(crate::instance::id_of)
+        .filter(|id| instances.contains(id))
+        .collect();
+    update_member(client, member, |now| record::with_instances(now, &away)).await?;
+    let reason = |id: &InstanceId| {
+        let about = |v: &Violation| matches!(v, Violation::Misplaced { instance, .. } if instance == id);
+        let refusal = moved.plan.report.refusals.iter().find(|r| about(&r.violation));
+        refusal.map_or_else(|| "its move did not complete".to_owned(), |r| r.why.clone())
+    };
+    let remaining = away
+        .iter()
+        .map(|id| (id.clone(), format!("{id} was not moved back to {member}: {}", reason(id))))
+        .collect();
+    let is_done = away.is_empty() && not_started.is_empty();
+    moved.summary.pending_restarts.extend(not_started);
+    Ok(Report { summary: moved.summary, remaining, is_done })
+}
+
+/// Moves instances back to a restored member. A member that has just started can miss a heartbeat and count as offline
+/// again, so a plan that finds it offline is repeated once it is online.
+async fn move_back(
+    request: Request<'_>,
+    member: &MemberName,
+    clock: Clock<'_>,
+    stop: watch::Receiver<bool>,
+    emit: &dyn Fn(Event),
+) -> Result<rebalance::Report, EvacuationError> {
+    let mut moved = Box::pin(rebalance::rebalance(request, clock, stop.clone(), emit)).await?;
+    for _ in 1..MAX_ROUNDS {
+        if *stop.borrow() || !finds_offline(&moved.plan, member) {
+            break;
+        }
+        emit(Event::Waiting(format!("waiting for {member}, which is offline again")));
+        wait_until_online(request.client, member).await?;
+        let earlier = moved.summary.moves;
+        moved = Box::pin(rebalance::rebalance(request, clock, stop.clone(), emit)).await?;
+        moved.summary.moves.splice(0..0, earlier);
+    }
+    Ok(moved)
+}
+
+/// Waits until the cluster reports a member as online. A member must be online to receive instances.
+pub(super) async fn wait_until_online(client: &Client, member: &MemberName) -> Result<(), EvacuationError> {
+    let poller = Poller::new(ONLINE_TIMEOUT, POLL_INTERVAL);
+    while get_member(client, member).await?.status != "Online" {
+        if !poller.wait().await {
+            return Err(EvacuationError::Offline(member.clone()));
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,126 @@
+//! `stead fleet failover`.
+
+use super::{PolicyFile, Target, directory, print_result, reasons_json, session::Session};
+use crate::{
+    cli::{App, Exit, Run},
+    error::Result,
+    member_shell::ShellArgument,
+};
+use clap::Args;
+use stead_fleet::{
+    lock,
+    maintenance::evacuation::{failover, failover::Relocation},
+};
+use stead_model::text::one_line;
+use stead_placement::snapshot::{InstanceId, MemberName};
+
+/// Start the instances of a dead member on other members.
+///
+/// The member must be offline, and only instances on shared storage, such as Ceph, can move. Nothing is changed until
+/// the fence command has powered the member off, because an instance that runs twice destroys its disk. When the member
+/// is back, `stead fleet restore` moves the instances back. Rerun an interrupted command to resume it.
+///
+/// Example: stead fleet failover node2 --remote lab --shell 'ssh root@{member}' --fence './power-off {member}'
+#[derive(Debug, Args)]
+pub struct Failover {
+    /// The dead member.
+    member: String,
+    /// A shell command for this host that powers the member off, and exits with 0 only when it is off. `{member}` stands
+    /// for the member's name. If you have powered it off yourself, pass `true`.
+    #[arg(long, value_name = "COMMAND", required_unless_present = "dry_run", value_parser = non_blank)]
+    fence: Option<String>,
+    #[command(flatten)]
+    target: Target,
+    #[command(flatten)]
+    shell: ShellArgument,
+    #[command(flatten)]
+    policy: PolicyFile,
+    /// Take over the cluster lock from a command that exited without releasing it.
+    #[arg(long)]
+    take_over: bool,
+    /// Print the plan without changing anything.
+    #[arg(long)]
+    dry_run: bool,
+    /// Print JSON.
+    #[arg(long)]
+    json: bool,
+}
+
+/// An empty command succeeds, so an unset shell variable would otherwise skip the fencing.
+fn non_blank(command: &str) -> Result<String, &'static str> {
+    if command.trim().is_empty() { Err("the command is empty") } else { Ok(command.to_owned()) }
+}
+
+impl Run for Failover {
+    fn run(self, app: &App) -> Result<Exit> {
+        let member = MemberName(self.member.clone());
+        app.block_on(async {
+            let session = Session::open(app, &self.target, &self.shell, &self.policy, self.take_over).await?;
+            let progress = |message: String| app.output.print_err(message);
+            let make_plan = || Box::pin(failover::plan(session.request(), &member, &progress));
+            let plan = make_plan().await?;
+            let Some(fence) = self.fence.as_deref().filter(|_| !self.dry_run && !plan.relocations.is_empty())
+            else {
+                return self.report(app, &plan, &plan.relocations, &[]);
+            };
+            lock::check_free(&session.client, &directory(app), self.take_over).await?;
+            progress(format!("fencing {member}"));
+            let fenced = failover::power_off(session.request(), &member, fence).await?;
+            let (mut moved, mut failed) = (Vec::new(), Vec::new());
+            let mut record = |relocation: &Relocation, error: Option<String>| match error {
+                None => {
+                    progress(one_line(format!("{} is on {}", relocation.instance, relocation.to)));
+                    moved.push(relocation.clone());
+                }
+                Some(error) => failed.push((relocation.instance.clone(), error)),
+            };
+            let run = async |stop| {
+                // The cluster may have changed before the lock was taken.
+                let plan = make_plan().await?;
+                failover::apply(session.request(), &plan, fenced, stop, &mut record).await?;
+                Ok(plan)
+            };
+            let plan = session.with_lock(app, "failover", run).await?;
+            self.report(app, &plan, &moved, &failed)
+        })
+    }
+}
+
+impl Failover {
+    fn report(
+        &self,
+        app: &App,
+        plan: &failover::Failover,
+        moved: &[Relocation],
+        failed: &[(InstanceId, String)],
+    ) -> Result<Exit> {
+        let member = &plan.member;
+        let describe = |Relocation { instance, to, start, .. }: &Relocation| {
+            let verb = if self.dry_run { "would be moved" } else { "was moved" };
+            format!("{instance} {verb} to {to} and {}", if *start { "started" } else { "left stopped" })
+        };
+        let mut lines: Vec<String> = moved.iter().map(describe).collect();
+        lines.extend(failed.iter().map(|(id, error)| format!("cannot move or start {id}: {error}")));
+        lines.extend(plan.remaining.iter().map(|(id, reason)| format!("{id} stays on {member}: {reason}")));
+        let is_complete = moved.len() == plan.relocations.len();
+        if plan.relocations.is_empty() {
+            lines.push(format!("{member} has no instance that can move, so it is not fenced"));
+        } else if !is_complete {
+            lines.push("the failover is incomplete; rerun the command to retry".to_owned());
+        } else if !self.dry_run {
+            let flags = self.target.flags();
+            lines.push(format!("when {member} is back, run `stead fleet restore {member}{flags}`"));
+        }
+        let is_done = is_complete && plan.remaining.is_empty();
+        let value = serde_json::json!({
+            "done": is_done, "moves": moved, "failed": reasons_json(failed), "staying": reasons_json(&plan.remaining),
+        });
+        print_result(
+            app,
+            self.json,
+            &value,
+            lines.iter().map(|line| one_line(line) + "\n").collect::<String>(),
+        )?;
+        Ok(Exit::success_if(is_done))
+    }
+}
