@@ -4,9 +4,11 @@
 //! are mapped to built-in node features or to Debian packages. Third-party containers are reported to the user instead
 //! of being converted.
 
+mod disk;
+
 use crate::{
     names::{ImageName, NameError},
-    recipe::{DiskMatch, DiskRule, File, Filesystem, Onboot, Service},
+    recipe::{DiskRule, File, Onboot, Service},
     text,
     text::SpecError,
 };
@@ -54,6 +56,8 @@ struct Kernel {
     cmdline: String,
     #[serde(default)]
     ucode: Option<String>,
+    #[serde(flatten)]
+    other: BTreeMap<String, Value>,
 }
 
 #[derive(Deserialize)]
@@ -83,6 +87,8 @@ struct SystemFile {
     #[serde(default)]
     optional: bool,
     metadata: Option<String>,
+    #[serde(flatten)]
+    other: BTreeMap<String, Value>,
 }
 
 /// The subset of a recipe that the conversion produces, in the usual key order.
@@ -124,6 +130,7 @@ pub fn import(file: &str, yaml: &str, name: ImageName) -> Result<Imported, SpecE
             .ucode
             .map(|_| "CPU microcode: add the package intel-microcode or amd64-microcode".to_owned()),
     );
+    parts.skip_keys("kernel", &from.kernel.other);
     for image in &from.init {
         parts.init(image);
     }
@@ -139,8 +146,13 @@ pub fn import(file: &str, yaml: &str, name: ImageName) -> Result<Imported, SpecE
     parts.skipped.extend((!from.volumes.is_empty()).then(|| "volumes".to_owned()));
     let files: Vec<File> = from.files.into_iter().map(|file| parts.file(file)).collect();
     let sysctl = parts.sysctl(&files);
-    let disks = parts.disk().into_iter().collect();
-    let packages: BTreeSet<&str> = PACKAGES.into_iter().chain(parts.packages).collect();
+    if parts.disk.is_only_mounted() {
+        parts
+            .skipped
+            .push("a mount without `format`: `disks` formats a blank disk if none has the label".to_owned());
+    }
+    let (disks, tools): (Vec<_>, Vec<_>) = parts.disk.rule().into_iter().unzip();
+    let packages: BTreeSet<&str> = PACKAGES.into_iter().chain(parts.packages).chain(tools).collect();
     let out = RecipeOutput {
         name,
         description: "Imported from LinuxKit",
@@ -193,10 +205,7 @@ struct Parts {
     onboot: Vec<Onboot>,
     services: Vec<Service>,
     skipped: Vec<String>,
-    /// The filesystem and label for the disk to format.
-    format: Option<(Filesystem, String)>,
-    /// The disk's mount point.
-    mount: Option<String>,
+    disk: disk::Disk,
     /// Whether the configuration applies the files in [`SYSCTL_DIR`].
     applies_sysctls: bool,
 }
@@ -276,65 +285,61 @@ impl Parts {
     fn onboot(&mut self, container: &Container) {
         let Container { name, command, .. } = container;
         let args: Vec<&str> = command.iter().map(String::as_str).collect();
-        let shown = command.join(" ");
         match standard_name(&container.image) {
             Some("dhcpcd") => self.note_dhcp(),
-            Some("ip") => self.skipped.push(format!("{name}: configure addresses and routes in the node spec")),
+            Some("ip") => {
+                self.skipped.push(format!("{name}: configure addresses and routes in the node spec"))
+            }
             Some("sysctl") => {
                 self.applies_sysctls = true;
-                self.skipped.push(format!("{name}: LinuxKit's default sysctl values; only those in `files` are converted"));
+                self.skipped.push(format!(
+                    "{name}: LinuxKit's default sysctl values; only those in `files` are converted"
+                ));
             }
-            Some("format") if self.format.is_none() => {
-                let filesystem = match option(&args, "-type") {
-                    Some("xfs") => Filesystem::Xfs,
-                    Some("btrfs") => Filesystem::Btrfs,
-                    _ => Filesystem::Ext4,
-                };
-                let label = option(&args, "-label").unwrap_or("linuxkit").chars().take(12).collect();
-                self.format = Some((filesystem, label));
-                self.skip_device(name, &args);
+            Some(kind @ ("format" | "mount")) => {
+                let unused = if kind == "format" { self.disk.format(&args) } else { self.disk.mount(&args) };
+                self.skip_disk_arguments(container, unused);
             }
-            Some("mount") if self.mount.is_none() && is_plain_mount(&args) => {
-                self.mount = args.last().map(|path| (*path).to_owned());
-                self.skip_device(name, &args);
-            }
-            Some("format" | "mount") => self.skipped.push(format!(
-                "{name}: `{shown}`; only one disk is converted, and only if it is not a loop or encrypted device"
-            )),
             Some("modprobe") if !args.is_empty() => self.onboot.push(Onboot {
                 name: name.clone(),
                 command: command.clone(),
                 environment: BTreeMap::new(),
                 timeout_s: None,
             }),
-            Some(name) if BUILT_IN.contains(&name) => {}
+            Some(name) if BUILT_IN.contains(&name) => self.skip_command(container),
             _ => return self.skip(container),
         }
         self.skip_settings(container);
     }
 
-    /// Reports a device that a container names, because the disk rule selects a disk by its label.
-    fn skip_device(&mut self, name: &str, args: &[&str]) {
-        if let Some(device) =
-            args.iter().copied().find(|arg| arg.starts_with("/dev/")).or(option(args, "-uuid"))
-        {
-            self.skipped.push(format!(
-                "{name}: the device {device}; `disks` selects by label, or takes a blank disk"
-            ));
+    fn skip_disk_arguments(
+        &mut self,
+        Container { name, command, .. }: &Container,
+        unused: Option<Vec<String>>,
+    ) {
+        let (words, reason) = match &unused {
+            Some(unused) if unused.is_empty() => return,
+            Some(unused) => (unused, "`disks` selects by a label of up to 12 bytes, or takes a blank disk"),
+            None => (command, "only one disk is converted, and only if it is not a loop or encrypted device"),
+        };
+        self.skipped.push(format!("{name}: `{}`; {reason}", words.join(" ")));
+    }
+
+    fn skip_command(&mut self, Container { name, command, .. }: &Container) {
+        if !command.is_empty() {
+            self.skipped.push(format!("{name}: the command `{}`", command.join(" ")));
         }
+    }
+
+    fn skip_keys(&mut self, of: &str, keys: &BTreeMap<String, Value>) {
+        self.skipped.extend(keys.keys().map(|key| format!("{of}: the key `{key}`")));
     }
 
     fn service(&mut self, container: &Container) {
         let mut add = |package, args: &[&str]| {
             self.packages.push(package);
             self.services.push(Service::new(&container.name, args.iter().copied()));
-            if !container.command.is_empty() {
-                self.skipped.push(format!(
-                    "{}: the command `{}`",
-                    container.name,
-                    container.command.join(" ")
-                ));
-            }
+            self.skip_command(container);
         };
         match standard_name(&container.image) {
             Some("sshd") => {
@@ -353,7 +358,7 @@ impl Parts {
             Some("getty") => self
                 .skipped
                 .push("getty: use `stead shell` instead, or add a service for console logins".to_owned()),
-            Some(name) if BUILT_IN.contains(&name) => {}
+            Some(name) if BUILT_IN.contains(&name) => self.skip_command(container),
             _ => return self.skip(container),
         }
         self.skip_settings(container);
@@ -367,9 +372,23 @@ impl Parts {
     }
 
     fn file(&mut self, file: SystemFile) -> File {
-        let SystemFile { path, contents, source, symlink, directory, mode, uid, gid, optional, metadata } =
-            file;
+        let SystemFile {
+            path,
+            contents,
+            source,
+            symlink,
+            directory,
+            mode,
+            uid,
+            gid,
+            optional,
+            metadata,
+            other,
+        } = file;
         let path = format!("/{}", path.trim_start_matches('/'));
+        self.skip_keys(&path, &other);
+        // LinuxKit's files are private by default, while those of a recipe are not.
+        let mode = mode.or_else(|| (symlink.is_none() && !directory).then(|| "0600".to_owned()));
         if let Some(metadata) = metadata {
             self.skipped
                 .push(format!("{path}: build metadata ({metadata}) is not generated, so the file is empty"));
@@ -377,16 +396,20 @@ impl Parts {
         // Report sources in the home directory, because recipes do not expand `~`. If such a file is optional, it would
         // otherwise be skipped silently, and it is usually an SSH key.
         let in_home = source.as_ref().filter(|source| source.starts_with('~'));
-        self.skipped.extend(
-            in_home.map(|source| format!("{path}: copy {source} next to the recipe and update `source`")),
-        );
+        self.skipped.extend(in_home.map(|source| {
+            format!("{path}: copy {source} next to the recipe and update `source`, or remove the entry")
+        }));
         let optional = optional && in_home.is_none();
         let mut id = |id: &Value| match id {
             Value::Null => 0,
-            id => id.as_u64().and_then(|id| id.try_into().ok()).unwrap_or_else(|| {
-                self.skipped.push(format!("{path}: owner {id} is not numeric, so root is used"));
-                0
-            }),
+            id => id
+                .as_u64()
+                .or_else(|| id.as_str()?.parse().ok())
+                .and_then(|id| id.try_into().ok())
+                .unwrap_or_else(|| {
+                    self.skipped.push(format!("{path}: owner {id} is not numeric, so root is used"));
+                    0
+                }),
         };
         let (uid, gid) = (id(&uid), id(&gid));
         // An entry with no contents, source or type is an empty file.
@@ -394,47 +417,12 @@ impl Parts {
         let contents = contents.or_else(|| has_nothing.then(String::new));
         File { path, contents, source, symlink, directory, mode, uid, gid, optional }
     }
-
-    /// Returns the disk rule that replaces LinuxKit's `format` and `mount` containers.
-    fn disk(&mut self) -> Option<DiskRule> {
-        let mount = self.mount.take();
-        let (filesystem, label) = match (self.format.take(), &mount) {
-            (Some(format), _) => format,
-            (None, Some(_)) => (Filesystem::Ext4, "linuxkit".to_owned()),
-            (None, None) => return None,
-        };
-        self.packages.push(match filesystem {
-            Filesystem::Ext4 => "e2fsprogs",
-            Filesystem::Xfs => "xfsprogs",
-            Filesystem::Btrfs => "btrfs-progs",
-        });
-        Some(DiskRule {
-            name: "data".to_owned(),
-            matches: DiskMatch::LabelOrFirstBlank(label.clone()),
-            filesystem,
-            label,
-            mount,
-            binds: BTreeMap::new(),
-        })
-    }
-}
-
-/// Returns whether the arguments of LinuxKit's `mountie` name a mount point for an ordinary disk.
-fn is_plain_mount(args: &[&str]) -> bool {
-    let is_virtual = |arg: &&str| arg.starts_with("/dev/loop") || arg.starts_with("/dev/mapper/");
-    args.len() > 1 && args.last().is_some_and(|path| path.starts_with('/')) && !args.iter().any(is_virtual)
-}
-
-/// Returns the argument that follows the option `name`.
-fn option<'a>(args: &[&'a str], name: &str) -> Option<&'a str> {
-    let at = args.iter().position(|word| word.trim_start_matches('-') == name.trim_start_matches('-'))?;
-    args.get(at + 1).copied()
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::Recipe;
+    use crate::{Recipe, recipe::Filesystem};
     use proptest::prelude::*;
 
     const NODE: &str = r#"
@@ -450,7 +438,7 @@ services:
   - {name: redis, image: "redis:7-alpine", capabilities: [all]}
 files:
   - {path: root/.ssh/authorized_keys, source: ~/.ssh/id_rsa.pub, mode: "0600", optional: true}
-  - {path: etc/issue, contents: hello}
+  - {path: etc/issue, contents: hello, uid: "100", owner: me}
   - {path: etc/linuxkit.yml, metadata: yaml}
 trust: {org: [linuxkit]}
 "#;
@@ -466,6 +454,7 @@ trust: {org: [linuxkit]}
             !read.files[0].optional && left_out.iter().any(|message| message.contains("~/.ssh/id_rsa.pub"))
         );
         assert_eq!(read.files[1].contents.as_deref(), Some("hello"));
+        assert_eq!((read.files[1].mode.as_deref(), read.files[1].uid), (Some("0600"), 100));
         let disk = &read.system.disks[0];
         assert_eq!((disk.label.as_str(), disk.mount.as_deref()), ("NODE", Some("/var/node")));
         assert_eq!(disk.filesystem, Filesystem::Xfs);
@@ -478,6 +467,7 @@ trust: {org: [linuxkit]}
             "console=tty0",
             "redis:7-alpine",
             "containerd",
+            "/etc/issue: the key `owner`",
             "build metadata (yaml)",
         ] {
             assert!(reported(what), "{what} was not reported: {left_out:#?}");
@@ -497,10 +487,11 @@ onboot:
 files:
   - {path: etc/sysctl.d/60-late.conf, contents: "vm.swappiness=0\nmalformed\n"}
   - {path: etc/sysctl.d/50-own.conf, contents: "# x\nnet.ipv4.ip_forward = 1\nvm.swappiness = 9\n"}
-  - {path: etc/sysctl.d/70-file.conf, source: own.conf}
+  - {path: etc/sysctl.d/70-file.conf, source: own.conf, mode: 0640}
 "##;
         let Imported { recipe, skipped } = import("a.yml", yaml, recipe_name("a").unwrap()).unwrap();
-        let system = Recipe::from_yaml("recipe.yaml", &recipe).unwrap().system;
+        let Recipe { system, files, .. } = Recipe::from_yaml("recipe.yaml", &recipe).unwrap();
+        assert_eq!(files[2].mode.as_deref(), Some("0640"));
         let values = Vec::from_iter(system.sysctl.iter().map(|(key, value)| format!("{key}={}", value.0)));
         assert_eq!(values, ["net.ipv4.ip_forward=1", "vm.swappiness=0"]);
         assert_eq!(system.disks[0].mount.as_deref(), Some("/var/first"));
