@@ -107,8 +107,10 @@ pub enum RequestError {
         "node {0} has node-specific overlays, but all nodes of a bare-metal cluster must boot the same image"
     )]
     MetalOverlays(NodeName),
-    #[error("{0} is a bare-metal cluster; Stead cannot power its machines on or off")]
+    #[error("{0} is a bare-metal cluster; Stead cannot control the power of its machines")]
     MetalPower(ClusterName),
+    #[error("{0} is a bare-metal cluster; Stead has no access to its links")]
+    MetalLinks(ClusterName),
     #[error("{0}")]
     MetalRoute(String),
     #[error(

@@ -52,6 +52,9 @@ struct Timeline {
 impl Lab {
     /// Loads the topology of a cluster on this host.
     pub fn open(host: &Host, cluster: &ClusterName) -> Result<Self, ClusterError> {
+        if host.is_bare_metal(cluster)? {
+            return Err(RequestError::MetalLinks(cluster.clone()).into());
+        }
         let layout = host.layout(cluster);
         let spec = Record::require(&layout)?.spec;
         if let Some(remote) = &spec.machine.remote {
@@ -153,6 +156,12 @@ impl Lab {
         );
         sides.retain(|side| !side.is_empty());
         sides
+    }
+
+    /// Formats a partition as `partition: node1,node2 | node3`.
+    pub fn describe(&self, partition: &Partition) -> String {
+        let names = |side: &Vec<&NodeName>| side.iter().map(|n| n.as_str()).collect::<Vec<_>>().join(",");
+        format!("partition: {}", self.sides(partition).iter().map(names).collect::<Vec<_>>().join(" | "))
     }
 
     /// Converts the cluster file's faults into a timeline.

@@ -37,11 +37,20 @@ pub struct TracedPath {
     pub forward: Vec<Hop>,
     /// Whether the packet reached its destination.
     pub arrives: bool,
-    /// The path of the reply; empty if there was none.
+    /// The path of the first reply; empty if there was none.
     pub back: Vec<Hop>,
+    /// The paths of all replies. Nodes limit the rate of their replies, so there may be fewer than `connections`.
+    pub returns: Vec<ReturnPath>,
     pub connections: u32,
     /// Transit time of the first packet, in microseconds.
     pub took_us: u64,
+}
+
+/// A return path and the number of replies that took it.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+pub struct ReturnPath {
+    pub hops: Vec<Hop>,
+    pub replies: u32,
 }
 
 /// Sends packets from a node to another node or address, each from a different port, and traces them. Outstanding
@@ -137,13 +146,19 @@ fn paths(lab: &Lab, from: &NodeName, to: IpAddr, sightings: &[Sighting]) -> Vec<
         let took_us = took.map_or(0, |(first, last)| last.at.saturating_sub(first.at).as_micros() as u64);
         let same = |path: &&mut TracedPath| path.forward == forward && path.arrives == arrives;
         match found.iter_mut().find(same) {
-            Some(path) => {
-                path.connections += 1;
-                if path.back.is_empty() {
-                    path.back = back;
-                }
+            Some(path) => path.count(back),
+            None if is_first => {
+                let mut path = TracedPath {
+                    forward,
+                    arrives,
+                    back: Vec::new(),
+                    returns: Vec::new(),
+                    connections: 0,
+                    took_us,
+                };
+                path.count(back);
+                found.push(path);
             }
-            None if is_first => found.push(TracedPath { forward, arrives, back, connections: 1, took_us }),
             // This packet was not sent by the trace.
             None => {}
         }
@@ -186,19 +201,37 @@ fn hops<'a>(
 }
 
 impl TracedPath {
+    /// Adds a connection whose reply took the path `back`.
+    fn count(&mut self, back: Vec<Hop>) {
+        self.connections += 1;
+        if self.back.is_empty() {
+            self.back.clone_from(&back);
+        }
+        match self.returns.iter_mut().find(|path| path.hops == back) {
+            Some(path) => path.replies += 1,
+            None if back.is_empty() => {}
+            None => self.returns.push(ReturnPath { hops: back, replies: 1 }),
+        }
+    }
+
     /// Formats the path as `node1 -> router1 -> tester1`, ending in `-> lost` if the packet did not arrive.
     pub fn text(&self) -> String {
         let end = if self.arrives { "" } else { " -> lost" };
         format!("{}{end}", names(&self.forward).join(" -> "))
     }
 
-    /// Formats the return path if it differs from the forward path.
-    pub fn asymmetric_return(&self) -> Option<String> {
-        let back = names(&self.back);
-        let is_same = back.iter().rev().eq(names(&self.forward).iter());
-        let is_lost = back.last() != names(&self.forward).first();
-        let end = if is_lost { " -> lost" } else { "" };
-        (!back.is_empty() && !is_same).then(|| back.join(" -> ") + end)
+    /// Formats each return path that differs from the forward path, with its share if the replies took several.
+    pub fn asymmetric_returns(&self) -> Vec<String> {
+        let (forward, total) =
+            (names(&self.forward), self.returns.iter().map(|path| path.replies).sum::<u32>());
+        let text = |ReturnPath { hops, replies }: &ReturnPath| {
+            let back = names(hops);
+            let end = if back.last() == forward.first() { "" } else { " -> lost" };
+            let share =
+                if *replies < total { format!("  ({replies} of {total} replies)") } else { String::new() };
+            back.iter().rev().ne(&forward).then(|| format!("{}{end}{share}", back.join(" -> ")))
+        };
+        self.returns.iter().filter_map(text).collect()
     }
 }
 
@@ -272,8 +305,8 @@ mod tests {
         let want =
             [("node1 -> router1 -> tester1", 2), ("node1 -> lost", 1), ("node1 -> router2 -> tester1", 1)];
         assert_eq!(shown, want.map(|(text, n)| (text.to_owned(), n)));
-        assert_eq!(found[0].asymmetric_return().unwrap(), "tester1 -> router2 -> node1");
-        assert_eq!((found[2].asymmetric_return(), found[0].took_us), (None, 3));
+        assert_eq!(found[0].asymmetric_returns(), ["tester1 -> router2 -> node1  (1 of 2 replies)"]);
+        assert_eq!((found[2].asymmetric_returns().len(), found[0].took_us), (0, 3));
         assert_eq!(destination(&lab, "node1", "tester1").unwrap(), to);
         assert!(destination(&lab, "node1", "tester1:inside").is_err());
         let devices: BTreeSet<String> = lab.wires().into_iter().map(|wire| wire.device).collect();

@@ -148,11 +148,13 @@ fn sample(
         .iter()
         .filter_map(|(wire, (sent, got))| Some((wire.clone(), rate(wire, sent + got)?)))
         .collect();
-    let bad = lab.faults().wires.into_iter().map(|bad| (bad.wire.name.clone(), faults(&bad.faults)));
+    let state = lab.faults();
+    let partitions = state.partitions.iter().map(|partition| lab.describe(partition)).collect();
+    let bad = state.wires.into_iter().map(|bad| (bad.wire.name.clone(), faults(&bad.faults)));
     let layout = app.host.layout(&name.parse::<ClusterName>()?);
     let runs = |place: &&stead_model::cluster::topology::TopologyNode| {
         supervise::observe(&layout.node(&place.name)).is_some()
     };
     let running = lab.topology().nodes.iter().filter(runs).map(|place| place.name.to_string()).collect();
-    Ok((LabState { rates, faults: bad.collect(), running }, traffic))
+    Ok((LabState { rates, faults: bad.collect(), running, partitions }, traffic))
 }

@@ -26,7 +26,7 @@ const zoom = factor => {
 for (const button of document.querySelectorAll("button")) button.onclick = () => zoom(Number(button.value));
 "#;
 const STYLE: &str = "body { font: 15px/1.45 system-ui, sans-serif; margin: 1.5rem } h1 { font-size: 1.4rem; margin: 0 } #state { color: #777 } \
-    main { overflow: auto } svg { max-width: 100%; height: auto } button { margin: 0 .3rem .5rem 0 }";
+    #partitions { color: #c0392b } main { overflow: auto } svg { max-width: 100%; height: auto } button { margin: 0 .3rem .5rem 0 }";
 
 /// The current state of a lab, keyed by link and node name.
 #[derive(Debug, Clone, Default, PartialEq)]
@@ -37,6 +37,8 @@ pub struct LabState {
     pub faults: BTreeMap<String, String>,
     /// The running nodes.
     pub running: Vec<String>,
+    /// The active partitions, as `stead net status` prints them.
+    pub partitions: Vec<String>,
 }
 
 /// The text and CSS class of an element.
@@ -57,6 +59,7 @@ pub fn text(name: &str, picture: &Picture<'_>) -> String {
             body {
                 h1 { (name) }
                 p #state {}
+                p #partitions {}
                 button value="1.25" { "Zoom in" }
                 button value="0.8" { "Zoom out" }
                 button value="0" { "Fit" }
@@ -103,6 +106,7 @@ pub fn elements(picture: &Picture<'_>, seen: &LabState) -> BTreeMap<String, Elem
         "state".to_owned(),
         Element(format!("{total_running} of {all} nodes running"), String::new()),
     );
+    shown.insert("partitions".to_owned(), Element(seen.partitions.join("; "), String::new()));
     shown
 }
 
@@ -122,6 +126,7 @@ mod tests {
         let picture = Picture::new(&topology);
         let mut seen = LabState {
             running: topology.nodes.iter().map(|place| place.name.to_string()).collect(),
+            partitions: vec!["a | b".to_owned()],
             ..LabState::default()
         };
         seen.running.retain(|name| name != "router4");
@@ -147,7 +152,7 @@ mod tests {
             const before = picture.getBoundingClientRect().width;
             document.querySelector('button').click();
             const zoomed = (picture.getBoundingClientRect().width / before).toFixed(2);
-            document.title = [of('.bad .state'), of('.unwell .name'), document.querySelectorAll('.busy line').length, cut.length, zoomed].join('|');
+            document.title = [of('.bad .state'), of('.unwell .name'), document.querySelectorAll('.busy line').length, cut.length, zoomed, of('#partitions')].join('|');
         }</script>";
         let dir = tempfile::tempdir().unwrap();
         let file = dir.path().join("page.html");
@@ -158,6 +163,6 @@ mod tests {
         shell.arg(format!("--user-data-dir={}", dir.path().join("profile").display()));
         let shown = String::from_utf8(shell.arg(&file).output().unwrap().stdout).unwrap();
         let title = shown.split_once("<title>").and_then(|(_, rest)| rest.split_once("</title>")).unwrap().0;
-        assert_eq!(title, "delay 20ms &lt;b&gt;|router4|1|0|1.25");
+        assert_eq!(title, "delay 20ms &lt;b&gt;|router4|1|0|1.25|a | b");
     }
 }

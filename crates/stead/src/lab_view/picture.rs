@@ -133,7 +133,15 @@ impl<'a> Picture<'a> {
     fn network(&self, at: usize, network: &Segment) -> Markup {
         let (x, y) = self.at(Shape::Network(at));
         let prefix = network.prefixes.first().map(ToString::to_string).unwrap_or_default();
+        let carrier = match network.vlan {
+            _ if network.over.is_empty() => None,
+            Some(id) => Some(format!("VLAN {id} on")),
+            None => Some("bond of".to_owned()),
+        };
         html! {
+            @if let Some(carrier) = carrier {
+                text.more x=(x) y=(y + HEIGHT / 2 + 10) { (carrier) " " (network.over.join(", ")) }
+            }
             g.network {
                 title { (network) }
                 ellipse cx=(x) cy=(y) rx=(WIDTH / 2) ry=(HEIGHT / 2 - 4) {}

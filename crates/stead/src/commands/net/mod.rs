@@ -15,7 +15,6 @@ use crate::{
 };
 use clap::Args;
 use stead_cluster::lab::Lab;
-use stead_model::NodeName;
 use stead_network::faults::{WireFaults, WireState, WiresState};
 
 /// Trace packets, show traffic, inject faults, and open the host's firewall.
@@ -60,9 +59,7 @@ pub fn faults(of: &WireFaults) -> String {
 /// Prints one line for each partition. Fails if the supervisor reports an error that belongs to no link.
 fn show_partitions(app: &App, lab: &Lab, state: &WiresState) -> Result<Exit> {
     for partition in &state.partitions {
-        let names = |side: &Vec<&NodeName>| side.iter().map(|n| n.as_str()).collect::<Vec<_>>().join(",");
-        let sides: Vec<String> = lab.sides(partition).iter().map(names).collect();
-        app.output.print(format!("partition: {}\n", sides.join(" | ")))?;
+        app.output.print(lab.describe(partition) + "\n")?;
     }
     state.error.clone().map_or(Ok(Exit::SUCCESS), |reason| Err(Error::failed(reason)))
 }

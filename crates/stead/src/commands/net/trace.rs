@@ -58,7 +58,7 @@ fn text(path: &TracedPath, connections: u32) -> String {
     let share = if connections > 1 { format!("{:>4}  ", path.connections) } else { String::new() };
     let took = format!("{}.{:03} ms", path.took_us / 1000, path.took_us % 1000);
     let mut text = format!("{share}{}  ({took})\n", path.text());
-    if let Some(back) = path.asymmetric_return() {
+    for back in path.asymmetric_returns() {
         text += &format!("{}back: {back}\n", " ".repeat(share.len()));
     }
     text
