@@ -8,7 +8,10 @@ use dhcproto::{
     Decodable, Decoder, Encodable, Encoder,
     v4::{DhcpOption, Message, MessageType, Opcode, OptionCode},
 };
-use rustix::net::{AddressFamily, SocketFlags, SocketType, bind, socket_with, sockopt::set_socket_reuseaddr};
+use rustix::{
+    io::Errno,
+    net::{AddressFamily, SocketFlags, SocketType, bind, socket_with, sockopt::set_socket_reuseaddr},
+};
 use std::{
     collections::BTreeMap,
     io,
@@ -151,17 +154,10 @@ fn ipxe_binary(architecture: u16) -> Option<&'static str> {
     }
 }
 
-/// Answers PXE requests on an interface until the future is dropped. Only machines accepted by `is_known` get a reply.
-pub async fn serve(
-    interface: &str,
-    offer: Offer,
-    is_known: impl Fn(MacAddress) -> bool,
-    emit: &EventSink,
-) -> Result<(), ServeError> {
-    let mut sockets = Vec::new();
-    for port in [DHCP_SERVER_PORT, BOOT_SERVER_PORT] {
+/// Binds the DHCP server port and the boot server port on an interface.
+pub fn listen(interface: &str) -> Result<[UdpSocket; 2], ServeError> {
+    let on = |port| {
         let address = SocketAddr::from((Ipv4Addr::UNSPECIFIED, port));
-        let listen = |source| ServeError::Listen { what: "UDP", address, source };
         let socket = match open(address, interface, false) {
             // A DHCP server runs on this host. Share only the broadcasts, so that it still gets all unicast renewals.
             Err(e) if e.kind() == io::ErrorKind::AddrInUse && port == DHCP_SERVER_PORT => {
@@ -169,9 +165,21 @@ pub async fn serve(
             }
             opened => opened,
         };
-        sockets.push(socket.map_err(listen)?);
-    }
-    let [first, second] = &sockets[..] else { return Ok(()) };
+        socket.map_err(|source| match Errno::from_io_error(&source) {
+            Some(Errno::NODEV) => ServeError::NoInterface(interface.to_owned()),
+            _ => ServeError::Listen { what: "UDP", address, source },
+        })
+    };
+    Ok([on(DHCP_SERVER_PORT)?, on(BOOT_SERVER_PORT)?])
+}
+
+/// Answers PXE requests until the future is dropped. Only machines accepted by `is_known` get a reply.
+pub async fn serve(
+    [first, second]: &[UdpSocket; 2],
+    offer: Offer,
+    is_known: impl Fn(MacAddress) -> bool,
+    emit: &EventSink,
+) {
     let awaiting = AwaitingIpxe::default();
     let report = async {
         loop {
@@ -184,7 +192,6 @@ pub async fn serve(
         answer_on(first, DHCP_SERVER_PORT, &offer, &is_known, &awaiting, emit),
         answer_on(second, BOOT_SERVER_PORT, &offer, &is_known, &awaiting, emit)
     );
-    Ok(())
 }
 
 fn open(address: SocketAddr, interface: &str, is_shared: bool) -> io::Result<UdpSocket> {

@@ -37,6 +37,8 @@ pub enum ServeError {
     UnknownMac(MacAddress),
     #[error("--proxy-dhcp: {0:?} is not a valid interface name")]
     InterfaceName(String),
+    #[error("--proxy-dhcp: this host has no interface {0:?}")]
+    NoInterface(String),
     #[error("--proxy-dhcp requires --listen with this host's IPv4 address on that interface")]
     ProxyAddress,
     /// A built-in certificate name is invalid.
@@ -61,6 +63,7 @@ impl Failure for ServeError {
             | Self::KernelArguments { .. }
             | Self::UnknownMac(_)
             | Self::InterfaceName(_)
+            | Self::NoInterface(_)
             | Self::ProxyAddress
             | Self::DuplicateMac(_) => FailureKind::BadInput,
             Self::Image(source) => source.failure_kind(),

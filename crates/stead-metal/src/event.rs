@@ -54,7 +54,7 @@ impl fmt::Display for Event {
             Self::IpxeNotStarted { mac } => write!(
                 f,
                 "{mac}  has not started iPXE, which is not signed; turn Secure Boot off, or boot from a disk \
-                 written with `stead image disk --secure-boot`"
+                 written with `stead image disk --secure-boot`; if iPXE starts but hangs, pass --snp"
             ),
             Self::Booting { mac, node } => write!(f, "{mac}  booting as {node}"),
             Self::Loading { mac, node } => write!(f, "{mac}  {node} is downloading its image"),

@@ -31,7 +31,7 @@ use stead_model::{
 };
 use tokio::{
     io::{AsyncRead, AsyncWrite},
-    net::{TcpListener, TcpStream},
+    net::{TcpListener, TcpStream, UdpSocket},
     sync::mpsc,
     time::timeout,
 };
@@ -63,6 +63,8 @@ pub struct Settings {
     pub is_strict: bool,
     /// Whether to serve iPXE over TFTP.
     pub tftp: bool,
+    /// Whether UEFI machines get the iPXE that uses the firmware's network driver.
+    pub snp: bool,
     /// The interface to run proxyDHCP on.
     pub proxy_dhcp: Option<String>,
 }
@@ -94,9 +96,9 @@ pub struct Server {
     listen: IpAddr,
     listener: TcpListener,
     acceptor: TlsAcceptor,
-    tftp: Option<tftp::Files>,
-    /// The proxyDHCP interface and the address to announce on it.
-    proxy: Option<(String, Ipv4Addr)>,
+    tftp: Option<(UdpSocket, tftp::Files)>,
+    /// The proxyDHCP sockets and the address to announce on them.
+    proxy: Option<([UdpSocket; 2], Ipv4Addr)>,
 }
 
 struct Shared {
@@ -116,7 +118,7 @@ fn lock(inventory: &Mutex<Inventory>) -> MutexGuard<'_, Inventory> {
 }
 
 impl Server {
-    /// Binds the HTTP port.
+    /// Binds all ports.
     pub async fn bind(
         settings: Settings,
         inventory: Arc<Mutex<Inventory>>,
@@ -124,20 +126,32 @@ impl Server {
     ) -> Result<Self, ServeError> {
         lock(&inventory).machines().try_for_each(|machine| settings.check_arguments(machine))?;
         let proxy = settings.proxy()?;
-        let tftp = settings.tftp.then(|| tftp::files(crate::IPXE_DIR.as_ref())).transpose()?;
+        let (dir, for_uefi) =
+            (Path::new(crate::IPXE_DIR), if settings.snp { tftp::FOR_UEFI_SNP } else { tftp::FOR_UEFI });
+        let files = settings.tftp.then(|| tftp::files(dir, for_uefi)).transpose()?;
+        let ipxe = match tftp::read(&dir.join(for_uefi)) {
+            Err(e) if settings.snp => return Err(e),
+            read => read.ok().map(|bytes| Part::Bytes(bytes.into())),
+        };
         let address = settings.listen;
         let listen = |source| ServeError::Listen { what: "TCP", address, source };
         let listener = TcpListener::bind(address).await.map_err(listen)?;
         let port = listener.local_addr().map_err(listen)?.port();
+        let tftp = match files {
+            Some(files) => Some((tftp::listen(address.ip()).await?, files)),
+            None => None,
+        };
+        let proxy = match proxy {
+            Some((interface, server)) => Some((dhcp::listen(&interface)?, server)),
+            None => None,
+        };
         // Create a temporary CA that only signs this server's certificate.
         let now = SystemTime::now().into();
         let ca = ClusterCa::create(&ClusterName::new("serve")?, now)?;
         let identity = ca.issue_node(&NodeName::new(Ticket::SERVER)?, &[], now)?;
         let shared = Shared {
             inventory,
-            ipxe: std::fs::read(Path::new(crate::IPXE_DIR).join(tftp::FOR_UEFI))
-                .ok()
-                .map(|b| Part::Bytes(b.into())),
+            ipxe,
             ca_pem: ca.certificate_pem().to_owned(),
             port,
             arguments: settings.arguments.clone(),
@@ -152,24 +166,20 @@ impl Server {
         self.shared.port
     }
 
-    /// Serves until the future is dropped. Fails if the TFTP or DHCP port cannot be bound.
-    pub async fn run(self) -> Result<(), ServeError> {
+    /// Serves until the future is dropped.
+    pub async fn run(self) {
         let Self { shared, listen, listener, acceptor, tftp, proxy } = self;
-        let web = async {
-            accept(&listener, &acceptor, &shared).await;
-            Ok::<(), ServeError>(())
-        };
         let tftp = async {
-            let Some(files) = tftp else { return std::future::pending().await };
-            tftp::serve(listen, files).await
+            let Some((socket, files)) = tftp else { return };
+            tftp::serve(socket, listen, files).await;
         };
         let dhcp = async {
-            let Some((interface, server)) = proxy else { return std::future::pending().await };
+            let Some((sockets, server)) = proxy else { return };
             let script = format!("http://{server}:{}/boot.ipxe", shared.port);
             let is_known = |mac| !shared.is_strict || lock(&shared.inventory).machine(mac).is_some();
-            dhcp::serve(&interface, dhcp::Offer { server, script }, is_known, &shared.emit).await
+            dhcp::serve(&sockets, dhcp::Offer { server, script }, is_known, &shared.emit).await;
         };
-        tokio::try_join!(web, tftp, dhcp).map(drop)
+        tokio::join!(accept(&listener, &acceptor, &shared), tftp, dhcp);
     }
 }
 

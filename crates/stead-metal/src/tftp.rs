@@ -18,6 +18,8 @@ use tokio::{net::UdpSocket, sync::Semaphore, time::timeout};
 pub const FOR_BIOS: &str = "undionly.kpxe";
 /// iPXE for UEFI on amd64.
 pub const FOR_UEFI: &str = "ipxe.efi";
+/// iPXE for UEFI that uses the firmware's own network driver (SNP). It is served under the name [`FOR_UEFI`].
+pub const FOR_UEFI_SNP: &str = "snponly.efi";
 
 const PORT: u16 = 69;
 /// Block size in bytes, unless the client negotiates another.
@@ -43,7 +45,9 @@ impl Request {
     /// Parses a read request. Returns `None` for any other packet.
     pub fn parse(packet: &[u8]) -> Option<Self> {
         let texts = packet.strip_prefix(&[0, 1])?.strip_suffix(&[0])?;
-        let mut texts = texts.split(|byte| *byte == 0).map(std::str::from_utf8);
+        // Some firmware copies DHCP's end option into the file name.
+        let texts = texts.split(|byte| *byte == 0).map(|text| text.strip_suffix(&[0xff]).unwrap_or(text));
+        let mut texts = texts.map(std::str::from_utf8);
         let (file, mode) = (texts.next()?.ok()?, texts.next()?.ok()?);
         // `netascii` mode would alter the binary.
         if !mode.eq_ignore_ascii_case("octet") {
@@ -139,23 +143,24 @@ pub enum Reply {
 pub type Files = BTreeMap<&'static str, Arc<Vec<u8>>>;
 
 /// Reads both iPXE binaries into memory. Each is at most a megabyte.
-pub fn files(dir: &Path) -> Result<Files, ServeError> {
-    let read = |name: &'static str| {
-        let path = dir.join(name);
-        let bytes = fs::read(&path).map_err(|source| ServeError::File { what: "read", path, source })?;
-        Ok((name, Arc::new(bytes)))
-    };
-    [FOR_BIOS, FOR_UEFI].into_iter().map(read).collect()
+pub fn files(dir: &Path, for_uefi: &str) -> Result<Files, ServeError> {
+    Ok(Files::from([
+        (FOR_BIOS, read(&dir.join(FOR_BIOS))?.into()),
+        (FOR_UEFI, read(&dir.join(for_uefi))?.into()),
+    ]))
 }
 
-/// Serves the files until the future is dropped.
-pub async fn serve(listen: IpAddr, files: Files) -> Result<(), ServeError> {
-    let address = SocketAddr::new(listen, PORT);
-    let socket = UdpSocket::bind(address).await.map_err(|source| ServeError::Listen {
-        what: "UDP",
-        address,
-        source,
-    })?;
+pub(crate) fn read(path: &Path) -> Result<Vec<u8>, ServeError> {
+    fs::read(path).map_err(|source| ServeError::File { what: "read", path: path.to_owned(), source })
+}
+
+pub async fn listen(address: IpAddr) -> Result<UdpSocket, ServeError> {
+    let address = SocketAddr::new(address, PORT);
+    UdpSocket::bind(address).await.map_err(|source| ServeError::Listen { what: "UDP", address, source })
+}
+
+/// Serves the files from the address `listen`, until the future is dropped.
+pub async fn serve(socket: UdpSocket, listen: IpAddr, files: Files) {
     let permits = Arc::new(Semaphore::new(MAX_TRANSFERS));
     let mut packet = [0; 600];
     loop {
@@ -223,6 +228,7 @@ mod tests {
         assert_eq!(request, Request { file: "ipxe.efi".into(), block: Some(1468), wants_size: true });
         assert_eq!(Request::parse(b"\0\x02ipxe.efi\0octet\0"), None, "write requests are not supported");
         assert_eq!(Request::parse(b"\0\x01ipxe.efi\0netascii\0"), None);
+        assert_eq!(Request::parse(b"\0\x01ipxe.efi\xff\0octet\0").unwrap().file, "ipxe.efi");
     }
 
     #[test]

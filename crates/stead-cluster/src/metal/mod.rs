@@ -18,6 +18,7 @@ mod target;
 mod tests;
 
 pub use netboot::{Netboot, NetbootOptions, Source};
+pub use published::images_in_use;
 pub(crate) use target::MetalCluster;
 
 use crate::{ClusterError, Events, Layout};

@@ -86,7 +86,7 @@ impl Machines {
 }
 
 impl Netboot {
-    /// Generates the node specs, binds the HTTP port and publishes the specs. If this fails before the port is bound,
+    /// Generates the node specs, binds the ports and publishes the specs. If this fails before the ports are bound,
     /// the files of an already running cluster are left unchanged.
     pub async fn bind(
         host: &Host,
@@ -143,6 +143,12 @@ impl Netboot {
         let server = Server::bind(settings.clone(), Arc::clone(&inventory), boot_events).await?;
         inventory.lock().unwrap_or_else(PoisonError::into_inner).commit()?;
         if let Some((prepared, _lock)) = pending {
+            for (node, old, new) in prepared.changed_addresses()? {
+                events.warning(format!(
+                    "the address of {node} changes from {old} to {new}, so Stead cannot reach it until it reboots; \
+                     to keep the address, set the node's `addresses` and restart the server"
+                ));
+            }
             prepared.publish()?;
             prepared.warnings().into_iter().for_each(|warning| events.warning(warning));
         }
@@ -157,12 +163,7 @@ impl Netboot {
     /// Serves the machines and joins their nodes into a cluster, until the future is dropped.
     ///
     /// Each source from `changes` replaces the machines. If that fails, a warning is sent and nothing changes.
-    pub async fn run(
-        self,
-        host: &Host,
-        mut changes: Receiver<Source>,
-        events: &Events,
-    ) -> Result<(), ClusterError> {
+    pub async fn run(self, host: &Host, mut changes: Receiver<Source>, events: &Events) {
         let Self { server, served, origin, _lock, .. } = self;
         let reloads = async {
             while let Some(source) = changes.recv().await {
@@ -181,7 +182,7 @@ impl Netboot {
             }
         };
         let never: Infallible = tokio::select! {
-            result = server.run() => return Ok(result?),
+            () = server.run() => return,
             never = reloads => never,
             never = manage => never,
         };

@@ -17,11 +17,20 @@ use crate::{
     },
     state::identities::Pki,
 };
-use std::{collections::BTreeMap, net::UdpSocket, path::PathBuf};
+use std::{
+    collections::BTreeMap,
+    net::{IpAddr, UdpSocket},
+    path::PathBuf,
+};
 use stead_image::boot_media::{self, BootImage};
 use stead_machine::{NodeMachine, backend::BARE_METAL, node::compat::ImageNode};
 use stead_metal::ImageFiles;
-use stead_model::{cluster::DATA_SERIAL, metal::cmdline, node::RootUpper};
+use stead_model::{
+    ClusterSpec, NodeName,
+    cluster::DATA_SERIAL,
+    metal::cmdline,
+    node::{NetworkSpec, RootUpper},
+};
 use stead_network::HostNetworkSpec;
 
 pub(super) struct Prepared {
@@ -97,6 +106,7 @@ pub(super) async fn prepare(
     })?;
     let mut configs = Vec::new();
     for (mut spec, node) in specs.into_iter().zip(record.spec.resolve()) {
+        adapt_network(&mut spec.network, &record.spec);
         downloads.configure(&mut spec);
         image_node.check(&spec, BARE_METAL, false)?;
         let boot = |mac| BootFile { mac, image: image.clone(), arguments: cmdline::for_node(&node) };
@@ -106,6 +116,18 @@ pub(super) async fn prepare(
     open_image(host, &image).await?;
     let version = manifest.engine_version().filter(|_| !engine.is_none()).map(str::to_owned);
     Ok(Prepared { layout, record, configs, version, pki, downloads, is_new: old.is_none() })
+}
+
+/// Removes the defaults that only suit virtual networks.
+fn adapt_network(network: &mut NetworkSpec, cluster: &ClusterSpec) {
+    // Stead runs no DNS server on the further networks.
+    let named = cluster.networks.iter().enumerate().filter(|(at, n)| *at == 0 || n.nameservers.is_some());
+    let servers: Vec<IpAddr> = named.flat_map(|(_, network)| network.dns_servers()).collect();
+    network.nameservers.retain(|server| servers.contains(server));
+    // Real links have a carrier. With ARP monitoring, a bond would go down whenever the other nodes are off.
+    for bond in network.interfaces.iter_mut().filter_map(|interface| interface.bond.as_mut()) {
+        bond.arp_targets.clear();
+    }
 }
 
 pub(super) async fn open_image(host: &Host, image: &Image) -> Result<ImageFiles, ClusterError> {
@@ -118,17 +140,22 @@ impl Prepared {
     /// Fails if a node's address differs from the published one. Stead could no longer reach that node, and removing or
     /// inserting a list entry renumbers the nodes after it.
     pub(super) fn check_addresses(&self) -> Result<(), ClusterError> {
+        let Some((node, ..)) = self.changed_addresses()?.into_iter().next() else { return Ok(()) };
+        let reason = format!(
+            "the address of {node} would change; keep it with `addresses`, or restart `stead serve` to change it"
+        );
+        Err(RequestError::Key { key: "nodes".to_owned(), reason }.into())
+    }
+
+    /// Returns each node whose address changes, with its published address and its new one.
+    pub(super) fn changed_addresses(&self) -> Result<Vec<(&NodeName, IpAddr, IpAddr)>, ClusterError> {
+        let mut changed = Vec::new();
         for NodeConfig { spec, .. } in &self.configs {
-            let old = bare_metal::spec(&self.layout, &spec.name)?;
-            if old.is_some_and(|old| dial::agent_address(&old) != dial::agent_address(spec)) {
-                let reason = format!(
-                    "the address of {} would change; keep it with `addresses`, or restart `stead serve` to change it",
-                    spec.name
-                );
-                return Err(RequestError::Key { key: "nodes".to_owned(), reason }.into());
-            }
+            let old = bare_metal::spec(&self.layout, &spec.name)?.as_ref().and_then(dial::agent_address);
+            let both = old.zip(dial::agent_address(spec)).filter(|(old, new)| old != new);
+            changed.extend(both.map(|(old, new)| (&spec.name, old.ip(), new.ip())));
         }
-        Ok(())
+        Ok(changed)
     }
 
     /// Returns warnings about settings and host conditions that the operator may not expect.

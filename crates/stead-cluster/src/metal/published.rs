@@ -100,6 +100,21 @@ impl NodeConfig {
     }
 }
 
+/// Returns the manifests and overlays that the machines of all bare-metal clusters need for their next boot.
+pub fn images_in_use(host: &Host) -> Result<Vec<Digest>, ClusterError> {
+    let mut used = Vec::new();
+    for cluster in Layout::list(&host.metal())? {
+        let layout = host.metal_layout(&cluster);
+        let Some(record) = Record::load(&layout)? else { continue };
+        for NodeConfig { boot, .. } in NodeConfig::read_all(&layout, &record)? {
+            used.push(boot.image.digest);
+            used.extend(boot.image.overlays);
+        }
+        used.push(record.image);
+    }
+    Ok(used)
+}
+
 /// Identifies the parts of a configuration that only a reboot can change. It is displayed as a kernel argument.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Label {

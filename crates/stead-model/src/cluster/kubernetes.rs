@@ -127,7 +127,7 @@ pub struct Kubernetes {
     /// without support for this key.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub node_resources: Option<NodeResources>,
-    /// Manifest files or directories to apply when the cluster is created. Paths are relative to the cluster file.
+    /// Manifest files or directories that `stead up` applies. Paths are relative to the cluster file.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub manifests: Vec<String>,
     /// Container images to preload on every node.

@@ -350,7 +350,8 @@ pub const DATA_SERIAL: &str = "data";
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct Disk {
-    /// The disk's name: up to 20 letters, digits and '-'. It is also the serial number, unless the role is `data`.
+    /// The disk's name: up to 20 letters, digits and '-'. It is also the serial number, unless the role is `data`. With
+    /// `backend: metal`, it may have 64 characters, including '_' and '.'.
     pub name: String,
     /// The disk size, such as `10GiB`.
     pub size: Bytes,
@@ -686,17 +687,17 @@ impl ClusterSpec {
         if let Some(p) = self.publish.iter().find(|p| !p.is_any() && !names.contains(&p.node)) {
             return fail("publish", format!("{} is not a node of this cluster", p.node));
         }
+        // A disk's name is its serial number, which virtio limits to 20 bytes.
+        let (max_length, punctuation) = if self.is_bare_metal() { (64, "-_.") } else { (20, "-") };
         for node in self.resolve() {
             let mut disks = BTreeSet::new();
             for d in &node.disks {
-                if d.name.is_empty()
-                    || d.name.len() > 20
-                    || !d.name.bytes().all(|b| b.is_ascii_alphanumeric() || b == b'-')
+                if !(1..=max_length).contains(&d.name.len())
+                    || d.name.starts_with('.')
+                    || !d.name.chars().all(|c| c.is_ascii_alphanumeric() || punctuation.contains(c))
                 {
-                    return fail(
-                        "disks",
-                        format!("disk name {:?} must be 1 to 20 letters, digits and '-'", d.name),
-                    );
+                    let allowed = format!("1 to {max_length} letters, digits and '{punctuation}'");
+                    return fail("disks", format!("disk name {:?} must be {allowed}", d.name));
                 }
                 if d.name.starts_with("layer") || d.name == "spec" || !disks.insert(&d.name) {
                     return fail("disks", format!("disk name {:?} is reserved or used twice", d.name));

@@ -3,11 +3,12 @@
 use super::cmdline;
 use crate::{
     ClusterSpec, NodeSpec,
-    cluster::{BackendChoice, MachineDefaults, Nodes},
+    cluster::{BackendChoice, MachineDefaults, NodeEntry, Nodes},
     text,
     text::SpecError,
 };
 use serde::{Deserialize, de::IgnoredAny};
+use std::collections::BTreeSet;
 
 /// The maximum number of keys to report. It is limited because the file is parsed again to find each key's line.
 const MAX_REPORTED: usize = 10;
@@ -66,10 +67,11 @@ pub fn cluster(file: &str, yaml: &str, spec: &ClusterSpec) -> Result<Vec<SpecErr
     if let Some((i, node)) = nodes.iter().enumerate().find(|(_, node)| node.mac.is_none()) {
         return Err(error(&format!("nodes[{i}]"), format!("node {} has no `mac`: {MAC}", node.name)));
     }
-    let keys = unsupported(spec, &machines, &text::from_yaml(file, yaml)?).into_iter().take(MAX_REPORTED);
-    Ok(keys
-        .map(|(key, reason)| error(&key, format!("is not supported on bare metal ({reason}); remove it")))
-        .collect())
+    let keys = unsupported(spec, &machines, &text::from_yaml(file, yaml)?).into_iter();
+    let keys =
+        keys.map(|(key, reason)| (key, format!("is not supported on bare metal ({reason}); remove it")));
+    let problems = keys.chain(interface_problems(spec, nodes)).take(MAX_REPORTED);
+    Ok(problems.map(|(key, reason)| error(&key, reason)).collect())
 }
 
 /// Returns the paths of the keys that have no effect, each with the reason.
@@ -99,9 +101,7 @@ fn unsupported(
     }
     when(!spec.faults.is_empty(), "faults", "Stead does not control the links");
     when(!raw.links.is_empty(), "links", "Stead does not control the links");
-    for (i, (network, as_written)) in spec.networks.iter().zip(&raw.networks).enumerate() {
-        let reason = "a node on this network has no entry for it in `macs`";
-        when(i > 0 && lacks_macs(spec, &network.name), &format!("networks[{i}]"), reason);
+    for (i, as_written) in raw.networks.iter().enumerate() {
         when(
             as_written.dhcp == Some(true),
             &format!("networks[{i}].dhcp"),
@@ -111,13 +111,29 @@ fn unsupported(
     found
 }
 
-/// Returns whether a node has a physical interface on a further network, but no MAC address to find it by.
-fn lacks_macs(spec: &ClusterSpec, network: &str) -> bool {
-    let Nodes::List(entries) = &spec.nodes else { return false };
-    entries.iter().zip(spec.resolve()).any(|(entry, node)| {
-        node.nics.iter().any(|nic| nic.network == network && nic.is_physical())
-            && !entry.macs.contains_key(network)
-    })
+/// Returns the keys that describe interfaces which a machine cannot find or set up, each with the reason.
+fn interface_problems(spec: &ClusterSpec, entries: &[NodeEntry]) -> Vec<(String, String)> {
+    let mut found = Vec::new();
+    for (at, (entry, node)) in entries.iter().zip(spec.resolve()).enumerate() {
+        let mut taken = BTreeSet::from_iter(spec.networks.first().map(|network| &network.name));
+        for (i, network) in spec.networks.iter().enumerate().skip(1) {
+            let Some(nic) = node.nics.iter().find(|nic| nic.network == network.name) else { continue };
+            if nic.is_physical() && !entry.macs.contains_key(&network.name) {
+                let reason = format!(
+                    "add the MAC address of {} on the network {} to its `macs`",
+                    node.name, network.name
+                );
+                found.push((format!("nodes[{at}]"), reason));
+            }
+            if network.vlan.is_none()
+                && let Some(member) = network.over.iter().find(|member| !taken.insert(*member))
+            {
+                let reason = format!("{member} is the first network, or already belongs to a bond");
+                found.push((format!("networks[{i}].over"), reason));
+            }
+        }
+    }
+    found
 }
 
 /// Returns whether `name` is safe to use as a single field in /etc/hosts and resolv.conf.
@@ -167,7 +183,8 @@ mod tests {
             ("faults: [{link: 'a:lan', down: true}]", 6, "faults"),
             ("links: [{between: [a, b], ipv4: 10.1.0.0/24}]", 6, "links"),
             ("networks: [{name: lan, ipv4: 10.0.0.0/24, dhcp: true}]", 6, "networks[0].dhcp"),
-            (&format!("{LAN}- {{name: two, ipv4: 10.1.0.0/24}}"), 8, "networks[1]"),
+            (&format!("{LAN}- {{name: two, ipv4: 10.1.0.0/24}}"), 4, "nodes[0]"),
+            (&format!("{LAN}- {{name: two, ipv4: 10.1.0.0/24, over: [lan]}}"), 8, "networks[1].over"),
         ] {
             let error = first_problem(&format!("{RACK}{more}\n")).unwrap();
             assert_eq!((error.line, error.key.as_deref()), (Some(line), Some(key)), "{error}");

@@ -4,12 +4,12 @@
 //! image's `modprobe`.
 
 use crate::{
-    init::{modules, modules::Module},
+    init::{modules, modules::Module, state::BootState},
     sys::{command, reaper::Reaper},
 };
 use std::{collections::BTreeSet, fs, path::Path, time::Duration};
-use stead_model::drivers::Drivers;
-use stead_os::Program;
+use stead_model::{MacAddress, drivers::Drivers};
+use stead_os::{Program, poll::Poller};
 
 /// The sysfs directory that lists buses and their devices.
 pub const BUSES: &str = "/sys/bus";
@@ -17,6 +17,9 @@ pub const BUSES: &str = "/sys/bus";
 const MODPROBE_TIMEOUT: Duration = Duration::from_secs(60);
 /// The longest chain of drivers in which each one reveals the next one's device.
 const MAX_ROUNDS: usize = 8;
+/// How long a NIC may take to appear, for example on USB or after loading its firmware.
+const NIC_TIMEOUT: Duration = Duration::from_secs(30);
+const NIC_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Returns the modalias of every device that the kernel has detected.
 pub fn modaliases(buses: &Path) -> Vec<String> {
@@ -83,6 +86,24 @@ pub async fn load_drivers(reaper: &Reaper) {
         let program = Program::new("modprobe").args(["-a", "-b", "-q", "--"]).args(devices);
         let _ = command::run(&program, MODPROBE_TIMEOUT, reaper).await;
     }
+}
+
+/// Waits until the NICs with these MAC addresses exist, and loads drivers meanwhile. The network setup reports any NIC
+/// that is still missing after [`NIC_TIMEOUT`].
+pub async fn await_nics(macs: &[MacAddress], state: &mut BootState, reaper: &Reaper) {
+    let poller = Poller::new(NIC_TIMEOUT, NIC_POLL_INTERVAL);
+    for mac in macs.iter().filter(|mac| !has_nic(**mac)) {
+        state.event(&format!("waiting for the NIC {mac}"));
+        while !has_nic(*mac) && poller.wait().await {
+            load_drivers(reaper).await;
+        }
+    }
+}
+
+fn has_nic(mac: MacAddress) -> bool {
+    let links = fs::read_dir("/sys/class/net").into_iter().flatten().flatten();
+    let mut addresses = links.filter_map(|link| fs::read_to_string(link.path().join("address")).ok());
+    addresses.any(|address| address.trim() == mac.to_string())
 }
 
 #[cfg(test)]

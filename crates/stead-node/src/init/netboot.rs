@@ -8,6 +8,7 @@ use crate::{
     init::{
         data_disk,
         data_disk::{Detection, STORED_SPEC, Scanner},
+        hardware,
         network::netlink::{Netlink, NetworkError},
         state::{BootState, SpecText},
     },
@@ -55,13 +56,14 @@ enum FetchError {
     Rejected { status: StatusCode, message: String },
 }
 
-/// Fetches the spec of a bare-metal machine that has none, then selects its data disk. Failures are recorded in
-/// `state`.
+/// Fetches the spec of a bare-metal machine that has none, selects its data disk and waits for its NICs. Failures are
+/// recorded in `state`.
 pub async fn acquire_spec_and_disk(state: &mut BootState, reaper: &Reaper) {
     let Some(metal) = state.metal.clone() else { return };
     let mut scanner = Scanner::new();
     data_disk::rescan(&mut scanner, reaper).await;
     if let Some((ticket, lease)) = metal.ticket.filter(|_| state.spec.is_none()) {
+        hardware::await_nics(&[lease.mac], state, reaper).await;
         match obtain(state, &ticket, lease, &mut scanner, reaper).await {
             Ok(text) => adopt(state, text),
             Err(e) => {
@@ -73,6 +75,9 @@ pub async fn acquire_spec_and_disk(state: &mut BootState, reaper: &Reaper) {
         }
     }
     data_disk::select(state, scanner, reaper).await;
+    let interfaces = state.spec.iter().flat_map(|spec| &spec.network.interfaces);
+    let macs: Vec<_> = interfaces.filter_map(|interface| interface.mac).collect();
+    hardware::await_nics(&macs, state, reaper).await;
 }
 
 /// Returns the spec from the data disk or, failing that, from the server. Disks are checked first because the token for

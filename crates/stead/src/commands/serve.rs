@@ -23,7 +23,7 @@ use stead_cluster::{
 use stead_image::boot_media::CONSOLES;
 use stead_metal::{Event, EventSink, Settings};
 use stead_model::{
-    ImageName, MacAddress,
+    ImageName, MacAddress, SpecError,
     metal::{check, cmdline},
 };
 use tokio::sync::mpsc;
@@ -64,6 +64,9 @@ pub struct Serve {
     /// Run proxyDHCP on this interface, alongside the network's DHCP server.
     #[arg(long, value_name = "INTERFACE", requires = "tftp")]
     proxy_dhcp: Option<String>,
+    /// Give UEFI machines the iPXE that uses their firmware's network driver. Try this if iPXE hangs or finds no NIC.
+    #[arg(long)]
+    snp: bool,
     /// Ignore unknown machines.
     #[arg(long)]
     strict: bool,
@@ -94,12 +97,13 @@ async fn serve(app: &App, args: Serve) -> Result<Exit> {
     cmdline::check(&args.cmdline)?;
     let path = app.context.absolute(&args.what);
     let loaded = version(&path);
-    let source = source(app, &args)?;
+    let (source, tolerated) = source(app, &args, None)?;
     let settings = Settings {
         listen: args.listen,
         arguments: args.cmdline.clone(),
         is_strict: args.strict,
         tftp: args.tftp,
+        snp: args.snp,
         proxy_dhcp: args.proxy_dhcp.clone(),
     };
     let options = NetbootOptions { settings, reissue: args.reissue.clone(), every_time: args.every_time };
@@ -119,8 +123,8 @@ async fn serve(app: &App, args: Serve) -> Result<Exit> {
     ));
     let (sender, changes) = mpsc::channel(1);
     tokio::select! {
-        result = netboot.run(&app.host, changes, &events) => result?,
-        () = watch(app, &args, loaded, sender) => {}
+        () = netboot.run(&app.host, changes, &events) => {}
+        () = watch(app, &args, &tolerated, loaded, sender) => {}
         () = show(app, receiver, args.json) => {}
         signal = interrupted() => signal?,
     }
@@ -143,7 +147,13 @@ fn version(path: &Path) -> Version {
 }
 
 /// Sends the source again after each change. Never returns.
-async fn watch(app: &App, args: &Serve, mut loaded: Version, changes: mpsc::Sender<Source>) {
+async fn watch(
+    app: &App,
+    args: &Serve,
+    tolerated: &[SpecError],
+    mut loaded: Version,
+    changes: mpsc::Sender<Source>,
+) {
     let path = app.context.absolute(&args.what);
     let mut last = loaded.clone();
     loop {
@@ -152,8 +162,8 @@ async fn watch(app: &App, args: &Serve, mut loaded: Version, changes: mpsc::Send
         // A file that has changed since the last poll may be half written.
         if now == last && now != loaded {
             loaded.clone_from(&now);
-            match source(app, args) {
-                Ok(source) => drop(changes.send(source).await),
+            match source(app, args, Some(tolerated)) {
+                Ok((source, _)) => drop(changes.send(source).await),
                 Err(e) => {
                     app.output.print_err(format_args!("warning: the change was not applied: {}", e.message()))
                 }
@@ -163,12 +173,18 @@ async fn watch(app: &App, args: &Serve, mut loaded: Version, changes: mpsc::Send
     }
 }
 
-fn source(app: &App, args: &Serve) -> Result<Source> {
+/// Reads the file or directory, and also returns its unsupported keys. A reload accepts only those in `tolerated`.
+fn source(app: &App, args: &Serve, tolerated: Option<&[SpecError]>) -> Result<(Source, Vec<SpecError>)> {
     let path = app.context.absolute(&args.what);
     if path.is_dir() {
-        return args.image.clone().map(|image| Source::Directory { path, image }).ok_or_else(|| {
-            Error::bad_input_hint("a directory of node specs requires an image", "specify one with --image")
-        });
+        return args.image.clone().map(|image| (Source::Directory { path, image }, Vec::new())).ok_or_else(
+            || {
+                Error::bad_input_hint(
+                    "a directory of node specs requires an image",
+                    "specify one with --image",
+                )
+            },
+        );
     }
     if args.image.is_some() {
         return Err(Error::bad_input(
@@ -177,16 +193,18 @@ fn source(app: &App, args: &Serve) -> Result<Source> {
     }
     let (name, text) = super::read_text(app, &args.what)?;
     let spec = crate::input::cluster_file(app, &name, &text)?;
-    for unsupported in check::cluster(&name, &text, &spec)? {
+    let keys = check::cluster(&name, &text, &spec)?;
+    for unsupported in &keys {
+        let is_new = tolerated.is_some_and(|old| old.iter().all(|old| old.key != unsupported.key));
         // For an existing bare-metal cluster, print a warning instead of failing. Earlier releases accepted these keys,
         // and the cluster's machines cannot boot without this server.
-        if !app.host.is_bare_metal(&spec.name)? {
-            return Err(unsupported.into());
+        if is_new || !app.host.is_bare_metal(&spec.name)? {
+            return Err(unsupported.clone().into());
         }
         app.output.print_err(format_args!("warning: {unsupported}"));
     }
     let base_dir = path.parent().unwrap_or(Path::new("/")).to_owned();
-    Ok(Source::Cluster(Box::new(UpRequest { spec, base_dir })))
+    Ok((Source::Cluster(Box::new(UpRequest { spec, base_dir })), keys))
 }
 
 /// Returns an event sink that prints boot events.

@@ -7,7 +7,7 @@ use crate::{
 };
 use clap::Args;
 use std::collections::BTreeSet;
-use stead_cluster::{Layout, Record, snapshot};
+use stead_cluster::{Layout, Record, metal, snapshot};
 use stead_files::state;
 use stead_machine::{NodeMachine, backend};
 use stead_model::Digest;
@@ -72,6 +72,7 @@ fn in_use(app: &App) -> Result<BTreeSet<Digest>> {
     for cluster in host.clusters()? {
         keep.extend(used_by_cluster(&host.layout(&cluster))?);
     }
+    keep.extend(metal::images_in_use(host)?);
     for name in snapshot::names(host)? {
         keep.extend(snapshot::describe(host, &name)?.images.into_values());
     }

@@ -6,7 +6,7 @@ use super::{
     stead_in_netns, try_a_broken_image,
 };
 use crate::common::{World, decode_output};
-use std::{fs, fs::File, process::Command, time::SystemTime};
+use std::{fs, fs::File, io::Write, os::unix::net::UnixStream, process::Command, time::SystemTime};
 use stead_testkit::{host::run, stead_test, wait};
 
 #[stead_test(vm, programs(QEMU, "ip", "dnsmasq", "grub-mkimage", "ssh", "ssh-keygen"), long)]
@@ -66,6 +66,28 @@ fn a_small_pc_with_a_flat_battery_boots_from_its_sd_card() {
     assert_eq!(ssh("key", "sleep 30").code, 0);
     ssh("key", "echo 0 >/proc/sys/kernel/panic; (sleep 1; echo c >/proc/sysrq-trigger) >/dev/null 2>&1 &");
     assert!(!machine.wait_for_reboot().contains("Rebooting in"));
+}
+
+#[stead_test(vm, programs(QEMU, "ip", "dnsmasq", "grub-mkimage"), long)]
+fn a_nic_that_appears_late_is_configured() {
+    let (w, lan) = (World::new(&["base"]), Lan::new("t-late"));
+    let path = |name: &str| w.state.join(name).display().to_string();
+    let file = w.file(
+        "t-late",
+        "name: t-late\nimage: base\nnodes: [{name: one, mac: '52:54:00:00:00:01', macs: {late: '52:54:00:00:01:01'}}]\n\
+         networks: [{name: lan, ipv4: 10.99.0.0/24}, {name: late, ipv4: 10.98.0.0/24}]\n",
+    );
+    drop(Server::start(&w, stead_in_netns(&w, lan.name, &["serve", &file, "--listen", Lan::SERVER])));
+    let (spec, disk) = (path("metal/clusters/t-late/nodes/one/spec/node.json"), path("disk.raw"));
+    w.ok(&["image", "disk", "base", "--output", &disk, "--spec", &spec, "--cmdline", KERNEL_ARGUMENTS]);
+    let option = format!("unix:{},server=on,wait=off", path("monitor"));
+    let machine = lan.machine(&w, 1, disk.as_ref(), &["-monitor", &option]);
+    machine.expect_output("waiting for the NIC 52:54:00:00:01:01");
+    let mut monitor = UnixStream::connect(path("monitor")).unwrap();
+    monitor.write_all(b"device_add virtio-net-pci,mac=52:54:00:00:01:01\n").unwrap();
+    machine.expect_output("] running");
+    let shown = stead(&w, &lan, &["exec", "-T", "t-late", "one", "--", "ip", "address", "show", "eth1"]);
+    assert!(shown.stdout.contains("10.98.0.2/24"), "{shown:?}");
 }
 
 /// QEMU options that make UEFI use its own network stack, which needs a source of random numbers.

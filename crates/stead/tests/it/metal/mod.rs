@@ -32,8 +32,7 @@ const QEMU: &str = "qemu-system-x86_64";
 const UEFI: &str = "/usr/share/ovmf/OVMF.fd";
 /// Kernel arguments for the serial console and faster emulation. `tsc=reliable` is omitted, because the kernel must be
 /// able to detect a miscalibrated clock on a busy host.
-const KERNEL_ARGUMENTS: &str =
-    "console=ttyS0 quiet no_timer_check mitigations=off nokaslr cryptomgr.notests stead.disk_wait=10";
+const KERNEL_ARGUMENTS: &str = "console=ttyS0 quiet clearcpuid=141 no_timer_check mitigations=off nokaslr cryptomgr.notests stead.disk_wait=10";
 
 /// An emulated bare-metal machine. QEMU exits when it reboots.
 struct Machine {

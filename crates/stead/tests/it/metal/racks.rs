@@ -145,7 +145,85 @@ fn an_incus_rack_forms_by_itself_and_is_updated_and_scaled() {
     w.ok(&["image", "rm", &next]);
 }
 
-/// Skips a test of Kubernetes on a small host, where emulated API servers are so slow that their requests time out.
+/// The Kubernetes API of a rack, as an operator on its network reaches it.
+struct Api {
+    netns: &'static str,
+    server: String,
+    /// The directory with the CA and the client's certificate.
+    credentials: String,
+}
+
+impl Api {
+    const CONFIG_MAPS: &str = "/api/v1/namespaces/default/configmaps";
+
+    fn connect(rack: &Rack<'_>) -> Self {
+        let name = rack.lan.name;
+        let printed = stead(rack.w, &rack.lan, &["kubeconfig", name]);
+        assert_eq!(printed.code, 0, "{}", printed.stderr);
+        let config: Value = stead_model::text::from_yaml("kubeconfig", &printed.stdout).unwrap();
+        let (cluster, user) = (&config["clusters"][0]["cluster"], &config["users"][0]["user"]);
+        let credentials = rack.w.state.display().to_string();
+        for (file, data) in [
+            ("ca.crt", &cluster["certificate-authority-data"]),
+            ("client.crt", &user["client-certificate-data"]),
+            ("client.key", &user["client-key-data"]),
+        ] {
+            let path = format!("{credentials}/{file}");
+            fs::write(&path, data.as_str().unwrap()).unwrap();
+            fs::write(&path, run("base64", &["--decode", &path])).unwrap();
+        }
+        Self { netns: name, server: cluster["server"].as_str().unwrap().to_owned(), credentials }
+    }
+
+    /// Returns `null` if there is no response.
+    fn request(&self, path: &str, options: &[&str]) -> Value {
+        let mut curl = in_netns(self.netns, "curl");
+        curl.current_dir(&self.credentials).args(["-s", "-m", "30", "--noproxy", "*"]).args(options);
+        curl.args(["--cacert", "ca.crt", "--key", "client.key", "--cert", "client.crt"]);
+        let output = curl.arg(format!("{}{path}", self.server)).output().unwrap();
+        std::thread::sleep(Duration::from_secs(1));
+        serde_json::from_slice(&output.stdout).unwrap_or_default()
+    }
+
+    fn has(&self, config_map: &str) -> bool {
+        let mut response = Value::Null;
+        within(EMULATED, "the API responds", || {
+            response = self.request(&format!("{}/{config_map}", Self::CONFIG_MAPS), &[]);
+            response["kind"] == "ConfigMap" || response["reason"] == "NotFound"
+        });
+        response["kind"] == "ConfigMap"
+    }
+
+    fn create(&self, config_map: &str) {
+        let body = format!(r#"{{"metadata":{{"name":"{config_map}"}}}}"#);
+        within(EMULATED, "the API accepts a write", || {
+            self.request(Self::CONFIG_MAPS, &["--json", &body]);
+            self.has(config_map)
+        });
+    }
+}
+
+#[stead_test(vm, programs(QEMU, "ip", "dnsmasq", "curl"), alone, long)]
+fn a_single_control_plane_is_updated_and_restored() {
+    let w = World::new(&["kubernetes-node"]);
+    let rack = Rack::new(&w, "t-single", "2560", "");
+    let next = rack.build_next("kubernetes-node");
+    let _server = rack.serve(&rack.write("kubernetes-node", 1));
+    rack.power_on(1);
+    rack.ok(&["up", "t-single"]);
+    let (api, backup) = (Api::connect(&rack), format!("{}/backup.tar", w.state.display()));
+    api.create("before");
+    rack.ok(&["kubernetes", "backup", "t-single", &backup]);
+    api.create("after");
+
+    rack.ok(&["up", &rack.write(&next, 1)]);
+    assert!(rack.sh(1, "cat /etc/next") == "next" && api.has("after"));
+    rack.ok(&["kubernetes", "restore", "t-single", &backup]);
+    assert!(api.has("before") && !api.has("after"));
+    w.ok(&["image", "rm", &next]);
+}
+
+/// Skips a test on a small host. An emulated control plane needs a whole host CPU even when it is idle.
 fn require_four_cpus() {
     if std::thread::available_parallelism().unwrap().get() < 4 {
         skip(Skip::Other("needs a host CPU for each of its four emulated CPUs".into()));
@@ -171,44 +249,15 @@ fn a_kubernetes_rack_survives_a_failure_an_update_and_a_power_cut() {
     (1..=3).for_each(|n| rack.power_on(n));
     rack.ok(&["up", &file]);
 
-    let config: Value = serde_json::from_str(&rack.ok(&["kubeconfig", "t-krack"])).unwrap();
-    assert_eq!(config["clusters"][0]["cluster"]["server"], "https://10.99.0.50:6443");
-    rack.ok(&["env", "t-krack"]);
-    let client = |file: &str| format!("{}/metal/clusters/t-krack/client/{file}", w.state.display());
-    fs::write(client("ca.crt"), rack.sh(1, "cat /etc/kubernetes/pki/ca.crt")).unwrap();
-    let api = |path: &str, more: &[&str]| {
-        let mut curl = in_netns("t-krack", "curl");
-        curl.args([
-            "-sf",
-            "-m",
-            "20",
-            "--noproxy",
-            "*",
-            "--cacert",
-            &client("ca.crt"),
-            "--key",
-            &client("client.key"),
-        ]);
-        curl.args(["--cert", &client("client.crt")]);
-        let output = curl.args(more).arg(format!("https://10.99.0.50:6443{path}")).output().unwrap();
-        std::thread::sleep(Duration::from_secs(1));
-        serde_json::from_slice::<Value>(&output.stdout).unwrap_or_default()
-    };
-    let maps = "/api/v1/namespaces/default/configmaps";
-    let has = |name: &str| api(&format!("{maps}/{name}"), &[])["metadata"]["name"] == name;
-    let create = |name: &str| {
-        let body = format!(r#"{{"metadata":{{"name":"{name}"}}}}"#);
-        within(EMULATED, "the API address accepts a write", || {
-            api(maps, &["--json", &body]);
-            has(name)
-        });
-    };
-    create("before");
+    let api = Api::connect(&rack);
+    assert_eq!(api.server, "https://10.99.0.50:6443");
+    api.create("before");
 
-    let lease = api("/apis/coordination.k8s.io/v1/namespaces/kube-system/leases/stead-api-address", &[]);
+    let lease =
+        api.request("/apis/coordination.k8s.io/v1/namespaces/kube-system/leases/stead-api-address", &[]);
     let holder: u32 = lease["spec"]["holderIdentity"].as_str().unwrap()[1..].parse().unwrap();
     rack.cut_power(holder);
-    create("without-one");
+    api.create("without-one");
     rack.power_on(holder);
     rack.power_on(4);
     rack.ok(&["up", &rack.write("kubernetes-node", 4)]);
@@ -223,7 +272,7 @@ fn a_kubernetes_rack_survives_a_failure_an_update_and_a_power_cut() {
     let order = boots(&server).split_off(before);
     assert!(order.len() == 4 && BTreeSet::from_iter(&order).len() == 4 && order[3] == "n4", "{order:?}");
     assert!((1..=4).all(|n| rack.sh(n, "cat /etc/next") == "next"));
-    rack.ok(&["kubernetes", "backup", "t-krack", &client("backup.tar")]);
+    rack.ok(&["kubernetes", "backup", "t-krack", &format!("{}/backup.tar", w.state.display())]);
 
     // The power cut includes the server, and no command is needed afterwards.
     drop(server);
@@ -231,8 +280,8 @@ fn a_kubernetes_rack_survives_a_failure_an_update_and_a_power_cut() {
     let _server = rack.serve(&file);
     (1..=4).for_each(|n| rack.power_on(n));
     rack.await_online(4);
-    create("after");
-    assert!(has("before") && has("without-one"));
+    api.create("after");
+    assert!(api.has("before") && api.has("without-one"));
     assert!(!rack.ok(&["up", &file, "--dry-run"]).contains("start"));
     w.ok(&["image", "rm", &next]);
 }
