@@ -12,6 +12,7 @@ fn vms_move_between_members_of_a_cluster() {
     with_two_hosts(
         &World::new(&["incus-node"]),
         "incus-node",
+        Kernel::Shared,
         [("one-move", "node1"), ("one-move", "node2")],
         |hosts| {
             moves(hosts);
@@ -26,6 +27,7 @@ fn vms_move_between_hosts_that_share_datastores_only() {
     with_two_hosts(
         &World::new(&["incus-node"]),
         "incus-node",
+        Kernel::Shared,
         [("one-move-a", "node1"), ("one-move-b", "node1")],
         moves,
     );
@@ -34,9 +36,29 @@ fn vms_move_between_hosts_that_share_datastores_only() {
 /// OpenNebula's names for the two hosts.
 pub const NAMES: [&str; 2] = ["host-a", "host-b"];
 
+/// Whether the hosts run in namespaces or in VMs.
+#[derive(Clone, Copy, PartialEq)]
+pub enum Kernel {
+    Shared,
+    Own,
+}
+
+/// Mounts one loop device on hosts that share a kernel, which gives them a shared filesystem. Returns the device.
+fn share_loop_device(hosts: &[Host<'_>], file: &std::path::Path) -> String {
+    fs::File::create(file).unwrap().set_len(256 << 20).unwrap();
+    assert!(Command::new("mkfs.ext4").arg("-qF").arg(file).status().unwrap().success());
+    let device = Command::new("losetup").args(["--find", "--show"]).arg(file).output().unwrap();
+    let device = String::from_utf8(device.stdout).unwrap().trim().to_owned();
+    for host in hosts {
+        host.ok(&["mount", &device, "/var/lib/one/datastores"]);
+    }
+    device
+}
+
 pub fn with_two_hosts(
     w: &World,
     base: &str,
+    kernel: Kernel,
     places: [(&'static str, &'static str); 2],
     work: impl Fn(&[Host<'_>; 2]),
 ) {
@@ -44,25 +66,24 @@ pub fn with_two_hosts(
     let mut clusters: Vec<&str> = places.iter().map(|(cluster, _)| *cluster).collect();
     clusters.dedup();
     let nodes = places.len() / clusters.len();
+    // A mount's source must be outside the state directory.
+    let shared = tempfile::tempdir().unwrap();
+    let machines = match kernel {
+        Kernel::Shared => "machine: {backend: namespace}".to_owned(),
+        Kernel::Own => format!(
+            "machine: {{backend: qemu, memory: 1GiB}}\nmounts: [{{source: {}, target: /var/lib/one/datastores}}]",
+            shared.path().display()
+        ),
+    };
     for cluster in &clusters {
-        let file = format!(
-            "name: {cluster}\nimage: {base}\nnodes: {nodes}\nengine: incus\nmachine: {{backend: namespace}}\n"
-        );
+        let file = format!("name: {cluster}\nimage: {base}\nnodes: {nodes}\nengine: incus\n{machines}\n");
         w.ok(&["up", &w.file(cluster, &file)]);
     }
     let hosts = places.map(|(cluster, node)| Host { world: w, cluster, node, driver: "incus", local: false });
     for host in &hosts {
         host.install(&image, "6.6.0");
     }
-    // The nodes share a kernel, so mounting one loop device on both gives them a shared filesystem.
-    let datastores = w.state.join("datastores");
-    fs::File::create(&datastores).unwrap().set_len(256 << 20).unwrap();
-    assert!(Command::new("mkfs.ext4").arg("-qF").arg(&datastores).status().unwrap().success());
-    let device = Command::new("losetup").args(["--find", "--show"]).arg(&datastores).output().unwrap();
-    let device = String::from_utf8(device.stdout).unwrap().trim().to_owned();
-    for host in &hosts {
-        host.ok(&["mount", &device, "/var/lib/one/datastores"]);
-    }
+    let device = (kernel == Kernel::Shared).then(|| share_loop_device(&hosts, &w.state.join("datastores")));
     // The fake ssh takes `-o OPTION … -- HOST SCRIPT ARGUMENT…`, and exchanges the call and its result through the
     // shared filesystem. If the file `down` exists, all hosts are unreachable. If the file `lost` exists, the fake
     // sources it after a restore and then simulates a lost connection. The path of the SSH agent's socket is written to
@@ -92,7 +113,8 @@ pub fn with_two_hosts(
     thread::scope(|scope| {
         scope.spawn(|| {
             while !finished.load(std::sync::atomic::Ordering::Relaxed) {
-                thread::sleep(Duration::from_millis(100));
+                // Frequent commands would take all of an emulated CPU.
+                thread::sleep(Duration::from_millis(if kernel == Kernel::Own { 5000 } else { 100 }));
                 let take = "cd /var/lib/one/datastores/ssh && for a in */asked; do \
                             [ -e $a ] && mv $a ${a%asked}taken && echo $PWD/${a%/asked}; done; true";
                 for call in hosts[0].ok(&["sh", "-c", take]).lines().map(str::to_owned) {
@@ -112,7 +134,9 @@ pub fn with_two_hosts(
         host.ok(&["umount", "/var/lib/one/datastores"]);
         host.ok(&["ip", "link", "del", "onebr0"]);
     }
-    assert!(Command::new("losetup").args(["--detach", &device]).status().unwrap().success());
+    if let Some(device) = device {
+        assert!(Command::new("losetup").args(["--detach", &device]).status().unwrap().success());
+    }
     for cluster in clusters {
         w.down(cluster);
     }

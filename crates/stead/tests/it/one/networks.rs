@@ -4,7 +4,7 @@
 use super::{
     disks::build,
     host::*,
-    migration::{NAMES, with_two_hosts},
+    migration::{Kernel, NAMES, with_two_hosts},
 };
 use crate::common::{World, eventually};
 use std::{
@@ -160,9 +160,9 @@ impl Network {
         self.assert_filtered(host, "the guest's own reboot");
     }
 
-    /// Takes the VM through its life cycle in the order of `one_vmm_exec`. With two hosts, that includes a migration.
-    fn life_cycle(&self, hosts: &[Host<'_>], has_kernel_datapath: bool) {
-        let first = &hosts[0];
+    /// Takes the VM through its life cycle in the order of `one_vmm_exec`.
+    fn life_cycle(&self, hosts: &[Host<'_>; 2], has_kernel_datapath: bool) {
+        let [first, last] = hosts;
         for host in hosts {
             host.call_ok("cancel", &VM7, None);
             let reset = "ovs-vsctl --if-exists del-port peer0; ip link del peer0; ip netns del peer; true";
@@ -189,14 +189,11 @@ impl Network {
             self.assert_filtered(first, "an update of the security group");
         }
 
-        let last = &hosts[hosts.len() - 1];
-        if hosts.len() > 1 {
-            let document = action("one-7", &self.document("one-7"));
-            first.call_ok("migrate", &["one-7", NAMES[1], NAMES[0], "7", NAMES[0]], Some(&document));
-            self.run(first, "clean");
-            self.run(last, "post");
-            self.assert_filtered(last, "a migration");
-        }
+        let document = action("one-7", &self.document("one-7"));
+        first.call_ok("migrate", &["one-7", NAMES[1], NAMES[0], "7", NAMES[0]], Some(&document));
+        self.run(first, "clean");
+        self.run(last, "post");
+        self.assert_filtered(last, "a migration");
         last.call_ok("cancel", &VM7, None);
         self.run(last, "clean");
         for host in hosts {
@@ -206,7 +203,7 @@ impl Network {
     }
 }
 
-fn every_driver(hosts: &[Host<'_>], releases: &[PathBuf], datapath: &str, drivers: &[&'static str]) {
+fn every_driver(hosts: &[Host<'_>; 2], releases: &[PathBuf], datapath: &str, drivers: &[&'static str]) {
     hosts.iter().for_each(|host| prepare(host, datapath));
     let mut parts = Parts::new();
     for release in releases {
@@ -223,9 +220,15 @@ fn every_driver(hosts: &[Host<'_>], releases: &[PathBuf], datapath: &str, driver
 fn opennebulas_network_drivers_filter_a_vm() {
     let (releases, w) = (releases(), World::new(&["incus-node"]));
     let image = build(&w, "one-networks", "incus", &PACKAGES);
-    with_two_hosts(&w, &image, [("one-move-net", "node1"), ("one-move-net", "node2")], |hosts| {
-        every_driver(hosts, &releases, "netdev", &["fw", "vxlan", "ovswitch"]);
-    });
+    with_two_hosts(
+        &w,
+        &image,
+        Kernel::Shared,
+        [("one-move-net", "node1"), ("one-move-net", "node2")],
+        |hosts| {
+            every_driver(hosts, &releases, "netdev", &["fw", "vxlan", "ovswitch"]);
+        },
+    );
 }
 
 /// Runs on Debian's kernel, because namespace nodes may lack 802.1Q and the kernel datapath of Open vSwitch.
@@ -233,15 +236,7 @@ fn opennebulas_network_drivers_filter_a_vm() {
 fn opennebulas_vlan_drivers_filter_a_vm() {
     let (releases, w) = (releases(), World::new(&["incus-node"]));
     let image = build(&w, "one-networks", "incus", &PACKAGES);
-    with_node(
-        &w,
-        "one-vlan",
-        "incus",
-        "7.4.0",
-        &image,
-        "nodes: 1\nmachine: {backend: qemu, memory: 1GiB}",
-        |host| {
-            every_driver(&[*host], &releases[releases.len() - 1..], "system", &["802.1Q", "ovswitch"]);
-        },
-    );
+    with_two_hosts(&w, &image, Kernel::Own, [("one-vlan-a", "node1"), ("one-vlan-b", "node1")], |hosts| {
+        every_driver(hosts, &releases[releases.len() - 1..], "system", &["802.1Q", "ovswitch"]);
+    });
 }

@@ -184,3 +184,24 @@ fn set_up_enables_no_service_and_upgrades_nothing() {
     root.sh("test -e /lib/systemd/system/docker-registry.service");
     assert_eq!(root.sh(ENABLED), enabled);
 }
+
+#[stead_test(host, programs("mmdebstrap"), long)]
+fn opennebula_package_lets_oneadmin_run_only_the_driver() {
+    let (main, node) = (Packages::pack(stead(), &["deb"]), Packages::pack(stead(), &["opennebula"]));
+    let root = Root::start("trixie", &main.file(".deb"), Network::Host);
+    fs::copy(node.file(".deb"), root.path("/root/node.deb")).unwrap();
+    // The system shares the host's network, so no package may start a service.
+    root.sh("printf '#!/bin/sh\\nexit 101\\n' >/usr/sbin/policy-rc.d; chmod +x /usr/sbin/policy-rc.d");
+    root.sh("apt-get update; apt-get install --yes --no-install-recommends ./stead.deb ./node.deb; useradd oneadmin");
+    let may_run = |arguments: &str| {
+        let script = format!("runuser -u oneadmin -- sudo -n -l /usr/bin/stead {arguments}");
+        root.command(&script).output().unwrap().status.success()
+    };
+    assert!(may_run("one run --help") && !may_run("ls"));
+    // The check fails as a whole, because the engine is not running.
+    let report = root.sh("stead one check --driver incus || true");
+    println!("{report}");
+    assert!(report.contains("oneadmin is allowed to run the driver as root"));
+    root.sh("apt-get purge --yes stead-opennebula-node");
+    assert!(!may_run("one run --help"));
+}
