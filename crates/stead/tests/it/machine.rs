@@ -42,7 +42,13 @@ pub fn command(w: &World, args: &[&str]) -> Command {
 pub fn use_private_store(w: &World) {
     let shared = fs::read_link(w.state.join("images")).unwrap();
     fs::remove_file(w.state.join("images")).unwrap();
-    let copied = Command::new("cp").arg("-al").arg(shared).arg(w.state.join("images")).status().unwrap();
+    fs::create_dir_all(w.state.join("images/tmp")).unwrap();
+    // Running builds have their files and mounts in `tmp`.
+    let entries = fs::read_dir(shared)
+        .unwrap()
+        .map(|entry| entry.unwrap().path())
+        .filter(|path| !path.ends_with("tmp"));
+    let copied = Command::new("cp").arg("-al").args(entries).arg(w.state.join("images")).status().unwrap();
     assert!(copied.success());
 }
 

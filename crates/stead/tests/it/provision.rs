@@ -424,15 +424,15 @@ impl Shared {
     }
 }
 
-/// Returns the longest time for which the shared address can have been unresponsive before `error` occurred. If the
+/// Returns the time for which the shared address counts as unresponsive before `error` occurred. If the
 /// request took longer than this, the extra time counts as slowness, not as a gap.
 fn silence_before(error: &io::Error) -> Duration {
     match (error.kind(), error.raw_os_error()) {
         // The registry accepted the request but never responded.
         (io::ErrorKind::WouldBlock, _) => SOON,
-        // The keepalive probe also timed out.
-        (io::ErrorKind::TimedOut, Some(_)) => 2 * PROBE,
-        (io::ErrorKind::ConnectionReset, _) => PROBE,
+        // A connection times out after a single lost probe, however briefly the address was gone. Only the time since
+        // that probe counts: before it, the client was waiting for a slow response.
+        (io::ErrorKind::TimedOut, Some(_)) | (io::ErrorKind::ConnectionReset, _) => PROBE,
         _ => CONNECT,
     }
 }

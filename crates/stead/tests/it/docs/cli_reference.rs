@@ -84,7 +84,11 @@ fn argument_row(arg: &Arg) -> [String; 2] {
         lines.push("May be repeated.".to_owned());
     }
     lines.extend(arg.get_env().map(|name| format!("Environment variable: `{}`.", name.display())));
-    lines.extend(arg.get_visible_aliases().map(|names| format!("Alias: `--{}`.", names.join("`, `--"))));
+    lines.extend(
+        arg.get_visible_aliases()
+            .filter(|names| !names.is_empty())
+            .map(|names| format!("Alias: `--{}`.", names.join("`, `--"))),
+    );
     [name, lines.join("<br>")]
 }
 

@@ -154,7 +154,11 @@ fn every_setting_has_its_effect() {
         assert!(second["spec"]["taints"].as_array().unwrap().iter().any(|taint| taint["key"] == "slow"));
         let excluded = "node.kubernetes.io/exclude-from-external-load-balancers";
         assert!(first["metadata"]["labels"][excluded] == "" && labels[excluded].is_null());
-        assert_eq!(first["spec"]["podCIDRs"], json!(["10.50.0.0/26", "fd50::/64"]));
+        // Either node may be the first to get a range.
+        let ranges = [&first["spec"]["podCIDRs"], &second["spec"]["podCIDRs"]];
+        for expected in [json!(["10.50.0.0/26", "fd50::/64"]), json!(["10.50.0.64/26", "fd50:0:0:1::/64"])] {
+            assert!(ranges.contains(&&expected), "{ranges:?}");
+        }
         let dns = kube.json(&["get", "service", "--namespace=kube-system", "kube-dns"]);
         assert_eq!(dns["spec"]["clusterIPs"], json!(["10.60.0.10", "fd60::a"]));
         let named =
