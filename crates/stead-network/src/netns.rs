@@ -44,11 +44,19 @@ pub fn open(netns: &str) -> io::Result<OwnedFd> {
     Ok(fd)
 }
 
-/// Returns the inode number of the calling thread's namespace, or `None` if it is the namespace of PID 1.
-pub(crate) fn private_inode() -> Option<u64> {
-    let inode = |process: &str| Some(fs::metadata(format!("/proc/{process}/ns/net")).ok()?.ino());
-    let (own, host) = (inode("thread-self")?, inode("1")?);
-    (own != host).then_some(own)
+fn inode(process: &str) -> Option<u64> {
+    Some(fs::metadata(format!("/proc/{process}/ns/net")).ok()?.ino())
+}
+
+/// Returns the inode number of the calling thread's namespace.
+pub(crate) fn own_inode() -> Option<u64> {
+    inode("thread-self")
+}
+
+/// Returns whether the calling thread is in the namespace of PID 1, or `None` if it may not inspect that process. Some
+/// sandboxes deny this even to root.
+pub(crate) fn is_host() -> Option<bool> {
+    Some(own_inode()? == inode("1")?)
 }
 
 /// Creates a named namespace. Returns `false` if it already exists.

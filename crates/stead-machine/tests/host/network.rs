@@ -530,6 +530,11 @@ fn egress() {
     drop(client);
     sh(&host, &["nft", "delete table ip filter"]);
 
+    // The last cluster of another namespace must not discard the record of this namespace's settings.
+    let elsewhere =
+        || netns::enter_thread(&outside).map(|()| Up::new("tst-z", |s| s.bridges[0].nat = true).down());
+    netns::on_thread(elsewhere).unwrap();
+
     for up in [a, b, c] {
         std::thread::scope(|s| {
             s.spawn(|| {

@@ -106,7 +106,7 @@ impl Firewall {
         let mut firewall = Self::observe_ipv4(Ruleset::read()?)?;
         firewall.read_iptables("ip6")?;
         // The host's services and their files do not affect any other network namespace.
-        if netns::private_inode().is_none() {
+        if netns::is_host().unwrap_or(true) {
             firewall.services = Services::observe()?;
         }
         Ok(firewall)

@@ -101,5 +101,6 @@ pub(super) fn restore() -> Result<(), NatError> {
 
 /// Returns the marker directory for the current network namespace. Namespaces share `/run`, but not their interfaces.
 fn marker_dir() -> PathBuf {
-    netns::private_inode().map_or(MARKER_DIR.into(), |inode| Path::new(MARKER_DIR).join(inode.to_string()))
+    let private = netns::own_inode().filter(|_| netns::is_host() != Some(true));
+    private.map_or(MARKER_DIR.into(), |inode| Path::new(MARKER_DIR).join(inode.to_string()))
 }
