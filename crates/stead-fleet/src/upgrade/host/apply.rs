@@ -271,6 +271,19 @@ async fn progress_file(context: Context<'_>) -> Result<ProgressFile<Progress>, U
     Ok(progress::file(context.request.journals, &server.environment.certificate_fingerprint))
 }
 
+/// Fails if the cluster has an unfinished upgrade with other options. Works while that upgrade's member is down.
+pub async fn check_options(context: Context<'_>, options: &UpgradeOptions) -> Result<(), UpgradeError> {
+    progress_file(context).await?.read()?.map_or(Ok(()), |saved| resumable(saved, options).map(drop))
+}
+
+fn resumable(saved: Progress, options: &UpgradeOptions) -> Result<Progress, UpgradeError> {
+    if saved.options == *options {
+        return Ok(saved);
+    }
+    let member = saved.turns.first().map_or_else(|| MemberName(String::new()), |t| t.member.clone());
+    Err(UpgradeError::OptionsDiffer(member))
+}
+
 async fn installed_kernels(shell: &dyn Shell, member: &MemberName) -> Option<HostKernels> {
     if !shell.reaches(&member.0) {
         return None;
@@ -294,12 +307,8 @@ pub async fn upgrade(
     mut stop: watch::Receiver<bool>,
 ) -> Result<Report, UpgradeError> {
     let file = progress_file(context).await?;
-    let saved = file.read()?.filter(|_| !restart);
+    let saved = file.read()?.filter(|_| !restart).map(|saved| resumable(saved, options)).transpose()?;
     let mut progress = match saved {
-        Some(saved) if saved.options != *options => {
-            let member = saved.turns.first().map_or_else(|| MemberName(String::new()), |t| t.member.clone());
-            return Err(UpgradeError::OptionsDiffer(member));
-        }
         Some(mut saved) => {
             if let Some(turn) = saved.turns.first() {
                 (context.emit)(Event::Resumed(turn.member.clone()));

@@ -7,7 +7,8 @@ mod progress;
 mod storage;
 
 pub use apply::{
-    Context, Event, KEEP_ENGINE_SCRIPT, Report, StepError, UpgradeError, check_access, plan, upgrade,
+    Context, Event, KEEP_ENGINE_SCRIPT, Report, StepError, UpgradeError, check_access, check_options, plan,
+    upgrade,
 };
 pub use plan::{Plan, Step, UpgradeOptions};
 pub use progress::member_in_downtime;

@@ -138,10 +138,6 @@ async fn upgrade(app: &App, args: Upgrade) -> Result<Exit> {
 async fn attempt(app: &App, args: &Upgrade, options: &UpgradeOptions, has_lock: &Cell<bool>) -> Result<Exit> {
     let session = args.moving.connect(app).await?;
     let hosts = args.moving.target.hosts(app, &args.moving.shell, session.shell.as_ref());
-    let members = host::check_access::<Error>(&session.client, session.shell.as_ref(), options).await?;
-    for member in members.iter().filter(|_| options.reboot || options.image.is_some()) {
-        hosts.check_persistent(&member.0).await?;
-    }
     let request = Request {
         windows: &args.window,
         outside_window: if args.no_wait { OutsideWindow::Exit } else { OutsideWindow::Wait },
@@ -157,6 +153,13 @@ async fn attempt(app: &App, args: &Upgrade, options: &UpgradeOptions, has_lock: 
         clock: &clock,
         emit: &emit,
     };
+    if !args.restart && !args.dry_run {
+        host::check_options(context, options).await?;
+    }
+    let members = host::check_access::<Error>(&session.client, session.shell.as_ref(), options).await?;
+    for member in members.iter().filter(|_| options.reboot || options.image.is_some()) {
+        hosts.check_persistent(&member.0).await?;
+    }
     if args.dry_run {
         let plan = host::plan(context, options).await?;
         print_result(app, args.json, &plan, plan.to_string())?;

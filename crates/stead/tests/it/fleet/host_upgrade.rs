@@ -271,8 +271,12 @@ pub(super) fn upgraded(f: &Fleet) {
         std::thread::sleep(Duration::from_secs(4));
         child.kill().unwrap();
         child.wait().unwrap();
-        let other = f.run_fleet(&["upgrade", "--reboot"]);
-        assert!(other.code == 2 && other.stderr.contains("different options"), "{}", other.stderr);
+        // The cluster cannot be identified while the member that handles requests is shutting down.
+        within(TURN_TIMEOUT, "other options are refused", || {
+            let other = f.run_fleet(&["upgrade", "--reboot"]);
+            assert_ne!(other.code, 0);
+            other.code == 2 && other.stderr.contains("different options")
+        });
         let output = f.w.stead(&args);
         println!("{}--- killed\n", fs::read_to_string(f.w.state.join("upgrade.log")).unwrap());
         println!("{}{}", output.stderr, output.stdout);
