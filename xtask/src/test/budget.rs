@@ -29,7 +29,11 @@ impl Budget {
             Tier::Engine => (2048, 1800, 30.0),
             Tier::Vm => (2048, 2400, 60.0),
         };
-        let timeout = Duration::from_secs(if run == Run::Long { 3 * timeout_s } else { timeout_s });
+        let timeout = Duration::from_secs(if matches!(run, Run::Long | Run::Hosts) {
+            3 * timeout_s
+        } else {
+            timeout_s
+        });
         Self {
             tier: needs.tier,
             memory_mib,

@@ -15,7 +15,7 @@ use tokio::process::Command;
 pub enum Outcome {
     Passed,
     Skipped(Skip),
-    /// A short description, such as the exit code, signal or timeout.
+    /// A short description, such as the panic, exit code, signal or timeout.
     Failed(String),
 }
 
@@ -109,11 +109,17 @@ async fn try_run(test: &Test, run: Run, timeout: Duration, output: &Path) -> io:
     let status = status?;
     let text = String::from_utf8_lossy(&fs::read(output)?).into_owned();
     Ok(match text.lines().find_map(|line| line.strip_prefix(SKIP_PREFIX)) {
-        _ if !status.success() => Outcome::Failed(status.to_string()),
+        _ if !status.success() => Outcome::Failed(first_panic(&text).unwrap_or_else(|| status.to_string())),
         Some(reason) => Outcome::skipped(reason),
         None if ran(&text) => Outcome::Passed,
         None => Outcome::Failed("the binary ran no such test".into()),
     })
+}
+
+/// Returns the location and the start of the message of the first panic, for the summary at the end of a run.
+fn first_panic(output: &str) -> Option<String> {
+    let (_, panic) = output.split_once(" panicked at ")?;
+    Some(panic.lines().take(2).collect::<Vec<_>>().join(" ").chars().take(300).collect())
 }
 
 /// Returns whether libtest reported one passed test. Exit code 0 alone does not prove that the test ran.
@@ -200,6 +206,9 @@ mod tests {
         assert_eq!(outcome(r#"echo 'SKIP "NotRoot"'"#, LONG).await.0, Outcome::Skipped(Skip::NotRoot));
         let failed = outcome(r#"echo 'SKIP "NotRoot"'; exit 101"#, LONG).await.0;
         assert_eq!(failed, Outcome::Failed("exit status: 101".into()));
+        let panicked =
+            outcome(r"printf 'thread t panicked at a.rs:1:2:\nno route\nnote\n'; exit 101", LONG).await.0;
+        assert_eq!(panicked, Outcome::Failed("a.rs:1:2: no route".into()));
         assert!(matches!(outcome("exit 0", LONG).await.0, Outcome::Failed(_)));
     }
 
