@@ -15,6 +15,7 @@ use std::{
     os::unix::fs::PermissionsExt,
     path::Path,
 };
+use stead_files::partial::PartialFile;
 use stead_model::metal::{ImageContents, ImageLocation, Lease, cmdline};
 
 /// A chunk of an initrd that is streamed rather than built in memory.
@@ -97,28 +98,33 @@ pub struct Options {
 pub fn write(image: &BootImage, options: &Options, to: &Path) -> Result<()> {
     disk::ensure_absent(to)?;
     cmdline::check(&options.arguments).map_err(|e| ImageError::input("boot.ipxe", e.to_string()))?;
+    let mut chunks = initrd(image)?;
+    if let Some(spec) = &options.spec {
+        chunks.push(Chunk::Bytes(initrd_part(vec![(ImageContents::SPEC.to_owned(), spec.clone())])));
+    }
+    // The initrd takes most of the time, so it is written before anything exists that an interruption would leave behind.
+    let mut out = PartialFile::next_to(to, 0o600).at("create", to)?;
+    for chunk in chunks {
+        match chunk {
+            Chunk::Bytes(bytes) => out.file.write_all(&bytes),
+            Chunk::File(mut file, _) => io::copy(&mut file, &mut out.file).map(drop),
+        }
+        .at("write", to)?;
+    }
+    out.file.sync_all().at("write", to)?;
     let parent = to.parent().unwrap_or(Path::new("/"));
     let staging =
         tempfile::Builder::new().prefix(".new-").tempdir_in(parent).at("create a directory in", parent)?;
     let at = |name: &str| staging.path().join(name);
     fs::copy(image.file("kernel")?, at("kernel")).at("write", at("kernel"))?;
-    let mut chunks = initrd(image)?;
-    if let Some(spec) = &options.spec {
-        chunks.push(Chunk::Bytes(initrd_part(vec![(ImageContents::SPEC.to_owned(), spec.clone())])));
-    }
-    let mut out = File::create(at("initrd")).at("create", at("initrd"))?;
-    for chunk in chunks {
-        match chunk {
-            Chunk::Bytes(bytes) => out.write_all(&bytes),
-            Chunk::File(mut file, _) => io::copy(&mut file, &mut out).map(drop),
-        }
-        .at("write", at("initrd"))?;
-    }
+    out.persist(&at("initrd")).at("create", at("initrd"))?;
     fs::write(at("boot.ipxe"), script("kernel", "initrd", &options.arguments))
         .at("write", at("boot.ipxe"))?;
     let mode = if options.spec.is_some() { 0o700 } else { 0o755 };
     fs::set_permissions(staging.path(), Permissions::from_mode(mode))
         .at("change the mode of", staging.path())?;
+    fs::set_permissions(at("initrd"), Permissions::from_mode(0o644))
+        .at("change the mode of", at("initrd"))?;
     for name in ["kernel", "initrd", "boot.ipxe"] {
         File::open(at(name)).and_then(|file| file.sync_all()).at("write", at(name))?;
     }
