@@ -28,7 +28,7 @@ const INSTANCES: &str = "instances";
 /// groups control_plane, worker, nodes and instances.
 #[derive(Debug, Args)]
 pub struct Inventory {
-    /// Include only this cluster.
+    /// Include only this cluster. A bare-metal cluster is included only if it is named.
     cluster: Option<ClusterName>,
     /// Print all hosts and groups (the default).
     #[arg(long, conflicts_with = "host")]

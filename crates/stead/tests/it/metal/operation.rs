@@ -31,6 +31,7 @@ fn a_rack_is_listed_and_planned_but_not_deleted() {
     assert!(listed["name"] == "t-listed" && listed["running"] == 0, "{listed}");
     let node = &json(&w, &lan, &["status", "--json"])["nodes"][0];
     assert!(node["phase"] == "unreachable" && node["backend"] == "metal", "{node}");
+    assert_eq!(json(&w, &lan, &["inventory", "t-listed"])["nodes"]["hosts"][0], "one.t-listed");
     for target in [&file[..], "t-listed"] {
         let plan = json(&w, &lan, &["up", target, "--dry-run", "--json"]);
         assert!(plan["network"] == "keep" && plan["nodes"][0]["action"] == "start", "{plan}");
