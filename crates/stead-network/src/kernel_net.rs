@@ -13,9 +13,9 @@ pub use switch::SwitchUplink;
 
 use crate::{LinkError, netlink, netlink::Links, passt, relay, tap};
 use ipnet::Ipv4Net;
-use std::{collections::BTreeSet, fs, io, net::IpAddr, path::Path};
+use std::{collections::BTreeSet, fs, io, net::IpAddr};
 use stead_model::MacAddress;
-use stead_os::{CommandError, PathContext, PathError, Program};
+use stead_os::{CommandError, PathError, Program};
 
 /// The machine's egress tap. It uses the same addresses as passt's network.
 pub const EGRESS_TAP: &str = "node-way";
@@ -46,7 +46,7 @@ pub enum KernelNetError {
     /// `nft` is missing or rejected the rules.
     #[error(transparent)]
     Nft(#[from] CommandError),
-    /// IP forwarding could not be enabled, or the switch is unreachable.
+    /// The switch is unreachable.
     #[error(transparent)]
     Path(#[from] PathError),
 }
@@ -55,22 +55,24 @@ const IP_FORWARD: &str = "/proc/sys/net/ipv4/ip_forward";
 
 /// Describes each requirement of kernel networking that this network namespace does not meet. Blocks.
 pub fn unmet_requirements() -> Vec<String> {
-    let mut unmet = Vec::new();
-    if !is_forwarding() && rustix::fs::access(IP_FORWARD, rustix::fs::Access::WRITE_OK).is_err() {
-        unmet.push(
-            "IP forwarding is disabled; set the sysctl net.ipv4.ip_forward=1 in the pod's securityContext, or with \
-             --sysctl in Docker or Podman"
-                .to_owned(),
-        );
-    }
-    if stead_os::command::find("nft").is_none() {
-        unmet.push("nft is not installed in the image".to_owned());
-    }
-    unmet
+    let lacks_nft = stead_os::command::find("nft").is_none();
+    Vec::from_iter(lacks_nft.then(|| "nft is not installed in the image".to_owned()))
 }
 
-fn is_forwarding() -> bool {
-    fs::read_to_string(IP_FORWARD).is_ok_and(|text| text.trim() == "1")
+/// Enables IPv4 forwarding. An unprivileged container has a read-only `/proc/sys`, so there it is enabled over netlink,
+/// on the tap and on the interfaces of the default route.
+fn enable_forwarding() -> Result<(), LinkError> {
+    if fs::read_to_string(IP_FORWARD).is_ok_and(|text| text.trim() == "1")
+        || fs::write(IP_FORWARD, "1").is_ok()
+    {
+        return Ok(());
+    }
+    netlink::with(None, async |links: Links| {
+        for (name, _) in links.route_interfaces(0).await? {
+            links.enable_forwarding(&name).await?;
+        }
+        links.enable_forwarding(EGRESS_TAP).await
+    })
 }
 
 /// Creates the machine's egress tap and NAT rules, replacing any left by an earlier container of the pod. Returns the MTU
@@ -93,9 +95,7 @@ pub fn create_egress(published: &[u16]) -> Result<u16, KernelNetError> {
         links.up(EGRESS_TAP).await?;
         Ok(mtu)
     })?;
-    if !is_forwarding() {
-        fs::write(IP_FORWARD, "1").at("write", Path::new(IP_FORWARD))?;
-    }
+    enable_forwarding()?;
     Ok(mtu)
 }
 

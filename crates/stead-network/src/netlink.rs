@@ -12,7 +12,10 @@ use rtnetlink::{
     packet_route::{
         AddressFamily, RouteNetlinkMessage,
         address::{AddressAttribute, AddressFlags, AddressHeaderFlags, AddressMessage, AddressScope},
-        link::{InfoBridge, InfoData, InfoKind, InfoVeth, LinkAttribute, LinkFlags, LinkInfo, LinkMessage},
+        link::{
+            AfSpecInet, AfSpecUnspec, InetDevConf, InfoBridge, InfoData, InfoKind, InfoVeth, LinkAttribute,
+            LinkFlags, LinkInfo, LinkMessage,
+        },
         neighbour::{NeighbourAddress, NeighbourAttribute, NeighbourFlags, NeighbourMessage, NeighbourState},
         route::{RouteAddress, RouteAttribute, RouteMessage, RouteMetric, RouteType},
     },
@@ -173,6 +176,16 @@ impl Links {
         let index = self.index(name).await?;
         let message = LinkUnspec::new_with_index(index).up().build();
         self.0.link().change(message).execute().await.map_err(failed("bring up link", name))
+    }
+
+    /// Enables forwarding of the IPv4 packets that arrive on a link.
+    pub(crate) async fn enable_forwarding(&self, name: &str) -> Result<()> {
+        let mut settings = InetDevConf::default();
+        settings.forwarding = 1;
+        let ipv4 = AfSpecUnspec::Inet(vec![AfSpecInet::DevConfRequest(settings)]);
+        let mut message = LinkUnspec::new_with_index(self.index(name).await?).build();
+        message.attributes.push(LinkAttribute::AfSpecUnspec(vec![ipv4]));
+        self.0.link().change(message).execute().await.map_err(failed("enable forwarding on", name))
     }
 
     /// Sets a link down, unless it is down already.

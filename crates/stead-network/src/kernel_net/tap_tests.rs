@@ -14,7 +14,7 @@ use std::{
 };
 use stead_supervisor::sys;
 use stead_switch::frame::length_prefix;
-use stead_testkit::{stead_test, wait::eventually};
+use stead_testkit::{host::run, stead_test, wait::eventually};
 
 const BROADCAST: [u8; 6] = [0xff; 6];
 const MACHINE: [u8; 6] = [2, 0, 0, 0, 0, 0xa];
@@ -67,6 +67,28 @@ fn gateway_and_resolver_answer_arp() {
                 })
             });
         }
+    });
+}
+
+#[stead_test(host, programs("nft", "ip", "mount"))]
+fn packets_are_forwarded_although_sysctls_are_read_only() {
+    in_new_namespace(|| {
+        sys::unshare_thread(UnshareFlags::NEWNS).unwrap();
+        let pod = "echo 0 >/proc/sys/net/ipv4/ip_forward
+            ip link add outer up type veth peer name other; ip link set other up
+            ip address add 192.0.2.2/24 dev outer; ip route add default via 192.0.2.1
+            mount --make-rprivate /; mount -o bind,ro /proc/sys /proc/sys";
+        run("sh", &["-ec", pod]);
+        create_egress(&[]).unwrap();
+        let machine = passt::ADDRESS.0.to_string();
+        for (from, input, to, output) in [
+            (&machine[..], EGRESS_TAP, "198.51.100.1", "outer"),
+            ("198.51.100.1", "outer", &machine, EGRESS_TAP),
+        ] {
+            let route = run("ip", &["route", "get", to, "from", from, "iif", input]);
+            assert!(route.contains(&format!("dev {output}")), "{route}");
+        }
+        assert_eq!(run("cat", &["/proc/sys/net/ipv4/conf/other/forwarding"]), "0\n");
     });
 }
 
