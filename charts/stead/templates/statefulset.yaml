@@ -38,7 +38,7 @@
 {{- end }}
 {{- /* A VM needs no privileges. */}}
 {{- $user := dict "runAsNonRoot" true "runAsUser" 1000 "runAsGroup" 1000 "fsGroup" 1000 "fsGroupChangePolicy" "OnRootMismatch" }}
-{{- with list .Values.kvm.group (ternary .Values.diskGroup nil (gt (len $devices) 0)) | compact }}
+{{- with without (list .Values.kvm.group (ternary .Values.diskGroup nil (gt (len $devices) 0))) nil }}
 {{- $_ := set $user "supplementalGroups" . }}
 {{- end }}
 {{- $rights := dict "allowPrivilegeEscalation" false "capabilities" (dict "drop" (list "ALL")) "readOnlyRootFilesystem" true "seccompProfile" (dict "type" "RuntimeDefault") }}

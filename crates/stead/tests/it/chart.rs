@@ -101,6 +101,9 @@ fn values_become_objects() {
         numbers["StatefulSet lab"]["spec"]["volumeClaimTemplates"][0]["spec"]["storageClassName"],
         "1"
     );
+    let root_group = objects(&helm, &["--set", "kvm.resource=devic.es/kvm,kvm.group=0"]);
+    let security = &root_group["StatefulSet lab"]["spec"]["template"]["spec"]["securityContext"];
+    assert_eq!(security["supplementalGroups"], serde_json::json!([0]));
     assert!(objects(&helm, &["--set", "fullnameOverride=incus"]).contains_key("StatefulSet incus"));
 }
 
