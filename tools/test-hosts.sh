@@ -12,7 +12,8 @@ DIRECT=1 tests this machine instead of the reference host. It installs the packa
 machines after each test, so it refuses to start if any exist. STEAD_TEST_USER names the ordinary user (default:
 $SUDO_USER).
 
-Firecracker and its jailer are taken from the PATH and must be static binaries. Without them, their tests are skipped.
+firecracker, jailer and generic-device-plugin are taken from the PATH and must be static binaries. Without them, their
+tests are skipped.
 
 The arm64 tests need `rustup target add aarch64-unknown-linux-gnu`, and are skipped otherwise. ARM64_CARGO and
 ARM64_RUSTC select another toolchain for arm64 alone, and CARGO_FLAGS adds flags to `cargo build`.
@@ -45,7 +46,7 @@ fill() { # SHARE
     build/stead --state-dir "$share" image import "$share/image.tar"
     rm "$share/image.tar"
   done
-  for program in firecracker jailer; do
+  for program in firecracker jailer generic-device-plugin; do
     if command -v "$program" >/dev/null; then install "$(command -v "$program")" "$share/bin/"; fi
   done
 }

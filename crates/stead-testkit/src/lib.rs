@@ -17,6 +17,7 @@ pub mod conformance;
 pub mod counters;
 pub mod fake;
 pub mod firecracker;
+pub mod helm;
 pub mod host;
 pub mod image;
 pub mod initrd;

@@ -1,6 +1,7 @@
 //! The tests of `make test-hosts`, with one module for each area.
 
 mod arm64;
+mod chart;
 mod confinement;
 mod doctor;
 mod engines;

@@ -17,7 +17,7 @@ rm "$1"
 
 /// Builds an image from a built-in recipe and extra keys on this machine, and exports it as `$SHARE/pod.tar`. Also
 /// shares an instance image.
-fn share_images(host: &Host, extends: &str, keys: &str) {
+pub fn share_images(host: &Host, extends: &str, keys: &str) {
     let path = |name: &str| host.shared(name).to_str().unwrap().to_owned();
     // Symbols make up a large part of a test build.
     here(Command::new("strip").arg("-o").arg(path("pod-stead")).arg(checkout().join("build/stead")));

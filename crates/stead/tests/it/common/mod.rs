@@ -12,11 +12,10 @@ use std::{
     process::{Command, Output, Stdio},
     sync::atomic::{AtomicU32, Ordering},
 };
-use stead_os::command::find_preferring_user_path;
 pub use stead_testkit::wait::eventually;
 use stead_testkit::{
     host::{assert_gone, traces_matching},
-    skip::{Skip, require_images, skip},
+    skip::require_images,
 };
 
 /// The parent of the tests' state directories. The path is fixed, so that the check for leftovers finds the clusters of
@@ -226,32 +225,8 @@ fn sweep() {
     }
 }
 
-/// Returns the path of helm. If the host has none, the version pinned in charts/helm/go.mod is built once and then
-/// reused. Skips the test if helm is not installed and cannot be built.
 pub fn helm() -> PathBuf {
-    if let Some(helm) = find_preferring_user_path("helm") {
-        return helm;
-    }
-    let Some(go) =
-        find_preferring_user_path("go").or_else(|| find_preferring_user_path("/usr/local/go/bin/go"))
-    else {
-        skip(Skip::MissingProgram("helm".into()));
-    };
-    let dir = Path::new(env!("CARGO_TARGET_TMPDIR"));
-    // Each test is a separate process, so one builds while the others wait.
-    let lock = fs::File::create(dir.join("helm.lock")).unwrap();
-    lock.lock().unwrap();
-    let helm = dir.join("helm");
-    // Use the same flags as the image builds, so that most packages come from Go's build cache.
-    let mut build = Command::new(go);
-    build.args(["build", "-mod=readonly", "-trimpath", "-buildvcs=false", "-gcflags=all=-dwarf=false"]);
-    build.args(["-tags=grpcnotrace", "-ldflags=-s -w", "-o"]).arg(&helm).arg("helm.sh/helm/v4/cmd/helm");
-    build.current_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/../../charts/helm"));
-    let built = decode_output(
-        build.env("CGO_ENABLED", "0").env("GOFLAGS", "").stdin(Stdio::null()).output().unwrap(),
-    );
-    assert!(built.code == 0, "{}", built.stderr);
-    helm
+    stead_testkit::helm::program(Path::new(env!("CARGO_TARGET_TMPDIR")))
 }
 
 pub fn decode_output(output: Output) -> CommandOutput {

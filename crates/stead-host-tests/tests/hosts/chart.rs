@@ -1,0 +1,102 @@
+//! The Helm chart on a Kubernetes node that offers `/dev/kvm` and `/dev/net/tun` through a device plugin.
+
+use crate::pods::share_images;
+use std::{fs, path::Path, process::Command};
+use stead_host_tests::{Guest, Host};
+use stead_testkit::{helm, parts::Parts, released::checkout, stead_test};
+
+const CLUSTER: &str = "
+name: kube
+image: kubernetes-node
+nodes: 1
+machine: { backend: namespace, memory: 5GiB, disks: [{ name: data, size: 12GiB, role: data }] }
+mounts: [{ source: generic-device-plugin, target: /generic-device-plugin, read_only: true }]
+";
+
+/// The plugin has the arguments of docs/guides/pods.md.
+const PLUGIN: &str = r#"
+apiVersion: v1
+kind: Pod
+metadata: { name: plugin, namespace: kube-system }
+spec:
+  containers:
+    - name: plugin
+      image: localhost/toolbox:1
+      command:
+        - /plugin
+        - '--device={"name": "kvm", "groups": [{"count": 10, "paths": [{"path": "/dev/kvm"}]}]}'
+        - '--device={"name": "tun", "groups": [{"count": 10, "paths": [{"path": "/dev/net/tun"}]}]}'
+      securityContext: { privileged: true }
+      volumeMounts:
+        - { name: program, mountPath: /plugin }
+        - { name: sockets, mountPath: /var/lib/kubelet/device-plugins }
+  volumes:
+    - { name: program, hostPath: { path: /generic-device-plugin } }
+    - { name: sockets, hostPath: { path: /var/lib/kubelet/device-plugins } }
+"#;
+
+/// The liveness probe allows many failures, because the control plane and the nested VM share one emulated CPU.
+const VALUES: &str = "kvm.resource=devic.es/kvm,cpus=1,memory=1GiB,grace=300,resources.requests.cpu=100m,\
+    data.size=2Gi,storage.size=2Gi,probes.liveness.failureThreshold=60,image.repository=localhost/test-pod,\
+    authority.existingSecret=lab-authority";
+
+/// Renders the chart on this machine as `$SHARE/chart.yaml`.
+fn render(host: &Host, arguments: &[&str]) {
+    let mut command = Command::new(helm::program(Path::new(env!("CARGO_TARGET_TMPDIR"))));
+    command.args(["template", "lab", "charts/stead", "--set", VALUES]).args(arguments);
+    let output = command.current_dir(checkout()).output().unwrap();
+    assert!(output.status.success(), "{output:?}");
+    fs::write(host.shared("chart.yaml"), output.stdout).unwrap();
+}
+
+#[stead_test(hosts)]
+fn a_device_plugin_gives_members_kvm() {
+    let host = Host::fresh();
+    host.require_programs(&["generic-device-plugin", "firecracker"]);
+    share_images(&host, "pod", "programs: [{path: bin/firecracker}]\n");
+    let (root, mut parts) = (host.root(), Parts::new());
+    let node = Guest::node(root, "kube", "node1");
+    let apply = node.command("kubectl apply -f -");
+    root.write("kube.yaml", CLUSTER);
+    root.write("plugin.yaml", PLUGIN);
+    root.run("cp $(command -v generic-device-plugin) .; stead up kube.yaml");
+    root.run(&format!("{apply} <plugin.yaml; stead image load kube $SHARE/pod.tar"));
+    fs::remove_file(host.shared("pod.tar")).unwrap();
+    let secret =
+        "cd /tmp; tar -x; kubectl create secret tls lab-authority --cert ca/tls.crt --key ca/tls.key";
+    root.run(&format!("stead pod authority ca; tar -c ca | {}", node.command(secret)));
+    node.wait("kubectl get node node1 -o jsonpath={.status.allocatable} | grep devic.es/kvm");
+
+    let deploy = |standard: &str, backend: &str, capabilities: &str| {
+        node.run(&format!(
+            "kubectl label --overwrite namespace default pod-security.kubernetes.io/enforce={standard}"
+        ));
+        root.run(&format!("{apply} <$SHARE/chart.yaml"));
+        let log = node.run(
+            "trap 'kubectl get events; kubectl logs --tail 200 lab-0' EXIT
+             kubectl rollout status statefulset/lab --timeout=300s",
+        );
+        assert!(log.contains(&format!("in mode vm on {backend}")), "{log}");
+        let status = node.run("kubectl exec lab-0 -- busybox grep -E '^(CapBnd|Seccomp):' /proc/1/status");
+        assert_eq!(status, format!("CapBnd:\t{capabilities:0>16}\nSeccomp:\t2"));
+    };
+    let incus =
+        |arguments: &str| node.run(&format!("kubectl exec lab-0 -- stead pod shell incus {arguments}"));
+    parts.run("QEMU runs a member under the restricted Pod Security Standard", || {
+        render(&host, &["--set", &format!("kvm.group={}", node.run("stat -c %g /dev/kvm"))]);
+        deploy("restricted", "qemu", "0");
+        incus("config set user.mark=kept");
+    });
+    parts.run("Firecracker runs the same member with only NET_ADMIN", || {
+        render(&host, &["--set", "backend=firecracker,tun.resource=devic.es/tun"]);
+        deploy("privileged", "firecracker", "1000");
+        assert_eq!(incus("config get user.mark"), "kept");
+        // The pod does not inherit IP forwarding here, because it is off on the host.
+        let response = node.run(
+            r"service=$(kubectl get service lab -o jsonpath={.spec.clusterIP})
+              printf 'GET /1.0 HTTP/1.0\r\n\r\n' | socat -t 60 - OPENSSL:$service:8443,verify=0,shut-none",
+        );
+        assert!(response.starts_with("HTTP/1.0 200 OK"), "{response}");
+    });
+    parts.end();
+}
