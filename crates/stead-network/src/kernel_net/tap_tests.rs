@@ -79,7 +79,7 @@ fn packets_are_forwarded_although_sysctls_are_read_only() {
             ip address add 192.0.2.2/24 dev outer; ip route add default via 192.0.2.1
             mount --make-rprivate /; mount -o bind,ro /proc/sys /proc/sys";
         run("sh", &["-ec", pod]);
-        create_egress(&[]).unwrap();
+        create_egress(&[8443]).unwrap();
         let machine = passt::ADDRESS.0.to_string();
         for (from, input, to, output) in [
             (&machine[..], EGRESS_TAP, "198.51.100.1", "outer"),
