@@ -173,12 +173,10 @@ fn machines_run_on_the_minimal_kernel() {
 }
 
 /// Builds the built-in `recipe` with the kernel of `base-full`, and starts a cluster with one QEMU node of that image.
-fn up_on_full(w: &World, cluster: &str, recipe: &str, memory: &str) {
+fn up_on_full(w: &World, cluster: &str, recipe: &str, size: &str) {
     let image = format!("name: {cluster}\nextends: {recipe}\nkernel: {{image: base-full}}\n");
     w.ok(&["image", "build", &w.file("image", &image)]);
-    let machine = format!(
-        "{{backend: qemu, cpus: 1, memory: {memory}, disks: [{{name: data, size: 4GiB, role: data}}]}}"
-    );
+    let machine = format!("{{backend: qemu, {size}, disks: [{{name: data, size: 4GiB, role: data}}]}}");
     let file = format!("name: {cluster}\nimage: {cluster}\nnodes: 1\nmachine: {machine}\n");
     let up = w.stead(&["up", &w.file(cluster, &file)]);
     // The store is shared with other tests. The cluster keeps the image's files.
@@ -191,7 +189,7 @@ fn up_on_full(w: &World, cluster: &str, recipe: &str, memory: &str) {
 #[stead_test(vm, programs("qemu-system-x86_64", "lxc"), long)]
 fn lxd_runs_a_container_on_the_full_kernel() {
     let (w, cluster) = (World::new(&["base-full", "lxd-node", "debian-12"]), "t-full-lxd");
-    up_on_full(&w, cluster, "lxd-node", "1GiB");
+    up_on_full(&w, cluster, "lxd-node", "cpus: 1, memory: 1GiB");
     let lxc = |args: &[&str]| {
         let output = w.client(cluster, args).unwrap();
         assert_eq!(output.code, 0, "lxc {args:?}: {output:?}");
@@ -215,7 +213,14 @@ fn lxd_runs_a_container_on_the_full_kernel() {
         assert_eq!(read("/sys/fs/cgroup/memory.max").trim(), (128 << 20).to_string());
     });
     parts.run("a managed bridge gets its NAT rules", || {
-        lxc(&["network", "create", "br0", "ipv4.address=10.77.0.1/24", "ipv4.nat=true", "ipv6.address=none"]);
+        lxc(&[
+            "network",
+            "create",
+            "nat0",
+            "ipv4.address=10.77.0.1/24",
+            "ipv4.nat=true",
+            "ipv6.address=none",
+        ]);
         let rules = w.exec(cluster, "node1", &["nft", "list", "ruleset"]);
         assert!(rules.contains("10.77.0.0/24") && rules.contains("masquerade"), "{rules}");
     });
@@ -245,10 +250,11 @@ spec:
   containers: [{ name: c, image: "localhost/toolbox:1" }]
 "#;
 
-#[stead_test(vm, programs("qemu-system-x86_64"), exclusive("kubernetes"), long)]
+#[stead_test(vm, programs("qemu-system-x86_64"), exclusive("kubernetes"), alone, long)]
 fn kubernetes_runs_pods_on_the_full_kernel() {
     let (w, cluster) = (World::new(&["base-full", "kubernetes-node"]), "t-full-kube");
-    up_on_full(&w, cluster, "kubernetes-node", "2GiB");
+    // With one emulated CPU, the API server times out.
+    up_on_full(&w, cluster, "kubernetes-node", "cpus: 2, memory: 2GiB");
     let kube = Kube::new(&w, cluster);
     assert!(kube.ready().contains("node1"));
     let manifest = w.file("server", SERVER);

@@ -232,7 +232,7 @@ fn rootless_lxd_cluster() {
     check_rootless_engine("t-own-lxd", "lxd-node", "lxc cluster list -f csv | grep ONLINE");
 }
 
-#[stead_test(vm, programs(QEMU, "unshare", "setpriv"), long)]
+#[stead_test(vm, programs(QEMU, "unshare", "setpriv"), alone, long)]
 fn rootless_kubernetes_cluster() {
     check_rootless_engine(
         "t-own-k8s",
