@@ -185,6 +185,13 @@ pub struct MemberHealth {
     pub kernel: Option<String>,
 }
 
+impl MemberHealth {
+    /// Returns whether the member responds although the cluster lists it as offline.
+    pub fn lacks_heartbeat(&self) -> bool {
+        self.api == Some(ApiState::Ready) && self.state.as_deref() == Some("offline")
+    }
+}
+
 /// The state of the database quorum.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 pub struct Quorum {
@@ -341,7 +348,7 @@ fn problems(health: &Health, now: Timestamp) -> Vec<Problem> {
         // An evacuated member may have been powered off on purpose.
         let away = if state == "evacuated" { Level::Warning } else { Level::Critical };
         match m.api {
-            Some(ApiState::Ready) if state == "offline" => {
+            _ if m.lacks_heartbeat() => {
                 add(
                     Level::Critical,
                     Some(m),

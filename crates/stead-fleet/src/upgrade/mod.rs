@@ -14,6 +14,9 @@ use stead_incus::Client;
 use stead_os::{chain, poll::Poller};
 use stead_placement::snapshot::MemberName;
 
+/// Time for four rounds of heartbeats at the engines' default interval.
+const HEARTBEAT_TIMEOUT: Duration = Duration::from_secs(40);
+const HEARTBEAT_POLL_INTERVAL: Duration = Duration::from_secs(1);
 const RESUME_HINT: &str = "rerun the command to resume";
 const OPTIONS_DIFFER_HINT: &str =
     "rerun with the original options to finish it, or pass --restart to start over";
@@ -65,6 +68,21 @@ pub trait World {
     /// Boots several members from another image in parallel and waits for their hosts. Their engines may still be
     /// waiting for other members.
     fn boot_image_on_all<'a>(&'a self, members: &'a [MemberName], image: &'a str) -> WorldFuture<'a, ()>;
+}
+
+/// Evaluates the cluster's health once no responding member is listed as offline, or after [`HEARTBEAT_TIMEOUT`].
+///
+/// A restart or a change of leader delays a round of heartbeats. A healthy member can then be listed as offline for a
+/// few seconds, even after it was already back online. `report` receives each member that causes a wait.
+async fn health_after_heartbeats(world: &dyn World, report: impl Fn(String)) -> Result<Health, AccessError> {
+    let mut wait = Wait::new(HEARTBEAT_TIMEOUT, HEARTBEAT_POLL_INTERVAL);
+    loop {
+        let health = world.health().await?;
+        let Some(late) = health.members.iter().find(|m| m.lacks_heartbeat()) else { return Ok(health) };
+        if !wait.because(&late.name, &report).await {
+            return Ok(health);
+        }
+    }
 }
 
 /// A polling timer that reports the reason for waiting whenever that reason changes.

@@ -218,6 +218,19 @@ fn reboot() -> UpgradeOptions {
 }
 
 #[tokio::test]
+async fn planning_waits_for_a_late_heartbeat() {
+    let fake = unbalanced_cluster(3, |_, _| {});
+    fake.set_online("node3", false);
+    let heartbeat = |event| {
+        if matches!(event, Event::Waiting(member, reason) if member.0 == "node3" && reason.contains("is late"))
+        {
+            fake.set_online("node3", true);
+        }
+    };
+    assert_eq!(Operator::new(&fake).turns(&reboot(), heartbeat).await, ["node2 node3 node1", ""]);
+}
+
+#[tokio::test]
 async fn member_needed_for_quorum_is_not_taken_down() {
     let fake = unbalanced_cluster(1, |_, _| {});
     let ann = Operator::new(&fake);

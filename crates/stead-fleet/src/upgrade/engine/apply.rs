@@ -17,7 +17,9 @@ use crate::{
         backup::{BackupError, Manifest},
     },
     shell::{CommandOutput, MEMBER, Shell, run_user_command},
-    upgrade::{AccessError, OPTIONS_DIFFER_HINT, RESUME_HINT, Wait, progress::ProgressFile},
+    upgrade::{
+        AccessError, OPTIONS_DIFFER_HINT, RESUME_HINT, Wait, health_after_heartbeats, progress::ProgressFile,
+    },
 };
 use futures_util::{
     FutureExt,
@@ -163,7 +165,8 @@ impl std::fmt::Debug for Context<'_> {
 }
 
 async fn observe(context: Context<'_>) -> Result<Observed, AccessError> {
-    let health = context.world.health().await?;
+    let report = |member| (context.emit)(Event::Waiting(format!("the heartbeat of {member} is late")));
+    let health = health_after_heartbeats(context.world, report).await?;
     let client = context.world.connect().await?;
     let server = client.server_info().await?;
     let members: Vec<MemberName> = health.members.iter().map(|m| MemberName(m.name.clone())).collect();

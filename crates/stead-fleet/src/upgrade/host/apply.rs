@@ -20,7 +20,10 @@ use crate::{
     rebalance,
     rebalance::{Clock, Request, StartWindow},
     shell::{Shell, check_substitution, run_user_script, stdout_of},
-    upgrade::{AccessError, OPTIONS_DIFFER_HINT, RESUME_HINT, Wait, World, progress::ProgressFile},
+    upgrade::{
+        AccessError, OPTIONS_DIFFER_HINT, RESUME_HINT, Wait, World, health_after_heartbeats,
+        progress::ProgressFile,
+    },
 };
 use std::{
     collections::BTreeMap,
@@ -224,7 +227,8 @@ async fn storage_risk(context: Context<'_>, member: &MemberName) -> Option<Strin
 }
 
 async fn plan_turns(context: Context<'_>, options: &UpgradeOptions) -> Result<Plan, UpgradeError> {
-    let health = context.world.health().await?;
+    let report = |member| (context.emit)(Event::Waiting(MemberName(member), "its heartbeat is late".into()));
+    let health = health_after_heartbeats(context.world, report).await?;
     if let Some(unknown) = options.members.iter().find(|m| health.member(&m.0).is_none()) {
         return Err(EvacuationError::NoMember(unknown.clone()).into());
     }

@@ -57,7 +57,7 @@ impl Fleet {
         let state: Value = serde_json::from_str(&fs::read_to_string(file).unwrap()).unwrap();
         state["machine_pid"].as_i64().and_then(|pid| Pid::from_raw(pid as i32)).unwrap()
     }
-    fn member_status(&self, node: &str) -> String {
+    pub(super) fn member_status(&self, node: &str) -> String {
         self.runtime.block_on(self.client.member(node)).unwrap().value.status
     }
     #[track_caller]
@@ -70,8 +70,9 @@ impl Fleet {
     pub fn assert_clean(&self) {
         let server = self.runtime.block_on(self.client.server()).unwrap().value;
         assert_eq!(server.config.get("user.stead.lock"), None);
+        self.await_members();
         for member in self.runtime.block_on(self.client.members()).unwrap() {
-            assert_eq!((member.status.as_str(), member.config.len()), ("Online", 0), "{member:?}");
+            assert!(member.config.is_empty(), "{member:?}");
         }
     }
 }

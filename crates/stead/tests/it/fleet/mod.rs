@@ -110,6 +110,8 @@ impl Fleet {
 
     /// Creates an instance on a member and starts it, unless it is [`STOPPED`].
     pub fn create(&self, name: &str, member: &str, config: &[(&str, &str)]) {
+        // A late heartbeat on a busy host makes the engine refuse the member for a few seconds.
+        eventually("the member is not offline", || self.member_status(member) != "Offline");
         let mut new = NewInstance::from_image(name, "stead-tiny");
         new.config = config.iter().map(|(k, v)| ((*k).to_owned(), (*v).to_owned())).collect::<Config>();
         self.runtime.block_on(async {
