@@ -8,4 +8,3 @@ services:
     command: [--backend, firecracker]
     devices: [/dev/kvm, /dev/net/tun]
     cap_add: [NET_ADMIN]
-    sysctls: [net.ipv4.ip_forward=1]

@@ -4,6 +4,7 @@
 //! tests always run on this machine, so they survive a logout or a reboot of the reference host.
 
 mod guest;
+pub mod pod;
 mod target;
 
 pub use guest::{CLOCK_TOLERANCE_S, Guest};

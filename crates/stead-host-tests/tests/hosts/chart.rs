@@ -1,8 +1,10 @@
 //! The Helm chart on a Kubernetes node that offers `/dev/kvm` and `/dev/net/tun` through a device plugin.
 
-use crate::pods::share_images;
 use std::{fs, path::Path, process::Command};
-use stead_host_tests::{Guest, Host};
+use stead_host_tests::{
+    Guest, Host,
+    pod::{assert_restricted, share_images},
+};
 use stead_testkit::{helm, parts::Parts, released::checkout, stead_test};
 
 const CLUSTER: &str = "
@@ -77,8 +79,7 @@ fn a_device_plugin_gives_members_kvm() {
              kubectl rollout status statefulset/lab --timeout=300s",
         );
         assert!(log.contains(&format!("in mode vm on {backend}")), "{log}");
-        let status = node.run("kubectl exec lab-0 -- busybox grep -E '^(CapBnd|Seccomp):' /proc/1/status");
-        assert_eq!(status, format!("CapBnd:\t{capabilities:0>16}\nSeccomp:\t2"));
+        assert_restricted(&node.run("kubectl exec lab-0 -- busybox cat /proc/1/status"), capabilities);
     };
     let incus =
         |arguments: &str| node.run(&format!("kubectl exec lab-0 -- stead pod shell incus {arguments}"));

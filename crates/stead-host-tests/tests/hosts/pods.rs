@@ -1,8 +1,12 @@
 //! Members in unprivileged containers with KVM: Incus under Docker Compose, and LXD under Podman.
 
 use std::{fs, process::Command};
-use stead_host_tests::{Host, Login, quote, stead_here};
-use stead_testkit::{image, parts::Parts, released::checkout, stead_test};
+use stead_host_tests::{
+    Host, Login,
+    pod::{assert_restricted, here, share_images},
+    quote,
+};
+use stead_testkit::{parts::Parts, stead_test};
 
 /// Writes a root filesystem from the image archive `$1` to the uncompressed squashfs `$2`. Under emulation, mounting it
 /// is much faster than loading the archive.
@@ -14,26 +18,6 @@ chmod 755 "$root"
 mksquashfs "$root" "$2" -noappend -noI -noD -noF -quiet -no-progress
 rm "$1"
 "#;
-
-/// Builds an image from a built-in recipe and extra keys on this machine, and exports it as `$SHARE/pod.tar`. Also
-/// shares an instance image.
-pub fn share_images(host: &Host, extends: &str, keys: &str) {
-    let path = |name: &str| host.shared(name).to_str().unwrap().to_owned();
-    // Symbols make up a large part of a test build.
-    here(Command::new("strip").arg("-o").arg(path("pod-stead")).arg(checkout().join("build/stead")));
-    let name = format!("test-{extends}");
-    let files = r#"files: [{path: /usr/bin/stead, source: pod-stead, mode: "0755"}]"#;
-    fs::write(path("pod-recipe.yaml"), format!("name: {name}\nextends: {extends}\n{files}\n{keys}")).unwrap();
-    stead_here(&["image", "build", &path("pod-recipe.yaml")]);
-    let _ = fs::remove_file(path("pod.tar"));
-    stead_here(&["image", "export", &name, "-o", &path("pod.tar")]);
-    image::networked(&host.shared(""), "pod").unwrap();
-}
-
-#[track_caller]
-fn here(command: &mut Command) {
-    assert!(command.status().unwrap().success(), "{command:?}");
-}
 
 /// A container that runs a member.
 #[derive(Clone, Copy)]
@@ -63,14 +47,12 @@ impl Member<'_> {
         assert!(log.contains(&format!("in mode vm on {backend}")), "{log}");
     }
 
-    /// Checks the capabilities that any process in the container can have, as a mask of linux/capability.h.
     #[track_caller]
     fn assert_capabilities(self, mask: &str) {
         let Self { root, runtime, container, .. } = self;
-        let status = root.run(&format!(
-            "grep -E '^(CapBnd|Seccomp):' /proc/$({runtime} inspect -f '{{{{.State.Pid}}}}' {container})/status"
-        ));
-        assert_eq!(status, format!("CapBnd:\t{mask:0>16}\nSeccomp:\t2"));
+        let status =
+            root.run(&format!("cat /proc/$({runtime} inspect -f '{{{{.State.Pid}}}}' {container})/status"));
+        assert_restricted(&status, mask);
     }
 
     fn launch(self) {
