@@ -455,7 +455,7 @@ impl InstanceRebuild<'_> {
         if !state().await?.0 {
             self.client.set_instance_state(project, name, StateAction::Start, START_TIMEOUT).await?;
         }
-        let poller = Poller::new(START_TIMEOUT, POLL_INTERVAL);
+        let poller = Poller::new(START_TIMEOUT + self.timing.settle, POLL_INTERVAL);
         loop {
             let (is_running, has_address) = state().await?;
             if !is_running {
@@ -465,7 +465,7 @@ impl InstanceRebuild<'_> {
             if is_ready && poller.elapsed() >= self.timing.settle {
                 return Ok(());
             }
-            if !poller.wait().await {
+            if (!is_ready && poller.elapsed() >= START_TIMEOUT) || !poller.wait().await {
                 return Err(StartError::NoAddress);
             }
         }
