@@ -75,7 +75,7 @@ fn kubernetes_spec(layout: &Layout, node: &stead_model::NodeName) -> Result<Kube
 
 /// Returns the API address that other machines use.
 fn endpoint(part: &KubernetesSpec) -> String {
-    match part.addresses.first() {
+    match part.api_address.or(part.addresses.first().copied()) {
         Some(std::net::IpAddr::V6(address)) => format!("[{address}]:{API_PORT}"),
         Some(address) => format!("{address}:{API_PORT}"),
         None => String::new(),
@@ -133,5 +133,7 @@ mod tests {
         assert_eq!(all["controlPlaneEndpoint"], "[fd88::2]:6443");
         assert_eq!(all["networking"]["podSubnet"], "fd00:10:244::/56,10.244.0.0/16");
         assert_eq!((&all["proxy"]["disabled"], &kubelet["serverTLSBootstrap"]), (&json!(true), &json!(true)));
+        let floating = KubernetesSpec { api_address: "10.88.0.50".parse().ok(), ..part.clone() };
+        assert_eq!(endpoint(&floating), "10.88.0.50:6443");
     }
 }
