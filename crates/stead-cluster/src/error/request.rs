@@ -126,6 +126,11 @@ pub enum RequestError {
         "Stead cannot delete the disks of the bare-metal cluster {0}; power its machines off with `stead down {0} --keep-disks`"
     )]
     MetalDelete(ClusterName),
+    #[error(
+        "{0} is missing, and the running machines would not trust a new CA; restore the file, or move its directory \
+         away to replace the CA and then reboot every machine"
+    )]
+    MetalCaLost(PathBuf),
 }
 
 /// Why a node cannot run as the cluster file describes it.

@@ -86,6 +86,9 @@ pub(super) async fn prepare(
         return Err(RequestError::MetalOverlays(node.clone()).into());
     }
     let image = Image { name: record.spec.image.clone(), digest, overlays: shared };
+    if let Some(file) = Pki::lost_file(&layout) {
+        return Err(RequestError::MetalCaLost(file).into());
+    }
     let pki = Pki::load(&layout, &record)?;
     let downloads =
         Downloads::prepare(host, &layout, &record, vec![manifest.clone()], NodeLocation::Elsewhere, events)
@@ -169,6 +172,13 @@ impl Prepared {
             warnings.push(format!(
                 "the nodes use {address} as their DNS server, but this host does not have that address; \
                  set `nameservers` in the first network to change it"
+            ));
+        }
+        for network in self.record.spec.networks.iter().filter(|network| network.nat) {
+            warnings.push(format!(
+                "Stead provides no NAT on bare metal; in the network {}, replace `nat` with the router's address as \
+                 `gateway`",
+                network.name
             ));
         }
         if specs().any(|spec| spec.root != RootUpper::Tmpfs) {

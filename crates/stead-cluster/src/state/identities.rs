@@ -1,7 +1,13 @@
 //! Manages a cluster's CA and the certificates of the operator and the nodes.
 
 use crate::{ClusterError, Layout, Record, error::NotUp};
-use std::{collections::BTreeMap, fs, io, net::IpAddr, path::Path, time::SystemTime};
+use std::{
+    collections::BTreeMap,
+    fs, io,
+    net::IpAddr,
+    path::{Path, PathBuf},
+    time::SystemTime,
+};
 use stead_agent::{
     Identity,
     pki::{ClusterCa, PkiError, renewal_due},
@@ -53,6 +59,12 @@ impl Pki {
             nodes.insert(node.name, identity);
         }
         Ok(Self { ca, operator, nodes })
+    }
+
+    /// Returns a file of the CA that is missing although the operator's certificate exists.
+    pub(crate) fn lost_file(layout: &Layout) -> Option<PathBuf> {
+        let files = ["ca.pem", "ca.key"].map(|name| layout.pki().join(name));
+        files.into_iter().find(|file| layout.operator().exists() && !file.exists())
     }
 
     /// Writes the CA and the operator's certificate if they changed. Node certificates are written with the node specs.

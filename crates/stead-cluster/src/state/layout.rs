@@ -1,8 +1,8 @@
 //! The paths of a cluster's state files.
 //!
 //! ```text
+//! <state>/clusters/.lock-<name>    held by up, scale and down
 //! <state>/clusters/<name>/
-//!   lock            held by up, scale and down
 //!   cluster.json    the record of the desired cluster (written first, removed last)
 //!   pki/            the CA and the operator's certificate, mode 0600
 //!   layers/         mounted root layers of namespace machines

@@ -62,6 +62,9 @@ fn a_rack_is_listed_and_planned_but_not_deleted() {
         w.state.join("metal/clusters/t-listed/pki/ca.key").exists()
             && !w.state.join("clusters/t-listed").exists()
     );
+    fs::remove_file(w.state.join("metal/clusters/t-listed/pki/ca.key")).unwrap();
+    let refused = stead(&w, &lan, &["up", &file, "--dry-run"]);
+    assert!(refused.code == 2 && refused.stderr.contains("ca.key is missing"), "{refused:?}");
 }
 
 #[stead_test(vm, programs("ip", "dnsmasq"))]
