@@ -12,7 +12,7 @@ use crate::{
     text,
     text::SpecError,
 };
-use serde::{Deserialize, Serialize};
+use serde::{Deserialize, Serialize, de::IgnoredAny};
 use serde_json::Value;
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -115,6 +115,14 @@ const PACKAGES: [&str; 3] = ["iproute2", "kmod", "mount"];
 /// Converts a LinuxKit configuration into a recipe called `name`. `file` is used in error messages.
 pub fn import(file: &str, yaml: &str, name: ImageName) -> Result<Imported, SpecError> {
     let from: LinuxKit = text::from_yaml(file, yaml)?;
+    if text::from_yaml::<BTreeMap<String, IgnoredAny>>(file, yaml).is_ok_and(|keys| keys.is_empty()) {
+        return Err(SpecError::for_key(
+            file,
+            yaml,
+            "kernel",
+            "is missing, like every other LinuxKit section",
+        ));
+    }
     let mut parts = Parts::default();
     if !from.kernel.image.is_empty() {
         parts.skipped.push(format!("kernel {}: replaced by the Debian kernel", from.kernel.image));
@@ -503,7 +511,9 @@ files:
     #[test]
     fn invalid_input_is_rejected() {
         let name = || recipe_name("x.yml").unwrap();
-        assert!(import("x.yml", "services: {a: 1}", name()).is_err());
+        for yaml in ["services: {a: 1}", "", "# nothing\n", "{}"] {
+            assert!(import("x.yml", yaml, name()).is_err(), "{yaml:?}");
+        }
         assert!(recipe_name("_.yml").is_err());
     }
 
