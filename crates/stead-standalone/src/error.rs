@@ -80,7 +80,7 @@ pub enum StandaloneError {
     #[error("backend {backend} is not available on this host: {}", .missing.join(", "))]
     BackendUnavailable { backend: Backend, missing: Vec<String> },
     #[error(
-        "backend {0} needs KVM, which is not available on this host; run `stead doctor` for details, or \
+        "backend {0} needs KVM, which is not available on this host; run `stead doctor vms` for details, or \
          use `--backend qemu` for emulation"
     )]
     NoKvm(Backend),
@@ -124,7 +124,7 @@ pub enum StandaloneError {
     #[error("{path} is missing; it is the root disk of machine {name}")]
     RootDiskMissing { name: NodeName, path: PathBuf },
     #[error(
-        "machine {0} has no agent, because it boots a kernel instead of an image; use `stead machine console {0}` instead"
+        "machine {0} has no agent, because it boots a kernel or disk instead of an image; use `stead machine console {0}` instead"
     )]
     NoAgent(NodeName),
     #[error(

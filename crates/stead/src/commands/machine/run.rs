@@ -88,7 +88,7 @@ pub struct Start {
     /// Number of CPUs, or a percentage of the host's CPUs, such as 50% [default: 1]
     #[arg(long, value_name = "N|P%")]
     cpus: Option<Cpus>,
-    /// Memory size, or a percentage of the host's memory; at least 64MiB [default: 512MiB]
+    /// Memory size, or a percentage of the host's memory; at least 96MiB for an image [default: 512MiB]
     #[arg(long, value_name = "SIZE|P%")]
     memory: Option<Memory>,
     /// Attach a disk image or block device; may be repeated. The format is raw, or qcow2 if the name ends in .qcow2.
