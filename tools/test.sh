@@ -25,6 +25,7 @@ if [ -n "${CI-}" ] && [ -z "${CARGO_TARGET_DIR-}" ]; then
   key=$({ cat .cargo/config.toml; rustc -vV; } | sha256sum | cut -c 1-16)
   export CARGO_TARGET_DIR=$cache/$key
   mkdir -p "$CARGO_TARGET_DIR"
+  [ "$(du -sm "$CARGO_TARGET_DIR" | cut -f 1)" -le 12288 ] || rm -rf "$CARGO_TARGET_DIR"/*/*/incremental
   [ "$(du -sm "$CARGO_TARGET_DIR" | cut -f 1)" -le 12288 ] || find "$CARGO_TARGET_DIR" -mindepth 1 -delete
   find "$cache" -mindepth 1 -maxdepth 1 ! -name "$key" -exec rm -rf {} +
   find "$CARGO_TARGET_DIR" -depth -mindepth 1 ! -path '*/incremental/*' \( -name 'stead*' -o -name 'libstead*' -o -name 'xtask*' -o -name 'it-*' \) -exec rm -rf {} +

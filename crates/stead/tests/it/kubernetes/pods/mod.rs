@@ -7,7 +7,7 @@ use super::{DATA, IMAGE, client::Kube};
 use crate::common::{CommandOutput, World, decode_output, helm};
 use serde_json::Value;
 use std::process::Command;
-use stead_testkit::{image, parts::Parts, stead_test, wait, wait::EMULATED};
+use stead_testkit::{image, needs::is_long_run, parts::Parts, stead_test, wait, wait::EMULATED};
 
 const CLUSTER: &str = "t-pods";
 const CHART: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../charts/stead");
@@ -166,24 +166,7 @@ fn form(pods: &Pods<'_>, parts: &mut Parts) {
     });
 }
 
-fn uninstall(pods: &Pods<'_>, parts: &mut Parts, kept: &[&str]) {
-    parts.run("uninstalling leaves only the documented objects", || {
-        pods.helm(&["uninstall", RELEASE, "--wait"]);
-        // Pods are deleted after their StatefulSet.
-        let kinds = "all,configmaps,secrets,roles,rolebindings,serviceaccounts";
-        wait::within(EMULATED, &format!("only {kept:?} are left"), || {
-            let left = pods.kube.ok(&["get", kinds, "-o", "name"]);
-            left.lines().filter(|name| name.contains(RELEASE)).eq(kept.iter().copied())
-        });
-    });
-}
-
-#[stead_test(engine, exclusive("kubernetes"))]
-fn an_incus_cluster_in_pods() {
-    let w = World::new(&[IMAGE, "pod"]);
-    let pods = kubernetes(&w, "pod", 1, NESTED);
-    let mut parts = Parts::new();
-    form(&pods, &mut parts);
+fn change_members(pods: &Pods<'_>, parts: &mut Parts) {
     parts.run("a deleted pod gets its evacuated instances back", || {
         pods.kube.ok(&["delete", "pod", "lab-1"]);
         // Retry, because the pod does not exist at first.
@@ -203,6 +186,29 @@ fn an_incus_cluster_in_pods() {
         });
         pods.wait_for_members(3);
     });
+}
+
+fn uninstall(pods: &Pods<'_>, parts: &mut Parts, kept: &[&str]) {
+    parts.run("uninstalling leaves only the documented objects", || {
+        pods.helm(&["uninstall", RELEASE, "--wait"]);
+        // Pods are deleted after their StatefulSet.
+        let kinds = "all,configmaps,secrets,roles,rolebindings,serviceaccounts";
+        wait::within(EMULATED, &format!("only {kept:?} are left"), || {
+            let left = pods.kube.ok(&["get", kinds, "-o", "name"]);
+            left.lines().filter(|name| name.contains(RELEASE)).eq(kept.iter().copied())
+        });
+    });
+}
+
+#[stead_test(engine, exclusive("kubernetes"), extended)]
+fn an_incus_cluster_in_pods() {
+    let w = World::new(&[IMAGE, "pod"]);
+    let pods = kubernetes(&w, "pod", 1, NESTED);
+    let mut parts = Parts::new();
+    form(&pods, &mut parts);
+    if is_long_run() {
+        change_members(&pods, &mut parts);
+    }
     uninstall(&pods, &mut parts, &KEPT);
     parts.end();
     w.down(CLUSTER);
