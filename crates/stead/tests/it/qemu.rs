@@ -58,6 +58,24 @@ fn forks_have_their_own_identity() {
     w.down("t-forks");
 }
 
+#[stead_test(vm, programs(QEMU))]
+fn an_edited_overlay_keeps_the_boot_snapshot() {
+    let w = World::new(&["base"]);
+    let yaml = "name: t-edit\nimage: base\nnodes: 1\noverlays: [overlay]\n\
+                machine: {backend: qemu, cpus: 1, memory: 512MiB, fork: true}\n";
+    let file = w.file("t-edit", yaml);
+    fs::create_dir(w.state.join("overlay")).unwrap();
+    for text in ["first", "the second version"] {
+        fs::write(w.state.join("overlay/note"), text).unwrap();
+        w.ok(&["up", &file]);
+        assert_eq!(w.exec("t-edit", "node1", &["cat", "/note"]), text);
+        assert!(w.status("t-edit").to_string().contains("restored from a boot snapshot"));
+    }
+    let entries = fs::read_dir(w.state.join("templates")).unwrap().flatten();
+    assert_eq!(entries.filter(|entry| entry.path().is_dir()).count(), 1);
+    w.down("t-edit");
+}
+
 #[stead_test(vm, programs(QEMU, "incus"), long)]
 fn forks_form_a_cluster() {
     let w = World::new(&["incus-node"]);

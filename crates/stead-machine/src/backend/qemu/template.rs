@@ -47,6 +47,9 @@ use tokio::{
 pub(super) const TIMEOUT: Duration = Duration::from_secs(30);
 /// The interval for polling a migration.
 const POLL_INTERVAL: Duration = Duration::from_millis(2);
+/// Top layers up to this size, in bytes, are left out of a template. They are typically overlays with scripts and
+/// settings. Layers are padded to 4 KiB, so most edits keep their size, and then the template remains valid.
+const SMALL_LAYER: u64 = 1 << 20;
 
 /// A failure to create a template or to restore a machine from one.
 #[derive(Debug, thiserror::Error)]
@@ -73,17 +76,13 @@ pub(super) enum TemplateError {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Template {
     dir: PathBuf,
-    /// Whether the root filesystem is already assembled in the template. Such a template can be shared by all machines
-    /// that keep the writable layer of their root filesystem in memory.
-    has_root: bool,
 }
 
 impl Template {
     /// Returns the template that matches `vm`, whether or not it exists yet.
     pub(super) fn for_vm(vm: &Machine, templates: &Path) -> Result<Self, TemplateError> {
         let same = Path::new("/");
-        let has_root = vm.node.as_ref().is_some_and(NodeFiles::root_is_in_memory);
-        let (mut descriptors, template) = (3.., vm.template(same, has_root));
+        let (mut descriptors, template) = (3.., template_machine(vm, same));
         let mut next = || descriptors.next().unwrap_or_default();
         let netdevs = template
             .nics
@@ -92,7 +91,7 @@ impl Template {
         let qemu = template_invocation(&template, same, netdevs.collect(), 3)?;
         let program = command::find(PROGRAM.name).unwrap_or_default();
         let settings = qemu.argv.iter().map(|word| word.as_encoded_bytes());
-        Ok(Self { dir: templates::locate(templates, vm, &template, &program, settings)?, has_root })
+        Ok(Self { dir: templates::locate(templates, vm, &template, &program, settings)? })
     }
 
     /// Returns the path of the guest memory file.
@@ -106,7 +105,7 @@ impl Template {
 
     /// Creates the template if it does not exist. Cancel-safe.
     pub(super) async fn ensure(&self, vm: &Machine) -> Result<(), TemplateError> {
-        templates::ensure(&self.dir, async |new| create(vm, &vm.template(new, self.has_root)).await).await
+        templates::ensure(&self.dir, async |new| create(vm, &template_machine(vm, new)).await).await
     }
 
     /// Deletes the template. Running forks are not affected, because they keep its memory mapped.
@@ -123,6 +122,18 @@ impl Template {
     pub(super) fn fork(vm: &Machine) -> io::Result<Fork> {
         templates::identity(vm)
     }
+}
+
+/// Returns the machine that boots the template of `vm` in `dir`. It assembles the root filesystem, unless the writable
+/// layer is on a disk or there are [small overlays](SMALL_LAYER). Each fork then assembles its own.
+fn template_machine(vm: &Machine, dir: &Path) -> Machine {
+    let Some(node) = &vm.node else { return vm.template(dir, false) };
+    let layers = vm.drives.iter().take(node.layers as usize).rev();
+    let small = layers.take_while(|layer| layer.visible_size().is_ok_and(|size| size <= SMALL_LAYER)).count();
+    // The lowest one is normally the image's own `files` layer. A wrong guess costs only time.
+    let small = small.saturating_sub(1);
+    let shared = NodeFiles { layers: node.layers - small as u32, ..node.clone() };
+    Machine { node: Some(shared), ..vm.clone() }.template(dir, small == 0 && node.root_is_in_memory())
 }
 
 /// Returns a pipe for QEMU to inherit, which streams a file that was written by [`save`]. A pipe is needed because QEMU

@@ -49,7 +49,7 @@ pub(super) fn wait(spec_drive: &Path, sys_block: &Path) -> io::Result<()> {
         thread::sleep(POLL_INTERVAL);
     }
     invalidate_cache(&drive)?;
-    // The layer drives are unchanged, so their caches stay valid.
+    // A mounted layer is unchanged. Any other layer is not open, so the kernel has no cache for it.
     for (_, drive) in disks::serials(sys_block).iter().filter(|(serial, _)| !disks::is_machine_drive(serial))
     {
         invalidate_cache(&File::open(drive)?)?;
