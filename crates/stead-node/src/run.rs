@@ -10,7 +10,7 @@ use crate::{
         modules::Module,
         netboot,
         network::{dhcp, files, netlink::Netlink},
-        power, rescue, services,
+        ntp, power, rescue, services,
         services::Supervisor,
         slots,
         state::{BootState, Mode, Upper},
@@ -207,6 +207,9 @@ async fn boot(state: &BootState, handle: &Handle) -> Booted {
     handle.set_phase(NodePhase::Starting);
     services::run_onboot(&system.onboot, handle, &tree).await;
     lxcfs::settled_for_autostart(&system, handle).await;
+    if !in_namespace && system.services.iter().any(|service| service.name.as_str() == ntp::SERVICE) {
+        tokio::spawn(ntp::monitor(handle.clone()));
+    }
     let supervisor = Supervisor::start(system.services, handle, &tree);
     if !in_namespace || engine.is_some() {
         tokio::spawn(disks::health::monitor(handle.clone()));

@@ -6,6 +6,7 @@
 
 mod bytes;
 pub mod cgroup;
+pub mod clock;
 pub mod command;
 mod error;
 pub mod file_lock;

@@ -14,6 +14,7 @@ pub(crate) mod lxcfs;
 pub(crate) mod modules;
 pub(crate) mod netboot;
 pub(crate) mod network;
+pub(crate) mod ntp;
 pub(crate) mod power;
 pub(crate) mod rescue;
 pub mod services;

@@ -6,8 +6,36 @@ use super::{
     stead_in_netns, try_a_broken_image,
 };
 use crate::common::{World, decode_output};
-use std::{fs, fs::File, io::Write, os::unix::net::UnixStream, process::Command, time::SystemTime};
+use std::{
+    fs,
+    fs::File,
+    io::Write,
+    os::unix::net::UnixStream,
+    process::{Child, Command},
+    time::SystemTime,
+};
 use stead_testkit::{host::run, stead_test, wait};
+
+/// The chrony of the image `metal`, serving this host's time on a test network. It is killed when dropped.
+struct NtpServer(Child);
+
+impl NtpServer {
+    fn start(w: &World, lan: &Lan) -> Self {
+        let image = json(w, lan, &["image", "show", "metal", "--json"]);
+        let root = w.state.join("ntp").display().to_string();
+        run("unsquashfs", &["-q", "-n", "-d", &root, image["paths"]["layer base"].as_str().unwrap()]);
+        let mut command = in_netns(lan.name, "chroot");
+        // With -x, it never adjusts this host's clock.
+        command.args([&root, "chronyd", "-x", "-d", "-u", "root", "local", "allow", "pidfile /chronyd.pid"]);
+        Self(command.spawn().unwrap())
+    }
+}
+
+impl Drop for NtpServer {
+    fn drop(&mut self) {
+        let _ = self.0.kill().and_then(|()| self.0.wait());
+    }
+}
 
 #[stead_test(vm, programs(QEMU, "ip", "dnsmasq", "grub-mkimage", "ssh", "ssh-keygen"), long)]
 fn a_small_pc_with_a_flat_battery_boots_from_its_sd_card() {
@@ -61,6 +89,16 @@ fn a_small_pc_with_a_flat_battery_boots_from_its_sd_card() {
     let time: u64 = ssh("key", "date +%s").stdout.trim().parse().unwrap();
     assert!(SystemTime::UNIX_EPOCH.elapsed().unwrap().as_secs().abs_diff(time) < 2 * 86_400);
     assert_eq!(json(&w, &lan, &["ls", "--json"])[0]["running"], 1);
+
+    let is_warned = || stead(&w, &lan, &["status"]).stdout.contains("the clock is not synchronised");
+    machine.expect_output("the clock is not synchronised");
+    assert!(is_warned());
+    let _ntp = NtpServer::start(&w, &lan);
+    let add = "echo server 10.99.0.1 iburst >/etc/chrony/sources.d/lan.sources && chronyc reload sources";
+    assert_eq!(ssh("key", &format!("{add} && chronyc waitsync 120 1 0 1")).code, 0);
+    let time: u64 = ssh("key", "date +%s").stdout.trim().parse().unwrap();
+    assert!(SystemTime::UNIX_EPOCH.elapsed().unwrap().as_secs().abs_diff(time) < 60);
+    wait::within(wait::EMULATED, "the warning is cleared", || !is_warned());
 
     // The watchdog leaves a healthy machine alone, and resets one whose kernel hangs.
     assert_eq!(ssh("key", "sleep 30").code, 0);
