@@ -3,6 +3,7 @@
 //! Most results are compared with a floor: a baseline without Stead that is measured in the same run. The benchmarks
 //! themselves are in [`rows`].
 
+mod host;
 mod measure;
 mod row;
 mod rows;
@@ -83,6 +84,11 @@ const BENCHMARKS: &[Benchmark] = &[
         run: rows::kubernetes::run,
     },
     Benchmark {
+        name: "peer",
+        description: "three Kubernetes nodes against kind: start, idle usage, loading an image, teardown",
+        run: rows::peer::run,
+    },
+    Benchmark {
         name: "snapshots",
         description: "Kubernetes and Incus clusters from a snapshot, and ten copies at once",
         run: rows::snapshots::run,
@@ -120,7 +126,11 @@ const BENCHMARKS: &[Benchmark] = &[
         run: rows::switch::run,
     },
     Benchmark { name: "pods", description: "a pod's start, memory and LAN, emulated", run: rows::pods::run },
-    Benchmark { name: "agent", description: "the agent's memory and size", run: rows::agent::run },
+    Benchmark {
+        name: "agent",
+        description: "the agent's memory; the binaries' sizes",
+        run: rows::agent::run,
+    },
     Benchmark { name: "moves", description: "downtime of a container during a move", run: rows::moves::run },
     Benchmark {
         name: "monitor",

@@ -7,11 +7,6 @@ use crate::bench::{
 use anyhow::{Context, Result};
 use std::{fs, io};
 
-/// The goal for a full run on two CPUs with no cached builds.
-const COLD_GOAL_S: f64 = 45.0 * 60.0;
-/// The goal for a full run with third-party crates and images cached.
-const WARM_GOAL_S: f64 = 20.0 * 60.0;
-
 pub fn run(bench: &Bench) -> Result<Vec<Row>> {
     let file = bench.root.join("build/test/steps");
     match fs::read_to_string(&file) {
@@ -31,12 +26,7 @@ fn rows(steps: &str) -> Result<Vec<Row>> {
         let (Some(step), Some(Ok(seconds))) = (words.next(), words.next().map(str::parse::<f64>)) else {
             anyhow::bail!("invalid line in build/test/steps: {line:?}");
         };
-        let name = format!("ci: {step}");
-        rows.push(match step {
-            "all-cold" => Row::limited(name, "s", seconds, COLD_GOAL_S),
-            "all-warm" => Row::limited(name, "s", seconds, WARM_GOAL_S),
-            _ => Row::without_goal(name, "s", seconds),
-        });
+        rows.push(Row::without_goal(format!("ci: {step}"), "s", seconds));
     }
     if !rows.iter().any(|r| r.name.starts_with("ci: all-")) {
         return Err(Skip("the last `make test` of this checkout did not finish".into()).into());
@@ -49,18 +39,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn steps_are_listed_and_their_sum_has_a_goal() {
+    fn steps_are_listed() {
         let parsed = rows("deps 3 0\ntests 700 0\nall-warm 1201 0\n").unwrap();
-        let actual: Vec<(&str, f64, Option<f64>, bool)> =
-            parsed.iter().map(|r| (r.name.as_str(), r.measured, r.goal, r.holds)).collect();
-        assert_eq!(
-            actual,
-            [
-                ("ci: deps", 3.0, None, true),
-                ("ci: tests", 700.0, None, true),
-                ("ci: all-warm", 1201.0, Some(1200.0), false)
-            ]
-        );
+        let actual: Vec<(&str, f64)> = parsed.iter().map(|r| (r.name.as_str(), r.measured)).collect();
+        assert_eq!(actual, [("ci: deps", 3.0), ("ci: tests", 700.0), ("ci: all-warm", 1201.0)]);
         assert!(rows("deps three 0\n").is_err());
         assert!(rows("deps 3 0\n").unwrap_err().is::<Skip>());
     }

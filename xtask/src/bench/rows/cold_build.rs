@@ -2,20 +2,21 @@
 
 use crate::bench::{
     Bench,
-    measure::{interleaved, output, seconds},
+    measure::{interleaved, median, output, seconds},
     row::{Row, Skip},
     stead::{needs_program, needs_root},
 };
 use anyhow::{Context, Result, anyhow};
-use std::{fs, process::Command};
+use std::{fs, path::Path, process::Command};
 use stead_model::{
     Recipe,
     recipe::{Base, Debian},
 };
 
-/// The maximum ratio of the `image build` time to that of the manual commands. The margin covers the kernel, initrd,
-/// manifest and overlays, which only `image build` produces.
-const GOAL: f64 = 1.2;
+/// The maximum ratio of the `image build` time to that of the manual commands, which produce no kernel and no initrd.
+const GOAL: f64 = 1.0;
+/// The same for the next build in that store, with one more package.
+const ADDED_GOAL: f64 = 0.4;
 const IMAGE: &str = "incus-node";
 
 pub fn run(bench: &Bench) -> Result<Vec<Row>> {
@@ -28,13 +29,26 @@ pub fn run(bench: &Bench) -> Result<Vec<Row>> {
     let Base::Debian(debian) = recipe.base else {
         return Err(anyhow!(Skip(format!("{IMAGE} is not built from Debian packages"))));
     };
+    let mut added = Vec::new();
     let measured = || {
         let state = tempfile::tempdir()?;
-        seconds(|| output(bench.stead(["image", "build"]).arg(&file).env("STEAD_STATE_DIR", state.path())))
+        let build = |recipe: &Path| {
+            seconds(|| {
+                output(bench.stead(["image", "build"]).arg(recipe).env("STEAD_STATE_DIR", state.path()))
+            })
+        };
+        let (cold, more) = (build(&file)?, state.path().join("more.yaml"));
+        let base = format!("{{debian: {{suite: {}, packages: [hello]}}}}", debian.suite);
+        fs::write(&more, format!("name: more\nextends: {IMAGE}\nbase: {base}\n"))?;
+        added.push(build(&more)?);
+        Ok(cold)
     };
     let floor = || by_hand(&debian);
     let (measured, floor) = interleaved(bench.slow_runs(), measured, floor)?;
-    Ok(vec![Row::against(format!("cold build of {IMAGE}"), "s", measured, floor, GOAL)])
+    Ok(vec![
+        Row::against(format!("cold build of {IMAGE}"), "s", measured, floor, GOAL),
+        Row::against("the same with one more package", "s", median(added), floor, ADDED_GOAL),
+    ])
 }
 
 /// Times the equivalent manual commands, with the same packages, variant and compression.

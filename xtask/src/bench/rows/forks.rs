@@ -5,10 +5,10 @@ use crate::bench::{Bench, measure::interleaved, row::Row, stead::needs_root};
 use anyhow::{Context, Result};
 use std::fs;
 
-/// The goal for three forks to become ready, in seconds.
-const THREE_GOAL_S: f64 = 1.2;
-/// The goal for each additional fork, in seconds.
-const MORE_GOAL_S: f64 = 0.3;
+/// The maximum ratio of the time for three forks to that for three cold boots.
+const THREE_GOAL: f64 = 0.11;
+/// The maximum ratio of the time for each additional fork to a third of the time for three cold boots.
+const MORE_GOAL: f64 = 0.085;
 /// The maximum ratio of a fork's memory to that of a cold-booted machine.
 const MEMORY_GOAL: f64 = 0.35;
 /// The number of forks in the large run.
@@ -47,9 +47,14 @@ pub fn run(bench: &Bench) -> Result<Vec<Row>> {
     let (forks, booted) = interleaved(bench.runs, &mut fork, &mut boot)?;
     let (many, of_many) = up("bench-forks", MANY, true)?;
     Ok(vec![
-        Row::limited("3 forks ready", "s", forks, THREE_GOAL_S),
-        Row::without_goal("3 cold-booted machines ready", "s", booted),
-        Row::limited("each additional fork", "s", (many - forks) / (MANY - 3) as f64, MORE_GOAL_S),
+        Row::against("3 forks ready", "s", forks, booted, THREE_GOAL),
+        Row::against(
+            "each additional fork",
+            "s",
+            (many - forks) / (MANY - 3) as f64,
+            booted / 3.0,
+            MORE_GOAL,
+        ),
         Row::against("memory of a fork", "MiB", forked, cold, MEMORY_GOAL),
         Row::without_goal(format!("memory per fork with {MANY} forks"), "MiB", of_many),
     ])

@@ -1,13 +1,18 @@
 //! Measures how `up` of an Incus cluster scales with 1, 3, 6 and 12 nodes, and how long the twelfth member takes to
 //! join.
 
-use crate::bench::{Bench, measure::median, row::Row, stead::needs_root};
+use crate::bench::{
+    Bench,
+    measure::{median, repeated},
+    row::Row,
+    stead::needs_root,
+};
 use anyhow::{Context, Result, ensure};
 use serde_json::Value;
 
 const SIZES: [usize; 4] = [1, 3, 6, 12];
-/// The goal for the time between the last two members coming online, in seconds.
-const GOAL: f64 = 0.5;
+/// The maximum ratio of the time between the last two members coming online to the baseline of `warm-up`.
+const GOAL: f64 = 0.37;
 
 pub fn run(bench: &Bench) -> Result<Vec<Row>> {
     needs_root()?;
@@ -37,7 +42,8 @@ pub fn run(bench: &Bench) -> Result<Vec<Row>> {
         let each = (took[1] - took[0]) / (more - fewer) as f64;
         rows.push(Row::without_goal(format!("each added node, {fewer} to {more}"), "s", each));
     }
-    rows.push(Row::limited("the 12th member, after the 11th", "s", median(last), GOAL));
+    let floor = repeated(bench.runs, || super::warm_up::floor(bench, None))?;
+    rows.push(Row::against("the 12th member, after the 11th", "s", median(last), floor, GOAL));
     Ok(rows)
 }
 

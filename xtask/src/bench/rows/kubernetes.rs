@@ -18,12 +18,12 @@ use std::{
 };
 
 /// The maximum ratio of the time for `up` to the time for the baseline script.
-const UP_GOAL: f64 = 1.25;
+const UP_GOAL: f64 = 0.35;
 /// The maximum ratio of the time for `up` with kubeadm to the time without kubeadm.
 const KUBEADM_GOAL: f64 = 2.0;
-/// The goals for adding a worker and for rebooting all nodes, in seconds.
-const WORKER_GOAL_S: f64 = 3.0;
-const REBOOT_GOAL_S: f64 = 10.0;
+/// The maximum ratios of adding a worker, and of rebooting all nodes, to the time for the baseline script.
+const WORKER_GOAL: f64 = 0.25;
+const REBOOT_GOAL: f64 = 0.8;
 /// The goals for an idle node's anonymous and kernel memory, in MiB.
 const CONTROL_PLANE_GOAL_MIB: f64 = 300.0;
 const WORKER_GOAL_MIB: f64 = 60.0;
@@ -81,8 +81,9 @@ pub fn run(bench: &Bench) -> Result<Vec<Row>> {
     needs_root()?;
     bench.image("kubernetes-node")?;
     let mut rows = up(bench)?;
-    rows.extend(idle(bench)?);
-    rows.push(reboot(bench)?);
+    let floor = rows[0].floor.context("`up` has no baseline")?;
+    rows.extend(idle(bench, floor)?);
+    rows.push(reboot(bench, floor)?);
     let many = bench.cluster(NAME, MANY)?;
     rows.push(Row::without_goal("1 control plane and 20 workers up", "s", many.up()?));
     Ok(rows)
@@ -168,7 +169,7 @@ fn kubectl(bench: &Bench, arguments: &[&str]) -> Result<String> {
 }
 
 /// Measures adding a worker, and the resource usage of idle nodes.
-fn idle(bench: &Bench) -> Result<Vec<Row>> {
+fn idle(bench: &Bench, floor: f64) -> Result<Vec<Row>> {
     let cluster = bench.cluster(NAME, FILE)?;
     cluster.up()?;
     wait_for_dns(bench)?;
@@ -179,7 +180,7 @@ fn idle(bench: &Bench) -> Result<Vec<Row>> {
     sleep(SAMPLE_PERIOD);
     let busy = (cpu_ms("node1")? - before) / started.elapsed().as_millis() as f64 * 100.0;
     Ok(vec![
-        Row::limited("one added worker, Ready", "s", worker, WORKER_GOAL_S),
+        Row::against("one added worker, Ready", "s", worker, floor, WORKER_GOAL),
         Row::limited("idle control plane's memory", "MiB", memory_mib("node1")?, CONTROL_PLANE_GOAL_MIB),
         Row::limited("idle worker's memory", "MiB", memory_mib("node4")?, WORKER_GOAL_MIB),
         Row::limited("idle control plane's CPU usage", "%", busy, IDLE_GOAL),
@@ -198,7 +199,7 @@ fn wait_for_dns(bench: &Bench) -> Result<()> {
 }
 
 /// Reboots all nodes concurrently and measures the time until pods respond through a Service.
-fn reboot(bench: &Bench) -> Result<Row> {
+fn reboot(bench: &Bench, floor: f64) -> Result<Row> {
     let cluster = bench.cluster(NAME, PERSISTENT)?;
     cluster.up()?;
     wait_for_dns(bench)?;
@@ -215,7 +216,7 @@ fn reboot(bench: &Bench) -> Result<Row> {
         cluster.up()?;
         wait_for_dns(bench)
     })?;
-    Ok(Row::limited("reboot of 3 nodes, pods responding", "s", took, REBOOT_GOAL_S))
+    Ok(Row::against("reboot of 3 nodes, pods responding", "s", took, floor, REBOOT_GOAL))
 }
 
 /// Returns a node's cgroup directory for `controller`, with either cgroup v2 or v1.

@@ -10,26 +10,33 @@ use anyhow::{Context, Result};
 use std::{
     io::{BufRead, BufReader, Write},
     net::TcpStream,
-    process::{Child, Stdio},
+    process::{Child, Command, Stdio},
     time::Duration,
 };
 
 const NAME: &str = "bench-lab";
 const ZONES: usize = 20;
 const NODES_IN_A_ZONE: usize = 25;
-const UP_GOAL_S: f64 = 15.0;
-const FAULT_GOAL_MS: f64 = 50.0;
+/// The maximum ratio of the duration of `up` to the CPU time for starting as many bare processes.
+const UP_GOAL: f64 = 3.6;
+/// The maximum ratio of the duration of `net fault` to that of `ip link set` in the same network namespace.
+const FAULT_GOAL: f64 = 10.0;
 
 pub fn run(bench: &Bench) -> Result<Vec<Row>> {
     let cluster = bench.cluster(NAME, &file())?;
     bench.image("base")?;
+    let floor = super::thousand::floor_cpu_s(bench, ZONES * (NODES_IN_A_ZONE + 1))?;
     // A single run is enough, because it takes long enough to average out noise.
     let up = cluster.up()?;
     cluster.check_healthy(ZONES * (NODES_IN_A_ZONE + 1))?;
     // The trace fails unless the packet passes through both routers.
     output(&mut bench.stead(["net", "trace", NAME, "a0-n1", &format!("a{}-n1", ZONES - 1)]))?;
     let nodes = ZONES * NODES_IN_A_ZONE;
-    let mut rows = vec![Row::limited(format!("{nodes} nodes behind {ZONES} routers up"), "s", up, UP_GOAL_S)];
+    let mut rows =
+        vec![Row::against(format!("{nodes} nodes behind {ZONES} routers up"), "s", up, floor, UP_GOAL)];
+    let mut ip = Command::new("ip");
+    ip.args(["-n", &format!("stead-{NAME}"), "link", "set", "lo", "up"]);
+    let ip_ms = 1000.0 * repeated(ZONES, || seconds(|| output(&mut ip)))?;
     for fault in [&["--down"][..], &["--delay", "20ms"]] {
         let mut times = Vec::new();
         for zone in 0..ZONES {
@@ -37,7 +44,13 @@ pub fn run(bench: &Bench) -> Result<Vec<Row>> {
             times.push(1000.0 * seconds(|| output(bench.stead(["net", "fault", NAME, &link]).args(fault)))?);
             output(&mut bench.stead(["net", "heal", NAME, &link]))?;
         }
-        rows.push(Row::limited(format!("net fault {}", fault.join(" ")), "ms", median(times), FAULT_GOAL_MS));
+        rows.push(Row::against(
+            format!("net fault {}", fault.join(" ")),
+            "ms",
+            median(times),
+            ip_ms,
+            FAULT_GOAL,
+        ));
     }
     let mut graph = bench.stead(["graph", NAME, "--serve"]).stdout(Stdio::piped()).spawn()?;
     let shown = page_latency(bench, &mut graph);

@@ -13,6 +13,7 @@ pub mod lab;
 pub mod monitor;
 pub mod moves;
 pub mod overlay;
+pub mod peer;
 pub mod placement;
 pub mod pods;
 pub mod qemu_boot;

@@ -17,8 +17,8 @@ use stead_testkit::{
     fake::{Fake, Usage},
 };
 
-/// The goal for one probe run, in seconds. OpenNebula's daemon (oned) polls its hosts every few seconds.
-const GOAL_S: f64 = 1.0;
+/// The maximum ratio of one probe run to listing the instances. OpenNebula's daemon polls its hosts every few seconds.
+const GOAL: f64 = 10.0;
 const INSTANCES: usize = 500;
 
 pub fn run(bench: &Bench) -> Result<Vec<Row>> {
@@ -60,5 +60,6 @@ pub fn run(bench: &Bench) -> Result<Vec<Row>> {
         std::thread::sleep(std::time::Duration::from_millis(200));
         seconds(run_probe)
     })?;
-    Ok(vec![Row::limited("OpenNebula probe of 500 instances", "s", measured, GOAL_S)])
+    let floor = repeated(bench.runs, || seconds(|| Ok(runtime.block_on(fake.client().instances())?)))?;
+    Ok(vec![Row::against("OpenNebula probe of 500 instances", "s", measured, floor, GOAL)])
 }

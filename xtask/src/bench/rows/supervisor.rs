@@ -2,7 +2,7 @@
 
 use crate::bench::{
     Bench,
-    measure::{median, output},
+    measure::{median, output, repeated, seconds},
     row::Row,
     stead::needs_program,
 };
@@ -21,8 +21,8 @@ use std::{
 };
 
 const QEMU: &str = "qemu-system-x86_64";
-/// The goal for the time from the command to QEMU's first instruction, in seconds.
-const START_GOAL_S: f64 = 0.005;
+/// The maximum ratio of the time until QEMU's first instruction to the run time of `qemu-system-x86_64 --version`.
+const START_GOAL: f64 = 0.5;
 /// The goal for the supervisor's private memory, in MiB. The binary's pages are shared between supervisors.
 const MEMORY_GOAL_MIB: f64 = 4.0;
 const TIMEOUT: Duration = Duration::from_secs(20);
@@ -65,8 +65,9 @@ pub fn run(bench: &Bench) -> Result<Vec<Row>> {
         private.push(mib("RssAnon:")?);
         resident.push(mib("VmRSS:")?);
     }
+    let floor = repeated(RUNS, || seconds(|| output(Command::new(&qemu).arg("--version"))))?;
     Ok(vec![
-        Row::limited("machine run to QEMU's start", "s", median(times), START_GOAL_S),
+        Row::against("machine run to QEMU's start", "ms", median(times) * 1e3, floor * 1e3, START_GOAL),
         Row::limited("the supervisor's own memory", "MiB", median(private), MEMORY_GOAL_MIB),
         Row::without_goal("including its binary's pages", "MiB", median(resident)),
     ])

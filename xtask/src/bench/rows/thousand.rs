@@ -3,23 +3,36 @@
 //!
 //! CPU time and memory are measured host-wide to include the kernel's share, so the host must be otherwise idle.
 
-use crate::bench::{Bench, measure::seconds, row::Row};
-use anyhow::{Context, Result};
-use std::fs;
+use crate::bench::{
+    Bench,
+    host::{available_mib, busy_ms},
+    measure::seconds,
+    row::Row,
+};
+use anyhow::{Context, Result, ensure};
+use std::{
+    io::{BufRead, BufReader},
+    process::{Command, Stdio},
+    thread::sleep,
+    time::Duration,
+};
 
 const NODES: usize = 1000;
-/// The goal for the CPU time of `up` per node, in milliseconds.
-const CPU_GOAL_MS: f64 = 8.0;
+/// The maximum ratio of the CPU time of `up` to that of [`floor_cpu_s`].
+const CPU_GOAL: f64 = 2.5;
 /// The goal for the memory per node, in MiB.
 const MEMORY_GOAL_MIB: f64 = 2.0;
-/// The goals for `status` and `down` of the entire cluster, in seconds.
-const STATUS_GOAL_S: f64 = 1.0;
-const DOWN_GOAL_S: f64 = 5.0;
+/// The maximum ratios of the durations of `status` and `down` to the same CPU time.
+const STATUS_GOAL: f64 = 0.125;
+const DOWN_GOAL: f64 = 0.625;
+/// How long the kernel takes to free a thousand network namespaces, which it does in the background.
+const CLEANUP: Duration = Duration::from_secs(15);
 
 pub fn run(bench: &Bench) -> Result<Vec<Row>> {
     let file = format!("image: base\nnodes: {NODES}\nmachine: {{ backend: namespace }}\nengine: none\n");
     let cluster = bench.cluster("bench-thousand", &file)?;
     bench.image("base")?;
+    let floor = floor_cpu_s(bench, NODES)?;
     // A single run is enough, because it takes long enough to average out noise.
     let (busy, available) = (busy_ms()?, available_mib()?);
     let up = cluster.up()?;
@@ -30,25 +43,22 @@ pub fn run(bench: &Bench) -> Result<Vec<Row>> {
     let each = NODES as f64;
     Ok(vec![
         Row::without_goal(format!("{NODES} base nodes up and ready"), "s", up),
-        Row::limited("CPU time per node", "ms", cpu / each, CPU_GOAL_MS),
+        Row::against("CPU time per node", "ms", cpu / each, floor * 1000.0 / each, CPU_GOAL),
         Row::limited("memory per node", "MiB", memory / each, MEMORY_GOAL_MIB),
-        Row::limited("status of all", "s", status, STATUS_GOAL_S),
-        Row::limited("down of all", "s", down, DOWN_GOAL_S),
+        Row::against("status of all", "s", status, floor, STATUS_GOAL),
+        Row::against("down of all", "s", down, floor, DOWN_GOAL),
     ])
 }
 
-/// Returns the host's CPU time since boot in milliseconds, excluding idle and iowait. /proc/stat counts in hundredths
-/// of a second (proc_stat(5)).
-fn busy_ms() -> Result<f64> {
-    let stat = fs::read_to_string("/proc/stat").context("cannot read /proc/stat")?;
-    let line = stat.lines().next().unwrap_or_default();
-    let ticks: Vec<f64> = line.split_whitespace().skip(1).take(8).filter_map(|n| n.parse().ok()).collect();
-    Ok(ticks.iter().enumerate().filter(|(i, _)| ![3, 4].contains(i)).map(|(_, t)| t * 10.0).sum())
-}
-
-fn available_mib() -> Result<f64> {
-    let text = fs::read_to_string("/proc/meminfo").context("cannot read /proc/meminfo")?;
-    let line = text.lines().find_map(|l| l.strip_prefix("MemAvailable:"));
-    let kib = line.and_then(|l| l.split_whitespace().next()?.parse::<f64>().ok());
-    Ok(kib.context("/proc/meminfo has no MemAvailable")? / 1024.0)
+/// Returns the CPU time for starting `count` bare processes in the namespaces of a node.
+pub(super) fn floor_cpu_s(bench: &Bench, count: usize) -> Result<f64> {
+    let (busy, mut line) = (busy_ms()?, String::new());
+    let mut command = Command::new(bench.root.join("bench/floor-namespaces.sh"));
+    let mut script = command.arg(count.to_string()).stdin(Stdio::piped()).stdout(Stdio::piped()).spawn()?;
+    BufReader::new(script.stdout.take().context("stdout is not piped")?).read_line(&mut line)?;
+    let used = busy_ms()? - busy;
+    // Waiting closes the script's stdin.
+    ensure!(script.wait()?.success() && line == "ready\n", "{command:?} failed");
+    sleep(CLEANUP);
+    Ok(used / 1000.0)
 }

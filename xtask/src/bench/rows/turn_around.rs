@@ -16,8 +16,10 @@ use crate::bench::{
 use anyhow::{Context, Result, anyhow, ensure};
 use std::{fs, path::Path, process::Command, thread};
 
-/// Stead must be at least five times as fast.
+/// The maximum ratio to the baseline for namespace nodes.
 const GOAL: f64 = 0.2;
+/// The same for forks, which are VMs like the baseline.
+const FORK_GOAL: f64 = 0.5;
 const NAME: &str = "bench-turn";
 const NODES: usize = 3;
 const FILE: &str = "etc/stead-bench";
@@ -56,7 +58,7 @@ pub fn run(bench: &Bench) -> Result<Vec<Row>> {
     let baseline = median((1..=bench.slow_runs()).map(baseline).collect::<Result<_>>()?);
     Ok(vec![
         Row::against("overlay changed, 3 nodes up again", "s", in_namespaces, baseline, GOAL),
-        Row::compared("overlay changed, 3 QEMU forks up again", "s", as_forks, baseline),
+        Row::against("overlay changed, 3 QEMU forks up again", "s", as_forks, baseline, FORK_GOAL),
     ])
 }
 
