@@ -66,7 +66,7 @@ test-fast: ## the tests that need no root, including the command-line snapshots
 test-long: ## all other tests, with many more injected faults, on release binaries (root; takes hours)
 	@tools/test.sh long
 
-test-hosts: ## the .deb on an emulated host with systemd, AppArmor and KVM (root; 100 minutes without arm64 and the chart); DIRECT=1 uses this machine; ONLY=name
+test-hosts: ## the .deb on an emulated host with systemd, AppArmor and KVM (root; two hours without arm64 and the chart); DIRECT=1 uses this machine; ONLY=name
 	@tools/test-hosts.sh $(ONLY)
 
 test-placement: ## the placement scriptlet in an interpreter of its language (two minutes to build)
