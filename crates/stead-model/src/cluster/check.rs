@@ -374,9 +374,6 @@ fn check_mac_addresses(spec: &ClusterSpec) -> Result<(), KeyError> {
             if mac.0[0] & 1 != 0 {
                 return fail(key, format!("{mac} is a multicast address"));
             }
-            if mac.0 == [0; 6] {
-                return fail(key, format!("{mac} is not a valid address for an interface"));
-            }
             if mac.0.starts_with(&GENERATED_MAC_PREFIX) {
                 return fail(key, format!("{mac} is in the range that Stead reserves for virtual machines"));
             }

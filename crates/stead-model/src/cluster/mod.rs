@@ -865,8 +865,6 @@ mod tests {
         assert!(error.contains("is already used by a"), "{error}");
         let group = read(["01:54:00:00:00:0a", "52:54:00:00:00:0b"]).unwrap_err().to_string();
         assert!(group.contains("multicast"), "{group}");
-        let zero = read(["00:00:00:00:00:00", "52:54:00:00:00:0b"]).unwrap_err().to_string();
-        assert!(zero.contains("not a valid address"), "{zero}");
         let computed = read(["02:ad:00:00:00:0a", "52:54:00:00:00:0b"]).unwrap_err().to_string();
         assert!(computed.contains("virtual machines"), "{computed}");
     }

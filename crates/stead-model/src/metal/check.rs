@@ -115,6 +115,9 @@ fn unsupported(
 fn interface_problems(spec: &ClusterSpec, entries: &[NodeEntry]) -> Vec<(String, String)> {
     let mut found = Vec::new();
     for (at, (entry, node)) in entries.iter().zip(spec.resolve()).enumerate() {
+        if entry.mac.iter().chain(entry.macs.values()).any(|mac| mac.0 == [0; 6]) {
+            found.push((format!("nodes[{at}]"), "00:00:00:00:00:00 is not a valid MAC address".to_owned()));
+        }
         let mut taken = BTreeSet::from_iter(spec.networks.first().map(|network| &network.name));
         for (i, network) in spec.networks.iter().enumerate().skip(1) {
             let Some(nic) = node.nics.iter().find(|nic| nic.network == network.name) else { continue };
@@ -179,6 +182,7 @@ mod tests {
             ("machine: {kernel_arguments: ['a=${ip}']}", 6, "machine.kernel_arguments"),
             ("roles: {web: {machine: {fork: true}}}", 6, "roles.web.machine.fork"),
             ("- {name: c}", 6, "nodes[2]"),
+            ("- {name: c, mac: '00:00:00:00:00:00'}", 6, "nodes[2]"),
             ("publish: ['127.0.0.1:80:a:80']", 6, "publish"),
             ("faults: [{link: 'a:lan', down: true}]", 6, "faults"),
             ("links: [{between: [a, b], ipv4: 10.1.0.0/24}]", 6, "links"),
