@@ -51,7 +51,8 @@ impl Runtime {
     /// Returns the command that imports an image archive from stdin.
     pub fn import_command(self) -> Vec<String> {
         let words: &[&str] = match self {
-            Self::Containerd => &["ctr", "--namespace=k8s.io", "images", "import", "-"],
+            // Without `--local`, containerd 2 streams the archive in 32 KiB messages, which takes much longer.
+            Self::Containerd => &["ctr", "--namespace=k8s.io", "images", "import", "--local", "-"],
             // CRI-O has no import command, but it shares its storage with podman.
             Self::Crio => &["podman", "load", "--quiet"],
         };
