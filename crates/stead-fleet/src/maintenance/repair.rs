@@ -131,8 +131,7 @@ impl fmt::Display for StaleTransferDir {
 
 /// Returns the command that lists transfer directories older than the running daemon. The modification time of the
 /// guest API socket serves as the daemon's start time.
-fn find_stale_dirs_command(dialect: Dialect, pools: &[&str]) -> Command {
-    let directory = dialect.facts().directory;
+fn find_stale_dirs_command(dialect: Dialect, directory: &str, pools: &[&str]) -> Command {
     let socket = match dialect {
         Dialect::Incus => "guestapi/sock",
         Dialect::Lxd => "devlxd/sock",
@@ -167,7 +166,8 @@ pub(super) async fn find_stale_dirs(
         }
         let listed = async {
             let host = MemberHost::connect(shell, &name, client.dialect(), &facts.fingerprint).await?;
-            host.run(&find_stale_dirs_command(client.dialect(), &pools)).await
+            let directory = pools_parent(shell, &name.0, client.dialect()).await;
+            host.run(&find_stale_dirs_command(client.dialect(), directory, &pools)).await
         };
         match listed.await {
             Ok(output) => found.extend(
@@ -542,7 +542,7 @@ mod tests {
 
     #[test]
     fn stale_transfer_dir_commands() {
-        let find = find_stale_dirs_command(Dialect::Lxd, &["one"]).to_string();
+        let find = find_stale_dirs_command(Dialect::Lxd, "/var/lib/lxd", &["one"]).to_string();
         assert!(find.starts_with("find /var/lib/lxd/storage-pools/one/containers "), "{find}");
         assert!(find.ends_with("-name 'migration.*' '!' -newer /var/lib/lxd/devlxd/sock"), "{find}");
         let stale = StaleTransferDir { member: MemberName("a".into()), path: "/p/migration.1".into() };
