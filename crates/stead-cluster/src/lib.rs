@@ -62,9 +62,12 @@ impl Host {
     pub fn stores(&self) -> Stores {
         Stores::new(&self.state_dir, &self.user_dir)
     }
-    /// Returns the directory of keys, journals and backups for `stead fleet`.
+    /// Returns the directory of keys, journals and backups for `stead fleet`. An ordinary user has their own, unless
+    /// they have been given write access to the host's.
     pub fn fleet(&self) -> PathBuf {
-        self.state_dir.join("fleet")
+        let shared = self.state_dir.join("fleet");
+        let is_writable = rustix::fs::access(&shared, rustix::fs::Access::WRITE_OK).is_ok();
+        if is_writable { shared } else { self.user_dir.join("fleet") }
     }
     /// Returns the directory of boot snapshots.
     pub fn templates(&self) -> PathBuf {
