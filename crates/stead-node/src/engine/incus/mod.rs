@@ -67,7 +67,7 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// The delay between polls is at least this many times the last poll's duration. Each poll queries the cluster
 /// database, which would otherwise saturate emulated members.
 const POLL_BACKOFF_FACTOR: u32 = 15;
-/// Poll interval while a restarted member comes back online. It is short because rolling updates wait for the member.
+/// The shortest poll interval while a restarted member comes back online. Rolling updates wait for the member.
 const REJOIN_POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// How long after startup `REJOIN_POLL_INTERVAL` is used. A member that is not online by then is waiting for other
 /// members.
@@ -217,7 +217,9 @@ impl Incus {
             self.try_refresh().await;
             let took = polled_at.elapsed();
             let pause = match self.cached_status().state {
-                EngineState::Offline if start.elapsed() < REJOIN_PERIOD => REJOIN_POLL_INTERVAL.max(took),
+                EngineState::Offline if start.elapsed() < REJOIN_PERIOD => {
+                    (took * POLL_BACKOFF_FACTOR).clamp(REJOIN_POLL_INTERVAL, POLL_INTERVAL)
+                }
                 EngineState::Online => POLL_INTERVAL.max(took * POLL_BACKOFF_FACTOR),
                 _ => POLL_INTERVAL,
             };
