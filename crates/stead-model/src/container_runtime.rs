@@ -48,11 +48,15 @@ impl Runtime {
         }
     }
 
-    /// Returns the command that imports an image archive from stdin.
-    pub fn import_command(self) -> Vec<String> {
+    /// Returns the command that imports an image archive from stdin. `is_plain` says that the archive is not compressed,
+    /// and that all its images are for the node's architecture.
+    pub fn import_command(self, is_plain: bool) -> Vec<String> {
         let words: &[&str] = match self {
-            // Without `--local`, containerd 2 streams the archive in 32 KiB messages, which takes much longer.
-            Self::Containerd => &["ctr", "--namespace=k8s.io", "images", "import", "--local", "-"],
+            // `--local` is much faster, but accepts only plain archives.
+            Self::Containerd if is_plain => {
+                &["ctr", "--namespace=k8s.io", "images", "import", "--local", "-"]
+            }
+            Self::Containerd => &["ctr", "--namespace=k8s.io", "images", "import", "-"],
             // CRI-O has no import command, but it shares its storage with podman.
             Self::Crio => &["podman", "load", "--quiet"],
         };

@@ -36,7 +36,7 @@ pub async fn load(
     let loads = nodes.iter().map(|node| async {
         let agent = remote::connect(host, cluster, node.as_str())?;
         for archive in archives {
-            run(&agent, runtime.import_command(), archive, archive.size, events).await?;
+            run(&agent, runtime.import_command(archive.is_plain()), archive, archive.size, events).await?;
             for image in &archive.images {
                 let names: Vec<&String> = [&image.name].into_iter().chain(&image.by_digest).collect();
                 for command in runtime.naming_commands(&image.imported_as, &names) {

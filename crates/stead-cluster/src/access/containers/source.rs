@@ -120,6 +120,16 @@ impl Archive {
         }
     }
 
+    /// Returns whether this is an uncompressed tar file without images for another architecture.
+    pub(super) fn is_plain(&self) -> bool {
+        use std::os::unix::fs::FileExt as _;
+        const MAGIC_OFFSET: u64 = 257;
+        let mut magic = [0; 5];
+        self.file.read_exact_at(&mut magic, MAGIC_OFFSET).is_ok()
+            && magic == *b"ustar"
+            && self.images.iter().all(|image| image.foreign.is_empty())
+    }
+
     /// Opens a file or a named pipe. `spool` is the directory for temporary files.
     pub fn from_path(path: &Path, spool: &Path) -> Result<Self, SourceError> {
         let label = path.display().to_string();

@@ -106,12 +106,17 @@ fn archive(w: &World, servers: &Servers, name: &str) -> std::path::PathBuf {
 }
 
 fn load_from_pipe(node: Node<'_>, servers: &Servers) {
-    let mut cat =
-        Command::new("cat").arg(archive(node.w, servers, "piped")).stdout(Stdio::piped()).spawn().unwrap();
+    // A compressed archive is imported differently from a plain one.
+    let mut gzip = Command::new("gzip")
+        .arg("-c")
+        .arg(archive(node.w, servers, "piped"))
+        .stdout(Stdio::piped())
+        .spawn()
+        .unwrap();
     let load =
-        node.w.command(&["image", "load", node.cluster, "-"]).stdin(cat.stdout.take().unwrap()).output();
+        node.w.command(&["image", "load", node.cluster, "-"]).stdin(gzip.stdout.take().unwrap()).output();
     let loaded = decode_output(load.unwrap());
-    assert!(cat.wait().unwrap().success() && loaded.stdout.contains("localhost/piped:1"), "{loaded:?}");
+    assert!(gzip.wait().unwrap().success() && loaded.stdout.contains("localhost/piped:1"), "{loaded:?}");
 }
 
 #[stead_test(engine, programs("docker-registry", "openssl"), exclusive("kubernetes"))]
