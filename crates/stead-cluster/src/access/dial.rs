@@ -48,6 +48,14 @@ struct SocketPool {
     next: usize,
 }
 
+impl SocketPool {
+    /// Closes the unused sockets. The next batch is small again, because it may be discarded too.
+    fn discard(&mut self) {
+        self.sockets.clear();
+        self.next = 1;
+    }
+}
+
 impl NetnsDialer {
     /// Creates a dialer for the named network namespace (see `ip netns`).
     pub fn new(netns: impl Into<String>) -> Self {
@@ -102,10 +110,10 @@ impl NetnsDialer {
             match timeout(attempt_timeout.min(left), connect).await {
                 Ok(Ok(stream)) => return Ok(stream),
                 // The namespace may have been recreated since the pooled sockets were opened.
-                Ok(Err(_)) if !is_new => self.spare().sockets.clear(),
+                Ok(Err(_)) if !is_new => self.spare().discard(),
                 Ok(Err(e)) => return Err(e),
                 Err(_) if attempt_timeout < left => {
-                    self.spare().sockets.clear();
+                    self.spare().discard();
                     attempt_timeout *= 2;
                 }
                 Err(_) => return Err(io::ErrorKind::TimedOut.into()),
