@@ -275,7 +275,7 @@ impl Context<'_> {
     /// Returns the kube-controller-manager service.
     pub fn controller_manager(&self) -> Service {
         let pki = paths::PKI;
-        let mut defaults = self.client_arguments("controller-manager");
+        let mut defaults = self.controller_arguments("controller-manager", Component::ControllerManager);
         defaults.extend(arguments([
             ("allocate-node-cidrs", "true".into()),
             ("cluster-cidr", joined(&self.spec.pod_cidrs)),
@@ -309,20 +309,28 @@ impl Context<'_> {
 
     /// Returns the kube-scheduler service.
     pub fn scheduler(&self) -> Service {
-        let defaults = self.client_arguments("scheduler");
+        let defaults = self.controller_arguments("scheduler", Component::Scheduler);
         self.service(SCHEDULER, Component::Scheduler, defaults, &[API_SERVER])
     }
 
-    fn client_arguments(&self, name: &str) -> Arguments {
+    fn controller_arguments(&self, name: &str, component: Component) -> Arguments {
         let own = format!("{}/{name}.conf", paths::ETC);
-        arguments([
+        let mut all = arguments([
             ("kubeconfig", own.clone()),
             ("authentication-kubeconfig", own.clone()),
             ("authorization-kubeconfig", own),
             ("bind-address", "127.0.0.1".into()),
             ("leader-elect", (!self.single_control_plane).to_string()),
             ("profiling", "false".into()),
-        ])
+        ]);
+        // Without a serving certificate, the component generates two RSA keys at every start.
+        if self.user_argument(component, "cert-dir").is_none() {
+            all.extend(arguments([
+                ("tls-cert-file", format!("{}/{name}.server.crt", paths::PKI)),
+                ("tls-private-key-file", format!("{}/{name}.server.key", paths::PKI)),
+            ]));
+        }
+        all
     }
 
     /// Returns the kubelet service.

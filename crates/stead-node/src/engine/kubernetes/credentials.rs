@@ -70,6 +70,7 @@ pub fn control_plane(
         client: true,
         ..Subject::server(name, vec!["localhost".into(), node.to_owned()], own.clone())
     };
+    let local = |name: &'static str| Subject::server(name, vec!["localhost".into()], loopback.into());
     let issue = |authority: &Pair, subject: &Subject<'_>| authority.issue(subject, now);
     let mut all = cluster_keys(keys);
     all.push((pki("clients.crt"), format!("{}{}", keys.ca.certificate, operators.unwrap_or_default())));
@@ -82,6 +83,8 @@ pub fn control_plane(
         ),
         ("apiserver-etcd-client", &keys.etcd_ca, Subject::client("kube-apiserver-etcd-client", None)),
         ("front-proxy-client", &keys.front_proxy_ca, Subject::client("front-proxy-client", None)),
+        ("controller-manager.server", &keys.ca, local("kube-controller-manager")),
+        ("scheduler.server", &keys.ca, local("kube-scheduler")),
         // Monitoring charts use this certificate to scrape etcd.
         ("etcd/healthcheck-client", &keys.etcd_ca, Subject::client("kube-etcd-healthcheck-client", None)),
         ("etcd/server", &keys.etcd_ca, etcd("etcd-server")),

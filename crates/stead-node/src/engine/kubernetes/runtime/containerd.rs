@@ -91,6 +91,10 @@ fn config_files(settings: &Settings, version: u32) -> Vec<ConfigFile> {
 # Snapshotters and services that no node of this image uses.
 disabled_plugins = ["io.containerd.snapshotter.v1.aufs", "io.containerd.snapshotter.v1.btrfs", "io.containerd.snapshotter.v1.devmapper", "io.containerd.snapshotter.v1.zfs", "io.containerd.tracing.processor.v1.otlp", "io.containerd.internal.v1.tracing"]
 
+# An early collection would delete the layers of the bundled images before they are registered.
+[plugins."io.containerd.gc.v1.scheduler"]
+startup_delay = "2m"
+
 [{CRI}]
 sandbox_image = "{PAUSE}"
 restrict_oom_score_adj = {restricted}
