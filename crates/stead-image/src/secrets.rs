@@ -28,13 +28,22 @@ pub struct Identity {
     pub regeneration: Regeneration,
 }
 
+/// Returns whether packages can be installed on a base from which the identities in `left_out` were removed. The scripts
+/// of a web server, for example, may read the snakeoil certificate.
+pub fn allow_more_packages(left_out: &[String]) -> bool {
+    let mut missing = IDENTITIES.iter().filter(|identity| left_out.iter().any(|name| name == identity.name));
+    missing.all(|identity| identity.regeneration == Regeneration::Automatic || identity.name == SSH_HOST_KEYS)
+}
+
+const SSH_HOST_KEYS: &str = "ssh-host-keys";
+
 /// The identities that Debian packages generate at install time.
 ///
 /// The `AtBoot` entries were tested by building an image and regenerating their files in a chroot. The other entries
 /// are based on reading the packages' scripts and are untested.
 pub const IDENTITIES: &[Identity] = &[
     Identity {
-        name: "ssh-host-keys",
+        name: SSH_HOST_KEYS,
         files: &["etc/ssh/ssh_host_*_key", "etc/ssh/ssh_host_*_key.pub"],
         regeneration: Regeneration::AtBoot(&["/usr/bin/ssh-keygen", "-A"]),
     },

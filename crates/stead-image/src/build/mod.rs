@@ -1,5 +1,6 @@
 //! Runs an image build. Each step is taken from the cache or executed, and the manifest is published last.
 
+mod base;
 mod container;
 mod embedded;
 mod engine;
@@ -11,8 +12,7 @@ pub(crate) mod plan;
 use crate::{
     archive::{
         merge::{Merged, Source},
-        squashfs,
-        tarball::{TarPolicy, Writer},
+        tarball::TarPolicy,
     },
     build::{
         container::ContainerParts,
@@ -22,14 +22,13 @@ use crate::{
             request::{BuildRequest, builtin_recipe},
         },
     },
-    debian,
-    debian::{emulation, proxy, rootless},
+    debian::{emulation, rootless},
     error::{ImageError, IoContext, Result},
     kernel,
     kernel::{KernelParts, initrd},
     layer,
     layer::LayerParts,
-    oci, overlay, programs,
+    overlay, programs,
     programs::ProgramParts,
     secrets,
     store::{
@@ -42,10 +41,7 @@ use crate::{
 };
 use serde::Serialize;
 use std::{
-    collections::BTreeMap,
     fs,
-    fs::File,
-    io::{BufWriter, Read},
     path::{Path, PathBuf},
     thread,
     time::Instant,
@@ -155,111 +151,6 @@ pub(crate) struct Builder<'a> {
 }
 
 impl Builder<'_> {
-    fn base(&self) -> Result<BaseParts> {
-        let description = match &self.job.recipe.base {
-            Base::Debian(d) => format!("Debian {}", d.suite),
-            Base::Tar(path) => path.clone(),
-            Base::Oci(oci) => format!("OCI image {}", oci.path),
-            Base::Scratch => "nothing".to_owned(),
-        };
-        let blobs = |b: &BaseParts| vec![b.artifact.digest.clone()];
-        let base = self.steps.step(
-            "base",
-            &description,
-            &self.job.base_key,
-            self.steps.refresh,
-            blobs,
-            |scratch| self.build_base(scratch),
-        )?;
-        self.steps.warn(&base.warnings);
-        let regenerates = self.job.recipe.kind == RecipeKind::Node || base.packages.contains_key("systemd");
-        self.steps.warn(&secrets::warnings(&base.left_out, regenerates));
-        Ok(base)
-    }
-
-    fn build_base(&self, scratch: &Scratch) -> Result<BaseParts> {
-        let node = self.job.recipe.kind == RecipeKind::Node;
-        match &self.job.recipe.base {
-            Base::Debian(d) => {
-                space::check(self.store.dir(), debian::SPACE_NEEDED)?;
-                let shared = rootless::is_needed().then(rootless::WorkDir::create).transpose()?;
-                let tmp = shared.as_ref().map_or(scratch.dir(), rootless::WorkDir::path);
-                space::check(tmp, debian::SPACE_NEEDED)?;
-                let run = proxy::apply(debian::bootstrap(d, self.job.architecture, tmp)?);
-                let note = |text: &str| self.steps.note("base", text);
-                let mut bootstrapped = debian::Bootstrapped::default();
-                let artifact = if node {
-                    squashfs::pack(self.store, scratch, "base", |sink| {
-                        bootstrapped = debian::stream(&run, d, note, |entry, data| sink.put(entry, data))?;
-                        Ok(())
-                    })?
-                } else {
-                    let path = scratch.path("base.tar.zst");
-                    write_tar(&path, |out| {
-                        bootstrapped = debian::stream(&run, d, note, |entry, data| out.put(entry, data))?;
-                        Ok(())
-                    })?;
-                    self.store.adopt(&path)?
-                };
-                let left_out = bootstrapped.left_out.into_iter().collect();
-                // The base of an instance is scanned for private keys later, when it is merged with the overlays.
-                let warnings = if node { bootstrapped.warnings } else { Vec::new() };
-                Ok(BaseParts { artifact, packages: bootstrapped.packages, left_out, warnings })
-            }
-            Base::Scratch => self.merged_base(scratch, &[]),
-            Base::Tar(path) => {
-                let full = existing(&self.job.dir, path, "base.tar")?;
-                let source =
-                    Source::Tar { path: full, range: None, name: path.clone(), policy: TarPolicy::BASE };
-                self.merged_base(scratch, &[source])
-            }
-            Base::Oci(oci) => {
-                let full = existing(&self.job.dir, &oci.path, "base.oci")?;
-                let selector = oci::Selector {
-                    architecture: self.job.architecture.to_string(),
-                    reference: oci.reference.clone(),
-                };
-                let sources = oci::layers(&full, &selector)?;
-                self.merged_base(scratch, &sources)
-            }
-        }
-    }
-
-    fn merged_base(&self, scratch: &Scratch, sources: &[Source]) -> Result<BaseParts> {
-        let merged = Merged::new(sources)?;
-        space::check(self.store.dir(), merged.summary().bytes)?;
-        let (mut packages, mut warnings) = (BTreeMap::new(), Vec::new());
-        let mut read_packages =
-            |entry: &crate::archive::tarball::Entry,
-             data: &mut dyn Read,
-             put: &mut dyn FnMut(&mut dyn Read) -> std::io::Result<()>| {
-                if entry.path != b"var/lib/dpkg/status" {
-                    return put(data);
-                }
-                let mut status = Vec::new();
-                data.read_to_end(&mut status)?;
-                packages = debian::installed(&String::from_utf8_lossy(&status));
-                put(&mut &status[..])
-            };
-        let artifact = if self.job.recipe.kind == RecipeKind::Node {
-            squashfs::pack(self.store, scratch, "base", |sink| {
-                merged.write(sources, &mut |entry, data| {
-                    secrets::inspect(entry, data, &mut warnings, &mut |entry, data| {
-                        read_packages(entry, data, &mut |d| sink.put(entry, d))
-                    })
-                })
-            })?
-        } else {
-            let path = scratch.path("base.tar.zst");
-            write_tar(&path, |out| {
-                merged
-                    .write(sources, &mut |entry, data| read_packages(entry, data, &mut |d| out.put(entry, d)))
-            })?;
-            self.store.adopt(&path)?
-        };
-        Ok(BaseParts { artifact, packages, left_out: Vec::new(), warnings })
-    }
-
     fn kernel(&self) -> Result<Option<KernelParts>> {
         let (Some(key), Some(spec)) = (&self.job.kernel_key, &self.job.recipe.kernel) else {
             return Ok(None);
@@ -526,7 +417,8 @@ impl Builder<'_> {
             container: None,
             packages,
         };
-        let mut keys = vec![job.base_key.clone(), files_key];
+        let mut keys = job.base_keys();
+        keys.push(files_key);
         keys.extend(job.kernel_key.clone());
         keys.extend(initrd_key);
         keys.extend(job.programs.iter().map(|p| p.inputs.clone()));
@@ -618,7 +510,8 @@ impl Builder<'_> {
 
     /// Returns the cache keys of an instance or container image.
     fn keys_with_root(&self, root: Digest) -> Vec<Digest> {
-        let mut keys = vec![self.job.base_key.clone(), root];
+        let mut keys = self.job.base_keys();
+        keys.push(root);
         keys.extend(self.job.programs.iter().map(|p| p.inputs.clone()));
         keys
     }
@@ -626,20 +519,4 @@ impl Builder<'_> {
 
 fn one_blob(artifact: &Artifact) -> Vec<Digest> {
     vec![artifact.digest.clone()]
-}
-
-/// Writes entries to a zstd-compressed tar file.
-fn write_tar(
-    path: &Path,
-    fill: impl FnOnce(&mut Writer<zstd::stream::write::Encoder<'static, BufWriter<File>>>) -> Result<()>,
-) -> Result<()> {
-    let file = BufWriter::with_capacity(256 << 10, File::create(path).at("create", path)?);
-    // Level 1 is enough, because the file is only an intermediate result.
-    let zstd = zstd::stream::write::Encoder::new(file, 1).at("write", path)?;
-    let mut writer = Writer::new(zstd, squashfs::EPOCH, "");
-    fill(&mut writer)?;
-    let zstd = writer.finish().at("write", path)?;
-    let file = zstd.finish().at("write", path)?;
-    file.into_inner().map_err(|e| e.into_error()).at("write", path)?;
-    Ok(())
 }

@@ -2,6 +2,7 @@
 
 pub(crate) mod apt;
 pub(crate) mod emulation;
+pub(crate) mod parent;
 pub(crate) mod proxy;
 pub(crate) mod rootless;
 
@@ -107,7 +108,8 @@ pub fn bootstrap(debian: &Debian, architecture: Architecture, tmp: &Path) -> Res
         run = run.arg(format!("--architectures={architecture}"));
     }
     if debian.essential {
-        run = run.args([EXCLUDE_HOOK, HOSTNAME_HOOK]);
+        // The tree is temporary, so dpkg need not sync each file.
+        run = run.args(["--dpkgopt=force-unsafe-io", EXCLUDE_HOOK, HOSTNAME_HOOK]);
         run = run.args(rootless::is_needed().then_some(UNSHARED_HOSTNAME_HOOK));
     }
     Ok(run.args(["--format=tar", &debian.suite, "-"]).args(sources(debian)?))
@@ -128,6 +130,15 @@ fn sources(debian: &Debian) -> Result<Vec<String>> {
         return Ok(archive(debian)?.into_iter().collect());
     }
     sources_list(debian, others)
+}
+
+/// Returns whether `child` differs from `parent` only by more packages from the same sources.
+pub(crate) fn only_adds_packages(parent: &Debian, child: &Debian) -> bool {
+    // Without the essential packages there is no package database to add to.
+    parent.essential
+        && *parent == Debian { packages: parent.packages.clone(), ..child.clone() }
+        && parent.packages.iter().all(|package| child.packages.contains(package))
+        && sources(parent).ok() == sources(child).ok()
 }
 
 /// Suites that have no separate `-updates` and `-security` suites.

@@ -134,7 +134,7 @@ pub enum ImageError {
     NoSuite { suite: String, detail: String },
     #[error("cannot reach the Debian mirror: {detail}")]
     Mirror { detail: String },
-    #[error("not enough disk space: {path} has {free} free, but the build needs about {needed}")]
+    #[error("not enough disk space: {path} has {free} free, but about {needed} is needed")]
     Space { path: PathBuf, free: Bytes, needed: Bytes },
     #[error("cannot install Debian packages without root")]
     Rootless(#[source] RootlessProblem),

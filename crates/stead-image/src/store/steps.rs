@@ -12,7 +12,7 @@ use stead_model::Digest;
 /// One step of a build plan.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct PlanStep {
-    /// The step's name: `base`, `kernel`, `programs:<source>`, `programs`, `image:<name>`, `images`, `files`,
+    /// The step's name: `base:<parent>`, `base`, `kernel`, `programs:<source>`, `programs`, `image:<name>`, `images`, `files`,
     /// `overlay:<name>`, `initrd`, `stead-node`, `rootfs` or `metadata`.
     pub name: String,
     /// A human-readable description.

@@ -17,12 +17,15 @@ fn recipe(dir: &Path, yaml: &str) -> BuildRequest {
     BuildRequest::new(dir.join("r.yaml"), dir.join("stead-node"))
 }
 
-/// Builds the same image in two stores, with packages that generate keys on install. Checks that the results are
-/// identical, that the kernel has a PVH entry point, and that the initrd lists its modules in dependency order.
+/// Builds the same image in two stores, one of which has its parent. Both recipes have packages that generate keys on
+/// install. Checks that the results are identical, that the kernel has a PVH entry point, and that the initrd lists its
+/// modules in dependency order.
 #[stead_test(host, programs("mmdebstrap", "mksquashfs", "depmod", "dpkg-deb"))]
 fn a_debian_image_has_no_secrets_and_is_bit_identical_when_built_twice() {
     let dir = tempfile::tempdir().unwrap();
-    let yaml = "name: d\nbase: {debian: {suite: trixie, packages: [kmod, openssh-server, ssl-cert]}}\n\
+    let parent = "name: p\nbase: {debian: {suite: trixie, packages: [kmod, openssh-server]}}\n";
+    fs::write(dir.path().join("p.yaml"), parent).unwrap();
+    let yaml = "name: d\nextends: p.yaml\nbase: {debian: {packages: [ssl-cert]}}\n\
         kernel: {package: linux-image-cloud-amd64, initrd_modules: [xfs]}\n";
     let request = recipe(dir.path(), yaml);
     let one = Store::open(&dir.path().join("one")).unwrap();
@@ -33,7 +36,12 @@ fn a_debian_image_has_no_secrets_and_is_bit_identical_when_built_twice() {
         }
         other => other.unwrap(),
     };
+    build(&two, &BuildRequest { recipe_path: dir.path().join("p.yaml"), ..request.clone() }, &mut |_| ())
+        .unwrap();
     let second = build(&two, &request, &mut |_| ()).unwrap();
+    let reused =
+        [&first, &second].map(|built| built.steps.iter().find(|s| s.step == "base:p").unwrap().cached);
+    assert_eq!(reused, [false, true]);
     assert_eq!(first.manifest, second.manifest);
     assert_eq!(first.digest, second.digest);
     assert_eq!(one.verify(&first.name).unwrap().bad, Vec::<String>::new());

@@ -122,7 +122,9 @@ fn three_lines_add_a_package_to_a_built_in_recipe() {
     let (fixture, store) = fixture();
     let yaml = "name: mine\nextends: incus-node\nbase: {debian: {packages: [htop]}}\n";
     let planned = plan(&store, &write(&fixture, "r.yaml", yaml)).unwrap();
-    let argv = planned.steps[0].argv.join(" ");
+    assert_eq!([&planned.steps[0].name, &planned.steps[1].name], ["base:incus-node", "base"]);
+    let argv = planned.steps[1].argv.join(" ");
+    assert!(argv.contains("--setup-hook=unsquashfs"), "{argv}");
     assert!(argv.contains("--include=incus-base,") && argv.contains(",htop "), "{argv}");
 }
 

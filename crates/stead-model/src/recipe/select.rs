@@ -32,8 +32,7 @@ impl Recipe {
     /// Fails if the kernel package is for another architecture.
     pub fn select(&mut self, architecture: Architecture) -> Result<(), KeyError> {
         if let Base::Debian(debian) = &mut self.base {
-            debian.packages =
-                debian.packages.iter().filter_map(|entry| package(entry, architecture)).collect();
+            debian.select(architecture);
         }
         if let Some(name) = self.kernel.as_mut().and_then(|kernel| kernel.package.as_mut()) {
             *name = name.replace(PLACEHOLDER, architecture.name());
@@ -53,6 +52,13 @@ impl Recipe {
             }
         }
         Ok(())
+    }
+}
+
+impl super::Debian {
+    /// Removes the packages of other architectures, and replaces `$ARCH` in the rest.
+    pub fn select(&mut self, architecture: Architecture) {
+        self.packages = self.packages.iter().filter_map(|entry| package(entry, architecture)).collect();
     }
 }
 

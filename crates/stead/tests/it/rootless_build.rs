@@ -33,7 +33,9 @@ fn an_ordinary_user_builds_the_same_image_as_root() {
         set_mode(path, mode);
     }
     set_mode(dir.path(), 0o755);
-    fs::copy(w.command(&[]).get_program(), &program).unwrap();
+    let stead = std::path::PathBuf::from(w.command(&[]).get_program());
+    fs::copy(&stead, &program).unwrap();
+    fs::copy(stead.with_file_name("stead-node"), program.with_file_name("stead-node")).unwrap();
     let base = format!("{{suite: trixie, packages: [busybox-static], essential: {}}}", is_long_run());
     fs::write(&recipe, format!("name: a\nkind: container\nbase: {{debian: {base}}}\n")).unwrap();
     let build = |command: &mut Command, state: &str| {
@@ -64,6 +66,18 @@ fn an_ordinary_user_builds_the_same_image_as_root() {
     let manifest = |json: &str| serde_json::from_str::<Value>(json).unwrap()["manifest"].take();
     assert!(manifest(&own.stdout).is_object());
     assert_eq!(manifest(&own.stdout), manifest(&root.stdout));
+
+    // Added packages start from the parent's base, which is a tar for a container and a squashfs for a node.
+    for kind in ["container", "node"].into_iter().filter(|_| is_long_run()) {
+        fs::write(dir.path().join("p.yaml"), format!("name: a\nkind: {kind}\nbase: {{debian: {base}}}\n"))
+            .unwrap();
+        fs::write(&recipe, "name: c\nextends: p.yaml\nbase: {debian: {packages: [hello]}}\n").unwrap();
+        let (own, root) =
+            (as_nobody("nobody:3000000000:65536\n"), build(&mut Command::new(&program), "root"));
+        assert!(own.code == 0 && root.code == 0, "{own:?} {root:?}");
+        assert!(manifest(&own.stdout)["packages"]["hello"].is_string(), "{own:?}");
+        assert_eq!(manifest(&own.stdout), manifest(&root.stdout));
+    }
 
     // Unlike a container image, an instance image is a squashfs.
     fs::write(dir.path().join("empty.tar"), [0; 1024]).unwrap();

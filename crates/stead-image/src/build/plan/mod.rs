@@ -2,8 +2,12 @@
 
 pub(super) mod images;
 pub(crate) mod request;
+pub(super) mod stages;
 
-use self::request::{BuildRequest, Loaded, Merged, Unpacked};
+use self::{
+    request::{BuildRequest, Loaded, Merged, Unpacked},
+    stages::Stage,
+};
 use crate::{
     build::{embedded::EmbeddedImages, files},
     debian,
@@ -84,6 +88,8 @@ pub(crate) struct Job {
     pub uncompressed: bool,
     pub recipe_digest: Digest,
     pub base_key: Digest,
+    /// The stages to which the Debian base adds packages, oldest first.
+    pub parent_bases: Vec<Stage>,
     pub kernel_key: Option<Digest>,
     /// The image that provides the kernel, and the store that holds it.
     pub kernel_image: Option<(Store, Manifest)>,
@@ -108,7 +114,7 @@ impl Job {
 
     /// Resolves all inputs of an already parsed recipe.
     pub fn from_recipe(store: &Store, request: &BuildRequest, loaded: Loaded) -> Result<Self> {
-        let Loaded { merged: Merged { recipe, written, mut warnings }, path, unpacked } = loaded;
+        let Loaded { merged: Merged { recipe, written, lineage, mut warnings }, path, unpacked } = loaded;
         if request.unified && recipe.kind != RecipeKind::Instance {
             return Err(ImageError::input("--unified", "applies only to recipes with \"kind: instance\""));
         }
@@ -119,7 +125,11 @@ impl Job {
         let shorten = |text: &str| unpacked.as_ref().map_or_else(|| text.to_owned(), |u| u.shorten(text));
         let mut inputs = Inputs::open(store, &shorten(&format!("recipe {}", path.display())));
 
-        let base_key = base_key(&recipe, architecture, &dir, &mut inputs)?;
+        let mut parent_bases = stages::split(&lineage, recipe.kind, architecture);
+        let base_key = match parent_bases.pop() {
+            Some(own) => debian::archive(&own.debian).map(|_| own.key)?,
+            None => imported_base_key(&recipe, architecture, &dir, &mut inputs)?,
+        };
         let named = || request.kernels.as_ref().map_or_else(|| Ok(store.clone()), |dir| Store::open(dir));
         let kernel_image = match recipe.kernel.as_ref().and_then(|kernel| kernel.image.as_ref()) {
             Some(image) => {
@@ -206,6 +216,7 @@ impl Job {
             uncompressed: false,
             recipe_digest: recipe_key.digest(),
             base_key,
+            parent_bases,
             kernel_key,
             kernel_image,
             kernel_build,
@@ -247,6 +258,12 @@ impl Job {
             }
         }
         bases
+    }
+
+    /// Returns the cache keys of the base and of its stages. Keeping the stages makes the next change of packages fast.
+    pub fn base_keys(&self) -> Vec<Digest> {
+        let stages = self.parent_bases.iter().map(|stage| stage.key.clone());
+        stages.chain([self.base_key.clone()]).collect()
     }
 
     /// Returns the cache key of the programs layer, or `None` if the recipe has no programs.
@@ -305,13 +322,29 @@ impl Job {
             steps.push(PlanStep { name: name.to_owned(), what, inputs, cached, argv });
         };
         let base: Option<BaseParts> = store.cached(&self.base_key).filter(|_| !refresh);
+        let bootstrap = |debian: &Debian, parent: Option<&Stage>| {
+            let tmp = store.dir().join("tmp");
+            let mut run = debian::bootstrap(debian, self.architecture, &tmp);
+            let mut what = format!(
+                "bootstrap Debian {} with {} requested packages",
+                debian.suite,
+                debian.packages.len()
+            );
+            if let Some(parent) = parent {
+                run = run.map(|run| debian::parent::unpack_first(run, self.recipe.kind, &tmp));
+                what = format!("{what}, starting from the base of {}", parent.recipe);
+            }
+            (what, run.map(|run| run.argv()).unwrap_or_default())
+        };
+        // A cached base needs none of its stages, and a cached stage none of the earlier ones.
+        let is_cached = |key: &Digest| !refresh && store.cached::<BaseParts>(key).is_some();
+        let first = self.parent_bases.iter().rposition(|stage| is_cached(&stage.key)).unwrap_or(0);
+        for (n, stage) in self.parent_bases.iter().enumerate().skip(first).filter(|_| base.is_none()) {
+            let (what, argv) = bootstrap(&stage.debian, self.parent_bases[..n].last());
+            step(&stage.step(), what, Some(stage.key.clone()), is_cached(&stage.key), argv);
+        }
         let (what, argv) = match &self.recipe.base {
-            Base::Debian(d) => (
-                format!("bootstrap Debian {} with {} requested packages", d.suite, d.packages.len()),
-                debian::bootstrap(d, self.architecture, &store.dir().join("tmp"))
-                    .map(|i| i.argv())
-                    .unwrap_or_default(),
-            ),
+            Base::Debian(d) => bootstrap(d, self.parent_bases.last()),
             Base::Tar(path) => (format!("import the root filesystem {path}"), Vec::new()),
             Base::Scratch => ("start from an empty filesystem".to_owned(), Vec::new()),
             Base::Oci(oci) => {
@@ -442,18 +475,23 @@ fn json(value: &impl Serialize) -> String {
     serde_json::to_string(value).expect("plain data")
 }
 
-fn base_key(recipe: &Recipe, architecture: Architecture, dir: &Path, inputs: &mut Inputs) -> Result<Digest> {
+fn base_key_prefix(kind: RecipeKind, architecture: Architecture) -> Key {
     let mut key = Key::new("base-3");
     // Nodes and instances store their base in different formats.
-    key.text(&json(&recipe.kind)).text(architecture.name());
+    key.text(&json(&kind)).text(architecture.name());
+    key
+}
+
+/// Returns the cache key of a base that has no [`Stage`].
+fn imported_base_key(
+    recipe: &Recipe,
+    architecture: Architecture,
+    dir: &Path,
+    inputs: &mut Inputs,
+) -> Result<Digest> {
+    let mut key = base_key_prefix(recipe.kind, architecture);
     match &recipe.base {
-        Base::Debian(debian) => {
-            debian::archive(debian)?;
-            let mut sorted = debian.clone();
-            sorted.packages.sort();
-            sorted.packages.dedup();
-            key.text("debian").text(&json(&sorted));
-        }
+        Base::Debian(_) => unreachable!("a Debian base has at least one stage"),
         Base::Scratch => {
             key.text("scratch");
         }

@@ -11,7 +11,9 @@ use std::{
     path::{Path, PathBuf},
 };
 use stead_files::input;
-use stead_model::{Architecture, Home, KeyError, Parent, Recipe, RecipeFile, text::MAX_TEXT_BYTES};
+use stead_model::{
+    Architecture, Home, ImageName, KeyError, Parent, Recipe, RecipeFile, recipe::Base, text::MAX_TEXT_BYTES,
+};
 
 /// The maximum number of ancestors of a recipe.
 const MAX_ANCESTORS: usize = 16;
@@ -100,6 +102,8 @@ pub(crate) struct Merged {
     /// The recipe with inherited paths as written. Cache keys use this form, so that they do not depend on where the
     /// ancestors are stored.
     pub written: Recipe,
+    /// The names and bases of the ancestors and then of the recipe, before an architecture is selected.
+    pub lineage: Vec<(ImageName, Base)>,
     /// Warnings about keys that have no effect.
     pub warnings: Vec<String>,
 }
@@ -161,15 +165,21 @@ impl Loader<'_> {
             home.into_iter().for_each(|home| home.recipe(&mut recipe));
             Ok::<_, ImageError>(recipe)
         };
-        let (recipe, written, mut warnings) = match self.parent(file, path, home)? {
-            Some(parent) => (resolve(Some(parent.recipe))?, resolve(Some(parent.written))?, parent.warnings),
+        let (recipe, written, mut lineage, mut warnings) = match self.parent(file, path, home)? {
+            Some(parent) => (
+                resolve(Some(parent.recipe))?,
+                resolve(Some(parent.written))?,
+                parent.lineage,
+                parent.warnings,
+            ),
             None => {
                 let recipe = resolve(None)?;
-                (recipe.clone(), recipe, Vec::new())
+                (recipe.clone(), recipe, Vec::new(), Vec::new())
             }
         };
         warnings.extend(file.unused_keys(&recipe).iter().map(ToString::to_string));
-        Ok(Merged { recipe, written, warnings })
+        lineage.push((recipe.name.clone(), recipe.base.clone()));
+        Ok(Merged { recipe, written, lineage, warnings })
     }
 
     /// Reads the recipe that `file` extends, and makes its paths absolute.
