@@ -3,7 +3,7 @@
 //! After a member has failed to reach a peer, it refuses to forward requests to that peer until the next heartbeat,
 //! even if both are online.
 
-use super::remote;
+use super::{heartbeat, remote};
 use crate::{ClusterError, plan::state_disk};
 use futures_util::future::join_all;
 use std::time::Duration;
@@ -20,7 +20,9 @@ const NOT_CONNECTED: [&str; 3] =
     ["isn't ready yet", "Missing event connection", "Target cluster member is unavailable"];
 /// Three heartbeats, which are ten seconds apart.
 const TIMEOUT: Duration = Duration::from_secs(30);
-const POLL_INTERVAL: Duration = Duration::from_millis(500);
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
+/// Members that are already connected answer within this time, and need no extra heartbeat.
+const HEARTBEAT_DELAY: Duration = Duration::from_millis(500);
 
 /// Returns whether the engine's members forward requests to each other.
 pub(crate) fn applies_to(engine: EngineKind) -> bool {
@@ -51,5 +53,7 @@ pub(crate) async fn wait(agents: &[&Client], statuses: &[NodeStatus], engine: En
             tokio::time::sleep(POLL_INTERVAL).await;
         }
     });
-    let _ = tokio::time::timeout(TIMEOUT, join_all(waits)).await;
+    let Some(first) = agents.first() else { return };
+    let _ = heartbeat::hasten(tokio::time::timeout(TIMEOUT, join_all(waits)), first, engine, HEARTBEAT_DELAY)
+        .await;
 }

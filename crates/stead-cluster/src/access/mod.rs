@@ -6,6 +6,7 @@ pub mod client_env;
 pub mod containers;
 pub mod dial;
 pub(crate) mod forwarding;
+pub(crate) mod heartbeat;
 pub mod kubeconfig;
 pub(crate) mod quorum;
 pub mod remote;

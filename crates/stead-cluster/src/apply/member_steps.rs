@@ -3,7 +3,7 @@
 
 use crate::{
     ClusterError, Events, Layout, Plan, Record,
-    access::{backup_file, dial, forwarding},
+    access::{backup_file, dial, forwarding, heartbeat},
     apply::{
         execute::StepError,
         kubernetes, members,
@@ -18,7 +18,7 @@ use crate::{
     },
 };
 use futures_util::future::join_all;
-use std::{collections::BTreeSet, sync::Arc};
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
 use stead_agent::{Client, Dial, Identity};
 use stead_files::state;
 use stead_model::{EngineKind, NodeName, NodeSpec, agent::NodeStatus, node::EngineRole};
@@ -41,6 +41,8 @@ pub(crate) struct MemberSteps {
     applied: Mutex<Vec<String>>,
     /// The deletions that the current plan lists. No step may delete any other instance or volume.
     deletes: Vec<Deletion>,
+    /// Held by the step that requests heartbeats. They reach all members.
+    hastening: Mutex<()>,
 }
 
 impl MemberSteps {
@@ -58,6 +60,7 @@ impl MemberSteps {
             agents: Mutex::default(),
             applied: Mutex::default(),
             deletes: Vec::new(),
+            hastening: Mutex::default(),
             layout,
             desired,
             operator,
@@ -217,7 +220,7 @@ impl MemberSteps {
                 self.record_member(node, &status).await?;
             }
             Action::AwaitMember { .. } => {
-                let status = members::await_member(&watch(&quiet)).await?;
+                let status = self.await_member(&watch(&quiet)).await?;
                 self.record_member(node, &status).await?;
             }
             Action::Readmit { through, drained, .. } => {
@@ -243,6 +246,16 @@ impl MemberSteps {
             _ => {}
         }
         Ok(())
+    }
+
+    async fn await_member(&self, watch: &Watch<'_>) -> Result<NodeStatus, StepError> {
+        let status =
+            watch.until("its engine", |s| members::has_settled(s) || heartbeat::is_missing(s)).await?;
+        let wait = members::await_member(watch);
+        match heartbeat::is_missing(&status).then(|| self.hastening.try_lock()) {
+            Some(Ok(_lock)) => heartbeat::hasten(wait, watch.agent, self.engine, Duration::ZERO).await,
+            _ => wait.await,
+        }
     }
 
     async fn steady(&self, nodes: &[NodeName]) -> Result<(), ClusterError> {

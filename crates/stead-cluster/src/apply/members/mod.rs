@@ -127,7 +127,7 @@ async fn classify_error(node: &NodeName, through: Peer<'_>, error: ClusterError)
 }
 
 /// Returns whether the engine is either online or waiting for a join token.
-fn has_settled(s: &NodeStatus) -> bool {
+pub(crate) fn has_settled(s: &NodeStatus) -> bool {
     health::engine_state(s).is_some_and(|e| is_online(e) || e == EngineState::Waiting)
 }
 

@@ -380,13 +380,7 @@ fn five_incus_nodes_have_event_hubs() {
         "t-hubs",
         "name: t-hubs\nimage: incus-node\nnodes: 4\nengine: incus\nmachine: {backend: namespace}\n",
     );
-    let hubs = || {
-        let result = w.exec("t-hubs", "node1", &["incus", "query", "/1.0/cluster/members?recursion=1"]);
-        let members: Value = serde_json::from_str(&result).unwrap();
-        let is_hub =
-            |m: &&Value| m["roles"].as_array().is_some_and(|r| r.contains(&Value::from("event-hub")));
-        members.as_array().unwrap().iter().filter(is_hub).count()
-    };
+    let hubs = || count_hubs(&w, "t-hubs", "incus");
     w.ok(&["up", &file]);
     assert_eq!(hubs(), 0);
     w.ok(&["scale", "t-hubs", "5"]);
@@ -394,4 +388,48 @@ fn five_incus_nodes_have_event_hubs() {
     assert_eq!(hubs(), 3);
     launch_instances(&w, "t-hubs", ["node4", "node5"]);
     w.down("t-hubs");
+}
+
+fn count_hubs(w: &World, cluster: &str, client: &str) -> usize {
+    let result = w.exec(cluster, "node1", &[client, "query", "/1.0/cluster/members?recursion=1"]);
+    let members: Value = serde_json::from_str(&result).unwrap();
+    let is_hub = |m: &&Value| m["roles"].as_array().is_some_and(|r| r.contains(&Value::from("event-hub")));
+    members.as_array().unwrap().iter().filter(is_hub).count()
+}
+
+/// With regular heartbeats half an hour apart, only a requested one can reconnect the members.
+fn check_reconnection(cluster: &str, image: &str, client: &str) {
+    let w = World::new(&[image]);
+    let machine = "machine: {backend: namespace, disks: [{name: data, size: 8GiB, role: data}]}";
+    let file = w.file(cluster, &format!("name: {cluster}\nimage: {image}\nnodes: 3\n{machine}\n"));
+    w.ok(&["up", &file]);
+    w.exec(cluster, "node1", &[client, "config", "set", "cluster.offline_threshold", "3600"]);
+    let assert_connected = || {
+        for (from, to) in [("node1", "node3"), ("node2", "node3"), ("node3", "node1"), ("node1", "node2")] {
+            let query = ["exec", "-T", cluster, from, "--", client, "query", &format!("/1.0?target={to}")];
+            eventually(&format!("{from} reaches {to}"), || w.stead(&query).code == 0);
+        }
+        assert_eq!(count_hubs(&w, cluster, client), 0);
+    };
+    w.ok(&["reboot", cluster, "node3"]);
+    assert_connected();
+    w.ok(&["down", cluster, "--keep-disks"]);
+    w.ok(&["up", &file]);
+    assert_connected();
+    w.down(cluster);
+}
+
+#[stead_test(engine)]
+fn restarted_incus_members_do_not_wait_for_a_heartbeat() {
+    check_reconnection("t-beat", "incus-node", "incus");
+}
+
+#[stead_test(engine, long)]
+fn restarted_incus_7_members_do_not_wait_for_a_heartbeat() {
+    check_reconnection("t-beat-7", "incus7-node", "incus");
+}
+
+#[stead_test(engine, long)]
+fn restarted_lxd_members_do_not_wait_for_a_heartbeat() {
+    check_reconnection("t-beat-lxd", "lxd-node", "lxc");
 }
