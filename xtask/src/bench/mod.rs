@@ -121,6 +121,11 @@ const BENCHMARKS: &[Benchmark] = &[
         run: rows::supervisor::run,
     },
     Benchmark {
+        name: "firecracker",
+        description: "a command in Firecracker, against Firecracker alone (needs KVM)",
+        run: rows::firecracker::run,
+    },
+    Benchmark {
         name: "switch",
         description: "two machines on the switch, on taps and on multicast sockets",
         run: rows::switch::run,

@@ -4,6 +4,7 @@ pub mod agent;
 pub mod ci;
 pub mod cold_build;
 pub mod cpio;
+pub mod firecracker;
 pub mod first_cluster;
 pub mod forks;
 pub mod joins;

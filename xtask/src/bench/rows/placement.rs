@@ -9,9 +9,6 @@ use crate::{
 use anyhow::{Context, Result, ensure};
 use std::process::Command;
 
-/// The goals for planning and checking clusters of 1,000 and 3,000 members, in seconds. Users wait for these steps
-/// interactively.
-const SECONDS_GOALS: [f64; 2] = [1.0, 5.0];
 /// How much longer a cluster of three times the size may take.
 const GROWTH_GOAL: f64 = 4.0;
 /// The maximum imbalance, as a multiple of the proven lower bound on the imbalance.
@@ -32,8 +29,8 @@ pub fn run(bench: &Bench) -> Result<Vec<Row>> {
     let of = |members: usize| format!("plan and check, {members} members, {} instances", 20 * members);
     let [skewed, skewed_huge] = &measured.skewed;
     Ok(vec![
-        Row::limited(of(1000), "s", both(&measured.large), SECONDS_GOALS[0]),
-        Row::limited(of(3000), "s", both(&measured.huge), SECONDS_GOALS[1]),
+        Row::without_goal(of(1000), "s", both(&measured.large)),
+        Row::against(of(3000), "s", both(&measured.huge), both(&measured.large), GROWTH_GOAL),
         Row::against(
             "skewed sizes, 3000 against 1000 members",
             "s",

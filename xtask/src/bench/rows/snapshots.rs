@@ -8,9 +8,12 @@ use crate::bench::{
 };
 use anyhow::{Result, ensure};
 use std::{
+    io::Write as _,
+    process::Command,
     thread,
     time::{Duration, Instant},
 };
+use stead_os::command::find;
 
 /// The maximum ratio of a start from a snapshot to a start from nothing.
 const START_GOAL: f64 = 0.4;
@@ -58,24 +61,39 @@ impl Drop for Snapshot<'_> {
 
 pub fn run(bench: &Bench) -> Result<Vec<Row>> {
     needs_root()?;
-    let hello = bench.root.join("examples/kubernetes/hello.yaml");
-    let install = || {
-        output(bench.stead(["cp"]).arg(&hello).arg(format!("{NAME}/node1:/run/hello.yaml")))?;
-        kubectl(bench, &["apply", "-f", "/run/hello.yaml"]).map(drop)
-    };
-    let kubernetes = start(bench, ("kubernetes-node", 3), &install, &|| wait_for_hello(bench))?;
+    // The goal is for a chart. Without Helm, a manifest is measured, and no goal applies.
+    let has_helm = find("helm").is_some();
+    let install = || if has_helm { install_chart(bench) } else { apply_manifest(bench) };
+    let (copied, new) = start(bench, ("kubernetes-node", 3), &install, &|| wait_for_hello(bench))?;
     let incus = start(bench, ("incus-node", 12), &|| Ok(()), &|| Ok(()))?;
     Ok(vec![
-        Row::against(
-            "3 Kubernetes nodes and a Service, from a snapshot",
-            "s",
-            kubernetes.0,
-            kubernetes.1,
-            START_GOAL,
-        ),
+        match has_helm {
+            true => {
+                Row::against("3 Kubernetes nodes and a chart, from a snapshot", "s", copied, new, START_GOAL)
+            }
+            false => Row::without_goal(
+                "3 Kubernetes nodes from a snapshot (no helm on the PATH)",
+                "x",
+                copied / new,
+            ),
+        },
         Row::against("12 Incus nodes, from a snapshot", "s", incus.0, incus.1, START_GOAL),
         copies(bench)?,
     ])
+}
+
+fn install_chart(bench: &Bench) -> Result<()> {
+    let mut config = tempfile::NamedTempFile::new()?;
+    config.write_all(output(&mut bench.stead(["kubeconfig", NAME]))?.as_bytes())?;
+    let mut helm = Command::new("helm");
+    helm.args(["install", "hello", "--wait"]).arg(bench.root.join("examples/kubernetes/chart"));
+    output(helm.env("KUBECONFIG", config.path())).map(drop)
+}
+
+fn apply_manifest(bench: &Bench) -> Result<()> {
+    let hello = bench.root.join("examples/kubernetes/hello.yaml");
+    output(bench.stead(["cp"]).arg(hello).arg(format!("{NAME}/node1:/run/hello.yaml")))?;
+    kubectl(bench, &["apply", "-f", "/run/hello.yaml"]).map(drop)
 }
 
 fn cluster<'a>(bench: &'a Bench, name: &'static str, (image, nodes): (&str, usize)) -> Result<Cluster<'a>> {
