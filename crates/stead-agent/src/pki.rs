@@ -170,6 +170,22 @@ fn params(subject: &str, now: OffsetDateTime, validity: Duration) -> Certificate
     params
 }
 
+/// Generates a self-signed certificate for the Incus or LXD server `name`. It never expires, because the engines trust
+/// each other by fingerprint.
+pub fn engine_identity(name: &str) -> Result<Identity, PkiError> {
+    let generate = || {
+        let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256)?;
+        let mut params = CertificateParams::new([name.to_owned()])?;
+        params.distinguished_name = rcgen::DistinguishedName::new();
+        params.distinguished_name.push(DnType::CommonName, name);
+        params.key_usages = vec![KeyUsagePurpose::DigitalSignature, KeyUsagePurpose::KeyEncipherment];
+        params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth];
+        let certificate_pem = params.self_signed(&key)?.pem();
+        Ok(Identity { ca_pem: certificate_pem.clone(), certificate_pem, key_pem: key.serialize_pem() })
+    };
+    generate().map_err(|source| PkiError::Sign { subject: name.to_owned(), source })
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

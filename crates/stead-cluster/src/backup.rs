@@ -4,7 +4,7 @@
 //! This module orders the steps of a restore. The contents of a backup are created and read by a control plane node.
 
 use crate::{
-    ClusterError, Events, Host, Record,
+    ClusterError, Events, Host, Layout, Record,
     access::{backup_file, client_env, remote},
     error::{FileProblem, RequestError},
     up,
@@ -14,7 +14,7 @@ use futures_util::future::join_all;
 use std::path::Path;
 use stead_agent::{Client, ClientError};
 use stead_model::{
-    ClusterName,
+    ClusterName, NodeName,
     agent::{EngineState, ResetRequest},
 };
 use tokio::fs::File;
@@ -55,14 +55,7 @@ pub async fn restore(
     let mut record = load_kubernetes_record(host, cluster)?;
     backup_file::check(file)?;
     let (first, agent) = client_env::api_node(host, cluster, &record).await?;
-    let nodes = record.spec.node_names();
-    let others: Vec<Client> = nodes
-        .iter()
-        .filter(|node| **node != first)
-        .map(|node| remote::connect(host, cluster, node.as_str()))
-        .collect::<Result<_, _>>()?;
-    let answers = join_all(others.iter().map(Client::status)).await;
-    ClusterError::all(failures(answers))?;
+    let others = other_members(host, &record, &first).await?;
 
     events.node(&first, "engine", "restoring from the backup");
     let mut from = File::open(file).await.map_err(ClusterError::file("read", file))?;
@@ -70,7 +63,7 @@ pub async fn restore(
     // Until all other nodes have been reset, the nodes may belong to two different clusters.
     record.restoring = Some(file.to_owned());
     record.save(&layout)?;
-    let begin = ResetRequest { from_backup: true };
+    let begin = ResetRequest { from_backup: true, new_keys: false };
     if let Err(e) = agent.reset(&begin).await {
         // The node validates the backup before it changes anything, so after an error it may still be running as
         // before.
@@ -81,17 +74,39 @@ pub async fn restore(
         }
         return Err(e.into());
     }
-    // All other nodes are still members of the old cluster.
-    record.members = [first.clone()].into();
-    record.leaving.clear();
-    record.save(&layout)?;
-    let leave = ResetRequest { from_backup: false };
-    let left = join_all(others.iter().map(|other| other.reset(&leave))).await;
-    ClusterError::all(failures(left))?;
+    reset_others(&layout, &mut record, first, &others).await?;
     record.restoring = None;
     record.save(&layout)?;
     drop(lock);
     up::up(host, UpRequest { spec: record.spec, base_dir: record.base_dir }, events).await
+}
+
+/// Connects to every member except `first`, and fails unless they all respond. Nodes without an engine are left out.
+pub(crate) async fn other_members(
+    host: &Host,
+    record: &Record,
+    first: &NodeName,
+) -> Result<Vec<Client>, ClusterError> {
+    let nodes = record.spec.resolve().into_iter().filter(|node| node.is_member && node.name != *first);
+    let others: Vec<Client> = nodes
+        .map(|node| remote::connect(host, &record.spec.name, node.name.as_str()))
+        .collect::<Result<_, _>>()?;
+    ClusterError::all(failures(join_all(others.iter().map(Client::status)).await))?;
+    Ok(others)
+}
+
+/// Makes `others` leave the old cluster after `first` has been restored. The next `up` joins them again.
+pub(crate) async fn reset_others(
+    layout: &Layout,
+    record: &mut Record,
+    first: NodeName,
+    others: &[Client],
+) -> Result<(), ClusterError> {
+    record.members = [first].into();
+    record.leaving.clear();
+    record.save(layout)?;
+    let leave = ResetRequest { from_backup: false, new_keys: false };
+    ClusterError::all(failures(join_all(others.iter().map(|other| other.reset(&leave))).await))
 }
 
 fn failures<T>(results: Vec<Result<T, ClientError>>) -> Vec<ClusterError> {

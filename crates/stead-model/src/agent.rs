@@ -513,6 +513,9 @@ pub struct ResetRequest {
     /// Restores the cluster from the backup in [`BACKUP`], with this node as its first member, instead of waiting for a
     /// join token.
     pub from_backup: bool,
+    /// With `from_backup`, generates new CAs and a new service account key instead of using those in the backup.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub new_keys: bool,
 }
 
 /// Requests a shutdown or reboot.

@@ -32,6 +32,8 @@ use stead_model::{
 };
 use stead_network::HostNetworkSpec;
 
+/// The start of the name under which an engine trusts the operator's certificate.
+pub(crate) const OPERATOR_PREFIX: &str = "stead-operator-";
 /// How long to wait for one node's agent before trying the next.
 const AGENT_TIMEOUT: Duration = Duration::from_secs(3);
 
@@ -83,7 +85,7 @@ async fn engine_access(
         cluster: cluster.clone(),
         address,
         directory: layout.client(),
-        client: format!("stead-operator-{cluster}"),
+        client: format!("{OPERATOR_PREFIX}{cluster}"),
         certificate_pem: operator.certificate_pem.clone(),
     };
     // This is the first request that needs the engine's database.

@@ -197,6 +197,13 @@ pub enum SnapshotProblem {
     OtherCluster(ClusterName),
     #[error("is damaged: {} is missing or has the wrong size; no cluster was changed", .0.display())]
     Damaged(PathBuf),
+    #[error("cannot be used with --rotate-keys, because {0}")]
+    CannotRotate(&'static str),
+    #[error(
+        "may still share its keys with the existing cluster {cluster}; to discard that cluster's data and give it new \
+         keys, run `stead snapshot restore {cluster} {snapshot} --rotate-keys`"
+    )]
+    NotRotated { cluster: ClusterName, snapshot: SnapshotName },
 }
 
 /// Why a file that the user named cannot be used. Each message continues a sentence that starts with the path.

@@ -14,9 +14,11 @@
 mod capture;
 mod copy;
 mod restore;
+mod rotate;
 
 pub use capture::{Captured, capture};
-pub use restore::{Action, Existing, Restoration};
+pub use restore::{Action, Existing, Keys, Restoration};
+pub use rotate::rotate_keys;
 pub use stead_model::names::SnapshotName;
 
 use crate::{

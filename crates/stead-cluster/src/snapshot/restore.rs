@@ -1,6 +1,6 @@
 //! Creates a cluster from a snapshot, or resets one to it.
 
-use super::{DESCRIPTION, Snapshot, SnapshotName, copy, refuse};
+use super::{DESCRIPTION, Snapshot, SnapshotName, copy, refuse, rotate};
 use crate::{
     ClusterError, Events, Host, Layout, Record,
     archive::contents,
@@ -32,6 +32,14 @@ pub enum Existing {
     Reset,
 }
 
+/// Which keys the cluster's engine should have.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Keys {
+    /// Those of the snapshot.
+    Shared,
+    Own,
+}
+
 /// A checked plan for creating a cluster from a snapshot, or for resetting one to it. It keeps other commands from
 /// changing the cluster and from deleting the snapshot.
 #[derive(Debug)]
@@ -40,6 +48,8 @@ pub struct Restoration {
     /// The instances, volumes and disks that a reset replaces.
     pub deletions: Vec<Deletion>,
     pub warnings: Vec<String>,
+    /// Whether [`rotate_keys`](super::rotate_keys) must follow the cluster's start.
+    pub rotates_keys: bool,
     snapshot: Snapshot,
     /// The cluster's new record.
     record: Record,
@@ -63,6 +73,7 @@ impl Restoration {
         name: &SnapshotName,
         cluster: &ClusterName,
         existing: Existing,
+        keys: Keys,
     ) -> Result<Self, ClusterError> {
         let (source, in_use) = (super::dir(host, name), super::open(host, name)?);
         in_use.lock_shared().map_err(ClusterError::file("lock", &source))?;
@@ -91,10 +102,30 @@ impl Restoration {
             copy::check_space(&source, snapshot.size_bytes)?;
             record
         };
+        if keys == Keys::Own
+            && let Some(reason) = rotate::obstacle(host, &snapshot, &record)?
+        {
+            return Err(refuse(name, SnapshotProblem::CannotRotate(reason)));
+        }
+        match (action, keys, layout.dir().join(Layout::KEYS_ROTATED).exists()) {
+            (Action::Keep, Keys::Own, false) => {
+                return Err(refuse(
+                    name,
+                    SnapshotProblem::NotRotated { cluster: cluster.clone(), snapshot: name.clone() },
+                ));
+            }
+            (Action::Reset, Keys::Shared, true) => {
+                warnings.push(format!(
+                    "{cluster} gets the keys of snapshot {name}; pass --rotate-keys for new ones"
+                ));
+            }
+            _ => {}
+        }
+        let rotates_keys = keys == Keys::Own && action != Action::Keep;
         if action == Action::Reset {
             deletions = losses::down_deletions(host, cluster).await;
         }
-        Ok(Self { action, deletions, warnings, snapshot, record, layout, _locks: locks })
+        Ok(Self { action, deletions, warnings, rotates_keys, snapshot, record, layout, _locks: locks })
     }
 
     /// Puts the contents of the snapshot into a stopped cluster, and returns the request that starts it. A new cluster
@@ -112,8 +143,9 @@ impl Restoration {
         events.step("copy the disks");
         let source = super::dir(host, &self.snapshot.name);
         let (staged, to, copied) = (layout.trash(), layout.clone(), record.clone());
+        let rotates_keys = self.rotates_keys;
         let replace = async {
-            blocking("copy the snapshot", move || stage(&source, &to, &copied)).await??;
+            blocking("copy the snapshot", move || stage(&source, &to, &copied, rotates_keys)).await??;
             let mut flags = RenameFlags::NOREPLACE;
             if self.action == Action::Reset {
                 down::tear_down(layout, DownMode::Delete, events).await?;
@@ -175,7 +207,7 @@ fn rename(spec: &mut ClusterSpec, name: &ClusterName) -> Vec<&'static str> {
 }
 
 /// Assembles the new directory of a cluster in its trash.
-fn stage(source: &Path, layout: &Layout, record: &Record) -> Result<(), ClusterError> {
+fn stage(source: &Path, layout: &Layout, record: &Record, rotates_keys: bool) -> Result<(), ClusterError> {
     let (staged, dir) = (layout.trash(), source.join("nodes"));
     let files = contents::referenced_files(record)?;
     contents::copy_files(&source.join(contents::FILES), &files, &staged.join(contents::FILES))?;
@@ -190,5 +222,8 @@ fn stage(source: &Path, layout: &Layout, record: &Record) -> Result<(), ClusterE
         copy::if_present(&layout.dir(), &staged, name)?;
     }
     state::write_json(&staged.join("cluster.json"), record)?;
+    if rotates_keys {
+        fs::write(staged.join(Layout::KEYS_ROTATING), "").map_err(ClusterError::file("write", &staged))?;
+    }
     copy::sync(&staged).map_err(ClusterError::file("sync", &staged))
 }

@@ -11,6 +11,7 @@
 //!   client/         configuration for the engine's standard client
 //!   backup.tar      the backup saved before a rolling restart of the control planes
 //!   snapshot.json   the snapshot that the cluster was created from
+//!   keys-rotating   an empty file that is renamed to keys-rotated once the engine no longer has a snapshot's keys
 //! ```
 
 use crate::ClusterError;
@@ -28,6 +29,9 @@ pub struct Layout {
 }
 
 impl Layout {
+    pub(crate) const KEYS_ROTATING: &str = "keys-rotating";
+    pub(crate) const KEYS_ROTATED: &str = "keys-rotated";
+
     pub fn new(state_dir: &Path, cluster: &ClusterName) -> Self {
         Self { clusters: state_dir.join("clusters"), cluster: cluster.clone() }
     }

@@ -42,9 +42,16 @@ pub fn get(fingerprint: &str) -> Request {
 /// Adds a DER client certificate under `name`. The caller must already be trusted, for example by using the Unix
 /// socket.
 pub fn add(name: &str, der: &[u8]) -> Request {
+    add_as("client", name, der)
+}
+/// Like [`add`], for the certificate with which the cluster member `name` authenticates to the other members.
+pub fn add_member(name: &str, der: &[u8]) -> Request {
+    add_as("server", name, der)
+}
+fn add_as(kind: &str, name: &str, der: &[u8]) -> Request {
     use base64::Engine as _;
     let certificate = base64::engine::general_purpose::STANDARD.encode(der);
-    Request::post("/1.0/certificates", &json!({ "name": name, "type": "client", "certificate": certificate }))
+    Request::post("/1.0/certificates", &json!({ "name": name, "type": kind, "certificate": certificate }))
 }
 /// Removes a certificate from the trust store.
 pub fn delete(fingerprint: &str) -> Request {

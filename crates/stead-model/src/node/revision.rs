@@ -26,11 +26,13 @@ impl NodeRevision {
     pub const LACP: Self = Self(6);
     /// Adds `kubernetes.api_address`, and reads the node spec from a cloud's user data.
     pub const API_ADDRESS: Self = Self(7);
+    /// Restores a Kubernetes backup with new keys.
+    pub const NEW_KEYS: Self = Self(8);
     /// The revision of this build.
-    pub const CURRENT: Self = Self(7);
+    pub const CURRENT: Self = Self(8);
 
     /// The line that `stead-node --revision` prints. The host searches the binary for it instead of running the binary.
-    pub const MARKER: &str = "stead-node-revision=7\n";
+    pub const MARKER: &str = "stead-node-revision=8\n";
 
     /// Detects the revision of a `stead-node` binary.
     ///

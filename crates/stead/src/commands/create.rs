@@ -52,10 +52,13 @@ pub struct Create {
     /// Also start a Debian 12 container with this name (Incus and LXD only); can be repeated.
     #[arg(long, value_name = "INSTANCE", value_parser = parse_instance_name)]
     launch: Vec<String>,
-    /// Copy a snapshot, with its settings, workloads and images. The copy shares the engine's keys with the snapshot.
-    /// Excludes the options for settings, --launch and --dry-run.
+    /// Copy a snapshot, with its settings, workloads and images. Excludes the options for settings, --launch and
+    /// --dry-run.
     #[arg(long, value_name = "SNAPSHOT", conflicts_with_all = ClusterOptions::IDS, conflicts_with_all = ["launch", "dry_run"])]
     from_snapshot: Option<SnapshotName>,
+    /// Give the copy's engine new keys. Otherwise it shares them with all copies of the snapshot.
+    #[arg(long, requires = "from_snapshot", conflicts_with_all = ClusterOptions::IDS, conflicts_with_all = ["launch", "dry_run"])]
+    rotate_keys: bool,
     /// Print the plan without applying it.
     #[arg(long)]
     dry_run: bool,
@@ -80,7 +83,7 @@ impl Run for Create {
         if let Some(snapshot) = &self.from_snapshot {
             app.join_session()?;
             return app.block_on(async {
-                match restore::start(app, snapshot, cluster, Existing::Keep).await? {
+                match restore::start(app, snapshot, cluster, Existing::Keep, self.rotate_keys).await? {
                     Some(report) => {
                         self.finish(app, &report, Record::require(&app.host.layout(cluster))?.engine).await
                     }

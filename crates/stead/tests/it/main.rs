@@ -34,5 +34,6 @@ mod registry;
 mod releases;
 mod remote;
 mod rootless_build;
+mod snapshot_keys;
 mod snapshots;
 mod switch;

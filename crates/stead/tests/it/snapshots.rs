@@ -5,7 +5,7 @@ use crate::{
     kubernetes::client::Kube,
 };
 use serde_json::Value;
-use std::{fs, thread, time::Duration};
+use std::{fs, process::Command, thread, time::Duration};
 use stead_testkit::stead_test;
 
 const DATA: &str = "machine: {backend: namespace, disks: [{name: data, size: 8GiB, role: data}]}";
@@ -50,6 +50,7 @@ fn copies_are_independent_and_keep_their_files_and_images() {
     build(&w, "t-snapped", "second");
     refused(&w, &["snapshot", "create", "t-snap", "two"], "t-snapped has changed");
 
+    refused(&w, &["create", "t-snap-a", "--from-snapshot", "one", "--rotate-keys"], "has no engine");
     let created = w.stead(&["create", "t-snap-a", "--from-snapshot", "one"]);
     assert!(created.code == 0 && created.stderr.contains("does not use `publish`"), "{created:?}");
     assert_eq!((note(&w, "t-snap-a"), note(&w, "t-snap")), ("before".into(), "after".into()));
@@ -140,6 +141,91 @@ fn a_killed_snapshot_or_reset_is_complete_or_absent() {
     w.down("t-cut");
     w.ok(&["image", "rm", "t-cut"]);
     assert_eq!(fs::read_dir(w.state.join("clusters/.snapshots")).unwrap().count(), 0);
+}
+
+/// An XFS filesystem of 512 MiB that holds a world's clusters.
+struct Xfs<'a>(&'a World);
+
+impl<'a> Xfs<'a> {
+    fn mount(w: &'a World) -> Self {
+        let script =
+            "truncate -s 512M xfs && mkfs.xfs -q xfs && mkdir -p clusters && mount -o loop xfs clusters";
+        assert!(Command::new("sh").args(["-c", script]).current_dir(&w.state).status().unwrap().success());
+        Self(w)
+    }
+}
+
+impl Drop for Xfs<'_> {
+    fn drop(&mut self) {
+        for cluster in CLONES {
+            self.0.stead(&["down", cluster]);
+        }
+        let _ = Command::new("umount").arg("--lazy").arg(self.0.state.join("clusters")).status();
+    }
+}
+
+const CLONES: [&str; 3] = ["t-cow", "t-cow-a", "t-cow-b"];
+
+#[stead_test(host, programs("mkfs.xfs"), long)]
+fn copies_share_their_blocks_on_a_filesystem_with_reflinks() {
+    let w = World::new(&["base"]);
+    let xfs = Xfs::mount(&w);
+    build(&w, "t-cow", "first");
+    let machine = "machine: {backend: namespace, disks: [{name: data, size: 1GiB, role: data}]}";
+    w.ok(&["up", &w.file("t-cow", &format!("name: t-cow\nimage: t-cow\nnodes: 1\n{machine}\n"))]);
+    // The filesystem has no space for a second copy of this.
+    w.exec("t-cow", "node1", &["sh", "-c", &format!("head -c 240M /dev/urandom >{NOTE}")]);
+    let sum = |cluster| w.exec(cluster, "node1", &["cksum", NOTE]);
+    let original = sum("t-cow");
+    w.ok(&["snapshot", "create", "t-cow", "one"]);
+    for copy in &CLONES[1..] {
+        w.ok(&["create", copy, "--from-snapshot", "one"]);
+    }
+    w.exec("t-cow-a", "node1", &["sh", "-c", &format!("echo x | dd of={NOTE} conv=notrunc,fsync")]);
+    assert_eq!(CLONES.map(|cluster| sum(cluster) == original), [true, false, true]);
+    w.ok(&["snapshot", "restore", "t-cow-a", "one"]);
+    assert_eq!(sum("t-cow-a"), original);
+    w.ok(&["snapshot", "rm", "one"]);
+    drop(xfs);
+    w.ok(&["image", "rm", "t-cow"]);
+}
+
+#[stead_test(vm, programs("qemu-system-x86_64", "unshare", "setpriv"), long)]
+fn rootless_vms_are_copied_and_reset() {
+    let w = World::new(&["base"]);
+    build(&w, "t-vsnap", "first");
+    let stead = crate::qemu::rootless(&w);
+    let ok = |arguments: &[&str]| {
+        let output = stead(arguments);
+        assert_eq!(output.code, 0, "{arguments:?}: {output:?}");
+        output.stdout
+    };
+    let append = |cluster, text: &str| {
+        ok(&[
+            "exec",
+            "-T",
+            cluster,
+            "node1",
+            "--",
+            "sh",
+            "-c",
+            &format!("printf {text} >>{NOTE}; cat {NOTE}"),
+        ])
+    };
+    let machine = "machine: {cpus: 1, disks: [{name: data, size: 1GiB, role: data}]}";
+    ok(&["up", &w.file("t-vsnap", &format!("name: t-vsnap\nimage: t-vsnap\nnodes: 1\n{machine}\n"))]);
+    append("t-vsnap", "a");
+    ok(&["snapshot", "create", "t-vsnap", "one"]);
+    assert_eq!(append("t-vsnap", "b"), "ab");
+    ok(&["create", "t-vsnap-a", "--from-snapshot", "one"]);
+    assert_eq!(append("t-vsnap-a", "c"), "ac");
+    ok(&["snapshot", "restore", "t-vsnap", "one"]);
+    assert_eq!(append("t-vsnap", "d"), "ad");
+    for cluster in ["t-vsnap-a", "t-vsnap"] {
+        ok(&["down", cluster]);
+        w.assert_nothing_left(cluster);
+    }
+    w.ok(&["image", "rm", "t-vsnap"]);
 }
 
 #[stead_test(engine)]

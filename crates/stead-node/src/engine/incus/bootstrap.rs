@@ -2,9 +2,8 @@
 //! at any point, and recovers when it runs again.
 
 use super::{
-    FAST_POLL_INTERVAL, Incus, IncusError, ONLINE_TIMEOUT, STATUS_TIMEOUT, apply, certificate::Certificate,
-    chain, daemon, disk, engine, is_online, journal::Phase, plan, preseed, preseed::Preseed, reset,
-    scalars::ScalarRules, step,
+    FAST_POLL_INTERVAL, Incus, IncusError, ONLINE_TIMEOUT, STATUS_TIMEOUT, apply, chain, daemon, disk,
+    engine, is_online, journal::Phase, plan, preseed, preseed::Preseed, reset, scalars::ScalarRules, step,
 };
 use std::{
     path::{Path, PathBuf},
@@ -228,7 +227,8 @@ impl Incus {
 
     /// Replaces the engine-generated cluster certificate with a P-256 one, before other members join.
     async fn replace_cluster_certificate(&self) -> Result<(), IncusError> {
-        let generated = Certificate::generate(self.node.as_str()).map_err(IncusError::Certificate)?;
+        let generated =
+            stead_agent::pki::engine_identity(self.node.as_str()).map_err(IncusError::Certificate)?;
         let request = requests::cluster::set_certificate(&generated.certificate_pem, &generated.key_pem);
         self.client
             .run(&request, STATUS_TIMEOUT)

@@ -5,32 +5,8 @@
 //! an existing one.
 
 use crate::sys::files;
-use rcgen::{
-    CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose, KeyPair, KeyUsagePurpose,
-    PKCS_ECDSA_P256_SHA256,
-};
 use std::{io, path::Path};
-
-/// A self-signed certificate and its key, in PEM format.
-pub(super) struct Certificate {
-    pub(super) certificate_pem: String,
-    pub(super) key_pem: String,
-}
-
-impl Certificate {
-    /// Generates a certificate for the server `name`. It never expires, because engines trust each other by
-    /// fingerprint.
-    pub(super) fn generate(name: &str) -> Result<Self, rcgen::Error> {
-        let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256)?;
-        let mut params = CertificateParams::new([name.to_owned()])?;
-        params.distinguished_name = DistinguishedName::new();
-        params.distinguished_name.push(DnType::CommonName, name);
-        params.key_usages = vec![KeyUsagePurpose::DigitalSignature, KeyUsagePurpose::KeyEncipherment];
-        params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth];
-        let certificate_pem = params.self_signed(&key)?.pem();
-        Ok(Self { certificate_pem, key_pem: key.serialize_pem() })
-    }
-}
+use stead_agent::pki::engine_identity;
 
 /// Writes a server certificate to the engine's directory unless one exists. Call this before the first start.
 pub(super) fn ensure(directory: &Path, name: &str) -> io::Result<()> {
@@ -38,7 +14,7 @@ pub(super) fn ensure(directory: &Path, name: &str) -> io::Result<()> {
     if certificate.exists() || !directory.is_dir() {
         return Ok(());
     }
-    let generated = Certificate::generate(name).map_err(io::Error::other)?;
+    let generated = engine_identity(name).map_err(io::Error::other)?;
     // Write the certificate last, so that both files are regenerated after an interruption.
     files::replace(&directory.join("server.key"), generated.key_pem.as_bytes())?;
     files::replace(&certificate, generated.certificate_pem.as_bytes())
@@ -54,7 +30,7 @@ mod tests {
     #[test]
     fn tls_accepts_certificate_and_key() {
         for name in ["n", "node1", &"n".repeat(63)] {
-            let generated = Certificate::generate(name).unwrap();
+            let generated = engine_identity(name).unwrap();
             let certificate = CertificateDer::from_pem_slice(generated.certificate_pem.as_bytes()).unwrap();
             let key = PrivateKeyDer::from_pem_slice(generated.key_pem.as_bytes()).unwrap();
             let provider = rustls::crypto::ring::default_provider();

@@ -22,7 +22,7 @@ pub enum IncusError {
         source: apply::ApplyError,
     },
     #[error("cannot replace the cluster's certificate")]
-    Certificate(#[source] rcgen::Error),
+    Certificate(#[source] stead_agent::pki::PkiError),
     #[error("invalid preseed")]
     Preseed(#[from] preseed::PreseedError),
     /// The current state cannot be turned into the desired one.

@@ -66,11 +66,11 @@ impl Member {
     }
 
     /// Restores the cluster from the backup, with this node as its only member. Returns once the API server responds.
-    pub(super) async fn restore_from_backup(self: &Arc<Self>) -> Result<(), KubernetesError> {
+    pub(super) async fn restore_from_backup(self: &Arc<Self>, new_keys: bool) -> Result<(), KubernetesError> {
         self.admin()?;
         {
             let _forming = self.forming.lock().await;
-            self.prepare_restore().await?;
+            self.prepare_restore(new_keys).await?;
             self.save_membership(Membership {
                 phase: Phase::Restoring,
                 control_plane: true,
@@ -90,7 +90,7 @@ impl Member {
     }
 
     /// Prepares the new database and keys in `next/` without touching the running cluster.
-    async fn prepare_restore(&self) -> Result<(), KubernetesError> {
+    async fn prepare_restore(&self, new_keys: bool) -> Result<(), KubernetesError> {
         let (backup, next) = (self.directory.join(BACKUP), self.directory.join(NEXT));
         let (dir, old, to) = (next.clone(), self.directory.join(REPLACED), next.clone());
         let keys = backup.join(KEYS);
@@ -106,6 +106,7 @@ impl Member {
             Ok::<_, (PathBuf, io::Error)>(keys)
         })
         .await?;
+        let keys = if new_keys { pki::ClusterKeys::with_encryption(keys.encryption, now())? } else { keys };
         let context = self.context(true);
         let member = context.etcd_member();
         let peer = member.split_once('=').map_or(member.as_str(), |(_, peer)| peer);

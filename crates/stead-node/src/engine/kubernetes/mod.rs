@@ -319,7 +319,7 @@ impl Engine for Kubernetes {
     fn reset<'a>(&'a self, request: &'a ResetRequest) -> EngineFuture<'a, Result<(), EngineError>> {
         Box::pin(async {
             let reset = match request.from_backup {
-                true => self.0.restore_from_backup().await,
+                true => self.0.restore_from_backup(request.new_keys).await,
                 false => self.0.leave().await,
             };
             reset.map_err(EngineError::new)

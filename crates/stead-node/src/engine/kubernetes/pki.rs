@@ -85,13 +85,18 @@ impl std::fmt::Debug for Secret {
 impl ClusterKeys {
     /// Generates new keys. `random` becomes the key that encrypts Secrets.
     pub fn create(random: [u8; 32], now: OffsetDateTime) -> Result<Self, PkiError> {
+        Self::with_encryption(Secret(STANDARD.encode(random)), now)
+    }
+
+    /// Generates new keys for a database whose Secrets are encrypted with `encryption`.
+    pub fn with_encryption(encryption: Secret, now: OffsetDateTime) -> Result<Self, PkiError> {
         let accounts = key("service accounts")?;
         Ok(Self {
             ca: authority("kubernetes", now)?,
             etcd_ca: authority("etcd-ca", now)?,
             front_proxy_ca: authority("front-proxy-ca", now)?,
             service_accounts: Pair { certificate: accounts.public_key_pem(), key: accounts.serialize_pem() },
-            encryption: Secret(STANDARD.encode(random)),
+            encryption,
         })
     }
 }

@@ -10,7 +10,7 @@ use clap::Args;
 use std::time::Instant;
 use stead_cluster::{
     plan::Deletion,
-    snapshot::{Action, Existing, Restoration, SnapshotName},
+    snapshot::{Action, Existing, Keys, Restoration, SnapshotName, rotate_keys},
     up::UpReport,
 };
 use stead_model::ClusterName;
@@ -25,6 +25,9 @@ pub struct Restore {
     cluster: ClusterName,
     /// Name of the snapshot.
     snapshot: SnapshotName,
+    /// Give the engine new keys. Otherwise it shares them with all copies of the snapshot.
+    #[arg(long)]
+    rotate_keys: bool,
     /// Print what would be deleted, without changing anything.
     #[arg(long)]
     dry_run: bool,
@@ -39,7 +42,7 @@ impl Run for Restore {
             if self.dry_run {
                 return self.print_plan(app).await;
             }
-            match start(app, &self.snapshot, &self.cluster, Existing::Reset).await? {
+            match start(app, &self.snapshot, &self.cluster, Existing::Reset, self.rotate_keys).await? {
                 Some(report) => up::finish(app, &self.cluster, &report, self.json).await,
                 None => Ok(up::INTERRUPTED),
             }
@@ -50,14 +53,16 @@ impl Run for Restore {
 impl Restore {
     async fn print_plan(&self, app: &App) -> Result<Exit> {
         let Self { cluster, snapshot, .. } = self;
-        let plan = plan(app, snapshot, cluster, Existing::Reset).await?;
+        let plan = plan(app, snapshot, cluster, Existing::Reset, self.rotate_keys).await?;
         if self.json {
-            app.output.json(&serde_json::json!({ "action": plan.action, "deletions": plan.deletions }))?;
+            app.output.json(&serde_json::json!({ "action": plan.action, "deletions": plan.deletions, "rotates_keys": plan.rotates_keys }))?;
         } else {
             let lost = Deletion::by_node(&plan.deletions).map(|line| format!("would replace {line}\n"));
             let action = if plan.action == Action::Reset { "reset to" } else { "created from" };
             let lost: String = lost.collect();
-            app.output.print(format!("{lost}cluster {cluster} would be {action} snapshot {snapshot}\n"))?;
+            let keys = if plan.rotates_keys { ", with new keys" } else { "" };
+            app.output
+                .print(format!("{lost}cluster {cluster} would be {action} snapshot {snapshot}{keys}\n"))?;
         }
         Ok(Exit::SUCCESS)
     }
@@ -68,8 +73,10 @@ async fn plan(
     name: &SnapshotName,
     cluster: &ClusterName,
     existing: Existing,
+    own_keys: bool,
 ) -> Result<Restoration> {
-    let plan = Restoration::plan(&app.host, name, cluster, existing).await?;
+    let keys = if own_keys { Keys::Own } else { Keys::Shared };
+    let plan = Restoration::plan(&app.host, name, cluster, existing, keys).await?;
     plan.warnings.iter().for_each(|warning| app.output.print_err(format_args!("warning: {warning}")));
     Ok(plan)
 }
@@ -80,24 +87,45 @@ pub async fn start(
     name: &SnapshotName,
     cluster: &ClusterName,
     existing: Existing,
+    own_keys: bool,
 ) -> Result<Option<UpReport>> {
     let began = Instant::now();
+    let retry = match own_keys {
+        true => format!(
+            "start again from the snapshot with `stead snapshot restore {cluster} {name} --rotate-keys`, which discards the cluster's data"
+        ),
+        false => "rerun the command to finish it".to_owned(),
+    };
     let restore = async {
-        let plan = plan(app, name, cluster, existing).await?;
+        let plan = plan(app, name, cluster, existing, own_keys).await?;
+        let rotates_keys = plan.rotates_keys;
         for line in Deletion::by_node(&plan.deletions) {
             app.output.print_err(format_args!("replacing {line}"));
         }
         let (events, display) = progress::start(app);
         let request = plan.apply(&app.host, &events).await;
         display.end(events).await;
-        up::apply(app, request?, || Ok(())).await
+        match up::apply(app, request?, || Ok(())).await? {
+            Some(_) if rotates_keys => {
+                let (events, display) = progress::start(app);
+                let rotated = rotate_keys(&app.host, cluster, &events).await;
+                display.end(events).await;
+                rotated.map(Some).map_err(|e| {
+                    Error::failed_hint(
+                        format!("cannot rotate the keys of {cluster}: {}", stead_os::chain(&e)),
+                        &retry,
+                    )
+                })
+            }
+            report => Ok(report),
+        }
     };
     // One listener covers both steps, so that no signal is lost between them.
     let report = tokio::select! {
         biased;
         interrupted = progress::interrupted() => {
             interrupted?;
-            return Err(Error::interrupted("interrupted; rerun the command to finish it"));
+            return Err(Error::interrupted(format!("interrupted; {retry}")));
         }
         report = restore => report?,
     };
