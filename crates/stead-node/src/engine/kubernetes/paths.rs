@@ -68,8 +68,9 @@ const GENERATED: [(&str, &str); 4] = [
     ),
     (
         PKI,
-        "admin. apiserver. apiserver-etcd-client. apiserver-kubelet-client. ca. clients.crt controller-manager. etcd \
-         front-proxy-ca. front-proxy-client. kube-proxy. sa.key sa.pub scheduler.",
+        "admin. apiserver. apiserver-etcd-client. apiserver-kubelet-client. ca. clients.crt controller-manager. \
+         controller-manager.server. etcd front-proxy-ca. front-proxy-client. kube-proxy. sa.key sa.pub scheduler. \
+         scheduler.server.",
     ),
     (STATIC_PODS, "kube-apiserver.yaml kube-controller-manager.yaml kube-scheduler.yaml"),
     (KUBELET, "config.yaml instance-config.yaml kubeadm-flags.env pki pods"),
