@@ -430,6 +430,8 @@ impl Context<'_> {
     /// Returns kube-proxy's configuration file.
     pub fn proxy_file(&self) -> ConfigFile {
         let none = "0s";
+        // With the default of one second, a new endpoint often stays unreachable for that long.
+        let sync = json!({ "minSyncPeriod": "200ms" });
         let mut document = json!({
             "apiVersion": "kubeproxy.config.k8s.io/v1alpha1", "kind": "KubeProxyConfiguration",
             "clientConnection": { "kubeconfig": format!("{}/kube-proxy.conf", paths::ETC) },
@@ -440,6 +442,8 @@ impl Context<'_> {
             // External load balancers check this port on every node.
             "healthzBindAddress": format!("0.0.0.0:{PROXY_HEALTH_PORT}"),
             "hostnameOverride": self.node,
+            "iptables": sync,
+            "nftables": sync,
             "metricsBindAddress": "127.0.0.1:10249",
             "mode": self.spec.proxy,
         });
