@@ -24,6 +24,7 @@ mod recovery;
 mod reset;
 mod scalars;
 mod shutdown;
+mod stale_role;
 
 use super::{Engine, EngineError, EngineFuture};
 use crate::{
@@ -196,6 +197,7 @@ impl Incus {
                 self.poll_status(),
                 self.relieve_memory_pressure(),
                 self.restart_missed(),
+                self.correct_stale_role(),
                 self.start_recovered()
             );
         };

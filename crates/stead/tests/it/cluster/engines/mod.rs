@@ -390,6 +390,35 @@ fn five_incus_nodes_have_event_hubs() {
     w.down("t-hubs");
 }
 
+/// Starts a daemon with the local database that it has after losing its vote during a shutdown.
+fn check_stale_role(cluster: &str, engine: &str, client: &str) {
+    let w = World::new(&[&format!("{engine}-node"), "debian-12"]);
+    w.ok(&["create", cluster, "--engine", engine, "--nodes", "4", "--no-internet"]);
+    launch_instances(&w, cluster, ["node3", "node4"]);
+    let query = |path: &str| w.stead(&["exec", "-T", cluster, "node4", "--", client, "query", path]);
+    let json = |path: &str| serde_json::from_str::<Value>(&query(path).stdout).unwrap();
+    let pids = || {
+        let instances = json("/1.0/instances?recursion=2");
+        instances.as_array().unwrap().iter().map(|i| i["state"]["pid"].as_u64()).collect::<Vec<_>>()
+    };
+    let (before, daemon) = (pids(), json("/1.0")["environment"]["server_pid"].take());
+    let patch = "UPDATE raft_nodes SET role = 0 WHERE address LIKE '10.88.0.5:%';";
+    let script = format!("echo \"{patch}\" >/var/lib/{engine}/database/patch.local.sql; kill -KILL {daemon}");
+    w.exec(cluster, "node4", &["sh", "-c", &script]);
+    let status = || w.stead(&["status", cluster, "--json"]).stdout;
+    eventually("the node notices the stale role", || status().contains("its database role was stale"));
+    eventually("the member lists the cluster", || query("/1.0/cluster/members?recursion=1").code == 0);
+    eventually("the instances still run", || {
+        query("/1.0/instances?recursion=2").code == 0 && pids() == before
+    });
+    w.down(cluster);
+}
+
+#[stead_test(engine, long)]
+fn an_incus_member_with_a_stale_role_recovers() {
+    check_stale_role("t-role", "incus", "incus");
+}
+
 fn count_hubs(w: &World, cluster: &str, client: &str) -> usize {
     let result = w.exec(cluster, "node1", &[client, "query", "/1.0/cluster/members?recursion=1"]);
     let members: Value = serde_json::from_str(&result).unwrap();
