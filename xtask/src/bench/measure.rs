@@ -13,7 +13,7 @@ pub fn output(command: &mut Command) -> Result<String> {
     let result = command.stdin(Stdio::null()).output().with_context(|| format!("cannot run {program}"))?;
     if !result.status.success() {
         let stderr = String::from_utf8_lossy(&result.stderr);
-        let tail: Vec<&str> = stderr.lines().rev().take(15).collect();
+        let tail: Vec<&str> = stderr.lines().rev().take(60).collect();
         let tail: Vec<&str> = tail.into_iter().rev().collect();
         bail!("{program} {} ({}): {}", args.join(" "), result.status, tail.join("\n"));
     }
