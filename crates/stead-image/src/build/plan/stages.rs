@@ -43,7 +43,7 @@ pub(super) fn split(
         let mut key = match stages.last() {
             Some(last) if sorted(&last.debian) == sorted(&debian) => continue,
             Some(last) if debian::only_adds_packages(&last.debian, &debian) => {
-                let mut key = Key::new("added-packages-1");
+                let mut key = Key::new("added-packages-2");
                 key.text(last.key.as_str());
                 key
             }
