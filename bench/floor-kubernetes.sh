@@ -3,7 +3,7 @@
 # namespaces, started by hand. Prints the seconds from the first process until all nodes are Ready and CoreDNS answers.
 #
 #   floor-kubernetes.sh FILES TREE   TREE: a root of kubernetes-node; FILES has, of nodes that Stead made:
-#     nodeN.tar      /etc/kubernetes, /etc/cni, /etc/containerd, the kubelet's certificates, and /commands: a program with
+#     nodeN.tar      /etc/kubernetes, /etc/cni, containerd's files, the kubelet's certificates, and /commands: a program with
 #                    its arguments a line; node1 is the control plane
 #     objects.json   what the cluster had besides what Kubernetes makes itself
 #

@@ -75,7 +75,8 @@ const OBJECTS: [(&str, &[&str]); 2] = [
 /// A script that archives a node's configuration and the command lines of its components.
 const PACK: &str = r#"cd / && printf 'node%s\n' 1 2 3 >nodes && for process in /proc/[0-9]*; do
     tr '\0' ' ' <$process/cmdline 2>/dev/null | grep -E '^/usr/bin/(containerd|etcd|kube[a-z-]*) ' || :
-done | sed 's/ $//' >commands && tar -c commands nodes etc/kubernetes etc/cni etc/containerd var/lib/kubelet/pki"#;
+done | sed 's/ $//' >commands && tar -c commands nodes etc/kubernetes etc/cni etc/containerd run/stead/containerd \
+    var/lib/kubelet/pki"#;
 
 pub fn run(bench: &Bench) -> Result<Vec<Row>> {
     needs_root()?;
