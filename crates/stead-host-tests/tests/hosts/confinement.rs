@@ -126,16 +126,25 @@ fn lxd_confines_containers_in_namespace_nodes() {
     assert_eq!(profiles(&host), before);
 }
 
-#[stead_test(hosts)]
-fn incus_confines_containers_in_firecracker() {
+fn check_in_firecracker(engine: &str, client: &str) {
     let host = Host::fresh();
     host.require_programs(&["firecracker"]);
     let keys = "nodes: 1\nmachine: {backend: firecracker, cpus: 1, memory: 1GiB}";
-    let incus = Cluster::up_with(&host, "incus", "incus", keys);
-    incus.launch();
-    incus.assert_confined("node1");
-    incus.assert_reported();
-    incus.down();
+    let cluster = Cluster::up_with(&host, engine, client, keys);
+    cluster.launch();
+    cluster.assert_confined("node1");
+    cluster.assert_reported();
+    cluster.down();
+}
+
+#[stead_test(hosts)]
+fn incus_confines_containers_in_firecracker() {
+    check_in_firecracker("incus", "incus");
+}
+
+#[stead_test(hosts)]
+fn lxd_confines_containers_in_firecracker() {
+    check_in_firecracker("lxd", "lxc");
 }
 
 #[stead_test(hosts)]
