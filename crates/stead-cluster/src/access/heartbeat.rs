@@ -43,7 +43,7 @@ pub(crate) async fn hasten<T>(
         if let Ok(result) = timeout(delay, &mut wait).await {
             return result;
         }
-        // A request is never abandoned, so that the caller does not go on to stop a member that still has the role.
+        // A request is never abandoned, so that the caller cannot stop a member that still has the role.
         let mut request = pin!(timeout(REQUEST_TIMEOUT, request(agent, engine)));
         tokio::select! {
             result = &mut wait => return request.map(|_| result).await,
