@@ -419,6 +419,11 @@ fn an_incus_member_with_a_stale_role_recovers() {
     check_stale_role("t-role", "incus", "incus");
 }
 
+#[stead_test(engine, long)]
+fn an_lxd_member_with_a_stale_role_recovers() {
+    check_stale_role("t-role-lxd", "lxd", "lxc");
+}
+
 fn count_hubs(w: &World, cluster: &str, client: &str) -> usize {
     let result = w.exec(cluster, "node1", &[client, "query", "/1.0/cluster/members?recursion=1"]);
     let members: Value = serde_json::from_str(&result).unwrap();
