@@ -169,7 +169,7 @@ impl fmt::Debug for Credentials {
 pub struct CacheSpec {
     /// The cache's address on the cluster's first network.
     pub address: SocketAddr,
-    /// The secret that the cache requires. It keeps pods from pulling with the cluster's credentials.
+    /// The secret that the cache requires. It prevents pods from pulling with the cluster's credentials.
     pub token: String,
 }
 

@@ -75,31 +75,37 @@ pub struct MachineFile {
     /// the root filesystem.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cmdline: Option<String>,
-    /// The backend that runs the machine, or `auto`.
+    /// The backend that runs the machine. For a standalone machine, `auto` always means `qemu`, and `incus`
+    /// and `metal` are not supported.
     #[serde(default)]
     pub backend: BackendChoice,
-    /// The number of CPUs, or a percentage of the CPUs available on the host.
+    /// The number of CPUs, or a percentage of the CPUs available on the host. Defaults to 1.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cpus: Option<Cpus>,
-    /// The memory size, or a percentage of the memory available on the host.
+    /// The memory size, or a percentage of the host's memory. Defaults to 512MiB.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub memory: Option<Memory>,
     /// Disks to attach, in order, such as `PATH`, `PATH:ro` or `PATH:rw:bytes=10MiB/s:ops=500/s:async`.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub disks: Vec<DiskArg>,
-    /// A file that stores changes to the image's filesystem. It is created if it does not exist. By default, changes
-    /// are kept in memory and lost when the machine stops.
+    /// A file that stores changes to the image's filesystem. It is created if it does not exist. By default,
+    /// a machine that is run with `--detach` uses a file that Stead manages. Other machines keep changes in
+    /// memory and lose them when they stop.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub keep: Option<PathBuf>,
-    /// The size of a newly created `keep` file. The file is sparse, so it uses only the disk space that is needed.
+    /// The size of a newly created `keep` file. Defaults to 20GiB. The file is sparse, so it uses only the
+    /// disk space that is needed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub keep_size: Option<Bytes>,
-    /// Network interfaces, in order: `user`, `switch:PATH` or a tap device name. Defaults to one `user` interface.
-    /// Append `:rx=10MiB/s` and `:tx=10MiB/s` to limit bandwidth, `:rx-ops=500/s` and `:tx-ops=500/s` to limit packets,
-    /// `:mtu=1400` to set the MTU, or `:address=10.0.0.1/24` to give an image a static address.
+    /// Network interfaces, in order: `user`, `switch:PATH` or a tap device name. Defaults to one `user`
+    /// interface. Append `:rx=10MiB/s` and `:tx=10MiB/s` to limit bandwidth, `:rx-ops=500/s` and
+    /// `:tx-ops=500/s` to limit packets, `:mtu=1400` to set the MTU, or `:address=10.0.0.1/24` to give an
+    /// image a static address. Rate limits require Firecracker, and the namespace backend supports neither
+    /// tap devices nor `:mtu`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub nics: Option<Vec<NicArg>>,
-    /// Host ports to forward to the machine, such as `8080:80`. Requires a `user` interface.
+    /// Host ports to forward to the machine, such as `8080:80`. The address defaults to 127.0.0.1. Requires a
+    /// `user` interface.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub publish: Vec<PublishArg>,
     /// A JSON file to serve to the guest through the metadata service. It may contain secrets, because Stead stores
@@ -107,31 +113,35 @@ pub struct MachineFile {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub metadata: Option<PathBuf>,
     /// The entropy device: `none` to disable it, or a rate limit such as `64KiB/s`. Defaults to unlimited.
+    /// Requires a VM backend.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub rng: Option<RngArg>,
     /// The amount of memory that a balloon device reclaims from the guest while the guest does not need it.
+    /// Requires a VM backend.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub balloon: Option<Bytes>,
-    /// The path of a Unix socket to create, through which host processes can connect to the guest's vsock ports.
+    /// The path of a Unix socket to create, through which host processes can connect to the guest's vsock
+    /// ports. Requires Firecracker.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub vsock: Option<PathBuf>,
-    /// A rate limit for console output, such as `1MiB/s`. Excess output is dropped.
+    /// A rate limit for console output, such as `1MiB/s`. Excess output is dropped. Requires Firecracker.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub console_rate: Option<ConsoleRate>,
     /// The QEMU machine type. Defaults to `q35` with KVM and `pc` with emulation. On arm64, it is `virt`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub machine_type: Option<MachineType>,
-    /// Whether to add a graphics adapter. Use `stead machine screenshot` to see its display.
+    /// Whether to add a graphics adapter. Use `stead machine screenshot` to see its display. Requires QEMU.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub screen: bool,
-    /// Run the VMM in a chroot jail as an unprivileged user: `auto` or `UID:GID`. Requires root.
+    /// Run the VMM in a chroot jail as an unprivileged user: `auto` or `UID:GID`. Requires Firecracker and
+    /// root.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub jail: Option<JailArg>,
-    /// The timeout for a clean shutdown, in seconds.
+    /// The timeout for a clean shutdown, in seconds. Defaults to 30.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub grace: Option<u32>,
-    /// Whether to restore the machine from a boot snapshot instead of booting the kernel. The snapshot is created on
-    /// first use.
+    /// Whether to restore the machine from a boot snapshot instead of booting the kernel. The snapshot is
+    /// created on first use. Requires a VM backend.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub fork: Option<bool>,
 }

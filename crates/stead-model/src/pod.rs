@@ -69,7 +69,8 @@ pub struct PodFile {
     /// Required if `peers` is set.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub authority: Option<PathBuf>,
-    /// The engine and its options, as in a cluster file: `{kind: incus, preseed: …}`.
+    /// The engine and its options, as in a cluster file: `{kind: incus, preseed: …}`. It must be the image's
+    /// engine, which is `incus` or `lxd`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub engine: Option<Engine>,
     /// What happens to instances when the pod terminates.
@@ -106,7 +107,8 @@ pub struct ServicePeers {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema, Default)]
 #[serde(rename_all = "lowercase")]
 pub enum Drain {
-    /// Move the instances to other members, and move them back when the pod returns.
+    /// Move the instances to other members, and move them back when the pod returns. Requires
+    /// `peers.services`.
     Evacuate,
     /// Shut the instances down, and restart them when the pod returns.
     #[default]
@@ -119,7 +121,8 @@ pub enum Drain {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema, Default)]
 #[serde(rename_all = "kebab-case")]
 pub enum PodMode {
-    /// Use the first of the other modes that the pod's privileges allow.
+    /// Use the first of `vm`, `nested` and `emulate` that the backend supports and the pod's privileges
+    /// allow. A tap mode is never chosen automatically.
     #[default]
     Auto,
     /// Run a virtual machine. Requires `/dev/kvm` and, with QEMU, no capabilities.
@@ -236,7 +239,8 @@ impl fmt::Display for Vmm {
 pub struct Volume {
     /// A block device, or a directory in which a disk image file is created.
     pub path: PathBuf,
-    /// The size of the disk image file. The file is sparse, so it uses only the disk space that is needed.
+    /// The size of the disk image file. Defaults to 4GiB for `data` and 16GiB for `storage`. The file is
+    /// sparse, so it uses only the disk space that is needed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub size: Option<Bytes>,
     /// Whether the volume is deleted with the pod, like an emptyDir. A pod that starts with an empty ephemeral volume

@@ -72,8 +72,9 @@ pub struct GoSource {
     /// Go build tags.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub tags: Vec<String>,
-    /// Enables cgo, with these Debian packages for headers and libraries, such as `libacl1-dev`. They come from the suite
-    /// of the recipe's base. List the libraries that the program needs at run time in the base's packages.
+    /// Enable cgo, with these Debian packages for headers and libraries, such as `libacl1-dev`. They come
+    /// from the suite of the recipe's base. List the libraries that the program needs at run time in the
+    /// base's packages.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cgo: Option<Vec<String>>,
     /// String variables for the linker to set, as `package.name: value`.

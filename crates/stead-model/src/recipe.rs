@@ -50,7 +50,8 @@ pub struct Recipe {
     /// The type of image: `node`, `instance` or `container`. Defaults to `node`.
     #[serde(default)]
     pub kind: RecipeKind,
-    /// A one-line description, shown by `stead image ls`.
+    /// A one-line description. Incus and LXD show it for an instance image, and `stead image recipes` shows
+    /// it for a built-in recipe.
     #[serde(default)]
     pub description: Option<String>,
     /// The root filesystem to start from. Required unless `extends` is set.
@@ -223,7 +224,8 @@ pub struct Debian {
     /// The URL of a Debian mirror. Defaults to the official Debian archive.
     #[serde(default)]
     pub mirror: Option<String>,
-    /// A date or timestamp in the Debian snapshot archive to pin package versions to, such as `20261101T000000Z`.
+    /// A date or timestamp to pin package versions to, such as `20261101T000000Z`. Requires `mirror` to be
+    /// the URL of a Debian snapshot archive.
     #[serde(default)]
     pub snapshot: Option<String>,
     /// The archive components to use. Defaults to `main`.
@@ -357,7 +359,8 @@ impl<'de> Deserialize<'de> for OverlaySource {
 pub struct OverlayOptions {
     /// A directory, a tar archive, or a directory with an executable `tar` script.
     pub path: String,
-    /// Environment variables for the script, such as `SETUP: ipv6`. Only PATH, HOME and LANG are inherited.
+    /// Environment variables for the script, such as `SETUP: ipv6`. Nothing is inherited from your
+    /// environment: the script gets a standard PATH, an empty HOME directory and `LANG=C`.
     #[serde(default)]
     pub environment: BTreeMap<String, String>,
     /// Paths outside the overlay that the script reads. The layer is rebuilt when their contents change.
@@ -571,7 +574,8 @@ pub struct DiskRule {
     /// The mount point. If omitted, the disk is only formatted, as for an engine's storage pool.
     #[serde(default)]
     pub mount: Option<String>,
-    /// Bind mounts to create before services start, as `path on the disk: path in the root`.
+    /// Bind mounts to create before services start, as `path on the disk: path in the root`. They are created
+    /// only if `mount` is set.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub binds: BTreeMap<String, String>,
 }

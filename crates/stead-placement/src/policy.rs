@@ -128,7 +128,8 @@ pub struct Policy {
     pub unlimited: Unlimited,
     /// The default commitment for a container without limits.
     pub container: Commitment,
-    /// The default commitment for a virtual machine without limits. It defaults to the engines' VM size.
+    /// The default commitment for a virtual machine without limits. The default matches the default VM size
+    /// of Incus and LXD.
     pub virtual_machine: Commitment,
     /// Whether stopped instances count towards memory and CPU commitments.
     pub stopped: Stopped,

@@ -22,7 +22,8 @@ pub struct FaultArgs {
     /// Reorder this percentage of frames by delaying them 5 ms.
     #[arg(long, value_name = "P%", value_parser = parse_percent)]
     reorder: Option<f64>,
-    /// Rate limit, for example 10mbit. Frames that would queue for more than 200 ms are dropped.
+    /// Rate limit, for example 10mbit. Frames that would queue for more than 200 ms are dropped. On a cluster
+    /// link where the host kernel also applies other faults, the queue holds 10,000 frames instead.
     #[arg(long, value_name = "RATE", value_parser = parse_rate)]
     rate: Option<u64>,
     /// Drop all frames. The machine's interface stays up.

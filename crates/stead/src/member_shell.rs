@@ -10,8 +10,8 @@ use stead_model::ClusterName;
 /// Shell access to the members.
 #[derive(Debug, Args)]
 pub struct ShellArgument {
-    /// Command prefix for running commands on a member, such as 'ssh root@{member}' [default: with --cluster, commands
-    /// run through the node agents; for a local engine, they run directly on this host]
+    /// Command prefix for running commands on a member, such as 'ssh root@{member}' [default: with --cluster,
+    /// commands run through the node agents; for root and a local engine, they run directly on this host]
     #[arg(long, value_name = "COMMAND")]
     shell: Option<String>,
 }

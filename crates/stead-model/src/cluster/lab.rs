@@ -90,8 +90,9 @@ pub struct Role {
     /// roles.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub engine: Option<bool>,
-    /// The number of the role's first node. A node's number is the host part of its addresses. Defaults to 201 for
-    /// `router`, 221 for `tester`, and the next free block of 20 for other roles.
+    /// The number of the role's first node. A node's number is the host part of its addresses. Defaults to
+    /// 201 for `router`, 221 for `tester`, and the next free block of 20 for other roles. If `nodes` is a
+    /// list, the nodes are numbered by their position instead.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub first: Option<u32>,
     /// Static routes for the role's nodes. They override computed routes to the same destination.
@@ -160,7 +161,7 @@ pub struct LinkOptions {
     /// Whether the link has no addresses, even if there is an `addresses` template.
     #[serde(default)]
     pub unnumbered: bool,
-    /// The MTU in bytes. Defaults to 1500.
+    /// The MTU in bytes, at least 1280. Defaults to 1500, or to 1400 with `backend: incus`.
     #[serde(default)]
     pub mtu: Option<u16>,
 }

@@ -114,7 +114,8 @@ impl fmt::Display for Backend {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, JsonSchema, Default, Hash)]
 #[serde(rename_all = "lowercase")]
 pub enum BackendChoice {
-    /// Use the best backend that works on this host. Run `stead doctor` to see which one is chosen and why.
+    /// For a cluster, use the best backend that works on this host. Run `stead doctor` to see which one is
+    /// chosen and why.
     #[default]
     Auto,
     /// Use a specific backend.
@@ -164,7 +165,8 @@ impl<'de> Deserialize<'de> for BackendChoice {
 pub struct ClusterSpec {
     /// The name of the cluster. It is also used as the DNS domain.
     pub name: ClusterName,
-    /// The name of the image that the nodes boot. It must exist in the local image store.
+    /// The name of the image that the nodes boot. A missing built-in image is pulled or built. Any other
+    /// image must exist in the local image store.
     pub image: ImageName,
     /// The nodes: a count (named node1, node2, …), a count per role, or a list of nodes.
     pub nodes: Nodes,
@@ -177,8 +179,8 @@ pub struct ClusterSpec {
     /// The default backend and resources for every node.
     #[serde(default)]
     pub machine: MachineDefaults,
-    /// The cluster's networks. Defaults to one private network named `lan`. The agents, the engine and instances use
-    /// the first network.
+    /// The cluster's networks. Defaults to one private network named `lan`, or to `net0`, `net1` and `net2`
+    /// with `naming: xcluster`. The agents, the engine and instances use the first network.
     #[serde(default)]
     pub networks: Vec<Network>,
     /// Point-to-point links between pairs of nodes.
@@ -293,12 +295,12 @@ pub struct MachineDefaults {
     /// The backend that runs the machine, or `auto`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub backend: Option<BackendChoice>,
-    /// The number of CPUs. Defaults to 2 for QEMU. With the namespace backend, this is a CPU time limit and defaults to
-    /// unlimited.
+    /// The number of CPUs. Defaults to 2 for VMs. With the namespace backend, this is a CPU time limit and
+    /// defaults to unlimited.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cpus: Option<u32>,
-    /// The memory size, or a percentage of the host's memory. Defaults to 2GiB for QEMU and to unlimited for the
-    /// namespace backend.
+    /// The memory size, or a percentage of the host's memory. Defaults to 2GiB for VMs and to unlimited for
+    /// the namespace backend.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub memory: Option<Memory>,
     /// Disks to attach. Each is a sparse file that is created blank by the first `stead up` and deleted by `stead
@@ -308,8 +310,8 @@ pub struct MachineDefaults {
     /// Whether to store changes to the root filesystem on the `data` disk instead of in memory.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub persistent_root: Option<bool>,
-    /// Whether to restore machines from a boot snapshot instead of booting the kernel. The snapshot is created on first
-    /// use.
+    /// Whether to restore machines from a boot snapshot instead of booting the kernel. The snapshot is
+    /// created on first use. Requires the `qemu` or `firecracker` backend.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub fork: Option<bool>,
     /// Additional kernel command-line arguments. Valid only for backends that boot their own kernel.
@@ -377,17 +379,20 @@ impl Disk {
 pub struct Network {
     /// The network's name, at most 10 characters long.
     pub name: String,
-    /// The IPv4 prefix, from /8 to /28. The host uses the first address. Omit it to disable IPv4. The default network
-    /// uses 10.88.0.0/24.
+    /// The IPv4 prefix, from /8 to /28, or to /30 with `host: 0`. The host uses the first address unless
+    /// `host` is set. Omit the key to disable IPv4. A network with neither `ipv4` nor `ipv6` takes its
+    /// prefixes from the `addresses` templates. The default network uses 10.88.0.0/24, or 10.88.0.0/20 for
+    /// more than 200 nodes.
     #[serde(default)]
     #[schemars(with = "Option<String>")]
     pub ipv4: Option<Ipv4Net>,
-    /// The IPv6 prefix. It must be a /64, or may be longer if DHCP is off. Omit it to disable IPv6. The default network
-    /// uses fd88::/64.
+    /// The IPv6 prefix. It must be a /64, or may be longer if DHCP is off. Omit the key to disable IPv6,
+    /// unless the `addresses` templates apply. The default network uses fd88::/64.
     #[serde(default)]
     #[schemars(with = "Option<String>")]
     pub ipv6: Option<Ipv6Net>,
-    /// The MTU in bytes, at least 1280. Defaults to 1500.
+    /// The MTU in bytes, at least 1280. Defaults to 1500, or for a VLAN or bond to the MTU of the first
+    /// network in `over`. With `backend: incus`, it defaults to 1400.
     #[serde(default)]
     pub mtu: Option<u16>,
     /// Whether the host provides NAT for outgoing connections. Defaults to false.
@@ -399,8 +404,8 @@ pub struct Network {
     /// The nodes and roles attached to this network. Defaults to all nodes.
     #[serde(default)]
     pub nodes: Option<Vec<NodeName>>,
-    /// The host part of this host's address on the network. Defaults to 1. If set to 0, the host has no address and
-    /// serves neither DNS nor DHCP on this network.
+    /// The host part of this host's address on the network. Defaults to 1, or to 250 with `naming: xcluster`.
+    /// If set to 0, the host has no address and serves neither DNS nor DHCP on this network.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub host: Option<u32>,
     /// The nodes' default gateways, at most one per address family. Defaults to the host's addresses with `nat`, and on

@@ -21,7 +21,7 @@ pub struct Mount {
     pub source: String,
     /// The absolute path on the nodes. It is created if it does not exist.
     pub target: String,
-    /// Whether the host refuses writes from the nodes. Defaults to false.
+    /// Whether the mount is read-only. The host enforces this. Defaults to false.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub read_only: bool,
     /// The nodes and roles that get the mount. Defaults to all nodes.

@@ -193,8 +193,9 @@ pub struct Bond {
     /// The bonding mode.
     #[serde(default)]
     pub mode: BondMode,
-    /// Target addresses for ARP link monitoring. If empty, the bond monitors only the carrier, which does not detect
-    /// failures beyond the switch.
+    /// Target addresses for ARP link monitoring. If empty, the bond monitors only the carrier, which does not
+    /// detect failures beyond the switch. They are not used in `lacp` mode, which detects failed links
+    /// itself.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[serde(rename = "asks")]
     pub arp_targets: Vec<Ipv4Addr>,

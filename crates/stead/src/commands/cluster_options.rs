@@ -32,7 +32,7 @@ pub struct ClusterOptions {
     /// The number of nodes.
     #[arg(long, value_name = "N", default_value_t = 3, value_parser = clap::value_parser!(u32).range(1..=i64::from(MAX_NODES)))]
     nodes: u32,
-    /// What runs the nodes [default: namespace for root, and qemu for other users]
+    /// The backend that runs the nodes [default: namespace for root, and qemu for other users]
     #[arg(long, value_parser = one_of::<BackendChoice>(backends()))]
     backend: Option<BackendChoice>,
     /// The node image [default: the engine's built-in image]

@@ -30,9 +30,9 @@ use stead_standalone::Detached;
 
 /// Copy files between this host and nodes.
 ///
-/// A path on a node is written `CLUSTER/NODE:PATH`, and `-` is a tar archive on stdin or stdout. `CLUSTER/:PATH`
-/// selects all nodes; files copied from them go into one directory per node. If only one cluster exists, `NODE:PATH`
-/// and `:PATH` mean the same.
+/// A path on a node is written `CLUSTER/NODE:PATH`, and `-` is a tar archive on stdin or stdout.
+/// `CLUSTER/:PATH` selects all nodes; files copied from them go into one directory per node. If only one
+/// cluster exists, you can omit `CLUSTER/`. A path on a node must be absolute.
 #[derive(Debug, Args)]
 pub struct Cp {
     /// Local paths, `CLUSTER/NODE:PATH`, or `-` for a tar archive on stdin.

@@ -56,7 +56,8 @@ pub struct Create {
     /// --dry-run.
     #[arg(long, value_name = "SNAPSHOT", conflicts_with_all = ClusterOptions::IDS, conflicts_with_all = ["launch", "dry_run"])]
     from_snapshot: Option<SnapshotName>,
-    /// Give the copy's engine new keys. Otherwise it shares them with all copies of the snapshot.
+    /// Give the copy's engine new keys. Otherwise it shares them with all copies of the snapshot. Not
+    /// supported with `bootstrap: kubeadm`.
     #[arg(long, requires = "from_snapshot", conflicts_with_all = ClusterOptions::IDS, conflicts_with_all = ["launch", "dry_run"])]
     rotate_keys: bool,
     /// Print the plan without applying it.

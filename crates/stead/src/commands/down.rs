@@ -18,7 +18,8 @@ pub struct Down {
     /// Shut the nodes down cleanly and keep their disks, so that `up` can restart the cluster.
     #[arg(long)]
     keep_disks: bool,
-    /// Stop all running clusters. `stead up --all` restarts them.
+    /// Stop all running clusters, except bare-metal ones. Requires --keep-disks. `stead up --all` restarts
+    /// them.
     #[arg(long, requires = "keep_disks", conflicts_with = "cluster")]
     all: bool,
     /// Let `stead up --all` restart the cluster (used when systemd stops its scope).

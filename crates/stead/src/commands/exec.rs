@@ -87,7 +87,7 @@ pub struct ExecOptions {
     /// Set an environment variable; can be repeated.
     #[arg(long = "env", short = 'e', value_name = "NAME=VALUE", value_parser = super::parse_key_value)]
     environment: Vec<(String, String)>,
-    /// Working directory on the node.
+    /// Working directory of the command.
     #[arg(long, value_name = "DIR")]
     cwd: Option<String>,
 }

@@ -30,13 +30,14 @@ pub struct Init {
     /// The file to create, or `-` for stdout. A name without `.` or `/` creates NAME.yaml for a cluster of that name.
     #[arg(default_value = "cluster.yaml", value_hint = ValueHint::FilePath)]
     file: PathBuf,
-    /// Cluster name [default: dev]
+    /// Cluster name [default: FILE if it is a plain name, the kind cluster's name with --from-kind, or dev]
     #[arg(long)]
     name: Option<ClusterName>,
     /// Write the settings of an existing cluster instead.
     #[arg(long, value_name = "CLUSTER", conflicts_with = "name", conflicts_with_all = ClusterOptions::IDS)]
     from: Option<ClusterName>,
-    /// Convert a kind configuration, or `-` for stdin. Whatever cannot be converted is listed on stderr.
+    /// Convert a kind configuration, or `-` for stdin. Settings that cannot be converted are listed on
+    /// stderr.
     #[arg(long, value_name = "FILE", value_hint = ValueHint::FilePath)]
     #[arg(conflicts_with_all = ["from", "engine", "nodes", "control_planes"])]
     from_kind: Option<PathBuf>,

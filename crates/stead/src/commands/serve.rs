@@ -61,7 +61,7 @@ pub struct Serve {
     /// Serve iPXE over TFTP, for firmware without HTTP boot.
     #[arg(long)]
     tftp: bool,
-    /// Run proxyDHCP on this interface, alongside the network's DHCP server.
+    /// Run proxyDHCP on this interface, alongside the network's DHCP server. Requires --tftp.
     #[arg(long, value_name = "INTERFACE", requires = "tftp")]
     proxy_dhcp: Option<String>,
     /// Give UEFI machines the iPXE that uses their firmware's network driver. Try this if iPXE hangs or finds no NIC.

@@ -32,10 +32,10 @@ pub struct Up {
     /// Start a cluster from a file written by `stead save`. Only use files that you trust.
     #[arg(long, value_name = "FILE", value_hint = ValueHint::FilePath, conflicts_with_all = ["file", "all", "dry_run"])]
     from: Option<PathBuf>,
-    /// Start all clusters that were running when this host shut down.
+    /// Start all clusters, except bare-metal ones and those stopped with `stead down CLUSTER --keep-disks`.
     #[arg(long, conflicts_with_all = ["file", "dry_run", "json"])]
     all: bool,
-    /// Print a systemd unit that runs `up --all` at boot, and exit.
+    /// Print a systemd unit that runs `up --all` at boot, and exit. Requires --all.
     #[arg(long, requires = "all", conflicts_with_all = ["file", "from"])]
     unit: bool,
     /// Print the plan without applying it.

@@ -25,8 +25,9 @@ use stead_placement::snapshot::{InstanceId, MemberName};
 pub struct Failover {
     /// The dead member.
     member: String,
-    /// A shell command for this host that powers the member off, and exits with 0 only when it is off. `{member}` stands
-    /// for the member's name. If you have powered it off yourself, pass `true`.
+    /// A shell command to run on this host. It must power the member off, and exit with 0 only when the
+    /// member is off. `{member}` is replaced by the member's name. If you have powered the member off
+    /// yourself, pass `true`. Required unless --dry-run is given.
     #[arg(long, value_name = "COMMAND", required_unless_present = "dry_run", value_parser = non_blank)]
     fence: Option<String>,
     #[command(flatten)]

@@ -32,7 +32,7 @@ pub struct Health {
     /// Print metrics in the Prometheus text format.
     #[arg(long, conflicts_with = "json")]
     metrics: bool,
-    /// Check again at this interval and print each change, until Ctrl-C.
+    /// Check again at this interval and print each change, until Ctrl-C. The default interval is 5 seconds.
     #[arg(long, value_name = "SECONDS", num_args = 0..=1, default_missing_value = "5", conflicts_with = "metrics",
           value_parser = clap::value_parser!(u64).range(1..))]
     watch: Option<u64>,

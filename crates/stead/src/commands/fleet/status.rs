@@ -22,7 +22,8 @@ use stead_placement::Policy;
 pub struct Status {
     #[command(flatten)]
     how: PlanArgs,
-    /// Show a live view that refreshes at this interval. Select a member with the arrow keys and quit with `q`.
+    /// Show a live view that refreshes at this interval. Select a member with the arrow keys and quit with
+    /// `q`. The default interval is 5 seconds.
     #[arg(long, value_name = "SECONDS", num_args = 0..=1, default_missing_value = "5", conflicts_with_all = ["json", "html"],
           value_parser = clap::value_parser!(u64).range(1..))]
     watch: Option<u64>,

@@ -52,7 +52,8 @@ pub struct Upgrade {
     /// Reboot each member.
     #[arg(long)]
     reboot: bool,
-    /// Skip members that already run their newest installed kernel.
+    /// Skip members that already run their newest installed kernel, or whose kernels cannot be inspected. The
+    /// kernels are checked before --run is executed.
     #[arg(long)]
     only_needed: bool,
     /// A shell command to run on this host before each member is upgraded. {member} is replaced by the member's name.

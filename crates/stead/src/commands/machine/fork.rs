@@ -11,8 +11,9 @@ use stead_model::NodeName;
 
 /// Clone a machine, including its root disk, and start the clones.
 ///
-/// Each clone (a fork) gets its own copy of the disk, and its own name, addresses, clock and random seed. Instead of
-/// booting, forks are restored from a boot snapshot of the image. They do not inherit the source machine's memory or
+/// Each clone (a fork) gets its own copy of the disk, and its own name, addresses, clock and random seed.
+/// Forks of an image or container on a VM backend are restored from a boot snapshot, unless the machine has
+/// mounts, metadata or a jail. Other forks boot normally. Forks do not inherit the source machine's memory or
 /// published ports.
 ///
 /// Example: stead machine fork web -n 10

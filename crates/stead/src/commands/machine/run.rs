@@ -72,7 +72,8 @@ pub struct Start {
     /// it holds several images. Use `-` to read it from stdin. `REGISTRY/NAME:TAG` is pulled on first use.
     #[arg(value_name = "IMAGE|CONTAINER|DISK|KERNEL", required_unless_present = "spec", value_parser = NonEmptyStringValueParser::new())]
     what: Option<String>,
-    /// Read settings from a machine file. Command-line options extend or override it.
+    /// Read settings from a machine file. Command-line options override it, except that --disk, --mount,
+    /// --env and --publish add to it.
     #[arg(long, value_name = "FILE", value_hint = ValueHint::FilePath)]
     spec: Option<PathBuf>,
     /// Run in the background, and print the machine's name once its services are running.
@@ -81,8 +82,8 @@ pub struct Start {
     /// Name and hostname of the machine [default: generated]
     #[arg(long)]
     name: Option<NodeName>,
-    /// Backend: auto, qemu, firecracker or namespace. The namespace backend needs root and starts in under a second,
-    /// without VM isolation
+    /// Backend: qemu, firecracker, namespace, or auto, which means qemu. The namespace backend needs root and
+    /// starts in under a second, without VM isolation [default: auto]
     #[arg(long, value_parser = backend_choice)]
     backend: Option<BackendChoice>,
     /// Number of CPUs, or a percentage of the host's CPUs, such as 50% [default: 1]
@@ -93,7 +94,8 @@ pub struct Start {
     memory: Option<Memory>,
     /// Attach a disk image or block device; may be repeated. The format is raw, or qcow2 if the name ends in .qcow2.
     ///
-    /// Append `:bytes=10MiB/s` or `:ops=500/s` to set a rate limit, or `:async` for asynchronous I/O.
+    /// On a VM backend, append `:bytes=10MiB/s` or `:ops=500/s` to set a rate limit, or `:async` for
+    /// asynchronous I/O.
     #[arg(long = "disk", value_name = "PATH[:ro][:OPTION]", value_hint = ValueHint::FilePath)]
     disks: Vec<DiskArg>,
     /// Store changes to the root file system in this disk file, which is created if missing [default: with -d, a file
@@ -106,8 +108,8 @@ pub struct Start {
     /// Add a NIC: `user` for internet access, `switch:SOCKET`, the name of a tap device, or `none`; may be repeated
     /// [default: user]
     ///
-    /// Append `:mtu=1400` to set the MTU. On Firecracker, `:rx=10MiB/s`, `:tx=10MiB/s`, `:rx-ops=500/s` and
-    /// `:tx-ops=500/s` set rate limits.
+    /// On a VM backend, append `:mtu=1400` to set the MTU. On Firecracker, `:rx=10MiB/s`, `:tx=10MiB/s`,
+    /// `:rx-ops=500/s` and `:tx-ops=500/s` set rate limits.
     #[arg(long = "nic", value_name = "WORD[/MAC][:OPTION]")]
     nics: Vec<String>,
     /// Share a host directory or file with an image or container; may be repeated.
@@ -119,7 +121,7 @@ pub struct Start {
     /// Give this cloud-init user data to a disk or kernel, on a NoCloud drive.
     #[arg(long, value_name = "FILE", value_hint = ValueHint::FilePath)]
     user_data: Option<PathBuf>,
-    /// Forward a host port to the machine; may be repeated.
+    /// Forward a host port to the machine; may be repeated. ADDRESS defaults to 127.0.0.1.
     #[arg(long, value_name = "[ADDRESS:]PORT:PORT[/udp]")]
     publish: Vec<PublishArg>,
     /// Serve this JSON object to the guest at 169.254.169.254; it may contain secrets.

@@ -13,9 +13,10 @@ const SSH_PORT: u16 = 22;
 
 /// Print an ssh configuration for a machine.
 ///
-/// With this configuration, ssh, scp, rsync and editors can connect by the machine's name. No published port, password
-/// or personal key is needed, because the agent starts an SSH server for each connection. The image must include
-/// openssh-server.
+/// With this configuration, ssh, scp, rsync and editors can connect by the machine's name. No published port,
+/// password or personal key is needed, because the agent starts an SSH server for each connection. The image
+/// must include openssh-server. If the machine publishes port 22, the configuration connects to that port
+/// instead, and you must provide your own credentials.
 ///
 /// Example: stead machine ssh-config web >> ~/.ssh/config; ssh web
 #[derive(Debug, Args)]

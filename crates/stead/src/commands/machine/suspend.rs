@@ -8,7 +8,7 @@ use clap::Args;
 use stead_model::NodeName;
 use stead_standalone::Detached;
 
-/// Save the state of machines and stop them; `start` resumes them.
+/// Save the state of VMs and stop them; `start` resumes them.
 #[derive(Debug, Args)]
 pub struct Suspend {
     /// Names of the machines.

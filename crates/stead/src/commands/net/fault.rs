@@ -26,7 +26,8 @@ pub struct Fault {
     /// Affect only the frames that the node sends. If the link is given by name, this means the link's first node.
     #[arg(long)]
     one_way: bool,
-    /// Remove the interface's carrier, like unplugging its cable. Undo it with --up. Not supported by Firecracker.
+    /// Remove the interface's carrier, like unplugging its cable. Undo it with --up. Requires the namespace
+    /// or qemu backend.
     #[arg(long, group = "change", conflicts_with_all = ["one_way", "up"])]
     no_carrier: bool,
     #[command(flatten)]

@@ -9,7 +9,7 @@ use clap::Args;
 use stead_cluster::{lab, lab::Lab};
 use stead_model::ClusterName;
 
-/// Replay the cluster file's fault timeline. `stead up` plays it the first time.
+/// Replay the cluster file's fault timeline. `stead up` also plays it whenever it changes the cluster.
 #[derive(Debug, Args)]
 pub struct Play {
     /// Cluster name.

@@ -11,9 +11,10 @@ use clap::Args;
 use stead_cluster::{snapshot, snapshot::SnapshotName};
 use stead_model::ClusterName;
 
-/// Capture a cluster's disks, settings and images under a name.
+/// Take a snapshot of a cluster's disks, settings and images.
 ///
-/// A running cluster is shut down cleanly, copied, and started again. Only what is on its disks is captured.
+/// A running cluster is shut down cleanly, copied, and started again. The snapshot does not include the
+/// nodes' memory.
 #[derive(Debug, Args)]
 pub struct Create {
     /// Cluster name.

@@ -11,7 +11,7 @@ use crate::{
 };
 use clap::Args;
 
-/// Capture a cluster under a name, and reset it later.
+/// Take named snapshots of a cluster, and restore them later.
 ///
 /// `stead create NAME --from-snapshot SNAPSHOT` makes an independent copy.
 #[derive(Debug, Args)]

@@ -25,7 +25,8 @@ pub struct Restore {
     cluster: ClusterName,
     /// Name of the snapshot.
     snapshot: SnapshotName,
-    /// Give the engine new keys. Otherwise it shares them with all copies of the snapshot.
+    /// Give the engine new keys. Otherwise it shares them with all copies of the snapshot. Not supported with
+    /// `bootstrap: kubeadm`.
     #[arg(long)]
     rotate_keys: bool,
     /// Print what would be deleted, without changing anything.
