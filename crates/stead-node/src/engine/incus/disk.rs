@@ -3,6 +3,7 @@
 //! The engine formats the disk. This module only distinguishes a blank disk, a pool and other data, and wipes a pool
 //! that was never used.
 
+use crate::init::disks::probe as signatures;
 use rustix::mount::{MountFlags, UnmountFlags, mount, unmount};
 use std::{
     fs,
@@ -25,10 +26,12 @@ const EDGE: u64 = 1 << 20;
 /// Offsets of the primary btrfs superblock and its first mirror; see btrfs(5).
 const BTRFS_SUPERBLOCKS: [u64; 2] = [64 << 10, 64 << 20];
 const BTRFS_SUPERBLOCK_LENGTH: usize = 4096;
+/// Where partitioning tools start the first partition.
+const FIRST_PARTITION: u64 = 1 << 20;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Content {
-    /// The first and last MiB are zero.
+    /// The first and last MiB are zero, and no signature follows the first.
     Blank,
     Btrfs {
         uuid: String,
@@ -65,17 +68,22 @@ pub fn find(serial: &str, dev: &Path, sys: &Path) -> Option<PathBuf> {
 pub fn probe(device: &Path) -> io::Result<Content> {
     let mut file = File::open(device)?;
     let length = file.seek(SeekFrom::End(0))?;
-    let mut head = vec![0; EDGE.min(length) as usize];
-    file.seek(SeekFrom::Start(0))?;
-    file.read_exact(&mut head)?;
-    let start = usize::try_from(BTRFS_SUPERBLOCKS[0]).unwrap_or(usize::MAX);
-    if let Some(found) = head.get(start..).and_then(btrfs) {
+    let [primary, mirror] = BTRFS_SUPERBLOCKS;
+    let mut read = |start: u64, count: u64| {
+        let mut bytes = Vec::new();
+        file.seek(SeekFrom::Start(start.min(length)))?;
+        (&file).take(count).read_to_end(&mut bytes).map(|_| bytes)
+    };
+    if let Some(found) = btrfs(&read(primary, BTRFS_SUPERBLOCK_LENGTH as u64)?) {
         return Ok(found);
     }
-    let mut tail = vec![0; EDGE.min(length) as usize];
-    file.seek(SeekFrom::Start(length - tail.len() as u64))?;
-    file.read_exact(&mut tail)?;
-    let blank = head.iter().chain(&tail).all(|b| *b == 0);
+    let edges = [read(0, EDGE)?, read(length.saturating_sub(EDGE), EDGE)?];
+    // These signatures survive when the start of a disk is overwritten. Their areas cannot be required to be zero,
+    // because mkfs.btrfs writes there before it writes a superblock.
+    let is_damaged_pool =
+        matches!(btrfs(&read(mirror, BTRFS_SUPERBLOCK_LENGTH as u64)?), Some(Content::Btrfs { .. }));
+    let has_lost_partition = signatures::identify(&read(FIRST_PARTITION, signatures::IDENTIFIED)?).is_some();
+    let blank = edges.iter().flatten().all(|b| *b == 0) && !is_damaged_pool && !has_lost_partition;
     Ok(match blank {
         true => Content::Blank,
         false if is_system_disk(device) => Content::System,
@@ -85,7 +93,7 @@ pub fn probe(device: &Path) -> io::Result<Content> {
 
 /// Returns whether the node itself uses the device. Linux rejects an exclusive open of a block device that is in use.
 fn is_system_disk(device: &Path) -> bool {
-    use crate::init::disks::probe::Content::Filesystem;
+    use signatures::Content::Filesystem;
     let exclusive =
         OpenOptions::new().read(true).custom_flags(rustix::fs::OFlags::EXCL.bits() as i32).open(device);
     exclusive.is_err_and(|e| e.kind() == io::ErrorKind::ResourceBusy)
@@ -188,10 +196,12 @@ pub fn wipe(device: &Path) -> io::Result<()> {
 }
 
 fn wipe_signatures(file: &mut File, length: u64) -> io::Result<()> {
-    for at in BTRFS_SUPERBLOCKS {
+    // The mirror goes first, because a mirror without its primary superblock protects the disk.
+    for at in BTRFS_SUPERBLOCKS.into_iter().rev() {
         if at + BTRFS_SUPERBLOCK_LENGTH as u64 <= length {
             file.seek(SeekFrom::Start(at))?;
             file.write_all(&[0; BTRFS_SUPERBLOCK_LENGTH])?;
+            file.sync_data()?;
         }
     }
     file.seek(SeekFrom::Start(0))?;
@@ -249,6 +259,19 @@ mod tests {
         assert_eq!(btrfs_uuid(&file), None);
         wipe_signatures(&mut disk, 200 << 20).unwrap();
         assert_eq!(probe(&file).unwrap(), Content::Blank);
+    }
+
+    #[stead_test(files, programs("mkfs.btrfs", "mkfs.ext4"))]
+    fn data_behind_an_overwritten_first_mib_is_not_blank() {
+        let dir = tempfile::tempdir().unwrap();
+        let file = dir.path().join("disk");
+        for (mkfs, size) in [("mkfs.btrfs -q", ""), ("mkfs.ext4 -q -E offset=1048576", "100M")] {
+            File::create(&file).unwrap().set_len(200 << 20).unwrap();
+            let script =
+                format!("{mkfs} \"$0\" {size} && dd if=/dev/zero of=\"$0\" bs=1M count=1 conv=notrunc");
+            stead_os::Program::new("sh").args(["-c", &script]).arg(&file).run().unwrap();
+            assert_eq!(probe(&file).unwrap(), Content::Other, "{mkfs}");
+        }
     }
 
     #[stead_test(files)]

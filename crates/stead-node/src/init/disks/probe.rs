@@ -57,7 +57,7 @@ pub fn name(kind: Filesystem) -> &'static str {
 /// the first 512 KiB. Checking 4 MiB also detects partitions that are aligned to 1 MiB and whose table was wiped.
 const HEAD: u64 = 4 << 20;
 /// Number of bytes at the start that are searched for known signatures. The last field needed is the btrfs label.
-const IDENTIFIED: u64 = 128 << 10;
+pub(crate) const IDENTIFIED: u64 = 128 << 10;
 /// Number of bytes at the end of a blank device that must be zero. This covers the backup GPT (last sector), md RAID
 /// 0.90 and 1.0 metadata (last 128 KiB) and ZFS labels (last 512 KiB).
 const TAIL: u64 = 1 << 20;
@@ -157,7 +157,7 @@ fn is_zero(bytes: &[u8]) -> bool {
 }
 
 /// Matches known signatures at the start of a device.
-fn identify(head: &[u8]) -> Option<Content> {
+pub(crate) fn identify(head: &[u8]) -> Option<Content> {
     let at = |offset: usize, magic: &[u8]| head.get(offset..offset + magic.len()) == Some(magic);
     let label = |offset: usize, length: usize| {
         let bytes = head.get(offset..offset + length).unwrap_or_default();
