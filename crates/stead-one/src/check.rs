@@ -193,8 +193,8 @@ fn check_sudo(context: &Context) -> CheckResult {
             context.program
         ),
     };
-    if context.user.is_some() {
-        return check_result("sudo", true, CheckStatus::Bad, "this check was run through sudo", "");
+    if context.user.as_deref() == Some(ONEADMIN) {
+        return check_result("sudo", true, CheckStatus::Bad, "oneadmin ran this check through sudo", "");
     }
     if !rustix::process::geteuid().is_root() {
         let allowed =

@@ -6,8 +6,13 @@ use std::path::Path;
 
 /// Creates a filesystem on a blank device.
 pub(super) fn create(filesystem: &str, device: &Path) -> Result<(), DiskError> {
-    let quiet = if filesystem == "ext4" || filesystem == "ext3" { "-Fq" } else { "-q" };
-    program(&format!("mkfs.{filesystem}")).arg(quiet).arg(device).run()?;
+    let flags = match filesystem {
+        "ext2" | "ext3" | "ext4" => "-Fq",
+        // mkfs.vfat has no quiet mode, and refuses an unpartitioned disk by default.
+        "vfat" => "-I",
+        _ => "-q",
+    };
+    program(&format!("mkfs.{filesystem}")).arg(flags).arg(device).run()?;
     Ok(())
 }
 
@@ -58,4 +63,22 @@ pub(super) fn grow(filesystem: &str, at: &Path) -> Result<(), DiskError> {
         }
     };
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::disks::plan::FORMATTABLE;
+    use stead_testkit::stead_test;
+
+    #[stead_test(files, programs("blkid", "mkfs.ext4", "mkfs.xfs", "mkfs.btrfs", "mkfs.f2fs", "mkfs.vfat"))]
+    fn every_offered_filesystem_can_be_created() {
+        for filesystem in FORMATTABLE {
+            let disk = tempfile::NamedTempFile::new().unwrap();
+            disk.as_file().set_len(320 << 20).unwrap();
+            create(filesystem, disk.path()).unwrap();
+            let found = program("blkid").args(["-p", "-o", "value", "-s", "TYPE"]).arg(disk.path()).run();
+            assert_eq!(found.unwrap().text().trim(), filesystem);
+        }
+    }
 }

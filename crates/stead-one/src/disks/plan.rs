@@ -17,7 +17,7 @@ use std::path::Path;
 /// The filesystem types that the driver mounts. The kernel supports more, but not all are safe with untrusted images.
 const MOUNTABLE: [&str; 9] = ["ext2", "ext3", "ext4", "xfs", "btrfs", "f2fs", "vfat", "iso9660", "squashfs"];
 /// The filesystem types that a volatile disk can be formatted with.
-const FORMATTABLE: [&str; 7] = ["ext4", "xfs", "btrfs", "ext2", "ext3", "f2fs", "vfat"];
+pub(super) const FORMATTABLE: [&str; 7] = ["ext4", "xfs", "btrfs", "ext2", "ext3", "f2fs", "vfat"];
 /// The filesystem types that support idmapped mounts.
 const SHIFTABLE: [&str; 6] = ["ext2", "ext3", "ext4", "xfs", "btrfs", "f2fs"];
 

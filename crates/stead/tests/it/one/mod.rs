@@ -280,6 +280,9 @@ fn installed_and_uninstalled(host: &Host<'_>) {
         assert!(check.lines().any(|l| l.starts_with(line)), "{line} is missing:\n{check}");
     }
     assert!(check.contains("oneadmin ALL=(root) NOPASSWD: /usr/local/bin/stead one run *"), "{check}");
+    // An administrator's sudo says nothing about oneadmin's.
+    let check = host.run(&[&["env", "SUDO_USER=admin"], &one[..], &["check"], &remotes].concat(), "").stdout;
+    assert!(check.contains("oneadmin is not allowed to run the driver"), "{check}");
     let networks = || {
         let check = host.run(&[&one[..], &["check"], &remotes].concat(), "").stdout;
         check.lines().find_map(|l| l.strip_prefix("networks")).unwrap().trim().to_owned()
