@@ -26,7 +26,7 @@ use crate::{
     cgroup::Cgroups,
     console, disks,
     guest::Guest,
-    host::{Device, HostFacts, Tool},
+    host::{Device, HostFacts, Probed, Tool},
     links,
     links::LinkKind,
     machine::{Link, Machine, NodeFiles},
@@ -66,6 +66,10 @@ impl Driver for Firecracker {
 
     fn link_kind(&self) -> LinkKind {
         LinkKind::Tap
+    }
+
+    fn probe(&self) -> Option<(Tool, Probed)> {
+        Some((PROGRAM, Version::probe()?))
     }
 
     fn unmet_requirements(&self, host: &HostFacts) -> Vec<String> {

@@ -1,9 +1,9 @@
 //! Detects the installed Firecracker version and lists the version that introduced each feature.
 
 use super::{PROGRAM, error::FirecrackerError};
-use crate::MachineError;
+use crate::{MachineError, host::Probed};
 use std::{fmt, str::FromStr, time::Duration};
-use stead_os::Program;
+use stead_os::{Program, chain};
 
 /// The timeout for `firecracker --version`. It normally returns within milliseconds, but can take much longer on an
 /// overloaded host.
@@ -34,24 +34,40 @@ impl Version {
     /// The first version that boots a compressed x86-64 kernel (firecracker-microvm/firecracker#6037).
     pub(super) const BZIMAGE: Self = Self(1, 17);
 
-    /// Returns the version of the `firecracker` binary on `PATH`.
+    /// Returns the version of the `firecracker` binary on `PATH`. Fails if it is not supported.
     pub(super) fn installed() -> Result<Self, MachineError> {
+        let version = Self::query()?;
+        if version < Self::OLDEST {
+            let (found, required) = (version.to_string(), Self::OLDEST.to_string());
+            return Err(FirecrackerError::TooOld { found, required }.into());
+        }
+        Ok(version)
+    }
+
+    /// Describes the installed binary for `stead doctor`. Returns `None` if there is none.
+    pub(super) fn probe() -> Option<Probed> {
+        match Self::query() {
+            Ok(version) => Some(version.into()),
+            Err(MachineError::Missing(_)) => None,
+            Err(e) => Some(Probed { version: String::new(), problems: vec![chain(&e)] }),
+        }
+    }
+
+    fn query() -> Result<Self, MachineError> {
         let program = stead_os::command::find_preferring_user_path(PROGRAM.name)
             .ok_or(MachineError::Missing(PROGRAM))?;
         let answer = Program::new(program).arg("--version").timeout(TIMEOUT).run();
         let text = answer.map_err(FirecrackerError::VersionQuery)?.text();
-        let version: Self = text
-            .split_whitespace()
-            .find_map(|word| word.strip_prefix('v')?.parse().ok())
-            .ok_or_else(|| FirecrackerError::UnknownVersion(text.clone()))?;
-        match version < Self::OLDEST {
-            true => Err(FirecrackerError::TooOld {
-                found: version.to_string(),
-                required: Self::OLDEST.to_string(),
-            }
-            .into()),
-            false => Ok(version),
-        }
+        let version = text.split_whitespace().find_map(|word| word.strip_prefix('v')?.parse().ok());
+        Ok(version.ok_or(FirecrackerError::UnknownVersion(text))?)
+    }
+}
+
+impl From<Version> for Probed {
+    fn from(version: Version) -> Self {
+        let too_old = (version < Version::OLDEST)
+            .then(|| format!("version {version} is older than {}", Version::OLDEST));
+        Self { version: version.to_string(), problems: too_old.into_iter().collect() }
     }
 }
 

@@ -5,6 +5,7 @@ use serde_json::{Value, json};
 use std::{
     fs,
     os::unix::net::{UnixDatagram, UnixListener},
+    process::Command,
 };
 
 fn write_remote(sandbox: &Sandbox, name: &str, content: &str) {
@@ -58,4 +59,26 @@ fn an_unreadable_remote_does_not_hide_the_others() {
     let listed: Value = serde_json::from_str(&sandbox.run(&["fleet", "remotes", "--json"]).stdout).unwrap();
     assert!(listed[0]["error"].is_string(), "{listed}");
     assert_eq!(listed[1], json!({ "name": "lab", "addresses": ["lab.invalid:8443"], "fingerprint": "f00" }));
+}
+
+#[test]
+fn doctor_checks_the_version_of_firecracker() {
+    let sandbox = Sandbox::new();
+    let report = || {
+        let mut doctor = Command::new(env!("CARGO_BIN_EXE_stead"));
+        doctor.args(["doctor", "vms"]).env("PATH", sandbox.path("cwd"));
+        let text = doctor.env("STEAD_STATE_DIR", sandbox.path("state")).output().unwrap().stdout;
+        String::from_utf8(text).unwrap()
+    };
+    let program = sandbox.path("cwd/firecracker");
+    for (answer, expected) in [
+        ("Firecracker v1.16.1", "firecracker, version 1.16"),
+        ("Firecracker v1.7.0", "version 1.7 is older than 1.8"),
+        ("something else", "cannot find a version"),
+    ] {
+        // A child process writes the script, because a descriptor that another test's fork inherits would keep it busy.
+        let write = r#"printf '#!/bin/sh\necho %s\n' "$1" >"$0"; chmod +x "$0""#;
+        assert!(Command::new("sh").args(["-c", write]).arg(&program).arg(answer).status().unwrap().success());
+        assert!(report().contains(expected), "{}", report());
+    }
 }
