@@ -227,6 +227,17 @@ impl Machine {
         self.drives.iter().skip(self.node.as_ref().map_or(0, |node| node.layers as usize + 1))
     }
 
+    /// Returns the metadata file if Stead's frame relay serves it on `nic`. It does so on the user and switch NICs that
+    /// ask for metadata, or on the first one if no NIC asks.
+    pub(crate) fn relayed_metadata(&self, nic: &Nic) -> Option<&Path> {
+        let is_relayed = |nic: &&Nic| matches!(nic.link, Link::User { .. } | Link::Socket(_));
+        let is_served = match self.nics.iter().any(|nic| nic.has_metadata) {
+            true => nic.has_metadata && is_relayed(&nic),
+            false => self.nics.iter().find(is_relayed).is_some_and(|first| first.mac == nic.mac),
+        };
+        self.extras.metadata.as_deref().filter(|_| is_served)
+    }
+
     /// Returns the NICs that are on a bridge, with their MAC addresses.
     pub(crate) fn bridge_ports(&self) -> impl Iterator<Item = (&BridgePort, MacAddress)> {
         self.nics.iter().filter_map(|nic| match &nic.link {

@@ -503,8 +503,8 @@ pub struct NicArg {
     pub rx: Limits,
     /// Rate limits for traffic from the machine.
     pub tx: Limits,
-    /// Whether this interface can reach the metadata service. If no interface sets this, the service is reachable
-    /// through every interface that supports it.
+    /// Whether this interface can reach the metadata service. If no interface sets this, Firecracker serves it on
+    /// every interface, and other backends on the first user or switch interface.
     pub has_metadata: bool,
     /// A static address, for a machine that boots an image. The machine uses DHCP if this is `None`.
     pub address: Option<Ipv4Net>,

@@ -54,11 +54,6 @@ impl Network {
     pub(super) async fn create(machine: &Machine, netns: &OwnedFd) -> Result<Self, MachineError> {
         let failed = MachineError::start(&machine.name);
         let mut network = Self::default();
-        let mut metadata = match &machine.extras.metadata {
-            Some(path) => Some(Metadata::read(path).at("read", path)?),
-            None => None,
-        };
-        let chosen = machine.nics.iter().any(|nic| nic.has_metadata);
         for (at, nic) in machine.nics.iter().enumerate() {
             let far_end = match &nic.link {
                 Link::User { publish } => {
@@ -78,8 +73,9 @@ impl Network {
             };
             let tap = netns::inside(netns.as_fd(), || stead_network::tap::open_plain(&format!("eth{at}")))
                 .map_err(failed)?;
-            let own = if nic.has_metadata || !chosen { metadata.take() } else { None };
-            let wire = FrameRelay::start(Endpoint::Tap(tap), far_end, own);
+            let file = machine.relayed_metadata(nic);
+            let metadata = file.map(|path| Metadata::read(path).at("read", path)).transpose()?;
+            let wire = FrameRelay::start(Endpoint::Tap(tap), far_end, metadata);
             network._wires.push(wire.map_err(failed)?);
         }
         Ok(network)

@@ -72,7 +72,7 @@ mod tests {
     use super::*;
     use crate::{
         Accelerator,
-        machine::{Extras, Owner},
+        machine::{Extras, Link, Nic, Owner},
         stored::tests::machine,
     };
     use stead_model::Bytes;
@@ -98,6 +98,23 @@ mod tests {
         insta::assert_snapshot!(text.join(" "), @"-object rng-random,id=random,filename=/dev/urandom -device virtio-rng-pci,rng=random,max-bytes=1048576,period=100 -device virtio-balloon-pci,deflate-on-oom=on -fw_cfg name=opt/stead/metadata,file=/m,,n.json");
         assert_eq!(memory_left(&created), Some(Balloon { value: 1 << 30 }));
         assert!(args(&vm(Extras { rng: Some(RngArg::None), ..Extras::default() })).is_empty());
+    }
+
+    #[test]
+    fn metadata_is_served_on_the_chosen_nics_or_the_first() {
+        let served = |chosen: [bool; 3]| {
+            let links =
+                [Link::Tap("t".into()), Link::User { publish: Vec::new() }, Link::Socket("/s".into())];
+            let mut vm = vm(Extras { metadata: Some("/m".into()), ..Extras::default() });
+            let nic =
+                |(at, link)| Nic { has_metadata: chosen[at], ..Nic::new(Nic::default_mac("m", at), link) };
+            vm.nics = links.into_iter().enumerate().map(nic).collect();
+            [0, 1, 2].map(|at| vm.relayed_metadata(&vm.nics[at]).is_some())
+        };
+        assert_eq!(served([false; 3]), [false, true, false]);
+        assert_eq!(served([false, false, true]), [false, false, true]);
+        assert_eq!(served([true; 3]), [false, true, true]);
+        assert_eq!(served([true, false, false]), [false; 3]);
     }
 
     #[test]

@@ -148,7 +148,7 @@ impl Driver for Qemu {
                     commands.push(passt::argv(publish, socket));
                     Netdev::Connected(socket)
                 }
-                Link::Socket(_) if vm.extras.metadata.is_some() => {
+                Link::Socket(_) if vm.relayed_metadata(nic).is_some() => {
                     Netdev::Connected(descriptors.next().unwrap_or_default())
                 }
                 Link::Socket(switch) => match transport(switch, &start) {
@@ -333,15 +333,9 @@ impl PreparedVm {
         let mut network = Network::default();
         // A resumed machine must use vhost-user on the same NICs as when it was suspended.
         let shared = if matches!(start, StartMode::Resume(_)) { shared(&vm.dir) } else { Vec::new() };
-        let mut metadata = match &vm.extras.metadata {
-            Some(path) => Some(Metadata::read(path).at("read", path)?),
-            None => None,
-        };
-        let chosen = vm.nics.iter().any(|nic| nic.has_metadata);
         for nic in &vm.nics {
-            let supports_metadata = matches!(nic.link, Link::User { .. } | Link::Socket(_));
-            let metadata =
-                &mut if supports_metadata && (nic.has_metadata || !chosen) { metadata.take() } else { None };
+            let file = vm.relayed_metadata(nic).filter(|_| !shared.contains(&nic.mac));
+            let metadata = file.map(|path| Metadata::read(path).at("read", path)).transpose()?;
             netdevs.push(match &nic.link {
                 Link::Bridge(port) => {
                     keep.push(links::open_bridged_tap(&vm.name, port)?);
@@ -366,7 +360,7 @@ impl PreparedVm {
                         // Relay the frames instead of connecting passt directly to QEMU. Both programs use blocking
                         // sockets, so they could deadlock when traffic flows in both directions.
                         let passt = frame_relay::Network::accepted(listener).map_err(failed)?;
-                        keep.push(network.wire(passt, metadata.take()).map_err(failed)?);
+                        keep.push(network.wire(passt, metadata).map_err(failed)?);
                         Netdev::Connected(keep[keep.len() - 1].as_raw_fd())
                     }
                 },
@@ -393,7 +387,7 @@ impl PreparedVm {
                     // Use a relay, because QEMU would not reconnect after the switch restarts.
                     let switch =
                         frame_relay::Network::switch(path, &vm.name).at("connect to switch", path)?;
-                    keep.push(network.wire(switch, metadata.take()).map_err(failed)?);
+                    keep.push(network.wire(switch, metadata).map_err(failed)?);
                     Netdev::Connected(keep[keep.len() - 1].as_raw_fd())
                 }
                 Link::Management(ports) => {
