@@ -239,7 +239,7 @@ impl fmt::Display for Vmm {
 pub struct Volume {
     /// A block device, or a directory in which a disk image file is created.
     pub path: PathBuf,
-    /// The size of the disk image file. Defaults to 4GiB for `data` and 16GiB for `storage`. The file is
+    /// The size of a newly created disk image file. Defaults to 4GiB for `data` and 16GiB for `storage`. The file is
     /// sparse, so it uses only the disk space that is needed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub size: Option<Bytes>,

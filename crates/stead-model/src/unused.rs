@@ -5,8 +5,8 @@
 
 use crate::{
     ClusterSpec, MachineFile, Recipe,
-    cluster::{BackendChoice, Nodes},
-    machine::RngArg,
+    cluster::{BackendChoice, Naming, Nodes},
+    machine::{NicKind, RngArg},
     recipe::RecipeKind,
 };
 use std::fmt;
@@ -52,6 +52,10 @@ impl Recipe {
             found.when(is_unused, format_args!("files[{i}].mode"), "a symbolic link has no mode");
         }
         let system = &self.system;
+        for (i, disk) in system.disks.iter().enumerate() {
+            let is_unused = !disk.binds.is_empty() && disk.mount.is_none();
+            found.when(is_unused, format_args!("disks[{i}].binds"), "it applies only with `mount`");
+        }
         for (key, is_absent) in [
             ("sysctl", system.sysctl.is_empty()),
             ("onboot", system.onboot.is_empty()),
@@ -78,6 +82,19 @@ impl ClusterSpec {
         for (i, network) in self.networks.iter().enumerate() {
             let reason = "with `host: 0`, the host has no address on the network";
             found.when(network.nat && network.host == Some(0), format_args!("networks[{i}].nat"), reason);
+            // xcluster's naming sets `host` on every network.
+            let is_unused = !network.over.is_empty()
+                && network.host.is_some_and(|host| host != 0)
+                && self.naming != Naming::Xcluster;
+            let reason = "the host has no address on a VLAN or bond";
+            found.when(is_unused, format_args!("networks[{i}].host"), reason);
+        }
+        if let Some(kubernetes) = self.kubernetes.as_ref().filter(|options| !options.nodes.is_empty()) {
+            for node in self.resolve().iter().filter(|node| !node.is_member) {
+                let key = format_args!("kubernetes.nodes.{}", node.name);
+                let reason = "the node's role does not run Kubernetes";
+                found.when(kubernetes.nodes.contains_key(&node.name), key, reason);
+            }
         }
         found.0
     }
@@ -100,6 +117,9 @@ impl MachineFile {
         );
         let is_unused = self.metadata.is_none() && nics.iter().any(|nic| nic.has_metadata);
         found.when(is_unused, "nics", "/allow-mmds requires `metadata`");
+        let is_unused = nics.iter().any(|nic| nic.has_metadata && matches!(nic.kind, NicKind::Tap(_)))
+            && !matches!(self.backend, BackendChoice::Fixed(backend) if backend.serves_metadata_on_taps());
+        found.when(is_unused, "nics", "only Firecracker supports /allow-mmds on a tap device");
         let has_burst = matches!(self.rng, Some(RngArg::Limited(rate)) if rate.burst > 0);
         let bursts = matches!(self.backend, BackendChoice::Fixed(backend) if backend.supports_bursts());
         found.when(has_burst && !bursts, "rng", "only Firecracker supports a burst after `+`");
@@ -126,5 +146,21 @@ mod tests {
         let machine = MachineFile::from_yaml("m", "image: a\nkeep_size: 1GiB\ncmdline: a\n").unwrap();
         assert_eq!(keys(machine.unused_keys(false)), ["keep_size"]);
         assert!(machine.unused_keys(true).is_empty());
+    }
+
+    #[test]
+    fn settings_for_something_that_cannot_use_them_are_found() {
+        let yaml = "name: a\nbase: {tar: a}\n\
+            disks: [{name: d, match: {serial: d}, filesystem: ext4, label: d, binds: {a: /a}}]\n";
+        assert_eq!(keys(Recipe::from_yaml("r", yaml).unwrap().unused_keys()), ["disks[0].binds"]);
+        let yaml = "name: a\nimage: a\nengine: kubernetes\nnodes: {node: 1, router: 1}\n\
+            networks: [{name: lan, ipv4: 10.1.0.0/24}, {name: v, ipv4: 10.2.0.0/24, over: [lan], vlan: 2, host: 99}]\n\
+            kubernetes: {nodes: {node1: {labels: {a: b}}, router1: {labels: {a: b}}}}\n";
+        let cluster = ClusterSpec::from_yaml("c", yaml).unwrap();
+        assert_eq!(keys(cluster.unused_keys()), ["networks[1].host", "kubernetes.nodes.router1"]);
+        for (backend, count) in [("qemu", 1), ("firecracker", 0)] {
+            let yaml = format!("image: a\nbackend: {backend}\nmetadata: m.json\nnics: [tap0/allow-mmds]\n");
+            assert_eq!(MachineFile::from_yaml("m", &yaml).unwrap().unused_keys(false).len(), count);
+        }
     }
 }

@@ -73,6 +73,11 @@ impl Backend {
         self == Self::Firecracker
     }
 
+    /// Returns whether the backend can serve metadata on a tap device of the host.
+    pub fn serves_metadata_on_taps(self) -> bool {
+        self == Self::Firecracker
+    }
+
     /// Returns whether machines can mount directories and files of this host.
     pub fn supports_mounts(self) -> bool {
         matches!(self, Self::Namespace | Self::Qemu)
@@ -398,7 +403,9 @@ pub struct Network {
     /// Whether the host provides NAT for outgoing connections. Defaults to false.
     #[serde(default)]
     pub nat: bool,
-    /// Whether dnsmasq serves DHCP and router advertisements in addition to DNS. Defaults to true.
+    /// Whether dnsmasq serves DHCP and router advertisements in addition to DNS. Defaults to true. DHCP is
+    /// always off if the host has no address on the network, or if an `addresses` template gives it an IPv6 prefix
+    /// other than a /64.
     #[serde(default = "default_true")]
     pub dhcp: bool,
     /// The nodes and roles attached to this network. Defaults to all nodes.

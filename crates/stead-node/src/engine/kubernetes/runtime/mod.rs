@@ -64,7 +64,7 @@ impl Member {
         let registry = self.spec.registry.clone().map(|registry| (registry, authority));
         let settings = Settings { spec, registry, can_adjust_oom: self.can_adjust_oom };
         let (files, warnings) = blocking(move || settings.prepare()).await;
-        warnings.into_iter().for_each(|warning| self.handle.warn(format!("kubernetes: {warning}")));
+        warnings.into_iter().for_each(|warning| self.handle.warn_unmet(format!("kubernetes: {warning}")));
         self.write_files(files).await
     }
 
