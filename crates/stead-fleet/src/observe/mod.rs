@@ -161,9 +161,11 @@ impl Failure for FactsError {
         match self {
             Self::NotClustered(_) => None,
             Self::NoQuorum(source) => source.hint(),
-            Self::Untrusted(_) => {
-                Some("create a token on a cluster member and pass it to `stead fleet trust NAME`".into())
-            }
+            Self::Untrusted(_) => Some(
+                "run `stead fleet forget NAME`, create a token on a cluster member, and pass it to \
+                 `stead fleet trust NAME`"
+                    .into(),
+            ),
             Self::Request { source, .. } if source.is_not_ready() => Some(
                 "the API is available only while a majority of the database members is up; list them on a \
                  member with `incus admin cluster list-database` or `lxd cluster list-database`"

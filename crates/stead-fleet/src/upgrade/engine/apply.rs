@@ -458,7 +458,8 @@ async fn wait_for_all(
     members: &[MemberName],
     progress: &Progress,
 ) -> Result<Completion, EngineUpgradeError> {
-    let mut wait = Wait::new(context.timeout, POLL_INTERVAL);
+    let timeout = context.timeout.saturating_add(context.give_up_after.unwrap_or_default());
+    let mut wait = Wait::new(timeout, POLL_INTERVAL);
     let mut abandoned = Vec::new();
     loop {
         let reason = match common_version(context.world, members, &abandoned).await {
@@ -476,7 +477,7 @@ async fn wait_for_all(
             abandoned = give_up_on_missing(context, members).await?;
         }
         if !wait.because(&reason, |reason| (context.emit)(Event::Waiting(reason))).await {
-            return Err(EngineUpgradeError::Unhealthy { after_s: context.timeout.as_secs(), reason });
+            return Err(EngineUpgradeError::Unhealthy { after_s: timeout.as_secs(), reason });
         }
     }
 }

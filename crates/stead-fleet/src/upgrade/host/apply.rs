@@ -134,11 +134,11 @@ impl Failure for UpgradeError {
             Self::NoShell(_) => {
                 Some("provide shell access, for example with --shell 'ssh root@{member}'".into())
             }
-            Self::Unsafe { .. } => Some(format!(
-                "no member was taken out of service; check the cluster with `stead fleet health`, then {RESUME_HINT}"
+            Self::Unsafe { member, .. } => Some(format!(
+                "{member} was not taken out of service; check the cluster with `stead fleet health`, then {RESUME_HINT}"
             )),
-            Self::Storage { .. } => Some(format!(
-                "no member was taken out of service; check `ceph status`, then {RESUME_HINT}; --skip-storage-check \
+            Self::Storage { member, .. } => Some(format!(
+                "{member} was not taken out of service; check `ceph status`, then {RESUME_HINT}; --skip-storage-check \
                  disables this check"
             )),
             Self::EngineUpgraded { .. } => Some(format!(

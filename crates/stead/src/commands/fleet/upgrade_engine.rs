@@ -53,7 +53,7 @@ pub struct UpgradeEngine {
     #[arg(long, alias = "patience", value_name = "SECONDS", default_value_t = 900)]
     timeout: u64,
     /// Continue without members that have not come back after this time. They stay in the cluster and rejoin once they
-    /// have the new version.
+    /// have the new version. This time is added to --timeout.
     #[arg(long, value_name = "SECONDS")]
     give_up_after: Option<u64>,
     /// Discard an unfinished upgrade and start over.
