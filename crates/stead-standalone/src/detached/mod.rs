@@ -86,6 +86,11 @@ impl Detached {
         if found.exists() { Ok(found) } else { Err(StandaloneError::NotFound(name.clone())) }
     }
 
+    /// Returns where a new machine of this name would store changes to its image by default.
+    pub fn planned_root_disk(host: &Host, name: &NodeName) -> PathBuf {
+        Self::at(&host.machines(), name.clone()).root_disk_file()
+    }
+
     /// Applies `action` to the named machines in parallel, and reports all errors.
     pub fn for_each(
         host: &Host,

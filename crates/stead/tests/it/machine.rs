@@ -228,6 +228,15 @@ fn dry_run_prints_the_commands() {
 }
 
 #[stead_test(vm)]
+fn dry_run_shows_the_root_disk_of_a_detached_machine() {
+    let w = World::new(&["base"]);
+    let plan =
+        |flags: &[&str]| w.ok(&[&["machine", "run", "base", "--name", "one", "--dry-run"], flags].concat());
+    assert!(plan(&["--detach"]).contains("machines/one/root.raw") && !plan(&[]).contains("root.raw"));
+    assert!(!w.state.join("machines/one").exists());
+}
+
+#[stead_test(vm)]
 fn dry_run_prints_firecracker_requests() {
     let (w, kernel) = prepared();
     fs::write(w.state.join("a.img"), [0; 4096]).unwrap();

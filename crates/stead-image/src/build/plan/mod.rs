@@ -330,7 +330,12 @@ impl Job {
                 debian.suite,
                 debian.packages.len()
             );
-            if let Some(parent) = parent {
+            // Whether a parent's base can be extended is known only once it is built.
+            let is_extensible = |parent: &&Stage| {
+                let built: Option<BaseParts> = store.cached(&parent.key);
+                built.is_none_or(|built| crate::secrets::allow_more_packages(&built.left_out))
+            };
+            if let Some(parent) = parent.filter(is_extensible) {
                 run = run.map(|run| debian::parent::unpack_first(run, self.recipe.kind, &tmp));
                 what = format!("{what}, starting from the base of {}", parent.recipe);
             }

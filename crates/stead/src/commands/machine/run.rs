@@ -197,7 +197,7 @@ impl Run for Start {
     fn run(self, app: &App) -> Result<Exit> {
         let console = self.console.clone();
         let (dry_run, detach) = (self.dry_run, self.detach);
-        let (file, base) = self.file(app)?;
+        let (mut file, base) = self.file(app)?;
         if let Some(image) = BootSource::required_image(&app.standalone_host(), &file)?.filter(|_| !dry_run) {
             missing::ensure(app, &image)?;
         }
@@ -235,6 +235,9 @@ impl Run for Start {
         if detach && !dry_run {
             drop(temp_dir);
             return run_detached(app, &facts, &name, &MachineRecord::new(file, base, origin));
+        }
+        if detach && origin.image.is_some() {
+            file.keep.get_or_insert_with(|| Detached::planned_root_disk(&app.standalone_host(), &name));
         }
         if let Some(program) = origin.program.take().filter(|_| !dry_run) {
             if console.is_some() {
