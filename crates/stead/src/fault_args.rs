@@ -29,7 +29,7 @@ pub struct FaultArgs {
     /// Drop all frames. The machine's interface stays up.
     #[arg(long)]
     down: bool,
-    /// Undo --down.
+    /// Undo --down, and restore the carrier of a cluster's link.
     #[arg(long, conflicts_with = "down")]
     up: bool,
     /// Clear all existing faults before applying the other options.

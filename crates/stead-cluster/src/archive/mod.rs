@@ -44,6 +44,9 @@ const SCRATCH_PREFIX: &str = ".parcel-";
 /// # Errors
 /// Fails if the cluster is running, the file exists, or the cluster file refers to files outside its own directory.
 pub async fn pack(host: &Host, cluster: &ClusterName, file: &Path) -> Result<u64, ClusterError> {
+    if host.is_bare_metal(cluster)? {
+        return Err(RequestError::MetalDisks(cluster.clone()).into());
+    }
     let layout = host.layout(cluster);
     let _lock = layout.take_lock()?;
     let record = Record::require(&layout)?;

@@ -111,6 +111,8 @@ pub enum RequestError {
     MetalPower(ClusterName),
     #[error("{0} is a bare-metal cluster; Stead has no access to its links")]
     MetalLinks(ClusterName),
+    #[error("{0} is a bare-metal cluster; Stead has no access to its disks")]
+    MetalDisks(ClusterName),
     #[error("{0}")]
     MetalRoute(String),
     #[error(

@@ -78,6 +78,12 @@ impl Run for Cp {
         let Some((cluster, _)) = self.source.iter().find_map(|source| split_all_nodes(source)) else {
             return copy(app, &self.source, &self.destination, &CLUSTER_SYNTAX);
         };
+        if self.destination == "-" {
+            return Err(Error::bad_input_hint(
+                "cannot copy from several nodes to standard output",
+                "name one node, or copy to a directory",
+            ));
+        }
         for node in Record::require(&app.host.any_layout(&cluster.parse()?))?.spec.node_names() {
             let own = |source: &String| match split_all_nodes(source) {
                 Some((cluster, path)) => format!("{cluster}/{node}:{path}"),

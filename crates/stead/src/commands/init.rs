@@ -33,7 +33,7 @@ pub struct Init {
     /// Cluster name [default: FILE if it is a plain name, the kind cluster's name with --from-kind, or dev]
     #[arg(long)]
     name: Option<ClusterName>,
-    /// Write the settings of an existing cluster instead.
+    /// Write the settings of an existing cluster instead, including its name.
     #[arg(long, value_name = "CLUSTER", conflicts_with = "name", conflicts_with_all = ClusterOptions::IDS)]
     from: Option<ClusterName>,
     /// Convert a kind configuration, or `-` for stdin. Settings that cannot be converted are listed on

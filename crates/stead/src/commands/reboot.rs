@@ -10,6 +10,8 @@ use std::time::Instant;
 use stead_cluster::{access::remote, power, power::Power, reboot, reboot::RebootOptions};
 use stead_model::{ClusterName, ImageName};
 
+const DEADLINE_S: u32 = 60;
+
 /// Reboot a node cleanly.
 ///
 /// With --image, performs an A/B update of a bare-metal node that boots from disk. The new image gets one trial boot.
@@ -21,7 +23,7 @@ pub struct Reboot {
     /// Node name.
     node: String,
     /// How long the node's services may take to stop.
-    #[arg(long, value_name = "SECONDS", default_value_t = 60)]
+    #[arg(long, value_name = "SECONDS", default_value_t = DEADLINE_S)]
     deadline: u32,
     /// Update a bare-metal node to this image.
     #[arg(long, value_name = "IMAGE")]
@@ -46,6 +48,9 @@ async fn reboot(app: &App, args: Reboot) -> Result<Exit> {
         // A reboot from inside the machine cannot attach a disk, so restart the machine instead.
         app.output
             .print_err(format_args!("{node} keeps its engine state in memory; moving it to a data disk"));
+        if args.no_wait || args.deadline != DEADLINE_S {
+            app.output.print_err("warning: --no-wait and --deadline do not apply to this move");
+        }
         let began = Instant::now();
         let (events, display) = progress::start(app);
         let result = power::switch(host, cluster, &names, Power::Restart, &events).await;

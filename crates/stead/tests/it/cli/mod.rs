@@ -332,6 +332,7 @@ fn bad_input_exits_with_2() {
         &["net", "fault", "demo", "node1:eth7", "--down"],
         &["capture", "demo", "node9:lan"],
         &["cp", "-", "demo/:/etc"],
+        &["cp", "demo/:/etc", "-"],
         &["env", "nosuch"],
         &["env", "--unset", "nosuch"],
         &["env", "demo"],

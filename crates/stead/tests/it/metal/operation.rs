@@ -54,6 +54,7 @@ fn a_rack_is_listed_and_planned_but_not_deleted() {
             &["up", &other("count", "name: n\nimage: base\nnodes: 2\nmachine: {backend: metal}".into())],
             "`mac`",
         ),
+        (&["save", "t-listed", &w.state.join("saved").to_string_lossy()], "no access to its disks"),
     ] {
         let refused = stead(&w, &lan, arguments);
         assert!(refused.code == 2 && refused.stderr.contains(expected), "{refused:?}");
