@@ -2,7 +2,8 @@
 //! limits, and namespace nodes keep their profiles apart from each other and from the host.
 
 use serde_json::json;
-use stead_host_tests::{Guest, Host, Login, quote};
+use std::fs;
+use stead_host_tests::{Guest, Host, Login, quote, stead_here};
 use stead_testkit::{image, parts::Parts, stead_test};
 
 const NAMESPACES: &str = "/sys/kernel/security/apparmor/policy/namespaces";
@@ -145,6 +146,41 @@ fn incus_confines_containers_in_firecracker() {
 #[stead_test(hosts)]
 fn lxd_confines_containers_in_firecracker() {
     check_in_firecracker("lxd", "lxc");
+}
+
+#[stead_test(hosts)]
+fn incus_7_runs_in_a_vm_and_returns_from_a_snapshot() {
+    let host = Host::disposable();
+    let [recipe, archive] = ["vm7.yaml", "vm7.tar"].map(|name| host.shared(name).display().to_string());
+    fs::write(&recipe, "name: test-vm7-node\nextends: incus7-node\nkernel: {image: incus-node}\n").unwrap();
+    stead_here(&["image", "build", &recipe]);
+    stead_here(&["image", "save", "test-vm7-node", "-o", &archive]);
+    host.root().run("stead image import $SHARE/vm7.tar");
+    fs::remove_file(archive).unwrap();
+    let machine = "{backend: qemu, cpus: 1, memory: 1GiB, disks: [{name: data, size: 2GiB, role: data}]}";
+    let cluster = Cluster::up_with(&host, "test-vm7", "incus", &format!("nodes: 1\nmachine: {machine}"));
+    cluster.launch();
+    let mut parts = Parts::new();
+    parts.run("a container is confined", || {
+        assert!(cluster.on("node1", "$client version").contains("Server version: 7."));
+        cluster.assert_confined("node1");
+        cluster.assert_reported();
+    });
+    parts.run("a snapshot returns a deleted container, with new keys", || {
+        let certificate = || cluster.on("node1", "sha256sum /var/lib/incus/cluster.crt");
+        let before = certificate();
+        // The engine starts its instances in the background.
+        let node = Guest::node(host.root(), "test-vm7", "node1");
+        let container_runs = || node.wait("incus list c1 -c s -f csv | grep RUNNING");
+        host.root().run("stead snapshot create test-vm7 first");
+        container_runs();
+        cluster.on("node1", "$client delete --force c1");
+        host.root().run("stead snapshot restore test-vm7 first --rotate-keys");
+        container_runs();
+        assert_ne!(certificate(), before);
+    });
+    cluster.down();
+    parts.end();
 }
 
 #[stead_test(hosts)]

@@ -1,4 +1,4 @@
-//! Kubernetes in a namespace node on cgroup v2. `confinement` runs Incus and LXD in the same way.
+//! Kubernetes in namespace nodes on cgroup v2. `confinement` runs Incus and LXD in the same way.
 
 use stead_host_tests::{Guest, Host};
 use stead_testkit::{parts::Parts, stead_test};
@@ -58,6 +58,14 @@ fn kubernetes_runs_a_pod_with_limits() {
     parts.run("stopping the scope leaves nothing, and the pod returns", || {
         root.run(r#"systemctl stop stead-cluster-kube.scope; bash "$SHARE/leftovers.sh"; stead up kube"#);
         service_answers();
+    });
+    parts.run("the Service answers on a second node", || {
+        root.run("stead scale kube 2");
+        let placement =
+            r#"--overrides '{"spec": {"nodeName": "node2", "terminationGracePeriodSeconds": 1}}'"#;
+        root.run(&kubectl(&format!("run client --image localhost/toolbox:1 {placement}")));
+        root.wait(&kubectl("exec client -- wget -qO- -T10 http://web:81 | grep server"));
+        Guest::node(root, "kube", "node2").run("grep ':0051 wrr' /proc/net/ip_vs");
     });
     root.run(r#"stead down kube; bash "$SHARE/leftovers.sh""#);
     parts.end();
