@@ -402,6 +402,7 @@ fn check_stale_role(cluster: &str, engine: &str, client: &str) {
         instances.as_array().unwrap().iter().map(|i| i["state"]["pid"].as_u64()).collect::<Vec<_>>()
     };
     let (before, daemon) = (pids(), json("/1.0")["environment"]["server_pid"].take());
+    assert!(before.len() == 2 && before.iter().all(|pid| *pid > Some(0)), "{before:?}");
     let patch = "UPDATE raft_nodes SET role = 0 WHERE address LIKE '10.88.0.5:%';";
     let script = format!("echo \"{patch}\" >/var/lib/{engine}/database/patch.local.sql; kill -KILL {daemon}");
     w.exec(cluster, "node4", &["sh", "-c", &script]);
