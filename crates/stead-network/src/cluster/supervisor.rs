@@ -119,6 +119,10 @@ async fn supervise(spec: HostNetworkSpec, cache: Option<CacheHandler>) -> Result
     };
     supervisor.write_state(false, None)?;
     let up = supervisor.converge().await;
+    // Record the current routes, so that the first poll does not take them for a change.
+    if up.is_ok() && supervisor.has_egress() && !session::is_inside() {
+        supervisor.follow_route().await;
+    }
     // Apply the faults before reporting ready, because clients may change them from then on.
     let (mut wires, mut next_check) = apply_faults(wires).await?;
     supervisor.write_state(up.is_ok(), up.as_ref().err())?;
