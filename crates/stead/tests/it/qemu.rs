@@ -226,12 +226,12 @@ pub fn rootless(w: &World) -> impl Fn(&[&str]) -> CommandOutput {
     }
 }
 
-/// Starts a one-node rootless cluster of `image`, and runs `script` on the node until it succeeds.
-fn check_rootless_engine(name: &str, image: &str, script: &str) {
+/// Starts a rootless cluster of `image`, and runs `script` on the first node until it succeeds.
+fn check_rootless_engine(name: &str, image: &str, nodes: u32, script: &str) {
     let w = World::new(&[image]);
     let stead = rootless(&w);
     let machine = "{cpus: 2, memory: 2GiB, disks: [{name: data, size: 8GiB, role: data}]}";
-    let file = w.file(name, &format!("name: {name}\nimage: {image}\nnodes: 1\nmachine: {machine}\n"));
+    let file = w.file(name, &format!("name: {name}\nimage: {image}\nnodes: {nodes}\nmachine: {machine}\n"));
     let up = stead(&["up", &file]);
     assert!(up.code == 0, "{up:?}");
     let status: Value = serde_json::from_str(&stead(&["status", name, "--json"]).stdout).unwrap();
@@ -247,7 +247,7 @@ fn check_rootless_engine(name: &str, image: &str, script: &str) {
 
 #[stead_test(vm, programs(QEMU, "unshare", "setpriv"), long)]
 fn rootless_lxd_cluster() {
-    check_rootless_engine("t-own-lxd", "lxd-node", "lxc cluster list -f csv | grep ONLINE");
+    check_rootless_engine("t-own-lxd", "lxd-node", 1, "lxc cluster list -f csv | grep ONLINE");
 }
 
 #[stead_test(vm, programs(QEMU, "unshare", "setpriv"), alone, long)]
@@ -255,7 +255,8 @@ fn rootless_kubernetes_cluster() {
     check_rootless_engine(
         "t-own-k8s",
         "kubernetes-node",
-        "kubectl --kubeconfig=/etc/kubernetes/admin.conf get nodes | grep -w Ready",
+        2,
+        "kubectl --kubeconfig=/etc/kubernetes/admin.conf get nodes | grep -cw Ready | grep -x 2",
     );
 }
 
