@@ -49,7 +49,7 @@ async fn reboot(app: &App, args: Reboot) -> Result<Exit> {
         app.output
             .print_err(format_args!("{node} keeps its engine state in memory; moving it to a data disk"));
         if args.no_wait || args.deadline != DEADLINE_S {
-            app.output.print_err("warning: --no-wait and --deadline do not apply to this move");
+            app.output.print_err("warning: --no-wait and --deadline are ignored for this restart");
         }
         let began = Instant::now();
         let (events, display) = progress::start(app);

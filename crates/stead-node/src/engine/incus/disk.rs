@@ -31,7 +31,7 @@ const FIRST_PARTITION: u64 = 1 << 20;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Content {
-    /// The first and last MiB are zero, and no signature follows the first.
+    /// The first and last MiB are zero, and there is no signature at 1 MiB and no btrfs superblock at 64 MiB.
     Blank,
     Btrfs {
         uuid: String,
@@ -196,7 +196,7 @@ pub fn wipe(device: &Path) -> io::Result<()> {
 }
 
 fn wipe_signatures(file: &mut File, length: u64) -> io::Result<()> {
-    // The mirror goes first, because a mirror without its primary superblock protects the disk.
+    // Erase the mirror first. If only the mirror remained after a crash, the disk would count as other data.
     for at in BTRFS_SUPERBLOCKS.into_iter().rev() {
         if at + BTRFS_SUPERBLOCK_LENGTH as u64 <= length {
             file.seek(SeekFrom::Start(at))?;

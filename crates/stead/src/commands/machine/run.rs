@@ -236,6 +236,7 @@ impl Run for Start {
             drop(temp_dir);
             return run_detached(app, &facts, &name, &MachineRecord::new(file, base, origin));
         }
+        // A detached machine gets here only in a dry run, which must show its default root disk.
         if detach && origin.image.is_some() {
             file.keep.get_or_insert_with(|| Detached::planned_root_disk(&app.standalone_host(), &name));
         }
