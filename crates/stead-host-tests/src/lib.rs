@@ -99,6 +99,18 @@ impl Host {
         let name = Path::new(path).file_name().and_then(|name| name.to_str()).expect("a file name");
         fs::copy(checkout().join(path), self.shared(name)).expect(path);
     }
+
+    /// Builds an image on this machine, and adds it to root's store on a [disposable](Self::disposable) host.
+    pub fn import_image(&self, name: &str, recipe: &str) {
+        let [file, archive] =
+            ["import.yaml", "import.tar"].map(|file| self.shared(file).display().to_string());
+        fs::write(&file, recipe).expect("the shared directory is writable");
+        let _ = fs::remove_file(&archive);
+        stead_here(&["image", "build", &file]);
+        stead_here(&["image", "save", name, "-o", &archive]);
+        self.root().run("stead image import $SHARE/import.tar");
+        fs::remove_file(archive).expect("the archive exists");
+    }
 }
 
 impl Drop for Host {

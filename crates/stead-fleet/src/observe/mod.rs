@@ -68,6 +68,8 @@ pub struct Facts {
     pub fingerprint: String,
     /// Whether the member that handled the request can run virtual machines.
     pub virtual_machines: bool,
+    /// Whether a VM keeps running during a live migration.
+    pub live_migration: bool,
     /// Whether the engine supports refresh migration of running containers.
     pub refresh_migration: bool,
     pub members: Vec<MemberFacts>,
@@ -265,6 +267,7 @@ async fn gather_details(
     let mut facts = Facts {
         fingerprint: server.environment.certificate_fingerprint.clone(),
         virtual_machines: server.environment.driver.contains("qemu"),
+        live_migration: !server.suspends_to_migrate(),
         refresh_migration: client
             .has(Feature::RefreshMigration)
             .await

@@ -201,7 +201,7 @@ pub fn workload(
 fn migration(i: &EngineInstance, kind: InstanceKind, running: bool, facts: &Facts) -> Migration {
     match (kind, running) {
         (_, false) => Migration::Stopped,
-        (InstanceKind::VirtualMachine, true) if i.moves_live() => Migration::Live,
+        (InstanceKind::VirtualMachine, true) if facts.live_migration && i.moves_live() => Migration::Live,
         (InstanceKind::Container, true) if facts.refresh_migration && facts.resources.uses_refresh(i) => {
             Migration::Refresh
         }

@@ -26,9 +26,11 @@ impl Instance {
     }
 
     /// Returns whether the instance would be live-migrated. That is the case if it is a VM, `migration.stateful` is
-    /// enabled, and `cluster.evacuate` does not request a cold move.
+    /// enabled, and `cluster.evacuate` does not request a cold move. An ephemeral VM never qualifies, because a live
+    /// migration ends by stopping the source, and the engines then delete the instance.
     pub fn moves_live(&self) -> bool {
         self.kind == "virtual-machine"
+            && !self.ephemeral
             && is_true(self.setting("migration.stateful"))
             && !matches!(self.setting(EVACUATE), Some("migrate" | "refresh-migrate"))
     }

@@ -28,7 +28,7 @@ fn rules() -> MoveRules {
         shared_pools: ["ceph".to_owned()].into(),
         networks: ["bridge", "macvlan", "ovn", "sriov", "physical", "future"].map(network).into(),
         forwards: vec![forward("m1", "10.0.0.5"), forward("m2", "10.0.0.6"), forward("m1", "fd00:0::5")],
-        is_old_lxd: false,
+        ..MoveRules::default()
     }
 }
 
@@ -131,4 +131,12 @@ fn every_spelling_of_true_allows_live_migration() {
         let settings = format!("migration.stateful={spelling}");
         assert!(Instance { kind: "virtual-machine".into(), ..instance(ROOT, &settings) }.moves_live());
     }
+}
+
+#[test]
+fn a_running_ephemeral_vm_is_never_moved() {
+    let stateful = instance(ROOT, "migration.stateful=true");
+    let vm = Instance { kind: "virtual-machine".into(), ephemeral: true, ..stateful };
+    assert!(!vm.moves_live());
+    assert!(vm.unmovable(true).unwrap().contains("ephemeral"));
 }

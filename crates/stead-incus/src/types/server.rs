@@ -26,6 +26,12 @@ impl Server {
     pub fn has(&self, extension: &str) -> bool {
         self.api_extensions.iter().any(|e| e == extension)
     }
+
+    /// Returns whether a live migration suspends the VM for the whole transfer. LXD before 5.0.3, and from 5.1 to 5.12,
+    /// saves the VM's memory to its disk, copies the disk, and resumes the VM.
+    pub fn suspends_to_migrate(&self) -> bool {
+        !self.has("migration_vm_live")
+    }
 }
 
 /// A server's addresses, certificate and software versions.

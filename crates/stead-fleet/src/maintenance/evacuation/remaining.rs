@@ -102,7 +102,7 @@ pub(super) async fn restore_member(client: &Client, member: &MemberName) -> Resu
     let all = instances(client).await?;
     let is_deleted = |i: &&Instance| {
         let returns = i.location != member.0 && i.config.get(ORIGIN) == Some(&member.0);
-        returns && i.ephemeral && power::may_run(i) && !i.moves_live()
+        returns && i.ephemeral && power::may_run(i)
     };
     let ephemeral: Vec<String> = all.iter().filter(is_deleted).map(|i| id_of(i).to_string()).collect();
     if !ephemeral.is_empty() {

@@ -612,6 +612,9 @@ impl<F: Fn(Event)> Mover<'_, F> {
         if power::may_run(instance) && !live && !refresh {
             self.shut_down(planned, state).await?;
         }
+        if live && self.client.server_info().await?.suspends_to_migrate() {
+            state.down_since.get_or_insert_with(Instant::now);
+        }
         let moved = self.move_to(&ends(planned), &planned.instance, to, (live, refresh)).await;
         match moved {
             Err(RetryReason::Refused(cause)) => {
