@@ -2,8 +2,7 @@
 //! limits, and namespace nodes keep their profiles apart from each other and from the host.
 
 use serde_json::json;
-use std::fs;
-use stead_host_tests::{Guest, Host, Login, quote, stead_here};
+use stead_host_tests::{Guest, Host, Login, quote};
 use stead_testkit::{image, parts::Parts, stead_test};
 
 const NAMESPACES: &str = "/sys/kernel/security/apparmor/policy/namespaces";
@@ -69,6 +68,22 @@ impl<'a> Cluster<'a> {
         }
     }
 
+    /// Asserts that a snapshot returns `c1` after it was deleted, and that `--rotate-keys` replaces the certificate.
+    fn assert_restores(&self) {
+        let Self { root, name, client } = *self;
+        let certificate = || self.on("node1", "cat /var/lib/*/cluster.crt | sha256sum");
+        let before = certificate();
+        // The engine starts its instances in the background.
+        let node = Guest::node(root, name, "node1");
+        let container_runs = || node.wait(&format!("{client} list c1 -c s -f csv | grep RUNNING"));
+        root.run(&format!("stead snapshot create {name} first"));
+        container_runs();
+        self.on("node1", "$client delete --force c1");
+        root.run(&format!("stead snapshot restore {name} first --rotate-keys"));
+        container_runs();
+        assert_ne!(certificate(), before);
+    }
+
     fn down(&self) {
         let left = self.root.run(&format!("stead down {}; ls {NAMESPACES}", self.name));
         assert!(!left.contains(&format!("stead-{}.", self.name)), "{left}");
@@ -127,38 +142,42 @@ fn lxd_confines_containers_in_namespace_nodes() {
     assert_eq!(profiles(&host), before);
 }
 
-fn check_in_firecracker(engine: &str, client: &str) {
-    let host = Host::fresh();
+/// Returns the keys of a cluster file for one VM.
+fn one_vm(backend: &str) -> String {
+    let disks = "[{name: data, size: 2GiB, role: data}]";
+    format!("nodes: 1\nmachine: {{backend: {backend}, cpus: 1, memory: 1GiB, disks: {disks}}}")
+}
+
+fn confine_in_firecracker<'a>(host: &'a Host, engine: &'a str, client: &'a str) -> Cluster<'a> {
     host.require_programs(&["firecracker"]);
-    let keys = "nodes: 1\nmachine: {backend: firecracker, cpus: 1, memory: 1GiB}";
-    let cluster = Cluster::up_with(&host, engine, client, keys);
+    let cluster = Cluster::up_with(host, engine, client, &one_vm("firecracker"));
     cluster.launch();
     cluster.assert_confined("node1");
     cluster.assert_reported();
-    cluster.down();
+    cluster
 }
 
 #[stead_test(hosts)]
 fn incus_confines_containers_in_firecracker() {
-    check_in_firecracker("incus", "incus");
+    confine_in_firecracker(&Host::fresh(), "incus", "incus").down();
 }
 
 #[stead_test(hosts)]
-fn lxd_confines_containers_in_firecracker() {
-    check_in_firecracker("lxd", "lxc");
+fn lxd_runs_in_firecracker_and_returns_from_a_snapshot() {
+    let host = Host::fresh();
+    let cluster = confine_in_firecracker(&host, "lxd", "lxc");
+    cluster.assert_restores();
+    cluster.down();
 }
 
 #[stead_test(hosts)]
 fn incus_7_runs_in_a_vm_and_returns_from_a_snapshot() {
     let host = Host::disposable();
-    let [recipe, archive] = ["vm7.yaml", "vm7.tar"].map(|name| host.shared(name).display().to_string());
-    fs::write(&recipe, "name: test-vm7-node\nextends: incus7-node\nkernel: {image: incus-node}\n").unwrap();
-    stead_here(&["image", "build", &recipe]);
-    stead_here(&["image", "save", "test-vm7-node", "-o", &archive]);
-    host.root().run("stead image import $SHARE/vm7.tar");
-    fs::remove_file(archive).unwrap();
-    let machine = "{backend: qemu, cpus: 1, memory: 1GiB, disks: [{name: data, size: 2GiB, role: data}]}";
-    let cluster = Cluster::up_with(&host, "test-vm7", "incus", &format!("nodes: 1\nmachine: {machine}"));
+    host.import_image(
+        "test-vm7-node",
+        "name: test-vm7-node\nextends: incus7-node\nkernel: {image: incus-node}\n",
+    );
+    let cluster = Cluster::up_with(&host, "test-vm7", "incus", &one_vm("qemu"));
     cluster.launch();
     let mut parts = Parts::new();
     parts.run("a container is confined", || {
@@ -166,19 +185,7 @@ fn incus_7_runs_in_a_vm_and_returns_from_a_snapshot() {
         cluster.assert_confined("node1");
         cluster.assert_reported();
     });
-    parts.run("a snapshot returns a deleted container, with new keys", || {
-        let certificate = || cluster.on("node1", "sha256sum /var/lib/incus/cluster.crt");
-        let before = certificate();
-        // The engine starts its instances in the background.
-        let node = Guest::node(host.root(), "test-vm7", "node1");
-        let container_runs = || node.wait("incus list c1 -c s -f csv | grep RUNNING");
-        host.root().run("stead snapshot create test-vm7 first");
-        container_runs();
-        cluster.on("node1", "$client delete --force c1");
-        host.root().run("stead snapshot restore test-vm7 first --rotate-keys");
-        container_runs();
-        assert_ne!(certificate(), before);
-    });
+    parts.run("a snapshot returns a deleted container, with new keys", || cluster.assert_restores());
     cluster.down();
     parts.end();
 }
