@@ -7,7 +7,7 @@
 use rustix::{
     fs::CWD,
     mount::{MountFlags, MountPropagationFlags, mount, mount_bind_recursive, mount_change},
-    process::{Pid, PidfdFlags, getegid, geteuid, pidfd_open, setsid},
+    process::{Pid, PidfdFlags, pidfd_open, setsid},
     thread::{ThreadNameSpaceType, UnshareFlags, move_into_thread_name_spaces},
 };
 use serde::{Deserialize, Serialize};
@@ -22,7 +22,7 @@ use std::{
     time::Duration,
 };
 use stead_model::format::{Format, Stored};
-use stead_os::poll::Poller;
+use stead_os::{poll::Poller, user_namespace::RootMapping};
 use stead_supervisor::{
     files,
     files::{Durability, Lock},
@@ -130,13 +130,8 @@ pub fn hold(dir: &Path) -> io::Result<()> {
     let _ = fs::remove_file(state_file(dir));
     let scope = Scope::session();
     let is_in_scope = scope.enter(Role::Supervisor);
-    let (user, group) = (geteuid().as_raw(), getegid().as_raw());
-    sys::unshare_thread(UnshareFlags::NEWUSER | UnshareFlags::NEWNS)?;
-    // The kernel requires setgroups(2) to be disabled before gid_map is written. Otherwise a process could drop a group
-    // to get access that is denied to that group (user_namespaces(7)).
-    fs::write("/proc/self/setgroups", "deny")?;
-    fs::write("/proc/self/uid_map", format!("0 {user} 1"))?;
-    fs::write("/proc/self/gid_map", format!("0 {group} 1"))?;
+    RootMapping::current().enter()?;
+    sys::unshare_thread(UnshareFlags::NEWNS)?;
     mount_change("/", MountPropagationFlags::DOWNSTREAM | MountPropagationFlags::REC)?;
     own_run(&dir.join("run"))?;
     if is_in_scope {

@@ -5,6 +5,7 @@
 //! Requires Linux 5.12.
 #![allow(unsafe_code)]
 
+use crate::user_namespace::RootMapping;
 use rustix::{
     fs::{CWD, Mode, OFlags, mkdir, open},
     io::{Errno, retry_on_intr},
@@ -36,6 +37,7 @@ const READ_ONLY: u64 = 1;
 /// The step numbers that the child reports, in addition to the index of an entry.
 const PREPARE: i32 = -1;
 const LOCK: i32 = -2;
+const BECOME_ROOT: i32 = -3;
 
 /// A mount tree could not be assembled.
 #[derive(Debug, thiserror::Error)]
@@ -44,7 +46,13 @@ pub enum MountTreeError {
     Source(PathBuf, #[source] io::Error),
     #[error("cannot create the user namespace that locks read-only mounts")]
     Lock(#[source] io::Error),
-    #[error("cannot assemble the mounts, which requires Linux 5.12 or later")]
+    #[error(
+        "cannot create the user namespace that mounts need without root; run `stead doctor vms` for details"
+    )]
+    UserNamespace(#[source] io::Error),
+    #[error("mounts require Linux 5.12 or later")]
+    OldKernel,
+    #[error("cannot assemble the mounts")]
     Prepare(#[from] io::Error),
 }
 
@@ -83,12 +91,15 @@ impl MountTree {
             binds.push(Bind { source, target, is_dir: metadata.is_dir(), read_only });
         }
         let at = c_path(at)?;
-        match in_child(|| assemble(&at, &binds, lock))? {
+        let mapping = RootMapping::unless_root();
+        match in_child(|| assemble(&at, &binds, lock, mapping.as_ref()))? {
             Ok(tree) => Ok(Self { tree, at }),
+            Err((_, Errno::NOSYS)) => Err(MountTreeError::OldKernel),
+            Err((BECOME_ROOT, e)) => Err(MountTreeError::UserNamespace(e.into())),
             Err((LOCK, e)) => Err(MountTreeError::Lock(e.into())),
             Err((step, e)) => Err(match usize::try_from(step).ok().and_then(|index| entries.get(index)) {
-                Some(entry) if e != Errno::NOSYS => MountTreeError::Source(entry.source.to_owned(), e.into()),
-                _ => MountTreeError::Prepare(e.into()),
+                Some(entry) => MountTreeError::Source(entry.source.to_owned(), e.into()),
+                None => MountTreeError::Prepare(e.into()),
             }),
         }
     }
@@ -103,11 +114,12 @@ impl MountTree {
 type Outcome = Result<OwnedFd, (i32, Errno)>;
 
 /// Runs in the child, and only makes system calls.
-fn assemble(at: &CStr, binds: &[Bind], lock: bool) -> Outcome {
+fn assemble(at: &CStr, binds: &[Bind], lock: bool, mapping: Option<&RootMapping>) -> Outcome {
     // SAFETY: `unshare` is unsafe only with `UnshareFlags::FILES`.
     let unshare = |flags| unsafe { unshare_unsafe(flags) };
+    let enter = || mapping.map_or(Ok(()), RootMapping::enter).and_then(|()| unshare(UnshareFlags::NEWNS));
+    enter().map_err(|e| (if mapping.is_some() { BECOME_ROOT } else { PREPARE }, e))?;
     let prepare = || {
-        unshare(UnshareFlags::NEWNS)?;
         mount_change(c"/", MountPropagationFlags::PRIVATE | MountPropagationFlags::REC)?;
         mount(c"stead", at, c"tmpfs", MountFlags::empty(), c"mode=0755")?;
         // Keep the tree out of the copy of a source that contains `at`.

@@ -1,12 +1,13 @@
-//! Checks whether this program can use a user namespace, by creating one in a child process.
+//! Creates user namespaces in child processes, and checks whether this program may do so.
 //!
-//! Sysctls alone cannot answer this: seccomp filters and AppArmor profiles also restrict user namespaces, and an AppArmor
+//! Sysctls alone cannot answer that: seccomp filters and AppArmor profiles also restrict user namespaces, and an AppArmor
 //! profile can exempt a program from Ubuntu's restriction. The sysctls only explain a failure.
 
 use rustix::{
+    fs::{Mode, OFlags, open},
     io::{Errno, retry_on_intr},
     mount::{MountPropagationFlags, mount_change},
-    process::{Pid, WaitOptions, waitpid},
+    process::{Pid, WaitOptions, getegid, geteuid, waitpid},
     thread::{UnshareFlags, unshare_unsafe},
 };
 use std::{
@@ -20,6 +21,42 @@ const PREFIXES: [&str; 2] = ["/usr", "/usr/local"];
 const PROFILE: &str = "share/stead/apparmor";
 /// Set in the child's exit code if the namespace was created. The other bits hold the error number.
 const CREATED: i32 = 0x80;
+
+/// The ID maps of a user namespace in which the current user is root.
+#[derive(Debug, Clone)]
+pub struct RootMapping {
+    uid: String,
+    gid: String,
+}
+
+impl RootMapping {
+    /// Maps this process's effective user and group.
+    pub fn current() -> Self {
+        Self { uid: format!("0 {} 1", geteuid().as_raw()), gid: format!("0 {} 1", getegid().as_raw()) }
+    }
+
+    /// Returns `None` if the process is already root.
+    pub fn unless_root() -> Option<Self> {
+        (!geteuid().is_root()).then(Self::current)
+    }
+
+    /// Moves a single-threaded process into a new user namespace with these maps. Async-signal-safe.
+    #[allow(unsafe_code)]
+    pub fn enter(&self) -> Result<(), Errno> {
+        // SAFETY: `unshare` is unsafe only with `UnshareFlags::FILES`.
+        unsafe { unshare_unsafe(UnshareFlags::NEWUSER) }?;
+        // The kernel requires setgroups(2) to be disabled before gid_map is written. Otherwise a process could drop a group
+        // to get access that is denied to that group (user_namespaces(7)).
+        for (path, text) in [
+            (c"/proc/self/setgroups", "deny"),
+            (c"/proc/self/uid_map", &self.uid),
+            (c"/proc/self/gid_map", &self.gid),
+        ] {
+            rustix::io::write(open(path, OFlags::WRONLY | OFlags::CLOEXEC, Mode::empty())?, text.as_bytes())?;
+        }
+        Ok(())
+    }
+}
 
 /// The reason that user namespaces cannot be used.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]

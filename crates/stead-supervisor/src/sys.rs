@@ -20,7 +20,7 @@ use std::{
     process::Command,
     sync::Once,
 };
-use stead_os::{cgroup::CgroupHandles, mount_tree::MountTree};
+use stead_os::{cgroup::CgroupHandles, mount_tree::MountTree, user_namespace::RootMapping};
 
 /// Moves the calling thread, and the children it forks later, into new namespaces.
 pub fn unshare_thread(flags: UnshareFlags) -> io::Result<()> {
@@ -41,6 +41,8 @@ pub struct ChildSetup {
     pub block_termination: bool,
     /// The cgroups to join.
     pub cgroups: CgroupHandles,
+    /// A user namespace to enter before the other namespaces are created.
+    pub user_namespace: Option<RootMapping>,
     /// The namespaces to create, after joining the cgroups.
     pub unshare: Option<UnshareFlags>,
     /// The mounts to attach. They are attached only if the child has its own mount namespace.
@@ -76,6 +78,9 @@ fn setup_child(setup: &ChildSetup, parent: Option<&OwnedFd>) -> io::Result<()> {
         stead_os::process_state::block_termination_signals();
     }
     report(setup.cgroups.enter(), b"cannot join the cgroups\n")?;
+    if let Some(mapping) = &setup.user_namespace {
+        report(mapping.enter(), b"cannot create the user namespace\n")?;
+    }
     if let Some(flags) = setup.unshare {
         // SAFETY: see `unshare_thread`. This process has a single thread.
         report(unsafe { unshare_unsafe(flags) }, b"cannot create the namespaces\n")?;

@@ -62,6 +62,12 @@ fn rootless_cluster() {
         one.reaches("node2");
     });
     parts.run("down", || down(user));
+    parts.run("a standalone machine shares the directory too", || {
+        let mounts = "--mount shared:/rw --mount shared:/ro:ro";
+        let script = "echo machine >/rw/out; cat /ro/in; ! touch /ro/new";
+        assert_eq!(user.run(&format!("stead machine run base {mounts} -- sh -c '{script}'")), "host");
+        assert_eq!(user.run("cat shared/out"), "machine");
+    });
     parts.end();
 }
 

@@ -1,6 +1,9 @@
 //! Tests of what `stead machine run` passes to a machine: a boot disk, user data, mounts and environment variables.
 
-use crate::common::{World, decode_output};
+use crate::{
+    common::{World, decode_output},
+    qemu::rootless,
+};
 use std::fs;
 use stead_testkit::{host::run, stead_test};
 
@@ -37,6 +40,20 @@ fn a_namespace_machine_gets_mounts_and_variables() {
 #[stead_test(vm, long)]
 fn a_vm_gets_mounts_and_variables() {
     assert_mounts_and_variables_arrive("qemu");
+}
+
+#[stead_test(vm, programs("unshare", "setpriv"), long)]
+fn a_rootless_vm_gets_mounts() {
+    let w = World::new(&["base"]);
+    let (stead, shared) = (rootless(&w), w.state.join("shared"));
+    fs::create_dir(&shared).unwrap();
+    run("chown", &["--reference", w.state.to_str().unwrap(), shared.to_str().unwrap()]);
+    let [writable, read_only] =
+        ["/out", "/in:ro"].map(|target| format!("--mount={}:{target}", shared.display()));
+    let script = "echo guest >/out/file; cat /in/file; mount -o remount,rw /in; ! touch /in/other";
+    let output = stead(&["machine", "run", "base", &writable, &read_only, "--", "sh", "-c", script]);
+    assert_eq!((output.code, output.stdout.as_str()), (0, "guest\n"), "{output:?}");
+    assert_eq!(fs::read_to_string(shared.join("file")).unwrap(), "guest\n");
 }
 
 /// The disk has GRUB and Debian's cloud-init, which prints what the user data asks for.

@@ -22,7 +22,7 @@ use std::{
     time::Duration,
 };
 use stead_network::session;
-use stead_os::{PathContext, Program};
+use stead_os::{PathContext, Program, user_namespace::RootMapping};
 use stead_supervisor::{child::SupervisedChild, files, sys, sys::ChildSetup};
 
 /// The socket's name in the machine's directory. It exists only until the connection has been made.
@@ -75,9 +75,12 @@ pub(super) async fn start(vm: &Machine) -> Result<Option<(Virtiofsd, OwnedFd)>, 
     let program = find_program(VIRTIOFSD.name).ok_or(MachineError::Missing(VIRTIOFSD))?;
     let version = Program::new(&program).arg("--version").timeout(VERSION_TIMEOUT).run();
     let implementation = Implementation::from_version(&version.map_err(MachineError::backend)?.text());
-    // The C implementation exits unless it can drop these groups, which a rootless session forbids.
+    // A standalone machine is not in a rootless session.
+    let user_namespace = RootMapping::unless_root();
+    let is_rootless = user_namespace.is_some() || session::is_inside();
+    // The C implementation exits unless it can drop these groups, which the user namespace forbids.
     let has_groups = || rustix::process::getgroups().is_ok_and(|groups| !groups.is_empty());
-    if implementation == Implementation::C && session::is_inside() && has_groups() {
+    if implementation == Implementation::C && is_rootless && has_groups() {
         return Err(vm.unsupported(format!(
             "{} is from QEMU 7.2 or older and needs root for `mounts`; run stead as root, or install the \
              separate virtiofsd (1.x) as /usr/local/bin/virtiofsd",
@@ -95,6 +98,7 @@ pub(super) async fn start(vm: &Machine) -> Result<Option<(Virtiofsd, OwnedFd)>, 
         new_session: true,
         // The guest needs its mounts until it has shut down.
         block_termination: true,
+        user_namespace,
         unshare: Some(UnshareFlags::NEWNS),
         mounts: export::build(vm)?,
         keep: vec![listener.into()],
