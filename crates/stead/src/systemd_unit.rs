@@ -11,7 +11,7 @@ const WAIT_FOR_ROUTE: &str =
 /// Returns the unit for this executable, state directory and user.
 pub fn text(app: &App) -> String {
     let Context { exe, is_root, .. } = &app.context;
-    render(&format!("{} --state-dir {}", quoted(exe), quoted(&app.host.state_dir)), *is_root)
+    render(&format!("{} --state-dir {}", program(exe), quoted(&app.host.state_dir)), *is_root)
 }
 
 /// Returns the system unit or the user unit. `command` must already be quoted.
@@ -29,6 +29,16 @@ fn render(command: &str, is_system: bool) -> String {
          KillMode=process\n\n\
          [Install]\nWantedBy={target}\n"
     )
+}
+
+/// Returns the start of a command line that runs `exe`. systemd refuses quotes, backslashes and control characters in the
+/// path of a program, and does not unescape `$` there, so a shell runs such a program.
+fn program(exe: &Path) -> String {
+    let is_special = |byte: &u8| byte.is_ascii_control() || b"\"'\\$".contains(byte);
+    match exe.as_os_str().as_encoded_bytes().iter().any(is_special) {
+        true => format!(r#"/bin/sh -c 'exec "$$0" "$$@"' {}"#, quoted(exe)),
+        false => quoted(exe),
+    }
 }
 
 /// Quotes a path for systemd (systemd.service(5)).
@@ -68,5 +78,7 @@ mod tests {
         assert_eq!(quoted(Path::new("/usr/bin/stead")), "/usr/bin/stead");
         assert_eq!(quoted(Path::new("/a\nb\x1b")), r#""/a\x0ab\x1b""#);
         assert_eq!(quoted(Path::new("/a b/50%$\"")), r#""/a b/50%%$$\"""#);
+        assert_eq!(program(Path::new("/a b/stead")), r#""/a b/stead""#);
+        assert_eq!(program(Path::new("/a$b")), r#"/bin/sh -c 'exec "$$0" "$$@"' "/a$$b""#);
     }
 }

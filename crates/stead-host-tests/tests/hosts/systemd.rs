@@ -179,3 +179,14 @@ fn clusters_survive_a_logout_and_a_reboot() {
     });
     parts.end();
 }
+
+#[stead_test(hosts)]
+fn the_generated_unit_runs_from_a_path_with_special_characters() {
+    Host::disposable().root().run(
+        r#"dir="/opt/it's \$HOME 5%"
+        mkdir "$dir"; cp -l /usr/bin/stead "$dir"
+        "$dir/stead" --state-dir "$dir/state" up --all --unit >/etc/systemd/system/odd.service
+        systemctl start odd; systemctl stop odd
+        [ $(systemctl show --value -p Result odd) = success ]"#,
+    );
+}
