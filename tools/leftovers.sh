@@ -47,12 +47,12 @@ loop_devices() {
       }' /proc/self/mountinfo -
 }
 interfaces() { ip -o link show 2>/dev/null | sed -n 's/^[0-9]*: \(stead[^:@]*\)[:@].*/interface \1/p'; }
-cgroups() { find /sys/fs/cgroup -type d \( -name 'stead' -o -name 'stead[-_.]*' -o -path '*/stead/*' \) ! -name stead.service -printf 'cgroup %p\n' 2>/dev/null; }
+cgroups() { find /sys/fs/cgroup -type d \( -name 'stead' -o -name 'stead[-_.]*' -o -path '*/stead/*' \) ! -name stead.service -printf 'cgroup %p\n' 2>/dev/null || true; }
 # Users' scopes are found by their cgroups.
 scopes() { systemctl list-units --all --plain --no-legend 'stead-*.scope' 2>/dev/null | awk '{ print "unit " $1 }' || true; }
 policies() { find /sys/kernel/security/apparmor/policy/namespaces -maxdepth 1 -name 'stead-*' -printf 'AppArmor namespace %f\n' 2>/dev/null || true; }
 claims() { find /run/stead/clusters -type f ! -name '.*' -printf 'claim %p\n' 2>/dev/null || true; }
-tables() { nft list tables 2>/dev/null | sed -n 's/^table \([a-z0-9]* stead.*\)/nft table \1/p'; }
+tables() { nft list tables 2>/dev/null | sed -n 's/^table \([a-z0-9]* stead.*\)/nft table \1/p' || [ "$(id -u)" != 0 ]; }
 
 found=$({ processes; namespaces; mounts; loop_devices; interfaces; cgroups; scopes; policies; claims; tables; } | sort)
 if [ -n "$cluster" ]; then

@@ -234,7 +234,10 @@ pub async fn status_with_agents(
     }
     warnings.extend(crate::apply::network::status_warnings(&observed).await);
     if observed.network.is_some() && !observed.network_runs && nodes.iter().any(|n| n.phase != "stopped") {
-        warnings.push("the network supervisor is not running, so DNS and published ports do not work; restart it with `stead up CLUSTER`".to_owned());
+        warnings.push(format!(
+            "the network supervisor is not running, so DNS and published ports do not work; restart it with \
+             `stead up {cluster}`"
+        ));
     }
     warnings.extend(unmet.iter().map(|(text, nodes)| format!("{}: {text}", abbreviate(nodes))));
     let mut instances = Vec::new();

@@ -46,6 +46,8 @@ pub enum StandaloneError {
     Metadata { path: PathBuf, problem: MetadataProblem },
     #[error("vsock {0}: path exists and is not a socket")]
     VsockPathTaken(PathBuf),
+    #[error("vsock {0}: the socket is in use by another machine or program")]
+    VsockInUse(PathBuf),
     #[error("vsock {0}: parent directory does not exist")]
     VsockNoDirectory(PathBuf),
     #[error("no switch is running at {0}; start one with `stead switch run {0}`")]
@@ -80,7 +82,7 @@ pub enum StandaloneError {
     #[error("backend {backend} is not available on this host: {}", .missing.join(", "))]
     BackendUnavailable { backend: Backend, missing: Vec<String> },
     #[error(
-        "backend {0} needs KVM, which is not available on this host; run `stead doctor vms` for details, or \
+        "backend {0} needs KVM, which is missing or not accessible; run `stead doctor vms` for details, or \
          use `--backend qemu` for emulation"
     )]
     NoKvm(Backend),
@@ -145,7 +147,7 @@ pub enum StandaloneError {
     NoDevice { name: NodeName, device: String },
     #[error("machine {0} has no balloon device; create the machine with `stead machine run --balloon`")]
     NoBalloon(NodeName),
-    #[error("machine {0} has no display; create it with --screen")]
+    #[error("machine {0} has no display; create it with `--screen`, which needs QEMU")]
     NoDisplay(NodeName),
     #[error("{0}: only rate limits can be adjusted; detach and attach the device to change other options")]
     NotAdjustable(String),
@@ -314,6 +316,10 @@ impl From<WaitError> for StandaloneError {
     }
 }
 
+/// What a kernel prints if it cannot unpack its initrd, or runs out of memory before it can start a process.
+const OUT_OF_MEMORY: [&str; 3] =
+    ["Initramfs unpacking failed", "Failed to execute /init", "deadlocked on memory"];
+
 impl Failure for StandaloneError {
     fn failure_kind(&self) -> FailureKind {
         match self {
@@ -349,6 +355,12 @@ impl Failure for StandaloneError {
             Self::NotRunning(name) => Some(format!("start it with `stead machine start {name}`")),
             Self::Busy(_) => {
                 Some("wait for the other command to finish, or interrupt it; it can be resumed later".into())
+            }
+            Self::NotReady(NotReady { tail, .. }) if OUT_OF_MEMORY.iter().any(|sign| tail.contains(sign)) => {
+                Some(
+                    "the memory may be too small for the kernel and its initrd; try a larger `--memory`"
+                        .into(),
+                )
             }
             Self::NotReady(NotReady { node, .. }) => Some(format!(
                 "check `stead machine console {node}`, then retry with `stead machine start {node}`"

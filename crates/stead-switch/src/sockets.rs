@@ -7,10 +7,7 @@ use crate::{
 };
 use std::{
     fs, io,
-    os::unix::{
-        fs::FileTypeExt,
-        net::{UnixListener, UnixStream},
-    },
+    os::unix::net::UnixListener,
     path::{Path, PathBuf},
     time::Duration,
 };
@@ -82,15 +79,12 @@ impl Sockets {
 /// Removes a stale socket. Holding the lock proves that no other switch uses the path, but an unrelated process may
 /// still be listening there.
 fn remove_stale(path: &Path) -> Result<(), SwitchError> {
-    let found = match fs::symlink_metadata(path) {
-        Ok(found) => found,
-        Err(e) if e.kind() == io::ErrorKind::NotFound => return Ok(()),
-        Err(e) => return Err(SwitchError::Bind(PathError::new("read", path)(e))),
-    };
-    let is_dead = found.file_type().is_socket()
-        && UnixStream::connect(path).is_err_and(|e| e.kind() == io::ErrorKind::ConnectionRefused);
-    if !is_dead {
-        return Err(SwitchError::PathExists(path.to_owned()));
+    match fs::symlink_metadata(path) {
+        Ok(_) if unix_listener::is_stale(path) => {
+            fs::remove_file(path).at("remove", path).map_err(SwitchError::Bind)
+        }
+        Ok(_) => Err(SwitchError::PathExists(path.to_owned())),
+        Err(e) if e.kind() == io::ErrorKind::NotFound => Ok(()),
+        Err(e) => Err(SwitchError::Bind(PathError::new("read", path)(e))),
     }
-    fs::remove_file(path).at("remove", path).map_err(SwitchError::Bind)
 }

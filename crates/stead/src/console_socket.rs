@@ -3,10 +3,7 @@
 use std::{
     fs, io,
     io::Write,
-    os::unix::{
-        fs::FileTypeExt,
-        net::{UnixListener, UnixStream},
-    },
+    os::unix::net::{UnixListener, UnixStream},
     path::{Path, PathBuf},
     sync::{Arc, Mutex, PoisonError},
     thread,
@@ -40,9 +37,7 @@ struct ScreenState {
 impl ConsoleSocket {
     /// Creates the socket, which only its owner can access. A stale socket at `path` is replaced.
     pub fn listen(path: &Path) -> Result<Self, PathError> {
-        let is_dead = path.symlink_metadata().is_ok_and(|about| about.file_type().is_socket())
-            && UnixStream::connect(path).is_err_and(|e| e.kind() == io::ErrorKind::ConnectionRefused);
-        if is_dead {
+        if unix_listener::is_stale(path) {
             fs::remove_file(path).at("remove", path)?;
         }
         let listener = unix_listener::private(path, 1)?;

@@ -82,6 +82,9 @@ fn rootless_machine() {
         user.wait("socat -u TCP:127.0.0.1:18080 - | grep over-tcp");
         user.wait("echo CONNECT 52 | socat -T 60 -,ignoreeof UNIX:v.sock | grep over-vsock");
     });
+    parts.run("another machine cannot take the vsock socket", || {
+        assert!(user.fails(2, &format!("{RUN} -d --name other --vsock v.sock")).contains("is in use"));
+    });
     parts.run("interactive console", || drop(user.run(&type_into("stead machine console web"))));
     parts.run("a disk's rate limit holds until it is adjusted", || {
         let read = "dd if=/dev/disk/by-serial/disk0 of=/dev/null bs=32k count=64 iflag=direct";
@@ -108,6 +111,9 @@ fn rootless_machine() {
         user.run("stead machine start web");
         web.assert_right_time();
         user.wait("socat -u TCP:127.0.0.1:18080 - | grep over-tcp");
+        user.run(
+            "stead machine boot-report web --json | jq -e '.[0] | .what == \"kernel\" and .took_ms > 0'",
+        );
     });
     parts.run("a clean shutdown keeps unsynced data", || {
         web.run("echo last words >/root/unsynced");
@@ -133,6 +139,35 @@ fn rootless_machine() {
         user.output(&Guest::machine(user, "web-2").command("kill -TERM 1"));
         user.wait("! pgrep -u $(id -u) -x firecracker");
         user.wait("stead machine ls | grep 'web-2.*stopped'");
+    });
+    parts.end();
+}
+
+#[stead_test(hosts)]
+fn killed_machines() {
+    let (host, mut parts) = (host(), Parts::new());
+    let user = host.user();
+    let web = Guest::machine(user, "web");
+    user.run(&format!("{RUN} -d --name web --vsock v.sock --nic none"));
+    web.run("echo kept >/root/kept; sync");
+    let vmm = "$(pgrep -u $(id -u) -x firecracker)";
+    parts.run("a machine that is killed while it is being suspended boots again", || {
+        user.run(&format!(
+            "vmm={vmm}; memory=$(readlink /proc/$vmm/cwd)/run/memory
+             stead machine suspend web &
+             until [ -e $memory ]; do :; done
+             kill -9 $vmm
+             if wait $!; then exit 1; fi
+             until stead machine ls | grep -v running | grep web; do sleep 1; done
+             stead machine start web
+             [ ! -e $memory ]"
+        ));
+        assert_eq!(web.run("cat /root/kept"), "kept");
+    });
+    parts.run("nothing is left after the supervisor is killed", || {
+        user.run(&format!("kill -9 $(ps -o ppid= -p {vmm})"));
+        user.wait("! pgrep -u $(id -u) -x firecracker");
+        assert_eq!(user.run("stead machine rm web >/dev/null; ls"), "");
     });
     parts.end();
 }

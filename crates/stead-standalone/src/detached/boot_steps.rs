@@ -4,7 +4,10 @@ use super::{Detached, usage::stat_field};
 use crate::error::{Result, StandaloneError};
 use serde::Serialize;
 use std::fs;
-use stead_model::agent::{EventKind, ExecRequest, TimelineEvent};
+use stead_model::{
+    agent::{EventKind, ExecRequest, TimelineEvent},
+    cluster::Backend,
+};
 
 /// Process start times in /proc are in `USER_HZ` ticks, which are always 10 ms (proc_pid_stat(5)).
 const MS_PER_TICK: u64 = 10;
@@ -28,12 +31,19 @@ impl Detached {
             .ok_or(StandaloneError::NoUptime)?;
         let status = agent.status().await?;
         let age = pid.and_then(age).ok_or_else(|| StandaloneError::NoProcess(self.name.clone()))?;
-        let mut steps = steps(age, uptime, status.uptime_ms, &status.timeline);
-        if self.spec()?.is_some_and(|spec| !spec.backend.has_kernel()) {
+        let after = |age: u64| steps(age, uptime, status.uptime_ms, &status.timeline);
+        Ok(match self.spec()?.map(|spec| spec.backend) {
             // A namespace machine has no firmware or kernel step.
-            steps.drain(..2);
-        }
-        Ok(steps)
+            Some(backend) if !backend.has_kernel() => after(age).split_off(2),
+            // After a resume, the process is younger than the guest, so the time before the kernel is unknown.
+            _ if age < uptime => after(uptime).split_off(1),
+            Some(Backend::Firecracker) => {
+                let mut steps = after(age);
+                "Firecracker".clone_into(&mut steps[0].what);
+                steps
+            }
+            _ => after(age),
+        })
     }
 }
 

@@ -12,6 +12,7 @@ use stead_model::{
     Bytes,
     mounts::{HostMount, MountArg},
 };
+use stead_os::unix_listener;
 
 /// Maximum size of a metadata file in bytes. The guest kernel or Firecracker holds the entire file in memory.
 const MAX_METADATA_BYTES: u64 = 1 << 20;
@@ -93,6 +94,7 @@ fn check_metadata(path: PathBuf) -> Result<PathBuf> {
 fn check_socket_path(path: PathBuf) -> Result<PathBuf> {
     match path.symlink_metadata() {
         Ok(metadata) if !metadata.file_type().is_socket() => Err(StandaloneError::VsockPathTaken(path)),
+        Ok(_) if !unix_listener::is_stale(&path) => Err(StandaloneError::VsockInUse(path)),
         Err(_) if !path.parent().is_some_and(Path::is_dir) => Err(StandaloneError::VsockNoDirectory(path)),
         _ => Ok(path),
     }
@@ -101,7 +103,7 @@ fn check_socket_path(path: PathBuf) -> Result<PathBuf> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use std::fs;
+    use std::{fs, os::unix::net::UnixListener};
 
     #[test]
     fn metadata_is_an_object_and_stays_secret() {
@@ -125,6 +127,9 @@ mod tests {
         let file = dir.path().join("file");
         fs::write(&file, "").unwrap();
         assert!(check_socket_path(file).is_err() && check_socket_path(dir.path().join("none/s")).is_err());
-        assert!(check_socket_path(dir.path().join("s")).is_ok());
+        let socket = dir.path().join("s");
+        assert!(check_socket_path(socket.clone()).is_ok());
+        let _listener = UnixListener::bind(&socket).unwrap();
+        assert!(matches!(check_socket_path(socket), Err(StandaloneError::VsockInUse(_))));
     }
 }

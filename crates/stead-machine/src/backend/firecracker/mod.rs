@@ -43,7 +43,7 @@ use running::Running;
 use serial::Console;
 use std::{fs, fs::File, io, io::Read, os::fd::OwnedFd, sync::Arc};
 use stead_network::passt;
-use stead_os::{PathContext, chain, note};
+use stead_os::{PathContext, chain, ignore_missing, note, unix_listener};
 use stead_supervisor::teardown::Failures;
 use template::Template;
 use version::Version;
@@ -170,10 +170,18 @@ impl Driver for Firecracker {
         ]
     }
 
-    /// Deletes the taps. Firecracker itself is killed when its supervisor exits.
+    /// Deletes the taps, stale vsock sockets and the memory of incomplete snapshots. Firecracker itself is killed when its
+    /// supervisor exits.
     fn cleanup(&self, machines: &[&Machine]) -> Result<(), TeardownError> {
         let mut failures = Failures::default();
         failures.record(links::delete(LinkKind::Tap, machines));
+        for vm in machines {
+            let vsock = vm.extras.vsock.clone().filter(|path| unix_listener::is_stale(path));
+            let memory = matches!(vm.dir.join(SNAPSHOT).try_exists(), Ok(false)).then(|| vm.dir.join(MEMORY));
+            for path in vsock.iter().chain(&memory) {
+                failures.record(ignore_missing(fs::remove_file(path)).at("remove", path));
+            }
+        }
         failures.into_result()
     }
 

@@ -20,7 +20,7 @@ use std::{
     sync::Arc,
     time::Duration,
 };
-use stead_os::{PathContext, chain, command};
+use stead_os::{PathContext, PathError, chain, command, unix_listener};
 use stead_supervisor::{child::SupervisedChild, files};
 use tokio::{io::AsyncReadExt, task::JoinSet, time::Instant};
 
@@ -58,6 +58,11 @@ impl Process {
         let failed = MachineError::start(&vm.name);
         let run = vm.dir.join(RUN);
         files::private_dir(&run).at("create", &run)?;
+        if let Some(shared) =
+            vm.extras.vsock.as_ref().filter(|path| path.exists() && !unix_listener::is_stale(path))
+        {
+            return Err(PathError::new("create a socket at", shared)(io::ErrorKind::AddrInUse).into());
+        }
         let vsock = api::vsock(vm).map(|socket| vm.dir.join(socket));
         vsock.iter().chain([&vm.dir.join(API_SOCKET)]).for_each(|socket| remove_socket(socket));
         for (link, target) in api::drive_links(vm) {
