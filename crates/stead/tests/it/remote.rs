@@ -29,9 +29,13 @@ const DISKS: &str = "[{name: pool, size: 12GiB, role: storage}, {name: data, siz
 /// member's default route.
 fn home(name: &'static str, image: &str, network: u8, add: &[&str]) -> Fleet {
     let lan = format!("{{name: lan, ipv4: 10.{network}.0.0/24, nat: true}}");
-    let f = Fleet::with_network(name, image, &lan, DISKS);
+    trust_as_home(Fleet::with_network(name, image, &lan, DISKS), add)
+}
+
+/// `add` is the engine's command that creates a token.
+fn trust_as_home(f: Fleet, add: &[&str]) -> Fleet {
     let Endpoint::Https { address, .. } = f.client.endpoint() else { panic!("the endpoint is not HTTPS") };
-    let token = f.w.exec(name, "node1", &[add, &["stead"]].concat());
+    let token = f.w.exec(f.name, "node1", &[add, &["stead"]].concat());
     let mut trust = f.w.command(&["fleet", "trust", "home", "--address", address]);
     let mut child =
         trust.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
@@ -94,6 +98,28 @@ fn nodes_are_instances_of_lxd() {
 fn nodes_are_instances_of_incus_7() {
     let f = home("t-home7", "incus7-node", 74, &["incus", "config", "trust", "add"]);
     nodes_are_instances(&f, "t-away7", 74);
+}
+
+#[stead_test(vm, alone, long)]
+fn nodes_reach_each_other_on_members_with_separate_kernels() {
+    let (name, away) = ("t-homevm", "t-awayvm");
+    let file = format!(
+        "name: {name}\nimage: incus-node\nnodes: 2\nnetworks: [{{name: lan, ipv4: 10.75.0.0/24, nat: true}}]\n\
+         machine: {{backend: qemu, cpus: 1, memory: 1GiB, disks: {DISKS}}}\n"
+    );
+    let f = Fleet::from_file(World::new(&["incus-node", "base"]), name, &file);
+    let f = trust_as_home(f, &["incus", "config", "trust", "add"]);
+    let (w, before) = (&f.w, remote_objects(&f));
+    let tenant = Tenant(w, away);
+    let file = format!("name: {away}\nimage: base\nnodes: 2\nmachine: {{backend: incus, remote: home}}\n");
+    w.ok(&["up", &w.file(away, &file)]);
+    assert_eq!(members_of(&f, away).len(), 2);
+    let ping = ["exec", "-T", away, "node1", "--", "ping", "-c1", "-W5", "-s1350", "-Mdo", "node2"];
+    within(EMULATED, "a ping reply", || w.stead(&ping).code == 0);
+    w.down(away);
+    assert_eq!(remote_objects(&f), before);
+    drop(tenant);
+    w.down(name);
 }
 
 fn nodes_are_instances(f: &Fleet, away: &'static str, network: u8) {

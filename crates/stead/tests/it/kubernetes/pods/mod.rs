@@ -1,6 +1,7 @@
 //! Installs the Helm chart on a real Kubernetes cluster, with Incus members in privileged nested pods and in
 //! unprivileged emulated pods.
 
+mod block;
 mod faults;
 
 use super::{DATA, IMAGE, client::Kube};
@@ -141,8 +142,13 @@ impl Pods<'_> {
 
 /// Starts a Kubernetes cluster and loads the pod image into it.
 fn kubernetes<'a>(w: &'a World, name: &str, nodes: u32, values: &str) -> Pods<'a> {
+    kubernetes_with(w, name, &format!("nodes: {nodes}\n{DATA}"), values)
+}
+
+/// Like [`kubernetes`], with the given keys of the cluster file.
+fn kubernetes_with<'a>(w: &'a World, name: &str, keys: &str, values: &str) -> Pods<'a> {
     let helm = helm();
-    let file = w.file(CLUSTER, &format!("name: {CLUSTER}\nimage: {IMAGE}\nnodes: {nodes}\n{DATA}\n"));
+    let file = w.file(CLUSTER, &format!("name: {CLUSTER}\nimage: {IMAGE}\n{keys}\n"));
     w.ok(&["up", &file]);
     let image = w.state.join("pod.tar");
     let image = image.to_str().unwrap();
