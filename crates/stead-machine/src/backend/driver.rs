@@ -180,6 +180,10 @@ pub(crate) trait Driver: Sync {
     fn uses_vsock(&self) -> bool {
         false
     }
+    /// Names what runs before the kernel, for a boot report.
+    fn before_kernel(&self) -> &'static str {
+        "firmware"
+    }
     /// Returns whether machines can be restored from a boot snapshot (template).
     fn has_templates(&self) -> bool {
         false

@@ -105,6 +105,11 @@ pub fn uses_vsock(backend: Backend) -> bool {
     driver(backend).uses_vsock()
 }
 
+/// Names what runs before the kernel, for a boot report.
+pub fn before_kernel(backend: Backend) -> &'static str {
+    driver(backend).before_kernel()
+}
+
 /// The error for requesting a fork (a start from a boot snapshot) on a backend that does not support boot snapshots.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("the {0} backend does not support forks; use {names}", names = fork_backends())]

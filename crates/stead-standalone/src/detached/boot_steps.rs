@@ -4,10 +4,8 @@ use super::{Detached, usage::stat_field};
 use crate::error::{Result, StandaloneError};
 use serde::Serialize;
 use std::fs;
-use stead_model::{
-    agent::{EventKind, ExecRequest, TimelineEvent},
-    cluster::Backend,
-};
+use stead_machine::backend;
+use stead_model::agent::{EventKind, ExecRequest, TimelineEvent};
 
 /// Process start times in /proc are in `USER_HZ` ticks, which are always 10 ms (proc_pid_stat(5)).
 const MS_PER_TICK: u64 = 10;
@@ -31,18 +29,17 @@ impl Detached {
             .ok_or(StandaloneError::NoUptime)?;
         let status = agent.status().await?;
         let age = pid.and_then(age).ok_or_else(|| StandaloneError::NoProcess(self.name.clone()))?;
-        let after = |age: u64| steps(age, uptime, status.uptime_ms, &status.timeline);
-        Ok(match self.spec()?.map(|spec| spec.backend) {
+        let spec = self.spec()?.ok_or_else(|| StandaloneError::NotRunning(self.name.clone()))?;
+        let first = backend::before_kernel(spec.backend);
+        let after = |age: u64| steps(first, age, uptime, status.uptime_ms, &status.timeline);
+        Ok(if !spec.backend.has_kernel() {
             // A namespace machine has no firmware or kernel step.
-            Some(backend) if !backend.has_kernel() => after(age).split_off(2),
+            after(age).split_off(2)
+        } else if age < uptime {
             // After a resume, the process is younger than the guest, so the time before the kernel is unknown.
-            _ if age < uptime => after(uptime).split_off(1),
-            Some(Backend::Firecracker) => {
-                let mut steps = after(age);
-                "Firecracker".clone_into(&mut steps[0].what);
-                steps
-            }
-            _ => after(age),
+            after(uptime).split_off(1)
+        } else {
+            after(age)
         })
     }
 }
@@ -58,18 +55,16 @@ fn parse_uptime_ms(uptime: &str) -> Option<u64> {
     Some((uptime.split(' ').next()?.parse::<f64>().ok()? * 1000.0) as u64)
 }
 
-/// Returns the boot steps up to the point where all services are running.
+/// Returns the boot steps up to the point where all services are running. `first` names the step before the kernel.
 ///
 /// `age`, `kernel` and `init` are the uptimes in milliseconds of the machine's process, its kernel and its init,
 /// sampled at the same time.
-fn steps(age: u64, kernel: u64, init: u64, timeline: &[TimelineEvent]) -> Vec<BootStep> {
+fn steps(first: &str, age: u64, kernel: u64, init: u64, timeline: &[TimelineEvent]) -> Vec<BootStep> {
     let firmware = age.saturating_sub(kernel);
     let init_began = age.saturating_sub(init).max(firmware);
     let of_node = timeline.iter().map(|event| (event.event.clone(), init_began + event.at_ms, event.kind));
-    let begin = [
-        ("QEMU and firmware".to_owned(), firmware, EventKind::Boot),
-        ("kernel".to_owned(), init_began, EventKind::Boot),
-    ];
+    let begin =
+        [(first.to_owned(), firmware, EventKind::Boot), ("kernel".to_owned(), init_began, EventKind::Boot)];
     let mut steps: Vec<BootStep> = Vec::new();
     for (what, at_ms, kind) in begin.into_iter().chain(of_node) {
         let before = steps.last().map_or(0, |step| step.at_ms);
@@ -94,7 +89,7 @@ mod tests {
             event(900, EventKind::Running, "running"),
             event(5000, EventKind::ServiceEnded, "service x ended"),
         ];
-        let steps = steps(10_000, 9_500, 6_000, &timeline);
+        let steps = steps("QEMU and firmware", 10_000, 9_500, 6_000, &timeline);
         let took: Vec<(&str, u64)> = steps.iter().map(|step| (step.what.as_str(), step.took_ms)).collect();
         assert_eq!(
             took,

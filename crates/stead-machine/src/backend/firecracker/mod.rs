@@ -108,6 +108,10 @@ impl Driver for Firecracker {
         true
     }
 
+    fn before_kernel(&self) -> &'static str {
+        "Firecracker"
+    }
+
     fn has_templates(&self) -> bool {
         true
     }

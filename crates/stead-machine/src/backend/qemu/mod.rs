@@ -166,6 +166,10 @@ impl Driver for Qemu {
         Ok(LaunchPlan { commands, ..LaunchPlan::default() })
     }
 
+    fn before_kernel(&self) -> &'static str {
+        "QEMU and firmware"
+    }
+
     fn runtime_files(&self) -> &'static [&'static str] {
         &[
             NodeFiles::DRIVE,
