@@ -47,7 +47,7 @@ loop_devices() {
       }' /proc/self/mountinfo -
 }
 interfaces() { ip -o link show 2>/dev/null | sed -n 's/^[0-9]*: \(stead[^:@]*\)[:@].*/interface \1/p'; }
-cgroups() { find /sys/fs/cgroup -type d \( -name 'stead' -o -name 'stead[-_.]*' -o -path '*/stead/*' \) ! -name stead.service -printf 'cgroup %p\n' 2>/dev/null || true; }
+cgroups() { find /sys/fs/cgroup -type d \( -name 'stead' -o -name 'stead[-_.]*' -o -path '*/stead/*' \) ! -name stead.service -printf 'cgroup %p\n' 2>/dev/null || [ "$(id -u)" != 0 ]; }
 # Users' scopes are found by their cgroups.
 scopes() { systemctl list-units --all --plain --no-legend 'stead-*.scope' 2>/dev/null | awk '{ print "unit " $1 }' || true; }
 policies() { find /sys/kernel/security/apparmor/policy/namespaces -maxdepth 1 -name 'stead-*' -printf 'AppArmor namespace %f\n' 2>/dev/null || true; }
