@@ -46,9 +46,7 @@ pub enum MountTreeError {
     Source(PathBuf, #[source] io::Error),
     #[error("cannot create the user namespace that locks read-only mounts")]
     Lock(#[source] io::Error),
-    #[error(
-        "cannot create the user namespace that mounts need without root; run `stead doctor vms` for details"
-    )]
+    #[error("cannot create a user namespace for the mounts; run `stead doctor vms` for details")]
     UserNamespace(#[source] io::Error),
     #[error("mounts require Linux 5.12 or later")]
     OldKernel,
