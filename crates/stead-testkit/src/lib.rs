@@ -7,6 +7,7 @@
 //! - [`counters`]: fake kernel counters for instances.
 //! - [`host`]: programs, disks and checks for leftovers on the host.
 //! - [`wait`], [`kill`] and [`parts`]: polling, simulated kills and multi-part tests.
+//! - [`random`] and [`twins`]: generated cases, and the comparison of two moves.
 //! - [`root`]: a minimal Debian system in which to install the packages.
 //! - [`released`]: the recorded interfaces of earlier releases.
 //!
@@ -24,9 +25,11 @@ pub mod initrd;
 pub mod kill;
 pub mod needs;
 pub mod parts;
+pub mod random;
 pub mod released;
 pub mod root;
 pub mod skip;
+pub mod twins;
 pub mod wait;
 
 pub use stead_test_macros::stead_test;

@@ -1,10 +1,7 @@
 //! Tests QEMU devices: hotplug, the device options of a machine file, and suspending with hotplugged devices.
 
 use crate::{
-    common::{
-        World, decode_output,
-        faults::{Random, kill_after},
-    },
+    common::{World, decode_output, faults::kill_after},
     machine::{assert_no_leftovers, command, phase, prepared},
 };
 use serde_json::{Value, json};
@@ -17,6 +14,7 @@ use std::{
 };
 use stead_testkit::{
     needs::repetitions,
+    random::Random,
     stead_test,
     wait::{EMULATED, within},
 };

@@ -1,10 +1,7 @@
 //! Kills `up`, `scale` and `down` at random moments, and checks that `up` can always resume and `down` can always clean
 //! up.
 
-use crate::common::{
-    World, eventually,
-    faults::{Random, kill_after},
-};
+use crate::common::{World, eventually, faults::kill_after};
 use rustix::process::{Pid, Signal, kill_process};
 use std::{
     fs,
@@ -12,7 +9,7 @@ use std::{
     process::{Child, Stdio},
     time::{Duration, Instant},
 };
-use stead_testkit::{needs::repetitions, stead_test};
+use stead_testkit::{needs::repetitions, random::Random, stead_test};
 
 fn rounds(w: &World, cluster: &str, file: &str, kills: u32, assert_healthy: impl Fn(&World)) {
     let mut random = Random::new();

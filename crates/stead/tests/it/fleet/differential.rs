@@ -10,11 +10,11 @@ use super::{
     unmovable,
 };
 use crate::{
-    common::{World, eventually, faults::Random},
+    common::{World, eventually},
     engine,
 };
 use serde_json::{Value, json};
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use stead_incus::{
     Dialect, Request, Source,
     requests::{
@@ -26,7 +26,9 @@ use stead_testkit::{
     image,
     needs::{is_long_run, repetitions},
     parts::Parts,
+    random::Random,
     stead_test,
+    twins::{Facts, differences, engine_facts},
     wait::SOON,
 };
 
@@ -158,8 +160,6 @@ impl Spec {
     }
 }
 
-type Facts = BTreeMap<String, String>;
-
 struct Twin<'a> {
     f: &'a Fleet,
     spec: &'a Spec,
@@ -289,20 +289,11 @@ impl Twin<'_> {
     fn engine_facts(&self) -> Facts {
         let Self { f, spec, name, .. } = self;
         let get = |path: String| f.runtime.block_on(f.client.fetch::<Value>(&Request::get(path))).unwrap();
-        let mut record = get(format!("/1.0/instances/{name}?recursion=1&project={}", spec.project));
+        let record = get(format!("/1.0/instances/{name}?recursion=1&project={}", spec.project));
         let volume = format!("/1.0/storage-pools/{}/volumes/container/{name}", spec.pool);
         let volume =
             get(format!("{volume}?project={}&target={}", spec.project, record["location"].as_str().unwrap()));
-        record["volume"] = json!({ "config": volume["config"], "description": volume["description"] });
-        record["state"] = Value::Null;
-        let mut facts = Facts::new();
-        flatten("", &record, &mut facts);
-        for (_, time) in facts.iter_mut().filter(|(key, _)| key.ends_with("_at")) {
-            // A transfer rounds times to seconds.
-            time.truncate("\"2026-01-01T00:00:00".len());
-        }
-        facts.retain(|key, _| !key.ends_with("/last_used_at") && !key.ends_with("/size"));
-        facts
+        engine_facts(record, &volume)
     }
 
     fn delete(&self) {
@@ -322,34 +313,6 @@ impl Twin<'_> {
         }
         self.cli("delete", &[]);
     }
-}
-
-fn flatten(path: &str, value: &Value, facts: &mut Facts) {
-    match value {
-        Value::Object(map) => map.iter().for_each(|(key, v)| flatten(&format!("{path}/{key}"), v, facts)),
-        Value::Array(list) => {
-            list.iter().enumerate().for_each(|(n, v)| flatten(&format!("{path}/{n}"), v, facts))
-        }
-        Value::Null => {}
-        other => drop(facts.insert(path.to_owned(), other.to_string())),
-    }
-}
-
-/// Returns the differences between the two moves. Each argument holds one twin's facts before and after its move. A
-/// fact that was equal for both twins must still be equal. Any other fact, such as a UUID, must be treated alike by
-/// both moves: both keep it, both change it, or both remove it.
-fn differences(engine: [&Facts; 2], stead: [&Facts; 2]) -> Vec<String> {
-    let keys: BTreeSet<&String> = engine.iter().chain(&stead).flat_map(|facts| facts.keys()).collect();
-    let differs = |key: &String| {
-        let ([e0, e1], [s0, s1]) = (engine.map(|facts| facts.get(key)), stead.map(|facts| facts.get(key)));
-        let alike = (e0 == e1) == (s0 == s1) && e1.is_some() == s1.is_some();
-        // Timestamps and host interface names do not count as shared, even if they are equal. Two instances can be
-        // created in the same second, and host interface names are random.
-        let shared = e0 == s0 && !key.ends_with("_at") && !key.ends_with(".host_name");
-        (!alike || shared && e1 != s1)
-            .then(|| format!("{key}: engine {e0:?} -> {e1:?}, Stead {s0:?} -> {s1:?}"))
-    };
-    keys.into_iter().filter_map(differs).collect()
 }
 
 /// Moves one batch with both methods. Returns the differences and the number of instances that Stead moved by copy and

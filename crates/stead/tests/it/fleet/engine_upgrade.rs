@@ -2,7 +2,7 @@
 //! restoring a backup, and recovering from the loss of two of three members.
 
 use crate::{
-    common::{CommandOutput, eventually, faults::Random},
+    common::{CommandOutput, eventually},
     fleet::{DISKS, Fleet},
 };
 use serde_json::Value;
@@ -18,6 +18,7 @@ use stead_incus::{requests::projects, types::Config};
 use stead_testkit::{
     needs::is_long_run,
     parts::Parts,
+    random::Random,
     skip::require_images,
     stead_test,
     wait::{SOON, within},

@@ -2,7 +2,7 @@
 //! instance may be lost, duplicated or left stopped.
 
 use crate::{
-    common::{CommandOutput, decode_output, faults::Random},
+    common::{CommandOutput, decode_output},
     fleet::{
         DISKS, Fleet, PROJECT, REMOTE, engine_upgrade,
         engine_upgrade::{DAEMON, INSTALL, UNPACK},
@@ -21,6 +21,7 @@ use std::{
 use stead_incus::{Scope, requests::exec::Command};
 use stead_testkit::{
     parts::Parts,
+    random::Random,
     skip::{Skip, skip},
     stead_test,
     wait::{SOON, within},

@@ -3,10 +3,7 @@
 //! members reboot in turn.
 
 use crate::{
-    common::{
-        CommandOutput, eventually,
-        faults::{Random, kill_after},
-    },
+    common::{CommandOutput, eventually, faults::kill_after},
     engine,
     fleet::{DISKS, Fleet, PROJECT, engine_upgrade, trust_remote},
 };
@@ -23,6 +20,7 @@ use stead_incus::requests::{exec::Command, instances::StateAction};
 use stead_testkit::{
     needs::{is_long_run, repetitions},
     parts::Parts,
+    random::Random,
     stead_test,
     wait::{SOON, within},
 };

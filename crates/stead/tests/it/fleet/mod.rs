@@ -18,10 +18,7 @@ pub mod sysctl;
 pub mod unmovable;
 
 use crate::{
-    common::{
-        CommandOutput, World, decode_output, eventually,
-        faults::{Random, kill_after},
-    },
+    common::{CommandOutput, World, decode_output, eventually, faults::kill_after},
     engine,
 };
 use serde_json::Value;
@@ -43,6 +40,7 @@ use stead_testkit::{
     image,
     needs::{is_long_run, repetitions},
     parts::Parts,
+    random::Random,
     skip::Skip,
     stead_test,
     wait::SOON,

@@ -2,7 +2,7 @@
 //! database, and a second cluster with the same addresses.
 
 use super::{IMAGE, Kube, example};
-use crate::common::{World, decode_output, eventually, faults::Random};
+use crate::common::{World, decode_output, eventually};
 use serde_json::Value;
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -14,7 +14,7 @@ use std::{
     time::{Duration, SystemTime},
 };
 use stead_agent::pki::ClusterCa;
-use stead_testkit::{needs::repetitions, parts::Parts, stead_test};
+use stead_testkit::{needs::repetitions, parts::Parts, random::Random, stead_test};
 
 /// The services that run on a worker.
 const WORKERS: [&str; 3] = ["containerd", "kube-proxy", "kubelet"];
