@@ -1,9 +1,29 @@
-//! Tests that a host upgrade waits for a real Ceph cluster.
+//! Starts a real Ceph cluster, and tests that a host upgrade waits for it.
 
 use crate::{common::World, one::disks::build};
 use stead_testkit::{stead_test, wait::within};
 
 const NAME: &str = "t-ceph";
+
+pub const MEMBERS: [&str; 3] = ["node1", "node2", "node3"];
+
+const START_MANAGER: &str = "
+mkdir -p /var/lib/ceph/mgr/ceph-a
+ceph auth get-or-create mgr.a mon 'allow profile mgr' osd 'allow *' >/var/lib/ceph/mgr/ceph-a/keyring
+ceph-mgr -i a
+";
+
+/// Starts Ceph on the node `server`, and gives [`MEMBERS`] access to the pool `one` as the user `one`.
+pub fn start(w: &World, cluster: &str, server: &str, address: &str) {
+    w.exec(cluster, server, &["sh", "-c", include_str!("../one/ceph.sh"), "sh", address]);
+    w.exec(cluster, server, &["sh", "-ec", START_MANAGER]);
+    for file in ["/etc/ceph/ceph.conf", "/etc/ceph/ceph.client.one.keyring"] {
+        let text = w.exec(cluster, server, &["cat", file]);
+        for member in MEMBERS {
+            w.exec(cluster, member, &["sh", "-c", "mkdir -p /etc/ceph; printf %s \"$1\" >$0", file, &text]);
+        }
+    }
+}
 
 #[stead_test(engine, long)]
 fn host_upgrade_waits_for_ceph() {
@@ -16,18 +36,8 @@ fn host_upgrade_waits_for_ceph() {
     w.ok(&["up", &w.file(NAME, &file)]);
     let sh = |node: &str, script: &str| w.exec(NAME, node, &["sh", "-ec", script]);
     let address = sh("node1", "ip -4 -o address show scope global | grep -o '10.72.0.[0-9]*' | head -1");
-    w.exec(NAME, "node1", &["sh", "-c", include_str!("../one/ceph.sh"), "sh", address.trim()]);
-    sh(
-        "node1",
-        "mkdir -p /var/lib/ceph/mgr/ceph-a
-        ceph auth get-or-create mgr.a mon 'allow profile mgr' osd 'allow *' >/var/lib/ceph/mgr/ceph-a/keyring
-        ceph-mgr -i a",
-    );
-    for node in ["node1", "node2", "node3"] {
-        for file in ["/etc/ceph/ceph.conf", "/etc/ceph/ceph.client.one.keyring"] {
-            let text = w.exec(NAME, "node1", &["cat", file]);
-            w.exec(NAME, node, &["sh", "-c", "mkdir -p /etc/ceph; printf %s \"$1\" >$0", file, &text]);
-        }
+    start(&w, NAME, "node1", address.trim());
+    for node in MEMBERS {
         sh("node1", &format!("incus storage create shared ceph source=one --target {node}"));
     }
     sh("node1", "incus storage create shared ceph ceph.user.name=one");

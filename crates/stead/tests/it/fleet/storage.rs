@@ -1,13 +1,17 @@
 //! Tests `stead fleet` on ZFS, LVM and Ceph, with an OVN network. The members are VMs, because they need their own
 //! kernel modules. A node in namespaces runs Ceph and OVN's databases.
 
-use super::{Fleet, PROJECT, engine_upgrade::DAEMON};
+use super::{
+    Fleet, PROJECT, ceph,
+    ceph::MEMBERS,
+    client::{cli, run},
+    engine_upgrade::DAEMON,
+};
 use crate::common::World;
 use std::time::Duration;
 use stead_testkit::{image, parts::Parts, stead_test, wait::within};
 
 const NAME: &str = "t-storage";
-const MEMBERS: [&str; 3] = ["node1", "node2", "node3"];
 /// Each pool has one container of the same name.
 const POOLS: [&str; 3] = ["zfs", "lvm", "ceph"];
 const CENTRAL: &str = "10.73.0.250";
@@ -38,11 +42,14 @@ engine:
   preseed: {config: {cluster.offline_threshold: 60}}
 ";
 
-const START_CENTRAL: &str = "
-mkdir -p /var/lib/ceph/mgr/ceph-a
-ceph auth get-or-create mgr.a mon 'allow profile mgr' osd 'allow *' >/var/lib/ceph/mgr/ceph-a/keyring
-ceph-mgr -i a
-/usr/share/ovn/scripts/ovn-ctl start_northd --db-nb-create-insecure-remote=yes --db-sb-create-insecure-remote=yes
+const START_OVN: &str = "/usr/share/ovn/scripts/ovn-ctl start_northd --db-nb-create-insecure-remote=yes --db-sb-create-insecure-remote=yes";
+
+/// `rbd map` waits for udev.
+const LXD_RECIPE: &str = "
+name: t-lxd-ceph
+extends: lxd-node
+base: {debian: {packages: [ceph-common, udev]}}
+services: [{name: udevd, command: [/lib/systemd/systemd-udevd]}]
 ";
 
 impl Fleet {
@@ -79,13 +86,9 @@ impl Fleet {
 }
 
 fn connect_to_central(f: &Fleet) {
-    f.w.exec(NAME, "central", &["sh", "-c", include_str!("../one/ceph.sh"), "sh", CENTRAL]);
-    f.sh("central", START_CENTRAL);
+    ceph::start(&f.w, NAME, "central", CENTRAL);
+    f.sh("central", START_OVN);
     for member in MEMBERS {
-        for file in ["/etc/ceph/ceph.conf", "/etc/ceph/ceph.client.one.keyring"] {
-            let text = f.w.exec(NAME, "central", &["cat", file]);
-            f.w.exec(NAME, member, &["sh", "-c", "printf %s \"$1\" >$0", file, &text]);
-        }
         f.sh(
             member,
             &format!(
@@ -186,4 +189,41 @@ fn failover(f: &Fleet) {
     f.fleet_succeeds(&["restore", "node1"]);
     assert_eq!(f.places(&POOLS), ["node1"; 3]);
     f.assert_serving(&POOLS);
+}
+
+#[stead_test(vm, alone, long, programs("qemu-system-x86_64"))]
+fn lxd_instances_on_ceph_fail_over_and_return() {
+    let w = World::new(&["base", "lxd-node"]);
+    w.ok(&["image", "build", &w.file("members", LXD_RECIPE)]);
+    w.ok(&["image", "build", &w.file("central", CENTRAL_RECIPE)]);
+    let file = CLUSTER.replace("incus-zfs", "t-lxd-ceph").replace("kind: incus", "kind: lxd");
+    let f = Fleet::from_file(w, NAME, &file);
+    ceph::start(&f.w, NAME, "central", CENTRAL);
+    for member in MEMBERS {
+        run(&f, &format!("storage create ceph ceph source=one --target {member}"));
+    }
+    run(&f, "storage create ceph ceph ceph.user.name=one volume.size=64MiB");
+    run(&f, "launch stead-tiny running -s ceph -c limits.memory=64MiB --target node3");
+    run(&f, "init stead-tiny stopped -s ceph -c limits.memory=64MiB --target node3");
+    cli(&f, &["exec", "running", "--", "sh", "-ec", "echo kept >/file; busybox sync"]);
+    let assert_intact = || {
+        assert_eq!(run(&f, "list -c ns -f csv"), "running,RUNNING\nstopped,STOPPED\n");
+        assert_eq!(run(&f, "exec running -- cat /file"), "kept\n");
+        f.places(&["running", "stopped"])
+    };
+
+    f.cut_power("node3");
+    within(TIMEOUT, "node3 is offline", || {
+        std::thread::sleep(Duration::from_secs(2));
+        f.runtime.block_on(f.client.member("node3")).is_ok_and(|member| member.value.status == "Offline")
+    });
+    f.fleet_succeeds(&["failover", "node3", "--fence", "true"]);
+    assert!(!assert_intact().contains(&"node3".to_owned()));
+
+    f.w.ok(&["up", NAME]);
+    assert!(!assert_intact().contains(&"node3".to_owned()));
+    f.fleet_succeeds(&["restore", "node3"]);
+    assert_eq!(assert_intact(), ["node3"; 2]);
+    f.assert_clean();
+    f.w.down(NAME);
 }
