@@ -19,6 +19,7 @@ use needs::ToolRequirement;
 use serde::Serialize;
 use std::path::{Path, PathBuf};
 use stead_model::{Bytes, GoVersion, cluster::Backend, go::MIN_FOR_BUILT_IN_RECIPES};
+use stead_network::firewall::Firewall;
 use stead_os::{user_namespace, user_namespace::Restriction};
 
 /// The result of a check.
@@ -65,6 +66,8 @@ pub struct Facts {
     pub platform: Platform,
     /// The reason that this user cannot use user namespaces, if there is one.
     pub user_namespaces: Option<Restriction>,
+    /// The firewall chains that drop the outgoing traffic of clusters. Only root can read them.
+    pub firewall_blockers: Vec<String>,
 }
 
 impl Facts {
@@ -77,13 +80,21 @@ impl Facts {
             package_manager: PackageManager::detect(),
             devices: Devices::observe(),
             platform: Platform::detect(),
+            firewall_blockers: Vec::new(),
         }
     }
 
-    /// Like [`Facts::new`], but also tests user namespaces for root, who needs them only for unprivileged containers.
+    /// Like [`Facts::new`]. For root, it also reads the firewall and tests user namespaces, which root needs only for
+    /// unprivileged containers.
     pub fn complete(host: HostFacts, node: NodeBinary) -> Self {
         let facts = Self::new(host, Some(node));
-        if facts.host.root { Self { user_namespaces: user_namespace::restriction(), ..facts } } else { facts }
+        if !facts.host.root {
+            return facts;
+        }
+        // Reading fails without `nft`, which has its own check.
+        let blockers = Firewall::observe().map(|firewall| firewall.blockers()).unwrap_or_default();
+        let firewall_blockers = blockers.iter().map(ToString::to_string).collect();
+        Self { user_namespaces: user_namespace::restriction(), firewall_blockers, ..facts }
     }
 
     /// Returns the prefix of a command that must run as root.
@@ -160,6 +171,11 @@ pub fn checks(all_facts: &Facts, needs: &Needs) -> Vec<Check> {
     }
     if runs_containers {
         all.push(containers(facts.containers));
+    }
+    if (everything || needs.nat) && !all_facts.firewall_blockers.is_empty() {
+        let detail =
+            format!("outgoing cluster traffic is dropped ({})", all_facts.firewall_blockers.join("; "));
+        all.push(check("firewall", Verdict::Warn, detail, Some("run `stead net firewall allow`")));
     }
     all.extend([disk(facts), memory(facts), packages]);
     all

@@ -82,11 +82,14 @@ impl Cluster {
         let up = self.0.stead(&["up", CLUSTER]);
         assert!(up.code == 0 && up.stderr.contains(blocker), "{up:?}");
         assert!(self.warnings().contains("stead net firewall allow"));
+        let doctor = || self.0.stead(&["doctor"]).stdout;
+        assert!(doctor().contains(blocker));
         assert_ne!(self.json(&["net", "firewall", "allow", "--dry-run", "--json"]), json!([]));
         assert_eq!(sh(list), before, "the firewall was changed without a request");
 
         self.0.ok(&["net", "firewall", "allow"]);
         self.assert_healthy();
+        assert!(!doctor().contains("firewall"));
         assert_eq!(self.json(&["net", "firewall", "allow", "--json"]), json!([]));
         self.0.ok(&["net", "firewall", "revoke"]);
         assert_eq!(sh(list), before);
