@@ -171,6 +171,8 @@ pub enum StandaloneError {
     // Runtime failures, where a retry may help.
     #[error("machine {0} is not running")]
     NotRunning(NodeName),
+    #[error("machine {0} is not running, because it is suspended")]
+    NotResumed(NodeName),
     /// Another command holds this machine's lock, or has held the lock on all machines for too long.
     #[error("machine {0} is busy: another command is changing this host's machines")]
     Busy(NodeName),
@@ -324,6 +326,7 @@ impl Failure for StandaloneError {
     fn failure_kind(&self) -> FailureKind {
         match self {
             Self::NotRunning(_)
+            | Self::NotResumed(_)
             | Self::Busy(_)
             | Self::BeingCreated(_)
             | Self::BeingCopied(_)
@@ -353,6 +356,7 @@ impl Failure for StandaloneError {
                 "run `stead machine ls` to list machines, or `stead machine run -d` to create one".into(),
             ),
             Self::NotRunning(name) => Some(format!("start it with `stead machine start {name}`")),
+            Self::NotResumed(name) => Some(format!("resume it with `stead machine start {name}`")),
             Self::Busy(_) => {
                 Some("wait for the other command to finish, or interrupt it; it can be resumed later".into())
             }

@@ -39,6 +39,9 @@ impl Detached {
     /// # Errors
     /// Fails if the machine is not running or has no agent.
     pub fn agent(&self) -> Result<Client> {
+        if self.is_suspended() {
+            return Err(StandaloneError::NotResumed(self.name.clone()));
+        }
         if supervise::observe(&self.dir).is_none() {
             return Err(StandaloneError::NotRunning(self.name.clone()));
         }

@@ -148,9 +148,7 @@ impl Detached {
     /// # Errors
     /// Fails if the machine survives being killed, or if it is suspended and `kill` is not set.
     pub fn stop(&self, kill: bool) -> Result<Option<String>> {
-        if supervise::observe(&self.dir).is_none()
-            && self.spec().ok().flatten().is_some_and(|spec| backend::is_suspended(&spec))
-        {
+        if self.is_suspended() {
             if !kill {
                 return Err(StandaloneError::StopSuspended(self.name.clone()));
             }

@@ -19,11 +19,19 @@ use stead_machine::{
 use stead_model::{format::Plain, node::AGENT_PORT};
 
 impl Detached {
-    /// Saves the machine's state and stops it. The next start resumes from that state.
+    pub(super) fn is_suspended(&self) -> bool {
+        supervise::observe(&self.dir).is_none()
+            && self.spec().ok().flatten().is_some_and(|spec| backend::is_suspended(&spec))
+    }
+
+    /// Saves the machine's state and stops it, unless it is already suspended. The next start resumes from that state.
     ///
     /// # Errors
     /// Fails if the machine is not running or its backend does not support suspending.
     pub async fn suspend(&self) -> Result<()> {
+        if self.is_suspended() {
+            return Ok(());
+        }
         let spec = self.spec()?.filter(|_| supervise::observe(&self.dir).is_some());
         let spec = spec.ok_or_else(|| StandaloneError::NotRunning(self.name.clone()))?;
         // If this process dies, the supervisor completes or rolls back the suspend.

@@ -70,7 +70,10 @@ fn check_suspend_with_hotplug(machine_type: &str) {
     // Memory, mounts, processes and the disk survive a suspend.
     exec("echo in memory >/run/file; sleep 1000 >/dev/null 2>&1 </dev/null &");
     w.ok(&["machine", "suspend", "plug"]);
+    w.ok(&["machine", "suspend", "plug"]);
     assert_eq!(phase(&w, "plug"), "suspended");
+    let failed = w.stead(&["machine", "exec", "-T", "plug", "--", "true"]);
+    assert!(failed.stderr.contains("it is suspended"), "{failed:?}");
     let refused = w.stead(&["machine", "detach", "plug", "--disk", disk]);
     assert!(refused.code == 2 && refused.stderr.contains("is suspended"), "{refused:?}");
     std::thread::sleep(Duration::from_secs(3));
