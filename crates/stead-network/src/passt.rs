@@ -77,7 +77,7 @@ pub enum PasstError {
     Missing,
     #[error("cannot run passt")]
     Exec(#[source] io::Error),
-    #[error("cannot publish {port}")]
+    #[error("cannot publish {port}{}", publish_hint(.source))]
     Publish {
         port: PublishArg,
         #[source]
@@ -86,6 +86,15 @@ pub enum PasstError {
     /// passt exited or timed out. `output` is the last line of its log.
     #[error("cannot start the machine's user-mode network: {output}{}", hint(.output))]
     Start { output: String },
+}
+
+/// The advice is part of the message, because a supervisor passes on only the text of an error.
+fn publish_hint(error: &io::Error) -> &'static str {
+    match error.kind() {
+        io::ErrorKind::AddrNotAvailable => " (use an address of this host)",
+        io::ErrorKind::PermissionDenied => " (use a host port from 1024 on, or run as root)",
+        _ => "",
+    }
 }
 
 impl PasstError {
