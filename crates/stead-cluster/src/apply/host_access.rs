@@ -6,10 +6,7 @@ use stead_network::{NetworkError, host_routes};
 
 /// Checks the mounts and host routes, and replaces each mount's source with its real path.
 pub(crate) async fn resolve(host: &Host, record: &Record, desired: &mut Desired) -> Result<(), ClusterError> {
-    for (key, source) in record.spec.mount_sources() {
-        check_source(host, &record.base_dir.join(source))
-            .map_err(|reason| RequestError::Key { key, reason })?;
-    }
+    check_mounts(host, record)?;
     // Another spelling of the same path must not restart a node.
     for mount in desired.nodes.iter_mut().flat_map(|node| &mut node.machine.mounts) {
         mount.source =
@@ -24,6 +21,14 @@ pub(crate) async fn resolve(host: &Host, record: &Record, desired: &mut Desired)
         }
         Err(e) => Err(ClusterError::Network { cluster: record.spec.name.clone(), source: Box::new(e) }),
     }
+}
+
+pub(crate) fn check_mounts(host: &Host, record: &Record) -> Result<(), RequestError> {
+    for (key, source) in record.spec.mount_sources() {
+        check_source(host, &record.base_dir.join(source))
+            .map_err(|reason| RequestError::Key { key, reason })?;
+    }
+    Ok(())
 }
 
 /// Returns the reason if `source` cannot be mounted.

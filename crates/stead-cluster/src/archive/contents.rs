@@ -76,6 +76,19 @@ pub(crate) fn referenced_files(record: &Record) -> Result<Vec<PathBuf>, ClusterE
     named.collect()
 }
 
+/// Like [`referenced_files`], but also fails if one of them no longer exists.
+pub(crate) fn existing_files(record: &Record) -> Result<Vec<PathBuf>, ClusterError> {
+    for (key, file) in record.spec.files() {
+        let path = record.base_dir.join(file);
+        if !path.exists() {
+            return Err(
+                RequestError::Key { key, reason: format!("{} does not exist", path.display()) }.into()
+            );
+        }
+    }
+    referenced_files(record)
+}
+
 pub(super) fn command(action: &'static str, path: &Path, program: &Program) -> Result<(), ClusterError> {
     let failed = |source| ClusterError::Command { action, path: path.to_owned(), source: Box::new(source) };
     program.run().map(drop).map_err(failed)

@@ -64,7 +64,7 @@ pub async fn pack(host: &Host, cluster: &ClusterName, file: &Path) -> Result<u64
         return Err(FileProblem::Exists.at(file).into());
     }
     let (store, images) = (host.store()?, contents::images(host, &record)?);
-    let named = contents::referenced_files(&record)?;
+    let named = contents::existing_files(&record)?;
     let (layout, file) = (layout.clone(), file.to_owned());
     blocking("pack the cluster", move || write(&layout, &record, &store, &images, &named, &file)).await?
 }

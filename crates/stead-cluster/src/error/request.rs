@@ -189,12 +189,13 @@ pub enum SnapshotProblem {
     )]
     Unfinished(ClusterName),
     #[error(
-        "cannot be taken without restarting cluster {cluster} with another image, because {image} has changed; run \
+        "cannot be taken without restarting cluster {cluster} with another image, because {image} has changed or was removed; run \
          `stead up {cluster}` or `stead down {cluster} --keep-disks` first"
     )]
     ImageChanged { cluster: ClusterName, image: ImageName },
     #[error(
-        "cannot be used for {0}, because a cluster with that name exists and was not made from it; choose another name"
+        "cannot be used for {0}, because a cluster with that name exists and was not made from it; choose another name, \
+         or delete that cluster with `stead down {0}`"
     )]
     OtherCluster(ClusterName),
     #[error("is damaged: {} is missing or has the wrong size; no cluster was changed", .0.display())]

@@ -2,8 +2,16 @@
 
 use super::{DESCRIPTION, Snapshot, SnapshotName, copy, refuse};
 use crate::{
-    ClusterError, Events, Host, Layout, Record, apply::observe, archive::contents, blocking::blocking, down,
-    down::DownMode, error::SnapshotProblem, plan::observed::ObservedNode, power::losses, up::UpRequest,
+    ClusterError, Events, Host, Layout, Record,
+    apply::{host_access, observe},
+    archive::contents,
+    blocking::blocking,
+    down,
+    down::DownMode,
+    error::SnapshotProblem,
+    plan::observed::ObservedNode,
+    power::losses,
+    up::UpRequest,
 };
 use rustix::fs::RenameFlags;
 use std::{
@@ -53,7 +61,8 @@ pub async fn capture(
     let disks = nodes.iter().flat_map(|(name, node)| node.disk_files.iter().map(move |file| (name, file)));
     let sizes = disks.filter_map(|(name, file)| layout.node(name).join("disks").join(file).metadata().ok());
     copy::check_space(&layout.dir(), sizes.map(|disk| disk.blocks() * 512).sum())?;
-    let files = contents::referenced_files(&record)?;
+    let files = contents::existing_files(&record)?;
+    host_access::check_mounts(host, &record)?;
     let mut snapshot = Snapshot {
         schema: 1,
         name: name.clone(),

@@ -12,6 +12,7 @@
 //! deletes, and then appears with one rename.
 
 mod capture;
+mod checks;
 mod copy;
 mod restore;
 mod rotate;
@@ -114,12 +115,13 @@ pub fn names(host: &Host) -> Result<Vec<SnapshotName>, ClusterError> {
     Ok(names)
 }
 
-/// Reads a snapshot's description.
+/// Reads a snapshot's description. Its name is that of its directory, which may have been renamed.
 pub fn describe(host: &Host, name: &SnapshotName) -> Result<Snapshot, ClusterError> {
     open(host, name)?;
     let path = dir(host, name).join(DESCRIPTION);
-    state::read_json(&path)?
-        .ok_or_else(|| ClusterError::Damaged { path, reason: "the file is missing".into() })
+    let stored: Snapshot = state::read_json(&path)?
+        .ok_or_else(|| ClusterError::Damaged { path, reason: "the file is missing".into() })?;
+    Ok(Snapshot { name: name.clone(), ..stored })
 }
 
 /// Deletes a snapshot, and what earlier deletions left behind. Clusters that were made from it are not affected.

@@ -1,8 +1,9 @@
 //! Creates a cluster from a snapshot, or resets one to it.
 
-use super::{DESCRIPTION, Snapshot, SnapshotName, copy, refuse, rotate};
+use super::{DESCRIPTION, Snapshot, SnapshotName, checks, copy, refuse, rotate};
 use crate::{
     ClusterError, Events, Host, Layout, Record,
+    apply::host_access,
     archive::contents,
     blocking::blocking,
     down,
@@ -89,7 +90,7 @@ impl Restoration {
             ));
             Record::require(&layout)?
         } else {
-            let mut record = read_intact(&source, &snapshot)?;
+            let mut record = checks::read_intact(host, &snapshot)?;
             if snapshot.cluster != *cluster {
                 let warn =
                     |key| format!("{cluster} does not use `{key}`, which would conflict with other copies");
@@ -99,6 +100,8 @@ impl Restoration {
                 .spec
                 .check()
                 .map_err(|stead_model::KeyError { key, reason }| RequestError::Key { key, reason })?;
+            host_access::check_mounts(host, &record)?;
+            checks::ports_are_free(&layout, &record)?;
             copy::check_space(&source, snapshot.size_bytes)?;
             record
         };
@@ -143,9 +146,10 @@ impl Restoration {
         events.step("copy the disks");
         let source = super::dir(host, &self.snapshot.name);
         let (staged, to, copied) = (layout.trash(), layout.clone(), record.clone());
-        let rotates_keys = self.rotates_keys;
+        let (snapshot, rotates_keys) = (self.snapshot.clone(), self.rotates_keys);
         let replace = async {
-            blocking("copy the snapshot", move || stage(&source, &to, &copied, rotates_keys)).await??;
+            blocking("copy the snapshot", move || stage(&source, &snapshot, &to, &copied, rotates_keys))
+                .await??;
             let mut flags = RenameFlags::NOREPLACE;
             if self.action == Action::Reset {
                 down::tear_down(layout, DownMode::Delete, events).await?;
@@ -183,18 +187,6 @@ fn choose(
     }
 }
 
-/// Checks the sizes of a snapshot's disks, and returns its cluster record.
-fn read_intact(source: &Path, snapshot: &Snapshot) -> Result<Record, ClusterError> {
-    for (disk, length) in &snapshot.disks {
-        if !source.join(disk).metadata().is_ok_and(|found| found.len() == *length) {
-            return Err(refuse(&snapshot.name, SnapshotProblem::Damaged(disk.clone())));
-        }
-    }
-    let path = source.join("cluster.json");
-    state::read_json(&path)?
-        .ok_or_else(|| ClusterError::Damaged { path, reason: "the file is missing".into() })
-}
-
 /// Renames a cluster, and removes the settings that only one cluster on a host can have. Returns their keys.
 fn rename(spec: &mut ClusterSpec, name: &ClusterName) -> Vec<&'static str> {
     spec.name = name.clone();
@@ -207,7 +199,13 @@ fn rename(spec: &mut ClusterSpec, name: &ClusterName) -> Vec<&'static str> {
 }
 
 /// Assembles the new directory of a cluster in its trash.
-fn stage(source: &Path, layout: &Layout, record: &Record, rotates_keys: bool) -> Result<(), ClusterError> {
+fn stage(
+    source: &Path,
+    snapshot: &Snapshot,
+    layout: &Layout,
+    record: &Record,
+    rotates_keys: bool,
+) -> Result<(), ClusterError> {
     let (staged, dir) = (layout.trash(), source.join("nodes"));
     let files = contents::referenced_files(record)?;
     contents::copy_files(&source.join(contents::FILES), &files, &staged.join(contents::FILES))?;
@@ -216,8 +214,11 @@ fn stage(source: &Path, layout: &Layout, record: &Record, rotates_keys: bool) ->
         entries.flatten().filter_map(|e| e.file_name().to_str()?.parse().ok()).collect();
     copy::nodes(source, &staged, &nodes)?;
     // A cluster's origin does not change when it is reset.
-    let origin = if layout.dir().exists() { layout.dir() } else { source.to_owned() };
-    copy::if_present(&origin, &staged, DESCRIPTION)?;
+    if layout.dir().exists() {
+        copy::if_present(&layout.dir(), &staged, DESCRIPTION)?;
+    } else {
+        state::write_json(&staged.join(DESCRIPTION), snapshot)?;
+    }
     for name in KEPT {
         copy::if_present(&layout.dir(), &staged, name)?;
     }

@@ -5,7 +5,7 @@ use crate::{
     kubernetes::client::Kube,
 };
 use serde_json::Value;
-use std::{fs, process::Command, thread, time::Duration};
+use std::{fs, net::TcpListener, process::Command, thread, time::Duration};
 use stead_testkit::stead_test;
 
 const DATA: &str = "machine: {backend: namespace, disks: [{name: data, size: 8GiB, role: data}]}";
@@ -101,6 +101,53 @@ fn copies_are_independent_and_keep_their_files_and_images() {
     for name in w.ok(&["image", "ls"]).split_whitespace().filter(|word| word.starts_with("t-snapped")) {
         w.ok(&["image", "rm", name]);
     }
+}
+
+#[stead_test(host)]
+fn a_cluster_is_stopped_only_if_it_can_start_again() {
+    let w = World::new(&["base"]);
+    build(&w, "t-checked", "first");
+    let (shared, port) = (tempfile::tempdir().unwrap(), TcpListener::bind("127.0.0.1:0").unwrap());
+    let (source, address) = (shared.path().join("source"), port.local_addr().unwrap());
+    let overlay = w.state.join("overlay");
+    [&source, &overlay].into_iter().for_each(|dir| fs::create_dir(dir).unwrap());
+    let text = format!(
+        "name: t-checked\nimage: t-checked\nnodes: 2\n{DATA}\noverlays: [overlay]\n\
+         mounts: [{{source: {}, target: /source}}]\n",
+        source.display()
+    );
+    drop(port);
+    w.ok(&["up", &w.file("t-checked", &format!("{text}publish: ['{address}:node1:80']"))]);
+    write_note(&w, "t-checked", "old");
+    w.ok(&["snapshot", "create", "t-checked", "one"]);
+    w.ok(&["up", &w.file("t-checked", &text)]);
+    write_note(&w, "t-checked", "new");
+
+    let snapshots = w.state.join("clusters/.snapshots");
+    let (create, restore) =
+        (["snapshot", "create", "t-checked", "two"], ["snapshot", "restore", "t-checked", "one"]);
+    for (missing, command, message) in [
+        (&source, create, "mounts[0].source"),
+        (&source, restore, "mounts[0].source"),
+        (&overlay, create, "overlays[0]"),
+        (&snapshots.join("one/files/overlay"), restore, "is damaged: files/overlay"),
+    ] {
+        fs::rename(missing, missing.with_extension("away")).unwrap();
+        refused(&w, &command, message);
+        fs::rename(missing.with_extension("away"), missing).unwrap();
+    }
+    let port = TcpListener::bind(address).unwrap();
+    refused(&w, &restore, "which is in use");
+    drop(port);
+    assert_eq!(note(&w, "t-checked"), "new");
+
+    // A renamed snapshot keeps its own disks when another one takes its old name.
+    fs::rename(snapshots.join("one"), snapshots.join("renamed")).unwrap();
+    w.ok(&["snapshot", "create", "t-checked", "one"]);
+    w.ok(&["snapshot", "restore", "t-checked", "renamed"]);
+    assert_eq!(note(&w, "t-checked"), "old");
+    w.down("t-checked");
+    w.ok(&["image", "rm", "t-checked"]);
 }
 
 #[stead_test(host)]

@@ -49,7 +49,14 @@ impl Run for Create {
                 Err(_) => {}
             }
             let restarted = match captured.restart.filter(|_| !self.no_restart) {
-                Some(request) => up::apply(app, request, || Ok(())).await.map(drop),
+                Some(request) => tokio::select! {
+                    biased;
+                    interrupted = progress::interrupted() => {
+                        interrupted?;
+                        Err(Error::interrupted(format!("interrupted; start the cluster with `stead up {cluster}`")))
+                    }
+                    result = up::apply(app, request, || Ok(())) => result.map(drop),
+                },
                 None => Ok(()),
             };
             if let (Err(_), Err(e)) = (&captured.snapshot, &restarted) {

@@ -1,0 +1,50 @@
+//! Checks that a snapshot can start, before a reset discards a cluster's data for it.
+
+use super::{Snapshot, refuse};
+use crate::{
+    ClusterError, Host, Layout, Record,
+    archive::contents,
+    error::{RequestError, SnapshotProblem},
+};
+use std::{io, net::TcpListener, path::Path};
+use stead_files::state;
+use stead_image::store::artifacts;
+
+/// Checks that a snapshot has its disks, files and images, and returns its cluster record.
+pub(super) fn read_intact(host: &Host, snapshot: &Snapshot) -> Result<Record, ClusterError> {
+    let (source, store) = (super::dir(host, &snapshot.name), host.store()?);
+    let require = |path: &Path, length: Option<u64>| match source.join(path).metadata() {
+        Ok(found) if length.is_none_or(|length| found.len() == length) => Ok(()),
+        _ => Err(refuse(&snapshot.name, SnapshotProblem::Damaged(path.to_owned()))),
+    };
+    for (disk, length) in &snapshot.disks {
+        require(disk, Some(*length))?;
+    }
+    for image in snapshot.images.values() {
+        require(&store.blob(image), None)?;
+        for (_, artifact) in artifacts(&store.manifest_of(image)?) {
+            require(&store.blob(&artifact.digest), Some(artifact.size.0))?;
+        }
+    }
+    let name = Path::new("cluster.json");
+    let record: Record = state::read_json(&source.join(name))?
+        .ok_or_else(|| refuse(&snapshot.name, SnapshotProblem::Damaged(name.to_owned())))?;
+    for file in contents::referenced_files(&record)? {
+        require(&Path::new(contents::FILES).join(file), None)?;
+    }
+    Ok(record)
+}
+
+/// Fails if another program listens on a port that `record` publishes. The cluster's current ports are its own.
+pub(super) fn ports_are_free(layout: &Layout, record: &Record) -> Result<(), RequestError> {
+    let current = Record::load(layout).ok().flatten().map(|current| current.spec.publish).unwrap_or_default();
+    for (n, address) in record.spec.publish.iter().map(|publish| publish.listen).enumerate() {
+        if current.iter().all(|own| own.listen.port() != address.port())
+            && TcpListener::bind(address).is_err_and(|e| e.kind() == io::ErrorKind::AddrInUse)
+        {
+            let reason = format!("the snapshot publishes {address}, which is in use");
+            return Err(RequestError::Key { key: format!("publish[{n}]"), reason });
+        }
+    }
+    Ok(())
+}
