@@ -82,7 +82,7 @@ async fn ephemeral(layout: &Layout, record: &Record, nodes: &[&NodeName]) -> Vec
         .flat_map(|node| records.for_node(node, members::engine_address(&layout.node_spec_dir(node))));
     found
         .map(|instance| {
-            format!("stopping {} deletes the ephemeral instance {}", instance.node, instance.name)
+            format!("stopping {} may delete the ephemeral instance {}", instance.node, instance.name)
         })
         .collect()
 }

@@ -122,7 +122,11 @@ fn a_storage_disk_keeps_instances() {
     lab.survives_restarts();
     lab.run("launch debian-12 job --target node2 --ephemeral");
     let result = lab.w.stead(&["reboot", lab.name, "node2"]);
-    assert!(result.stderr.contains("stopping node2 deletes the ephemeral instance job"), "{}", result.stderr);
+    assert!(
+        result.stderr.contains("stopping node2 may delete the ephemeral instance job"),
+        "{}",
+        result.stderr
+    );
     let result = lab.w.stead(&["down", lab.name]);
     assert!(
         result.stderr.contains("deleting on node2: ") && result.stderr.contains("disk pool"),
