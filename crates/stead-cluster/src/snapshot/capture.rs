@@ -1,6 +1,6 @@
 //! Takes a snapshot. The cluster is shut down cleanly for it, so that the disks of all nodes agree with each other.
 
-use super::{DESCRIPTION, Snapshot, SnapshotName, copy, refuse};
+use super::{DESCRIPTION, Snapshot, SnapshotName, copy, leases, refuse};
 use crate::{
     ClusterError, Events, Host, Layout, Record,
     apply::{host_access, observe},
@@ -160,6 +160,7 @@ fn write(
             snapshot.disks.insert(disk, length);
         }
     }
+    copy::if_present(&layout.dir(), &staged, leases::FILE)?;
     state::write_json(&staged.join("cluster.json"), record)?;
     state::write_json(&staged.join(DESCRIPTION), snapshot)?;
     state::private_dir(target.parent().unwrap_or(target))?;

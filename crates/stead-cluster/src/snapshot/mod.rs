@@ -5,6 +5,7 @@
 //!   snapshot.json                  the description; see [`Snapshot`]
 //!   cluster.json                   the cluster's record
 //!   nodes/<node>/{spec,disks}/     copied from the cluster's directory
+//!   network/leases                 the instances' DHCP leases
 //!   files/                         files that the cluster file refers to
 //! ```
 //! Snapshots are on the same filesystem as the clusters, so that their disks can share blocks. Their images stay in the
@@ -14,6 +15,7 @@
 mod capture;
 mod checks;
 mod copy;
+mod leases;
 mod restore;
 mod rotate;
 

@@ -1,6 +1,6 @@
 //! Creates a cluster from a snapshot, or resets one to it.
 
-use super::{DESCRIPTION, Snapshot, SnapshotName, checks, copy, refuse, rotate};
+use super::{DESCRIPTION, Snapshot, SnapshotName, checks, copy, leases, refuse, rotate};
 use crate::{
     ClusterError, Events, Host, Layout, Record,
     apply::host_access,
@@ -16,7 +16,11 @@ use crate::{
 };
 use rustix::fs::RenameFlags;
 use serde::Serialize;
-use std::{fs, fs::File, path::Path};
+use std::{
+    fs,
+    fs::File,
+    path::{Path, PathBuf},
+};
 use stead_files::{Lock, state};
 use stead_model::{ClusterName, ClusterSpec, NodeName};
 
@@ -209,6 +213,8 @@ fn stage(
     let (staged, dir) = (layout.trash(), source.join("nodes"));
     let files = contents::referenced_files(record)?;
     contents::copy_files(&source.join(contents::FILES), &files, &staged.join(contents::FILES))?;
+    keep_added_files(&layout.dir().join(contents::FILES), &staged.join(contents::FILES))?;
+    leases::restore(source, snapshot, &staged)?;
     let entries = fs::read_dir(&dir).map_err(ClusterError::file("read", &dir))?;
     let nodes: Vec<NodeName> =
         entries.flatten().filter_map(|e| e.file_name().to_str()?.parse().ok()).collect();
@@ -227,4 +233,13 @@ fn stage(
         fs::write(staged.join(Layout::KEYS_ROTATING), "").map_err(ClusterError::file("write", &staged))?;
     }
     copy::sync(&staged).map_err(ClusterError::file("sync", &staged))
+}
+
+/// Keeps what the user has put next to the snapshot's files. `stead init --from` tells users to keep their cluster file
+/// there.
+fn keep_added_files(old: &Path, new: &Path) -> Result<(), ClusterError> {
+    let names =
+        fs::read_dir(old).into_iter().flatten().flatten().map(|entry| PathBuf::from(entry.file_name()));
+    let is_added = |name: &PathBuf| old.join(name).exists() && new.join(name).symlink_metadata().is_err();
+    contents::copy_files(old, &names.filter(is_added).collect::<Vec<_>>(), new)
 }

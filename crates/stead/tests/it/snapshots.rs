@@ -67,11 +67,14 @@ fn copies_are_independent_and_keep_their_files_and_images() {
     assert!(planned.contains("would replace") && planned.contains("node2"), "{planned}");
     assert!(w.ok(&["snapshot", "restore", "t-snap-b", "one", "--dry-run"]).contains("would be created"));
     assert_eq!((note(&w, "t-snap-a"), w.state.join("clusters/t-snap-b").exists()), ("own".into(), false));
+    let own_file = w.state.join("clusters/t-snap-a/files/cluster.yaml");
+    fs::write(&own_file, "own").unwrap();
     for cluster in ["t-snap-a", "t-snap"] {
         let key = ca(cluster);
         w.ok(&["snapshot", "restore", cluster, "one"]);
         assert_eq!((note(&w, cluster), ca(cluster)), ("before".into(), key));
     }
+    assert_eq!(fs::read_to_string(own_file).unwrap(), "own");
 
     // A copy can still return to its origin after it has used a snapshot of its own.
     write_note(&w, "t-snap-a", "own");
@@ -277,11 +280,17 @@ fn rootless_vms_are_copied_and_reset() {
 
 #[stead_test(engine)]
 fn incus_copies_run_side_by_side() {
+    const LEASED: &str = "10.88.0.234";
     let w = World::new(&["incus-node", "debian-12"]);
     w.ok(&["create", "t-isnap", "--nodes", "2", "--launch", "web", "--no-internet"]);
     let incus = |cluster, arguments: &[&str]| w.exec(cluster, "node1", &[&["incus"], arguments].concat());
     incus("t-isnap", &["exec", "web", "--", "touch", "/root/before"]);
-    w.ok(&["snapshot", "create", "t-isnap", "ready", "--no-restart"]);
+    // The instance gets an address that dnsmasq would not choose for it.
+    let mac = incus("t-isnap", &["config", "get", "web", "volatile.eth0.hwaddr"]);
+    w.ok(&["down", "t-isnap", "--keep-disks"]);
+    let lease = format!("4000000000 {} {LEASED} web *\n", mac.trim());
+    fs::write(w.state.join("clusters/t-isnap/network/leases"), lease).unwrap();
+    w.ok(&["snapshot", "create", "t-isnap", "ready"]);
     thread::scope(|scope| {
         for copy in ["t-isnap-a", "t-isnap-b"] {
             let w = &w;
@@ -293,6 +302,7 @@ fn incus_copies_run_side_by_side() {
         eventually("the instance runs and has its file", || w.stead(&list).code == 0);
     };
     has_file("t-isnap-a");
+    eventually("the instance has its address", || incus("t-isnap-a", &["list", "-c4"]).contains(LEASED));
     incus("t-isnap-a", &["delete", "--force", "web"]);
     has_file("t-isnap-b");
     w.ok(&["scale", "t-isnap-b", "3"]);
