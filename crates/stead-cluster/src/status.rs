@@ -145,11 +145,10 @@ pub async fn status_with_agents(
     let specs = observed.nodes.values().filter(|_| is_metal).filter_map(|node| node.spec.as_ref());
     let mut warnings = Vec::from_iter(bare_metal::route_warning(specs));
     if layout.dir().join(crate::Layout::KEYS_ROTATING).exists() {
-        warnings.push(
+        warnings.push(format!(
             "the key rotation has not finished, so the credentials of other copies may still be valid; \
-             `stead snapshot restore --rotate-keys` repeats it and discards the cluster's data"
-                .to_owned(),
-        );
+             `stead snapshot restore {cluster} SNAPSHOT --rotate-keys` repeats it and discards the cluster's data"
+        ));
     }
     warnings.extend(record.check_not_restoring().err().map(|e| e.to_string()));
     let mut unmet: BTreeMap<String, Vec<String>> = BTreeMap::new();

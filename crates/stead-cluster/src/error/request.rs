@@ -194,10 +194,19 @@ pub enum SnapshotProblem {
     )]
     ImageChanged { cluster: ClusterName, image: ImageName },
     #[error(
-        "cannot be used for {0}, because a cluster with that name exists and was not made from it; choose another name, \
-         or delete that cluster with `stead down {0}`"
+        "cannot be used for the existing cluster {0}, which was not made from it; choose another name, or delete that \
+         cluster and its data with `stead down {0}`"
     )]
     OtherCluster(ClusterName),
+    #[error(
+        "cannot be used to create {cluster}, which exists and was not made from it; choose another name, or discard \
+         its changes with `stead snapshot restore {cluster} {snapshot}`"
+    )]
+    NeedsReset { cluster: ClusterName, snapshot: SnapshotName },
+    #[error(
+        "cannot be taken, because the key rotation of cluster {0} has not finished; see `stead status {0}`"
+    )]
+    HalfRotated(ClusterName),
     #[error("is damaged: {} is missing or has the wrong size; no cluster was changed", .0.display())]
     Damaged(PathBuf),
     #[error("cannot be used with --rotate-keys, because {0}")]

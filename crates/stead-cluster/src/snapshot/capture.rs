@@ -109,6 +109,8 @@ fn problem(host: &Host, record: &Record, name: &SnapshotName, nodes: &Nodes<'_>)
         Some(SnapshotProblem::DisksElsewhere(cluster))
     } else if !is_formed || !record.leaving.is_empty() {
         Some(SnapshotProblem::Unfinished(cluster))
+    } else if host.layout(&cluster).dir().join(Layout::KEYS_ROTATING).exists() {
+        Some(SnapshotProblem::HalfRotated(cluster))
     } else if let Some(image) = changed_image(host, record, nodes) {
         Some(SnapshotProblem::ImageChanged { cluster, image })
     } else {

@@ -183,10 +183,14 @@ fn choose(
         return Ok(Action::Keep);
     }
     let ids = [super::cluster_id(layout), origin.map(|origin| origin.cluster_id)];
-    let may_reset = existing == Existing::Reset && ids.iter().flatten().any(|id| *id == snapshot.cluster_id);
+    let may_reset = ids.iter().flatten().any(|id| *id == snapshot.cluster_id);
     match (host.is_bare_metal(layout.cluster())?, layout.dir().exists()) {
         (false, false) => Ok(Action::Create),
-        (false, true) if may_reset => Ok(Action::Reset),
+        (false, true) if may_reset && existing == Existing::Reset => Ok(Action::Reset),
+        (false, true) if may_reset => {
+            let (cluster, name) = (layout.cluster().clone(), &snapshot.name);
+            Err(refuse(name, SnapshotProblem::NeedsReset { cluster, snapshot: name.clone() }))
+        }
         _ => Err(refuse(&snapshot.name, SnapshotProblem::OtherCluster(layout.cluster().clone()))),
     }
 }

@@ -62,7 +62,7 @@ fn copies_are_independent_and_keep_their_files_and_images() {
     write_note(&w, "t-snap-a", "own");
     w.ok(&["create", "t-snap-a", "--from-snapshot", "one"]);
     assert_eq!(note(&w, "t-snap-a"), "own");
-    refused(&w, &["create", "t-snap", "--from-snapshot", "one"], "was not made from it");
+    refused(&w, &["create", "t-snap", "--from-snapshot", "one"], "`stead snapshot restore t-snap one`");
     let planned = w.ok(&["snapshot", "restore", "t-snap-a", "one", "--dry-run"]);
     assert!(planned.contains("would replace") && planned.contains("node2"), "{planned}");
     assert!(w.ok(&["snapshot", "restore", "t-snap-b", "one", "--dry-run"]).contains("would be created"));
@@ -139,6 +139,10 @@ fn a_cluster_is_stopped_only_if_it_can_start_again() {
         refused(&w, &command, message);
         fs::rename(missing.with_extension("away"), missing).unwrap();
     }
+    let rotating = w.state.join("clusters/t-checked/keys-rotating");
+    fs::write(&rotating, "").unwrap();
+    refused(&w, &create, "has not finished");
+    fs::remove_file(rotating).unwrap();
     let port = TcpListener::bind(address).unwrap();
     refused(&w, &restore, "which is in use");
     drop(port);
