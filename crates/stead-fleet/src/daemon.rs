@@ -20,9 +20,12 @@ echo "$d"; du -sk "$d/database" | cut -f1
 if [ "$(readlink /proc/1/exe)" = "/init (deleted)" ]; then echo stead-node; else cat /proc/1/comm; fi"#;
 
 /// Signals the process with the given name that listens on the engine's socket. Per-instance helper processes have the
-/// same name and must not be signalled.
-const SIGNAL_SCRIPT: &str =
-    r#"kill -"$2" $(ss -xlpH | sed -n "s|.*/unix\.socket .*((\"$1\",pid=\([0-9]*\),.*|\1|p")"#;
+/// same name and must not be signalled. The daemon may have just exited, so the script waits for the node to restart it.
+const SIGNAL_SCRIPT: &str = concat!(
+    "for _ in $(seq 60); do ",
+    r#"kill -"$2" $(ss -xlpH | sed -n "s|.*/unix\.socket .*((\"$1\",pid=\([0-9]*\),.*|\1|p") 2>/dev/null && exit; "#,
+    r#"sleep 1; done; echo "$1 is not running" >&2; exit 1"#
+);
 
 /// Timeout for detecting a daemon. A reachable host responds within seconds, but ssh takes minutes to give up on an
 /// unreachable one.
@@ -316,6 +319,24 @@ mod tests {
         for strange in ["", "/srv\n1\nsystemd\n", "/var/lib/incus\n1\nrunit\n"] {
             assert!(Daemon::parse(strange).is_err(), "{strange}");
         }
+    }
+
+    #[test]
+    fn a_signal_waits_for_a_restarting_daemon() {
+        use std::{os::unix::process::ExitStatusExt, process::Command};
+        let dir = tempfile::tempdir().unwrap();
+        let mut process = Command::new("sleep").arg("600").spawn().unwrap();
+        // The socket is listed from the second call on.
+        let socket =
+            format!(r#"/var/lib/incus/unix.socket 7 * 0 users:(("incusd",pid={},fd=9))"#, process.id());
+        let ss = format!("ss() {{ if [ -e called ]; then echo '{socket}'; fi; touch called; }}; ");
+        let mut argv = daemon("/var/lib/incus\n1\nstead-node\n").restart().remove(0);
+        argv[2].insert_str(0, &ss);
+        let is_sent = Command::new(&argv[0]).args(&argv[1..]).current_dir(&dir).status().unwrap().success();
+        if !is_sent {
+            process.kill().unwrap();
+        }
+        assert_eq!((is_sent, process.wait().unwrap().signal()), (true, Some(9)));
     }
 
     #[test]
