@@ -1,6 +1,8 @@
 //! `stead fleet` with the virtual machines of Incus and LXD. Transfers are very slow under emulation, so the guest is only
 //! the host's kernel with BusyBox.
 
+mod differential;
+
 use std::process::Command;
 use stead_host_tests::{Guest, Host, pod::here};
 use stead_testkit::{parts::Parts, stead_test};
@@ -46,16 +48,20 @@ extends: lxd-node
 base: {debian: {packages: [gdisk, genisoimage, lxd-agent, ovmf, qemu-system-x86, qemu-utils]}}
 ";
 
-fn up(host: &Host, image: &str) {
+fn create_linux_disk(host: &Host) {
     let root = host.root();
     here(Command::new("bash").args(["-ec", GRUB, "grub"]).arg(host.shared("grub.img")));
-    let keys =
-        "nodes: 2, machine: {backend: namespace}, mounts: [{source: disk, target: /disk, read_only: true}]";
-    root.write("vms.yaml", &format!("{{name: vms, image: {image}, {keys}}}"));
-    root.run("mkdir tree; modprobe vhost_vsock");
+    root.run("mkdir tree");
     root.write("tree/init", INIT);
     root.run(DISK);
-    root.run("stead up vms.yaml");
+}
+
+/// Starts two members, which see the file `disk` as `/disk`.
+fn up(host: &Host, image: &str) {
+    let keys =
+        "nodes: 2, machine: {backend: namespace}, mounts: [{source: disk, target: /disk, read_only: true}]";
+    host.root().write("vms.yaml", &format!("{{name: vms, image: {image}, {keys}}}"));
+    host.root().run("modprobe vhost_vsock; stead up vms.yaml");
 }
 
 /// `qemu` has further arguments for QEMU, and `downtime` is what the plan must expect of a live migration.
@@ -106,6 +112,7 @@ fn check_moves(host: &Host, client: &str, qemu: &str, downtime: &str) {
 #[stead_test(hosts, programs("grub-mkimage"))]
 fn incus_vms_move_stopped_and_live() {
     let host = Host::disposable();
+    create_linux_disk(&host);
     up(&host, "incus-full");
     check_moves(&host, "incus", "", "none");
 }
@@ -114,6 +121,7 @@ fn incus_vms_move_stopped_and_live() {
 fn lxd_vms_move_stopped_and_suspended() {
     let host = Host::disposable();
     host.import_image("test-lxd-vms", LXD);
+    create_linux_disk(&host);
     up(&host, "test-lxd-vms");
     // LXD 5.0.2 lets QEMU open its tap after it has dropped privileges, which Debian 13's kernel refuses.
     let [first, second] = ["node1", "node2"].map(|name| Guest::node(host.root(), "vms", name));
