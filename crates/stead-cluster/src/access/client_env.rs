@@ -253,7 +253,11 @@ pub(crate) async fn api_node(
         };
         match tokio::time::timeout(AGENT_TIMEOUT, agent.status()).await {
             Ok(Ok(status)) if status.engine.as_ref().is_some_and(|engine| is_serving(engine.state)) => {
-                return Ok((node, agent));
+                // A cached status can be seconds old. If another member is in trouble, this one may be the cause.
+                if answers.is_empty() || record.engine.has_control_planes() || is_serving_now(&agent).await {
+                    return Ok((node, agent));
+                }
+                answers.push((node, agent));
             }
             Ok(Ok(_)) => answers.push((node, agent)),
             _ => silent = silent.or(Some((node, agent))),
@@ -272,6 +276,10 @@ pub(crate) async fn api_node(
         .next()
         .or(silent)
         .ok_or_else(|| stopped.unwrap_or_else(|| ClusterError::NoCluster(cluster.clone())))
+}
+
+async fn is_serving_now(agent: &stead_agent::Client) -> bool {
+    matches!(tokio::time::timeout(AGENT_TIMEOUT, agent.engine()).await, Ok(Ok(now)) if is_serving(now.state))
 }
 
 fn is_serving(engine: EngineState) -> bool {

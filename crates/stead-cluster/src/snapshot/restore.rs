@@ -239,8 +239,8 @@ fn stage(
     copy::sync(&staged).map_err(ClusterError::file("sync", &staged))
 }
 
-/// Keeps what the user has put next to the snapshot's files. `stead init --from` tells users to keep their cluster file
-/// there.
+/// Keeps what the user has put next to the snapshot's files. `stead init --from` recommends that directory for the
+/// cluster file.
 fn keep_added_files(old: &Path, new: &Path) -> Result<(), ClusterError> {
     let names =
         fs::read_dir(old).into_iter().flatten().flatten().map(|entry| PathBuf::from(entry.file_name()));
