@@ -223,6 +223,32 @@ fn a_single_control_plane_is_updated_and_restored() {
     w.ok(&["image", "rm", &next]);
 }
 
+#[stead_test(vm, programs(QEMU, "ip", "dnsmasq", "curl"), alone, long)]
+fn a_worker_joins_and_returns_after_a_power_cut() {
+    let w = World::new(&["kubernetes-node"]);
+    let rack = Rack::new(&w, "t-worker", "2560", &format!("kubernetes:{SLOW_COMPONENTS}"));
+    let file = rack.write("kubernetes-node", 2);
+    let _server = rack.serve(&file);
+    (1..=2).for_each(|n| rack.power_on(n));
+    rack.ok(&["up", &file]);
+    let api = Api::connect(&rack);
+    let await_worker = || {
+        let boot = rack.sh(2, "cat /proc/sys/kernel/random/boot_id");
+        within(EMULATED, "the worker is ready", || {
+            let status = &api.request("/api/v1/nodes/n2", &[])["status"];
+            let mut conditions = status["conditions"].as_array().into_iter().flatten();
+            status["nodeInfo"]["bootID"] == boot.trim()
+                && conditions.any(|condition| condition["type"] == "Ready" && condition["status"] == "True")
+        });
+    };
+    await_worker();
+
+    rack.cut_power(2);
+    rack.power_on(2);
+    rack.ok(&["up", &file]);
+    await_worker();
+}
+
 /// Skips a test on a small host. An emulated control plane needs a whole host CPU even when it is idle.
 fn require_four_cpus() {
     if std::thread::available_parallelism().unwrap().get() < 4 {
