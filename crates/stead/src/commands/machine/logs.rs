@@ -25,7 +25,7 @@ impl Run for Logs {
     fn run(self, app: &App) -> Result<Exit> {
         let (machine, name) = (super::find(app, &self.name)?, &self.name);
         let agent = machine.agent().map_err(|e| match e {
-            StandaloneError::NotRunning(_) => Error::failed_hint(
+            StandaloneError::NotRunning(_) | StandaloneError::NotResumed(_) => Error::failed_hint(
                 e.to_string(),
                 format!("view its last output with `stead machine console {name}`, or start it with `stead machine \
                  start {name}`"),
