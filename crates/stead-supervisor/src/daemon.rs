@@ -37,6 +37,8 @@ const STARTER: &str = "STEAD_STARTER";
 /// A marker file next to the lock that records a pending stop. The marker is ignored if no process holds the lock.
 const ENDING: &str = "ending";
 const POLL_INTERVAL: Duration = Duration::from_millis(3);
+/// How often a stop checks whether the lock has a new holder. Each check reads the locks of the entire host.
+const HOLDER_INTERVAL: Duration = Duration::from_millis(500);
 
 /// How to stop a supervisor.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -233,16 +235,20 @@ pub fn stop(dir: &Path, how: StopMode, signals: &[(Signal, Duration)]) -> Result
     for (signal, timeout) in signals.iter().copied().chain([(Signal::KILL, KILL_TIMEOUT)]) {
         let poller = Poller::new(timeout, POLL_INTERVAL);
         let mut signalled = None;
+        let mut next_lookup = Duration::ZERO;
         // A signal with a zero timeout is not sent.
         while poller.elapsed() < timeout {
             if !files::is_supervised(dir) {
                 return Ok(());
             }
-            if let Some(pid) = files::supervisor(dir).filter(|p| signalled != Some(*p)) {
-                if let Some(process) = Pid::from_raw(pid) {
+            if poller.elapsed() >= next_lookup
+                && let Some(pid) = files::supervisor(dir)
+            {
+                if let Some(process) = Pid::from_raw(pid).filter(|_| signalled != Some(pid)) {
                     let _ = kill_process(process, signal);
                 }
                 signalled = Some(pid);
+                next_lookup = poller.elapsed() + HOLDER_INTERVAL;
             }
             let _ = poller.wait_blocking();
         }
