@@ -140,6 +140,11 @@ impl Api {
                 run_to_completion(async move { engine.stop_workloads().await }).await?;
                 Ok(response::empty(StatusCode::NO_CONTENT))
             }
+            Route::StopEngine => {
+                let (timeout, engine) = (stop_timeout(&json(request).await?)?, self.engine()?);
+                run_to_completion(async move { engine.stop_daemon(timeout).await }).await?;
+                Ok(response::empty(StatusCode::NO_CONTENT))
+            }
             Route::Reset => {
                 let message: ResetRequest = json(request).await?;
                 let engine = self.engine()?;
@@ -179,11 +184,7 @@ impl Api {
     }
 
     fn stop(&self, request: StopRequest, how: fn(Duration) -> Stop) -> ApiResult {
-        if request.deadline_s > MAX_DEADLINE_S {
-            let reason = format!("deadline_s is {}, but the maximum is 86400 (one day)", request.deadline_s);
-            return Err(ApiError::new(StatusCode::BAD_REQUEST, reason));
-        }
-        self.handle.request_stop(how(Duration::from_secs(request.deadline_s.into())));
+        self.handle.request_stop(how(stop_timeout(&request)?));
         Ok(response::empty(StatusCode::ACCEPTED))
     }
 
@@ -242,6 +243,14 @@ impl Api {
         headers.insert(header::UPGRADE, header::HeaderValue::from_static("stead-exec"));
         Ok(response)
     }
+}
+
+fn stop_timeout(request: &StopRequest) -> Result<Duration, ApiError> {
+    if request.deadline_s > MAX_DEADLINE_S {
+        let reason = format!("deadline_s is {}, but the maximum is 86400 (one day)", request.deadline_s);
+        return Err(ApiError::new(StatusCode::BAD_REQUEST, reason));
+    }
+    Ok(Duration::from_secs(request.deadline_s.into()))
 }
 
 /// Returns the protocol version to respond with, which is the client's version if this agent supports it. Protocol 1

@@ -18,7 +18,7 @@ mod kubernetes;
 use crate::{handle::Handle, init::services::Supervisor};
 use incus::Incus;
 use kubernetes::Kubernetes;
-use std::{error::Error, pin::Pin, sync::Arc};
+use std::{error::Error, pin::Pin, sync::Arc, time::Duration};
 use stead_incus::Dialect;
 use stead_model::{
     EngineKind, NodeName,
@@ -104,6 +104,12 @@ pub trait Engine: Send + Sync {
     /// cluster-wide shutdown, while the cluster still has quorum.
     fn stop_workloads(&self) -> EngineFuture<'_, Result<(), EngineError>> {
         Box::pin(std::future::ready(Ok(())))
+    }
+
+    /// Stops the engine's daemon and the node's other services until the next boot, and kills them after `timeout`. The
+    /// node stays on the network.
+    fn stop_daemon(&self, _timeout: Duration) -> EngineFuture<'_, Result<(), EngineError>> {
+        Box::pin(std::future::ready(Err(EngineError::unsupported("stop before its node"))))
     }
 
     /// Saves state for the next boot. This is called during node shutdown, while the daemon is still running.

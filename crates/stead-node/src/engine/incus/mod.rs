@@ -39,7 +39,7 @@ use members::{MemberRef, Removal};
 use std::{
     path::PathBuf,
     sync::{
-        Arc, Mutex, PoisonError,
+        Arc, Mutex, OnceLock, PoisonError,
         atomic::{AtomicBool, Ordering},
     },
     time::Duration,
@@ -125,6 +125,8 @@ pub struct Incus {
     instances_stopped: AtomicBool,
     /// Signalled when the instances of a recovered pool can be started.
     recovered: Notify,
+    /// The node's services, once they have been started.
+    services: OnceLock<Supervisor>,
 }
 
 impl Incus {
@@ -157,6 +159,7 @@ impl Incus {
             handle,
             socket,
             directory,
+            services: OnceLock::new(),
             dev: "/dev".into(),
             sys: "/sys".into(),
             forming: AsyncMutex::new(()),
@@ -442,7 +445,8 @@ impl Engine for Incus {
     fn prepare(self: Arc<Self>) -> EngineFuture<'static, ()> {
         Box::pin(blocking(move || self.prepare_state()))
     }
-    fn run(self: Arc<Self>, _: Supervisor) -> EngineFuture<'static, ()> {
+    fn run(self: Arc<Self>, services: Supervisor) -> EngineFuture<'static, ()> {
+        self.services.get_or_init(|| services);
         Box::pin(async move { self.manage().await })
     }
     fn status(&self) -> EngineStatus {
@@ -494,6 +498,14 @@ impl Engine for Incus {
             self.record_running(&member).await.map_err(EngineError::new)?;
             self.instances_stopped.store(true, Ordering::Relaxed);
             shutdown::stop_instances(&self.client, &member).await.map_err(EngineError::new)
+        })
+    }
+    fn stop_daemon(&self, timeout: Duration) -> EngineFuture<'_, Result<(), EngineError>> {
+        Box::pin(async move {
+            if let Some(services) = self.services.get() {
+                services.stop(std::time::Instant::now() + timeout).await;
+            }
+            Ok(())
         })
     }
     fn before_shutdown(&self) -> EngineFuture<'_, Result<(), EngineError>> {

@@ -315,6 +315,9 @@ fn an_instance_outlives_the_reboot_of_its_node() {
     let both_run = || states() == ["Running", "Running"];
     // All members stop together without killing any instance.
     w.ok(&["down", "t-keep", "--keep-disks"]);
+    let console = fs::read_to_string(w.state.join("clusters/t-keep/nodes/node2/console.log")).unwrap();
+    let last = |event| console.rfind(event).unwrap();
+    assert!(last("service incusd stopped") < last("shutting down"), "the daemon must stop first: {console}");
     w.ok(&["up", &file]);
     eventually("both instances are running again", both_run);
     // Kill `down` after it has stopped one instance. `up` finishes the shutdown and restarts both instances.
