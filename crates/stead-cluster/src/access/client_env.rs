@@ -253,8 +253,8 @@ pub(crate) async fn api_node(
         };
         match tokio::time::timeout(AGENT_TIMEOUT, agent.status()).await {
             Ok(Ok(status)) if status.engine.as_ref().is_some_and(|engine| is_serving(engine.state)) => {
-                // A cached status can be seconds old. If another member is in trouble, this one may be the cause.
-                if answers.is_empty() || record.engine.has_control_planes() || is_serving_now(&agent).await {
+                // A cached status can be seconds old, and a daemon that waits for an upgrade never responds.
+                if record.engine.has_control_planes() || is_serving_now(&agent).await {
                     return Ok((node, agent));
                 }
                 answers.push((node, agent));
