@@ -19,6 +19,7 @@ use serde::Serialize;
 use std::{
     fs,
     fs::File,
+    io,
     path::{Path, PathBuf},
 };
 use stead_files::{Lock, state};
@@ -52,6 +53,8 @@ pub struct Restoration {
     pub action: Action,
     /// The instances, volumes and disks that a reset replaces.
     pub deletions: Vec<Deletion>,
+    /// What the user has added to the cluster's `files` directory, which a reset keeps.
+    pub kept_files: Vec<PathBuf>,
     pub warnings: Vec<String>,
     /// Whether [`rotate_keys`](super::rotate_keys) must follow the cluster's start.
     pub rotates_keys: bool,
@@ -87,7 +90,7 @@ impl Restoration {
         let locks = (in_use, layout.take_lock()?);
         claim::check(&layout)?;
         let action = choose(host, &snapshot, &layout, existing)?;
-        let (mut warnings, mut deletions) = (Vec::new(), Vec::new());
+        let (mut warnings, mut deletions, mut kept_files) = (Vec::new(), Vec::new(), Vec::new());
         let record = if action == Action::Keep {
             warnings.push(format!(
                 "cluster {cluster} already exists and keeps its data; reset it with `stead snapshot restore {cluster} {name}`"
@@ -131,8 +134,19 @@ impl Restoration {
         let rotates_keys = keys == Keys::Own && action != Action::Keep;
         if action == Action::Reset {
             deletions = losses::down_deletions(host, cluster).await;
+            kept_files = added_files(&layout.dir().join(contents::FILES), &source.join(contents::FILES))?;
         }
-        Ok(Self { action, deletions, warnings, rotates_keys, snapshot, record, layout, _locks: locks })
+        Ok(Self {
+            action,
+            deletions,
+            kept_files,
+            warnings,
+            rotates_keys,
+            snapshot,
+            record,
+            layout,
+            _locks: locks,
+        })
     }
 
     /// Puts the contents of the snapshot into a stopped cluster, and returns the request that starts it. A new cluster
@@ -151,9 +165,10 @@ impl Restoration {
         let source = super::dir(host, &self.snapshot.name);
         let (staged, to, copied) = (layout.trash(), layout.clone(), record.clone());
         let (snapshot, rotates_keys) = (self.snapshot.clone(), self.rotates_keys);
+        let kept = self.kept_files.clone();
         let replace = async {
-            blocking("copy the snapshot", move || stage(&source, &snapshot, &to, &copied, rotates_keys))
-                .await??;
+            let copy = move || stage(&source, &snapshot, &to, &copied, &kept, rotates_keys);
+            blocking("copy the snapshot", copy).await??;
             let mut flags = RenameFlags::NOREPLACE;
             if self.action == Action::Reset {
                 down::tear_down(layout, DownMode::Delete, events).await?;
@@ -212,12 +227,13 @@ fn stage(
     snapshot: &Snapshot,
     layout: &Layout,
     record: &Record,
+    kept_files: &[PathBuf],
     rotates_keys: bool,
 ) -> Result<(), ClusterError> {
     let (staged, dir) = (layout.trash(), source.join("nodes"));
     let files = contents::referenced_files(record)?;
     contents::copy_files(&source.join(contents::FILES), &files, &staged.join(contents::FILES))?;
-    keep_added_files(&layout.dir().join(contents::FILES), &staged.join(contents::FILES))?;
+    contents::copy_files(&layout.dir().join(contents::FILES), kept_files, &staged.join(contents::FILES))?;
     leases::restore(source, snapshot, &staged)?;
     let entries = fs::read_dir(&dir).map_err(ClusterError::file("read", &dir))?;
     let nodes: Vec<NodeName> =
@@ -239,11 +255,13 @@ fn stage(
     copy::sync(&staged).map_err(ClusterError::file("sync", &staged))
 }
 
-/// Keeps what the user has put next to the snapshot's files. `stead init --from` recommends that directory for the
-/// cluster file.
-fn keep_added_files(old: &Path, new: &Path) -> Result<(), ClusterError> {
-    let names =
-        fs::read_dir(old).into_iter().flatten().flatten().map(|entry| PathBuf::from(entry.file_name()));
-    let is_added = |name: &PathBuf| old.join(name).exists() && new.join(name).symlink_metadata().is_err();
-    contents::copy_files(old, &names.filter(is_added).collect::<Vec<_>>(), new)
+/// Returns the names in a cluster's `files` directory that the snapshot's does not have. `stead init --from` recommends
+/// that directory for the cluster file.
+fn added_files(current: &Path, captured: &Path) -> Result<Vec<PathBuf>, ClusterError> {
+    let list = || fs::read_dir(current)?.map(|entry| Ok(PathBuf::from(entry?.file_name()))).collect();
+    let listed: io::Result<Vec<PathBuf>> = if current.exists() { list() } else { Ok(Vec::new()) };
+    let mut names = listed.map_err(ClusterError::file("read", current))?;
+    names.retain(|name| current.join(name).exists() && captured.join(name).symlink_metadata().is_err());
+    names.sort();
+    Ok(names)
 }

@@ -4,7 +4,7 @@ use crate::{
     common::{World, eventually, faults::kill_after},
     kubernetes::client::Kube,
 };
-use serde_json::Value;
+use serde_json::{Value, json};
 use std::{fs, net::TcpListener, process::Command, thread, time::Duration};
 use stead_testkit::stead_test;
 
@@ -69,6 +69,12 @@ fn copies_are_independent_and_keep_their_files_and_images() {
     assert_eq!((note(&w, "t-snap-a"), w.state.join("clusters/t-snap-b").exists()), ("own".into(), false));
     let own_file = w.state.join("clusters/t-snap-a/files/cluster.yaml");
     fs::write(&own_file, "own").unwrap();
+    let planned = w.ok(&["snapshot", "restore", "t-snap-a", "one", "--dry-run", "--json"]);
+    let planned: Value = serde_json::from_str(&planned).unwrap();
+    assert_eq!(
+        (&planned["action"], &planned["deletes"][0]["kind"], &planned["kept_files"]),
+        (&json!("reset"), &json!("disk"), &json!(["cluster.yaml"]))
+    );
     for cluster in ["t-snap-a", "t-snap"] {
         let key = ca(cluster);
         w.ok(&["snapshot", "restore", cluster, "one"]);

@@ -56,14 +56,20 @@ impl Restore {
         let Self { cluster, snapshot, .. } = self;
         let plan = plan(app, snapshot, cluster, Existing::Reset, self.rotate_keys).await?;
         if self.json {
-            app.output.json(&serde_json::json!({ "action": plan.action, "deletions": plan.deletions, "rotates_keys": plan.rotates_keys }))?;
+            app.output.json(&serde_json::json!({
+                "action": plan.action,
+                "deletes": plan.deletions,
+                "kept_files": plan.kept_files,
+                "rotates_keys": plan.rotates_keys,
+            }))?;
         } else {
             let lost = Deletion::by_node(&plan.deletions).map(|line| format!("would replace {line}\n"));
             let action = if plan.action == Action::Reset { "reset to" } else { "created from" };
-            let lost: String = lost.collect();
+            let kept = plan.kept_files.iter().map(|name| format!("would keep the file {name:?}\n"));
+            let changes: String = lost.chain(kept).collect();
             let keys = if plan.rotates_keys { ", with new keys" } else { "" };
             app.output
-                .print(format!("{lost}cluster {cluster} would be {action} snapshot {snapshot}{keys}\n"))?;
+                .print(format!("{changes}cluster {cluster} would be {action} snapshot {snapshot}{keys}\n"))?;
         }
         Ok(Exit::SUCCESS)
     }
