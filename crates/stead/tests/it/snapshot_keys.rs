@@ -152,7 +152,8 @@ fn check_kubernetes(original: &'static str, copy: &'static str, settings: &str) 
     let accepts = |token: String| {
         let review =
             format!("apiVersion: authentication.k8s.io/v1\nkind: TokenReview\nspec: {{token: {token}}}");
-        kube.json(&["create", "-f", &w.file("review", &review)])["status"]["authenticated"] == true
+        kube.json(&["create", "--validate=false", "-f", &w.file("review", &review)])["status"]["authenticated"]
+            == true
     };
     assert_eq!((old_tokens.map(accepts), tokens(&kube).map(accepts)), ([false; 2], [true; 2]));
     let published = kube.ok(&[
