@@ -16,6 +16,7 @@ BUILD_FLAGS ?=
 
 # Built by `make build BUILD_FLAGS=--tests`.
 XTASK := $(or $(CARGO_TARGET_DIR),target)/$(shell rustc -vV 2>/dev/null | sed -n 's/^host: //p')/release/xtask
+CI_XTASK := $(XTASK:/release/xtask=/ci/xtask)
 
 .PHONY: help deps deps-dry build dist images kernel demo demo-down demo-k8s demo-k8s-down test test-fast test-long test-hosts test-placement faults conformance bench fuzz lint deny man completions clean
 
@@ -39,10 +40,10 @@ dist: ## a .deb, an .rpm, a tarball and SHA256SUMS, in build/dist (root only if 
 images: build ## the images of images/*.yaml, into the store (root)
 	@for image in $(IMAGES); do echo "images: $$image"; $(STEAD) image build "images/$$image.yaml"; done
 
-kernel: BUILD_FLAGS := --tests
 kernel: build ## the kernels of kernels/*.config, their images, and the tests that boot them (root; takes minutes)
 	@for config in minimal full; do $(STEAD) image build images/base-$$config.yaml || exit; done
-	@$(XTASK) test --profile release --run long --out build/kernel stead::it::kernel::
+	@$(CARGO) build --locked --profile ci -p stead -p xtask
+	@STEAD_TEST_BINARIES=$(CURDIR)/build $(CI_XTASK) test --profile ci --run long --out build/kernel stead::it::kernel::
 
 demo: ## a three-node Incus cluster with two containers, from nothing (root)
 	@tools/demo.sh
@@ -61,7 +62,7 @@ test: ## what CI runs: lint, images, and the main path of every area on real eng
 
 test-fast: ## the tests that need no root, including the command-line snapshots
 	@$(CARGO) build --locked --profile ci -p stead -p xtask
-	@$(XTASK:/release/xtask=/ci/xtask) test --profile ci --run fast
+	@$(CI_XTASK) test --profile ci --run fast
 
 test-long: ## all other tests, with many more injected faults, on release binaries (root; takes hours)
 	@tools/test.sh long

@@ -8,12 +8,11 @@ cd "$(dirname "$0")/.."
 export CARGO_TERM_COLOR=never
 # The store of `make images`; tests of machines and clusters use its images.
 export STEAD_TEST_STORE=${STEAD_TEST_STORE:-/var/lib/stead/images}
-# The standard run saves time by not optimising our own crates. The long run tests the binaries that ship.
-readonly run=${1:-standard}
+readonly run=${1:-standard} profile=ci compile_seconds=2400
 if [ "$run" = long ]; then
-  readonly profile=release compile_seconds=14400 test_seconds=28800
+  readonly test_seconds=57600
 else
-  readonly profile=ci compile_seconds=2400 test_seconds=3600
+  readonly test_seconds=3600
 fi
 export PROFILE=$profile
 
@@ -128,6 +127,11 @@ step deps 600 tools/deps.sh || finish
 tools/leftovers.sh --list | sort >"$logs/before"
 export BUILD_FLAGS=--tests
 step build "$compile_seconds" make build || finish
+# The standard run saves time by not optimising our own crates. The long run tests the binaries that ship.
+if [ "$run" = long ]; then
+  step release 7200 make build PROFILE=release BUILD_FLAGS= || finish
+  export STEAD_TEST_BINARIES=$PWD/build
+fi
 readonly xtask=${CARGO_TARGET_DIR:-target}/$(rustc -vV | sed -n 's/^host: //p')/$profile/xtask
 # A forbidden licence is a failure, but the other steps still run.
 { step images 1500 bash -c images && { step deny 900 tools/deny.sh || true; }; } &

@@ -1,5 +1,6 @@
 //! Test support shared by all crates.
 //!
+//! - [`binaries`]: the `stead` and `stead-node` under test.
 //! - [`fake`]: an in-memory Incus or LXD cluster.
 //! - [`conformance`]: checks that both the fake and real engines must pass.
 //! - [`image`] and [`initrd`]: a tiny container image and a tiny initrd.
@@ -14,6 +15,7 @@
 //! The fake is fast and deterministic and can inject faults, which suits tests of code that uses the engines' API. A
 //! test that verifies the behaviour of a real engine must never use the fake instead.
 
+pub mod binaries;
 pub mod conformance;
 pub mod counters;
 pub mod fake;

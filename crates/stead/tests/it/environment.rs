@@ -10,7 +10,7 @@ use std::{
     os::unix::process::CommandExt,
     process::{Command, Stdio},
 };
-use stead_testkit::stead_test;
+use stead_testkit::{binaries, stead_test};
 
 fn yaml(name: &str, nodes: u32, more: &str) -> String {
     format!("name: {name}\nimage: base\nnodes: {nodes}\nmachine: {{backend: namespace}}\n{more}")
@@ -38,7 +38,7 @@ fn nodes_inherit_nothing_from_the_caller() {
         let _ = fs::remove_dir_all(w.state.join("over"));
         fs::create_dir_all(&over).unwrap();
         fs::write(over.join("carried"), "x").unwrap();
-        let stead = env!("CARGO_BIN_EXE_stead");
+        let stead = binaries::stead();
         let script = format!("{carried}; exec nice -n 7 \"$@\"");
         let output = Command::new("sh")
             .args(["-c", &script, "sh", stead, "--state-dir"])
@@ -126,7 +126,7 @@ fn ignored_sighup_does_not_interrupt_up() {
     let w = World::new(&["base"]);
     let file = w.file("t-nohup", &yaml("t-nohup", 1, ""));
     let mut up = Command::new("sh")
-        .args(["-c", "trap '' HUP; exec \"$@\"", "sh", env!("CARGO_BIN_EXE_stead"), "--state-dir"])
+        .args(["-c", "trap '' HUP; exec \"$@\"", "sh", binaries::stead(), "--state-dir"])
         .arg(&w.state)
         .args(["up", &file])
         .process_group(0)

@@ -9,7 +9,7 @@ use std::{
     path::PathBuf,
     process::{Child, Command, Stdio},
 };
-use stead_testkit::{skip::require_programs, stead_test};
+use stead_testkit::{binaries, skip::require_programs, stead_test};
 
 /// The targets that Stead uses. Like kbuild, it refuses to build from a configured tree.
 const MAKEFILE: &str = "\
@@ -80,7 +80,7 @@ impl Fixture {
     }
 
     fn stead(&self, args: &str) -> CommandOutput {
-        let mut command = Command::new(env!("CARGO_BIN_EXE_stead"));
+        let mut command = Command::new(binaries::stead());
         command.args(["--state-dir", "state"]).args(args.split_whitespace()).current_dir(self.0.path());
         command.env("CURL_CA_BUNDLE", self.path("server.crt")).env("no_proxy", "*");
         decode_output(command.stdin(Stdio::null()).output().unwrap())

@@ -7,7 +7,7 @@ use std::{
     path::{Path, PathBuf},
     process::Command,
 };
-use stead_testkit::{image, skip::require_programs, stead_test};
+use stead_testkit::{binaries, image, skip::require_programs, stead_test};
 
 /// Script prefix that sets up the network for two pods. All processes die with the script's PID namespace.
 const PAIR: &str = r#"
@@ -74,7 +74,7 @@ fn script(w: &World, text: &str) -> Command {
     let mut all = Command::new("unshare");
     all.args(["--mount", "--net", "--pid", "--fork", "--kill-child", "--mount-proc"]);
     all.args(["timeout", "--kill-after=60", "1500", "bash", "-c", text]);
-    all.env("STEAD", env!("CARGO_BIN_EXE_stead")).env("STATE", &w.state);
+    all.env("STEAD", binaries::stead()).env("STATE", &w.state);
     all
 }
 
@@ -157,7 +157,7 @@ fn dry_run_prints_the_plan_and_creates_nothing() {
             ),
         );
         let mut pod = Command::new("unshare");
-        pod.args(["--uts", "sh", "-c", "hostname lab-300; exec \"$@\"", "sh", env!("CARGO_BIN_EXE_stead")]);
+        pod.args(["--uts", "sh", "-c", "hostname lab-300; exec \"$@\"", "sh", binaries::stead()]);
         decode_output(
             pod.arg("--state-dir").arg(&w.state).args(["pod", "run", "--dry-run", &file]).output().unwrap(),
         )

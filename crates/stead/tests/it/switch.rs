@@ -11,7 +11,7 @@ use std::{
     process::{Child, Command, Stdio},
 };
 use stead_testkit::{
-    stead_test,
+    binaries, stead_test,
     wait::{EMULATED, eventually, within},
 };
 
@@ -21,7 +21,7 @@ struct Running(Child);
 impl Running {
     /// Starts a switch, and waits until its socket exists.
     fn switch(socket: &Path) -> Self {
-        let mut command = Command::new(env!("CARGO_BIN_EXE_stead"));
+        let mut command = Command::new(binaries::stead());
         let command = command.args(["switch", "run", "--seed", "7"]).arg(socket).stderr(Stdio::piped());
         let mut child = command.spawn().unwrap();
         let mut line = String::new();
@@ -47,7 +47,7 @@ impl Drop for Running {
 }
 
 fn stead(args: &[&str]) -> CommandOutput {
-    decode_output(Command::new(env!("CARGO_BIN_EXE_stead")).args(args).output().unwrap())
+    decode_output(Command::new(binaries::stead()).args(args).output().unwrap())
 }
 
 fn status(socket: &str) -> Value {

@@ -10,10 +10,7 @@ use std::{
     os::unix::{fs::symlink, process::ExitStatusExt},
     path::{Path, PathBuf},
     process::{Child, ExitStatus},
-    sync::{
-        LazyLock,
-        atomic::{AtomicU32, Ordering},
-    },
+    sync::atomic::{AtomicU32, Ordering},
     time::{Duration, Instant},
 };
 use stead_os::cgroup::{CgroupHandles, Hierarchy, hierarchies, subtree};
@@ -25,17 +22,10 @@ use stead_testkit::{
 };
 use tempfile::TempDir;
 
+pub use stead_testkit::binaries::stead_node;
+
 /// Timeout for every wait.
 pub const TIMEOUT: Duration = wait::SOON;
-
-/// Returns the path of the `stead-node` binary. It is a target of the `stead` package, so `cargo test --workspace`
-/// builds it and `cargo test -p stead-node` does not.
-pub fn stead_node() -> &'static str {
-    static PATH: LazyLock<PathBuf> =
-        LazyLock::new(|| std::env::current_exe().unwrap().parent().unwrap().with_file_name("stead-node"));
-    assert!(PATH.exists(), "{} not found: run the tests with `cargo xtask test`", PATH.display());
-    PATH.to_str().unwrap()
-}
 
 /// A two-layer root filesystem that contains only busybox.
 pub struct Layers {

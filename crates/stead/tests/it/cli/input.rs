@@ -8,6 +8,7 @@ use std::{
     os::unix::fs::PermissionsExt,
     process::{Command, Output, Stdio},
 };
+use stead_testkit::binaries;
 
 const CLUSTER: &str = "name: a\nimage: base\nnodes: 2\nengine: incus\n";
 const CONTAINER: &str = "name: a\nkind: container\nbase: scratch\n";
@@ -38,7 +39,7 @@ fn assert_bad_input(result: &CommandOutput, cause: &str) {
 
 /// Runs the binary as a separate process, for tests that need a real environment and stdin.
 fn process(sandbox: &Sandbox, args: &[&str], stdin: &[u8]) -> Output {
-    let mut command = Command::new(env!("CARGO_BIN_EXE_stead"));
+    let mut command = Command::new(binaries::stead());
     command.args(args).current_dir(sandbox.path("cwd"));
     command.env("HOME", sandbox.path("home")).env("STEAD_STATE_DIR", sandbox.path("state"));
     let mut child =

@@ -7,6 +7,7 @@ use std::{
     os::unix::net::{UnixDatagram, UnixListener},
     process::Command,
 };
+use stead_testkit::binaries;
 
 fn write_remote(sandbox: &Sandbox, name: &str, content: &str) {
     fs::create_dir_all(sandbox.path("state/fleet/remotes")).unwrap();
@@ -65,7 +66,7 @@ fn an_unreadable_remote_does_not_hide_the_others() {
 fn doctor_checks_the_version_of_firecracker() {
     let sandbox = Sandbox::new();
     let report = || {
-        let mut doctor = Command::new(env!("CARGO_BIN_EXE_stead"));
+        let mut doctor = Command::new(binaries::stead());
         doctor.args(["doctor", "vms"]).env("PATH", sandbox.path("cwd"));
         let text = doctor.env("STEAD_STATE_DIR", sandbox.path("state")).output().unwrap().stdout;
         String::from_utf8(text).unwrap()

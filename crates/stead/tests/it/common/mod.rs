@@ -14,6 +14,7 @@ use std::{
 };
 pub use stead_testkit::wait::eventually;
 use stead_testkit::{
+    binaries,
     host::{assert_gone, traces_matching},
     skip::require_images,
 };
@@ -53,7 +54,7 @@ impl World {
     }
 
     pub fn command(&self, args: &[&str]) -> Command {
-        let mut command = Command::new(env!("CARGO_BIN_EXE_stead"));
+        let mut command = Command::new(binaries::stead());
         command.arg("--state-dir").arg(&self.state).args(args).stdin(Stdio::null());
         command
     }

@@ -3,10 +3,10 @@
 use super::words;
 use crate::common::{CommandOutput, decode_output};
 use std::{fs, path::Path, process::Command};
-use stead_testkit::host::run;
+use stead_testkit::{binaries, host::run};
 
 fn stead(dir: &Path, line: &str) -> CommandOutput {
-    let mut command = Command::new(env!("CARGO_BIN_EXE_stead"));
+    let mut command = Command::new(binaries::stead());
     command.args(words(line)).current_dir(dir).env("STEAD_STATE_DIR", dir.join("state"));
     decode_output(command.output().unwrap())
 }

@@ -6,6 +6,7 @@ use super::{
     repository::assert_no_problems,
 };
 use clap::{Arg, ArgAction, Command};
+use stead_testkit::binaries;
 
 fn built() -> Command {
     let mut command = stead::command();
@@ -129,7 +130,7 @@ fn page(command: &Command) -> String {
 fn index(root: &Command) -> String {
     let mut text = format!("# Command-line reference\n{}", description(root));
     text += "\n`stead COMMAND --help` prints the same information as these pages.\n";
-    let help = std::process::Command::new(env!("CARGO_BIN_EXE_stead")).arg("--help").output().unwrap();
+    let help = std::process::Command::new(binaries::stead()).arg("--help").output().unwrap();
     let help = String::from_utf8(help.stdout).unwrap();
     let mut listed = 0;
     for (heading, list) in help.split("\n\n").filter_map(|group| group.split_once(":\n")) {

@@ -9,6 +9,7 @@ use super::{
 };
 use serde_json::Value;
 use std::process::Command;
+use stead_testkit::binaries;
 
 /// The argument of `stead schema`, the page's title, and the command that reads the file.
 const FILES: [(&str, &str, &str); 7] = [
@@ -45,7 +46,7 @@ Editors that use the YAML language server find the schema through a comment at t
 ";
 
 fn schema(format: &str) -> Value {
-    let output = Command::new(env!("CARGO_BIN_EXE_stead")).args(["schema", format]).output().unwrap();
+    let output = Command::new(binaries::stead()).args(["schema", format]).output().unwrap();
     serde_json::from_slice(&output.stdout).unwrap_or_else(|e| panic!("stead schema {format}: {e}"))
 }
 

@@ -15,7 +15,7 @@ use std::{
     thread,
     time::{Duration, Instant},
 };
-use stead_testkit::stead_test;
+use stead_testkit::{binaries, stead_test};
 
 const README: &str = "README.md";
 const TEST_CLUSTER: &str = "docs/getting-started/test-cluster.md";
@@ -53,7 +53,7 @@ impl<'w> Shell<'w> {
     fn start(world: &'w World) -> Self {
         let directory = world.state.join("home");
         fs::create_dir(&directory).unwrap();
-        let programs = Path::new(env!("CARGO_BIN_EXE_stead")).parent().unwrap();
+        let programs = Path::new(binaries::stead()).parent().unwrap();
         let mut bash = Command::new("unshare")
             .args(["--net", "--mount", "bash", "--norc"])
             .env_clear()

@@ -20,6 +20,7 @@ use std::{
 };
 use stead_incus::{Scope, requests::exec::Command};
 use stead_testkit::{
+    binaries,
     parts::Parts,
     random::Random,
     skip::{Skip, skip},
@@ -299,7 +300,7 @@ fn second_operator(f: &Fleet) {
     let hook = format!(
         "for verb in 'evacuate node3' rebalance repair; do \
          {} --state-dir {} fleet $verb --socket /proc/{}/root/var/lib/incus/unix.socket; echo exit $?; done >{} 2>&1",
-        env!("CARGO_BIN_EXE_stead"),
+        binaries::stead(),
         other.display(),
         init_pid(f, "node1"),
         log.display()
@@ -318,7 +319,7 @@ fn second_operator(f: &Fleet) {
 /// Upgrades the cluster as a remote, with a script in place of ssh. The script emulates `reboot` and the boot ID, which
 /// namespace nodes lack.
 fn upgrade_through_shell(f: &Fleet) {
-    let stead = format!("{} --state-dir {}", env!("CARGO_BIN_EXE_stead"), f.w.state.display());
+    let stead = format!("{} --state-dir {}", binaries::stead(), f.w.state.display());
     let script = format!(
         "#!/bin/sh\nmember=$1; shift\ncase \"$*\" in\n\
          reboot) {stead} reboot {0} $member </dev/null >/dev/null 2>&1 & exit 255;;\n\

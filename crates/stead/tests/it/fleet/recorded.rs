@@ -14,6 +14,7 @@ use std::{
     thread,
 };
 use stead_incus::Request;
+use stead_testkit::binaries;
 
 #[test]
 fn incus_7_5_is_understood() {
@@ -57,7 +58,7 @@ fn check_plan(mut respond: impl FnMut(&str) -> Option<Value>) {
     let dir = tempfile::tempdir().unwrap();
     let socket = dir.path().join("unix.socket");
     let listener = UnixListener::bind(&socket).unwrap();
-    let mut stead = Command::new(env!("CARGO_BIN_EXE_stead"));
+    let mut stead = Command::new(binaries::stead());
     stead.arg("--state-dir").arg(dir.path());
     stead.args(["fleet", "evacuate", "node1", "--dry-run", "--json", "--socket"]).arg(&socket);
     let command = thread::spawn(move || {

@@ -7,12 +7,12 @@ mod schemas;
 mod stored;
 
 use std::{path::PathBuf, process::Command};
-use stead_testkit::{released, released::Recording};
+use stead_testkit::{binaries, released, released::Recording};
 
 /// Returns the `stead` under test: this checkout's, or that of the release being recorded.
 fn stead() -> Command {
     let recorded = Recording::requested().map(|release| release.checkout.join("build/stead"));
-    Command::new(recorded.unwrap_or_else(|| env!("CARGO_BIN_EXE_stead").into()))
+    Command::new(recorded.unwrap_or_else(|| binaries::stead().into()))
 }
 
 /// Returns the source tree that [`stead`] was built from.

@@ -15,7 +15,7 @@ use std::{
     process::Command,
     time::Duration,
 };
-use stead_testkit::{host::run, parts::Parts, stead_test};
+use stead_testkit::{binaries, host::run, parts::Parts, stead_test};
 
 const EXAMPLE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../examples/outage");
 const CLUSTER: &str = "t-routed";
@@ -156,7 +156,7 @@ fn a_workload_outlives_its_etcd_leader_and_a_worker() {
     let _host = enter_new_namespace();
     sh("ip link set lo up");
     w.ok(&["up", &format!("{EXAMPLE}/cluster.yaml")]);
-    let programs = Path::new(env!("CARGO_BIN_EXE_stead")).parent().unwrap();
+    let programs = Path::new(binaries::stead()).parent().unwrap();
     let mut script = Command::new("bash");
     script.arg(format!("{EXAMPLE}/outage.sh")).env("STEAD_STATE_DIR", &w.state);
     script.env("PATH", format!("{}:{}", programs.display(), env::var("PATH").unwrap()));

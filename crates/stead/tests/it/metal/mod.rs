@@ -23,6 +23,7 @@ use std::{
 use stead_model::metal::{BootChoice, Partition, Slot};
 use stead_os::gpt::{SectorSize, Table};
 use stead_testkit::{
+    binaries,
     host::{command, run},
     stead_test, wait,
 };
@@ -511,7 +512,7 @@ fn in_netns(namespace: &str, program: &str) -> Command {
 
 /// Returns a `stead` command that runs in a network namespace.
 fn stead_in_netns(w: &World, namespace: &str, arguments: &[&str]) -> Command {
-    let mut stead = in_netns(namespace, env!("CARGO_BIN_EXE_stead"));
+    let mut stead = in_netns(namespace, binaries::stead());
     stead.arg("--state-dir").arg(&w.state).args(arguments);
     stead
 }

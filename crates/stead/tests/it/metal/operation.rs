@@ -4,7 +4,7 @@ use super::{Lan, Server, stead_in_netns};
 use crate::common::{CommandOutput, World, decode_output, eventually};
 use serde_json::Value;
 use std::fs;
-use stead_testkit::{root::succeed, stead_test};
+use stead_testkit::{binaries, root::succeed, stead_test};
 
 /// Runs `stead` on a host that is attached to the network.
 pub(super) fn stead(w: &World, lan: &Lan, arguments: &[&str]) -> CommandOutput {
@@ -119,7 +119,7 @@ fn gc_keeps_the_image_of_a_rack() {
     let (w, lan) = (World::new(&["base"]), Lan::new("t-rack-gc"));
     // Other tests share the world's store, so this one uses a copy of the image.
     let own = |arguments: &[&str]| {
-        let mut stead = super::in_netns(lan.name, env!("CARGO_BIN_EXE_stead"));
+        let mut stead = super::in_netns(lan.name, binaries::stead());
         stead.arg("--state-dir").arg(w.state.join("own")).args(arguments);
         stead
     };

@@ -10,6 +10,7 @@ use std::{
     sync::atomic::{AtomicU32, Ordering},
     thread,
 };
+use stead_testkit::binaries;
 use stead_testkit::skip::{Skip, skip};
 
 /// A node with the driver installed as it would be on an OpenNebula host.
@@ -205,7 +206,7 @@ impl Host<'_> {
         ]);
         let program = self.world.state.join("stead");
         if !program.exists() {
-            fs::copy(env!("CARGO_BIN_EXE_stead"), &program).unwrap();
+            fs::copy(binaries::stead(), &program).unwrap();
             // Strip debug information to speed up the copy.
             let _ = Command::new("strip").arg(&program).status();
         }

@@ -6,7 +6,8 @@ mod install;
 mod release;
 
 use std::path::Path;
+use stead_testkit::binaries;
 
 fn stead() -> &'static Path {
-    Path::new(env!("CARGO_BIN_EXE_stead"))
+    Path::new(binaries::stead())
 }

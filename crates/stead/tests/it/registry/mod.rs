@@ -20,7 +20,7 @@ use std::{
     time::SystemTime,
 };
 use stead_agent::pki::ClusterCa;
-use stead_testkit::stead_test;
+use stead_testkit::{binaries, stead_test};
 
 /// An htpasswd entry for the user `robot` with the password `pass:word`.
 const USERS: &str = "robot:$2y$05$F/1MMHQQfanOujdCDKtBAOlhQaMbEeGfXLUyi7e75JC10WRyRiEhG\n";
@@ -59,7 +59,7 @@ impl Fixture {
 
     /// Returns a command that uses only this fixture's store, home directory and auth file.
     fn command(&self, args: &[&str]) -> Command {
-        let mut command = Command::new(env!("CARGO_BIN_EXE_stead"));
+        let mut command = Command::new(binaries::stead());
         command.arg("--state-dir").arg(self.path("state")).args(args).current_dir(self.0.path());
         command.env_clear().env("PATH", std::env::var_os("PATH").unwrap()).env("HOME", self.0.path());
         command.env("REGISTRY_AUTH_FILE", self.path("auth.json")).stdin(Stdio::null());
@@ -161,7 +161,7 @@ fn skopeo_reads_pushed_and_exported_images() {
     // Exporting to a directory, a file or a pipe gives the same image.
     fixture.ok(&["image", "export", "box", "-o", "layout/"]);
     fixture.ok(&["image", "export", "box"]);
-    let piped = Command::new(env!("CARGO_BIN_EXE_stead"))
+    let piped = Command::new(binaries::stead())
         .arg("--state-dir")
         .arg(fixture.path("state"))
         .args(["image", "export", "box", "-o", "-"])

@@ -10,7 +10,7 @@ use std::{
     thread,
     time::Duration,
 };
-use stead_testkit::{root::succeed, wait::wait_for_value};
+use stead_testkit::{binaries, root::succeed, wait::wait_for_value};
 
 /// The name under which the proxy reaches the TLS registry.
 pub const PRIVATE: &str = "private.example";
@@ -116,7 +116,7 @@ impl Servers {
 
     /// Runs `stead` with a store of its own, which keeps test images out of the shared one.
     pub fn stead(&self, args: &[&str]) -> String {
-        let mut command = Command::new(env!("CARGO_BIN_EXE_stead"));
+        let mut command = Command::new(binaries::stead());
         succeed(command.args(["--state-dir", "builder"]).args(args).current_dir(&self.dir))
     }
 
