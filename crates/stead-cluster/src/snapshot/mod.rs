@@ -12,6 +12,7 @@
 //! store. A snapshot or a cluster is assembled in the cluster's [trash](crate::Layout::trash), which the next command
 //! deletes, and then appears with one rename.
 
+mod added_files;
 mod capture;
 mod checks;
 mod copy;

@@ -1,6 +1,6 @@
 //! Creates a cluster from a snapshot, or resets one to it.
 
-use super::{DESCRIPTION, Snapshot, SnapshotName, checks, copy, leases, refuse, rotate};
+use super::{DESCRIPTION, Snapshot, SnapshotName, added_files, checks, copy, leases, refuse, rotate};
 use crate::{
     ClusterError, Events, Host, Layout, Record,
     apply::host_access,
@@ -19,7 +19,6 @@ use serde::Serialize;
 use std::{
     fs,
     fs::File,
-    io,
     path::{Path, PathBuf},
 };
 use stead_files::{Lock, state};
@@ -134,7 +133,9 @@ impl Restoration {
         let rotates_keys = keys == Keys::Own && action != Action::Keep;
         if action == Action::Reset {
             deletions = losses::down_deletions(host, cluster).await;
-            kept_files = added_files(&layout.dir().join(contents::FILES), &source.join(contents::FILES))?;
+            let (current, captured) = (layout.dir().join(contents::FILES), source.join(contents::FILES));
+            kept_files = added_files::find(&current, &captured, &contents::referenced_files(&record)?)
+                .map_err(ClusterError::file("read", &current))?;
         }
         Ok(Self {
             action,
@@ -253,15 +254,4 @@ fn stage(
         fs::write(staged.join(Layout::KEYS_ROTATING), "").map_err(ClusterError::file("write", &staged))?;
     }
     copy::sync(&staged).map_err(ClusterError::file("sync", &staged))
-}
-
-/// Returns the names in a cluster's `files` directory that the snapshot's does not have. `stead init --from` recommends
-/// that directory for the cluster file.
-fn added_files(current: &Path, captured: &Path) -> Result<Vec<PathBuf>, ClusterError> {
-    let list = || fs::read_dir(current)?.map(|entry| Ok(PathBuf::from(entry?.file_name()))).collect();
-    let listed: io::Result<Vec<PathBuf>> = if current.exists() { list() } else { Ok(Vec::new()) };
-    let mut names = listed.map_err(ClusterError::file("read", current))?;
-    names.retain(|name| current.join(name).exists() && captured.join(name).symlink_metadata().is_err());
-    names.sort();
-    Ok(names)
 }
