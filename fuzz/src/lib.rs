@@ -304,7 +304,7 @@ pub fn agent_requests(data: &[u8]) {
         Route::RestoreMember => read::<agent::RestoreMemberRequest>(body),
         Route::Reset => read::<agent::ResetRequest>(body),
         Route::Reconcile => read::<agent::ReconcileRequest>(body),
-        Route::StopEngine | Route::Reboot | Route::Shutdown => read::<agent::StopRequest>(body),
+        Route::StopServices | Route::Reboot | Route::Shutdown => read::<agent::StopRequest>(body),
         Route::Status
         | Route::Logs { .. }
         | Route::Exec

@@ -213,7 +213,7 @@ pub(crate) async fn stop_cleanly(layout: &Layout, nodes: &[NodeName]) -> Vec<Res
     // A node whose workloads or state are not saved yet still needs its daemon, and that daemon needs the others.
     let is_saving = nodes.iter().any(|node| save_state::pending(layout, node).is_some());
     if !is_saving && begun.iter().all(Result::is_ok) && rested.iter().all(Result::is_ok) {
-        machines::stop_engines(agents.iter().flatten()).await;
+        machines::stop_services(agents.iter().flatten()).await;
     }
     let stops = nodes.iter().zip(&agents).zip(begun).map(|((node, agent), begun)| async {
         begun?;

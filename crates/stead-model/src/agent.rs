@@ -19,7 +19,7 @@
 //! | `POST /v1/engine/restore` | [`RestoreMemberRequest`] | 204 after restoring the member, or if it does not exist |
 //! | `POST /v1/engine/backup` | | 204 after writing a backup to [`BACKUP`] |
 //! | `POST /v1/engine/rest` | | 204 after stopping the node's workloads until its next boot |
-//! | `POST /v1/engine/stop` | [`StopRequest`] | 204 after stopping Incus or LXD until the node's next boot |
+//! | `POST /v1/engine/stop-services` | [`StopRequest`] | 204 after stopping an Incus or LXD node's services until its next boot |
 //! | `POST /v1/engine/reset` | [`ResetRequest`] | 204 after leaving the cluster or restoring it from a backup |
 //! | `POST /v1/engine/reconcile` | [`ReconcileRequest`] | [`ReconcileReport`] after one attempt to apply everything |
 //! | `GET /v1/engine/readiness` | | [`Readiness`] |

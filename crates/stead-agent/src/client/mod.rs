@@ -408,12 +408,13 @@ impl Client {
     pub async fn stop_workloads(&self) -> Result<(), ClientError> {
         self.post_empty("stop the workloads", "/v1/engine/rest", &(), self.timeouts.engine).await
     }
-    /// Stops Incus or LXD until the node's next boot, and returns once it has exited. The node stays on the network.
+    /// Stops the services of an Incus or LXD node until its next boot, and returns once they have exited. The node stays
+    /// on the network.
     ///
     /// # Errors
     /// Fails for other engines. The agent of an older image responds with 404.
-    pub async fn stop_engine(&self, request: &StopRequest) -> Result<(), ClientError> {
-        self.post_empty("stop the engine", "/v1/engine/stop", request, self.timeouts.engine).await
+    pub async fn stop_services(&self, request: &StopRequest) -> Result<(), ClientError> {
+        self.post_empty("stop the services", "/v1/engine/stop-services", request, self.timeouts.engine).await
     }
     /// Makes a Kubernetes control plane apply the built-in add-ons and the request.
     ///

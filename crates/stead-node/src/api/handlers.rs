@@ -140,9 +140,9 @@ impl Api {
                 run_to_completion(async move { engine.stop_workloads().await }).await?;
                 Ok(response::empty(StatusCode::NO_CONTENT))
             }
-            Route::StopEngine => {
+            Route::StopServices => {
                 let (timeout, engine) = (stop_timeout(&json(request).await?)?, self.engine()?);
-                run_to_completion(async move { engine.stop_daemon(timeout).await }).await?;
+                run_to_completion(async move { engine.stop_services(timeout).await }).await?;
                 Ok(response::empty(StatusCode::NO_CONTENT))
             }
             Route::Reset => {

@@ -49,8 +49,8 @@ pub enum Route {
     Backup,
     /// `POST /v1/engine/rest`
     Rest,
-    /// `POST /v1/engine/stop`
-    StopEngine,
+    /// `POST /v1/engine/stop-services`
+    StopServices,
     /// `POST /v1/engine/reset`
     Reset,
     /// `POST /v1/engine/reconcile`
@@ -97,7 +97,7 @@ pub fn route(method: &str, path_and_query: &str) -> Result<Route, RouteError> {
         | "/v1/engine/restore"
         | "/v1/engine/backup"
         | "/v1/engine/rest"
-        | "/v1/engine/stop"
+        | "/v1/engine/stop-services"
         | "/v1/engine/reset"
         | "/v1/engine/reconcile"
         | "/v1/reboot"
@@ -150,7 +150,7 @@ pub fn route(method: &str, path_and_query: &str) -> Result<Route, RouteError> {
                 "/v1/engine/restore" => Route::RestoreMember,
                 "/v1/engine/backup" => Route::Backup,
                 "/v1/engine/rest" => Route::Rest,
-                "/v1/engine/stop" => Route::StopEngine,
+                "/v1/engine/stop-services" => Route::StopServices,
                 "/v1/engine/reset" => Route::Reset,
                 "/v1/engine/reconcile" => Route::Reconcile,
                 "/v1/engine/readiness" => Route::Readiness,
@@ -214,7 +214,7 @@ mod tests {
             ("POST", "/v1/engine/restore", Route::RestoreMember),
             ("POST", "/v1/engine/backup", Route::Backup),
             ("POST", "/v1/engine/rest", Route::Rest),
-            ("POST", "/v1/engine/stop", Route::StopEngine),
+            ("POST", "/v1/engine/stop-services", Route::StopServices),
             ("POST", "/v1/engine/reset", Route::Reset),
             ("POST", "/v1/engine/reconcile", Route::Reconcile),
             ("GET", "/v1/engine/readiness", Route::Readiness),

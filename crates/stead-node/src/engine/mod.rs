@@ -108,8 +108,8 @@ pub trait Engine: Send + Sync {
 
     /// Stops the engine's daemon and the node's other services until the next boot, and kills them after `timeout`. The
     /// node stays on the network.
-    fn stop_daemon(&self, _timeout: Duration) -> EngineFuture<'_, Result<(), EngineError>> {
-        Box::pin(std::future::ready(Err(EngineError::unsupported("stop before its node"))))
+    fn stop_services(&self, _timeout: Duration) -> EngineFuture<'_, Result<(), EngineError>> {
+        Box::pin(std::future::ready(Err(EngineError::unsupported("stop its services before shutdown"))))
     }
 
     /// Saves state for the next boot. This is called during node shutdown, while the daemon is still running.

@@ -61,14 +61,14 @@ pub(crate) async fn stop(dir: &Path, node: &NodeName, agent: Option<&Client>) ->
         .map_err(machine_error("stop", node))
 }
 
-/// Stops Incus or LXD on nodes that are about to shut down together, and whose stops are already recorded.
+/// Stops the services of Incus or LXD nodes that are about to shut down together, and whose stops are already recorded.
 ///
 /// Each member hands over its database role in turn, and each time the leader probes every member. A node that is still
 /// up refuses the probe at once, whereas one that has powered off delays it by a second.
-pub(crate) async fn stop_engines(agents: impl Iterator<Item = &Client>) {
+pub(crate) async fn stop_services(agents: impl Iterator<Item = &Client>) {
     let request = StopRequest { deadline_s: STOP_SECONDS };
-    // Ignore errors: the node's shutdown stops the engine anyway.
-    join_all(agents.map(|agent| tokio::time::timeout(STOP_TIMEOUT, agent.stop_engine(&request)))).await;
+    // Ignore errors: other engines refuse, and a node's shutdown stops its services anyway.
+    join_all(agents.map(|agent| tokio::time::timeout(STOP_TIMEOUT, agent.stop_services(&request)))).await;
 }
 
 /// Kills a machine. Does nothing if the machine is not running.

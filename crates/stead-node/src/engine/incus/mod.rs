@@ -500,7 +500,7 @@ impl Engine for Incus {
             shutdown::stop_instances(&self.client, &member).await.map_err(EngineError::new)
         })
     }
-    fn stop_daemon(&self, timeout: Duration) -> EngineFuture<'_, Result<(), EngineError>> {
+    fn stop_services(&self, timeout: Duration) -> EngineFuture<'_, Result<(), EngineError>> {
         Box::pin(async move {
             if let Some(services) = self.services.get() {
                 services.stop(std::time::Instant::now() + timeout).await;
