@@ -5,8 +5,8 @@
 
 use crate::{Event, EventSink, ServeError, tftp};
 use dhcproto::{
-    Decodable, Decoder, Encodable, Encoder,
-    v4::{DhcpOption, Message, MessageType, Opcode, OptionCode},
+    Decodable, Encodable, Encoder,
+    v4::{DhcpOption, Message, MessageType, Opcode, OptionCode, borrowed},
 };
 use rustix::{
     io::Errno,
@@ -40,9 +40,19 @@ const IPXE_HTTP: u8 = 19;
 const IPXE: &[u8] = b"iPXE";
 /// Vendor options that make the client boot the named file without further discovery (PXE_DISCOVERY_CONTROL, bit 3).
 const SKIP_DISCOVERY: [u8; 4] = [6, 1, 8, 255];
+/// Options that determine the reply.
+const INSPECTED: [OptionCode; 5] = [
+    OptionCode::MessageType,
+    OptionCode::ClassIdentifier,
+    OptionCode::ClientSystemArchitecture,
+    OptionCode::UserClass,
+    OptionCode::Unknown(IPXE_FEATURES),
+];
 /// Options that a reply repeats (RFC 4578, section 2.3; RFC 6842; RFC 3046, section 2.2).
 const ECHOED: [OptionCode; 3] =
     [OptionCode::ClientMachineIdentifier, OptionCode::ClientIdentifier, OptionCode::RelayAgentInformation];
+/// Size of the fields before the options, including the magic cookie.
+const HEADER_BYTES: usize = 240;
 /// Position of the relay's address (`giaddr`) in a message.
 const GIADDR: std::ops::Range<usize> = 24..28;
 /// How long UEFI firmware may take to download and start iPXE.
@@ -61,10 +71,22 @@ pub struct Offer {
     pub script: String,
 }
 
+/// Decodes the header and the options that [`answer`] uses, and skips options that are invalid. Other options are not
+/// decoded, because `dhcproto` can panic on some that have the wrong length.
+fn decode(message: &[u8]) -> Option<Message> {
+    let options = borrowed::Message::new(message).ok()?.opts();
+    let mut request = Message::from_bytes(&message[..HEADER_BYTES]).ok()?;
+    let used = options.filter(|option| INSPECTED.contains(&option.code()) || ECHOED.contains(&option.code()));
+    for option in used.filter_map(|option| option.into_option().ok()) {
+        request.opts_mut().insert(option);
+    }
+    Some(request)
+}
+
 /// Builds the reply to a message received on `port`. Returns the client's MAC address, the boot file name and the
 /// encoded reply, or `None` if the message is not a PXE request.
 pub fn answer(message: &[u8], port: u16, offer: &Offer) -> Option<(MacAddress, String, Vec<u8>)> {
-    let request = Message::decode(&mut Decoder::new(message)).ok()?;
+    let request = decode(message)?;
     // Accept only Ethernet addresses. dhcproto panics if `hlen` exceeds the field's size.
     if request.opcode() != Opcode::BootRequest || request.hlen() != 6 {
         return None;
@@ -313,7 +335,7 @@ mod tests {
         ] {
             let (mac, offered, bytes) = answer(&discover(&options), DHCP_SERVER_PORT, &offer()).unwrap();
             assert_eq!((mac.to_string().as_str(), offered.as_str()), ("02:00:00:00:00:01", file));
-            let message = Message::decode(&mut Decoder::new(&bytes)).unwrap();
+            let message = Message::from_bytes(&bytes).unwrap();
             assert_eq!(message.opts().msg_type(), Some(MessageType::Offer));
             assert_eq!((message.xid(), message.siaddr()), (7, offer().server));
             // The offer assigns no address.
@@ -321,6 +343,17 @@ mod tests {
         }
         // An ARM client is not supported.
         assert_eq!(answer(&discover(&[class(), architecture(11)]), DHCP_SERVER_PORT, &offer()), None);
+    }
+
+    #[test]
+    fn a_malformed_option_does_not_hide_later_options() {
+        // The network interface (94) and the domain name (81) are too short, and the host name (12) is not UTF-8.
+        for malformed in [&[94, 2, 1, 3][..], &[81, 0], &[12, 1, 0xff]] {
+            let mut request = discover(&[class()]);
+            request.splice(HEADER_BYTES..HEADER_BYTES, malformed.iter().copied());
+            let (_, file, _) = answer(&request, DHCP_SERVER_PORT, &offer()).unwrap();
+            assert_eq!(file, "undionly.kpxe");
+        }
     }
 
     #[test]
@@ -334,7 +367,7 @@ mod tests {
         request.splice(request.len() - 1.., circuit.into_iter().chain([255]));
         let bytes = answer(&request, DHCP_SERVER_PORT, &offer()).unwrap().2;
         assert_eq!(destination(([10, 0, 0, 254], 67).into(), &bytes).to_string(), "10.0.7.1:67");
-        let reply = Message::decode(&mut Decoder::new(&bytes)).unwrap();
+        let reply = Message::from_bytes(&bytes).unwrap();
         assert!(reply.flags().broadcast() && bytes.windows(6).any(|option| option == circuit));
         assert_eq!(reply.opts().get(OptionCode::ClientIdentifier), Some(&id));
     }
