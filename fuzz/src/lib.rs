@@ -207,7 +207,8 @@ pub fn pod_file(data: &[u8]) {
     match PodFile::from_yaml("pod.yaml", text) {
         Ok(pod) => {
             let json = serde_json::to_string(&pod).expect("a pod file can be written");
-            let again = PodFile::from_yaml("pod.yaml", &json).expect("a written pod file can be read");
+            // JSON marks a preseed's unquoted scalars in a form that an input file does not accept.
+            let again: PodFile = serde_json::from_str(&json).expect("a written pod file can be read");
             assert_eq!(pod, again);
         }
         Err(error) => assert!(error.to_string().starts_with("pod.yaml")),
