@@ -2,7 +2,6 @@
 
 use crate::{
     cli::{App, Exit, Run},
-    commands::up,
     error::{Error, Result},
     progress,
 };
@@ -40,7 +39,13 @@ impl Run for Restore {
                 }
             };
             display.end(events).await;
-            up::finish(app, &self.cluster, &result?, self.json).await
+            let report = result?;
+            if self.json {
+                app.output.json(&report)?;
+            } else {
+                app.output.print(format!("cluster {} is restored ({:.1} s)\n", self.cluster, report.seconds))?;
+            }
+            Ok(Exit::SUCCESS)
         })
     }
 }

@@ -222,7 +222,8 @@ fn a_control_plane_and_two_workers() {
         assert!(again.code == 2 && again.stderr.contains("already exists"), "{again:?}");
         kube.ok(&["delete", "configmap", "kept"]);
         kube.ok(&["create", "configmap", "later", "--from-literal=a=b"]);
-        w.ok(&["kubernetes", "restore", "t-kube", file]);
+        let restored = w.ok(&["kubernetes", "restore", "t-kube", file]);
+        assert!(restored.starts_with("cluster t-kube is restored"), "{restored}");
         // The restored node status is stale, so a kubelet may briefly count as dead.
         eventually("all nodes are ready", || kube.ready() == names(3));
         kube.ok(&["get", "configmap", "kept"]);
