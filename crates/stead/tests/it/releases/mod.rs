@@ -174,7 +174,8 @@ impl OldCluster {
         self.world.ok(&["up", &self.file]);
         assert_eq!(self.boot_ids(), boots, "nodes were restarted");
         let new = network();
-        assert_ne!(new["supervisor_pid"], old["supervisor_pid"], "the old network supervisor still runs");
+        let is_outdated = old["supervisor_version"] != stead_network::SUPERVISOR_VERSION;
+        assert_eq!(new["supervisor_pid"] != old["supervisor_pid"], is_outdated, "{old} became {new}");
         assert_eq!(new["listening"], old["listening"]);
         assert!(self.leases().contains(" c1 "), "{}", self.leases());
         self.assert_healthy();
@@ -202,10 +203,16 @@ impl OldCluster {
 
     fn rolling_up(&self) {
         let before = self.boot_ids();
+        // Builds are reproducible, so the latest release can have the same image as this build.
+        let digest = |store: &Path| fs::read(store.join("images/incus-node")).unwrap();
+        let is_same_image = digest(&self.new_images) == digest(&self.release.images());
         copy_image(&self.new_images, &self.world.state.join("images"));
         self.world.ok(&["up", &self.file]);
         let after = self.boot_ids();
-        assert!(after.len() == before.len() && after.iter().all(|id| !before.contains(id)), "{after:?}");
+        assert!(
+            after.len() == before.len() && after.iter().all(|id| before.contains(id) == is_same_image),
+            "{after:?}"
+        );
         self.assert_healthy();
     }
 }
