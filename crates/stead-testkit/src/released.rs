@@ -104,7 +104,8 @@ pub fn fixtures(prefix: &str) -> Vec<(PathBuf, String)> {
     let named =
         files.flatten().flatten().filter(|entry| entry.file_name().to_string_lossy().starts_with(prefix));
     let read = |path: PathBuf| (path.clone(), fs::read_to_string(path).expect("a fixture is text"));
-    let found: Vec<_> = named.map(|entry| read(entry.path())).collect();
+    let mut found: Vec<_> = named.map(|entry| read(entry.path())).collect();
+    found.sort();
     assert!(!found.is_empty(), "no release has a fixture {prefix}");
     found
 }

@@ -193,3 +193,15 @@ pub(super) async fn await_served(
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use stead_testkit::released::assert_opens;
+
+    #[test]
+    fn files_of_earlier_releases_open() {
+        assert_opens::<BootFile>("metal-boot.");
+        assert_opens::<Served>("metal-served.");
+    }
+}

@@ -75,3 +75,14 @@ impl MembershipFile {
         files::replace(&self.0, &serde_json::to_vec_pretty(&format::encode(membership)?)?)
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use stead_testkit::released::assert_opens;
+
+    #[test]
+    fn records_of_earlier_releases_open() {
+        assert_opens::<Membership>("membership.");
+    }
+}

@@ -3,6 +3,7 @@
 
 mod flags;
 mod output;
+mod scenario;
 mod schemas;
 mod stored;
 

@@ -1,96 +1,16 @@
-//! Checks the JSON keys that commands print for a real Incus cluster. Each line is `COMMAND: PATH TYPE`.
-//!
-//! When a release is being recorded, the same run also saves its state files as fixtures.
+//! Checks the JSON keys that commands print for a real Incus cluster, a Kubernetes cluster and a bare-metal cluster.
 
-use crate::common::{CommandOutput, World, decode_output};
+use super::scenario::Scenario;
+use crate::{common::eventually, metal::Server};
 use serde_json::Value;
-use std::{collections::BTreeSet, fs, process::Stdio};
-use stead_testkit::{
-    image,
-    released::{Recording, assert_only_grows},
-    stead_test,
-};
+use std::fs;
+use stead_testkit::{image, stead_test};
 
 const CLUSTER: &str = "released";
 
-/// Keys whose content depends on the host, the distribution's packages or timing.
-const VARYING: &[&str] = &["packages", "warnings", "findings", "notes", "problems", "hint"];
-
-fn add_paths(path: &str, value: &Value, all: &mut BTreeSet<String>) {
-    let kind = match value {
-        Value::Null => return,
-        Value::Bool(_) => "boolean",
-        Value::Number(_) => "number",
-        Value::String(_) => "string",
-        Value::Array(items) => {
-            items.iter().for_each(|item| add_paths(&format!("{path}[]"), item, all));
-            "array"
-        }
-        Value::Object(object) => {
-            for (key, value) in object.iter().filter(|(key, _)| !VARYING.contains(&key.as_str())) {
-                add_paths(&format!("{path}.{key}"), value, all);
-            }
-            "object"
-        }
-    };
-    all.insert(format!("{path} {kind}"));
-}
-
-struct Scenario {
-    world: World,
-    recording: Option<Recording>,
-    paths: BTreeSet<String>,
-}
-
 impl Scenario {
-    /// Runs a space-separated command line in the state directory.
-    fn run(&self, words: &str) -> CommandOutput {
-        let mut command = super::stead();
-        command.arg("--state-dir").arg(&self.world.state).args(words.split(' '));
-        let said =
-            decode_output(command.current_dir(&self.world.state).stdin(Stdio::null()).output().unwrap());
-        println!("$ stead {words}: exit {}\n{}", said.code, said.stderr);
-        said
-    }
-
-    #[track_caller]
-    fn ok(&self, words: &str) -> String {
-        let said = self.run(words);
-        assert_eq!(said.code, 0, "stead {words}");
-        said.stdout
-    }
-
-    /// Records the keys of all JSON that a command prints. If a release does not have the command, no keys are
-    /// recorded.
-    fn json(&mut self, words: &str) {
-        let said = self.run(words);
-        let command = words.replace(&format!(" --cluster {CLUSTER}"), "").replace(" --json", "");
-        for value in serde_json::Deserializer::from_str(&said.stdout).into_iter().map_while(Result::ok) {
-            add_paths(&format!("{command}: "), &value, &mut self.paths);
-        }
-    }
-
     fn fleet(&mut self, words: &str) {
         self.json(&format!("fleet {words} --json --cluster {CLUSTER}"));
-    }
-
-    fn on_node(&self, command: &str) -> CommandOutput {
-        self.run(&format!("exec -T {CLUSTER} node1 -- {command}"))
-    }
-
-    /// Saves a state file as a fixture, with default paths and without keys or certificates.
-    fn save_fixture(&self, name: &str, text: &str) {
-        let Some(recording) = self.recording.as_ref().filter(|_| !text.trim().is_empty()) else { return };
-        let store = fs::canonicalize(self.world.state.join("images")).unwrap();
-        let text = text.replace(store.to_str().unwrap(), "/var/lib/stead/images");
-        let text = text.replace(self.world.state.to_str().unwrap(), "/var/lib/stead");
-        let text = text.replace(recording.checkout.join("build").to_str().unwrap(), "/usr/bin");
-        let strings = text.split('"').map(|part| if part.starts_with("-----BEGIN") { "PEM" } else { part });
-        recording.write(&format!("state/{name}"), &strings.collect::<Vec<_>>().join("\""));
-    }
-
-    fn save_fixture_file(&self, name: &str, path: &str) {
-        self.save_fixture(name, &fs::read_to_string(self.world.state.join(path)).unwrap_or_default());
     }
 
     fn save_state_fixtures(&self) {
@@ -100,17 +20,15 @@ impl Scenario {
             ("network-spec.json", "network/network.json"),
             ("network-state.json", "network/state.json"),
             ("nat.json", "network/nat.json"),
+            ("network-faults.json", "network/faults.json"),
+            ("network-wires.json", "network/wires.json"),
             ("node-machine.json", "nodes/node1/machine.json"),
             ("node-state.json", "nodes/node1/state.json"),
             ("node-spec.json", "nodes/node1/spec/node.json"),
         ] {
             self.save_fixture_file(name, &format!("clusters/{CLUSTER}/{path}"));
         }
-        let digest = fs::read_to_string(self.world.state.join("images/images/incus-node")).unwrap();
-        self.save_fixture_file(
-            "image-manifest.json",
-            &format!("images/blobs/{}", digest.trim().replace(':', "/")),
-        );
+        self.save_manifest("image-manifest.json", "incus-node");
         for entry in fs::read_dir(self.world.state.join("fleet")).unwrap().flatten() {
             let file = entry.file_name().into_string().unwrap();
             if let Some((_, kind @ ("journal" | "members"))) = file.split_once('.') {
@@ -164,13 +82,10 @@ impl Scenario {
 
 #[stead_test(engine, programs("busybox"))]
 fn json_keys_only_grow() {
-    let world = World::new(&["base", "incus-node", "debian-12"]);
     let machine = "{backend: namespace, disks: [{name: data, size: 1GiB, role: data}]}";
     let networks = "[{name: lan, ipv4: 10.163.0.0/24, nat: true}]";
-    let file =
-        format!("name: {CLUSTER}\nimage: incus-node\nnodes: 2\nmachine: {machine}\nnetworks: {networks}\n");
-    world.file("cluster", &file);
-    let mut run = Scenario { world, recording: Recording::requested(), paths: BTreeSet::new() };
+    let file = format!("image: incus-node\nnodes: 2\nmachine: {machine}\nnetworks: {networks}\n");
+    let mut run = Scenario::new(&["base", "incus-node", "debian-12"], CLUSTER, &file);
 
     run.json("image show incus-node --json");
     run.json("image show debian-12 --json");
@@ -208,9 +123,59 @@ fn json_keys_only_grow() {
     run.run("machine run base --detach --name single --backend namespace --nic none");
     run.json("machine ls --json");
     run.json("machine inspect single");
-    if run.recording.is_some() {
+    run.json(&format!("net trace {CLUSTER} node1 node2 --json"));
+    run.ok(&format!("net fault {CLUSTER} node2:lan --delay 1ms"));
+    run.json(&format!("net status {CLUSTER} --json"));
+    if run.is_recording() {
         run.save_state_fixtures();
     }
+    run.ok(&format!("net heal {CLUSTER}"));
+    run.json(&format!("snapshot create {CLUSTER} first --no-restart --json"));
+    run.save_fixture_file("cluster-snapshot.json", "clusters/.snapshots/first/snapshot.json");
+    run.json("snapshot ls --json");
+    run.json(&format!("snapshot restore {CLUSTER} first --dry-run --json"));
     run.ok(&format!("down {CLUSTER}"));
-    assert_only_grows("json-keys", &run.paths);
+    run.finish("json-keys");
+}
+
+#[stead_test(engine, exclusive("kubernetes"))]
+fn json_keys_of_kubernetes_only_grow() {
+    let file = "image: kubernetes-node\nnodes: 1\nmachine: {backend: namespace}\n\
+                networks: [{name: lan, ipv4: 10.163.1.0/24, nat: false}]\n";
+    let mut run = Scenario::new(&["kubernetes-node"], "released-kube", file);
+    run.json("image show kubernetes-node --json");
+    run.json("up cluster.yaml --dry-run --json");
+    run.json("up cluster.yaml --json");
+    run.json("status released-kube --json");
+    for (name, path) in [
+        ("cluster.kubernetes.json", "cluster.json"),
+        ("node-machine.kubernetes.json", "nodes/node1/machine.json"),
+        ("node-spec.kubernetes.json", "nodes/node1/spec/node.json"),
+    ] {
+        run.save_fixture_file(name, &format!("clusters/released-kube/{path}"));
+    }
+    run.save_manifest("image-manifest.kubernetes.json", "kubernetes-node");
+    run.save_fixture("membership.json", &run.on_node("cat /var/lib/kubernetes/stead.json").stdout);
+    run.ok("down released-kube");
+    run.finish("json-keys-kubernetes");
+}
+
+#[stead_test(vm)]
+fn json_keys_of_bare_metal_only_grow() {
+    let file = "image: base\nengine: none\nnodes: [{name: one, mac: '52:54:00:00:00:01'}]\n";
+    let mut run = Scenario::new(&["base"], "released-rack", file);
+    let server = Server::start(&run.world, run.command("serve cluster.yaml --listen 127.0.0.1:0"));
+    let served = run.world.state.join("metal/clusters/released-rack/served.json");
+    eventually("the server has loaded the cluster", || served.exists());
+    drop(server);
+    run.json("ls --json");
+    for (name, path) in [
+        ("cluster.metal.json", "cluster.json"),
+        ("node-spec.metal.json", "nodes/one/spec/node.json"),
+        ("metal-boot.json", "nodes/one/boot.json"),
+        ("metal-served.json", "served.json"),
+    ] {
+        run.save_fixture_file(name, &format!("metal/clusters/released-rack/{path}"));
+    }
+    run.finish("json-keys-metal");
 }

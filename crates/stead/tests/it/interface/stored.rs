@@ -24,6 +24,9 @@ fn state_of_clusters_opens() {
     assert_opens::<stead_agent::Identity>("identity.");
     assert_opens::<stead_network::HostNetworkSpec>("network-spec.");
     assert_opens::<stead_network::NetworkState>("network-state.");
+    assert_opens::<stead_network::faults::Schedule>("network-faults.");
+    assert_opens::<stead_network::faults::WiresState>("network-wires.");
+    assert_opens::<stead_cluster::snapshot::Snapshot>("cluster-snapshot.");
     assert_opens::<stead_machine::NodeMachine>("node-machine.");
     assert_opens::<stead_machine::MachineState>("node-state.");
     assert_opens::<stead_model::NodeSpec>("node-spec.");
@@ -92,11 +95,11 @@ fn contents(directory: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
 #[stead_test(host)]
 fn a_cluster_of_a_newer_release_is_refused_and_not_changed() {
     let files = [
-        ("cluster.", "cluster.json"),
-        ("identity.", "pki/operator.json"),
-        ("network-spec.", "network/network.json"),
-        ("node-machine.", "nodes/node1/machine.json"),
-        ("node-spec.", "nodes/node1/spec/node.json"),
+        ("cluster.json", "cluster.json"),
+        ("identity.json", "pki/operator.json"),
+        ("network-spec.json", "network/network.json"),
+        ("node-machine.json", "nodes/node1/machine.json"),
+        ("node-spec.json", "nodes/node1/spec/node.json"),
     ];
     for (newer, _) in files {
         for (key, value) in [("schema", 99), ("added_later", 1)] {

@@ -166,7 +166,7 @@ fn a_disk_boots_and_falls_back_from_a_broken_image() {
 }
 
 /// A running `stead serve`, killed on drop.
-struct Server {
+pub struct Server {
     child: Child,
     port: u16,
     events_file: PathBuf,
@@ -175,7 +175,7 @@ struct Server {
 }
 
 impl Server {
-    fn start(w: &World, mut serve: Command) -> Self {
+    pub fn start(w: &World, mut serve: Command) -> Self {
         let events_file = w.state.join("told");
         let mut child =
             serve.stdout(File::create(&events_file).unwrap()).stderr(Stdio::piped()).spawn().unwrap();
