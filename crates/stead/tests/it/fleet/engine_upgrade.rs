@@ -3,7 +3,7 @@
 
 use crate::{
     common::{CommandOutput, eventually},
-    fleet::{DISKS, Fleet},
+    fleet::{DISKS, Fleet, PROJECT},
 };
 use serde_json::Value;
 use std::{
@@ -99,14 +99,15 @@ pub fn upgrade_to_next_version(f: &Fleet) {
 
 /// Asserts that the three instances have their original members and power states.
 fn assert_intact(f: &Fleet) {
-    // A member that missed a heartbeat during a restart is briefly offline.
-    f.await_members();
-    eventually("the running instances have started again", || {
-        f.instances().iter().filter(|i| i.status == "Running").count() == 2
-    });
-    f.assert_runs_on("web", "node2");
-    f.assert_runs_on("db", "node3");
-    assert_eq!(f.places(&["c9"]), ["node1"]);
+    // After a restart, a member can miss a heartbeat and go offline again even though it was already online.
+    for (name, member, status) in
+        [("web", "node2", "Running"), ("db", "node3", "Running"), ("c9", "node1", "Stopped")]
+    {
+        eventually(&format!("{name} is {status} on {member}"), || {
+            let instance = f.runtime.block_on(f.client.instance(PROJECT, name));
+            instance.is_ok_and(|found| found.value.location == member && found.value.status == status)
+        });
+    }
     f.assert_clean();
 }
 
