@@ -31,15 +31,17 @@ pub(crate) fn applies_to(engine: EngineKind) -> bool {
 
 /// Waits until the members behind `agents` reach those in `statuses` that have rebooted. Returns silently on timeout.
 pub(crate) async fn wait(agents: &[&Client], statuses: &[NodeStatus], engine: EngineKind) {
-    let facts = engine.facts().filter(|_| applies_to(engine));
-    let Some(client) = facts.and_then(|facts| facts.client_token.first()) else { return };
+    let Some(facts) = engine.facts().filter(|_| applies_to(engine)) else { return };
+    let (Some(client), Some(first)) = (facts.client_token.first(), agents.first()) else { return };
     // A node that has initialised or joined the cluster since it booted has engine events in its timeline. Such a node
     // is already connected to its peers.
     let has_rebooted = |status: &&NodeStatus| {
         Duration::from_millis(status.uptime_ms) < TIMEOUT * 2
             && !status.timeline.iter().any(|event| event.kind == EventKind::Engine)
     };
-    let pairs = statuses.iter().filter(has_rebooted).take(MAX_MEMBERS).flat_map(|to| {
+    let rebooted: Vec<&NodeStatus> = statuses.iter().filter(has_rebooted).collect();
+    heartbeat::renew(&rebooted, first, facts).await;
+    let pairs = rebooted.iter().take(MAX_MEMBERS).flat_map(|to| {
         agents
             .iter()
             .take(MAX_MEMBERS)
@@ -53,7 +55,6 @@ pub(crate) async fn wait(agents: &[&Client], statuses: &[NodeStatus], engine: En
             tokio::time::sleep(POLL_INTERVAL).await;
         }
     });
-    let Some(first) = agents.first() else { return };
     let _ = heartbeat::hasten(tokio::time::timeout(TIMEOUT, join_all(waits)), first, engine, HEARTBEAT_DELAY)
         .await;
 }

@@ -4,12 +4,16 @@
 //! have no request for a heartbeat, but send one to all members whenever a member's roles change (`NotifyHeartbeat`).
 //! This module therefore gives one member the `event-hub` role and removes it again.
 
-use super::remote;
+use super::{database, remote};
+use crate::plan::health;
 use futures_util::FutureExt as _;
 use std::{pin::pin, time::Duration};
 use stead_agent::Client;
 use stead_incus::types::Member;
-use stead_model::{EngineKind, agent::NodeStatus};
+use stead_model::{
+    EngineFacts, EngineKind,
+    agent::{EngineState, NodeStatus},
+};
 use tokio::time::timeout;
 
 const HUB: &str = "event-hub";
@@ -28,6 +32,21 @@ pub(crate) fn is_missing(status: &NodeStatus) -> bool {
         .as_ref()
         .and_then(|engine| engine.detail.as_ref())
         .is_some_and(|text| text.starts_with("No heartbeat for"))
+}
+
+/// Records a heartbeat for each of the `restarted` members that is online. Failures are ignored.
+///
+/// A member that missed a heartbeat while it was down still counts as online until its last one expires. That can be
+/// seconds after the restart, and before the leader records the next. Requested heartbeats are not recorded.
+pub(super) async fn renew(restarted: &[&NodeStatus], agent: &Client, engine: &EngineFacts) {
+    let online = restarted.iter().filter(|status| health::engine_state(status) == Some(EngineState::Online));
+    // Node names contain no quotes.
+    let names: Vec<String> = online.map(|status| format!("'{}'", status.name)).collect();
+    if !names.is_empty() {
+        let update =
+            format!("UPDATE nodes SET heartbeat=CURRENT_TIMESTAMP WHERE name IN ({})", names.join(","));
+        let _ = database::sql(agent, engine, &update).await;
+    }
 }
 
 /// Runs `wait` to its end, and meanwhile requests heartbeats through `agent`, first after `delay`. Failures are

@@ -4,6 +4,7 @@ pub(crate) mod backup_file;
 pub(crate) mod bare_metal;
 pub mod client_env;
 pub mod containers;
+pub(crate) mod database;
 pub mod dial;
 pub(crate) mod forwarding;
 pub(crate) mod heartbeat;

@@ -1,25 +1,19 @@
 //! Reads which instances and custom volumes the Incus or LXD database assigns to each member.
 //!
-//! The database is queried directly, because the API would contact the member itself, which may be down. Queries run
-//! the engine's client through `exec`, which every agent version supports.
+//! The database is queried directly, because the API would contact the member itself, which may be down.
 
 use crate::{
     ClusterError,
-    access::remote,
+    access::{database::sql, remote},
     plan::{Deletion, DeletionKind},
 };
 use serde_json::{Value, json};
-use std::{net::SocketAddr, time::Duration};
+use std::net::SocketAddr;
 use stead_agent::Client;
 use stead_model::{
     EngineFacts, NodeName,
     engine::{PARKED_SUFFIX, RECORD_TABLES, RECOVERY_DIRECTORY},
 };
-
-/// Query timeout. It is needed because the database never responds without quorum.
-const TIMEOUT: Duration = Duration::from_secs(30);
-/// Number of attempts and the delay between them, for when the database is locked or electing a leader.
-const RETRIES: (u32, Duration) = (10, Duration::from_millis(500));
 
 /// Lists the instances and custom volumes of each member. Volume type 2 means a custom volume in both Incus and LXD.
 /// Volumes in shared pools do not belong to any member.
@@ -115,24 +109,6 @@ pub(super) async fn park(
         sql(member, engine, &update).await?;
     }
     Ok(())
-}
-
-async fn sql(member: &Client, engine: &EngineFacts, query: &str) -> Result<Value, ClusterError> {
-    let body = json!({ "database": "global", "query": query }).to_string();
-    let client = engine.client_token.first().copied().unwrap_or_default();
-    let command = [client, "query", "--request", "POST", "--data", &body, "/internal/sql"];
-    let failed = |reason: &str| remote::command_error(member, &[client, "query", "/internal/sql"], reason);
-    let attempts = async {
-        for _ in 1..RETRIES.0 {
-            match remote::run(member, &command, "").await {
-                Ok(response) => return Ok(response),
-                Err(_) => tokio::time::sleep(RETRIES.1).await,
-            }
-        }
-        remote::run(member, &command, "").await
-    };
-    let response = tokio::time::timeout(TIMEOUT, attempts).await.map_err(|_| failed("timed out"))??;
-    serde_json::from_str(&response).map_err(|e| failed(&e.to_string()))
 }
 
 #[cfg(test)]

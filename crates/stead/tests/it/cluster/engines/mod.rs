@@ -449,7 +449,18 @@ fn check_reconnection(cluster: &str, image: &str, client: &str) {
         }
         assert_eq!(count_hubs(&w, cluster, client), 0);
     };
+    let sql = |query: &str| {
+        let body = serde_json::json!({ "database": "global", "query": query }).to_string();
+        let response =
+            w.exec(cluster, "node1", &[client, "query", "-X", "POST", "-d", &body, "/internal/sql"]);
+        serde_json::from_str::<Value>(&response).unwrap()["Results"][0]["rows"].clone()
+    };
+    // As if node3 had missed heartbeats. Without a new one, it would go offline after its restart.
+    sql("UPDATE nodes SET heartbeat=datetime('now', '-50 minutes') WHERE name='node3'");
     w.ok(&["reboot", cluster, "node3"]);
+    let expiring =
+        sql("SELECT count(*) FROM nodes WHERE datetime(heartbeat) < datetime('now', '-40 minutes')");
+    assert_eq!(expiring[0][0], 0, "the restarted member's heartbeat must be renewed");
     assert_connected();
     w.ok(&["down", cluster, "--keep-disks"]);
     w.ok(&["up", &file]);
