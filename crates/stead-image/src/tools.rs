@@ -15,7 +15,7 @@ use std::{
     time::Duration,
 };
 use stead_model::Digest;
-use stead_os::{Output, Program};
+use stead_os::{Output, Program, command::ignores_ctrl_c};
 
 /// An external program and the Debian package that provides it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -136,7 +136,7 @@ impl Canceller {
         read: impl FnOnce(ChildStdout) -> Result<()>,
         each: impl FnMut(&str) + Send,
     ) -> Result<(ExitStatus, Vec<u8>)> {
-        self.run_with_death_signal(Signal::INT, program, read, each)
+        self.run_with_death_signal(interrupt_signal(), program, read, each)
     }
 
     /// Like [`Canceller::run`], but sends the signal `end` to the program if this process dies. This is needed for
@@ -178,12 +178,17 @@ impl Canceller {
     }
 }
 
-/// Sends SIGINT to a process and all its descendants. The descendants are included because an interrupted `go` command
+/// Returns SIGINT, or SIGTERM if the programs that this process starts ignore SIGINT.
+fn interrupt_signal() -> Signal {
+    if ignores_ctrl_c() { Signal::TERM } else { Signal::INT }
+}
+
+/// Interrupts a process and all its descendants. The descendants are included because an interrupted `go` command
 /// still waits for its compilers.
 ///
 /// The processes stay in Stead's process group, so that Ctrl-C in a terminal reaches them directly.
 fn interrupt(pid: Pid) {
-    let _ = kill_process(pid, Signal::INT);
+    let _ = kill_process(pid, interrupt_signal());
     let tasks = std::fs::read_dir(format!("/proc/{}/task", pid.as_raw_nonzero())).into_iter().flatten();
     for task in tasks.flatten() {
         let children = std::fs::read_to_string(task.path().join("children")).unwrap_or_default();
@@ -192,9 +197,9 @@ fn interrupt(pid: Pid) {
     }
 }
 
-/// Sends SIGINT to the program if the thread that started it exits first, for example when this process dies.
+/// Interrupts the program if the thread that started it exits first, for example when this process dies.
 fn interrupt_on_parent_death(command: &mut Command) {
-    signal_on_parent_death(Signal::INT, command);
+    signal_on_parent_death(interrupt_signal(), command);
 }
 
 /// Sets the signal that the program receives when the thread that started it exits.
@@ -259,15 +264,25 @@ mod tests {
         let sleeps = sh("echo up >&2; exec sleep 600");
         let canceller = Canceller::default();
         let (status, stderr_tail) = canceller.run(&sleeps, |_| Ok(()), |_| canceller.cancel()).unwrap();
-        assert_eq!((status.signal(), &stderr_tail[..]), (Some(Signal::INT.as_raw()), &b"up\n"[..]));
+        let signal = Some(interrupt_signal().as_raw());
+        assert_eq!((status.signal(), &stderr_tail[..]), (signal, &b"up\n"[..]));
         let (status, _) = canceller.run(&sleeps, |_| Ok(()), |_| ()).unwrap();
-        assert_eq!(status.signal(), Some(Signal::INT.as_raw()));
+        assert_eq!(status.signal(), signal);
 
         // This program waits for its children, as Go does for its compilers.
-        let waits = sh("trap : INT; sh -c 'echo up >&2; exec sleep 600'; exit 3");
+        let waits = sh("trap : INT TERM; sh -c 'echo up >&2; exec sleep 600'; exit 3");
         let canceller = Canceller::default();
         let (status, _) = canceller.run(&waits, |_| Ok(()), |_| canceller.cancel()).unwrap();
         assert_eq!(status.code(), Some(3));
+    }
+
+    /// Repeats the previous test in a process that ignores SIGINT.
+    #[test]
+    fn cancel_works_in_a_background_job() {
+        let mut job = Command::new("sh");
+        job.args(["-c", r#""$0" cancel_interrupts_running_and_later_programs & wait $!"#]);
+        let output = job.arg(std::env::current_exe().unwrap()).output().unwrap();
+        assert!(String::from_utf8_lossy(&output.stdout).contains("ok. 1 passed"), "{output:?}");
     }
 
     #[test]

@@ -39,6 +39,17 @@ pub fn share_ctrl_c(command: &mut Command) {
     }
 }
 
+/// Returns whether this process ignores SIGINT, as a background job of a shell script does. Its children inherit that.
+pub fn ignores_ctrl_c() -> bool {
+    // SAFETY: all zeros is a valid `sigaction`. Without a new action, the call only writes the current one to it.
+    #[allow(unsafe_code)]
+    unsafe {
+        let mut current: libc::sigaction = std::mem::zeroed();
+        libc::sigaction(libc::SIGINT, std::ptr::null(), &raw mut current);
+        current.sa_sigaction == libc::SIG_IGN
+    }
+}
+
 /// The search path for programs. It includes the sbin directories, which a user's `PATH` often lacks.
 pub const PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
 
