@@ -449,13 +449,15 @@ fn check_reconnection(cluster: &str, image: &str, client: &str) {
         }
         assert_eq!(count_hubs(&w, cluster, client), 0);
     };
+    w.ok(&["reboot", cluster, "node3"]);
+    assert_connected();
     let sql = |query: &str| {
         let body = serde_json::json!({ "database": "global", "query": query }).to_string();
         let response =
             w.exec(cluster, "node1", &[client, "query", "-X", "POST", "-d", &body, "/internal/sql"]);
         serde_json::from_str::<Value>(&response).unwrap()["Results"][0]["rows"].clone()
     };
-    // As if node3 had missed heartbeats. Without a new one, it would go offline after its restart.
+    // As if node3 had missed heartbeats. The first reboot ended the leader's round, so it records no new one.
     sql("UPDATE nodes SET heartbeat=datetime('now', '-50 minutes') WHERE name='node3'");
     w.ok(&["reboot", cluster, "node3"]);
     let expiring =
