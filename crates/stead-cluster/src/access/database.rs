@@ -14,7 +14,7 @@ const TIMEOUT: Duration = Duration::from_secs(30);
 /// Number of attempts and the delay between them, for when the database is locked or electing a leader.
 const RETRIES: (u32, Duration) = (10, Duration::from_millis(500));
 
-/// Runs one statement through an online member, and returns the engine's response.
+/// Runs one statement through a member, and returns the engine's response.
 pub(crate) async fn sql(member: &Client, engine: &EngineFacts, query: &str) -> Result<Value, ClusterError> {
     let body = json!({ "database": "global", "query": query }).to_string();
     let client = engine.client_token.first().copied().unwrap_or_default();

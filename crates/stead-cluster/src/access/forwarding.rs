@@ -12,6 +12,7 @@ use stead_model::{
     EngineKind,
     agent::{EventKind, NodeStatus},
 };
+use tokio::time::timeout;
 
 /// Maximum number of members to check. This limits the number of requests in a large cluster.
 const MAX_MEMBERS: usize = 5;
@@ -40,7 +41,10 @@ pub(crate) async fn wait(agents: &[&Client], statuses: &[NodeStatus], engine: En
             && !status.timeline.iter().any(|event| event.kind == EventKind::Engine)
     };
     let rebooted: Vec<&NodeStatus> = statuses.iter().filter(has_rebooted).collect();
-    heartbeat::renew(&rebooted, first, facts).await;
+    let renewals = agents
+        .iter()
+        .filter(|agent| rebooted.iter().any(|status| status.name == *agent.node()))
+        .map(|agent| heartbeat::renew(agent, facts));
     let pairs = rebooted.iter().take(MAX_MEMBERS).flat_map(|to| {
         agents
             .iter()
@@ -55,6 +59,6 @@ pub(crate) async fn wait(agents: &[&Client], statuses: &[NodeStatus], engine: En
             tokio::time::sleep(POLL_INTERVAL).await;
         }
     });
-    let _ = heartbeat::hasten(tokio::time::timeout(TIMEOUT, join_all(waits)), first, engine, HEARTBEAT_DELAY)
-        .await;
+    let connected = heartbeat::hasten(timeout(TIMEOUT, join_all(waits)), first, engine, HEARTBEAT_DELAY);
+    let _ = tokio::join!(connected, timeout(TIMEOUT, join_all(renewals)));
 }

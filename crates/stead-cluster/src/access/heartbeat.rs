@@ -5,15 +5,11 @@
 //! This module therefore gives one member the `event-hub` role and removes it again.
 
 use super::{database, remote};
-use crate::plan::health;
 use futures_util::FutureExt as _;
 use std::{pin::pin, time::Duration};
 use stead_agent::Client;
 use stead_incus::types::Member;
-use stead_model::{
-    EngineFacts, EngineKind,
-    agent::{EngineState, NodeStatus},
-};
+use stead_model::{EngineFacts, EngineKind, agent::NodeStatus};
 use tokio::time::timeout;
 
 const HUB: &str = "event-hub";
@@ -34,18 +30,15 @@ pub(crate) fn is_missing(status: &NodeStatus) -> bool {
         .is_some_and(|text| text.starts_with("No heartbeat for"))
 }
 
-/// Records a heartbeat for each of the `restarted` members that is online. Failures are ignored.
+/// Lets a restarted member record its own heartbeat, and retries until it reaches the database.
 ///
 /// A member that missed a heartbeat while it was down still counts as online until its last one expires. That can be
 /// seconds after the restart, and before the leader records the next. Requested heartbeats are not recorded.
-pub(super) async fn renew(restarted: &[&NodeStatus], agent: &Client, engine: &EngineFacts) {
-    let online = restarted.iter().filter(|status| health::engine_state(status) == Some(EngineState::Online));
+pub(super) async fn renew(member: &Client, engine: &EngineFacts) {
     // Node names contain no quotes.
-    let names: Vec<String> = online.map(|status| format!("'{}'", status.name)).collect();
-    if !names.is_empty() {
-        let update =
-            format!("UPDATE nodes SET heartbeat=CURRENT_TIMESTAMP WHERE name IN ({})", names.join(","));
-        let _ = database::sql(agent, engine, &update).await;
+    let update = format!("UPDATE nodes SET heartbeat=CURRENT_TIMESTAMP WHERE name='{}'", member.node());
+    while database::sql(member, engine, &update).await.is_err() {
+        tokio::time::sleep(RETRY_INTERVAL).await;
     }
 }
 

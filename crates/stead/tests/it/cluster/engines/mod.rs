@@ -458,12 +458,14 @@ fn check_reconnection(cluster: &str, image: &str, client: &str) {
         serde_json::from_str::<Value>(&response).unwrap()["Results"][0]["rows"].clone()
     };
     // As if node3 had missed heartbeats. The first reboot ended the leader's round, so it records no new one.
-    sql("UPDATE nodes SET heartbeat=datetime('now', '-50 minutes') WHERE name='node3'");
-    w.ok(&["reboot", cluster, "node3"]);
-    let expiring =
-        sql("SELECT count(*) FROM nodes WHERE datetime(heartbeat) < datetime('now', '-40 minutes')");
-    assert_eq!(expiring[0][0], 0, "the restarted member's heartbeat must be renewed");
-    assert_connected();
+    for restart in ["reboot", "reset"] {
+        sql("UPDATE nodes SET heartbeat=datetime('now', '-50 minutes') WHERE name='node3'");
+        w.ok(&[restart, cluster, "node3"]);
+        let expiring =
+            sql("SELECT count(*) FROM nodes WHERE datetime(heartbeat) < datetime('now', '-40 minutes')");
+        assert_eq!(expiring[0][0], 0, "{restart} must renew the member's heartbeat");
+        assert_connected();
+    }
     w.ok(&["down", cluster, "--keep-disks"]);
     w.ok(&["up", &file]);
     assert_connected();
