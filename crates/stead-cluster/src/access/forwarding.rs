@@ -30,7 +30,8 @@ pub(crate) fn applies_to(engine: EngineKind) -> bool {
     state_disk::has_pools(engine)
 }
 
-/// Waits until the members behind `agents` reach those in `statuses` that have rebooted. Returns silently on timeout.
+/// Waits until the members behind `agents` reach those in `statuses` that have rebooted, and
+/// [renews their heartbeats](heartbeat::renew) so that they stay reachable. Returns silently on timeout.
 pub(crate) async fn wait(agents: &[&Client], statuses: &[NodeStatus], engine: EngineKind) {
     let Some(facts) = engine.facts().filter(|_| applies_to(engine)) else { return };
     let (Some(client), Some(first)) = (facts.client_token.first(), agents.first()) else { return };
@@ -60,5 +61,5 @@ pub(crate) async fn wait(agents: &[&Client], statuses: &[NodeStatus], engine: En
         }
     });
     let connected = heartbeat::hasten(timeout(TIMEOUT, join_all(waits)), first, engine, HEARTBEAT_DELAY);
-    let _ = tokio::join!(connected, timeout(TIMEOUT, join_all(renewals)));
+    let _ = tokio::join!(connected, join_all(renewals));
 }

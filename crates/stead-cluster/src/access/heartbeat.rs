@@ -30,16 +30,19 @@ pub(crate) fn is_missing(status: &NodeStatus) -> bool {
         .is_some_and(|text| text.starts_with("No heartbeat for"))
 }
 
-/// Lets a restarted member record its own heartbeat, and retries until it reaches the database.
+/// Lets a restarted member record its own heartbeat, and retries for up to [`REQUEST_TIMEOUT`] while its daemon starts.
 ///
 /// A member that missed a heartbeat while it was down still counts as online until its last one expires. That can be
 /// seconds after the restart, and before the leader records the next. Requested heartbeats are not recorded.
 pub(super) async fn renew(member: &Client, engine: &EngineFacts) {
     // Node names contain no quotes.
     let update = format!("UPDATE nodes SET heartbeat=CURRENT_TIMESTAMP WHERE name='{}'", member.node());
-    while database::sql(member, engine, &update).await.is_err() {
-        tokio::time::sleep(RETRY_INTERVAL).await;
-    }
+    let attempts = async {
+        while database::sql(member, engine, &update).await.is_err() {
+            tokio::time::sleep(RETRY_INTERVAL).await;
+        }
+    };
+    let _ = timeout(REQUEST_TIMEOUT, attempts).await;
 }
 
 /// Runs `wait` to its end, and meanwhile requests heartbeats through `agent`, first after `delay`. Failures are
