@@ -193,7 +193,7 @@ pub(crate) async fn finish_pending_stops(layout: &Layout) -> Result<(), ClusterE
     machines::finish_stops(layout).await
 }
 
-/// Shuts down all machines cleanly. Workloads are stopped first, because a member may need the other members to be
+/// Shuts down these nodes cleanly. Workloads are stopped first, because a member may need the other members to be
 /// running in order to stop its workloads.
 pub(crate) async fn stop_cleanly(layout: &Layout, nodes: &[NodeName]) -> Vec<Result<(), ClusterError>> {
     let agents: Vec<Option<Client>> = nodes.iter().map(|node| remote::running_agent(layout, node)).collect();

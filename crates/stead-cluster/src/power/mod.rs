@@ -51,6 +51,10 @@ pub async fn switch(
     let nodes = nodes.collect::<Result<BTreeSet<_>, _>>()?;
     let (layout, _lock) = lock_running(host, cluster)?;
     down::finish_pending_stops(&layout).await?;
+    let running = nodes.iter().filter(|node| supervise::observe(&layout.node(node)).is_some());
+    if power == Power::Off(StopMode::Clean) && running.count() > 1 {
+        return stop_together(&layout, &Vec::from_iter(nodes), events).await;
+    }
     // Place all nodes together, so that they are spread across the members of a remote.
     let will_start = |machine: &NodeMachine| match power {
         Power::Off(_) => false,
@@ -104,6 +108,16 @@ fn lock_running(host: &Host, cluster: &ClusterName) -> Result<(Layout, Lock), Cl
     }
 }
 
+/// Stops nodes that may take the quorum with them, which their instances need in order to stop.
+async fn stop_together(layout: &Layout, nodes: &[NodeName], events: &Events) -> Result<(), ClusterError> {
+    nodes.iter().for_each(|node| events.node(node, "stopping", ""));
+    let stopped = nodes.iter().zip(down::stop_cleanly(layout, nodes).await).map(|(node, result)| async {
+        result?;
+        finish_stop(layout, node, events).await
+    });
+    ClusterError::all(join_all(stopped).await.into_iter().filter_map(Result::err).collect())
+}
+
 async fn stop(layout: &Layout, node: &NodeName, mode: StopMode, events: &Events) -> Result<(), ClusterError> {
     let dir = layout.node(node);
     events.node(node, "stopping", "");
@@ -114,8 +128,12 @@ async fn stop(layout: &Layout, node: &NodeName, mode: StopMode, events: &Events)
         },
         StopMode::Kill => machines::kill(&dir, node).await?,
     }
+    finish_stop(layout, node, events).await
+}
+
+async fn finish_stop(layout: &Layout, node: &NodeName, events: &Events) -> Result<(), ClusterError> {
     // A machine on a remote keeps running if its supervisor was killed or disconnected.
-    machines::clean_up(&dir, node).await?;
+    machines::clean_up(&layout.node(node), node).await?;
     events.node(node, "stopped", "");
     Ok(())
 }

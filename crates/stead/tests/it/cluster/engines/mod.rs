@@ -314,12 +314,20 @@ fn an_instance_outlives_the_reboot_of_its_node() {
     };
     let both_run = || states() == ["Running", "Running"];
     // All members stop together without killing any instance.
-    w.ok(&["down", "t-keep", "--keep-disks"]);
-    let console = fs::read_to_string(w.state.join("clusters/t-keep/nodes/node2/console.log")).unwrap();
-    let last = |event| console.rfind(event).unwrap();
-    assert!(last("service incusd stopped") < last("shutting down"), "the daemon must stop first: {console}");
-    w.ok(&["up", &file]);
-    eventually("both instances are running again", both_run);
+    for (stop, start) in [
+        (&["down", "t-keep", "--keep-disks"][..], &["up", &file][..]),
+        (&["stop", "t-keep", "node1", "node2"], &["start", "t-keep", "node1", "node2"]),
+    ] {
+        w.ok(stop);
+        let console = fs::read_to_string(w.state.join("clusters/t-keep/nodes/node2/console.log")).unwrap();
+        let last = |event| console.rfind(event).unwrap();
+        assert!(
+            last("service incusd stopped") < last("shutting down"),
+            "{stop:?} must stop the daemon first: {console}"
+        );
+        w.ok(start);
+        eventually("both instances are running again", both_run);
+    }
     // Kill `down` after it has stopped one instance. `up` finishes the shutdown and restarts both instances.
     let mut down = w.command(&["down", "t-keep", "--keep-disks"]).stderr(Stdio::null()).spawn().unwrap();
     while both_run() && down.try_wait().unwrap().is_none() {}
