@@ -3,7 +3,14 @@
 //! The variable lets quickly compiled tests run the release binaries. Compiling the tests in the release profile would
 //! repeat link-time optimisation for each of them.
 
-use std::{env, path::PathBuf, sync::LazyLock};
+use std::{
+    env,
+    path::{Path, PathBuf},
+    sync::LazyLock,
+};
+
+/// The environment variable that names the directory of the binaries.
+pub const DIR_VARIABLE: &str = "STEAD_TEST_BINARIES";
 
 /// Returns the path of `stead`.
 pub fn stead() -> &'static str {
@@ -18,12 +25,17 @@ pub fn stead_node() -> &'static str {
     &PATH
 }
 
-fn find(name: &str) -> String {
-    let path = match env::var_os("STEAD_TEST_BINARIES") {
+/// Returns where the test executable `test` looks for the binary `name`.
+pub fn path_for(test: &Path, name: &str) -> PathBuf {
+    match env::var_os(DIR_VARIABLE) {
         Some(dir) => PathBuf::from(dir).join(name),
-        None => env::current_exe().unwrap().parent().unwrap().with_file_name(name),
-    };
-    assert!(path.is_absolute(), "STEAD_TEST_BINARIES must be an absolute path");
+        None => test.parent().unwrap().with_file_name(name),
+    }
+}
+
+fn find(name: &str) -> String {
+    let path = path_for(&env::current_exe().unwrap(), name);
+    assert!(path.is_absolute(), "{DIR_VARIABLE} must be an absolute path");
     assert!(path.exists(), "{} not found: run the tests with `cargo xtask test`", path.display());
     path.into_os_string().into_string().unwrap()
 }

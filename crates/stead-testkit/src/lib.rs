@@ -7,6 +7,7 @@
 //! - [`firecracker`]: a fake Firecracker that needs no KVM.
 //! - [`counters`]: fake kernel counters for instances.
 //! - [`host`]: programs, disks and checks for leftovers on the host.
+//! - [`state_dirs`]: the state directories of tests, and their removal after a kill.
 //! - [`wait`], [`kill`] and [`parts`]: polling, simulated kills and multi-part tests.
 //! - [`random`] and [`twins`]: generated cases, and the comparison of two moves.
 //! - [`root`]: a minimal Debian system in which to install the packages.
@@ -31,6 +32,7 @@ pub mod random;
 pub mod released;
 pub mod root;
 pub mod skip;
+pub mod state_dirs;
 pub mod twins;
 pub mod wait;
 

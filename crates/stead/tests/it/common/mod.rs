@@ -10,20 +10,14 @@ use std::{
     mem::ManuallyDrop,
     path::{Path, PathBuf},
     process::{Command, Output, Stdio},
-    sync::atomic::{AtomicU32, Ordering},
 };
 pub use stead_testkit::wait::eventually;
 use stead_testkit::{
     binaries,
     host::{assert_gone, traces_matching},
     skip::require_images,
+    state_dirs,
 };
-
-/// The parent of the tests' state directories. The path is fixed, so that the check for leftovers finds the clusters of
-/// failed tests.
-const TESTS: &str = "/var/lib/stead/tests";
-
-static COUNT: AtomicU32 = AtomicU32::new(0);
 
 /// A test environment: a private state directory that shares the host's image store.
 pub struct World {
@@ -43,12 +37,7 @@ impl World {
     pub fn new(images: &[&str]) -> Self {
         let store = require_images(images);
         sweep();
-        let state = Path::new(TESTS).join(format!(
-            "{}-{}",
-            std::process::id(),
-            COUNT.fetch_add(1, Ordering::Relaxed)
-        ));
-        fs::create_dir_all(&state).unwrap();
+        let state = state_dirs::create();
         std::os::unix::fs::symlink(&store, state.join("images")).unwrap();
         Self { state }
     }
@@ -154,39 +143,16 @@ impl World {
         self.assert_nothing_left(cluster);
     }
 
-    /// Removes all clusters and machines and returns any errors. On error the state directory is kept, because it is
-    /// the only way to find the supervisors.
+    /// Removes all clusters and machines, after printing their logs if `dump` is set. Returns any errors.
     fn teardown(&self, dump: bool) -> Vec<String> {
-        let mut errors = Vec::new();
-        for cluster in fs::read_dir(self.state.join("clusters")).into_iter().flatten().flatten() {
-            let name = cluster.file_name().to_string_lossy().into_owned();
-            if name.starts_with('.') {
-                continue;
-            }
-            if dump {
-                self.dump_diagnostics(&name);
-            }
-            let said = self.stead(&["down", &name]);
-            if said.code != 0 {
-                errors.push(format!("cannot take down cluster {name}: {}", said.stderr));
+        let stead = Path::new(binaries::stead());
+        if dump {
+            state_dirs::clusters(&self.state).iter().for_each(|cluster| self.dump_diagnostics(cluster));
+            for name in state_dirs::machines(stead, &self.state) {
+                println!("--- machine {name}\n{}", self.stead(&["machine", "console", &name]).stdout);
             }
         }
-        let machines: Value =
-            serde_json::from_str(&self.stead(&["machine", "ls", "--json"]).stdout).unwrap_or_default();
-        for name in machines.as_array().into_iter().flatten().filter_map(|m| m["name"].as_str()) {
-            if dump {
-                println!("--- machine {name}\n{}", self.stead(&["machine", "console", name]).stdout);
-            }
-            let said = self.stead(&["machine", "rm", "--force", name]);
-            // A machine removes itself when its command exits, so it may already be gone.
-            if said.code != 0 && !said.stderr.contains("not found") {
-                errors.push(format!("cannot remove machine {name}: {}", said.stderr));
-            }
-        }
-        if errors.is_empty() {
-            let _ = fs::remove_dir_all(&self.state);
-        }
-        errors
+        state_dirs::remove(stead, &self.state)
     }
 
     /// Asserts that the cluster has left nothing on the host.
@@ -211,18 +177,9 @@ impl Drop for World {
 /// Tears down the clusters of tests that were killed, for example by a timeout. Their machines would slow down all
 /// later tests.
 fn sweep() {
-    for world in fs::read_dir(TESTS).into_iter().flatten().flatten() {
-        let name = world.file_name().into_string().unwrap_or_default();
-        let test = name.split_once('-').and_then(|(pid, _)| pid.parse::<u32>().ok());
-        if test.is_none_or(|pid| Path::new("/proc").join(pid.to_string()).exists()) {
-            continue;
-        }
-        // Another test may already be cleaning up this directory.
-        let Ok(lock) = fs::File::open(world.path()) else { continue };
-        if lock.try_lock().is_ok() {
-            let world = ManuallyDrop::new(World { state: world.path() });
-            println!("cleaned up {name}, left by a killed test: {:?}", world.teardown(true));
-        }
+    for (state, _lock) in state_dirs::abandoned() {
+        let world = ManuallyDrop::new(World { state });
+        println!("cleaned up {}, left by a killed test: {:?}", world.state.display(), world.teardown(true));
     }
 }
 
