@@ -64,10 +64,10 @@ test-fast: ## the tests that need no root, including the command-line snapshots
 	@$(CARGO) build --locked --profile ci -p stead -p xtask
 	@$(CI_XTASK) test --profile ci --run fast
 
-test-long: ## all other tests, with many more injected faults, on release binaries (root; takes hours)
+test-long: ## all other tests, with many more injected faults, on release binaries (root; takes hours); ONLY=name; RESUME=1
 	@tools/test.sh long
 
-test-hosts: ## the .deb on an emulated host with systemd, AppArmor and KVM (root; two hours without arm64 and the chart); DIRECT=1 uses this machine; ONLY=name
+test-hosts: ## the .deb on an emulated host with systemd, AppArmor and KVM (root; takes hours); DIRECT=1 uses this machine; ONLY=name; RESUME=1
 	@tools/test-hosts.sh $(ONLY)
 
 test-placement: ## the placement scriptlet in an interpreter of its language (two minutes to build)

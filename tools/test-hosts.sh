@@ -8,6 +8,8 @@ usage() {
 usage: tools/test-hosts.sh [FILTER...]    build, prepare the hosts, run the matching tests, and stop the hosts
        tools/test-hosts.sh prepare ARCH   only install build/ (or build/arm64/) on the host of ARCH, and leave it running
 
+RESUME=1 continues an interrupted run of the same commit.
+
 DIRECT=1 tests this machine instead of the reference host. It installs the package here, and removes all clusters and
 machines after each test, so it refuses to start if any exist. STEAD_TEST_USER names the ordinary user (default:
 $SUDO_USER).
@@ -135,4 +137,4 @@ else
   prepare_arm64
 fi
 "${CARGO_TARGET_DIR:-target}/$(rustc -vV | sed -n 's/^host: //p')/$PROFILE/xtask" test --profile "$PROFILE" --run hosts \
-  --out build/test-hosts "$@"
+  --out build/test-hosts ${RESUME:+--resume} "$@"

@@ -2,7 +2,8 @@
 # Everything that CI runs. Steps that use different resources run at the same time: building images is mostly dpkg on
 # one CPU, so the checks and the tests are compiled meanwhile. Logs, junit.xml and the steps' durations are kept in
 # build/test/. The last line is "N passed, N failed, N skipped" in total; if $STEAD_SUMMARY is set, it goes to that file
-# instead. With the argument `long`, runs the tests of `make test-long`.
+# instead. With the argument `long`, runs the tests of `make test-long`, and uses build/test-long/. ONLY selects tests by
+# name, and RESUME=1 continues an interrupted run.
 set -uo pipefail
 cd "$(dirname "$0")/.."
 export CARGO_TERM_COLOR=never
@@ -10,9 +11,9 @@ export CARGO_TERM_COLOR=never
 export STEAD_TEST_STORE=${STEAD_TEST_STORE:-/var/lib/stead/images}
 readonly run=${1:-standard} profile=ci compile_seconds=2400
 if [ "$run" = long ]; then
-  readonly test_seconds=57600
+  readonly test_seconds=57600 logs=build/test-long
 else
-  readonly test_seconds=3600
+  readonly test_seconds=3600 logs=build/test
 fi
 export PROFILE=$profile
 
@@ -34,17 +35,36 @@ fi
 state=cold
 [ -n "$(find "${CARGO_TARGET_DIR:-target}" -name 'libtokio-*.rlib' -print -quit 2>/dev/null)" ] && [ -e "$STEAD_TEST_STORE/images/base" ] && state=warm
 
-readonly logs=build/test
-rm -rf "$logs"
+[ -n "${RESUME-}" ] || rm -rf "$logs"
+rm -f "$logs"/{steps,counts,*.pid}
 mkdir -p "$logs"
 : >"$logs/notes"
 began=$SECONDS
+
+# `timeout` starts a process group of its own, which does not receive Ctrl-C, so `interrupt` needs its process ID.
+limited() { # NAME SECONDS COMMAND…
+  local file=$logs/$1.pid status
+  timeout --kill-after=120 "${@:2}" </dev/null &
+  echo $! >"$file"
+  wait $!
+  status=$?
+  rm -f "$file"
+  return "$status"
+}
+
+interrupt() {
+  trap '' INT TERM
+  cat "$logs"/*.pid 2>/dev/null | xargs --no-run-if-empty kill
+  wait
+  exit 130
+}
+trap interrupt INT TERM
 
 step() { # NAME SECONDS COMMAND…: runs it, with its output in NAME.log; its exit code is the command's
   local name=$1 limit=$2 started=$SECONDS status
   shift 2
   printf '\n==> %s\n' "$name"
-  timeout --kill-after=30 "$limit" "$@" </dev/null >"$logs/$name.log" 2>&1
+  limited "$name" "$limit" "$@" >"$logs/$name.log" 2>&1
   status=$?
   # In one write, because another step may write at the same time.
   printf '%s\n--- %s: %d s\n' "$(cat "$logs/$name.log")" "$name" $((SECONDS - started))
@@ -61,11 +81,13 @@ tests() { # NAME SECONDS ARGUMENTS…
   local name=$1 limit=$2 started=$SECONDS status
   shift 2
   printf '\n==> %s\n' "$name"
-  timeout --kill-after=30 "$limit" "$xtask" test --profile "$profile" --run "$run" ${CI:+--deny-skips} --out "$logs" "$@" </dev/null 2>&1 | tee "$logs/$name.log"
-  status=${PIPESTATUS[0]}
+  limited "$name" "$limit" "$xtask" test --profile "$profile" --run "$run" ${CI:+--deny-skips} ${RESUME:+--resume} \
+    --out "$logs" "$@" 2>&1 | tee "$logs/$name.log" &
+  wait $!
+  status=$?
   printf -- '--- %s: %d s\n' "$name" $((SECONDS - started))
   printf '%s %d %d\n' "$name" $((SECONDS - started)) "$status" >>"$logs/steps"
-  [ "$status" = 0 ] || [ -s "$logs/counts" ] || echo "FAIL $name: exit $status" >>"$logs/notes"
+  [ "$status" -le 1 ] && [ -s "$logs/counts" ] || echo "FAIL $name: exit $status" >>"$logs/notes"
   return "$status"
 }
 
@@ -113,7 +135,7 @@ images() {
 # Compiles Kubernetes at a low priority beside everything else. Go's caches, in the user's home, outlive the clone.
 kubernetes() { make --old-file=build images IMAGES=kubernetes-node; }
 # The two kernels take 14 and 40 CPU-minutes, and are rebuilt only when their source, options or compiler change.
-long_images() { make --old-file=build images IMAGES="pod-lxd base-minimal base-full"; }
+long_images() { make --old-file=build images IMAGES="${LONG_IMAGES-pod-lxd base-minimal base-full}"; }
 compile() {
   tools/lint.sh &&
     cargo test --locked --workspace --no-run --profile "$profile" &&
@@ -147,6 +169,7 @@ wait "$kubernetes"
 if [ "$run" = long ]; then
   step long-images 7200 bash -c long_images || finish
 fi
-tests tests "$test_seconds" --manifest-path Cargo.toml --manifest-path scriptlet/Cargo.toml
+read -ra filters <<<"${ONLY-}"
+tests tests "$test_seconds" --manifest-path Cargo.toml --manifest-path scriptlet/Cargo.toml "${filters[@]}"
 step leftovers 60 bash -c leftovers
 finish

@@ -5,6 +5,8 @@
 
 mod binaries;
 mod budget;
+mod execute;
+mod journal;
 mod process;
 mod report;
 mod schedule;
@@ -13,14 +15,19 @@ use anyhow::{Context, Result, bail};
 use binaries::Test;
 use budget::Budget;
 use clap::Args;
+use journal::{Entry, Journal, Subject};
 use process::{Outcome, Part};
-use schedule::{Limits, Queue};
-use std::{collections::BTreeMap, path::PathBuf, process::ExitCode, sync::Arc, time::Instant};
-use stead_testkit::needs::Run;
-use tokio::{
-    signal::unix::{SignalKind, signal},
-    task::JoinSet,
+use std::{
+    collections::BTreeMap,
+    path::{Path, PathBuf},
+    process::ExitCode,
+    sync::Arc,
+    time::Instant,
 };
+use stead_testkit::{binaries::DIR_VARIABLE, needs::Run};
+
+/// The exit code of a run that a signal stopped before its end.
+const INTERRUPTED: u8 = 130;
 
 /// Options of `cargo xtask test`.
 #[derive(Debug, Args)]
@@ -33,6 +40,9 @@ pub struct Options {
     /// Fail every skipped test whose reason is not allowed in CI.
     #[arg(long)]
     deny_skips: bool,
+    /// Continue the last run in --out, which must be of the same commit. Tests that passed or failed are not repeated.
+    #[arg(long, conflicts_with = "list")]
+    resume: bool,
     /// Profile to build the tests in.
     #[arg(long, default_value = "dev")]
     profile: String,
@@ -58,6 +68,12 @@ struct Planned {
     budget: Budget,
 }
 
+impl Planned {
+    fn output_file(&self, out: &Path) -> PathBuf {
+        out.join("output").join(format!("{}.log", self.test.full_name().replace("::", ".")))
+    }
+}
+
 /// A finished test.
 #[derive(Debug)]
 struct Ran {
@@ -68,6 +84,12 @@ struct Ran {
     output: PathBuf,
     /// The test's parts, each of which counts as a test.
     parts: Vec<Part>,
+}
+
+impl Ran {
+    fn new(plan: Arc<Planned>, Entry { seconds, outcome, parts, .. }: Entry, out: &Path) -> Self {
+        Self { output: plan.output_file(out), plan, seconds, outcome, parts }
+    }
 }
 
 /// Builds and runs the tests. The exit code is a failure if any test failed.
@@ -102,63 +124,45 @@ pub fn run(options: &Options) -> Result<ExitCode> {
     }
     std::fs::create_dir_all(options.out.join("output"))
         .with_context(|| format!("cannot create {}", options.out.display()))?;
+    let (mut journal, mut recorded) = open_journal(options)?;
+    let total = planned.len();
+    let (mut ran, mut pending) = (Vec::new(), Vec::new());
+    for plan in planned.into_iter().map(Arc::new) {
+        match recorded.remove(&plan.test.full_name()) {
+            Some(entry) => ran.push(Ran::new(plan, entry, &options.out)),
+            None => pending.push(plan),
+        }
+    }
+    if options.resume {
+        println!("test: resuming after {} of {total} tests", ran.len());
+    }
     let started = Instant::now();
-    let ran = tokio::runtime::Builder::new_current_thread()
-        .enable_all()
-        .build()?
-        .block_on(run_all(planned, options))?;
+    ran.extend(execute::run(&pending, options, &mut journal)?);
     report::write(&options.out, &ran)?;
     print!("{}", report::summary(&ran, started.elapsed().as_secs_f64()));
+    if ran.len() < total {
+        println!(
+            "interrupted after {} of {total} tests; to continue, add --resume, or RESUME=1 for make",
+            ran.len()
+        );
+        return Ok(INTERRUPTED.into());
+    }
     let [_, failed, _] = report::tally(&ran);
     Ok(if failed > 0 { ExitCode::FAILURE } else { ExitCode::SUCCESS })
 }
 
-/// Runs all tests, or stops early on SIGINT or SIGTERM.
-async fn run_all(planned: Vec<Planned>, options: &Options) -> Result<Vec<Ran>> {
-    let &Options { run, deny_skips, ref out, .. } = options;
-    let planned: Vec<Arc<Planned>> = planned.into_iter().map(Arc::new).collect();
-    let limits = Limits::here();
-    let total = planned.len();
-    println!("test: {total} tests, {} CPUs, {} MiB for engines", limits.cpus, limits.memory_mib);
-    let mut queue = Queue::new(planned.iter().map(|p| p.budget.clone()).collect(), limits);
-    let mut running: JoinSet<(usize, Ran)> = JoinSet::new();
-    let mut ran = Vec::with_capacity(total);
-    let mut interrupt = signal(SignalKind::interrupt())?;
-    let mut terminate = signal(SignalKind::terminate())?;
-    loop {
-        while let Some(n) = queue.next() {
-            let plan = planned[n].clone();
-            let output = out.join("output").join(format!("{}.log", plan.test.full_name().replace("::", ".")));
-            running.spawn(async move {
-                let started = Instant::now();
-                let mut outcome = process::run(&plan.test, run, plan.budget.timeout, &output).await;
-                let seconds = started.elapsed().as_secs_f64();
-                let mut parts = process::parts(&report::text(&output));
-                if deny_skips {
-                    outcome.deny_skip();
-                    parts.iter_mut().for_each(|part| part.outcome.deny_skip());
-                }
-                (n, Ran { plan, seconds, outcome, output, parts })
-            });
-        }
-        tokio::select! {
-            done = running.join_next() => {
-                let Some(done) = done else { return Ok(ran) };
-                let (n, done) = done.context("a test's task ended early")?;
-                queue.ended(n);
-                ran.push(done);
-                report::progress(ran.last(), ran.len(), total);
-            }
-            // Dropping the set kills the running tests.
-            _ = interrupt.recv() => bail!("interrupted after {} of {total} tests", ran.len()),
-            _ = terminate.recv() => bail!("terminated after {} of {total} tests; running: {}", ran.len(), names(&planned, &queue)),
-        }
+/// Returns the run's journal, and the results of the run that it resumes.
+fn open_journal(options: &Options) -> Result<(Journal, BTreeMap<String, Entry>)> {
+    let mut settings = format!("--run {} --profile {}", options.run.name(), options.profile);
+    settings.extend(options.deny_skips.then_some(" --deny-skips"));
+    settings.extend(std::env::var(DIR_VARIABLE).map(|dir| format!(" and {DIR_VARIABLE}={dir}")));
+    let subject = Subject { commit: journal::clean_commit(), settings };
+    let path = options.out.join("results.jsonl");
+    if options.resume {
+        Journal::resume(&path, &subject).with_context(|| format!("cannot resume {}", path.display()))
+    } else {
+        Ok((Journal::create(&path, &subject)?, BTreeMap::new()))
     }
-}
-
-fn names(planned: &[Arc<Planned>], queue: &Queue) -> String {
-    let names: Vec<String> = queue.running().map(|n| planned[n].test.full_name()).collect();
-    names.join(", ")
 }
 
 /// Durations in seconds, keyed by full test name.

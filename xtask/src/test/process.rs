@@ -2,6 +2,7 @@
 
 use super::binaries::Test;
 use rustix::process::{Pid, Signal, kill_process_group};
+use serde::{Deserialize, Serialize};
 use std::{fs, io, path::Path, process::Stdio, time::Duration};
 use stead_testkit::{
     needs::{RUN_VARIABLE, Run},
@@ -11,7 +12,7 @@ use stead_testkit::{
 use tokio::process::Command;
 
 /// How a test, or a part of one, ended.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Outcome {
     Passed,
     Skipped(Skip),
@@ -36,7 +37,7 @@ impl Outcome {
 }
 
 /// A part of a test (`stead_testkit::parts`) that has ended.
-#[derive(Debug, Clone, PartialEq)]
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Part {
     pub name: String,
     pub seconds: f64,
@@ -75,15 +76,21 @@ impl Drop for Group {
     }
 }
 
-/// Runs a test. Dropping the future kills it.
-pub async fn run(test: &Test, run: Run, timeout: Duration, output: &Path) -> Outcome {
-    match try_run(test, run, timeout, output).await {
+/// Runs a test, and kills it after `timeout` or when `cancelled` completes. It has exited when this returns.
+pub async fn run(test: &Test, run: Run, timeout: Duration, output: &Path, cancelled: impl Future) -> Outcome {
+    match try_run(test, run, timeout, output, cancelled).await {
         Ok(outcome) => outcome,
         Err(error) => Outcome::Failed(format!("cannot run: {error}")),
     }
 }
 
-async fn try_run(test: &Test, run: Run, timeout: Duration, output: &Path) -> io::Result<Outcome> {
+async fn try_run(
+    test: &Test,
+    run: Run,
+    timeout: Duration,
+    output: &Path,
+    cancelled: impl Future,
+) -> io::Result<Outcome> {
     let out = fs::File::create(output)?;
     let dir = &test.binary.dir;
     let mut child = Command::new(&test.binary.file)
@@ -100,13 +107,16 @@ async fn try_run(test: &Test, run: Run, timeout: Duration, output: &Path) -> io:
         .process_group(0)
         .spawn()?;
     let group = child.id().and_then(|id| Pid::from_raw(id.cast_signed())).map(Group);
-    let ended = tokio::time::timeout(timeout, child.wait()).await;
-    drop(group);
-    let Ok(status) = ended else {
-        child.wait().await?;
-        return Ok(Outcome::Failed(format!("not done after {} s", timeout.as_secs())));
+    let kill_reason = tokio::select! {
+        _ = child.wait() => None,
+        () = tokio::time::sleep(timeout) => Some(format!("not done after {} s", timeout.as_secs())),
+        _ = cancelled => Some("cancelled".to_owned()),
     };
-    let status = status?;
+    drop(group);
+    let status = child.wait().await?;
+    if let Some(reason) = kill_reason {
+        return Ok(Outcome::Failed(reason));
+    }
     let text = String::from_utf8_lossy(&fs::read(output)?).into_owned();
     Ok(match text.lines().find_map(|line| line.strip_prefix(SKIP_PREFIX)) {
         _ if !status.success() => Outcome::Failed(first_panic(&text).unwrap_or_else(|| status.to_string())),
@@ -169,8 +179,12 @@ mod tests {
         assert!(!ran(""));
     }
 
-    /// Runs a script in place of a test binary.
     async fn outcome(script: &str, timeout: Duration) -> (Outcome, String) {
+        run_script(script, timeout, std::future::pending::<()>()).await
+    }
+
+    /// Runs a script in place of a test binary.
+    async fn run_script(script: &str, timeout: Duration, cancelled: impl Future) -> (Outcome, String) {
         use std::os::unix::fs::PermissionsExt;
         let dir = tempfile::tempdir().unwrap();
         let file = dir.path().join("binary");
@@ -193,7 +207,7 @@ mod tests {
         };
         let test = Test { binary: Arc::new(binary), name: "t".into(), needs: Needs::files() };
         let output = dir.path().join("output");
-        let outcome = run(&test, Run::Standard, timeout, &output).await;
+        let outcome = run(&test, Run::Standard, timeout, &output, cancelled).await;
         (outcome, fs::read_to_string(output).unwrap())
     }
 
@@ -210,6 +224,12 @@ mod tests {
             outcome(r"printf 'thread t panicked at a.rs:1:2:\nno route\nnote\n'; exit 101", LONG).await.0;
         assert_eq!(panicked, Outcome::Failed("a.rs:1:2: no route".into()));
         assert!(matches!(outcome("exit 0", LONG).await.0, Outcome::Failed(_)));
+    }
+
+    #[tokio::test]
+    async fn a_cancelled_test_is_killed() {
+        let (outcome, _) = run_script("sleep 1000", Duration::from_secs(600), async {}).await;
+        assert_eq!(outcome, Outcome::Failed("cancelled".into()));
     }
 
     #[tokio::test]
