@@ -27,6 +27,12 @@ pub enum Stop {
     Reboot(Duration),
 }
 
+/// Keeps [`Handle::halt_allowed`] pending until it is dropped.
+#[derive(Debug, Clone)]
+pub struct HaltDelay {
+    _receiver: watch::Receiver<()>,
+}
+
 /// A cheaply cloneable handle to the node's shared state.
 #[derive(Debug, Clone)]
 pub struct Handle(Arc<Inner>);
@@ -40,6 +46,7 @@ struct Inner {
     log: Log,
     reaper: Reaper,
     stop: watch::Sender<Option<Stop>>,
+    halt_delays: watch::Sender<()>,
     state: Mutex<State>,
 }
 
@@ -77,6 +84,7 @@ impl Handle {
             log,
             reaper,
             stop: watch::Sender::new(None),
+            halt_delays: watch::Sender::new(()),
             state: Mutex::new(State {
                 phase: NodePhase::Booting,
                 timeline: VecDeque::new(),
@@ -214,6 +222,14 @@ impl Handle {
                 std::future::pending::<()>().await;
             }
         }
+    }
+    /// Asks a stopping node to wait briefly before it kills its remaining processes and halts.
+    pub fn delay_halt(&self) -> HaltDelay {
+        HaltDelay { _receiver: self.0.halt_delays.subscribe() }
+    }
+    /// Resolves once no [`HaltDelay`] exists.
+    pub async fn halt_allowed(&self) {
+        self.0.halt_delays.closed().await;
     }
     /// Returns the status for `GET /v1/status`. The caller fills in `engine` and `addresses`.
     pub fn status(&self) -> NodeStatus {

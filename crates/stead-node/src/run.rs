@@ -50,6 +50,8 @@ const LEASE_TIMEOUT: Duration = Duration::from_secs(5);
 const BACKGROUND_NICE: i32 = 10;
 /// Part of the stop deadline that is reserved for syncing and unmounting.
 const UNMOUNT_RESERVE: Duration = Duration::from_secs(2);
+/// How long after a stop request its client may take to receive the response.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Maximum time for an engine to save its state before shutdown.
 const ENGINE_SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -437,6 +439,7 @@ async fn shut_down(handle: &Handle, stop: Stop, Booted { supervisor, engine, .. 
         Stop::Reboot(d) => ("rebooting", d),
     };
     handle.event(EventKind::Stop, label);
+    let response_deadline = tokio::time::Instant::now() + RESPONSE_TIMEOUT;
     blocking(|| cgroups::thaw(&mounts::current())).await;
     if let Some(supervisor) = supervisor {
         let until = Instant::now() + deadline.saturating_sub(UNMOUNT_RESERVE).max(deadline / 2);
@@ -451,6 +454,7 @@ async fn shut_down(handle: &Handle, stop: Stop, Booted { supervisor, engine, .. 
         supervisor.stop(until).await;
     }
     handle.event(EventKind::Stop, "services stopped");
+    let _ = tokio::time::timeout_at(response_deadline, handle.halt_allowed()).await;
     power::halt(stop, mode).await;
     print_console(format_args!("the node has stopped"));
 }

@@ -185,7 +185,11 @@ impl Api {
 
     fn stop(&self, request: StopRequest, how: fn(Duration) -> Stop) -> ApiResult {
         self.handle.request_stop(how(stop_timeout(&request)?));
-        Ok(response::empty(StatusCode::ACCEPTED))
+        // An idle node halts within milliseconds, which would lose a response that is still on its way. On a remote,
+        // it passes through a process in the node.
+        let mut response = response::empty(StatusCode::ACCEPTED);
+        response.extensions_mut().insert(self.handle.delay_halt());
+        Ok(response)
     }
 
     async fn logs(&self, service: &str, tail: Option<u64>, follow: bool) -> ApiResult {

@@ -19,14 +19,14 @@ pub use route::{Route, RouteError, route};
 
 use crate::{
     engine::Engine,
-    handle::Handle,
+    handle::{HaltDelay, Handle},
     init::{clock, vsock},
 };
 
 use std::{
     io,
     net::{IpAddr, Ipv4Addr, SocketAddr},
-    sync::Arc,
+    sync::{Arc, OnceLock},
     time::Duration,
 };
 use stead_agent::{Identity, tls};
@@ -153,9 +153,14 @@ impl Server {
         let Some(mut stream) = permit.run(handshake).await.flatten() else { return };
         stream.get_mut().1.set_buffer_limit(Some(TLS_BUFFER));
         let Ok(_connected) = connections.try_acquire_owned() else { return };
-        serve_connection(stream, LIMITS, move |request| {
-            let api = Arc::clone(&api);
-            async move { api.respond(request).await }
+        // Kept until the connection closes, which shows that the client has received the response.
+        let halt_delay = OnceLock::new();
+        serve_connection(stream, LIMITS, |request| async {
+            let mut response = api.respond(request).await;
+            if let Some(delay) = response.extensions_mut().remove::<HaltDelay>() {
+                let _ = halt_delay.set(delay);
+            }
+            response
         })
         .await;
     }

@@ -1,7 +1,8 @@
-//! Tests malformed requests that Stead's client never sends.
+//! Tests requests and connections that Stead's client never makes.
 
 use super::{Node, name, node};
 use bytes::BytesMut;
+use futures_util::FutureExt as _;
 use std::{sync::Arc, time::Duration};
 use stead_agent::{
     exec::{read_frame, write_frame},
@@ -9,7 +10,7 @@ use stead_agent::{
     pki::OffsetDateTime,
     tls,
 };
-use stead_model::agent::{ErrorBody, ExecRequest};
+use stead_model::agent::{ErrorBody, ExecRequest, StopRequest};
 use stead_testkit::wait::eventually_async;
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
@@ -77,6 +78,32 @@ async fn invalid_requests_get_an_error_status_and_body() {
         let error: ErrorBody =
             serde_json::from_str(&body).unwrap_or_else(|e| panic!("{line}: {e}: {body:?}"));
         assert!(!error.error.is_empty());
+    }
+}
+
+#[tokio::test]
+async fn only_the_client_of_a_stop_request_delays_the_halt() {
+    for route in ["reboot", "shutdown"] {
+        let node = node().await;
+        let may_halt = || node.handle.halt_allowed().now_or_never().is_some();
+        // The client keeps this request's connection open.
+        node.client.status().await.unwrap();
+        assert!(may_halt());
+
+        let mut stream = connect(&node).await;
+        let request = format!(
+            "POST /v1/{route} HTTP/1.1\r\nhost: n1\r\ncontent-length: 16\r\n\r\n{{\"deadline_s\":7}}"
+        );
+        stream.write_all(request.as_bytes()).await.unwrap();
+        let mut status_line = [0; 12];
+        stream.read_exact(&mut status_line).await.unwrap();
+        assert_eq!((&status_line, may_halt()), (b"HTTP/1.1 202", false));
+
+        drop(stream);
+        node.client.reboot(&StopRequest { deadline_s: 7 }).await.unwrap();
+        timeout(Duration::from_secs(50), node.handle.halt_allowed())
+            .await
+            .expect("both clients have disconnected");
     }
 }
 
