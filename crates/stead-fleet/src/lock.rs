@@ -97,8 +97,8 @@ impl Failure for LockError {
                 "another program is overwriting the server configuration; make it preserve {KEY}"
             )),
             Self::Request { source, .. } if matches!(**source, Error::Timeout { .. }) => Some(
-                "the cluster rejects configuration changes while a member's daemon hangs; find that member \
-                 with `stead fleet health` and stop its daemon"
+                "every online member must accept a configuration change; rerun the command if one has just \
+                 started, or find the member that hangs with `stead fleet health` and stop its daemon"
                     .into(),
             ),
             Self::Request { source, .. } => source.hint(),

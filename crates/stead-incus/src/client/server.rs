@@ -15,8 +15,9 @@ use stead_os::poll::Poller;
 
 /// Maximum number of attempts to update a configuration that is being modified concurrently.
 const MAX_UPDATE_ATTEMPTS: u32 = 10;
-/// Timeout for propagating a change to all members. The server itself waits forever for a member that hangs.
-const PROPAGATION_TIMEOUT: Duration = Duration::from_secs(30);
+/// Timeout for propagating a change to all members. The server itself waits forever for a member that hangs. A
+/// slow member that has just started can take most of a minute to respond.
+const PROPAGATION_TIMEOUT: Duration = Duration::from_secs(90);
 /// How long to retry a configuration change that fails because a member is starting.
 const MEMBER_START_TIMEOUT: Duration = Duration::from_secs(60);
 const RETRY_DELAY: Duration = Duration::from_millis(500);
