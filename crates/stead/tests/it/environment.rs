@@ -68,6 +68,7 @@ fn within(w: &World, name: &str) -> World {
 
 #[stead_test(host)]
 fn state_directory_may_have_any_name() {
+    crate::common::network::isolate("t-odd");
     let w = World::new(&["base"]);
     for name in ["a#b", "a \"b\"", "a\nb=c", "a, b:c;d", "$(a) 'b' \\c"] {
         let odd = within(&w, name);
@@ -85,6 +86,7 @@ fn state_directory_may_have_any_name() {
 
 #[stead_test(host)]
 fn sbin_programs_are_found_with_any_path() {
+    crate::common::network::isolate("t-path");
     let w = World::new(&["base"]);
     let file =
         w.file("t-path", &yaml("t-path", 1, "networks: [{name: lan, ipv4: 10.88.0.0/24, nat: true}]\n"));

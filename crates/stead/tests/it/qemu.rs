@@ -262,6 +262,7 @@ fn rootless_kubernetes_cluster() {
 
 #[stead_test(vm, programs(QEMU, "incus", "passt", "unshare", "setpriv"), alone)]
 fn rootless_incus_cluster() {
+    crate::common::network::isolate("t-own");
     let w = World::new(&["incus-node"]);
     // Simulate a concurrent image build by root.
     fs::create_dir(w.state.join("images/tmp/w1")).unwrap();

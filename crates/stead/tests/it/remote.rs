@@ -28,6 +28,7 @@ const DISKS: &str = "[{name: pool, size: 12GiB, role: storage}, {name: data, siz
 /// Starts a three-member cluster and trusts it as the remote `home`. Its VXLAN bridges use the interface of each
 /// member's default route.
 fn home(name: &'static str, image: &str, network: u8, add: &[&str]) -> Fleet {
+    crate::common::network::isolate(name);
     let lan = format!("{{name: lan, ipv4: 10.{network}.0.0/24, nat: true}}");
     trust_as_home(Fleet::with_network(name, image, &lan, DISKS), add)
 }
@@ -103,6 +104,7 @@ fn nodes_are_instances_of_incus_7() {
 #[stead_test(vm, alone, long)]
 fn nodes_reach_each_other_on_members_with_separate_kernels() {
     let (name, away) = ("t-homevm", "t-awayvm");
+    crate::common::network::isolate(name);
     let file = format!(
         "name: {name}\nimage: incus-node\nnodes: 2\nnetworks: [{{name: lan, ipv4: 10.75.0.0/24, nat: true}}]\n\
          machine: {{backend: qemu, cpus: 1, memory: 1GiB, disks: {DISKS}}}\n"

@@ -2,6 +2,7 @@
 //! always torn down.
 
 pub mod faults;
+pub mod network;
 
 use serde_json::Value;
 use std::{

@@ -1,17 +1,16 @@
 //! A network namespace that stands in for the host. Its default route ends inside the namespace, and a capture records
 //! every packet that would have left.
 
-use crate::common::{World, eventually};
-use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
+use crate::common::{
+    World, eventually,
+    network::{self, GATEWAY},
+};
 use std::{
     fs,
-    os::fd::AsFd,
     process::{Child, Stdio},
 };
-use stead_testkit::host::{Scratch, command, run};
+use stead_testkit::host::{Scratch, command};
 
-/// The default gateway. Nothing has this address.
-const GATEWAY: &str = "192.0.2.1";
 /// Unicast packets that leave loopback, and queries to a resolver on loopback.
 const FILTER: &str = "dst port 53 or (ip and not dst net 127.0.0.0/8 and not dst net 224.0.0.0/4) \
                       or (ip6 and (tcp or udp) and not dst host ::1 and not dst net ff00::/8)";
@@ -24,19 +23,7 @@ pub struct Uplink {
 impl Uplink {
     /// Moves this thread, and all processes that it starts, into a new namespace, and starts the capture.
     pub fn enter(name: &str) -> Self {
-        let name = format!("{name}-{}", std::process::id());
-        let ip = |line: &str| run("ip", &super::words(line));
-        ip(&format!("netns add {name}"));
-        let namespace = fs::File::open(format!("/run/netns/{name}")).unwrap();
-        ip(&format!("netns del {name}"));
-        move_into_link_name_space(namespace.as_fd(), Some(LinkNameSpaceType::Network)).unwrap();
-        ip("link set lo up");
-        ip("link add uplink up type veth peer name sink");
-        ip("link set sink up");
-        ip("address add 192.0.2.2/24 dev uplink");
-        ip(&format!("neighbour add {GATEWAY} lladdr 02:00:00:00:00:01 dev uplink"));
-        ip(&format!("route add default via {GATEWAY}"));
-
+        network::isolate(name);
         let dir = Scratch::new("stead-uplink");
         let file = |name| Stdio::from(fs::File::create(dir.join(name)).unwrap());
         let mut tcpdump = command("tcpdump", &["-l", "-n", "--immediate-mode", "-i", "any", FILTER]);

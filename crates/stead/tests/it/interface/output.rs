@@ -82,6 +82,7 @@ impl Scenario {
 
 #[stead_test(engine, programs("busybox"))]
 fn json_keys_only_grow() {
+    crate::common::network::isolate(CLUSTER);
     let machine = "{backend: namespace, disks: [{name: data, size: 1GiB, role: data}]}";
     let networks = "[{name: lan, ipv4: 10.163.0.0/24, nat: true}]";
     let file = format!("image: incus-node\nnodes: 2\nmachine: {machine}\nnetworks: {networks}\n");
