@@ -301,7 +301,7 @@ pub fn agent_requests(data: &[u8]) {
         Route::Join => read::<agent::JoinRequest>(body),
         Route::Access => read::<agent::AccessRequest>(body),
         Route::TrustToken => read::<agent::TrustTokenRequest>(body),
-        Route::RemoveMember => read::<agent::RemoveMemberRequest>(body),
+        Route::RemoveMember | Route::CheckRemoval => read::<agent::RemoveMemberRequest>(body),
         Route::RestoreMember => read::<agent::RestoreMemberRequest>(body),
         Route::Reset => read::<agent::ResetRequest>(body),
         Route::Reconcile => read::<agent::ReconcileRequest>(body),

@@ -4,11 +4,11 @@
 //! This module orders the steps of a restore. The contents of a backup are created and read by a control plane node.
 
 use crate::{
-    ClusterError, Events, Host, Layout, Record,
+    Cluster, ClusterError, Events, Host, Layout, Record,
     access::{backup_file, client_env, remote},
     error::{FileProblem, RequestError},
     up,
-    up::{UpReport, UpRequest},
+    up::UpReport,
 };
 use futures_util::future::join_all;
 use std::path::Path;
@@ -36,7 +36,20 @@ pub async fn save(host: &Host, cluster: &ClusterName, file: &Path) -> Result<u64
     backup_file::fetch(&host.any_layout(cluster), &agent, file).await
 }
 
-/// Restores a cluster from a backup, which may come from another cluster.
+/// Checks that a cluster can be restored from a file. Returns its record, the control plane that would be reset to the
+/// backup, and the other members.
+pub async fn check_restore(
+    cluster: &Cluster,
+    file: &Path,
+) -> Result<(Record, Client, Vec<Client>), ClusterError> {
+    let record = load_kubernetes_record(&cluster.host, cluster.name())?;
+    backup_file::check(file)?;
+    let (first, agent) = client_env::api_node(&cluster.host, cluster.name(), &record).await?;
+    let others = other_members(&cluster.host, &record, &first).await?;
+    Ok((record, agent, others))
+}
+
+/// Restores a locked cluster from a backup, which may come from another cluster.
 ///
 /// One control plane is reset to the backup, then all other nodes rejoin it. Until the next restore, that control plane
 /// keeps its previous data in a directory named `replaced`, next to the backup.
@@ -44,25 +57,16 @@ pub async fn save(host: &Host, cluster: &ClusterName, file: &Path) -> Result<u64
 /// # Errors
 /// Nothing is changed if the file is not a backup, a node is unreachable, or the control plane rejects the backup.
 /// Later failures come from `up`, which can be rerun.
-pub async fn restore(
-    host: &Host,
-    cluster: &ClusterName,
-    file: &Path,
-    events: &Events,
-) -> Result<UpReport, ClusterError> {
-    let layout = host.any_layout(cluster);
-    let lock = host.lock(&Record::require(&layout)?.spec, events).await?;
-    let mut record = load_kubernetes_record(host, cluster)?;
-    backup_file::check(file)?;
-    let (first, agent) = client_env::api_node(host, cluster, &record).await?;
-    let others = other_members(host, &record, &first).await?;
-
+pub async fn restore(cluster: &Cluster, file: &Path, events: &Events) -> Result<UpReport, ClusterError> {
+    let layout = &cluster.layout;
+    let (mut record, agent, others) = check_restore(cluster, file).await?;
+    let first = agent.node().clone();
     events.node(&first, "engine", "restoring from the backup");
     let mut from = File::open(file).await.map_err(ClusterError::file("read", file))?;
     agent.put_files(backup_file::ENGINE_DIR, &mut from).await?;
     // Until all other nodes have been reset, the nodes may belong to two different clusters.
     record.restoring = Some(file.to_owned());
-    record.save(&layout)?;
+    record.save(layout)?;
     let begin = ResetRequest { from_backup: true, new_keys: false };
     if let Err(e) = agent.reset(&begin).await {
         // The node validates the backup before it changes anything, so after an error it may still be running as
@@ -70,15 +74,14 @@ pub async fn restore(
         if agent.engine().await.is_ok_and(|e| matches!(e.state, EngineState::Online | EngineState::Evacuated))
         {
             record.restoring = None;
-            record.save(&layout)?;
+            record.save(layout)?;
         }
         return Err(e.into());
     }
-    reset_others(&layout, &mut record, first, &others).await?;
+    reset_others(layout, &mut record, first, &others).await?;
     record.restoring = None;
-    record.save(&layout)?;
-    drop(lock);
-    up::up(host, UpRequest { spec: record.spec, base_dir: record.base_dir }, events).await
+    record.save(layout)?;
+    up::resume(cluster, events).await
 }
 
 /// Connects to every member except `first`, and fails unless they all respond. Nodes without an engine are left out.

@@ -152,9 +152,9 @@ pub enum ClusterError {
         "disk {disk} holds the storage pool of {node}, but the cluster file no longer lists it as a storage disk"
     )]
     PoolDropped { node: NodeName, disk: String, file: PathBuf },
-    /// A member that is down cannot be evacuated.
-    #[error("cannot remove {node}: it is down, and its instances and volumes would be lost ({names})")]
-    DownWithData { node: NodeName, names: String },
+    /// Removing a member would lose data. The reason names the node.
+    #[error("{reason}")]
+    HoldsData { cluster: ClusterName, node: NodeName, reason: String },
     /// A command on a node failed.
     #[error("node {node}: {reason}")]
     Program {
@@ -241,6 +241,13 @@ impl ClusterError {
         Some((key, reason))
     }
 
+    pub(crate) fn is_refused_removal(&self) -> bool {
+        match self {
+            Self::Several(errors) => errors.iter().all(Self::is_refused_removal),
+            _ => matches!(self, Self::HoldsData { .. }),
+        }
+    }
+
     /// Returns a closure for `map_err` that wraps an I/O error.
     pub fn file(action: &'static str, path: impl Into<PathBuf>) -> impl FnOnce(io::Error) -> Self {
         let path = path.into();
@@ -299,9 +306,10 @@ impl Failure for ClusterError {
                  its instances instead, move {} elsewhere first",
                 file.display()
             )),
-            Self::DownWithData { .. } => {
-                Some("rerun the command with the previous number of nodes to start the node, so that it can be evacuated".into())
-            }
+            Self::HoldsData { cluster, node, .. } => Some(format!(
+                "{node} stays in the cluster. Its data can be moved or deleted while it runs: `stead up {cluster}` \
+                 starts the cluster, and `stead start {cluster} {node}` only this node"
+            )),
             Self::Busy(_) => Some("wait for the other command to finish, or interrupt it; it can be resumed later".into()),
             Self::NotUp(reason) => Some(format!("run `stead up {}` to start it", reason.cluster())),
             Self::Node { tail, .. } if tail.is_empty() => Some("run `stead up CLUSTER` to resume".into()),

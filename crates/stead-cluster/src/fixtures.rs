@@ -1,7 +1,7 @@
 //! Builds desired and observed cluster states for unit tests.
 
 use crate::{
-    ClusterError, Layout, Record,
+    ClusterError, Host, Layout, Record,
     plan::{
         desired::{Desired, Inputs, desired},
         observed::{Observed, ObservedNode},
@@ -103,6 +103,10 @@ pub(crate) fn try_desired_state(yaml: &str, layer: u8, engine: EngineKind) -> Re
     Ok(wanted)
 }
 
+pub(crate) fn host(dir: &Path) -> Host {
+    Host { state_dir: dir.into(), user_dir: dir.into(), exe: "stead".into(), registry: Default::default() }
+}
+
 pub(crate) fn name(node: &str) -> NodeName {
     node.parse().unwrap()
 }
@@ -157,11 +161,7 @@ pub(crate) fn as_applied(desired: &Desired, engine: EngineState, members: &[&str
     Observed {
         network: Some(desired.network.clone()),
         network_runs: true,
-        network_drift: Vec::new(),
-        network_warnings: Vec::new(),
         members: members.iter().map(|m| name(m)).collect(),
-        leaving: BTreeMap::new(),
-        records: None,
         nodes: desired
             .nodes
             .iter()
@@ -176,5 +176,6 @@ pub(crate) fn as_applied(desired: &Desired, engine: EngineState, members: &[&str
                 (d.machine.name.clone(), node)
             })
             .collect(),
+        ..Observed::default()
     }
 }

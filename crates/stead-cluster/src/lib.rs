@@ -1,6 +1,6 @@
 //! Turns a cluster file into machines, networks and an engine cluster, and reconciles them when the file changes.
 //!
-//! Every change follows four stages: observe the current state, plan the steps that lead to the desired state, verify
+//! A command opens a [`Cluster`] once. Every change follows four stages: observe the current state, plan the steps that lead to the desired state, verify
 //! the plan with an independent checker, and apply it. Planning and checking have no side effects. State is stored as
 //! files in one directory, written atomically under a lock. If a command is killed at any point, `up` can resume and
 //! `down` can clean up.
@@ -13,8 +13,8 @@ mod apply;
 pub mod archive;
 pub mod backup;
 mod blocking;
+mod cluster;
 pub mod create;
-pub mod down;
 pub mod downloads;
 pub mod error;
 mod event;
@@ -25,20 +25,20 @@ pub mod lab;
 pub mod launch;
 pub mod lost;
 pub mod metal;
+mod ops;
 pub mod plan;
-pub mod power;
 pub mod preflight;
-pub mod reboot;
 #[cfg(test)]
 mod scenarios;
 pub mod snapshot;
 pub mod state;
 pub mod status;
 pub mod support;
-pub mod up;
 
+pub use cluster::Cluster;
 pub use error::ClusterError;
 pub use event::{Event, Events};
+pub use ops::{down, power, up};
 pub use plan::Plan;
 pub use state::{layout::Layout, record::Record};
 
@@ -96,17 +96,6 @@ impl Host {
     pub fn targets_bare_metal(&self, spec: &stead_model::ClusterSpec) -> bool {
         // The caller reports a damaged record when it reads it.
         spec.is_bare_metal() || self.is_bare_metal(&spec.name).unwrap_or(false)
-    }
-    /// Takes the lock of a local or bare-metal cluster.
-    pub(crate) async fn lock(
-        &self,
-        spec: &stead_model::ClusterSpec,
-        events: &Events,
-    ) -> Result<stead_files::Lock, ClusterError> {
-        match self.targets_bare_metal(spec) {
-            true => metal::lock(&self.metal_layout(&spec.name), events).await,
-            false => self.layout(&spec.name).take_lock(),
-        }
     }
     /// Returns the names of this user's local and bare-metal clusters, sorted.
     pub fn all_clusters(&self) -> Result<Vec<stead_model::ClusterName>, ClusterError> {

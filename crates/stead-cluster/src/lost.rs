@@ -3,7 +3,7 @@
 //! Without the quarantine, the next `up` would start these nodes as members of the old cluster, and two of them could
 //! form a second quorum.
 
-use crate::{ClusterError, Layout, apply::machines};
+use crate::{Cluster, ClusterError, apply::machines};
 use std::{fs, path::PathBuf};
 use stead_model::NodeName;
 
@@ -11,9 +11,9 @@ use stead_model::NodeName;
 /// disks. The next `up` recreates these nodes, and `down` deletes the old disks.
 ///
 /// # Errors
-/// Fails if the cluster is locked, a node is still running, or a rename fails.
-pub async fn quarantine_disks(layout: &Layout, lost: &[NodeName]) -> Result<Vec<PathBuf>, ClusterError> {
-    let _cluster = layout.take_lock()?;
+/// Fails if a node is still running, or a rename fails.
+pub async fn quarantine_disks(cluster: &Cluster, lost: &[NodeName]) -> Result<Vec<PathBuf>, ClusterError> {
+    let layout = &cluster.layout;
     let mut moved = Vec::new();
     for node in lost {
         let dir = layout.node(node);
@@ -34,19 +34,20 @@ pub async fn quarantine_disks(layout: &Layout, lost: &[NodeName]) -> Result<Vec<
 #[cfg(test)]
 mod tests {
     use super::*;
-    use stead_model::ClusterName;
+    use crate::fixtures::host;
 
     #[tokio::test]
     async fn quarantined_disks_stay_in_the_node_directory() {
         let dir = tempfile::tempdir().unwrap();
-        let layout = Layout::new(dir.path(), &ClusterName::new("lab").unwrap());
+        let cluster = Cluster::inspect(&host(dir.path()), &"lab".parse().unwrap()).unwrap();
+        let layout = &cluster.layout;
         let node = NodeName::new("node2").unwrap();
         let disks = layout.node(&node).join("disks");
         for turn in 1..=2 {
             fs::create_dir_all(&disks).unwrap();
             fs::write(disks.join("data.raw"), format!("{turn}")).unwrap();
             let aside =
-                quarantine_disks(&layout, &[node.clone(), NodeName::new("node9").unwrap()]).await.unwrap();
+                quarantine_disks(&cluster, &[node.clone(), NodeName::new("node9").unwrap()]).await.unwrap();
             assert_eq!(aside, [layout.node(&node).join(format!("lost-disks-{turn}"))]);
             assert_eq!(fs::read_to_string(aside[0].join("data.raw")).unwrap(), format!("{turn}"));
             assert!(!disks.exists());

@@ -45,6 +45,14 @@ pub struct Display {
     task: JoinHandle<()>,
 }
 
+/// Runs `work` while its events are displayed.
+pub async fn show<T>(app: &App, work: impl AsyncFnOnce(&Events) -> T) -> T {
+    let (events, display) = start(app);
+    let result = work(&events).await;
+    display.end(events).await;
+    result
+}
+
 /// Starts the display.
 pub fn start(app: &App) -> (Events, Display) {
     let (sender, mut receiver) = mpsc::unbounded_channel();

@@ -392,6 +392,13 @@ impl Client {
         }
         self.post_empty("remove a member", "/v1/engine/remove", request, self.timeouts.engine).await
     }
+    /// Returns the reasons why removing a member would lose data. Changes nothing.
+    ///
+    /// # Errors
+    /// The agent of an older image responds with 404.
+    pub async fn check_removal(&self, request: &RemoveMemberRequest) -> Result<Vec<String>, ClientError> {
+        self.post("check a member", "/v1/engine/check-removal", request, self.timeouts.engine).await
+    }
     /// Restores a member after an interrupted removal.
     pub async fn restore_member(&self, request: &RestoreMemberRequest) -> Result<(), ClientError> {
         self.post_empty("restore a member", "/v1/engine/restore", request, self.timeouts.engine).await

@@ -81,19 +81,28 @@ async fn engine_access(
     // Clients connect to a bare-metal node directly.
     let address = published.or_else(|| bare_metal::api_address(&layout, &node));
     let address = address.ok_or_else(|| remote::never_started(&node))?;
-    let request = AccessRequest {
-        cluster: cluster.clone(),
-        address,
-        directory: layout.client(),
-        client: format!("{OPERATOR_PREFIX}{cluster}"),
-        certificate_pem: operator.certificate_pem.clone(),
-    };
+    let request = access_request(&layout, &operator, address);
     // This is the first request that needs the engine's database.
     let access = request_access(&agent, &request, &operator);
     let access = quorum::with_quorum_check(async || probe(record, netns.as_deref(), &agent).await, access)
         .await
         .map_err(|source| ClusterError::NoQuorum { cluster: cluster.clone(), source })??;
     Ok(EngineAccess { access, operator, address, node, agent })
+}
+
+/// Returns the request that makes an engine trust the operator. Clients will reach the engine at `address`.
+pub(crate) fn access_request(
+    layout: &Layout,
+    operator: &stead_agent::Identity,
+    address: SocketAddr,
+) -> AccessRequest {
+    AccessRequest {
+        cluster: layout.cluster().clone(),
+        address,
+        directory: layout.client(),
+        client: format!("{OPERATOR_PREFIX}{}", layout.cluster()),
+        certificate_pem: operator.certificate_pem.clone(),
+    }
 }
 
 /// Returns the address at which a local cluster's engine is published on this host.

@@ -12,7 +12,7 @@ use std::{
     time::Duration,
 };
 use stead_agent::{Client, ClientError, Dial, Identity};
-use stead_model::{NodeName, NodeSpec, node::AGENT_PORT};
+use stead_model::NodeName;
 use stead_network::{netns, netns::AddressFamily};
 use stead_os::{
     route,
@@ -166,10 +166,4 @@ pub fn agent(
     address: SocketAddr,
 ) -> Result<Client, ClientError> {
     Client::new(identity, node, address, Arc::new(NetnsDialer::new(netns)))
-}
-
-/// Returns the address of a node's agent, which listens on the node's first address.
-pub(crate) fn agent_address(spec: &NodeSpec) -> Option<SocketAddr> {
-    let address = spec.network.interfaces.iter().find_map(|i| i.addresses.first())?.addr();
-    Some(SocketAddr::new(address, spec.agent.as_ref().map_or(AGENT_PORT, |a| a.listen.port())))
 }

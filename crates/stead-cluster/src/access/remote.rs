@@ -4,12 +4,13 @@ use crate::{
     ClusterError, Host, Layout, Record,
     access::{bare_metal, dial, dial::NetnsDialer},
     error::NotUp,
+    plan::desired::agent_address,
     state::identities,
 };
-use std::{net::SocketAddr, time::Duration};
+use std::net::SocketAddr;
 use stead_agent::{Dial, Identity, client::Client};
 use stead_files::state;
-use stead_machine::{NodeMachine, backend, supervise};
+use stead_machine::{NodeMachine, supervise};
 use stead_model::{ClusterName, NodeName, NodeSpec, agent::ExecRequest};
 use stead_network::HostNetworkSpec;
 use tokio::net::TcpStream;
@@ -34,7 +35,7 @@ pub fn connect(host: &Host, cluster: &ClusterName, node: &str) -> Result<Client,
 /// Returns a client for a node's agent, using the specs that its machine was last started with.
 pub(crate) fn agent(layout: &Layout, operator: &Identity, node: &NodeName) -> Result<Client, ClusterError> {
     let spec: Option<NodeSpec> = state::read_json(&layout.node_spec_dir(node).join("node.json"))?;
-    let address = spec.as_ref().and_then(dial::agent_address).ok_or_else(|| never_started(node))?;
+    let address = spec.as_ref().and_then(agent_address).ok_or_else(|| never_started(node))?;
     Ok(dial::agent(operator, &machine(layout, node)?.netns, node, address)?)
 }
 
@@ -49,31 +50,6 @@ pub async fn dial(
     let network = network.ok_or_else(|| NotUp::Cluster(cluster.clone()))?;
     let dialled = NetnsDialer::new(network.netns()).dial(address).await;
     dialled.map_err(|e| NotUp::Unreachable { cluster: cluster.clone(), address, error: e }.into())
-}
-
-/// Returns why the node's machine has exited, or `None` if it is running or rebooting.
-pub fn exit_reason(host: &Host, cluster: &ClusterName, node: &str) -> Result<Option<String>, ClusterError> {
-    let name = require_node(host, cluster, node)?;
-    if host.is_bare_metal(cluster)? {
-        // A bare-metal machine that is powered off cannot be distinguished from an unreachable one.
-        return Ok(None);
-    }
-    let dir = machine(&host.layout(cluster), &name)?.dir;
-    if supervise::observe(&dir).is_some() {
-        return Ok(None);
-    }
-    let error = supervise::last_state(&dir).and_then(|state| state.error);
-    Ok(Some(error.unwrap_or_else(|| "its supervisor has exited".to_owned())))
-}
-
-/// Returns how long the named node may take to boot.
-pub fn boot_timeout(host: &Host, cluster: &ClusterName, node: &str) -> Result<Duration, ClusterError> {
-    let name = require_node(host, cluster, node)?;
-    if host.is_bare_metal(cluster)? {
-        return Ok(backend::startup_timeouts(backend::BARE_METAL, None).running);
-    }
-    let machine = machine(&host.layout(cluster), &name)?;
-    Ok(backend::startup_timeouts(machine.backend, machine.accelerator).running)
 }
 
 /// Returns the spec that a node's machine was last started with.

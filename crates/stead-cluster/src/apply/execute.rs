@@ -48,6 +48,12 @@ pub(crate) trait Perform {
     }
 }
 
+/// Observes, plans and verifies. Changes nothing.
+pub(crate) async fn dry_run(target: &mut impl Target, desired: &Desired) -> Result<Plan, ClusterError> {
+    let observed = target.observe().await?;
+    verified(plan::plan(desired, &observed), desired, &observed).await
+}
+
 /// Plans, verifies and executes until the cluster matches the desired state. Returns the first plan and any replans.
 ///
 /// # Errors
@@ -58,8 +64,7 @@ pub(crate) async fn converge(
     desired: &Desired,
     events: &Events,
 ) -> Result<(Plan, Vec<Plan>), ClusterError> {
-    let observed = target.observe().await?;
-    let mut plan = verified(plan::plan(desired, &observed), desired, &observed).await?;
+    let mut plan = dry_run(target, desired).await?;
     let mut later = Vec::new();
     let first = plan.clone();
     loop {

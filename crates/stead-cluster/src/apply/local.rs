@@ -1,141 +1,54 @@
-//! Applies plan steps to a cluster on this host. This module handles its machines and its network.
+//! The target of `up` for a cluster on this host. It stores the new configuration before a plan starts.
 
-use super::placement;
 use crate::{
-    ClusterError, Events, Host, Plan,
-    access::dial::NetnsDialer,
+    Cluster, ClusterError, Events, Plan,
     apply::{
         execute::{Perform, StepError, Target},
-        machines,
-        machines::save_state,
         member_steps::MemberSteps,
+        node_steps::NodeSteps,
         observe,
         prepare::Prepared,
-        start_limiter::StartLimiter,
     },
-    blocking::blocking,
     downloads::Downloads,
-    plan::{Action, StopMode, observed::Observed, state_disk},
+    plan::{Action, observed::Observed},
     state::{claim, identities::Pki},
 };
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    num::NonZero,
-    path::PathBuf,
-    sync::Arc,
-    thread::available_parallelism,
-};
+use std::collections::BTreeSet;
 use stead_files::state;
 use stead_model::NodeName;
 
 /// A cluster on this host, for the duration of one command.
 pub(crate) struct LocalCluster {
     pub(crate) steps: MemberSteps,
-    exe: PathBuf,
+    pub(crate) downloads: Downloads,
     pki: Pki,
-    downloads: Downloads,
     /// Why the backend was chosen.
     backend_reason: String,
-    starts: StartLimiter,
-    /// See [`Plan::members`].
-    remote_members: BTreeMap<NodeName, String>,
 }
 
 impl LocalCluster {
     /// Creates the target for a prepared request. Changes nothing yet.
-    pub(crate) fn new(host: &Host, prepared: Prepared, events: &Events) -> Self {
-        let Prepared { layout, record, desired, pki, downloads, backend_reason } = prepared;
-        let dialer = Arc::new(NetnsDialer::new(desired.network.netns()));
-        Self {
-            exe: host.exe.clone(),
-            starts: StartLimiter::new(record.engine, available_parallelism().map_or(1, NonZero::get)),
-            steps: MemberSteps::new((layout, record, desired), pki.operator.clone(), dialer, events),
-            pki,
-            downloads,
-            backend_reason,
-            remote_members: BTreeMap::new(),
-        }
-    }
-
-    async fn start(&self, node: &NodeName, initialises: bool) -> Result<(), ClusterError> {
-        let desired = self.steps.desired(node)?;
-        placement::record(&desired.machine, &self.remote_members)?;
-        self.starts.begin(node).await;
-        self.steps.events.node(node, "starting", desired.machine.backend.to_string());
-        self.steps.disconnect(node).await;
-        let spec = desired.boot_spec(initialises);
-        let started = machines::start(self.exe.clone(), desired.machine.clone(), &spec).await;
-        if started.is_err() {
-            self.starts.end(node);
-        }
-        started
-    }
-
-    async fn stop(&self, node: &NodeName, mode: StopMode, reasons: &[String]) -> Result<(), ClusterError> {
-        let MemberSteps { layout, events, .. } = &self.steps;
-        events.node(node, "stopping", reasons.join(", "));
-        let dir = layout.node(node);
-        match mode {
-            StopMode::Kill => machines::kill(&dir, node).await,
-            StopMode::SaveState => match state_disk::data_disk(&self.steps.desired(node)?.machine) {
-                Some(disk) => save_state::save_and_stop(layout, node, disk).await,
-                None => Err(ClusterError::Program {
-                    node: node.clone(),
-                    reason: "cannot save its state: it has no data disk".into(),
-                }),
-            },
-            StopMode::Clean => {
-                // A node that is no longer in the cluster file has no agent client here, so its supervisor stops it
-                // with a signal.
-                let agent = self.steps.agent(node).await.ok();
-                machines::stop(&dir, node, agent.as_ref()).await
-            }
-        }
-    }
-
-    async fn act(&self, action: &Action) -> Result<(), StepError> {
-        let MemberSteps { layout, desired, events, .. } = &self.steps;
-        match action {
-            Action::Network { reasons, .. } => {
-                events.step(match reasons.is_empty() {
-                    true => "network".to_owned(),
-                    false => format!("network (repairing: {})", reasons.join(", ")),
-                });
-                let (exe, spec) = (self.exe.clone(), desired.network.clone());
-                let cluster = layout.cluster().clone();
-                blocking("create the network", move || stead_network::up(&exe, &spec))
-                    .await?
-                    .map_err(|e| ClusterError::Network { cluster, source: Box::new(e) })?;
-            }
-            Action::Stop { node, mode, reasons } => self.stop(node, *mode, reasons).await?,
-            Action::Start { node, initialises } => self.start(node, *initialises).await?,
-            Action::AwaitServices { node } | Action::AwaitAgent { node } => {
-                let result = self.steps.act(action).await;
-                self.starts.end(node);
-                result?;
-            }
-            Action::Delete { node } => {
-                machines::delete(&layout.node(node), node).await?;
-                events.node(node, "stopped", "deleted");
-            }
-            _ => self.steps.act(action).await?,
-        }
-        Ok(())
+    pub(crate) fn new(cluster: &Cluster, prepared: Prepared, events: &Events) -> Self {
+        let Prepared { record, desired, pki, downloads, backend_reason, .. } = prepared;
+        let nodes = NodeSteps::new(cluster, desired, Some(pki.operator.clone()), events);
+        Self { steps: MemberSteps::new(nodes, record), pki, downloads, backend_reason }
     }
 }
 
 impl Target for LocalCluster {
     async fn observe(&mut self) -> Result<Observed, ClusterError> {
-        let MemberSteps { layout, record, desired, events, .. } = &mut self.steps;
-        observe::settled(layout, record.get_mut(), desired, &self.pki.operator, events).await
+        let MemberSteps { nodes: NodeSteps { cluster, desired, events, .. }, record, .. } = &mut self.steps;
+        if desired.power.is_some() {
+            // An engine that waits for an upgrade never settles.
+            return Ok(observe::from_files(&cluster.layout, None, observe::Agents::new())?.0);
+        }
+        observe::settled(&cluster.layout, record.get_mut(), desired, &self.pki.operator, events).await
     }
 
     async fn begin(&mut self, plan: &Plan) -> Result<(), ClusterError> {
-        self.starts.reset();
-        self.remote_members.clone_from(&plan.members);
-        claim::take(&self.steps.layout)?;
-        self.steps.begin(plan)?;
-        let MemberSteps { layout, desired, events, .. } = &self.steps;
+        claim::take(&self.steps.nodes.cluster.layout)?;
+        self.steps.begin(plan).await?;
+        let NodeSteps { cluster: Cluster { layout, .. }, desired, events, .. } = &self.steps.nodes;
         self.pki.save(layout)?;
         self.downloads.save(layout)?;
         state::private_dir(&layout.network())?;
@@ -158,12 +71,6 @@ impl Perform for LocalCluster {
     }
 
     async fn perform(&self, action: &Action) -> Result<(), StepError> {
-        let result = self.act(action).await;
-        if let Err(StepError::Stale(_)) = &result {
-            // The steps that would release the start permits will never run now.
-            self.starts.open();
-        }
-        self.steps.report(action, &result);
-        result
+        self.steps.nodes.report(action, self.steps.act(action).await)
     }
 }

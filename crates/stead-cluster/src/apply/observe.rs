@@ -3,12 +3,13 @@
 use crate::{
     ClusterError, Events, Layout, Record,
     access::dial,
-    apply::{machines::save_state, members::records::Records, network},
+    apply::{machines::save_state, members, members::records, network},
     blocking::blocking,
     plan,
     plan::{
-        Deletion,
-        desired::Desired,
+        Action, Plan, Power,
+        desired::{Desired, agent_address},
+        health,
         observed::{Observed, ObservedNode},
         state_disk,
     },
@@ -20,7 +21,7 @@ use std::{
 };
 use stead_agent::{Client, Identity};
 use stead_files::state;
-use stead_machine::{Machine, MachinePhase, StoredMachine, backend, supervise};
+use stead_machine::{Machine, MachinePhase, NodeMachine, StoredMachine, backend, supervise};
 use stead_model::{
     Failure, NodeName,
     agent::{EngineState, NodeStatus},
@@ -42,16 +43,28 @@ const STEP_DOWN_TIMEOUT: Duration = Duration::from_secs(5);
 const REPORT_AFTER: Duration = Duration::from_secs(1);
 /// How long a rebooting machine needs to restore its network links.
 const RELINK_PAUSE: Duration = Duration::from_millis(500);
+/// How long an online member may take to list what a node holds.
+const LIST_TIMEOUT: Duration = Duration::from_secs(30);
 const SETTLE_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Clients for the agents of running nodes. Each keeps its connection open.
 pub type Agents = BTreeMap<NodeName, Client>;
 
 /// Observes a cluster and returns its state along with the agent clients. Clients in `known` are reused.
-///
-/// Damaged node state files count as missing, so that the node is recreated. This function does not read the cluster
-/// record.
 pub async fn observe(
+    layout: &Layout,
+    operator: Option<&Identity>,
+    known: Agents,
+) -> Result<(Observed, Agents), ClusterError> {
+    let (mut observed, mut agents) = from_files(layout, operator, known)?;
+    mark_unlinked(&mut observed.nodes).await?;
+    agents.retain(|name, _| observed.nodes[name].is_up());
+    query_agents(&mut observed.nodes, &agents).await;
+    Ok((observed, agents))
+}
+
+/// Like [`observe`], but contacts nothing. Damaged files count as missing, so that a node is recreated.
+pub(crate) fn from_files(
     layout: &Layout,
     operator: Option<&Identity>,
     mut known: Agents,
@@ -59,20 +72,22 @@ pub async fn observe(
     let network: Option<HostNetworkSpec> =
         state::read_json(&layout.network().join("network.json")).unwrap_or_default();
     let network_runs = network.as_ref().is_some_and(|n| stead_network::observe(n).is_some_and(|s| s.ready));
-    let mut nodes = BTreeMap::new();
+    let mut observed =
+        Observed { network, network_runs, members: recorded_members(layout), ..Observed::default() };
+    let mut agents = Agents::new();
     for name in layout.existing_nodes()? {
         let node = ObservedNode::from_files(layout, &name);
-        nodes.insert(name, node);
+        if node.is_up() {
+            let agent = known.remove(&name).or_else(|| node.agent(operator?, &name, agents.values().next()));
+            agents.extend(agent.map(|agent| (name.clone(), agent)));
+        }
+        observed.nodes.insert(name, node);
     }
-    mark_unlinked(&mut nodes).await?;
-    let mut agents = Agents::new();
-    for (name, node) in nodes.iter().filter(|(_, node)| node.is_up()) {
-        let agent = known.remove(name).or_else(|| node.agent(operator?, name, agents.values().next()));
-        agents.extend(agent.map(|agent| (name.clone(), agent)));
-    }
-    query_agents(&mut nodes, &agents).await;
-    let observed = Observed { network, network_runs, nodes, ..Observed::default() };
     Ok((observed, agents))
+}
+
+pub(crate) fn recorded_members(layout: &Layout) -> BTreeSet<NodeName> {
+    Record::load(layout).ok().flatten().map(|record| record.members).unwrap_or_default()
 }
 
 /// Stores the status of each node whose agent responds in time.
@@ -133,7 +148,6 @@ pub(crate) async fn settled(
     operator: &Identity,
     events: &Events,
 ) -> Result<Observed, ClusterError> {
-    crate::state::formats::check_cluster(layout)?;
     let (mut observed, agents) = observe(layout, Some(operator), Agents::new()).await?;
     let findings = network::inspect(&desired.network).await;
     (observed.network_drift, observed.network_warnings) = (findings.drift, findings.warnings);
@@ -155,27 +169,51 @@ pub(crate) async fn with_engines(
     observed.members.clone_from(&record.members);
     crate::apply::replace::observe(&mut observed, agents).await;
     observed.leaving.clone_from(&record.leaving);
-    if state_disk::has_pools(record.engine)
-        && !observed.members.is_empty()
-        && plan::plan(desired, &observed).abandoned(&observed).next().is_some()
-    {
-        observed.records = records(&observed, record, agents).await;
-    }
+    losses(&mut observed, agents, desired).await;
     Ok(observed)
 }
 
-/// Reads the instances and custom volumes of all members through the first online member.
-async fn records(observed: &Observed, record: &Record, agents: &Agents) -> Option<Vec<Deletion>> {
-    let is_online = |node: &&NodeName| {
-        observed
-            .nodes
-            .get(*node)
-            .is_some_and(|seen| seen.is_up() && seen.engine().is_some_and(plan::health::is_online))
+/// Asks the engine about the data that the plan for `desired` would put at risk.
+pub(crate) async fn losses(observed: &mut Observed, agents: &Agents, desired: &Desired) {
+    let Some(engine) = desired.engine.facts().filter(|_| !observed.members.is_empty()) else { return };
+    let plan = plan::plan(desired, observed);
+    let timeout = if desired.power.is_some() { records::QUICK_TIMEOUT } else { LIST_TIMEOUT };
+    if plan.abandoned(desired, observed).next().is_some() {
+        observed.records = records::of_members(observed, agents, engine, records::ALL, timeout).await;
+    }
+    let is_clean =
+        desired.power.as_ref().is_some_and(|goal| matches!(goal.power, Power::Off | Power::Reboot(_)));
+    if is_clean && state_disk::has_pools(desired.engine) {
+        let found = records::of_members(observed, agents, engine, records::EPHEMERAL, timeout).await;
+        observed.ephemeral = found.unwrap_or_default();
+    }
+    for node in plan.deleted() {
+        let found = obstacle(node, &plan, observed, agents).await;
+        observed.nodes.entry(node.clone()).and_modify(|seen| seen.obstacle = found);
+    }
+}
+
+/// Returns why the plan's deletion of a node would lose data. If no member can answer yet, the removal step asks again.
+async fn obstacle(node: &NodeName, plan: &Plan, observed: &Observed, agents: &Agents) -> Option<String> {
+    let seen = observed.nodes.get(node).filter(|_| observed.members.contains(node))?;
+    let can_answer = |name: &&NodeName| {
+        let member =
+            observed.nodes.get(*name).filter(|member| member.engine().is_some_and(health::is_online));
+        member.and_then(|member| member.spec.as_ref()).is_some_and(|spec| !plan::is_worker(spec))
     };
-    let agent = agents.get(observed.members.iter().find(is_online)?)?;
-    let records = Records::read(agent, record.engine.facts()?).await.ok()?;
-    let address = |node: &NodeName| Some(observed.nodes.get(node)?.spec.as_ref()?.engine.as_ref()?.address);
-    Some(observed.members.iter().flat_map(|node| records.for_node(node, address(node))).collect())
+    let through = observed.members.iter().filter(can_answer).min_by_key(|name| *name == node);
+    let is_evacuated = |action: &Action| matches!(action, Action::Evacuate { node: own, .. } if own == node);
+    let force = !plan.steps.iter().any(|step| is_evacuated(&step.action));
+    if let Some(agent) = through.and_then(|name| agents.get(name))
+        && let Ok(Ok(answer)) =
+            tokio::time::timeout(LIST_TIMEOUT, members::obstacle(node, seen, agent, plan.engine, force)).await
+    {
+        return answer;
+    }
+    // A new cluster has no removal step.
+    (plan.initialises().is_some() && !seen.disk_files.is_empty()).then(|| {
+        format!("cannot remove {node}: it has disks, and no member is online to list the data on them")
+    })
 }
 
 /// Returns the file names in a node's `disks` directory, sorted.
@@ -209,16 +247,20 @@ impl ObservedNode {
         let storage =
             engine.filter(|engine| state_disk::has_pools(engine.kind)).and_then(|e| e.storage_disk.as_ref());
         node.has_pool = storage.is_some_and(|disk| has_data(&dir.join("disks").join(format!("{disk}.raw"))));
-        if let Some(disk) = save_state::pending(layout, name) {
+        if let Some(disk) =
+            save_state::pending(layout, name).filter(|d| node.running.is_some() || d.path.exists())
+        {
+            node.is_saving = node.running.is_some();
             // The next command that changes the cluster will finish saving the state and stop the node.
             node.running.iter_mut().for_each(|state| state.phase = MachinePhase::Stopping);
-            node.machine.iter_mut().for_each(|machine| machine.disks.push(disk.clone()));
+            let lacks_disk = |machine: &&mut NodeMachine| state_disk::data_disk(machine).is_none();
+            node.machine.iter_mut().filter(lacks_disk).for_each(|machine| machine.disks.push(disk.clone()));
         }
         node
     }
     /// Creates a client for the node's agent, sharing the configuration of `other` if given.
     fn agent(&self, operator: &Identity, name: &NodeName, other: Option<&Client>) -> Option<Client> {
-        let address = dial::agent_address(self.spec.as_ref()?)?;
+        let address = agent_address(self.spec.as_ref()?)?;
         match other {
             Some(other) => other.for_node(name, address).ok(),
             None => dial::agent(operator, &self.machine.as_ref()?.netns, name, address).ok(),

@@ -4,51 +4,32 @@ use super::placement;
 use crate::{
     ClusterError, Plan,
     error::RequestError,
-    plan::{
-        Action, Step, StepId, check, check::Flaw, desired::Desired, observed::Observed, supported_changes,
-    },
+    plan::{check, check::Flaw, desired::Desired, observed::Observed, supported_changes},
 };
 use stead_machine::NodeMachine;
-use stead_model::{ClusterName, EngineKind, NodeName};
+use stead_model::NodeName;
 
 /// Verifies and places a plan from the planner.
 ///
 /// # Errors
-/// Fails if the running members cannot make the requested version or role change, if a node cannot be placed, or if the
-/// plan fails verification.
+/// Fails if the running members cannot make the requested version or role change, if a removal would lose data, if a
+/// node cannot be placed, or if the plan fails verification.
 pub(crate) async fn verified(
-    plan: Plan,
+    mut plan: Plan,
     desired: &Desired,
     observed: &Observed,
 ) -> Result<Plan, ClusterError> {
-    if let Some(reason) =
-        supported_changes::unsupported_change(desired, observed).filter(|_| plan.initialises().is_none())
-    {
+    let is_rolling = plan.initialises().is_none() && desired.power.is_none();
+    if let Some(reason) = supported_changes::unsupported_change(desired, observed).filter(|_| is_rolling) {
         return Err(RequestError::UnsupportedChange { cluster: plan.cluster, reason }.into());
     }
+    let refusal = |node: &NodeName| {
+        let reason = observed.nodes.get(node)?.obstacle.clone()?;
+        Some(ClusterError::HoldsData { cluster: plan.cluster.clone(), node: node.clone(), reason })
+    };
+    ClusterError::all(plan.deleted().filter_map(refusal).collect())?;
     check::check(&plan, desired, observed).map_err(|flaw| invalid(&plan, flaw))?;
-    placed(plan, desired.nodes.iter().map(|node| &node.machine).collect()).await
-}
-
-/// Returns a placed plan that starts `nodes` at the same time and waits for their agents.
-pub(crate) async fn start_plan(
-    cluster: &ClusterName,
-    engine: EngineKind,
-    nodes: &[NodeName],
-    machines: Vec<&NodeMachine>,
-) -> Result<Plan, ClusterError> {
-    let mut steps = Vec::new();
-    for (n, node) in (0..).zip(nodes.iter().cloned()) {
-        let start = StepId(2 * n + 1);
-        let action = Action::Start { node: node.clone(), initialises: false };
-        steps.push(Step { id: start, action, after: Vec::new() });
-        steps.push(Step { id: StepId(2 * n + 2), action: Action::AwaitAgent { node }, after: vec![start] });
-    }
-    placed(Plan::new(cluster.clone(), engine, steps), machines).await
-}
-
-/// Fills in [`Plan::members`] and verifies the result.
-async fn placed(mut plan: Plan, mut machines: Vec<&NodeMachine>) -> Result<Plan, ClusterError> {
+    let mut machines: Vec<&NodeMachine> = desired.nodes.iter().map(|node| &node.machine).collect();
     machines.retain(|machine| plan.started().any(|node| *node == machine.name));
     let placement = placement::choose(&machines).await.map_err(|e| ClusterError::Placement(Box::new(e)))?;
     plan.members = placement.chosen;

@@ -12,10 +12,10 @@ pub(crate) mod contents;
 mod scan;
 
 use crate::{
-    ClusterError, Host, Layout, Record,
+    Cluster, ClusterError, Host, Layout, Record,
     blocking::blocking,
     error::{FileProblem, RequestError},
-    up::UpRequest,
+    state::lock::LockMode,
 };
 use contents::{COPY_TIMEOUT, FILES, command};
 use std::{
@@ -30,7 +30,7 @@ use stead_files::{
 };
 use stead_image::{Store, store::artifacts};
 use stead_machine::supervise;
-use stead_model::{ClusterName, Digest, ImageName};
+use stead_model::{Digest, ImageName};
 use stead_os::Program;
 use tempfile::TempDir;
 
@@ -43,13 +43,13 @@ const SCRATCH_PREFIX: &str = ".parcel-";
 ///
 /// # Errors
 /// Fails if the cluster is running, the file exists, or the cluster file refers to files outside its own directory.
-pub async fn pack(host: &Host, cluster: &ClusterName, file: &Path) -> Result<u64, ClusterError> {
-    if host.is_bare_metal(cluster)? {
+pub async fn pack(handle: &Cluster, file: &Path) -> Result<u64, ClusterError> {
+    let Cluster { host, layout, .. } = handle;
+    let cluster = handle.name();
+    if handle.is_bare_metal {
         return Err(RequestError::MetalDisks(cluster.clone()).into());
     }
-    let layout = host.layout(cluster);
-    let _lock = layout.take_lock()?;
-    let record = Record::require(&layout)?;
+    let record = handle.record()?;
     record.check_not_restoring()?;
     if let Some(remote) = &record.spec.machine.remote {
         return Err(
@@ -137,16 +137,16 @@ fn scratch(parent: &Path) -> Result<TempDir, ClusterError> {
     made.map_err(ClusterError::file("create a directory in", parent))
 }
 
-/// Unpacks an archive written by [`pack`] into a stopped cluster, and returns the request that starts it.
+/// Unpacks an archive written by [`pack`] into a stopped cluster, and returns it locked.
 ///
 /// # Errors
 /// Fails if the archive is invalid or a cluster with the same name exists.
-pub async fn unpack(host: &Host, file: &Path) -> Result<UpRequest, ClusterError> {
+pub async fn unpack(host: &Host, file: &Path) -> Result<Cluster, ClusterError> {
     let (host, file) = (host.clone(), file.to_owned());
     blocking("unpack the cluster", move || read(&host, &file)).await?
 }
 
-fn read(host: &Host, file: &Path) -> Result<UpRequest, ClusterError> {
+fn read(host: &Host, file: &Path) -> Result<Cluster, ClusterError> {
     let clusters = host.user_dir.join("clusters");
     state::private_dir(&clusters)?;
     let lock = host.user_dir.join("unpack.lock");
@@ -184,8 +184,8 @@ fn read(host: &Host, file: &Path) -> Result<UpRequest, ClusterError> {
         .check()
         .map_err(|stead_model::KeyError { key, reason }| invalid(&format!("{key}: {reason}")))?;
     let layout = host.layout(&record.spec.name);
-    let _lock = layout.take_lock()?;
-    if layout.dir().exists() {
+    let mut cluster = Cluster::at(host, &record.spec.name, false)?;
+    if !cluster.try_lock(LockMode::Exclusive)? || layout.dir().exists() {
         let name = &record.spec.name;
         return Err(RequestError::AlreadyExists(name.clone()).into());
     }
@@ -204,7 +204,7 @@ fn read(host: &Host, file: &Path) -> Result<UpRequest, ClusterError> {
     let dir = layout.dir();
     // The rename makes the cluster appear atomically.
     fs::rename(scratch.path(), &dir).map_err(ClusterError::file("create", &dir))?;
-    Ok(UpRequest { spec: record.spec, base_dir: record.base_dir })
+    Ok(cluster)
 }
 
 /// Returns the first unpacked entry that [`write`] would not have archived.

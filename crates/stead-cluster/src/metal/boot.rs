@@ -1,7 +1,7 @@
 //! Finds out what a running bare-metal node has booted, and compares it with a configuration.
 
 use super::published::{Label, NodeConfig};
-use crate::{ClusterError, access::remote, reboot::slots};
+use crate::{ClusterError, access::remote, apply::reboot::slots};
 use stead_agent::Client;
 use stead_model::{
     Digest,

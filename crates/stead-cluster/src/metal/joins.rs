@@ -2,14 +2,14 @@
 //!
 //! Nobody confirms these plans, so they never restart a machine, replace a member or initialise a second cluster.
 
-use super::{nodes, prepare::desired, published::NodeConfig, try_lock};
+use super::{nodes, prepare::desired, published::NodeConfig};
 use crate::{
-    ClusterError, Events, Layout, Plan, Record,
-    access::dial::HostDialer,
+    Cluster, ClusterError, Events, Host, Layout, Plan, Record,
     apply::{
         execute::{Perform, StepError, execute},
         member_steps::MemberSteps,
         members,
+        node_steps::NodeSteps,
         observe::Agents,
         verify::verified,
         wait::Watch,
@@ -22,9 +22,9 @@ use crate::{
         health::{is_online, serves},
         observed::{Observed, ObservedNode},
     },
-    state::identities,
+    state::{identities, lock::LockMode},
 };
-use std::{collections::BTreeMap, convert::Infallible, sync::Arc, time::Duration};
+use std::{collections::BTreeMap, convert::Infallible, time::Duration};
 use stead_model::{NodeName, agent::EngineState};
 
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
@@ -32,7 +32,7 @@ const POLL_INTERVAL: Duration = Duration::from_secs(2);
 const RETRY_INTERVAL: Duration = Duration::from_secs(20);
 
 /// Joins nodes as they boot, until the future is dropped. Each problem is reported once.
-pub(super) async fn run(layout: &Layout, events: &Events) -> Infallible {
+pub(super) async fn run(host: &Host, layout: &Layout, events: &Events) -> Infallible {
     let (mut agents, mut problems, mut last_error) = (Agents::new(), BTreeMap::new(), None);
     loop {
         let round = async {
@@ -42,9 +42,10 @@ pub(super) async fn run(layout: &Layout, events: &Events) -> Infallible {
             let Some(record) = Record::load(layout)? else { return Ok(()) };
             // Plan without the lock first, so that an idle server never holds it.
             if joins(layout, &record, observed)?.is_some()
-                && let Some(_lock) = try_lock(layout)?
+                && let mut cluster = Cluster::at(host, layout.cluster(), true)?
+                && cluster.try_lock(LockMode::Exclusive)?
             {
-                apply(layout, events).await?;
+                apply(&cluster, events).await?;
             }
             Ok::<_, ClusterError>(())
         };
@@ -122,15 +123,15 @@ pub(super) fn plan_joins(
     plan.steps.iter().all(|step| only_adds(&step.action)).then_some((plan, desired, observed))
 }
 
-/// Observes, plans, verifies and applies. The caller holds the lock.
-async fn apply(layout: &Layout, events: &Events) -> Result<(), ClusterError> {
+/// Observes, plans, verifies and applies.
+async fn apply(cluster: &Cluster, events: &Events) -> Result<(), ClusterError> {
+    let layout = &cluster.layout;
     let (record, (observed, _)) = (Record::require(layout)?, nodes::observe(layout, Agents::new()).await?);
     let Some((plan, desired, observed)) = joins(layout, &record, observed)? else { return Ok(()) };
     let plan = verified(plan, &desired, &observed).await?;
-    let (protected, operator) = (record.members.clone(), identities::operator(layout)?);
-    let mut steps =
-        MemberSteps::new((layout.clone(), record, desired), operator, Arc::new(HostDialer), events);
-    steps.protected = protected;
+    let nodes = NodeSteps::new(cluster, desired, Some(identities::operator(layout)?), events);
+    let mut steps = MemberSteps::new(nodes, record.clone());
+    steps.protected = record.members;
     ClusterError::all(execute(&plan, &Joiner(steps)).await.failed)
 }
 
@@ -143,9 +144,10 @@ impl Perform for Joiner {
         match action {
             Action::AwaitMember { node } if steps.protected.contains(node) => Ok(()),
             Action::AwaitMember { node } => {
-                let (agent, quiet) = (steps.agent(node).await?, Events::none());
+                let (agent, quiet) = (steps.nodes.agent(node).await?, Events::none());
                 let status =
-                    members::await_online(&Watch::new(&steps.desired(node)?.machine, &agent, &quiet)).await?;
+                    members::await_online(&Watch::new(&steps.nodes.desired(node)?.machine, &agent, &quiet))
+                        .await?;
                 Ok(steps.record_member(node, &status).await?)
             }
             Action::AwaitSteady { .. } => Ok(steps.reconcile().await?),

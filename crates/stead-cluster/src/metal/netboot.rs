@@ -1,17 +1,17 @@
 //! `stead serve`: connects the netboot server of `stead-metal` to a cluster or a directory of node specs.
 
 use super::{
-    joins, lock,
+    joins,
     prepare::{Prepared, open_image, prepare},
     published,
     published::{Image, NodeConfig},
-    try_lock,
 };
 use crate::{
-    ClusterError, Events, Host, Layout, Record,
+    Cluster, ClusterError, Events, Host, Layout, Record,
     apply::prepare::UpRequest,
     blocking::blocking,
     error::{RequestError, chain},
+    state::lock::LockMode,
 };
 use std::{
     collections::BTreeMap,
@@ -120,13 +120,14 @@ impl Netboot {
             }
             Source::Cluster(request) => {
                 let (layout, mut images) = (host.metal_layout(&request.spec.name), OpenImages::new());
-                let configs = if let Some(lock) = try_lock(&layout)? {
+                let mut cluster = Cluster::at(host, layout.cluster(), true)?;
+                let configs = if cluster.try_lock(LockMode::Exclusive)? {
                     let prepared = prepare(host, *request, events).await?;
                     if prepared.is_new {
                         // An earlier cluster with the same name may have delivered specs to these machines.
                         reissue.extend(prepared.configs.iter().map(|config| config.boot.mac));
                     }
-                    pending.insert((prepared, lock)).0.to_publish()
+                    pending.insert((prepared, cluster)).0.to_publish()
                 } else {
                     events.step(
                         "another command is changing the cluster; serving its configuration, not the file",
@@ -142,7 +143,7 @@ impl Netboot {
         let inventory = Arc::new(Mutex::new(Inventory::open(machines, &delivered, &reissue, every_time)?));
         let server = Server::bind(settings.clone(), Arc::clone(&inventory), boot_events).await?;
         inventory.lock().unwrap_or_else(PoisonError::into_inner).commit()?;
-        if let Some((prepared, _lock)) = pending {
+        if let Some((prepared, _locked)) = pending {
             for (node, old, new) in prepared.changed_addresses()? {
                 events.warning(format!(
                     "the address of {node} changes from {old} to {new}, so Stead cannot reach it until it reboots; \
@@ -178,7 +179,7 @@ impl Netboot {
             let Origin::Cluster(layout, images) = &origin else { return std::future::pending().await };
             tokio::select! {
                 never = follow(host, layout, images.clone(), &served, events) => never,
-                never = joins::run(layout, events) => never,
+                never = joins::run(host, layout, events) => never,
             }
         };
         let never: Infallible = tokio::select! {
@@ -253,7 +254,7 @@ async fn reload(
             served.replace(read_spec_dir(&path, image)?)
         }
         (Source::Cluster(request), Origin::Cluster(layout, _)) if request.spec.name == *layout.cluster() => {
-            let _lock = lock(layout, events).await?;
+            let _locked = Cluster::at(host, layout.cluster(), true)?.lock(events).await?;
             let new = prepare(host, *request, events).await?;
             new.check_addresses()?;
             // A machine that reboots by chance must not get an image before the others are ready for it.

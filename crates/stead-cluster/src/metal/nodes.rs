@@ -1,36 +1,28 @@
-//! Observes and powers off the nodes of a bare-metal cluster. Their agents are the only source of information.
+//! Observes the nodes of a bare-metal cluster. Their agents are the only source of information.
 
+use super::prepare;
 use crate::{
-    ClusterError, Events, Layout,
+    ClusterError, Layout,
     access::{
-        bare_metal::{route_warning, spec},
-        dial,
+        bare_metal::{is_marked_stopping, route_warning, spec},
         dial::HostDialer,
     },
     apply::{observe, observe::Agents},
     error::RequestError,
     plan::{
-        desired::Desired,
+        Power,
+        desired::{Desired, agent_address},
         observed::{Hardware, Observed, ObservedNode},
     },
     state::identities,
 };
-use futures_util::future::join_all;
-use std::{sync::Arc, time::Duration};
+use std::sync::Arc;
 use stead_agent::Client;
 use stead_machine::{MachinePhase, MachineState};
 use stead_model::{
-    NodeSpec,
-    agent::{DiskOutcome, NodePhase, NodeStatus, StopRequest},
-    engine::LONGEST_STOP_SECONDS,
+    EngineKind, NodeSpec,
+    agent::{DiskOutcome, NodePhase, NodeStatus},
 };
-use stead_os::poll::Poller;
-
-/// How long a node may take to power off, in addition to the time for stopping its services.
-const POWER_OFF_TIMEOUT: Duration = Duration::from_secs(30);
-const POLL_INTERVAL: Duration = Duration::from_millis(500);
-/// How long an agent may be silent before its node counts as powered off.
-const SILENCE: Duration = Duration::from_secs(5);
 
 /// Queries the agents of all nodes that have a spec, and returns the clients of those that responded. A node without a
 /// status may be off or unreachable. Clients in `known` are reused.
@@ -38,7 +30,7 @@ pub(crate) async fn observe(layout: &Layout, mut known: Agents) -> Result<(Obser
     let (mut observed, mut agents) = (Observed::default(), Agents::new());
     for name in layout.existing_nodes()? {
         let spec = spec(layout, &name)?;
-        if let Some(address) = spec.as_ref().and_then(dial::agent_address) {
+        if let Some(address) = spec.as_ref().and_then(agent_address) {
             let agent = match known.remove(&name) {
                 Some(agent) => agent,
                 None => Client::new(&identities::operator(layout)?, &name, address, Arc::new(HostDialer))?,
@@ -49,6 +41,28 @@ pub(crate) async fn observe(layout: &Layout, mut known: Agents) -> Result<(Obser
     }
     observe::query_agents(&mut observed.nodes, &agents).await;
     agents.retain(|name, _| observed.nodes[name].status.is_some());
+    for (name, node) in &mut observed.nodes {
+        if let Some(status) = node.status.as_mut().filter(|status| is_marked_stopping(layout, name, status)) {
+            status.phase = NodePhase::Stopping;
+        }
+    }
+    Ok((observed, agents))
+}
+
+/// Observes what the plan for a power goal needs.
+pub(crate) async fn observe_for_power(
+    layout: &Layout,
+    engine: EngineKind,
+    power: &Power,
+) -> Result<(Observed, Agents), ClusterError> {
+    let (mut observed, agents) = observe(layout, Agents::new()).await?;
+    let specs = || observed.nodes.values().filter_map(|node| node.spec.as_ref());
+    if power.ends_off() {
+        require_route(specs())?;
+    }
+    let desired = prepare::desired_of_specs(layout, engine, specs().cloned());
+    describe_machines(&mut observed, &desired);
+    observed.members = observe::recorded_members(layout);
     Ok((observed, agents))
 }
 
@@ -84,34 +98,4 @@ fn is_diskless(status: &NodeStatus) -> bool {
 /// Fails if this host has no route to the nodes, which would make all of them look powered off.
 pub(super) fn require_route<'a>(specs: impl Iterator<Item = &'a NodeSpec>) -> Result<(), ClusterError> {
     route_warning(specs).map_or(Ok(()), |reason| Err(RequestError::MetalRoute(reason).into()))
-}
-
-/// Stops the workloads of all nodes that respond, and powers the nodes off.
-pub(crate) async fn power_off_all(layout: &Layout, events: &Events) -> Result<(), ClusterError> {
-    let (observed, agents) = observe(layout, Agents::new()).await?;
-    require_route(observed.nodes.values().filter_map(|node| node.spec.as_ref()))?;
-    for name in observed.nodes.keys().filter(|name| !agents.contains_key(name)) {
-        events.warning(format!("{name} does not respond; check that it is powered off"));
-    }
-    // A member may need the other members to stop its workloads. If this fails, its engine stops them at shutdown.
-    join_all(agents.values().map(Client::stop_workloads)).await;
-    let stops = agents.iter().map(|(name, agent)| async move {
-        events.node(name, "stopping", "");
-        power_off(agent).await.inspect(|()| events.node(name, "stopped", ""))
-    });
-    ClusterError::all(join_all(stops).await.into_iter().filter_map(Result::err).collect())
-}
-
-/// Powers a node off, and waits until its agent is gone.
-pub(super) async fn power_off(agent: &Client) -> Result<(), ClusterError> {
-    agent.shutdown(&StopRequest { deadline_s: LONGEST_STOP_SECONDS }).await?;
-    let poller =
-        Poller::new(Duration::from_secs(LONGEST_STOP_SECONDS.into()) + POWER_OFF_TIMEOUT, POLL_INTERVAL);
-    while let Ok(Ok(_)) = tokio::time::timeout(SILENCE, agent.status()).await {
-        if !poller.wait().await {
-            let reason = "it did not power off".to_owned();
-            return Err(ClusterError::Program { node: agent.node().clone(), reason });
-        }
-    }
-    Ok(())
 }

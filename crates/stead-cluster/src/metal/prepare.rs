@@ -3,7 +3,7 @@
 use super::published::{BootFile, Image, NodeConfig};
 use crate::{
     ClusterError, Events, Host, Layout, Record,
-    access::{bare_metal, dial},
+    access::bare_metal,
     apply::{
         manifests,
         prepare::{UpRequest, kubernetes::machine_resources, overlay_layers, resolve_engine},
@@ -13,7 +13,7 @@ use crate::{
     error::RequestError,
     plan::{
         desired,
-        desired::{Desired, DesiredNode, Inputs},
+        desired::{Desired, DesiredNode, Inputs, agent_address},
     },
     state::identities::Pki,
 };
@@ -26,12 +26,11 @@ use stead_image::boot_media::{self, BootImage};
 use stead_machine::{NodeMachine, backend::BARE_METAL, node::compat::ImageNode};
 use stead_metal::ImageFiles;
 use stead_model::{
-    ClusterSpec, NodeName,
+    ClusterSpec, EngineKind, NodeName, NodeSpec,
     cluster::DATA_SERIAL,
     metal::cmdline,
     node::{NetworkSpec, RootUpper},
 };
-use stead_network::HostNetworkSpec;
 
 pub(super) struct Prepared {
     pub(super) layout: Layout,
@@ -66,7 +65,6 @@ pub(super) async fn prepare(
     let image_node = ImageNode::read(&manifest, |digest| store.blob(digest))?;
     let engine = resolve_engine(&spec, &manifest)?;
     let layout = host.metal_layout(&spec.name);
-    crate::state::formats::check_cluster(&layout)?;
     let old = Record::load(&layout)?;
     let record = Record {
         schema: 1,
@@ -154,8 +152,8 @@ impl Prepared {
     pub(super) fn changed_addresses(&self) -> Result<Vec<(&NodeName, IpAddr, IpAddr)>, ClusterError> {
         let mut changed = Vec::new();
         for NodeConfig { spec, .. } in &self.configs {
-            let old = bare_metal::spec(&self.layout, &spec.name)?.as_ref().and_then(dial::agent_address);
-            let both = old.zip(dial::agent_address(spec)).filter(|(old, new)| old != new);
+            let old = bare_metal::spec(&self.layout, &spec.name)?.as_ref().and_then(agent_address);
+            let both = old.zip(agent_address(spec)).filter(|(old, new)| old != new);
             changed.extend(both.map(|(old, new)| (&spec.name, old.ip(), new.ip())));
         }
         Ok(changed)
@@ -199,8 +197,16 @@ pub(super) fn desired(
     configs: &[NodeConfig],
     version: Option<String>,
 ) -> Desired {
-    let node = |config: &NodeConfig| {
-        let spec = config.with_role(false).spec;
+    let specs = configs.iter().map(|config| config.with_role(false).spec);
+    Desired { version, ..desired_of_specs(layout, record.engine, specs) }
+}
+
+pub(super) fn desired_of_specs(
+    layout: &Layout,
+    engine: EngineKind,
+    specs: impl Iterator<Item = NodeSpec>,
+) -> Desired {
+    let node = |spec: NodeSpec| {
         let machine = NodeMachine {
             cluster: layout.cluster().clone(),
             name: spec.name.clone(),
@@ -218,7 +224,7 @@ pub(super) fn desired(
             disks: Vec::new(),
             nics: Vec::new(),
             netns: String::new(),
-            stop_timeout_s: record.engine.stop_seconds(),
+            stop_timeout_s: engine.stop_seconds(),
             templates: None,
             kernel_arguments: Vec::new(),
             hosting: None,
@@ -226,16 +232,15 @@ pub(super) fn desired(
         };
         // A node finds its own data disk.
         let data_disk = Some(DATA_SERIAL.to_owned());
-        Some(DesiredNode { machine, agent: dial::agent_address(&spec)?, spec, data_disk })
+        Some(DesiredNode { machine, agent: agent_address(&spec)?, spec, data_disk })
     };
-    let network = HostNetworkSpec {
-        cluster: layout.cluster().clone(),
-        dir: layout.network(),
-        bridges: Vec::new(),
-        publish: Vec::new(),
-        services: Vec::new(),
-        host_routes: Vec::new(),
-    };
-    let nodes = configs.iter().filter_map(node).collect();
-    Desired { network, engine: record.engine, version, nodes, binaries: BTreeMap::new() }
+    let nodes = specs.filter_map(node).collect();
+    Desired {
+        network: layout.empty_network(),
+        engine,
+        version: None,
+        nodes,
+        binaries: BTreeMap::new(),
+        power: None,
+    }
 }

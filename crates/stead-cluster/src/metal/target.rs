@@ -10,35 +10,34 @@ use super::{
     published::NodeConfig,
 };
 use crate::{
-    ClusterError, Events, Host, Plan,
-    access::dial::HostDialer,
+    Cluster, ClusterError, Events, Plan,
     apply::{
         execute::{Perform, StepError, Target},
         member_steps::MemberSteps,
+        node_steps::NodeSteps,
         observe,
         observe::Agents,
         prepare::UpRequest,
+        reboot::reboot,
         wait::Watch,
     },
     downloads::Downloads,
     error::RequestError,
-    plan::{Action, observed::Observed},
-    reboot::{RebootOptions, reboot},
+    plan::{Action, RebootOptions, observed::Observed},
     state::identities::Pki,
 };
 use futures_util::future::join_all;
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    sync::Arc,
+use std::collections::{BTreeMap, BTreeSet};
+use stead_model::{
+    NodeName,
+    agent::{NodePhase, StopRequest},
+    node::EngineRole,
 };
-use stead_files::state;
-use stead_model::{NodeName, agent::StopRequest, node::EngineRole};
 
 /// A bare-metal cluster, for the duration of one command.
 pub(crate) struct MetalCluster {
     pub(crate) steps: MemberSteps,
     pub(crate) downloads: Downloads,
-    host: Host,
     pki: Pki,
     configs: BTreeMap<NodeName, NodeConfig>,
     /// If set, all other nodes keep what they run and what is published for them.
@@ -50,12 +49,12 @@ pub(crate) struct MetalCluster {
 impl MetalCluster {
     /// Prepares a request. Changes nothing yet.
     pub(crate) async fn new(
-        host: &Host,
+        cluster: &Cluster,
         request: UpRequest,
         only: Option<&[NodeName]>,
         events: &Events,
     ) -> Result<Self, ClusterError> {
-        let prepared = prepare(host, request, events).await?;
+        let prepared = prepare(&cluster.host, request, events).await?;
         prepared.record.check_not_restoring()?;
         prepared.check_addresses()?;
         nodes::require_route(prepared.configs.iter().map(|config| &config.spec))?;
@@ -68,13 +67,10 @@ impl MetalCluster {
         let desired = desired(&layout, &record, &configs, version);
         Ok(Self {
             steps: MemberSteps::new(
-                (layout, record, desired),
-                pki.operator.clone(),
-                Arc::new(HostDialer),
-                events,
+                NodeSteps::new(cluster, desired, Some(pki.operator.clone()), events),
+                record,
             ),
             configs: configs.into_iter().map(|config| (config.spec.name.clone(), config)).collect(),
-            host: host.clone(),
             only: only.map(<[_]>::to_vec),
             running: BTreeMap::new(),
             downloads,
@@ -82,44 +78,32 @@ impl MetalCluster {
         })
     }
 
-    async fn stop(&self, node: &NodeName, reasons: &[String]) -> Result<(), ClusterError> {
-        self.steps.events.node(node, "stopping", reasons.join(", "));
-        if self.configs.contains_key(node) {
-            return Ok(());
-        }
-        match self.steps.departing_agent(node).filter(|_| self.running.contains_key(node)) {
-            Some(agent) => nodes::power_off(&agent).await?,
-            None => {
-                self.steps.events.warning(format!("{node} does not respond; check that it is powered off"))
-            }
-        }
-        Ok(())
-    }
-
     async fn start(&self, node: &NodeName, initialises: bool) -> Result<(), ClusterError> {
-        let MemberSteps { layout, events, .. } = &self.steps;
+        let NodeSteps { cluster: Cluster { host, layout, .. }, events, .. } = &self.steps.nodes;
         let (machine, config) =
-            (&self.steps.desired(node)?.machine, self.configs[node].with_role(initialises));
+            (&self.steps.nodes.desired(node)?.machine, self.configs[node].with_role(initialises));
         config.publish(layout)?;
         let Some((boot_id, boot)) = self.running.get(node) else {
             events.node(node, "starting", "waiting for the machine to boot");
             return Ok(());
         };
-        let agent = self.steps.agent(node).await?;
+        let agent = self.steps.nodes.agent(node).await?;
         if let Some(disk @ Boot::Disk(_)) = boot
             && !disk.outdated(&config).is_empty()
         {
-            let image = Some(&config.boot.image.name);
-            let options = RebootOptions { stop_seconds: machine.stop_timeout_s, image, wait: true };
-            let on_upload =
-                |_: &_, _| events.node(node, "starting", "writing the image to its inactive slot");
-            return reboot(&self.host, layout.cluster(), &agent, options, on_upload).await.map(drop);
+            let image = Some(config.boot.image.name.clone());
+            let options = RebootOptions { deadline_s: machine.stop_timeout_s, image, no_wait: false };
+            return reboot(host, machine, &agent, &options, events).await;
         }
         if let Some(Boot::Network(_)) = boot {
-            published::await_served(&self.host, layout, &config).await?;
+            published::await_served(host, layout, &config).await?;
         }
         events.node(node, "starting", "rebooting");
-        if boot.is_some() {
+        // An interrupted command may have stopped the node's services without asking it to shut down.
+        let lingers = async || {
+            agent.status().await.is_ok_and(|s| s.boot_id == *boot_id && s.phase != NodePhase::Stopping)
+        };
+        if boot.is_some() || lingers().await {
             agent.reboot(&StopRequest { deadline_s: machine.stop_timeout_s }).await?;
         }
         let quiet = Events::none();
@@ -128,7 +112,7 @@ impl MetalCluster {
 
     /// Checks that a node that the plan has started runs its desired configuration.
     async fn verify_boot(&self, node: &NodeName) -> Result<(), StepError> {
-        let agent = self.steps.agent(node).await?;
+        let agent = self.steps.nodes.agent(node).await?;
         let status = agent.status().await.map_err(ClusterError::from)?;
         let reasons = self.outdated(node, &Boot::read(&agent, &status).await?).join(", ");
         match self.running.get(node) {
@@ -151,15 +135,19 @@ impl MetalCluster {
 
     async fn act(&self, action: &Action) -> Result<(), StepError> {
         match action {
-            Action::Stop { node, reasons, .. } => self.stop(node, reasons).await?,
+            Action::Stop { node, reasons, .. } if self.configs.contains_key(node) => {
+                self.steps.nodes.events.node(node, "stopping", reasons.join(", "));
+            }
+            Action::Stop { node, .. } if !self.running.contains_key(node) => {
+                self.steps
+                    .nodes
+                    .events
+                    .warning(format!("{node} does not respond; check that it is powered off"));
+            }
             Action::Start { node, initialises } => self.start(node, *initialises).await?,
             Action::AwaitAgent { node } | Action::AwaitServices { node } => {
                 self.steps.act(action).await?;
                 self.verify_boot(node).await?;
-            }
-            Action::Delete { node } => {
-                state::remove_tree(&self.steps.layout.node(node)).map_err(ClusterError::from)?;
-                self.steps.events.node(node, "stopped", "removed; its disks are unchanged");
             }
             _ => self.steps.act(action).await?,
         }
@@ -169,8 +157,8 @@ impl MetalCluster {
 
 impl Target for MetalCluster {
     async fn observe(&mut self) -> Result<Observed, ClusterError> {
-        let (mut observed, agents) = nodes::observe(&self.steps.layout, Agents::new()).await?;
-        nodes::describe_machines(&mut observed, &self.steps.desired);
+        let (mut observed, agents) = nodes::observe(&self.steps.nodes.cluster.layout, Agents::new()).await?;
+        nodes::describe_machines(&mut observed, &self.steps.nodes.desired);
         let reads = observed.nodes.iter().filter_map(|(name, node)| {
             let (agent, status, is_up) = (agents.get(name)?, node.status.as_ref()?, node.is_up());
             Some(async move {
@@ -181,7 +169,8 @@ impl Target for MetalCluster {
         self.running = join_all(reads).await.into_iter().collect::<Result<_, _>>()?;
         for (name, node) in &mut observed.nodes {
             let Some((_, Some(boot))) = self.running.get(name) else { continue };
-            let configs = NodeConfig::read(&self.steps.layout, name)?.zip(self.configs.get(name));
+            let configs =
+                NodeConfig::read(&self.steps.nodes.cluster.layout, name)?.zip(self.configs.get(name));
             if let Some(reason) = configs.and_then(|(published, desired)| boot.obstacle(&published, desired))
             {
                 return Err(RequestError::MetalBootMedium { node: name.clone(), reason }.into());
@@ -192,20 +181,21 @@ impl Target for MetalCluster {
                 engine.role = if label.initialises { EngineRole::Init } else { EngineRole::Join };
             }
         }
-        let MemberSteps { record, desired, events, .. } = &mut self.steps;
+        let MemberSteps { nodes: NodeSteps { desired, events, .. }, record, .. } = &mut self.steps;
         observe::with_engines(observed, &agents, record.get_mut(), desired, events).await
     }
 
     async fn begin(&mut self, plan: &Plan) -> Result<(), ClusterError> {
         let started: BTreeSet<&NodeName> = plan.started().collect();
-        let is_served = published::is_served(&self.host, &self.steps.layout);
+        let is_served =
+            published::is_served(&self.steps.nodes.cluster.host, &self.steps.nodes.cluster.layout);
         let is_netbooted =
             |node: &&&NodeName| matches!(self.running.get(**node), Some((_, Some(Boot::Network(_)))));
         if let Some(node) = started.iter().find(is_netbooted).filter(|_| !is_served) {
             return Err(RequestError::MetalNotServed((*node).clone()).into());
         }
-        self.steps.begin(plan)?;
-        let MemberSteps { layout, events, .. } = &self.steps;
+        self.steps.begin(plan).await?;
+        let NodeSteps { cluster: Cluster { layout, .. }, events, .. } = &self.steps.nodes;
         self.pki.save(layout)?;
         self.downloads.save(layout)?;
         for (name, config) in self.configs.iter().filter(|(name, _)| !started.contains(name)) {
@@ -234,8 +224,6 @@ impl Perform for MetalCluster {
     }
 
     async fn perform(&self, action: &Action) -> Result<(), StepError> {
-        let result = self.act(action).await;
-        self.steps.report(action, &result);
-        result
+        self.steps.nodes.report(action, self.act(action).await)
     }
 }

@@ -2,15 +2,19 @@
 
 use super::{
     Plan,
-    steps::{Action, Deletion, DeletionKind},
+    steps::{Action, Deletion, DeletionKind, StopMode},
 };
-use crate::plan::{observed::Observed, state_disk};
+use crate::plan::{desired::Desired, observed::Observed, state_disk};
 use stead_model::NodeName;
 
 impl Plan {
-    /// Returns the members whose instances and volumes this plan discards. A member is included if it rejoins or is
-    /// deleted without being evacuated, and it has no storage pool to recover the data from.
-    pub(crate) fn abandoned<'a>(&'a self, observed: &'a Observed) -> impl Iterator<Item = &'a NodeName> {
+    /// Returns the members whose instances and volumes this plan discards. A member is included if it rejoins, is
+    /// deleted without being evacuated or loses its memory, and it has no storage pool to recover the data from.
+    pub(crate) fn abandoned<'a>(
+        &'a self,
+        desired: &'a Desired,
+        observed: &'a Observed,
+    ) -> impl Iterator<Item = &'a NodeName> {
         let new_cluster = self.initialises().is_some();
         let steps = self.steps.iter().filter(|_| state_disk::has_pools(self.engine));
         let nodes = steps.filter_map(move |step| match &step.action {
@@ -20,6 +24,11 @@ impl Plan {
                 let recovers = observed.nodes.get(node).is_some_and(|seen| seen.has_pool);
                 (replaced && !recovers).then_some(node)
             }
+            Action::Stop { node, mode: StopMode::Clean | StopMode::Kill, .. }
+            | Action::Reboot { node, .. } => {
+                let seen = observed.nodes.get(node).filter(|_| desired.power.is_some())?;
+                (seen.running.is_some() && !seen.has_data_disk() && !seen.has_pool).then_some(node)
+            }
             _ => None,
         });
         nodes.filter(|node| observed.members.contains(*node))
@@ -27,9 +36,9 @@ impl Plan {
 }
 
 /// Returns everything that the plan's steps delete, sorted.
-pub(super) fn collect(plan: &Plan, observed: &Observed) -> Vec<Deletion> {
+pub(super) fn collect(plan: &Plan, desired: &Desired, observed: &Observed) -> Vec<Deletion> {
     let mut found = Vec::new();
-    for node in plan.abandoned(observed) {
+    for node in plan.abandoned(desired, observed) {
         match &observed.records {
             Some(records) => found.extend(records.iter().filter(|record| record.node == *node).cloned()),
             None => found.push(Deletion {
@@ -39,10 +48,8 @@ pub(super) fn collect(plan: &Plan, observed: &Observed) -> Vec<Deletion> {
             }),
         }
     }
-    for step in &plan.steps {
-        if let Action::Delete { node } = &step.action {
-            found.extend(observed.nodes.get(node).into_iter().flat_map(|seen| seen.disks(node)));
-        }
+    for node in plan.deleted() {
+        found.extend(observed.nodes.get(node).into_iter().flat_map(|seen| seen.disks(node)));
     }
     found.sort();
     found.dedup();

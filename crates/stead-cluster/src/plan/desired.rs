@@ -50,6 +50,9 @@ pub struct Desired {
     /// The Kubernetes programs in each layer that a member will boot or has last booted.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub binaries: BTreeMap<PathBuf, Versions>,
+    /// If set, only the power state of these nodes changes. Otherwise all nodes run and are members.
+    #[serde(skip)]
+    pub power: Option<super::PowerGoal>,
 }
 
 impl Desired {
@@ -83,6 +86,12 @@ impl DesiredNode {
         }
         spec
     }
+}
+
+/// Returns the address of a node's agent, which listens on the node's first address.
+pub(crate) fn agent_address(spec: &NodeSpec) -> Option<SocketAddr> {
+    let address = spec.network.interfaces.iter().find_map(|i| i.addresses.first())?.addr();
+    Some(SocketAddr::new(address, spec.agent.as_ref().map_or(AGENT_PORT, |a| a.listen.port())))
 }
 
 /// Inputs of [`desired`].
@@ -239,6 +248,7 @@ pub fn desired(inputs: &Inputs<'_>) -> Result<Desired, ClusterError> {
         version,
         nodes,
         binaries: BTreeMap::new(),
+        power: None,
     })
 }
 

@@ -7,10 +7,12 @@
 pub(crate) mod check;
 mod deletions;
 pub(crate) mod desired;
+mod goal;
 mod non_members;
 pub(crate) mod observed;
 pub(crate) mod own_binaries;
 mod planner;
+mod power;
 pub(crate) mod state_disk;
 mod steps;
 pub mod summary;
@@ -20,12 +22,14 @@ mod tests;
 mod text;
 mod view;
 
+pub(crate) use goal::PowerGoal;
+pub use goal::{Power, RebootOptions};
 pub(crate) use planner::plan;
 pub(crate) use stead_machine::node::health;
 pub use steps::{Action, Deletion, DeletionKind, NetworkChange, Step, StepId, StopMode};
 #[cfg(test)]
 pub(crate) use text::text;
-pub(crate) use view::comparable;
+pub(crate) use view::{comparable, is_worker};
 
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -68,6 +72,21 @@ impl Plan {
             members: BTreeMap::new(),
             summary: Summary::default(),
         }
+    }
+    fn push(&mut self, action: Action, after: &[StepId]) -> StepId {
+        let id = StepId(self.steps.len() as u32 + 1);
+        let mut after = after.to_vec();
+        after.sort_unstable();
+        after.dedup();
+        self.steps.push(Step { id, action, after });
+        id
+    }
+    /// Returns the nodes that the plan deletes.
+    pub(crate) fn deleted(&self) -> impl Iterator<Item = &NodeName> {
+        self.steps
+            .iter()
+            .filter(|s| matches!(s.action, Action::Delete { .. }))
+            .filter_map(|s| s.action.node())
     }
     /// Returns whether the plan changes nothing. It may still contain wait steps.
     pub fn is_empty(&self) -> bool {

@@ -32,6 +32,9 @@ pub struct Observed {
     /// The instances and custom volumes of all members. Only read when a plan may delete some; `None` when unknown.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub records: Option<Vec<Deletion>>,
+    /// The ephemeral instances of all members. Only read for a clean stop.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub ephemeral: Vec<Deletion>,
 }
 
 /// The observed state of one node.
@@ -57,6 +60,12 @@ pub struct ObservedNode {
     /// Whether the node's storage disk has been written to.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub has_pool: bool,
+    /// Whether an interrupted command began to move the running node's state to a disk.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_saving: bool,
+    /// Why removing this surplus member would lose data.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub obstacle: Option<String>,
     /// The binaries from `kubernetes.from` that the node runs, if it reported them.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub own_binaries: Option<Running>,
@@ -101,6 +110,10 @@ impl ObservedNode {
     pub fn is_stopping(&self) -> bool {
         self.status.as_ref().is_some_and(|s| s.phase == NodePhase::Stopping)
             || self.running.as_ref().is_some_and(|s| s.phase == MachinePhase::Stopping)
+    }
+    /// Returns whether a machine on a remote is off, and its supervisor still waits to see whether it reboots.
+    pub(crate) fn is_off_under_supervisor(&self) -> bool {
+        self.running.as_ref().and_then(|state| state.absence.as_ref()).is_some_and(|absence| absence.is_off)
     }
     /// Returns whether the machine is running, has its links, and is not stopping.
     pub fn is_up(&self) -> bool {

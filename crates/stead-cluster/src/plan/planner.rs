@@ -1,6 +1,6 @@
 //! The planner: computes the steps that lead from the observed state to the desired state.
 //!
-//! A plan has these phases, each only if needed:
+//! A power goal is planned in [`power`]. Any other plan has these phases, each only if needed:
 //! 1. Create, update or repair the network. Then replace the user's own Kubernetes binaries on running nodes.
 //! 2. Start, in parallel, all nodes that are stopped or unusable. Wait for members that recover on their own, and join
 //!    the others via an online member.
@@ -13,7 +13,7 @@
 //! state. Members are drained before a restart.
 
 use super::{
-    Plan, deletions,
+    Plan, deletions, power,
     steps::{Action, NetworkChange, Step, StepId, StopMode},
     summary,
     view::{Membership, View, is_worker},
@@ -29,6 +29,15 @@ use stead_model::{NodeName, agent::EngineState, node::EngineRole, programs::kube
 
 /// Returns the plan that leads from the observed state to the desired state.
 pub fn plan(desired: &Desired, observed: &Observed) -> Plan {
+    let mut plan = match &desired.power {
+        Some(goal) => power::plan(goal, desired, observed),
+        None => plan_up(desired, observed),
+    };
+    plan.deletes = deletions::collect(&plan, desired, observed);
+    plan
+}
+
+fn plan_up(desired: &Desired, observed: &Observed) -> Plan {
     let mut plan = match non_members::split(desired, observed) {
         None => plan_part(desired, observed),
         Some(((members, seen), (others, others_seen))) => {
@@ -41,7 +50,6 @@ pub fn plan(desired: &Desired, observed: &Observed) -> Plan {
     name_version_changes(&mut plan, desired, observed);
     let applied = observed.network.as_ref().filter(|_| observed.network_runs);
     plan.host_changes = stead_network::host_routes::changes(&desired.network, applied);
-    plan.deletes = deletions::collect(&plan, observed);
     plan.summary = summary::summarise(&plan, desired, observed);
     plan
 }
@@ -90,15 +98,6 @@ fn network_action(desired: &Desired, observed: &Observed) -> Option<Action> {
 }
 
 impl Plan {
-    fn push(&mut self, action: Action, after: &[StepId]) -> StepId {
-        let id = StepId(self.steps.len() as u32 + 1);
-        let mut after = after.to_vec();
-        after.sort_unstable();
-        after.dedup();
-        self.steps.push(Step { id, action, after });
-        id
-    }
-
     /// Appends a plan for a different set of nodes. If both plans change the network, only one network step is kept.
     fn append(&mut self, other: Self) {
         let is_network = |step: &&Step| matches!(step.action, Action::Network { .. });

@@ -1,5 +1,6 @@
 //! The steps of a plan, and the deletions that they cause.
 
+use super::RebootOptions;
 use serde::{Deserialize, Serialize};
 use std::fmt;
 use stead_model::{Digest, NodeName};
@@ -37,6 +38,12 @@ pub enum Action {
         #[serde(rename = "why", default, skip_serializing_if = "Vec::is_empty")]
         reasons: Vec<String>,
     },
+    /// Stops the workloads of members that shut down together, while they still have quorum. This step cannot fail,
+    /// because a node also stops its workloads when it shuts down.
+    StopWorkloads { nodes: Vec<NodeName> },
+    /// Stops the Incus or LXD daemons of members that shut down together, while all of them are still on the network.
+    /// Does nothing if a workload may still run and need its daemon.
+    StopServices { nodes: Vec<NodeName> },
     /// Stops a machine.
     Stop {
         node: NodeName,
@@ -52,6 +59,10 @@ pub enum Action {
         #[serde(default, skip_serializing_if = "std::ops::Not::not")]
         initialises: bool,
     },
+    /// Reboots a node through its agent.
+    Reboot { node: NodeName, options: RebootOptions },
+    /// Waits until these Incus or LXD members can forward requests to those that have just booted.
+    AwaitPeers { nodes: Vec<NodeName> },
     /// Waits until all services of a node without an engine are running.
     AwaitServices { node: NodeName },
     /// Waits until a node's agent responds and can reach its engine.
@@ -145,7 +156,7 @@ pub enum StopMode {
     /// Move the engine's state from memory to the node's new data disk, then stop cleanly.
     #[serde(rename = "save-state")]
     SaveState,
-    /// Kill the machine immediately, because none of its data is needed.
+    /// Kill the machine immediately, as a fault or because none of its data is needed.
     Kill,
 }
 
@@ -153,9 +164,14 @@ impl Action {
     /// Returns the node that the action applies to, or `None` if it applies to the whole cluster.
     pub fn node(&self) -> Option<&NodeName> {
         match self {
-            Self::Network { .. } | Self::AwaitSteady { .. } => None,
+            Self::Network { .. }
+            | Self::StopWorkloads { .. }
+            | Self::StopServices { .. }
+            | Self::AwaitPeers { .. }
+            | Self::AwaitSteady { .. } => None,
             Self::Stop { node, .. }
             | Self::Start { node, .. }
+            | Self::Reboot { node, .. }
             | Self::AwaitServices { node }
             | Self::AwaitAgent { node }
             | Self::Initialise { node }
@@ -197,6 +213,7 @@ impl Action {
             Self::AwaitServices { .. }
                 | Self::AwaitAgent { .. }
                 | Self::AwaitMember { .. }
+                | Self::AwaitPeers { .. }
                 | Self::AwaitSteady { .. }
         )
     }

@@ -56,6 +56,7 @@ impl Plan {
 pub(crate) fn text(action: &Action, engine: EngineKind) -> String {
     // On Kubernetes, the record does not distinguish an interrupted restart from an interrupted removal.
     let operation = if engine.has_control_planes() { "removal or restart" } else { "removal" };
+    let names = |nodes: &[NodeName]| nodes.iter().map(NodeName::as_str).collect::<Vec<_>>().join(", ");
     match action {
         Action::Network { change: NetworkChange::Create, .. } => "create the network".into(),
         Action::Network { change: NetworkChange::Update, .. } => "update the network".into(),
@@ -68,8 +69,19 @@ pub(crate) fn text(action: &Action, engine: EngineKind) -> String {
                 StopMode::SaveState => "save its state to disk and stop",
                 StopMode::Kill => "kill",
             };
-            format!("{node}: {how} ({})", why.join(", "))
+            if why.is_empty() {
+                format!("{node}: {how}")
+            } else {
+                format!("{node}: {how} ({})", why.join(", "))
+            }
         }
+        Action::StopWorkloads { nodes } => format!("stop the workloads of {}", names(nodes)),
+        Action::StopServices { nodes } => format!("stop {engine} on {}", names(nodes)),
+        Action::Reboot { node, options } => match &options.image {
+            Some(image) => format!("{node}: write image {image} to its inactive slot and reboot"),
+            None => format!("{node}: reboot"),
+        },
+        Action::AwaitPeers { .. } => "wait until the members reach each other".into(),
         Action::Start { node, initialises: false } => format!("{node}: start"),
         Action::Start { node, initialises: true } => format!("{node}: start as the first {engine} member"),
         Action::AwaitServices { node } => format!("{node}: wait until its services are running"),

@@ -19,7 +19,7 @@ fn kubernetes(spec: &NodeSpec) -> Option<&KubernetesSpec> {
 }
 
 /// Returns whether the node is a Kubernetes worker, which stores no cluster state.
-pub(super) fn is_worker(spec: &NodeSpec) -> bool {
+pub(crate) fn is_worker(spec: &NodeSpec) -> bool {
     kubernetes(spec).is_some_and(|part| !part.control_plane)
 }
 

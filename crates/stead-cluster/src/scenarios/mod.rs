@@ -5,7 +5,10 @@
 mod random;
 mod simulator;
 
-use crate::fixtures::DATA;
+use crate::{
+    fixtures::DATA,
+    plan::{Power, RebootOptions},
+};
 use simulator::Simulator;
 use stead_model::EngineKind;
 
@@ -30,6 +33,10 @@ impl Scenario {
         self.section(&format!("up: {}, image {layer}", yaml.replace('\n', "; ")));
         self.text.push_str(&self.cluster.up(yaml, layer));
     }
+    fn switch(&mut self, command: &str, nodes: &[&str], power: Power) {
+        self.section(&format!("{command} {}", nodes.join(" ")));
+        self.text.push_str(&self.cluster.switch(nodes, power));
+    }
     fn event(&mut self, what: &str, change: impl FnOnce(&mut Simulator)) {
         self.section(what);
         change(&mut self.cluster);
@@ -44,6 +51,32 @@ impl Scenario {
 
 fn data(nodes: u32) -> String {
     format!("nodes: {nodes}\n{DATA}")
+}
+
+const REBOOT: Power = Power::Reboot(RebootOptions { deadline_s: 60, image: None, no_wait: false });
+
+#[test]
+fn power_states() {
+    let mut s = Scenario::new(EngineKind::Incus);
+    let all = ["node1", "node2", "node3"];
+    s.up(&data(3), 1);
+    s.switch("stop", &all, Power::Off);
+    s.switch("start", &all, Power::On);
+    s.switch("reboot", &["node2"], REBOOT);
+    s.switch("stop --kill", &["node3"], Power::Kill);
+    s.switch("reset", &["node1", "node3"], Power::Reset);
+    s.end("power-states");
+}
+
+#[test]
+fn a_node_with_a_volume_stays() {
+    let mut s = Scenario::new(EngineKind::Kubernetes);
+    s.up(&data(2), 1);
+    s.event("node2 gets a volume", |t| t.add_volume("node2"));
+    s.up(&data(1), 2);
+    s.switch("stop", &["node2"], Power::Off);
+    s.up(&data(1), 1);
+    s.end("a-node-with-a-volume-stays");
 }
 
 #[test]

@@ -1,12 +1,12 @@
 //! Property tests on random scenarios and cluster states: plans pass the checker and reach the desired state, and
 //! mutated plans are rejected.
 
-use super::{data, simulator::Simulator};
+use super::{REBOOT, data, simulator::Simulator};
 use crate::{
     Events,
     fixtures::{as_applied, desired_state, name},
     plan::{
-        Action, Plan, Step, StepId, StopMode,
+        Action, Plan, Power, PowerGoal, Step, StepId, StopMode,
         check::{Flaw, check},
         desired::Desired,
         observed::Observed,
@@ -23,7 +23,23 @@ enum ScenarioEvent {
     Crash(Index),
     LoseDisk(Index),
     Reboot,
+    Switch(Vec<Index>, Power),
     InterruptRemoval { node: Index, through: Index, removed: bool },
+}
+
+fn power() -> impl Strategy<Value = Power> {
+    prop::sample::select(vec![Power::On, Power::Off, Power::Kill, Power::Reset, REBOOT])
+}
+
+/// Generates a desired state with or without a power goal.
+fn any_goal() -> impl Strategy<Value = (Desired, Observed)> {
+    let goal = prop::option::weighted(0.3, (prop::collection::vec(any::<Index>(), 1..5), power()));
+    (cluster_state(), goal).prop_map(|((desired, observed), goal)| {
+        let all = Vec::from_iter(observed.nodes.keys());
+        let Some((nodes, power)) = goal.filter(|_| !all.is_empty()) else { return (desired, observed) };
+        let goal = PowerGoal { nodes: nodes.iter().map(|at| (*at.get(&all)).clone()).collect(), power };
+        (Desired::as_started(desired.network, desired.engine, &observed, goal), observed)
+    })
 }
 
 fn scenario_event() -> impl Strategy<Value = ScenarioEvent> {
@@ -32,6 +48,7 @@ fn scenario_event() -> impl Strategy<Value = ScenarioEvent> {
         2 => any::<Index>().prop_map(ScenarioEvent::Crash),
         1 => any::<Index>().prop_map(ScenarioEvent::LoseDisk),
         1 => Just(ScenarioEvent::Reboot),
+        2 => (prop::collection::vec(any::<Index>(), 1..5), power()).prop_map(|(nodes, power)| ScenarioEvent::Switch(nodes, power)),
         1 => (any::<Index>(), any::<Index>(), any::<bool>())
             .prop_map(|(node, through, removed)| ScenarioEvent::InterruptRemoval { node, through, removed }),
     ]
@@ -145,7 +162,7 @@ proptest! {
 
     /// Every plan passes the checker, and planning is deterministic.
     #[test]
-    fn every_plan_is_sound((desired, observed) in cluster_state()) {
+    fn every_plan_is_sound((desired, observed) in any_goal()) {
         let made = plan(&desired, &observed);
         prop_assert_eq!(check(&made, &desired, &observed), Ok(()), "{}", made);
         prop_assert_eq!(&plan(&desired, &observed), &made);
@@ -185,6 +202,13 @@ proptest! {
                 ScenarioEvent::LoseDisk(at) if !town.votes(at.get(&nodes)) => town.lose_disk(at.get(&nodes).as_str()),
                 ScenarioEvent::LoseDisk(_) => {}
                 ScenarioEvent::Reboot => town.reboot(),
+                ScenarioEvent::Switch(selected, power) => {
+                    let had_quorum = town.has_quorum();
+                    let selected: Vec<&str> = selected.iter().map(|at| at.get(&nodes).as_str()).collect();
+                    let transcript = town.switch(&selected, power);
+                    let lost_work = had_quorum && transcript.contains("were killed");
+                    prop_assert!(!lost_work && !transcript.contains("error"), "{}", transcript);
+                }
                 ScenarioEvent::InterruptRemoval { node, through, removed } => {
                     let (node, through) = (node.get(&nodes), through.get(&nodes));
                     if town.may_remove(node, through) {
@@ -199,16 +223,16 @@ proptest! {
     }
 
     #[test]
-    fn a_plan_that_lacks_a_step_is_refused((desired, observed) in cluster_state()) {
+    fn a_plan_that_lacks_a_step_is_refused((desired, observed) in any_goal()) {
         let made = plan(&desired, &observed);
-        for step in &made.steps {
+        for step in made.steps.iter().filter(|s| !matches!(s.action, Action::AwaitPeers { .. })) {
             let broken = without(&made, step.id);
             prop_assert!(check(&broken, &desired, &observed).is_err(), "without {}:\n{}", step.id, made);
         }
     }
 
     #[test]
-    fn a_plan_that_hides_a_deletion_is_refused((desired, observed) in cluster_state()) {
+    fn a_plan_that_hides_a_deletion_is_refused((desired, observed) in any_goal()) {
         let made = plan(&desired, &observed);
         for at in 0..made.deletes.len() {
             let mut broken = made.clone();
@@ -220,10 +244,10 @@ proptest! {
 
     /// Removing any necessary dependency invalidates the plan.
     #[test]
-    fn a_plan_that_does_not_wait_is_refused((desired, observed) in cluster_state()) {
+    fn a_plan_that_does_not_wait_is_refused((desired, observed) in any_goal()) {
         let made = plan(&desired, &observed);
         // A permanently lost member may be removed at any time.
-        let bound = |s: &&Step| !matches!(s.action, Action::Remove { .. });
+        let bound = |s: &&Step| !matches!(s.action, Action::Remove { .. } | Action::AwaitPeers { .. });
         for step in made.steps.iter().filter(bound) {
             let at = step.id.0 as usize - 1;
             for on in &step.after {

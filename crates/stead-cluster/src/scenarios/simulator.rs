@@ -7,7 +7,7 @@ use crate::{
     event::Event,
     fixtures::{desired_state, machine_state, name, status},
     plan::{
-        Action, StopMode,
+        Action, Power, PowerGoal, StopMode,
         desired::Desired,
         observed::{Observed, ObservedNode},
         text,
@@ -32,6 +32,8 @@ struct SimNode {
     runs: bool,
     /// The number of the engine cluster whose state this node holds.
     state: Option<u32>,
+    /// Whether its workloads were stopped for a shutdown.
+    is_idle: bool,
 }
 
 #[derive(Clone, Default)]
@@ -50,6 +52,10 @@ struct SimState {
     evacuated: BTreeSet<NodeName>,
     /// Whether the current plan initialises a new engine cluster.
     new_cluster: bool,
+    /// The members whose workloads were killed, because they shut down without quorum.
+    forced: Vec<NodeName>,
+    /// The nodes with a volume that cannot move.
+    volumes: BTreeSet<NodeName>,
     /// The steps during which the cluster lost quorum.
     outages: Vec<String>,
 }
@@ -157,6 +163,23 @@ impl Simulator {
     /// Runs `up` and returns a transcript of the plans and the outcome.
     pub(super) fn up(&mut self, yaml: &str, layer: u8) -> String {
         self.file(yaml, layer);
+        self.transcript()
+    }
+    /// Brings nodes to a power state and returns a transcript.
+    pub(super) fn switch(&mut self, nodes: &[&str], power: Power) -> String {
+        let goal = PowerGoal { nodes: nodes.iter().map(|node| name(node)).collect(), power };
+        let as_started =
+            Desired::as_started(self.desired.network.clone(), self.engine, &self.observed(), goal);
+        let of_file = std::mem::replace(&mut self.desired, as_started);
+        self.state.get_mut().forced.clear();
+        let transcript = self.transcript();
+        self.desired = of_file;
+        // The user asked for any outage.
+        self.outages();
+        let forced = self.state.get_mut().forced.iter();
+        transcript + &forced.map(|node| format!("the workloads of {node} were killed\n")).collect::<String>()
+    }
+    fn transcript(&mut self) -> String {
         let (sender, mut receiver) = tokio::sync::mpsc::unbounded_channel();
         let result = self.converge(&Events::to(sender));
         let mut out = String::new();
@@ -206,6 +229,7 @@ impl Simulator {
                 machine: Some(h.machine.clone()),
                 spec: Some(h.spec.clone()),
                 status: h.runs.then(|| status(node, engine)),
+                obstacle: f.volumes.contains(node).then(|| format!("{node} has a volume")),
                 ..ObservedNode::default()
             };
             (node.clone(), seen)
@@ -214,11 +238,11 @@ impl Simulator {
             network: f.network.clone(),
             network_runs: f.network_runs,
             network_drift: f.network_drift.clone(),
-            network_warnings: Vec::new(),
             members: f.members.clone(),
             leaving: f.leaving.clone(),
             nodes: nodes.collect(),
             records: Some(Vec::new()),
+            ..Observed::default()
         }
     }
     pub(super) fn nodes(&self) -> Vec<NodeName> {
@@ -276,6 +300,9 @@ impl Simulator {
     pub(super) fn flush_nftables(&mut self) {
         self.state.get_mut().network_drift =
             vec![stead_network::Drift::HostTable("stead_demo".into()).to_string()];
+    }
+    pub(super) fn add_volume(&mut self, node: &str) {
+        self.state.get_mut().volumes.insert(name(node));
     }
     pub(super) fn lose_disk(&mut self, node: &str) {
         self.state.get_mut().nodes.get_mut(&name(node)).unwrap().state = None;
@@ -355,9 +382,24 @@ impl Simulator {
                 f.network_runs = true;
                 f.network_drift.clear();
             }
+            Action::StopWorkloads { nodes } => {
+                let mut f = self.state.borrow_mut();
+                let has_quorum = f.quorum();
+                nodes.iter().for_each(|node| f.nodes.get_mut(node).unwrap().is_idle = has_quorum);
+            }
+            Action::StopServices { .. } | Action::AwaitPeers { .. } => {}
+            Action::Reboot { node, .. } => {
+                let mut f = self.state.borrow_mut();
+                f.hand_over_vote(node);
+                f.power_off(node);
+                f.nodes.get_mut(node).unwrap().runs = true;
+            }
             Action::Stop { node, mode: how, .. } => {
                 let mut f = self.state.borrow_mut();
                 if *how != StopMode::Kill {
+                    if f.is_present(node) && !f.nodes[node].is_idle && !f.quorum() {
+                        f.forced.push(node.clone());
+                    }
                     f.hand_over_vote(node);
                 }
                 if let (StopMode::SaveState, Some(sim_node)) = (how, f.nodes.get_mut(node)) {
@@ -388,6 +430,7 @@ impl Simulator {
                     spec,
                     keeps_state: want.data_disk.is_some(),
                     runs: true,
+                    is_idle: false,
                     state: if *initialises { Some(f.cluster) } else { state },
                 };
                 f.nodes.insert(node.clone(), sim_node);
@@ -451,6 +494,7 @@ impl Simulator {
                 f.leaving.remove(node);
             }
             Action::Delete { node } => {
+                assert!(!self.state.borrow().volumes.contains(node), "{node} is deleted with its volume");
                 let sim_node = self.state.borrow_mut().nodes.remove(node);
                 assert!(!sim_node.is_some_and(|h| h.runs), "{node} is deleted while it is running");
             }

@@ -2,7 +2,7 @@
 
 use super::{DESCRIPTION, Snapshot, SnapshotName, copy, leases, refuse};
 use crate::{
-    ClusterError, Events, Host, Layout, Record,
+    Cluster, ClusterError, Events, Host, Layout, Record,
     apply::{host_access, observe},
     archive::contents,
     blocking::blocking,
@@ -10,8 +10,6 @@ use crate::{
     down::DownMode,
     error::SnapshotProblem,
     plan::observed::ObservedNode,
-    power::losses,
-    up::UpRequest,
 };
 use rustix::fs::RenameFlags;
 use std::{
@@ -19,10 +17,9 @@ use std::{
     io,
     os::unix::fs::MetadataExt,
     path::{Path, PathBuf},
-    sync::Arc,
 };
 use stead_files::state;
-use stead_model::{ClusterName, ImageName, NodeName, manifest::Layer};
+use stead_model::{ImageName, NodeName, manifest::Layer};
 
 type Nodes<'a> = BTreeMap<&'a NodeName, ObservedNode>;
 
@@ -30,29 +27,27 @@ type Nodes<'a> = BTreeMap<&'a NodeName, ObservedNode>;
 #[derive(Debug)]
 pub struct Captured {
     pub snapshot: Result<Snapshot, ClusterError>,
-    /// Starts the cluster again, if it was running. This is set even if the snapshot failed.
-    pub restart: Option<UpRequest>,
+    /// Whether the cluster was running, and must be started again even if the snapshot failed.
+    pub was_running: bool,
 }
 
-/// Stops a cluster and copies it to a new snapshot.
+/// Stops a locked cluster and copies it to a new snapshot.
 ///
 /// # Errors
 /// Fails without changing anything if the name is taken, or if the cluster cannot be stopped and started without loss.
 pub async fn capture(
-    host: &Host,
-    cluster: &ClusterName,
+    handle: &Cluster,
     name: &SnapshotName,
     events: &Events,
 ) -> Result<Captured, ClusterError> {
-    if host.is_bare_metal(cluster)? {
+    let Cluster { host, layout, .. } = handle;
+    let cluster = handle.name();
+    if handle.is_bare_metal {
         return Err(refuse(name, SnapshotProblem::DisksElsewhere(cluster.clone())));
     }
-    let layout = host.layout(cluster);
-    Record::require(&layout)?;
-    let lock = Arc::new(layout.take_lock()?);
-    let record = Record::require(&layout)?;
+    let record = handle.record()?;
     let names = layout.existing_nodes()?;
-    let nodes: Nodes<'_> = names.iter().map(|node| (node, ObservedNode::from_files(&layout, node))).collect();
+    let nodes: Nodes<'_> = names.iter().map(|node| (node, ObservedNode::from_files(layout, node))).collect();
     let is_running = nodes.values().any(|node| node.running.is_some());
     record.check_not_restoring()?;
     if let Some(problem) = problem(host, &record, name, &nodes) {
@@ -67,7 +62,7 @@ pub async fn capture(
         schema: 1,
         name: name.clone(),
         cluster: cluster.clone(),
-        cluster_id: super::cluster_id(&layout)
+        cluster_id: super::cluster_id(layout)
             .ok_or_else(|| refuse(name, SnapshotProblem::Unfinished(cluster.clone())))?,
         created: time::OffsetDateTime::now_utc().unix_timestamp(),
         engine: record.engine,
@@ -76,27 +71,22 @@ pub async fn capture(
         disks: BTreeMap::new(),
         images: contents::images(host, &record)?,
     };
-    let restart =
-        is_running.then(|| UpRequest { spec: record.spec.clone(), base_dir: record.base_dir.clone() });
     let target = super::dir(host, name);
     let snapshot = async {
         if is_running {
-            for warning in losses::stop_warnings(host, cluster, &[], true).await {
-                events.warning(warning);
-            }
-            down::tear_down(&layout, DownMode::UntilBoot, events).await?;
+            down::tear_down(handle, DownMode::UntilBoot, events).await?;
         }
         events.step("copy the disks");
-        let (layout, lock) = (layout.clone(), Arc::clone(&lock));
+        // The copy outlives a cancelled future, so it holds the lock too.
+        let locked = handle.clone();
         let write = move || {
-            // The copy outlives a cancelled future, so it holds the lock too.
-            let _lock = lock;
-            write(&layout, &record, &files, &mut snapshot, &target).map(|()| snapshot)
+            let cluster = locked;
+            write(&cluster.layout, &record, &files, &mut snapshot, &target).map(|()| snapshot)
         };
         blocking("copy the cluster", write).await?
     };
     let snapshot = snapshot.await.inspect_err(|_| drop(state::remove_tree(&layout.trash())));
-    Ok(Captured { snapshot, restart })
+    Ok(Captured { snapshot, was_running: is_running })
 }
 
 /// Returns why the cluster cannot be captured.
@@ -107,7 +97,8 @@ fn problem(host: &Host, record: &Record, name: &SnapshotName, nodes: &Nodes<'_>)
         Some(SnapshotProblem::Exists)
     } else if record.spec.machine.remote.is_some() {
         Some(SnapshotProblem::DisksElsewhere(cluster))
-    } else if !is_formed || !record.leaving.is_empty() {
+    } else if !is_formed || !record.leaving.is_empty() || !record.remaining(&host.layout(&cluster)).is_empty()
+    {
         Some(SnapshotProblem::Unfinished(cluster))
     } else if host.layout(&cluster).dir().join(Layout::KEYS_ROTATING).exists() {
         Some(SnapshotProblem::HalfRotated(cluster))

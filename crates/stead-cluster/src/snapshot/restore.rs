@@ -2,7 +2,7 @@
 
 use super::{DESCRIPTION, Snapshot, SnapshotName, added_files, checks, copy, leases, refuse, rotate};
 use crate::{
-    ClusterError, Events, Host, Layout, Record,
+    Cluster, ClusterError, Events, Layout, Record,
     apply::host_access,
     archive::contents,
     blocking::blocking,
@@ -10,9 +10,7 @@ use crate::{
     down::DownMode,
     error::{RequestError, SnapshotProblem},
     plan::Deletion,
-    power::losses,
     state::claim,
-    up::UpRequest,
 };
 use rustix::fs::RenameFlags;
 use serde::Serialize;
@@ -21,7 +19,7 @@ use std::{
     fs::File,
     path::{Path, PathBuf},
 };
-use stead_files::{Lock, state};
+use stead_files::state;
 use stead_model::{ClusterName, ClusterSpec, NodeName};
 
 /// What a reset cluster keeps, so that its clients still work.
@@ -46,7 +44,7 @@ pub enum Keys {
 }
 
 /// A checked plan for creating a cluster from a snapshot, or for resetting one to it. It keeps other commands from
-/// changing the cluster and from deleting the snapshot.
+/// deleting the snapshot.
 #[derive(Debug)]
 pub struct Restoration {
     pub action: Action,
@@ -60,8 +58,8 @@ pub struct Restoration {
     snapshot: Snapshot,
     /// The cluster's new record.
     record: Record,
-    layout: Layout,
-    _locks: (File, Lock),
+    cluster: Cluster,
+    _in_use: File,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
@@ -76,25 +74,24 @@ pub enum Action {
 impl Restoration {
     /// Checks the snapshot and the cluster, and changes neither.
     pub async fn plan(
-        host: &Host,
+        handle: &Cluster,
         name: &SnapshotName,
-        cluster: &ClusterName,
         existing: Existing,
         keys: Keys,
     ) -> Result<Self, ClusterError> {
+        let Cluster { host, layout, .. } = handle;
+        let cluster = handle.name();
         let (source, in_use) = (super::dir(host, name), super::open(host, name)?);
         in_use.lock_shared().map_err(ClusterError::file("lock", &source))?;
         let snapshot = super::describe(host, name)?;
-        let layout = host.layout(cluster);
-        let locks = (in_use, layout.take_lock()?);
-        claim::check(&layout)?;
-        let action = choose(host, &snapshot, &layout, existing)?;
+        claim::check(layout)?;
+        let action = choose(handle, &snapshot, existing)?;
         let (mut warnings, mut deletions, mut kept_files) = (Vec::new(), Vec::new(), Vec::new());
         let record = if action == Action::Keep {
             warnings.push(format!(
                 "cluster {cluster} already exists and keeps its data; reset it with `stead snapshot restore {cluster} {name}`"
             ));
-            Record::require(&layout)?
+            handle.record()?
         } else {
             let mut record = checks::read_intact(host, &snapshot)?;
             if snapshot.cluster != *cluster {
@@ -107,7 +104,7 @@ impl Restoration {
                 .check()
                 .map_err(|stead_model::KeyError { key, reason }| RequestError::Key { key, reason })?;
             host_access::check_mounts(host, &record)?;
-            checks::ports_are_free(&layout, &record)?;
+            checks::ports_are_free(layout, &record)?;
             copy::check_space(&source, snapshot.size_bytes)?;
             record
         };
@@ -132,7 +129,7 @@ impl Restoration {
         }
         let rotates_keys = keys == Keys::Own && action != Action::Keep;
         if action == Action::Reset {
-            deletions = losses::down_deletions(host, cluster).await;
+            deletions = down::deletions(handle).await;
             let (current, captured) = (layout.dir().join(contents::FILES), source.join(contents::FILES));
             kept_files = added_files::find(&current, &captured, &contents::referenced_files(&record)?)
                 .map_err(ClusterError::file("read", &current))?;
@@ -145,19 +142,20 @@ impl Restoration {
             rotates_keys,
             snapshot,
             record,
-            layout,
-            _locks: locks,
+            cluster: handle.clone(),
+            _in_use: in_use,
         })
     }
 
-    /// Puts the contents of the snapshot into a stopped cluster, and returns the request that starts it. A new cluster
+    /// Puts the contents of the snapshot into the cluster, which must be locked, and leaves it stopped. A new cluster
     /// gets its own CA when it starts.
     ///
     /// The old cluster is stopped only when the copy is complete, and is replaced atomically.
-    pub async fn apply(mut self, host: &Host, events: &Events) -> Result<UpRequest, ClusterError> {
-        let (layout, record) = (&self.layout, &mut self.record);
+    pub async fn apply(mut self, events: &Events) -> Result<(), ClusterError> {
+        let Cluster { host, layout, .. } = &self.cluster;
+        let record = &mut self.record;
         if self.action == Action::Keep {
-            return crate::up::recorded_request(host, layout.cluster());
+            return Ok(());
         }
         contents::name_images(host, record, &self.snapshot.images)?;
         contents::relocate(record, layout);
@@ -172,7 +170,7 @@ impl Restoration {
             blocking("copy the snapshot", copy).await??;
             let mut flags = RenameFlags::NOREPLACE;
             if self.action == Action::Reset {
-                down::tear_down(layout, DownMode::Delete, events).await?;
+                down::tear_down(&self.cluster, DownMode::Delete, events).await?;
                 down::kill_orphans(layout, events).await?;
                 state::check_unmounted(&layout.dir())?;
                 flags = RenameFlags::EXCHANGE;
@@ -183,24 +181,19 @@ impl Restoration {
         // This is now the old cluster, or the unused copy after a failure.
         let removed = if staged.exists() { state::remove_tree(&staged) } else { Ok(()) };
         replaced?;
-        removed?;
-        Ok(UpRequest { spec: self.record.spec, base_dir: self.record.base_dir })
+        Ok(removed?)
     }
 }
 
-fn choose(
-    host: &Host,
-    snapshot: &Snapshot,
-    layout: &Layout,
-    existing: Existing,
-) -> Result<Action, ClusterError> {
+fn choose(cluster: &Cluster, snapshot: &Snapshot, existing: Existing) -> Result<Action, ClusterError> {
+    let layout = &cluster.layout;
     let origin: Option<Snapshot> = state::read_json(&layout.dir().join(DESCRIPTION))?;
     if origin.as_ref() == Some(snapshot) && existing == Existing::Keep {
         return Ok(Action::Keep);
     }
     let ids = [super::cluster_id(layout), origin.map(|origin| origin.cluster_id)];
     let may_reset = ids.iter().flatten().any(|id| *id == snapshot.cluster_id);
-    match (host.is_bare_metal(layout.cluster())?, layout.dir().exists()) {
+    match (cluster.is_bare_metal, layout.dir().exists()) {
         (false, false) => Ok(Action::Create),
         (false, true) if may_reset && existing == Existing::Reset => Ok(Action::Reset),
         (false, true) if may_reset => {

@@ -44,9 +44,9 @@ mod tests {
             let path = layout.dir().join(file);
             fs::create_dir_all(path.parent().unwrap()).unwrap();
             fs::write(&path, "{").unwrap();
-            drop(layout.take_lock().unwrap());
+            check_cluster(&layout).unwrap();
             fs::write(&path, r#"{"schema":99}"#).unwrap();
-            let error = crate::error::chain(&layout.take_lock().unwrap_err());
+            let error = crate::error::chain(&check_cluster(&layout).unwrap_err());
             assert!(error.contains(file) && error.ends_with("upgrade Stead"), "{error}");
         }
     }

@@ -1,7 +1,7 @@
 //! The paths of a cluster's state files.
 //!
 //! ```text
-//! <state>/clusters/.lock-<name>    held by up, scale and down
+//! <state>/clusters/.lock-<name>    held by the command that changes the cluster
 //! <state>/clusters/<name>/
 //!   cluster.json    the record of the desired cluster (written first, removed last)
 //!   pki/            the CA and the operator's certificate, mode 0600
@@ -19,7 +19,9 @@ use std::{
     fs, io,
     path::{Path, PathBuf},
 };
+use stead_files::state;
 use stead_model::{ClusterName, NodeName};
+use stead_network::HostNetworkSpec;
 
 /// The paths of one cluster's files.
 #[derive(Debug, Clone)]
@@ -83,6 +85,23 @@ impl Layout {
     }
     pub fn network(&self) -> PathBuf {
         self.dir().join("network")
+    }
+    /// Returns the network that was last applied. If there is none, an empty one is enough to find its remains, because
+    /// all names derive from the cluster's.
+    pub(crate) fn last_network(&self) -> HostNetworkSpec {
+        let spec = state::read_json(&self.network().join("network.json")).unwrap_or_default();
+        // The state directory may have been moved.
+        spec.map_or_else(|| self.empty_network(), |spec| HostNetworkSpec { dir: self.network(), ..spec })
+    }
+    pub(crate) fn empty_network(&self) -> HostNetworkSpec {
+        HostNetworkSpec {
+            cluster: self.cluster.clone(),
+            dir: self.network(),
+            bridges: Vec::new(),
+            publish: Vec::new(),
+            host_routes: Vec::new(),
+            services: Vec::new(),
+        }
     }
     pub fn nodes(&self) -> PathBuf {
         self.dir().join("nodes")

@@ -18,7 +18,7 @@ use stead_model::{
 pub struct Record {
     /// The format version, currently 1.
     pub schema: u32,
-    /// The parsed cluster file. `scale` updates its number of nodes.
+    /// The parsed cluster file. It loses nodes only once they have been removed.
     pub spec: ClusterSpec,
     /// The directory that relative paths in `spec` are resolved against.
     pub base_dir: PathBuf,

@@ -72,7 +72,10 @@ async fn collect_cluster(bundle: &mut Bundle, host: &Host, cluster: &ClusterName
     }
 
     events.step("status and plan");
-    let plan = async { up::dry_run(host, up::recorded_request(host, cluster)?, &Events::none()).await };
+    let plan = async {
+        let cluster = crate::Cluster::inspect(host, cluster)?;
+        up::dry_run(&cluster, up::recorded_request(&cluster)?, &Events::none()).await
+    };
     let (status, plan) =
         tokio::join!(limited(deadline, status::status(host, cluster)), limited(deadline, plan));
     match status {

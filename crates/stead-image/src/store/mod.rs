@@ -301,6 +301,16 @@ impl Store {
     /// Fails with [`ImageError::Newer`] if a newer Stead built one of the images, because the blobs of that image
     /// cannot be determined. Nothing is removed in that case.
     pub fn gc(&self, keep: &BTreeSet<Digest>) -> Result<GcReport> {
+        self.collect(keep, true)
+    }
+
+    /// Returns what [`Store::gc`] would remove.
+    pub fn garbage(&self, keep: &BTreeSet<Digest>) -> Result<GcReport> {
+        self.collect(keep, false)
+    }
+
+    fn collect(&self, keep: &BTreeSet<Digest>, removes: bool) -> Result<GcReport> {
+        let remove = |path: &Path| if removes { fs::remove_file(path).at("remove", path) } else { Ok(()) };
         let _exclusive = self.lock_file(&self.dir.join("lock"), FlockOperation::LockExclusive)?;
         if let Some((_, error)) = self.newer_images()?.pop() {
             return Err(error);
@@ -336,7 +346,7 @@ impl Store {
                 Some(entry)
                     if !entry.blobs.is_empty() && entry.blobs.iter().all(|d| blobs.contains(d.hex())) => {}
                 _ => {
-                    fs::remove_file(&path).at("remove", &path)?;
+                    remove(&path)?;
                     report.cache_entries += 1;
                 }
             }
@@ -348,19 +358,21 @@ impl Store {
                 continue;
             }
             report.freed.0 += fs::symlink_metadata(&path).map_or(0, |m| m.len());
-            fs::remove_file(&path).at("remove", &path)?;
+            remove(&path)?;
             report.blobs += 1;
         }
         let work = Some(self.dir.join("work")).filter(|dir| dir.is_dir());
         for dir in [self.kernels()?, self.partial_dir()?].into_iter().chain(work) {
             report.freed.0 += tree_bytes(&dir);
-            remove_tree(&dir)?;
+            if removes {
+                remove_tree(&dir)?;
+            }
         }
         for dir in ["stat", "locks"] {
             // Skip the lock file `.tmp`. Processes take that lock without holding the store lock, so it may be in use
             // right now.
             for name in self.entries(dir)?.iter().filter(|n| !n.starts_with('.')) {
-                let _ = fs::remove_file(self.dir.join(dir).join(name));
+                let _ = remove(&self.dir.join(dir).join(name));
             }
         }
         Ok(report)

@@ -138,7 +138,9 @@ pub fn forks(backend: Backend, requested: Option<bool>) -> Result<bool, ForksUns
 
 /// Deletes all boot snapshots (templates) and returns the number of bytes freed. Machines that are running from a
 /// snapshot are not affected.
-pub fn remove_templates(templates: &Path) -> Result<u64, MachineError> {
+///
+/// A dry run only counts the bytes.
+pub fn remove_templates(templates: &Path, dry_run: bool) -> Result<u64, MachineError> {
     let mut freed = 0;
     // A process that is creating a template holds this lock.
     let lock = match templates.is_dir() {
@@ -154,7 +156,9 @@ pub fn remove_templates(templates: &Path) -> Result<u64, MachineError> {
                 .filter_map(|file| file.metadata().ok())
                 .map(|metadata| metadata.blocks() * 512)
                 .sum::<u64>();
-            fs::remove_dir_all(&path).at("remove", &path)?;
+            if !dry_run {
+                fs::remove_dir_all(&path).at("remove", &path)?;
+            }
         }
     }
     Ok(freed)

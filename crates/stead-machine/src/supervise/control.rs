@@ -89,11 +89,6 @@ pub fn mark_stopping(dir: &Path) -> Result<(), MachineError> {
     Ok(daemon::mark_stopping(dir, StopMode::Stop).at("record the pending stop in", dir)?)
 }
 
-/// Returns whether a machine is still running after a graceful stop was requested.
-pub fn is_stopping(dir: &Path) -> bool {
-    daemon::pending_stop(dir) == Some(StopMode::Stop) && files::is_supervised(dir)
-}
-
 /// Returns the last state that a supervisor wrote, even if it has exited. The state includes the reason why the machine
 /// stopped.
 pub fn last_state(dir: &Path) -> Option<MachineState> {

@@ -20,8 +20,8 @@ pub use crate::{
     markers::{disk_full_marker, suspend_lock},
 };
 pub use control::{
-    cleanup, discard, discard_suspended_state, finish_stop, is_stopping, kill, kill_all, last_state,
-    mark_stopping, observe, spawn, stop, stop_orphans, wait_for_scope_removal,
+    cleanup, discard, discard_suspended_state, finish_stop, kill, kill_all, last_state, mark_stopping,
+    observe, spawn, stop, stop_orphans, wait_for_scope_removal,
 };
 pub use stead_supervisor::{
     daemon::{directories_of, has_lost_files, orphans},

@@ -124,6 +124,10 @@ impl Api {
                 run_to_completion(async move { engine.remove(&message).await }).await?;
                 Ok(response::empty(StatusCode::NO_CONTENT))
             }
+            Route::CheckRemoval => {
+                let message: RemoveMemberRequest = json(request).await?;
+                response::json(&self.engine()?.check_removal(&message).await.map_err(engine_error)?)
+            }
             Route::RestoreMember => {
                 let message: RestoreMemberRequest = json(request).await?;
                 let engine = self.engine()?;

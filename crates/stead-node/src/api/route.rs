@@ -43,6 +43,8 @@ pub enum Route {
     TrustToken,
     /// `POST /v1/engine/remove`
     RemoveMember,
+    /// `POST /v1/engine/check-removal`
+    CheckRemoval,
     /// `POST /v1/engine/restore`
     RestoreMember,
     /// `POST /v1/engine/backup`
@@ -94,6 +96,7 @@ pub fn route(method: &str, path_and_query: &str) -> Result<Route, RouteError> {
         | "/v1/engine/access"
         | "/v1/engine/trust-token"
         | "/v1/engine/remove"
+        | "/v1/engine/check-removal"
         | "/v1/engine/restore"
         | "/v1/engine/backup"
         | "/v1/engine/rest"
@@ -147,6 +150,7 @@ pub fn route(method: &str, path_and_query: &str) -> Result<Route, RouteError> {
                 "/v1/engine/access" => Route::Access,
                 "/v1/engine/trust-token" => Route::TrustToken,
                 "/v1/engine/remove" => Route::RemoveMember,
+                "/v1/engine/check-removal" => Route::CheckRemoval,
                 "/v1/engine/restore" => Route::RestoreMember,
                 "/v1/engine/backup" => Route::Backup,
                 "/v1/engine/rest" => Route::Rest,
@@ -211,6 +215,7 @@ mod tests {
             ("POST", "/v1/engine/access", Route::Access),
             ("POST", "/v1/engine/trust-token", Route::TrustToken),
             ("POST", "/v1/engine/remove", Route::RemoveMember),
+            ("POST", "/v1/engine/check-removal", Route::CheckRemoval),
             ("POST", "/v1/engine/restore", Route::RestoreMember),
             ("POST", "/v1/engine/backup", Route::Backup),
             ("POST", "/v1/engine/rest", Route::Rest),

@@ -84,6 +84,14 @@ pub trait Engine: Send + Sync {
     /// Removes another member, evacuating it first unless forced. Succeeds if the member does not exist.
     fn remove<'a>(&'a self, request: &'a RemoveMemberRequest) -> EngineFuture<'a, Result<(), EngineError>>;
 
+    /// Returns the reasons why removing a member would lose data, and changes nothing.
+    fn check_removal<'a>(
+        &'a self,
+        _: &'a RemoveMemberRequest,
+    ) -> EngineFuture<'a, Result<Vec<String>, EngineError>> {
+        Box::pin(std::future::ready(Err(EngineError::unsupported("check a removal"))))
+    }
+
     /// Restores a member whose removal was started but not finished. If the removal is still running on this node,
     /// waits for it first. Succeeds if the member no longer exists.
     fn restore<'a>(&'a self, request: &'a RestoreMemberRequest) -> EngineFuture<'a, Result<(), EngineError>>;

@@ -182,12 +182,18 @@ impl Detached {
             self.terminate(true)?;
         }
         let lock = self.lock()?;
-        if supervise::observe(&self.dir).is_some() {
-            return Err(StandaloneError::Running(self.name.clone()));
-        }
+        self.check_removable(false)?;
         self.delete()?;
         drop(lock);
         Ok(())
+    }
+
+    /// Fails if [`Self::remove`] would refuse to remove the machine.
+    pub fn check_removable(&self, force: bool) -> Result<()> {
+        match !force && supervise::observe(&self.dir).is_some() {
+            true => Err(StandaloneError::Running(self.name.clone())),
+            false => Ok(()),
+        }
     }
 
     fn resolve(

@@ -84,10 +84,9 @@ impl Run for Create {
         if let Some(snapshot) = &self.from_snapshot {
             app.join_session()?;
             return app.block_on(async {
-                match restore::start(app, snapshot, cluster, Existing::Keep, self.rotate_keys).await? {
-                    Some(report) => {
-                        self.finish(app, &report, Record::require(&app.host.layout(cluster))?.engine).await
-                    }
+                let locked = restore::lock(app, cluster).await?;
+                match restore::start(app, snapshot, &locked, Existing::Keep, self.rotate_keys).await? {
+                    Some(report) => self.finish(app, &report, locked.record()?.engine).await,
                     None => Ok(up::INTERRUPTED),
                 }
             });
@@ -112,8 +111,10 @@ impl Run for Create {
         preflight::prepare(app, &spec, more)?;
         app.block_on(async {
             let began = Instant::now();
+            let locked = up::lock(app, &spec).await?;
             // Check again under the lock, because another command may have created the cluster meanwhile.
-            let Some(mut report) = up::apply(app, request, refuse_changes).await? else {
+            refuse_changes()?;
+            let Some(mut report) = up::apply(app, &locked, request).await? else {
                 return Ok(up::INTERRUPTED);
             };
             if !self.launch.is_empty() {

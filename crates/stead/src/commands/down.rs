@@ -7,7 +7,7 @@ use crate::{
 };
 use clap::Args;
 use std::time::Instant;
-use stead_cluster::{ClusterError, down, down::DownMode, plan::Deletion, power::losses};
+use stead_cluster::{Cluster, ClusterError, down, down::DownMode, plan::Deletion};
 use stead_model::ClusterName;
 
 /// Stop a cluster and delete all of its data.
@@ -28,13 +28,16 @@ pub struct Down {
     /// Succeed even if the cluster does not exist.
     #[arg(long)]
     if_exists: bool,
+    /// Print what would be stopped or deleted, without changing anything.
+    #[arg(long)]
+    dry_run: bool,
 }
 
 impl Run for Down {
     fn run(self, app: &App) -> Result<Exit> {
-        let cluster = &match self.cluster {
-            Some(cluster) => cluster,
-            None if self.all => return all(app),
+        let cluster = match &self.cluster {
+            Some(cluster) => cluster.clone(),
+            None if self.all => return self.all(app),
             None if self.if_exists && app.host.all_clusters()?.is_empty() => return Ok(Exit::SUCCESS),
             None => super::default_cluster::only(&app.host)?,
         };
@@ -44,24 +47,12 @@ impl Run for Down {
             (true, false) => DownMode::KeepDisks,
             (true, true) => DownMode::UntilBoot,
         };
-        let down = app.block_on(async {
-            if self.keep_disks {
-                super::stop::warn_of_losses(app, cluster, &[], true).await;
-            } else {
-                for line in Deletion::by_node(&losses::down_deletions(&app.host, cluster).await) {
-                    app.output.print_err(format_args!("deleting {line}"));
-                }
-            }
-            let (events, display) = progress::start(app);
-            let result = down::down(&app.host, cluster, mode, &events).await;
-            display.end(events).await;
-            Ok(result)
-        })?;
-        match down {
-            Err(ClusterError::NoCluster(_)) if self.if_exists => {}
-            other => {
-                other?;
-                let is_restartable = self.keep_disks && !app.host.is_bare_metal(cluster).unwrap_or(false);
+        match self.down(app, &cluster, mode) {
+            Err(e) if self.if_exists && matches!(e.source_as(), Some(ClusterError::NoCluster(_))) => {}
+            Err(e) => return Err(e),
+            Ok(()) if self.dry_run => {}
+            Ok(()) => {
+                let is_restartable = self.keep_disks && !app.host.is_bare_metal(&cluster).unwrap_or(false);
                 let kept = if is_restartable { "; its disks were kept for the next `stead up`" } else { "" };
                 let seconds = began.elapsed().as_secs_f64();
                 app.output.print(format!("cluster {cluster} is down ({seconds:.1} s){kept}\n"))?;
@@ -71,24 +62,46 @@ impl Run for Down {
     }
 }
 
-/// Stops every running cluster, continuing after failures.
-fn all(app: &App) -> Result<Exit> {
-    let mut failed = None;
-    for cluster in stead_cluster::up::autostart_clusters(&app.host)? {
-        let stopped = app.block_on(async {
-            super::stop::warn_of_losses(app, &cluster, &[], true).await;
-            let (events, display) = progress::start(app);
-            let result = down::down(&app.host, &cluster, DownMode::UntilBoot, &events).await;
-            display.end(events).await;
-            Ok(result?)
-        });
-        match stopped {
-            Ok(()) => app.output.print(format!("cluster {cluster} is down\n"))?,
-            Err(e) => {
-                app.output.print_err(format_args!("cluster {cluster}: {}", e.message()));
-                failed = Some(e);
+impl Down {
+    fn down(&self, app: &App, name: &ClusterName, mode: DownMode) -> Result<()> {
+        app.block_on(async {
+            if self.dry_run {
+                return print_plan(app, &Cluster::existing(&app.host, name)?, mode).await;
+            }
+            let cluster = super::up::open(app, name).await?;
+            down::check_mode(&cluster, mode)?;
+            if mode == DownMode::Delete {
+                for line in Deletion::by_node(&down::deletions(&cluster).await) {
+                    app.output.print_err(format_args!("deleting {line}"));
+                }
+            }
+            Ok(progress::show(app, async |events| down::down(&cluster, mode, events).await).await?)
+        })
+    }
+
+    /// Stops every running cluster, continuing after failures.
+    fn all(&self, app: &App) -> Result<Exit> {
+        let mut failed = None;
+        for cluster in stead_cluster::up::autostart_clusters(&app.host)? {
+            match self.down(app, &cluster, DownMode::UntilBoot) {
+                Ok(()) if self.dry_run => {}
+                Ok(()) => app.output.print(format!("cluster {cluster} is down\n"))?,
+                Err(e) => {
+                    app.output.print_err(format_args!("cluster {cluster}: {}", e.message()));
+                    failed = Some(e);
+                }
             }
         }
+        failed.map_or(Ok(Exit::SUCCESS), Err)
     }
-    failed.map_or(Ok(Exit::SUCCESS), Err)
+}
+
+async fn print_plan(app: &App, cluster: &Cluster, mode: DownMode) -> Result<()> {
+    down::check_mode(cluster, mode)?;
+    if mode != DownMode::Delete {
+        return app.output.print(down::shutdown_plan(cluster).await?.to_string());
+    }
+    let deletions = down::deletions(cluster).await;
+    let lost: String = Deletion::by_node(&deletions).map(|line| format!("would delete {line}\n")).collect();
+    app.output.print(format!("{lost}cluster {} would be deleted\n", cluster.name()))
 }

@@ -6,7 +6,7 @@ use crate::{
     error::Result,
 };
 use clap::Args;
-use stead_cluster::power::Power;
+use stead_cluster::plan::Power;
 
 /// Hard-reset nodes: kill them and start them again, even if they are hung.
 ///
@@ -16,10 +16,13 @@ use stead_cluster::power::Power;
 pub struct Reset {
     #[command(flatten)]
     nodes: Nodes,
+    /// Print the plan and the data that it loses, without applying it.
+    #[arg(long)]
+    dry_run: bool,
 }
 
 impl Run for Reset {
     fn run(self, app: &App) -> Result<Exit> {
-        self.nodes.switch(app, Power::Reset)
+        self.nodes.switch(app, Power::Reset, self.dry_run)
     }
 }

@@ -28,7 +28,9 @@ pub struct Save {
 impl Run for Save {
     fn run(self, app: &App) -> Result<Exit> {
         let file = app.context.absolute(&self.file);
-        let bytes = app.block_on(async { Ok(archive::pack(&app.host, &self.cluster, &file).await?) })?;
+        let bytes = app.block_on(async {
+            Ok(archive::pack(&super::up::open(app, &self.cluster).await?, &file).await?)
+        })?;
         app.output.print(format!(
             "saved cluster {} to {} ({})\n",
             self.cluster,

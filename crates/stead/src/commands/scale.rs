@@ -1,17 +1,19 @@
 //! `stead scale`.
 
-use super::up;
+use super::{preflight, up};
 use crate::{
     cli::{App, Exit, Run},
     error::{Error, Result},
     progress,
 };
 use clap::Args;
+use stead_cluster::{Cluster, up::scaled_request};
 use stead_model::{ClusterName, NodeName, cluster::MAX_NODES};
 
 /// Add or remove nodes.
 ///
-/// Removed nodes are evacuated first, then deleted.
+/// Removed nodes are evacuated first, then deleted with their disks. A node whose instances or volumes cannot move
+/// is not removed, whether it is running or not.
 #[derive(Debug, Args)]
 pub struct Scale {
     /// Cluster name.
@@ -22,6 +24,9 @@ pub struct Scale {
     /// Scale the nodes with this role [default: the first role in the cluster file].
     #[arg(long)]
     role: Option<NodeName>,
+    /// Print the plan without applying it.
+    #[arg(long)]
+    dry_run: bool,
     /// Print JSON.
     #[arg(long)]
     json: bool,
@@ -30,10 +35,17 @@ pub struct Scale {
 impl Run for Scale {
     fn run(self, app: &App) -> Result<Exit> {
         app.block_on(async {
-            let (events, display) = progress::start(app);
             let role = self.role.as_ref();
+            if self.dry_run {
+                let request = scaled_request(&Cluster::inspect(&app.host, &self.cluster)?, role, self.count)?;
+                let fetch = preflight::images_to_fetch(app, &request.spec, &[]);
+                return up::dry_run(app, request, &fetch, &[], self.json).await;
+            }
+            let cluster = up::open(app, &self.cluster).await?;
+            let request = scaled_request(&cluster, role, self.count)?;
+            let (events, display) = progress::start(app);
             let result = tokio::select! {
-                result = stead_cluster::up::scale(&app.host, &self.cluster, role, self.count, &events) => result.map_err(Error::from),
+                result = stead_cluster::up::up(&cluster, request, &events) => result.map_err(Error::from),
                 interrupted = progress::interrupted() => {
                     interrupted?;
                     Err(Error::interrupted("interrupted; rerun the command to resume"))

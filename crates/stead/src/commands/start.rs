@@ -6,7 +6,7 @@ use crate::{
     error::Result,
 };
 use clap::Args;
-use stead_cluster::power::Power;
+use stead_cluster::plan::Power;
 
 /// Start stopped nodes with their previous configuration.
 ///
@@ -20,6 +20,6 @@ pub struct Start {
 
 impl Run for Start {
     fn run(self, app: &App) -> Result<Exit> {
-        self.nodes.switch(app, Power::On)
+        self.nodes.switch(app, Power::On, false)
     }
 }

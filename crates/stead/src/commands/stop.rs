@@ -1,4 +1,4 @@
-//! `stead stop`, and the code it shares with `start` and `reset`.
+//! `stead stop`, and the code it shares with `start`, `reset` and `reboot`.
 
 use crate::{
     cli::{App, Exit, Run},
@@ -7,11 +7,7 @@ use crate::{
 };
 use clap::Args;
 use std::time::Instant;
-use stead_cluster::{
-    plan::StopMode,
-    power,
-    power::{Power, losses},
-};
+use stead_cluster::{plan::Power, power};
 use stead_model::ClusterName;
 
 /// Stop individual nodes. `start` or `up` starts them again.
@@ -21,9 +17,12 @@ use stead_model::ClusterName;
 pub struct Stop {
     #[command(flatten)]
     nodes: Nodes,
-    /// Kill the nodes immediately, as in a power failure.
+    /// Kill the nodes immediately, as in a power failure. This also works while another command changes the cluster.
     #[arg(long)]
     kill: bool,
+    /// Print the plan and the data that it loses, without applying it.
+    #[arg(long)]
+    dry_run: bool,
 }
 
 /// A selection of nodes.
@@ -38,33 +37,36 @@ pub struct Nodes {
 
 impl Run for Stop {
     fn run(self, app: &App) -> Result<Exit> {
-        self.nodes.switch(app, Power::Off(if self.kill { StopMode::Kill } else { StopMode::Clean }))
-    }
-}
-
-/// Warns about the data that these nodes lose when they stop. An empty `names` selects all nodes.
-pub async fn warn_of_losses(app: &App, cluster: &ClusterName, names: &[String], clean: bool) {
-    for warning in losses::stop_warnings(&app.host, cluster, names, clean).await {
-        app.output.print_err(format_args!("warning: {warning}"));
+        self.nodes.switch(app, if self.kill { Power::Kill } else { Power::Off }, self.dry_run)
     }
 }
 
 impl Nodes {
-    pub fn switch(&self, app: &App, power: Power) -> Result<Exit> {
-        let began = Instant::now();
-        app.block_on(async {
-            if power != Power::On {
-                let clean = !matches!(power, Power::Reset | Power::Off(StopMode::Kill));
-                warn_of_losses(app, &self.cluster, &self.names, clean).await;
-            }
-            let (events, display) = progress::start(app);
-            let result = power::switch(&app.host, &self.cluster, &self.names, power, &events).await;
-            display.end(events).await;
-            Ok(result?)
-        })?;
-        let state = if matches!(power, Power::Off(_)) { "stopped" } else { "running" };
-        let seconds = began.elapsed().as_secs_f64();
-        app.output.print(format!("{}: {state} ({seconds:.1} s)\n", self.names.join(", ")))?;
+    pub fn switch(&self, app: &App, power: Power, dry_run: bool) -> Result<Exit> {
+        let state = if power.ends_off() { "stopped" } else { "running" };
+        if let Some(seconds) = switch(app, &self.cluster, &self.names, power, dry_run)? {
+            app.output.print(format!("{}: {state} ({seconds:.1} s)\n", self.names.join(", ")))?;
+        }
         Ok(Exit::SUCCESS)
     }
+}
+
+/// Brings nodes to a power state and returns how many seconds that took. A dry run prints the plan and returns `None`.
+pub fn switch(
+    app: &App,
+    cluster: &ClusterName,
+    names: &[String],
+    power: Power,
+    dry_run: bool,
+) -> Result<Option<f64>> {
+    let began = Instant::now();
+    app.block_on(async {
+        if dry_run {
+            app.output.print(power::dry_run(&app.host, cluster, names, power).await?.to_string())?;
+            return Ok(None);
+        }
+        progress::show(app, async |events| power::switch(&app.host, cluster, names, power, events).await)
+            .await?;
+        Ok(Some(began.elapsed().as_secs_f64()))
+    })
 }

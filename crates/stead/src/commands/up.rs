@@ -10,13 +10,15 @@ use clap::{Args, ValueHint};
 use serde::Serialize;
 use std::path::{Path, PathBuf};
 use stead_cluster::{
-    ClusterError, Plan, archive,
+    Cluster, ClusterError, Plan, archive,
     status::{ClusterStatus, NodeLine},
     up as cluster,
     up::{UpReport, UpRequest},
 };
 use stead_machine::{doctor, doctor::Verdict, host};
-use stead_model::{ClusterName, FailureKind, ImageName, SpecError, Topology, cluster::BackendChoice, metal};
+use stead_model::{
+    ClusterName, ClusterSpec, FailureKind, ImageName, SpecError, Topology, cluster::BackendChoice, metal,
+};
 
 pub const INTERRUPTED: Exit = Exit(FailureKind::Interrupted.exit_code());
 
@@ -33,10 +35,10 @@ pub struct Up {
     #[arg(long, value_name = "FILE", value_hint = ValueHint::FilePath, conflicts_with_all = ["file", "all", "dry_run"])]
     from: Option<PathBuf>,
     /// Start all clusters, except bare-metal ones and those stopped with `stead down CLUSTER --keep-disks`.
-    #[arg(long, conflicts_with_all = ["file", "dry_run", "json"])]
+    #[arg(long, conflicts_with_all = ["file", "json"])]
     all: bool,
     /// Print a systemd unit that runs `up --all` at boot, and exit. Requires --all.
-    #[arg(long, requires = "all", conflicts_with_all = ["file", "from"])]
+    #[arg(long, requires = "all", conflicts_with_all = ["file", "from", "dry_run"])]
     unit: bool,
     /// Print the plan without applying it.
     #[arg(long)]
@@ -74,18 +76,19 @@ impl Run for Up {
             let file = app.context.absolute(file);
             file.metadata().input_context(shown)?;
             app.join_session()?;
-            let request = app.block_on(async { Ok(archive::unpack(&app.host, &file).await?) })?;
-            return up(app, request, self.json);
+            let cluster = app.block_on(async { Ok(archive::unpack(&app.host, &file).await?) })?;
+            let request = cluster::recorded_request(&cluster)?;
+            preflight::prepare(app, &request.spec, &[])?;
+            return app.block_on(up(app, &cluster, request, self.json));
         }
-        let request = match &self.file {
-            None if self.all => return all(app),
-            None => cluster::recorded_request(&app.host, &default_cluster::only(&app.host)?)?,
+        match &self.file {
+            None if self.all => self.resume_all(app),
+            None => self.resume(app, &default_cluster::only(&app.host)?),
             Some(file) => match existing_cluster(app, file) {
-                Some(name) => cluster::recorded_request(&app.host, &name)?,
-                None => return self.apply_file(app, file),
+                Some(name) => self.resume(app, &name),
+                None => self.apply_file(app, file),
             },
-        };
-        self.apply(app, request)
+        }
     }
 }
 
@@ -102,9 +105,44 @@ impl Up {
     }
 
     fn apply(&self, app: &App, request: UpRequest) -> Result<Exit> {
-        if !self.dry_run {
-            return up(app, request, self.json);
+        if self.dry_run {
+            return self.print_plan(app, request);
         }
+        preflight::prepare(app, &request.spec, &[])?;
+        app.block_on(async { up(app, &lock(app, &request.spec).await?, request, self.json).await })
+    }
+
+    /// Starts or repairs a cluster with the settings that it last had.
+    fn resume(&self, app: &App, name: &ClusterName) -> Result<Exit> {
+        let request = cluster::recorded_request(&Cluster::inspect(&app.host, name)?)?;
+        if self.dry_run {
+            return self.print_plan(app, request);
+        }
+        preflight::prepare(app, &request.spec, &[])?;
+        app.block_on(async {
+            // Read the settings again, because another command may have changed or deleted the cluster meanwhile.
+            let cluster = open(app, name).await?;
+            up(app, &cluster, cluster::recorded_request(&cluster)?, self.json).await
+        })
+    }
+
+    /// Starts every cluster that was not stopped deliberately, continuing after failures.
+    fn resume_all(&self, app: &App) -> Result<Exit> {
+        let mut failed = None;
+        let clusters = cluster::autostart_clusters(&app.host)?;
+        if clusters.is_empty() {
+            app.output.print_err("no clusters to start");
+        }
+        for cluster in clusters {
+            if let Err(e) = self.resume(app, &cluster) {
+                app.output.print_err(format_args!("cluster {cluster}: {}", e.message()));
+                failed = Some(e);
+            }
+        }
+        failed.map_or(Ok(Exit::SUCCESS), Err)
+    }
+
+    fn print_plan(&self, app: &App, request: UpRequest) -> Result<Exit> {
         let fetch = preflight::images_to_fetch(app, &request.spec, &[]);
         missing::ensure_release(app, &request.spec)?;
         preflight::join_session(app, &request.spec)?;
@@ -156,22 +194,15 @@ fn read_request(app: &App, file: &Path) -> Result<(UpRequest, String, String)> {
     Ok((UpRequest { spec, base_dir }, name, text))
 }
 
-/// Starts every cluster that was not stopped deliberately, continuing after failures.
-fn all(app: &App) -> Result<Exit> {
-    let mut failed = None;
-    let clusters = cluster::autostart_clusters(&app.host)?;
-    if clusters.is_empty() {
-        app.output.print_err("no clusters to start");
-    }
-    for cluster in clusters {
-        let request = cluster::recorded_request(&app.host, &cluster).map_err(Error::from);
-        let done = request.and_then(|request| up(app, request, false));
-        if let Err(e) = done {
-            app.output.print_err(format_args!("cluster {cluster}: {}", e.message()));
-            failed = Some(e);
-        }
-    }
-    failed.map_or(Ok(Exit::SUCCESS), Err)
+/// Locks an existing cluster for the rest of the command.
+pub async fn open(app: &App, name: &ClusterName) -> Result<Cluster> {
+    Ok(progress::show(app, async |events| Cluster::open(&app.host, name, events).await).await?)
+}
+
+/// Like [`open`], for a cluster that may not exist yet.
+pub async fn lock(app: &App, spec: &ClusterSpec) -> Result<Cluster> {
+    let cluster = Cluster::for_spec(&app.host, spec)?;
+    Ok(progress::show(app, async |events| cluster.lock(events).await).await?)
 }
 
 /// Prints the plan, the images that would be fetched first, and the instances that would be launched afterwards.
@@ -186,10 +217,10 @@ pub async fn dry_run(
     let (cluster, nodes) = (request.spec.name.clone(), request.spec.node_names().len());
     let mut plan = None;
     if preflight::images_to_fetch(app, &request.spec, &[]).is_empty() {
-        let (events, display) = progress::start(app);
-        let result = cluster::dry_run(&app.host, request, &events).await;
-        display.end(events).await;
-        plan = Some(result?);
+        let cluster = Cluster::for_spec(&app.host, &request.spec)?;
+        plan = Some(
+            progress::show(app, async |events| cluster::dry_run(&cluster, request, events).await).await?,
+        );
     }
     let sources = fetch.iter().map(|image| missing::reference(app, image)).collect::<Result<Vec<_>>>()?;
     if json {
@@ -219,30 +250,20 @@ pub async fn dry_run(
     Ok(Exit::SUCCESS)
 }
 
-fn up(app: &App, request: UpRequest, json: bool) -> Result<Exit> {
-    preflight::prepare(app, &request.spec, &[])?;
-    let cluster = request.spec.name.clone();
-    app.block_on(async {
-        match apply(app, request, || Ok(())).await? {
-            Some(report) => finish(app, &cluster, &report, json).await,
-            None => Ok(INTERRUPTED),
-        }
-    })
+async fn up(app: &App, cluster: &Cluster, request: UpRequest, json: bool) -> Result<Exit> {
+    match apply(app, cluster, request).await? {
+        Some(report) => finish(app, cluster.name(), &report, json).await,
+        None => Ok(INTERRUPTED),
+    }
 }
 
-/// Brings a cluster up if `check` succeeds under its lock. Returns `None` if the user interrupted the creation of a new cluster, which is then removed.
-pub async fn apply(
-    app: &App,
-    request: UpRequest,
-    check: impl FnOnce() -> Result<()>,
-) -> Result<Option<UpReport>> {
-    let host = &app.host;
-    let cluster = request.spec.name.clone();
-    // A bare-metal machine may already have stored its keys, so its cluster is never rolled back.
-    let is_new = !host.targets_bare_metal(&request.spec) && cluster::is_new(host, &cluster)?;
+/// Brings a locked cluster up. Returns `None` if the user interrupted the creation of a new cluster, which is then
+/// removed.
+pub async fn apply(app: &App, cluster: &Cluster, request: UpRequest) -> Result<Option<UpReport>> {
+    let is_new = cluster::is_new(cluster)?;
     let (events, display) = progress::start(app);
     let result = tokio::select! {
-        result = cluster::up_if(host, request, &events, check) => Some(result),
+        result = cluster::up(cluster, request, &events) => Some(result),
         interrupted = progress::interrupted() => { interrupted?; None }
     };
     display.end(events).await;
@@ -250,14 +271,12 @@ pub async fn apply(
         Some(result) => Ok(Some(result.inspect(|_| logout_note::print_once(app))?)),
         None if is_new => {
             app.output.print_err("\ninterrupted; removing the partially created cluster");
-            let (events, display) = progress::start(app);
-            let result = cluster::roll_back(host, &cluster, &events).await;
-            display.end(events).await;
-            result?;
+            progress::show(app, async |events| cluster::roll_back(cluster, events).await).await?;
             Ok(None)
         }
         None => Err(Error::interrupted(format!(
-            "interrupted; cluster {cluster} already existed and was left as it is; rerun the command to resume"
+            "interrupted; cluster {} already existed and was left as it is; rerun the command to resume",
+            cluster.name()
         ))),
     }
 }

@@ -45,7 +45,7 @@ impl Member<'_> {
     }
 }
 
-fn is_unsupported(error: &ClientError) -> bool {
+pub(crate) fn is_unsupported(error: &ClientError) -> bool {
     matches!(error, ClientError::Status { code: 404, .. } | ClientError::Unsupported { .. })
 }
 

@@ -1,4 +1,4 @@
-//! Starts, stops, kills and deletes a cluster's machines on this host.
+//! Starts, stops, kills and deletes a cluster's machines.
 //!
 //! This module acts on a machine's supervisor and files. The plan decides when and why that happens.
 
@@ -15,11 +15,16 @@ use stead_agent::Client;
 use stead_files::{Lock, state};
 use stead_machine::{Machine, NodeMachine, TeardownError, backend::DiscardScope, stored, supervise};
 use stead_model::{NodeName, NodeSpec, agent::StopRequest};
+use stead_os::poll::Poller;
 
 /// How long a node may take to stop its services.
 const STOP_SECONDS: u32 = stead_model::engine::LONGEST_STOP_SECONDS;
 /// How long a machine may take to stop.
 const STOP_TIMEOUT: Duration = Duration::from_secs(STOP_SECONDS as u64 + 5);
+/// How much longer hardware may take to power off.
+const POWER_OFF_TIMEOUT: Duration = Duration::from_secs(25);
+/// How long an agent may be silent before its node counts as powered off.
+const SILENCE: Duration = Duration::from_secs(5);
 
 fn machine_error<E: std::error::Error + Send + Sync + 'static>(
     action: &'static str,
@@ -61,6 +66,19 @@ pub(crate) async fn stop(dir: &Path, node: &NodeName, agent: Option<&Client>) ->
         .map_err(machine_error("stop", node))
 }
 
+/// Powers a bare-metal node off, and waits until its agent is gone.
+pub(crate) async fn power_off(agent: &Client) -> Result<(), ClusterError> {
+    agent.shutdown(&StopRequest { deadline_s: STOP_SECONDS }).await?;
+    let poller = Poller::new(STOP_TIMEOUT + POWER_OFF_TIMEOUT, SILENCE / 10);
+    while let Ok(Ok(_)) = tokio::time::timeout(SILENCE, agent.status()).await {
+        if !poller.wait().await {
+            let reason = "it did not power off".to_owned();
+            return Err(ClusterError::Program { node: agent.node().clone(), reason });
+        }
+    }
+    Ok(())
+}
+
 /// Stops the services of Incus or LXD nodes that are about to shut down together, and whose stops are already recorded.
 ///
 /// Each member hands over its database role in turn, and each time the leader probes every member. A node that is still
@@ -77,31 +95,15 @@ pub(crate) async fn kill(dir: &Path, node: &NodeName) -> Result<(), ClusterError
     blocking("kill a machine", move || supervise::kill(&dir)).await?.map_err(machine_error("kill", node))
 }
 
-/// Kills the machines of these nodes and returns one result per node, in order. The caller must call [`clean_up_all`]
-/// afterwards.
-pub(crate) async fn kill_all(
-    layout: &Layout,
-    nodes: &[NodeName],
-) -> Result<Vec<Result<(), ClusterError>>, ClusterError> {
+/// Kills the machines of these nodes and returns their errors. The caller must call [`clean_up_all`] afterwards.
+pub(crate) async fn kill_all(layout: &Layout, nodes: &[NodeName]) -> Result<Vec<ClusterError>, ClusterError> {
     let dirs: Vec<PathBuf> = nodes.iter().map(|node| layout.node(node)).collect();
     let killed = blocking("kill machines", move || supervise::kill_all(&dirs)).await?;
     Ok(killed
         .into_iter()
         .zip(nodes)
-        .map(|(result, node)| result.map_err(machine_error("kill", node)))
+        .filter_map(|(result, node)| result.err().map(machine_error("kill", node)))
         .collect())
-}
-
-/// Finishes stopping the machines that an interrupted command began to stop.
-pub(crate) async fn finish_stops(layout: &Layout) -> Result<(), ClusterError> {
-    let nodes = layout.existing_nodes()?;
-    let ends = nodes.iter().map(|node| async {
-        let dir = layout.node(node);
-        blocking("stop a machine", move || supervise::finish_stop(&dir))
-            .await?
-            .map_err(machine_error("stop", node))
-    });
-    ClusterError::all(join_all(ends).await.into_iter().filter_map(Result::err).collect())
 }
 
 /// Takes the lock of a stopped machine so that no process can start it. Returns `None` if the machine has no directory,

@@ -13,8 +13,7 @@
 //! The daemon never runs after the copy, so the copy cannot be older than what other members have acknowledged. If the
 //! copy fails, the daemon is restarted and the node keeps running.
 
-use crate::{ClusterError, Layout, Record, access::remote, blocking::blocking, plan::state_disk};
-use futures_util::future::join_all;
+use crate::{ClusterError, Layout, access::remote, blocking::blocking, plan::state_disk};
 use serde::{Deserialize, Serialize};
 use std::{
     fs,
@@ -26,7 +25,7 @@ use std::{
 };
 use stead_agent::{Client, Event};
 use stead_files::state;
-use stead_machine::{NodeMachine, stored::MachineDisk, supervise};
+use stead_machine::{NodeMachine, stored::MachineDisk};
 use stead_model::{
     EngineFacts, NodeName, NodeSpec,
     agent::{EngineState, ExecRequest},
@@ -50,16 +49,11 @@ impl Stored for Intent {
     const FORMAT: Format = Format::new("record of a node that is saving its state");
 }
 
-/// Returns the data disk to create if the node is a running member whose engine state is only in memory.
-pub(crate) fn required_disk(layout: &Layout, node: &NodeName) -> Option<MachineDisk> {
-    supervise::observe(&layout.node(node))?;
-    let spec: NodeSpec = state::read_json(&layout.node_spec_dir(node).join("node.json")).ok()??;
-    let disk = state_disk::missing(&remote::machine(layout, node).ok()?, &spec)?;
-    Record::load(layout).ok()??.members.contains(node).then_some(disk)
-}
-
 /// Records the intent to save the state. After this, [`resume`] saves it and stops the node.
 pub(crate) fn begin(layout: &Layout, node: &NodeName, disk: &MachineDisk) -> Result<(), ClusterError> {
+    if pending(layout, node).is_some() {
+        return Ok(());
+    }
     state::private_dir(&layout.node(node).join("disks"))?;
     if disk.path.exists() {
         // An existing disk file is left over from an earlier configuration, so its contents are older than the running
@@ -74,22 +68,6 @@ pub(crate) fn begin(layout: &Layout, node: &NodeName, disk: &MachineDisk) -> Res
 /// Returns the target disk if [`begin`] was called for the node and the save has not finished.
 pub(crate) fn pending(layout: &Layout, node: &NodeName) -> Option<MachineDisk> {
     Some(state::read_json::<Intent>(&layout.node(node).join(INTENT)).ok()??.disk)
-}
-
-/// Saves the state to `disk` and stops the node.
-pub(crate) async fn save_and_stop(
-    layout: &Layout,
-    node: &NodeName,
-    disk: &MachineDisk,
-) -> Result<(), ClusterError> {
-    begin(layout, node, disk)?;
-    resume(layout, node).await
-}
-
-/// Calls [`resume`] for all nodes in parallel and reports every error.
-pub(crate) async fn resume_all(layout: &Layout, nodes: &[NodeName]) -> Result<(), ClusterError> {
-    let results = join_all(nodes.iter().map(|node| resume(layout, node))).await;
-    ClusterError::all(results.into_iter().filter_map(Result::err).collect())
 }
 
 /// Finishes the save that [`begin`] recorded. Does nothing if none is pending.

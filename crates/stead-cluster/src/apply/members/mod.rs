@@ -10,11 +10,13 @@ use crate::{
     ClusterError, Events,
     apply::{
         execute::StepError,
+        kubernetes,
         wait::{Watch, node_error},
     },
     plan::{
         Deletion, DeletionKind, health,
         health::{is_online, serde_name, serves},
+        observed::ObservedNode,
         state_disk,
     },
 };
@@ -117,7 +119,7 @@ pub(crate) fn engine_address(spec_dir: &Path) -> Option<SocketAddr> {
 
 /// Classifies a step's error. If the member `through`, which handled the request, has become unusable, the plan is
 /// stale. Otherwise the step has failed.
-async fn classify_error(node: &NodeName, through: Peer<'_>, error: ClusterError) -> StepError {
+pub(crate) async fn classify_error(node: &NodeName, through: Peer<'_>, error: ClusterError) -> StepError {
     match unusable_reason(through).await {
         Some(reason) => {
             StepError::Stale(format!("cannot manage {node} through {}: {reason}", through.name()))
@@ -310,23 +312,33 @@ async fn protect_records(
     })
 }
 
-/// Fails with [`ClusterError::DownWithData`] if a member that is down still has instances or custom volumes.
-pub(crate) async fn require_empty(
+/// Returns why removing a member would lose data, according to the member `through`. With `force`, the member is not
+/// evacuated first.
+pub(crate) async fn obstacle(
     node: &NodeName,
-    spec_dir: &Path,
-    through: Peer<'_>,
+    seen: &ObservedNode,
+    through: &Client,
     engine: EngineKind,
-) -> Result<(), StepError> {
-    let Some(engine) = engine.facts().filter(|_| state_disk::has_pools(engine)) else { return Ok(()) };
-    let held = match Records::read(through.agent, engine).await {
-        Ok(records) => records.for_node(node, engine_address(spec_dir)),
-        Err(e) => return Err(classify_error(node, through, e).await),
-    };
-    if held.is_empty() {
-        return Ok(());
+    force: bool,
+) -> Result<Option<String>, ClusterError> {
+    let address = seen.spec.as_ref().and_then(|spec| Some(spec.engine.as_ref()?.address));
+    if let Some(facts) = engine.facts().filter(|_| force && state_disk::has_pools(engine)) {
+        let held = Records::read(through, facts).await?.for_node(node, address);
+        let names = held.iter().map(|deletion| deletion.name.as_str()).collect::<Vec<_>>().join(", ");
+        let cause = if seen.is_up() { "it cannot be evacuated" } else { "it is down" };
+        let reason =
+            format!("cannot remove {node}: {cause}, and its instances and volumes would be lost ({names})");
+        return Ok((!held.is_empty()).then_some(reason));
     }
-    let names: Vec<&str> = held.iter().map(|deletion| deletion.name.as_str()).collect();
-    Err(ClusterError::DownWithData { node: node.clone(), names: names.join(", ") }.into())
+    let request =
+        RemoveMemberRequest { member: node.clone(), address, force, if_unused: true, drain_only: false };
+    match through.check_removal(&request).await {
+        // An older agent checks a member only when it evacuates it.
+        Err(e) if kubernetes::is_unsupported(&e) => Ok((force && seen.has_data_disk()).then(|| {
+            format!("cannot remove {node}: the cluster's image is too old to list the volumes of a node that is down")
+        })),
+        reasons => Ok(reasons?.into_iter().next()),
+    }
 }
 
 /// Maps a refusal to issue a token to `None`.

@@ -5,10 +5,11 @@
 use crate::{
     ClusterError,
     access::{database::sql, remote},
-    plan::{Deletion, DeletionKind},
+    plan::{Deletion, DeletionKind, health, observed::Observed},
 };
+use futures_util::future::select_ok;
 use serde_json::{Value, json};
-use std::net::SocketAddr;
+use std::{collections::BTreeMap, net::SocketAddr, time::Duration};
 use stead_agent::Client;
 use stead_model::{
     EngineFacts, NodeName,
@@ -17,29 +18,50 @@ use stead_model::{
 
 /// Lists the instances and custom volumes of each member. Volume type 2 means a custom volume in both Incus and LXD.
 /// Volumes in shared pools do not belong to any member.
-const QUERY: &str = "SELECT n.name, n.address, p.name, '', i.name FROM instances i \
+pub(crate) const ALL: &str = "SELECT n.name, n.address, p.name, '', i.name FROM instances i \
     JOIN nodes n ON n.id=i.node_id JOIN projects p ON p.id=i.project_id \
     UNION ALL SELECT n.name, n.address, p.name, s.name, v.name FROM storage_volumes v \
     JOIN nodes n ON n.id=v.node_id JOIN projects p ON p.id=v.project_id \
     JOIN storage_pools s ON s.id=v.storage_pool_id WHERE v.type=2";
 
-/// Like [`QUERY`], but only for ephemeral instances, which the engine deletes when they stop.
-const EPHEMERAL: &str = "SELECT n.name, n.address, p.name, '', i.name FROM instances i \
+/// Like [`ALL`], but only for ephemeral instances, which the engine deletes when they stop.
+pub(crate) const EPHEMERAL: &str = "SELECT n.name, n.address, p.name, '', i.name FROM instances i \
     JOIN nodes n ON n.id=i.node_id JOIN projects p ON p.id=i.project_id WHERE i.ephemeral=1";
 
-/// The rows of [`QUERY`]: member, member address, project, pool (empty for an instance), and name.
+/// Timeout for commands that must also work without quorum, in which case the database never responds.
+pub(crate) const QUICK_TIMEOUT: Duration = Duration::from_secs(4);
+/// How many members are queried concurrently, because one may be hung.
+const MEMBERS_QUERIED: usize = 2;
+
+/// Runs `query` through the first member that responds, and returns the records of all members.
+pub(crate) async fn of_members(
+    observed: &Observed,
+    agents: &BTreeMap<NodeName, Client>,
+    engine: &EngineFacts,
+    query: &str,
+    timeout: Duration,
+) -> Option<Vec<Deletion>> {
+    let members =
+        observed.members.iter().filter_map(|node| Some((observed.nodes.get(node)?, agents.get(node)?)));
+    let mut members: Vec<_> =
+        members.filter(|(seen, _)| seen.engine().is_none_or(health::is_online)).collect();
+    members.sort_by_key(|(seen, _)| seen.status.is_none());
+    members.first()?;
+    let queries =
+        members.iter().take(MEMBERS_QUERIED).map(|(_, agent)| Box::pin(Records::query(agent, engine, query)));
+    let (records, _) = tokio::time::timeout(timeout, select_ok(queries)).await.ok()?.ok()?;
+    let address = |node: &NodeName| Some(observed.nodes.get(node)?.spec.as_ref()?.engine.as_ref()?.address);
+    Some(observed.members.iter().flat_map(|node| records.for_node(node, address(node))).collect())
+}
+
+/// The rows of [`ALL`]: member, member address, project, pool (empty for an instance), and name.
 #[derive(Debug, Default)]
 pub(crate) struct Records(Vec<[String; 5]>);
 
 impl Records {
     /// Reads all records through an online member.
     pub(crate) async fn read(member: &Client, engine: &EngineFacts) -> Result<Self, ClusterError> {
-        Self::query(member, engine, QUERY).await
-    }
-
-    /// Reads only the ephemeral instances.
-    pub(crate) async fn read_ephemeral(member: &Client, engine: &EngineFacts) -> Result<Self, ClusterError> {
-        Self::query(member, engine, EPHEMERAL).await
+        Self::query(member, engine, ALL).await
     }
 
     async fn query(member: &Client, engine: &EngineFacts, query: &str) -> Result<Self, ClusterError> {

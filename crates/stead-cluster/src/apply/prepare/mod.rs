@@ -13,6 +13,7 @@ use crate::{
     plan::{
         desired,
         desired::{Desired, Inputs},
+        state_disk,
     },
     state::{claim, identities::Pki},
 };
@@ -159,6 +160,7 @@ pub(crate) async fn prepare(
     disks::check_pools(&layout, &record, &desired, events)?;
     check_drivers(&desired).await?;
     kubernetes::check_ipvs(&desired).await?;
+    state_disk::add(&mut desired);
     Ok(Prepared { layout, record, desired, pki, downloads, backend_reason: choice.reason })
 }
 

@@ -1,19 +1,25 @@
 //! Checks that a plan lists exactly the resources that its steps delete. Shares no code with the planner.
 
 use super::Flaw;
-use crate::plan::{Action, Deletion, DeletionKind, Plan, observed::Observed};
+use crate::plan::{Action, Deletion, DeletionKind, Plan, StopMode, desired::Desired, observed::Observed};
 use std::collections::BTreeSet;
 use stead_model::NodeName;
 
-pub(super) fn check(plan: &Plan, observed: &Observed) -> Result<(), Flaw> {
+pub(super) fn check(plan: &Plan, desired: &Desired, observed: &Observed) -> Result<(), Flaw> {
     let (mut deleted, mut joining, mut replaced) = (BTreeSet::new(), BTreeSet::new(), BTreeSet::new());
     let mut new_cluster = false;
+    let is_in_memory =
+        |node| observed.nodes.get(node).is_some_and(|seen| seen.running.is_some() && !seen.has_data_disk());
     for step in &plan.steps {
         match &step.action {
             Action::Delete { node } => drop(deleted.insert(node)),
             Action::Initialise { node } => new_cluster |= joining.insert(node),
             Action::Join { node, rejoin: true, .. } => drop((joining.insert(node), replaced.insert(node))),
             Action::Join { node, .. } => drop(joining.insert(node)),
+            Action::Stop { mode: StopMode::SaveState, .. } => {}
+            Action::Stop { node, .. } | Action::Reboot { node, .. } if desired.power.is_some() => {
+                replaced.extend(is_in_memory(node).then_some(node));
+            }
             _ => {}
         }
     }

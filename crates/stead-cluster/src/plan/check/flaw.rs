@@ -21,6 +21,12 @@ pub enum Flaw {
     StillDesired { step: StepId, node: NodeName },
     #[error("step {step} requires an engine, but the cluster has none")]
     NoEngine { step: StepId },
+    #[error("step {step} makes a change that the command did not ask for")]
+    Unrequested { step: StepId },
+    #[error("the steps of {node} do not bring it to the requested power state in the requested way")]
+    WrongPower { node: NodeName },
+    #[error("members that shut down together must stop their workloads first, and then their daemons")]
+    NotTogether,
     #[error("the plan must reconcile the network in exactly one step")]
     Network,
     #[error("step {step} does not wait for the network")]

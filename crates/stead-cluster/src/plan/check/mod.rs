@@ -18,11 +18,14 @@
 //! - In-memory state is saved before its member is stopped.
 //! - The plan lists exactly the instances, volumes and disks that it deletes.
 //! - Every node that starts on a clustered remote is assigned to one of its members. See [`members`].
+//! - A plan for a power goal brings exactly the selected nodes to that state, and kills them only on request. Members
+//!   that shut down together stop their workloads first, then their daemons.
 
 mod deletions;
 mod flaw;
 pub(crate) mod members;
 mod order;
+mod power;
 mod replacements;
 
 pub use flaw::Flaw;
@@ -46,8 +49,11 @@ use stead_model::{
 
 /// Verifies a plan and returns the first [`Flaw`] found.
 pub fn check(plan: &Plan, desired: &Desired, observed: &Observed) -> Result<(), Flaw> {
-    check_steps(plan, desired, observed)?;
-    deletions::check(plan, observed)
+    match &desired.power {
+        Some(goal) => power::check(plan, goal, desired, observed)?,
+        None => check_steps(plan, desired, observed)?,
+    }
+    deletions::check(plan, desired, observed)
 }
 
 fn check_steps(plan: &Plan, desired: &Desired, observed: &Observed) -> Result<(), Flaw> {
@@ -190,6 +196,12 @@ impl<'a> Check<'a> {
                 if self.desired_node(node).is_none() && self.observed_node(node).is_none() {
                     return Err(Flaw::UnknownNode { step: step.id, node: node.clone() });
                 }
+            }
+            if matches!(
+                step.action,
+                Action::StopWorkloads { .. } | Action::StopServices { .. } | Action::Reboot { .. }
+            ) {
+                return Err(Flaw::Unrequested { step: step.id });
             }
             let Some(node) = step.action.node() else { continue };
             let wanted = self.desired_node(node).is_some();

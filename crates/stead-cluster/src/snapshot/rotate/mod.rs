@@ -7,15 +7,10 @@ mod incus;
 mod kubernetes;
 
 use super::Snapshot;
-use crate::{
-    ClusterError, Events, Host, Layout, Record, down,
-    down::DownMode,
-    up,
-    up::{UpReport, UpRequest},
-};
+use crate::{Cluster, ClusterError, Events, Host, Layout, Record, down, down::DownMode, up, up::UpReport};
 use std::{fs, time::Duration};
 use stead_machine::node::compat::ImageNode;
-use stead_model::{ClusterName, kubernetes::Bootstrap, node::NodeRevision};
+use stead_model::{kubernetes::Bootstrap, node::NodeRevision};
 
 /// How long admission webhooks may take to start.
 const WEBHOOK_TIMEOUT: Duration = Duration::from_secs(180);
@@ -39,20 +34,13 @@ pub(super) fn obstacle(
 }
 
 /// Gives a running cluster new keys, and restarts it so that all components and workloads use them.
-pub async fn rotate_keys(
-    host: &Host,
-    cluster: &ClusterName,
-    events: &Events,
-) -> Result<UpReport, ClusterError> {
-    let layout = host.layout(cluster);
-    let lock = layout.take_lock()?;
-    let mut record = Record::require(&layout)?;
+pub async fn rotate_keys(cluster: &Cluster, events: &Events) -> Result<UpReport, ClusterError> {
+    let Cluster { host, layout, .. } = cluster;
+    let mut record = cluster.record()?;
     events.step("rotate the keys");
-    let request = UpRequest { spec: record.spec.clone(), base_dir: record.base_dir.clone() };
     let restart = async {
-        down::tear_down(&layout, DownMode::KeepDisks, events).await?;
-        drop(lock);
-        up::up(host, request, events).await
+        down::tear_down(cluster, DownMode::KeepDisks, events).await?;
+        up::resume(cluster, events).await
     };
     let report;
     if record.engine.has_control_planes() {
@@ -66,7 +54,7 @@ pub async fn rotate_keys(
     } else {
         let replaced = incus::install_keys(host, &record).await?;
         report = restart.await?;
-        incus::revoke(host, cluster, &replaced).await?;
+        incus::revoke(host, cluster.name(), &replaced).await?;
     }
     let [from, to] = [Layout::KEYS_ROTATING, Layout::KEYS_ROTATED].map(|name| layout.dir().join(name));
     fs::rename(&from, to).map_err(ClusterError::file("rename", &from))?;

@@ -53,7 +53,9 @@ enum CacheError {
 }
 
 /// Empties a cache, and returns the number of files and bytes deleted. Running clusters download again what they need.
-pub fn clear(dir: &Path) -> io::Result<(u64, u64)> {
+///
+/// A dry run only counts them.
+pub fn clear(dir: &Path, dry_run: bool) -> io::Result<(u64, u64)> {
     let (mut files, mut bytes) = (0, 0);
     for part in ["tags", "partial", "blobs"] {
         let entries = match fs::read_dir(dir.join(part)) {
@@ -63,7 +65,9 @@ pub fn clear(dir: &Path) -> io::Result<(u64, u64)> {
         for entry in entries {
             let entry = entry?;
             bytes += entry.metadata().map_or(0, |metadata| metadata.len());
-            stead_os::ignore_missing(fs::remove_file(entry.path()))?;
+            if !dry_run {
+                stead_os::ignore_missing(fs::remove_file(entry.path()))?;
+            }
             files += 1;
         }
     }

@@ -34,6 +34,21 @@ pub const ORIGIN: &str = "volatile.evacuate.origin";
 /// Moves a member's instances to other members. Anything that cannot be moved is reported before any instance is
 /// stopped.
 pub async fn drain(client: &Client, member: &Member, members: &[Member]) -> Result<(), IncusError> {
+    for transfer in plan_drain(client, member, members).await? {
+        apply_transfer(client, &member.server_name, &transfer).await?;
+    }
+    if member.status != "Evacuated" {
+        evacuate(client, &member.server_name).await?;
+    }
+    Ok(())
+}
+
+/// Checks that everything on the member can move, and returns the moves that the engine's evacuation would not make.
+pub async fn plan_drain(
+    client: &Client,
+    member: &Member,
+    members: &[Member],
+) -> Result<Vec<Transfer>, IncusError> {
     let name = member.server_name.as_str();
     let projects = client.projects().await.map_err(engine("list projects"))?;
     let volumes = custom_volumes(client, name, &projects).await.map_err(engine("list volumes"))?;
@@ -50,13 +65,7 @@ pub async fn drain(client: &Client, member: &Member, members: &[Member]) -> Resu
         return Err(IncusError::Ephemeral { member: name.to_owned(), instances: ephemeral.join(", ") });
     }
     check_movable(client, name, &instances).await?;
-    for transfer in plan_transfers(member, members, &instances, &projects)? {
-        apply_transfer(client, name, &transfer).await?;
-    }
-    if member.status != "Evacuated" {
-        evacuate(client, name).await?;
-    }
-    Ok(())
+    plan_transfers(member, members, &instances, &projects)
 }
 
 /// Fails if a move would change or lose part of an instance, such as a host directory or its backups.
@@ -97,7 +106,7 @@ async fn custom_volumes(client: &Client, member: &str, projects: &[Project]) -> 
 
 /// A planned move of one instance.
 #[derive(Debug, Clone, PartialEq, Eq)]
-struct Transfer {
+pub struct Transfer {
     project: String,
     name: String,
     to: String,

@@ -105,6 +105,19 @@ pub async fn drain(client: &Client, target: MemberRef<'_>) -> Result<(), IncusEr
     }
 }
 
+/// Returns the reasons why [`drain`] would refuse the member.
+pub async fn obstacles(client: &Client, target: MemberRef<'_>) -> Result<Vec<String>, IncusError> {
+    use IncusError::{Ephemeral, HoldsVolumes, NoEligibleMember, Tied};
+    let members = members(client).await?;
+    let Some(member) = target.find_in(members.clone()) else { return Ok(Vec::new()) };
+    match evacuation::plan_drain(client, &member, &members).await {
+        Err(e @ (Ephemeral { .. } | HoldsVolumes { .. } | NoEligibleMember { .. } | Tied { .. })) => {
+            Ok(vec![e.to_string()])
+        }
+        planned => planned.map(|_| Vec::new()),
+    }
+}
+
 /// Removes a member. Succeeds if it does not exist.
 pub async fn remove(client: &Client, target: MemberRef<'_>, removal: Removal) -> Result<(), IncusError> {
     remove_pending(client, target.name).await?;

@@ -483,6 +483,13 @@ impl Engine for Incus {
             members::remove(&self.client, target, removal).await.map_err(EngineError::new)
         })
     }
+    fn check_removal<'a>(
+        &'a self,
+        request: &'a RemoveMemberRequest,
+    ) -> EngineFuture<'a, Result<Vec<String>, EngineError>> {
+        let target = MemberRef { name: request.member.as_str(), address: request.address };
+        Box::pin(async move { members::obstacles(&self.client, target).await.map_err(EngineError::new) })
+    }
     fn restore<'a>(&'a self, request: &'a RestoreMemberRequest) -> EngineFuture<'a, Result<(), EngineError>> {
         Box::pin(async {
             let _one_at_a_time = self.removing.lock().await;

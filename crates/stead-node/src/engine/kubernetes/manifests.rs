@@ -46,13 +46,6 @@ pub enum ManifestError {
     Apply(String, #[source] ApiError),
 }
 
-impl ManifestError {
-    /// Returns whether the failure was caused by an unreachable API server.
-    pub fn is_unreachable(&self) -> bool {
-        matches!(self, Self::Apply(_, ApiError::NoResponse { .. }))
-    }
-}
-
 /// Returns a resource's API path, or `None` if it has no name or its kind is not in [`KINDS`].
 pub fn path(resource: &Value) -> Option<String> {
     let (version, kind) = (resource["apiVersion"].as_str()?, resource["kind"].as_str()?);

@@ -304,6 +304,17 @@ impl Engine for Kubernetes {
     fn remove<'a>(&'a self, request: &'a RemoveMemberRequest) -> EngineFuture<'a, Result<(), EngineError>> {
         Box::pin(async { self.0.remove_node(request).await.map_err(EngineError::new) })
     }
+    fn check_removal<'a>(
+        &'a self,
+        request: &'a RemoveMemberRequest,
+    ) -> EngineFuture<'a, Result<Vec<String>, EngineError>> {
+        Box::pin(async {
+            match self.0.require_no_local_data(&request.member).await {
+                Err(e @ KubernetesError::NodeLocalData { .. }) => Ok(vec![e.to_string()]),
+                checked => checked.map(|()| Vec::new()).map_err(EngineError::new),
+            }
+        })
+    }
     fn restore<'a>(&'a self, request: &'a RestoreMemberRequest) -> EngineFuture<'a, Result<(), EngineError>> {
         Box::pin(async {
             let restored = async {

@@ -15,6 +15,7 @@ use crate::{chain, sys::blocking::blocking};
 use serde_json::Value;
 use std::{net::SocketAddr, sync::PoisonError, time::Duration};
 use stead_model::{
+    NodeName,
     agent::{
         Access, AccessRequest, EngineState, EngineStatus, InstanceStatus, JoinTokenRequest,
         RemoveMemberRequest, Token,
@@ -23,6 +24,8 @@ use stead_model::{
 };
 use tokio::time::timeout;
 
+/// How long the API server may take to return the binding that makes a client an administrator.
+const BINDING_TIMEOUT: Duration = Duration::from_secs(10);
 /// Status detail of a member whose Node object was deleted.
 const NO_NODE: &str = "its Node object is missing from the cluster";
 /// Status detail of a member that is NotReady only because the user's network plugin does not run on it.
@@ -122,10 +125,23 @@ impl Member {
         Ok(())
     }
 
+    /// Fails if the node has local volumes or pods without a controller. The node need not be running.
+    pub(super) async fn require_no_local_data(&self, node: &NodeName) -> Result<(), KubernetesError> {
+        let local = drain::node_local_data(&self.admin()?, node).await;
+        let local = local.map_err(failed("list the node's local volumes and pods"))?;
+        match local.is_empty() {
+            true => Ok(()),
+            false => Err(KubernetesError::NodeLocalData { node: node.clone(), what: local.join(", ") }),
+        }
+    }
+
     pub(super) async fn remove_node(&self, request: &RemoveMemberRequest) -> Result<(), KubernetesError> {
         let _changing = self.changing.lock().await;
         let api = self.admin()?;
         let node = &request.member;
+        if !request.drain_only && (request.if_unused || !request.force) {
+            self.require_no_local_data(node).await?;
+        }
         if request.force {
             // The machine is gone, so no kubelet will confirm that its pods have terminated.
             let list = format!("/api/v1/pods?fieldSelector=spec.nodeName={node}");
@@ -140,17 +156,6 @@ impl Member {
                 let _ = api.delete(&path).await;
             }
         } else {
-            if !request.drain_only {
-                let local = drain::node_local_data(&api, node)
-                    .await
-                    .map_err(failed("list the node's local volumes and pods"))?;
-                if !local.is_empty() {
-                    return Err(KubernetesError::NodeLocalData {
-                        node: node.clone(),
-                        what: local.join(", "),
-                    });
-                }
-            }
             if !self.load_membership().await?.single_control_plane {
                 drain::await_controllers(&api).await;
             }
@@ -179,10 +184,17 @@ impl Member {
         let api = self.admin()?;
         let user = pki::common_name(&request.certificate_pem).filter(|name| name != PROXY_USER);
         let user = user.unwrap_or_else(|| request.client.clone());
-        match manifests::apply(&api, &manifests::administrator(&user)).await {
-            // Return the kubeconfig anyway. Existing users still have access, and need it to debug the API server.
-            Err(e) if e.is_unreachable() => {}
-            applied => applied?,
+        let binding = manifests::administrator(&user);
+        // Write only if the binding is known to be missing or changed. If the API server or its database is failing,
+        // existing users still have access, and need the kubeconfig to debug it.
+        let is_missing =
+            match timeout(BINDING_TIMEOUT, api.get(&manifests::path(&binding).unwrap_or_default())).await {
+                Ok(Ok(found)) => found["subjects"] != binding["subjects"],
+                Ok(Err(e)) => e.is_not_found(),
+                Err(_) => false,
+            };
+        if is_missing {
+            manifests::apply(&api, &binding).await?;
         }
         let keys = blocking(credentials::keys).await?;
         Ok(access::configuration(request, &keys.ca.certificate))

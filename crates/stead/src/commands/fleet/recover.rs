@@ -41,6 +41,9 @@ pub struct Recover {
     /// Run the recovery instead of printing its plan.
     #[arg(long, requires = "lost")]
     yes: bool,
+    /// Print the plan without running it, which is the default.
+    #[arg(long, conflicts_with = "yes")]
+    dry_run: bool,
     /// Time allowed for the cluster to become available again.
     #[arg(long, alias = "patience", value_name = "SECONDS", default_value_t = 300)]
     timeout: u64,
@@ -66,12 +69,13 @@ async fn run(app: &App, args: Recover) -> Result<Exit> {
     let dir = new_backup(app, &args.target);
     let copies = back_up(shell.as_ref(), &survivors, &dir, false).await?;
     let inventory = read_inventory(shell.as_ref(), &observed, &copies, &dir).await;
-    if !args.yes {
+    let dry_run = args.dry_run || !args.yes;
+    if dry_run {
         // A dry run takes the backup only to read the databases, so delete it again.
         let _ = fs::remove_dir_all(&dir);
     }
     let plan = Plan::new(&observed, &lost, &copies, inventory?.as_ref())?;
-    if !args.yes {
+    if dry_run {
         app.output.print(format!(
             "{plan}nothing was changed; pass --yes to take a backup and run these commands\n"
         ))?;
@@ -81,7 +85,7 @@ async fn run(app: &App, args: Recover) -> Result<Exit> {
     plan.consequences().iter().for_each(|line| app.output.print_err(line));
     if let Some(cluster) = &args.target.cluster {
         let nodes: Vec<NodeName> = lost.iter().filter_map(|m| NodeName::new(&m.0).ok()).collect();
-        for disks in lost::quarantine_disks(&app.host.layout(cluster), &nodes).await? {
+        for disks in lost::quarantine_disks(&crate::commands::up::open(app, cluster).await?, &nodes).await? {
             app.output.print_err(format_args!(
                 "the lost node's disks are kept in {} until the cluster is taken down",
                 disks.display()

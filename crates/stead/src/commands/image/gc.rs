@@ -9,6 +9,7 @@ use clap::Args;
 use std::collections::BTreeSet;
 use stead_cluster::{Layout, Record, metal, snapshot};
 use stead_files::state;
+use stead_image::Store;
 use stead_machine::{NodeMachine, backend};
 use stead_model::Digest;
 use stead_standalone::Detached;
@@ -22,6 +23,9 @@ pub struct Gc {
     /// Also empty the pull-through cache of Kubernetes clusters (`kubernetes.image_cache`).
     #[arg(long)]
     cache: bool,
+    /// Print what would be deleted, without changing anything.
+    #[arg(long)]
+    dry_run: bool,
     /// Print JSON.
     #[arg(long)]
     json: bool,
@@ -34,19 +38,20 @@ impl Run for Gc {
         if store.is_building()? {
             app.output.print_err("stead: waiting for running image and kernel builds to finish");
         }
-        let mut report = store.gc(&keep)?;
+        let collect = |store: &Store| if self.dry_run { store.garbage(&keep) } else { store.gc(&keep) };
+        let mut report = collect(&store)?;
         if app.host.user_dir.join("containers").exists() {
-            let container_report = app.standalone_host().container_store()?.gc(&keep)?;
+            let container_report = collect(&app.standalone_host().container_store()?)?;
             report.blobs += container_report.blobs;
             report.freed.0 += container_report.freed.0;
             report.cache_entries += container_report.cache_entries;
             report.kept += container_report.kept;
         }
-        report.freed.0 += backend::remove_templates(&app.host.templates())?;
+        report.freed.0 += backend::remove_templates(&app.host.templates(), self.dry_run)?;
         if self.cache {
             let dir = stead_cluster::downloads::cache_dir(&app.host);
-            let (files, bytes) =
-                stead_image::oci::cache::clear(&dir).context(format!("cannot empty {}", dir.display()))?;
+            let (files, bytes) = stead_image::oci::cache::clear(&dir, self.dry_run)
+                .context(format!("cannot empty {}", dir.display()))?;
             report.blobs += files;
             report.freed.0 += bytes;
         }
@@ -55,7 +60,8 @@ impl Run for Gc {
         } else {
             let freed = output::size(report.freed.0);
             let (deleted, kept) = (report.blobs, report.kept);
-            app.output.print(format!("{deleted} files deleted, {freed} freed, {kept} kept\n"))?;
+            let would = if self.dry_run { " would be" } else { "" };
+            app.output.print(format!("{deleted} files{would} deleted, {freed} freed, {kept} kept\n"))?;
         }
         Ok(Exit::SUCCESS)
     }

@@ -5,6 +5,8 @@ use crate::{
     error::{Error, Result},
 };
 use clap::Args;
+use std::collections::BTreeSet;
+use stead_image::ImageError;
 use stead_model::ImageName;
 
 /// Remove images. Their files are deleted by the next `stead image gc`.
@@ -13,17 +15,29 @@ pub struct Rm {
     /// Names of the images to remove.
     #[arg(required = true, value_name = "NAME")]
     names: Vec<ImageName>,
+    /// Print what would be deleted, without changing anything.
+    #[arg(long)]
+    dry_run: bool,
 }
 
 impl Run for Rm {
     fn run(self, app: &App) -> Result<Exit> {
         let store = app.host.store()?;
+        // Check all names first, so that a mistyped one removes nothing.
         for name in &self.names {
             if app.host.stores().of(name)?.dir() != store.dir() {
                 let hint = format!("run `sudo stead image rm {name}`");
                 return Err(Error::failed_hint(format!("image {name} is in the shared store"), hint));
             }
-            store.remove(name)?;
+            if !app.host.stores().contains(name)? {
+                return Err(ImageError::NoImage { name: name.clone() }.into());
+            }
+        }
+        for name in BTreeSet::from_iter(&self.names) {
+            match self.dry_run {
+                true => app.output.print(format!("would remove image {name}\n"))?,
+                false => store.remove(name)?,
+            }
         }
         Ok(Exit::SUCCESS)
     }

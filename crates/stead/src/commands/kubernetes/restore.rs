@@ -2,12 +2,13 @@
 
 use crate::{
     cli::{App, Exit, Run},
+    commands::up,
     error::{Error, Result},
     progress,
 };
 use clap::{Args, ValueHint};
 use std::path::PathBuf;
-use stead_cluster::backup;
+use stead_cluster::{Cluster, backup};
 use stead_model::ClusterName;
 
 /// Restore a running cluster from a backup, discarding all later changes.
@@ -21,6 +22,9 @@ pub struct Restore {
     /// A file written by `stead kubernetes backup`.
     #[arg(value_hint = ValueHint::FilePath)]
     file: PathBuf,
+    /// Check the file and the cluster, and print what would be replaced, without changing anything.
+    #[arg(long, conflicts_with = "json")]
+    dry_run: bool,
     /// Print JSON.
     #[arg(long)]
     json: bool,
@@ -30,9 +34,19 @@ impl Run for Restore {
     fn run(self, app: &App) -> Result<Exit> {
         let file = app.context.absolute(&self.file);
         app.block_on(async {
+            if self.dry_run {
+                let (_, first, others) = backup::check_restore(&Cluster::inspect(&app.host, &self.cluster)?, &file).await?;
+                let rejoins: String = others.iter().map(|other| format!("{} would rejoin\n", other.node())).collect();
+                app.output.print(format!(
+                    "{} would be reset to the backup, which discards all later changes to the cluster's objects\n{rejoins}",
+                    first.node()
+                ))?;
+                return Ok(Exit::SUCCESS);
+            }
+            let cluster = up::open(app, &self.cluster).await?;
             let (events, display) = progress::start(app);
             let result = tokio::select! {
-                result = backup::restore(&app.host, &self.cluster, &file, &events) => result.map_err(Error::from),
+                result = backup::restore(&cluster, &file, &events) => result.map_err(Error::from),
                 interrupted = progress::interrupted() => {
                     interrupted?;
                     Err(Error::interrupted("interrupted; rerun the command to restart the restore"))

@@ -17,10 +17,20 @@ pub struct Rm {
     /// Kill running machines before removing them.
     #[arg(long, short)]
     force: bool,
+    /// Print what would be deleted, without changing anything.
+    #[arg(long)]
+    dry_run: bool,
 }
 
 impl Run for Rm {
     fn run(self, app: &App) -> Result<Exit> {
+        if self.dry_run {
+            for name in &self.names {
+                Detached::find(&app.standalone_host(), name)?.check_removable(self.force)?;
+                app.output.print(format!("would remove machine {name} and its root disk\n"))?;
+            }
+            return Ok(Exit::SUCCESS);
+        }
         Detached::for_each(&app.standalone_host(), &self.names, |machine| machine.remove(self.force))?;
         Ok(Exit::SUCCESS)
     }

@@ -8,7 +8,7 @@ use crate::{
     progress,
 };
 use clap::Args;
-use stead_cluster::{snapshot, snapshot::SnapshotName};
+use stead_cluster::{snapshot, snapshot::SnapshotName, up::recorded_request};
 use stead_model::ClusterName;
 
 /// Take a snapshot of a cluster's disks, settings and images.
@@ -33,9 +33,10 @@ impl Run for Create {
     fn run(self, app: &App) -> Result<Exit> {
         let Self { cluster, snapshot: name, .. } = &self;
         app.block_on(async {
+            let locked = up::open(app, cluster).await?;
             let (events, display) = progress::start(app);
             let captured = tokio::select! {
-                result = snapshot::capture(&app.host, cluster, name, &events) => result.map_err(Error::from),
+                result = snapshot::capture(&locked, name, &events) => result.map_err(Error::from),
                 interrupted = progress::interrupted() => {
                     interrupted?;
                     Err(Error::interrupted(format!("interrupted; start the cluster with `stead up {cluster}`. The snapshot is complete if `stead snapshot ls` lists it")))
@@ -48,16 +49,16 @@ impl Run for Create {
                 Ok(taken) => app.output.print(format!("snapshot {name} of cluster {cluster} ({})\n", size(taken.size_bytes)))?,
                 Err(_) => {}
             }
-            let restarted = match captured.restart.filter(|_| !self.no_restart) {
-                Some(request) => tokio::select! {
+            let restarted = match captured.was_running && !self.no_restart {
+                true => tokio::select! {
                     biased;
                     interrupted = progress::interrupted() => {
                         interrupted?;
                         Err(Error::interrupted(format!("interrupted; start the cluster with `stead up {cluster}`")))
                     }
-                    result = up::apply(app, request, || Ok(())) => result.map(drop),
+                    result = up::apply(app, &locked, recorded_request(&locked)?) => result.map(drop),
                 },
-                None => Ok(()),
+                false => Ok(()),
             };
             if let (Err(_), Err(e)) = (&captured.snapshot, &restarted) {
                 app.output.print_err(format_args!("cluster {cluster} did not start again: {}", e.message()));

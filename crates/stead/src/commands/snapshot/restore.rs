@@ -9,9 +9,10 @@ use crate::{
 use clap::Args;
 use std::time::Instant;
 use stead_cluster::{
+    Cluster,
     plan::Deletion,
     snapshot::{Action, Existing, Keys, Restoration, SnapshotName, rotate_keys},
-    up::UpReport,
+    up::{UpReport, recorded_request},
 };
 use stead_model::ClusterName;
 
@@ -43,7 +44,8 @@ impl Run for Restore {
             if self.dry_run {
                 return self.print_plan(app).await;
             }
-            match start(app, &self.snapshot, &self.cluster, Existing::Reset, self.rotate_keys).await? {
+            let locked = lock(app, &self.cluster).await?;
+            match start(app, &self.snapshot, &locked, Existing::Reset, self.rotate_keys).await? {
                 Some(report) => up::finish(app, &self.cluster, &report, self.json).await,
                 None => Ok(up::INTERRUPTED),
             }
@@ -54,7 +56,9 @@ impl Run for Restore {
 impl Restore {
     async fn print_plan(&self, app: &App) -> Result<Exit> {
         let Self { cluster, snapshot, .. } = self;
-        let plan = plan(app, snapshot, cluster, Existing::Reset, self.rotate_keys).await?;
+        let plan =
+            plan(app, snapshot, &Cluster::inspect(&app.host, cluster)?, Existing::Reset, self.rotate_keys)
+                .await?;
         if self.json {
             app.output.json(&serde_json::json!({
                 "action": plan.action,
@@ -78,25 +82,32 @@ impl Restore {
 async fn plan(
     app: &App,
     name: &SnapshotName,
-    cluster: &ClusterName,
+    cluster: &Cluster,
     existing: Existing,
     own_keys: bool,
 ) -> Result<Restoration> {
     let keys = if own_keys { Keys::Own } else { Keys::Shared };
-    let plan = Restoration::plan(&app.host, name, cluster, existing, keys).await?;
+    let plan = Restoration::plan(cluster, name, existing, keys).await?;
     plan.warnings.iter().for_each(|warning| app.output.print_err(format_args!("warning: {warning}")));
     Ok(plan)
+}
+
+/// Locks a cluster that may not exist yet.
+pub async fn lock(app: &App, name: &ClusterName) -> Result<Cluster> {
+    let cluster = Cluster::inspect(&app.host, name)?;
+    Ok(progress::show(app, async |events| cluster.lock(events).await).await?)
 }
 
 /// Restores a snapshot and starts the cluster, like [`up::apply`].
 pub async fn start(
     app: &App,
     name: &SnapshotName,
-    cluster: &ClusterName,
+    locked: &Cluster,
     existing: Existing,
     own_keys: bool,
 ) -> Result<Option<UpReport>> {
     let began = Instant::now();
+    let cluster = locked.name();
     let retry = match own_keys {
         true => format!(
             "start again from the snapshot with `stead snapshot restore {cluster} {name} --rotate-keys`, which discards the cluster's data"
@@ -104,19 +115,15 @@ pub async fn start(
         false => "rerun the command to finish it".to_owned(),
     };
     let restore = async {
-        let plan = plan(app, name, cluster, existing, own_keys).await?;
+        let plan = plan(app, name, locked, existing, own_keys).await?;
         let rotates_keys = plan.rotates_keys;
         for line in Deletion::by_node(&plan.deletions) {
             app.output.print_err(format_args!("replacing {line}"));
         }
-        let (events, display) = progress::start(app);
-        let request = plan.apply(&app.host, &events).await;
-        display.end(events).await;
-        match up::apply(app, request?, || Ok(())).await? {
+        progress::show(app, async |events| plan.apply(events).await).await?;
+        match up::apply(app, locked, recorded_request(locked)?).await? {
             Some(_) if rotates_keys => {
-                let (events, display) = progress::start(app);
-                let rotated = rotate_keys(&app.host, cluster, &events).await;
-                display.end(events).await;
+                let rotated = progress::show(app, async |events| rotate_keys(locked, events).await).await;
                 rotated.map(Some).map_err(|e| {
                     Error::failed_hint(
                         format!("cannot rotate the keys of {cluster}: {}", stead_os::chain(&e)),

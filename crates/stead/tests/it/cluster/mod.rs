@@ -3,3 +3,4 @@
 pub mod engines;
 pub mod interruption;
 pub mod lifecycle;
+mod sequences;

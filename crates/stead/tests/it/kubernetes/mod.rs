@@ -197,6 +197,22 @@ fn a_control_plane_and_two_workers() {
         let output = w.exec("t-kube", "node2", &[&join[..], &dry].concat());
         assert!(output.contains("This node has joined the cluster"), "{output}");
     });
+    parts.run("kubeconfig needs no write", || {
+        let policy = w.file(
+            "frozen",
+            "{apiVersion: admissionregistration.k8s.io/v1, kind: ValidatingAdmissionPolicy, metadata: {name: frozen}, \
+             spec: {validations: [{expression: 'false'}], matchConstraints: {resourceRules: [{apiVersions: [v1], \
+             apiGroups: [rbac.authorization.k8s.io], operations: ['*'], resources: [clusterrolebindings]}]}}}\n---\n\
+             {apiVersion: admissionregistration.k8s.io/v1, kind: ValidatingAdmissionPolicyBinding, \
+             metadata: {name: frozen}, spec: {policyName: frozen, validationActions: [Deny]}}\n",
+        );
+        kube.ok(&["create", "--validate=false", "-f", &policy]);
+        let write = ["create", "clusterrolebinding", "probe", "--clusterrole=view", "--dry-run=server"];
+        eventually("writes are denied", || kube.run(&write).stderr.contains("frozen"));
+        let result = w.stead(&["kubeconfig", "t-kube"]);
+        kube.ok(&["delete", "-f", &policy]);
+        assert!(result.stdout.contains("client-key-data"), "{}", result.stderr);
+    });
     parts.run("a worker is added and removed, and its pods move", || {
         w.ok(&["scale", "t-kube", "4"]);
         assert_eq!(kube.ready(), names(4));
@@ -206,6 +222,12 @@ fn a_control_plane_and_two_workers() {
         kube.ok(&["run", "lone", "--image=localhost/toolbox:1", "--overrides", lone]);
         let refused = w.stead(&["scale", "t-kube", "3"]);
         assert!(refused.code == 1 && refused.stderr.contains("pod default/lone"), "{refused:?}");
+        // The refusal has no later effect, and also holds while the node is stopped.
+        assert!(!w.ok(&["up", "t-kube", "--dry-run"]).contains("delete"));
+        w.ok(&["stop", "t-kube", "node4", "--kill"]);
+        let refused = w.stead(&["scale", "t-kube", "3"]);
+        assert!(refused.code == 1 && refused.stderr.contains("pod default/lone"), "{refused:?}");
+        w.ok(&["up", "t-kube"]);
         kube.ok(&["delete", "pod", "lone", "--now"]);
         kube.ok(&["scale", "deployment/hello", "--replicas=6"]);
         kube.ok(&["rollout", "status", "deployment/hello", "--timeout=120s"]);

@@ -215,7 +215,7 @@ fn a_second_cluster_downloads_nothing() {
     parts.run("the cache uses the registry's mirrors, and can be emptied while it runs", || {
         let digest = servers.publish("library/mirrored");
         let blobs = || fs::read_dir(w.state.join("image-cache/blobs")).unwrap().count();
-        stead_image::oci::cache::clear(&w.state.join("image-cache")).unwrap();
+        stead_image::oci::cache::clear(&w.state.join("image-cache"), false).unwrap();
         assert_eq!(blobs(), 0);
         assert!(node.pull("mirrored:1").contains(&digest));
         assert_eq!(blobs(), 3);

@@ -189,6 +189,8 @@ fn removing_nodes_loses_no_data() {
         "name: t-leave\nimage: incus-node\nnodes: 3\nengine: incus\nmachine:\n  backend: namespace\n  disks: [{name: data, size: 2GiB, role: data}, {name: pool, size: 4GiB, role: storage}]\n",
     );
     w.ok(&["up", &file]);
+    let trusted = w.exec("t-leave", "node1", &["incus", "config", "trust", "list", "--format", "csv"]);
+    assert!(trusted.contains("stead-operator-t-leave"), "`env` would have to write to the engine: {trusted}");
     launch_instances(&w, "t-leave", ["node2", "node3"]);
     let on = |node: &str, command: &[&str]| w.exec("t-leave", node, command);
     let incus =
@@ -215,7 +217,10 @@ fn removing_nodes_loses_no_data() {
     on("node3", &["mkdir", "-m", "0100", copy]);
     on("node3", &["btrfs", "subvolume", "create", &format!("{copy}/.migration-send")]);
 
+    let record = || fs::read(w.state.join("clusters/t-leave/cluster.json")).unwrap();
+    let before = record();
     incus("storage volume create default precious --target node3");
+    assert!(w.stead(&["scale", "t-leave", "2", "--dry-run"]).stderr.contains("default/precious"));
     let refused = w.stead(&["scale", "t-leave", "2"]);
     assert!(refused.code == 1 && refused.stderr.contains("default/precious"), "{}", refused.stderr);
     assert_eq!([place("c2"), place("p/bound")], ["Running on node3", "Running on node3"]);
@@ -237,6 +242,8 @@ fn removing_nodes_loses_no_data() {
         refused.stderr
     );
     assert_eq!(place("c2"), "Running on node3");
+    assert!(record() == before, "a refused command changed the record");
+    assert!(w.ok(&["up", "t-leave"]).contains("nothing to do"));
     incus("config device remove c2 only");
     w.ok(&["scale", "t-leave", "2"]);
     assert_online(&w, "t-leave", "incus", 2);
@@ -253,7 +260,13 @@ fn removing_nodes_loses_no_data() {
     // Placement may have moved c2 to either member.
     let names_c1 = ["(c1)", "(c1, c2)"].iter().any(|names| refused.stderr.contains(names));
     assert!(refused.code == 1 && names_c1, "{}", refused.stderr);
-    w.ok(&["scale", "t-leave", "2"]);
+    // The same holds while the whole cluster is stopped, which it still is afterwards.
+    w.ok(&["down", "t-leave", "--keep-disks"]);
+    let before = record();
+    let refused = w.stead(&["scale", "t-leave", "1"]);
+    assert!(refused.code == 1 && refused.stderr.contains("(c1"), "{}", refused.stderr);
+    assert!(record() == before && w.status("t-leave")["nodes"][0]["phase"] == "stopped");
+    w.ok(&["up", "t-leave"]);
     eventually("c1 is running again", || place("c1") == "Running on node2");
 
     // A manually evacuated member that still has its stopped instances.

@@ -1,17 +1,17 @@
-//! `stead down`: tears a cluster down in reverse order of creation. Continues after failures and reports all of them.
+//! `stead down`: tears a cluster down in reverse order of creation. Deleting a cluster needs no plan, so that it works on
+//! damaged state. It continues after failures and reports all of them.
 
+use super::power;
 use crate::{
-    ClusterError, Events, Host, Layout, Record,
+    Cluster, ClusterError, Events, Layout, Plan, Record,
     access::remote,
-    apply::{machines, machines::save_state},
+    apply::{machines, members::records, observe},
     blocking::blocking,
     error::RequestError,
-    metal,
-    state::claim,
+    plan::{Deletion, DeletionKind, Power, state_disk},
+    state::{claim, identities},
 };
-use futures_util::future::join_all;
 use std::fs;
-use stead_agent::Client;
 use stead_files::{Lock, state};
 use stead_machine::supervise;
 use stead_model::{ClusterName, NodeName};
@@ -29,38 +29,26 @@ pub enum DownMode {
     UntilBoot,
 }
 
-/// Takes a cluster down. Also cleans up a partially created cluster.
+/// Takes a locked cluster down. Also cleans up a partially created cluster.
 ///
 /// # Errors
-/// Fails if the cluster does not exist. [`ClusterError::Several`] lists everything that could not be removed.
-pub async fn down(
-    host: &Host,
-    cluster: &ClusterName,
-    mode: DownMode,
-    events: &Events,
-) -> Result<(), ClusterError> {
-    let layout = host.layout(cluster);
-    if !layout.dir().exists() && host.is_bare_metal(cluster)? {
-        return match mode {
-            DownMode::KeepDisks => metal::nodes::power_off_all(&host.metal_layout(cluster), events).await,
-            DownMode::Delete | DownMode::UntilBoot => Err(RequestError::MetalDelete(cluster.clone()).into()),
-        };
+/// [`ClusterError::Several`] lists everything that could not be stopped or removed.
+pub async fn down(cluster: &Cluster, mode: DownMode, events: &Events) -> Result<(), ClusterError> {
+    let layout = &cluster.layout;
+    if cluster.is_bare_metal {
+        check_mode(cluster, mode)?;
+        return power::converge(cluster, layout.existing_nodes()?.into_iter().collect(), Power::Off, events)
+            .await;
     }
-    let deleted = !layout.dir().exists() && claim::is_held(&layout);
-    if !deleted && !layout.dir().exists() && !layout.trash().exists() {
-        return Err(ClusterError::NoCluster(cluster.clone()));
-    }
-    let _lock = layout.take_lock()?;
-    kill_orphans(&layout, events).await?;
-    if deleted {
+    kill_orphans(layout, events).await?;
+    if !layout.dir().exists() {
+        if !claim::is_held(layout) {
+            return Ok(());
+        }
         // Recreate the directory so that the normal teardown removes what is left on the host.
         state::private_dir(&layout.network())?;
     }
-    if !layout.dir().exists() {
-        let _ = fs::remove_file(layout.lock());
-        return Ok(());
-    }
-    let guards = tear_down(&layout, mode, events).await?;
+    let guards = tear_down(cluster, mode, events).await?;
     if mode != DownMode::Delete {
         return Ok(());
     }
@@ -69,21 +57,54 @@ pub async fn down(
     state::check_unmounted(&dir)?;
     fs::rename(&dir, &trash).map_err(ClusterError::file("remove", &dir))?;
     drop(guards);
-    state::remove_tree(&trash)?;
-    let _ = fs::remove_file(layout.lock());
-    Ok(())
+    Ok(state::remove_tree(&trash)?)
 }
 
-/// Stops the machines and removes the network, but leaves the cluster's directory. The caller holds the cluster's lock.
-/// Returns the machines' locks.
+/// Fails if the cluster cannot be taken down in this way.
+pub fn check_mode(cluster: &Cluster, mode: DownMode) -> Result<(), ClusterError> {
+    match cluster.is_bare_metal && mode != DownMode::KeepDisks {
+        true => Err(RequestError::MetalDelete(cluster.name().clone()).into()),
+        false => Ok(()),
+    }
+}
+
+/// Returns the plan that shuts down all nodes.
+pub async fn shutdown_plan(cluster: &Cluster) -> Result<Plan, ClusterError> {
+    power::plan(cluster, cluster.layout.existing_nodes()?.into_iter().collect(), Power::Off).await
+}
+
+/// Returns the instances, volumes and disks that deleting the cluster destroys, sorted.
+pub async fn deletions(cluster: &Cluster) -> Vec<Deletion> {
+    let operator = identities::operator(&cluster.layout).ok();
+    let (observed, agents) =
+        observe::from_files(&cluster.layout, operator.as_ref(), observe::Agents::new()).unwrap_or_default();
+    let mut found: Vec<Deletion> = observed.nodes.iter().flat_map(|(name, node)| node.disks(name)).collect();
+    if let Ok(Record { engine, .. }) = cluster.record()
+        && let Some(facts) = engine.facts().filter(|_| state_disk::has_pools(engine))
+    {
+        let unknown = |node: &NodeName| Deletion {
+            node: node.clone(),
+            kind: DeletionKind::AllInstances,
+            name: engine.to_string(),
+        };
+        let listed =
+            records::of_members(&observed, &agents, facts, records::ALL, records::QUICK_TIMEOUT).await;
+        found.extend(listed.unwrap_or_else(|| observed.members.iter().map(unknown).collect()));
+    }
+    found.sort();
+    found
+}
+
+/// Stops the machines and removes the network, but leaves the cluster's directory. Returns the machines' locks.
 pub(crate) async fn tear_down(
-    layout: &Layout,
+    handle: &Cluster,
     mode: DownMode,
     events: &Events,
 ) -> Result<Vec<Lock>, ClusterError> {
+    let layout = &handle.layout;
     let cluster = layout.cluster();
     if mode == DownMode::KeepDisks
-        && let Ok(Some(record)) = Record::load(layout)
+        && let Ok(record) = handle.record()
     {
         // Record this first, so that `up --all` skips the cluster even if stopping it fails.
         Record { stopped: true, ..record }.save(layout)?;
@@ -91,23 +112,13 @@ pub(crate) async fn tear_down(
     events.step("nodes");
     let nodes = layout.existing_nodes()?;
     let mut errors = Vec::new();
-    // Each node needs a file descriptor for its lock or its connection.
+    // Each node needs a file descriptor for its lock.
     stead_os::process_state::raise_open_file_limit();
-    nodes.iter().for_each(|node| events.node(node, "stopping", ""));
-    let stopped = match mode {
-        DownMode::Delete => machines::kill_all(layout, &nodes).await?,
-        DownMode::KeepDisks | DownMode::UntilBoot => stop_cleanly(layout, &nodes).await,
-    };
-    for (node, result) in nodes.iter().zip(&stopped) {
-        match result {
-            Ok(()) => events.node(node, "stopped", ""),
-            Err(e) => events.node(node, "failed", crate::error::chain(e)),
-        }
-    }
-    errors.extend(stopped.into_iter().filter_map(Result::err));
-    if errors.iter().any(|e| matches!(e, ClusterError::StateNotSaved { .. })) {
-        // A node whose state could not be saved is still running and needs the network.
-        return Err(ClusterError::combined(errors));
+    if mode == DownMode::Delete {
+        errors.extend(machines::kill_all(layout, &nodes).await?);
+    } else {
+        // A node that has not stopped still needs the network.
+        power::converge(handle, nodes.iter().cloned().collect(), Power::Off, events).await?;
     }
     // Hold the machines' locks until their directories are deleted.
     let mut guards = Vec::new();
@@ -183,60 +194,8 @@ pub(crate) async fn kill_orphans(layout: &Layout, events: &Events) -> Result<(),
     Err(ClusterError::StillRunning { cluster: cluster.clone(), pids })
 }
 
-/// Finishes any shutdowns that an interrupted command started. When this returns, no machine is still stopping.
-pub(crate) async fn finish_pending_stops(layout: &Layout) -> Result<(), ClusterError> {
-    let nodes = layout.existing_nodes()?;
-    save_state::resume_all(layout, &nodes).await?;
-    let ending = nodes.iter().filter(|node| supervise::is_stopping(&layout.node(node)));
-    let ending: Vec<Client> = ending.filter_map(|node| remote::running_agent(layout, node)).collect();
-    join_all(ending.iter().map(Client::stop_workloads)).await;
-    machines::finish_stops(layout).await
-}
-
-/// Shuts down these nodes cleanly. Workloads are stopped first, because a member may need the other members to be
-/// running in order to stop its workloads.
-pub(crate) async fn stop_cleanly(layout: &Layout, nodes: &[NodeName]) -> Vec<Result<(), ClusterError>> {
-    let agents: Vec<Option<Client>> = nodes.iter().map(|node| remote::running_agent(layout, node)).collect();
-    // Record the intent for all nodes before any workload stops, so that `up` restarts all of them after an
-    // interruption.
-    let begin = |node: &NodeName| match save_state::required_disk(layout, node) {
-        Some(disk) if save_state::pending(layout, node).is_none() => save_state::begin(layout, node, &disk),
-        Some(_) => Ok(()),
-        None => {
-            let _ = supervise::mark_stopping(&layout.node(node));
-            Ok(())
-        }
-    };
-    let begun: Vec<Result<(), ClusterError>> = nodes.iter().map(begin).collect();
-    // Ignore errors: an unreachable engine stops its own workloads at shutdown.
-    let rested = join_all(agents.iter().flatten().map(Client::stop_workloads)).await;
-    // A node whose workloads or state are not saved yet still needs its daemon, and that daemon needs the others.
-    let is_saving = nodes.iter().any(|node| save_state::pending(layout, node).is_some());
-    if !is_saving && begun.iter().all(Result::is_ok) && rested.iter().all(Result::is_ok) {
-        machines::stop_services(agents.iter().flatten()).await;
-    }
-    let stops = nodes.iter().zip(&agents).zip(begun).map(|((node, agent), begun)| async {
-        begun?;
-        save_state::resume(layout, node).await?;
-        machines::stop(&layout.node(node), node, agent.as_ref()).await
-    });
-    join_all(stops).await
-}
-
 async fn network_down(layout: &Layout, cluster: &ClusterName, events: &Events) -> Result<(), ClusterError> {
-    // If the spec is unreadable, an empty one works too, because all names derive from the cluster name.
-    let spec =
-        state::read_json::<HostNetworkSpec>(&layout.network().join("network.json")).unwrap_or_default();
-    let mut spec = spec.unwrap_or_else(|| HostNetworkSpec {
-        cluster: cluster.clone(),
-        dir: layout.network(),
-        bridges: Vec::new(),
-        publish: Vec::new(),
-        host_routes: Vec::new(),
-        services: Vec::new(),
-    });
-    // The state directory may have been moved.
-    spec.dir = layout.network();
+    let spec = layout.last_network();
     let without_routes = HostNetworkSpec { host_routes: Vec::new(), ..spec.clone() };
     for change in host_routes::changes(&without_routes, Some(&spec)) {
         events.step(format!("this host: {change}"));

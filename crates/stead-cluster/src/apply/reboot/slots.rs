@@ -2,7 +2,7 @@
 //!
 //! The node does the work, in `stead-node slots` and `stead-node install`.
 
-use crate::{ClusterError, Host, error::RebootError};
+use crate::{ClusterError, Events, Host, error::RebootError};
 use std::time::Duration;
 use stead_agent::{Client, Event};
 use stead_image::boot_media::BootImage;
@@ -17,13 +17,12 @@ const CHUNK_BYTES: usize = 64 << 10;
 const MARK_GOOD_TIMEOUT: Duration = Duration::from_secs(30);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Writes an image to the node's inactive slot, marks it for one trial boot, and returns its digest. Calls `on_upload`
-/// with the size in bytes before the upload starts.
+/// Writes an image to the node's inactive slot, marks it for one trial boot, and returns its digest.
 pub(super) async fn install(
     host: &Host,
     agent: &Client,
     image: &ImageName,
-    on_upload: impl FnOnce(&ImageName, u64),
+    events: &Events,
 ) -> Result<Digest, ClusterError> {
     let store = host.stores().of(image)?;
     let (digest, _) = store.manifest(image)?;
@@ -32,7 +31,11 @@ pub(super) async fn install(
     }
     let boot_image = BootImage::load(&store, image, &[])?;
     let slot = boot_image.slot(&store)?;
-    on_upload(image, slot.size.0);
+    events.node(
+        agent.node(),
+        "starting",
+        format!("writing image {image} to its inactive slot ({} MiB)", slot.size.0 >> 20),
+    );
     let path = store.blob(&slot.digest);
     let file = File::open(&path).await.map_err(ClusterError::file("read", &path))?;
     run_on_node(agent, &["install", &slot.size.0.to_string(), slot.digest.as_str()], Some(file)).await?;

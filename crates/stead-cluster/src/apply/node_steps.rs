@@ -1,0 +1,285 @@
+//! Applies the plan steps that start, stop and reboot nodes, and the step for their network.
+
+use super::{
+    execute::StepError, machines, machines::save_state, observe::Agents, placement, reboot,
+    start_limiter::StartLimiter, wait::Watch,
+};
+use crate::{
+    Cluster, ClusterError, Events, Plan,
+    access::{
+        bare_metal,
+        dial::{HostDialer, NetnsDialer},
+        forwarding, remote,
+    },
+    blocking::blocking,
+    error::NotUp,
+    plan::{
+        Action, StopMode,
+        desired::{Desired, DesiredNode, agent_address},
+        health, state_disk,
+    },
+};
+use futures_util::future::join_all;
+use std::{
+    collections::BTreeMap,
+    num::NonZero,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
+    thread::available_parallelism,
+    time::Duration,
+};
+use stead_agent::{Client, Dial, Identity};
+use stead_files::state;
+use stead_machine::supervise;
+use stead_model::{
+    NodeName,
+    agent::{EngineState, NodeStatus},
+};
+use tokio::sync::Mutex;
+
+/// How long an agent may take to report its status.
+const STATUS_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// A cluster's machines and agents, for the duration of one command.
+pub(crate) struct NodeSteps {
+    pub(crate) cluster: Cluster,
+    pub(crate) desired: Desired,
+    pub(crate) events: Events,
+    /// `None` if the first `up` was interrupted before it wrote the certificate.
+    pub(crate) operator: Option<Identity>,
+    /// Cached clients, with their open connections.
+    pub(crate) agents: Mutex<Agents>,
+    starts: StartLimiter,
+    /// See [`Plan::members`].
+    remote_members: BTreeMap<NodeName, String>,
+    /// Whether [`Action::StopWorkloads`] succeeded on every node.
+    has_stopped_workloads: AtomicBool,
+}
+
+impl NodeSteps {
+    pub(crate) fn new(
+        cluster: &Cluster,
+        desired: Desired,
+        operator: Option<Identity>,
+        events: &Events,
+    ) -> Self {
+        Self {
+            cluster: cluster.clone(),
+            events: events.clone(),
+            agents: Mutex::default(),
+            starts: StartLimiter::new(desired.engine, available_parallelism().map_or(1, NonZero::get)),
+            remote_members: BTreeMap::new(),
+            has_stopped_workloads: AtomicBool::new(false),
+            desired,
+            operator,
+        }
+    }
+
+    /// Prepares for a plan. If it stops workloads, this records all of its stops first, so that the next command
+    /// finishes them after an interruption.
+    pub(crate) async fn begin(&mut self, plan: &Plan) -> Result<(), ClusterError> {
+        self.starts.reset();
+        self.remote_members.clone_from(&plan.members);
+        let stops_workloads =
+            plan.steps.iter().any(|step| matches!(step.action, Action::StopWorkloads { .. }));
+        for step in plan.steps.iter().filter(|_| stops_workloads) {
+            let layout = &self.cluster.layout;
+            match &step.action {
+                Action::Stop { node, mode: StopMode::SaveState, .. } => self.begin_saving(node)?,
+                Action::Stop { node, .. } if self.cluster.is_bare_metal => {
+                    bare_metal::mark_stopping(layout, &self.agent(node).await?).await?;
+                }
+                // Stopping must work even when the disk is full.
+                Action::Stop { node, .. } => drop(supervise::mark_stopping(&layout.node(node))),
+                _ => {}
+            }
+        }
+        Ok(())
+    }
+
+    pub(crate) fn desired(&self, node: &NodeName) -> Result<&DesiredNode, ClusterError> {
+        self.desired
+            .nodes
+            .iter()
+            .find(|want| want.machine.name == *node)
+            .ok_or_else(|| remote::never_started(node))
+    }
+
+    /// Returns a client for the agent of a desired node, or of one that is being removed.
+    pub(crate) async fn agent(&self, node: &NodeName) -> Result<Client, ClusterError> {
+        let mut agents = self.agents.lock().await;
+        if let Some(agent) = agents.get(node) {
+            return Ok(agent.clone());
+        }
+        let address = match self.desired(node) {
+            Ok(want) => want.agent,
+            Err(e) => {
+                bare_metal::spec(&self.cluster.layout, node)?.as_ref().and_then(agent_address).ok_or(e)?
+            }
+        };
+        let dialer: Arc<dyn Dial> = match self.cluster.is_bare_metal {
+            true => Arc::new(HostDialer),
+            false => Arc::new(NetnsDialer::new(self.desired.network.netns())),
+        };
+        let agent = match (agents.values().next(), &self.operator) {
+            (Some(other), _) => other.for_node(node, address)?,
+            (None, Some(operator)) => Client::new(operator, node, address, dialer)?,
+            (None, None) => return Err(NotUp::Incomplete(self.cluster.name().clone()).into()),
+        };
+        agents.insert(node.clone(), agent.clone());
+        Ok(agent)
+    }
+
+    async fn agents_of(&self, nodes: &[NodeName]) -> Vec<Client> {
+        join_all(nodes.iter().map(|node| self.agent(node))).await.into_iter().flatten().collect()
+    }
+
+    fn begin_saving(&self, node: &NodeName) -> Result<(), ClusterError> {
+        let no_disk = || ClusterError::Program {
+            node: node.clone(),
+            reason: "cannot save its state: it has no data disk".into(),
+        };
+        let disk = state_disk::data_disk(&self.desired(node)?.machine).ok_or_else(no_disk)?;
+        save_state::begin(&self.cluster.layout, node, disk)
+    }
+
+    async fn start(&self, node: &NodeName, initialises: bool) -> Result<(), ClusterError> {
+        let desired = self.desired(node)?;
+        // The node may have been killed while it was saving its state.
+        save_state::resume(&self.cluster.layout, node).await?;
+        placement::record(&desired.machine, &self.remote_members)?;
+        self.starts.begin(node).await;
+        self.events.node(node, "starting", desired.machine.backend.to_string());
+        self.agents.lock().await.remove(node);
+        let spec = desired.boot_spec(initialises);
+        let started = machines::start(self.cluster.host.exe.clone(), desired.machine.clone(), &spec).await;
+        started.inspect_err(|_| self.starts.end(node))
+    }
+
+    async fn stop(&self, node: &NodeName, mode: StopMode) -> Result<(), ClusterError> {
+        if self.cluster.is_bare_metal {
+            return machines::power_off(&self.agent(node).await?).await;
+        }
+        let layout = &self.cluster.layout;
+        let dir = layout.node(node);
+        // A killed supervisor leaves resources behind, and its machine keeps running if it is on a remote.
+        let may_linger = supervise::observe(&dir).is_none()
+            || remote::machine(layout, node).is_ok_and(|m| m.hosting.is_some());
+        match mode {
+            StopMode::Kill => machines::kill(&dir, node).await?,
+            StopMode::Clean => machines::stop(&dir, node, self.agent(node).await.ok().as_ref()).await?,
+            StopMode::SaveState => {
+                self.begin_saving(node)?;
+                save_state::resume(layout, node).await?;
+            }
+        }
+        // Without the lock, another command may already be starting the node again.
+        if may_linger && self.cluster.is_locked() { machines::clean_up(&dir, node).await } else { Ok(()) }
+    }
+
+    async fn await_node(
+        &self,
+        node: &NodeName,
+        is_ready: impl Fn(&NodeStatus) -> bool,
+    ) -> Result<String, ClusterError> {
+        let agent = self.agent(node).await?;
+        let watch = Watch::new(&self.desired(node)?.machine, &agent, &self.events);
+        let status = watch.until("its services to start", is_ready).await;
+        self.starts.end(node);
+        Ok(health::uptime(&status?))
+    }
+
+    async fn await_peers(&self, nodes: &[NodeName]) {
+        let members = self.agents_of(nodes).await.into_iter().map(|agent| async move {
+            let status = tokio::time::timeout(STATUS_TIMEOUT, agent.status()).await.ok()?.ok()?;
+            let is_member =
+                !matches!(health::engine_state(&status)?, EngineState::Waiting | EngineState::Failed);
+            is_member.then_some((agent, status))
+        });
+        let (agents, statuses): (Vec<_>, Vec<_>) = join_all(members).await.into_iter().flatten().unzip();
+        if agents.len() * 2 > nodes.len() {
+            forwarding::wait(&agents.iter().collect::<Vec<_>>(), &statuses, self.desired.engine).await;
+        }
+    }
+
+    /// Executes a step that does not concern the engine's membership.
+    pub(crate) async fn act(&self, action: &Action) -> Result<(), ClusterError> {
+        let Self { cluster, events, .. } = self;
+        let is_last_step = self.desired.power.is_some();
+        match action {
+            Action::Network { reasons, .. } => {
+                events.step(match reasons.is_empty() {
+                    true => "network".to_owned(),
+                    false => format!("network (repairing: {})", reasons.join(", ")),
+                });
+                let (exe, spec) = (cluster.host.exe.clone(), self.desired.network.clone());
+                blocking("create the network", move || stead_network::up(&exe, &spec)).await?.map_err(
+                    |e| ClusterError::Network { cluster: cluster.name().clone(), source: Box::new(e) },
+                )?;
+            }
+            Action::StopWorkloads { nodes } => {
+                nodes.iter().for_each(|node| events.node(node, "stopping", "its workloads"));
+                let stopped = join_all(self.agents_of(nodes).await.iter().map(Client::stop_workloads)).await;
+                self.has_stopped_workloads.store(stopped.iter().all(Result::is_ok), Ordering::Relaxed);
+            }
+            Action::StopServices { nodes } => {
+                if self.has_stopped_workloads.load(Ordering::Relaxed) {
+                    machines::stop_services(self.agents_of(nodes).await.iter()).await;
+                }
+            }
+            Action::Stop { node, mode, reasons } => {
+                events.node(node, "stopping", reasons.join(", "));
+                self.stop(node, *mode).await?;
+                if self.desired.power.as_ref().is_some_and(|goal| goal.power.ends_off()) {
+                    events.node(node, "stopped", "");
+                }
+            }
+            Action::Start { node, initialises } => self.start(node, *initialises).await?,
+            Action::Reboot { node, options } => {
+                let agent = self.agent(node).await?;
+                reboot::reboot(&cluster.host, &self.desired(node)?.machine, &agent, options, events).await?;
+                if !options.no_wait {
+                    reboot::await_engine(cluster.name(), &agent, events).await;
+                    events.node(node, "running", "");
+                }
+            }
+            Action::AwaitServices { node } => {
+                events.node(node, "running", self.await_node(node, health::is_settled).await?);
+            }
+            Action::AwaitAgent { node } => {
+                // While other members are stopped, this member's services may never all become ready.
+                let uptime =
+                    self.await_node(node, |s| health::is_settled(s) || health::engine_responds(s)).await?;
+                events.node(node, if is_last_step { "running" } else { "engine" }, uptime);
+            }
+            Action::AwaitPeers { nodes } => self.await_peers(nodes).await,
+            Action::Delete { node } if cluster.is_bare_metal => {
+                state::remove_tree(&cluster.layout.node(node))?;
+                events.node(node, "stopped", "removed; its disks are unchanged");
+            }
+            Action::Delete { node } => {
+                machines::delete(&cluster.layout.node(node), node).await?;
+                events.node(node, "stopped", "deleted");
+            }
+            _ => unreachable!("{action:?} concerns the engine's membership"),
+        }
+        Ok(())
+    }
+
+    /// Reports a step's failure as an event of its node, and returns the result.
+    pub(crate) fn report(&self, action: &Action, result: Result<(), StepError>) -> Result<(), StepError> {
+        let reason = match &result {
+            Ok(()) => return result,
+            Err(StepError::Failed(e)) => crate::error::chain(e),
+            Err(StepError::Stale(reason)) => {
+                // The steps that would release the start permits will never run now.
+                self.starts.open();
+                reason.clone()
+            }
+        };
+        action.node().into_iter().for_each(|node| self.events.node(node, "failed", &reason));
+        result
+    }
+}

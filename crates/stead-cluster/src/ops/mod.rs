@@ -1,0 +1,6 @@
+//! The commands that change a cluster's nodes. Each sets a goal and converges, except that deleting a cluster needs no
+//! plan.
+
+pub mod down;
+pub mod power;
+pub mod up;
