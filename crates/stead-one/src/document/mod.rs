@@ -23,6 +23,8 @@ pub enum DocumentError {
     /// The XML is malformed, has a DTD, or exceeds the node limit. OpenNebula never produces such a document.
     #[error("cannot parse the VM document as XML")]
     Xml(#[source] roxmltree::Error),
+    #[error("the VM document has more than {limit} {what}")]
+    TooMany { what: &'static str, limit: usize },
     #[error("the VM document's root element is <{0}>, expected <VM> or <VMM_DRIVER_ACTION_DATA>")]
     Root(String),
     #[error("the VM document is missing {0}")]

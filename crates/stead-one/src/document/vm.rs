@@ -9,6 +9,8 @@ use serde::Serialize;
 
 /// Upper bound for the CPU attribute. No real host has this many cores, so a larger value must be a mistake.
 const MAX_CPU: f64 = 100_000.0;
+/// Maximum number of disks, of NICs and of PCI devices. Each one costs the driver a search among the others.
+const MAX_DEVICES: usize = 1024;
 
 /// The validated contents of a VM document.
 #[derive(Debug, Clone, PartialEq, Serialize)]
@@ -107,6 +109,11 @@ fn parse_vm(vm: Element<'_>) -> Result<Vm, DocumentError> {
     if let Some(other) = name.vm().filter(|other| *other != id) {
         return Err(DocumentError::TwoVms(format!("ID is {id}, DEPLOY_ID is one-{other}")));
     }
+    for (name, what) in [("DISK", "disks"), ("NIC", "NICs"), ("PCI", "PCI devices")] {
+        if template.children(name).count() > MAX_DEVICES {
+            return Err(DocumentError::TooMany { what, limit: MAX_DEVICES });
+        }
+    }
     let disks = template.children("DISK").map(|d| Disk::parse(id, d)).collect::<Result<Vec<_>, _>>()?;
     let nics = template.children("NIC").map(Nic::parse).collect::<Result<Vec<_>, _>>()?;
     let context = Context::parse(template.child("CONTEXT"))?;
@@ -189,7 +196,7 @@ fn profile(name: String) -> Result<String, DocumentError> {
 
 /// Collects the pinned CPUs of all NUMA_NODE sections. Each CPUS value is a list such as `0,4` or `0-3`.
 fn pinned_cpus(template: Element<'_>) -> Result<Vec<u32>, DocumentError> {
-    let mut cpus = Vec::new();
+    let mut ranges = Vec::new();
     for node in template.children("NUMA_NODE") {
         let Some(text) = node.text("CPUS") else { continue };
         let error = || IdError::new("NUMA_NODE/CPUS", &text, "a CPU list such as 0,4 or 0-3");
@@ -200,11 +207,16 @@ fn pinned_cpus(template: Element<'_>) -> Result<Vec<u32>, DocumentError> {
             if first > last {
                 return Err(error().into());
             }
-            cpus.extend(first..=last);
+            ranges.push((first, last));
         }
     }
-    cpus.sort_unstable();
-    cpus.dedup();
+    // Expand each CPU only once, however many ranges contain it.
+    ranges.sort_unstable();
+    let mut cpus: Vec<u32> = Vec::new();
+    for (first, last) in ranges {
+        let next = cpus.last().map_or(0, |highest| highest + 1);
+        cpus.extend(first.max(next)..=last);
+    }
     Ok(cpus)
 }
 
@@ -227,6 +239,29 @@ fn root_disk(template: Element<'_>, disks: &[Disk]) -> Result<Option<DiskId>, Do
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    fn with_template(template: &str) -> Result<Vm, DocumentError> {
+        read(&format!("<VM><ID>7</ID><TEMPLATE>{template}</TEMPLATE></VM>")).map(|(vm, _)| vm)
+    }
+
+    #[test]
+    fn overlapping_cpu_ranges_are_expanded_once() {
+        let pinned = |cpus: &str| {
+            with_template(&format!("<NUMA_NODE><CPUS>{cpus}</CPUS></NUMA_NODE>")).unwrap().pinned_cpus
+        };
+        assert_eq!(pinned("7,2-4,0,3,3-5"), [0, 2, 3, 4, 5, 7]);
+        // Expanding each of these ranges would take 26 GB.
+        assert_eq!(pinned(&["0-65535"].repeat(100_000).join(",")).len(), 65_536);
+    }
+
+    #[test]
+    fn devices_are_limited() {
+        let disks =
+            |count| (0..count).map(|n| format!("<DISK><DISK_ID>{n}</DISK_ID></DISK>")).collect::<String>();
+        assert_eq!(with_template(&disks(MAX_DEVICES)).unwrap().disks.len(), MAX_DEVICES);
+        let error = with_template(&disks(MAX_DEVICES + 1)).unwrap_err();
+        assert_eq!(error.to_string(), "the VM document has more than 1024 disks");
+    }
 
     #[test]
     fn trimmed_document_is_small_and_parses_to_the_same_vm() {

@@ -8,11 +8,47 @@ use std::str::FromStr;
 /// Maximum number of XML nodes in a document. For comparison, an 8 MiB document with a hundred disks, NICs and rules
 /// has 20,000 nodes.
 const MAX_NODES: u32 = 200_000;
+/// Maximum number of XML attributes in a document. OpenNebula writes none, and the parser compares each attribute and
+/// namespace with all others in its scope.
+const MAX_ATTRIBUTES: usize = 256;
 
 /// Parses XML. DTDs are rejected, which also rules out entity definitions.
 pub(super) fn parse(text: &str) -> Result<Document<'_>, DocumentError> {
+    if count_attributes(text) > MAX_ATTRIBUTES {
+        return Err(DocumentError::TooMany { what: "XML attributes", limit: MAX_ATTRIBUTES });
+    }
     let options = ParsingOptions { allow_dtd: false, nodes_limit: MAX_NODES, ..Default::default() };
     Document::parse_with_options(text, options).map_err(DocumentError::Xml)
+}
+
+/// Counts the attributes, including namespace declarations. The count ends where the text stops being XML.
+fn count_attributes(text: &str) -> usize {
+    const WITHOUT_ATTRIBUTES: [(&str, &str); 3] = [("![CDATA[", "]]>"), ("!--", "-->"), ("?", "?>")];
+    fn after<'t>(text: &'t str, end: &str) -> &'t str {
+        text.split_once(end).map_or("", |(_, rest)| rest)
+    }
+    let mut count = 0;
+    let mut rest = text;
+    while let Some((_, tag)) = rest.split_once('<') {
+        let skip = |(start, end): &(&str, &str)| Some(after(tag.strip_prefix(start)?, end));
+        if let Some(next) = WITHOUT_ATTRIBUTES.iter().find_map(skip) {
+            rest = next;
+            continue;
+        }
+        // Each attribute has one quoted value, which may contain `>`.
+        rest = tag;
+        loop {
+            let Some(at) = rest.find(['"', '\'', '>']) else { return count };
+            let (mark, next) = rest[at..].split_at(1);
+            if mark == ">" {
+                rest = next;
+                break;
+            }
+            count += 1;
+            rest = after(next, mark);
+        }
+    }
+    count
 }
 
 /// An optional element. A missing element behaves like an element without children.
@@ -53,5 +89,29 @@ impl<'a> Element<'a> {
     /// write the other forms too.
     pub fn is_yes(self, name: &str) -> bool {
         self.text(name).is_some_and(|t| ["yes", "true", "1"].iter().any(|yes| t.eq_ignore_ascii_case(yes)))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_attributes_are_counted() {
+        let text = r#"<?xml version="1.0"?><VM a=">" xmlns:b='"'><!-- <x c="1"> --><A>it's d="1"</A><B><![CDATA[<x e="1">]]></B><C f = ''/></VM>"#;
+        assert_eq!(count_attributes(text), 3);
+        parse(text).unwrap();
+    }
+
+    #[test]
+    fn attributes_are_limited_before_they_are_parsed() {
+        for name in ["a", "xmlns:a"] {
+            let with = |count: usize| {
+                let attributes: Vec<String> = (0..count).map(|n| format!("{name}{n}='>{n}'")).collect();
+                format!("<VM {}/>", attributes.join(" "))
+            };
+            parse(&with(MAX_ATTRIBUTES)).unwrap();
+            assert!(matches!(parse(&with(100_000)), Err(DocumentError::TooMany { .. })));
+        }
     }
 }

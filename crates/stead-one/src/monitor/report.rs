@@ -250,11 +250,11 @@ fn count_cpus(text: &str) -> Option<u32> {
     if let Ok(count) = text.parse::<u32>() {
         return (count > 0).then_some(count);
     }
-    let mut count = 0;
+    let mut count: u32 = 0;
     for part in text.split(',') {
         let (first, last) = part.split_once('-').unwrap_or((part, part));
         let (first, last) = (first.trim().parse::<u32>().ok()?, last.trim().parse::<u32>().ok()?);
-        count += last.checked_sub(first)?.checked_add(1)?;
+        count = count.checked_add(last.checked_sub(first)?.checked_add(1)?)?;
     }
     Some(count)
 }
