@@ -19,6 +19,8 @@ use stead_model::{
 };
 use stead_os::{PathContext, PathError};
 
+const FILE: &str = "journal";
+
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Entry {
     pub disk: DiskId,
@@ -38,6 +40,10 @@ pub struct Journal {
 }
 
 impl Journal {
+    /// Returns false only if it is certain that the journal in `directory` has no entries.
+    pub fn has_entries(directory: &Path) -> bool {
+        directory.join(FILE).try_exists().unwrap_or(true)
+    }
     /// Opens the journal in `directory`, creating the directory if needed. A truncated last line is discarded.
     ///
     /// # Errors
@@ -48,7 +54,7 @@ impl Journal {
         // setuid binaries on those disks.
         fs::set_permissions(directory, fs::Permissions::from_mode(0o700))
             .at("set permissions on", directory)?;
-        let path = directory.join("journal");
+        let path = directory.join(FILE);
         let text = match fs::read_to_string(&path) {
             Ok(text) => text,
             Err(e) if e.kind() == std::io::ErrorKind::NotFound => String::new(),

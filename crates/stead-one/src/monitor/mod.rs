@@ -3,6 +3,9 @@
 //! All instances are listed with a single request. Their usage is read from the kernel ([`counters`]), with a second
 //! request to the engine as the fallback. CPU usage is computed from the difference between two readings, so each run
 //! saves its reading in a file for the next run. A run takes two readings only if there is no usable saved reading.
+//!
+//! A stopped instance is reported as powered off only once its disks are unmounted, because OpenNebula then copies or
+//! moves them. Unmounting them is left to [`crate::scripts`].
 
 mod counters;
 mod host;
@@ -11,6 +14,7 @@ mod report;
 
 use crate::{
     context::Context,
+    disks::journal::Journal,
     engine::{Engine, EngineError, PROJECT},
     ids::InstanceName,
     instance::Visibility,
@@ -19,7 +23,7 @@ use crate::{
 };
 use host::{host_system, host_usage};
 use rate::Readings;
-use report::{InstanceReport, poll_line, status};
+use report::{InstanceReport, State, poll_line, status};
 use std::{collections::BTreeSet, path::PathBuf, time::Duration};
 use stead_incus::{
     Scope,
@@ -87,12 +91,29 @@ pub async fn probe(probe: Probe, context: &Context, rc: &Lxdrc) -> Result<String
             out.push_str(&report::wild_lines(&reports, context.driver()));
             Ok(out)
         }
-        Probe::Status => {
-            let listing = list_local(&engine, context, Detail::Settings).await?;
-            Ok(status(&listing.reports(None), &listing.busy))
-        }
+        Probe::Status => Ok(states(&engine, context).await?.report),
         Probe::Monitor => Ok(report::monitor_lines(&usage(&engine, context).await?)),
     }
+}
+
+/// The states of the local instances.
+pub(crate) struct States {
+    /// The output of the status probe.
+    pub report: String,
+    /// The stopped instances whose disks are still mounted, and that no script is changing.
+    pub unreleased: Vec<Instance>,
+}
+
+pub(crate) async fn states(engine: &Engine, context: &Context) -> Result<States, EngineError> {
+    let listing = list_local(engine, context, Detail::Settings).await?;
+    let report = status(&listing.reports(None), &listing.busy);
+    let Listing { mut instances, busy, unreleased } = listing;
+    instances.retain(|i| {
+        unreleased.contains(&i.name)
+            && !busy.contains(&i.name)
+            && Visibility::from_config(&i.config) == Visibility::Visible
+    });
+    Ok(States { report, unreleased: instances })
 }
 
 /// Lists the containers on this host's cluster member, without their usage.
@@ -159,6 +180,8 @@ struct Listing {
     instances: Vec<Instance>,
     /// The names of instances that a script was changing at any point during the request.
     busy: BTreeSet<String>,
+    /// The names of stopped instances whose disks are still mounted.
+    unreleased: BTreeSet<String>,
 }
 
 async fn list_local(engine: &Engine, context: &Context, detail: Detail) -> Result<Listing, EngineError> {
@@ -168,7 +191,10 @@ async fn list_local(engine: &Engine, context: &Context, detail: Detail) -> Resul
     let busy = locks.locked_since(&context.run);
     instances.retain(|i| engine.is_local(i) && i.kind == "container");
     instances.sort_by(|a, b| a.name.cmp(&b.name));
-    Ok(Listing { instances, busy })
+    let is_unreleased =
+        |i: &&Instance| i.status == "Stopped" && Journal::has_entries(&context.run.join(&i.name));
+    let unreleased = instances.iter().filter(is_unreleased).map(|i| i.name.clone()).collect();
+    Ok(Listing { instances, busy, unreleased })
 }
 
 impl Listing {
@@ -182,6 +208,11 @@ impl Listing {
                 && self.busy.contains(&reports.name)
             {
                 reports.visibility = Visibility::Busy;
+            }
+            // OpenNebula ignores this state. It would treat an omitted VM as powered off, and after FAILURE it would
+            // migrate the VM without calling the driver.
+            if self.unreleased.contains(&reports.name) {
+                reports.state = State::Unknown;
             }
             reports.cpu_percent =
                 readings.and_then(|(before, now)| rate::percent(before, now, &instance.name));

@@ -1,8 +1,7 @@
 //! Cleans up after VMs that OpenNebula terminated without calling the driver.
 //!
 //! This happens when a guest powers itself off and the VM is terminated later: OpenNebula deletes the VM's directory,
-//! but the stopped instance and its mounts remain. This module detects such instances, and [`Job::tear_down`] removes
-//! them.
+//! but the stopped instance remains. This module detects such instances, and [`Job::tear_down`] removes them.
 
 use super::{Job, ScriptError};
 use crate::{

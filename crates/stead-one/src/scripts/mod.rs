@@ -15,6 +15,7 @@ mod migrate;
 mod peer;
 mod poll;
 mod ports;
+mod poweroff;
 mod resize;
 mod restart;
 mod save;
@@ -415,6 +416,7 @@ fn run_probe(
     let mut log = Log::new(name, stderr);
     let result = lxdrc::load(&context.lxdrc()).map_err(ScriptError::from).and_then(|(rc, _)| match probe {
         Probe::Cleanup => block_on(cleanup::remove_terminated(context, &rc, &mut log)).map(no_output),
+        Probe::Status => block_on(poweroff::release_and_report(context, &rc, &mut log)),
         _ => block_on(monitor::probe(probe, context, &rc)),
     });
     match result {

@@ -160,6 +160,8 @@ impl Job<'_, '_> {
         let existing = self.find().await?;
         if let Some(instance) = existing.filter(|i| i.status == "Stopped" && self.engine.is_local(i))
             && stored_document(&instance, &self.name)?.is_some()
+            // A visible instance was not saved. Its guest powered itself off, and the VM has since run elsewhere.
+            && Visibility::from_config(&instance.config) != Visibility::Visible
         {
             // The instance was kept because it has process state or snapshots. Stop marking it as saved before mounting
             // the disks.

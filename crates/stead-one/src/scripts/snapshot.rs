@@ -36,7 +36,13 @@ pub(super) fn delete(args: &ScriptArgs<'_>) -> ParseResult {
 
 impl Job<'_, '_> {
     pub(super) async fn snapshot_create(&mut self, id: SnapshotId) -> Result<String, ScriptError> {
-        self.instance().await?;
+        let instance = self.instance().await?;
+        // If the guest has just powered itself off, the engine would otherwise copy the empty mount point.
+        if instance.status == "Stopped"
+            && let Some((vm, _)) = stored_document(&instance, &self.name)?.filter(|(vm, _)| !vm.is_imported())
+        {
+            self.remount_disks(&vm, &instance)?;
+        }
         let name = SnapshotName::for_id(id);
         let client = &self.engine.client;
         client

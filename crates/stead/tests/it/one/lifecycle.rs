@@ -36,15 +36,17 @@ pub fn lifecycle<'w>(host: &Host<'w>, parts: &mut Parts) {
         more,
     };
     type Part<'w> = fn(&TestVm<'w>);
-    let all: [(&str, Part<'w>); 6] = [
+    let all: [(&str, Part<'w>); 7] = [
         ("deploy", TestVm::deployed),
         ("hotplug and resize", TestVm::changed),
         ("snapshots and restarts", TestVm::snapshots),
         ("save and restore", TestVm::saved),
         ("unresponsive guest", TestVm::unresponsive_guest),
+        ("guest that stops by itself", TestVm::stopped_guest),
         ("shutdown and cancel", TestVm::ended),
     ];
-    for (name, part) in all {
+    // Monitoring is the same wherever the scripts are called.
+    for (name, part) in all.into_iter().filter(|(name, _)| !host.local || !name.starts_with("guest")) {
         parts.run(&format!("{name}{place}"), || {
             life.begin();
             part(&life);
@@ -296,6 +298,60 @@ impl TestVm<'_> {
         host.ok(&["sh", "-c", &begin]);
         assert_eq!(status(), shown, "a VM must be reported as running while it shuts down");
         self.cancelled();
+    }
+
+    /// OpenNebula calls no script when a guest stops, and copies the disks as soon as monitoring reports POWEROFF.
+    fn stopped_guest(&self) {
+        let host = &self.host;
+        let status = || probe(host, "vm/status/stead-vm-status.sh");
+        let poll = || host.call_ok("poll", &VM7_ARGS, None);
+        let signal_init = |signal: &str| {
+            let script =
+                format!("kill -{signal} $({} info one-7 | sed -n 's/^P[Ii][Dd]: //p')", host.client());
+            host.ok(&["sh", "-c", &script]);
+        };
+        let await_boots = |count: usize| {
+            let boots = [host.client(), "exec", "one-7", "--", "cat", "/var/boots"];
+            eventually("the guest has booted", || {
+                assert!(!status().contains("STATE=\"POWEROFF\""));
+                host.run(&boots, "").stdout.lines().count() == count
+            });
+        };
+        // Replace the disks with copies, as `undeploy` and `deploy` do.
+        let redeploy_from_copies = || {
+            assert_eq!(host.leftovers(), "");
+            let copy = format!(
+                "cp -a {DIRECTORY} {DIRECTORY}.new && rm -r {DIRECTORY} && mv {DIRECTORY}.new {DIRECTORY}"
+            );
+            host.ok(&["sh", "-c", &copy]);
+            self.deploy();
+        };
+
+        await_boots(1);
+        // LXD 5.0 unmounts the root disk on every start, so a guest cannot reboot itself there.
+        if host.driver == "incus" {
+            host.run(&[host.client(), "exec", "one-7", "--", "/bin/busybox", "reboot", "-f"], "");
+            await_boots(2);
+        }
+
+        host.inside("one-7", "echo clean >/last; echo clean >/data/last");
+        signal_init("PWR");
+        eventually("the probe reports POWEROFF", || status().contains("STATE=\"POWEROFF\""));
+        redeploy_from_copies();
+        assert_eq!(host.inside("one-7", "cat /last /data/last"), "clean\nclean\n");
+
+        // After a crash, a process on the host keeps one disk busy at first.
+        host.inside("one-7", "echo crash >/last; echo crash >/data/last");
+        let hold = "cd /run/stead-one/one-7/disk.2 && { sleep 600 </dev/null >/dev/null 2>&1 & echo $!; }";
+        let holder = host.ok(&["sh", "-c", hold]);
+        signal_init("KILL");
+        eventually("the guest has crashed", || {
+            host.status("one-7") == "STOPPED" && status().contains("UNKNOWN")
+        });
+        host.ok(&["sh", "-c", &format!("kill {}", holder.trim())]);
+        eventually("poll reports POWEROFF", || poll() == "STATE=d\n");
+        redeploy_from_copies();
+        assert_eq!(host.inside("one-7", "cat /last /data/last"), "crash\ncrash\n");
     }
 
     fn cancelled(&self) {
