@@ -13,6 +13,7 @@ mod error;
 mod fault_args;
 mod fleet_view;
 mod help;
+mod hints;
 mod input;
 mod lab_view;
 mod logging;
@@ -62,7 +63,8 @@ pub fn run(arguments: impl IntoIterator<Item = OsString>, context: Context, outp
     if stead_provision::link::is_invoked_as_link(&called) {
         return ssh_link::run(&called, &arguments[1..], context, output);
     }
-    commands::run(&arguments, context, output)
+    let hints = hints::Hints::new(&arguments, context.state_dir.clone(), command);
+    commands::run(&arguments, context, output.with_hints(hints))
 }
 
 #[cfg(test)]

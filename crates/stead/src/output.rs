@@ -1,6 +1,9 @@
 //! Output streams, and formatting for tables, JSON and sizes.
 
-use crate::error::{Error, ErrorSink, Result};
+use crate::{
+    error::{Error, ErrorSink, Result},
+    hints::Hints,
+};
 use serde::Serialize;
 use std::{
     fmt::Display,
@@ -15,6 +18,7 @@ use stead_model::text::{one_line, printable};
 pub struct Output {
     out: Stream,
     err: Stream,
+    hints: Hints,
 }
 
 /// A shared output stream.
@@ -79,13 +83,23 @@ impl Captured {
 impl Output {
     /// Returns the streams of this process.
     pub fn from_process() -> Self {
-        Self { out: Stream::to(io::stdout()), err: Stream::to(io::stderr()) }
+        Self { out: Stream::to(io::stdout()), err: Stream::to(io::stderr()), hints: Hints::default() }
     }
 
     /// Returns in-memory streams, for tests.
     pub fn captured() -> (Self, Captured) {
         let captured = Captured::default();
-        (Self { out: Stream::to(captured.out.clone()), err: Stream::to(captured.err.clone()) }, captured)
+        let out = Stream::to(captured.out.clone());
+        (Self { out, err: Stream::to(captured.err.clone()), hints: Hints::default() }, captured)
+    }
+
+    pub(crate) fn with_hints(self, hints: Hints) -> Self {
+        Self { hints, ..self }
+    }
+
+    /// For text that is shown without these streams.
+    pub(crate) fn hints(&self) -> &Hints {
+        &self.hints
     }
 
     pub(crate) fn out(&self) -> Stream {
@@ -96,9 +110,10 @@ impl Output {
         self.err.clone()
     }
 
-    /// Prints text on stdout. Control characters are escaped, because the text may contain untrusted names.
+    /// Prints text on stdout. Control characters are escaped, because the text may contain untrusted names. Here and
+    /// on stderr, recommended commands get this command's target (see [`Hints`]).
     pub(crate) fn print(&self, text: impl AsRef<str>) -> Result<()> {
-        self.print_raw(printable(text.as_ref()))
+        self.print_raw(printable(&self.hints.complete(text.as_ref())))
     }
 
     /// Writes bytes to stdout unchanged. Use it for consoles, logs, and text that is already quoted for another
@@ -128,7 +143,7 @@ impl Output {
     /// Prints a line on stderr, ignoring write errors.
     pub(crate) fn print_err(&self, text: impl Display) {
         let mut err = self.err();
-        let line = format!("{}\n", printable(&text.to_string()));
+        let line = format!("{}\n", printable(&self.hints.complete(&text.to_string())));
         let _ = err.write_all(line.as_bytes()).and_then(|()| err.flush());
     }
 }

@@ -4,6 +4,7 @@ use super::{balance, bar, load, quorum, share_text, shares};
 use crate::{
     cli::Exit,
     error::{Result, ResultExt},
+    hints::Hints,
     progress::interrupted,
 };
 use ratatui::{
@@ -34,6 +35,7 @@ struct Screen {
     /// The error of the last refresh.
     error: Option<String>,
     members: TableState,
+    hints: Hints,
 }
 
 /// Restores the terminal on drop.
@@ -46,12 +48,16 @@ impl Drop for TerminalGuard {
 }
 
 /// Calls `refresh` and displays the result, then waits for `pause` and repeats, until the user quits.
-pub async fn watch(refresh: impl AsyncFn() -> Result<Overview>, pause: Duration) -> Result<Exit> {
+pub async fn watch(
+    refresh: impl AsyncFn() -> Result<Overview>,
+    pause: Duration,
+    hints: Hints,
+) -> Result<Exit> {
     let mut terminal = ratatui::try_init().context("cannot initialize the terminal")?;
     let _restored = TerminalGuard;
     let (typed, mut keys) = mpsc::unbounded_channel();
     thread::spawn(move || while event::read().is_ok_and(|event| typed.send(event).is_ok()) {});
-    let mut screen = Screen::default();
+    let mut screen = Screen { hints, ..Screen::default() };
     let ended = interrupted();
     tokio::pin!(ended);
     loop {
@@ -165,10 +171,12 @@ impl Screen {
             let block = Block::bordered().title(format!(" instances on {} ", member.name));
             frame.render_widget(Paragraph::new(lines).block(block), instances);
         }
-        let problems = overview.health.problems.iter().map(|p| Line::from(p.sentence()).fg(colour(p.level)));
-        let plan = overview.plan.iter().flat_map(|plan| {
-            plan.remarks.iter().map(|remark| Line::from(remark.clone())).chain([Line::from(balance(plan))])
-        });
+        let line = |text: &str| Line::from(self.hints.complete(text).into_owned());
+        let problems = overview.health.problems.iter().map(|p| line(&p.sentence()).fg(colour(p.level)));
+        let plan = overview
+            .plan
+            .iter()
+            .flat_map(|plan| plan.remarks.iter().map(|remark| line(remark)).chain([line(&balance(plan))]));
         let lines: Vec<Line<'_>> = problems.chain(plan).collect();
         frame.render_widget(Paragraph::new(lines).wrap(Wrap::default()).block(Block::bordered()), notes);
 

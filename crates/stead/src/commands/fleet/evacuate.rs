@@ -61,7 +61,7 @@ impl Run for Evacuate {
                     Ok(evacuation::evacuate(session.request(), &member, self.stop, &clock, stop, &emit).await?)
                 })
                 .await?;
-            let restore = format!("stead fleet restore {member}{}", self.moving.target.flags());
+            let restore = format!("stead fleet restore {member}");
             let end = match report.is_done {
                 true => format!("{member} is evacuated; run `{restore}` to move its instances back\n"),
                 false => format!("{member} is not fully evacuated; rerun the command to retry, or run `{restore}` to undo it\n"),

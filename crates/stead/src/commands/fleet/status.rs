@@ -43,15 +43,24 @@ impl Run for Status {
                 ));
             }
             let refresh = async || load_overview(app, &self.how, &policy, &|_| {}).await;
-            return app.block_on_detached(screen::watch(refresh, Duration::from_secs(pause_s)));
+            return app.block_on_detached(screen::watch(
+                refresh,
+                Duration::from_secs(pause_s),
+                app.output.hints().clone(),
+            ));
         }
         let overview =
             app.block_on(load_overview(app, &self.how, &policy, &|message| app.output.print_err(message)))?;
         match &self.html {
             Some(file) => {
                 let path = app.context.absolute(file);
-                stead_files::write(&path, page::text(&overview).as_bytes(), Durability::Durable)
-                    .context(format!("cannot write {}", file.display()))?;
+                let html = page::text(&overview);
+                stead_files::write(
+                    &path,
+                    app.output.hints().complete_html(&html).as_bytes(),
+                    Durability::Durable,
+                )
+                .context(format!("cannot write {}", file.display()))?;
             }
             None if self.how.json => app.output.json(&overview)?,
             None => app.output.print(text(&overview))?,

@@ -46,6 +46,8 @@ impl World {
     pub fn command(&self, args: &[&str]) -> Command {
         let mut command = Command::new(binaries::stead());
         command.arg("--state-dir").arg(&self.state).args(args).stdin(Stdio::null());
+        // With this variable, hints do not repeat `--state-dir`.
+        command.env("STEAD_STATE_DIR", &self.state);
         command
     }
 
