@@ -183,6 +183,13 @@ pub enum Constraint {
     },
     /// The member's kernel lacks a module that the instance requires.
     Module(String),
+    /// The server's placement scriptlet rejects the instance on this member.
+    Scriptlet {
+        /// The digest of the scriptlet's text. The rejection no longer applies once the scriptlet has changed.
+        sha256: String,
+        /// The scriptlet's error message.
+        why: String,
+    },
 }
 
 /// The former name of [`Constraint`].
@@ -200,6 +207,7 @@ impl fmt::Display for Constraint {
             Self::Project(project) => write!(f, "is not in a cluster group that project {project} may use"),
             Self::Parameter { key, needs, why } => write!(f, "cannot set {key} to {needs}: {why}"),
             Self::Module(name) => write!(f, "has no kernel module {name}"),
+            Self::Scriptlet { why, .. } => write!(f, "is rejected by the placement scriptlet ({why})"),
         }
     }
 }

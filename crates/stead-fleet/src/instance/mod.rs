@@ -2,6 +2,7 @@
 //! and the temporary instances of moves.
 
 pub(crate) mod operations;
+pub(crate) mod own;
 pub mod power;
 pub(crate) mod temporary;
 pub(crate) mod units;

@@ -4,9 +4,10 @@
 
 pub mod goal;
 pub mod new_instances;
+mod vetoes;
 
 use crate::{
-    instance::id_of,
+    instance::{id_of, own},
     observe,
     observe::{
         Facts, FactsError, GatherOptions, size,
@@ -15,15 +16,21 @@ use crate::{
         usage,
     },
     plan::goal::{Goal, GoalPlan},
+    request::{RequestError, request_failed},
+    scriptlet::installed::Installed,
     shell::{NoShell, Shell},
     sysctl::Kernels,
 };
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 use stead_incus::{Client, Error};
 use stead_model::{Failure, FailureKind};
 use stead_placement::{
-    Objective, Plan, Policy, Snapshot, check_for, plan::Violation, plan_for, snapshot::SnapshotError,
+    Objective, Plan, Policy, Snapshot, check_for,
+    plan::Violation,
+    plan_for,
+    snapshot::{Constraint, InstanceId, Migration, SnapshotError},
 };
+use vetoes::Vetoes;
 
 /// Maximum number of times to replan after measuring the instances that a plan moves.
 const MAX_ROUNDS: usize = 4;
@@ -36,6 +43,8 @@ pub struct ClusterPlan {
     /// The snapshot that the plan is based on.
     pub snapshot: Snapshot,
     pub plan: Plan,
+    /// The instances that this process runs in. The plan moves them only by live migration.
+    pub own: BTreeSet<InstanceId>,
 }
 
 /// Options for observing a cluster before planning.
@@ -65,6 +74,8 @@ pub enum PlanError {
     Facts(#[from] FactsError),
     #[error("cannot get the sizes of the instances")]
     Size(#[source] Box<Error>),
+    #[error(transparent)]
+    Request(#[from] RequestError),
     #[error("the cluster reported an inconsistent state")]
     Inconsistent(#[source] SnapshotError),
     /// The policy drains a member that does not exist. Ignoring a mistyped name would leave the intended member
@@ -81,6 +92,7 @@ impl Failure for PlanError {
         match self {
             Self::Facts(source) => source.failure_kind(),
             Self::Size(source) => source.failure_kind(),
+            Self::Request(e) => e.source.failure_kind(),
             Self::Inconsistent(_) => FailureKind::Failed,
             Self::NoMember(_) => FailureKind::BadInput,
             Self::Refused(_) => FailureKind::Internal,
@@ -125,12 +137,23 @@ pub async fn for_cluster(
     let kernels =
         Kernels::query(client, &facts.all_members(), options.shell, &facts.kernel_requirements()).await;
     facts.kernels = kernels;
+    let own = own::find(client, &facts.instances).await;
+    let scriptlet = Installed::fetch(client).await.map_err(request_failed("get the placement scriptlet"))?;
+    let rejections = current_rejections(options.rejections, scriptlet.as_ref());
+    let mut vetoes = Vetoes::new(client, scriptlet.as_ref(), &facts);
     let (mut sizes, mut images) = (Sizes::new(), ImageSizes::new());
     let mut rounds = 0;
     let GoalPlan { snapshot, policy, mut plan } = loop {
-        let snapshot = snapshot_with(&facts, &sizes, options.rejections);
+        let mut snapshot = snapshot_with(&facts, &sizes, &rejections);
+        for i in &mut snapshot.instances {
+            i.pinned |= own.contains(&i.workload.id) && i.migration != Migration::Live;
+            vetoes.apply(&mut i.workload);
+        }
         check_drain_names(&snapshot, policy)?;
         let planned = goal.plan(&snapshot, policy).map_err(PlanError::Inconsistent)?;
+        if Box::pin(vetoes.check_moves(&facts, &planned.plan)).await {
+            continue;
+        }
         let unknown: Vec<_> = planned
             .plan
             .moves
@@ -148,15 +171,27 @@ pub async fn for_cluster(
         }
     };
     verify(&snapshot, &policy, goal.objective(), &plan)?;
-    explain_ties(&mut plan, &facts);
-    Ok(ClusterPlan { fingerprint: facts.fingerprint, snapshot, plan })
+    explain_ties(&mut plan, &facts, &own);
+    Ok(ClusterPlan { fingerprint: facts.fingerprint, snapshot, plan, own })
+}
+
+/// Omits the rejections by a scriptlet that has since been changed or removed.
+fn current_rejections(all: &Rejections, scriptlet: Option<&Installed>) -> Rejections {
+    let current = scriptlet.map(Installed::sha256);
+    let mut rejections = all.clone();
+    rejections.retain(|_, constraint| match constraint {
+        Constraint::Scriptlet { sha256, .. } => current.as_deref() == Some(sha256.as_str()),
+        _ => true,
+    });
+    rejections
 }
 
 /// Adds the cause to each plan entry that reports a pinned instance as unmovable. The snapshot records only that the
 /// instance is pinned, not why.
-fn explain_ties(plan: &mut Plan, facts: &Facts) {
-    let ties: HashMap<_, _> =
-        facts.instances.iter().filter_map(|i| Some((id_of(i), facts.resources.rules.blocker(i)?))).collect();
+fn explain_ties(plan: &mut Plan, facts: &Facts, own: &BTreeSet<InstanceId>) {
+    let blocker = |i| Some((id_of(i), facts.resources.rules.blocker(i)?.to_string()));
+    let mut ties: HashMap<_, _> = facts.instances.iter().filter_map(blocker).collect();
+    ties.extend(own.iter().map(|id| (id.clone(), own::REASON.to_owned())));
     for refusal in &mut plan.report.refusals {
         if let Violation::Misplaced { instance, .. } = &refusal.violation
             && let Some(tie) = ties.get(instance)

@@ -2,14 +2,16 @@
 //!
 //! `stead_placement::place` chooses their members.
 
+use super::vetoes::Vetoes;
 use crate::{
     instance::units,
     observe::{Facts, snapshot, usage},
     request::{RequestError, request_failed},
+    scriptlet::installed::{Candidate, Installed},
     shell::{NoShell, Shell},
     sysctl,
 };
-use std::path::Path;
+use std::{collections::BTreeMap, path::Path};
 use stead_incus::{
     Client,
     requests::instances::{InstanceSource, NewInstance},
@@ -126,20 +128,39 @@ async fn place_batches(
 ) -> Result<Placement, NewInstanceError> {
     facts.usage = usage::measure(client, &facts, policy, &NoShell, Some(cache_dir)).await;
     let mut batch = Vec::new();
+    let mut candidates = BTreeMap::new();
     for (names, options) in batches {
-        batch.extend(workloads(client, &facts, names, options).await?);
+        for (workload, candidate) in workloads(client, &facts, names, options).await? {
+            candidates.insert(workload.id.clone(), candidate);
+            batch.push(workload);
+        }
     }
     sysctl::add_constraints(client, &facts.all_members(), &facts.instances, shell, &mut batch).await;
-    Ok(stead_placement::place(&snapshot::snapshot(&facts), policy, &batch)?)
+    let scriptlet = Installed::fetch(client).await.map_err(request_failed("get the placement scriptlet"))?;
+    // The scriptlet is asked without an image, so its answer is meaningless if it depends on the source.
+    let mut vetoes = Vetoes::new(client, scriptlet.as_ref().filter(|s| !s.reads("source")), &facts);
+    let snapshot = snapshot::snapshot(&facts);
+    loop {
+        let placement = stead_placement::place(&snapshot, policy, &batch)?;
+        let chosen: Vec<_> = placement
+            .placed
+            .iter()
+            .filter_map(|p| Some((candidates.get(&p.instance)?.clone(), &p.member)))
+            .collect();
+        if !Box::pin(vetoes.check(&chosen, |_| None)).await {
+            return Ok(placement);
+        }
+        batch.iter_mut().for_each(|workload| vetoes.apply(workload));
+    }
 }
 
-/// Converts the batch into workloads for the planner.
+/// Describes the batch for the planner and for the server's scriptlet.
 async fn workloads(
     client: &Client,
     facts: &Facts,
     names: &[String],
     options: &LaunchOptions,
-) -> Result<Vec<Workload>, NewInstanceError> {
+) -> Result<Vec<(Workload, Candidate)>, NewInstanceError> {
     let profiles = profiles(client, options).await?;
     let server = client.server_info().await.map_err(request_failed("get the server's architectures"))?;
     let native = server.environment.architectures.first().cloned();
@@ -148,9 +169,17 @@ async fn workloads(
     // Resolve a memory percentage against the largest member, so that it is never underestimated.
     let largest =
         facts.members.iter().filter_map(|m| m.resources.as_ref()).map(|r| r.memory.total >> 20).max();
+    let kind = match options.kind {
+        InstanceKind::Container => "container",
+        InstanceKind::VirtualMachine => "virtual-machine",
+    };
     let workload = |name: &String| {
         let id = InstanceId { project: options.project.clone(), name: name.clone() };
-        snapshot::workload(id, options.kind, &architecture, &config, &devices, largest.unwrap_or(0))
+        let candidate = Candidate::new(id.clone(), kind, &options.profiles, &config, &devices);
+        (
+            snapshot::workload(id, options.kind, &architecture, &config, &devices, largest.unwrap_or(0)),
+            candidate,
+        )
     };
     Ok(names.iter().map(workload).collect())
 }

@@ -33,6 +33,8 @@ const MAX_BYTES: u64 = 256 << 20;
 /// How long the planner avoids a member that has rejected an instance. After that the member is tried again, in case
 /// the cause has been fixed.
 const REJECTION_TTL_S: u64 = 24 * 3600;
+/// The same for a placement scriptlet, whose decision usually depends on where other instances are.
+const SCRIPTLET_REJECTION_TTL_S: u64 = 3600;
 
 /// One line of a journal. `at_s` is Unix time, and `number` is a move's index in the plan.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -143,7 +145,11 @@ pub struct JournalState {
 impl JournalState {
     /// Returns the rejections that are still in effect at the Unix time `now_s`.
     pub fn active_rejections(&self, now_s: u64) -> Rejections {
-        let fresh = self.rejections.iter().filter(|b| now_s.saturating_sub(b.at_s) < REJECTION_TTL_S);
+        let ttl_s = |b: &Rejection| match b.constraint {
+            Constraint::Scriptlet { .. } => SCRIPTLET_REJECTION_TTL_S,
+            _ => REJECTION_TTL_S,
+        };
+        let fresh = self.rejections.iter().filter(|b| now_s.saturating_sub(b.at_s) < ttl_s(b));
         fresh.map(|b| ((b.instance.clone(), b.member.clone()), b.constraint.clone())).collect()
     }
 }

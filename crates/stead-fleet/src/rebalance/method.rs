@@ -88,6 +88,14 @@ pub fn move_method(instance: &Instance, pools: &[StoragePool], networks: &[Netwo
     })
 }
 
+/// Returns the reason why a copy that is in progress must not replace its original.
+pub(super) fn late_obstacle(instance: &Instance) -> Option<String> {
+    let snapshots = instance.snapshots.iter().flatten().filter(|s| s.name != BASE_SNAPSHOT);
+    let snapshots = snapshots.map(|s| format!("snapshot {}", s.name));
+    let backups = instance.backups.iter().flatten().map(|b| format!("backup {}", b.name));
+    snapshots.chain(backups).next().map(|what| format!("its {what} was created during the move"))
+}
+
 /// Returns the reason why an instance's project or profiles rule out a copy.
 pub(super) fn project_obstacle(instance: &Instance, project: &Project) -> Option<String> {
     if instance.profiles.is_empty() {

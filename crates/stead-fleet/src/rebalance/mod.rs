@@ -96,6 +96,8 @@ pub enum Event {
     },
     /// A target rejected an instance, so the remaining moves are being replanned.
     Replanning,
+    /// The server has a site's placement scriptlet, but does not run it for a move to a named member.
+    ScriptletBypassed,
     /// The run is waiting for something that the message describes.
     Waiting(String),
     /// The run is waiting for an unavailable server. The message is the last error.

@@ -4,12 +4,13 @@
 //! limits are not checked, because they do not apply to a move within the cluster.
 
 use crate::{
-    instance::{disks, power, project_of},
+    instance::{disks, own, power, project_of},
     observe::{
         resources::ClusterResources,
         size,
         size::{Size, volume_path},
     },
+    scriptlet::installed::{Candidate, Installed},
     shell::{NoShell, Shell},
     sysctl::{Kernels, requirements::Requirements},
 };
@@ -83,6 +84,15 @@ pub async fn obstacles(
     let unmovable = || instance.unmovable(power::may_run(instance)).map(Obstacle::Unmovable);
     let mut found: Vec<Obstacle> =
         resources.rules.blocker(&full).map(Obstacle::Tied).or_else(unmovable).into_iter().collect();
+    let keeps_running = instance.moves_live() && !client.server_info().await?.suspends_to_migrate();
+    if !keeps_running && own::is_own(client, instance).await {
+        found.push(Obstacle::Unmovable(own::REASON));
+    }
+    if let Some(scriptlet) =
+        Installed::fetch(client).await?.filter(|s| s.can_be_asked() && !s.tells_moves_apart())
+    {
+        found.extend(scriptlet.rejection(client, &Candidate::of(instance), to).await.map(Obstacle::Rejected));
+    }
     let target = members.iter().find(|m| m.server_name == to);
     found.extend(target.and_then(|m| resources.constraint(instance, m)).map(Obstacle::Rejected));
     let needs = [Requirements::parse(&instance.expanded_config)];

@@ -12,6 +12,7 @@ use crate::{
         window,
         window::{Window, WindowState},
     },
+    scriptlet::installed::Installed,
     shell::Shell,
 };
 use jiff::Zoned;
@@ -164,6 +165,9 @@ pub async fn rebalance(
     {
         // Report an unenforceable limit now, not hours later when the window opens.
         checked_plan().await?;
+    }
+    if Installed::fetch(client).await.is_ok_and(|found| found.is_some_and(|s| s.is_bypassed())) {
+        emit(Event::ScriptletBypassed);
     }
     let mut replans = 0;
     loop {

@@ -174,6 +174,40 @@ async fn kill_at_any_point_leaves_one_running_instance_after_the_next_run() {
     assert!(halfway > 10, "only {halfway} kills hit a copy");
 }
 
+#[tokio::test]
+async fn a_snapshot_taken_at_any_point_of_a_move_is_kept() {
+    let taken = |moment: usize| async move {
+        let (fake, dir) = (cluster_with_container(), tempfile::tempdir().unwrap());
+        fake.inject(Fault::Delay { operation: "instance".into(), by: Duration::from_millis(20) }, 1000);
+        let client = fake.client();
+        let policy = drain("node1");
+        let ended = std::cell::Cell::new(false);
+        let run = async {
+            let result = Box::pin(rebalance(&client, &policy, dir.path(), Limits::default())).await;
+            ended.set(true);
+            result
+        };
+        let snapshot = async {
+            while fake.requests().len() < 3 * moment && !ended.get() {
+                tokio::time::sleep(Duration::from_millis(1)).await;
+            }
+            client.create_snapshot("default", "c0", "hourly", false).await.is_ok()
+        };
+        let ((report, events), is_taken) = tokio::join!(run, snapshot);
+        let when = format!("at request {}: {report:?} {events:?}", 3 * moment);
+        assert!(report.unwrap().summary.is_success(), "{when}");
+        assert_eq!(fake.names("default"), ["c0"], "{when}");
+        let now = c0(&fake).await;
+        let snapshots: Vec<String> = now.snapshots.into_iter().flatten().map(|s| s.name).collect();
+        assert_eq!(snapshots.join(" "), if is_taken { "hourly" } else { "" }, "{when}");
+        assert_eq!((&*now.status, &*now.config["boot.autostart"]), ("Running", "true"), "{when}");
+        events
+            .iter()
+            .any(|e| matches!(e, Event::StopsBeforeCopy { reason, .. } if reason.contains("during the move")))
+    };
+    assert!(join_all((0..50).map(taken)).await.contains(&true), "no snapshot fell between the two copies");
+}
+
 /// If a run leaves a copy behind and its journal is lost, the next run ignores the copy when planning and deletes it.
 #[tokio::test]
 async fn orphaned_copy_is_ignored_and_removed() {

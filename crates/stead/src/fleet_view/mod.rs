@@ -164,7 +164,7 @@ fn example() -> Overview {
             text: "is unreachable".into(),
         }],
     };
-    let planned = ClusterPlan { fingerprint: String::new(), snapshot, plan };
+    let planned = ClusterPlan { fingerprint: String::new(), snapshot, plan, own: [].into() };
     Overview::new("lab".into(), "2026-03-01T12:00:00Z".parse().unwrap(), health, Some((&planned, &policy)))
 }
 

@@ -10,7 +10,7 @@ use super::{
     ChannelError, ChannelName, Channels, encode, may_be_rebuilt, read_setting, record::Lag, request_failed,
     short,
 };
-use crate::instance::{id_of, operations::is_busy, power};
+use crate::instance::{id_of, operations::is_busy, own, power};
 use copy::name_of_probe;
 use serde::{Deserialize, Serialize};
 use std::{collections::BTreeSet, time::Duration};
@@ -193,6 +193,7 @@ impl Channels<'_> {
                 reason: "the instance does not exist".to_owned(),
             });
         }
+        let own = own::find(self.client, &all).await;
         for i in &all {
             let (id, is_named) = (id_of(i), names.contains(&i.name));
             let record = RebuildRecord::read(i)?;
@@ -211,7 +212,9 @@ impl Channels<'_> {
                 other.name == name_of_copy(&i.name) && !(in_progress && is_helper)
                     || other.name == name_of_probe(&i.name) && !is_helper
             };
-            let reason = rebuild_blocker(i, &image).or_else(|| {
+            let reason =
+                rebuild_blocker(i, &image).or_else(|| own.contains(&id).then(|| own::REASON.to_owned()));
+            let reason = reason.or_else(|| {
                 let other = &all.iter().find(is_taken)?.name;
                 Some(format!(
                     "the rebuild needs the name {other}, which another instance uses; rename that instance"

@@ -13,7 +13,7 @@ mod stuck;
 pub use restoration::restore;
 
 use crate::{
-    instance::operations::is_busy,
+    instance::{operations::is_busy, own},
     maintenance::{record, record::EvacuationRecord},
     observe::GatherOptions,
     plan,
@@ -60,6 +60,8 @@ pub enum Disposition {
     /// The instance is running and cannot be moved, and stopping it would delete it.
     #[serde(rename = "lost")]
     Ephemeral,
+    /// The instance is running, and stopping it would kill this process.
+    Own,
 }
 
 /// An instance that remains on an evacuated member.
@@ -83,6 +85,9 @@ impl fmt::Display for RemainingInstance {
                     f,
                     "{instance} is stopped until the member is restored, as set by its cluster.evacuate"
                 )
+            }
+            Disposition::Own => {
+                write!(f, "{instance} cannot be stopped: {}; run the command from another host", own::REASON)
             }
             Disposition::Ephemeral if !reason.contains("ephemeral") => {
                 write!(
@@ -119,7 +124,8 @@ impl Evacuation {
                 let about = |v: &Violation| matches!(v, Violation::Misplaced { instance, .. } if *instance == i.workload.id);
                 let refusal = plan.report.refusals.iter().find(|r| about(&r.violation));
                 let reason = refusal.map_or_else(|| "no member has enough capacity for it".to_owned(), |r| r.why.clone());
-                RemainingInstance { instance: i.workload.id.clone(), disposition: disposition_of(i), reason }
+                let disposition = if planned.own.contains(&i.workload.id) { Disposition::Own } else { disposition_of(i) };
+                RemainingInstance { instance: i.workload.id.clone(), disposition, reason }
             })
             .collect();
         remaining.sort_by(|a, b| a.instance.cmp(&b.instance));
@@ -137,12 +143,13 @@ impl Evacuation {
         Self { member: member.into(), moves: Vec::new(), remaining: remaining.collect() }
     }
 
-    /// Returns the instances that block the evacuation. If `stop_unmovable` is set, only ephemeral instances block it.
+    /// Returns the instances that block the evacuation. If `stop_unmovable` is set, only instances that must not be
+    /// stopped block it.
     pub fn blockers(&self, stop_unmovable: bool) -> Vec<&RemainingInstance> {
         self.remaining
             .iter()
             .filter(|s| {
-                s.disposition == Disposition::Ephemeral
+                matches!(s.disposition, Disposition::Ephemeral | Disposition::Own)
                     || s.disposition == Disposition::Unmovable && !stop_unmovable
             })
             .collect()
@@ -173,6 +180,8 @@ pub enum EvacuationError {
         /// Whether `--stop` would unblock the evacuation.
         stop_helps: bool,
     },
+    #[error("cannot {action} {member}: that would stop {instance}, and {}", own::REASON)]
+    StopsOwnInstance { action: &'static str, member: MemberName, instance: InstanceId },
     /// The engine's evacuation would move instances that must remain.
     #[error("cannot evacuate {member}: the server does not support evacuation modes and cannot safely leave these \
      instances in place: {}", instances.join(", "))]
@@ -186,6 +195,7 @@ pub enum EvacuationError {
     },
     #[error("cannot stop {instance} as its cluster.evacuate specifies")]
     Stop {
+        member: MemberName,
         instance: InstanceId,
         #[source]
         source: Box<Error>,
@@ -230,6 +240,7 @@ impl Failure for EvacuationError {
             Self::Request(e) => e.source.failure_kind(),
             Self::Offline(_)
             | Self::Blocked { .. }
+            | Self::StopsOwnInstance { .. }
             | Self::NoEvacuationMode { .. }
             | Self::Stop { .. }
             | Self::Record { .. }
@@ -243,7 +254,7 @@ impl Failure for EvacuationError {
         match self {
             Self::Offline(member) => Some(format!(
                 "start or repair {member} first; `stead fleet health` shows what is wrong, and `stead fleet \
-                     failover` starts instances with shared storage on other members"
+                     failover {member}` starts instances with shared storage on other members"
             )),
             Self::Blocked { stop_helps: true, .. } => Some(
                 "fix the causes above, or pass --stop to stop these instances until the member is restored"
@@ -254,6 +265,9 @@ impl Failure for EvacuationError {
                  with `incus config edit` or `lxc config edit`"
                     .into(),
             ),
+            Self::StopsOwnInstance { instance, .. } => {
+                Some(format!("rerun the command on a host, outside {instance}"))
+            }
             Self::BeingRestored(_) => Some("rerun the command when that has finished".into()),
             Self::Stuck { command, .. } => {
                 Some(format!("pass --shell, or run this on a member and then rerun the command: {command}"))
@@ -261,11 +275,10 @@ impl Failure for EvacuationError {
             Self::NoEvacuationMode { .. } => {
                 Some("set cluster.evacuate=stop on these instances and rerun the command".into())
             }
-            Self::Stop { .. } | Self::Mark { .. } => Some(
-                "fix the cause and rerun the command, or run `stead fleet restore` to start the instances \
+            Self::Stop { member, .. } | Self::Mark { member, .. } => Some(format!(
+                "fix the cause and rerun the command, or run `stead fleet restore {member}` to start the instances \
                  that were stopped"
-                    .into(),
-            ),
+            )),
             Self::Plan(source) => source.hint(),
             Self::Rebalance(source) => source.hint(),
             Self::Journal(source) => source.hint(),
@@ -404,6 +417,7 @@ async fn keep_failed(
         let now = client.instance(project, name).await.map_err(request_failed("get an instance"))?.value;
         let disposition = match (crate::instance::power::may_run(&now), now.ephemeral) {
             (false, _) => Disposition::Idle,
+            _ if own::is_own(client, &now).await => Disposition::Own,
             (true, true) => Disposition::Ephemeral,
             (true, false) => Disposition::Unmovable,
         };
@@ -426,6 +440,13 @@ async fn check_evacuation(
 ) -> Result<Option<Shutdown>, EvacuationError> {
     let member = evacuation.member.clone();
     let obstacles = evacuation.blockers(stop_unmovable);
+    if let Some(own) = obstacles.iter().find(|s| s.disposition == Disposition::Own) {
+        return Err(EvacuationError::StopsOwnInstance {
+            action: "evacuate",
+            member,
+            instance: own.instance.clone(),
+        });
+    }
     if !obstacles.is_empty() {
         return Err(EvacuationError::Blocked {
             member,
@@ -497,7 +518,23 @@ mod tests {
         ]});
         let snapshot = Snapshot::from_json("s.json", &all.to_string()).unwrap();
         let aimed = Goal::Drain("a".into()).plan(&snapshot, &Policy::default()).unwrap();
-        ClusterPlan { fingerprint: "f00".into(), snapshot: aimed.snapshot, plan: aimed.plan }
+        ClusterPlan {
+            fingerprint: "f00".into(),
+            snapshot: aimed.snapshot,
+            plan: aimed.plan,
+            own: BTreeSet::new(),
+        }
+    }
+
+    #[test]
+    fn own_instance_blocks_even_if_it_asks_to_be_stopped() {
+        let cache = InstanceId { project: "default".into(), name: "cache".into() };
+        let evacuation =
+            Evacuation::from_plan(&"a".into(), &ClusterPlan { own: [cache].into(), ..planned() });
+        assert_eq!(
+            evacuation.blockers(true)[0].to_string(),
+            "cache cannot be stopped: this command is running inside it; run the command from another host"
+        );
     }
 
     #[test]

@@ -9,7 +9,7 @@
 
 use super::{Evacuation, EvacuationError, get_member, mark, request_failed, update_member};
 use crate::{
-    instance::{id_of, power},
+    instance::{id_of, own, power},
     maintenance::{record, record::EvacuationRecord},
 };
 use std::{collections::BTreeSet, time::Duration};
@@ -82,7 +82,11 @@ impl Shutdown {
         .await?;
         for (id, action) in &self.first {
             let stopped = client.set_instance_state(&id.project, &id.name, *action, Duration::ZERO).await;
-            stopped.map_err(|e| EvacuationError::Stop { instance: id.clone(), source: Box::new(e) })?;
+            stopped.map_err(|e| EvacuationError::Stop {
+                member: member.clone(),
+                instance: id.clone(),
+                source: Box::new(e),
+            })?;
             // Mark the instance as previously running, so that the engine's own restore starts it. If this fails,
             // Stead's restore still finds the instance in the evacuation record.
             let _ = set_last_power(client, id, "RUNNING").await;
@@ -100,10 +104,16 @@ impl Shutdown {
 /// Restores a member even if one of its instances fails to start. Call [`start_recorded`] afterwards.
 pub(super) async fn restore_member(client: &Client, member: &MemberName) -> Result<(), EvacuationError> {
     let all = instances(client).await?;
-    let is_deleted = |i: &&Instance| {
-        let returns = i.location != member.0 && i.config.get(ORIGIN) == Some(&member.0);
-        returns && i.ephemeral && power::may_run(i)
-    };
+    let returns = |i: &&Instance| i.location != member.0 && i.config.get(ORIGIN) == Some(&member.0);
+    let returning: Vec<&Instance> = all.iter().filter(returns).collect();
+    if let Some(instance) = own::find(client, returning).await.pop_first() {
+        return Err(EvacuationError::StopsOwnInstance {
+            action: "restore",
+            member: member.clone(),
+            instance,
+        });
+    }
+    let is_deleted = |i: &&Instance| returns(i) && i.ephemeral && power::may_run(i);
     let ephemeral: Vec<String> = all.iter().filter(is_deleted).map(|i| id_of(i).to_string()).collect();
     if !ephemeral.is_empty() {
         return Err(EvacuationError::RestoreDeletes { member: member.clone(), instances: ephemeral });

@@ -11,6 +11,7 @@
 
 mod busy;
 mod refresh;
+mod rejection;
 
 pub(super) use refresh::saved_settings;
 
@@ -36,10 +37,7 @@ use stead_incus::{
 };
 use stead_model::instance::IDENTITY;
 use stead_os::{chain, poll::Poller};
-use stead_placement::{
-    plan::Move,
-    snapshot::{Constraint, InstanceId, PoolName},
-};
+use stead_placement::{plan::Move, snapshot::InstanceId};
 
 /// Maximum number of attempts if a server becomes unavailable during a move.
 const MAX_ATTEMPTS: u32 = 5;
@@ -50,25 +48,11 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// Interval for polling an instance's address. It matches the precision of the reported downtime.
 const ADDRESS_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Engine errors caused by a leftover volume from an earlier move (`CreateInstanceFromMigration` in
-/// internal/server/storage/backend.go, and its LXD equivalent).
-const LEFTOVER_ERRORS: [&str; 3] = [
-    "already exists on storage but not in database",
-    "exists in database but not on storage",
-    "already exists on migration target storage",
-];
-
 /// Prefix of the temporary name that LXD gives an instance during a move. The instance's `volatile.uuid` follows.
 const LXD_MOVE_PREFIX: &str = "lxd-move-of-";
 
 /// Seconds for which a guest may still shut down after its stop has timed out.
 const LATE_STOP_S: u64 = 600;
-
-/// Returns whether an engine error is caused by a leftover from an earlier move.
-fn is_leftover_error(cause: &str) -> bool {
-    LEFTOVER_ERRORS.iter().any(|l| cause.contains(l))
-        || cause.contains(LXD_MOVE_PREFIX) && cause.ends_with("file exists")
-}
 
 pub struct Mover<'a, F> {
     pub client: &'a Client,
@@ -457,22 +441,8 @@ impl<F: Fn(Event)> Mover<'_, F> {
                 RetryReason::Occupied(cause) if state.power.is_some() => {
                     return Ok(Outcome::Unfinished(cause));
                 }
-                RetryReason::Refused(cause) if is_leftover_error(&cause) => {
-                    let bar = Constraint::LeftOver(PoolName(self.root_pool(planned).await));
-                    RetryReason::Obstructed(vec![Obstacle::Rejected(bar)])
-                }
-                reason => reason,
+                reason => Box::pin(self.note_rejection(planned, reason)).await?,
             };
-            if let RetryReason::Obstructed(all) = &reason {
-                let left_over = |o: &&Obstacle| matches!(o, Obstacle::Rejected(Constraint::LeftOver(_)));
-                if let Some(Obstacle::Rejected(bar)) = all.iter().find(left_over) {
-                    self.record_rejection(planned, bar)?;
-                }
-            }
-            if matches!(&reason, RetryReason::Obstructed(all) if all.iter().any(Obstacle::is_target_specific))
-            {
-                self.rejected.borrow_mut().insert(planned.instance.clone());
-            }
             match retries.next(reason, Instant::now()) {
                 Next::Retry => tokio::time::sleep(RETRY_INTERVAL).await,
                 Next::WaitForServers(cause) => {
@@ -483,30 +453,6 @@ impl<F: Fn(Event)> Mover<'_, F> {
                 Next::End(outcome) => return Ok(outcome),
             }
         }
-    }
-
-    /// Records that the target rejects the instance.
-    fn record_rejection(&self, planned: &Move, bar: &Constraint) -> Result<(), JournalError> {
-        let rejection = Rejection {
-            instance: planned.instance.clone(),
-            member: planned.to.clone(),
-            constraint: bar.clone(),
-            at_s: now_s(self.clock),
-        };
-        let is_same = |b: &Rejection| (&b.instance, &b.member) == (&rejection.instance, &rejection.member);
-        if self.rejections.borrow().iter().any(is_same) {
-            return Ok(());
-        }
-        self.journal.borrow_mut().write(&Entry::Rejected(rejection.clone()))?;
-        self.rejections.borrow_mut().push(rejection);
-        Ok(())
-    }
-
-    /// Returns the pool of an instance's root disk, for use in a message.
-    async fn root_pool(&self, planned: &Move) -> String {
-        let (project, name) = id(planned);
-        let instance = self.client.instance(project, name).await;
-        instance.as_ref().ok().and_then(|i| i.value.root_pool()).unwrap_or("default").to_owned()
     }
 
     /// Makes one attempt at a move. The outer error aborts the run, because no move may start without the journal.

@@ -23,8 +23,9 @@ use crate::{
     },
     rebalance::{
         Event,
-        method::{MoveMethod, move_method, project_obstacle},
+        method::{MoveMethod, late_obstacle, move_method, project_obstacle},
     },
+    scriptlet::installed::Installed,
 };
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
@@ -169,8 +170,15 @@ impl<F: Fn(Event)> Mover<'_, F> {
         let is_there = copy.as_ref().is_some_and(|c| c.location == planned.to.0);
         let pools = self.client.storage_pools().await?;
         let shared = self.client.shared_pools(&pools).await?;
+        let scriptlet = Installed::fetch(self.client).await?;
         let method = match move_method(&instance, &pools, &self.client.networks(project).await?) {
             _ if instance.root_pool().is_some_and(|pool| shared.contains(pool)) => MoveMethod::SharedStorage,
+            // The server would check the copy as a new instance, and never check the move.
+            MoveMethod::CopyAndRefresh
+                if scriptlet.is_some_and(|s| s.can_be_asked() && s.tells_moves_apart()) =>
+            {
+                MoveMethod::Stopped("the placement scriptlet must check its move".into())
+            }
             MoveMethod::CopyAndRefresh => {
                 project_obstacle(&instance, &self.client.project(project).await?.value)
                     .map_or(MoveMethod::CopyAndRefresh, MoveMethod::Stopped)
@@ -253,19 +261,33 @@ impl<F: Fn(Event)> Mover<'_, F> {
     /// Refreshes the copy of a stopped instance, then gives it the instance's name and identity.
     async fn swap(&self, planned: &Move) -> Result<(), RetryReason> {
         let (project, name) = id(planned);
-        let exchanged = async {
+        let replaced = name_of_original(name);
+        let original = self.still_copyable(project, name).await?;
+        let copied = async {
             self.rewrite(project, name, |now| {
                 (!now.config.contains_key(IDENTITY)).then(|| with_hold(&now.config))
             })
             .await?;
-            let original = self.client.instance_full(project, name).await?;
-            self.copy(planned, &original, false).await?;
-            self.client.rename_instance(project, name, &format!("{ORIGINAL_PREFIX}{name}")).await?;
+            self.copy(planned, &original, false).await
+        };
+        self.run_request(&ends(planned), copied).await?;
+        // Read the settings before the rename, which changes some of them.
+        let original = self.still_copyable(project, name).await?;
+        self.run_request(&ends(planned), self.client.rename_instance(project, name, &replaced)).await?;
+        // Under its new name, the original gets no more snapshots that would be deleted with it.
+        self.still_copyable(project, &replaced).await?;
+        let exchanged = async {
             self.client.rename_instance(project, &format!("{COPY_PREFIX}{name}"), name).await?;
             let Tagged { value: copy, etag } = self.client.instance(project, name).await?;
             self.client.update_instance(project, name, &identity(&original, &copy), etag).await
         };
         self.run_request(&ends(planned), exchanged).await
+    }
+
+    /// Fetches an instance that is being copied. Fails if it has gained a snapshot or a backup since its move began.
+    async fn still_copyable(&self, project: &str, name: &str) -> Result<Instance, RetryReason> {
+        let instance = self.client.instance_full(project, name).await?;
+        late_obstacle(&instance).map_or(Ok(instance), |cause| Err(RetryReason::Refused(cause)))
     }
 
     /// Restores the original's name and settings after an interrupted swap, unless the copy has already run. Returns

@@ -20,12 +20,12 @@ use stead_placement::Policy;
 use stead_testkit::fake::{Fake, Fault};
 use tokio::sync::watch;
 
-enum Command {
+pub(super) enum Command {
     Evacuate { stop: bool },
     Restore,
 }
 
-async fn on_node1(fake: &Fake, dir: &Path, command: Command) -> Result<Report, EvacuationError> {
+pub(super) async fn on_node1(fake: &Fake, dir: &Path, command: Command) -> Result<Report, EvacuationError> {
     let (_keep, stopping) = watch::channel(false);
     let (client, policy, limits) = (fake.client(), Policy::default(), Limits::default());
     let request = request(&client, &policy, &limits, dir);

@@ -3,6 +3,7 @@
 
 mod evacuation;
 mod failover;
+mod site;
 
 use crate::rebalance::{CLUSTER, planned};
 use jiff::Zoned;

@@ -1,6 +1,11 @@
 //! `stead fleet rebalance`, and the rendering of its progress.
 
-use super::{directory, plan::PlanArgs, reasons_json, session::with_lock};
+use super::{
+    directory,
+    plan::PlanArgs,
+    reasons_json,
+    session::{parallel_moves, with_lock},
+};
 use crate::{
     cli::{App, Exit, Run},
     error::Result,
@@ -30,8 +35,8 @@ pub struct Rebalance {
     #[arg(long)]
     dry_run: bool,
     /// Maximum number of moves to run in parallel.
-    #[arg(long, alias = "at-once", value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..))]
-    parallel: u32,
+    #[arg(long, alias = "at-once", value_name = "N", default_value_t = 1)]
+    parallel: usize,
     /// Limit the average copy rate by delaying the start of moves.
     #[arg(long, value_name = "MIB_PER_S")]
     bandwidth: Option<NonZeroU64>,
@@ -57,6 +62,7 @@ impl Run for Rebalance {
 }
 
 async fn rebalance(app: &App, args: Rebalance) -> Result<Exit> {
+    let parallel = parallel_moves(app, args.parallel);
     let policy = args.plan.policy(app)?;
     let client = args.plan.target.client(app).await?;
     if args.dry_run {
@@ -68,7 +74,7 @@ async fn rebalance(app: &App, args: Rebalance) -> Result<Exit> {
     // Fail early if the cluster has no quorum, because later requests would hang.
     args.plan.target.with_quorum(app, client.members()).await?;
     let limits = Limits {
-        parallel: args.parallel as usize,
+        parallel,
         mib_per_s: args.bandwidth,
         stop_timeout: Duration::from_secs(args.stop_timeout.into()),
         ..Limits::default()
@@ -157,6 +163,11 @@ fn describe(event: Event) -> String {
             size_mib.unwrap_or(0)
         ),
         Event::Replanning => "replanning to avoid the members that rejected an instance".to_owned(),
+        Event::ScriptletBypassed => {
+            "warning: this server does not apply its placement scriptlet to Stead's moves; \
+             add the scriptlet's rules to the policy"
+                .to_owned()
+        }
         Event::Waiting(message) => message,
         Event::ServerUnavailable(reason) => format!("waiting for the server: {reason}"),
         Event::OutsideWindows { opens, waits } => {

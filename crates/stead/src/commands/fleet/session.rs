@@ -33,8 +33,8 @@ pub struct MoveArgs {
     #[command(flatten)]
     policy: PolicyFile,
     /// Maximum number of moves to run in parallel.
-    #[arg(long, alias = "at-once", value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..))]
-    parallel: u32,
+    #[arg(long, alias = "at-once", value_name = "N", default_value_t = 1)]
+    parallel: usize,
     /// Time allowed for an instance to shut down. An instance that takes longer is not moved.
     #[arg(long, value_name = "SECONDS", default_value_t = 60)]
     stop_timeout: u32,
@@ -56,7 +56,7 @@ pub struct Session {
 impl MoveArgs {
     pub async fn connect(&self, app: &App) -> Result<Session> {
         let limits = Limits {
-            parallel: self.parallel as usize,
+            parallel: parallel_moves(app, self.parallel),
             stop_timeout: Duration::from_secs(self.stop_timeout.into()),
             ..Limits::default()
         };
@@ -105,6 +105,14 @@ impl Session {
     ) -> Result<T> {
         with_lock(app, &self.client, operation, self.take_over, action).await
     }
+}
+
+/// Returns the number of concurrent moves for a value of `--parallel`.
+pub fn parallel_moves(app: &App, requested: usize) -> usize {
+    if requested == 0 {
+        app.output.print_err("warning: --parallel 0 has no effect; moving one instance at a time");
+    }
+    requested.max(1)
 }
 
 const LOCK_NOTICE_DELAY: Duration = Duration::from_secs(3);

@@ -12,6 +12,7 @@ pub mod host_upgrade;
 mod newest;
 mod recorded;
 pub mod safety;
+mod site;
 mod storage;
 mod stuck_member;
 pub mod sysctl;

@@ -1,6 +1,8 @@
 //! Installs and removes the placement scriptlet on a server, in the variant that the server supports.
 //!
-//! `stead_placement::scriptlet` generates the text.
+//! `stead_placement::scriptlet` generates the text, and `installed` queries a scriptlet that a site has written.
+
+pub(crate) mod installed;
 
 use crate::{
     observe,
