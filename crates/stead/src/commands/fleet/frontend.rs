@@ -29,7 +29,7 @@ pub struct Frontend {
     #[arg(long)]
     port: Option<u16>,
     /// For keepalived: the network interface of the hosts that share the address [default: eth0]
-    #[arg(long, value_name = "NAME", value_parser = interface)]
+    #[arg(long, value_name = "NAME")]
     interface: Option<String>,
     /// For keepalived: the VRRP router ID, which must be unique on the network [default: the last byte of the address]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u8).range(1..))]
@@ -42,23 +42,38 @@ enum Program {
     Haproxy,
 }
 
-/// Parses an interface name, rejecting characters that are special in keepalived's configuration.
-fn interface(name: &str) -> Result<String, &'static str> {
-    let is_valid = (1..=15).contains(&name.len())
-        && name.chars().all(|c| c.is_ascii_alphanumeric() || "._-+".contains(c));
-    is_valid.then(|| name.to_owned()).ok_or("expected 1 to 15 letters, digits, '.', '_', '-' or '+'")
+/// The longest name that Linux gives an interface.
+const MAX_INTERFACE_BYTES: usize = 15;
+
+/// Rejects a name that keepalived would not read as one word of plain text.
+fn check_interface(app: &App, name: &str) -> Result<()> {
+    if name.is_empty() || !name.chars().all(|c| c.is_alphanumeric() || "._-+:@=,%/".contains(c)) {
+        return Err(Error::bad_input(format!(
+            "invalid --interface {name:?}: expected letters, digits or any of ._-+:@=,%/"
+        )));
+    }
+    if name.len() > MAX_INTERFACE_BYTES {
+        app.output.print_err(format!(
+            "warning: --interface {name} is longer than {MAX_INTERFACE_BYTES} bytes, the limit for an interface name"
+        ));
+    }
+    Ok(())
 }
 
 impl Run for Frontend {
     fn run(self, app: &App) -> Result<Exit> {
-        match self.program {
-            Program::Keepalived if self.port.is_some() => {
-                return Err(Error::bad_input("--port applies only to haproxy"));
+        let is_keepalived = matches!(self.program, Program::Keepalived);
+        for (option, is_ignored, owner) in [
+            ("--port", is_keepalived && self.port.is_some(), "haproxy"),
+            ("--interface", !is_keepalived && self.interface.is_some(), "keepalived"),
+            ("--router-id", !is_keepalived && self.router_id.is_some(), "keepalived"),
+        ] {
+            if is_ignored {
+                app.output.print_err(format!("warning: {option} has no effect; it applies only to {owner}"));
             }
-            Program::Haproxy if self.interface.is_some() || self.router_id.is_some() => {
-                return Err(Error::bad_input("--interface and --router-id apply only to keepalived"));
-            }
-            _ => {}
+        }
+        if let Some(name) = self.interface.as_deref().filter(|_| is_keepalived) {
+            check_interface(app, name)?;
         }
         app.block_on(async {
             let client = self.target.any_client(app).await?;

@@ -7,10 +7,10 @@ use crate::{
 };
 use clap::Args;
 use stead_fleet::scriptlet;
+use stead_model::text::printable;
 
 /// Print or install a placement scriptlet, so that the server places new instances like `stead fleet place`.
 #[derive(Debug, Args)]
-#[command(group = clap::ArgGroup::new("change").args(["install", "remove"]))]
 pub struct Scriptlet {
     #[command(flatten)]
     target: Target,
@@ -20,15 +20,21 @@ pub struct Scriptlet {
     #[arg(long, conflicts_with = "remove")]
     install: bool,
     /// Remove the scriptlet from the server.
-    #[arg(long, conflicts_with = "policy")]
+    #[arg(long)]
     remove: bool,
     /// Replace or remove a scriptlet that Stead did not write.
-    #[arg(long, requires = "change")]
+    #[arg(long)]
     force: bool,
 }
 
 impl Run for Scriptlet {
     fn run(self, app: &App) -> Result<Exit> {
+        if self.remove && self.policy.policy.is_some() {
+            app.output.print_err("warning: --policy has no effect with --remove");
+        }
+        if self.force && !self.install && !self.remove {
+            app.output.print_err("warning: --force has no effect without --install or --remove");
+        }
         let policy = self.policy.read(app)?;
         app.block_on(async {
             let client = self.target.client(app).await?;
@@ -40,13 +46,15 @@ impl Run for Scriptlet {
                 return Ok(Exit::SUCCESS);
             }
             let text = scriptlet::generate(&client, &policy).await?;
-            app.output.print(match self.install {
-                true if scriptlet::install(&client, &text, self.force).await? => {
-                    "installed the scriptlet; the server now uses it to place new instances\n"
-                }
-                true => "the scriptlet is already installed\n",
-                false => &text,
-            })?;
+            if !self.install {
+                // The printed text must equal the installed one, so the command in its header is not completed.
+                app.output.print_raw(printable(&text))?;
+            } else if scriptlet::install(&client, &text, self.force).await? {
+                app.output
+                    .print("installed the scriptlet; the server now uses it to place new instances\n")?;
+            } else {
+                app.output.print("the scriptlet is already installed\n")?;
+            }
             Ok(Exit::SUCCESS)
         })
     }

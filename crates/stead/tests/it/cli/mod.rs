@@ -1,5 +1,6 @@
 //! In-process tests of the command line that need no cluster and no root: help, bad input, schemas and man pages.
 
+mod fleet;
 mod input;
 mod runtime;
 
