@@ -44,9 +44,10 @@ impl Events {
     pub fn step(&self, text: impl Into<String>) {
         self.send(Event::Step { text: text.into() });
     }
-    /// Reports a node's progress.
+    /// Reports a node's progress. Only the first line of `detail` is kept, because each node has one line of output.
     pub fn node(&self, node: &NodeName, phase: &'static str, detail: impl Into<String>) {
-        self.send(Event::Node { node: node.clone(), phase, detail: detail.into() });
+        let detail = detail.into().lines().next().unwrap_or_default().to_owned();
+        self.send(Event::Node { node: node.clone(), phase, detail });
     }
     pub fn warning(&self, text: impl Into<String>) {
         self.send(Event::Warning { text: text.into() });

@@ -135,6 +135,7 @@ pub(crate) fn status(node: &NodeName, engine: Option<(EngineState, Option<String
         timeline: vec![],
         services: vec![],
         disks: vec![],
+        damaged_disks: vec![],
         warnings: vec![],
         unmet: vec![],
         rescue: None,

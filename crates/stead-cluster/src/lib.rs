@@ -15,6 +15,7 @@ pub mod backup;
 mod blocking;
 mod cluster;
 pub mod create;
+mod damage;
 pub mod downloads;
 pub mod error;
 mod event;

@@ -4,15 +4,18 @@ use crate::{
     ClusterError, Host, Record,
     access::bare_metal,
     apply::{observe, observe::Agents},
-    metal,
+    damage, metal,
     plan::{health::serde_name, observed::ObservedNode, state_disk},
     state::identities,
 };
 use serde::Serialize;
 use std::{collections::BTreeMap, net::SocketAddr, time::Duration};
+use stead_machine::node::health;
 use stead_model::{
     ClusterName, EngineKind, NodeName,
-    agent::{ContainerFeatures, EngineState, InstanceStatus, NodePhase, NodeStatus, ServiceState},
+    agent::{
+        ContainerFeatures, EngineState, InstanceStatus, NodePhase, NodeStatus, ServiceState, ServiceStatus,
+    },
     cluster::{BackendChoice, Kubernetes, ResolvedNode},
 };
 use stead_network::HostNetworkSpec;
@@ -109,6 +112,26 @@ fn container_warnings(features: &ContainerFeatures) -> impl Iterator<Item = Stri
     })
 }
 
+/// Returns a warning for each failing service, except a component that the engine reports itself.
+fn service_warnings(cluster: &ClusterName, s: &NodeStatus) -> Vec<String> {
+    let reported = s.engine.as_ref().and_then(|engine| engine.crash_loop.as_ref());
+    let failing = s.services.iter().filter(|v| {
+        let is_up = matches!(v.state, ServiceState::Ready | ServiceState::Done | ServiceState::Stopped);
+        let is_failing =
+            s.phase == NodePhase::Degraded && !is_up || health::crash_loops(s).any(|x| x.name == v.name);
+        is_failing && reported.is_none_or(|found| found.component != v.name)
+    });
+    let node = &s.name;
+    let warning = |v: &ServiceStatus| {
+        let advice = match health::start_advice(v) {
+            Some(advice) => format!("{advice}, then run `stead up`"),
+            None => format!("`stead logs {cluster} {node} {}` shows its output", v.name),
+        };
+        Some(format!("{node}: service {}: {}; {advice}", v.name, v.last_exit.as_ref()?))
+    };
+    failing.filter_map(warning).collect()
+}
+
 /// Returns how many of a cluster's machines are running. Agents are contacted only on bare metal.
 pub async fn running_nodes(host: &Host, cluster: &ClusterName) -> Result<usize, ClusterError> {
     let layout = host.any_layout(cluster);
@@ -197,22 +220,17 @@ pub async fn status_with_agents(
         let absence = seen.and_then(|o| o.running.as_ref()?.absence.as_ref());
         warnings.extend(absence.map(|absence| format!("{}: {}", resolved.name, absence.reason)));
         let containers = agent.as_ref().and_then(|s| s.engine.as_ref()?.containers.clone());
+        let damaged = seen.map(|o| damage::of_node(&layout, &resolved.name, o)).unwrap_or_default();
+        warnings.extend(damaged.iter().map(damage::Damage::warning));
         if let Some(s) = &agent {
             warnings.extend(s.rescue.iter().map(|r| format!("{}: rescue: {r}", resolved.name)));
             let crash_loop = s.engine.as_ref().and_then(|engine| engine.crash_loop.as_ref());
-            let problems = s.unmet.iter().cloned().chain(crash_loop.map(ToString::to_string));
+            let others = s.unmet.iter().filter(|text| damaged.iter().all(|d| d.disk.to_string() != **text));
+            let problems = others.cloned().chain(crash_loop.map(ToString::to_string));
             for text in problems.chain(containers.iter().flat_map(container_warnings)) {
                 unmet.entry(text).or_default().push(resolved.name.to_string());
             }
-            if s.phase == NodePhase::Degraded {
-                let failing = s.services.iter().filter(|v| {
-                    !matches!(v.state, ServiceState::Ready | ServiceState::Done | ServiceState::Stopped)
-                        && crash_loop.is_none_or(|found| found.component != v.name)
-                });
-                warnings.extend(failing.filter_map(|v| {
-                    Some(format!("{}: service {}: {}", resolved.name, v.name, v.last_exit.as_ref()?))
-                }));
-            }
+            warnings.extend(service_warnings(cluster, s));
         }
         nodes.push(NodeLine {
             phase,

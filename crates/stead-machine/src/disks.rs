@@ -26,13 +26,13 @@ const DETACH_TIMEOUT: Duration = Duration::from_secs(1);
 const SUPERBLOCK: u64 = 1024;
 const EXT4_MAGIC: [u8; 2] = [0x53, 0xef];
 
-/// Creates a sparse disk file if it is missing. An existing file keeps its content and size.
+/// Creates a sparse disk file, or enlarges it to `size`. An existing file keeps its content, and never shrinks.
 pub fn ensure_file(path: &Path, size: Bytes) -> Result<(), PathError> {
     let create = || -> io::Result<()> {
         let file =
             File::options().read(true).write(true).create(true).truncate(false).mode(0o600).open(path)?;
-        // An empty file is either new or left over from an interrupted attempt to create it.
-        if file.metadata()?.is_file() && file.metadata()?.len() == 0 {
+        let metadata = file.metadata()?;
+        if metadata.is_file() && metadata.len() < size.0 {
             file.set_len(size.0)?;
         }
         Ok(())
@@ -146,7 +146,7 @@ pub fn loop_device_of(file: &Path) -> Option<PathBuf> {
     }
 }
 
-/// Creates a drive's file if it is missing and the drive has a size.
+/// Creates or enlarges a drive's file if the drive has a size.
 pub(crate) fn ensure(drive: &Drive) -> Result<(), PathError> {
     drive.size.map_or(Ok(()), |size| ensure_file(&drive.path, size))
 }
@@ -171,7 +171,10 @@ mod tests {
         ensure_file(&disk, Bytes::mib(1)).unwrap();
         assert_eq!(disk.metadata().unwrap().len(), 1 << 20);
         fs::write(&disk, "content").unwrap();
-        ensure_file(&disk, Bytes::mib(2)).unwrap();
+        ensure_file(&disk, Bytes(9)).unwrap();
+        assert_eq!(fs::read_to_string(&disk).unwrap(), "content\0\0");
+        fs::write(&disk, "content").unwrap();
+        ensure_file(&disk, Bytes(2)).unwrap();
         assert_eq!(fs::read_to_string(&disk).unwrap(), "content");
         ensure_filesystem(&disk, Bytes::mib(2), "x", [1; 16]).unwrap();
         assert_eq!(fs::read_to_string(&disk).unwrap(), "content");

@@ -355,7 +355,7 @@ pub struct Drive {
     pub serial: String,
     /// A regular file or a block device.
     pub path: PathBuf,
-    /// If set, the supervisor creates a missing file with this size. It never truncates or formats the file.
+    /// If set, the supervisor creates the file or enlarges it to this size. It never truncates or formats the file.
     #[serde(skip)]
     pub size: Option<Bytes>,
     /// Whether `path` is a block device.

@@ -193,7 +193,7 @@ pub struct MachineDisk {
     /// The serial number that the node sees.
     pub serial: String,
     pub path: PathBuf,
-    /// The size used when the file is created.
+    /// The minimum size. A smaller file is enlarged when the machine starts.
     pub size: Bytes,
 }
 

@@ -94,6 +94,9 @@ pub struct NodeStatus {
     pub services: Vec<ServiceStatus>,
     /// The outcome of each disk rule.
     pub disks: Vec<DiskStatus>,
+    /// The node's disks that need repair. Each is also listed in `unmet`.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub damaged_disks: Vec<DamagedDisk>,
     /// Warnings for the operator, such as state that will be lost on reboot.
     pub warnings: Vec<String>,
     /// Requirements from the cluster file or image that the node could not meet. Examples are a rejected sysctl, a
@@ -210,6 +213,39 @@ pub struct ServiceStatus {
     /// Describes the last exit, such as `exit 1`, `signal KILL` or `cannot start: …`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub last_exit: Option<String>,
+}
+
+/// The start of [`ServiceStatus::last_exit`] if the service's program could not be executed.
+pub const CANNOT_START: &str = "cannot start";
+
+/// A disk whose filesystem has failed.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DamagedDisk {
+    /// The disk's name in `/dev/disk/by-serial`.
+    pub serial: String,
+    /// The kernel's name for the filesystem type, such as `ext4`.
+    pub filesystem: String,
+    pub damage: DiskDamage,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum DiskDamage {
+    /// The filesystem was mounted for writing, and no longer accepts writes.
+    ReadOnly,
+    /// The filesystem has recorded errors, or cannot be mounted. Unknown kinds of damage are treated like this one.
+    #[serde(other)]
+    Errors,
+}
+
+impl std::fmt::Display for DamagedDisk {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        let Self { serial, filesystem, damage } = self;
+        match damage {
+            DiskDamage::ReadOnly => write!(f, "disk {serial} has become read-only"),
+            DiskDamage::Errors => write!(f, "disk {serial} has a damaged {filesystem} filesystem"),
+        }
+    }
 }
 
 /// The result of applying a disk rule.
@@ -594,6 +630,7 @@ mod tests {
             timeline: vec![],
             services: vec![service],
             disks: vec![],
+            damaged_disks: vec![],
             warnings: vec![],
             unmet: vec![],
             rescue: None,

@@ -8,7 +8,7 @@ use std::{
     time::{Duration, Instant},
 };
 use stead_model::{
-    agent::{DiskStatus, EventKind, NodePhase, NodeStatus, ServiceStatus, TimelineEvent},
+    agent::{DamagedDisk, DiskStatus, EventKind, NodePhase, NodeStatus, ServiceStatus, TimelineEvent},
     node::NodeSpec,
 };
 use tokio::sync::watch;
@@ -25,6 +25,13 @@ pub enum Stop {
     Shutdown(Duration),
     /// Reboot, giving services this long to stop.
     Reboot(Duration),
+}
+
+impl Stop {
+    pub fn timeout(self) -> Duration {
+        let (Self::Shutdown(timeout) | Self::Reboot(timeout)) = self;
+        timeout
+    }
 }
 
 /// Keeps [`Handle::halt_allowed`] pending until it is dropped.
@@ -56,6 +63,7 @@ struct State {
     timeline: VecDeque<TimelineEvent>,
     services: Vec<ServiceStatus>,
     disks: Vec<DiskStatus>,
+    damaged_disks: Vec<DamagedDisk>,
     warnings: Vec<String>,
     unmet: Vec<String>,
     rescue: Option<String>,
@@ -90,6 +98,7 @@ impl Handle {
                 timeline: VecDeque::new(),
                 services: Vec::new(),
                 disks: Vec::new(),
+                damaged_disks: Vec::new(),
                 warnings: Vec::new(),
                 unmet: Vec::new(),
                 rescue: None,
@@ -207,6 +216,16 @@ impl Handle {
     pub fn add_disk(&self, disk: DiskStatus) {
         self.state().disks.push(disk);
     }
+    /// Records that a disk needs repair, and warns about it.
+    pub fn add_damage(&self, disk: DamagedDisk) {
+        self.warn_unmet(disk.to_string());
+        self.state().damaged_disks.push(disk);
+    }
+    /// Undoes [`Self::add_damage`].
+    pub fn clear_damage(&self, disk: &DamagedDisk) {
+        self.clear_warning(&disk.to_string());
+        self.state().damaged_disks.retain(|known| known != disk);
+    }
     /// Requests that the node stop. Only the first request takes effect.
     pub fn request_stop(&self, stop: Stop) {
         self.0.stop.send_if_modified(|s| s.is_none() && s.replace(stop).is_none());
@@ -243,6 +262,7 @@ impl Handle {
             timeline: state.timeline.iter().cloned().collect(),
             services: state.services.clone(),
             disks: state.disks.clone(),
+            damaged_disks: state.damaged_disks.clone(),
             warnings: state.warnings.clone(),
             unmet: state.unmet.clone(),
             rescue: state.rescue.clone(),

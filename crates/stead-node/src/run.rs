@@ -36,8 +36,8 @@ use std::{
 use stead_agent::vsock::{Service, UNAVAILABLE};
 use stead_model::{
     EngineFacts, EngineKind, NodeSpec,
-    agent::{DiskOutcome, DiskStatus, EventKind, NodePhase},
-    node::{DATA_LABEL, SYSTEM_SPEC_PATH},
+    agent::{DamagedDisk, DiskDamage, DiskOutcome, DiskStatus, EventKind, NodePhase},
+    node::{DATA_LABEL, RootUpper, SYSTEM_SPEC_PATH},
     recipe::{DiskRule, Filesystem, SystemSpec},
 };
 use stead_os::{PathError, mountinfo};
@@ -113,6 +113,10 @@ fn new_handle(state: &BootState, reaper: Reaper) -> io::Result<Handle> {
     for warning in &state.warnings {
         handle.replay_warning(warning.clone());
     }
+    if let (true, RootUpper::Disk(serial)) = (state.is_root_damaged, &handle.spec().root) {
+        let filesystem = disks::probe::name(Filesystem::Ext4).to_owned();
+        handle.add_damage(DamagedDisk { serial: serial.clone(), filesystem, damage: DiskDamage::Errors });
+    }
     Ok(handle)
 }
 
@@ -187,6 +191,14 @@ async fn boot(state: &BootState, handle: &Handle) -> Booted {
     }
     lxcfs::start(&system, in_namespace, handle);
     let outcomes = disks::set_up(&system.disks, handle, in_namespace).await;
+    if !in_namespace || engine.is_some() || !disks::attached().is_empty() {
+        let mut resizer = disks::resize::Resizer::new(handle.clone(), in_namespace);
+        if !outcomes.is_empty() {
+            resizer.grow_all().await;
+        }
+        tokio::spawn(resizer.monitor());
+        tokio::spawn(disks::health::monitor(handle.clone()));
+    }
     netboot::store(state, handle).await;
     if let Some(reason) = facts.and_then(|facts| unusable_state(&system.disks, &outcomes, facts.directory)) {
         return Booted { failed: Some(reason), ..Booted::default() };
@@ -213,10 +225,6 @@ async fn boot(state: &BootState, handle: &Handle) -> Booted {
         tokio::spawn(ntp::monitor(handle.clone()));
     }
     let supervisor = Supervisor::start(system.services, handle, &tree);
-    if !in_namespace || engine.is_some() {
-        tokio::spawn(disks::health::monitor(handle.clone()));
-        tokio::spawn(disks::resize::monitor(handle.clone(), in_namespace));
-    }
     // On bare metal, a jump of the hardware clock means that NTP has corrected it, not that the machine was paused.
     if !in_namespace && state.metal.is_none() {
         tokio::spawn(clock::monitor(handle.clone()));

@@ -14,6 +14,7 @@ mod scan;
 use crate::{
     Cluster, ClusterError, Host, Layout, Record,
     blocking::blocking,
+    damage,
     error::{FileProblem, RequestError},
     state::lock::LockMode,
 };
@@ -63,6 +64,7 @@ pub async fn pack(handle: &Cluster, file: &Path) -> Result<u64, ClusterError> {
     if file.exists() {
         return Err(FileProblem::Exists.at(file).into());
     }
+    damage::check(handle).await?;
     let (store, images) = (host.store()?, contents::images(host, &record)?);
     let named = contents::existing_files(&record)?;
     let (layout, file) = (layout.clone(), file.to_owned());

@@ -1,4 +1,4 @@
-//! Reasons why a Kubernetes cluster whose machines are running does not work.
+//! Reasons why a cluster does not work although its machines can run.
 
 use stead_model::{
     ClusterName, Failure, FailureKind, NodeName,
@@ -13,6 +13,9 @@ pub enum Unhealthy {
     NotApplied { cluster: ClusterName, failures: Vec<ReconcileFailure> },
     #[error("node {node} is not ready for workloads: {reason}")]
     NotReady { cluster: ClusterName, node: NodeName, reason: String },
+    /// `advice` has the repair for each of the `problems`.
+    #[error("{}", .problems.join("\n"))]
+    Disks { problems: Vec<String>, advice: Vec<String> },
     /// `tail` has the last lines of the component's log.
     #[error("node {node}: the new {component} {reason}\n{tail}")]
     Replacement { node: NodeName, component: String, reason: String, tail: String },
@@ -28,6 +31,7 @@ impl Failure for Unhealthy {
                 "fix the cause, then run `stead up` again; `stead logs {cluster} {node} {}` shows the log",
                 crash_loop.component
             ),
+            Self::Disks { advice, .. } => advice.join("\n"),
             Self::Replacement { component, .. } => format!("fix {component}, then run `stead up` again"),
             Self::NotApplied { cluster, .. } => format!(
                 "cluster {cluster} is running, and everything else was applied; fix the cause, then run `stead up` again"

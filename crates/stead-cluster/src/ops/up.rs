@@ -7,6 +7,7 @@ use super::{
 use crate::{
     Cluster, ClusterError, Events, Host, Plan, Record,
     apply::{compat, execute, local::LocalCluster, member_steps::MemberSteps, observe::Agents, prepare},
+    damage,
     error::RequestError,
     lab,
     metal::MetalCluster,
@@ -74,7 +75,7 @@ pub async fn dry_run(cluster: &Cluster, request: UpRequest, events: &Events) -> 
 /// # Errors
 /// Reports the first failure of each node. Running nodes stay up, and running `up` again resumes the work.
 pub async fn up(cluster: &Cluster, request: UpRequest, events: &Events) -> Result<UpReport, ClusterError> {
-    converge(cluster, request, None, None, events).await
+    damage::report_around(cluster, events, Box::pin(converge(cluster, request, None, None, events))).await
 }
 
 /// Like [`up`], with the settings that the cluster last had.

@@ -6,7 +6,7 @@ use crate::{
     apply::{host_access, observe},
     archive::contents,
     blocking::blocking,
-    down,
+    damage, down,
     down::DownMode,
     error::SnapshotProblem,
     plan::observed::ObservedNode,
@@ -34,7 +34,8 @@ pub struct Captured {
 /// Stops a locked cluster and copies it to a new snapshot.
 ///
 /// # Errors
-/// Fails without changing anything if the name is taken, or if the cluster cannot be stopped and started without loss.
+/// Fails without changing anything if the name is taken, if a disk is damaged, or if the cluster cannot be stopped and
+/// started without loss.
 pub async fn capture(
     handle: &Cluster,
     name: &SnapshotName,
@@ -53,6 +54,7 @@ pub async fn capture(
     if let Some(problem) = problem(host, &record, name, &nodes) {
         return Err(refuse(name, problem));
     }
+    damage::check(handle).await?;
     let disks = nodes.iter().flat_map(|(name, node)| node.disk_files.iter().map(move |file| (name, file)));
     let sizes = disks.filter_map(|(name, file)| layout.node(name).join("disks").join(file).metadata().ok());
     copy::check_space(&layout.dir(), sizes.map(|disk| disk.blocks() * 512).sum())?;
@@ -75,6 +77,8 @@ pub async fn capture(
     let snapshot = async {
         if is_running {
             down::tear_down(handle, DownMode::UntilBoot, events).await?;
+            // The last writes may have failed.
+            damage::check(handle).await?;
         }
         events.step("copy the disks");
         // The copy outlives a cancelled future, so it holds the lock too.

@@ -1,7 +1,15 @@
 //! Interprets an agent's status report. Has no side effects.
 
 use serde::Serialize;
-use stead_model::agent::{EngineState, NodePhase, NodeStatus, ServiceState, ServiceStatus};
+use stead_model::{
+    agent::{CANNOT_START, EngineState, NodePhase, NodeStatus, ServiceState, ServiceStatus},
+    programs::kubernetes::{CONTROL_PLANE, NODE},
+};
+
+/// A service may be in a crash loop after this many restarts.
+const CRASH_LOOP_RESTARTS: u32 = 3;
+/// A service without a readiness check has left its crash loop once it has run for this long.
+const RECOVERED_MS: u64 = 5000;
 
 /// Returns the serialised name of an enum value, such as `online`.
 pub fn serde_name<T: Serialize>(value: &T) -> String {
@@ -38,15 +46,44 @@ pub fn serves(state: EngineState) -> bool {
     is_online(state) || state == EngineState::Serving
 }
 
+/// Returns the services that keep failing to start or keep exiting. The components of Kubernetes are left out, because
+/// the engine repairs some of their failures and reports the others itself.
+pub fn crash_loops(s: &NodeStatus) -> impl Iterator<Item = &ServiceStatus> {
+    let is_component = |name: &str| {
+        let others = ["etcd", "containerd", "crio"];
+        s.engine.as_ref().is_some_and(|engine| engine.kind.has_control_planes())
+            && CONTROL_PLANE.iter().chain(&NODE).chain(&others).any(|component| *component == name)
+    };
+    let is_down = |x: &ServiceStatus| match x.state {
+        ServiceState::Backoff => true,
+        ServiceState::Starting | ServiceState::Ready => !x.checked && s.uptime_ms < x.since_ms + RECOVERED_MS,
+        _ => false,
+    };
+    s.services
+        .iter()
+        .filter(move |x| x.restarts >= CRASH_LOOP_RESTARTS && is_down(x) && !is_component(&x.name))
+}
+
+/// Returns what to do about a service whose program cannot be executed.
+pub fn start_advice(service: &ServiceStatus) -> Option<&'static str> {
+    let cannot_start = service.last_exit.as_ref()?.starts_with(CANNOT_START);
+    cannot_start
+        .then_some("correct its `command`, or add the program to the image or an overlay with mode 0755")
+}
+
 /// Why a node is not healthy yet.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Diagnosis {
     /// The node failed to boot.
     Rescue(String),
+    /// One of the node's disks needs repair.
+    Damaged(String),
     /// The engine permanently rejected its configuration.
     Refused(String),
     /// A service failed permanently.
     Failed { service: String, reason: String },
+    /// A service keeps failing. `is_down` is false while its latest attempt is still running.
+    CrashLoop { service: String, reason: String, is_down: bool },
     /// The node is still starting. The string describes what it is waiting for.
     Pending(String),
 }
@@ -56,12 +93,23 @@ pub(super) fn diagnose(s: &NodeStatus) -> Diagnosis {
     if let Some(reason) = &s.rescue {
         return Diagnosis::Rescue(reason.clone());
     }
+    if let Some(disk) = s.damaged_disks.first().filter(|_| s.phase != NodePhase::Stopping) {
+        return Diagnosis::Damaged(disk.to_string());
+    }
+    let reason = |x: &ServiceStatus| {
+        let exit = x.last_exit.as_deref().unwrap_or("unknown reason");
+        start_advice(x).map_or_else(|| exit.to_owned(), |advice| format!("{exit}; {advice}"))
+    };
     if let Some(x) = s.services.iter().find(|x| x.state == ServiceState::Failed) {
-        let reason = x.last_exit.as_deref().unwrap_or("unknown reason").to_owned();
-        return Diagnosis::Failed { service: x.name.clone(), reason };
+        return Diagnosis::Failed { service: x.name.clone(), reason: reason(x) };
     }
     if let Some(e) = s.engine.as_ref().filter(|e| e.failed_permanently) {
         return Diagnosis::Refused(e.detail.clone().unwrap_or_else(|| "unknown reason".to_owned()));
+    }
+    if let Some(x) = crash_loops(s).next() {
+        // A service that the node can do without, such as lxcfs, does not make it degraded.
+        let is_down = x.state == ServiceState::Backoff && s.phase == NodePhase::Degraded;
+        return Diagnosis::CrashLoop { service: x.name.clone(), reason: reason(x), is_down };
     }
     let engine = s.engine.iter().map(|e| {
         let detail = e.detail.as_ref().map(|d| format!(" ({d})")).unwrap_or_default();
@@ -111,6 +159,7 @@ mod tests {
                 service("web", ServiceState::Waiting, None),
             ],
             disks: vec![],
+            damaged_disks: vec![],
             warnings: vec![],
             unmet: vec![],
             rescue: None,
@@ -141,6 +190,24 @@ mod tests {
         s.services.retain(|x| x.name == "ntp");
         s.engine = None;
         assert_eq!(diagnose(&s), Diagnosis::Pending(String::new()));
+    }
+
+    #[test]
+    fn a_crash_loop_lasts_until_the_service_stays_up() {
+        let mut s = NodeStatus { phase: NodePhase::Degraded, ..status() };
+        s.services[1].restarts = CRASH_LOOP_RESTARTS;
+        let expected =
+            |is_down| Diagnosis::CrashLoop { service: "incusd".into(), reason: "exit 1".into(), is_down };
+        assert_eq!(diagnose(&s), expected(true));
+        s.services[1].state = ServiceState::Ready;
+        assert_eq!(diagnose(&s), expected(false));
+        s.uptime_ms += RECOVERED_MS;
+        assert!(matches!(diagnose(&s), Diagnosis::Pending(_)));
+        s.services[1].state = ServiceState::Backoff;
+        s.services[1].name = "etcd".into();
+        assert_eq!(crash_loops(&s).count(), 1);
+        s.engine.as_mut().unwrap().kind = EngineKind::Kubernetes;
+        assert_eq!(crash_loops(&s).count(), 0, "the engine may still repair etcd");
     }
 
     #[test]

@@ -9,7 +9,10 @@ use std::{
 };
 use stead_agent::{Client, ClientError};
 use stead_files::state;
-use stead_model::{NodeName, agent::NodeStatus};
+use stead_model::{
+    NodeName,
+    agent::{CANNOT_START, NodeStatus},
+};
 use stead_os::poll::backoff;
 
 /// Poll interval for a starting node. It is kept short because a node starts in about a second.
@@ -21,6 +24,8 @@ const POLL_UNSUPERVISED: Duration = Duration::from_millis(500);
 /// How long an engine must keep rejecting its configuration for the same reason before the failure counts as permanent.
 /// A single rejection is not enough, because the cause may just have been fixed and the node retries every second.
 const REFUSED_FOR: Duration = Duration::from_secs(4);
+/// How long a service must stay in a crash loop. It may be waiting for a peer, or its cause may just have been fixed.
+const CRASHING_FOR: Duration = Duration::from_secs(8);
 /// How long a machine on a remote may be unavailable before Stead stops assuming that it is rebooting.
 const ABSENT_FOR: Duration = Duration::from_secs(30);
 /// Number of console and service log lines shown for a failed node.
@@ -61,7 +66,8 @@ impl WaitTarget<'_> {
     ///
     /// # Errors
     /// Returns [`WaitError::NotReady`] if the machine exits, the node enters rescue mode, its engine or a service fails
-    /// permanently, or the deadline passes. Returns [`WaitError::Agent`] on a protocol version mismatch.
+    /// permanently, a service keeps failing, a disk is damaged, or the deadline passes.
+    /// Returns [`WaitError::Agent`] on a protocol version mismatch.
     pub async fn until(
         self,
         agent: &Client,
@@ -74,6 +80,7 @@ impl WaitTarget<'_> {
         let mut last = None;
         let mut agent_seen = false;
         let mut refusals = Refusals::default();
+        let mut crashing_since = None;
         let mut present = Instant::now();
         loop {
             let pause = match agent.status().await {
@@ -85,7 +92,24 @@ impl WaitTarget<'_> {
                     if is_ready(&s) {
                         return Ok(s);
                     }
-                    match diagnose(&s) {
+                    let diagnosis = diagnose(&s);
+                    let is_crashing = matches!(diagnosis, Diagnosis::CrashLoop { .. });
+                    crashing_since = is_crashing.then(|| crashing_since.unwrap_or_else(Instant::now));
+                    match diagnosis {
+                        Diagnosis::Damaged(reason) => return Err(self.error_without_logs(reason)),
+                        Diagnosis::CrashLoop { service, reason, is_down } => {
+                            let reason = format!("service {service} keeps failing: {reason}");
+                            if is_down && crashing_since.is_some_and(|since| since.elapsed() > CRASHING_FOR) {
+                                // A program that never ran has no output.
+                                if reason.contains(CANNOT_START) {
+                                    return Err(self.error_without_logs(reason));
+                                }
+                                let log = agent_log(agent, &service).await;
+                                let tail = format!("--- last lines of {service}.log\n{log}\n");
+                                return Err(NotReady { node: self.name.clone(), reason, tail }.into());
+                            }
+                            last = Some(reason);
+                        }
                         Diagnosis::Rescue(reason) => {
                             return self.fail(format!("is in rescue mode: {reason}"), None, &[]);
                         }

@@ -77,6 +77,8 @@ pub struct BootState {
     pub spec: Option<NodeSpec>,
     /// The reason why the boot failed, if it did.
     pub rescue: Option<String>,
+    /// Whether the boot failed because the filesystem below the persistent root needs repair.
+    pub is_root_damaged: bool,
     pub timeline: Vec<TimelineEvent>,
     pub warnings: Vec<String>,
     /// `None` until the root is mounted.
@@ -111,6 +113,7 @@ impl BootState {
             boot_id: String::new(),
             spec: None,
             rescue: None,
+            is_root_damaged: false,
             timeline: Vec::new(),
             warnings: Vec::new(),
             upper: None,

@@ -81,7 +81,7 @@ fn a_failing_service_is_restarted_and_the_node_lives() {
         assert!(tries.contains(pause), "{tries}");
     }
     assert!(
-        node.console().contains("service absent exited: cannot start: No such file"),
+        node.console().contains("service absent exited: cannot start: /no/such/program was not found"),
         "{}",
         node.console()
     );

@@ -2,8 +2,8 @@
 
 use crate::{ClusterError, Events, Layout, Record, access::remote, apply::observe, plan::desired::Desired};
 use stead_files::state;
-use stead_machine::{NodeMachine, stored::MachineDisk};
-use stead_model::NodeSpec;
+use stead_machine::{NodeMachine, stored::MachineDisk, supervise};
+use stead_model::{Bytes, NodeSpec};
 
 /// Fails if a cluster has no record (`cluster.json`) but its nodes have disks. The record is written before any disk is
 /// created, so in that case the record has been lost.
@@ -53,4 +53,39 @@ pub(super) fn check_pools(
         }
     }
     Ok(())
+}
+
+/// Warns about each size that `up` will not apply. Disks grow when their node starts, and never shrink. A disk that is
+/// too large keeps its last size, so that its node is not restarted for nothing.
+pub(super) fn keep_larger(layout: &Layout, desired: &mut Desired, events: &Events) {
+    let cluster = layout.cluster();
+    for machine in desired.nodes.iter_mut().map(|node| &mut node.machine).filter(|m| !m.disks.is_empty()) {
+        let node = &machine.name;
+        let last = remote::machine(layout, node).map(|last| last.disks).unwrap_or_default();
+        for disk in &mut machine.disks {
+            let recorded = last.iter().find(|last| last.serial == disk.serial).map(|last| last.size);
+            let current = match machine.hosting {
+                Some(_) => recorded.filter(|_| disk.path.with_extension("volume").exists()),
+                None => disk.path.metadata().ok().map(|file| Bytes(file.len())),
+            };
+            let Some(current) = current else { continue };
+            let name = disk.path.file_stem().unwrap_or_default().to_string_lossy();
+            if disk.size < current {
+                events.warning(format!(
+                    "disk {name} of {node} keeps its size of {current}, because disks cannot shrink to {}",
+                    disk.size
+                ));
+                disk.size = recorded.map_or(disk.size, |recorded| recorded.min(current));
+            } else if disk.size > current
+                && recorded == Some(disk.size)
+                && supervise::observe(&machine.dir).is_some()
+            {
+                // An older release started the node without enlarging the disk.
+                events.warning(format!(
+                    "disk {name} of {node} still has {current}; `stead stop {cluster} {node}` and `stead up {cluster}` enlarge it to {}",
+                    disk.size
+                ));
+            }
+        }
+    }
 }

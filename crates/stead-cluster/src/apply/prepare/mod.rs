@@ -160,6 +160,7 @@ pub(crate) async fn prepare(
     disks::check_pools(&layout, &record, &desired, events)?;
     check_drivers(&desired).await?;
     kubernetes::check_ipvs(&desired).await?;
+    disks::keep_larger(&layout, &mut desired, events);
     state_disk::add(&mut desired);
     Ok(Prepared { layout, record, desired, pki, downloads, backend_reason: choice.reason })
 }

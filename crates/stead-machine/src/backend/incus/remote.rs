@@ -29,10 +29,10 @@ use stead_incus::{
         instances::{InstanceSource, NewInstance, StateAction},
         networks, storage,
     },
-    types::{Config, ImageAlias, Instance, Member, Network, Volume},
+    types::{Config, ImageAlias, Instance, Member, Network, Volume, VolumePut},
 };
 use stead_model::{
-    RemoteName,
+    Bytes, RemoteName,
     format::Plain,
     node::{NamespaceBoot, Neighbour},
 };
@@ -188,13 +188,11 @@ impl<'a> RemoteClient<'a> {
         };
         let member = member.as_deref();
         for (disk, volume) in spec.disks().zip(&names) {
-            if !volumes.iter().any(|existing| existing.name == *volume) {
-                let config = objects::volume(
-                    spec,
-                    self.hosting,
-                    &format!("{pool}/{volume}"),
-                    disk.size.unwrap_or_default(),
-                );
+            let size = disk.size.unwrap_or_default();
+            if let Some(existing) = volumes.iter().find(|existing| existing.name == *volume) {
+                self.grow_volume(&pool, existing, size).await?;
+            } else {
+                let config = objects::volume(spec, self.hosting, &format!("{pool}/{volume}"), size);
                 let create = storage::create_volume(&pool, PROJECT, volume, "filesystem", &config, member);
                 self.run(&create, format!("create volume {volume}")).await?;
             }
@@ -217,6 +215,23 @@ impl<'a> RemoteClient<'a> {
         self.push_spec(spec, &name, self.routers(spec, network, member).await?).await?;
         let started = self.client.set_instance_state(PROJECT, &name, StateAction::Start, TIMEOUT).await;
         started.map_err(self.request_error(format!("start instance {name}")))
+    }
+
+    /// Raises a volume's quota to `size`. A larger quota stays as it is.
+    async fn grow_volume(&self, pool: &str, volume: &Volume, size: Bytes) -> Result<()> {
+        let quota = volume.config.get("size").and_then(|quota| quota.parse::<Bytes>().ok());
+        if quota.is_none_or(|quota| quota >= size) {
+            return Ok(());
+        }
+        let what = format!("enlarge volume {}", volume.name);
+        let member = member_of(volume);
+        let current = self.client.volume(pool, PROJECT, "custom", &volume.name, member).await;
+        let current = current.map_err(self.request_error(what.clone()))?;
+        let mut put = VolumePut { config: current.value.config, description: current.value.description };
+        put.config.insert("size".to_owned(), size.0.to_string());
+        let update =
+            storage::update_volume(pool, PROJECT, "custom", &volume.name, member, &put, current.etag);
+        self.run(&update, what).await
     }
 
     async fn instance(&self, name: &str) -> Result<Option<Instance>> {

@@ -1,7 +1,9 @@
 //! The first boot stage: discovers the machine's drives, assembles the root filesystem and switches to it.
 
 use super::{
-    BootError, Device, Facts, SELF_PATH, apparmor, apply::apply, fork, metal, plan,
+    BootError, Device, Facts, SELF_PATH, apparmor,
+    apply::{StepError, apply},
+    fork, metal, plan,
     spec_archive::read_spec_tar,
 };
 use crate::{
@@ -242,6 +244,7 @@ fn enter_rescue(state: &mut BootState, directory: &Path, error: &BootError) {
     let reason = chain(error);
     print_console(format_args!("rescue: {reason}"));
     state.rescue = Some(reason);
+    state.is_root_damaged = matches!(error, BootError::Step(StepError::Disk(e)) if e.is_damage());
     let _ = fs::create_dir_all(directory);
     let facts = Facts {
         mode: state.mode,

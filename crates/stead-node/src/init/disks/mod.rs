@@ -12,7 +12,7 @@ use crate::{
     sys::{blocking::blocking, command::run, mounts::mount_filesystem, reaper::Reaper},
 };
 use probe::{Content, MARK_BYTES, name};
-use rustix::mount::mount_bind;
+use rustix::{io::Errno, mount::mount_bind};
 use std::{
     collections::BTreeSet,
     fs,
@@ -23,7 +23,7 @@ use std::{
     time::Duration,
 };
 use stead_model::{
-    agent::{DiskOutcome, DiskStatus, EventKind},
+    agent::{DamagedDisk, DiskDamage, DiskOutcome, DiskStatus, EventKind},
     cluster::DATA_SERIAL,
     node::{DATA_LABEL, VmBoot},
     recipe::{DiskMatch, DiskRule, Filesystem},
@@ -49,7 +49,7 @@ pub enum DiskError {
     },
     /// The device is neither blank nor the filesystem that the rule expects.
     #[error("{device} contains {content}, not {expected}; left unchanged")]
-    Occupied { device: PathBuf, content: String, expected: String },
+    Occupied { device: PathBuf, content: String, expected: String, is_damaged: bool },
     #[error("{device} contains {content}, which cannot be mounted on {target}; left unchanged")]
     Mount {
         device: PathBuf,
@@ -78,6 +78,27 @@ pub enum DiskError {
         #[source]
         source: io::Error,
     },
+}
+
+impl DiskError {
+    /// Returns whether the device has the expected filesystem, but that filesystem needs repair.
+    pub fn is_damage(&self) -> bool {
+        // ext4 and XFS report corruption as EUCLEAN or EBADMSG, and an invalid superblock as EINVAL.
+        let is_corrupt = |e| [Errno::UCLEAN, Errno::BADMSG, Errno::INVAL, Errno::IO].contains(&e);
+        match self {
+            Self::Occupied { is_damaged, .. } => *is_damaged,
+            Self::Mount { source, .. } => Errno::from_io_error(source).is_some_and(is_corrupt),
+            _ => false,
+        }
+    }
+}
+
+/// Returns the serials and devices of the node's own disks. A namespace node can also see the host's disks.
+pub fn attached() -> Vec<(String, PathBuf)> {
+    let links = fs::read_dir(BY_SERIAL).into_iter().flatten().flatten();
+    let disks = links
+        .filter_map(|link| Some((link.file_name().into_string().ok()?, link.path().canonicalize().ok()?)));
+    disks.filter(|(_, device)| device.starts_with("/dev")).collect()
 }
 
 /// Identifies the content of a device without modifying it.
@@ -192,6 +213,8 @@ fn occupied(device: &Path, content: &Content, filesystem: Filesystem, label: &st
         device: device.to_owned(),
         content: content.to_string(),
         expected: format!("{} labelled {label:?}", name(filesystem)),
+        is_damaged: *content
+            == Content::Filesystem { kind: filesystem, label: label.to_owned(), damaged: true },
     }
 }
 
@@ -204,6 +227,10 @@ pub fn prepare_root_disk(
     tools: &Path,
     warn: &mut dyn FnMut(String),
 ) -> Result<(), DiskError> {
+    let mut growth = resize::offline_commands(device, DATA_LABEL).into_iter();
+    if let Err(e) = growth.try_for_each(|program| program.root(tools).run().map(drop)) {
+        warn(format!("cannot grow the filesystem on the data disk: {}", crate::chain(&e)));
+    }
     let mut content = probe_device(device)?;
     if let Content::Blank | Content::Filesystem { .. } = content
         && !kernel_supports(name(Filesystem::Ext4))
@@ -316,11 +343,15 @@ pub async fn set_up(rules: &[DiskRule], handle: &Handle, in_namespace: bool) -> 
             },
             Some(device) => {
                 used.insert(device.clone());
+                resize::grow_unmounted(rule, &device, handle).await;
                 let (outcome, detail) = match set_up_one(rule, &device, handle.reaper()).await {
                     Ok(done) => done,
                     Err(e) => {
                         let reason = crate::chain(&e);
                         handle.warn_unmet(format!("disk {}: {reason}", rule.name));
+                        if e.is_damage() {
+                            handle.add_damage(damaged(rule, &device));
+                        }
                         (DiskOutcome::Refused, reason)
                     }
                 };
@@ -333,6 +364,18 @@ pub async fn set_up(rules: &[DiskRule], handle: &Handle, in_namespace: bool) -> 
         outcomes.push(status);
     }
     outcomes
+}
+
+fn damaged(rule: &DiskRule, device: &Path) -> DamagedDisk {
+    let serial = match &rule.matches {
+        DiskMatch::Serial(serial) => Some(serial.clone()),
+        _ => attached().into_iter().find(|(_, own)| own == device).map(|(serial, _)| serial),
+    };
+    DamagedDisk {
+        serial: serial.unwrap_or_else(|| rule.name.clone()),
+        filesystem: name(rule.filesystem).to_owned(),
+        damage: DiskDamage::Errors,
+    }
 }
 
 fn outcome_name(outcome: DiskOutcome) -> &'static str {

@@ -1,11 +1,14 @@
-//! Grows mounted filesystems when the host enlarges their disks at run time.
+//! Grows filesystems whose disks the host has enlarged, at boot and at run time.
 //!
-//! This applies to every filesystem mounted from an unpartitioned disk, including an engine's storage pool.
+//! This applies to every filesystem mounted from an unpartitioned disk, including an engine's storage pool. A filesystem
+//! is grown while it is mounted if possible, because the journal then protects the change.
 
+use super::{Decision, decide, probe_device};
 use crate::{
     handle::Handle,
     sys::{blocking::blocking, command::run, mounts},
 };
+use rustix::thread::{CapabilitySet, capabilities};
 use std::{
     collections::BTreeMap,
     fs,
@@ -13,13 +16,18 @@ use std::{
     io,
     os::unix::fs::FileExt,
     path::{Path, PathBuf},
-    time::Duration,
+    time::{Duration, Instant},
 };
-use stead_model::{Bytes, agent::EventKind};
-use stead_os::{Program, mountinfo::Mount};
+use stead_model::{
+    Bytes,
+    agent::EventKind,
+    recipe::{DiskRule, Filesystem},
+};
+use stead_os::{CommandError, Program, mountinfo::Mount};
 
 /// Resizing a disk is not latency-sensitive, so polling is infrequent.
 const POLL_INTERVAL: Duration = Duration::from_secs(10);
+const MIN_POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// Unused space below this size is ignored, because filesystems are created slightly smaller than their disk.
 const SLACK: u64 = 16 << 20;
 /// Timeout for a resize, which writes little but can be slow on a busy disk.
@@ -35,40 +43,95 @@ struct Growable {
     size: u64,
 }
 
-/// Polls forever and grows filesystems. A namespace node skips the host's disks, although they are visible to it.
-pub async fn monitor(handle: Handle, in_namespace: bool) {
-    // A disk is only checked again after its size changes.
-    let mut seen = BTreeMap::new();
-    loop {
+/// Grows mounted filesystems. A namespace node skips the host's disks, although they are visible to it.
+#[derive(Debug)]
+pub struct Resizer {
+    handle: Handle,
+    in_namespace: bool,
+    /// The last known size of each disk. A disk is only checked again after its size changes.
+    seen: BTreeMap<PathBuf, u64>,
+}
+
+impl Resizer {
+    pub fn new(handle: Handle, in_namespace: bool) -> Self {
+        Self { handle, in_namespace, seen: BTreeMap::new() }
+    }
+
+    pub async fn grow_all(&mut self) {
+        let in_namespace = self.in_namespace;
+        let mut seen = std::mem::take(&mut self.seen);
         let scan = blocking(move || {
             let mut mounts = mounts::current();
             if in_namespace {
-                let attached = attached_disks();
+                let attached = super::attached();
                 mounts.retain(|mount| {
-                    fs::canonicalize(&mount.source).is_ok_and(|disk| attached.contains(&disk))
+                    fs::canonicalize(&mount.source)
+                        .is_ok_and(|disk| attached.iter().any(|(_, own)| *own == disk))
                 });
             }
             let growable = find_growable(&mounts, Path::new("/sys/block"), &mut seen);
             (growable, seen)
         });
-        let (growable, sizes) = scan.await;
-        seen = sizes;
+        let growable;
+        (growable, self.seen) = scan.await;
         for Growable { mount, disk, size } in growable {
             let Some(program) = resize_command(&mount, &disk) else { continue };
             let what = format!("growing {} to {} to fill its disk", mount.at.display(), Bytes(size));
-            match run(&program, RESIZE_TIMEOUT, handle.reaper()).await {
-                Ok(()) => handle.event(EventKind::Disk, what),
-                Err(e) => handle.warn(format!("{what} failed: {}", crate::chain(&e))),
+            match run(&program, RESIZE_TIMEOUT, self.handle.reaper()).await {
+                Ok(()) => self.handle.event(EventKind::Disk, what),
+                Err(e) => self.handle.warn_unmet(format!("{what} failed: {}", crate::chain(&e))),
             }
         }
-        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+
+    /// Polls forever. It polls more often at first, because that is when an engine mounts its pools.
+    pub async fn monitor(mut self) {
+        let began = Instant::now();
+        loop {
+            tokio::time::sleep((began.elapsed() / 10).clamp(MIN_POLL_INTERVAL, POLL_INTERVAL)).await;
+            self.grow_all().await;
+        }
     }
 }
 
-/// Returns the disks attached to this node.
-fn attached_disks() -> Vec<PathBuf> {
-    let links = fs::read_dir("/dev/disk/by-serial").into_iter().flatten().flatten();
-    links.filter_map(|link| fs::canonicalize(link.path()).ok()).collect()
+/// Returns the commands that grow an unmounted ext4 filesystem to fill its device. There are none unless the filesystem
+/// has this label, has no recorded errors, and is smaller than the device.
+pub fn offline_commands(device: &Path, label: &str) -> Vec<Program> {
+    let is_smaller = || {
+        let fs_size = filesystem_size(&File::open(device).ok()?, "ext4").ok()??;
+        Some(fs_size.saturating_add(SLACK) <= super::size_of(device).ok()?)
+    };
+    let is_intact = |content| decide(&content, Filesystem::Ext4, label) == Decision::Use;
+    if !probe_device(device).is_ok_and(is_intact) || is_smaller() != Some(true) {
+        return Vec::new();
+    }
+    let program = |name: &str| Program::new(name).package("e2fsprogs").timeout(RESIZE_TIMEOUT);
+    // resize2fs requires a check first. e2fsck exits with 1 if it has made a safe correction.
+    vec![program("e2fsck").args(["-f", "-p"]).arg(device).accept(1), program("resize2fs").arg(device)]
+}
+
+/// Grows a rule's ext4 filesystem before it is mounted, if the node lacks the capability to grow it afterwards.
+pub async fn grow_unmounted(rule: &DiskRule, device: &Path, handle: &Handle) {
+    let can_grow_online =
+        capabilities(None).is_ok_and(|sets| sets.effective.contains(CapabilitySet::SYS_RESOURCE));
+    if can_grow_online || rule.filesystem != Filesystem::Ext4 {
+        return;
+    }
+    let path = device.to_owned();
+    let label = rule.label.clone();
+    for program in blocking(move || offline_commands(&path, &label)).await {
+        match run(&program, RESIZE_TIMEOUT, handle.reaper()).await {
+            Ok(()) => {}
+            Err(CommandError::Failed { status, .. }) if program.name() == "e2fsck" && status == "exit 1" => {}
+            Err(e) => {
+                return handle.warn_unmet(format!(
+                    "cannot grow the filesystem on disk {}: {}",
+                    rule.name,
+                    crate::chain(&e)
+                ));
+            }
+        }
+    }
 }
 
 /// Returns the growable filesystems on disks whose size differs from the one in `seen`, and updates `seen`.

@@ -33,7 +33,7 @@ use std::{
     time::{Duration, Instant},
 };
 use stead_model::{
-    agent::{EventKind, NodePhase, ServiceState, ServiceStatus},
+    agent::{CANNOT_START, EventKind, NodePhase, ServiceState, ServiceStatus},
     recipe::{Onboot, Restart, Service},
 };
 use stead_os::cgroup::CgroupHandles;
@@ -43,8 +43,9 @@ use tokio::sync::{broadcast, watch};
 const INITIAL_BACKOFF: Duration = Duration::from_millis(100);
 /// Maximum restart delay.
 const MAX_BACKOFF: Duration = Duration::from_secs(30);
-/// Maximum restart delay of an engine's components. It is short, so that `stead up` soon sees whether one still crashes.
-const MAX_COMPONENT_BACKOFF: Duration = Duration::from_secs(5);
+/// Maximum restart delay of an engine's components, and of a program that cannot start. It is short, so that `stead up`
+/// soon sees whether the cause has been fixed.
+const MAX_SHORT_BACKOFF: Duration = Duration::from_secs(5);
 /// Number of exits that a slow subscriber can fall behind.
 const EXIT_QUEUE: usize = 32;
 /// A run of at least this length resets the restart delay.
@@ -120,6 +121,19 @@ fn redirect_to_log(command: &mut Command, log: &Log) -> io::Result<()> {
     Ok(())
 }
 
+/// Explains why a program could not be started.
+fn start_failure(program: &str, error: &io::Error) -> String {
+    let reason = match error.kind() {
+        io::ErrorKind::NotFound if stead_os::command::find(program).is_some() => {
+            format!("the interpreter of {program} was not found")
+        }
+        io::ErrorKind::NotFound => format!("{program} was not found"),
+        io::ErrorKind::PermissionDenied => format!("{program} is not executable"),
+        _ => format!("{program}: {error}"),
+    };
+    format!("{CANNOT_START}: {reason}")
+}
+
 /// Runs the onboot commands in order. A failure is recorded as a warning and does not stop the rest.
 pub async fn run_onboot(steps: &[Onboot], handle: &Handle, tree: &Tree) {
     for step in steps {
@@ -141,7 +155,7 @@ pub async fn run_onboot(steps: &[Onboot], handle: &Handle, tree: &Tree) {
                         None => Err(format!("timed out after {} s", timeout.as_secs())),
                     }
                 }
-                Err(e) => Err(format!("cannot start: {e}")),
+                Err(e) => Err(start_failure(step.command.first().map_or("", String::as_str), &e)),
             };
         match outcome {
             Ok(()) => handle.event(EventKind::OnbootDone, format!("onboot {} done", step.name)),
@@ -185,6 +199,13 @@ struct Shared {
     states: Mutex<HashMap<String, (ServiceState, u32)>>,
     entries: Mutex<Entries>,
     exits: broadcast::Sender<ServiceExit>,
+    stop_delays: watch::Sender<()>,
+}
+
+/// Keeps [`Supervisor::stop`] from stopping any service until it is dropped.
+#[derive(Debug)]
+pub struct StopDelay {
+    _receiver: watch::Receiver<()>,
 }
 
 /// The services that have a running task.
@@ -213,6 +234,7 @@ impl Supervisor {
             states: Mutex::default(),
             entries: Mutex::default(),
             exits: broadcast::Sender::new(EXIT_QUEUE),
+            stop_delays: watch::Sender::new(()),
         }));
         supervisor.spawn(services, false);
         supervisor.0.update_phase();
@@ -270,13 +292,16 @@ impl Supervisor {
         }
     }
 
+    /// Keeps the services running during a shutdown, for an engine that needs them to stop its workloads.
+    pub fn delay_stop(&self) -> StopDelay {
+        StopDelay { _receiver: self.0.stop_delays.subscribe() }
+    }
+
     /// Stops all services in reverse dependency order and waits for them. Any still running at `deadline` are killed.
     pub async fn stop(&self, deadline: Instant) {
-        let progress = {
-            let mut entries = self.0.entries();
-            entries.stopping = Some(deadline);
-            entries.stop(deadline, |_| true)
-        };
+        self.0.entries().stopping = Some(deadline);
+        let _ = tokio::time::timeout_at(deadline.into(), self.0.stop_delays.closed()).await;
+        let progress = self.0.entries().stop(deadline, |_| true);
         all_stopped(progress, deadline).await;
     }
 
@@ -406,8 +431,10 @@ impl Task {
                 return self.shut_down(None, Group::default(), deadline).await;
             }
             let mut wait = next_backoff(backoff, start.elapsed());
+            if self.is_component || exit.is_none() {
+                wait = wait.min(MAX_SHORT_BACKOFF);
+            }
             if self.is_component {
-                wait = wait.min(MAX_COMPONENT_BACKOFF);
                 let (name, ended_ms) = (self.service.name.clone(), self.shared.handle.uptime_ms());
                 let _ = self.shared.exits.send(ServiceExit {
                     name,
@@ -468,8 +495,8 @@ impl Task {
         let (mut running, group) = match self.spawn() {
             Ok(started) => started,
             Err(e) => {
-                let reason = format!("cannot start: {e}");
-                self.log.line(format!("stead-node: {}: {reason}", self.service.command[0]).as_bytes());
+                let reason = start_failure(&self.service.command[0], &e);
+                self.log.line(format!("stead-node: {reason}").as_bytes());
                 return RunOutcome::Exited(None, reason);
             }
         };

@@ -43,6 +43,21 @@ fn phases() {
 }
 
 #[test]
+fn a_failed_start_names_the_program_and_the_cause() {
+    use std::os::unix::fs::PermissionsExt as _;
+    let dir = tempfile::tempdir().unwrap();
+    let path = dir.path().join("web");
+    let program = path.to_str().unwrap();
+    let failure = || start_failure(program, &Command::new(program).status().unwrap_err());
+    assert_eq!(failure(), format!("cannot start: {program} was not found"));
+    std::fs::write(&path, "#!/no/such/shell\n").unwrap();
+    assert_eq!(failure(), format!("cannot start: {program} is not executable"));
+    std::fs::set_permissions(&path, std::fs::Permissions::from_mode(0o755)).unwrap();
+    let reason = start_failure(program, &io::ErrorKind::NotFound.into());
+    assert_eq!(reason, format!("cannot start: the interpreter of {program} was not found"));
+}
+
+#[test]
 fn signals_by_name() {
     assert_eq!(parse_signal("PWR"), Some(Signal::POWER));
     assert_eq!(parse_signal("SIGTERM"), Some(Signal::TERM));

@@ -268,6 +268,7 @@ fn disks_outlive_a_reboot_and_down_with_keep_disks() {
     assert_eq!(w.status("t-disk")["nodes"][0]["phase"], "stopped");
     w.ok(&["up", &file]);
     assert_eq!(w.exec("t-disk", "node1", &["cat", "/root/file"]), "kept\n");
+    super::disks::grow_and_repair(&w, text);
     w.down("t-disk");
 }
 
@@ -304,6 +305,30 @@ fn failing_service_is_reported_and_the_node_keeps_running() {
     assert!(unknown.code == 2 && unknown.stderr.contains("nosuch"), "{}", unknown.stderr);
     drop(up);
     w.down("t-fail");
+}
+
+#[stead_test(host, long)]
+fn a_service_that_cannot_run_ends_up_with_its_cause() {
+    let w = World::new(&["base"]);
+    let up = |command: &str| {
+        let more = format!("services: [{{name: web, command: {command}}}]\n");
+        w.stead(&["up", &w.file("t-typo", &yaml("t-typo", 1, &more))])
+    };
+    for (command, cause, output) in [
+        ("[/usr/sbin/ngnix]", "cannot start: /usr/sbin/ngnix was not found", "correct its `command`"),
+        ("[/etc/passwd]", "cannot start: /etc/passwd is not executable", "mode 0755"),
+        ("[sh, -c, 'echo no settings; exit 3']", "exit 3", "no settings"),
+    ] {
+        let failed = up(command);
+        assert!(
+            failed.code == 1 && failed.stderr.contains(&format!("service web keeps failing: {cause}")),
+            "{failed:?}"
+        );
+        assert!(failed.stderr.contains(output) && !failed.stderr.contains("\\n"), "{failed:?}");
+        assert!(w.ok(&["status", "t-typo"]).contains(&format!("service web: {cause}")));
+    }
+    assert_eq!(up("[sleep, infinity]").code, 0);
+    w.down("t-typo");
 }
 
 /// A cluster's files are deleted while it is running.

@@ -1,0 +1,199 @@
+//! Finds a cluster's damaged disks, and explains how to repair them. It repairs nothing.
+//!
+//! A running node reports its own disks. The disk files are read as well, which covers stopped nodes and older images.
+
+mod ext4;
+
+use crate::{
+    Cluster, ClusterError, Events, Layout,
+    access::remote,
+    apply::observe::{self, Agents},
+    error::Unhealthy,
+    metal,
+    plan::{observed::ObservedNode, state_disk},
+};
+use futures_util::future::join_all;
+use std::{future::pending, path::PathBuf, time::Duration};
+use stead_model::{
+    ClusterName, Failure as _, NodeName,
+    agent::{DamagedDisk, DiskDamage},
+    cluster::DATA_SERIAL,
+};
+
+/// A node that does not respond in this time is judged by its disk files alone.
+const AGENT_TIMEOUT: Duration = Duration::from_secs(3);
+const WARN_AFTER: Duration = Duration::from_secs(3);
+
+/// A damaged disk of a node.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct Damage {
+    cluster: ClusterName,
+    node: NodeName,
+    is_running: bool,
+    pub(crate) disk: DamagedDisk,
+    /// `None` if the disk is not a file on this host.
+    file: Option<PathBuf>,
+}
+
+impl Damage {
+    /// Describes the damage, using the disk's name in the cluster file. The serial of a data disk is always `data`.
+    fn problem(&self) -> String {
+        let file = self.file.as_ref().filter(|file| !file.ends_with(state_disk::FILE));
+        let name = file.and_then(|file| file.file_stem()?.to_str()).unwrap_or(&self.disk.serial);
+        DamagedDisk { serial: name.to_owned(), ..self.disk.clone() }.to_string()
+    }
+
+    pub(crate) fn warning(&self) -> String {
+        format!("{}: {}; {}", self.node, self.problem(), self.advice())
+    }
+
+    fn advice(&self) -> String {
+        let Self { cluster, node, disk, .. } = self;
+        let repair = match disk.filesystem.as_str() {
+            "ext4" => Some("e2fsck -fy"),
+            // The others recover from a failed write when they are mounted again.
+            _ if disk.damage == DiskDamage::ReadOnly => None,
+            "xfs" => Some("xfs_repair"),
+            _ => None,
+        };
+        let Some(file) = &self.file else {
+            let reboot = format!("run `stead reboot {cluster} {node}`");
+            let device = format!("/dev/disk/by-serial/{}", disk.serial);
+            return repair.map_or(reboot.clone(), |repair| {
+                format!(
+                    "{reboot}. If the disk is then refused, run `stead exec {cluster} {node} -- {repair} {device}`, \
+                     which may discard damaged files, and reboot again"
+                )
+            });
+        };
+        let file = file.to_string_lossy();
+        let file = shlex::try_quote(&file).unwrap_or_default();
+        let stop = self.is_running.then(|| format!("`stead stop {cluster} {node}`"));
+        let commands = stop.into_iter().chain(repair.map(|repair| format!("`{repair} {file}`")));
+        let commands: Vec<String> = commands.chain([format!("`stead up {cluster}`")]).collect();
+        let caution = repair
+            .map_or("", |_| ". The repair may discard damaged files, so copy the disk first if they matter");
+        format!("free some space if the host's disk is full, then run {}{caution}", commands.join(", then "))
+    }
+}
+
+/// Returns a node's damaged disks.
+pub(crate) fn of_node(layout: &Layout, name: &NodeName, node: &ObservedNode) -> Vec<Damage> {
+    let serial = |file: &str| {
+        let mut attached = node.machine.iter().flat_map(|machine| &machine.disks);
+        match attached.find(|disk| disk.path.ends_with(file)) {
+            Some(disk) => Some(disk.serial.clone()),
+            // The file of a disk that was removed from the cluster file is not in use.
+            None if node.machine.is_some() => None,
+            None if file == state_disk::FILE => Some(DATA_SERIAL.to_owned()),
+            None => file.strip_suffix(".raw").map(str::to_owned),
+        }
+    };
+    let dir = layout.node(name).join("disks");
+    let files: Vec<(String, PathBuf)> =
+        node.disk_files.iter().filter_map(|file| Some((serial(file)?, dir.join(file)))).collect();
+    let is_running = node.running.is_some();
+    let mut disks = node.status.as_ref().map(|status| status.damaged_disks.clone()).unwrap_or_default();
+    for (serial, file) in &files {
+        if disks.iter().all(|disk| disk.serial != *serial) && ext4::is_damaged(file, is_running) {
+            disks.push(DamagedDisk {
+                serial: serial.clone(),
+                filesystem: "ext4".into(),
+                damage: DiskDamage::Errors,
+            });
+        }
+    }
+    let damage = |disk: DamagedDisk| Damage {
+        cluster: layout.cluster().clone(),
+        node: name.clone(),
+        is_running,
+        file: files.iter().find(|(serial, _)| *serial == disk.serial).map(|(_, file)| file.clone()),
+        disk,
+    };
+    disks.into_iter().map(damage).collect()
+}
+
+async fn observe_local(layout: &Layout, name: NodeName) -> (NodeName, ObservedNode) {
+    let mut node = ObservedNode::from_files(layout, &name);
+    if let Some(agent) = remote::running_agent(layout, &name) {
+        node.status = tokio::time::timeout(AGENT_TIMEOUT, agent.status()).await.ok().and_then(Result::ok);
+    }
+    (name, node)
+}
+
+async fn find(cluster: &Cluster) -> Result<Vec<Damage>, ClusterError> {
+    let layout = &cluster.layout;
+    let nodes: Vec<(NodeName, ObservedNode)> = if cluster.is_bare_metal {
+        metal::nodes::observe(layout, Agents::new()).await?.0.nodes.into_iter().collect()
+    } else {
+        let mut names = layout.existing_nodes()?;
+        names.retain(|name| !observe::disk_files(layout, name).is_empty());
+        join_all(names.into_iter().map(|name| observe_local(layout, name))).await
+    };
+    Ok(nodes.iter().flat_map(|(name, node)| of_node(layout, name, node)).collect())
+}
+
+fn refuse(found: &[Damage]) -> Result<(), ClusterError> {
+    if found.is_empty() {
+        return Ok(());
+    }
+    let problems = found.iter().map(|damage| format!("node {}: {}", damage.node, damage.problem())).collect();
+    Err(Unhealthy::Disks { problems, advice: found.iter().map(Damage::advice).collect() }.into())
+}
+
+/// Fails if any disk of the cluster is damaged.
+pub(crate) async fn check(cluster: &Cluster) -> Result<(), ClusterError> {
+    refuse(&find(cluster).await?)
+}
+
+/// Runs `work`, which brings the cluster up, and then fails if a disk is damaged. Damage explains a node's other
+/// failures, and a plan that has nothing to do does not notice it.
+pub(crate) async fn report_around<T>(
+    cluster: &Cluster,
+    events: &Events,
+    work: impl Future<Output = Result<T, ClusterError>>,
+) -> Result<T, ClusterError> {
+    // The work may take minutes if healthy nodes wait for the damaged one.
+    let warn = async {
+        tokio::time::sleep(WARN_AFTER).await;
+        find(cluster).await.unwrap_or_default().iter().for_each(|damage| events.warning(damage.warning()));
+        pending().await
+    };
+    let result = tokio::select! {
+        result = work => result,
+        never = warn => never,
+    };
+    if !result.as_ref().is_err_and(ClusterError::is_bad_input) {
+        refuse(&find(cluster).await.unwrap_or_default())?;
+    }
+    result
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::fixtures::{name, status};
+
+    #[test]
+    fn the_advice_names_the_file_or_the_device() {
+        let layout = Layout::new("/my state".as_ref(), &"demo".parse().unwrap());
+        let advice = |filesystem: &str, disk_files: Vec<String>| {
+            let disk = DamagedDisk {
+                serial: "data".into(),
+                filesystem: filesystem.into(),
+                damage: DiskDamage::ReadOnly,
+            };
+            let mut status = status(&name("node1"), None);
+            status.damaged_disks.push(disk);
+            let node = ObservedNode { status: Some(status), disk_files, ..ObservedNode::default() };
+            of_node(&layout, &name("node1"), &node).remove(0).advice()
+        };
+        let file =
+            "`e2fsck -fy '/my state/clusters/demo/nodes/node1/disks/state.auto.raw'`, then `stead up demo`";
+        assert!(advice("ext4", vec![state_disk::FILE.into()]).contains(file));
+        assert!(
+            advice("ext4", vec![]).contains("stead exec demo node1 -- e2fsck -fy /dev/disk/by-serial/data")
+        );
+        assert_eq!(advice("btrfs", vec![]), "run `stead reboot demo node1`");
+    }
+}
