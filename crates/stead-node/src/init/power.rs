@@ -16,22 +16,27 @@ use std::{
     path::Path,
     time::{Duration, Instant},
 };
-use stead_model::agent::EventKind;
+use stead_model::{EngineFacts, agent::EventKind};
 use stead_os::poll::poll_until_blocking;
 use tokio::signal::unix::{SignalKind, signal};
 
 /// The default time for services to stop after a signal or a power button press. It is shorter than the timeout after
 /// which the machine's supervisor kills the node, which leaves time to unmount the disks.
 const DEFAULT_TIMEOUT_S: u32 = 25;
+/// The default on a Kubernetes node, which must cover the default grace period of a pod.
+const KUBERNETES_TIMEOUT_S: u32 = EngineFacts::KUBERNETES.stop_seconds - 5;
 /// Grace period after SIGTERM for processes that belong to no service.
 const STRAGGLER_GRACE: Duration = Duration::from_millis(500);
-/// Grace period for pod processes that handle SIGTERM, such as a database.
+/// Grace period for pod processes that handle SIGTERM, if the container runtime was unable to stop them.
 const POD_GRACE: Duration = Duration::from_secs(10);
 /// How long the final remount may take. The data has been synced before it.
 const REMOUNT_TIMEOUT: Duration = Duration::from_secs(5);
 
 fn timeout(handle: &Handle) -> Duration {
-    Duration::from_secs(handle.spec().shutdown_timeout_s.unwrap_or(DEFAULT_TIMEOUT_S).into())
+    let spec = handle.spec();
+    let runs_pods = spec.engine.as_ref().is_some_and(|engine| engine.kubernetes.is_some());
+    let default = if runs_pods { KUBERNETES_TIMEOUT_S } else { DEFAULT_TIMEOUT_S };
+    Duration::from_secs(spec.shutdown_timeout_s.unwrap_or(default).into())
 }
 
 /// Turns signals into stop requests. SIGTERM and SIGPWR power off. SIGINT, which the kernel sends for Ctrl-Alt-Del,

@@ -38,6 +38,7 @@ impl Member {
     /// Bootstraps and monitors the node until it stops.
     pub(super) async fn run(self: Arc<Self>, services: Supervisor) {
         let exits = services.component_exits();
+        let _delay = services.delay_stop();
         let _ = self.services.set(services);
         self.prepare_node().await;
         let work = async {
@@ -76,7 +77,11 @@ impl Member {
         };
         tokio::select! {
             _ = async { tokio::join!(work, self.watch_services(exits), self.watch_unsupervised()) } => {}
-            _ = self.handle.stop_requested() => self.hand_over().await,
+            stop = self.handle.stop_requested() => {
+                let me = Arc::clone(&self);
+                tokio::spawn(async move { me.hand_over().await });
+                self.terminate_pods(stop.timeout()).await;
+            }
         }
     }
 
@@ -334,6 +339,8 @@ impl Member {
         let _ = self.imported.subscribe().wait_for(|done| *done).await;
         self.add_services(context.proxy().into_iter().collect());
         self.start_node_controllers();
+        let me = Arc::clone(self);
+        self.spawn_task(async move { me.track_pods().await });
         if self.spec.control_plane {
             let me = Arc::clone(self);
             self.spawn_task(async move { me.label_node().await });

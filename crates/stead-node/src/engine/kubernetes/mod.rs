@@ -9,7 +9,8 @@
 //! [`bootstrap`] sequences these steps, and [`controllers`] runs the background tasks of a member.
 //! [`reconcile`] applies add-ons and manifests, and [`crash_loop`] and [`readiness`] report what does not work. [`components`]
 //! defines arguments and configuration, and [`pki`] and [`credentials`] the certificates. A node that was interrupted
-//! while forming or joining starts over; an established member resumes its role.
+//! while forming or joining starts over; an established member resumes its role. [`termination`] stops the pods before
+//! the node shuts down.
 
 mod access;
 mod api_balancer;
@@ -20,6 +21,7 @@ mod components;
 mod controllers;
 mod crash_loop;
 mod credentials;
+mod cri;
 mod csr;
 mod dns_port;
 mod drain;
@@ -48,6 +50,7 @@ mod requests;
 mod resources;
 mod runtime;
 mod standalone;
+mod termination;
 mod unknown_settings;
 mod warnings;
 
@@ -60,6 +63,7 @@ use error::api as failed;
 use membership::{Membership, MembershipFile};
 pub use standalone::serve as serve_standalone;
 use std::{
+    collections::BTreeMap,
     net::{Ipv4Addr, SocketAddr},
     path::PathBuf,
     sync::{Arc, Mutex, OnceLock, PoisonError},
@@ -137,6 +141,8 @@ struct Member {
     /// The error with which bootstrap keeps failing, and the uptime in milliseconds until which it is reported.
     refusal: Arc<Mutex<Option<(String, u64)>>>,
     reconciler: Arc<reconcile::Reconciler>,
+    /// The order in which this node's pods terminate, as last read from the API server.
+    pod_orders: watch::Sender<BTreeMap<termination::PodName, termination::Order>>,
 }
 
 fn local_api_server() -> SocketAddr {
@@ -195,6 +201,7 @@ impl Kubernetes {
             tasks: Arc::default(),
             crashes: Arc::default(),
             refusal: Arc::default(),
+            pod_orders: watch::Sender::default(),
         })))
     }
 }

@@ -218,6 +218,7 @@ pub async fn serve(handle: Handle, services: Supervisor) {
     };
     let name = handle.spec().name.clone();
     let Some(Kubernetes(member)) = Kubernetes::new(spec, name, handle.clone()) else { return };
+    let _delay = services.delay_stop();
     let _ = member.services.set(services);
     member.prepare_node().await;
     let work = async {
@@ -230,6 +231,8 @@ pub async fn serve(handle: Handle, services: Supervisor) {
             member.wait_until_set_up().await;
             let me = Arc::clone(&member);
             member.spawn_task(async move { me.join_pod_network().await });
+            let me = Arc::clone(&member);
+            member.spawn_task(async move { me.track_pods().await });
             // `kubeadm reset` removes this file.
             while Path::new(paths::KUBELET_CONFIG).exists() {
                 sleep(POLL_INTERVAL).await;
@@ -240,7 +243,7 @@ pub async fn serve(handle: Handle, services: Supervisor) {
     };
     tokio::select! {
         () = work => {}
-        _ = handle.stop_requested() => {}
+        stop = handle.stop_requested() => member.terminate_pods(stop.timeout()).await,
     }
 }
 

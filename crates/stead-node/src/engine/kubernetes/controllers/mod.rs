@@ -20,6 +20,6 @@ impl Member {
 }
 
 /// Returns a client that authenticates as this node's kubelet.
-fn kubelet_client() -> ApiClient {
+pub(super) fn kubelet_client() -> ApiClient {
     ApiClient::new((Ipv4Addr::LOCALHOST, LOCAL_API_PORT).into(), credentials::kubelet)
 }
