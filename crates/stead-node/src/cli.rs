@@ -9,7 +9,7 @@ use crate::{
         state::{BootState, Mode},
     },
     run,
-    subcommands::program,
+    subcommands::{program, shims},
 };
 use std::{
     panic::{AssertUnwindSafe, catch_unwind},
@@ -34,6 +34,8 @@ Run as PID 1 without a command, it is the init process of a VM or a system conta
 pub fn main() -> ExitCode {
     if is_init() {
         stead_os::process_state::reset();
+    } else if let Some(code) = shims::run() {
+        return code;
     }
     let arguments: Vec<String> =
         std::env::args_os().skip(1).map(|a| a.to_string_lossy().into_owned()).collect();
@@ -61,6 +63,7 @@ pub fn main() -> ExitCode {
         _ if is_init() => run_as_init(Mode::Vm, first_stage::vm),
         ["as", user, directory, "--", command @ ..] => program::exec_as(user, directory, command),
         ["main", args @ ..] => program::run_main(args),
+        [shims::HOOK, root] => shims::run_hook(root),
         ["connect", address] => connect(address),
         ["slots"] => print_slots(Slots::load().and_then(|slots| slots.status())),
         ["install", size, digest] => install(size, digest),

@@ -2,3 +2,4 @@
 
 pub mod connect;
 pub mod program;
+pub mod shims;

@@ -4,6 +4,7 @@
 //! modules write the files and start the services.
 
 use super::{node_facts::NodeFacts, paths};
+use crate::subcommands::shims;
 use serde_json::{Value, json};
 use std::{
     collections::BTreeMap,
@@ -354,7 +355,10 @@ impl Context<'_> {
         if !labels.is_empty() {
             defaults.insert("node-labels".into(), labels);
         }
-        self.service(KUBELET, Component::Kubelet, defaults, &[self.spec.runtime.kind.name()])
+        Service {
+            environment: BTreeMap::from([shims::path_variable()]),
+            ..self.service(KUBELET, Component::Kubelet, defaults, &[self.spec.runtime.kind.name()])
+        }
     }
 
     /// Returns the kubelet's configuration file.

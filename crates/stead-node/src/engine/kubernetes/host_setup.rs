@@ -1,8 +1,10 @@
-//! Prepares the host for Kubernetes: state directories, shared mounts, a machine ID and IP forwarding.
+//! Prepares the host for Kubernetes: state directories, shared mounts, devices, a machine ID and IP forwarding.
 
 use super::paths;
 use crate::{
     chain,
+    init::disks,
+    subcommands::shims,
     sys::{files, mounts, sysctl},
 };
 use rustix::{
@@ -11,7 +13,7 @@ use rustix::{
 };
 use std::{
     fs, io,
-    os::unix::fs::{DirBuilderExt, symlink},
+    os::unix::fs::{DirBuilderExt, PermissionsExt, chown, symlink},
     path::Path,
 };
 use stead_os::{PathContext, PathError};
@@ -26,6 +28,8 @@ const FORWARDING: [(&str, &str); 4] = [
 ];
 /// The kubelet requires this device, which a namespace node does not have.
 const KMSG: &str = "/dev/kmsg";
+/// The ID of the group `disk` in Debian.
+const DISK_GROUP: u32 = 6;
 
 /// Prepares the host and returns warnings. `directory` is the engine's state directory. Blocks on I/O.
 pub fn prepare(directory: &Path) -> Vec<String> {
@@ -44,6 +48,13 @@ pub fn prepare(directory: &Path) -> Vec<String> {
     }
     if !Path::new(KMSG).exists() {
         check(symlink("/dev/null", KMSG).at("create", Path::new(KMSG)));
+    }
+    // Only a namespace node has copies of the host's sysctls.
+    if Path::new(sysctl::SHADOWS).exists() {
+        check(shims::install());
+    }
+    for (_, device) in disks::attached() {
+        check(share_with_disk_group(&device).at("change the permissions of", &device));
     }
     for (key, value) in FORWARDING {
         let path = sysctl::path(key);
@@ -65,6 +76,12 @@ fn bind(source: &Path, target: &Path) -> Result<(), PathError> {
     mount_bind(source, target).map_err(io::Error::from).at("mount", target)
 }
 
+/// Sets the permissions that udev gives a disk. A pod's block volume gets the same ones.
+fn share_with_disk_group(device: &Path) -> io::Result<()> {
+    chown(device, None, Some(DISK_GROUP))?;
+    fs::set_permissions(device, fs::Permissions::from_mode(0o660))
+}
+
 /// Makes all mounts shared, which volumes with mount propagation require.
 fn make_mounts_shared() -> Result<(), PathError> {
     let flags = MountPropagationFlags::SHARED | MountPropagationFlags::REC;
@@ -75,7 +92,7 @@ fn make_mounts_shared() -> Result<(), PathError> {
 fn write_machine_id() -> io::Result<()> {
     let id = fs::read_to_string("/proc/sys/kernel/random/uuid")?.replace('-', "");
     files::replace(Path::new("/etc/machine-id"), id.as_bytes())?;
-    let readable = std::os::unix::fs::PermissionsExt::from_mode(0o444);
+    let readable = PermissionsExt::from_mode(0o444);
     fs::set_permissions("/etc/machine-id", readable)
 }
 

@@ -5,6 +5,7 @@
 
 mod apparmor;
 mod apply;
+mod container;
 mod data_partition;
 mod error;
 pub mod first_stage;
@@ -13,6 +14,7 @@ mod metal;
 mod spec_archive;
 mod user_data;
 
+pub(crate) use container::protect_container;
 pub(crate) use error::BootError;
 
 use crate::{
@@ -431,13 +433,15 @@ const NAMESPACED_SYSCTLS: [&str; 16] = [
     "kernel/sem",
     "kernel/sem_next_id",
 ];
-/// Host-wide sysctls that the kubelet, kube-proxy or an engine writes. These programs exit if the write fails. The list
-/// includes the user namespace limits, because the node shares its user namespace with the host.
-const SHADOWED_SYSCTLS: [&str; 27] = [
+/// Host-wide sysctls that the kubelet, kube-proxy, an engine or common init containers write. These programs exit if the
+/// write fails. The list includes the user namespace limits, because the node shares its user namespace with the host.
+const SHADOWED_SYSCTLS: [&str; 29] = [
     "fs/aio-max-nr",
+    "fs/file-max",
     "fs/inotify/max_queued_events",
     "fs/inotify/max_user_instances",
     "fs/inotify/max_user_watches",
+    "fs/nr_open",
     "kernel/dmesg_restrict",
     "kernel/keys/maxbytes",
     "kernel/keys/maxkeys",

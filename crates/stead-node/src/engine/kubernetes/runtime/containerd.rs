@@ -116,7 +116,7 @@ SystemdCgroup = false
 runtime_type = "io.containerd.runc.v2"
 
 [{CRI}.containerd.runtimes.crun.options]
-BinaryName = "/usr/bin/crun"
+BinaryName = "crun"
 SystemdCgroup = false
 
 [{CRI}.cni]

@@ -7,7 +7,7 @@ mod containerd;
 mod crio;
 
 use super::{Member, POLL_INTERVAL, STOP_TIMEOUT, components::ConfigFile, error::KubernetesError};
-use crate::{chain, sys::blocking::blocking};
+use crate::{chain, subcommands::shims, sys::blocking::blocking};
 use std::{collections::BTreeMap, fs, sync::Arc, time::Instant};
 use stead_model::{
     agent::EventKind,
@@ -75,7 +75,7 @@ impl Member {
         if kind == Runtime::Containerd {
             command.push(format!("--config={}", containerd::ROOT_CONFIG));
         }
-        let mut environment = BTreeMap::new();
+        let mut environment = BTreeMap::from([shims::path_variable()]);
         self.handle.spec().http_proxy.iter().for_each(|proxy| proxy.export_to(&mut environment));
         Service {
             name: kind.name().to_owned(),

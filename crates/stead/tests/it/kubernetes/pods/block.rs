@@ -17,10 +17,6 @@ data: {size: 2Gi, storageClass: block, volumeMode: Block}
 storage: {size: 2Gi, storageClass: block, volumeMode: Block}
 ";
 
-/// Does what udev does on an ordinary host. The kubelet locks each block volume with a further loop device.
-const DEVICES: &str = "for n in $(seq 0 255); do [ -e /dev/loop$n ] || mknod /dev/loop$n b 7 $n; done
-    cd /dev/disk/by-serial; chgrp disk one two; chmod 660 one two";
-
 fn volume(disk: &str) -> String {
     format!(
         "apiVersion: v1
@@ -43,7 +39,6 @@ spec:
 fn a_member_keeps_its_data_on_block_volumes() {
     let w = World::new(&[IMAGE, "pod"]);
     let pods = kubernetes_with(&w, "pod", KEYS, VALUES);
-    w.exec(CLUSTER, "node1", &["sh", "-ec", DEVICES]);
     for disk in ["one", "two"] {
         pods.kube.ok(&["apply", "-f", &w.file(disk, &volume(disk))]);
     }
@@ -59,7 +54,6 @@ fn a_member_keeps_its_data_on_block_volumes() {
         assert_eq!(volume.code, 0, "{volume:?}");
         pods.engine(0, &["storage", "volume", "show", "default", "kept"]);
     });
-    // The kubelet detaches its loop devices when the pod has ended.
     uninstall(&pods, &mut parts, &KEPT);
     parts.end();
     w.down(CLUSTER);
