@@ -24,6 +24,9 @@ base:
       # For the iptables and IPVS modes of kube-proxy, and for CNI plugins that run the iptables of the node.
       - ipset
       - iptables
+      # For NFS volumes. mount.nfs reads /etc/protocols.
+      - netbase
+      - nfs-common
       # For clusters with a private registry.
       - docker-registry
       # For interactive use.

@@ -3,6 +3,7 @@
 pub mod client;
 mod faults;
 mod health;
+mod node;
 mod outages;
 mod pods;
 mod registries;
@@ -48,7 +49,7 @@ const SHARED: [&str; 8] = [
 ///
 /// - a pod in a user namespace, behind a Service with a local traffic policy
 /// - a Service that claims the addresses of the host and of a node
-/// - a pod that needs a second to terminate
+/// - a privileged pod that has a preStop hook, and needs a second to terminate
 const MORE: &str = r#"
 apiVersion: v1
 kind: Pod
@@ -86,6 +87,8 @@ spec:
         - sh
         - -c
         - trap 'echo asked to end >>/v/log; sleep 1; echo ended well >>/v/log; exit 0' TERM; while :; do sleep 0.2; done
+      lifecycle: { preStop: { exec: { command: [sh, -c, "echo hook >>/v/log"] } } }
+      securityContext: { privileged: true }
       volumeMounts: [{ name: v, mountPath: /v }]
   volumes: [{ name: v, hostPath: { path: /var/lib/kubernetes/closes, type: DirectoryOrCreate } }]
 "#;
@@ -157,6 +160,7 @@ fn a_control_plane_and_two_workers() {
         // If the Service had taken over the host's or a node's address, the API would be unreachable now.
         assert_eq!(kube.ready(), names(3));
     });
+    parts.run("a privileged pod cannot change the host's sysctls", || node::check_sysctls(&kube, "closes"));
     parts.run("a volume is written", || {
         kube.ok(&["wait", "--for=condition=Ready", "pod/writer", "--timeout=120s"]);
         assert_eq!(kube.ok(&["exec", "writer", "--", "cat", "/notes/lines"]), "kept\n");
@@ -280,7 +284,7 @@ fn a_control_plane_and_two_workers() {
         });
         // The pod was given time to terminate gracefully.
         let log = w.exec("t-kube", "node3", &["cat", "/var/lib/kubernetes/closes/log"]);
-        assert!(log.starts_with("asked to end\nended well\n"), "{log}");
+        assert!(log.starts_with("hook\nasked to end\nended well\n"), "{log}");
         eventually("the volume kept its data and is written again", || {
             kube.run(&["exec", "writer", "--", "cat", "/notes/lines"]).stdout == "kept\nkept\n"
         });
