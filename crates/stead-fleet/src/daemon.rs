@@ -3,33 +3,29 @@
 //! These commands are needed when the API is unavailable: after the loss of quorum, or while the cluster waits for
 //! members with an older version to be upgraded. Callers decide when to run them.
 
-use crate::shell::{Shell, ShellError, stdout_of};
+use crate::shell::{REACH_TIMEOUT, Shell, ShellError, stdout_of, to_argv};
 use futures_util::future::join_all;
-use std::{collections::BTreeMap, time::Duration};
+use serde::Deserialize;
+use std::collections::BTreeMap;
 use stead_incus::Dialect;
-use stead_model::EngineFacts;
+use stead_model::text;
 use stead_placement::snapshot::MemberName;
 
-/// Takes candidate directories as arguments and prints three lines:
-/// 1. the first candidate that is an engine's state directory
+/// Prints three lines:
+/// 1. the state directory of the cluster's engine
 /// 2. the size of that engine's database in KiB
 /// 3. the name of PID 1
-const DETECT_SCRIPT: &str = r#"for d; do [ -d "$d/database/global" ] && break; done
-[ -d "$d/database/global" ] || { echo "no engine has a database here" >&2; exit 1; }
-echo "$d"; du -sk "$d/database" | cut -f1
+const DETECT_SCRIPT: &str = r#"echo "$STEAD_ENGINE_DIR"; echo "$(du -sk "$STEAD_ENGINE_DIR/database" | cut -f1)"
 if [ "$(readlink /proc/1/exe)" = "/init (deleted)" ]; then echo stead-node; else cat /proc/1/comm; fi"#;
 
 /// Signals the process with the given name that listens on the engine's socket. Per-instance helper processes have the
 /// same name and must not be signalled. The daemon may have just exited, so the script waits for the node to restart it.
+/// If the daemon does not appear, the script exits with the status `$3`.
 const SIGNAL_SCRIPT: &str = concat!(
-    "for _ in $(seq 60); do ",
+    r#"for _ in $(seq "$4"); do "#,
     r#"kill -"$2" $(ss -xlpH | sed -n "s|.*/unix\.socket .*((\"$1\",pid=\([0-9]*\),.*|\1|p") 2>/dev/null && exit; "#,
-    r#"sleep 1; done; echo "$1 is not running" >&2; exit 1"#
+    r#"sleep 1; done; echo "$1 is not running" >&2; exit "$3""#
 );
-
-/// Timeout for detecting a daemon. A reachable host responds within seconds, but ssh takes minutes to give up on an
-/// unreachable one.
-const DETECT_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// Appending this suffix to an engine's state directory gives the path of its socket.
 const SOCKET_SUFFIX: &str = "/unix.socket";
@@ -68,13 +64,38 @@ pub enum DetectError {
     InitSystem(String),
 }
 
+impl DetectError {
+    pub fn is_wrong_host(&self) -> bool {
+        matches!(self, Self::Shell(error) if error.is_wrong_host())
+    }
+}
+
+/// The raft configuration that `cluster show` prints.
+#[derive(Deserialize)]
+struct RaftConfig {
+    #[serde(default)]
+    members: Vec<RaftMember>,
+}
+
+/// A member as another member's local database lists it.
+#[derive(Debug, Deserialize)]
+pub struct RaftMember {
+    #[serde(default)]
+    pub name: String,
+    /// `HOST:PORT`.
+    #[serde(default)]
+    pub address: String,
+    #[serde(default)]
+    pub role: String,
+}
+
 /// Each member's daemon, or the reason why it could not be detected.
 pub type Daemons = BTreeMap<MemberName, Result<Daemon, DetectError>>;
 
 /// Detects the daemons of `members` in parallel.
 pub async fn detect_all(shell: &dyn Shell, members: impl IntoIterator<Item = &MemberName>) -> Daemons {
     let detections = members.into_iter().map(|member| async move {
-        let found = tokio::time::timeout(DETECT_TIMEOUT, Daemon::detect(shell, member)).await;
+        let found = tokio::time::timeout(REACH_TIMEOUT, Daemon::detect(shell, member)).await;
         (member.clone(), found.unwrap_or(Err(DetectError::Timeout)))
     });
     join_all(detections).await.into_iter().collect()
@@ -85,12 +106,7 @@ impl Daemon {
         if !shell.reaches(&member.0) {
             return Err(DetectError::NoShell);
         }
-        let directories = EngineFacts::all()
-            .flat_map(|f| f.sockets)
-            .filter_map(|socket| socket.strip_suffix(SOCKET_SUFFIX));
-        let argv: Vec<String> =
-            ["sh", "-c", DETECT_SCRIPT, "sh"].into_iter().chain(directories).map(str::to_owned).collect();
-        let output = shell.run(&member.0, &argv).await?;
+        let output = shell.run(&member.0, &to_argv(&["sh", "-c", DETECT_SCRIPT])).await?;
         match output.code {
             0 => Self::parse(&output.stdout),
             _ => Err(output.script_error("the command to detect its daemon").into()),
@@ -132,7 +148,29 @@ impl Daemon {
     }
 
     fn signal(&self, signal: &str) -> Vec<String> {
-        to_argv(&["sh", "-c", SIGNAL_SCRIPT, "sh", self.dialect.facts().daemon, signal])
+        to_argv(&["sh", "-c", SIGNAL_SCRIPT, "sh", self.dialect.facts().daemon, signal, "1", "60"])
+    }
+
+    fn signal_if_running(&self, signal: &str) -> Vec<String> {
+        to_argv(&["sh", "-c", SIGNAL_SCRIPT, "sh", self.dialect.facts().daemon, signal, "0", "5"])
+    }
+
+    /// Like [`Self::stop`], for a daemon that may be unable to run, for example because its database is damaged.
+    pub fn stop_if_running(&self) -> Vec<String> {
+        match self.manager {
+            ServiceManager::Node => self.signal_if_running("STOP"),
+            _ => self.stop(),
+        }
+    }
+
+    /// Returns the command that undoes [`Self::stop_if_running`]. It does not wait for the daemon, which becomes ready
+    /// only when enough other members run.
+    pub fn start_in_background(&self) -> Vec<String> {
+        match self.manager {
+            ServiceManager::Systemd => [self.start(), to_argv(&["--no-block"])].concat(),
+            ServiceManager::Snap => self.start(),
+            ServiceManager::Node => self.signal_if_running("KILL"),
+        }
     }
 
     /// Returns whether [`Self::stop`] also shuts down the member's instances. The snap's stop script always does.
@@ -171,7 +209,7 @@ impl Daemon {
         match self.manager {
             ServiceManager::Snap => vec![to_argv(&["systemctl", "reload", "snap.lxd.daemon"])],
             // Do not wait for the start: a daemon that is waiting for other members never becomes ready.
-            ServiceManager::Systemd => vec![self.stop(), [self.start(), to_argv(&["--no-block"])].concat()],
+            ServiceManager::Systemd => vec![self.stop(), self.start_in_background()],
             ServiceManager::Node => vec![self.signal("KILL")],
         }
     }
@@ -196,9 +234,12 @@ impl Daemon {
         )
     }
 
-    /// Returns the command that prints this member's view of the raft configuration as YAML.
-    pub fn show_raft_config(&self) -> Vec<String> {
-        to_argv(&[admin(self.dialect), &["cluster", "show"]].concat())
+    /// Reads this member's view of the raft configuration, which needs no running daemon. Returns nothing on failure.
+    pub async fn raft_members(&self, shell: &dyn Shell, member: &MemberName) -> Vec<RaftMember> {
+        let argv = to_argv(&[admin(self.dialect), &["cluster", "show"]].concat());
+        let Ok(output) = shell.run(&member.0, &argv).await else { return Vec::new() };
+        let config = text::from_yaml::<RaftConfig>("cluster show", &output.stdout);
+        config.into_iter().flat_map(|config| config.members).filter(|m| !m.name.is_empty()).collect()
     }
 
     /// Returns the command that runs SQL on the global database.
@@ -253,8 +294,10 @@ const SNAP_DIRECTORY: &str = "/var/snap/lxd/common/mntns/var/snap/lxd/common/lxd
 
 /// Returns the directory below which a member's storage pools are mounted.
 pub(crate) async fn pools_parent(shell: &dyn Shell, member: &str, dialect: Dialect) -> &'static str {
-    let is_snap =
-        dialect == Dialect::Lxd && stdout_of(shell, member, &["test", "-d", SNAP_DIRECTORY]).await.is_ok();
+    // A host can have both the snap and the distribution's package.
+    let script = r#"case $STEAD_ENGINE_DIR in /var/snap/*) test -d "$1" ;; *) false ;; esac"#;
+    let argv = ["sh", "-c", script, "sh", SNAP_DIRECTORY];
+    let is_snap = dialect == Dialect::Lxd && stdout_of(shell, member, &argv).await.is_ok();
     if is_snap { SNAP_DIRECTORY } else { dialect.facts().directory }
 }
 
@@ -271,10 +314,6 @@ pub fn sql_list<'a>(values: impl IntoIterator<Item = &'a str>) -> String {
 /// Quotes a string for SQL.
 pub fn sql_string(text: &str) -> String {
     format!("'{}'", text.replace('\'', "''"))
-}
-
-fn to_argv(all: &[&str]) -> Vec<String> {
-    all.iter().map(|word| (*word).to_owned()).collect()
 }
 
 /// Column separators in table output. Incus 7 uses box-drawing characters.

@@ -8,20 +8,23 @@
 //! | [`maintenance`] | evacuates, fails over and restores members, and repairs interrupted moves |
 //! | [`upgrade`] | upgrades the hosts or the engine |
 //! | [`health`] | evaluates quorum, clocks and certificates |
-//! | [`database`], [`recovery`] | backs up the database and recovers from quorum loss |
+//! | [`database`], [`recovery`] | backs up and restores the database, and recovers from quorum loss |
+//! | [`liveness`] | looks for signs that a supposedly dead host still runs |
 //! | [`sysctl`] | applies the kernel parameters and modules that instances require |
 //! | [`channel`] | versions image aliases and rebuilds instances from them |
 //! | [`provision`], [`scriptlet`], [`frontend`] | sets up new instances, server-side placement and a virtual IP |
-//! | [`remote`], [`shell`], [`lock`] | API access, shell access and the cluster lock |
+//! | [`remote`], [`shell`], [`access`], [`lock`] | API access, verified shell access and the cluster lock |
 //!
 //! `stead-placement` decides where instances belong. Access to the nodes of a Stead cluster is in `stead-cluster`.
 
+pub mod access;
 pub mod channel;
 mod daemon;
 pub mod database;
 pub mod frontend;
 pub mod health;
 pub mod instance;
+pub mod liveness;
 pub mod lock;
 pub mod maintenance;
 pub mod observe;

@@ -246,7 +246,7 @@ fn current_holder(config: &Config) -> Option<Holder> {
 }
 
 /// Takes the lock file that excludes other runs on this host.
-fn lock_locally(directory: &Path, cluster: &str) -> Result<stead_files::Lock, LockError> {
+pub(crate) fn lock_locally(directory: &Path, cluster: &str) -> Result<stead_files::Lock, LockError> {
     stead_files::private_dir(directory).at("create directory", directory)?;
     let path = directory.join(format!("{cluster}.lock"));
     stead_files::Lock::take(&path, Duration::ZERO).at("lock", &path)?.ok_or(LockError::HeldLocally(path))

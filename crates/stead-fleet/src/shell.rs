@@ -1,10 +1,16 @@
 //! Runs commands on cluster members.
 //!
-//! This module defines the [`Shell`] trait and implements it for a user-supplied command such as ssh and for the local
-//! host. The implementation for Stead's node agent is in `stead-cluster`.
+//! This module defines the [`Shell`] trait, through which operations run commands. [`crate::access`] implements it, and
+//! proves that each command reaches the intended member.
 
 use futures_util::future::BoxFuture;
-use std::{collections::BTreeSet, fs::File, io, process::Stdio, time::Duration};
+use std::{fs::File, io, process::Stdio, time::Duration};
+
+/// A reachable host responds within seconds, but ssh takes minutes to give up on an unreachable one.
+pub(crate) const REACH_TIMEOUT: Duration = Duration::from_secs(20);
+
+pub(crate) const WRONG_HOST_HINT: &str =
+    "make sure that the --shell command logs in to each member as root, and check the member's DNS name";
 
 /// The exit status and output of a command.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -23,6 +29,11 @@ impl CommandOutput {
         }
     }
 
+    /// Fails if the exit status is not zero.
+    pub(crate) fn check(&self) -> Result<(), ShellError> {
+        if self.code == 0 { Ok(()) } else { Err(self.script_error("the command")) }
+    }
+
     pub(crate) fn exit_error(&self, command: &str) -> ShellError {
         let stderr = self.stderr.trim().to_owned();
         ShellError::Exit { command: command.to_owned(), code: self.code, stderr }
@@ -34,8 +45,11 @@ impl CommandOutput {
 pub enum ShellError {
     #[error("no shell access to {0}")]
     NoAccess(String),
-    #[error("cannot copy files from {0}")]
+    #[error("cannot copy files from or to {0}")]
     CannotCopy(String),
+    /// A host responded, but it is not the intended member of the intended cluster. The command was not run.
+    #[error("the shell for {member} reaches {found}")]
+    WrongHost { member: String, found: String },
     #[error(
         "the member name {0:?} cannot replace {MEMBER}: it must start with a letter or digit and contain only \
          letters, digits, '-', '_' and '.'"
@@ -45,7 +59,7 @@ pub enum ShellError {
     Empty,
     #[error("cannot run {program}: {reason}")]
     Spawn { program: String, reason: String },
-    /// The connection to a node's agent failed.
+    /// The connection to the host failed.
     #[error("{0}")]
     Connection(String),
     #[error("the command timed out after {} s", .0.as_secs())]
@@ -60,7 +74,14 @@ pub enum ShellError {
     UserCommand { code: i32, last_line: String },
 }
 
-/// Runs commands as root on cluster members.
+impl ShellError {
+    pub fn is_wrong_host(&self) -> bool {
+        matches!(self, Self::WrongHost { .. })
+    }
+}
+
+/// Runs commands as root on cluster members. A command finds the state directory of the cluster's engine in the variable
+/// `STEAD_ENGINE_DIR`.
 pub trait Shell: Send + Sync {
     /// Returns whether commands can be run on `member`.
     fn reaches(&self, member: &str) -> bool;
@@ -76,6 +97,15 @@ pub trait Shell: Send + Sync {
         member: &'a str,
         _argv: &'a [String],
         _to: File,
+    ) -> BoxFuture<'a, Result<CommandOutput, ShellError>> {
+        Box::pin(async move { Err(ShellError::CannotCopy(member.to_owned())) })
+    }
+    /// Like [`Self::run`], but reads the command's stdin from a local file. Not all implementations support this.
+    fn run_from_file<'a>(
+        &'a self,
+        member: &'a str,
+        _argv: &'a [String],
+        _from: File,
     ) -> BoxFuture<'a, Result<CommandOutput, ShellError>> {
         Box::pin(async move { Err(ShellError::CannotCopy(member.to_owned())) })
     }
@@ -98,16 +128,6 @@ impl Shell for NoShell {
     }
 }
 
-/// Runs commands through a template such as `ssh root@{member}`, or directly if the member is this host.
-#[derive(Debug, Clone)]
-pub struct TemplateShell {
-    /// The command prefix, in which `{member}` is replaced by the member's name. If empty, only local members are
-    /// reachable.
-    template: Vec<String>,
-    /// The member names that refer to this host. Their commands run directly, without the template.
-    local_members: BTreeSet<String>,
-}
-
 /// The placeholder for the member's name in a template.
 pub const MEMBER: &str = "{member}";
 
@@ -124,62 +144,18 @@ pub(crate) fn check_substitution(template: &str, member: &str) -> Result<(), She
     Err(ShellError::UnsafeName(member.to_owned()))
 }
 
-impl TemplateShell {
-    /// Splits a command prefix at whitespace. Returns `None` if it lacks the [`MEMBER`] placeholder.
-    pub fn parse(command: &str) -> Option<Self> {
-        let template = command.split_whitespace().map(str::to_owned).collect();
-        command.contains(MEMBER).then_some(Self { template, local_members: BTreeSet::new() })
-    }
-
-    /// Returns a shell that reaches only `member`, which is this host.
-    pub fn local(member: Option<String>) -> Self {
-        Self { template: Vec::new(), local_members: member.into_iter().collect() }
-    }
-
-    /// Builds the command line that this host executes to run `argv` on a member. Each argument is quoted, because the
-    /// remote shell receives the arguments joined into one string.
-    fn argv(&self, member: &str, argv: &[String]) -> Result<Vec<String>, ShellError> {
-        if self.local_members.contains(member) {
-            return Ok(argv.to_vec());
-        }
-        // Fail if there is no template, because the command would otherwise run on this host.
-        if self.template.is_empty() {
-            return Err(ShellError::NoAccess(member.to_owned()));
-        }
-        self.template.iter().try_for_each(|word| check_substitution(word, member))?;
-        let words = self.template.iter().map(|word| word.replace(MEMBER, member));
-        Ok(words.chain(argv.iter().map(|word| quote(word))).collect())
-    }
-}
-
-impl Shell for TemplateShell {
-    fn reaches(&self, member: &str) -> bool {
-        !self.template.is_empty() || self.local_members.contains(member)
-    }
-    fn run<'a>(
-        &'a self,
-        member: &'a str,
-        argv: &'a [String],
-    ) -> BoxFuture<'a, Result<CommandOutput, ShellError>> {
-        Box::pin(async move { spawn_and_wait(self.argv(member, argv)?, Stdio::piped()).await })
-    }
-    fn run_to_file<'a>(
-        &'a self,
-        member: &'a str,
-        argv: &'a [String],
-        to: File,
-    ) -> BoxFuture<'a, Result<CommandOutput, ShellError>> {
-        Box::pin(async move { spawn_and_wait(self.argv(member, argv)?, to.into()).await })
-    }
-}
-
-async fn spawn_and_wait(argv: Vec<String>, stdout: Stdio) -> Result<CommandOutput, ShellError> {
+/// Runs a command on this host.
+pub(crate) async fn spawn_and_wait(
+    argv: &[String],
+    stdin: Stdio,
+    stdout: Stdio,
+) -> Result<CommandOutput, ShellError> {
     let (program, arguments) = argv.split_first().ok_or(ShellError::Empty)?;
     let failed = |e: io::Error| ShellError::Spawn { program: program.clone(), reason: e.to_string() };
     // The arguments are not logged, because a user's command may contain secrets.
     tracing::debug!("running {program}");
     let mut command = tokio::process::Command::new(program);
-    command.args(arguments).stdin(Stdio::null()).stdout(stdout).stderr(Stdio::piped()).kill_on_drop(true);
+    command.args(arguments).stdin(stdin).stdout(stdout).stderr(Stdio::piped()).kill_on_drop(true);
     // The first Ctrl-C lets an upgrade finish the current member. A second Ctrl-C drops this future, which kills the
     // command.
     stead_os::command::share_ctrl_c(command.as_std_mut());
@@ -208,8 +184,15 @@ pub(crate) async fn run_user_script(
     member: &str,
     argv: &[&str],
 ) -> Result<(), ShellError> {
-    let argv: Vec<String> = argv.iter().map(|word| (*word).to_owned()).collect();
-    let CommandOutput { code, stdout, stderr } = shell.run(member, &argv).await?;
+    user_result(shell.run(member, &to_argv(argv)).await?)
+}
+
+/// Like [`run_user_command`], on this host.
+pub(crate) async fn run_user_command_locally(command: &str) -> Result<(), ShellError> {
+    user_result(spawn_and_wait(&to_argv(&["sh", "-c", command]), Stdio::null(), Stdio::piped()).await?)
+}
+
+fn user_result(CommandOutput { code, stdout, stderr }: CommandOutput) -> Result<(), ShellError> {
     let last_line = stdout.lines().chain(stderr.lines()).rfind(|line| !line.trim().is_empty());
     match code {
         0 => Ok(()),
@@ -219,9 +202,19 @@ pub(crate) async fn run_user_script(
 
 /// Runs a command on a member and returns its stdout. Fails if its exit status is not zero.
 pub async fn stdout_of(shell: &dyn Shell, member: &str, argv: &[&str]) -> Result<String, ShellError> {
-    let words: Vec<String> = argv.iter().map(|word| (*word).to_owned()).collect();
-    let output = shell.run(member, &words).await?;
+    let output = shell.run(member, &to_argv(argv)).await?;
     if output.code == 0 { Ok(output.stdout) } else { Err(output.exit_error(&argv.join(" "))) }
+}
+
+/// Runs a command that does nothing. This reveals a wrong or unreachable host before an operation changes anything.
+pub(crate) async fn check_reach(shell: &dyn Shell, member: &str) -> Result<(), ShellError> {
+    let argv = to_argv(&["true"]);
+    let result = tokio::time::timeout(REACH_TIMEOUT, shell.run(member, &argv)).await;
+    result.map_err(|_| ShellError::Timeout(REACH_TIMEOUT))?.map(drop)
+}
+
+pub(crate) fn to_argv(words: &[&str]) -> Vec<String> {
+    words.iter().map(|word| (*word).to_owned()).collect()
 }
 
 /// Formats a command as it would be typed in a shell.
@@ -236,58 +229,4 @@ pub fn quote(word: &str) -> String {
         return word.to_owned();
     }
     shlex::Quoter::new().allow_nul(true).quote(word).expect("only NUL bytes cannot be quoted").into_owned()
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use std::io::Seek as _;
-
-    #[test]
-    fn arguments_are_quoted_for_a_remote_shell() {
-        let words = |all: &[&str]| all.iter().map(|w| (*w).to_owned()).collect::<Vec<_>>();
-        let commands = TemplateShell {
-            template: words(&["ssh", "-o", "BatchMode=yes", "root@{member}"]),
-            local_members: BTreeSet::from(["node1".to_owned()]),
-        };
-        let argv = words(&["incus", "admin", "sql", "global", "SELECT 'x'", ""]);
-        assert_eq!(
-            commands.argv("node2", &argv).unwrap(),
-            words(&[
-                "ssh",
-                "-o",
-                "BatchMode=yes",
-                "root@node2",
-                "incus",
-                "admin",
-                "sql",
-                "global",
-                r#""SELECT 'x'""#,
-                "''",
-            ])
-        );
-        assert_eq!(commands.argv("node1", &argv).unwrap(), argv);
-        for member in ["-oProxyCommand=x", "a;b", "$(x)", "a\nb", "user@elsewhere", ""] {
-            assert!(commands.argv(member, &argv).is_err(), "{member}");
-        }
-        assert!(TemplateShell { template: Vec::new(), ..commands.clone() }.argv("node2", &argv).is_err());
-        assert!(commands.reaches("node3") && !NoShell.reaches("node3"));
-    }
-
-    #[tokio::test]
-    async fn output_is_captured_even_after_ctrl_c() {
-        let local = TemplateShell { template: Vec::new(), local_members: BTreeSet::from(["me".to_owned()]) };
-        let argv =
-            ["sh".to_owned(), "-c".to_owned(), "kill -INT $$; echo out; echo err >&2; exit 3".to_owned()];
-        let _handled = tokio::signal::unix::signal(tokio::signal::unix::SignalKind::interrupt()).unwrap();
-        let output = local.run("me", &argv).await.unwrap();
-        assert_eq!(output, CommandOutput { code: 3, stdout: "out\n".into(), stderr: "err\n".into() });
-        let mut file = tempfile::tempfile().unwrap();
-        let saved = local.run_to_file("me", &argv, file.try_clone().unwrap()).await.unwrap();
-        assert_eq!(saved, CommandOutput { stdout: String::new(), ..output });
-        file.rewind().unwrap();
-        assert_eq!(io::read_to_string(file).unwrap(), "out\n");
-        let missing = local.run("me", &["/no/such/program".to_owned()]).await;
-        assert!(matches!(missing, Err(ShellError::Spawn { .. })), "{missing:?}");
-    }
 }

@@ -1,21 +1,63 @@
-//! Gives upgrades access to the members' hosts: through the agent on Stead nodes, and through a shell elsewhere.
+//! Gives upgrades and failovers access to the members' hosts: through the agent on Stead nodes, and through a shell elsewhere.
 
-use super::{FleetError, ShellOptions, Target};
-use crate::{Events, Record, access::remote, up};
+use super::{FleetError, Selector, ShellOptions, Target};
+use crate::{ClusterError, Events, Record, access::remote, error::NotUp, up};
+use std::time::Duration;
 use stead_fleet::{
     health::Health,
+    liveness::HostFacts,
     shell::{Shell, stdout_of},
     upgrade::{AccessError, World, WorldFuture},
 };
 use stead_incus::Client;
 use stead_model::{
-    ImageName,
+    ClusterName, ImageName,
     agent::{DiskOutcome, StopRequest},
 };
+use stead_os::poll::Poller;
 use stead_placement::snapshot::MemberName;
 
 /// Seconds that a node's services get to stop before a reboot.
 const STOP_TIMEOUT_S: u32 = 60;
+/// Time allowed for a supervisor to notice that its machine has been killed.
+const EXIT_TIMEOUT: Duration = Duration::from_secs(10);
+const EXIT_POLL_INTERVAL: Duration = Duration::from_millis(200);
+
+impl Target<'_> {
+    /// Collects what this host knows about the host of a member that is supposed to be off.
+    pub async fn host_facts(&self, member: &str) -> HostFacts {
+        let is_routable = match &self.selector {
+            Selector::Cluster(cluster) => return self.node_facts(cluster, member).await,
+            Selector::Remote(name) => match (self.remotes().get(name), self.known_members(None).await) {
+                (Ok(remote), Ok(known)) => remote.may_probe(&known).await,
+                _ => false,
+            },
+            Selector::Socket { .. } | Selector::Local => true,
+        };
+        HostFacts { is_routable, ..HostFacts::default() }
+    }
+
+    async fn node_facts(&self, cluster: &ClusterName, member: &str) -> HostFacts {
+        let record = Record::require(&self.host.any_layout(cluster));
+        let nodes = record.map(|record| record.spec.resolve()).unwrap_or_default();
+        let nics = nodes.iter().filter(|node| node.name.as_str() == member).flat_map(|node| &node.nics);
+        let addresses = nics.flat_map(|nic| &nic.addresses).map(|address| address.addr()).collect();
+        if self.host.is_bare_metal(cluster).unwrap_or(false) {
+            return HostFacts { addresses, is_routable: true, machine_runs: None };
+        }
+        let poller = Poller::new(EXIT_TIMEOUT, EXIT_POLL_INTERVAL);
+        loop {
+            let machine_runs = match remote::connect(self.host, cluster, member) {
+                Ok(_) => Some(true),
+                Err(ClusterError::NotUp(NotUp::Stopped(_))) => Some(false),
+                Err(_) => None,
+            };
+            if machine_runs != Some(true) || !poller.wait().await {
+                return HostFacts { addresses, is_routable: false, machine_runs };
+            }
+        }
+    }
+}
 
 /// Checks that an image exists and contains the cluster's engine. Returns the engine version in the image, if known.
 pub fn check_image(target: &Target<'_>, image: &ImageName) -> Result<Option<String>, FleetError> {

@@ -4,10 +4,12 @@
 //! members during upgrades. The operations themselves are in `stead-fleet`.
 
 mod hosts;
+mod identity;
 mod shell;
 
 pub use hosts::{Hosts, check_image};
-pub use shell::ShellOptions;
+pub use identity::fingerprint_of;
+pub use shell::{OfflineShell, ShellOptions};
 
 use crate::{ClusterError, Host, access::client_env};
 use std::path::PathBuf;
@@ -29,6 +31,8 @@ pub enum FleetError {
     SocketNotFound(PathBuf),
     #[error("no Incus or LXD socket found on this host")]
     NoLocalEngine,
+    #[error("the cluster is not responding")]
+    NotResponding,
     #[error("--shell {0:?} must contain the placeholder {MEMBER}")]
     NoPlaceholder(String),
     #[error("image {image} contains {found}, but the cluster runs {expected}")]
@@ -57,6 +61,7 @@ impl FleetError {
             Self::Store(e) => Some(e),
             Self::SocketNotFound(_)
             | Self::NoLocalEngine
+            | Self::NotResponding
             | Self::NoPlaceholder(_)
             | Self::WrongEngine { .. }
             | Self::NotPersistent(_) => None,
@@ -66,11 +71,15 @@ impl FleetError {
 
 impl Failure for FleetError {
     fn failure_kind(&self) -> FailureKind {
-        self.inner().map_or(FailureKind::BadInput, |e| e.failure_kind())
+        match self {
+            Self::NotResponding => FailureKind::Failed,
+            _ => self.inner().map_or(FailureKind::BadInput, |e| e.failure_kind()),
+        }
     }
     fn hint(&self) -> Option<String> {
         match self {
             Self::NoLocalEngine => Some("select a cluster with --remote, --cluster or --socket".into()),
+            Self::NotResponding => Some("run `stead fleet health` to find the cause".into()),
             Self::NotPersistent(_) => {
                 Some("add a disk with the role `data` to the nodes in the cluster file".into())
             }

@@ -1,11 +1,14 @@
 //! Selects how fleet operations run commands on members: through a command such as ssh, through the node agents, or
-//! locally.
+//! locally. Each of them is wrapped in a [`VerifiedShell`].
 
 use super::FleetError;
 use crate::{Host, access::remote};
 use futures_util::future::BoxFuture;
-use std::{fs::File, path::Path, time::Duration};
-use stead_fleet::shell::{CommandOutput, Shell, ShellError, TemplateShell};
+use std::{collections::BTreeMap, io::Read, path::Path, time::Duration};
+use stead_fleet::{
+    access::{Redirect, TemplateTransport, Transport, VerifiedShell, engines},
+    shell::{CommandOutput, NoShell, Shell, ShellError},
+};
 use stead_incus::{Client, Endpoint};
 use stead_model::{ClusterName, EngineFacts, agent::ExecRequest};
 use stead_os::chain;
@@ -25,97 +28,109 @@ pub struct ShellOptions<'a> {
     pub is_root: bool,
 }
 
+/// Shell access to a cluster whose API may be unavailable.
+pub struct OfflineShell {
+    pub shell: Box<dyn Shell>,
+    /// The member that is this host, if the shell reaches no other.
+    pub local_member: Option<String>,
+}
+
 impl ShellOptions<'_> {
     /// Returns the best available shell for the cluster behind `client`.
     pub async fn resolve(self, client: &Client) -> Result<Box<dyn Shell>, FleetError> {
-        if let Some(shell) = self.explicit()? {
-            return Ok(shell);
-        }
         // Assume that the member runs on this host only if the client uses the engine's standard socket. Any other
         // socket may lead to an engine inside a container or a node.
         let is_standard =
             |socket: &Path| EngineFacts::all().any(|f| f.sockets.iter().any(|s| Path::new(s) == socket));
-        let member = match client.endpoint() {
-            Endpoint::Unix(socket) if self.is_root && is_standard(socket) => {
-                Some(client.server_info().await?.environment.server_name.clone())
-            }
-            _ => None,
+        let transport = match (self.explicit()?, client.endpoint()) {
+            (Some(transport), _) => transport,
+            (None, Endpoint::Unix(socket)) if self.is_root && is_standard(socket) => Box::new(
+                TemplateTransport::Local(client.server_info().await?.environment.server_name.clone()),
+            ),
+            (None, _) => return Ok(Box::new(NoShell)),
         };
-        Ok(Box::new(TemplateShell::local(member)))
+        Ok(Box::new(VerifiedShell::new(transport, super::fingerprint_of(client).await?)))
     }
 
-    /// Like [`Self::resolve`], for an engine that does not respond. Assumes that a local member is named `hostname`.
-    pub fn resolve_offline(self, hostname: &str) -> Result<Box<dyn Shell>, FleetError> {
-        match self.explicit()? {
-            Some(shell) => Ok(shell),
-            None => Ok(Box::new(TemplateShell::local(self.is_root.then(|| hostname.to_owned())))),
+    /// Like [`Self::resolve`], for the cluster with the certificate `fingerprint`, which need not respond. For
+    /// `certificates`, see [`VerifiedShell::with_certificates`].
+    pub async fn resolve_offline(
+        self,
+        fingerprint: &str,
+        certificates: BTreeMap<String, String>,
+    ) -> Result<OfflineShell, FleetError> {
+        let mut transport = self.explicit()?;
+        let mut local_member = None;
+        if transport.is_none() && self.is_root {
+            let local = engines(&TemplateTransport::Local(String::new()), "").await.unwrap_or_default();
+            let engine = local.into_iter().find(|engine| engine.cluster == fingerprint);
+            local_member =
+                engine.and_then(|engine| engine.member.or(certificates.get(&engine.server).cloned()));
+            transport = local_member
+                .clone()
+                .map(|name| Box::new(TemplateTransport::Local(name)) as Box<dyn Transport>);
         }
+        let shell: Box<dyn Shell> = match transport {
+            Some(transport) => Box::new(
+                VerifiedShell::new(transport, fingerprint.to_owned()).with_certificates(certificates),
+            ),
+            None => Box::new(NoShell),
+        };
+        Ok(OfflineShell { shell, local_member })
     }
 
-    fn explicit(self) -> Result<Option<Box<dyn Shell>>, FleetError> {
+    fn explicit(self) -> Result<Option<Box<dyn Transport>>, FleetError> {
         Ok(match (self.command, self.cluster) {
             (Some(command), _) => {
-                let shell = TemplateShell::parse(command);
-                Some(Box::new(shell.ok_or_else(|| FleetError::NoPlaceholder(command.to_owned()))?))
+                let transport = TemplateTransport::parse(command);
+                Some(Box::new(transport.ok_or_else(|| FleetError::NoPlaceholder(command.to_owned()))?))
             }
             (None, Some(cluster)) => {
-                Some(Box::new(AgentShell { host: self.host.clone(), cluster: cluster.clone() }))
+                Some(Box::new(AgentTransport { host: self.host.clone(), cluster: cluster.clone() }))
             }
             (None, None) => None,
         })
     }
 }
 
-/// Runs commands through the agents of a cluster's nodes.
-struct AgentShell {
-    host: Host,
-    cluster: ClusterName,
-}
-
-impl AgentShell {
-    /// Runs a command on a node. Its stdout goes to `file` if given, and is captured otherwise.
-    async fn exec(
-        &self,
-        node: &str,
-        argv: &[String],
-        file: Option<File>,
-    ) -> Result<CommandOutput, ShellError> {
-        let exec = async {
-            let agent = remote::connect(&self.host, &self.cluster, node).map_err(connection_failed)?;
-            let session = agent.exec(&ExecRequest::new(argv)).await.map_err(connection_failed)?;
-            match file {
-                Some(mut file) => session.output_to(b"", &mut file).await,
-                None => session.collect(b"").await,
-            }
-            .map_err(connection_failed)
-        };
-        let output = tokio::time::timeout(COMMAND_TIMEOUT, exec).await;
-        let output = output.map_err(|_| ShellError::Timeout(COMMAND_TIMEOUT))??;
-        Ok(CommandOutput { code: output.code, stdout: output.stdout, stderr: output.stderr })
-    }
+/// Carries commands through the agents of a cluster's nodes.
+pub(super) struct AgentTransport {
+    pub host: Host,
+    pub cluster: ClusterName,
 }
 
 fn connection_failed(error: impl std::error::Error + 'static) -> ShellError {
     ShellError::Connection(chain(&error))
 }
 
-impl Shell for AgentShell {
+impl Transport for AgentTransport {
     fn reaches(&self, member: &str) -> bool {
         remote::require_node(&self.host, &self.cluster, member).is_ok()
     }
-    fn run<'a>(
+    fn exec<'a>(
         &'a self,
         member: &'a str,
         argv: &'a [String],
+        redirect: Redirect,
     ) -> BoxFuture<'a, Result<CommandOutput, ShellError>> {
-        Box::pin(self.exec(member, argv, None))
-    }
-    fn run_to_file<'a>(
-        &'a self,
-        member: &'a str,
-        argv: &'a [String],
-        to: File,
-    ) -> BoxFuture<'a, Result<CommandOutput, ShellError>> {
-        Box::pin(self.exec(member, argv, Some(to)))
+        let exec = async move {
+            let agent = remote::connect(&self.host, &self.cluster, member).map_err(connection_failed)?;
+            let session = agent.exec(&ExecRequest::new(argv)).await.map_err(connection_failed)?;
+            match redirect {
+                Redirect::None => session.collect(b"").await,
+                Redirect::Stdout(mut file) => session.output_to(b"", &mut file).await,
+                Redirect::Stdin(mut file) => {
+                    let mut input = Vec::new();
+                    file.read_to_end(&mut input).map_err(connection_failed)?;
+                    session.collect(&input).await
+                }
+            }
+            .map_err(connection_failed)
+        };
+        Box::pin(async {
+            let output = tokio::time::timeout(COMMAND_TIMEOUT, exec).await;
+            let output = output.map_err(|_| ShellError::Timeout(COMMAND_TIMEOUT))??;
+            Ok(CommandOutput { code: output.code, stdout: output.stdout, stderr: output.stderr })
+        })
     }
 }

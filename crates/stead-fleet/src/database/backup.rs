@@ -2,7 +2,8 @@
 //!
 //! ```text
 //! DIR/manifest.json     the list of files, and the last raft entry in each member's database
-//!    MEMBER.tar.gz     `database`, `cluster.*` and `server.*` from the engine's state directory
+//!    MEMBER.tar.gz     `database`, `cluster.*` and `server.*` from the engine's state directory; missing if the member
+//!                      was down
 //!    global.sql        an SQL dump; missing if the cluster had no quorum
 //! ```
 //! A backup contains the cluster's private keys, so only its owner can read it. It is written under a temporary name
@@ -13,10 +14,10 @@
 use crate::{
     daemon,
     daemon::{Daemon, DetectError},
-    database::{Log, LogError, Position, replay, sqlite::Database},
-    shell::{Shell, ShellError},
+    database::{Log, LogError, Position, certificate_fingerprint, replay, sqlite::Database},
+    shell::{Shell, ShellError, WRONG_HOST_HINT},
 };
-use futures_util::future::try_join_all;
+use futures_util::future::join_all;
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 use std::{
@@ -30,11 +31,12 @@ use std::{
     time::Duration,
 };
 use stead_files::Durability;
+use stead_incus::Client;
 use stead_model::{
     Failure, FailureKind,
     format::{Format, Stored},
 };
-use stead_os::{PathContext, PathError};
+use stead_os::{PathContext, PathError, chain};
 use stead_placement::snapshot::MemberName;
 
 /// Archives a member's database and keys. The first argument is the engine's state directory.
@@ -51,6 +53,10 @@ const ABANDONED_AFTER: Duration = Duration::from_secs(3600);
 /// Size limit for a raft segment. A real segment holds 8 MiB, or a single larger transaction.
 const MAX_SEGMENT_BYTES: u64 = 1 << 30;
 
+/// Time allowed for a member's daemon to answer a simple request.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
+
+const MANIFEST_FILE: &str = "manifest.json";
 /// File name of the SQL dump.
 const DUMP_FILE: &str = "global.sql";
 
@@ -67,6 +73,22 @@ pub struct Manifest {
 
 impl Stored for Manifest {
     const FORMAT: Format = Format::new("backup manifest");
+}
+
+impl Manifest {
+    /// Reads the manifest of the backup in `dir`.
+    pub fn read(dir: &Path) -> Result<Self, BackupError> {
+        let file = dir.join(MANIFEST_FILE);
+        stead_files::read_json(&file)
+            .at("read", &file)?
+            .ok_or_else(|| BackupError::NotABackup(dir.to_owned()))
+    }
+
+    /// Returns the member with the newest database, and that database's last entry.
+    pub fn newest(&self) -> Option<(&MemberName, Position)> {
+        let positions = self.members.iter().filter_map(|(member, archive)| Some((member, archive.position?)));
+        positions.max_by_key(|(_, position)| *position)
+    }
 }
 
 /// The archive of one member.
@@ -86,12 +108,16 @@ pub struct MemberArchive {
 pub enum BackupError {
     #[error("{} already exists", .0.display())]
     Exists(PathBuf),
+    #[error("{} is not a backup: it has no {MANIFEST_FILE}", .0.display())]
+    NotABackup(PathBuf),
     #[error("cannot back up {member}: {reason}")]
     Daemon { member: MemberName, reason: DetectError },
     #[error("cannot back up {member}: {reason}")]
     Command { member: MemberName, reason: ShellError },
     #[error("cannot back up {member}: the database dump failed: {stderr}")]
     Dump { member: MemberName, stderr: String },
+    #[error("cannot dump the database: no member runs queries")]
+    NoDaemon,
     #[error("not enough disk space in {}: the backup needs up to {needed_mib} MiB, but only {free_mib} MiB are free", dir.display())]
     NoSpace {
         /// Total size of all members' databases.
@@ -122,35 +148,87 @@ pub enum ArchiveError {
     Missing(&'static str),
 }
 
+impl BackupError {
+    fn is_wrong_host(&self) -> bool {
+        match self {
+            Self::Daemon { reason, .. } => reason.is_wrong_host(),
+            Self::Command { reason, .. } => reason.is_wrong_host(),
+            _ => false,
+        }
+    }
+}
+
 impl Failure for BackupError {
     fn failure_kind(&self) -> FailureKind {
         match self {
-            Self::Exists(_) => FailureKind::BadInput,
+            Self::Exists(_) | Self::NotABackup(_) => FailureKind::BadInput,
+            _ if self.is_wrong_host() => FailureKind::BadInput,
             _ => FailureKind::Failed,
         }
     }
     fn hint(&self) -> Option<String> {
         match self {
             Self::NoSpace { .. } => Some("choose another directory with --to".into()),
+            Self::NotABackup(_) => Some("pass a directory that `stead fleet backup` created".into()),
+            _ if self.is_wrong_host() => Some(WRONG_HOST_HINT.into()),
             _ => None,
         }
     }
 }
 
-/// Backs up `members` into a new directory. If `with_dump` is set, also writes an SQL dump, which requires a quorum.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct BackupOptions<'a> {
+    /// Whether to write an SQL dump, which requires a quorum.
+    pub with_dump: bool,
+    /// The members that are left out if they cannot be archived. A shell that reaches the wrong host is still an error.
+    pub optional: &'a [MemberName],
+}
+
+/// A completed backup.
+#[derive(Debug)]
+pub struct Saved {
+    pub manifest: Manifest,
+    /// The optional members that were left out, each with the error message.
+    pub skipped: Vec<(MemberName, String)>,
+}
+
+/// Returns the members whose daemons do not respond. Their status does not show this: it changes late, and never for an
+/// evacuated member.
+pub async fn members_down(client: &Client, members: &[MemberName]) -> Vec<MemberName> {
+    let pings = members.iter().map(async |member| {
+        let response = tokio::time::timeout(RESPONSE_TIMEOUT, client.member_server(&member.0)).await;
+        (!matches!(response, Ok(Ok(_)))).then(|| member.clone())
+    });
+    join_all(pings).await.into_iter().flatten().collect()
+}
+
+/// Backs up `members` into a new directory.
 pub async fn back_up(
     shell: &dyn Shell,
     members: &[MemberName],
     dir: &Path,
-    with_dump: bool,
-) -> Result<Manifest, BackupError> {
+    options: BackupOptions<'_>,
+) -> Result<Saved, BackupError> {
     if dir.symlink_metadata().is_ok() {
         return Err(BackupError::Exists(dir.to_owned()));
     }
+    let mut skipped = Vec::new();
+    let mut skip = |member: &MemberName, error: BackupError| {
+        if !options.optional.contains(member)
+            || error.is_wrong_host()
+            || matches!(error, BackupError::File(_))
+        {
+            return Err(error);
+        }
+        skipped.push((member.clone(), chain(&error)));
+        Ok(())
+    };
     let mut found = BTreeMap::new();
     for (member, daemon) in daemon::detect_all(shell, members).await {
-        let daemon = daemon.map_err(|reason| BackupError::Daemon { member: member.clone(), reason })?;
-        found.insert(member, daemon);
+        match daemon {
+            Ok(daemon) => drop(found.insert(member, daemon)),
+            Err(reason) => skip(&member, BackupError::Daemon { member: member.clone(), reason })?,
+        }
     }
     remove_abandoned(dir);
     let mut part = dir.as_os_str().to_owned();
@@ -163,20 +241,48 @@ pub async fn back_up(
         return Err(BackupError::NoSpace { needed_mib, free_mib, dir: dir.to_owned() });
     }
     let copies = found.iter().map(|(member, daemon)| archive_member(shell, member, daemon, &part.0));
-    let copies = try_join_all(copies).await?;
-    let first = found.first_key_value();
-    if let Some((member, daemon)) = first.filter(|_| with_dump) {
+    let mut archives = BTreeMap::new();
+    for (member, archive) in found.keys().zip(join_all(copies).await) {
+        match archive {
+            Ok(archive) => drop(archives.insert(member.clone(), archive)),
+            Err(error) => {
+                skip(member, error)?;
+                let _ = fs::remove_file(part.0.join(archive_name(member)));
+            }
+        }
+    }
+    if options.with_dump {
+        let (member, daemon) =
+            responding(shell, &found, options.optional).await.ok_or(BackupError::NoDaemon)?;
         write_dump(shell, member, &daemon.sql(".dump"), &part.0).await?;
     }
     let manifest = Manifest {
         at: Timestamp::now(),
-        engine: first.map_or("", |(_, daemon)| daemon.dialect.facts().title).to_owned(),
-        members: found.into_keys().zip(copies).collect(),
+        engine: found.values().next().map_or("", |daemon| daemon.dialect.facts().title).to_owned(),
+        members: archives,
     };
-    let file = part.0.join("manifest.json");
+    let file = part.0.join(MANIFEST_FILE);
     stead_files::write_json(&file, &manifest, Durability::Durable).at("write", &file)?;
     part.commit(dir)?;
-    Ok(manifest)
+    Ok(Saved { manifest, skipped })
+}
+
+/// Finds a member whose daemon runs queries. A daemon that hangs or waits for an upgrade never responds.
+async fn responding<'a>(
+    shell: &dyn Shell,
+    daemons: &'a BTreeMap<MemberName, Daemon>,
+    down: &[MemberName],
+) -> Option<(&'a MemberName, &'a Daemon)> {
+    let mut candidates: Vec<_> = daemons.iter().collect();
+    candidates.sort_by_key(|(member, _)| down.contains(member));
+    for &(member, daemon) in &candidates {
+        let output =
+            tokio::time::timeout(RESPONSE_TIMEOUT, shell.run(&member.0, &daemon.sql("SELECT 1"))).await;
+        if matches!(output, Ok(Ok(output)) if output.code == 0) {
+            return Some((member, daemon));
+        }
+    }
+    None
 }
 
 /// Removes abandoned partial backups next to `dir`. They contain private keys.
@@ -214,6 +320,10 @@ pub async fn write_dump(
     Ok(())
 }
 
+fn archive_name(member: &MemberName) -> String {
+    format!("{}.tar.gz", member.0.replace('/', "_"))
+}
+
 /// Downloads a member's archive and verifies it.
 async fn archive_member(
     shell: &dyn Shell,
@@ -221,7 +331,7 @@ async fn archive_member(
     daemon: &Daemon,
     dir: &Path,
 ) -> Result<MemberArchive, BackupError> {
-    let file = format!("{}.tar.gz", member.0.replace('/', "_"));
+    let file = archive_name(member);
     let path = dir.join(&file);
     let argv = ["sh", "-c", ARCHIVE_SCRIPT, "sh", &daemon.directory].map(str::to_owned);
     let mut tries = 1;
@@ -290,6 +400,15 @@ pub fn read_database(copy: &Path) -> Option<Database> {
         files.insert(name.to_string_lossy().into_owned(), content);
     }
     replay::replay(&files)
+}
+
+/// Returns the fingerprint of the cluster certificate in the backup at `dir`. Does blocking I/O.
+pub fn cluster_of(dir: &Path) -> Option<String> {
+    let file = File::open(dir.join(Manifest::read(dir).ok()?.members.into_values().next()?.file)).ok()?;
+    let mut archive = tar::Archive::new(flate2::read::GzDecoder::new(BufReader::new(file)));
+    let mut entries = archive.entries().ok()?.map_while(Result::ok);
+    let entry = entries.find(|entry| entry.path().is_ok_and(|path| path == Path::new("cluster.crt")))?;
+    certificate_fingerprint(io::read_to_string(entry.take(1 << 20)).ok()?.as_bytes())
 }
 
 /// Creates or truncates a file with mode 0600.

@@ -7,10 +7,12 @@
 
 pub mod backup;
 pub mod replay;
+pub mod restore;
 pub mod sqlite;
 
 use serde::{Deserialize, Serialize};
 use std::{collections::BTreeMap, fmt};
+use stead_incus::tls;
 
 /// The only segment format version that exists so far. For a segment in any other format, the range of entries is taken
 /// from its file name without checking the contents.
@@ -102,6 +104,11 @@ impl Log {
         });
         Ok(Some(end.max(snapshot)).filter(|end| end.entry > 0))
     }
+}
+
+/// Returns the SHA-256 fingerprint of the first certificate in a PEM file.
+pub fn certificate_fingerprint(pem: &[u8]) -> Option<String> {
+    Some(tls::fingerprint(&tls::certificate_from_pem(str::from_utf8(pem).ok()?).ok()?))
 }
 
 /// Parses the first and last index from the name of a closed segment.

@@ -14,6 +14,37 @@ const LEAF_TABLE_PAGE: u8 = 13;
 /// The smallest usable page size that the format allows (1.3.4).
 const MIN_USABLE_SIZE: usize = 480;
 
+/// A stored value, with its storage class.
+#[derive(Debug, Clone, PartialEq)]
+pub enum Value {
+    Null,
+    Integer(i64),
+    Real(f64),
+    Text(String),
+    Blob(Vec<u8>),
+}
+
+impl Value {
+    /// Formats the value as text. NULL and floating-point values become empty strings.
+    pub fn text(&self) -> String {
+        match self {
+            Self::Null | Self::Real(_) => String::new(),
+            Self::Integer(number) => number.to_string(),
+            Self::Text(text) => text.clone(),
+            Self::Blob(bytes) => String::from_utf8_lossy(bytes).into_owned(),
+        }
+    }
+}
+
+/// Values by column name. A column is absent if it was added after the row was written, and then has its default.
+pub type Row = BTreeMap<String, Value>;
+
+#[derive(Debug, Clone, Default)]
+pub struct Table {
+    pub columns: Vec<String>,
+    pub rows: Vec<Row>,
+}
+
 /// The pages of a database, keyed by page number starting at 1.
 #[derive(Debug, Default)]
 pub struct Database {
@@ -21,6 +52,12 @@ pub struct Database {
 }
 
 impl Database {
+    /// Splits a database file into its pages. Returns `None` if its header has no valid page size.
+    pub fn from_file(content: &[u8]) -> Option<Self> {
+        let page_size = big_endian(content, 16, 2).filter(|size| *size >= 512)? as usize;
+        Some(Self { pages: (1..).zip(content.chunks_exact(page_size).map(<[u8]>::to_vec)).collect() })
+    }
+
     /// Adds or replaces a page.
     pub fn write_page(&mut self, number: u64, content: &[u8]) {
         self.pages.insert(number, content.to_vec());
@@ -29,26 +66,45 @@ impl Database {
     /// Returns the given columns of every row in a table. Integers are formatted in decimal and NULL becomes an empty
     /// string. Returns `None` if the table or a column does not exist, or if a page is missing or malformed.
     pub fn select(&self, table: &str, columns: &[&str]) -> Option<Vec<Vec<String>>> {
-        // The schema table has the columns type, name, tbl_name, rootpage and sql (section 2.6).
-        let schema = self.scan(1)?;
-        let (root, sql) = schema.iter().find_map(|(_, row)| match &row[..] {
-            [kind, name, _, root, sql] if kind == "table" && name == table => Some((root, sql)),
-            _ => None,
-        })?;
-        let names = column_names(sql)?;
-        let indexes: Vec<usize> = columns
-            .iter()
-            .map(|column| names.iter().position(|name| name == column))
-            .collect::<Option<_>>()?;
-        let project = |(rowid, row): (i64, Vec<String>)| {
-            let value = |index: &usize| match row.get(*index).map_or("", String::as_str) {
-                // An INTEGER PRIMARY KEY is stored as NULL, and its value is the rowid (section 2.3).
-                "" if names[*index] == "id" => rowid.to_string(),
-                value => value.to_owned(),
-            };
-            indexes.iter().map(value).collect()
+        let table = self.table(table)?;
+        let has_columns = columns.iter().all(|column| table.columns.iter().any(|name| name == column));
+        let project = |row: &Row| {
+            columns.iter().map(|column| row.get(*column).map(Value::text).unwrap_or_default()).collect()
         };
-        Some(self.scan(root.parse().ok()?)?.into_iter().map(project).collect())
+        has_columns.then(|| table.rows.iter().map(project).collect())
+    }
+
+    /// Returns the names of all tables, or `None` if the schema is unreadable.
+    pub fn table_names(&self) -> Option<BTreeSet<String>> {
+        Some(self.definitions()?.into_keys().collect())
+    }
+
+    /// Reads a whole table. Returns `None` if it does not exist, or if a page is missing or malformed.
+    pub fn table(&self, name: &str) -> Option<Table> {
+        let (root, sql) = self.definitions()?.remove(name)?;
+        let columns = column_names(&sql)?;
+        let name_values = |(rowid, values): (i64, Vec<Value>)| {
+            let mut row: Row = columns.iter().cloned().zip(values).collect();
+            // An INTEGER PRIMARY KEY is stored as NULL, and its value is the rowid (section 2.3).
+            if let Some(id @ Value::Null) = row.get_mut("id") {
+                *id = Value::Integer(rowid);
+            }
+            row
+        };
+        let rows = self.scan(root)?.into_iter().map(name_values).collect();
+        Some(Table { columns, rows })
+    }
+
+    /// Returns the root page and the `CREATE TABLE` statement of each table.
+    fn definitions(&self) -> Option<BTreeMap<String, (u64, String)>> {
+        // The schema table has the columns type, name, tbl_name, rootpage and sql (section 2.6).
+        let definition = |(_, row): (i64, Vec<Value>)| match &row[..] {
+            [kind, name, _, Value::Integer(root), sql] if kind.text() == "table" => {
+                Some((name.text(), (u64::try_from(*root).ok()?, sql.text())))
+            }
+            _ => None,
+        };
+        Some(self.scan(1)?.into_iter().filter_map(definition).collect())
     }
 
     /// Returns the usable part of a page, without the reserved bytes at its end.
@@ -59,7 +115,7 @@ impl Database {
     }
 
     /// Returns the rowid and values of every row in the table b-tree at `root` (section 1.6).
-    fn scan(&self, root: u64) -> Option<Vec<(i64, Vec<String>)>> {
+    fn scan(&self, root: u64) -> Option<Vec<(i64, Vec<Value>)>> {
         let (mut rows, mut pending) = (Vec::new(), vec![root]);
         // Reject pages that are referenced twice, so that a malformed database cannot cause an endless loop.
         let mut visited = BTreeSet::new();
@@ -87,7 +143,7 @@ impl Database {
                 pending.push(big_endian(page, header + 8, 4)?);
             }
         }
-        rows.sort();
+        rows.sort_by_key(|(rowid, _)| *rowid);
         Some(rows)
     }
 
@@ -117,8 +173,8 @@ impl Database {
     }
 }
 
-/// Decodes a record (2.1). Floating-point values become empty strings.
-fn record(payload: &[u8]) -> Option<Vec<String>> {
+/// Decodes a record (2.1).
+fn record(payload: &[u8]) -> Option<Vec<Value>> {
     let (header_size, _) = varint(payload)?;
     let (header, mut body) = payload.split_at_checked(header_size.try_into().ok()?)?;
     let (_, mut types) = varint(header)?;
@@ -137,13 +193,15 @@ fn record(payload: &[u8]) -> Option<Vec<String>> {
         let (bytes, rest) = body.split_at_checked(size.try_into().ok()?)?;
         body = rest;
         values.push(match serial_type {
-            0 | 7 => String::new(),
+            0 => Value::Null,
+            7 => Value::Real(f64::from_bits(big_endian(bytes, 0, 8)?)),
             1..=6 => {
                 let unused_bits = 64 - 8 * bytes.len();
-                (((big_endian(bytes, 0, bytes.len())? << unused_bits) as i64) >> unused_bits).to_string()
+                Value::Integer(((big_endian(bytes, 0, bytes.len())? << unused_bits) as i64) >> unused_bits)
             }
-            8 | 9 => (serial_type - 8).to_string(),
-            _ => String::from_utf8_lossy(bytes).into_owned(),
+            8 | 9 => Value::Integer(i64::from(serial_type == 9)),
+            _ if serial_type % 2 == 0 => Value::Blob(bytes.to_vec()),
+            _ => Value::Text(String::from_utf8_lossy(bytes).into_owned()),
         });
     }
     Some(values)
@@ -158,7 +216,7 @@ fn column_names(sql: &str) -> Option<Vec<String>> {
         c == ',' && depth == 0
     });
     definitions
-        .map(|text| Some(text.split_whitespace().next()?.trim_matches(['"', '`']).to_owned()))
+        .map(|text| Some(text.split_whitespace().next()?.trim_matches(['"', '`', ')']).to_owned()))
         .collect()
 }
 
@@ -188,10 +246,13 @@ mod tests {
     #[test]
     fn records_and_column_names_are_decoded() {
         let payload = [6, 0, 1, 2, 9, 17, 0xff, 1, 0, b'h', b'i'];
-        assert_eq!(record(&payload).unwrap(), ["", "-1", "256", "1", "hi"]);
+        let values = record(&payload).unwrap();
+        assert_eq!(values.iter().map(Value::text).collect::<Vec<_>>(), ["", "-1", "256", "1", "hi"]);
+        assert_eq!(values[..2], [Value::Null, Value::Integer(-1)]);
         assert_eq!(record(&payload[..10]), None);
         let sql = "CREATE TABLE \"t\" (\n id INTEGER CHECK (f(a, b)),\n \"key\" TEXT,\n UNIQUE (id, key))";
         assert_eq!(column_names(sql).unwrap(), ["id", "key", "UNIQUE"]);
+        assert_eq!(column_names("CREATE TABLE sqlite_sequence(name,seq)").unwrap(), ["name", "seq"]);
     }
 
     proptest! {

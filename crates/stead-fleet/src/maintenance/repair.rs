@@ -5,7 +5,7 @@
 //! (cmd/incusd/storage_volumes.go), so a repair needs shell access to the member. A daemon that is killed during a
 //! transfer also leaves its temporary directory behind.
 //!
-//! Three safeguards protect real instances. The shell must reach the intended member. The pool's directory must not be
+//! Three safeguards protect real instances. The shell proves that it reaches the member. The pool's directory must not be
 //! shared with the instance's member. The volume is renamed first, and is deleted only after the instance's location
 //! has been checked again.
 
@@ -17,13 +17,10 @@ use crate::{
         size::{snapshots_path, volume_path},
     },
     rebalance::journal::JournalState,
-    shell::{CommandOutput, Shell, format_command},
+    shell::{CommandOutput, Shell, ShellError, WRONG_HOST_HINT, format_command},
 };
 use std::{fmt, time::Duration};
-use stead_incus::{
-    Client, Dialect, Error, migration_dirs,
-    types::{Instance, Server},
-};
+use stead_incus::{Client, Dialect, Error, migration_dirs, types::Instance};
 use stead_model::{Failure, FailureKind};
 use stead_placement::snapshot::{Constraint, InstanceId, MemberName, PoolName};
 
@@ -165,7 +162,7 @@ pub(super) async fn find_stale_dirs(
             continue;
         }
         let listed = async {
-            let host = MemberHost::connect(shell, &name, client.dialect(), &facts.fingerprint).await?;
+            let host = MemberHost::new(shell, &name)?;
             let directory = pools_parent(shell, &name.0, client.dialect()).await;
             host.run(&find_stale_dirs_command(client.dialect(), directory, &pools)).await
         };
@@ -184,13 +181,8 @@ pub(super) async fn find_stale_dirs(
 }
 
 /// Removes a stale transfer directory unless something is mounted inside it.
-pub(super) async fn remove_stale_dir(
-    client: &Client,
-    shell: &dyn Shell,
-    cluster: &str,
-    stale: &StaleTransferDir,
-) -> Result<(), RepairError> {
-    let host = MemberHost::connect(shell, &stale.member, client.dialect(), cluster).await?;
+pub(super) async fn remove_stale_dir(shell: &dyn Shell, stale: &StaleTransferDir) -> Result<(), RepairError> {
+    let host = MemberHost::new(shell, &stale.member)?;
     let mounted = Command { may_fail: true, ..Command::new(&["grep", "-F", &stale.path, "/proc/mounts"]) };
     match host.run(&mounted).await? {
         CommandOutput { code: 1, .. } => {}
@@ -245,13 +237,8 @@ pub enum RepairError {
     },
     #[error("no shell access to {0}")]
     NoShell(MemberName),
-    /// The shell reaches a different machine than the member.
-    #[error("the shell for {member} connects to {found} instead")]
-    WrongHost {
-        member: MemberName,
-        /// The server that responded.
-        found: String,
-    },
+    #[error(transparent)]
+    WrongHost(ShellError),
     #[error("{command} failed on {member}: {reason}")]
     Command { member: MemberName, command: String, reason: String },
 }
@@ -260,7 +247,7 @@ impl Failure for RepairError {
     fn failure_kind(&self) -> FailureKind {
         match self {
             Self::Facts(source) => source.failure_kind(),
-            Self::NoShell(_) | Self::WrongHost { .. } => FailureKind::BadInput,
+            Self::NoShell(_) | Self::WrongHost(_) => FailureKind::BadInput,
             _ => FailureKind::Failed,
         }
     }
@@ -270,9 +257,7 @@ impl Failure for RepairError {
             Self::NoShell(member) => {
                 Some(format!("pass --shell 'ssh root@{{member}}', or run the commands on {member} yourself"))
             }
-            Self::WrongHost { member, .. } => {
-                Some(format!("make sure that the --shell command logs in to {member} as root"))
-            }
+            Self::WrongHost(_) => Some(WRONG_HOST_HINT.into()),
             _ => None,
         }
     }
@@ -354,35 +339,18 @@ fn delete_record_command(dialect: Dialect, instance: &Instance, member: &str, po
     Command { argv: sql_command(dialect, &query), may_fail: false }
 }
 
-/// Runs commands on one verified member.
+/// Runs commands on one member.
 struct MemberHost<'a> {
     shell: &'a dyn Shell,
     member: &'a MemberName,
 }
 
 impl<'a> MemberHost<'a> {
-    /// Verifies that the shell reaches `member` of the cluster with the fingerprint `cluster`. A host name may resolve
-    /// to another machine.
-    async fn connect(
-        shell: &'a dyn Shell,
-        member: &'a MemberName,
-        dialect: Dialect,
-        cluster: &str,
-    ) -> Result<Self, RepairError> {
-        if !shell.reaches(&member.0) {
-            return Err(RepairError::NoShell(member.clone()));
+    fn new(shell: &'a dyn Shell, member: &'a MemberName) -> Result<Self, RepairError> {
+        match shell.reaches(&member.0) {
+            true => Ok(Self { shell, member }),
+            false => Err(RepairError::NoShell(member.clone())),
         }
-        let host = Self { shell, member };
-        let query = Command::new(&[dialect.client(), "query", "local:/1.0"]);
-        let output = host.run(&query).await?;
-        let server: Server =
-            serde_json::from_str(&output.stdout).map_err(|e| host.failed(&query, e.to_string()))?;
-        let found = &server.environment;
-        if found.server_name == member.0 && found.certificate_fingerprint == cluster {
-            return Ok(host);
-        }
-        let of = if found.certificate_fingerprint == cluster { "" } else { " of another cluster" };
-        Err(RepairError::WrongHost { member: member.clone(), found: format!("{}{of}", found.server_name) })
     }
 
     fn failed(&self, command: &Command, reason: String) -> RepairError {
@@ -394,7 +362,10 @@ impl<'a> MemberHost<'a> {
         let mut tries = 1;
         let output = loop {
             let output = self.shell.run(&self.member.0, &command.argv).await;
-            let output = output.map_err(|e| self.failed(command, e.to_string()))?;
+            let output = output.map_err(|error| match error.is_wrong_host() {
+                true => RepairError::WrongHost(error),
+                false => self.failed(command, error.to_string()),
+            })?;
             if output.code == 0 || tries == LOCKED_MAX_ATTEMPTS || !output.stderr.contains(LOCKED) {
                 break output;
             }
@@ -437,28 +408,27 @@ impl<'a> MemberHost<'a> {
     }
 }
 
-/// Removes a leftover volume. `cluster` is the SHA-256 fingerprint of the cluster certificate.
+/// Removes a leftover volume.
 ///
 /// A failed repair is not undone, but it loses no instance data and can safely be repeated.
 pub async fn repair(
     client: &Client,
     shell: &dyn Shell,
-    cluster: &str,
     leftover: &LeftoverVolume,
 ) -> Result<(), RepairError> {
     let layout = leftover.layout()?;
-    let target = MemberHost::connect(shell, &leftover.member, client.dialect(), cluster).await?;
+    let target = MemberHost::new(shell, &leftover.member)?;
     let directory = pools_parent(shell, &leftover.member.0, client.dialect()).await;
     let path = leftover.path.replacen(client.dialect().facts().directory, directory, 1);
     let (dir, name) = path.rsplit_once('/').unwrap_or(("", &path));
     if layout == VolumeLayout::Directories {
-        let home = MemberHost::connect(shell, &leftover.instance_member, client.dialect(), cluster).await?;
+        let home = MemberHost::new(shell, &leftover.instance_member)?;
         check_not_shared(&target, &home, dir, leftover).await?;
     }
     check_idle(client, leftover).await?;
     // If the pool's directory is not visible, the repair would remove the database record but leave the volume on disk.
     target.run(&Command::new(&["test", "-d", dir])).await?;
-    check_has_own_volume(client, shell, cluster, leftover).await?;
+    check_has_own_volume(client, shell, leftover).await?;
     let aside = format!("{dir}/.stead-left-{name}");
     // Clean up after an interrupted repair.
     target.delete(layout, &aside).await?;
@@ -482,7 +452,6 @@ pub async fn repair(
 async fn check_has_own_volume(
     client: &Client,
     shell: &dyn Shell,
-    cluster: &str,
     leftover: &LeftoverVolume,
 ) -> Result<(), RepairError> {
     let LeftoverVolume { instance, member, instance_member: at, .. } = leftover.clone();
@@ -492,7 +461,7 @@ async fn check_has_own_volume(
     if crate::instance::power::is_running(&now) {
         return Ok(());
     }
-    let home = MemberHost::connect(shell, &leftover.instance_member, client.dialect(), cluster).await?;
+    let home = MemberHost::new(shell, &leftover.instance_member)?;
     let directory = pools_parent(shell, &at.0, client.dialect()).await;
     match now.root_pool().and_then(|pool| volume_path(directory, pool, &now)) {
         Some(path) if home.exists(&path).await? => Ok(()),

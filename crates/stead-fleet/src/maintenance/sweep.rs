@@ -45,7 +45,7 @@ pub async fn sweep(
     volumes.retain(|volume| names.is_empty() || is_named(&volume.instance));
     let mut found = Vec::new();
     for volume in volumes {
-        let removal = if dry_run { None } else { Some(repair(client, shell, cluster, &volume).await) };
+        let removal = if dry_run { None } else { Some(repair(client, shell, &volume).await) };
         if let Some(Ok(())) = removal {
             let (instance, member) = (volume.instance.clone(), volume.member.clone());
             journal.write(&Entry::Cleared { instance, member, at_s: now_s(&Zoned::now) })?;
@@ -58,7 +58,7 @@ pub async fn sweep(
     }
     let (dirs, unsearched) = find_stale_dirs(client, shell, facts).await;
     for dir in dirs {
-        let removal = if dry_run { None } else { Some(remove_stale_dir(client, shell, cluster, &dir).await) };
+        let removal = if dry_run { None } else { Some(remove_stale_dir(shell, &dir).await) };
         let (description, commands) = (dir.to_string(), dir.removal_commands().into());
         found.push(Leftover { description, member: dir.member, commands, removal });
     }

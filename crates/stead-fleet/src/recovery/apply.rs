@@ -75,8 +75,7 @@ async fn repeat(shell: &dyn Shell, plan: &Plan, step: &Step, timeout: Duration) 
 }
 
 async fn run(shell: &dyn Shell, step: &Step) -> Result<(), ShellError> {
-    let output = shell.run(&step.member.0, &step.argv).await?;
-    if output.code == 0 { Ok(()) } else { Err(output.script_error("the command")) }
+    shell.run(&step.member.0, &step.argv).await?.check()
 }
 
 fn failed(step: &Step, reason: ShellError) -> RecoveryError {

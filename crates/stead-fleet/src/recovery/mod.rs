@@ -19,14 +19,18 @@ use crate::{
         backup::{BackupError, Manifest},
     },
     health::{ApiState, Health},
+    liveness,
+    liveness::{Evidence, HostFacts, Suspect},
     query::QueryError,
-    shell::{Shell, ShellError},
+    shell::{Shell, ShellError, WRONG_HOST_HINT},
     upgrade::engine::join_names,
 };
 use inventory::{Disposition, Inventory, Item};
-use serde::Deserialize;
-use std::{collections::BTreeSet, path::Path};
-use stead_model::{Failure, FailureKind, text};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    path::Path,
+};
+use stead_model::{Failure, FailureKind};
 use stead_placement::snapshot::MemberName;
 
 /// The state of a cluster, as seen through commands on its members.
@@ -38,42 +42,27 @@ pub struct Observed {
     pub reachable: BTreeSet<MemberName>,
     /// The database voters, according to the surviving members.
     pub voters: BTreeSet<MemberName>,
+    /// The members' addresses, according to the surviving members.
+    pub addresses: BTreeMap<MemberName, String>,
     pub has_quorum: bool,
 }
 
-/// The raft configuration that `cluster show` prints.
-#[derive(Deserialize)]
-struct RaftConfig {
-    #[serde(default)]
-    members: Vec<RaftMember>,
-}
-
-#[derive(Deserialize)]
-struct RaftMember {
-    #[serde(default)]
-    name: String,
-    #[serde(default)]
-    role: String,
-}
-
-/// Inspects the members' hosts. If no members are known, this host's name, `local_name`, is tried as a member name.
-pub async fn observe(shell: &dyn Shell, health: &Health, local_name: &str) -> Observed {
+/// Inspects the members' hosts. If no members are known, the search starts at `local_member`, which is this host.
+pub async fn observe(shell: &dyn Shell, health: &Health, local_member: Option<&str>) -> Observed {
     let mut names: BTreeSet<MemberName> = health.members.iter().map(|m| MemberName(m.name.clone())).collect();
-    if names.is_empty() {
-        names.insert(MemberName(local_name.to_owned()));
-    }
+    names.extend(local_member.map(MemberName::from));
     let mut found = detect_all(shell, &names).await;
     let mut voters = BTreeSet::new();
+    let mut addresses = BTreeMap::new();
     for (member, daemon) in found.iter().filter_map(|(m, d)| Some((m, d.as_ref().ok()?))) {
-        let Ok(output) = shell.run(&member.0, &daemon.show_raft_config()).await else { continue };
-        let config = text::from_yaml::<RaftConfig>("cluster show", &output.stdout);
-        for m in config.into_iter().flat_map(|config| config.members).filter(|m| !m.name.is_empty()) {
+        for m in daemon.raft_members(shell, member).await {
             if m.role == "voter" {
                 voters.insert(MemberName(m.name.clone()));
             }
-            names.insert(MemberName(m.name));
+            addresses.insert(MemberName(m.name), m.address);
         }
     }
+    names.extend(addresses.keys().cloned());
     let more: Vec<MemberName> = names.iter().filter(|m| !found.contains_key(m)).cloned().collect();
     found.extend(detect_all(shell, &more).await);
     let is_reachable = |m: &&MemberName| {
@@ -81,7 +70,24 @@ pub async fn observe(shell: &dyn Shell, health: &Health, local_name: &str) -> Ob
         found[*m].is_ok() || matches!(api, Some(ApiState::Ready | ApiState::Starting | ApiState::Down))
     };
     let reachable = names.iter().filter(is_reachable).cloned().collect();
-    Observed { daemons: found, reachable, voters, has_quorum: health.quorum.holds == Some(true) }
+    Observed { daemons: found, reachable, voters, addresses, has_quorum: health.quorum.holds == Some(true) }
+}
+
+/// Probes the host of a member that the operator has declared lost, and fails if it shows any sign of life.
+pub async fn confirm_lost(
+    shell: &dyn Shell,
+    observed: &Observed,
+    member: &MemberName,
+    facts: &HostFacts,
+) -> Result<Evidence, RecoveryError> {
+    let survivors = observed.daemons.iter().filter(|(_, daemon)| daemon.is_ok());
+    let survivors: Vec<&str> = survivors.map(|(name, _)| name.0.as_str()).collect();
+    let address = observed.addresses.get(member).map_or("", String::as_str);
+    let evidence = liveness::probe(shell, Suspect { member: &member.0, address, facts }, &survivors).await;
+    match evidence.signs_of_life.is_empty() {
+        true => Ok(evidence),
+        false => Err(RecoveryError::HostUp { member: member.clone(), signs: evidence.signs_of_life }),
+    }
 }
 
 /// Reads the inventory from the running cluster or, without a quorum, from the newest database in the backup at `dir`.
@@ -108,6 +114,8 @@ pub enum RecoveryError {
     NoMember(MemberName),
     #[error("{} {} reachable and cannot be marked as lost", join_names(.0), if .0.len() == 1 { "is" } else { "are" })]
     Alive(Vec<MemberName>),
+    #[error("the host of {member} is up, so the member cannot be marked as lost: {}", signs.join("; "))]
+    HostUp { member: MemberName, signs: Vec<String> },
     /// A member is unreachable but was not declared lost.
     #[error("cannot inspect {member}: {reason}")]
     Unknown { member: MemberName, reason: DetectError },
@@ -133,9 +141,11 @@ impl Failure for RecoveryError {
     fn failure_kind(&self) -> FailureKind {
         match self {
             Self::Backup(source) => source.failure_kind(),
-            Self::NoMember(_) | Self::Alive(_) | Self::Unknown { .. } | Self::Majority(_) => {
-                FailureKind::BadInput
-            }
+            Self::NoMember(_)
+            | Self::Alive(_)
+            | Self::HostUp { .. }
+            | Self::Unknown { .. }
+            | Self::Majority(_) => FailureKind::BadInput,
             _ => FailureKind::Failed,
         }
     }
@@ -144,6 +154,10 @@ impl Failure for RecoveryError {
             Self::Alive(_) => {
                 Some("start their daemons; if that restores the quorum, no recovery is needed".into())
             }
+            Self::HostUp { .. } => {
+                Some("start its daemon, or power the host off if it is permanently gone".into())
+            }
+            Self::Unknown { reason, .. } if reason.is_wrong_host() => Some(WRONG_HOST_HINT.into()),
             Self::Unknown { reason: DetectError::NoShell, .. } => None,
             Self::Unknown { member, .. } => Some(format!(
                 "start the member, or if it is permanently gone, add --lost {member}, which deletes the \
@@ -225,6 +239,7 @@ mod tests {
             daemons: names(&["a", "b", "c", "d"]).into_iter().map(|m| (m.clone(), daemon(&m))).collect(),
             reachable: names(reachable),
             voters: names(&["a", "b", "c"]),
+            addresses: BTreeMap::new(),
             has_quorum: false,
         }
     }

@@ -85,8 +85,7 @@ impl fmt::Display for Plan {
 
 /// Returns the surviving member with the newest database, and that database's last entry.
 pub fn newest_copy(copies: &Manifest) -> Result<(&MemberName, Position), RecoveryError> {
-    let positions = copies.members.iter().filter_map(|(member, kept)| Some((member, kept.position?)));
-    positions.max_by_key(|(_, position)| *position).ok_or(RecoveryError::NoDatabase)
+    copies.newest().ok_or(RecoveryError::NoDatabase)
 }
 
 impl Plan {
@@ -122,9 +121,12 @@ impl Plan {
             }
             add(first, daemon.recover_quorum(), "makes this member the only database member", RunMode::Once);
             add(first, daemon.start(), "starts the daemon", RunMode::Once);
-            add(first, daemon.list_members(), "retries until the cluster responds", RunMode::Retry);
+            // A suspended daemon accepts connections and never answers, which blocks the first member. All daemons
+            // must therefore run before any is waited for.
             for (member, daemon) in survivors.iter().filter(|(member, _)| **member != first) {
                 add(member, daemon.start(), "starts the daemon, which rejoins the cluster", RunMode::Once);
+            }
+            for (member, daemon) in &survivors {
                 add(
                     member,
                     daemon.list_members(),
@@ -245,6 +247,10 @@ mod tests {
             )
         );
         assert!(text.contains("3. d: incus admin cluster recover-from-quorum-loss"), "{text}");
+        assert!(
+            text.contains("5. a: systemctl start") && text.contains("6. a: incus cluster list"),
+            "{text}"
+        );
         assert!(text.contains("\ncustom volume data on b (project default): deleted"), "{text}");
         let with_quorum = plan(&Observed { has_quorum: true, ..observed.clone() }, Some(&inventory));
         assert_eq!(

@@ -27,7 +27,7 @@ impl<T: Stored> ProgressFile<T> {
     pub fn lock(&self) -> Result<Lock, PathError> {
         let parent = self.path.parent().unwrap_or(Path::new("."));
         stead_files::private_dir(parent).at("create directory", parent)?;
-        let path = self.path.with_extension("lock");
+        let path = self.path.with_extension("version-lock");
         let busy = || {
             io::Error::new(io::ErrorKind::ResourceBusy, "another engine upgrade of this cluster is running")
         };

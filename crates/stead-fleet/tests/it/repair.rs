@@ -47,11 +47,6 @@ impl Members {
         let mut files = self.files.lock().unwrap();
         let (mut code, mut stdout, mut stderr) = (0, String::new(), String::new());
         match argv {
-            ["incus", "query", ..] => {
-                let name = self.redirects.get(member).unwrap_or(&member);
-                stdout =
-                    format!(r#"{{"environment":{{"server_name":"{name}","certificate_fingerprint":""}}}}"#);
-            }
             ["test", "-d", _] => {}
             ["test", "-e", path] => code = i32::from(!files.contains(&self.at(member, path))),
             ["mktemp", ..] => {
@@ -94,6 +89,10 @@ impl Shell for Members {
         member: &'a str,
         argv: &'a [String],
     ) -> BoxFuture<'a, Result<CommandOutput, ShellError>> {
+        if let Some(found) = self.redirects.get(member) {
+            let error = ShellError::WrongHost { member: member.to_owned(), found: (*found).to_owned() };
+            return Box::pin(async move { Err(error) });
+        }
         let words: Vec<&str> = argv.iter().map(String::as_str).collect();
         self.commands.lock().unwrap().push(words[..2].join(" "));
         let output = self.answer(member, &words);
@@ -120,7 +119,7 @@ async fn repaired(fake: &Fake, members: &Members) -> Result<(), RepairError> {
     let found = observe::gather(&client, GatherOptions::QUIET).await.unwrap();
     let leftover = find_leftovers(&found, &JournalState::default(), Dialect::Incus).remove(0);
     assert_eq!(leftover.path, PATH);
-    repair(&client, members, &found.fingerprint, &leftover).await
+    repair(&client, members, &leftover).await
 }
 
 #[tokio::test]
@@ -151,8 +150,8 @@ async fn nothing_is_removed_on_the_wrong_machine() {
     let mut members = Members::with(&[&format!("node2:{PATH}")]);
     members.redirects.insert("node2", "node1");
     let error = repaired(&cluster_with_leftover("btrfs"), &members).await.unwrap_err();
-    assert!(matches!(&error, RepairError::WrongHost { found, .. } if found == "node1"), "{error}");
-    assert_eq!(*members.commands.lock().unwrap(), ["incus query"]);
+    assert!(matches!(&error, RepairError::WrongHost(_)), "{error}");
+    assert_eq!(members.files(), [format!("node2:{PATH}")]);
 }
 
 #[tokio::test]

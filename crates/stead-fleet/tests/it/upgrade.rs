@@ -22,7 +22,10 @@ use stead_fleet::{
 };
 use stead_incus::Client;
 use stead_placement::{Policy, snapshot::MemberName};
-use stead_testkit::{fake::Fake, kill::killed_after};
+use stead_testkit::{
+    fake::{Fake, Fault},
+    kill::killed_after,
+};
 use tokio::sync::watch;
 
 /// Fake hosts that boot instantly and count their boots.
@@ -393,4 +396,39 @@ async fn a_command_that_upgrades_the_engine_stops_the_upgrade_before_the_reboot(
     let error = Box::pin(upgrade(context, &options, false, ann.stop.subscribe())).await.unwrap_err();
     assert_eq!(error.to_string(), "the command upgraded the engine on node2 from 6.0.4 to 6.0.5");
     assert!(ann.hosts.booted().is_empty());
+}
+
+#[tokio::test]
+async fn the_upgrade_ends_at_a_member_that_cannot_take_its_instances_back() {
+    let fake = unbalanced_cluster(1, |_, _| {});
+    let ann = Operator::new(&fake);
+    let options = UpgradeOptions { members: vec!["node1".into()], ..reboot() };
+    let breaks = |event| {
+        if matches!(event, Event::StepStarted(_, Step::Restore)) {
+            fake.inject(Fault::Fail { operation: "Starting".into(), message: "no such key".into() }, 1);
+        }
+    };
+    for _ in 0..2 {
+        let error = ann.fails(&options, breaks).await;
+        assert!(error.starts_with("node1 cannot run instances after its upgrade: c0 "), "{error}");
+        assert_eq!(placement_of(&fake, "c0").1, "Running");
+    }
+    assert_eq!(ann.turns(&options, drop).await, ["node1", ""]);
+    assert_eq!(placement_of(&fake, "c0"), ("node1".into(), "Running".into()));
+    assert_eq!(ann.hosts.booted(), ["node1"]);
+}
+
+#[tokio::test]
+async fn a_broken_member_without_instances_ends_the_upgrade_at_the_next_evacuation() {
+    let fake = unbalanced_cluster(1, |_, _| {});
+    let ann = Operator::new(&fake);
+    let breaks = |event| {
+        if matches!(event, Event::StepStarted(member, Step::Evacuate) if member.0 == "node1") {
+            fake.inject(Fault::Fail { operation: "Starting".into(), message: "no such key".into() }, 1);
+        }
+    };
+    let error = ann.fails(&UpgradeOptions { stop_unmovable: true, ..reboot() }, breaks).await;
+    assert!(error.contains("cannot run instances after its upgrade: c0 did not start"), "{error}");
+    assert_eq!(ann.hosts.booted(), ["node2", "node3"]);
+    assert_eq!(placement_of(&fake, "c0"), ("node1".into(), "Running".into()));
 }

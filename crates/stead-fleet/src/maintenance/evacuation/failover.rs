@@ -2,7 +2,7 @@
 //!
 //! Only instances on shared storage can move, because no data can be copied. Two hosts that write to one disk destroy
 //! its filesystem, and the status `Offline` does not prove that a member's instances have stopped. Nothing is therefore
-//! changed until the operator's fence command has powered the member off.
+//! changed until the operator's fence command has succeeded and the host shows no sign of life.
 //!
 //! The instances are listed in the member's evacuation record, so an interrupted failover can be resumed, and `restore`
 //! moves them back when the member returns.
@@ -10,6 +10,8 @@
 use super::{EvacuationError, get_member, update_member};
 use crate::{
     instance::{id_of, power},
+    liveness,
+    liveness::{Evidence, HostFacts, Suspect},
     maintenance::{record, record::EvacuationRecord},
     observe,
     observe::{Facts, GatherOptions, offline, snapshot::snapshot},
@@ -18,7 +20,7 @@ use crate::{
     query::{Connection, QueryError},
     rebalance::Request,
     request::request_failed,
-    shell::{MEMBER, ShellError, TemplateShell, check_substitution, run_user_command},
+    shell::{MEMBER, ShellError, WRONG_HOST_HINT, check_substitution, run_user_command_locally},
 };
 use serde::Serialize;
 use std::{collections::BTreeSet, time::Duration};
@@ -38,12 +40,10 @@ use stead_placement::{
     plan::Violation,
     snapshot::{InstanceId, MemberName},
 };
-use tokio::{sync::watch, time::timeout};
+use tokio::sync::watch;
 
 /// Makes the engine itself move the instances of an offline member, without fencing it.
 const HEALING: &str = "cluster.healing_threshold";
-/// How long a fenced member gets to prove that it still runs.
-const SHELL_TIMEOUT: Duration = Duration::from_secs(15);
 /// A move copies no data, but may mount the disk and replay its journal.
 const MOVE_TIMEOUT: Duration = Duration::from_secs(600);
 
@@ -73,7 +73,14 @@ pub struct Failover {
 
 /// Proof that [`power_off`] has succeeded.
 #[derive(Debug)]
-pub struct Fenced(());
+pub struct Fenced(Evidence);
+
+impl Fenced {
+    /// Returns what Stead itself found out about the host after the fence command.
+    pub fn evidence(&self) -> &Evidence {
+        &self.0
+    }
+}
 
 #[derive(Debug, thiserror::Error)]
 pub enum FailoverError {
@@ -85,8 +92,8 @@ pub enum FailoverError {
         #[source]
         source: ShellError,
     },
-    #[error("{0} still runs commands after the fence command, so no instance was moved")]
-    StillRunning(MemberName),
+    #[error("{member} is still up after the fence command, so no instance was moved: {}", signs.join("; "))]
+    StillRunning { member: MemberName, signs: Vec<String> },
     #[error(
         "a failover needs shell access to a working member, because the API hides an offline member's instances"
     )]
@@ -108,6 +115,9 @@ impl Failure for FailoverError {
         match self {
             Self::Evacuation(source) => source.failure_kind(),
             Self::NoShell => FailureKind::BadInput,
+            Self::Query { source: QueryError::Shell(error), .. } if error.is_wrong_host() => {
+                FailureKind::BadInput
+            }
             _ => FailureKind::Failed,
         }
     }
@@ -119,11 +129,12 @@ impl Failure for FailoverError {
                  working member, use `stead fleet evacuate`"
                     .into(),
             ),
-            Self::Fence { .. } | Self::StillRunning(_) => {
+            Self::Fence { .. } | Self::StillRunning { .. } => {
                 Some("the fence command must power the member off, and exit with 0 only when it is off".into())
             }
             Self::NoShell => Some("pass --shell, for example --shell 'ssh root@{member}'".into()),
             Self::Healing => Some(format!("power the member off and let the engine move them, or unset {HEALING}")),
+            Self::Query { source: QueryError::Shell(error), .. } if error.is_wrong_host() => Some(WRONG_HOST_HINT.into()),
             Self::Query { .. } => None,
             Self::Evacuation(source) => source.hint(),
         }
@@ -275,25 +286,37 @@ async fn check_offline(client: &Client, member: &MemberName) -> Result<(), Failo
 }
 
 /// Runs `fence`, a shell command for this host in which `{member}` stands for the member's name. Then checks that the
-/// member no longer responds: a member whose daemon has crashed is offline, but its instances keep running.
+/// host no longer answers: a member whose daemon has crashed is offline, but its instances keep running. `facts` is
+/// called after the fence command.
 ///
 /// Call this before taking the cluster lock, which cannot be written while the member's daemon hangs.
 pub async fn power_off(
     request: Request<'_>,
     member: &MemberName,
     fence: &str,
+    facts: impl AsyncFnOnce() -> HostFacts,
 ) -> Result<Fenced, FailoverError> {
     check_offline(request.client, member).await?;
     let name = member.0.as_str();
     let fenced = async {
         check_substitution(fence, name)?;
-        run_user_command(&TemplateShell::local(Some(name.to_owned())), name, &fence.replace(MEMBER, name))
-            .await
+        run_user_command_locally(&fence.replace(MEMBER, name)).await
     };
     fenced.await.map_err(|source| FailoverError::Fence { member: member.clone(), source })?;
-    match timeout(SHELL_TIMEOUT, run_user_command(request.shell, name, "true")).await {
-        Ok(Ok(())) => Err(FailoverError::StillRunning(member.clone())),
-        _ => Ok(Fenced(())),
+    let members = request.client.members().await.map_err(request_failed("list the cluster's members"));
+    let members = members.map_err(EvacuationError::Request)?;
+    let address = members.iter().find(|m| m.server_name == name).map_or("", |m| m.url.as_str());
+    let mut witnesses: Vec<_> =
+        members.iter().filter(|m| m.server_name != name && m.status != "Offline").collect();
+    // An evacuated member may be powered off.
+    witnesses.sort_by_key(|m| m.status != "Online");
+    let witnesses: Vec<&str> = witnesses.iter().map(|m| m.server_name.as_str()).collect();
+    let facts = facts().await;
+    let evidence =
+        liveness::probe(request.shell, Suspect { member: name, address, facts: &facts }, &witnesses).await;
+    match evidence.signs_of_life.is_empty() {
+        true => Ok(Fenced(evidence)),
+        false => Err(FailoverError::StillRunning { member: member.clone(), signs: evidence.signs_of_life }),
     }
 }
 

@@ -9,14 +9,17 @@ use super::{
     outage::OutageMonitor,
     plan::{InstallMethod, Observed, Plan, Release, Step, UpgradeOptions},
     progress::Progress,
+    resume::{Resumption, resumption},
 };
 use crate::{
     daemon::{detect_all, sql_list, table_rows},
     database::{
         backup,
-        backup::{BackupError, Manifest},
+        backup::{BackupError, BackupOptions, Manifest},
     },
-    shell::{CommandOutput, MEMBER, Shell, run_user_command},
+    liveness,
+    liveness::{HostFacts, Suspect},
+    shell::{CommandOutput, MEMBER, Shell, ShellError, WRONG_HOST_HINT, check_reach, run_user_command},
     upgrade::{
         AccessError, OPTIONS_DIFFER_HINT, RESUME_HINT, Wait, health_after_heartbeats, progress::ProgressFile,
     },
@@ -47,6 +50,9 @@ const UNCHANGED_TIMEOUT: Duration = Duration::from_secs(30);
 /// Maximum number of raft entries that a member's backup may lag behind the newest one. Backups are taken in parallel,
 /// members write a few entries per second, and the engines take a snapshot every 1024 entries.
 const MAX_LAG: u64 = 1024;
+
+/// Time allowed for observing the cluster when its API may be blocked by the upgrade.
+const OBSERVE_TIMEOUT: Duration = Duration::from_secs(90);
 
 /// Selects each member's release.
 const RELEASES_QUERY: &str = "SELECT name, schema, api_extensions FROM nodes";
@@ -89,6 +95,8 @@ pub enum EngineUpgradeError {
     #[error("cannot upgrade the cluster now: {}", .0.join("; "))]
     Unsafe(Vec<String>),
     #[error(transparent)]
+    WrongHost(ShellError),
+    #[error(transparent)]
     Backup(#[from] BackupError),
     /// A member's copy of the database lags too far behind.
     #[error("the database of {member} is {entries} entries behind")]
@@ -113,7 +121,7 @@ pub enum EngineUpgradeError {
 impl Failure for EngineUpgradeError {
     fn failure_kind(&self) -> FailureKind {
         match self {
-            Self::OptionsDiffer => FailureKind::BadInput,
+            Self::OptionsDiffer | Self::WrongHost(_) => FailureKind::BadInput,
             Self::Backup(source) => source.failure_kind(),
             _ => FailureKind::Failed,
         }
@@ -122,8 +130,9 @@ impl Failure for EngineUpgradeError {
         match self {
             Self::OptionsDiffer => Some(OPTIONS_DIFFER_HINT.into()),
             Self::Unsafe(_) | Self::Behind { .. } => {
-                Some("no member was changed; check the cluster with `stead fleet health`".into())
+                Some("this run changed no member; check the cluster with `stead fleet health`".into())
             }
+            Self::WrongHost(_) => Some(WRONG_HOST_HINT.into()),
             Self::Backup(source) => source.hint(),
             Self::Step { .. } => Some(RESUME_HINT.into()),
             Self::Unchanged { .. } => {
@@ -151,6 +160,8 @@ pub struct Context<'a> {
     pub backup_dir: &'a Path,
     /// Path of the progress file.
     pub progress: &'a Path,
+    /// Whether the API responded when the command started.
+    pub is_api_up: bool,
     /// Time allowed for the members to become healthy again.
     pub timeout: Duration,
     /// Time after which the cluster continues without members that have not come back.
@@ -217,7 +228,72 @@ fn parse_release(row: Vec<&str>) -> Option<(MemberName, Release)> {
 
 /// Observes a cluster and plans the upgrade of its engine.
 pub async fn plan(context: Context<'_>, options: &UpgradeOptions) -> Result<Plan, EngineUpgradeError> {
-    Ok(Plan::new(&observe(context).await?, options))
+    let observed = observe(context).await?;
+    check_hosts(context.shell, observed.releases.keys()).await?;
+    Ok(Plan::new(&observed, options))
+}
+
+/// Fails if the shell for any member reaches the wrong host.
+async fn check_hosts(
+    shell: &dyn Shell,
+    members: impl Iterator<Item = &MemberName>,
+) -> Result<(), EngineUpgradeError> {
+    let results = join_all(members.map(|member| check_reach(shell, &member.0))).await;
+    let wrong = results.into_iter().filter_map(Result::err).find(ShellError::is_wrong_host);
+    wrong.map_or(Ok(()), |error| Err(EngineUpgradeError::WrongHost(error)))
+}
+
+/// Checks the cluster and plans a new upgrade.
+fn begin(observed: Observed, options: &UpgradeOptions) -> Result<Progress, EngineUpgradeError> {
+    let plan = Plan::new(&observed, options);
+    if !plan.obstacles.is_empty() {
+        return Err(EngineUpgradeError::Unsafe(plan.obstacles));
+    }
+    let Observed { releases, version, .. } = observed;
+    Ok(Progress {
+        options: options.clone(),
+        from: version,
+        releases,
+        steps: plan.steps,
+        step: 0,
+        backup: None,
+    })
+}
+
+/// Repeats the checks and the backup for an unfinished upgrade, unless only finishing it can unblock the API.
+async fn resume(context: Context<'_>, mut saved: Progress) -> Result<Progress, EngineUpgradeError> {
+    check_hosts(context.shell, saved.releases.keys()).await?;
+    let observed = match saved.is_in_last_switch() {
+        false => Some(observe(context).await?),
+        true if context.is_api_up && matches!(saved.steps.get(saved.step), Some(Step::Switch { .. })) => {
+            timeout(OBSERVE_TIMEOUT, observe(context)).await.ok().and_then(Result::ok)
+        }
+        true => None,
+    };
+    let Some(observed) = observed else {
+        (context.emit)(Event::Resumed);
+        return Ok(saved);
+    };
+    match resumption(&saved, &observed, context.give_up_after.is_some()) {
+        Resumption::Replan => begin(observed, &saved.options),
+        Resumption::Continue { obstacles, .. } if !obstacles.is_empty() => {
+            Err(EngineUpgradeError::Unsafe(obstacles))
+        }
+        Resumption::Continue { back_up: members, .. } => {
+            (context.emit)(Event::Resumed);
+            if !members.is_empty() {
+                (context.emit)(Event::StepStarted(Step::BackUp { members: members.clone() }));
+                saved.backup = Some(back_up(context, &members).await?);
+            }
+            Ok(saved)
+        }
+    }
+}
+
+async fn back_up(context: Context<'_>, members: &[MemberName]) -> Result<PathBuf, EngineUpgradeError> {
+    let options = BackupOptions { with_dump: true, optional: &[] };
+    check_lag(&backup::back_up(context.shell, members, context.backup_dir, options).await?.manifest)?;
+    Ok(context.backup_dir.to_owned())
 }
 
 /// Upgrades a cluster's engine. `restart` discards the progress of an interrupted upgrade.
@@ -229,30 +305,12 @@ pub async fn upgrade(
     let file = ProgressFile::<Progress>::new(context.progress.to_owned());
     let _lock = file.lock()?;
     let saved = file.read()?.filter(|_| !restart);
-    let is_new = saved.is_none();
     let mut progress = match saved {
         Some(saved) if saved.options != *options => return Err(EngineUpgradeError::OptionsDiffer),
-        Some(saved) => {
-            (context.emit)(Event::Resumed);
-            saved
-        }
-        None => {
-            let observed = observe(context).await?;
-            let plan = Plan::new(&observed, options);
-            if !plan.obstacles.is_empty() {
-                return Err(EngineUpgradeError::Unsafe(plan.obstacles));
-            }
-            let Observed { releases, version, .. } = observed;
-            Progress {
-                options: options.clone(),
-                from: version,
-                releases,
-                steps: plan.steps,
-                step: 0,
-                backup: None,
-            }
-        }
+        Some(saved) => resume(context, saved).await?,
+        None => begin(observe(context).await?, options)?,
     };
+    let is_new = progress.step == 0;
     let (mut outage, mut ended) = (None, Completion::default());
     let mut background = None;
     while let Some(step) = progress.steps.get(progress.step).cloned() {
@@ -343,13 +401,7 @@ async fn run_step<'a>(
 ) -> Result<Completion, EngineUpgradeError> {
     let is_first = matches!(progress.steps.get(progress.step + 1), Some(Step::Prove { .. }));
     match step {
-        Step::BackUp { members } => {
-            if progress.backup.is_none() {
-                let manifest = backup::back_up(context.shell, members, context.backup_dir, true).await?;
-                check_lag(&manifest)?;
-                progress.backup = Some(context.backup_dir.to_owned());
-            }
-        }
+        Step::BackUp { members } => progress.backup = Some(back_up(context, members).await?),
         Step::Stage { members, line } => {
             let failed = run_on_all(context.shell, members, line).await;
             if !failed.is_empty() {
@@ -538,6 +590,18 @@ async fn give_up_on_missing(
     let lost: Vec<MemberName> = found.iter().filter(|(_, d)| d.is_err()).map(|(m, _)| m.clone()).collect();
     let reachable = found.iter().find_map(|(member, daemon)| Some((member, daemon.as_ref().ok()?)));
     let Some((through, daemon)) = reachable.filter(|_| !lost.is_empty()) else { return Ok(Vec::new()) };
+    // A member whose shell fails may still run the old version, which must not use the new schema.
+    let raft = daemon.raft_members(context.shell, through).await;
+    for member in &lost {
+        let address = raft.iter().find(|m| m.name == member.0).map_or("", |m| m.address.as_str());
+        let suspect = Suspect { member: &member.0, address, facts: &HostFacts::default() };
+        if let Some(sign) =
+            liveness::probe(context.shell, suspect, &[through.0.as_str()]).await.signs_of_life.first()
+        {
+            (context.emit)(Event::Waiting(format!("the host of {member} is up: {sign}")));
+            return Ok(Vec::new());
+        }
+    }
     (context.emit)(Event::GivingUp(lost.clone()));
     let query = format!(
         "UPDATE nodes SET schema=(SELECT MAX(schema) FROM nodes), api_extensions=(SELECT MAX(api_extensions) FROM nodes) \
@@ -547,9 +611,7 @@ async fn give_up_on_missing(
     for argv in [daemon.patch(&query)].into_iter().chain(daemon.restart()) {
         let failed = |reason| AccessError::Command { member: through.clone(), reason };
         let output = context.shell.run(&through.0, &argv).await?;
-        if output.code != 0 {
-            return Err(failed(output.script_error("the command")));
-        }
+        output.check().map_err(failed)?;
     }
     Ok(lost)
 }

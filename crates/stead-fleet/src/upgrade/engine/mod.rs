@@ -10,8 +10,10 @@ mod apply;
 mod outage;
 mod plan;
 mod progress;
+mod resume;
 
 pub use apply::{Context, EngineUpgradeError, Event, Report, plan, upgrade};
 pub use plan::{InstallMethod, Plan, UpgradeOptions, join_names};
+pub use progress::progress_path;
 
 use super::World;

@@ -197,7 +197,8 @@ impl Plan {
     }
 }
 
-fn obstacles(observed: &Observed, plan: &Plan, ahead: &[MemberName]) -> Vec<String> {
+/// Lists the problems that block `plan`. The members in `ahead` are not required to be ready.
+pub(super) fn obstacles(observed: &Observed, plan: &Plan, ahead: &[MemberName]) -> Vec<String> {
     let is_waiting = |name: &str| ahead.iter().any(|m| m.0 == name);
     let health = &observed.health;
     let of_others = |p: &&Problem| p.member.as_ref().is_none_or(|member| !is_waiting(member));
@@ -232,7 +233,7 @@ fn obstacles(observed: &Observed, plan: &Plan, ahead: &[MemberName]) -> Vec<Stri
 }
 
 #[cfg(test)]
-mod tests {
+pub(super) mod tests {
     use super::*;
     use crate::health::Quorum;
 
@@ -246,7 +247,7 @@ mod tests {
         }
     }
 
-    fn observed() -> Observed {
+    pub fn observed() -> Observed {
         let instance = |name: &str, location: &str, ephemeral| Instance {
             name: name.into(),
             location: location.into(),
@@ -277,7 +278,7 @@ mod tests {
         }
     }
 
-    fn by_command() -> UpgradeOptions {
+    pub fn by_command() -> UpgradeOptions {
         UpgradeOptions {
             stage: Some("apt-get -y --download-only install incus".into()),
             method: InstallMethod::Command { line: "apt-get -y install incus".into() },

@@ -13,19 +13,24 @@ use super::{
     storage,
 };
 use crate::{
+    health::{ApiState, Level, Problem},
     maintenance::{
         evacuation,
         evacuation::{Evacuation, EvacuationError},
     },
     rebalance,
-    rebalance::{Clock, Request, StartWindow},
-    shell::{Shell, check_substitution, run_user_script, stdout_of},
+    rebalance::{Clock, Outcome, Request, StartWindow},
+    shell::{
+        Shell, ShellError, WRONG_HOST_HINT, check_reach, check_substitution, run_user_script, stdout_of,
+    },
     upgrade::{
         AccessError, OPTIONS_DIFFER_HINT, RESUME_HINT, Wait, World, health_after_heartbeats,
         progress::ProgressFile,
     },
 };
+use futures_util::future::join_all;
 use std::{
+    cell::RefCell,
     collections::BTreeMap,
     io,
     process::{ExitStatus, Stdio},
@@ -66,8 +71,6 @@ pub struct Report {
     pub done: Vec<MemberName>,
     /// The members that were not upgraded because the run was interrupted or the maintenance window closed.
     pub remaining: Vec<MemberName>,
-    /// The evacuated instances that were not moved back to their original members, each with the reason.
-    pub not_returned: Vec<(InstanceId, String)>,
 }
 
 /// A failed host upgrade. Its progress is saved, so rerunning the command resumes it.
@@ -79,6 +82,11 @@ pub enum UpgradeError {
     RebootsOwnHost(MemberName),
     #[error("no shell access to {0}")]
     NoShell(MemberName),
+    #[error(transparent)]
+    WrongHost(ShellError),
+    /// An upgraded member did not take its own instances back, or could not start another member's.
+    #[error("{member} cannot run instances after its upgrade: {}", reasons.join("; "))]
+    Broken { member: MemberName, reasons: Vec<String> },
     /// The safety checks failed.
     #[error("cannot take {member} out of service: {}", obstacles.join("; "))]
     Unsafe { member: MemberName, obstacles: Vec<String> },
@@ -119,7 +127,9 @@ pub enum StepError {
 impl Failure for UpgradeError {
     fn failure_kind(&self) -> FailureKind {
         match self {
-            Self::OptionsDiffer(_) | Self::RebootsOwnHost(_) | Self::NoShell(_) => FailureKind::BadInput,
+            Self::OptionsDiffer(_) | Self::RebootsOwnHost(_) | Self::NoShell(_) | Self::WrongHost(_) => {
+                FailureKind::BadInput
+            }
             Self::Evacuation(source) => source.failure_kind(),
             _ => FailureKind::Failed,
         }
@@ -134,8 +144,13 @@ impl Failure for UpgradeError {
             Self::NoShell(_) => {
                 Some("provide shell access, for example with --shell 'ssh root@{member}'".into())
             }
+            Self::WrongHost(_) => Some(WRONG_HOST_HINT.into()),
+            Self::Broken { member, .. } => Some(format!(
+                "no further member was upgraded; repair {member}, then {RESUME_HINT}. To continue regardless, pass \
+                 --restart and select the remaining members with --member"
+            )),
             Self::Unsafe { member, .. } => Some(format!(
-                "{member} was not taken out of service; check the cluster with `stead fleet health`, then {RESUME_HINT}"
+                "{member} was not upgraded; check the cluster with `stead fleet health`, then {RESUME_HINT}"
             )),
             Self::Storage { member, .. } => Some(format!(
                 "{member} was not taken out of service; check `ceph status`, then {RESUME_HINT}; --skip-storage-check \
@@ -182,7 +197,7 @@ impl std::fmt::Debug for Context<'_> {
     }
 }
 
-/// Checks that there is shell access to every selected member, and that the upgrade does not reboot this host. Returns
+/// Checks that the shell leads to each selected member, and that the upgrade does not reboot this host. Returns
 /// the selected members.
 pub async fn check_access<E: From<stead_incus::Error> + From<UpgradeError>>(
     client: &Client,
@@ -197,8 +212,13 @@ pub async fn check_access<E: From<stead_incus::Error> + From<UpgradeError>>(
             return Err(UpgradeError::RebootsOwnHost(own).into());
         }
     }
-    match selected.iter().find(|m| !shell.reaches(&m.0)) {
-        Some(member) => Err(UpgradeError::NoShell(member.clone()).into()),
+    if let Some(member) = selected.iter().find(|m| !shell.reaches(&m.0)) {
+        return Err(UpgradeError::NoShell(member.clone()).into());
+    }
+    // An unreachable host is checked again before its turn. It may be rebooting for an interrupted run.
+    let results = join_all(selected.iter().map(|member| check_reach(shell, &member.0))).await;
+    match results.into_iter().filter_map(Result::err).find(ShellError::is_wrong_host) {
+        Some(error) => Err(UpgradeError::WrongHost(error).into()),
         None => Ok(selected),
     }
 }
@@ -321,6 +341,9 @@ pub async fn upgrade(
                 {
                     (saved.step, saved.boot_id) = (0, None);
                 }
+                if saved.step > 0 && saved.boot_id.is_none() {
+                    check_before_resuming(context, turn, saved.step, options).await?;
+                }
             }
             saved
         }
@@ -346,7 +369,7 @@ pub async fn upgrade(
                 break;
             }
         }
-        take_turn(context, &turn, &file, &mut progress, &mut report).await?;
+        take_turn(context, &turn, &file, &mut progress).await?;
         (context.emit)(Event::Done(turn.member.clone()));
         report.done.push(turn.member);
         progress.turns.remove(0);
@@ -416,6 +439,9 @@ async fn check_before_turn(
         let mut obstacles = blockers(&health, member, evacuation.as_ref(), options.stop_unmovable);
         if evacuation.is_none() {
             obstacles.push(format!("{member} is offline"));
+        } else if context.request.shell.reaches(&member.0) {
+            let reach = check_reach(context.request.shell, &member.0).await;
+            obstacles.extend(reach.err().map(|error| format!("its shell does not work: {error}")));
         }
         tries += 1;
         match tries {
@@ -428,13 +454,49 @@ async fn check_before_turn(
     }
 }
 
+/// Repeats the safety checks for a turn that was interrupted before the step with the index `next`. The member itself
+/// may be down because of the upgrade.
+async fn check_before_resuming(
+    context: Context<'_>,
+    turn: &Turn,
+    next: usize,
+    options: &UpgradeOptions,
+) -> Result<(), UpgradeError> {
+    let member = &turn.member;
+    let remaining = turn.steps.get(next..).unwrap_or_default();
+    if !remaining.iter().any(Step::is_disruptive) {
+        return Ok(());
+    }
+    if remaining.contains(&Step::Evacuate) {
+        check_before_turn(context, member, options).await?;
+    }
+    let obstacle = async || {
+        let health = match context.world.health().await {
+            Ok(health) => health,
+            Err(error) => return Some(error.to_string()),
+        };
+        let blocks = |p: &&Problem| {
+            p.level > Level::Warning && p.member.as_ref().is_some_and(|name| *name != member.0)
+        };
+        let is_up = health.member(&member.0).is_some_and(|m| m.api == Some(ApiState::Ready));
+        match health.problems.iter().find(blocks) {
+            Some(problem) => Some(problem.sentence()),
+            None if is_up => storage_risk(context, member).await,
+            None => None,
+        }
+    };
+    match wait_while(context, member, obstacle).await {
+        Some(reason) => Err(UpgradeError::Unsafe { member: member.clone(), obstacles: vec![reason] }),
+        None => Ok(()),
+    }
+}
+
 /// Runs the remaining upgrade steps for one member.
 async fn take_turn(
     context: Context<'_>,
     turn: &Turn,
     file: &ProgressFile<Progress>,
     progress: &mut Progress,
-    report: &mut Report,
 ) -> Result<(), UpgradeError> {
     let member = &turn.member;
     while let Some(step) = turn.steps.get(progress.step) {
@@ -475,34 +537,72 @@ async fn take_turn(
             }
             Step::Reboot => reboot(context, member, progress.boot_id.as_deref().unwrap_or_default()).await?,
             Step::Await => wait_until_healthy(context, member, progress.voters).await?,
-            Step::Evacuate | Step::Restore => {
-                let client = retry(context, member, async || context.world.connect().await).await?;
-                let request = Request { client: &client, windows: &[], ..context.request };
-                // Once a member's upgrade has started, never interrupt it.
-                let (_keep, never) = watch::channel(false);
-                let emit = |event| (context.emit)(Event::Moves(event));
-                let ended = match step {
-                    Step::Evacuate => {
-                        let stop_unmovable = progress.options.stop_unmovable;
-                        evacuation::evacuate(request, member, stop_unmovable, context.clock, never, &emit)
-                            .await?
-                    }
-                    _ => evacuation::restore(request, member, context.clock, never, &emit).await?,
-                };
-                if !ended.summary.pending_restarts.is_empty() {
-                    return Err(failed(StepError::LeftStopped(ended.summary.pending_restarts)));
-                }
-                match step {
-                    Step::Evacuate if !ended.is_done => return Err(failed(StepError::NotEvacuated)),
-                    // Not an error: these instances are running on other members.
-                    Step::Restore => report.not_returned.extend(ended.remaining),
-                    _ => {}
-                }
-            }
+            Step::Evacuate => evacuate(context, turn, progress).await?,
+            Step::Restore => restore(context, member).await?,
         }
         progress.step += 1;
     }
     Ok(())
+}
+
+/// Evacuates a member. If an instance fails to start on a member that this upgrade has finished, that member is broken,
+/// which its own turn cannot show if it had no instances. The evacuation is then undone.
+async fn evacuate(context: Context<'_>, turn: &Turn, progress: &Progress) -> Result<(), UpgradeError> {
+    let member = &turn.member;
+    let client = retry(context, member, async || context.world.connect().await).await?;
+    let request = Request { client: &client, windows: &[], ..context.request };
+    let broken = RefCell::new(None);
+    let emit = |event: rebalance::Event| {
+        if let rebalance::Event::MovingBack { planned, reason } = &event
+            && progress.options.selects(&planned.to.0)
+            && progress.turns.iter().all(|turn| turn.member != planned.to)
+        {
+            let reasons = vec![format!("{} did not start: {reason}", planned.instance)];
+            broken.replace(Some(UpgradeError::Broken { member: planned.to.clone(), reasons }));
+        }
+        (context.emit)(Event::Moves(event));
+    };
+    // Once a member's upgrade has started, never interrupt it.
+    let (_keep, never) = watch::channel(false);
+    let stop_unmovable = progress.options.stop_unmovable;
+    let ended =
+        Box::pin(evacuation::evacuate(request, member, stop_unmovable, context.clock, never, &emit)).await?;
+    if let Some(broken) = broken.take() {
+        if turn.steps.contains(&Step::Restore) {
+            restore(context, member).await?;
+        }
+        return Err(broken);
+    }
+    let reason = match ended.summary.pending_restarts {
+        stopped if !stopped.is_empty() => StepError::LeftStopped(stopped),
+        _ if !ended.is_done => StepError::NotEvacuated,
+        _ => return Ok(()),
+    };
+    Err(UpgradeError::Step { member: member.clone(), step: Step::Evacuate, reason })
+}
+
+/// Restores a member, and fails unless it has all its instances back in their original power states.
+async fn restore(context: Context<'_>, member: &MemberName) -> Result<(), UpgradeError> {
+    let client = retry(context, member, async || context.world.connect().await).await?;
+    let request = Request { client: &client, windows: &[], ..context.request };
+    let (_keep, never) = watch::channel(false);
+    let emit = |event| (context.emit)(Event::Moves(event));
+    let ended = Box::pin(evacuation::restore(request, member, context.clock, never, &emit)).await?;
+    if !ended.summary.pending_restarts.is_empty() {
+        let reason = StepError::LeftStopped(ended.summary.pending_restarts);
+        return Err(UpgradeError::Step { member: member.clone(), step: Step::Restore, reason });
+    }
+    let explain = |(id, reason): (InstanceId, String)| match ended
+        .summary
+        .moves
+        .iter()
+        .rfind(|(planned, _)| planned.instance == id)
+    {
+        Some((_, Outcome::Failed(cause))) => format!("{id} was not moved back: {cause}"),
+        _ => reason,
+    };
+    let reasons: Vec<String> = ended.remaining.into_iter().map(explain).collect();
+    if reasons.is_empty() { Ok(()) } else { Err(UpgradeError::Broken { member: member.clone(), reasons }) }
 }
 
 /// Runs a shell command on this host with inherited stdout and stderr.

@@ -3,7 +3,7 @@
 use super::plan::{Step, Turn, UpgradeOptions};
 use crate::upgrade::progress::ProgressFile;
 use serde::{Deserialize, Serialize};
-use std::{fs, path::Path};
+use std::path::Path;
 use stead_model::format::{Format, Stored};
 use stead_placement::snapshot::MemberName;
 
@@ -30,21 +30,15 @@ impl Stored for Progress {
     const FORMAT: Format = Format::new("host upgrade progress");
 }
 
-/// Looks for an unfinished upgrade with these options, and returns the member that it may have taken down. The cluster
-/// may be unavailable until that member is back.
-///
-/// All progress files in `directory` are searched, because the cluster cannot be identified while it is unavailable.
-pub fn member_in_downtime(directory: &Path, options: &UpgradeOptions) -> Option<MemberName> {
-    let files = fs::read_dir(directory).ok()?.flatten().map(|entry| entry.path());
-    files.filter(|path| path.extension().is_some_and(|e| e == EXTENSION)).find_map(|path| {
-        let saved =
-            ProgressFile::<Progress>::new(path).read().ok()?.filter(|saved| saved.options == *options)?;
-        let turn = saved.turns.into_iter().next()?;
-        turn.steps
-            .get(saved.step)
-            .is_some_and(|step| step.is_disruptive() || *step == Step::Await)
-            .then_some(turn.member)
-    })
+/// Returns the member that an unfinished upgrade with these options may have taken down. The cluster may be unavailable
+/// until that member is back.
+pub fn member_in_downtime(directory: &Path, cluster: &str, options: &UpgradeOptions) -> Option<MemberName> {
+    let saved = file(directory, cluster).read().ok()?.filter(|saved| saved.options == *options)?;
+    let turn = saved.turns.into_iter().next()?;
+    turn.steps
+        .get(saved.step)
+        .is_some_and(|step| step.is_disruptive() || *step == Step::Await)
+        .then_some(turn.member)
 }
 
 /// Returns the progress file of the cluster with the fingerprint `cluster`.

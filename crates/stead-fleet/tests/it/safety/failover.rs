@@ -4,6 +4,7 @@ use super::{placement_of, request};
 use futures_util::future::BoxFuture;
 use jiff::Zoned;
 use stead_fleet::{
+    liveness::HostFacts,
     maintenance::evacuation::{
         failover,
         failover::{Failover, FailoverError},
@@ -77,12 +78,21 @@ impl Shell for Members {
 
 /// Fails node3 over, and returns the plan and the errors of its relocations.
 async fn run(fake: &Fake, fence: &str, shell: &dyn Shell) -> Result<(Failover, Vec<String>), FailoverError> {
+    run_with(fake, fence, shell, HostFacts::default()).await
+}
+
+async fn run_with(
+    fake: &Fake,
+    fence: &str,
+    shell: &dyn Shell,
+    facts: HostFacts,
+) -> Result<(Failover, Vec<String>), FailoverError> {
     let (client, policy, limits, dir) =
         (fake.client(), Policy::default(), Limits::default(), tempfile::tempdir().unwrap());
     let request = Request { shell, ..request(&client, &policy, &limits, dir.path()) };
     let plan = Box::pin(failover::plan(request, &"node3".into(), &drop)).await?;
     let (mut errors, (_keep, stop)) = (Vec::new(), watch::channel(false));
-    let fenced = failover::power_off(request, &plan.member, fence).await?;
+    let fenced = failover::power_off(request, &plan.member, fence, async || facts).await?;
     Box::pin(failover::apply(request, &plan, fenced, stop, &mut |_, error| errors.extend(error))).await?;
     Ok((plan, errors))
 }
@@ -122,7 +132,12 @@ async fn nothing_changes_unless_the_member_is_off() {
     assert!(matches!(run(&fake, "false", &SURVIVOR).await, Err(FailoverError::Fence { .. })));
     assert!(matches!(run(&fake, "true", &NoShell).await, Err(FailoverError::NoShell)));
     let responding = Members(&["node1", "node3"]);
-    assert!(matches!(run(&fake, "true", &responding).await, Err(FailoverError::StillRunning(_))));
+    assert!(matches!(run(&fake, "true", &responding).await, Err(FailoverError::StillRunning { .. })));
+    let facts = HostFacts { machine_runs: Some(true), ..HostFacts::default() };
+    assert!(matches!(
+        run_with(&fake, "true", &SURVIVOR, facts).await,
+        Err(FailoverError::StillRunning { .. })
+    ));
     fake.set_online("node3", true);
     let dir = tempfile::tempdir().unwrap();
     let fenced = dir.path().join("fenced");

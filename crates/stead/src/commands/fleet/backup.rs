@@ -9,13 +9,14 @@ use crate::{
 };
 use clap::{Args, ValueHint};
 use std::path::{Path, PathBuf};
-use stead_fleet::database::backup::{Manifest, back_up};
+use stead_fleet::database::backup::{BackupOptions, Manifest, Saved, back_up, members_down};
 use stead_placement::snapshot::MemberName;
 
 /// Back up a cluster's database and its members' keys to this host.
 ///
-/// Every archive is verified after it is downloaded. Instances and images are not included. The backup is readable only
-/// by you, because anyone who has its keys can join the cluster as a member.
+/// Every archive is verified after it is downloaded. A member that is down is left out with a warning. Instances and
+/// images are not included. The backup is readable only by you, because anyone who has its keys can join the cluster as
+/// a member. `stead fleet restore-database` restores it.
 ///
 /// Example: stead fleet backup --remote lab --shell 'ssh root@{member}'
 #[derive(Debug, Args)]
@@ -43,11 +44,19 @@ impl Run for Backup {
                 Some(dir) => app.context.absolute(dir),
                 None => new_backup(app, &self.target),
             };
-            let manifest = back_up(shell.as_ref(), &members, &dir, true).await?;
+            let down = members_down(&client, &members).await;
+            let options = BackupOptions { with_dump: true, optional: &down };
+            let Saved { manifest, skipped } = back_up(shell.as_ref(), &members, &dir, options).await?;
+            for (member, reason) in &skipped {
+                app.output.print_err(format!(
+                    "warning: the backup has no archive of {member}, which is down: {reason}"
+                ));
+            }
+            let skipped: Vec<&MemberName> = skipped.iter().map(|(member, _)| member).collect();
             print_result(
                 app,
                 self.json,
-                &serde_json::json!({ "folder": dir, "manifest": manifest }),
+                &serde_json::json!({ "folder": dir, "manifest": manifest, "skipped": skipped }),
                 table(&manifest, &dir),
             )?;
             Ok(Exit::SUCCESS)

@@ -1,6 +1,6 @@
 //! `stead fleet failover`.
 
-use super::{PolicyFile, Target, directory, print_result, reasons_json, session::Session};
+use super::{PolicyFile, Target, directory, print_evidence, print_result, reasons_json, session::Session};
 use crate::{
     cli::{App, Exit, Run},
     error::Result,
@@ -8,6 +8,7 @@ use crate::{
 };
 use clap::Args;
 use stead_fleet::{
+    liveness::Evidence,
     lock,
     maintenance::evacuation::{failover, failover::Relocation},
 };
@@ -17,8 +18,9 @@ use stead_placement::snapshot::{InstanceId, MemberName};
 /// Start the instances of a dead member on other members.
 ///
 /// The member must be offline, and only instances on shared storage, such as Ceph, can move. Nothing is changed until
-/// the fence command has powered the member off, because an instance that runs twice destroys its disk. When the member
-/// is back, `stead fleet restore` moves the instances back. Rerun an interrupted command to resume it.
+/// the fence command has succeeded, because an instance that runs twice destroys its disk. The command also refuses if
+/// the host then answers or refuses a connection on any of its known addresses. When the member is back,
+/// `stead fleet restore` moves the instances back. Rerun an interrupted command to resume it.
 ///
 /// Example: stead fleet failover node2 --remote lab --shell 'ssh root@{member}' --fence './power-off {member}'
 #[derive(Debug, Args)]
@@ -62,11 +64,14 @@ impl Run for Failover {
             let plan = make_plan().await?;
             let Some(fence) = self.fence.as_deref().filter(|_| !self.dry_run && !plan.relocations.is_empty())
             else {
-                return self.report(app, &plan, &plan.relocations, &[]);
+                return self.report(app, &plan, &plan.relocations, &[], None);
             };
             lock::check_free(&session.client, &directory(app), self.take_over).await?;
             progress(format!("fencing {member}"));
-            let fenced = failover::power_off(session.request(), &member, fence).await?;
+            let facts = async || self.target.resolve(app).host_facts(&member.0).await;
+            let fenced = Box::pin(failover::power_off(session.request(), &member, fence, facts)).await?;
+            let evidence = fenced.evidence().clone();
+            print_evidence(app, &member, &evidence, "the fence command's exit status");
             let (mut moved, mut failed) = (Vec::new(), Vec::new());
             let mut record = |relocation: &Relocation, error: Option<String>| match error {
                 None => {
@@ -82,7 +87,7 @@ impl Run for Failover {
                 Ok(plan)
             };
             let plan = session.with_lock(app, "failover", run).await?;
-            self.report(app, &plan, &moved, &failed)
+            self.report(app, &plan, &moved, &failed, Some(&evidence))
         })
     }
 }
@@ -94,6 +99,7 @@ impl Failover {
         plan: &failover::Failover,
         moved: &[Relocation],
         failed: &[(InstanceId, String)],
+        evidence: Option<&Evidence>,
     ) -> Result<Exit> {
         let member = &plan.member;
         let describe = |Relocation { instance, to, start, .. }: &Relocation| {
@@ -115,6 +121,7 @@ impl Failover {
         let is_done = is_complete && plan.remaining.is_empty();
         let value = serde_json::json!({
             "done": is_done, "moves": moved, "failed": reasons_json(failed), "staying": reasons_json(&plan.remaining),
+            "fencing": evidence,
         });
         print_result(
             app,

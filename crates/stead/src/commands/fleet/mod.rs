@@ -14,6 +14,7 @@ mod recover;
 mod remotes;
 mod repair;
 mod restore;
+mod restore_database;
 mod scriptlet;
 mod session;
 mod snapshot;
@@ -42,13 +43,17 @@ use stead_cluster::{
 };
 use stead_fleet::{
     health::Health,
+    liveness::Evidence,
     observe::{Facts, GatherOptions, gather},
     remote::Remotes,
     shell::Shell,
 };
 use stead_incus::Client;
 use stead_model::{ClusterName, RemoteName};
-use stead_placement::{Policy, snapshot::InstanceId};
+use stead_placement::{
+    Policy,
+    snapshot::{InstanceId, MemberName},
+};
 
 /// Operate any Incus or LXD cluster: health, placement, upgrades and backups.
 #[derive(Debug, Args)]
@@ -71,6 +76,7 @@ subcommands! {
     Upgrade(Box<upgrade::Upgrade>),
     UpgradeEngine(Box<upgrade_engine::UpgradeEngine>),
     Backup(backup::Backup),
+    RestoreDatabase(restore_database::RestoreDatabase),
     Recover(recover::Recover),
     Sysctl(sysctl::Sysctl),
     Channel(channel::Channel),
@@ -263,6 +269,16 @@ fn hostname() -> String {
 /// Prints `value` as JSON if `json` is set, and `text` otherwise.
 fn print_result(app: &App, json: bool, value: &impl Serialize, text: impl AsRef<str>) -> Result<()> {
     if json { app.output.json(value) } else { app.output.print(text) }
+}
+
+/// Reports what Stead found out about a host that is treated as off. `source` is the only reason to believe that it is.
+fn print_evidence(app: &App, member: &MemberName, evidence: &Evidence, source: &str) {
+    let verified = evidence.verified.iter().map(|text| format!("verified for {member}: {text}"));
+    let not_checked = evidence.not_checked.iter().map(|text| format!("not checked for {member}: {text}"));
+    verified.chain(not_checked).for_each(|line| app.output.print_err(line));
+    app.output.print_err(format!(
+        "not verified: that {member} is powered off rather than cut off from the network; this rests on {source}"
+    ));
 }
 
 /// Converts instances and their reasons into the form that `--json` prints.

@@ -1,18 +1,21 @@
 //! `stead fleet recover`.
 
-use super::{Target, new_backup};
+use super::{Target, new_backup, print_evidence};
 use crate::{
     cli::{App, Exit, Run},
     error::Result,
     member_shell::ShellArgument,
 };
 use clap::Args;
-use std::{collections::BTreeSet, fs, time::Duration};
-use stead_cluster::lost;
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    fs,
+    time::Duration,
+};
+use stead_cluster::{fleet::OfflineShell, lost};
 use stead_fleet::{
-    database::backup::back_up,
-    recovery::{Observed, Plan, observe, read_inventory, recover},
-    shell::Shell,
+    database::backup::{BackupOptions, back_up},
+    recovery::{Observed, Plan, confirm_lost, observe, read_inventory, recover},
     upgrade::engine::join_names,
 };
 use stead_model::NodeName;
@@ -56,18 +59,25 @@ impl Run for Recover {
 }
 
 async fn run(app: &App, args: Recover) -> Result<Exit> {
-    let hostname = super::hostname();
     let health = args.target.health(app, &args.shell).await?;
-    let shell = member_shell(app, &args, &hostname).await?;
-    let observed = observe(shell.as_ref(), &health, &hostname).await;
+    let target = args.target.resolve(app);
+    let options = args.shell.options(app, args.target.cluster.as_ref());
+    let OfflineShell { shell, local_member } =
+        options.resolve_offline(&target.fingerprint().await?, BTreeMap::new()).await?;
+    let observed = observe(shell.as_ref(), &health, local_member.as_deref()).await;
     if args.lost.is_empty() {
         app.output.print(situation(&observed))?;
         return Ok(Exit::success_if(observed.has_quorum));
     }
     let lost: BTreeSet<MemberName> = args.lost.into_iter().map(MemberName).collect();
     let survivors = observed.survivors(&lost)?;
+    for member in &lost {
+        let facts = target.host_facts(&member.0).await;
+        let evidence = Box::pin(confirm_lost(shell.as_ref(), &observed, member, &facts)).await?;
+        print_evidence(app, member, &evidence, "--lost");
+    }
     let dir = new_backup(app, &args.target);
-    let copies = back_up(shell.as_ref(), &survivors, &dir, false).await?;
+    let copies = back_up(shell.as_ref(), &survivors, &dir, BackupOptions::default()).await?.manifest;
     let inventory = read_inventory(shell.as_ref(), &observed, &copies, &dir).await;
     let dry_run = args.dry_run || !args.yes;
     if dry_run {
@@ -109,18 +119,6 @@ async fn run(app: &App, args: Recover) -> Result<Exit> {
         join_names(&survivors)
     ))?;
     Ok(Exit::success_if(stopped.is_empty()))
-}
-
-/// Returns a shell for running commands on the members. This works even if the engine does not respond.
-async fn member_shell(app: &App, args: &Recover, hostname: &str) -> Result<Box<dyn Shell>> {
-    let cluster = args.target.cluster.as_ref();
-    if cluster.is_none()
-        && let Ok(client) = args.target.client(app).await
-        && let Ok(shell) = args.shell.resolve(app, cluster, &client).await
-    {
-        return Ok(shell);
-    }
-    Ok(args.shell.options(app, cluster).resolve_offline(hostname)?)
 }
 
 /// Describes which members are reachable and what to do next.

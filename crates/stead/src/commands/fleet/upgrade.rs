@@ -1,7 +1,7 @@
 //! `stead fleet upgrade`.
 
 use super::{
-    directory, print_result, reasons_json,
+    directory, print_result,
     rebalance::text,
     session::{MoveArgs, clock},
 };
@@ -30,8 +30,8 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 ///
 /// A member is upgraded only if the cluster is healthy, keeps its quorum without that member, and has capacity for the
 /// member's instances. The member is evacuated and upgraded, and is restored once it is healthy and has rejoined the
-/// database. Any failure stops the upgrade before the next member. Rerun a failed or interrupted command to resume it.
-/// Ctrl-C stops the upgrade after the current member.
+/// database. Any failure stops the upgrade before the next member, and so does an instance that cannot return to its
+/// member. Rerun a failed or interrupted command to resume it. Ctrl-C stops the upgrade after the current member.
 ///
 /// Example: stead fleet upgrade --remote lab --shell 'ssh root@{member}' --run 'apt-get update && apt-get -y dist-upgrade' --reboot
 #[derive(Debug, Args)]
@@ -116,7 +116,11 @@ async fn upgrade(app: &App, args: Upgrade) -> Result<Exit> {
         stop_unmovable: args.stop,
     };
     // An interrupted run may have just started rebooting a member, possibly the one that handles our requests.
-    let away = member_in_downtime(&directory(app), &options).filter(|_| !args.restart && !args.dry_run);
+    let cluster = match args.restart || args.dry_run {
+        true => None,
+        false => args.moving.target.resolve(app).fingerprint().await.ok(),
+    };
+    let away = cluster.and_then(|cluster| member_in_downtime(&directory(app), &cluster, &options));
     let mut wait = Wait::new(Duration::from_secs(args.timeout), RETRY_INTERVAL);
     loop {
         let has_lock = Cell::new(false);
@@ -189,20 +193,17 @@ fn line(event: Event) -> String {
 
 fn print_report(app: &App, report: &Report, json: bool) -> Result<Exit> {
     if json {
-        let not_returned = reasons_json(&report.not_returned);
-        app.output.json(
-            &serde_json::json!({ "done": report.done, "left": report.remaining, "staying": not_returned }),
-        )?;
+        // An instance that stays away from its member is an error. The key remains for scripts that read it.
+        app.output
+            .json(&serde_json::json!({ "done": report.done, "left": report.remaining, "staying": [] }))?;
     } else {
-        let not_returned: String =
-            report.not_returned.iter().map(|(_, reason)| format!("{reason}\n")).collect();
         let left = report.remaining.len();
-        app.output.print(format!("{not_returned}{} upgraded, {left} remaining\n", report.done.len()))?;
+        app.output.print(format!("{} upgraded, {left} remaining\n", report.done.len()))?;
         if left > 0 {
             app.output.print_err(
                 "rerun the command to continue with the remaining members, or pass --restart to start over",
             );
         }
     }
-    Ok(Exit::success_if(report.remaining.is_empty() && report.not_returned.is_empty()))
+    Ok(Exit::success_if(report.remaining.is_empty()))
 }

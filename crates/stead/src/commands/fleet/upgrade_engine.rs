@@ -7,13 +7,16 @@ use crate::{
     member_shell::ShellArgument,
 };
 use clap::{ArgGroup, Args};
-use std::{cell::Cell, time::Duration};
-use stead_cluster::fleet::check_image;
+use std::{cell::Cell, collections::BTreeMap, time::Duration};
+use stead_cluster::fleet::{FleetError, check_image, fingerprint_of};
 use stead_fleet::{
     lock::LockError,
     upgrade::{
         engine,
-        engine::{Context, Event, InstallMethod, Report, UpgradeOptions, join_names},
+        engine::{
+            Context, EngineUpgradeError, Event, InstallMethod, Report, UpgradeOptions, join_names,
+            progress_path,
+        },
     },
 };
 use stead_incus::Client;
@@ -27,7 +30,8 @@ const API_TIMEOUT: Duration = Duration::from_secs(10);
 /// Upgraded members wait until all members have the new version, and the API is unavailable during that time. The
 /// command therefore requires a healthy cluster, backs up its database, and prepares the new version on all members
 /// (--stage). One member is upgraded first. Once that member has started the new version, the others are upgraded in
-/// parallel. The total API downtime is reported at the end. Rerun a failed or interrupted command to resume it.
+/// parallel. The total API downtime is reported at the end. Rerun a failed or interrupted command to resume it; the
+/// checks and the backup are repeated while the API is available.
 ///
 /// Example: stead fleet upgrade-engine --remote lab --shell 'ssh root@{member}' --stage 'apt-get update && apt-get -y
 /// --download-only install incus' --run 'apt-get -y install incus'
@@ -78,8 +82,6 @@ impl Run for UpgradeEngine {
 
 async fn upgrade(app: &App, args: UpgradeEngine) -> Result<Exit> {
     let options = upgrade_options(app, &args)?;
-    let label = args.target.label();
-    let progress = directory(app).join(format!("{label}.version"));
     // The API is blocked while upgraded members wait for the others. In that state, this command can only resume an
     // unfinished upgrade.
     let client = match args.target.client(app).await {
@@ -87,17 +89,20 @@ async fn upgrade(app: &App, args: UpgradeEngine) -> Result<Exit> {
         Err(e) if e.is_bad_input() => return Err(e),
         Err(_) => None,
     };
+    let fingerprint = match &client {
+        Some(client) => fingerprint_of(client).await?,
+        None => args.target.resolve(app).fingerprint().await?,
+    };
+    let progress = progress_path(&directory(app), &fingerprint, &args.target.label(), client.is_some())
+        .map_err(EngineUpgradeError::Progress)?;
     let is_begun = progress.exists() && !args.restart;
     let cluster = args.target.cluster.as_ref();
     let shell = match &client {
         Some(client) => args.shell.resolve(app, cluster, client).await?,
-        None if is_begun => args.shell.options(app, cluster).resolve_offline(&super::hostname())?,
-        None => {
-            return Err(Error::failed_hint(
-                "the cluster is not responding",
-                "run `stead fleet health` to find the cause",
-            ));
+        None if is_begun => {
+            args.shell.options(app, cluster).resolve_offline(&fingerprint, BTreeMap::new()).await?.shell
         }
+        None => return Err(FleetError::NotResponding.into()),
     };
     let hosts = args.target.hosts(app, &args.shell, shell.as_ref());
     // Skip this check when resuming. The first run has already done it, and some members may be down now.
@@ -113,6 +118,7 @@ async fn upgrade(app: &App, args: UpgradeEngine) -> Result<Exit> {
         shell: shell.as_ref(),
         backup_dir: &backup_dir,
         progress: &progress,
+        is_api_up: client.is_some(),
         timeout: Duration::from_secs(args.timeout),
         give_up_after: args.give_up_after.map(Duration::from_secs),
         emit: &emit,

@@ -125,24 +125,11 @@ fn take_backup(f: &Fleet) -> (PathBuf, Value) {
     (dir, report["manifest"].clone())
 }
 
-/// Restores the backup on all members, as docs/guides/maintenance.md describes. Changes made after the backup must be
-/// gone, and everything else must be intact.
+/// Restores the backup. Changes made after the backup must be gone, and everything else must be intact.
 fn restore_backup(f: &Fleet, backup: &Path) {
     let since = projects::create("since", &Config::new(), "");
     f.runtime.block_on(f.client.run(&since, SOON)).unwrap();
-    let daemon = |node: &str, signal: &str| {
-        // Nodes have no `kill` binary, so use the shell builtin.
-        f.w.exec(f.name, node, &["sh", "-c", &format!("kill {signal} {DAEMON}")]);
-    };
-    NODES.iter().for_each(|node| daemon(node, "-STOP"));
-    for node in NODES {
-        f.w.exec(f.name, node, &["mv", "/var/lib/incus/database", "/var/lib/incus/database.old"]);
-        let copy = File::open(backup.join(format!("{node}.tar.gz"))).unwrap();
-        let mut unpack =
-            f.w.command(&["exec", "-T", f.name, node, "--", "tar", "-C", "/var/lib/incus", "-xz"]);
-        assert!(unpack.stdin(copy).status().unwrap().success());
-    }
-    NODES.iter().for_each(|node| daemon(node, "-KILL"));
+    assert_eq!(f.run_fleet(&["restore-database", backup.to_str().unwrap()]).code, 0);
     eventually("the backup is restored", || {
         f.runtime.block_on(async {
             let online = |m: Vec<stead_incus::types::Member>| m.iter().all(|m| m.status == "Online");
@@ -253,6 +240,11 @@ fn recovery_keeps_an_instance_that_may_be_on_shared_storage() {
     f.w.down(f.name);
 }
 
+fn progress_file(f: &Fleet) -> PathBuf {
+    let server = f.runtime.block_on(f.client.server_info()).unwrap();
+    f.w.state.join("fleet").join(format!("{}.version", server.environment.certificate_fingerprint))
+}
+
 /// An engine upgrade resumes after being killed in any step.
 #[stead_test(engine, long)]
 fn killed_engine_upgrade_resumes() {
@@ -265,7 +257,7 @@ fn killed_engine_upgrade_resumes() {
             f.create("db", "node3", &[]);
             f.create("c9", "node1", &[]);
             let run = ["fleet", "upgrade-engine", "--image", NEXT, "--cluster", f.name];
-            let progress = f.w.state.join("fleet").join(format!("{}.cluster.version", f.name));
+            let progress = progress_file(&f);
             let mut child = f.w.command(&run).stdout(Stdio::null()).stderr(Stdio::null()).spawn().unwrap();
             within(Duration::from_secs(300), "the step has started", || {
                 let text = fs::read_to_string(&progress).unwrap_or_default();
@@ -310,7 +302,7 @@ fn upgrade_gives_up_on_a_missing_member() {
     let f = Fleet::with_disks("fl-left", "incus-node", 90, DISKS);
     f.create("web", "node2", &[]);
     let run = ["upgrade-engine", "--image", NEXT];
-    let progress = f.w.state.join("fleet").join(format!("{}.cluster.version", f.name));
+    let progress = progress_file(&f);
     let mut child = f.w.command(&[&["fleet"], &run[..], &["--cluster", f.name]].concat()).spawn().unwrap();
     within(Duration::from_secs(300), "the other members are being upgraded", || {
         let text = fs::read_to_string(&progress).unwrap_or_default();

@@ -177,7 +177,7 @@ fn instances_move_on_zfs_lvm_and_ceph_with_ovn() {
 fn failover(f: &Fleet) {
     super::failover::hang_first_member(f);
     let refused = f.run_fleet(&["failover", "node1", "--fence", "true"]);
-    assert!(refused.code == 1 && refused.stderr.contains("node1 still runs commands"), "{refused:?}");
+    assert!(refused.code == 1 && refused.stderr.contains("node1 is still up"), "{refused:?}");
 
     let moved =
         f.run_fleet(&["failover", "node1", "--fence", &format!("kill -KILL {}", f.machine_pid("node1"))]);

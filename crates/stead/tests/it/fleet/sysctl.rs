@@ -116,10 +116,22 @@ fn separate_kernels(f: &Fleet) {
     let has = number(file);
     let hosts = [Host::new(), Host::new(), Host::new()];
     let ids = hosts.each_ref().map(|host| host.0.id().to_string()).join(" ");
+    // Stead runs commands only on a host that has the member's certificates and local database.
+    let engines = f.w.state.join("engines").display().to_string();
+    for node in ["node1", "node2", "node3"] {
+        fs::create_dir_all(format!("{engines}/{node}/database")).unwrap();
+        for file in ["cluster.crt", "server.crt", "database/local.db"] {
+            f.w.ok(&[
+                "cp",
+                &format!("{}/{node}:/var/lib/incus/{file}", f.name),
+                &format!("{engines}/{node}/{file}"),
+            ]);
+        }
+    }
     let ssh = f.w.file(
         "ssh",
         &format!(
-            "#!/bin/sh\nn=${{1#node}}; shift; set -- \"$*\" {ids}; command=$1; shift $n\n\
+            "#!/bin/sh\nexport INCUS_DIR={engines}/$1\nn=${{1#node}}; shift; set -- \"$*\" {ids}; command=$1; shift $n\n\
          exec nsenter --mount --ipc --target \"$1\" sh -c \"$command\"\n"
         ),
     );

@@ -1,0 +1,99 @@
+//! Finds the instances on a member's host from its processes and files, without the engine's daemon or database.
+
+use crate::{
+    daemon::Daemon,
+    database::certificate_fingerprint,
+    shell::{Shell, ShellError, stdout_of},
+};
+use std::collections::BTreeSet;
+use stead_incus::Dialect;
+use stead_placement::snapshot::InstanceId;
+
+/// Prints the engine's instance links, the command lines of possible instance processes, whether SQL is queued for the
+/// daemon's next start, and the server certificate. Processes in other PID namespaces belong to nested engines.
+const INSPECT_SCRIPT: &str = r#"cd "$STEAD_ENGINE_DIR" && own=$(readlink /proc/self/ns/pid) || exit
+for link in containers/* virtual-machines/*; do [ -L "$link" ] && echo "stored ${link#*/}"; done
+for file in $(grep -alE 'lxc monitor|forkstart|qemu[.]pid' /proc/[0-9]*/cmdline 2>/dev/null); do
+  [ "$(readlink "${file%/*}/ns/pid")" = "$own" ] && echo "process $(tr '\0\n' '  ' <"$file")"
+done
+[ -e database/patch.global.sql ] && echo patch
+cat server.crt"#;
+
+#[derive(Debug, Clone, Default)]
+pub struct Host {
+    pub running: BTreeSet<InstanceId>,
+    /// The instances that the engine has set up on this host. A failover leaves such traces on the dead member.
+    pub stored: BTreeSet<InstanceId>,
+    /// Whether SQL is queued for the daemon's next start.
+    pub has_patch: bool,
+    /// The fingerprint of the server certificate.
+    pub server: String,
+    /// Whether stopping the daemon shuts down its instances.
+    pub stops_instances: bool,
+}
+
+impl Host {
+    pub async fn inspect(shell: &dyn Shell, member: &str, daemon: &Daemon) -> Result<Self, ShellError> {
+        let output = stdout_of(shell, member, &["sh", "-c", INSPECT_SCRIPT]).await?;
+        let stops_instances = daemon.stop_shuts_down_instances();
+        Ok(Self { stops_instances, ..Self::parse(&output, daemon.dialect, &daemon.directory) })
+    }
+
+    fn parse(output: &str, dialect: Dialect, directory: &str) -> Self {
+        let labelled = |label: &'static str| output.lines().filter_map(move |line| line.strip_prefix(label));
+        let running = labelled("process ").filter_map(|line| instance_of_process(line, dialect, directory));
+        Self {
+            running: running.map(instance_id).collect(),
+            stored: labelled("stored ").map(instance_id).collect(),
+            has_patch: output.lines().any(|line| line == "patch"),
+            server: certificate_fingerprint(output.as_bytes()).unwrap_or_default(),
+            stops_instances: false,
+        }
+    }
+}
+
+/// Returns the instance that a process of this engine runs, as `PROJECT_NAME` or `NAME`.
+fn instance_of_process<'a>(command_line: &'a str, dialect: Dialect, directory: &str) -> Option<&'a str> {
+    let words: Vec<&str> = command_line.split_whitespace().collect();
+    match words[..] {
+        // The monitor keeps its first command line if it lacks the capability to change its title.
+        ["[lxc", "monitor]", path, name, ..] | [_, "forkstart", name, path, ..] => {
+            (path.strip_suffix("/containers") == Some(directory)).then_some(name)
+        }
+        [program, ..] if program.contains("qemu") => {
+            let file = words.iter().skip_while(|word| **word != "-pidfile").nth(1)?;
+            let (parent, name) = file.strip_suffix("/qemu.pid")?.rsplit_once('/')?;
+            let engine = dialect.facts().directory.rsplit('/').next()?;
+            parent.split('/').any(|part| part == engine).then_some(name)
+        }
+        _ => None,
+    }
+}
+
+/// Instance names cannot contain an underscore.
+fn instance_id(name: &str) -> InstanceId {
+    let (project, name) = name.rsplit_once('_').unwrap_or(("default", name));
+    InstanceId { project: project.to_owned(), name: name.to_owned() }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_this_engines_instances_count_as_running() {
+        let output = "\
+stored web
+stored shop_db
+process [lxc monitor] /var/lib/incus/containers web
+process [lxc monitor] /var/lib/lxd/containers other
+process /usr/libexec/incus/incusd forkstart shop_db /var/lib/incus/containers /run/incus/shop_db/lxc.conf
+process /usr/bin/qemu-system-x86_64 -S -name vm -pidfile /run/incus/vm/qemu.pid -D /var/log/incus/vm/qemu.log
+process /usr/bin/qemu-system-x86_64 -pidfile /var/log/lxd/far/qemu.pid
+process grep -alE lxc monitor|forkstart|qemu[.]pid";
+        let host = Host::parse(output, Dialect::Incus, "/var/lib/incus");
+        let names = |ids: &BTreeSet<InstanceId>| ids.iter().map(ToString::to_string).collect::<Vec<_>>();
+        assert_eq!(names(&host.running), ["vm", "web", "shop/db"]);
+        assert_eq!(names(&host.stored), ["web", "shop/db"]);
+    }
+}

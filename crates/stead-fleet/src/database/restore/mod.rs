@@ -1,0 +1,123 @@
+//! Restores a cluster's database from a backup, without starting any instance a second time.
+//!
+//! A daemon starts every instance that its database lists as running on its member. With an unchanged backup, an
+//! instance that has moved would therefore run twice, and a newer instance would run without a record. The backup is
+//! adjusted to where the instances are now, before any daemon reads it.
+//!
+//! Only shell access is needed, so a restore also works while the database is damaged. Keys are not restored.
+
+mod apply;
+mod hosts;
+mod plan;
+mod records;
+
+pub use apply::{Context, Report, plan, restore};
+pub use plan::{Action, Entry, Plan};
+
+use super::backup::{BackupError, Manifest, read_database};
+use crate::{
+    daemon::DetectError,
+    lock::LockError,
+    shell::{ShellError, WRONG_HOST_HINT, quote},
+};
+use records::{Tables, text};
+use std::{
+    collections::BTreeMap,
+    path::{Path, PathBuf},
+};
+use stead_model::{Failure, FailureKind};
+use stead_os::PathError;
+use stead_placement::snapshot::MemberName;
+
+/// `certificates.type` of a member's server certificate.
+const SERVER_CERTIFICATE: &str = "2";
+
+/// A backup whose database has been read.
+#[derive(Debug)]
+pub struct Backup {
+    dir: PathBuf,
+    pub manifest: Manifest,
+    /// The archive with the newest raft log.
+    newest: PathBuf,
+    tables: Tables,
+}
+
+impl Backup {
+    pub async fn open(dir: &Path) -> Result<Self, RestoreError> {
+        let manifest = Manifest::read(dir)?;
+        let unreadable = || RestoreError::Unreadable(dir.to_owned());
+        let (member, _) = manifest.newest().ok_or_else(unreadable)?;
+        let newest = dir.join(&manifest.members[member].file);
+        let tables = read_tables(dir, &manifest).await.ok_or_else(unreadable)?;
+        Ok(Self { dir: dir.to_owned(), manifest, newest, tables })
+    }
+
+    /// Returns the members that the database lists, including those without an archive.
+    fn members(&self) -> Vec<MemberName> {
+        self.tables.rows("nodes").iter().map(|row| MemberName(text(row, "name"))).collect()
+    }
+
+    /// Returns the members' names by the fingerprints of their server certificates.
+    pub fn certificates(&self) -> BTreeMap<String, String> {
+        let servers =
+            self.tables.rows("certificates").iter().filter(|row| text(row, "type") == SERVER_CERTIFICATE);
+        servers.map(|row| (text(row, "fingerprint"), text(row, "name"))).collect()
+    }
+}
+
+/// Reads the newest database in a backup.
+async fn read_tables(dir: &Path, manifest: &Manifest) -> Option<Tables> {
+    let archive = dir.join(&manifest.members[manifest.newest()?.0].file);
+    tokio::task::spawn_blocking(move || Tables::read(&read_database(&archive)?)).await.ok()?
+}
+
+#[derive(Debug, thiserror::Error)]
+pub enum RestoreError {
+    #[error("the backup in {} has no readable database", .0.display())]
+    Unreadable(PathBuf),
+    #[error("cannot restore the database on {member}: {reason}")]
+    Member { member: MemberName, reason: DetectError },
+    #[error("cannot restore this backup: {}", .0.join("; "))]
+    Blocked(Vec<String>),
+    #[error("cannot {action} on {member}: {reason}")]
+    Command { action: &'static str, member: MemberName, reason: ShellError },
+    #[error("the databases were replaced, but {member} did not become available: {reason}")]
+    Unavailable { member: MemberName, reason: String, previous: PathBuf },
+    #[error(transparent)]
+    Backup(#[from] BackupError),
+    #[error(transparent)]
+    Lock(#[from] LockError),
+    #[error(transparent)]
+    File(#[from] PathError),
+}
+
+impl Failure for RestoreError {
+    fn failure_kind(&self) -> FailureKind {
+        match self {
+            Self::Unreadable(_) | Self::Member { reason: DetectError::NoShell, .. } => FailureKind::BadInput,
+            Self::Member { reason, .. } if reason.is_wrong_host() => FailureKind::BadInput,
+            Self::Backup(source) => source.failure_kind(),
+            _ => FailureKind::Failed,
+        }
+    }
+    fn hint(&self) -> Option<String> {
+        match self {
+            Self::Member { reason, .. } if reason.is_wrong_host() => Some(WRONG_HOST_HINT.into()),
+            Self::Member { member, .. } => Some(format!(
+                "the host of every member in the backup must be reachable; if {member} has been removed, use a newer backup"
+            )),
+            Self::Blocked(_) => {
+                Some("the database was not changed; fix these problems, or use a newer backup".into())
+            }
+            Self::Command { .. } => Some("fix the cause and rerun the command".into()),
+            Self::Unavailable { member, previous, .. } => Some(format!(
+                "check the daemon's log on {member} and rerun the command, or return to the previous database with \
+                 `stead fleet restore-database {}`",
+                quote(&previous.to_string_lossy())
+            )),
+            Self::Backup(source) => source.hint(),
+            Self::Lock(source) => source.hint(),
+            Self::Unreadable(_) | Self::File(_) => None,
+        }
+    }
+}

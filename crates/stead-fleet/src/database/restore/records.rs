@@ -1,0 +1,357 @@
+//! Reads records from a copy of the database, and writes the SQL that turns one set of records into another.
+//!
+//! A record is a row together with the rows that belong to it, such as an instance with its settings and snapshots.
+//! Columns are copied without being interpreted, so one description serves the schemas of both engines.
+
+use crate::{
+    daemon::sql_string,
+    database::sqlite::{Database, Row, Table, Value},
+};
+use std::collections::BTreeMap;
+
+/// Describes a table of records.
+#[derive(Debug)]
+pub struct Kind {
+    pub table: &'static str,
+    /// The column that refers to the parent row. It is empty for a top-level record.
+    parent: &'static str,
+    /// The columns that distinguish the records of one parent.
+    key: &'static [&'static str],
+    children: &'static [Self],
+}
+
+const fn config(table: &'static str, parent: &'static str) -> Kind {
+    Kind { table, parent, key: &["key"], children: &[] }
+}
+
+const fn named(table: &'static str, parent: &'static str, children: &'static [Kind]) -> Kind {
+    Kind { table, parent, key: &["name"], children }
+}
+
+pub static INSTANCES: Kind = Kind {
+    table: "instances",
+    parent: "",
+    key: &["project_id", "name"],
+    children: &[
+        config("instances_config", "instance_id"),
+        named(
+            "instances_devices",
+            "instance_id",
+            &[config("instances_devices_config", "instance_device_id")],
+        ),
+        Kind { table: "instances_profiles", parent: "instance_id", key: &["profile_id"], children: &[] },
+        named("instances_backups", "instance_id", &[]),
+        named(
+            "instances_snapshots",
+            "instance_id",
+            &[
+                config("instances_snapshots_config", "instance_snapshot_id"),
+                named(
+                    "instances_snapshots_devices",
+                    "instance_snapshot_id",
+                    &[config("instances_snapshots_devices_config", "instance_snapshot_device_id")],
+                ),
+            ],
+        ),
+    ],
+};
+
+pub static VOLUMES: Kind = Kind {
+    table: "storage_volumes",
+    parent: "",
+    key: &["storage_pool_id", "node_id", "project_id", "name", "type"],
+    children: &[
+        config("storage_volumes_config", "storage_volume_id"),
+        named("storage_volumes_backups", "storage_volume_id", &[]),
+        named(
+            VOLUME_SNAPSHOTS,
+            "storage_volume_id",
+            &[config("storage_volumes_snapshots_config", "storage_volume_snapshot_id")],
+        ),
+    ],
+};
+
+pub static MEMBERS: Kind = named("nodes", "", &[config("nodes_config", "node_id")]);
+
+/// Volume snapshots take their IDs from the sequence of volumes.
+const VOLUME_SNAPSHOTS: &str = "storage_volumes_snapshots";
+
+/// The columns that refer to other tables, each with that table and its name in messages.
+const REFERENCES: [(&str, &str, &str); 4] = [
+    ("node_id", "nodes", "member"),
+    ("project_id", "projects", "project"),
+    ("storage_pool_id", "storage_pools", "pool"),
+    ("profile_id", "profiles", "profile"),
+];
+
+const OTHER_TABLES: [&str; 8] = [
+    "projects",
+    "storage_pools",
+    "profiles",
+    "networks",
+    "certificates",
+    "config",
+    "schema",
+    "sqlite_sequence",
+];
+
+#[derive(Debug, Clone)]
+pub struct Record {
+    pub kind: &'static Kind,
+    id: i64,
+    /// The columns except the ID and the reference to the parent.
+    pub values: Row,
+    pub children: Vec<Self>,
+}
+
+impl Record {
+    pub fn text(&self, column: &str) -> String {
+        text(&self.values, column)
+    }
+
+    /// Returns the value of a key in the record's configuration.
+    pub fn setting(&self, key: &str) -> Option<String> {
+        self.children.iter().find(|child| child.text("key") == key).map(|child| child.text("value"))
+    }
+
+    /// Changes a key that the record's configuration already has.
+    pub fn replace_setting(&mut self, key: &str, value: &str) {
+        for child in self.children.iter_mut().filter(|child| child.text("key") == key) {
+            child.values.insert("value".to_owned(), Value::Text(value.to_owned()));
+        }
+    }
+
+    /// Identifies the record among its siblings.
+    pub fn key(&self) -> Vec<String> {
+        let columns = self.kind.key.iter().map(|column| self.text(column));
+        [self.kind.table.to_owned()].into_iter().chain(columns).collect()
+    }
+}
+
+pub fn text(row: &Row, column: &str) -> String {
+    row.get(column).map(Value::text).unwrap_or_default()
+}
+
+pub fn integer(row: &Row, column: &str) -> i64 {
+    match row.get(column) {
+        Some(Value::Integer(number)) => *number,
+        _ => 0,
+    }
+}
+
+/// The tables of one copy of the database that a restore needs.
+#[derive(Debug, Clone, Default)]
+pub struct Tables {
+    tables: BTreeMap<&'static str, Table>,
+    /// For each column in [`REFERENCES`], the names of the rows that it can refer to, by ID.
+    names: BTreeMap<&'static str, BTreeMap<i64, String>>,
+}
+
+impl Tables {
+    /// Returns `None` if a table is damaged, or if the database is not an engine's.
+    pub fn read(database: &Database) -> Option<Self> {
+        let existing = database.table_names()?;
+        let wanted = table_names().into_iter().filter(|name| existing.contains(*name));
+        let tables =
+            Self::new(wanted.map(|name| Some((name, database.table(name)?))).collect::<Option<_>>()?);
+        (!tables.rows("nodes").is_empty()).then_some(tables)
+    }
+
+    fn new(tables: BTreeMap<&'static str, Table>) -> Self {
+        let mut all = Self { tables, names: BTreeMap::new() };
+        for (column, table, _) in REFERENCES {
+            // Profiles are named within their projects.
+            let name = |row: &Row| match all.name(row, "project_id") {
+                Some(project) => format!("{project}/{}", text(row, "name")),
+                None => text(row, "name"),
+            };
+            let names = all.rows(table).iter().map(|row| (integer(row, "id"), name(row))).collect();
+            all.names.insert(column, names);
+        }
+        all
+    }
+
+    pub fn rows(&self, table: &str) -> &[Row] {
+        self.tables.get(table).map_or(&[][..], |table| &table.rows)
+    }
+
+    /// Returns the name of the row that a column such as `node_id` refers to.
+    pub fn name(&self, row: &Row, column: &str) -> Option<&str> {
+        self.names.get(column)?.get(&integer(row, column)).map(String::as_str)
+    }
+
+    /// Returns the value with which a column such as `node_id` refers to the row with this name.
+    pub fn reference(&self, column: &str, name: &str) -> Option<Value> {
+        self.names.get(column)?.iter().find(|(_, other)| *other == name).map(|(id, _)| Value::Integer(*id))
+    }
+
+    pub fn records(&self, kind: &'static Kind) -> Vec<Record> {
+        self.records_by_parent(kind).into_values().flatten().collect()
+    }
+
+    fn records_by_parent(&self, kind: &'static Kind) -> BTreeMap<i64, Vec<Record>> {
+        let mut children: Vec<_> = kind.children.iter().map(|child| self.records_by_parent(child)).collect();
+        let mut records: BTreeMap<i64, Vec<Record>> = BTreeMap::new();
+        for row in self.rows(kind.table) {
+            let id = integer(row, "id");
+            let mut values = row.clone();
+            values.retain(|column, _| column != "id" && column != kind.parent);
+            let children =
+                children.iter_mut().filter_map(|by_parent| by_parent.remove(&id)).flatten().collect();
+            records.entry(integer(row, kind.parent)).or_default().push(Record { kind, id, values, children });
+        }
+        records
+    }
+
+    /// Converts a record of `source` to this copy's schema and IDs. Fails with the name of a missing dependency, such
+    /// as `project shop`.
+    pub fn import(&self, source: &Self, mut record: Record) -> Result<Record, String> {
+        let columns = self.tables.get(record.kind.table).map_or(&[][..], |table| &table.columns);
+        record.values.retain(|column, _| columns.contains(column));
+        for (column, _, noun) in REFERENCES {
+            if let Some(name) = source.name(&record.values, column) {
+                let id = self.reference(column, name).ok_or_else(|| format!("{noun} {name}"))?;
+                record.values.insert(column.to_owned(), id);
+            }
+        }
+        let children = record.children.into_iter().filter(|child| self.tables.contains_key(child.kind.table));
+        record.children = children.map(|child| self.import(source, child)).collect::<Result<_, _>>()?;
+        Ok(record)
+    }
+
+    /// Builds tables from lines of the form `TABLE COLUMN=VALUE...`, with `-` for NULL.
+    #[cfg(test)]
+    pub fn parse(text: &str) -> Self {
+        let columns = "name node_id project_id storage_pool_id profile_id key value type state ephemeral";
+        let empty = Table { columns: columns.split(' ').map(str::to_owned).collect(), rows: Vec::new() };
+        let mut tables: BTreeMap<_, _> =
+            table_names().into_iter().map(|name| (name, empty.clone())).collect();
+        for mut words in text.lines().filter(|line| !line.trim().is_empty()).map(str::split_whitespace) {
+            let table = tables.get_mut(words.next().unwrap()).unwrap();
+            let value = |text: &str| match text.parse() {
+                Ok(number) => Value::Integer(number),
+                Err(_) if text == "-" => Value::Null,
+                Err(_) => Value::Text(text.to_owned()),
+            };
+            let pairs = words.map(|word| word.split_once('=').unwrap());
+            table.rows.push(pairs.map(|(column, text)| (column.to_owned(), value(text))).collect());
+        }
+        Self::new(tables)
+    }
+}
+
+fn table_names() -> Vec<&'static str> {
+    let mut names = OTHER_TABLES.to_vec();
+    let mut pending = vec![&INSTANCES, &VOLUMES, &MEMBERS];
+    while let Some(kind) = pending.pop() {
+        names.push(kind.table);
+        pending.extend(kind.children);
+    }
+    names
+}
+
+/// The changes to one copy of the database. Each statement ends in a `WHERE` clause, to which a condition can be added.
+pub struct Changes<'a> {
+    base: &'a Tables,
+    /// The last ID that each sequence has given out.
+    last_ids: BTreeMap<&'static str, i64>,
+    statements: Vec<String>,
+}
+
+impl<'a> Changes<'a> {
+    pub fn new(base: &'a Tables) -> Self {
+        Self { base, last_ids: BTreeMap::new(), statements: Vec::new() }
+    }
+
+    /// Turns `old`, which are records of the base, into `new`. Records that exist in both keep their IDs.
+    pub fn replace(&mut self, old: &[Record], new: &[Record]) {
+        self.replace_children(0, old, new);
+    }
+
+    pub fn into_statements(mut self) -> Vec<String> {
+        if let Some(last) = self.last_ids.get(VOLUMES.table) {
+            self.statements
+                .push(format!("UPDATE sqlite_sequence SET seq = {last} WHERE name = '{}'", VOLUMES.table));
+        }
+        self.statements
+    }
+
+    fn replace_children(&mut self, parent: i64, old: &[Record], new: &[Record]) {
+        let mut old: BTreeMap<Vec<String>, &Record> =
+            old.iter().map(|record| (record.key(), record)).collect();
+        let pairs: Vec<_> = new.iter().map(|record| (old.remove(&record.key()), record)).collect();
+        old.into_values().for_each(|record| self.delete(record));
+        for (old, new) in pairs {
+            match old {
+                Some(old) => self.update(old, new),
+                None => self.insert(parent, new),
+            }
+        }
+    }
+
+    fn delete(&mut self, record: &Record) {
+        record.children.iter().for_each(|child| self.delete(child));
+        self.statements.push(format!("DELETE FROM {} WHERE id = {}", record.kind.table, record.id));
+    }
+
+    fn update(&mut self, old: &Record, new: &Record) {
+        let changed = new.values.iter().filter(|(column, value)| old.values.get(*column) != Some(*value));
+        let changed: Vec<String> =
+            changed.map(|(column, value)| format!("\"{column}\" = {}", literal(value))).collect();
+        if !changed.is_empty() {
+            self.statements.push(format!(
+                "UPDATE {} SET {} WHERE id = {}",
+                old.kind.table,
+                changed.join(", "),
+                old.id
+            ));
+        }
+        self.replace_children(old.id, &old.children, &new.children);
+    }
+
+    fn insert(&mut self, parent: i64, record: &Record) {
+        let Kind { table, parent: parent_column, .. } = *record.kind;
+        let id = self.next_id(table);
+        let mut row = record.values.clone();
+        row.insert("id".to_owned(), Value::Integer(id));
+        if !parent_column.is_empty() {
+            row.insert(parent_column.to_owned(), Value::Integer(parent));
+        }
+        let columns: Vec<String> = row.keys().map(|column| format!("\"{column}\"")).collect();
+        let values: Vec<String> = row.values().map(literal).collect();
+        self.statements.push(format!(
+            "INSERT INTO {table} ({}) SELECT {} WHERE 1",
+            columns.join(", "),
+            values.join(", ")
+        ));
+        record.children.iter().for_each(|child| self.insert(id, child));
+    }
+
+    fn next_id(&mut self, table: &'static str) -> i64 {
+        let sharing = match table == VOLUMES.table || table == VOLUME_SNAPSHOTS {
+            true => vec![VOLUMES.table, VOLUME_SNAPSHOTS],
+            false => vec![table],
+        };
+        let base = self.base;
+        let last = self.last_ids.entry(sharing[0]).or_insert_with(|| {
+            let sequence = base.rows("sqlite_sequence").iter().filter(|row| text(row, "name") == sharing[0]);
+            let ids = sharing.iter().flat_map(|table| base.rows(table)).map(|row| integer(row, "id"));
+            sequence.map(|row| integer(row, "seq")).chain(ids).max().unwrap_or(0)
+        });
+        *last += 1;
+        *last
+    }
+}
+
+fn literal(value: &Value) -> String {
+    match value {
+        Value::Null => "NULL".to_owned(),
+        Value::Integer(number) => number.to_string(),
+        Value::Real(number) => format!("{number:?}"),
+        // SQLite stops reading SQL at a NUL byte.
+        Value::Text(text) => sql_string(text).replace('\0', "' || char(0) || '"),
+        Value::Blob(bytes) => {
+            format!("X'{}'", bytes.iter().map(|byte| format!("{byte:02x}")).collect::<String>())
+        }
+    }
+}

@@ -1,0 +1,103 @@
+//! `stead fleet restore-database`.
+
+use super::{Target, directory, new_backup, print_result};
+use crate::{
+    cli::{App, Exit, Run},
+    error::Result,
+    member_shell::ShellArgument,
+};
+use clap::{Args, ValueHint};
+use std::{path::PathBuf, time::Duration};
+use stead_fleet::{
+    database::{
+        restore,
+        restore::{Backup, Context, Plan},
+    },
+    lock,
+    lock::LockError,
+};
+
+/// If reading the cluster lock takes longer than this, the cluster's API is considered unavailable.
+const API_TIMEOUT: Duration = Duration::from_secs(20);
+
+/// Restore a cluster's database from a backup, and keep every instance where it is now.
+///
+/// Settings, profiles, networks and trusted clients return to their state in the backup. Each instance keeps its
+/// current member, power state and snapshots, so none is started twice, and newer instances and volumes keep their
+/// records. The current database is backed up first. All daemons are restarted, and instances keep running, except with
+/// the LXD snap. The cluster needs no quorum, but every member's host must be reachable. Rerun an interrupted command
+/// to complete it.
+///
+/// Example: stead fleet restore-database ./backup --remote lab --shell 'ssh root@{member}' --dry-run
+#[derive(Debug, Args)]
+pub struct RestoreDatabase {
+    /// A directory that `stead fleet backup` created.
+    #[arg(value_name = "DIR", value_hint = ValueHint::DirPath)]
+    backup: PathBuf,
+    #[command(flatten)]
+    target: Target,
+    #[command(flatten)]
+    shell: ShellArgument,
+    /// Time allowed for the cluster to become available again.
+    #[arg(long, value_name = "SECONDS", default_value_t = 300)]
+    timeout: u64,
+    /// Ignore the cluster lock of a command that exited without releasing it.
+    #[arg(long)]
+    take_over: bool,
+    /// Print the plan without changing anything.
+    #[arg(long)]
+    dry_run: bool,
+    /// Print JSON.
+    #[arg(long)]
+    json: bool,
+}
+
+impl Run for RestoreDatabase {
+    fn run(self, app: &App) -> Result<Exit> {
+        app.block_on(run(app, self))
+    }
+}
+
+async fn run(app: &App, args: RestoreDatabase) -> Result<Exit> {
+    let backup = Backup::open(&app.context.absolute(&args.backup)).await?;
+    let cluster = args.target.resolve(app).fingerprint().await?;
+    let options = args.shell.options(app, args.target.cluster.as_ref());
+    let shell = options.resolve_offline(&cluster, backup.certificates()).await?.shell;
+    let context = Context {
+        shell: shell.as_ref(),
+        directory: &directory(app),
+        cluster: &cluster,
+        backup_dir: &new_backup(app, &args.target),
+        timeout: Duration::from_secs(args.timeout),
+        emit: &|step| app.output.print_err(step),
+    };
+    let taken = backup.manifest.at.strftime("%F %T UTC");
+    let json = |plan: &Plan, previous: Option<PathBuf>| serde_json::json!({ "at": backup.manifest.at, "plan": plan, "previous": previous });
+    if args.dry_run {
+        let plan = Box::pin(restore::plan(context, &backup)).await?;
+        let text = format!("the database returns to its state of {taken}, and all daemons restart\n{plan}");
+        print_result(app, args.json, &json(&plan, None), text)?;
+        return Ok(Exit::success_if(plan.obstacles.is_empty()));
+    }
+    check_lock(app, &args).await?;
+    let restore::Report { plan, previous } = Box::pin(restore::restore(context, &backup)).await?;
+    let text = format!(
+        "{plan}restored the database of {taken}; the previous one is saved in {}\n",
+        previous.display()
+    );
+    print_result(app, args.json, &json(&plan, Some(previous)), text)?;
+    Ok(Exit::SUCCESS)
+}
+
+/// Fails if another command holds the cluster lock. The restore cannot take the lock, because it replaces the database
+/// that stores it, and it must also work while that database is unavailable.
+async fn check_lock(app: &App, args: &RestoreDatabase) -> Result<()> {
+    let check = async {
+        let client = args.target.client(app).await.ok()?;
+        lock::check_free(&client, &directory(app), args.take_over).await.err()
+    };
+    match tokio::time::timeout(API_TIMEOUT, check).await {
+        Ok(Some(error @ (LockError::Held(_) | LockError::HeldLocally(_)))) => Err(error.into()),
+        _ => Ok(()),
+    }
+}
