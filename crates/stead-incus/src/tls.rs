@@ -10,7 +10,7 @@ use rustls::{
 use rustls_pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime, pem::PemObject};
 use sha2::{Digest, Sha256};
 use std::{sync::Arc, time::Duration};
-use tokio::net::TcpStream;
+use stead_http::{dial, forward_proxy::Proxies};
 
 /// Returns the SHA-256 fingerprint of a DER certificate in lowercase hexadecimal, the format that the engines use.
 pub fn fingerprint(der: &[u8]) -> String {
@@ -133,7 +133,7 @@ pub async fn fetch_certificate(address: &str, timeout: Duration) -> Result<Certi
     let failed = |source| Error::Connect { endpoint: address.to_owned(), source };
     let connector = tokio_rustls::TlsConnector::from(Arc::new(config(Accept::Any, None)?));
     let handshake = async {
-        let stream = TcpStream::connect(address).await.map_err(failed)?;
+        let stream = dial::connect_or_tunnel(address, &Proxies::from_environment()).await.map_err(failed)?;
         connector.connect(server_name(address), stream).await.map_err(failed)
     };
     let stream = tokio::time::timeout(timeout, handshake)

@@ -22,10 +22,10 @@ use std::{
     task::{self, Poll},
     time::Duration,
 };
-use stead_http::client::Connection;
+use stead_http::{client::Connection, dial, forward_proxy::Proxies};
 use tokio::{
     io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, ReadBuf},
-    net::{TcpStream, UnixStream},
+    net::UnixStream,
     time::Instant,
 };
 use tokio_tungstenite::{
@@ -341,8 +341,8 @@ impl Transport {
         match &self.endpoint {
             Endpoint::Unix(path) => Ok(Box::new(UnixStream::connect(path).await.map_err(failed)?)),
             Endpoint::Https { address, .. } => {
-                let tcp = TcpStream::connect(address).await.map_err(failed)?;
-                let _ = tcp.set_nodelay(true);
+                let proxies = Proxies::from_environment();
+                let tcp = Box::pin(dial::connect_or_tunnel(address, &proxies)).await.map_err(failed)?;
                 let Some(tls) = &self.tls else {
                     return Err(failed(io::Error::other("TLS is not configured for this endpoint")));
                 };

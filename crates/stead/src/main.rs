@@ -3,5 +3,6 @@
 use std::process::ExitCode;
 
 fn main() -> ExitCode {
+    stead_http::nss::forbid_modules();
     stead::main()
 }

@@ -1,4 +1,5 @@
-//! Checks that only the places listed in docs/contributing/extending.md name a specific backend or engine.
+//! Checks that only the places listed in docs/contributing/extending.md name a specific backend or engine, and
+//! that only `stead-http` resolves host names.
 
 use std::{
     collections::BTreeSet,
@@ -117,4 +118,26 @@ fn nothing_else_matches_on_an_engine() {
             "docs/contributing/extending.md does not name {place}"
         );
     }
+}
+
+/// The files that connect only to IP addresses. A host that may be given by name needs `stead_http::dial`.
+const CONNECT_TO_ADDRESSES: [&str; 8] = [
+    "stead-agent/src/client/mod.rs",
+    "stead-cluster/src/access/dial.rs",
+    "stead-http/src/dial.rs",
+    "stead-network/src/",
+    "stead-node/src/engine/kubernetes/",
+    "stead-node/src/init/",
+    "stead-node/src/subcommands/connect.rs",
+    "stead-pod/src/lan/",
+];
+
+#[test]
+fn names_are_resolved_in_one_place() {
+    let lookups =
+        ["lookup_host", "to_socket_addrs", "getaddrinfo", "getpw", "getgrnam", "getgrgid", "home_dir("];
+    assert_eq!(Vec::from_iter(naming(&lookups.map(str::to_owned))), ["stead-http/src/resolve.rs"]);
+    let mut connecting = naming(&["TcpStream::connect".to_owned()]);
+    connecting.retain(|path| !CONNECT_TO_ADDRESSES.iter().any(|allowed| path.starts_with(allowed)));
+    assert!(connecting.is_empty(), "{connecting:?} must connect with stead_http::dial");
 }

@@ -13,7 +13,11 @@ use crate::{
 };
 use futures_util::future::join_all;
 use ipnet::IpNet;
-use std::{io, net::IpAddr};
+use std::{
+    io,
+    net::{IpAddr, SocketAddr},
+};
+use stead_http::resolve;
 use stead_os::{route, route::RouteError};
 
 /// Checks that this host may connect to `address`. `named` lists the addresses that the user specified.
@@ -44,7 +48,8 @@ async fn routed(named: &[String]) -> Result<Vec<IpNet>, RouteError> {
 }
 
 async fn resolve(address: &str) -> io::Result<Vec<IpAddr>> {
-    Ok(tokio::net::lookup_host(address).await?.map(|found| found.ip()).collect())
+    let (host, port) = resolve::split(address)?;
+    Ok(resolve::lookup(host, port).await?.iter().map(SocketAddr::ip).collect())
 }
 
 /// Returns whether all members may be probed. Probing only some of them would make the others look offline, and quorum

@@ -1,8 +1,8 @@
 //! Where credentials, certificates, registry settings and proxies are found. The locations are those of skopeo,
 //! podman and Docker.
 
-use super::proxy::Proxies;
 use std::{ffi::OsString, path::PathBuf};
+use stead_http::forward_proxy::Proxies;
 
 /// Options for connecting and authenticating to registries. The default uses only the system's CA certificates.
 #[derive(Debug, Clone, Default)]
@@ -47,10 +47,6 @@ impl Access {
                 in_home(".dockercfg"),
             ]),
         };
-        let proxy = |name: &str| {
-            let value = set(name).or_else(|| set(&name.to_ascii_lowercase()));
-            value.unwrap_or_default().to_string_lossy().into_owned()
-        };
         Self {
             credentials,
             certs_d: present(&[
@@ -65,11 +61,7 @@ impl Access {
                     .filter(|_| set("CONTAINERS_REGISTRIES_CONF").is_none()),
             ]),
             docker_daemon: present(&[in_config("docker/daemon.json"), system("/etc/docker/daemon.json")]),
-            proxies: Proxies {
-                http: proxy("HTTP_PROXY"),
-                https: proxy("HTTPS_PROXY"),
-                exceptions: proxy("NO_PROXY"),
-            },
+            proxies: Proxies::from_variables(&variable),
             ..Self::default()
         }
     }

@@ -7,7 +7,6 @@ use super::{
     credentials::{self, Credentials},
     error::{RegistryError, Result},
     http::{Payload, Request, Response},
-    location::Server,
 };
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use http::{HeaderValue, Method, header};
@@ -18,6 +17,7 @@ use std::{
     path::PathBuf,
     time::{Duration, Instant},
 };
+use stead_http::forward_proxy::Server;
 use url::Url;
 
 /// The lifetime of a token whose response has no `expires_in`, in seconds.

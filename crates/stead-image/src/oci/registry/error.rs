@@ -8,6 +8,7 @@ use std::{
     io,
     path::{Path, PathBuf},
 };
+use stead_http::forward_proxy::InvalidProxy;
 use stead_model::{Failure, FailureKind};
 use stead_os::CommandError;
 
@@ -98,6 +99,12 @@ impl RegistryError {
             Self::Rejected { status, .. } => matches!(status, 408 | 429 | 500 | 502..=504),
             _ => false,
         }
+    }
+}
+
+impl From<InvalidProxy> for RegistryError {
+    fn from(InvalidProxy { variable }: InvalidProxy) -> Self {
+        Self::ProxyUrl { variable }
     }
 }
 

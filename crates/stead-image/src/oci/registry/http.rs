@@ -3,8 +3,6 @@
 
 use super::{
     error::{RegistryError, Result},
-    location::Server,
-    proxy::Proxies,
     tls::Tls,
 };
 use crate::oci::Blob;
@@ -25,10 +23,13 @@ use std::{
     },
     time::Duration,
 };
-use stead_http::client::Connection;
+use stead_http::{
+    client::Connection,
+    dial,
+    forward_proxy::{Proxies, Server},
+};
 use tokio::{
     io::{AsyncRead, AsyncWrite},
-    net::TcpStream,
     runtime::Runtime,
     time::timeout,
 };
@@ -141,14 +142,16 @@ impl Client {
     async fn open(&self, server: &Server) -> Result<Box<dyn Stream>> {
         let proxy = self.proxies.select(server)?;
         let first = proxy.as_ref().map_or(server, |proxy| &proxy.server);
-        let tcp = TcpStream::connect((first.host.as_str(), first.port)).await.map_err(|source| {
+        let tcp = dial::connect(&first.host, first.port).await.map_err(|source| {
             let server = if proxy.is_some() { format!("proxy {first}") } else { first.to_string() };
             RegistryError::Connect { server, source }
         })?;
-        let _ = tcp.set_nodelay(true);
         let mut stream = self.secure(Box::new(tcp), first).await?;
         if let Some(proxy) = proxy.as_ref().filter(|_| server.is_tls) {
-            proxy.tunnel(&mut stream, server).await?;
+            proxy.tunnel(&mut stream, server).await.map_err(|source| RegistryError::Connect {
+                server: format!("{server} through proxy {first}"),
+                source,
+            })?;
             stream = self.secure(stream, server).await?;
         }
         Ok(stream)

@@ -1,44 +1,8 @@
-//! Server addresses, and the rules for following a `Location` header.
+//! The rules for following a `Location` header.
 
-use std::{fmt, net::IpAddr};
+use stead_http::forward_proxy::Server;
 use stead_model::Digest;
 use url::Url;
-
-/// The scheme, host and port of a server.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Server {
-    pub is_tls: bool,
-    /// A hostname or an IP address without brackets.
-    pub host: String,
-    pub port: u16,
-}
-
-impl Server {
-    /// Returns `None` unless the URL is an HTTP or HTTPS URL.
-    pub fn of(url: &Url) -> Option<Self> {
-        let is_tls = match url.scheme() {
-            "https" => true,
-            "http" => false,
-            _ => return None,
-        };
-        let host = url.host_str()?.trim_matches(['[', ']']).to_owned();
-        Some(Self { is_tls, host, port: url.port_or_known_default()? })
-    }
-
-    /// Returns whether the host is `localhost` or a loopback address.
-    pub fn is_local(&self) -> bool {
-        self.host == "localhost" || self.host.parse::<IpAddr>().is_ok_and(|address| address.is_loopback())
-    }
-}
-
-impl fmt::Display for Server {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self.host.contains(':') {
-            true => write!(f, "[{}]:{}", self.host, self.port),
-            false => write!(f, "{}:{}", self.host, self.port),
-        }
-    }
-}
 
 /// Resolves a location against the URL of the request. A step from HTTPS to HTTP requires `allow_http`.
 pub(super) fn resolve(from: &Url, location: &str, allow_http: bool) -> Option<Url> {

@@ -5,7 +5,7 @@
 //! |---|---|
 //! | `upload`, `download` | the endpoints of the specification |
 //! | `auth`, `challenge`, `credentials`, `login` | passwords and tokens |
-//! | `http`, `tls`, `proxy`, `location` | connections and URLs |
+//! | `http`, `tls`, `location` | connections and URLs |
 //! | `access`, `config`, `files` | the configuration that is shared with skopeo, podman and Docker |
 
 mod access;
@@ -19,24 +19,24 @@ mod files;
 mod http;
 mod location;
 mod login;
-mod proxy;
 mod retry;
 #[cfg(test)]
 mod tests;
 mod tls;
 mod upload;
 
-pub use self::{access::Access, error::RegistryError, login::find_login, proxy::Proxies, tls::read_ca};
+pub use self::{access::Access, error::RegistryError, login::find_login, tls::read_ca};
 pub(crate) use self::{
     config::{Config, Endpoint},
     retry::{Backoff, with_retries},
 };
+pub use stead_http::forward_proxy::Proxies;
+use stead_http::forward_proxy::Server;
 
 use self::{
     auth::Auth,
     error::Result,
     http::{Client, Request, Response},
-    location::Server,
     tls::Tls,
 };
 use ::http::{StatusCode, header};

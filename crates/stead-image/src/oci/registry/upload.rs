@@ -7,11 +7,12 @@ use super::{
     Registry,
     error::{RegistryError, Result},
     http::{Payload, Request, Response},
-    location::{self, Server},
+    location,
 };
 use crate::oci::{Blob, RawImage};
 use http::{Method, StatusCode, header};
 use std::sync::Arc;
+use stead_http::forward_proxy::Server;
 
 impl Registry {
     /// Returns whether the repository has a blob. An error status counts as missing, because a HEAD response has no

@@ -3,6 +3,7 @@
 mod build_script;
 mod contents;
 mod install;
+mod name_lookup;
 mod release;
 
 use std::path::Path;

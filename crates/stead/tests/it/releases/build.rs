@@ -20,7 +20,7 @@ impl Release {
     /// cache directory. Skips the test if the release is not built yet and this Git clone does not have the commit.
     pub fn get(commit: &str) -> Self {
         let cache = env::var_os("STEAD_TEST_RELEASES").map(PathBuf::from).unwrap_or_else(|| {
-            let home = || env::home_dir().unwrap().join(".cache");
+            let home = || PathBuf::from(env::var_os("HOME").unwrap()).join(".cache");
             env::var_os("XDG_CACHE_HOME").map_or_else(home, PathBuf::from).join("stead-releases")
         });
         fs::create_dir_all(&cache).unwrap();
