@@ -11,7 +11,7 @@ use crate::{
         tarball::{TarPolicy, Writer},
     },
     debian,
-    debian::{proxy, rootless},
+    debian::rootless,
     error::{IoContext, Result},
     oci, secrets,
     store::{Scratch, space},
@@ -87,7 +87,7 @@ impl Builder<'_> {
         let shared = rootless::is_needed().then(rootless::WorkDir::create).transpose()?;
         let tmp = shared.as_ref().map_or(scratch.dir(), rootless::WorkDir::path);
         space::check(tmp, debian::SPACE_NEEDED)?;
-        let mut run = proxy::apply(debian::bootstrap(d, self.job.architecture, tmp)?);
+        let mut run = debian::prepare(d, self.job.architecture, tmp)?;
         if let Some(parent) = &parent {
             debian::parent::place(&self.store.blob(&parent.artifact.digest), kind, tmp)?;
             run = debian::parent::unpack_first(run, kind, tmp);

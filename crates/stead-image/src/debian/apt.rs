@@ -3,21 +3,16 @@
 
 use crate::{
     debian,
-    debian::{classify_error, proxy},
+    debian::{classify_error, keyring, proxy},
     error::{ImageError, IoContext, Result},
     tools,
     tools::{APT_CACHE, APT_GET, Tool},
 };
 use std::{
     fs,
-    os::unix::fs::symlink,
     path::{Path, PathBuf},
 };
 use stead_model::{Architecture, recipe::Debian};
-
-/// The host's trusted apt keys. Debian's own keyring is trusted as well.
-const TRUSTED: &str = "/etc/apt/trusted.gpg.d";
-const KEYRING: &str = "/usr/share/keyrings/debian-archive-keyring.gpg";
 
 /// A Debian archive, with apt's package lists and configuration in a private directory.
 #[derive(Debug)]
@@ -41,9 +36,7 @@ impl<'a> Archive<'a> {
 
     /// Like [`Self::open`], for any architecture.
     pub fn open_for(architecture: Architecture, debian: &'a Debian, dir: PathBuf) -> Result<Self> {
-        for sub in
-            ["etc/trusted", "etc/preferences.d", "state/lists/partial", "cache/archives/partial", "log"]
-        {
+        for sub in ["etc/preferences.d", "state/lists/partial", "cache/archives/partial", "log"] {
             let sub = dir.join(sub);
             fs::create_dir_all(&sub).at("create", &sub)?;
         }
@@ -54,13 +47,7 @@ impl<'a> Archive<'a> {
         write("state/status", String::new())?;
         write("etc/sources.list", debian::sources_list(debian, [])?.join("\n") + "\n")?;
         write("apt.conf", apt_config(&dir, architecture, debian.snapshot.is_some()))?;
-        let host_keys = fs::read_dir(TRUSTED).into_iter().flatten().flatten().map(|entry| entry.path());
-        for key in host_keys.chain([PathBuf::from(KEYRING)]).filter(|key| key.exists()) {
-            let link = dir.join("etc/trusted").join(key.file_name().unwrap_or_default());
-            if !link.exists() {
-                symlink(&key, &link).at("link", &link)?;
-            }
-        }
+        keyring::write(&dir.join("etc/trusted"))?;
         let archive = Self { debian, dir };
         archive.run(APT_GET, &["update", "-q", "-o", "APT::Update::Error-Mode=any"], &archive.dir)?;
         Ok(archive)

@@ -2,8 +2,10 @@
 
 pub(crate) mod apt;
 pub(crate) mod emulation;
+mod isolation;
+mod keyring;
 pub(crate) mod parent;
-pub(crate) mod proxy;
+mod proxy;
 pub(crate) mod rootless;
 
 use crate::{
@@ -17,13 +19,11 @@ use crate::{
     tools,
     tools::MMDEBSTRAP,
 };
-use rustix::thread::UnshareFlags;
 use std::{
     collections::{BTreeMap, BTreeSet},
     io,
     io::{BufReader, Read},
     path::Path,
-    process::{Child, Stdio},
     thread,
 };
 use stead_model::{Architecture, recipe::Debian};
@@ -51,7 +51,7 @@ const EXCLUDE_HOOK: &str = r#"--extract-hook=printf 'path-exclude=/usr/share/%s/
 /// Resets /etc/hostname. mmdebstrap copies the build host's name, and packages would write it into their configuration.
 const HOSTNAME_HOOK: &str = r#"--extract-hook=echo localhost >"$1/etc/hostname""#;
 
-/// Sets the hostname to [`BUILD_HOST`] in the unshare mode, where mmdebstrap creates the UTS namespace itself.
+/// Sets the hostname in the unshare mode, where mmdebstrap creates the UTS namespace itself.
 const UNSHARED_HOSTNAME_HOOK: &str = "--setup-hook=hostname localhost";
 
 /// Temporary disk space for a bootstrap, in bytes: downloaded packages, the unpacked tree and the packed layer. The
@@ -115,6 +115,13 @@ pub fn bootstrap(debian: &Debian, architecture: Architecture, tmp: &Path) -> Res
     Ok(run.args(["--format=tar", &debian.suite, "-"]).args(sources(debian)?))
 }
 
+/// Like [`bootstrap`], but also writes the trusted keys to `tmp` and adds the host's proxy, so that the command can run.
+pub(crate) fn prepare(debian: &Debian, architecture: Architecture, tmp: &Path) -> Result<Program> {
+    let keys = tmp.join("keys");
+    keyring::write(&keys)?;
+    Ok(proxy::apply(bootstrap(debian, architecture, tmp)?.arg("--keyring").arg(keys)))
+}
+
 /// Returns the mirror arguments for mmdebstrap.
 ///
 /// The list is empty for Debian's own archive, and is a single URL for a mirror. If a package comes from another suite,
@@ -173,25 +180,6 @@ pub struct Bootstrapped {
     pub warnings: Vec<String>,
 }
 
-/// The hostname that packages see during a bootstrap.
-const BUILD_HOST: &str = "localhost";
-
-/// Starts mmdebstrap with the hostname set to [`BUILD_HOST`], because generated keys, certificates and mail
-/// configuration embed the hostname.
-///
-/// This moves the calling thread into a new UTS namespace, so call it from a dedicated thread.
-#[allow(unsafe_code)]
-fn spawn_with_neutral_hostname(run: &Program) -> Result<Child> {
-    // SAFETY: only CLONE_FILES could invalidate file descriptors owned by other threads. This call unshares only the
-    // UTS namespace, which holds the hostname.
-    let unshared = unsafe { rustix::thread::unshare_unsafe(UnshareFlags::NEWUTS) };
-    // Continue if unsharing is not permitted. The files that contain the hostname are still filtered out of the image.
-    if unshared.is_ok() {
-        rustix::system::sethostname(BUILD_HOST.as_bytes()).at("set", "the hostname for mmdebstrap")?;
-    }
-    tools::spawn(run, Stdio::null(), Stdio::piped(), Stdio::piped())
-}
-
 /// Runs mmdebstrap and calls `put` for each entry that belongs in the image.
 pub fn stream(
     run: &Program,
@@ -200,7 +188,7 @@ pub fn stream(
     mut put: impl FnMut(&Entry, &mut dyn Read) -> io::Result<()>,
 ) -> Result<Bootstrapped> {
     thread::scope(|scope| {
-        let starter = scope.spawn(|| spawn_with_neutral_hostname(run));
+        let starter = scope.spawn(|| isolation::spawn(run));
         let mut child = starter.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))?;
         let stdout = BufReader::with_capacity(1 << 20, child.stdout.take().expect("piped"));
         let stderr = child.stderr.take().expect("piped");
@@ -227,7 +215,9 @@ pub fn stream(
                 Err(e)
             }
             walked => {
-                tools::check(run, status, &stderr).map_err(|e| classify_error(e, debian))?;
+                if !status.success() {
+                    return Err(failure(status, &String::from_utf8_lossy(&stderr), debian));
+                }
                 walked.map(|()| result)
             }
         }
@@ -347,6 +337,42 @@ pub fn installed(status: &str) -> BTreeMap<String, String> {
         }
     }
     out
+}
+
+/// Returns the error for a failed mmdebstrap. Its command line and most of its log say nothing about the cause.
+fn failure(status: impl ToString, log: &str, debian: &Debian) -> ImageError {
+    let failed =
+        |stderr| ImageError::ToolFailed { tool: MMDEBSTRAP.name.into(), status: status.to_string(), stderr };
+    match classify_error(failed(log.to_owned()), debian) {
+        ImageError::ToolFailed { stderr, .. } => failed(causes(&stderr)),
+        specific => specific,
+    }
+}
+
+/// Returns the first errors in mmdebstrap's log with their indented details, or else the end of the log.
+fn causes(log: &str) -> String {
+    const MAX_LINES: usize = 6;
+    let starts = [
+        "E: ",
+        "dpkg: error",
+        "dpkg: dependency",
+        "W: GPG error",
+        "W: OpenPGP",
+        "The following packages have unmet",
+    ];
+    // These only repeat that a command has failed.
+    let repeats = [" -o", " --", "mmdebstrap failed to run", "Sub-process /usr/bin/dpkg"];
+    let mut lines = Vec::new();
+    let mut is_error = false;
+    for line in log.lines() {
+        let is_repeat = line.starts_with("E: ") && repeats.iter().any(|text| line.contains(text));
+        let is_start = starts.iter().any(|start| line.starts_with(start)) && !is_repeat;
+        is_error = is_start || (is_error && line.starts_with(' '));
+        if is_error && lines.len() < MAX_LINES {
+            lines.push(line.trim_start_matches("E: ").trim());
+        }
+    }
+    if lines.is_empty() { stead_os::command::output_tail(log.as_bytes(), b"") } else { lines.join("\n") }
 }
 
 /// Converts a failure of mmdebstrap or apt into a specific error, based on its stderr.
@@ -473,6 +499,21 @@ mod tests {
         assert!(matches!(e, ImageError::Mirror { .. }) && !e.is_bad_input(), "{e}");
         let e = failed("E: The repository 'http://x nosuch Release' does not have a Release file.");
         assert!(e.is_bad_input() && e.to_string().contains("trixie"), "{e}");
+    }
+
+    #[test]
+    fn a_failure_shows_only_its_causes() {
+        let log = "I: installing\nSetting up a (1) ...\ndpkg: error processing package a (--configure):\n \
+            installed a package post-installation script subprocess returned error exit status 1\nSetting up b (1) ...\n\
+            E: Sub-process /usr/bin/dpkg returned an error code (1)\n\
+            E: setup failed: E: apt-get -o Dir::Bin::dpkg=env --yes install a failed\n\
+            W: listening on child socket failed: \nI: removing tempdir /t...\nE: mmdebstrap failed to run\n";
+        assert_eq!(
+            failure("exit status: 1", log, &debian()).to_string(),
+            "mmdebstrap failed (exit status: 1): dpkg: error processing package a (--configure):\n\
+             installed a package post-installation script subprocess returned error exit status 1"
+        );
+        assert_eq!(causes("Can't locate Foo.pm\n"), "Can't locate Foo.pm");
     }
 
     #[test]

@@ -233,8 +233,8 @@ impl Failure for ImageError {
                  modules in its Go cache"
                     .to_owned(),
             ),
-            _ if stead_os::chain(self).contains("NO_PUBKEY") => Some(
-                "install a newer debian-archive-keyring; this host lacks the keys of the recipe's Debian suite".to_owned(),
+            _ if ["NO_PUBKEY", "Missing key"].iter().any(|text| stead_os::chain(self).contains(text)) => Some(
+                "install a newer debian-archive-keyring, or put the key of the recipe's mirror into /etc/apt/trusted.gpg.d".to_owned(),
             ),
             _ => None,
         }

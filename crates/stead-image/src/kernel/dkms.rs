@@ -7,7 +7,7 @@ use super::MODULES_DIR;
 use crate::{
     archive::tarball::Kind,
     debian,
-    debian::{proxy, rootless},
+    debian::rootless,
     error::{ImageError, Result},
     store::{Scratch, space},
 };
@@ -43,7 +43,7 @@ impl Job<'_> {
         let shared = rootless::is_needed().then(rootless::WorkDir::create).transpose()?;
         let tmp = shared.as_ref().map_or(scratch.dir(), rootless::WorkDir::path);
         space::check(tmp, SPACE_NEEDED)?;
-        let run = proxy::apply(debian::bootstrap(&root, self.architecture, tmp)?.arg(UNSIGNED_HOOK));
+        let run = debian::prepare(&root, self.architecture, tmp)?.arg(UNSIGNED_HOOK);
         let (names, prefix) = (self.packages.join(", "), format!("{MODULES_DIR}/{}/", self.release));
         let mut count = 0;
         let progress = |text: &str| note(&format!("compiling {names}, which takes minutes: {text}"));

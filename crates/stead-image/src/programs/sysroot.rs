@@ -6,7 +6,7 @@
 use crate::{
     archive::tarball::{Entry, Kind},
     debian,
-    debian::{proxy, rootless},
+    debian::rootless,
     digest::Key,
     error::{ImageError, IoContext, Result},
     tools,
@@ -57,7 +57,7 @@ impl Sysroot {
         fs::create_dir(root).at("create", root)?;
         let shared = rootless::is_needed().then(rootless::WorkDir::create).transpose()?;
         let tmp = shared.as_ref().map_or(tmp, rootless::WorkDir::path);
-        let run = proxy::apply(debian::bootstrap(&self.0, Architecture::HOST, tmp)?);
+        let run = debian::prepare(&self.0, Architecture::HOST, tmp)?;
         debian::stream(&run, &self.0, note, |entry, data| write(root, entry, data))?;
         // The linker scripts of newer suites refer to these links, which no unpacked package contains.
         for name in ["lib", "lib64"].into_iter().filter(|name| root.join(name).symlink_metadata().is_err()) {

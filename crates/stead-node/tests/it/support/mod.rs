@@ -77,7 +77,8 @@ pub fn tree(kind: Kind) -> Result<PathBuf, String> {
         return Ok(tree);
     }
     let part = roots.join(format!("{}.{}", kind.name(), std::process::id()));
-    let made = Command::new("mmdebstrap")
+    let made = Command::new("unshare")
+        .args(["--mount", "mmdebstrap"])
         .args(["--quiet", "--variant=apt", &format!("--include={}", kind.packages()), kind.suite()])
         .arg(&part)
         .status();
