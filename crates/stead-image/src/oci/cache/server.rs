@@ -2,7 +2,7 @@
 //! registry. After any error status, containerd tries the mirrors and the registry itself.
 
 use super::{CacheError, CacheSettings, content::Repository};
-use crate::digest;
+use crate::{digest, oci::registry::RegistryError};
 use bytes::Bytes;
 use futures_util::{StreamExt as _, stream};
 use http::{Method, Request, Response, StatusCode, header};
@@ -58,13 +58,31 @@ async fn respond(settings: Arc<CacheSettings>, request: Request<()>) -> Response
         Target::Manifest(digest) => manifest(repository, move |_| Ok(digest)).await,
         Target::Blob(digest) => blob(repository, digest, request.method() == Method::HEAD).await,
     };
-    result.unwrap_or_else(|error| match error {
-        CacheError::NotFound => failure(StatusCode::NOT_FOUND, "NAME_UNKNOWN", "not found"),
-        error => {
+    result.unwrap_or_else(|error| {
+        if !matches!(error, CacheError::NotFound) {
             note(format!("image cache: {name}: {}", chain(&error)));
-            failure(StatusCode::BAD_GATEWAY, "UNAVAILABLE", &chain(&error))
         }
+        let (status, code) = status_of(&error);
+        failure(status, code, &chain(&error))
     })
+}
+
+/// Returns the status and error code for a failure. A registry's refusal is passed on, because containerd shows the
+/// status to the user. Docker Hub, for example, answers 401 for a repository that does not exist.
+fn status_of(error: &CacheError) -> (StatusCode, &'static str) {
+    use RegistryError::{NoCredentials, Rejected};
+    match error {
+        CacheError::NotFound => (StatusCode::NOT_FOUND, "NAME_UNKNOWN"),
+        CacheError::Registry(NoCredentials { .. } | Rejected { status: 401, .. }) => {
+            (StatusCode::UNAUTHORIZED, "UNAUTHORIZED")
+        }
+        CacheError::Registry(Rejected { status: 403, .. }) => (StatusCode::FORBIDDEN, "DENIED"),
+        CacheError::Registry(Rejected { status: 429, .. }) => {
+            (StatusCode::TOO_MANY_REQUESTS, "TOOMANYREQUESTS")
+        }
+        CacheError::Registry(Rejected { status: 400, .. }) => (StatusCode::BAD_REQUEST, "NAME_INVALID"),
+        _ => (StatusCode::BAD_GATEWAY, "UNAVAILABLE"),
+    }
 }
 
 /// Splits `/v2/PATH/manifests/REFERENCE` or `/v2/PATH/blobs/DIGEST`. The parts are safe in a URL's path.
@@ -156,5 +174,19 @@ mod tests {
         ] {
             assert_eq!(parse(path), None, "{path}");
         }
+    }
+
+    #[test]
+    fn a_refusal_keeps_its_status() {
+        let status = |error| status_of(&CacheError::Registry(error)).0.as_u16();
+        let rejected = |status| RegistryError::Rejected {
+            registry: "r".into(),
+            request: "a manifest",
+            status,
+            reason: String::new(),
+            retry_after_s: None,
+        };
+        assert_eq!([400, 401, 403, 429, 500].map(rejected).map(status), [400, 401, 403, 429, 502]);
+        assert_eq!(status(RegistryError::NoCredentials { registry: "r".into() }), 401);
     }
 }
