@@ -16,6 +16,7 @@ mod blocking;
 mod cluster;
 pub mod create;
 mod damage;
+mod domain;
 pub mod downloads;
 pub mod error;
 mod event;

@@ -40,6 +40,11 @@ pub(crate) fn adapt<'a>(
         }
     }
     for node in &mut desired.nodes {
+        if supervise::observe(&node.machine.dir).is_some()
+            && let Ok(Some(running)) = state::read_json(&node.machine.spec_dir.join("node.json"))
+        {
+            crate::domain::keep_names(&mut node.spec, &running);
+        }
         let Some(image) = images.get(&node.machine.stead_node) else { continue };
         image.check(&node.spec, node.machine.backend, node.machine.templates.is_some())?;
         if image.revision == NodeRevision::FIRST && supervise::observe(&node.machine.dir).is_some() {

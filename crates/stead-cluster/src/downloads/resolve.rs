@@ -1,7 +1,7 @@
 //! Computes the nodes' download settings and the host's services for them. Has no side effects.
 
 use super::{Downloads, NodeLocation, Remembered};
-use crate::error::RequestError;
+use crate::{domain, error::RequestError};
 use ipnet::IpNet;
 use std::{collections::BTreeMap, net::SocketAddr, path::PathBuf};
 use stead_image::oci::cache::CacheSettings;
@@ -157,7 +157,7 @@ fn environment_proxy(
 /// Returns a proxy as the nodes see it.
 fn node_proxy(
     proxy: &HttpProxy,
-    internal: &Internal,
+    internal: &Internal<'_>,
     services: &mut Services<'_>,
 ) -> Result<HttpProxy, RequestError> {
     let mut added = services.clone();
@@ -166,38 +166,39 @@ fn node_proxy(
     let (http, https) = (relay(&proxy.http)?, relay(&proxy.https)?);
     *services = added;
     let own = ["localhost", "127.0.0.1", "::1"].map(str::to_owned).into_iter();
-    let own = own.chain(internal.ranges.iter().map(IpNet::to_string)).chain(internal.domains.iter().cloned());
+    let own = own.chain(internal.ranges.iter().map(IpNet::to_string));
+    let own = own.chain(domain::proxy_exceptions(internal.cluster)).chain(internal.domains.iter().cloned());
     let own = own.filter(|entry| !proxy.no_proxy.contains(entry));
     Ok(HttpProxy { http, https, no_proxy: proxy.no_proxy.iter().cloned().chain(own).collect() })
 }
 
 /// The addresses and names that exist only inside the cluster.
-struct Internal {
+struct Internal<'a> {
+    cluster: &'a ClusterSpec,
     ranges: Vec<IpNet>,
-    /// Each starts with a dot.
+    /// The domains of Services. Each starts with a dot.
     domains: Vec<String>,
-    nodes: Vec<String>,
 }
 
-impl Internal {
-    fn of(spec: &ClusterSpec, kubernetes: bool) -> Self {
+impl<'a> Internal<'a> {
+    fn of(spec: &'a ClusterSpec, kubernetes: bool) -> Self {
         let prefixes =
             |network: &Network| network.ipv4.map(IpNet::V4).into_iter().chain(network.ipv6.map(IpNet::V6));
         let mut ranges: Vec<IpNet> = spec.networks.iter().flat_map(prefixes).collect();
-        let mut domains = vec![format!(".{}", spec.name)];
+        let mut domains = Vec::new();
         if let Some(first) = kubernetes.then(|| spec.kubernetes_nodes().ok()?.into_iter().next()).flatten() {
             ranges.extend(first.pod_cidrs.into_iter().chain(first.service_cidrs));
             domains.extend([".svc".to_owned(), format!(".{DOMAIN}")]);
         }
-        let nodes = spec.node_names().iter().map(ToString::to_string).collect();
-        Self { ranges: IpNet::aggregate(&ranges), domains, nodes }
+        Self { cluster: spec, ranges: IpNet::aggregate(&ranges), domains }
     }
 
     fn contains(&self, url: &HttpUrl) -> bool {
         match url.address() {
             Some(address) => self.ranges.iter().any(|range| range.contains(&address)),
             None => {
-                self.nodes.contains(&url.host) || self.domains.iter().any(|domain| url.host.ends_with(domain))
+                domain::is_own(self.cluster, &url.host)
+                    || self.domains.iter().any(|domain| url.host.ends_with(domain))
             }
         }
     }

@@ -40,7 +40,7 @@ fn the_clusters_own_ranges_and_names_bypass_the_proxy() {
     let proxy = run(NAT, inputs("proxy.example:3128")).0.unwrap().proxy.unwrap();
     assert_eq!(
         proxy.no_proxy.join(","),
-        ".corp,localhost,127.0.0.1,::1,10.88.0.0/24,10.96.0.0/16,10.244.0.0/16,.demo,.svc,.cluster.local"
+        ".corp,localhost,127.0.0.1,::1,10.88.0.0/24,10.96.0.0/16,10.244.0.0/16,.demo.internal,.demo,.svc,.cluster.local"
     );
 }
 

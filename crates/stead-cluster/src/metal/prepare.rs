@@ -109,6 +109,9 @@ pub(super) async fn prepare(
     for (mut spec, node) in specs.into_iter().zip(record.spec.resolve()) {
         adapt_network(&mut spec.network, &record.spec);
         downloads.configure(&mut spec);
+        if let Ok(Some(published)) = bare_metal::spec(&layout, &spec.name) {
+            crate::domain::keep_names(&mut spec, &published);
+        }
         image_node.check(&spec, BARE_METAL, false)?;
         let boot = |mac| BootFile { mac, image: image.clone(), arguments: cmdline::for_node(&node) };
         configs.extend(node.nics.first().map(|nic| NodeConfig { boot: boot(nic.mac), spec }));

@@ -472,7 +472,7 @@ fn node_spec(
         network: NetworkSpec {
             interfaces,
             nameservers,
-            search: vec![spec.name.to_string()],
+            search: vec![stead_network::domain(&spec.name)],
             hosts: BTreeMap::new(),
             routes: place.routes.clone(),
             forwards: place.forwards,

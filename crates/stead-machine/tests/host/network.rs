@@ -195,7 +195,7 @@ fn names_without_dhcp() {
 fn names_and_leases() {
     let up = Up::new("tst-n", |_| {});
     let domain = up.0.cluster.to_string();
-    for name in ["node2".to_owned(), format!("node2.{domain}")] {
+    for name in ["node2".to_owned(), format!("node2.{domain}"), format!("node2.{domain}.internal")] {
         assert_eq!(resolve(&up.netns(), &name, false), ["10.88.0.3".parse::<std::net::IpAddr>().unwrap()]);
         assert_eq!(resolve(&up.netns(), &name, true), ["fd88::3".parse::<std::net::IpAddr>().unwrap()]);
     }
@@ -227,6 +227,9 @@ fn names_and_leases() {
         web1[0] >= "10.88.0.100".parse::<std::net::IpAddr>().unwrap(),
         "{web1:?} is in the range reserved for nodes"
     );
+    for name in [format!("web1.{domain}"), format!("web1.{domain}.internal")] {
+        assert_eq!(resolve(&up.netns(), &name, false), web1, "{name}");
+    }
     // The client configures an IPv6 address by SLAAC, which then resolves under the same name.
     eventually("a SLAAC address", || {
         sh(&client.0, &["ip", "-6", "addr", "show", "dev", "eth0"]).contains("fd88::")
@@ -486,7 +489,7 @@ fn egress() {
     assert_eq!(forwarding().trim(), "1");
     assert_eq!(sh(&host, &["nft", "list", "tables"]).lines().count(), 2);
 
-    // External names are resolved by the host's name server, even if they are under the cluster's domain.
+    // External names are resolved by the host's name server, even if they end with the cluster's name.
     sh(&host, &["ip", "link", "set", "lo", "up"]);
     let resolv_conf = std::fs::read_to_string("/etc/resolv.conf").unwrap_or_default();
     let first = resolv_conf
@@ -500,6 +503,7 @@ fn egress() {
     let www = format!("www.{}", a.0.cluster);
     assert_eq!(resolve(&a.netns(), &www, false), [std::net::IpAddr::from([198, 51, 100, 7])]);
     assert_eq!(resolve(&a.netns(), "node2", false), [std::net::IpAddr::from([10, 88, 0, 3])]);
+    assert!(resolve(&a.netns(), &format!("{www}.internal"), false).is_empty());
     drop(server);
 
     // The host's default route moves to another interface.

@@ -168,7 +168,7 @@ impl<'de> Deserialize<'de> for BackendChoice {
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct ClusterSpec {
-    /// The name of the cluster. It is also used as the DNS domain.
+    /// The name of the cluster. Its DNS domain is `NAME.internal`.
     pub name: ClusterName,
     /// The name of the image that the nodes boot. A missing built-in image is pulled or built. Any other
     /// image must exist in the local image store.

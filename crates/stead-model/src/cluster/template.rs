@@ -34,7 +34,7 @@ pub struct Template {
     pub internet: bool,
 }
 
-/// The built-in Kubernetes image that has no Kubernetes binaries, and that is built without compiling.
+/// The built-in Kubernetes image that has no Kubernetes binaries, and that compiles only containerd.
 pub const KUBERNETES_BASE_IMAGE: &str = "kubernetes-base";
 
 /// Returns the name of the built-in node image for an engine.

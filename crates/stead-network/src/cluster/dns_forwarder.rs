@@ -1,19 +1,20 @@
-//! A DNS forwarder for clusters with egress. It sends the queries that dnsmasq cannot answer to the host's name
-//! servers, from the host's network namespace.
+//! Handles the queries that dnsmasq cannot answer. It resolves the aliases below the cluster's name. In a cluster with
+//! egress, it sends the other queries to the host's name servers, from the host's network namespace.
 //!
 //! A cluster can therefore resolve every name that its host can, even if the resolver is on the host's loopback, behind
 //! a VPN, or at an address that the cluster's network also uses. Changes to the host's name servers take effect
 //! immediately.
 //!
-//! Responses are inspected only to detect a failing server.
+//! Their responses are inspected only to detect a failing server.
 
+use super::{HostNetworkSpec, dns_alias::Alias};
 use crate::netns;
 use std::{
     fs, io,
     net::{
         IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, SocketAddrV6, TcpListener as StdListener, UdpSocket as StdUdp,
     },
-    os::fd::BorrowedFd,
+    os::fd::{AsFd as _, OwnedFd},
     sync::Arc,
     time::Duration,
 };
@@ -21,7 +22,7 @@ use stead_http::server::accept_loop;
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
     net::{TcpListener, TcpStream, UdpSocket},
-    sync::Semaphore,
+    sync::{Semaphore, watch},
     task::JoinHandle,
     time::timeout,
 };
@@ -44,29 +45,87 @@ const HEADER: usize = 12;
 /// The response codes after which the next server is tried: SERVFAIL, NOTIMP and REFUSED.
 const FAILURES: [u8; 3] = [SERVFAIL, 4, 5];
 const SERVFAIL: u8 = 2;
+const NO_ERROR: u8 = 0;
 
 /// A running forwarder, which stops when dropped.
 #[derive(Debug)]
-pub(crate) struct DnsForwarder([JoinHandle<()>; 2]);
+pub(crate) struct DnsForwarder {
+    tasks: [JoinHandle<()>; 2],
+    settings: watch::Sender<Settings>,
+}
+
+/// The parts of a network's spec that decide where a query goes.
+#[derive(Debug, Clone)]
+struct Settings {
+    cluster: String,
+    /// An address on which dnsmasq listens.
+    dnsmasq: Option<IpAddr>,
+    has_egress: bool,
+}
+
+impl Settings {
+    fn of(spec: &HostNetworkSpec) -> Self {
+        Self {
+            cluster: spec.cluster.to_string(),
+            dnsmasq: spec.bridges.iter().find_map(|bridge| Some(bridge.addresses.first()?.addr())),
+            has_egress: spec.has_nat(),
+        }
+    }
+}
+
+struct Router {
+    /// The cluster's network namespace.
+    ns: OwnedFd,
+    settings: watch::Receiver<Settings>,
+}
+
+impl Router {
+    async fn answer(&self, query: Vec<u8>, transport: Transport) -> Vec<u8> {
+        let settings = self.settings.borrow().clone();
+        match self.resolve_alias(&query, &settings).await {
+            Some(answer) if answer[3] & 0x0f == NO_ERROR || !settings.has_egress => answer,
+            _ if settings.has_egress => resolve(query, &name_servers(), transport).await,
+            _ => resolve(query, &[], transport).await,
+        }
+    }
+
+    /// Returns dnsmasq's response if the query is for an alias.
+    async fn resolve_alias(&self, query: &[u8], settings: &Settings) -> Option<Vec<u8>> {
+        let alias = Alias::of(query, &settings.cluster)?;
+        let dnsmasq = SocketAddr::new(settings.dnsmasq?, 53);
+        let socket = netns::inside(self.ns.as_fd(), || socket_for(dnsmasq)).ok()?;
+        let response = timeout(RESPONSE_TIMEOUT, exchange_udp(socket, &alias.query())).await;
+        alias.response(&response.ok()?.ok()?)
+    }
+}
 
 impl Drop for DnsForwarder {
     fn drop(&mut self) {
-        self.0.iter().for_each(JoinHandle::abort);
+        self.tasks.iter().for_each(JoinHandle::abort);
     }
 }
 
 impl DnsForwarder {
     /// Listens inside `ns`. Upstream queries are sent from the caller's namespace.
-    pub(crate) fn start(ns: BorrowedFd<'_>) -> io::Result<Self> {
-        let (udp, tcp) = netns::inside(ns, || Ok((StdUdp::bind(ADDRESS)?, StdListener::bind(ADDRESS)?)))?;
+    pub(crate) fn start(ns: OwnedFd, spec: &HostNetworkSpec) -> io::Result<Self> {
+        let (udp, tcp) =
+            netns::inside(ns.as_fd(), || Ok((StdUdp::bind(ADDRESS)?, StdListener::bind(ADDRESS)?)))?;
         udp.set_nonblocking(true)?;
         tcp.set_nonblocking(true)?;
         let (udp, tcp) = (UdpSocket::from_std(udp)?, TcpListener::from_std(tcp)?);
-        Ok(Self([tokio::spawn(serve(Arc::new(udp))), tokio::spawn(accept(tcp))]))
+        let settings = watch::Sender::new(Settings::of(spec));
+        let router = Arc::new(Router { ns, settings: settings.subscribe() });
+        let tasks =
+            [tokio::spawn(serve(Arc::new(udp), Arc::clone(&router))), tokio::spawn(accept(tcp, router))];
+        Ok(Self { tasks, settings })
+    }
+
+    pub(crate) fn update(&self, spec: &HostNetworkSpec) {
+        self.settings.send_replace(Settings::of(spec));
     }
 }
 
-async fn serve(socket: Arc<UdpSocket>) {
+async fn serve(socket: Arc<UdpSocket>, router: Arc<Router>) {
     let permits = Arc::new(Semaphore::new(MAX_QUERIES));
     let mut buffer = vec![0; usize::from(u16::MAX)];
     loop {
@@ -80,9 +139,10 @@ async fn serve(socket: Arc<UdpSocket>) {
         if query.len() < HEADER {
             continue;
         }
+        let router = Arc::clone(&router);
         tokio::spawn(async move {
             let _permit = permit;
-            let _ = socket.send_to(&resolve(query, &name_servers(), Transport::Udp).await, from).await;
+            let _ = socket.send_to(&router.answer(query, Transport::Udp).await, from).await;
         });
     }
 }
@@ -100,7 +160,7 @@ async fn resolve(mut query: Vec<u8>, servers: &[SocketAddr], transport: Transpor
     for server in servers {
         let exchange = async {
             match transport {
-                Transport::Udp => query_udp(&query, *server).await,
+                Transport::Udp => exchange_udp(socket_for(*server)?, &query).await,
                 Transport::Tcp => query_tcp(&query, *server).await,
             }
         };
@@ -118,11 +178,18 @@ async fn resolve(mut query: Vec<u8>, servers: &[SocketAddr], transport: Transpor
     })
 }
 
-async fn query_udp(query: &[u8], server: SocketAddr) -> io::Result<Vec<u8>> {
+/// Returns a UDP socket that is connected to `server`.
+fn socket_for(server: SocketAddr) -> io::Result<StdUdp> {
     let from: IpAddr =
         if server.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
-    let socket = UdpSocket::bind((from, 0)).await?;
-    socket.connect(server).await?;
+    let socket = StdUdp::bind((from, 0))?;
+    socket.connect(server)?;
+    socket.set_nonblocking(true)?;
+    Ok(socket)
+}
+
+async fn exchange_udp(socket: StdUdp, query: &[u8]) -> io::Result<Vec<u8>> {
+    let socket = UdpSocket::from_std(socket)?;
     socket.send(query).await?;
     let mut answer = vec![0; usize::from(u16::MAX)];
     loop {
@@ -156,20 +223,23 @@ async fn write_message(to: &mut TcpStream, message: &[u8]) -> io::Result<()> {
 }
 
 /// Answers the queries on a TCP connection in order, until the client closes it.
-async fn serve_connection(client: &mut TcpStream) -> io::Result<()> {
+async fn serve_connection(client: &mut TcpStream, router: &Router) -> io::Result<()> {
     loop {
         let query = read_message(client).await?;
         if query.len() < HEADER {
             return Ok(());
         }
-        write_message(client, &resolve(query, &name_servers(), Transport::Tcp).await).await?;
+        write_message(client, &router.answer(query, Transport::Tcp).await).await?;
     }
 }
 
 /// Accepts TCP connections, which clients use for long responses.
-async fn accept(listener: TcpListener) {
-    let serve = |mut client, _| async move {
-        let _ = timeout(CONNECTION_TIMEOUT, serve_connection(&mut client)).await;
+async fn accept(listener: TcpListener, router: Arc<Router>) {
+    let serve = move |mut client, _| {
+        let router = Arc::clone(&router);
+        async move {
+            let _ = timeout(CONNECTION_TIMEOUT, serve_connection(&mut client, &router)).await;
+        }
     };
     accept_loop(&listener, MAX_CONNECTIONS, serve).await;
 }

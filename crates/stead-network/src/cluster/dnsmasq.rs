@@ -4,7 +4,7 @@
 //! Paths are passed as arguments, because `#`, quotes and newlines in a directory name would be interpreted in the
 //! configuration file.
 
-use super::{BridgeSpec, HostNetworkSpec};
+use super::{BridgeSpec, HostNetworkSpec, domain};
 use ipnet::{IpNet, Ipv4Net, Ipv6Net};
 use std::{
     ffi::OsString,
@@ -24,9 +24,9 @@ const MAX_LEASES: u32 = 4096;
 
 /// Returns dnsmasq's configuration, or `None` if the network has no bridges.
 ///
-/// Every bridge gets DNS, so that nodes can resolve each other, and DHCP if it is enabled. Other names are forwarded to
-/// `upstream`.
-pub(crate) fn config(spec: &HostNetworkSpec, upstream: Option<SocketAddr>) -> Option<String> {
+/// Every bridge gets DNS, so that nodes can resolve each other, and DHCP if it is enabled. `forwarder` gets the names below
+/// the cluster's name, and all other names if the cluster has egress.
+pub(crate) fn config(spec: &HostNetworkSpec, forwarder: SocketAddr) -> Option<String> {
     let bridges = &spec.bridges;
     if bridges.is_empty() {
         return None;
@@ -35,7 +35,8 @@ pub(crate) fn config(spec: &HostNetworkSpec, upstream: Option<SocketAddr>) -> Op
     let mut push = |line: String| {
         let _ = writeln!(c, "{line}");
     };
-    let domain = &spec.cluster;
+    let cluster = &spec.cluster;
+    let domain = domain(cluster);
     for line in [
         // Ignore the host's configuration.
         "no-hosts",
@@ -60,10 +61,9 @@ pub(crate) fn config(spec: &HostNetworkSpec, upstream: Option<SocketAddr>) -> Op
         push(line.to_owned());
     }
     push(format!("domain={domain}"));
-    match upstream {
-        Some(server) => push(format!("server={}#{}", server.ip(), server.port())),
-        None => push(format!("local=/{domain}/")),
-    }
+    push(format!("local=/{domain}/"));
+    let only = if spec.has_nat() { String::new() } else { format!("/{cluster}/") };
+    push(format!("server={only}{}#{}", forwarder.ip(), forwarder.port()));
     // A machine on several networks gets only one default route. It goes through the first network with NAT, or through
     // the first network if none has NAT.
     let default_route = bridges.iter().position(|b| b.dhcp && b.nat).or(bridges.iter().position(|b| b.dhcp));
@@ -108,17 +108,12 @@ pub(crate) fn config(spec: &HostNetworkSpec, upstream: Option<SocketAddr>) -> Op
             // named `NODE.NETWORK.DOMAIN`.
             let known = bridges[..i].iter().any(|b| b.hosts.iter().any(|h| h.name == host.name));
             let names = if known {
-                format!("{}.{name}.{domain}", host.name)
+                format!("{0}.{name}.{cluster},{0}.{name}.{domain}", host.name)
             } else {
-                format!("{0}.{domain},{0}", host.name)
+                format!("{0}.{cluster},{0}.{domain},{0}", host.name)
             };
             if !addresses.is_empty() {
                 push(format!("host-record={names}{addresses}"));
-                if upstream.is_some() && !known {
-                    // Answer locally only for the nodes' names, not for the whole domain, because the domain may also
-                    // be a public one, such as `dev`.
-                    push(format!("local=/{}.{domain}/", host.name));
-                }
                 let v4 = v4.map(|a| format!(",{a}")).unwrap_or_default();
                 let v6 = v6.map(|a| format!(",[{a}]")).unwrap_or_default();
                 if bridge.dhcp {
@@ -189,7 +184,7 @@ fn range_v6(net: Ipv6Net) -> (Ipv6Addr, Ipv6Addr) {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::cluster::HostEntry;
+    use crate::cluster::{HostEntry, dns_forwarder::ADDRESS};
     use proptest::prelude::*;
 
     fn bridge(net: &str, nodes: u32) -> BridgeSpec {
@@ -298,6 +293,7 @@ mod tests {
         let mut storage = bridge("10.99.0.0/24", 1);
         storage.name = "storage".into();
         storage.mtu = 9000;
+        lan.nat = true;
         let spec = HostNetworkSpec {
             cluster: "demo".parse().unwrap(),
             dir: "/var/lib/x".into(),
@@ -306,34 +302,38 @@ mod tests {
             host_routes: vec![],
             services: Vec::new(),
         };
-        let all = config(&spec, Some("127.0.0.1:1053".parse().unwrap())).unwrap();
+        let all = config(&spec, ADDRESS).unwrap();
         let changing = all.split_once("cache-size=1000\n").unwrap().1;
         insta::assert_snapshot!(changing, @r"
-        domain=demo
+        domain=demo.internal
+        local=/demo.internal/
         server=127.0.0.1#1053
         interface=lan
         dhcp-range=set:lan,10.88.0.100,10.88.0.254,255.255.255.0,1h
         enable-ra
         dhcp-range=set:lan,fd88::1:0,fd88::1:ffff,slaac,ra-names,64,1h
         ra-param=lan,mtu:1500,10,1800
-        host-record=node1.demo,node1,10.88.0.2,fd88::2
-        local=/node1.demo/
+        host-record=node1.demo,node1.demo.internal,node1,10.88.0.2,fd88::2
         dhcp-host=02:00:00:00:00:01,10.88.0.2,[fd88::2],node1
         interface=storage
         dhcp-range=set:storage,10.99.0.100,10.99.0.254,255.255.255.0,1h
         dhcp-option=tag:storage,option:router
         dhcp-option=tag:storage,option:mtu,9000
-        host-record=node1.storage.demo,10.99.0.2
+        host-record=node1.storage.demo,node1.storage.demo.internal,10.99.0.2
         dhcp-host=02:00:00:00:00:01,10.99.0.2,node1
         ");
         let mut quiet = spec;
+        quiet.bridges[0].nat = false;
         quiet.bridges[1].dhcp = false;
-        let all = config(&quiet, None).unwrap();
-        assert!(all.contains("local=/demo/\n") && !all.contains("server="), "{all}");
+        let all = config(&quiet, ADDRESS).unwrap();
+        assert!(all.contains("server=/demo/127.0.0.1#1053\n") && !all.contains("server=1"), "{all}");
         let (_, storage) = all.split_once("interface=storage\n").unwrap();
-        assert_eq!(storage, "no-dhcp-interface=storage\nhost-record=node1.storage.demo,10.99.0.2\n");
+        assert_eq!(
+            storage,
+            "no-dhcp-interface=storage\nhost-record=node1.storage.demo,node1.storage.demo.internal,10.99.0.2\n"
+        );
         quiet.bridges.clear();
-        assert_eq!(config(&quiet, None), None);
+        assert_eq!(config(&quiet, ADDRESS), None);
     }
 
     #[test]
@@ -348,7 +348,7 @@ mod tests {
             host_routes: vec![],
             services: Vec::new(),
         };
-        let text = config(&spec, None).unwrap();
+        let text = config(&spec, ADDRESS).unwrap();
         assert!(!text.contains("evil") && !text.contains("/var/lib"), "{text}");
         let [_, file, leases] = arguments(&spec, &dir.join("dnsmasq.conf"), false);
         assert_eq!(file.to_str().unwrap(), format!("--conf-file={odd}/dnsmasq.conf"));

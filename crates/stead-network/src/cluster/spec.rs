@@ -12,11 +12,17 @@ use stead_model::{
     format::{Format, Stored},
 };
 
+/// Returns the DNS domain of a cluster. ICANN has reserved `internal` for private use, whereas the cluster's name alone
+/// may be a public top-level domain.
+pub fn domain(cluster: impl std::fmt::Display) -> String {
+    format!("{cluster}.internal")
+}
+
 /// A cluster's network on this host. Stored as `<dir>/network.json`.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct HostNetworkSpec {
-    /// The cluster's name, which is also its DNS domain.
+    /// The cluster's name, from which its [`domain`] follows.
     pub cluster: ClusterName,
     /// The network's directory (mode 0700). It holds `network.json`, `lock`, `state.json`, `dnsmasq.conf`,
     /// `dnsmasq.log` and `supervisor.log`.
@@ -138,7 +144,7 @@ pub struct NetworkState {
 
 /// The version of this release's network supervisor. `up` replaces a supervisor with a lower version, so increase it
 /// whenever the supervisor's behaviour or [`HostNetworkSpec`] changes.
-pub const SUPERVISOR_VERSION: u32 = 2;
+pub const SUPERVISOR_VERSION: u32 = 3;
 
 impl NetworkState {
     /// Returns whether the supervisor is from an older release.

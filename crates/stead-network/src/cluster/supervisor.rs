@@ -304,18 +304,18 @@ impl Supervisor {
     }
 
     async fn serve_dns(&mut self) -> Result<(), NetworkError> {
-        if !self.has_egress() {
-            self.relay = None;
-        } else if self.relay.is_none() {
+        if let Some(relay) = &self.relay {
+            relay.update(&self.spec);
+        } else if self.spec.bridges.iter().any(|bridge| !bridge.addresses.is_empty()) {
             let name = self.spec.netns();
-            let started = netns::open(&name).and_then(|ns| DnsForwarder::start(ns.as_fd()));
+            let started = netns::open(&name).and_then(|ns| DnsForwarder::start(ns, &self.spec));
             self.relay = Some(started.map_err(|source| NetworkError::Namespace {
                 operation: "start the DNS forwarder in",
                 netns: name,
                 source,
             })?);
         }
-        let config = dnsmasq::config(&self.spec, self.relay.as_ref().map(|_| dns_forwarder::ADDRESS));
+        let config = dnsmasq::config(&self.spec, dns_forwarder::ADDRESS);
         if config == self.config && self.dnsmasq.is_some() == config.is_some() {
             return Ok(());
         }

@@ -72,11 +72,12 @@ pub(super) fn network(hosting: &Hosting, domain: &str, bridge: &BridgeSpec, is_c
             all.insert(format!("{family}.dhcp"), "false".to_owned());
         }
     }
+    let internal = stead_network::domain(domain);
     let records = bridge.hosts.iter().filter(|host| !host.addresses.is_empty()).map(|host| {
         let addresses: Vec<String> = host.addresses.iter().map(IpAddr::to_string).collect();
-        format!("host-record={0}.{domain},{0},{1}\n", host.name, addresses.join(","))
+        format!("host-record={0}.{domain},{0}.{internal},{0},{1}\n", host.name, addresses.join(","))
     });
-    all.insert("raw.dnsmasq".to_owned(), records.collect());
+    all.insert("raw.dnsmasq".to_owned(), records.chain([format!("local=/{internal}/\n")]).collect());
     if is_cluster {
         // A VXLAN ID has 24 bits, and 0 selects the default ID.
         let id = (network_hash(hosting, &bridge.name) >> 8).max(2).to_string();
@@ -232,7 +233,10 @@ mod tests {
         assert_ne!(network_name(&hosting("a"), "lan"), network_name(&hosting("b"), "lan"));
         assert!(format!("{}-vx", network_name(&hosting("a"), "lan")).len() <= 15);
         assert_eq!((&*one["ipv4.address"], &*one["ipv6.address"]), ("10.88.0.1/24", "none"));
-        assert_eq!(one["raw.dnsmasq"], "host-record=node1.demo,node1,10.88.0.2\n");
+        assert_eq!(
+            one["raw.dnsmasq"],
+            "host-record=node1.demo,node1.demo.internal,node1,10.88.0.2\nlocal=/demo.internal/\n"
+        );
         assert!(!network(&hosting("a"), "demo", &lan(), false).contains_key("tunnel.vx.id"));
     }
 

@@ -39,7 +39,9 @@ pub fn hosts(hostname: &str, domain: &str, spec: &NetworkSpec) -> String {
             if name.contains('.') {
                 text.push_str(&format!("{address} {name}\n"));
             } else {
-                text.push_str(&format!("{address} {name}.{domain} {name}\n"));
+                let searched = spec.search.first().filter(|search| **search == format!("{domain}.internal"));
+                let alias = searched.map(|search| format!(" {name}.{search}")).unwrap_or_default();
+                text.push_str(&format!("{address} {name}.{domain} {name}{alias}\n"));
             }
         }
     }
@@ -81,6 +83,10 @@ mod tests {
         10.0.0.2 node2.demo node2
         10.0.0.9 x.y
         ");
+        let searching = NetworkSpec { search: vec!["demo.internal".into()], ..spec };
+        assert!(
+            hosts("node1", "demo", &searching).contains("10.0.0.1 node1.demo node1 node1.demo.internal\n")
+        );
         assert_eq!(
             resolv_conf(&["10.0.0.1".parse().unwrap(), "fd00::1".parse().unwrap()], &["demo".into()]),
             "nameserver 10.0.0.1\nnameserver fd00::1\nsearch demo\n"
