@@ -52,7 +52,7 @@ packages=(
 )
 case $arch in
   amd64) packages+=(qemu-system-x86 qemu-utils virtiofsd iptables ufw firewalld docker.io docker-cli docker-compose
-    podman) ;;
+    podman kexec-tools) ;;
   # Packages are installed under emulation, so this host has only what its tests need.
   arm64) packages=(linux-image-arm64 systemd-sysv udev dbus libpam-systemd apparmor sudo openssh-server procps iproute2
     nftables dnsmasq-base kmod passt e2fsprogs squashfs-tools ca-certificates gpg mmdebstrap unzip xz-utils zstd
@@ -61,15 +61,24 @@ case $arch in
 esac
 
 bootstrap() {
+  local newest_kernel=()
+  # The host boots the kernel that /vmlinuz links to. Tests switch to the newest one with kexec.
   # shellcheck disable=SC2016 # mmdebstrap passes the root to hooks as $1
-  mmdebstrap --variant=important --architectures="$arch" --include="${packages[*]}" \
+  [ "$arch" != amd64 ] || newest_kernel=(
+    --customize-hook='echo "do_symlinks = no" >"$1/etc/kernel-img.conf"'
+    --customize-hook='echo "deb http://deb.debian.org/debian trixie-backports main" >"$1/etc/apt/sources.list.d/backports.list"'
+    --customize-hook='chroot "$1" apt-get update'
+    --customize-hook='chroot "$1" apt-get install --yes --no-install-recommends linux-image-amd64/trixie-backports'
+  )
+  # shellcheck disable=SC2016 # mmdebstrap passes the root to hooks as $1
+  unshare --mount mmdebstrap --variant=important --architectures="$arch" --include="${packages[*]}" \
     --dpkgopt='path-exclude=/usr/share/doc/*' --dpkgopt='path-exclude=/usr/share/locale/*' \
     --essential-hook='mkdir -p "$1/etc/initramfs-tools/conf.d" "$1/usr/share/initramfs-tools/modules.d"' \
     --essential-hook='printf "MODULES=list\nCOMPRESS=gzip\n" >"$1/etc/initramfs-tools/conf.d/small"' \
     --essential-hook='printf "virtio_pci\nvirtio_blk\next4\n" >"$1/usr/share/initramfs-tools/modules.d/root"' \
     --customize-hook='chroot "$1" useradd --create-home --shell /bin/bash --groups sudo,kvm user' \
     --customize-hook='chroot "$1" systemctl enable systemd-networkd' \
-    trixie "$tree"
+    "${newest_kernel[@]}" trixie "$tree"
 }
 
 configure() {

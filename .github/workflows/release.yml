@@ -32,7 +32,7 @@ jobs:
           persist-credentials: false
       - name: Check the tag
         run: tools/release.sh check "$GITHUB_REF_NAME"
-      # The binaries contain the C library of the system that builds them, and the image builder needs Debian's keys.
+      # The binaries contain the C library of the system that builds them.
       - name: Start Debian 13
         run: |
           docker run --detach --name builder --privileged --volume "$PWD:/src" --workdir /src \
@@ -99,9 +99,22 @@ jobs:
       - uses: ./
         with:
           engine: ${{ matrix.engine }}
+          launch: ${{ matrix.engine == 'incus' && 'web' || '' }}
           package: ${{ steps.release.outputs.package }}
           image-registry: ${{ steps.release.outputs.registry }}
       - run: sudo stead status
+      - name: Check that the container has Unix sockets and DNS
+        if: matrix.engine == 'incus'
+        run: |
+          sudo stead exec -T dev node1 -- incus exec web -- systemctl is-active systemd-networkd systemd-journald
+          sudo stead exec -T dev node1 -- incus exec web -- getent hosts node2
+      - name: Check that a pod runs and has DNS
+        if: matrix.engine == 'kubernetes'
+        run: |
+          kubectl() { sudo stead exec -T dev node1 -- kubectl "$@"; }
+          kubectl run web --image localhost/toolbox:1
+          kubectl wait --for=condition=Ready pod/web --timeout=180s
+          kubectl exec web -- nslookup kubernetes.default.svc.cluster.local
 
   draft:
     needs: verify

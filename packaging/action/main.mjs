@@ -23,6 +23,13 @@ function allowForwarding() {
   }
 }
 
+/** Ubuntu 26.04 restricts AppArmor in a way that breaks services in unprivileged containers. */
+function allowUnprivilegedContainers() {
+  const setting = "kernel/apparmor_restrict_unprivileged_unconfined";
+  if (process.env.RUNNER_ENVIRONMENT !== "github-hosted" || !existsSync(`/proc/sys/${setting}`)) return;
+  asRoot(["sysctl", "--write", `${setting}=0`]);
+}
+
 /** Later steps do not run as root, so they get their own copy of the client's configuration. */
 function exportClientConfiguration(program, name, directory) {
   const script = stead(program, ["env", "--", name], { capture: true });
@@ -48,6 +55,7 @@ async function main() {
   for (const [key, value] of Object.entries({ program, name, directory })) runner.saveState(key, value);
 
   allowForwarding();
+  allowUnprivilegedContainers();
   const images = input("image-registry") || (process.env.STEAD_IMAGE_REGISTRY ?? registry);
   stead(program, createArguments(name), { env: images ? { STEAD_IMAGE_REGISTRY: images } : {} });
   if (input("engine") !== "none") exportClientConfiguration(program, name, directory);

@@ -1,33 +1,73 @@
 //! Starts system containers from an instance image in the store, through the API of a cluster's Incus or LXD.
 
 use crate::{
-    ClusterError, Events, Host,
+    ClusterError, Events, Host, Record,
     access::client_env::{engine_client, engine_error},
     error::RequestError,
 };
 use std::time::Duration;
 use stead_incus::{Client, Error, requests::instances::NewInstance};
-use stead_model::{ClusterName, ImageName};
+use stead_model::{ClusterName, Failure, FailureKind, ImageName};
+use stead_os::command::output_tail;
 use tokio::time::{Instant, sleep};
 
 const PROJECT: &str = "default";
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// How long to wait for an operation that an interrupted command left running in the engine.
 const BUSY_TIMEOUT: Duration = Duration::from_secs(120);
-/// How long to wait for the containers' addresses. A timeout is only a warning.
-const ADDRESS_TIMEOUT: Duration = Duration::from_secs(60);
+/// How long a container may take to get its address on this host's kernel.
+const ADDRESS_TIMEOUT: Duration = Duration::from_secs(120);
+/// The same in VMs, which may be emulated.
+const VM_ADDRESS_TIMEOUT: Duration = Duration::from_secs(600);
+/// How often an instance may be seen stopped. It is stopped briefly while it reboots.
+const MAX_STOPPED_POLLS: u32 = 25;
+const MAX_CONSOLE_BYTES: u64 = 1 << 20;
+
+/// An error from [`launch`].
+#[derive(Debug, thiserror::Error)]
+pub enum LaunchError {
+    #[error(transparent)]
+    Cluster(#[from] ClusterError),
+    #[error("instance {name} does not work: {problem}{console}")]
+    Broken {
+        cluster: ClusterName,
+        name: String,
+        problem: String,
+        /// The end of the instance's console log with a heading, or nothing.
+        console: String,
+    },
+}
+
+impl Failure for LaunchError {
+    fn failure_kind(&self) -> FailureKind {
+        match self {
+            Self::Cluster(error) => error.failure_kind(),
+            Self::Broken { .. } => FailureKind::Failed,
+        }
+    }
+    fn hint(&self) -> Option<String> {
+        match self {
+            Self::Cluster(error) => error.hint(),
+            Self::Broken { cluster, .. } => Some(format!(
+                "cluster {cluster} is still up; check the host with `stead doctor`, and look for AppArmor denials in `dmesg`"
+            )),
+        }
+    }
+}
 
 /// Makes sure that the named instances exist and run. New ones are created from the engine's image alias `image`. If
 /// the alias does not exist, the store's image of that name is imported first. Existing instances are never replaced.
+///
+/// # Errors
+/// Fails if an instance stops again or gets no IPv4 address.
 pub async fn launch(
     host: &Host,
     cluster: &ClusterName,
     image: &ImageName,
     names: &[String],
     events: &Events,
-) -> Result<(), ClusterError> {
+) -> Result<(), LaunchError> {
     let client = engine_client(host, cluster).await?;
-    let mut started = Vec::new();
     for name in names {
         if !exists(client.instance(PROJECT, name).await)
             .map_err(engine_error(cluster, "list the instances"))?
@@ -35,24 +75,56 @@ pub async fn launch(
             import(host, cluster, &client, image, events).await?;
         }
         events.step(format!("instance {name}"));
-        let is_new = retry_while_busy(async || start(&client, image, name).await).await;
-        if is_new.map_err(engine_error(cluster, "start an instance"))? {
-            started.push(name);
-        }
+        let started = retry_while_busy(async || start(&client, image, name).await).await;
+        started.map_err(engine_error(cluster, "start an instance"))?;
     }
-    let deadline = Instant::now() + ADDRESS_TIMEOUT;
-    for name in started {
-        let has_ipv4 = |addresses: Vec<String>| addresses.iter().any(|address| address.contains('.'));
-        while !client.instance_full(PROJECT, name).await.is_ok_and(|found| has_ipv4(found.global_addresses()))
-        {
-            if Instant::now() > deadline {
-                events.warning(format!("instance {name} has no IPv4 address yet"));
-                break;
-            }
-            sleep(POLL_INTERVAL).await;
+    let nodes = Record::require(&host.layout(cluster))?.spec.resolve();
+    let in_vms = nodes.iter().any(|node| node.has_kernel(stead_machine::doctor::vm_backend()));
+    let timeout = if in_vms { VM_ADDRESS_TIMEOUT } else { ADDRESS_TIMEOUT };
+    for name in names {
+        if let Err(problem) = wait_for_address(&client, name, timeout).await {
+            let log = client.console_log(PROJECT, name, MAX_CONSOLE_BYTES).await.unwrap_or_default();
+            let console = match output_tail(&log, b"") {
+                tail if tail.is_empty() => tail,
+                tail => format!("; last console output:\n{tail}"),
+            };
+            return Err(LaunchError::Broken {
+                cluster: cluster.clone(),
+                name: name.clone(),
+                problem,
+                console,
+            });
         }
     }
     Ok(())
+}
+
+/// Waits for an instance's DHCP lease, which shows that its init system and its network work. Returns the problem if it
+/// gets none.
+async fn wait_for_address(client: &Client, name: &str, timeout: Duration) -> Result<(), String> {
+    let deadline = Instant::now() + timeout;
+    let mut stopped_polls = 0;
+    loop {
+        let problem = match client.instance_full(PROJECT, name).await {
+            Ok(found) if found.global_addresses().iter().any(|address| address.contains('.')) => {
+                return Ok(());
+            }
+            Ok(found) if is_stopped(&found.status) => {
+                stopped_polls += 1;
+                "it stopped after it was started".to_owned()
+            }
+            Ok(_) => format!("it has no IPv4 address after {} s", timeout.as_secs()),
+            Err(e) => stead_os::chain(&e),
+        };
+        if stopped_polls > MAX_STOPPED_POLLS || Instant::now() > deadline {
+            return Err(problem);
+        }
+        sleep(POLL_INTERVAL).await;
+    }
+}
+
+fn is_stopped(status: &str) -> bool {
+    ["Stopped", "Error"].contains(&status)
 }
 
 async fn import(
@@ -81,10 +153,10 @@ async fn import(
     retry_while_busy(upload).await.map_err(engine_error(cluster, "import an image into the engine"))
 }
 
-/// Creates an instance if necessary, and starts it. Returns `false` if it was already running.
-async fn start(client: &Client, image: &ImageName, name: &str) -> Result<bool, Error> {
+/// Creates an instance if necessary, and starts it.
+async fn start(client: &Client, image: &ImageName, name: &str) -> Result<(), Error> {
     let is_stateful = match client.instance(PROJECT, name).await {
-        Ok(found) if found.value.status != "Stopped" && found.value.status != "Error" => return Ok(false),
+        Ok(found) if !is_stopped(&found.value.status) => return Ok(()),
         Ok(found) => found.value.stateful,
         Err(e) if e.is_not_found() => {
             client.create_instance(PROJECT, None, &NewInstance::from_image(name, image.as_str())).await?;
@@ -94,8 +166,8 @@ async fn start(client: &Client, image: &ImageName, name: &str) -> Result<bool, E
     };
     match client.start_instance(PROJECT, name, is_stateful).await {
         // After a restart, the engine starts the instances that were running.
-        Err(e) if e.is_already_in_state() => Ok(true),
-        other => other.map(|()| true),
+        Err(e) if e.is_already_in_state() => Ok(()),
+        other => other,
     }
 }
 

@@ -130,6 +130,34 @@ fn incus_confines_containers_in_namespace_nodes() {
     parts.end();
 }
 
+/// Newer kernels mediate more operations, such as those on Unix sockets, than the node's parser was built for.
+#[stead_test(hosts)]
+fn confined_containers_work_on_debians_newest_kernel() {
+    let host = Host::disposable();
+    let root = host.root();
+    let newest = root.run("linux-version list | linux-version sort | tail -n 1");
+    assert_ne!(root.run("uname -r"), newest);
+    // systemd reboots into a kernel that has been loaded.
+    root.run(&format!(
+        "kexec --load /boot/vmlinuz-{newest} --initrd /boot/initrd.img-{newest} --reuse-cmdline"
+    ));
+    host.reboot();
+    assert_eq!(root.run("uname -r"), newest);
+    let mut parts = Parts::new();
+    for (name, client) in [("incus", "incus"), ("lxd", "lxc")] {
+        parts.run(name, || {
+            root.run(&format!("stead create {name} --engine {name} --nodes 1 --no-internet --launch web"));
+            let cluster = Cluster { root, name, client };
+            cluster.assert_reported();
+            // Both commands talk to systemd through Unix sockets.
+            cluster.on("node1", "$client exec web -- systemctl is-active systemd-networkd systemd-journald");
+            cluster.on("node1", "$client exec web -- systemd-cat echo logged");
+            cluster.down();
+        });
+    }
+    parts.end();
+}
+
 #[stead_test(hosts)]
 fn lxd_confines_containers_in_namespace_nodes() {
     let host = Host::fresh();

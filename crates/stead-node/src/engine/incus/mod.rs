@@ -5,6 +5,7 @@
 //! a clean server. [`pressure`] reacts to low memory. The daemon process itself is run by the service supervisor.
 
 mod access;
+mod apparmor;
 mod apply;
 mod autostart;
 mod bootstrap;
@@ -443,7 +444,12 @@ fn is_online(member: &Member) -> bool {
 
 impl Engine for Incus {
     fn prepare(self: Arc<Self>) -> EngineFuture<'static, ()> {
-        Box::pin(blocking(move || self.prepare_state()))
+        Box::pin(blocking(move || {
+            if let Err(e) = apparmor::pin_features() {
+                self.handle.warn(format!("engine: cannot configure the AppArmor parser: {e}"));
+            }
+            self.prepare_state();
+        }))
     }
     fn run(self: Arc<Self>, services: Supervisor) -> EngineFuture<'static, ()> {
         self.services.get_or_init(|| services);

@@ -47,6 +47,30 @@ fn clusters_without_a_file() {
         let refused = w.stead(&words("create t-create --nodes 1"));
         assert!(refused.code == 2 && refused.stderr.contains("nodes is 2, not 1"), "{refused:?}");
     });
+    parts.run("the parser keeps the rules for Unix sockets", || {
+        let compile = "echo 'profile p { network, unix (receive), }' | apparmor_parser --skip-kernel-load --skip-cache \
+                       --warn=rule-downgraded --warn=rule-not-enforced --kernel-features=/etc/apparmor.d/abi/4.0 2>&1";
+        assert_eq!(w.exec("t-create", "node1", &["sh", "-c", compile]).trim(), "");
+    });
+    parts.run("nodes and instances search the private domain and keep their other names", || {
+        let script = "grep -qx 'search t-create.internal' /etc/resolv.conf
+                      for name in node2 web; do for domain in '' .t-create .t-create.internal; do
+                        getent ahostsv4 $name$domain
+                      done; done";
+        w.exec("t-create", "node1", &["sh", "-ec", script]);
+        w.exec(
+            "t-create",
+            "node1",
+            &words("incus exec web -- getent hosts node1 node1.t-create node1.t-create.internal"),
+        );
+    });
+    parts.run("a container that exits fails the command", || {
+        let broken = "incus init --quiet debian-12 broken </dev/null; incus config set broken raw.lxc='lxc.init.cmd=/bin/sleep 1'";
+        w.exec("t-create", "node1", &["sh", "-ec", broken]);
+        let failed = w.stead(&words("create t-create --nodes 2 --launch broken"));
+        w.exec("t-create", "node1", &words("incus delete --force broken"));
+        assert!(failed.code == 1 && failed.stderr.contains("instance broken does not work"), "{failed:?}");
+    });
     parts.run("the name can be omitted", || {
         assert_eq!(w.ok(&words("exec node2 -- cat /etc/hostname")), "node2\n");
         assert!(w.ok(&words("exec --all -- cat /etc/hostname")).contains("node1"));
