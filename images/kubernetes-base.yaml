@@ -1,12 +1,25 @@
 # A Kubernetes node without the Kubernetes binaries, for clusters that set `kubernetes.version` or `kubernetes.from`.
-# Nothing is compiled: the other programs come from Debian, and the container images from their upstream registries.
+# Only containerd is compiled: the other programs come from Debian, and the container images from their upstream registries.
 name: kubernetes-base
 extends: kubernetes-node.yaml
 description: Debian 13 node for any Kubernetes version
 replace: [programs, images]
 base:
   debian:
-    packages: [containerd, containernetworking-plugins, etcd-client, etcd-server]
+    packages: [containernetworking-plugins, etcd-client, etcd-server]
+
+# As in kubernetes-node. Debian 13 has containerd 1.7.24, which is not recommended for Kubernetes 1.34 or later.
+programs:
+  - go:
+      dir: containerd
+      packages:
+        - github.com/containerd/containerd/v2/cmd/containerd
+        - github.com/containerd/containerd/v2/cmd/containerd-shim-runc-v2
+        - github.com/containerd/containerd/v2/cmd/ctr
+      tags: [no_btrfs, no_devmapper, no_tracing, no_zfs]
+      variables:
+        github.com/containerd/containerd/v2/version.Version: {version_of: github.com/containerd/containerd/v2}
+    to: /usr/bin
 
 # The names are those that the inherited manifests use.
 images:

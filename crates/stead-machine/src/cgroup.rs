@@ -32,7 +32,9 @@ pub enum CgroupError {
     /// The container's processes could not be moved out of its root cgroup, which is required to enable controllers.
     #[error("cannot prepare this container's cgroup")]
     Vacate(#[source] PathError),
-    #[error("no writable cgroup hierarchy is mounted")]
+    #[error(
+        "no writable cgroup hierarchy is mounted; instead of `ip netns exec NAME`, use `nsenter --net=/run/netns/NAME`"
+    )]
     None,
     #[error("cannot create cgroup {}", .path.display())]
     Create {

@@ -4,10 +4,12 @@
 mod devices;
 mod needs;
 mod packages;
+mod shared_kernel;
 
 pub use devices::Devices;
 pub use needs::{Needs, starter_backend, vm_backend};
 pub use packages::PackageManager;
+pub use shared_kernel::KernelSettings;
 
 use crate::{
     Accelerator, backend,
@@ -68,6 +70,7 @@ pub struct Facts {
     pub user_namespaces: Option<Restriction>,
     /// The firewall chains that drop the outgoing traffic of clusters. Only root can read them.
     pub firewall_blockers: Vec<String>,
+    pub kernel_settings: KernelSettings,
 }
 
 impl Facts {
@@ -81,13 +84,14 @@ impl Facts {
             devices: Devices::observe(),
             platform: Platform::detect(),
             firewall_blockers: Vec::new(),
+            kernel_settings: KernelSettings::default(),
         }
     }
 
-    /// Like [`Facts::new`]. For root, it also reads the firewall and tests user namespaces, which root needs only for
+    /// Like [`Facts::new`], with the kernel's settings. For root, it also reads the firewall and tests user namespaces, which root needs only for
     /// unprivileged containers.
     pub fn complete(host: HostFacts, node: NodeBinary) -> Self {
-        let facts = Self::new(host, Some(node));
+        let facts = Self { kernel_settings: KernelSettings::observe(), ..Self::new(host, Some(node)) };
         if !facts.host.root {
             return facts;
         }
@@ -171,6 +175,10 @@ pub fn checks(all_facts: &Facts, needs: &Needs) -> Vec<Check> {
     }
     if runs_containers {
         all.push(containers(facts.containers));
+        all.extend(shared_kernel::apparmor(all_facts));
+    }
+    if everything || (shared_kernel && needs.pods) {
+        all.extend(shared_kernel::inotify(all_facts));
     }
     if (everything || needs.nat) && !all_facts.firewall_blockers.is_empty() {
         let detail =
@@ -195,7 +203,8 @@ pub fn software(facts: &Facts, needs: &Needs) -> Vec<Check> {
 /// Returns the failed checks of devices and kernel features that the kernel cannot provide on demand.
 pub fn blockers(facts: &Facts, needs: &Needs) -> Vec<Check> {
     let all = [user_namespaces(facts, needs), tun(facts, needs)];
-    all.into_iter().filter(|check| check.ok == Verdict::Fail).collect()
+    let cgroups = needs.backends.iter().any(|backend| !backend.has_kernel()).then(|| cgroups(facts));
+    all.into_iter().chain(cgroups).filter(|check| check.ok == Verdict::Fail).collect()
 }
 
 /// Summarises the missing packages of `checks`. The fix is one command that installs all of them.
@@ -370,7 +379,11 @@ fn cgroups(facts: &Facts) -> Check {
                 "cgroups",
                 Verdict::Fail,
                 "no cgroup hierarchy is mounted",
-                Some(&format!("run `{}mount -t cgroup2 cgroup2 /sys/fs/cgroup`", facts.sudo())),
+                Some(&format!(
+                    "`ip netns exec NAME` hides the cgroups, so use `nsenter --net=/run/netns/NAME` instead; on a host \
+                     without cgroups, run `{}mount -t cgroup2 cgroup2 /sys/fs/cgroup`",
+                    facts.sudo()
+                )),
             );
         }
         (true, true) => "hybrid (version 1 controllers alongside version 2)",
@@ -596,6 +609,26 @@ mod tests {
         assert!(
             fix.as_ref().unwrap().contains("fs.inotify.max_user_instances=8192 kernel.keys.maxkeys=2000")
         );
+    }
+
+    #[test]
+    fn shared_kernel_settings_are_checked_for_the_engine_that_needs_them() {
+        let kernel_settings = KernelSettings { free_inotify_instances: Some(90), restricts_unconfined: true };
+        let facts = Facts { kernel_settings, ..on_debian(&healthy_host()) };
+        let warnings = |needs: Needs| {
+            let all = super::checks(&facts, &Needs { backends: vec![Backend::Namespace], ..needs });
+            Vec::from_iter(all.into_iter().filter(|c| c.ok == Verdict::Warn).map(|c| c.name))
+        };
+        assert_eq!(warnings(Needs { pods: true, ..Needs::default() }), ["inotify"]);
+        assert_eq!(warnings(Needs { containers: true, ..Needs::default() }), ["apparmor"]);
+    }
+
+    #[test]
+    fn hidden_cgroups_block_namespace_nodes() {
+        let facts = on_debian(&HostFacts { cgroups: host::CgroupFacts::default(), ..healthy_host() });
+        let found = |backend| blockers(&facts, &Needs { backends: vec![backend], ..Needs::default() });
+        assert!(found(Backend::Namespace)[0].fix.as_ref().unwrap().contains("nsenter --net="));
+        assert_eq!(found(Backend::Qemu), []);
     }
 
     #[test]

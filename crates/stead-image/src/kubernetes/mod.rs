@@ -5,6 +5,7 @@
 //! are never run on this host.
 
 mod checkout;
+pub mod containerd;
 pub mod own;
 pub mod release;
 pub mod versions;

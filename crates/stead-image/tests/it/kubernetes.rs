@@ -185,9 +185,10 @@ fn an_image_has_the_version_of_its_topmost_binaries() {
 }
 
 #[test]
-fn the_base_image_compiles_nothing_and_has_every_container_image() {
+fn the_base_image_compiles_only_containerd_and_has_every_container_image() {
     let [base, full] = ["kubernetes-base", "kubernetes-node"].map(|name| builtin_recipe(name).unwrap());
-    assert!(base.programs.is_empty() && builtin_recipe("toolbox-base").unwrap().programs.is_empty());
+    assert!(matches!(&base.programs[..], [containerd] if full.programs.contains(containerd)));
+    assert!(builtin_recipe("toolbox-base").unwrap().programs.is_empty());
     let names = |recipe: &stead_model::Recipe| -> Vec<String> {
         let of_recipe = |file: &str| builtin_recipe(file.trim_end_matches(".yaml"))?.container?.names.pop();
         recipe

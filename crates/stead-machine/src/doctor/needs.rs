@@ -23,6 +23,8 @@ pub struct Needs {
     pub user_network: bool,
     /// Incus or LXD, which run system containers.
     pub containers: bool,
+    /// Kubernetes, which runs pods.
+    pub pods: bool,
     /// Sharing host directories with VMs.
     pub virtiofs: bool,
     /// Routes from the host to a cluster.
@@ -35,6 +37,8 @@ pub struct Needs {
     pub build: bool,
     /// Building programs from Go modules.
     pub go: bool,
+    /// Pulling the container images of a recipe.
+    pub pull: bool,
     /// Writing disk and ISO images.
     pub boot_media: bool,
     /// Also report the backends that are used only on request, and how to install them.
@@ -60,6 +64,7 @@ impl Needs {
         let (build, rootless) = (self.build, !is_root);
         let nft = self.nat || self.host_routes || self.partitions;
         let no_debian = "images cannot be built from Debian packages";
+        let no_pull = "`--kubernetes-version` and recipes cannot pull container images";
         // The program, its Debian package, the verdict if it is missing, and the impact.
         let table = [
             ("dnsmasq", "dnsmasq-base", required(self.network), "clusters have no DHCP or DNS"),
@@ -71,14 +76,14 @@ impl Needs {
             ("mmdebstrap", "mmdebstrap", required(build), no_debian),
             ("apt-get", "apt", required(build), no_debian),
             ("dpkg-deb", "dpkg", required(build), no_debian),
-            // The host's own apt keys may be sufficient.
-            (KEYRING, KEYRING, optional(build), "Debian packages cannot be verified"),
+            (KEYRING, KEYRING, optional(build), "only packages of Debian 12 and 13 can be verified"),
             ("newuidmap", "uidmap", required(build && rootless), "only root can build images"),
             ("depmod", "kmod", required(build), "images with a kernel cannot be built"),
             ("xz", "xz-utils", optional(build), "kernel modules and images cannot be unpacked"),
             ("zstd", "zstd", optional(build), "zstd-compressed images cannot be unpacked"),
             ("curl", "curl", required(self.go).or(optional(build)), "recipes cannot download programs or Go"),
             ("unzip", "unzip", required(self.go), "a downloaded Go toolchain cannot be unpacked"),
+            ("skopeo", "skopeo", required(self.pull).or(optional(self.pods)), no_pull),
             ("mkfs.ext4", "e2fsprogs", required(self.boot_media), "disk images cannot be built"),
             ("xorriso", "xorriso", optional(self.boot_media), "ISO images cannot be built"),
         ];

@@ -6,6 +6,7 @@
 
 use std::fs;
 
+const INOTIFY_LIMIT: &str = "/proc/sys/fs/inotify/max_user_instances";
 /// The number of inotify instances measured in a Debian 12 container: five for systemd and one each for udevd,
 /// resolved, logind and dbus.
 const INOTIFY_PER_CONTAINER: u64 = 9;
@@ -19,9 +20,15 @@ pub fn containers() -> u64 {
     let read = |path: &str| fs::read_to_string(path).unwrap_or_default();
     let limit = |path| read(path).trim().parse().unwrap_or(u64::MAX);
     capacity(
-        (limit("/proc/sys/fs/inotify/max_user_instances"), inotify_instances()),
+        (limit(INOTIFY_LIMIT), inotify_instances()),
         (limit("/proc/sys/kernel/keys/maxkeys"), keys(&read("/proc/key-users"))),
     )
+}
+
+/// Returns how many more inotify instances root's processes can create, or `None` if the limit is unknown.
+pub fn free_inotify_instances() -> Option<u64> {
+    let limit: u64 = fs::read_to_string(INOTIFY_LIMIT).ok()?.trim().parse().ok()?;
+    Some(limit.saturating_sub(inotify_instances()))
 }
 
 /// Computes the remaining capacity from the (limit, used) pair of each resource.

@@ -8,7 +8,7 @@ mod kvm;
 mod observe;
 
 pub use access::{DeviceProblem, Platform};
-pub use container_limits::containers;
+pub use container_limits::{containers, free_inotify_instances};
 pub(crate) use observe::find_program;
 pub use observe::{go_version, host_boot, observe};
 

@@ -51,7 +51,8 @@ pub fn checks(app: &App, task: Task, everything: bool) -> Result<Vec<Check>> {
     let cluster = Needs { network: true, nat: true, ..Needs::default() };
     let create = |engine: EngineKind| -> Result<Needs> {
         let backends = vec![doctor::starter_backend(&host)];
-        let needs = Needs { backends, containers: runs_instances(engine), ..cluster.clone() };
+        let pods = engine.has_control_planes();
+        let needs = Needs { backends, containers: runs_instances(engine), pods, ..cluster.clone() };
         preflight::with_builds(app, needs, &[default_image(engine).parse::<ImageName>()?])
     };
     let needs = match task {

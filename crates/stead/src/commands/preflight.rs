@@ -3,7 +3,7 @@
 use super::image::missing::{self, would_fetch};
 use crate::{cli::App, error::Result};
 use stead_cluster::preflight;
-use stead_image::builtin_recipe;
+use stead_image::{builtin_recipe, kubernetes::containerd};
 use stead_machine::{doctor, doctor::Needs, host::HostFacts};
 use stead_model::{ClusterSpec, ImageName};
 
@@ -34,7 +34,10 @@ pub fn with_builds(app: &App, mut needs: Needs, images: &[ImageName]) -> Result<
     for image in images.iter().filter(|image| would_fetch(app, image)) {
         if missing::reference(app, image)?.is_none() {
             needs.build = true;
-            needs.go |= builtin_recipe(image.as_str()).is_some_and(|recipe| !recipe.programs.is_empty());
+            if let Some(recipe) = builtin_recipe(image.as_str()) {
+                needs.go |= !recipe.programs.is_empty();
+                needs.pull |= recipe.images.iter().any(|source| source.registry.is_some());
+            }
         }
     }
     Ok(needs)
@@ -53,8 +56,25 @@ pub fn prepare(app: &App, spec: &ClusterSpec, more: &[ImageName]) -> Result<()> 
         preflight::require(&app.host, facts, &needs)?;
         images.iter().try_for_each(|image| missing::ensure(app, image))?;
         missing::ensure_release(app, spec)?;
+        warn_of_old_containerd(app, spec);
     }
     join_session(app, spec)
+}
+
+fn warn_of_old_containerd(app: &App, spec: &ClusterSpec) {
+    let Some(version) = spec.kubernetes.as_ref().and_then(|kubernetes| kubernetes.version.as_ref()) else {
+        return;
+    };
+    // `up` reports an image that cannot be read.
+    let Ok((_, image)) = app.host.stores().of(&spec.image).and_then(|store| store.manifest(&spec.image))
+    else {
+        return;
+    };
+    if let Some(problem) =
+        image.packages.get("containerd").and_then(|found| containerd::check(found, version.minor()))
+    {
+        app.output.print_err(format_args!("warning: image {}: {problem}", spec.image));
+    }
 }
 
 /// Joins the rootless session, unless the nodes are on bare metal and reached through this host's own network.
