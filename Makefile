@@ -32,7 +32,7 @@ deps-dry: ## print what `make deps` would install
 build: ## build/stead and build/stead-node, both static; PROFILE=ci compiles faster; ARCH=arm64 cross-compiles into build/arm64
 	@tools/build.sh $(BUILD_FLAGS)
 
-dist: ## a .deb, an .rpm, a tarball and SHA256SUMS, in build/dist (root only if a build tool is missing); ARCH=arm64 cross-builds into build/arm64/dist
+dist: ## a tarball, a .deb and an .rpm as far as the host can pack them, and SHA256SUMS, in build/dist (root only if a build tool is missing); ARCH=arm64 cross-builds into build/arm64/dist
 	@tools/deps.sh --no-upgrade build dist $(filter arm64,$(ARCH))
 	@tools/build.sh
 	@tools/dist.sh
@@ -61,6 +61,7 @@ test: ## what CI runs: lint, images, and the main path of every area on real eng
 	@tools/test.sh
 
 test-fast: ## the tests that need no root, including the command-line snapshots
+	@tools/rust-version.sh
 	@$(CARGO) build --locked --profile ci -p stead -p xtask
 	@$(CI_XTASK) test --profile ci --run fast
 
@@ -71,6 +72,7 @@ test-hosts: ## the .deb on an emulated host with systemd, AppArmor and KVM (root
 	@tools/test-hosts.sh $(ONLY)
 
 test-placement: ## the placement scriptlet in an interpreter of its language (two minutes to build)
+	@tools/rust-version.sh
 	@$(CARGO) test --locked --manifest-path scriptlet/Cargo.toml
 
 faults: test-long

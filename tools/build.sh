@@ -8,10 +8,7 @@ set -euo pipefail
 cd "$(dirname "$0")/.."
 
 cargo=${CARGO:-cargo} rustc=${RUSTC:-rustc}
-command -v "$cargo" >/dev/null || {
-  echo "build: cargo is not on the PATH; install Rust with rustup first" >&2
-  exit 1
-}
+tools/rust-version.sh
 what=(-p stead)
 [ "${1-}" = --tests ] && what+=(-p xtask)
 profile=${PROFILE:-release}

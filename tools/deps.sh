@@ -34,14 +34,26 @@ die() { printf 'deps: %s\n' "$*" >&2; exit 1; }
 
 # Prints the entries of the selected groups.
 entries() {
-  awk -v groups=" ${groups[*]} " -v host="($(dpkg --print-architecture))" '
+  awk -v groups=" ${groups[*]} " -v host="($(dpkg --print-architecture 2>/dev/null))" '
     /^\[/ { selected = groups == "  " && !/^\[arm64/ || index(groups, " " substr($1, 2, length($1) - 2) " "); next }
     $2 ~ /^\(a(md|rm)64\)$/ && $2 != host { next }
     selected && NF && !/^#/ { print $1 }' "$list"
 }
 
-command -v apt-get >/dev/null && command -v dpkg-query >/dev/null ||
-  die "this needs Debian's apt-get and dpkg-query; on another system, install the packages in $list by hand"
+if ! grep -qsE '^ID(_LIKE)?=.*(debian|ubuntu)' /etc/os-release || ! command -v apt-get >/dev/null; then
+  # Stead itself reports the programs that it lacks, with the command that installs them.
+  absent=()
+  for entry in $(entries); do
+    case $entry in
+      gcc | jq | make) command -v "$entry" >/dev/null || absent+=("$entry") ;;
+      incus-client/*) command -v incus >/dev/null || absent+=(incus) ;;
+      libc6-dev) [ "$(gcc -print-file-name=libc.a 2>/dev/null)" != libc.a ] || absent+=("libc.a (glibc-static)") ;;
+    esac
+  done
+  [ ${#absent[@]} -eq 0 ] || die "this is not Debian, so nothing is installed; install these yourself: ${absent[*]}"
+  say "this is not Debian, so nothing is installed; $list lists what may be needed"
+  exit 0
+fi
 codename=$(. /etc/os-release && printf '%s' "${VERSION_CODENAME-}")
 [ -n "$codename" ] || die "/etc/os-release names no VERSION_CODENAME; is this Debian?"
 

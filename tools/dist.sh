@@ -25,7 +25,7 @@ END
 die() { echo "dist: $1" >&2; exit "${2:-1}"; }
 
 top=$(realpath "$(dirname "$0")/..")
-host=$(dpkg --print-architecture)
+host=$(uname -m | sed 's/x86_64/amd64/; s/aarch64/arm64/')
 bin=$top/build
 [ "${ARCH:-$host}" = "$host" ] || bin+=/$ARCH
 out=$bin/dist quick=0 formats=()
@@ -43,7 +43,11 @@ while [ $# -gt 0 ]; do
   esac
   shift
 done
-[ ${#formats[@]} -gt 0 ] || formats=(deb rpm tar opennebula)
+if [ ${#formats[@]} = 0 ]; then
+  formats=(tar)
+  if command -v dpkg-deb >/dev/null; then formats+=(deb opennebula); else echo "dist: no .deb, because dpkg-deb is not installed"; fi
+  if command -v rpmbuild >/dev/null; then formats+=(rpm); else echo "dist: no .rpm, because rpmbuild is not installed"; fi
+fi
 cd "$top"
 
 # The .invalid domain is reserved (RFC 2606): the project has no address yet.

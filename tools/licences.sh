@@ -7,8 +7,7 @@ export LC_ALL=C
 cd "$(dirname "$0")/.."
 
 readonly registry=${CARGO_HOME:-$HOME/.cargo}/registry/src
-readonly common=/usr/share/common-licenses
-host=$(dpkg --print-architecture)
+host=$(uname -m | sed 's/x86_64/amd64/; s/aarch64/arm64/')
 architecture=${1:-$host}
 triple=x86_64-unknown-linux-gnu libc=libc6-dev
 [ "$architecture" != arm64 ] || triple=aarch64-unknown-linux-gnu
@@ -50,7 +49,17 @@ heading "Rust's standard library"
 echo "Copyright The Rust Project Developers. Licensed under the MIT licence or the Apache License, Version 2.0."
 heading "GCC's runtime library"
 echo "Copyright Free Software Foundation, Inc. Licensed under the GPL, version 3, with the GCC Runtime Library Exception."
-heading "The GNU C Library: Debian source package $(dpkg-query -W -f '${source:Package} ${source:Version}' "$libc")"
+if package=$(dpkg-query -W -f '${source:Package} ${source:Version}' "$libc" 2>/dev/null); then
+  heading "The GNU C Library: Debian source package $package"
+  notices=(/usr/share/doc/libc6/copyright /usr/share/common-licenses/LGPL-2.1)
+else
+  heading "The GNU C Library: $(getconf GNU_LIBC_VERSION), as packaged by the system that built Stead"
+  # The locations on Fedora and on Arch Linux.
+  notices=(/usr/share/licenses/glibc/* /usr/share/licenses/spdx/LGPL-2.1-or-later.txt)
+fi
 echo "To link Stead with a modified C library, build Stead from its source on a system that has that library."
 echo
-cat /usr/share/doc/libc6/copyright "$common/LGPL-2.1"
+echo "The library is licensed under the GNU Lesser General Public License, version 2.1 or later."
+for notice in "${notices[@]}"; do
+  [ ! -f "$notice" ] || cat "$notice"
+done

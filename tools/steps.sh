@@ -4,10 +4,11 @@ set -Eeuo pipefail
 cd "$(dirname "$0")/.."
 
 readonly me=${0##*/} stead=build/stead
-[ "$(id -u)" = 0 ] || { echo "${me%.sh}: the namespace backend needs root" >&2; exit 1; }
+readonly with_sudo="sudo env \"PATH=\$PATH\" \"RUSTUP_HOME=\$(rustup show home)\" make ${me%.sh}"
+[ "$(id -u)" = 0 ] || { echo "${me%.sh}: the namespace backend needs root; run: $with_sudo" >&2; exit 1; }
 
-command -v cargo >/dev/null || {
-  echo "${me%.sh}: cargo is not on the PATH; install Rust with rustup. Under sudo, run: sudo -E env \"PATH=\$PATH\" make ${me%.sh}" >&2
+tools/rust-version.sh || {
+  [ -z "${SUDO_USER-}" ] || echo "${me%.sh}: to use your own Rust under sudo, run: $with_sudo" >&2
   exit 1
 }
 # The release profile takes several times as long to compile.
