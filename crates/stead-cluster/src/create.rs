@@ -129,10 +129,14 @@ pub(crate) fn to_yaml(mut file: Value) -> Result<String, ClusterError> {
     let options = serde_saphyr::ser_options! { prefer_block_scalars: false };
     let text = serde_saphyr::to_string_with_options(&file, options)
         .map_err(|e| ClusterError::file("serialise", "the cluster file")(io::Error::other(e.to_string())))?;
-    Ok(scalars
-        .iter()
-        .enumerate()
-        .fold(text, |text, (n, scalar)| text.replace(&format!("{prefix}{n}x"), scalar)))
+    let mut parts = text.split(prefix.as_str());
+    let mut filled = parts.next().unwrap_or_default().to_owned();
+    for part in parts {
+        let (number, rest) = part.split_once('x').unwrap_or_default();
+        filled.extend(number.parse().ok().and_then(|n: usize| scalars.get(n)).map(String::as_str));
+        filled.push_str(rest);
+    }
+    Ok(filled)
 }
 
 #[cfg(test)]

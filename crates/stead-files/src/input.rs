@@ -101,6 +101,11 @@ pub fn decode(mut bytes: Vec<u8>) -> io::Result<String> {
     })
 }
 
+/// Converts text to UTF-8 like [`decode`], for a file that another program reads. Any other content stays unchanged.
+pub fn decode_if_text(bytes: Vec<u8>) -> Vec<u8> {
+    decode(bytes.clone()).map_or(bytes, String::into_bytes)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -123,6 +128,14 @@ mod tests {
             "the file is not UTF-8 text (line 2)"
         );
         assert!(decode(b"\xff\xfea\0b".to_vec()).is_err());
+    }
+
+    #[test]
+    fn only_text_is_converted() {
+        assert_eq!(decode_if_text(b"\xff\xfe#\0a\0".to_vec()), b"#a");
+        for kept in [&b"\x1f\x8b\x08\0"[..], b"+caf\xe9\r\n"] {
+            assert_eq!(decode_if_text(kept.to_vec()), kept);
+        }
     }
 
     #[test]

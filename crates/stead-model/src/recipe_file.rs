@@ -21,6 +21,7 @@ use crate::{
     text,
 };
 use serde::{Deserialize, Deserializer, de::IgnoredAny};
+use std::collections::BTreeMap;
 
 /// The recipe that `extends` names.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -36,6 +37,8 @@ pub struct RecipeFile<'a> {
     file: &'a str,
     yaml: &'a str,
     keys: Keys,
+    /// The index of the last entry for each path in `files`.
+    file_indexes: BTreeMap<String, usize>,
     system: SystemSpec,
 }
 
@@ -152,9 +155,10 @@ impl<'a> RecipeFile<'a> {
             // Accept the YAML 1.2 octal prefix.
             *mode = mode.strip_prefix("0o").unwrap_or(mode).to_owned();
         }
+        let file_indexes = keys.files.iter().map(|file| file.path.clone()).zip(0..).collect();
         // Parse the system settings separately, because `flatten` would convert scalars to numbers and lose their
         // original text.
-        Ok(Self { file, yaml, keys, system: text::from_yaml(file, yaml)? })
+        Ok(Self { file, yaml, keys, file_indexes, system: text::from_yaml(file, yaml)? })
     }
 
     pub fn name(&self) -> &ImageName {
@@ -271,7 +275,10 @@ impl<'a> RecipeFile<'a> {
         };
         let index = match list {
             "images" => index.checked_sub(resolved.images.len() - self.keys.images.len()),
-            "files" => self.keys.files.iter().position(|file| *file == resolved.files[index]),
+            "files" => {
+                let file = &resolved.files[index];
+                self.file_indexes.get(&file.path).copied().filter(|own| self.keys.files[*own] == *file)
+            }
             "services" => self.system.services.iter().position(|s| *s == resolved.system.services[index]),
             _ => Some(index),
         }?;
@@ -475,7 +482,7 @@ mod tests {
             let keys = format!("base: {{debian: {{packages: [{}]}}}}", own.join(", "));
             let Base::Debian(merged) = extend(PARENT, &keys).unwrap().base else { unreachable!() };
             let all = ["a", "b"].into_iter().chain(own.iter().map(String::as_str));
-            let last: std::collections::BTreeMap<_, _> = all.map(|package| (&package[..1], package)).collect();
+            let last: BTreeMap<_, _> = all.map(|package| (&package[..1], package)).collect();
             let mut packages = merged.packages;
             packages.sort();
             prop_assert_eq!(packages, last.into_values().collect::<Vec<_>>());

@@ -59,6 +59,8 @@ pub(super) fn read(paths: &[String], dir: &Path) -> Result<Vec<Patch>> {
                 return Err(invalid(&path, "the file is empty"));
             }
             remaining -= text.len() as u64;
+            // Windows PowerShell writes the output of `git diff` as UTF-16.
+            let text = input::decode_if_text(text);
             patches.push(Patch { path, digest: digest::of_bytes(&text), text: text.into() });
         }
     }

@@ -27,6 +27,8 @@ impl Seed {
         }
         let user_data = input::read(&path, nocloud::MAX_USER_DATA)
             .map_err(|source| StandaloneError::Unreadable { what, path, source })?;
+        // cloud-init ignores user data whose first line follows a byte order mark.
+        let user_data = input::decode_if_text(user_data);
         Ok(Some(Self {
             path: params.dir.join("cidata.raw"),
             bytes: nocloud::seed(params.name.as_str(), &user_data)?,
