@@ -5,15 +5,21 @@
 
 use serde_json::Value;
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     io::{self, Read},
     path::{Path, PathBuf},
 };
-use stead_model::{Architecture, oci::Reference};
+use stead_model::{Architecture, oci::Reference, text::one_line};
 
 /// Size limits for one JSON document and for all of them. Larger files are taken to be layers.
 const MAX_DOCUMENT_BYTES: u64 = 4 << 20;
 const MAX_TOTAL_BYTES: u64 = 64 << 20;
+const MAX_FILES: usize = 100_000;
+/// The limit for the entries of one index, and for the names in an archive.
+const MAX_IMAGES: usize = 1000;
+const MAX_NESTING: usize = 4;
+/// The files that list an archive's images: that of the OCI layout, and Docker's.
+const INDEXES: [&str; 2] = ["index.json", "manifest.json"];
 
 /// An image in an archive.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -24,35 +30,114 @@ pub struct Image {
     pub(super) imported_as: String,
     /// The name with the image's digest, if the archive has one.
     pub(super) by_digest: Option<String>,
-    /// The image's architectures, if none of them is that of the nodes.
-    pub foreign: Vec<String>,
+    /// Whether the image has a variant for the nodes' platform.
+    pub is_native: bool,
+}
+
+/// The images of an archive.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub(super) struct Contents {
+    /// The images that have a name.
+    pub named: Vec<Image>,
+    /// One message for each image that pods cannot use.
+    pub problems: Vec<String>,
+}
+
+#[derive(Debug, thiserror::Error)]
+pub(super) enum ContentsError {
+    #[error(transparent)]
+    Read(#[from] io::Error),
+    #[error("there is no image index")]
+    NoIndex,
+    /// The archive has more than this.
+    #[error("more than {0}")]
+    Limit(String),
 }
 
 /// The JSON files of an archive, by path.
 #[derive(Debug, Default)]
 struct Documents(BTreeMap<PathBuf, Value>);
 
-/// Reads an entire tar archive, and returns the images that have a name. Returns `None` if it has no image index.
-pub(super) fn read(archive: impl Read) -> io::Result<Option<Vec<Image>>> {
-    let (mut documents, mut budget) = (Documents::default(), MAX_TOTAL_BYTES);
-    for entry in tar::Archive::new(archive).entries()? {
-        let mut entry = entry?;
-        let (path, size) = (entry.path()?.into_owned(), entry.size());
-        let mut bytes = Vec::new();
-        let kept = if size <= MAX_DOCUMENT_BYTES.min(budget) { entry.read_to_end(&mut bytes)? } else { 0 };
-        if kept as u64 + io::copy(&mut entry, &mut io::sink())? != size {
-            return Err(io::ErrorKind::UnexpectedEof.into());
-        }
-        if let Ok(document) = serde_json::from_slice(&bytes) {
-            budget -= size;
-            documents.0.insert(path.strip_prefix(".").unwrap_or(&path).to_owned(), document);
-        }
-    }
-    Ok(documents.images(Architecture::HOST.name()))
+/// An entry of an archive's index.
+struct Entry<'a> {
+    name: Option<&'a str>,
+    /// The descriptor of its manifest. Docker's format has none.
+    descriptor: Option<&'a Value>,
+    /// The digest or file name that identifies it in messages.
+    id: &'a str,
+    platforms: Platforms,
 }
 
-fn items(list: &Value) -> impl Iterator<Item = &Value> {
-    list.as_array().into_iter().flatten()
+/// The platforms of the variants that an archive contains of one image.
+#[derive(Debug, Clone, Default)]
+struct Platforms {
+    has_native: bool,
+    /// Attestations have the platform `unknown/unknown`.
+    has_attestation: bool,
+    /// The first other platform, as `OS/ARCHITECTURE`.
+    foreign: Option<String>,
+}
+
+impl Platforms {
+    fn of_config(config: &Value) -> Self {
+        let os = config["os"].as_str().unwrap_or("linux");
+        match config["architecture"].as_str() {
+            None => Self::default(),
+            Some("unknown") => Self { has_attestation: true, ..Self::default() },
+            Some(name) if os == "linux" && name == Architecture::HOST.name() => {
+                Self { has_native: true, ..Self::default() }
+            }
+            Some(name) => Self { foreign: Some(format!("{os:.32}/{name:.32}")), ..Self::default() },
+        }
+    }
+
+    fn union(self, other: Self) -> Self {
+        Self {
+            has_native: self.has_native || other.has_native,
+            has_attestation: self.has_attestation || other.has_attestation,
+            foreign: self.foreign.or(other.foreign),
+        }
+    }
+}
+
+/// Reads an entire tar archive.
+pub(super) fn read(archive: impl Read) -> Result<Contents, ContentsError> {
+    let mut documents = Documents::default();
+    let mut budget = MAX_TOTAL_BYTES;
+    for (count, entry) in tar::Archive::new(archive).entries()?.enumerate() {
+        let mut entry = entry?;
+        let path = entry.path()?.into_owned();
+        let path = path.strip_prefix(".").unwrap_or(&path);
+        let size = entry.size();
+        check_count(count + 1, MAX_FILES, "files")?;
+        if size > MAX_DOCUMENT_BYTES && INDEXES.iter().any(|name| path == Path::new(name)) {
+            return Err(ContentsError::Limit(format!(
+                "{} MiB in {}",
+                MAX_DOCUMENT_BYTES >> 20,
+                path.display()
+            )));
+        }
+        let mut bytes = Vec::new();
+        let kept = if size <= MAX_DOCUMENT_BYTES { entry.read_to_end(&mut bytes)? } else { 0 };
+        if kept as u64 + io::copy(&mut entry, &mut io::sink())? != size {
+            return Err(io::Error::from(io::ErrorKind::UnexpectedEof).into());
+        }
+        if let Ok(document) = serde_json::from_slice(&bytes) {
+            let exceeded = || ContentsError::Limit(format!("{} MiB of JSON", MAX_TOTAL_BYTES >> 20));
+            budget = budget.checked_sub(size).ok_or_else(exceeded)?;
+            documents.0.insert(path.to_owned(), document);
+        }
+    }
+    // Like containerd, prefer the OCI layout if the archive has Docker's format too.
+    let entries = match documents.get("oci-layout").is_object() {
+        true => documents.oci_entries()?,
+        false => documents.docker_entries()?,
+    };
+    Ok(classify(&entries))
+}
+
+fn check_count(count: usize, limit: usize, what: &str) -> Result<(), ContentsError> {
+    if count > limit { Err(ContentsError::Limit(format!("{limit} {what}"))) } else { Ok(()) }
 }
 
 impl Documents {
@@ -61,53 +146,118 @@ impl Documents {
     }
 
     fn blob(&self, descriptor: &Value) -> &Value {
-        self.get(&format!("blobs/{}", descriptor["digest"].as_str().unwrap_or_default().replace(':', "/")))
+        self.get(&format!("blobs/{}", digest(descriptor).replace(':', "/")))
     }
 
-    /// Like containerd, prefers the OCI layout if the archive has Docker's format too.
-    fn images(&self, own: &str) -> Option<Vec<Image>> {
-        let foreign = |configs: Vec<&Value>| {
-            let all = configs.iter().filter_map(|config| config["architecture"].as_str());
-            // Attestations have the architecture `unknown`.
-            let all: Vec<String> = all.filter(|name| *name != "unknown").map(str::to_owned).collect();
-            if all.iter().any(|name| name == own) { Vec::new() } else { all }
-        };
-        if self.get("oci-layout").is_object() {
-            let image = |descriptor: &Value| {
-                let annotations = &descriptor["annotations"];
-                let name = annotations.get("io.containerd.image.name");
-                let name = name.or(annotations.get("org.opencontainers.image.ref.name"))?.as_str()?;
-                let reference: Reference = name.parse().ok()?;
-                let digest = descriptor["digest"].as_str()?.parse().ok();
-                let by_digest = Reference { tag: None, digest, ..reference.clone() };
-                let top = self.blob(descriptor);
-                let manifests = items(&top["manifests"]).map(|nested| self.blob(nested)).chain([top]);
-                Some(Image {
-                    name: reference.names().into_iter().next()?,
-                    imported_as: name.to_owned(),
-                    by_digest: by_digest.names().pop(),
-                    foreign: foreign(manifests.map(|manifest| self.blob(&manifest["config"])).collect()),
-                })
-            };
-            return Some(self.get("index.json")["manifests"].as_array()?.iter().filter_map(image).collect());
+    fn oci_entries(&self) -> Result<Vec<Entry<'_>>, ContentsError> {
+        let descriptors = self.get("index.json")["manifests"].as_array().ok_or(ContentsError::NoIndex)?;
+        check_count(descriptors.len(), MAX_IMAGES, "images")?;
+        let mut known = BTreeMap::new();
+        let mut entries = Vec::new();
+        for descriptor in descriptors {
+            let annotations = &descriptor["annotations"];
+            let name = annotations.get("io.containerd.image.name");
+            entries.push(Entry {
+                name: name.or(annotations.get("org.opencontainers.image.ref.name")).and_then(Value::as_str),
+                descriptor: Some(descriptor),
+                id: digest(descriptor),
+                platforms: self.platforms(descriptor, 0, &mut known)?,
+            });
         }
-        let mut images = Vec::new();
-        for manifest in self.get("manifest.json").as_array()? {
-            let config = self.get(manifest["Config"].as_str().unwrap_or_default());
-            for reference in
-                items(&manifest["RepoTags"]).filter_map(|tag| tag.as_str()?.parse::<Reference>().ok())
-            {
-                let name = reference.to_string();
-                images.push(Image {
-                    imported_as: name.clone(),
-                    name,
-                    by_digest: None,
-                    foreign: foreign(vec![config]),
-                });
-            }
-        }
-        Some(images)
+        Ok(entries)
     }
+
+    /// Follows a descriptor to its configurations. `known` has the earlier results, so that each blob is visited once.
+    fn platforms<'a>(
+        &'a self,
+        descriptor: &'a Value,
+        depth: usize,
+        known: &mut BTreeMap<&'a str, Platforms>,
+    ) -> Result<Platforms, ContentsError> {
+        if let Some(platforms) = known.get(digest(descriptor)) {
+            return Ok(platforms.clone());
+        }
+        check_count(depth, MAX_NESTING, "nested indexes")?;
+        let blob = self.blob(descriptor);
+        let mut platforms = Platforms::of_config(self.blob(&blob["config"]));
+        for nested in blob["manifests"].as_array().into_iter().flatten() {
+            platforms = platforms.union(self.platforms(nested, depth + 1, known)?);
+        }
+        known.insert(digest(descriptor), platforms.clone());
+        Ok(platforms)
+    }
+
+    fn docker_entries(&self) -> Result<Vec<Entry<'_>>, ContentsError> {
+        let mut entries = Vec::new();
+        for manifest in self.get("manifest.json").as_array().ok_or(ContentsError::NoIndex)? {
+            let id = manifest["Config"].as_str().unwrap_or_default();
+            let platforms = Platforms::of_config(self.get(id));
+            let tags = manifest["RepoTags"].as_array().filter(|tags| !tags.is_empty());
+            let names = tags.map_or_else(|| vec![None], |tags| tags.iter().map(Value::as_str).collect());
+            entries.extend(names.into_iter().map(|name| Entry {
+                name,
+                descriptor: None,
+                id,
+                platforms: platforms.clone(),
+            }));
+            check_count(entries.len(), MAX_IMAGES, "images")?;
+        }
+        Ok(entries)
+    }
+}
+
+fn digest(descriptor: &Value) -> &str {
+    descriptor["digest"].as_str().unwrap_or_default()
+}
+
+/// Decides which entries pods can use. As in containerd, the last entry with a name gets that name.
+fn classify(entries: &[Entry<'_>]) -> Contents {
+    let mut contents = Contents::default();
+    let mut owners: BTreeMap<String, &str> = BTreeMap::new();
+    let reference = |entry: &Entry<'_>| entry.name?.parse::<Reference>().ok();
+    let named: BTreeSet<&str> =
+        entries.iter().filter(|entry| reference(entry).is_some()).map(|entry| entry.id).collect();
+    for entry in entries.iter().rev() {
+        let Entry { id, platforms, .. } = entry;
+        let mut report = |problem: String| contents.problems.push(one_line(problem));
+        let Some(reference) = reference(entry) else {
+            let is_attestation =
+                platforms.has_attestation && !platforms.has_native && platforms.foreign.is_none();
+            match entry.name {
+                Some(name) => report(format!("\"{name:.300}\" is not a name of the form NAME:TAG")),
+                None if is_attestation || named.contains(id) => {}
+                None => report(format!("the image {id:.100} has no name")),
+            }
+            continue;
+        };
+        let name = reference.names().into_iter().next().unwrap_or_default();
+        if let Some(owner) = owners.get(&name) {
+            if owner != id {
+                report(format!("the image {id:.100} loses the name {name} to a later image"));
+            }
+            continue;
+        }
+        // Without a configuration, the platform is unknown. The runtime then reports what is missing.
+        let foreign = platforms.foreign.as_ref().filter(|_| !platforms.has_native);
+        if let Some(platform) = foreign {
+            report(format!("{name} is built for {platform}, but the nodes are linux/{}", Architecture::HOST));
+        }
+        owners.insert(name.clone(), *id);
+        contents.named.push(match entry.descriptor {
+            Some(descriptor) => Image {
+                name,
+                imported_as: entry.name.unwrap_or_default().to_owned(),
+                by_digest: Reference { tag: None, digest: digest(descriptor).parse().ok(), ..reference }
+                    .names()
+                    .pop(),
+                is_native: foreign.is_none(),
+            },
+            None => Image { imported_as: name.clone(), name, by_digest: None, is_native: foreign.is_none() },
+        });
+    }
+    contents.named.reverse();
+    contents.problems.reverse();
+    contents
 }
 
 #[cfg(test)]
@@ -142,9 +292,12 @@ mod tests {
             name: "docker.io/library/app:1".into(),
             imported_as: "app:1".into(),
             by_digest: Some(format!("docker.io/library/app@sha256:{manifest}")),
-            foreign: vec!["s390x".into()],
+            is_native: false,
         };
-        assert_eq!(read(&archive[..]).unwrap(), Some(vec![only]));
+        let Contents { named, problems } = read(&archive[..]).unwrap();
+        assert_eq!(named, [only]);
+        assert!(problems[0].contains("is built for linux/s390x"), "{problems:?}");
+        assert!(problems[1].contains("\"v1\" is not a name"), "{problems:?}");
     }
 
     #[test]
@@ -153,9 +306,50 @@ mod tests {
             ("c.json", json!({ "architecture": Architecture::HOST.name() })),
             ("manifest.json", json!([{ "Config": "c.json", "RepoTags": ["a/b:1"] }])),
         ]);
-        let images = read(&archive[..]).unwrap().unwrap();
-        assert_eq!((images[0].imported_as.as_str(), images[0].foreign.len()), ("docker.io/a/b:1", 0));
+        let images = read(&archive[..]).unwrap().named;
+        assert_eq!((images[0].imported_as.as_str(), images[0].is_native), ("docker.io/a/b:1", true));
         assert!(read(&archive[..1540]).is_err());
-        assert_eq!(read(&tar(&[("notes", json!("text"))])[..]).unwrap(), None);
+        assert!(matches!(read(&tar(&[("notes", json!("text"))])[..]), Err(ContentsError::NoIndex)));
+    }
+
+    #[test]
+    fn every_image_that_pods_cannot_use_is_reported() {
+        let own = Architecture::HOST.name();
+        let image = |config: &str, tags: Value| json!({ "Config": config, "RepoTags": tags });
+        let images = json!([
+            image("a.json", Value::Null),
+            image("windows.json", json!(["win:1"])),
+            image("b.json", json!(["app:1"])),
+            image("c.json", json!(["app:1", "App:1"])),
+        ]);
+        let archive = tar(&[
+            ("windows.json", json!({ "os": "windows", "architecture": own })),
+            ("c.json", json!({ "os": "linux", "architecture": own })),
+            ("manifest.json", images),
+        ]);
+        let Contents { named, problems } = read(&archive[..]).unwrap();
+        assert_eq!(named.iter().map(|image| image.is_native).collect::<Vec<_>>(), [false, true]);
+        let expected = ["a.json has no name", "built for windows/", "b.json loses the name", "App:1"];
+        assert_eq!(problems.len(), expected.len(), "{problems:?}");
+        assert!(problems.iter().zip(expected).all(|(problem, text)| problem.contains(text)), "{problems:?}");
+    }
+
+    #[test]
+    fn nested_indexes_are_followed_up_to_a_limit() {
+        let to = |blob: &str| json!({ "digest": format!("sha256:{blob}") });
+        let archive = |innermost: Value| {
+            let top = json!({ "digest": "sha256:a", "annotations": { "io.containerd.image.name": "app:1" } });
+            tar(&[
+                ("oci-layout", json!({})),
+                ("index.json", json!({ "manifests": [top] })),
+                ("blobs/sha256/a", json!({ "manifests": [to("b")] })),
+                ("blobs/sha256/b", json!({ "manifests": [to("c")] })),
+                ("blobs/sha256/c", innermost),
+                ("blobs/sha256/d", json!({ "architecture": "s390x" })),
+            ])
+        };
+        assert!(!read(&archive(json!({ "config": to("d") }))[..]).unwrap().named[0].is_native);
+        let cycle = read(&archive(json!({ "manifests": [to("a")] }))[..]);
+        assert!(matches!(cycle, Err(ContentsError::Limit(_))), "{cycle:?}");
     }
 }

@@ -2,7 +2,7 @@
 //!
 //! A stream is first copied to an unnamed file, so that every node reads it at its own pace and nothing is left behind.
 
-use super::contents::{self, Image};
+use super::contents::{self, Contents, ContentsError, Image};
 use std::{
     fs::File,
     io::{self, Read, Seek as _},
@@ -13,7 +13,7 @@ use std::{
     time::Duration,
 };
 use stead_image::archive::compression::decompressed;
-use stead_model::{Failure, FailureKind};
+use stead_model::{Architecture, Failure, FailureKind};
 use stead_os::{CommandError, Program, chain, command};
 
 /// The timeout for looking up an image in Docker or podman.
@@ -58,6 +58,11 @@ pub enum SourceError {
     Damaged(String),
     #[error("{0} is not an archive of container images: it has no index.json or manifest.json")]
     NoImages(String),
+    /// `problems` has a reason for each image.
+    #[error("{label} contains no image that pods can use{}", list(.problems))]
+    Unusable { label: String, problems: Vec<String> },
+    #[error("{label} exceeds the limit of {limit}")]
+    TooLarge { label: String, limit: String },
     #[error("cannot copy {label} to a temporary file in {}", .dir.display())]
     Spool {
         label: String,
@@ -76,6 +81,10 @@ pub enum SourceError {
     },
 }
 
+fn list(problems: &[String]) -> String {
+    if problems.is_empty() { String::new() } else { format!(": {}", problems.join("; ")) }
+}
+
 impl Failure for SourceError {
     fn failure_kind(&self) -> FailureKind {
         match self {
@@ -83,14 +92,25 @@ impl Failure for SourceError {
             | Self::Empty(_)
             | Self::Damaged(_)
             | Self::NoImages(_)
+            | Self::Unusable { .. }
+            | Self::TooLarge { .. }
             | Self::NotFound { .. } => FailureKind::BadInput,
             Self::Spool { .. } | Self::Export { .. } => FailureKind::Failed,
         }
     }
     fn hint(&self) -> Option<String> {
-        let hint = "with sudo, Stead sees root's images; for your own, run \
-                    `podman save IMAGE | sudo stead image load CLUSTER -`";
-        matches!(self, Self::NotFound { .. }).then(|| hint.to_owned())
+        match self {
+            Self::NotFound { .. } => Some(
+                "with sudo, Stead sees root's images; for your own, run \
+                 `podman save IMAGE | sudo stead image load CLUSTER -`"
+                    .to_owned(),
+            ),
+            Self::Unusable { .. } => Some(format!(
+                "build the image for linux/{}, and save it by its name: `docker save NAME:TAG`",
+                Architecture::HOST
+            )),
+            _ => None,
+        }
     }
 }
 
@@ -99,8 +119,10 @@ impl Failure for SourceError {
 pub struct Archive {
     /// The name to show in progress and in errors.
     pub label: String,
-    /// The images that have a name.
+    /// The images that have a name. At least one of them is for the nodes' platform.
     pub images: Vec<Image>,
+    /// One message for each image that pods cannot use.
+    pub problems: Vec<String>,
     pub(super) file: File,
     pub(super) size: u64,
 }
@@ -112,11 +134,17 @@ impl Archive {
         if size == 0 {
             return Err(SourceError::Empty(label));
         }
-        match decompressed(io::BufReader::new(copy)).and_then(contents::read) {
-            Ok(Some(images)) => Ok(Self { label, images, file, size }),
-            Ok(None) => Err(SourceError::NoImages(label)),
-            Err(source) if source.raw_os_error().is_some() => Err(SourceError::Read { label, source }),
-            Err(_) => Err(SourceError::Damaged(label)),
+        match decompressed(io::BufReader::new(copy)).map_err(ContentsError::Read).and_then(contents::read) {
+            Ok(Contents { named, problems }) if named.iter().any(|image| image.is_native) => {
+                Ok(Self { label, images: named, problems, file, size })
+            }
+            Ok(Contents { problems, .. }) => Err(SourceError::Unusable { label, problems }),
+            Err(ContentsError::NoIndex) => Err(SourceError::NoImages(label)),
+            Err(ContentsError::Limit(limit)) => Err(SourceError::TooLarge { label, limit }),
+            Err(ContentsError::Read(source)) if source.raw_os_error().is_some() => {
+                Err(SourceError::Read { label, source })
+            }
+            Err(ContentsError::Read(_)) => Err(SourceError::Damaged(label)),
         }
     }
 
@@ -127,7 +155,7 @@ impl Archive {
         let mut magic = [0; 5];
         self.file.read_exact_at(&mut magic, MAGIC_OFFSET).is_ok()
             && magic == *b"ustar"
-            && self.images.iter().all(|image| image.foreign.is_empty())
+            && self.images.iter().all(|image| image.is_native)
     }
 
     /// Opens a file or a named pipe. `spool` is the directory for temporary files.

@@ -55,9 +55,13 @@ impl Run for Load {
         containers::check_cluster(&app.host, &self.cluster)?;
         opened.extend(streams.into_iter().map(open).collect::<Result<Vec<_>>>()?);
         let archives: Vec<Archive> = opened.into_values().collect();
-        archives.iter().for_each(|archive| warn_of_unusable_images(app, archive));
-        let images: Vec<&str> =
-            archives.iter().flat_map(|a| &a.images).map(|image| image.name.as_str()).collect();
+        for Archive { label, problems, .. } in &archives {
+            problems
+                .iter()
+                .for_each(|problem| app.output.print_err(format_args!("warning: {label}: {problem}")));
+        }
+        let usable = archives.iter().flat_map(|archive| &archive.images).filter(|image| image.is_native);
+        let images: Vec<&str> = usable.map(|image| image.name.as_str()).collect();
         // Join only now, because rootless podman finds no images from inside the session's user namespace.
         app.join_session()?;
         let nodes = app.block_on(async {
@@ -77,38 +81,10 @@ impl Run for Load {
             return Ok(Exit::SUCCESS);
         }
         let count = |n: usize, noun: &str| format!("{n} {noun}{}", if n == 1 { "" } else { "s" });
-        let names: String = images
-            .iter()
-            .map(|name| {
-                format!(
-                    "  {name}
-"
-                )
-            })
-            .collect();
+        let names: String = images.iter().flat_map(|name| ["  ", name, "\n"]).collect();
         let (archives, nodes) = (count(archives.len(), "archive"), count(nodes.len(), "node"));
-        app.output.print(format!(
-            "{archives} imported into {nodes}
-{names}"
-        ))?;
+        app.output.print(format!("{archives} imported into {nodes}\n{names}"))?;
         Ok(Exit::SUCCESS)
-    }
-}
-
-fn warn_of_unusable_images(app: &App, archive: &Archive) {
-    if archive.images.is_empty() {
-        app.output.print_err(format_args!(
-            "warning: {} contains no image name, so pods cannot use it; save the image as NAME:TAG",
-            archive.label
-        ));
-    }
-    for image in archive.images.iter().filter(|image| !image.foreign.is_empty()) {
-        app.output.print_err(format_args!(
-            "warning: {} is built for {}, but the nodes are {}",
-            image.name,
-            stead_model::text::one_line(image.foreign.join(" and ")),
-            stead_model::Architecture::HOST
-        ));
     }
 }
 
