@@ -16,6 +16,7 @@ use stead_agent::{Client, ClientError};
 use stead_model::{
     ClusterName, NodeName,
     agent::{EngineState, ResetRequest},
+    cluster::Kubernetes,
 };
 use tokio::fs::File;
 
@@ -43,6 +44,12 @@ pub async fn check_restore(
     file: &Path,
 ) -> Result<(Record, Client, Vec<Client>), ClusterError> {
     let record = load_kubernetes_record(&cluster.host, cluster.name())?;
+    if record.spec.kubernetes.as_ref().is_some_and(Kubernetes::has_separate_wal) {
+        let key = "kubernetes.components.etcd.arguments.wal-dir".to_owned();
+        let reason =
+            "etcd would replay its old log over the backup; restore into a cluster without this argument";
+        return Err(RequestError::Key { key, reason: reason.to_owned() }.into());
+    }
     backup_file::check(file)?;
     let (first, agent) = client_env::api_node(&cluster.host, cluster.name(), &record).await?;
     let others = other_members(&cluster.host, &record, &first).await?;

@@ -1,11 +1,10 @@
 //! Finds keys that are valid but have no effect in their context.
 //!
-//! Commands only warn about these keys, because earlier releases accepted files that contain them. The equivalent
-//! command-line flags are rejected with an error.
+//! Commands only warn about these keys, because earlier releases accepted files that contain them.
 
 use crate::{
     ClusterSpec, MachineFile, Recipe,
-    cluster::{BackendChoice, Naming, Nodes},
+    cluster::{BackendChoice, Kubernetes, Naming, Nodes},
     machine::{NicKind, RngArg},
     recipe::RecipeKind,
 };
@@ -71,6 +70,12 @@ impl Recipe {
 }
 
 impl ClusterSpec {
+    /// Returns a message for each key that has no effect, or with which a feature of Stead does not work.
+    pub fn warnings(&self) -> Vec<String> {
+        let cautions = self.kubernetes.iter().flat_map(Kubernetes::cautions);
+        self.unused_keys().iter().map(ToString::to_string).chain(cautions).collect()
+    }
+
     /// Returns the keys that have no effect in this cluster file.
     pub fn unused_keys(&self) -> Vec<UnusedKey> {
         let mut found = UnusedKeys::default();
@@ -94,6 +99,20 @@ impl ClusterSpec {
                 let key = format_args!("kubernetes.nodes.{}", node.name);
                 let reason = "the node's role does not run Kubernetes";
                 found.when(kubernetes.nodes.contains_key(&node.name), key, reason);
+            }
+        }
+        if let Some(kubernetes) = &self.kubernetes {
+            found.0.extend(kubernetes.unused_component_keys());
+            let own = kubernetes.nodes.iter().map(|(name, node)| (format!("nodes.{name}."), &node.labels));
+            for (path, labels) in [(String::new(), &kubernetes.labels)].into_iter().chain(own) {
+                for label in labels.keys() {
+                    let key = format_args!("kubernetes.{path}labels.{label}");
+                    found.when(
+                        Kubernetes::is_platform_label(label),
+                        key,
+                        "the kubelet sets this label itself",
+                    );
+                }
             }
         }
         found.0

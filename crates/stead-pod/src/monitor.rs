@@ -134,7 +134,7 @@ impl Monitor<'_> {
                 .try_for_each(|attached| loop_device::refresh_size(&attached.device))?);
         }
         let word = DiskArg { path: disk.to_owned(), ..DiskArg::default() };
-        Ok(self.machine.adjust(&Adjustment { disks: vec![word], ..Adjustment::default() }).await?)
+        Ok(self.machine.adjust(&Adjustment { disks: vec![word], ..Adjustment::default() }, drop).await?)
     }
 
     /// Inflates the balloon to keep the pod under its memory limit, and deflates the balloon when possible. Never
@@ -157,7 +157,11 @@ impl Monitor<'_> {
             let left = Bytes(memory.0 - target.0);
             let (used, limit) = (usage.used.0 >> 20, usage.limit.0 >> 20);
             let state = format!("memory pressure: the pod uses {used} MiB of its {limit} MiB limit");
-            match self.machine.adjust(&Adjustment { balloon: Some(target), ..Adjustment::default() }).await {
+            match self
+                .machine
+                .adjust(&Adjustment { balloon: Some(target), ..Adjustment::default() }, drop)
+                .await
+            {
                 Ok(()) if target > current => {
                     let text = format!(
                         "{state}; reduced the node to {} MiB of {} MiB; raise the pod's memory limit or \

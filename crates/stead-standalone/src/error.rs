@@ -149,8 +149,6 @@ pub enum StandaloneError {
     NoBalloon(NodeName),
     #[error("machine {0} has no display; create it with `--screen`, which needs QEMU")]
     NoDisplay(NodeName),
-    #[error("{0}: only rate limits can be adjusted; detach and attach the device to change other options")]
-    NotAdjustable(String),
     #[error("machine {name} already has disk {path}")]
     AlreadyAttached { name: NodeName, path: PathBuf },
     #[error("machine {name} already has a NIC with MAC address {mac}")]
@@ -161,8 +159,6 @@ pub enum StandaloneError {
         "cannot attach {0} with a static address; attach it without one and configure the address in the guest"
     )]
     AttachStaticAddress(String),
-    #[error("{0}: /allow-mmds requires a stopped machine that has `metadata`")]
-    AttachMetadataNic(String),
     #[error("a `user` NIC cannot be attached; it must be configured when the machine is created")]
     AttachUserNic,
     #[error("disk {0} is in use; unmount it in the guest first")]

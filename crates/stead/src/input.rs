@@ -8,9 +8,9 @@ use crate::{
     error::{Result, ResultExt},
 };
 use serde::de::DeserializeOwned;
-use std::path::Path;
+use std::{fmt::Display, path::Path};
 use stead_files::input;
-use stead_model::{ClusterSpec, text::MAX_TEXT_BYTES};
+use stead_model::{ClusterSpec, SpecError, metal, text::MAX_TEXT_BYTES};
 
 /// Size limit for fleet snapshots, bootstrap scripts and supervisor specs.
 pub const MAX_LARGE_BYTES: u64 = 128 << 20;
@@ -41,15 +41,28 @@ pub fn read_spec<T: DeserializeOwned>(app: &App, path: &Path) -> Result<T> {
     serde_json::from_str(&text).input_context(format!("cannot parse {name}"))
 }
 
-/// Parses a cluster file, expands `~` in its paths, and warns about keys that have no effect.
+/// Parses a cluster file, expands `~` in its paths, and prints its warnings.
 pub fn cluster_file(app: &App, name: &str, text: &str) -> Result<ClusterSpec> {
     let mut spec = ClusterSpec::from_yaml(name, text)?;
     let file = app.context.absolute(Path::new(name));
     if let Some(home) = app.context.tilde(file.parent().unwrap_or(&file)) {
         home.cluster(&mut spec);
     }
-    spec.unused_keys().iter().for_each(|key| app.output.print_err(format_args!("warning: {name}: {key}")));
+    spec.warnings().iter().for_each(|text| app.output.print_err(format_args!("warning: {name}: {text}")));
     Ok(spec)
+}
+
+/// Checks a parsed cluster file for bare metal, and warns about keys that have no effect there. Returns the keys that
+/// the machines cannot work with.
+pub fn check_bare_metal(app: &App, name: &str, text: &str, spec: &ClusterSpec) -> Result<Vec<SpecError>> {
+    let metal::check::Problems { unsupported, ignored } = metal::check::cluster(name, text, spec)?;
+    ignored.iter().for_each(|key| app.output.print_err(format_args!("warning: {key}")));
+    Ok(unsupported)
+}
+
+/// Warns that an option is ignored. This is not an error, because earlier releases accepted the combination.
+pub fn warn_no_effect(app: &App, option: &str, reason: impl Display) {
+    app.output.print_err(format_args!("warning: {option} has no effect: {reason}"));
 }
 
 fn cannot_read(path: &Path) -> String {

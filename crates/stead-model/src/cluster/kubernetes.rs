@@ -256,6 +256,10 @@ impl Kubernetes {
     pub fn control_planes(&self) -> u32 {
         self.control_planes.unwrap_or(1)
     }
+    /// Returns whether the kubelet sets this label itself, and overwrites any other value.
+    pub(crate) fn is_platform_label(key: &str) -> bool {
+        PLATFORM_LABELS.contains(&key.strip_prefix("beta.").unwrap_or(key))
+    }
     /// Returns the manifest paths in the order in which they are applied, starting with the CNI plugin's.
     pub fn manifest_paths(&self) -> impl Iterator<Item = &String> {
         self.manifests_by_key().flat_map(|(_, paths)| paths)
@@ -313,12 +317,13 @@ impl ClusterSpec {
             .and_then(|(nic, family)| nic.addresses.iter().map(IpNet::addr).find(|a| family.contains(a)));
         let registry = options.registry.zip(serves);
         let registry = registry.map(|(port, ip)| Registry { port, address: (ip, REGISTRY_PORT).into() });
-        let components = components::with_feature_gates(options);
+        let components = components::for_nodes(options);
         let workers = nodes.len() > options.control_planes() as usize;
         let spec = |(at, node): (usize, &ResolvedNode)| {
             let control_plane = at < options.control_planes() as usize;
             let own = options.nodes.get(&node.name);
             let labels = options.labels.iter().chain(own.iter().flat_map(|own| &own.labels));
+            let labels = labels.filter(|(key, _)| !Kubernetes::is_platform_label(key));
             let taint = Taint {
                 key: CONTROL_PLANE_TAINT.to_owned(),
                 value: String::new(),
@@ -720,9 +725,6 @@ fn check_labels(spec: &ClusterSpec, options: &Kubernetes) -> Result<(), KeyError
             if !is_qualified_name(key) {
                 return reject(format!("{key:?} is not a valid label key; expected NAME or DOMAIN/NAME"));
             }
-            if PLATFORM_LABELS.contains(&key.strip_prefix("beta.").unwrap_or(key)) {
-                return reject(format!("the kubelet sets {key} itself, and overwrites any other value"));
-            }
             if !is_label_value(&value.0) {
                 return reject(format!(
                     "{:?} is not a valid label value; use up to 63 letters, digits, '-', '_' and '.'",
@@ -953,7 +955,6 @@ mod tests {
             (section("components:\n  kubelt: {}"), 7, "did you mean \"kubelet\"?"),
             (section("cni: none\nnetwork_policy: true"), 7, "requires `cni: bridge`"),
             (section("feature_gates:\n  'A=true': true"), 7, "is not the name of a feature gate"),
-            (section("labels:\n  kubernetes.io/os: plan9"), 7, "the kubelet sets kubernetes.io/os itself"),
             (section("labels:\n  a b: c"), 7, "is not a valid label key"),
             (section("labels:\n  a: b c"), 7, "is not a valid label value"),
             (section("nodes:\n  node4: {}"), 7, "node4 is not a node of this cluster"),

@@ -34,10 +34,17 @@ impl ClusterSpec {
     }
 }
 
+/// The keys of a cluster file that do not work on bare metal, although the machines can boot.
+#[derive(Debug)]
+pub struct Problems {
+    /// Keys with which the machines would run other software, or lack an interface.
+    pub unsupported: Vec<SpecError>,
+    /// Keys that have no effect.
+    pub ignored: Vec<SpecError>,
+}
+
 /// Checks that a cluster file is valid for bare-metal machines. `spec` is the parsed `yaml`.
-///
-/// On success, returns one error for each key that has no effect on bare metal.
-pub fn cluster(file: &str, yaml: &str, spec: &ClusterSpec) -> Result<Vec<SpecError>, SpecError> {
+pub fn cluster(file: &str, yaml: &str, spec: &ClusterSpec) -> Result<Problems, SpecError> {
     const MAC: &str = "a bare-metal node needs the `mac` of the interface that it boots from";
     let error = |key: &str, reason: String| SpecError::for_key(file, yaml, key, reason);
     let Nodes::List(nodes) = &spec.nodes else {
@@ -67,15 +74,32 @@ pub fn cluster(file: &str, yaml: &str, spec: &ClusterSpec) -> Result<Vec<SpecErr
     if let Some((i, node)) = nodes.iter().enumerate().find(|(_, node)| node.mac.is_none()) {
         return Err(error(&format!("nodes[{i}]"), format!("node {} has no `mac`: {MAC}", node.name)));
     }
-    let keys = unsupported(spec, &machines, &text::from_yaml(file, yaml)?).into_iter();
-    let keys =
-        keys.map(|(key, reason)| (key, format!("is not supported on bare metal ({reason}); remove it")));
-    let problems = keys.chain(interface_problems(spec, nodes)).take(MAX_REPORTED);
-    Ok(problems.map(|(key, reason)| error(&key, reason)).collect())
+    let ignored = ignored_keys(spec, &machines, &text::from_yaml(file, yaml)?)
+        .into_iter()
+        .take(MAX_REPORTED)
+        .map(|(key, reason)| error(&key, format!("has no effect on bare metal ({reason})")));
+    let unsupported = other_binaries(spec)
+        .into_iter()
+        .chain(interface_problems(spec, nodes))
+        .take(MAX_REPORTED)
+        .map(|(key, reason)| error(&key, reason));
+    Ok(Problems { unsupported: unsupported.collect(), ignored: ignored.collect() })
+}
+
+/// Returns the keys that select Kubernetes binaries other than the image's, each with the reason.
+fn other_binaries(spec: &ClusterSpec) -> Vec<(String, String)> {
+    const REASON: &str =
+        "is not supported on bare metal; put the binaries into the image with a recipe's `programs`";
+    let Some(kubernetes) = &spec.kubernetes else { return Vec::new() };
+    [("kubernetes.version", kubernetes.version.is_some()), ("kubernetes.from", kubernetes.from.is_some())]
+        .into_iter()
+        .filter(|(_, is_set)| *is_set)
+        .map(|(key, _)| (key.to_owned(), REASON.to_owned()))
+        .collect()
 }
 
 /// Returns the paths of the keys that have no effect, each with the reason.
-fn unsupported(
+fn ignored_keys(
     spec: &ClusterSpec,
     machines: &[(String, &MachineDefaults)],
     raw: &RawKeys,
@@ -94,11 +118,6 @@ fn unsupported(
     }
     when(!spec.publish.is_empty(), "publish", "connect to the nodes directly");
     when(spec.publish_registry().is_some(), "kubernetes.registry", "its port cannot be published");
-    if let Some(kubernetes) = &spec.kubernetes {
-        let reason = "put the binaries into the image with a recipe's `programs`";
-        when(kubernetes.version.is_some(), "kubernetes.version", reason);
-        when(kubernetes.from.is_some(), "kubernetes.from", reason);
-    }
     when(!spec.faults.is_empty(), "faults", "Stead does not control the links");
     when(!raw.links.is_empty(), "links", "Stead does not control the links");
     for (i, as_written) in raw.networks.iter().enumerate() {
@@ -170,7 +189,14 @@ mod tests {
 
     fn first_problem(yaml: &str) -> Option<SpecError> {
         let checked = cluster("c.yaml", yaml, &ClusterSpec::from_yaml("c.yaml", yaml).unwrap());
-        checked.map_or_else(Some, |unsupported| unsupported.into_iter().next())
+        checked.map_or_else(Some, |found| found.ignored.into_iter().chain(found.unsupported).next())
+    }
+
+    #[test]
+    fn keys_without_effect_do_not_refuse_the_file() {
+        let yaml = format!("{RACK}machine: {{cpus: 2, memory: 1GiB}}\npublish: ['127.0.0.1:80:a:80']\n");
+        let found = cluster("c.yaml", &yaml, &ClusterSpec::from_yaml("c.yaml", &yaml).unwrap()).unwrap();
+        assert_eq!((found.unsupported.len(), found.ignored.len()), (0, 3));
     }
 
     #[test]

@@ -48,6 +48,9 @@ pub struct Devices {
     pub nics: Vec<NicArg>,
 }
 
+const NOT_ADJUSTABLE: &str =
+    "options other than rate limits have no effect; detach and attach the device to change them";
+
 /// Waits for the disk with serial `$1` and prints its device path. Also creates the disk's `by-serial` link, like the
 /// links of the disks that were present at boot.
 const FIND_DISK_SCRIPT: &str = r#"
@@ -82,8 +85,9 @@ exit 1
 "#;
 
 impl Detached {
-    /// Changes device limits. The change applies immediately if the machine is running, and persists.
-    pub async fn adjust(&self, adjustment: &Adjustment) -> Result<()> {
+    /// Changes device limits. The change applies immediately if the machine is running, and persists. `warn` gets a
+    /// message for each device with other options, which are ignored.
+    pub async fn adjust(&self, adjustment: &Adjustment, warn: impl Fn(String)) -> Result<()> {
         let missing = |device| StandaloneError::NoDevice { name: self.name().clone(), device };
         let _lock = self.lock()?;
         let (mut record, spec) = (self.record()?, self.spec()?);
@@ -97,7 +101,7 @@ impl Detached {
                 || word.is_async && !disk.is_async
                 || word.has_backing && !disk.has_backing
             {
-                return Err(StandaloneError::NotAdjustable(word.to_string()));
+                warn(format!("{word}: {NOT_ADJUSTABLE}"));
             }
             record.file.disks[at].limits = *limits;
             let drive = spec.drives.iter().position(|drive| drive.path == *path);
@@ -117,7 +121,7 @@ impl Detached {
                 || word.address.is_some() && word.address != nic.address
                 || word.has_metadata && !nic.has_metadata
             {
-                return Err(StandaloneError::NotAdjustable(word.to_string()));
+                warn(format!("{word}: {NOT_ADJUSTABLE}"));
             }
             (nics[at].rx, nics[at].tx) = (word.rx, word.tx);
             let mac = self.mac(&nics, at);
@@ -152,7 +156,7 @@ impl Detached {
     ///
     /// # Errors
     /// Stops at the first device that cannot be attached. Earlier devices stay attached.
-    pub async fn attach(&self, devices: Devices) -> Result<Vec<String>> {
+    pub async fn attach(&self, devices: Devices, warn: impl Fn(String)) -> Result<Vec<String>> {
         let mut names = Vec::new();
         let _lock = self.lock()?;
         let (mut record, mut spec) = (self.record()?, self.running_spec()?);
@@ -191,8 +195,10 @@ impl Detached {
             if word.address.is_some() {
                 return Err(StandaloneError::AttachStaticAddress(word.to_string()));
             }
-            if word.has_metadata && (spec.is_some() || record.file.metadata.is_none()) {
-                return Err(StandaloneError::AttachMetadataNic(word.to_string()));
+            if word.has_metadata && record.file.metadata.is_none() {
+                warn(format!("{word}: /allow-mmds has no effect, because the machine has no `metadata`"));
+            } else if word.has_metadata && spec.is_some() {
+                warn(format!("{word}: /allow-mmds has no effect until the machine is stopped and started"));
             }
             if word.kind == NicKind::User {
                 return Err(StandaloneError::AttachUserNic);
@@ -396,7 +402,7 @@ mod tests {
         let attach = |mac: u8| {
             let mut nic: NicArg = "switch:switch.sock".parse().unwrap();
             nic.mac = Some(MacAddress([2, 0, 0, 0, 0, mac]));
-            machine.attach(Devices { disks: Vec::new(), nics: vec![nic] })
+            machine.attach(Devices { disks: Vec::new(), nics: vec![nic] }, drop)
         };
         let nics = || {
             let recorded = machine.record().unwrap().file.nics();

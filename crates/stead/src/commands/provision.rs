@@ -8,7 +8,7 @@ use crate::{
     cli::{App, Exit, Run},
     commands::fleet::clock,
     error::{Error, Result},
-    input::{MAX_LARGE_BYTES, read_text_within},
+    input::{MAX_LARGE_BYTES, read_text_within, warn_no_effect},
     member_shell::ShellArgument,
 };
 use clap::{Args, ValueHint};
@@ -68,7 +68,7 @@ pub struct Provision {
     #[arg(long, value_name = "PLAYBOOK", value_hint = ValueHint::FilePath)]
     ansible: Option<PathBuf>,
     /// Add the instance to this Ansible group, in addition to the group in its `user.stead.group` key; may be repeated.
-    #[arg(long, value_name = "NAME", requires = "ansible")]
+    #[arg(long, value_name = "NAME")]
     group: Vec<String>,
     /// Seconds to wait for the instance to start. The same timeout then applies to its SSH server.
     #[arg(long, value_name = "SECONDS", alias = "patience", default_value_t = 300)]
@@ -165,8 +165,13 @@ fn ansible_host(app: &App, connection: &InstanceConnection) -> Result<AnsibleHos
 impl Provision {
     /// Builds the provisioning options, reading the input files and checking that Ansible is installed.
     fn options(&self, app: &App, key: Option<&Key>) -> Result<ProvisionOptions> {
-        if let Some(option) = self.described.option_for_new().filter(|_| self.create.is_none()) {
-            return Err(Error::bad_input(format!("{option} describes a new instance and requires --create")));
+        if self.create.is_none() {
+            for option in self.described.options_for_new() {
+                warn_no_effect(app, option, "it describes a new instance, and applies only with --create");
+            }
+        }
+        if self.ansible.is_none() && !self.group.is_empty() {
+            warn_no_effect(app, "--group", "it applies only with --ansible");
         }
         let script =
             self.bootstrap.as_deref().map(|file| read_text_within(app, file, MAX_LARGE_BYTES)).transpose()?;

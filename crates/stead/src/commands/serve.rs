@@ -22,10 +22,7 @@ use stead_cluster::{
 };
 use stead_image::boot_media::CONSOLES;
 use stead_metal::{Event, EventSink, Settings};
-use stead_model::{
-    ImageName, MacAddress, SpecError,
-    metal::{check, cmdline},
-};
+use stead_model::{ImageName, MacAddress, SpecError, metal::cmdline};
 use tokio::sync::mpsc;
 
 /// How often the cluster file or directory is checked for changes.
@@ -193,7 +190,7 @@ fn source(app: &App, args: &Serve, tolerated: Option<&[SpecError]>) -> Result<(S
     }
     let (name, text) = super::read_text(app, &args.what)?;
     let spec = crate::input::cluster_file(app, &name, &text)?;
-    let keys = check::cluster(&name, &text, &spec)?;
+    let keys = crate::input::check_bare_metal(app, &name, &text, &spec)?;
     for unsupported in &keys {
         let is_new = tolerated.is_some_and(|old| old.iter().all(|old| old.key != unsupported.key));
         // For an existing bare-metal cluster, print a warning instead of failing. Earlier releases accepted these keys,

@@ -17,7 +17,7 @@ use stead_cluster::{
 };
 use stead_machine::{doctor, doctor::Verdict, host};
 use stead_model::{
-    ClusterName, ClusterSpec, FailureKind, ImageName, SpecError, Topology, cluster::BackendChoice, metal,
+    ClusterName, ClusterSpec, FailureKind, ImageName, SpecError, Topology, cluster::BackendChoice,
 };
 
 pub const INTERRUPTED: Exit = Exit(FailureKind::Interrupted.exit_code());
@@ -38,7 +38,7 @@ pub struct Up {
     #[arg(long, conflicts_with_all = ["file", "json"])]
     all: bool,
     /// Print a systemd unit that runs `up --all` at boot, and exit. Requires --all.
-    #[arg(long, requires = "all", conflicts_with_all = ["file", "from", "dry_run"])]
+    #[arg(long, requires = "all")]
     unit: bool,
     /// Print the plan without applying it.
     #[arg(long)]
@@ -68,6 +68,9 @@ struct DryRun<'a> {
 impl Run for Up {
     fn run(self, app: &App) -> Result<Exit> {
         if self.unit {
+            if self.file.is_some() || self.from.is_some() {
+                crate::input::warn_no_effect(app, "the file", "the unit starts all clusters");
+            }
             app.output.print(systemd_unit::text(app))?;
             return Ok(Exit::SUCCESS);
         }
@@ -177,7 +180,8 @@ fn read_request(app: &App, file: &Path) -> Result<(UpRequest, String, String)> {
     let (name, text) = super::read_text(app, file)?;
     let spec = crate::input::cluster_file(app, &name, &text)?;
     if app.host.targets_bare_metal(&spec)
-        && let Some(unsupported) = metal::check::cluster(&name, &text, &spec)?.into_iter().next()
+        && let Some(unsupported) =
+            crate::input::check_bare_metal(app, &name, &text, &spec)?.into_iter().next()
     {
         return Err(unsupported.into());
     }

@@ -53,7 +53,7 @@ fn check_suspend_with_hotplug(machine_type: &str) {
     let used = w.stead(&["machine", "detach", "plug", "--disk", disk]);
     assert!(used.code == 2 && used.stderr.contains("in use"), "{used:?}");
     let fixed = w.stead(&["machine", "adjust", "plug", "--disk", &format!("{disk}:ro")]);
-    assert!(fixed.code == 2 && fixed.stderr.contains("only rate limits"), "{fixed:?}");
+    assert!(fixed.code == 0 && fixed.stderr.contains("no effect"), "{fixed:?}");
     // Change a rate limit while the machine is running.
     w.ok(&["machine", "adjust", "plug", "--disk", &format!("{disk}:bytes=1MiB/s")]);
     let slow = format!(

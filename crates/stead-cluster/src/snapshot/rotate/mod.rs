@@ -27,6 +27,9 @@ pub(super) fn obstacle(
     if record.spec.kubernetes.as_ref().is_some_and(|settings| settings.bootstrap == Bootstrap::Kubeadm) {
         return Ok(Some("kubeadm manages its cluster"));
     }
+    if record.spec.kubernetes.as_ref().is_some_and(stead_model::cluster::Kubernetes::has_separate_wal) {
+        return Ok(Some("its cluster sets etcd's `wal-dir`"));
+    }
     let store = host.store()?;
     let manifest = store.manifest_of(snapshot.images.get(&record.spec.image).unwrap_or(&record.image))?;
     let is_old = ImageNode::read(&manifest, |digest| store.blob(digest))?.revision < NodeRevision::NEW_KEYS;

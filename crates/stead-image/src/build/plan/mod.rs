@@ -115,8 +115,9 @@ impl Job {
     /// Resolves all inputs of an already parsed recipe.
     pub fn from_recipe(store: &Store, request: &BuildRequest, loaded: Loaded) -> Result<Self> {
         let Loaded { merged: Merged { recipe, written, lineage, mut warnings }, path, unpacked } = loaded;
-        if request.unified && recipe.kind != RecipeKind::Instance {
-            return Err(ImageError::input("--unified", "applies only to recipes with \"kind: instance\""));
+        let unified = request.unified && recipe.kind == RecipeKind::Instance;
+        if request.unified && !unified {
+            warnings.push("--unified has no effect: it applies only with `kind: instance`".to_owned());
         }
         let architecture = request.architecture;
         let name = stored_name(&recipe.name, architecture)?;
@@ -212,7 +213,7 @@ impl Job {
             unpacked,
             dir,
             stead_node: request.stead_node.clone(),
-            unified: request.unified,
+            unified,
             uncompressed: false,
             recipe_digest: recipe_key.digest(),
             base_key,

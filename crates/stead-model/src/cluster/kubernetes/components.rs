@@ -1,11 +1,12 @@
 //! Validates `kubernetes.components`, and adds `kubernetes.feature_gates` to the components' options.
 //!
 //! A setting is refused if Stead manages it, if a cluster cannot work with it, or if it contradicts another setting.
+//! A setting that only limits a feature of Stead gets a warning.
 //! Whether a flag exists depends on the Kubernetes version, so the components check that themselves.
 
 use super::{IpFamily, Kubernetes, fail};
 use crate::{
-    KeyError,
+    KeyError, UnusedKey,
     kubernetes::{
         Bootstrap, Component, ComponentOptions, PROXY_HEALTH_PORT,
         proxy_flags::{self, parse_bool, parse_gates},
@@ -17,6 +18,8 @@ use std::collections::BTreeMap;
 
 /// Flags that make any component print something and exit.
 const EXITING: [&str; 3] = ["h", "help", "version"];
+/// Boolean flags that are refused unless they are set to their default, which is false.
+const SWITCHES: [&str; 6] = ["h", "help", "version", "force-new-cluster", "cleanup", "init-only"];
 
 /// A setting that only works with certain values.
 struct Constraint {
@@ -78,24 +81,84 @@ const CONSTRAINTS: &[Constraint] = &[
         allows: is_enabled,
         reason: "a node joins the cluster by registering itself",
     },
-    Constraint {
-        component: Component::Kubelet,
-        argument: "cgroup-driver",
-        key: Some("cgroupDriver"),
-        allows: |value, _| value == "cgroupfs",
-        reason: "nodes do not run systemd, so the driver must be cgroupfs",
-    },
+];
+
+/// Stead's cgroup driver replaces the user's, so that a file written for hosts with systemd still works.
+const CGROUP_DRIVER: Constraint = Constraint {
+    component: Component::Kubelet,
+    argument: "cgroup-driver",
+    key: Some("cgroupDriver"),
+    allows: |value, _| value == "cgroupfs",
+    reason: "nodes do not run systemd, so the driver is always cgroupfs",
+};
+
+const SEPARATE_WAL: Constraint = Constraint {
+    component: Component::Etcd,
+    argument: "wal-dir",
+    key: None,
+    allows: |value, _| value.is_empty(),
+    reason: "Stead cannot restore a backup or replace a damaged etcd member, because it moves only etcd's data \
+             directory; keep the log on the data disk",
+};
+
+/// Settings that are applied, but with which a feature of Stead does not work.
+const CAUTIONS: &[Constraint] = &[
+    SEPARATE_WAL,
     Constraint {
         component: Component::Proxy,
         argument: "healthz-bind-address",
         key: Some("healthzBindAddress"),
         allows: |value, _| {
+            // In Go, a socket on any unspecified address accepts both IP families.
             let address = value.strip_suffix(&format!(":{PROXY_HEALTH_PORT}")).unwrap_or(value);
-            ["0.0.0.0", "127.0.0.1"].contains(&address)
+            ["0.0.0.0", "127.0.0.1", "::", "[::]"].contains(&address)
         },
-        reason: "the node checks kube-proxy's health at 127.0.0.1:10256",
+        reason: "a node waits for kube-proxy at 127.0.0.1:10256, so it starts to serve load balancer addresses late",
     },
 ];
+
+impl Constraint {
+    /// Returns the key and the value of each setting that violates the constraint.
+    fn violations(&self, options: &Kubernetes) -> Vec<(String, String)> {
+        let component = self.component;
+        let Some(extra) = options.components.get(&component) else { return Vec::new() };
+        let arguments = extra.arguments.iter().filter(|(name, _)| flag(name) == self.argument);
+        let arguments = arguments.map(|(name, value)| (argument_key(component, name), value.0.clone()));
+        let setting = self.key.and_then(|key| {
+            let value = extra.configuration.get(key).filter(|value| !value.is_null())?;
+            let text = value.as_str().map_or_else(|| value.to_string(), str::to_owned);
+            Some((format!("components.{component}.configuration.{key}"), text))
+        });
+        arguments.chain(setting).filter(|(_, value)| !(self.allows)(value, options)).collect()
+    }
+}
+
+impl Kubernetes {
+    /// Returns whether etcd's write-ahead log is outside its data directory. A restore would leave the old log there.
+    pub fn has_separate_wal(&self) -> bool {
+        !SEPARATE_WAL.violations(self).is_empty()
+    }
+
+    /// Returns the component settings that nodes do not get.
+    pub(crate) fn unused_component_keys(&self) -> impl Iterator<Item = UnusedKey> {
+        let keys = CGROUP_DRIVER.violations(self).into_iter();
+        keys.map(|(key, _)| UnusedKey { key: format!("kubernetes.{key}"), reason: CGROUP_DRIVER.reason })
+    }
+
+    /// Returns a message for each component setting with which a feature of Stead does not work.
+    pub(crate) fn cautions(&self) -> Vec<String> {
+        let messages = |caution: &'static Constraint| {
+            let keys = caution.violations(self).into_iter();
+            keys.map(move |(key, _)| format!("kubernetes.{key}: {}", caution.reason))
+        };
+        CAUTIONS.iter().flat_map(messages).collect()
+    }
+}
+
+/// Returns a flag's canonical name. The components treat `_` as `-`.
+fn flag(name: &str) -> String {
+    name.replace('_', "-")
+}
 
 /// Pairs of API server arguments that exclude each other. A trailing `*` matches any suffix.
 const EXCLUSIVE: [(&str, &str); 3] = [
@@ -111,7 +174,6 @@ fn managed_arguments(component: Component) -> &'static [(&'static str, Option<&'
         Component::Etcd => &[
             ("name", None),
             ("data-dir", None),
-            ("wal-dir", None),
             ("listen-client-*", None),
             ("listen-peer-urls", None),
             ("advertise-client-urls", None),
@@ -144,7 +206,6 @@ fn managed_arguments(component: Component) -> &'static [(&'static str, Option<&'
         ],
         Component::ControllerManager => &[
             ("kubeconfig", None),
-            ("master", None),
             ("allocate-node-cidrs", Some("cni")),
             ("cluster-cidr", Some("pod_cidrs")),
             ("service-cluster-ip-range", Some("service_cidrs")),
@@ -155,7 +216,7 @@ fn managed_arguments(component: Component) -> &'static [(&'static str, Option<&'
             ("root-ca-file", None),
             ("service-account-private-key-file", None),
         ],
-        Component::Scheduler => &[("kubeconfig", None), ("master", None), ("write-config-to", None)],
+        Component::Scheduler => &[("kubeconfig", None), ("write-config-to", None)],
         Component::Kubelet => &[
             ("config", Some("components.kubelet.configuration")),
             ("kubeconfig", None),
@@ -174,7 +235,6 @@ fn managed_arguments(component: Component) -> &'static [(&'static str, Option<&'
             ("hostname-override", None),
             ("cluster-cidr", Some("pod_cidrs")),
             ("proxy-mode", Some("proxy")),
-            ("master", None),
             ("cleanup", None),
             ("init-only", None),
             ("write-config-to", None),
@@ -237,8 +297,8 @@ pub(super) fn check_components(options: &Kubernetes) -> Result<(), KeyError> {
             }
         }
         check_configuration(*component, &extra.configuration)?;
-        check_constraints(*component, extra, options)?;
     }
+    check_constraints(options)?;
     options.components.get(&Component::Apiserver).map_or(Ok(()), |api| check_api_server(&api.arguments))
 }
 
@@ -249,8 +309,10 @@ fn argument_problem(component: Component, name: &str, value: &str) -> Option<Str
             "{name:?} is not a valid argument name; write NAME: VALUE, without the leading \"--\""
         ));
     }
-    // The components treat `_` in a flag's name as `-`.
-    let flag = name.replace('_', "-");
+    let flag = flag(name);
+    if SWITCHES.contains(&flag.as_str()) && parse_bool(value) == Some(false) {
+        return None;
+    }
     if EXITING.contains(&name) {
         return Some(format!("{name:?} makes the component exit"));
     }
@@ -282,23 +344,10 @@ fn check_configuration(component: Component, configuration: &Value) -> Result<()
     }
 }
 
-fn check_constraints(
-    component: Component,
-    extra: &ComponentOptions,
-    options: &Kubernetes,
-) -> Result<(), KeyError> {
-    for constraint in CONSTRAINTS.iter().filter(|c| c.component == component) {
-        let argument = extra.arguments.get(constraint.argument);
-        let argument = argument.map(|value| (argument_key(component, constraint.argument), value.0.clone()));
-        let setting = constraint.key.and_then(|key| {
-            let value = extra.configuration.get(key).filter(|value| !value.is_null())?;
-            let text = value.as_str().map_or_else(|| value.to_string(), str::to_owned);
-            Some((format!("components.{component}.configuration.{key}"), text))
-        });
-        for (key, value) in argument.into_iter().chain(setting) {
-            if !(constraint.allows)(&value, options) {
-                return fail(&key, format!("{value:?} is not supported: {}", constraint.reason));
-            }
+fn check_constraints(options: &Kubernetes) -> Result<(), KeyError> {
+    for constraint in CONSTRAINTS {
+        if let Some((key, value)) = constraint.violations(options).first() {
+            return fail(key, format!("{value:?} is not supported: {}", constraint.reason));
         }
     }
     Ok(())
@@ -346,11 +395,19 @@ pub(super) fn check_node_masks(options: &Kubernetes, families: &[IpFamily]) -> R
     Ok(())
 }
 
-/// Returns the components' options with the cluster's feature gates added. etcd is left out, because its gates are
-/// unrelated to those of Kubernetes. The options must have passed [`check_components`].
-pub(super) fn with_feature_gates(options: &Kubernetes) -> BTreeMap<Component, ComponentOptions> {
+/// Returns the options that the nodes get, with the cluster's feature gates added. etcd gets no gates, because its own
+/// are unrelated to those of Kubernetes. The options must have passed [`check_components`].
+pub(super) fn for_nodes(options: &Kubernetes) -> BTreeMap<Component, ComponentOptions> {
     const FLAG: &str = "feature-gates";
     let mut all = options.components.clone();
+    if !CGROUP_DRIVER.violations(options).is_empty()
+        && let Some(kubelet) = all.get_mut(&Component::Kubelet)
+    {
+        kubelet.arguments.retain(|name, _| flag(name) != CGROUP_DRIVER.argument);
+        if let Some(keys) = kubelet.configuration.as_object_mut() {
+            keys.retain(|key, _| Some(key.as_str()) != CGROUP_DRIVER.key);
+        }
+    }
     if options.feature_gates.is_empty() {
         return all;
     }
@@ -407,10 +464,9 @@ mod tests {
                 "controller_manager: {arguments: {node-cidr-mask-size-ipv4: 17}}",
                 "fits only 2 nodes",
             ),
-            ("", "kubelet: {configuration: {cgroupDriver: systemd}}", "configuration.cgroupDriver"),
+            ("", "kubelet: {arguments: {register_node: false}}", "registering itself"),
             ("", "kubelet: {configuration: {featureGates: [A]}}", "mapping to true or false"),
             ("", "proxy: {arguments: {masquerade-all: maybe}}", "is not true or false"),
-            ("", "proxy: {configuration: {healthzBindAddress: '0.0.0.0:1'}}", "127.0.0.1:10256"),
         ] {
             let message = read(&format!("{more} components: {{{component}}}")).expect_err(component);
             assert!(message.starts_with("c.yaml:4") && message.contains(expected), "{component}: {message}");
@@ -429,6 +485,16 @@ mod tests {
         ] {
             read(&format!("components: {{{component}}}")).unwrap();
         }
+    }
+
+    #[test]
+    fn the_cgroup_driver_does_not_reach_the_kubelet() {
+        let kubelet =
+            "{arguments: {cgroup-driver: systemd}, configuration: {cgroupDriver: systemd, maxPods: 9}}";
+        let all = read(&format!("components: {{kubelet: {kubelet}}}")).unwrap();
+        let kubelet = &all[0].components[&Component::Kubelet];
+        assert!(kubelet.arguments.is_empty());
+        assert_eq!(kubelet.configuration, json!({ "maxPods": 9 }));
     }
 
     #[test]

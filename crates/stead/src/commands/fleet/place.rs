@@ -65,8 +65,8 @@ pub struct LaunchArgs {
 }
 
 impl LaunchArgs {
-    /// Returns the name of the first option that is set and applies only to new instances.
-    pub fn option_for_new(&self) -> Option<&'static str> {
+    /// Returns the names of the options that are set and apply only to new instances.
+    pub fn options_for_new(&self) -> Vec<&'static str> {
         let options = [
             ("--profile", self.profile != ["default"]),
             ("--config", !self.config.is_empty()),
@@ -75,7 +75,7 @@ impl LaunchArgs {
             ("--architecture", self.architecture.is_some()),
             ("--cluster-group", self.cluster_group.is_some()),
         ];
-        options.into_iter().find_map(|(option, is_given)| is_given.then_some(option))
+        options.into_iter().filter_map(|(option, is_given)| is_given.then_some(option)).collect()
     }
 
     /// Validates the arguments and converts them into launch options.

@@ -46,7 +46,8 @@ impl Run for Adjust {
         let disks = self.limits.disks.into_iter().map(absolute).collect();
         let nics = self.limits.nics.into_iter().map(|nic| super::attach::expand_nic(app, nic)).collect();
         let adjustment = Adjustment { disks, nics, balloon: self.limits.balloon };
-        app.block_on(async { Ok(machine.adjust(&adjustment).await?) })?;
+        let warn = |text| app.output.print_err(format_args!("warning: {text}"));
+        app.block_on(async { Ok(machine.adjust(&adjustment, warn).await?) })?;
         Ok(Exit::SUCCESS)
     }
 }

@@ -62,7 +62,8 @@ impl Run for Attach {
     fn run(self, app: &App) -> Result<Exit> {
         let machine = super::find(app, &self.name)?;
         let devices = self.devices.resolve(app);
-        for name in app.block_on(async { Ok(machine.attach(devices).await?) })? {
+        let warn = |text| app.output.print_err(format_args!("warning: {text}"));
+        for name in app.block_on(async { Ok(machine.attach(devices, warn).await?) })? {
             app.output.print(format!("{name}\n"))?;
         }
         Ok(Exit::SUCCESS)

@@ -12,6 +12,7 @@ use crate::{
     },
     console_socket::ConsoleSocket,
     error::{Error, Result},
+    input::warn_no_effect,
     output::Stream,
 };
 use clap::{Args, ValueHint, builder::NonEmptyStringValueParser};
@@ -419,9 +420,7 @@ impl Start {
         // Skip these warnings if the file is invalid. The validation error is reported later and is more important.
         for unused in file.unused_keys(self.detach).into_iter().filter(|_| file.check().is_ok()) {
             match flags.iter().find(|(key, _, is_given)| *is_given && *key == unused.key) {
-                Some((_, flag, _)) => {
-                    return Err(Error::bad_input(format!("{flag} has no effect: {}", unused.reason)));
-                }
+                Some((_, flag, _)) => warn_no_effect(app, flag, unused.reason),
                 None => app.output.print_err(format_args!("warning: {unused}")),
             }
         }

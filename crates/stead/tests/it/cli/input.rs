@@ -169,29 +169,85 @@ fn names_do_not_forge_lines_or_control_the_terminal() {
     }
 }
 
+/// Release 074dd69 accepted these command lines. Most of them fail later here, because there is no image and no remote.
 #[test]
-fn options_without_effect_are_rejected() {
+fn options_without_effect_cause_a_warning() {
     let sandbox = Sandbox::new();
     sandbox.file("r.yaml", CONTAINER);
-    sandbox.file("m.yaml", "image: base\n");
-    for (line, cause) in [
-        ("image build r.yaml --unified", "--unified"),
-        ("machine run --spec m.yaml --backend namespace --cmdline a=1", "--cmdline has no effect"),
-        ("machine run --spec m.yaml --keep-size 1GiB", "--keep-size has no effect"),
-        ("machine run --spec m.yaml --rng 1KiB/s+1MiB", "--rng has no effect"),
-        ("machine run --spec m.yaml --nic user/allow-mmds", "--nic has no effect"),
-        ("fleet scriptlet --remote r --force", "--install"),
-        ("fleet scriptlet --remote r --remove --policy p.yaml", "cannot be used with"),
-        ("fleet frontend keepalived --remote r --address 10.0.0.1/24 --port 1", "only to haproxy"),
-        ("fleet frontend HAProxy --remote r --address 10.0.0.1/24 --interface eth1", "only to keepalived"),
-        ("provision a --remote r -c limits.cpu=1", "requires --create"),
-        ("provision a --remote r --group web", "--ansible"),
+    sandbox.file("m.json", "{}");
+    sandbox.file("m.yaml", "image: nosuch\n");
+    let machine = "machine run --spec m.yaml --dry-run";
+    let provision = "provision a --remote nosuch";
+    for (command, options, warning) in [
+        ("image build r.yaml --dry-run", "--unified", "--unified"),
+        ("up r.yaml", "--unit", "the file"),
+        ("up --from r.yaml", "--unit", "the file"),
+        (machine, "--backend namespace --cmdline a=1", "--cmdline"),
+        (machine, "--backend namespace --nic none --metadata m.json", "--metadata"),
+        (machine, "--keep-size 1GiB", "--keep-size"),
+        (machine, "--rng 1KiB/s+1MiB", "--rng"),
+        (machine, "--nic user/allow-mmds", "--nic"),
+        (machine, "--nic tap0/allow-mmds --metadata m.json", "--nic"),
+        (provision, "--profile web", "--profile"),
+        (provision, "-c limits.cpu=1", "--config"),
+        (provision, "-d root,size=1GiB", "--device"),
+        (provision, "--vm", "--vm"),
+        (provision, "--architecture aarch64", "--architecture"),
+        (provision, "--cluster-group web", "--cluster-group"),
+        (provision, "--group web", "--group"),
+        ("fleet channel set web debian --remote nosuch", "--vm", "--vm"),
     ] {
-        assert_bad_input(&sandbox.run(&line.split(' ').collect::<Vec<_>>()), cause);
+        let line = format!("{command} {options}");
+        let result = sandbox.run(&line.split(' ').collect::<Vec<_>>());
+        assert!(
+            result.stderr.contains(&format!("warning: {warning} has no effect")),
+            "{line}: {}",
+            result.stderr
+        );
+        let error = result.stderr.lines().find(|line| line.starts_with("error:"));
+        assert!(
+            error.map_or(result.code == 0, |error| error.contains("nosuch")),
+            "{line}: {}",
+            result.stderr
+        );
     }
     sandbox.file("r.yaml", format!("{CONTAINER}files: [{{path: /a, symlink: b, mode: '0600'}}]\n"));
     let result = sandbox.run(&["image", "build", "r.yaml", "--dry-run"]);
     assert!(result.code == 0 && result.stderr.contains("files[0].mode has no effect"), "{}", result.stderr);
+}
+
+/// Release 074dd69 accepted these settings.
+#[test]
+fn kubernetes_settings_of_earlier_releases_are_accepted() {
+    let sandbox = Sandbox::new();
+    for (section, warning) in [
+        ("components: {etcd: {arguments: {wal-dir: /var/lib/kubernetes/wal}}}", "cannot restore a backup"),
+        ("components: {etcd: {arguments: {force-new-cluster: false}}}", ""),
+        ("components: {proxy: {configuration: {healthzBindAddress: '[::]:10256'}}}", ""),
+        ("components: {proxy: {configuration: {healthzBindAddress: '0.0.0.0:9'}}}", "127.0.0.1:10256"),
+        ("components: {scheduler: {arguments: {master: 'https://127.0.0.1:6443'}}}", ""),
+        ("components: {kubelet: {configuration: {cgroupDriver: systemd}}}", "cgroupDriver has no effect"),
+        ("labels: {kubernetes.io/os: linux}", "kubernetes.io/os has no effect"),
+        ("nodes: {node1: {labels: {kubernetes.io/arch: arm64}}}", "kubernetes.io/arch has no effect"),
+    ] {
+        sandbox.file("c.yaml", format!("name: a\nimage: a\nnodes: 1\nkubernetes: {{{section}}}\n"));
+        let CommandOutput { code, stderr, .. } = sandbox.run(&["graph", "c.yaml"]);
+        assert_eq!((code, stderr.is_empty()), (0, warning.is_empty()), "{section}: {stderr}");
+        assert!(stderr.contains(warning), "{section}: {stderr}");
+    }
+}
+
+#[test]
+fn an_archive_without_a_usable_image_is_refused() {
+    let sandbox = Sandbox::new();
+    sandbox.file("c.json", r#"{"os": "linux", "architecture": "s390x"}"#);
+    for (tags, cause) in [("null", "has no name"), (r#"["app:1"]"#, "is built for linux/s390x")] {
+        sandbox.file("manifest.json", format!(r#"[{{"Config": "c.json", "RepoTags": {tags}}}]"#));
+        let mut tar = Command::new("tar");
+        tar.args(["-cf", "app.tar", "c.json", "manifest.json"]).current_dir(sandbox.path("cwd"));
+        assert!(tar.status().unwrap().success());
+        assert_bad_input(&sandbox.run(&["image", "load", "demo", "app.tar"]), cause);
+    }
 }
 
 #[test]

@@ -350,7 +350,7 @@ fn a_refused_server_changes_nothing() {
     let serve =
         |file: &str, more: &[&str]| w.stead(&[&["serve", file, "--listen", "127.0.0.1:0"], more].concat());
     for (more, options, expected) in [
-        ("machine: {cpus: 2}", &[][..], "machine.cpus: is not supported on bare metal"),
+        ("kubernetes: {version: v1.34.3}", &[][..], "kubernetes.version: is not supported on bare metal"),
         ("", &["--cmdline", "quiet\nshell"], "kernel arguments"),
         ("", &["--cmdline", "ip=${ip}"], "iPXE would interpret"),
         ("", &["--tftp", "--proxy-dhcp", ""], "is not a valid interface name"),

@@ -67,7 +67,7 @@ impl<'a> Source<'a> {
 impl Run for Set {
     fn run(self, app: &App) -> Result<Exit> {
         if self.vm && (self.from.is_some() || !self.image.contains(':') || self.image.starts_with("store:")) {
-            return Err(Error::bad_input("--vm applies only to an image from an image server"));
+            crate::input::warn_no_effect(app, "--vm", "it applies only to an image from an image server");
         }
         app.block_on(async {
             let client = self.place.client(app).await?;
