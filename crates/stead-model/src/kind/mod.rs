@@ -10,16 +10,17 @@ mod kubeadm;
 mod tests;
 
 use crate::{
-    ClusterName, KeyError,
+    ClusterName, ClusterSpec, KeyError,
     cluster::template::Template,
     kubernetes::API_PORT,
     text::{self, SpecError},
 };
-use draft::Draft;
+use draft::{Draft, MAX_SETTINGS};
 use format::{Cluster, IpFamily, JsonPatch, Networking, Node, Role};
 use kubeadm::Scope;
 use serde_json::{Value, json};
 use std::{
+    collections::BTreeMap,
     net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr},
     path::Path,
 };
@@ -28,8 +29,6 @@ const API_VERSION: &str = "kind.x-k8s.io/v1alpha4";
 /// The name that kind gives a cluster by default.
 const DEFAULT_NAME: &str = "kind";
 const MAX_NODES: usize = 100;
-/// Each setting that is refused costs several validations of the whole file.
-const MAX_SETTINGS: usize = 1024;
 
 /// The result of a conversion.
 #[derive(Debug)]
@@ -83,9 +82,7 @@ pub fn convert(
         output["machine"]["persistent_root"] = true.into();
     }
 
-    if output["kubernetes"]["version"].is_null() {
-        version(&mut draft, &nodes);
-    }
+    version(&mut draft, &nodes, output["kubernetes"]["version"].as_str());
     networking(&mut draft, &cluster.networking, &names[0]);
     cluster_options(&mut draft, &cluster, &names);
     for (at, node) in nodes.iter().enumerate() {
@@ -99,12 +96,14 @@ pub fn convert(
         );
     }
     mounts(&mut draft, &nodes);
-    text::check_count("nodes", "settings", draft.len(), MAX_SETTINGS).map_err(at)?;
+    if draft.is_full() {
+        return Err(at(KeyError::new("nodes", format!("the settings exceed the limit of {MAX_SETTINGS}"))));
+    }
     draft.apply(&mut output);
 
-    let body = serde_saphyr::to_string(&output)
-        .map_err(|e| at(KeyError::new("", format!("cannot write the cluster file: {e}"))))?;
-    let Draft { skipped, changed, .. } = draft;
+    let body = to_yaml(&output);
+    let Draft { skipped, mut changed, .. } = draft;
+    changed.extend(ClusterSpec::from_yaml(file, &body)?.warnings().iter().map(|text| draft::shown(text)));
     let notes = |title: &str, notes: &[String]| -> String {
         notes.iter().map(|note| format!("# {title}: {note}\n")).collect()
     };
@@ -114,6 +113,13 @@ pub fn convert(
         notes("Different from kind", &changed),
     );
     Ok(Converted { text, skipped, changed })
+}
+
+/// Serialises the cluster file. If a string would not be read back unchanged, the result is JSON, which is also YAML.
+fn to_yaml(file: &Value) -> String {
+    let is_exact = |yaml: &String| text::from_yaml::<Value>("", yaml).is_ok_and(|read| read == *file);
+    let yaml = serde_saphyr::to_string(file).ok().filter(is_exact);
+    yaml.unwrap_or_else(|| draft::quoted_json(&format!("{file:#}\n")))
 }
 
 fn check(cluster: &Cluster) -> Result<(), KeyError> {
@@ -164,9 +170,10 @@ fn control_planes(draft: &mut Draft, nodes: &[Node]) -> u32 {
     count
 }
 
-/// Takes the version from the first image of kind's own, such as `kindest/node:v1.34.0@sha256:…`.
-fn version(draft: &mut Draft, nodes: &[NamedNode<'_>]) {
-    let mut chosen = None;
+/// Takes the version from the first image of kind's own, such as `kindest/node:v1.34.0@sha256:…`, unless the user has
+/// `requested` one.
+fn version(draft: &mut Draft, nodes: &[NamedNode<'_>], requested: Option<&str>) {
+    let mut chosen = requested.map(|version| version.trim_start_matches('v'));
     for NamedNode { origin, node, .. } in nodes {
         let Some(image) = &node.image else { continue };
         let origin = format!("{origin}.image");
@@ -180,6 +187,9 @@ fn version(draft: &mut Draft, nodes: &[NamedNode<'_>]) {
                 chosen = Some(version);
             }
             (Some(version), Some(first)) if version == first => {}
+            (Some(_), Some(_)) if requested.is_some() => {
+                draft.skip(&origin, "replaced by --kubernetes-version")
+            }
             (Some(_), Some(_)) => draft.skip(&origin, "all nodes run the same version"),
         }
     }
@@ -210,7 +220,8 @@ fn networking(draft: &mut Draft, networking: &Networking, first_node: &str) {
     // A kubeconfig already has a port of its own on the loopback interface.
     let address = networking.api_server_address.unwrap_or(Ipv4Addr::LOCALHOST.into());
     let port = networking.api_server_port.unwrap_or(0);
-    if port > 0 || !address.is_loopback() {
+    let is_default_address = address == Ipv4Addr::LOCALHOST || address == Ipv6Addr::LOCALHOST;
+    if !matches!(port, -1 | 0) || !is_default_address {
         publish(draft, "networking.apiServerPort", (address, port), first_node, API_PORT);
     }
 }
@@ -255,6 +266,9 @@ fn patches(draft: &mut Draft, prefix: &str, scope: Scope<'_>, merges: &[String],
         kubeadm::merge_patch(draft, &format!("{prefix}kubeadmConfigPatches[{at}]"), scope, patch);
     }
     for (at, patch) in operations.iter().enumerate() {
+        if draft.is_full() {
+            return;
+        }
         kubeadm::json_patch(draft, &format!("{prefix}kubeadmConfigPatchesJSON6902[{at}]"), scope, patch);
     }
 }
@@ -296,8 +310,9 @@ fn node_options(
 /// Writes one entry for each mount, however many nodes repeat it.
 fn mounts(draft: &mut Draft, nodes: &[NamedNode<'_>]) {
     let mut distinct: Vec<(String, Value, Vec<&str>)> = Vec::new();
+    let mut indexes = BTreeMap::new();
     for NamedNode { name, origin, node } in nodes {
-        for (at, mount) in node.extra_mounts.iter().enumerate().take(MAX_SETTINGS + 1) {
+        for (at, mount) in node.extra_mounts.iter().enumerate() {
             let origin = format!("{origin}.extraMounts[{at}]");
             let target = Path::new(&mount.container_path);
             if target.starts_with("/etc/containerd/certs.d")
@@ -319,7 +334,9 @@ fn mounts(draft: &mut Draft, nodes: &[NamedNode<'_>]) {
             if mount.read_only {
                 entry["read_only"] = true.into();
             }
-            match distinct.iter_mut().take(MAX_SETTINGS).find(|(_, known, _)| *known == entry) {
+            let key = (&mount.host_path, &mount.container_path, mount.read_only);
+            let index = *indexes.entry(key).or_insert(distinct.len());
+            match distinct.get_mut(index) {
                 Some((.., names)) => names.push(name),
                 None => distinct.push((origin, entry, vec![name])),
             }

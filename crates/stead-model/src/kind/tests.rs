@@ -1,5 +1,4 @@
 use super::*;
-use crate::ClusterSpec;
 use proptest::{prelude::*, sample::subsequence, test_runner::RngSeed};
 
 const HEAD: &str = "kind: Cluster\napiVersion: kind.x-k8s.io/v1alpha4\n";
@@ -84,6 +83,83 @@ fn nodes_keep_their_names() {
     );
 }
 
+/// Returns the `kubernetes` section for these merge patches and further keys, and the messages about skipped keys.
+fn patched(patches: &[&str], more: &str) -> (Value, String) {
+    let converted = converted(&format!("kubeadmConfigPatches: {}\n{more}", json!(patches))).unwrap();
+    let file: Value = text::from_yaml("", &converted.text).unwrap();
+    (file["kubernetes"].clone(), converted.skipped.join("\n"))
+}
+
+#[test]
+fn patches_of_one_setting_are_combined() {
+    let plugins = "{kind: ClusterConfiguration, apiServer: {extraArgs: \
+        [{name: enable-admission-plugins, value: A}, {name: enable-admission-plugins, value: B}]}}";
+    let two_documents = "kind: KubeletConfiguration\nevictionHard: {a: 1}\n---\nkind: KubeletConfiguration\nevictionHard: {b: 2}";
+    let operations = "kubeadmConfigPatchesJSON6902:
+- {kind: KubeletConfiguration, patch: '[{op: add, path: /evictionHard/c, value: 3},
+    {op: add, path: /allowedUnsafeSysctls/-, value: x}, {op: add, path: /allowedUnsafeSysctls/-, value: z}]'}
+- {kind: ClusterConfiguration,
+   patch: '[{op: add, path: /apiServer/extraArgs/-, value: {name: enable-admission-plugins, value: C}}]'}
+- {kind: InitConfiguration, patch: '[{op: add, path: /nodeRegistration/taints/-, value: {key: a, effect: NoSchedule}},
+    {op: add, path: /nodeRegistration/taints/-, value: {key: b, effect: NoSchedule}}]'}";
+    let (section, skipped) = patched(&[plugins, two_documents], operations);
+    assert_eq!(skipped, "");
+    assert_eq!(section["components"]["apiserver"]["arguments"]["enable-admission-plugins"], "A,B,C");
+    assert_eq!(
+        section["components"]["kubelet"]["configuration"],
+        json!({ "evictionHard": { "a": 1, "b": 2, "c": 3 }, "allowedUnsafeSysctls": ["x", "z"] })
+    );
+    assert_eq!(section["nodes"]["kind-control-plane"]["taints"], json!(["a:NoSchedule", "b:NoSchedule"]));
+}
+
+#[test]
+fn a_replaced_value_is_reported() {
+    let pods = |count: u32| format!("{{kind: KubeletConfiguration, maxPods: {count}}}");
+    let (section, skipped) = patched(&[&pods(5), &pods(5), &pods(7)], "");
+    assert_eq!(section["components"]["kubelet"]["configuration"]["maxPods"], 7);
+    assert_eq!(
+        skipped,
+        "kubernetes.components.kubelet.configuration.maxPods=5: replaced by kubeadmConfigPatches[2]: maxPods"
+    );
+}
+
+#[test]
+fn values_of_the_wrong_type_are_reported() {
+    for (kind, keys, expected) in [
+        ("Cluster", "apiServer: a", "apiServer: expected a mapping"),
+        ("Cluster", "apiServer: {extraArgs: a}", "apiServer.extraArgs: expected a mapping"),
+        ("Cluster", "apiServer: {extraArgs: [{name: a, values: b}]}", "extraArgs[0]: expected the keys"),
+        ("Cluster", "apiServer: {certSANs: a}", "certSANs: expected a list"),
+        ("Cluster", "apiServer: {extraVolumes: a}", "extraVolumes: expected a list"),
+        ("Cluster", "etcd: {locale: {}}", "etcd.locale: Stead has no such setting"),
+        ("Cluster", "networking: [a]", "networking: expected a mapping"),
+        ("Init", "nodeRegistration: {taints: {key: a}}", "taints: expected a list"),
+        ("Kubelet", "evictionHard: {a: null}", "evictionHard.a: null removes"),
+    ] {
+        let (_, skipped) = patched(&[&format!("{{kind: {kind}Configuration, {keys}}}")], "");
+        assert!(skipped.contains(expected), "{keys}: {skipped}");
+    }
+    let mirror = "containerdConfigPatches: ['plugins.cri.registry.mirrors.\"docker.io\".endpoint = [5000]']";
+    assert!(patched(&[], mirror).1.contains("5000 is not a URL"));
+    assert!(patched(&[], "networking: {apiServerPort: -2}").1.contains("-2 is not a valid port"));
+}
+
+#[test]
+fn an_invalid_setting_does_not_separate_the_oidc_arguments() {
+    let arguments = "{oidc-issuer-url: 'https://a', oidc-client-id: b, secure-port: '1'}";
+    let (section, skipped) =
+        patched(&[&format!("{{kind: ClusterConfiguration, apiServer: {{extraArgs: {arguments}}}}}")], "");
+    assert_eq!(section["components"]["apiserver"]["arguments"]["oidc-client-id"], "b");
+    assert_eq!(skipped.lines().count(), 1, "{skipped}");
+}
+
+#[test]
+fn a_mount_after_many_repeated_ones_is_kept() {
+    let repeated = "{hostPath: /a, containerPath: /a},".repeat(MAX_SETTINGS + 1);
+    let body = format!("nodes: [{{extraMounts: [{repeated} {{hostPath: /b, containerPath: /b}}]}}]");
+    assert_eq!(spec(&converted(&body).unwrap()).mounts.len(), 2);
+}
+
 #[test]
 fn bad_input_names_its_line() {
     let many_labels: Vec<String> = (0..=MAX_SETTINGS).map(|n| format!("l{n}: a")).collect();
@@ -105,13 +181,13 @@ proptest! {
     #[test]
     fn the_result_is_valid_and_text_stays_text(
         sections in subsequence(SECTIONS[..3].to_vec(), 0..=3),
-        text in "[a-z0-9 :#'\"\n\r\u{85}\u{2028}{}~-]{0,12}",
+        text in "[a-z0-9 :#'\"\n\r\u{85}\u{2028}\u{feff}\u{ffff}{}~-]{0,12}",
     ) {
         let patch = json!({ "kind": "ClusterConfiguration", &text: 1, "scheduler": { "extraArgs": { "a": text } } });
-        let body = format!("{}kubeadmConfigPatches: [{}]", sections.concat(), json!(patch.to_string()));
-        let Ok(converted) = converted(&body) else { return Ok(()) };
+        let body = format!("{}kubeadmConfigPatches: [{}]", sections.concat(), json!(draft::quoted_json(&patch.to_string())));
+        let converted = converted(&body).unwrap();
         let file = serde_json::to_value(spec(&converted)).unwrap();
         let argument = &file["kubernetes"]["components"]["scheduler"]["arguments"]["a"];
-        prop_assert!(argument.is_null() || *argument == text || text.contains(['\u{85}', '\u{2028}']), "{argument}");
+        prop_assert!(*argument == text, "{argument}");
     }
 }
