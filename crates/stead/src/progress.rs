@@ -1,4 +1,5 @@
-//! The live progress display. On a terminal it shows one line per node. Without a terminal it prints only warnings.
+//! The live progress display. On a terminal it shows one line per node. Without a terminal it prints only warnings, and
+//! the name of a step that takes long.
 
 use crate::cli::App;
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
@@ -14,6 +15,9 @@ use tokio::{
     sync::mpsc,
     task::JoinHandle,
 };
+
+/// How long a command may print nothing to a log. CI systems end jobs that are silent for several minutes.
+const LONG_SILENCE: Duration = Duration::from_secs(60);
 
 /// Waits for SIGINT, SIGHUP or SIGTERM. If the parent process set a signal to be ignored, as nohup does, that signal
 /// stays ignored.
@@ -59,11 +63,19 @@ pub fn start(app: &App) -> (Events, Display) {
     let (live, output) = (app.context.terminals.stderr, app.output.clone());
     let task = tokio::spawn(async move {
         let mut screen = Screen::new();
-        while let Some(event) = receiver.recv().await {
-            if live {
-                screen.show(event);
-            } else if let Event::Warning { text } = event {
-                output.print_err(format_args!("warning: {text}"));
+        let mut step = None;
+        loop {
+            match tokio::time::timeout(LONG_SILENCE, receiver.recv()).await {
+                Ok(None) => break,
+                Ok(Some(event)) if live => screen.show(event),
+                Ok(Some(Event::Warning { text })) => output.print_err(format_args!("warning: {text}")),
+                Ok(Some(Event::Step { text })) => step = Some(one_line(text)),
+                Ok(Some(Event::Node { node, phase, .. })) => step = Some(format!("{node}: {phase}")),
+                Err(_) => {
+                    if let Some(step) = &step {
+                        output.print_err(format_args!("still working; the last step was {step}"));
+                    }
+                }
             }
         }
         screen.end();

@@ -1,5 +1,6 @@
 //! `stead image build`.
 
+use super::build_log::{UNLESS_QUICK, with_log};
 use crate::{
     cli::{App, Exit, Run},
     error::{Error, Result},
@@ -94,7 +95,7 @@ impl Run for Build {
         }
         let outcome = match app.context.terminals.stderr {
             true => with_bar(app, &store, &request)?,
-            false => stead_image::build(&store, &request, &mut drop)?,
+            false => with_log(&app.output, UNLESS_QUICK, |log| stead_image::build(&store, &request, log))?,
         };
         outcome.warnings.iter().for_each(|text| app.output.print_err(format!("warning: {text}")));
         if self.json {
@@ -129,12 +130,7 @@ fn default_stead_node(app: &App, architecture: Architecture) -> PathBuf {
 /// Builds an image and shows its progress on stderr: a bar on a terminal, and otherwise a line for each step.
 pub fn with_bar(app: &App, store: &Store, request: &BuildRequest) -> Result<BuildOutcome> {
     if !app.context.terminals.stderr {
-        let mut print = |progress| {
-            if let Progress::Started { step, what } = progress {
-                app.output.print_err(format_args!("  {}", one_line(format_args!("{step}: {what}"))));
-            }
-        };
-        return Ok(stead_image::build(store, request, &mut print)?);
+        return Ok(with_log(&app.output, Duration::ZERO, |log| stead_image::build(store, request, log))?);
     }
     // If planning fails, the build reports the reason.
     let mut pending = stead_image::plan(store, request).map(|plan| plan.steps).unwrap_or_default();
@@ -149,11 +145,12 @@ pub fn with_bar(app: &App, store: &Store, request: &BuildRequest) -> Result<Buil
     })?)
 }
 
-/// Runs a build and shows its progress as a spinner if stderr is a terminal.
+/// Runs a build and shows its progress on stderr: a spinner on a terminal, and otherwise plain lines.
 pub fn with_spinner<T>(app: &App, build: impl FnOnce(&mut dyn FnMut(Progress)) -> T) -> T {
-    let live = app.context.terminals.stderr;
-    let bar = if live { ProgressBar::new_spinner() } else { ProgressBar::hidden() };
-    show(&bar, "{spinner} {wide_msg} {elapsed}", build)
+    match app.context.terminals.stderr {
+        true => show(&ProgressBar::new_spinner(), "{spinner} {wide_msg} {elapsed}", build),
+        false => with_log(&app.output, UNLESS_QUICK, build),
+    }
 }
 
 fn show<T>(bar: &ProgressBar, template: &str, build: impl FnOnce(&mut dyn FnMut(Progress)) -> T) -> T {

@@ -1,6 +1,7 @@
 //! The `stead image` commands, one per file, and their shared helpers.
 
 pub mod build;
+mod build_log;
 mod disk;
 mod export;
 mod gc;
