@@ -41,8 +41,8 @@ const DISCARD_SCRIPT: &str = r#"rm -rf "$STEAD_ENGINE_DIR/stead-restore""#;
 const UNPACK_SCRIPT: &str =
     r#"umask 077; cd "$STEAD_ENGINE_DIR" && mkdir -p stead-restore && tar -C stead-restore -xzf - "$1""#;
 /// Stages the member's current local database, for a member that has no archive.
-const KEEP_LOCAL_SCRIPT: &str =
-    r#"cd "$STEAD_ENGINE_DIR" && cp -a database/local.db stead-restore/database/"#;
+const KEEP_LOCAL_SCRIPT: &str = r#"cd "$STEAD_ENGINE_DIR" && cp -a database/local.db stead-restore/database/ ||
+{ echo "this member needs a backup that has its archive, because its local database is unreadable" >&2; exit 1; }"#;
 /// Stages the SQL on stdin, whose SHA-256 digest is `$1`. A daemon runs this file before it reads any instance.
 const PATCH_SCRIPT: &str = r#"umask 077; cd "$STEAD_ENGINE_DIR/stead-restore/database" && cat >patch.global.sql &&
 [ "$(sha256sum <patch.global.sql)" = "$1  -" ] && sync -f ."#;

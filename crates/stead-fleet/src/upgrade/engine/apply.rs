@@ -102,7 +102,7 @@ pub enum EngineUpgradeError {
     #[error("the database of {member} is {entries} entries behind")]
     Behind { member: MemberName, entries: u64 },
     /// A step failed on every member, or staging failed on any. Each failure starts with its member's name.
-    #[error("cannot {step}: {}", failures.join("; "))]
+    #[error("the step \"{step}\" failed: {}", failures.join("; "))]
     Step { step: Step, failures: Vec<String> },
     /// The upgrade command did not change the version.
     #[error("{member} still runs {version}")]
