@@ -25,13 +25,18 @@ use crate::{
     shell::{Shell, ShellError, WRONG_HOST_HINT},
     upgrade::engine::join_names,
 };
+use futures_util::future::join_all;
 use inventory::{Disposition, Inventory, Item};
 use std::{
     collections::{BTreeMap, BTreeSet},
     path::Path,
+    time::Duration,
 };
 use stead_model::{Failure, FailureKind};
 use stead_placement::snapshot::MemberName;
+
+/// Time within which a leader notices that it has lost its majority.
+const STEP_DOWN_TIME: Duration = Duration::from_secs(15);
 
 /// The state of a cluster, as seen through commands on its members.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -70,7 +75,24 @@ pub async fn observe(shell: &dyn Shell, health: &Health, local_member: Option<&s
         found[*m].is_ok() || matches!(api, Some(ApiState::Ready | ApiState::Starting | ApiState::Down))
     };
     let reachable = names.iter().filter(is_reachable).cloned().collect();
-    Observed { daemons: found, reachable, voters, addresses, has_quorum: health.quorum.holds == Some(true) }
+    let is_ready = |m: &&MemberName| health.member(&m.0).is_some_and(|m| m.api == Some(ApiState::Ready));
+    let has_majority = voters.iter().filter(is_ready).count() * 2 > voters.len();
+    let has_quorum = health.quorum.holds == Some(true)
+        && (voters.is_empty() || has_majority || still_has_leader(shell, &found).await);
+    Observed { daemons: found, reachable, voters, addresses, has_quorum }
+}
+
+/// Returns whether the database still responds once a leader without a majority must have stepped down. Such a leader
+/// keeps serving reads for some seconds.
+async fn still_has_leader(shell: &dyn Shell, daemons: &Daemons) -> bool {
+    tokio::time::sleep(STEP_DOWN_TIME).await;
+    let daemons = daemons.iter().filter_map(|(member, daemon)| Some((member, daemon.as_ref().ok()?)));
+    let queries = daemons.map(async |(member, daemon)| {
+        let argv = daemon.list_members();
+        let output = tokio::time::timeout(STEP_DOWN_TIME, shell.run(&member.0, &argv)).await;
+        matches!(output, Ok(Ok(output)) if output.code == 0)
+    });
+    join_all(queries).await.contains(&true)
 }
 
 /// Probes the host of a member that the operator has declared lost, and fails if it shows any sign of life.
