@@ -270,6 +270,12 @@ impl Daemon {
         to_argv(&[self.dialect.client(), "move", &local(name), &project, &target])
     }
 
+    /// Returns the command that has this member forward a request to `peer`.
+    pub fn query_member(&self, peer: &MemberName) -> Vec<String> {
+        let peer: String = peer.0.bytes().map(|byte| format!("%{byte:02X}")).collect();
+        to_argv(&[self.dialect.client(), "query", &local(&format!("/1.0?target={peer}"))])
+    }
+
     /// Returns the command that lists the members. It fails while the cluster is unavailable.
     pub fn list_members(&self) -> Vec<String> {
         to_argv(&[self.dialect.client(), "cluster", "list", &local("")])

@@ -186,7 +186,11 @@ pub async fn restore(context: Context<'_>, backup: &Backup) -> Result<Report, Re
     on_all(shell, &daemons, "replace the database", |_| script(SWAP_SCRIPT, &marker)).await?;
     (context.emit)("starting the daemons");
     start().await?;
-    let waits = daemons.iter().map(|(member, daemon)| wait_for_marker(context, member, daemon, &marker));
+    let peers = daemons.keys().cycle().skip(1);
+    let waits = daemons
+        .iter()
+        .zip(peers)
+        .map(|((member, daemon), peer)| wait_until_ready(context, member, daemon, peer, &marker));
     if let Err((member, reason)) = try_join_all(waits).await {
         return Err(RestoreError::Unavailable { member, reason, previous: report.previous });
     }
@@ -254,17 +258,19 @@ fn patch(plan: &Plan, marker: &str) -> String {
         .collect()
 }
 
-/// Waits until a member serves the restored database. On a timeout, returns the member and the last error.
-async fn wait_for_marker(
+/// Waits until a member serves the restored database and forwards requests to `peer`, which takes a heartbeat longer.
+/// On a timeout, returns the member and the last error.
+async fn wait_until_ready(
     context: Context<'_>,
     member: &MemberName,
     daemon: &Daemon,
+    peer: &MemberName,
     marker: &str,
 ) -> Result<(), (MemberName, String)> {
     let database = Connection { shell: context.shell, member: &member.0, dialect: daemon.dialect };
     let condition = format!("WHERE key = {} AND value = {}", sql_string(MARKER_KEY), sql_string(marker));
     let attempt = async || {
-        run(context.shell, member, "list the members", &daemon.list_members())
+        run(context.shell, member, "reach another member", &daemon.query_member(peer))
             .await
             .map_err(|e| e.to_string())?;
         let rows = database.select(&["key"], "config", &condition).await.map_err(|e| e.to_string())?;

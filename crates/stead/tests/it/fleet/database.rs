@@ -37,7 +37,9 @@ fn client(f: &Fleet, line: &str) -> String {
 
 fn pid(f: &Fleet, name: &str) -> i64 {
     f.await_members();
-    f.runtime.block_on(f.client.instance_state(PROJECT, name)).unwrap().pid
+    let state = || f.runtime.block_on(f.client.instance_state(PROJECT, name));
+    eventually("the instance's member responds", || state().is_ok());
+    state().unwrap().pid
 }
 
 fn wrong_host_is_refused(f: &Fleet) {
