@@ -60,6 +60,18 @@ mod tests {
         assert_eq!(alias.response(&query), None);
     }
 
+    proptest::proptest! {
+        #[test]
+        fn a_damaged_query_is_ignored_or_restored(at in 0..30_usize, byte: u8, length in 20..40_usize) {
+            let mut query = message(b"\x03web\x03dev", b"records");
+            query[at] = byte;
+            query.truncate(length);
+            if let Some(alias) = Alias::of(&query, "dev") {
+                assert_eq!(alias.response(&alias.query()).as_ref(), Some(&query));
+            }
+        }
+    }
+
     #[test]
     fn other_and_malformed_names_are_no_aliases() {
         let long = [&b"\x01a".repeat(122)[..], b"\x03dev"].concat();

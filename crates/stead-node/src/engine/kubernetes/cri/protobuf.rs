@@ -83,6 +83,17 @@ impl<'a> Message<'a> {
 mod tests {
     use super::*;
 
+    proptest::proptest! {
+        #[test]
+        fn fields_survive_whatever_follows_them(value: u64, text: String, tail: Vec<u8>) {
+            let encoded = [integer(1, value), bytes(2, &text), tail].concat();
+            let message = Message(&encoded);
+            assert_eq!(read_varint(&mut message.repeated(1).next().unwrap().0), Some(value));
+            assert_eq!(message.repeated(2).next().unwrap().0, text.as_bytes());
+            assert!(message.map(3).len() < encoded.len());
+        }
+    }
+
     #[test]
     fn fields_are_encoded_as_in_the_specification() {
         let encoded = [integer(1, 150), bytes(2, "testing"), bytes(3, integer(1, 150))].concat();
