@@ -154,7 +154,7 @@ pub enum ClusterError {
     PoolDropped { node: NodeName, disk: String, file: PathBuf },
     /// Removing a member would lose data. The reason names the node.
     #[error("{reason}")]
-    HoldsData { cluster: ClusterName, node: NodeName, reason: String },
+    HoldsData { cluster: ClusterName, node: NodeName, reason: String, is_running: bool },
     /// A command on a node failed.
     #[error("node {node}: {reason}")]
     Program {
@@ -306,9 +306,9 @@ impl Failure for ClusterError {
                  its instances instead, move {} elsewhere first",
                 file.display()
             )),
-            Self::HoldsData { cluster, node, .. } => Some(format!(
-                "{node} stays in the cluster. Its data can be moved or deleted while it runs: `stead up {cluster}` \
-                 starts the cluster, and `stead start {cluster} {node}` only this node"
+            Self::HoldsData { cluster, node, is_running: false, .. } => Some(format!(
+                "{node} stays in the cluster; start it with `stead up {cluster}`, so that its data can be moved or \
+                 deleted. If that is refused too, first scale the cluster back to its previous size"
             )),
             Self::Busy(_) => Some("wait for the other command to finish, or interrupt it; it can be resumed later".into()),
             Self::NotUp(reason) => Some(format!("run `stead up {}` to start it", reason.cluster())),

@@ -28,7 +28,7 @@ pub fn connect(host: &Host, cluster: &ClusterName, node: &str) -> Result<Client,
     let agent = agent(&layout, &identities::operator(&layout)?, &name)?;
     match supervise::observe(&layout.node(&name)) {
         Some(_) => Ok(agent),
-        None => Err(NotUp::Stopped(name).into()),
+        None => Err(NotUp::Stopped { cluster: cluster.clone(), node: name }.into()),
     }
 }
 

@@ -134,7 +134,13 @@ impl MemberSteps {
                 Ok(None) => {}
                 Ok(Some(reason)) => {
                     let cluster = cluster.name().clone();
-                    return Err(ClusterError::HoldsData { cluster, node: node.clone(), reason }.into());
+                    return Err(ClusterError::HoldsData {
+                        cluster,
+                        node: node.clone(),
+                        reason,
+                        is_running: seen.is_up(),
+                    }
+                    .into());
                 }
                 Err(e) => return Err(members::classify_error(node, Peer { machine, agent: &agent }, e).await),
             }

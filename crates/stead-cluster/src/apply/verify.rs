@@ -24,8 +24,14 @@ pub(crate) async fn verified(
         return Err(RequestError::UnsupportedChange { cluster: plan.cluster, reason }.into());
     }
     let refusal = |node: &NodeName| {
-        let reason = observed.nodes.get(node)?.obstacle.clone()?;
-        Some(ClusterError::HoldsData { cluster: plan.cluster.clone(), node: node.clone(), reason })
+        let seen = observed.nodes.get(node)?;
+        let reason = seen.obstacle.clone()?;
+        Some(ClusterError::HoldsData {
+            cluster: plan.cluster.clone(),
+            node: node.clone(),
+            reason,
+            is_running: seen.is_up(),
+        })
     };
     ClusterError::all(plan.deleted().filter_map(refusal).collect())?;
     check::check(&plan, desired, observed).map_err(|flaw| invalid(&plan, flaw))?;

@@ -12,8 +12,8 @@ pub enum NotUp {
     Incomplete(ClusterName),
     #[error("the network of cluster {0} is not up")]
     Network(ClusterName),
-    #[error("node {0} is stopped")]
-    Stopped(NodeName),
+    #[error("node {node} is stopped")]
+    Stopped { cluster: ClusterName, node: NodeName },
     #[error("node {0} has never been started")]
     NeverStarted(NodeName),
     #[error("the engine on {node} is not ready yet ({state})")]
@@ -29,8 +29,9 @@ impl NotUp {
             Self::Cluster(cluster)
             | Self::Incomplete(cluster)
             | Self::Network(cluster)
+            | Self::Stopped { cluster, .. }
             | Self::Unreachable { cluster, .. } => cluster.as_str(),
-            Self::Stopped(_) | Self::NeverStarted(_) | Self::Engine { .. } => "CLUSTER",
+            Self::NeverStarted(_) | Self::Engine { .. } => "CLUSTER",
         }
     }
 }

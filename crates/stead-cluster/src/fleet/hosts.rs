@@ -49,7 +49,7 @@ impl Target<'_> {
         loop {
             let machine_runs = match remote::connect(self.host, cluster, member) {
                 Ok(_) => Some(true),
-                Err(ClusterError::NotUp(NotUp::Stopped(_))) => Some(false),
+                Err(ClusterError::NotUp(NotUp::Stopped { .. })) => Some(false),
                 Err(_) => None,
             };
             if machine_runs != Some(true) || !poller.wait().await {

@@ -169,6 +169,7 @@ async fn converge(
         && cluster.record()?.spec != spec
         && stead_network::observe(&desired.network).is_some()
     {
+        events.warning("the removal was refused; stopping the cluster again");
         down::tear_down(cluster, DownMode::UntilBoot, events).await?;
     }
     let plans = plans?;

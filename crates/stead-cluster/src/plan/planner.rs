@@ -568,6 +568,11 @@ impl<'a> Planner<'a> {
         let mut removed = BTreeMap::new();
         for (node, has_state) in self.surplus() {
             if let Some(through) = through.filter(|_| !has_state && self.observed.members.contains(&node)) {
+                if !self.quorum {
+                    self.plan.warnings.push(format!(
+                        "no member is online to check {node}; its removal will be refused if it has instances or volumes"
+                    ));
+                }
                 let remove = Action::Remove { node: node.clone(), through: through.clone() };
                 removed.insert(node, self.push(remove, after));
             }

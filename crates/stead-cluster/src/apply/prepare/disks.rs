@@ -1,6 +1,12 @@
 //! Checks the desired nodes against existing disk files before `up` makes a plan.
 
-use crate::{ClusterError, Events, Layout, Record, access::remote, apply::observe, plan::desired::Desired};
+use crate::{
+    ClusterError, Events, Layout, Record,
+    access::remote,
+    apply::observe,
+    error::RequestError,
+    plan::{desired::Desired, state_disk},
+};
 use stead_files::state;
 use stead_machine::{NodeMachine, stored::MachineDisk, supervise};
 use stead_model::{Bytes, NodeSpec};
@@ -21,8 +27,8 @@ fn pool_disk<'m>(machine: &'m NodeMachine, spec: &NodeSpec) -> Option<&'m Machin
     machine.disks.iter().find(|disk| disk.serial == *serial && machine.hosting.is_none())
 }
 
-/// Fails if the cluster file removes or renames a member's storage disk, and warns if that disk's file is missing. In
-/// both cases the member would start without its instances.
+/// Fails if the cluster file removes a member's data disk, or removes or renames its storage disk. Warns if the storage
+/// disk's file is missing. In each case the member would start without its data.
 pub(super) fn check_pools(
     layout: &Layout,
     record: &Record,
@@ -33,9 +39,25 @@ pub(super) fn check_pools(
         let name = &node.machine.name;
         let spec = state::read_json(&layout.node_spec_dir(name).join("node.json")).unwrap_or_default();
         let (Ok(machine), Some(spec)) = (remote::machine(layout, name), spec) else { continue };
-        let Some(before) = pool_disk(&machine, &spec) else { continue };
         // The state directory may have been moved since the machine last started.
-        let file = layout.node(name).join("disks").join(before.path.file_name().unwrap_or_default());
+        let file_of = |disk: &MachineDisk| {
+            layout.node(name).join("disks").join(disk.path.file_name().unwrap_or_default())
+        };
+        // Incus and LXD keep such a disk as their automatic one, unless it was the only disk.
+        if let Some(file) = state_disk::data_disk(&machine).map(file_of).filter(|file| file.exists())
+            && state_disk::data_disk(&node.machine).is_none()
+            && state_disk::missing(&node.machine, &node.spec).is_none()
+        {
+            let reason = format!(
+                "{name} would lose its {} state and its local volumes without a disk with `role: data`; add the disk \
+                 back, or move {} elsewhere to discard them",
+                record.engine,
+                file.display()
+            );
+            return Err(RequestError::Key { key: "machine.disks".to_owned(), reason }.into());
+        }
+        let Some(before) = pool_disk(&machine, &spec) else { continue };
+        let file = file_of(before);
         let is_kept = pool_disk(&node.machine, &node.spec).is_some_and(|now| now.serial == before.serial);
         match (is_kept, file.exists()) {
             (false, true) => {

@@ -85,8 +85,27 @@ fn lost_with(node: &NodeName, volumes: &[Value], pods: &[Value]) -> Vec<String> 
         volume["spec"]["claimRef"].is_object()
             && terms.is_some_and(|all| !all.is_empty() && all.iter().all(only_here))
     };
-    let claims =
-        volumes.iter().filter(is_local).map(|v| format!("volume of {}", name(&v["spec"]["claimRef"])));
+    // A host path has no affinity, and its data is wherever its pods run. ReadWriteMany declares that all nodes share it.
+    let mounted: BTreeSet<(Option<&str>, Option<&str>)> = pods
+        .iter()
+        .flat_map(|pod| {
+            let own = pod["spec"]["volumes"].as_array().into_iter().flatten();
+            own.map(|v| {
+                (pod["metadata"]["namespace"].as_str(), v["persistentVolumeClaim"]["claimName"].as_str())
+            })
+        })
+        .collect();
+    let is_used_here = |spec: &Value| {
+        let claim = &spec["claimRef"];
+        let mut modes = spec["accessModes"].as_array().into_iter().flatten();
+        spec["hostPath"].is_object()
+            && !modes.any(|mode| mode == "ReadWriteMany" || mode == "ReadOnlyMany")
+            && mounted.contains(&(claim["namespace"].as_str(), claim["name"].as_str()))
+    };
+    let claims = volumes
+        .iter()
+        .filter(|v| is_local(v) || is_used_here(&v["spec"]))
+        .map(|v| format!("volume of {}", name(&v["spec"]["claimRef"])));
     let unmanaged = pods.iter().filter(|pod| should_evict(pod, false) && !should_evict(pod, true));
     claims.chain(unmanaged.map(|pod| format!("pod {}", name(&pod["metadata"])))).collect()
 }
@@ -236,6 +255,16 @@ mod tests {
         let pods = [pod("lone", Value::Null), pod("replica", json!([{ "kind": "ReplicaSet" }]))];
         let lost = lost_with(&NodeName::new("node3").unwrap(), &volumes, &pods);
         assert_eq!(lost, ["volume of default/here", "pod a/lone"]);
+
+        let host_path = |claim: &str, mode: &str| json!({ "spec": { "claimRef": { "namespace": "a", "name": claim }, "hostPath": {}, "accessModes": [mode] } });
+        let volumes = [("db", "ReadWriteOnce"), ("shared", "ReadWriteMany"), ("elsewhere", "ReadWriteOnce")];
+        let mut user = pod("user", json!([{ "kind": "ReplicaSet" }]));
+        user["spec"]["volumes"] = ["db", "shared"]
+            .iter()
+            .map(|claim| json!({ "persistentVolumeClaim": { "claimName": claim } }))
+            .collect();
+        let volumes = volumes.map(|(claim, mode)| host_path(claim, mode));
+        assert_eq!(lost_with(&NodeName::new("node3").unwrap(), &volumes, &[user]), ["volume of a/db"]);
     }
 
     #[test]

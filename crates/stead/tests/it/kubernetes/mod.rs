@@ -201,6 +201,11 @@ fn a_control_plane_and_two_workers() {
         let output = w.exec("t-kube", "node2", &[&join[..], &dry].concat());
         assert!(output.contains("This node has joined the cluster"), "{output}");
     });
+    parts.run("a file without the data disks is refused", || {
+        let refused =
+            w.stead(&["up", &w.file("diskless", &format!("name: t-kube\nimage: {IMAGE}\nnodes: 3\n"))]);
+        assert!(refused.code == 2 && refused.stderr.contains("node1 would lose"), "{refused:?}");
+    });
     parts.run("kubeconfig needs no write", || {
         let policy = w.file(
             "frozen",
