@@ -4,7 +4,7 @@
 
 pub mod goal;
 pub mod new_instances;
-mod vetoes;
+pub(crate) mod vetoes;
 
 use crate::{
     instance::{id_of, own},

@@ -20,7 +20,7 @@ use stead_placement::{
 const MAX_ROUNDS: usize = 8;
 const CONCURRENCY: usize = 4;
 
-pub(super) struct Vetoes<'a> {
+pub(crate) struct Vetoes<'a> {
     client: &'a Client,
     scriptlet: Option<&'a Installed>,
     members: Vec<&'a str>,

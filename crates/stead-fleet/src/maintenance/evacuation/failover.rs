@@ -16,10 +16,11 @@ use crate::{
     observe,
     observe::{Facts, GatherOptions, offline, snapshot::snapshot},
     plan,
-    plan::PlanError,
+    plan::{PlanError, vetoes::Vetoes},
     query::{Connection, QueryError},
     rebalance::Request,
     request::request_failed,
+    scriptlet::installed::Installed,
     shell::{MEMBER, ShellError, WRONG_HOST_HINT, check_substitution, run_user_command_locally},
 };
 use serde::Serialize;
@@ -36,7 +37,7 @@ use stead_model::{
 };
 use stead_os::chain;
 use stead_placement::{
-    Policy,
+    Plan, Policy,
     plan::Violation,
     snapshot::{InstanceId, MemberName},
 };
@@ -167,23 +168,41 @@ pub async fn plan(
     let completed = offline::complete(database, &member.0, &mut facts.instances).await;
     completed.map_err(|source| FailoverError::Query { member: via, source })?;
     Box::pin(facts.gather_dependencies(request.client)).await.map_err(unobserved)?;
-    Ok(from_facts(facts, member, request.policy).map_err(EvacuationError::Plan)?)
+    present_as_evacuated(&mut facts, member);
+    let plan = Box::pin(place(request.client, &facts, member, request.policy)).await;
+    Ok(from_plan(&facts, member, &plan.map_err(EvacuationError::Plan)?))
 }
 
-fn from_facts(mut facts: Facts, member: &MemberName, policy: &Policy) -> Result<Failover, PlanError> {
-    present_as_evacuated(&mut facts, member);
-    let is_here = |i: &&Instance| i.location == member.0;
-    let obstacle = |i: &Instance| obstacle(&facts, i);
-    let here: Vec<&Instance> = facts.instances.iter().filter(is_here).collect();
-    let movable: BTreeSet<InstanceId> =
-        here.iter().filter(|i| obstacle(i).is_none()).map(|i| id_of(i)).collect();
-    let (mut snapshot, mut policy) = (snapshot(&facts), policy.clone());
-    snapshot.instances.iter_mut().for_each(|i| i.pinned |= !movable.contains(&i.workload.id));
+/// Chooses new members for the instances of `member` that can move. No other instance moves.
+async fn place(
+    client: &Client,
+    facts: &Facts,
+    member: &MemberName,
+    policy: &Policy,
+) -> Result<Plan, PlanError> {
+    let can_move = |i: &&Instance| i.location == member.0 && obstacle(facts, i).is_none();
+    let movable: BTreeSet<InstanceId> = facts.instances.iter().filter(can_move).map(id_of).collect();
+    let mut policy = policy.clone();
     policy.drain.insert(member.clone());
-    let plan = plan::for_snapshot(&snapshot, &policy, stead_placement::Objective::default())?;
+    let scriptlet = Installed::fetch(client).await.map_err(request_failed("get the placement scriptlet"))?;
+    let mut vetoes = Vetoes::new(client, scriptlet.as_ref(), facts);
+    loop {
+        let mut snapshot = snapshot(facts);
+        for i in &mut snapshot.instances {
+            i.pinned |= !movable.contains(&i.workload.id);
+            vetoes.apply(&mut i.workload);
+        }
+        let plan = plan::for_snapshot(&snapshot, &policy, stead_placement::Objective::default())?;
+        if !vetoes.check_moves(facts, &plan).await {
+            return Ok(plan);
+        }
+    }
+}
 
+fn from_plan(facts: &Facts, member: &MemberName, plan: &Plan) -> Failover {
+    let is_here = |i: &&Instance| i.location == member.0;
     let mut failover = Failover { member: member.clone(), relocations: Vec::new(), remaining: Vec::new() };
-    for i in here {
+    for i in facts.instances.iter().filter(is_here) {
         let instance = id_of(i);
         if let Some(last) = plan.moves.iter().rfind(|m| m.instance == instance) {
             failover.relocations.push(Relocation {
@@ -198,7 +217,7 @@ fn from_facts(mut facts: Facts, member: &MemberName, policy: &Policy) -> Result<
         let is_about =
             |v: &Violation| matches!(v, Violation::Misplaced { instance: id, .. } if *id == instance);
         let refusal = plan.report.refusals.iter().find(|r| is_about(&r.violation)).map(|r| r.why.clone());
-        let reason = obstacle(i).or(refusal).unwrap_or_else(|| "no member can take it".to_owned());
+        let reason = obstacle(facts, i).or(refusal).unwrap_or_else(|| "no member can take it".to_owned());
         failover.remaining.push((instance, reason));
     }
     let unstarted = facts.member(&member.0).and_then(EvacuationRecord::of).unwrap_or_default().stopped;
@@ -211,7 +230,7 @@ fn from_facts(mut facts: Facts, member: &MemberName, policy: &Policy) -> Result<
             cluster_group: None,
         });
     }
-    Ok(failover)
+    failover
 }
 
 /// Returns why an instance cannot run on any other member.

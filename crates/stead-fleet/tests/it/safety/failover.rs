@@ -1,6 +1,6 @@
 //! Tests that the instances of a dead member start elsewhere, and only after it has been fenced.
 
-use super::{placement_of, request};
+use super::{placement_of, request, site};
 use futures_util::future::BoxFuture;
 use jiff::Zoned;
 use stead_fleet::{
@@ -181,4 +181,15 @@ async fn failover_does_not_race_the_engines_healing() {
     let healing = |_: &Config| Some(Config::from([("cluster.healing_threshold".into(), "60".into())]));
     fake.client().change_config(&healing).await.unwrap();
     assert!(matches!(run(&fake, "true", &SURVIVOR).await, Err(FailoverError::Healing)));
+}
+
+#[tokio::test]
+async fn instances_avoid_the_member_that_the_sites_scriptlet_rejects() {
+    for (rejected, accepted) in [("node1", "node2"), ("node2", "node1")] {
+        let fake = cluster("ceph");
+        site::install(&fake, "pass").await;
+        site::reject(&fake, &format!("POST /1.0/instances?project=default&target={rejected}"));
+        assert_eq!(run(&fake, "true", &SURVIVOR).await.unwrap().1, [""; 0]);
+        assert_eq!([placement_of(&fake, "web").0, placement_of(&fake, "off").0], [accepted; 2]);
+    }
 }

@@ -37,13 +37,13 @@ async fn the_instance_with_this_hosts_address_is_never_stopped() {
     assert_eq!((placement_of(&fake, "c0").0.as_str(), stops(&fake)), ("node1", 0));
 }
 
-async fn install(fake: &Fake, text: &str) {
+pub(super) async fn install(fake: &Fake, text: &str) {
     let config = Config::from([("instances.placement.scriptlet".to_owned(), text.to_owned())]);
     fake.client().change_config(|_| Some(config.clone())).await.unwrap();
 }
 
 /// Makes the requests whose line contains `request` fail as they do when the scriptlet fails.
-fn reject(fake: &Fake, request: &str) {
+pub(super) fn reject(fake: &Fake, request: &str) {
     let message = "Failed instance placement scriptlet: Failed to run: fail: not here".to_owned();
     fake.inject(Fault::Refuse { request: request.into(), code: 400, message }, 1000);
 }
