@@ -6,13 +6,13 @@ use super::contents::{self, Contents, ContentsError, Image};
 use std::{
     fs::File,
     io::{self, Read, Seek as _},
-    os::unix::fs::FileTypeExt as _,
+    os::unix::fs::{FileExt as _, FileTypeExt as _},
     path::{Path, PathBuf},
     process::Stdio,
     thread,
     time::Duration,
 };
-use stead_image::archive::compression::decompressed;
+use stead_image::archive::compression::{Compression, decompressed};
 use stead_model::{Architecture, Failure, FailureKind};
 use stead_os::{CommandError, Program, chain, command};
 
@@ -148,9 +148,20 @@ impl Archive {
         }
     }
 
+    /// Decompresses an xz archive into `spool`, because container runtimes read only gzip and zstd.
+    fn without_xz(self, spool: &Path) -> Result<Self, SourceError> {
+        let mut magic = [0; 6];
+        if self.file.read_exact_at(&mut magic, 0).is_err() || Compression::detect(&magic) != Compression::Xz {
+            return Ok(self);
+        }
+        let Self { label, mut file, .. } = self;
+        let stream = file.rewind().and_then(|()| decompressed(io::BufReader::new(file)));
+        let stream = stream.map_err(|source| SourceError::Read { label: label.clone(), source })?;
+        Self::from_stream(&label, stream, spool)
+    }
+
     /// Returns whether this is an uncompressed tar file without images for another architecture.
     pub(super) fn is_plain(&self) -> bool {
-        use std::os::unix::fs::FileExt as _;
         const MAGIC_OFFSET: u64 = 257;
         let mut magic = [0; 5];
         self.file.read_exact_at(&mut magic, MAGIC_OFFSET).is_ok()
@@ -163,7 +174,9 @@ impl Archive {
         let label = path.display().to_string();
         let unreadable = |source| SourceError::Read { label: label.clone(), source };
         match path.metadata().map_err(unreadable)?.file_type() {
-            kind if kind.is_file() => Self::new(label.clone(), File::open(path).map_err(unreadable)?),
+            kind if kind.is_file() => {
+                Self::new(label.clone(), File::open(path).map_err(unreadable)?)?.without_xz(spool)
+            }
             kind if kind.is_fifo() => {
                 Self::from_stream(&label, stead_files::input::open(path).map_err(unreadable)?, spool)
             }
@@ -176,7 +189,7 @@ impl Archive {
             tempfile::tempfile_in(spool).and_then(|mut file| io::copy(&mut stream, &mut file).map(|_| file));
         let file =
             copied.map_err(|source| SourceError::Spool { label: label.into(), dir: spool.into(), source })?;
-        Self::new(label.to_owned(), file)
+        Self::new(label.to_owned(), file)?.without_xz(spool)
     }
 
     /// Exports an image from the first of `engines` that has it.
@@ -216,5 +229,24 @@ impl Archive {
             true => archive,
             false => Err(failed(save.failed(output.status, &output.stderr, &[]))),
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use stead_testkit::stead_test;
+
+    #[stead_test(files, programs("tar", "xz"))]
+    fn an_xz_archive_is_decompressed_for_the_nodes() {
+        let dir = tempfile::tempdir().unwrap();
+        let write = |name: &str, text: &str| std::fs::write(dir.path().join(name), text).unwrap();
+        write("c.json", &format!(r#"{{"architecture": "{}"}}"#, Architecture::HOST.name()));
+        write("manifest.json", r#"[{"Config": "c.json", "RepoTags": ["app:1"]}]"#);
+        let path = dir.path().join("app.tar.xz");
+        let pack = Program::new("tar").arg("-cJf").arg(&path).arg("-C").arg(dir.path());
+        pack.args(["c.json", "manifest.json"]).run().unwrap();
+        let archive = Archive::from_path(&path, dir.path()).unwrap();
+        assert!(archive.is_plain() && archive.images[0].name == "docker.io/library/app:1", "{archive:?}");
     }
 }
