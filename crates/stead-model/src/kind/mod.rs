@@ -214,7 +214,7 @@ fn networking(draft: &mut Draft, networking: &Networking, first_node: &str) {
     if let Some(mode) = &networking.kube_proxy_mode {
         draft.set("networking.kubeProxyMode", &["kubernetes", "proxy"], mode.as_str());
     }
-    if networking.dns_search.as_ref().is_some_and(|domains| !domains.is_empty()) {
+    if networking.dns_search.is_some() {
         draft.skip("networking.dnsSearch", "nodes search only the cluster's domain");
     }
     // A kubeconfig already has a port of its own on the loopback interface.
