@@ -4,7 +4,7 @@
 mod protocols;
 mod stored;
 
-pub use protocols::{dhcp_replies, pod_handshake, vnc_messages};
+pub use protocols::{cri_messages, dhcp_replies, dns_queries, pod_handshake, vnc_messages};
 pub use stored::{kernel_image, saved_cluster, snapshot_files};
 
 use bytes::BytesMut;
@@ -82,9 +82,11 @@ pub const TARGETS: &[(&str, Target)] = &[
     ("agent_requests", agent_requests),
     ("cluster_file", cluster_file),
     ("compressed", compressed),
+    ("cri_messages", cri_messages),
     ("dhcp_messages", dhcp_messages),
     ("dhcp_replies", dhcp_replies),
     ("disk_tables", disk_tables),
+    ("dns_queries", dns_queries),
     ("engine_envelope", engine_envelope),
     ("engine_events", engine_events),
     ("engine_metrics", engine_metrics),

@@ -1,10 +1,11 @@
-//! Targets for what a node, a console or a pod receives from the network.
+//! Targets for what a node, a console, a pod or a cluster's DNS server receives through a socket.
 
 use std::{
     pin::pin,
     task::{Context, Poll, Waker},
 };
-use stead_node::parsers::{Lease, Request, decode_reply};
+use stead_machine::parsers::DnsAlias;
+use stead_node::parsers::{CriMessage, Lease, Request, decode_reply};
 use stead_one::console::parsers::{ClientMessage, PixelFormat, parse_message};
 use stead_pod::lan::parsers::Hello;
 
@@ -19,6 +20,27 @@ pub fn dhcp_replies(data: &[u8]) {
     if let Some(lease) = Lease::from_ack(&reply) {
         assert!(lease.renew <= lease.duration);
         assert!(lease.domain.is_none_or(|domain| !domain.contains(char::is_whitespace)));
+    }
+}
+
+/// A query for a name in the cluster `dev` must be unchanged after it has been rewritten in both directions.
+pub fn dns_queries(data: &[u8]) {
+    if let Some(alias) = DnsAlias::of(data, "dev") {
+        assert_eq!(alias.response(&alias.query()).as_deref(), Some(data));
+    }
+}
+
+/// The values of a field in a container runtime's response must be shorter than the message, at every depth.
+pub fn cri_messages(data: &[u8]) {
+    let mut pending = vec![(CriMessage(data), 0)];
+    while let Some((message, depth)) = pending.pop() {
+        for number in 1..=8 {
+            let values: Vec<_> = message.repeated(number).collect();
+            assert!(values.iter().map(|value| value.0.len() + 1).sum::<usize>() <= message.0.len());
+            assert!(message.map(number).len() <= values.len());
+            assert!(message.integer(number) == 0 || !values.is_empty());
+            pending.extend(values.into_iter().filter(|_| depth < 4).map(|value| (value, depth + 1)));
+        }
     }
 }
 

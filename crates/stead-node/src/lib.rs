@@ -18,9 +18,12 @@ pub mod run;
 pub mod subcommands;
 pub mod sys;
 
-/// The parser of DHCP replies, exported for fuzzing.
+/// The parsers of DHCP replies and CRI messages, exported for fuzzing.
 pub mod parsers {
-    pub use crate::init::network::dhcp::message::{Lease, Request, decode_reply};
+    pub use crate::{
+        engine::kubernetes::cri::protobuf::Message as CriMessage,
+        init::network::dhcp::message::{Lease, Request, decode_reply},
+    };
 }
 
 use stead_os::chain;

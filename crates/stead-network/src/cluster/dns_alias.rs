@@ -10,7 +10,8 @@ const MAX_LABEL: u8 = 63;
 const MAX_NAME: usize = 255;
 
 /// A query for a name below the cluster's name.
-pub(super) struct Alias<'a> {
+#[derive(Debug)]
+pub struct Alias<'a> {
     query: &'a [u8],
     /// The offset of the zero that ends the question's name.
     end: usize,
@@ -18,7 +19,7 @@ pub(super) struct Alias<'a> {
 
 impl<'a> Alias<'a> {
     /// Returns `None` unless the last label of the question is `cluster`.
-    pub(super) fn of(query: &'a [u8], cluster: &str) -> Option<Self> {
+    pub fn of(query: &'a [u8], cluster: &str) -> Option<Self> {
         let mut end = HEADER;
         let mut last: &[u8] = &[];
         while let length @ 1..=MAX_LABEL = *query.get(end)? {
@@ -30,13 +31,13 @@ impl<'a> Alias<'a> {
     }
 
     /// Returns the query for the name that the alias stands for.
-    pub(super) fn query(&self) -> Vec<u8> {
+    pub fn query(&self) -> Vec<u8> {
         [&self.query[..self.end], INTERNAL, &self.query[self.end..]].concat()
     }
 
     /// Turns dnsmasq's response to [`Self::query`] into a response to the original query. dnsmasq writes the owner of
     /// each record as a pointer to the question, so only the question changes.
-    pub(super) fn response(&self, response: &[u8]) -> Option<Vec<u8>> {
+    pub fn response(&self, response: &[u8]) -> Option<Vec<u8>> {
         let rest = response.get(self.end..)?.strip_prefix(INTERNAL)?;
         Some([&response[..self.end], rest].concat())
     }

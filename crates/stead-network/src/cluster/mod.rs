@@ -4,7 +4,7 @@
 //! table on the host that provide egress. Each machine's supervisor attaches that machine's interfaces.
 
 pub mod capture;
-mod dns_alias;
+pub mod dns_alias;
 mod dns_forwarder;
 mod dns_probe;
 mod dnsmasq;

@@ -21,7 +21,7 @@ mod components;
 mod controllers;
 mod crash_loop;
 mod credentials;
-mod cri;
+pub(crate) mod cri;
 mod csr;
 mod dns_port;
 mod drain;

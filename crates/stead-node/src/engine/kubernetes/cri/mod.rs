@@ -3,7 +3,7 @@
 //! The field numbers are those of `runtime.v1` in k8s.io/cri-api.
 
 mod grpc;
-mod protobuf;
+pub(crate) mod protobuf;
 
 use protobuf::{Message, bytes, integer};
 use std::{collections::BTreeMap, io, time::Duration};
