@@ -179,11 +179,18 @@ fn read_request(app: &App, file: &Path) -> Result<(UpRequest, String, String)> {
     }
     let (name, text) = super::read_text(app, file)?;
     let spec = crate::input::cluster_file(app, &name, &text)?;
-    if app.host.targets_bare_metal(&spec)
-        && let Some(unsupported) =
+    if app.host.targets_bare_metal(&spec) {
+        // A file that was written for local machines must not change physical ones.
+        if !spec.is_bare_metal() && spec.machine.backend.is_some_and(|backend| backend != BackendChoice::Auto)
+        {
+            let reason = format!("is not supported, because {} is a bare-metal cluster", spec.name);
+            return Err(SpecError::for_key(&name, &text, "machine.backend", reason).into());
+        }
+        if let Some(unsupported) =
             crate::input::check_bare_metal(app, &name, &text, &spec)?.into_iter().next()
-    {
-        return Err(unsupported.into());
+        {
+            return Err(unsupported.into());
+        }
     }
     // Paths in the file are relative to its directory, or to the working directory for stdin.
     let file = app.context.absolute(file);

@@ -346,7 +346,10 @@ const RACK: &str = "image: base\nengine: none\nnodes: [{name: one, mac: '52:54:0
 #[stead_test(vm)]
 fn a_refused_server_changes_nothing() {
     let w = World::new(&["base"]);
-    let rack = |more: &str| w.file("t-refused", &format!("name: t-refused\n{RACK}{more}"));
+    let rack = |more: &str| {
+        let engine = if more.starts_with("kubernetes") { "kubernetes" } else { "none" };
+        w.file("t-refused", &format!("name: t-refused\n{}{more}", RACK.replace("none", engine)))
+    };
     let serve =
         |file: &str, more: &[&str]| w.stead(&[&["serve", file, "--listen", "127.0.0.1:0"], more].concat());
     for (more, options, expected) in [
