@@ -96,9 +96,10 @@ fn the_server_follows_its_file_but_keeps_addresses() {
 
     fs::write(&file, "nodes: [").unwrap();
     server.expect_note("the change was not applied");
-    let with_cpus = fs::read_to_string(write(&[1])).unwrap() + "machine: {cpus: 2}\n";
-    fs::write(&file, with_cpus).unwrap();
-    server.expect_note("machine.cpus");
+    let unsupported =
+        fs::read_to_string(write(&[1])).unwrap().replace("52:54:00:00:00:01", "00:00:00:00:00:00");
+    fs::write(&file, unsupported).unwrap();
+    server.expect_note("is not a valid MAC address");
     write(&[2]);
     server.expect_note("the address of n2 would change");
     assert!(boots(1) && boots(2));
