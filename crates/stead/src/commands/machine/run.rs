@@ -208,8 +208,11 @@ impl Run for Start {
         let terminal = Some(io::stdout()).filter(|_| app.context.terminals.stdout && console.is_none());
         let size = terminal.and_then(|terminal| tcgetwinsize(terminal).ok()).filter(|size| size.ws_row > 0);
         let size = size.map(|size| TerminalSize { rows: size.ws_row, columns: size.ws_col });
+        let find =
+            |progress: &mut dyn FnMut(_)| BootSource::find(&app.standalone_host(), &file, &base, progress);
+        // A program that captures stderr expects only the output of the machine's command.
         let mut origin =
-            with_spinner(app, |progress| BootSource::find(&app.standalone_host(), &file, &base, progress))?;
+            if app.context.terminals.stderr { with_spinner(app, find) } else { find(&mut drop) }?;
         if may_drop_connections(&file) {
             app.output.print_err(
                 "warning: this version of passt drops published connections after 80 s; the version in \
