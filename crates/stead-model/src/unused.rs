@@ -102,7 +102,7 @@ impl ClusterSpec {
             }
         }
         if let Some(kubernetes) = &self.kubernetes {
-            found.0.extend(kubernetes.unused_component_keys());
+            found.0.extend(kubernetes.unused_component_keys().map(|(key, reason)| UnusedKey { key, reason }));
             let own = kubernetes.nodes.iter().map(|(name, node)| (format!("nodes.{name}."), &node.labels));
             for (path, labels) in [(String::new(), &kubernetes.labels)].into_iter().chain(own) {
                 for label in labels.keys() {

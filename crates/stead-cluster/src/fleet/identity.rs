@@ -1,6 +1,6 @@
 //! Identifies a cluster by its certificate, also while its API is unavailable.
 
-use super::{FleetError, Selector, Target, shell::AgentTransport};
+use super::{FleetError, Selector, Target, fingerprint_of, shell::AgentTransport};
 use crate::Record;
 use futures_util::{StreamExt, stream::FuturesUnordered};
 use std::{
@@ -9,19 +9,10 @@ use std::{
     time::Duration,
 };
 use stead_fleet::{access::engines, database::certificate_fingerprint};
-use stead_incus::{Client, Endpoint};
 use stead_model::{ClusterName, EngineFacts};
 use tokio::time::timeout;
 
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(20);
-
-/// Returns the fingerprint of the certificate of the cluster behind `client`.
-pub async fn fingerprint_of(client: &Client) -> Result<String, FleetError> {
-    Ok(match client.endpoint() {
-        Endpoint::Https { fingerprint, .. } => fingerprint.clone(),
-        Endpoint::Unix(_) => client.server_info().await?.environment.certificate_fingerprint.clone(),
-    })
-}
 
 impl Target<'_> {
     /// Returns the fingerprint of the cluster certificate. This needs no quorum, and usually no running daemon.

@@ -8,7 +8,6 @@ mod identity;
 mod shell;
 
 pub use hosts::{Hosts, check_image};
-pub use identity::fingerprint_of;
 pub use shell::{OfflineShell, ShellOptions};
 
 use crate::{ClusterError, Host, access::client_env};
@@ -23,6 +22,14 @@ use stead_incus::{
     quorum::{KnownMember, MemberList, Reachability},
 };
 use stead_model::{ClusterName, EngineFacts, EngineKind, Failure, FailureKind, ImageName, RemoteName};
+
+/// Returns the fingerprint of the certificate of the cluster behind `client`.
+pub async fn fingerprint_of(client: &Client) -> Result<String, FleetError> {
+    Ok(match client.endpoint() {
+        Endpoint::Https { fingerprint, .. } => fingerprint.clone(),
+        Endpoint::Unix(_) => client.server_info().await?.environment.certificate_fingerprint.clone(),
+    })
+}
 
 /// A failure to reach a cluster or its members.
 #[derive(Debug, thiserror::Error)]

@@ -6,7 +6,7 @@
 
 use super::{IpFamily, Kubernetes, fail};
 use crate::{
-    KeyError, UnusedKey,
+    KeyError,
     kubernetes::{
         Bootstrap, Component, ComponentOptions, PROXY_HEALTH_PORT,
         proxy_flags::{self, parse_bool, parse_gates},
@@ -139,10 +139,10 @@ impl Kubernetes {
         !SEPARATE_WAL.violations(self).is_empty()
     }
 
-    /// Returns the component settings that nodes do not get.
-    pub(crate) fn unused_component_keys(&self) -> impl Iterator<Item = UnusedKey> {
+    /// Returns the component settings that nodes do not get, each with the reason.
+    pub(crate) fn unused_component_keys(&self) -> impl Iterator<Item = (String, &'static str)> {
         let keys = CGROUP_DRIVER.violations(self).into_iter();
-        keys.map(|(key, _)| UnusedKey { key: format!("kubernetes.{key}"), reason: CGROUP_DRIVER.reason })
+        keys.map(|(key, _)| (format!("kubernetes.{key}"), CGROUP_DRIVER.reason))
     }
 
     /// Returns a message for each component setting with which a feature of Stead does not work.
