@@ -10,7 +10,10 @@ use stead_incus::{
     types::{Config, Instance, Network, Snapshot, StoragePool},
 };
 use stead_placement::Policy;
-use stead_testkit::fake::{Fake, Fault, Usage};
+use stead_testkit::{
+    fake::{Fake, Fault, Usage},
+    kill::killed_after,
+};
 
 /// Starts a cluster with one running container on node1. Its settings include some that a plain copy would lose.
 fn cluster_with_container() -> Fake {
@@ -206,6 +209,29 @@ async fn a_snapshot_taken_at_any_point_of_a_move_is_kept() {
             .any(|e| matches!(e, Event::StopsBeforeCopy { reason, .. } if reason.contains("during the move")))
     };
     assert!(join_all((0..50).map(taken)).await.contains(&true), "no snapshot fell between the two copies");
+}
+
+#[tokio::test]
+async fn a_snapshot_of_a_copy_that_loses_the_name_again_is_kept() {
+    let taken = |steps: usize| async move {
+        let (fake, dir) = (cluster_with_container(), tempfile::tempdir().unwrap());
+        let client = fake.client();
+        let policy = drain("node1");
+        killed_after(steps, Box::pin(rebalance(&client, &policy, dir.path(), Limits::default()))).await;
+        if client.create_snapshot("default", "c0", "hourly", false).await.is_err() {
+            return false;
+        }
+        let is_of_a_stopped_copy = fake.names("default").contains(&"stead-original-of-c0".into())
+            && c0(&fake).await.status == "Stopped";
+        rebalanced(&fake, &policy, dir.path()).await;
+        let now = c0(&fake).await;
+        let snapshots: Vec<String> = now.snapshots.into_iter().flatten().map(|s| s.name).collect();
+        assert_eq!(snapshots, ["hourly"], "killed after {steps} steps");
+        assert_eq!(now.status, "Running", "killed after {steps} steps");
+        is_of_a_stopped_copy
+    };
+    let hits = join_all((0..100).map(|n| taken(3 * n))).await;
+    assert!(hits.contains(&true), "no kill fell between the swap and the start");
 }
 
 /// If a run leaves a copy behind and its journal is lost, the next run ignores the copy when planning and deletes it.

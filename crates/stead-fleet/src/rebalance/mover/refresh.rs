@@ -322,6 +322,7 @@ impl<F: Fn(Event)> Mover<'_, F> {
                 Some(_) => self.client.rename_instance(project, name, &copy).await?,
                 None => {}
             }
+            self.repeat_snapshots(project, &copy, &original).await?;
             self.client.rename_instance(project, &original, name).await?;
         }
         // If the instance was renamed and is still stopped, restore its saved settings now, before it starts. In all
@@ -333,6 +334,24 @@ impl<F: Fn(Event)> Mover<'_, F> {
             self.release(instance).await?;
         }
         Ok(is_replaced)
+    }
+
+    /// Gives the original the snapshots that were taken of its copy while the copy had the instance's name. The copy has
+    /// never run, so both have the same files.
+    async fn repeat_snapshots(&self, project: &str, copy: &str, original: &str) -> Result<(), RetryReason> {
+        if self.find_instance(project, copy).await?.is_none() {
+            return Ok(());
+        }
+        let kept = self.client.snapshots(project, original).await?;
+        let can_expire = self.client.has(Feature::SnapshotExpiry).await?;
+        for snapshot in self.client.snapshots(project, copy).await? {
+            if snapshot.name != BASE_SNAPSHOT && !kept.iter().any(|other| other.name == snapshot.name) {
+                let expires = Some(snapshot.expires_at.as_str()).filter(|at| can_expire && !at.is_empty());
+                let request = instances::create_snapshot(project, original, &snapshot.name, false, expires);
+                self.client.run(&request, SNAPSHOT_TIMEOUT).await?;
+            }
+        }
+        Ok(())
     }
 
     /// Completes a move by deleting the original once the copy runs. Returns false if the copy is not running.
