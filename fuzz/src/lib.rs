@@ -97,6 +97,7 @@ pub const TARGETS: &[(&str, Target)] = &[
     ("kernel_image", kernel_image),
     ("kind_file", kind_file),
     ("kubeadm_documents", kubeadm_documents),
+    ("linuxkit_file", linuxkit_file),
     ("machine_file", machine_file),
     ("machine_words", machine_words),
     ("mountinfo", mountinfo),
@@ -185,6 +186,17 @@ pub fn cluster_file(data: &[u8]) {
             }
         }
         Err(error) => assert!(error.to_string().starts_with("cluster.yaml")),
+    }
+}
+
+/// The conversion of a LinuxKit configuration copies values unchecked, but must write a well-formed recipe.
+pub fn linuxkit_file(data: &[u8]) {
+    let Ok(text) = std::str::from_utf8(data) else { return };
+    let name = "node".parse().expect("a valid image name");
+    if let Ok(imported) = stead_model::linuxkit::import("node.yml", text, name)
+        && let Err(error) = Recipe::from_yaml("recipe.yaml", &imported.recipe)
+    {
+        assert!(error.key.is_some(), "{error}");
     }
 }
 

@@ -69,7 +69,6 @@ pub fn parse(bytes: &[u8]) -> Result<Envelope, EnvelopeError> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use proptest::prelude::*;
 
     #[test]
     fn parses_sync_async_and_error_responses() {
@@ -94,10 +93,5 @@ mod tests {
         assert!(matches!(parse(b"<html>"), Err(EnvelopeError::Json(_))));
         assert!(matches!(parse(br#"{"type":"other"}"#), Err(EnvelopeError::Type(_))));
         assert!(matches!(parse(br#"{"type":"async"}"#), Err(EnvelopeError::NoOperation)));
-    }
-
-    proptest! {
-        #[test]
-        fn parsing_never_panics(bytes: Vec<u8>) { let _ = parse(&bytes); }
     }
 }

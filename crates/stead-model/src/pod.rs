@@ -403,7 +403,6 @@ pub fn replica(hostname: &str) -> Option<u32> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use proptest::prelude::*;
 
     #[test]
     fn empty_file_uses_defaults() {
@@ -431,10 +430,5 @@ mod tests {
     #[test]
     fn ordinal_comes_from_the_hostname() {
         assert_eq!(["stead-0", "stead-17", "stead", "stead-x"].map(replica), [Some(0), Some(17), None, None]);
-    }
-
-    proptest! {
-        #[test]
-        fn parsing_never_panics(s in "(?s).{0,200}") { let _ = PodFile::from_yaml("x", &s); }
     }
 }

@@ -1050,7 +1050,5 @@ mod tests {
                 }
             }
         }
-        #[test]
-        fn parsing_never_panics(s in "(?s).{0,200}") { let _ = Recipe::from_yaml("x", &s); }
     }
 }

@@ -251,7 +251,6 @@ impl Reader<'_> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use proptest::prelude::*;
 
     #[test]
     fn parses_opennebula_syntax() {
@@ -281,10 +280,5 @@ mod tests {
         insta::assert_snapshot!(error(":mappers:\n  :raw: /bin/x\n"), @r#"lxdrc: invalid value "raw" for :mappers: (expected a format of letters and digits, other than raw and qcow2)"#);
         assert!(error(":mappers:\n  :vmdk: x\n").contains(":mappers.vmdk: (expected an absolute path"));
         assert!(error(":vnc: [\n").starts_with("lxdrc is not valid YAML"));
-    }
-
-    proptest! {
-        #[test]
-        fn parser_never_panics(text in "[:a-z\n \\[\\]{}0-9&*!-]{0,120}") { let _ = parse("lxdrc", &text); }
     }
 }

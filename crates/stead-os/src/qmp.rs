@@ -591,7 +591,6 @@ async fn read_line(from: &mut (impl AsyncBufRead + Unpin), line: &mut Vec<u8>) -
 #[cfg(test)]
 mod tests {
     use super::*;
-    use proptest::prelude::*;
     use tokio::net::UnixListener;
 
     const TIMEOUT: Duration = Duration::from_secs(60);
@@ -620,11 +619,6 @@ mod tests {
         for strange in ["{", "", "[]", "{}", r#"{"error": 1}"#, r#"{"id": 1}"#] {
             assert_eq!(parse(strange.as_bytes()), Message::Unknown, "{strange}");
         }
-    }
-
-    proptest! {
-        #[test]
-        fn arbitrary_lines_do_not_panic(line: Vec<u8>) { let _ = parse(&line); }
     }
 
     /// A fake QEMU whose responses are controlled by the test.

@@ -1,7 +1,7 @@
 //! Runs every fuzz target's function on its seed inputs, and on truncated copies of them, without libFuzzer.
 
 #[path = "../../../fuzz/src/lib.rs"]
-mod fuzz;
+pub mod fuzz;
 
 use std::{collections::BTreeSet, fs, path::Path};
 

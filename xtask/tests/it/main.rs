@@ -5,4 +5,5 @@ mod dependencies;
 mod fuzz_seeds;
 mod interface;
 mod layering;
+mod mutations;
 mod seams;

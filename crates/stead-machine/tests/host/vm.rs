@@ -23,7 +23,7 @@ use stead_machine::{
 use stead_model::{Bytes, Digest, Manifest, cluster::Backend};
 use stead_testkit::{
     needs::Needs,
-    skip::{Skip, require_images, require_programs, skip},
+    skip::{require_images, require_programs},
 };
 
 pub const TESTS: &[Test] =
@@ -195,10 +195,6 @@ fn node_boots_and_stops() {
     eventually("the node to respond over IPv6", || answers("fd88::2"));
     supervise::stop(&s.dir, Duration::from_secs(30)).expect("stop");
     gone(&s);
-    let initrd = fs::read(s.initrd.as_ref().unwrap()).unwrap();
-    if !initrd.windows(8).any(|w| w == b"evdev.ko") {
-        skip(Skip::Other("it answers; but its initrd has no evdev module to hear the power button".into()));
-    }
     let output = console(&s);
     assert!(output.contains("power button") && output.contains("services stopped"), "{output}");
     up.down();

@@ -962,8 +962,6 @@ mod tests {
 
     proptest! {
         #[test]
-        fn parsing_never_panics(s in "(?s).{0,200}") { let _ = ClusterSpec::from_yaml("x", &s); }
-        #[test]
         fn addresses_are_unique(n in 1u32..=1000) {
             let c = ClusterSpec::from_yaml("c", &format!("name: demo\nimage: x\nnodes: {n}\n"))
                 .unwrap();

@@ -431,7 +431,6 @@ impl Parts {
 mod tests {
     use super::*;
     use crate::{Recipe, recipe::Filesystem};
-    use proptest::prelude::*;
 
     const NODE: &str = r#"
 kernel: {image: "linuxkit/kernel:6.6.13", cmdline: "console=tty0"}
@@ -515,12 +514,5 @@ files:
             assert!(import("x.yml", yaml, name()).is_err(), "{yaml:?}");
         }
         assert!(recipe_name("_.yml").is_err());
-    }
-
-    proptest! {
-        #[test]
-        fn import_never_panics(text in "(?s).{0,200}") {
-            let _ = import("x", &text, ImageName::new("x").unwrap());
-        }
     }
 }

@@ -495,7 +495,5 @@ mod tests {
             prop_assert_eq!(written, format!("{{\"layers\":{layers}}}"));
         }
 
-        #[test]
-        fn parsing_never_panics(s in "(?s).{0,200}") { let _ = NodeSpec::from_json("x", &s); }
     }
 }

@@ -7,7 +7,7 @@ use crate::{
 };
 use clap::{Args, ValueHint};
 use std::path::PathBuf;
-use stead_model::{ImageName, linuxkit, linuxkit::Imported};
+use stead_model::{ImageName, Recipe, linuxkit, linuxkit::Imported};
 
 /// Convert a LinuxKit configuration into a recipe.
 ///
@@ -33,6 +33,9 @@ impl Run for ImportLinuxkit {
         let Imported { recipe, skipped: left_out } = linuxkit::import(&file, &text, name)?;
         for what in left_out {
             app.output.print_err(format_args!("stead: not converted: {what}"));
+        }
+        if let Err(error) = Recipe::from_yaml("the recipe", &recipe) {
+            app.output.print_err(format_args!("stead: warning: correct this before you build it: {error}"));
         }
         app.output.print(recipe)?;
         Ok(Exit::SUCCESS)
