@@ -18,7 +18,7 @@ BUILD_FLAGS ?=
 XTASK := $(or $(CARGO_TARGET_DIR),target)/$(shell rustc -vV 2>/dev/null | sed -n 's/^host: //p')/release/xtask
 CI_XTASK := $(XTASK:/release/xtask=/ci/xtask)
 
-.PHONY: help deps deps-dry build dist images kernel demo demo-down demo-k8s demo-k8s-down test test-fast test-long test-hosts test-placement faults conformance bench fuzz lint deny man completions clean
+.PHONY: help deps deps-dry build dist images kernel demo demo-down demo-k8s demo-k8s-down test ci test-long test-hosts test-report soak test-fast faults conformance bench fuzz lint deny man completions clean
 
 help: ## this list
 	@awk -F ':.*## ' '/^[a-z0-9-]+:.*## / { printf "  make %-14s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
@@ -57,24 +57,27 @@ demo-k8s: ## a three-node Kubernetes cluster with a service, a volume and a char
 demo-k8s-down: ## take that cluster down and check that nothing is left (root)
 	@tools/demo-down.sh demo-k8s
 
-test: ## what CI runs: lint, images, and the main path of every area on real engines (root)
-	@tools/test.sh
+test: ## every test that needs no root and, as root, one real Incus cluster; ONLY=name
+	@tools/test.sh quick
 
-test-fast: ## the tests that need no root, including the command-line snapshots
-	@tools/rust-version.sh
-	@$(CARGO) build --locked --profile ci -p stead -p xtask
-	@$(CI_XTASK) test --profile ci --run fast
+ci: test ## what CI runs: the same, then lint, licences, and the main path of every area on real engines (root)
+	@tools/test.sh rest
 
-test-long: ## all other tests, with many more injected faults, on release binaries (root; takes hours); ONLY=name; RESUME=1
+test-long: ## all other tests, the most urgent first (root; takes hours); BUDGET=40m; SHARD=2/5; ONLY=name; PROFILE=release
 	@tools/test.sh long
 
-test-hosts: ## the .deb on an emulated host with systemd, AppArmor and KVM (root; takes hours); DIRECT=1 uses this machine; ONLY=name; RESUME=1
+test-hosts: ## the .deb on an emulated host with systemd, AppArmor and KVM (root; takes hours); BUDGET, SHARD, ONLY; DIRECT=1 uses this machine
 	@tools/test-hosts.sh $(ONLY)
 
-test-placement: ## the placement scriptlet in an interpreter of its language (two minutes to build)
-	@tools/rust-version.sh
-	@$(CARGO) test --locked --manifest-path scriptlet/Cargo.toml
+test-report: ## the latest results of the long and host tests; MERGE="FILE ..." adds those of other machines
+	@PROFILE=ci tools/build.sh --tests >&2
+	@$(CI_XTASK) results $(MERGE)
 
+soak: ## the tests that repeat kills and faults, with many more rounds, for BUDGET=1h (root); SHARD, ONLY
+	@BUDGET=$(or $(BUDGET),1h) tools/test.sh soak
+
+# Earlier names.
+test-fast: test
 faults: test-long
 
 conformance: build ## Kubernetes' own end-to-end tests on a cluster of three nodes (root; an hour); FOCUS=REGEX for some of them

@@ -87,4 +87,7 @@ Next
   $stead scale $cluster 5                two workers more
   $stead image load $cluster app.tar     what \`docker save\` wrote, on all nodes
   make demo-k8s-down                     take it all down
+
+To keep using this build, run it from here, or copy both programs to a directory on root's PATH:
+  install $stead build/stead-node /usr/local/bin/
 END

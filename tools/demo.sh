@@ -99,4 +99,7 @@ Next
   incus launch debian-12 c3          another one
   $stead shell $cluster node1        a shell on a node
   make demo-down                     take it all down
+
+To keep using this build, run it from here, or copy both programs to a directory on root's PATH:
+  install $stead build/stead-node /usr/local/bin/
 END

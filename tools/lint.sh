@@ -14,7 +14,7 @@ for script in .ci/run tools/*.sh bench/*.sh; do
   bash -n "$script"
 done
 echo "lint: shellcheck"
-git ls-files '*.sh' | { grep -vxFf tools/shellcheck-exempt.txt || true; } | xargs --no-run-if-empty shellcheck
+git ls-files '*.sh' | { grep -vxFf tools/shellcheck-exempt.txt || true; } | xargs --no-run-if-empty shellcheck .ci/run
 echo "lint: go vet"
 git ls-files '*.go' | { grep -vxFf tools/go-vet-exempt.txt || true; } | xargs --no-run-if-empty dirname | sort -u |
   xargs --no-run-if-empty -I{} go vet -C {} .

@@ -8,7 +8,8 @@ usage() {
 usage: tools/test-hosts.sh [FILTER...]    build, prepare the hosts, run the matching tests, and stop the hosts
        tools/test-hosts.sh prepare ARCH   only install build/ (or build/arm64/) on the host of ARCH, and leave it running
 
-RESUME=1 continues an interrupted run of the same commit.
+BUDGET=40m limits the time, and SHARD=2/5 runs one part of the tests. The time to prepare the hosts counts, but is not
+cut short.
 
 DIRECT=1 tests this machine instead of the reference host. It installs the package here, and removes all clusters and
 machines after each test, so it refuses to start if any exist. STEAD_TEST_USER names the ordinary user (default:
@@ -23,6 +24,8 @@ END
 }
 die() { echo "test-hosts: $1" >&2; exit "${2:-1}"; }
 
+# shellcheck source=tools/test-options.sh
+. tools/test-options.sh
 export PROFILE=${PROFILE:-ci}
 export STEAD_TEST_STORE=${STEAD_TEST_STORE:-/var/lib/stead/images}
 # The ordinary user of a direct run must be able to read this directory.
@@ -136,5 +139,6 @@ else
   prepare amd64
   prepare_arm64
 fi
+read -ra options <<<"$(runner_options)"
 "${CARGO_TARGET_DIR:-target}/$(rustc -vV | sed -n 's/^host: //p')/$PROFILE/xtask" test --profile "$PROFILE" --run hosts \
-  --out build/test-hosts ${RESUME:+--resume} "$@"
+  --out build/test-hosts --results tools/test-results.json "${options[@]}" "$@"

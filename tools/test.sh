@@ -1,42 +1,37 @@
 #!/usr/bin/env bash
-# Everything that CI runs. Steps that use different resources run at the same time: building images is mostly dpkg on
-# one CPU, so the checks and the tests are compiled meanwhile. Logs, junit.xml and the steps' durations are kept in
-# build/test/. The last line is "N passed, N failed, N skipped" in total; if $STEAD_SUMMARY is set, it goes to that file
-# instead. With the argument `long`, runs the tests of `make test-long`, and uses build/test-long/. ONLY selects tests by
-# name, and RESUME=1 continues an interrupted run.
+# Prepares and runs one run of tests: quick (`make test`), rest (what `make ci` adds to it), long or soak. Logs, junit.xml and
+# the steps' durations are kept in build/test/ for the first, and in build/test-RUN/ for the others. The last line is
+# "N passed, N failed, N skipped"; if $STEAD_SUMMARY is set, it is appended to that file instead. ONLY selects tests by name,
+# and tools/test-options.sh reads BUDGET and SHARD.
 set -uo pipefail
 cd "$(dirname "$0")/.."
 export CARGO_TERM_COLOR=never
 # The store of `make images`; tests of machines and clusters use its images.
 export STEAD_TEST_STORE=${STEAD_TEST_STORE:-/var/lib/stead/images}
-readonly run=${1:-standard} profile=ci compile_seconds=2400
-if [ "$run" = long ]; then
-  readonly test_seconds=57600 logs=build/test-long
-else
-  readonly test_seconds=3600 logs=build/test
-fi
+readonly run=${1:?usage: tools/test.sh quick|rest|long|soak} profile=ci compile_seconds=2400
+# The binaries under test. The tests themselves are always compiled in the quick profile.
+readonly binaries=${PROFILE:-ci}
+case $run in
+  quick) readonly test_seconds=3600 logs=build/test results= ;;
+  rest) readonly test_seconds=4200 logs=build/test-rest results= ;;
+  long) readonly test_seconds=57600 logs=build/test-long results=tools/test-results.json ;;
+  soak) readonly test_seconds=57600 logs=build/test-soak results=build/test-soak/results.json ;;
+  *) echo "test: there is no run $run" >&2; exit 2 ;;
+esac
 export PROFILE=$profile
-
-# Third-party crates compiled by an earlier run on this machine are reused, from a folder outside the clone, one for
-# each combination of flags and compiler, up to 12 GiB. Our own crates are always compiled. Only in CI: a developer's
-# target/ is left alone.
-if [ -n "${CI-}" ] && [ -z "${CARGO_TARGET_DIR-}" ]; then
-  cache=${XDG_CACHE_HOME:-$HOME/.cache}/stead-ci
-  key=$({ cat .cargo/config.toml; rustc -vV; } | sha256sum | cut -c 1-16)
-  export CARGO_TARGET_DIR=$cache/$key
-  mkdir -p "$CARGO_TARGET_DIR"
-  [ "$(du -sm "$CARGO_TARGET_DIR" | cut -f 1)" -le 12288 ] || rm -rf "$CARGO_TARGET_DIR"/*/*/incremental
-  [ "$(du -sm "$CARGO_TARGET_DIR" | cut -f 1)" -le 12288 ] || find "$CARGO_TARGET_DIR" -mindepth 1 -delete
-  find "$cache" -mindepth 1 -maxdepth 1 ! -name "$key" -exec rm -rf {} +
-  find "$CARGO_TARGET_DIR" -depth -mindepth 1 ! -path '*/incremental/*' \( -name 'stead*' -o -name 'libstead*' -o -name 'xtask*' -o -name 'it-*' \) -exec rm -rf {} +
+. tools/test-options.sh
+tools/rust-version.sh || exit
+is_root() { [ "$(id -u)" = 0 ]; }
+if [ "$run" != quick ] && ! is_root; then
+  echo "test: these tests need root; \`make test\` runs those that do not" >&2
+  exit 2
 fi
 
-# Whether an earlier run left compiled crates and images: the goals differ (`make bench ONLY=ci`).
+# Whether an earlier run left compiled crates and images, for `make bench ONLY=ci`.
 state=cold
-[ -n "$(find "${CARGO_TARGET_DIR:-target}" -name 'libtokio-*.rlib' -print -quit 2>/dev/null)" ] && [ -e "$STEAD_TEST_STORE/images/base" ] && state=warm
+[ -n "$(find "${CARGO_TARGET_DIR:-target}" -name 'libtokio-*.rlib' -print -quit 2>/dev/null)" ] && [ -e "$STEAD_TEST_STORE/images/incus-node" ] && state=warm
 
-[ -n "${RESUME-}" ] || rm -rf "$logs"
-rm -f "$logs"/{steps,counts,*.pid}
+rm -rf "$logs"/{steps,counts,output,junit.xml,*.log,*.pid}
 mkdir -p "$logs"
 : >"$logs/notes"
 began=$SECONDS
@@ -60,29 +55,34 @@ interrupt() {
 }
 trap interrupt INT TERM
 
-step() { # NAME SECONDS COMMAND…: runs it, with its output in NAME.log; its exit code is the command's
-  local name=$1 limit=$2 started=$SECONDS status
+step() { # NAME SECONDS COMMAND…: runs it, with a copy of its output in NAME.log; its exit code is the command's
+  local name=$1 limit started=$SECONDS status
+  limit=$(seconds_left "$2")
   shift 2
   printf '\n==> %s\n' "$name"
-  limited "$name" "$limit" "$@" >"$logs/$name.log" 2>&1
+  # Each line is marked, because another step may write at the same time.
+  limited "$name" "$limit" "$@" 2>&1 | tee "$logs/$name.log" | sed --unbuffered "s/^/[$name] /" &
+  wait $!
   status=$?
-  # In one write, because another step may write at the same time.
-  printf '%s\n--- %s: %d s\n' "$(cat "$logs/$name.log")" "$name" $((SECONDS - started))
+  printf -- '--- %s: %d s\n' "$name" $((SECONDS - started))
   printf '%s %d %d\n' "$name" $((SECONDS - started)) "$status" >>"$logs/steps"
   # CI does not allow a step to be skipped.
   sed -n "s/^SKIP /$([ -n "${CI-}" ] && echo FAIL || echo SKIP) /p" "$logs/$name.log" >>"$logs/notes"
   [ "$status" = 0 ] && return
+  if [ "$status" = 124 ] && [ -n "$deadline" ] && [ $SECONDS -ge "$deadline" ]; then
+    echo "FAIL $name: BUDGET=$BUDGET ended before any test ran; the next run reuses what was built" >>"$logs/notes"
+    return "$status"
+  fi
   printf 'FAIL %s: %s\n' "$name" "$([ "$status" = 124 ] && echo "took too long" || echo "exit $status")" >>"$logs/notes"
   return "$status"
 }
 
-# The runner's own output is shown at once, not at the end of the step.
 tests() { # NAME SECONDS ARGUMENTS…
   local name=$1 limit=$2 started=$SECONDS status
   shift 2
   printf '\n==> %s\n' "$name"
-  limited "$name" "$limit" "$xtask" test --profile "$profile" --run "$run" ${CI:+--deny-skips} ${RESUME:+--resume} \
-    --out "$logs" "$@" 2>&1 | tee "$logs/$name.log" &
+  limited "$name" "$limit" "$xtask" test --profile "$profile" --run "$run" ${CI:+--deny-skips} ${results:+--results "$results"} \
+    $(runner_options) --out "$logs" "$@" 2>&1 | tee "$logs/$name.log" &
   wait $!
   status=$?
   printf -- '--- %s: %d s\n' "$name" $((SECONDS - started))
@@ -107,11 +107,11 @@ finish() {
   failed=$((failed + $(grep -c '^FAIL ' "$logs/notes")))
   skipped=$((skipped + $(grep -c '^SKIP ' "$logs/notes")))
   # Examples in documentation, which only cargo runs.
-  passed=$((passed + $(awk '/^test result: ok/ { n += $4 } END { print n + 0 }' "$logs/compile.log" 2>/dev/null || echo 0)))
+  passed=$((passed + $(awk '/^test result: ok/ { n += $4 } END { print n + 0 }' "$logs/doc.log" 2>/dev/null || echo 0)))
   local summary="$passed passed, $failed failed, $skipped skipped"
   printf '\n'
   if [ -n "${STEAD_SUMMARY-}" ]; then
-    printf '%s\n' "$summary" >"$STEAD_SUMMARY"
+    printf '%s\n' "$summary" >>"$STEAD_SUMMARY"
   else
     printf '%s\n' "$summary"
   fi
@@ -134,42 +134,52 @@ images() {
 }
 # Compiles Kubernetes at a low priority beside everything else. Go's caches, in the user's home, outlive the clone.
 kubernetes() { make --old-file=build images IMAGES=kubernetes-node; }
-# The two kernels take 14 and 40 CPU-minutes, and are rebuilt only when their source, options or compiler change.
-long_images() { make --old-file=build images IMAGES="${LONG_IMAGES-pod-lxd base-minimal base-full}"; }
-compile() {
-  tools/lint.sh &&
-    cargo test --locked --workspace --no-run --profile "$profile" &&
-    cargo test --locked --workspace --no-run --profile "$profile" --manifest-path scriptlet/Cargo.toml &&
-    cargo test --locked --workspace --doc --profile "$profile"
-}
-export -f leftovers images kubernetes long_images compile
+compile() { cargo test --locked --workspace --no-run --profile "$profile" --manifest-path "$1"; }
+export -f leftovers images kubernetes compile
 export logs profile
 
-step deps 600 tools/deps.sh || finish
-tools/leftovers.sh --list | sort >"$logs/before"
+manifests=(--manifest-path Cargo.toml)
+if is_root; then
+  step deps 600 tools/deps.sh || finish
+  tools/leftovers.sh --list | sort >"$logs/before"
+else
+  echo "test: without root, no packages are installed, and the test of a real cluster is skipped"
+fi
 export BUILD_FLAGS=--tests
 step build "$compile_seconds" make build || finish
-# The standard run saves time by not optimising our own crates. The long run tests the binaries that ship.
-if [ "$run" = long ]; then
-  step release 7200 make build PROFILE=release BUILD_FLAGS= || finish
+if [ "$binaries" != "$profile" ]; then
+  step "$binaries" 7200 make build PROFILE="$binaries" BUILD_FLAGS= || finish
   export STEAD_TEST_BINARIES=$PWD/build
 fi
 readonly xtask=${CARGO_TARGET_DIR:-target}/$(rustc -vV | sed -n 's/^host: //p')/$profile/xtask
-# A forbidden licence is a failure, but the other steps still run.
-{ step images 1500 bash -c images && { step deny 900 tools/deny.sh || true; }; } &
-images=$!
-step kubernetes 2400 bash -c kubernetes &
-kubernetes=$!
-step compile "$compile_seconds" bash -c compile
-compiled=$?
-wait "$images"
-imaged=$?
-wait "$kubernetes"
-[ "$imaged$?$compiled" = 000 ] || finish
-if [ "$run" = long ]; then
-  step long-images 7200 bash -c long_images || finish
+
+# Building images is mostly dpkg on one CPU, so it runs beside the compiler.
+beside=()
+if [ "$run" != quick ]; then
+  step images 1500 bash -c images &
+  beside+=($!)
+  step kubernetes 2400 bash -c kubernetes &
+  beside+=($!)
+elif is_root; then
+  step images 1500 make --old-file=build images IMAGES="incus-node debian-12" &
+  beside+=($!)
 fi
+step compile "$compile_seconds" bash -c 'compile Cargo.toml'
+prepared=$?
+# A failure of these steps is counted, but the tests still run.
+if [ "$prepared$run" = 0quick ]; then
+  step scriptlet "$compile_seconds" bash -c 'compile scriptlet/Cargo.toml' && manifests+=(--manifest-path scriptlet/Cargo.toml)
+  step doc "$compile_seconds" cargo test --locked --workspace --doc --profile "$profile"
+elif [ "$prepared$run" = 0rest ]; then
+  step lint "$compile_seconds" tools/lint.sh
+  step deny 900 tools/deny.sh
+fi
+for job in "${beside[@]}"; do
+  wait "$job" || prepared=1
+done
+[ "$prepared" = 0 ] || finish
 read -ra filters <<<"${ONLY-}"
-tests tests "$test_seconds" --manifest-path Cargo.toml --manifest-path scriptlet/Cargo.toml "${filters[@]}"
-step leftovers 60 bash -c leftovers
+PROFILE=$binaries tests tests "$test_seconds" "${manifests[@]}" "${filters[@]}"
+deadline=
+is_root && step leftovers 60 bash -c leftovers
 finish

@@ -12,8 +12,13 @@ use std::{path::PathBuf, process::ExitCode};
 enum Task {
     /// Run the benchmarks, print a table and write target/bench.json.
     Bench(bench::Options),
-    /// Build and run the tests, each in its own process, starting with the longest.
+    /// Build and run the tests, each in its own process.
     Test(test::Options),
+    /// Report the latest results of the long and host tests.
+    Results {
+        /// Results files of other machines, to merge into tools/test-results.json first.
+        merge: Vec<PathBuf>,
+    },
     /// Measure the planner and print the results as JSON (used by the placement benchmark).
     Placement {
         /// Directory of recorded cluster snapshots.
@@ -29,6 +34,7 @@ fn main() -> ExitCode {
     let result = match Task::parse() {
         Task::Bench(options) => bench::run(&options),
         Task::Test(options) => test::run(&options),
+        Task::Results { merge } => test::results::merge_and_report(&merge).map(|()| ExitCode::SUCCESS),
         Task::Placement { recorded, runs } => placement::run(&recorded, runs).map(|()| ExitCode::SUCCESS),
     };
     result.unwrap_or_else(|error| {

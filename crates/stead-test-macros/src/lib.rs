@@ -45,12 +45,25 @@ fn needs(arguments: TokenStream) -> TokenStream {
         let mut list = TokenStream::new();
         if let Some(TokenTree::Group(values)) = argument.get(1) {
             list = code("&");
-            list.extend([group(Delimiter::Bracket, values.stream())]);
+            let mut values = values.stream();
+            if argument[0].to_string() == "uses" {
+                values = values.into_iter().flat_map(qualified).collect();
+            }
+            list.extend([group(Delimiter::Bracket, values)]);
         }
         chain.extend(code(if index == 0 { "::" } else { "." }));
         chain.extend([argument[0].clone(), group(Delimiter::Parenthesis, list)]);
     }
     chain
+}
+
+/// Turns the bare name of a resource into its path.
+fn qualified(token: TokenTree) -> TokenStream {
+    let is_name = matches!(token, TokenTree::Ident(_));
+    code(if is_name { "::stead_testkit::resource::Resource::" } else { "" })
+        .into_iter()
+        .chain([token])
+        .collect()
 }
 
 fn code(source: &str) -> TokenStream {

@@ -1,6 +1,7 @@
 //! Test support shared by all crates.
 //!
 //! - [`binaries`]: the `stead` and `stead-node` under test.
+//! - [`needs`], [`resource`] and [`inputs`]: what a test declares for the runner.
 //! - [`fake`]: an in-memory Incus or LXD cluster.
 //! - [`conformance`]: checks that both the fake and real engines must pass.
 //! - [`image`] and [`initrd`]: a tiny container image and a tiny initrd.
@@ -21,15 +22,16 @@ pub mod conformance;
 pub mod counters;
 pub mod fake;
 pub mod firecracker;
-pub mod helm;
 pub mod host;
 pub mod image;
 pub mod initrd;
+pub mod inputs;
 pub mod kill;
 pub mod needs;
 pub mod parts;
 pub mod random;
 pub mod released;
+pub mod resource;
 pub mod root;
 pub mod skip;
 pub mod state_dirs;

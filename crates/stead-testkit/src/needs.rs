@@ -3,14 +3,14 @@
 //! A test that needs only the compiler is a plain `#[test]`. Every other test uses [`stead_test`](crate::stead_test):
 //!
 //! ```text
-//! #[stead_test(engine, programs("incus"), exclusive("kubernetes"), long)]
+//! #[stead_test(engine, programs("incus"), uses(Kubernetes), long)]
 //! fn rolling_upgrade_keeps_instances() { .. }
 //! ```
 //!
 //! The first argument is the [`Tier`]. The others are the builder methods of [`Needs`]. `cargo test` lists such tests
 //! as ignored. The runner (`cargo xtask test`) reads their declarations, schedules them and counts their skips.
 
-use crate::{skip, skip::Skip};
+use crate::{resource::Resource, skip, skip::Skip};
 use serde::{Deserialize, Serialize};
 use std::{
     env,
@@ -26,6 +26,7 @@ pub const DESCRIBE: &str = "describe";
 pub const NEEDS_PREFIX: &str = "NEEDS ";
 
 static IN_LONG_RUN: AtomicBool = AtomicBool::new(false);
+static IN_SOAK_RUN: AtomicBool = AtomicBool::new(false);
 
 /// What a test runs on, from the cheapest to the most expensive. `Host` and above need root.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -59,31 +60,42 @@ impl Tier {
 /// A selection of tests. Every test belongs to `Standard`, `Long`, both of them, or `Hosts`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Run {
-    /// `make test-fast`: the standard tests that need no root.
-    Fast,
-    /// `make test`, which CI runs.
+    /// `make test`: the standard tests that need no root, and the life cycle of one real cluster.
+    Quick,
+    /// The standard tests that are not in `Quick`.
+    Rest,
+    /// `make ci`: both of the above.
     Standard,
     /// `make test-long`: the `long` tests, and the `extended` ones at full length.
     Long,
+    /// `make soak`: the `soak` tests, with many repetitions.
+    Soak,
     /// `make test-hosts`: the tests of the installed package on a host with systemd and KVM.
     Hosts,
 }
 
 impl Run {
-    pub const ALL: [Self; 4] = [Self::Fast, Self::Standard, Self::Long, Self::Hosts];
+    pub const ALL: [Self; 6] = [Self::Quick, Self::Rest, Self::Standard, Self::Long, Self::Soak, Self::Hosts];
 
     pub fn name(self) -> &'static str {
         match self {
-            Self::Fast => "fast",
+            Self::Quick => "quick",
+            Self::Rest => "rest",
             Self::Standard => "standard",
             Self::Long => "long",
+            Self::Soak => "soak",
             Self::Hosts => "hosts",
         }
+    }
+
+    fn is_current(self) -> bool {
+        env::var(RUN_VARIABLE).is_ok_and(|run| run == self.name())
     }
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 enum Length {
+    Quick,
     Standard,
     Extended,
     Long,
@@ -94,18 +106,27 @@ enum Length {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Needs {
     pub tier: Tier,
-    /// The names of host resources that the test needs exclusively. Tests that list the same name never run at the same
-    /// time.
-    pub exclusive: Vec<String>,
+    pub resources: Vec<Resource>,
+    /// The names of the [inputs](crate::inputs) that the runner provides.
+    pub inputs: Vec<String>,
     /// Whether no other test may run at the same time.
     pub is_alone: bool,
     programs: Vec<String>,
     length: Length,
+    is_soaked: bool,
 }
 
 impl Needs {
     pub fn new(tier: Tier) -> Self {
-        Self { tier, exclusive: Vec::new(), is_alone: false, programs: Vec::new(), length: Length::Standard }
+        Self {
+            tier,
+            resources: Vec::new(),
+            inputs: Vec::new(),
+            is_alone: false,
+            programs: Vec::new(),
+            length: Length::Standard,
+            is_soaked: false,
+        }
     }
 
     pub fn files() -> Self {
@@ -124,9 +145,9 @@ impl Needs {
         Self::new(Tier::Vm)
     }
 
-    /// Declares a test of `make test-hosts`. Like all VM tests, these run one at a time.
+    /// Declares a test of `make test-hosts`.
     pub fn hosts() -> Self {
-        Self { length: Length::Hosts, ..Self::vm() }
+        Self { length: Length::Hosts, ..Self::vm() }.uses(&[Resource::TestHost])
     }
 
     /// Skips the test unless these programs are installed.
@@ -135,9 +156,15 @@ impl Needs {
         self
     }
 
-    /// Names host resources that the test cannot share with another test.
-    pub fn exclusive(mut self, resources: &[&str]) -> Self {
-        self.exclusive.extend(resources.iter().map(|&resource| resource.to_owned()));
+    /// Names the resources that the test occupies while it runs.
+    pub fn uses(mut self, resources: &[Resource]) -> Self {
+        self.resources.extend(resources);
+        self
+    }
+
+    /// Names the [inputs](crate::inputs) that the test reads.
+    pub fn inputs(mut self, inputs: &[&str]) -> Self {
+        self.inputs.extend(inputs.iter().map(|&input| input.to_owned()));
         self
     }
 
@@ -145,6 +172,16 @@ impl Needs {
     /// share the CPUs.
     pub fn alone(self) -> Self {
         Self { is_alone: true, ..self }
+    }
+
+    /// Includes the test in `make test`, although it needs root.
+    pub fn quick(self) -> Self {
+        Self { length: Length::Quick, ..self }
+    }
+
+    /// Also includes the test in `make soak`, where [`repetitions`] returns a higher count.
+    pub fn soak(self) -> Self {
+        Self { is_soaked: true, ..self }
     }
 
     /// Includes the test in the long run only.
@@ -160,8 +197,12 @@ impl Needs {
 
     pub fn belongs_to(&self, run: Run) -> bool {
         match run {
-            Run::Fast => self.belongs_to(Run::Standard) && self.tier < Tier::Host,
-            Run::Standard => matches!(self.length, Length::Standard | Length::Extended),
+            Run::Quick => {
+                self.length == Length::Quick || self.belongs_to(Run::Standard) && self.tier < Tier::Host
+            }
+            Run::Rest => self.belongs_to(Run::Standard) && !self.belongs_to(Run::Quick),
+            Run::Standard => matches!(self.length, Length::Quick | Length::Standard | Length::Extended),
+            Run::Soak => self.is_soaked,
             Run::Long => matches!(self.length, Length::Long | Length::Extended),
             Run::Hosts => self.length == Length::Hosts,
         }
@@ -185,6 +226,7 @@ pub fn run_named(name: &str, needs: Needs, test: impl FnOnce()) {
     }
     skip::DECLARED.store(true, Ordering::Relaxed);
     IN_LONG_RUN.fetch_or(needs.belongs_to(Run::Long), Ordering::Relaxed);
+    IN_SOAK_RUN.fetch_or(needs.is_soaked, Ordering::Relaxed);
     let checked = || {
         if needs.tier >= Tier::Host && !rustix::process::geteuid().is_root() {
             skip::skip(Skip::NotRoot);
@@ -200,7 +242,7 @@ pub fn run_named(name: &str, needs: Needs, test: impl FnOnce()) {
     }
 }
 
-/// Returns whether the current test run is `make test-long`.
+/// Returns whether the current test run is `make test-long` or `make soak`.
 ///
 /// # Panics
 /// Panics unless the test is declared `extended` or `long`. Other tests are not part of the long run, so their long
@@ -208,13 +250,17 @@ pub fn run_named(name: &str, needs: Needs, test: impl FnOnce()) {
 #[track_caller]
 pub fn is_long_run() -> bool {
     assert!(IN_LONG_RUN.load(Ordering::Relaxed), "declare this test as `extended` or `long`");
-    env::var(RUN_VARIABLE).is_ok_and(|run| run == Run::Long.name())
+    Run::Long.is_current() || Run::Soak.is_current()
 }
 
 /// Returns the number of repetitions for the current run.
+///
+/// # Panics
+/// Panics unless the test is declared `soak`.
 #[track_caller]
-pub fn repetitions<T>(standard: T, long: T) -> T {
-    if is_long_run() { long } else { standard }
+pub fn repetitions<T>(usual: T, soak: T) -> T {
+    assert!(IN_SOAK_RUN.load(Ordering::Relaxed), "declare this test as `soak`");
+    if Run::Soak.is_current() { soak } else { usual }
 }
 
 #[cfg(test)]
@@ -223,12 +269,14 @@ mod tests {
 
     #[test]
     fn every_declaration_belongs_to_a_run() {
-        let runs = |needs: Needs| Run::ALL.map(|run| needs.belongs_to(run));
-        assert_eq!(runs(Needs::files()), [true, true, false, false]);
-        assert_eq!(runs(Needs::host()), [false, true, false, false]);
-        assert_eq!(runs(Needs::engine().extended()), [false, true, true, false]);
-        assert_eq!(runs(Needs::files().long()), [false, false, true, false]);
-        assert_eq!(runs(Needs::hosts()), [false, false, false, true]);
+        use Run::{Hosts, Long, Quick, Rest, Soak, Standard};
+        let runs = |needs: Needs| Vec::from_iter(Run::ALL.into_iter().filter(|run| needs.belongs_to(*run)));
+        assert_eq!(runs(Needs::files()), [Quick, Standard]);
+        assert_eq!(runs(Needs::engine().quick()), [Quick, Standard]);
+        assert_eq!(runs(Needs::host().soak()), [Rest, Standard, Soak]);
+        assert_eq!(runs(Needs::engine().extended()), [Rest, Standard, Long]);
+        assert_eq!(runs(Needs::files().long()), [Long]);
+        assert_eq!(runs(Needs::hosts()), [Hosts]);
     }
 
     #[test]

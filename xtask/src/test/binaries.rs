@@ -9,7 +9,7 @@ use std::{
     process::{Command, Stdio},
     sync::Arc,
 };
-use stead_testkit::needs::{DESCRIBE, NEEDS_PREFIX, Needs, RUN_VARIABLE, Run, Tier};
+use stead_testkit::needs::{DESCRIBE, NEEDS_PREFIX, Needs, RUN_VARIABLE, Tier};
 
 /// A built test binary.
 #[derive(Debug, PartialEq, Eq)]
@@ -71,11 +71,10 @@ struct Profile {
 }
 
 /// Builds the tests of a workspace and lists them.
-pub fn build(manifest: &Path, profile: &str, run: Run) -> Result<Vec<Test>> {
+pub fn build(manifest: &Path, profile: &str) -> Result<Vec<Test>> {
     let cargo = std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into());
     let output = Command::new(cargo)
-        .args(["test", "--locked", "--workspace", "--no-run", "--profile", profile, "--quiet"])
-        .args(if run == Run::Hosts { &["--test", "hosts"][..] } else { &[] })
+        .args(["test", "--locked", "--workspace", "--no-run", "--profile", profile])
         .args(["--message-format", "json-render-diagnostics", "--manifest-path"])
         .arg(manifest)
         .stdin(Stdio::null())

@@ -1,81 +1,117 @@
-//! Runs the planned tests in the scheduler's order, and cleans up after an interruption.
+//! Runs the planned tests in the scheduler's order until the deadline or a signal, and cleans up after those it kills.
 
 use super::{
-    Options, Planned, Ran,
-    journal::{Entry, Journal},
-    process, report,
+    Options, Planned, Ran, inputs, process, report,
     schedule::{Limits, Queue},
 };
 use anyhow::{Context, Result};
-use std::{sync::Arc, time::Instant};
-use stead_testkit::{binaries, state_dirs};
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
+use stead_testkit::{binaries, needs::Run, state_dirs};
 use tokio::{
     signal::unix::{SignalKind, signal},
     sync::watch,
     task::JoinSet,
+    time::{Instant, sleep, sleep_until},
 };
 
-/// Runs the tests and records their results. After SIGINT or SIGTERM, returns only the tests that had ended.
-pub fn run(planned: &[Arc<Planned>], options: &Options, journal: &mut Journal) -> Result<Vec<Ran>> {
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-    let ran = runtime.block_on(run_until_signal(planned, options, journal))?;
-    if ran.len() < planned.len() {
-        remove_abandoned_clusters(planned);
-    }
-    Ok(ran)
+/// After this time without a result, the runner lists the running tests.
+const SILENCE: Duration = Duration::from_secs(60);
+
+/// How a run ended.
+#[derive(Debug, Default)]
+pub struct Ended {
+    pub ran: Vec<Ran>,
+    /// The tests that were killed at the end of the run, each with the time that it had run for.
+    pub killed: Vec<Ran>,
+    pub is_interrupted: bool,
 }
 
-async fn run_until_signal(
+/// Runs the tests, and passes each result to `record` as the test ends.
+pub fn run(
     planned: &[Arc<Planned>],
     options: &Options,
-    journal: &mut Journal,
-) -> Result<Vec<Ran>> {
-    let &Options { run, deny_skips, ref out, .. } = options;
+    deadline: Option<std::time::Instant>,
+    record: impl FnMut(&Ran) -> Result<()>,
+) -> Result<Ended> {
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+    let ended = runtime.block_on(run_until_stopped(planned, options, deadline.map(Instant::from), record))?;
+    if !ended.killed.is_empty() {
+        remove_abandoned_clusters(planned);
+    }
+    Ok(ended)
+}
+
+async fn run_until_stopped(
+    planned: &[Arc<Planned>],
+    options: &Options,
+    deadline: Option<Instant>,
+    mut record: impl FnMut(&Ran) -> Result<()>,
+) -> Result<Ended> {
     let limits = Limits::here();
     let total = planned.len();
     println!("test: {total} tests, {} CPUs, {} MiB for engines", limits.cpus, limits.memory_mib);
-    let mut queue = Queue::new(planned.iter().map(|p| p.budget.clone()).collect(), limits);
-    let mut running: JoinSet<(usize, Entry)> = JoinSet::new();
-    let mut ran = Vec::with_capacity(total);
+    let mut queue = Queue::new(planned.iter().map(|p| p.demand.clone()).collect(), limits);
+    let mut running = JoinSet::new();
+    let mut started = BTreeMap::new();
+    let mut ended = Ended::default();
     let mut interrupt = signal(SignalKind::interrupt())?;
     let mut terminate = signal(SignalKind::terminate())?;
     let cancel = watch::Sender::new(());
-    loop {
-        while let Some(n) = queue.next() {
-            let (plan, mut cancelled) = (planned[n].clone(), cancel.subscribe());
-            let output = plan.output_file(out);
-            running.spawn(async move {
-                let started = Instant::now();
-                let mut outcome =
-                    process::run(&plan.test, run, plan.budget.timeout, &output, cancelled.changed()).await;
-                let seconds = started.elapsed().as_secs_f64();
-                let mut parts = process::parts(&report::text(&output));
-                if deny_skips {
-                    outcome.deny_skip();
-                    parts.iter_mut().for_each(|part| part.outcome.deny_skip());
-                }
-                (n, Entry { name: plan.test.full_name(), seconds, outcome, parts })
-            });
+    let seconds_left = || deadline.map_or(f64::INFINITY, |at| (at - Instant::now()).as_secs_f64());
+    while !ended.is_interrupted {
+        while let Some(n) = queue.next(seconds_left()) {
+            started.insert(n, Instant::now());
+            let ran = Ran::unfinished(planned[n].clone(), &options.out);
+            let test = run_one(ran, options.run, options.deny_skips, cancel.subscribe());
+            running.spawn(async move { (n, test.await) });
         }
         tokio::select! {
             done = running.join_next() => {
-                let Some(done) = done else { return Ok(ran) };
-                let (n, entry) = done.context("a test's task ended early")?;
+                let Some(done) = done else { break };
+                let (n, ran) = done.context("a test's task ended early")?;
                 queue.ended(n);
-                journal.record(&entry)?;
-                ran.push(Ran::new(planned[n].clone(), entry, out));
-                report::progress(ran.last(), ran.len(), total);
+                record(&ran)?;
+                report::progress(&ran, ended.ran.len() + 1, total);
+                ended.ran.push(ran);
             }
-            _ = interrupt.recv() => break,
-            _ = terminate.recv() => break,
+            () = sleep(SILENCE) => for n in queue.running() {
+                println!("...  {:>6} s  {}", started[&n].elapsed().as_secs(), planned[n].test.full_name());
+            },
+            () = sleep_until(deadline.unwrap_or_else(Instant::now)), if deadline.is_some() => break,
+            _ = interrupt.recv() => ended.is_interrupted = true,
+            _ = terminate.recv() => ended.is_interrupted = true,
         }
     }
     cancel.send_replace(());
-    running.join_all().await;
-    for n in queue.running() {
-        println!("test: killed {}", planned[n].test.full_name());
+    for (_, ran) in running.join_all().await {
+        println!("test: killed {}", ran.plan.test.full_name());
+        ended.killed.push(ran);
     }
-    Ok(ran)
+    Ok(ended)
+}
+
+/// Builds a test's inputs and runs it. The time for the inputs counts neither for the duration nor for the timeout.
+async fn run_one(mut ran: Ran, run: Run, deny_skips: bool, mut cancelled: watch::Receiver<()>) -> Ran {
+    let Planned { test, demand } = &*ran.plan;
+    let provided = tokio::select! {
+        provided = inputs::provide(&test.needs.inputs, &ran.output) => provided,
+        _ = cancelled.changed() => return ran,
+    };
+    match provided {
+        Ok(inputs) => {
+            let started = Instant::now();
+            ran.outcome =
+                process::run(test, run, &inputs, demand.timeout, &ran.output, cancelled.changed()).await;
+            ran.seconds = started.elapsed().as_secs_f64();
+            ran.parts = process::parts(&report::text(&ran.output));
+        }
+        Err(outcome) => ran.outcome = outcome,
+    }
+    if deny_skips {
+        ran.outcome.deny_skip();
+        ran.parts.iter_mut().for_each(|part| part.outcome.deny_skip());
+    }
+    ran
 }
 
 fn remove_abandoned_clusters(planned: &[Arc<Planned>]) {

@@ -1,30 +1,35 @@
-//! The test runner. It runs each test in its own process, longest first. Tests that need the same exclusive resource
-//! never run at the same time.
+//! The test runner. It runs each test in its own process, as many at once as their declared needs allow.
 //!
 //! Tests declare their needs with `#[stead_test]`. There are no retries: a flaky test is a failing test.
 
+mod area;
 mod binaries;
-mod budget;
+mod demand;
 mod execute;
-mod journal;
+mod git;
+mod inputs;
+mod order;
 mod process;
 mod report;
+pub mod results;
 mod schedule;
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result, ensure};
 use binaries::Test;
-use budget::Budget;
 use clap::Args;
-use journal::{Entry, Journal, Subject};
+use demand::Demand;
+use jiff::Timestamp;
+use order::Shard;
 use process::{Outcome, Part};
+use results::{Latest, Results, Verdict};
 use std::{
     collections::BTreeMap,
     path::{Path, PathBuf},
     process::ExitCode,
     sync::Arc,
-    time::Instant,
+    time::{Duration, Instant},
 };
-use stead_testkit::{binaries::DIR_VARIABLE, needs::Run};
+use stead_testkit::needs::Run;
 
 /// The exit code of a run that a signal stopped before its end.
 const INTERRUPTED: u8 = 130;
@@ -34,47 +39,48 @@ const INTERRUPTED: u8 = 130;
 pub struct Options {
     /// Run only tests whose full name (`crate::module::test`) contains one of these strings.
     filters: Vec<String>,
-    /// Which tests to run: fast, standard, long or hosts.
+    /// Which tests to run: quick, rest, standard (both of these), long, soak or hosts.
     #[arg(long, default_value = "standard", value_parser = parse_run)]
     run: Run,
     /// Fail every skipped test whose reason is not allowed in CI.
     #[arg(long)]
     deny_skips: bool,
-    /// Continue the last run in --out, which must be of the same commit. Tests that passed or failed are not repeated.
-    #[arg(long, conflicts_with = "list")]
-    resume: bool,
+    /// Record each result in this file, and start with the tests that it shows to be the most urgent.
+    #[arg(long, value_name = "FILE")]
+    results: Option<PathBuf>,
+    /// Start no test that is expected to end after this many seconds, and kill those that still run then.
+    #[arg(long, value_name = "SECONDS")]
+    budget: Option<u32>,
+    /// Run one part of the tests, such as 2/5.
+    #[arg(long)]
+    shard: Option<Shard>,
     /// Profile to build the tests in.
     #[arg(long, default_value = "dev")]
     profile: String,
     /// The Cargo manifests of the workspaces whose tests are run.
     #[arg(long = "manifest-path", default_value = "Cargo.toml")]
     manifests: Vec<PathBuf>,
-    /// List the tests with their tiers and expected durations, without running them.
+    /// List the tests in their order, with their tiers and expected durations, without running them.
     #[arg(long)]
     list: bool,
-    /// Directory for the results and each test's output.
+    /// Directory for the reports and each test's output.
     #[arg(long, default_value = "build/test")]
     out: PathBuf,
 }
 
 fn parse_run(name: &str) -> Result<Run> {
-    Run::ALL.into_iter().find(|run| run.name() == name).context("expected fast, standard, long or hosts")
+    let known = Run::ALL.into_iter().find(|run| run.name() == name);
+    known.with_context(|| format!("expected one of {}", Run::ALL.map(Run::name).join(", ")))
 }
 
 /// A test that has not run yet.
 #[derive(Debug)]
 struct Planned {
     test: Test,
-    budget: Budget,
+    demand: Demand,
 }
 
-impl Planned {
-    fn output_file(&self, out: &Path) -> PathBuf {
-        out.join("output").join(format!("{}.log", self.test.full_name().replace("::", ".")))
-    }
-}
-
-/// A finished test.
+/// A test that was started.
 #[derive(Debug)]
 struct Ran {
     plan: Arc<Planned>,
@@ -87,83 +93,111 @@ struct Ran {
 }
 
 impl Ran {
-    fn new(plan: Arc<Planned>, Entry { seconds, outcome, parts, .. }: Entry, out: &Path) -> Self {
-        Self { output: plan.output_file(out), plan, seconds, outcome, parts }
+    fn unfinished(plan: Arc<Planned>, out: &Path) -> Self {
+        let output = out.join("output").join(format!("{}.log", plan.test.full_name().replace("::", ".")));
+        Self { plan, seconds: 0.0, outcome: Outcome::Failed("unfinished".into()), output, parts: Vec::new() }
     }
 }
 
 /// Builds and runs the tests. The exit code is a failure if any test failed.
 pub fn run(options: &Options) -> Result<ExitCode> {
+    let deadline = options.budget.map(|seconds| Instant::now() + Duration::from_secs(seconds.into()));
     let mut tests = Vec::new();
     for manifest in &options.manifests {
-        tests.extend(binaries::build(manifest, &options.profile, options.run)?);
-    }
-    tests.retain(|test| test.needs.belongs_to(options.run));
-    tests.retain(|t| {
-        options.filters.is_empty() || options.filters.iter().any(|f| t.full_name().contains(f.as_str()))
-    });
-    if tests.is_empty() {
-        bail!("no test of the {} run matches the filters", options.run.name());
-    }
-    let expected = report::expected(&options.out)?;
-    let planned: Vec<Planned> = tests
-        .into_iter()
-        .map(|test| {
-            let mut budget = Budget::new(&test.needs, options.run);
-            if let Some(seconds) = expected.get(&test.full_name()) {
-                budget.expected_s = *seconds;
-            }
-            Planned { test, budget }
-        })
-        .collect();
-    if options.list {
-        for p in &planned {
-            println!("{:<10} {:>7.2} s  {}", p.budget.tier.name(), p.budget.expected_s, p.test.full_name());
-        }
-        return Ok(ExitCode::SUCCESS);
+        tests.extend(binaries::build(manifest, &options.profile)?);
     }
     std::fs::create_dir_all(options.out.join("output"))
         .with_context(|| format!("cannot create {}", options.out.display()))?;
-    let (mut journal, mut recorded) = open_journal(options)?;
-    let total = planned.len();
-    let (mut ran, mut pending) = (Vec::new(), Vec::new());
-    for plan in planned.into_iter().map(Arc::new) {
-        match recorded.remove(&plan.test.full_name()) {
-            Some(entry) => ran.push(Ran::new(plan, entry, &options.out)),
-            None => pending.push(plan),
+    let results = options.results.as_deref().map(|file| declare(file, &tests, options.run)).transpose()?;
+    let planned = Vec::from_iter(plan(tests, results.as_ref(), options)?.into_iter().map(Arc::new));
+    if options.list {
+        for p in &planned {
+            println!("{:<10} {:>7.2} s  {}", p.demand.tier.name(), p.demand.expected_s, p.test.full_name());
         }
+        return Ok(ExitCode::SUCCESS);
     }
-    if options.resume {
-        println!("test: resuming after {} of {total} tests", ran.len());
+    let recording = options.results.as_deref().and_then(|file| Some((file, git::clean_commit(file)?)));
+    if results.is_some() && recording.is_none() {
+        println!(
+            "test: the results are not recorded, because this is not a git checkout without uncommitted changes"
+        );
     }
     let started = Instant::now();
-    ran.extend(execute::run(&pending, options, &mut journal)?);
-    report::write(&options.out, &ran)?;
-    print!("{}", report::summary(&ran, started.elapsed().as_secs_f64()));
-    if ran.len() < total {
-        println!(
-            "interrupted after {} of {total} tests; to continue, add --resume, or RESUME=1 for make",
-            ran.len()
-        );
-        return Ok(INTERRUPTED.into());
+    let ended = execute::run(&planned, options, deadline, |ran| {
+        let Some((file, commit)) = &recording else { return Ok(()) };
+        let latest = Latest::new(ran, commit, Timestamp::now());
+        Results::update(file, |results| results.record(&ran.plan.test.full_name(), latest)).map(drop)
+    })?;
+    report::write(&options.out, &ended)?;
+    print!("{}", report::summary(&ended.ran, started.elapsed().as_secs_f64()));
+    if ended.ran.len() < planned.len() {
+        let cause = if ended.is_interrupted { "interrupted" } else { "out of time" };
+        println!("{cause} after {} of {} tests", ended.ran.len(), planned.len());
     }
-    let [_, failed, _] = report::tally(&ran);
-    Ok(if failed > 0 { ExitCode::FAILURE } else { ExitCode::SUCCESS })
+    if let Some(file) = &options.results {
+        print!("\n{}\n{}", file.display(), Results::read(file)?.report(Timestamp::now()));
+    }
+    let [_, failed, _] = report::tally(&ended.ran);
+    Ok(if ended.is_interrupted { INTERRUPTED } else { u8::from(failed > 0) }.into())
 }
 
-/// Returns the run's journal, and the results of the run that it resumes.
-fn open_journal(options: &Options) -> Result<(Journal, BTreeMap<String, Entry>)> {
-    let mut settings = format!("--run {} --profile {}", options.run.name(), options.profile);
-    settings.extend(options.deny_skips.then_some(" --deny-skips"));
-    settings.extend(std::env::var(DIR_VARIABLE).map(|dir| format!(" and {DIR_VARIABLE}={dir}")));
-    let subject = Subject { commit: journal::clean_commit(), settings };
-    let path = options.out.join("results.jsonl");
-    if options.resume {
-        Journal::resume(&path, &subject).with_context(|| format!("cannot resume {}", path.display()))
-    } else {
-        Ok((Journal::create(&path, &subject)?, BTreeMap::new()))
+/// Brings the list of tests in a results file up to date. The long and the host tests share a file.
+fn declare(file: &Path, tests: &[Test], run: Run) -> Result<Results> {
+    let runs = if matches!(run, Run::Long | Run::Hosts) { &[Run::Long, Run::Hosts][..] } else { &[run] };
+    let listed = tests.iter().filter(|test| runs.iter().any(|run| test.needs.belongs_to(*run)));
+    let row = |test: &Test| (test.full_name(), results::group(&test.full_name(), test.needs.tier));
+    Results::update(file, |results| results.declare(listed.map(row)))
+}
+
+/// Returns the selected tests in the order in which they should start.
+fn plan(mut tests: Vec<Test>, results: Option<&Results>, options: &Options) -> Result<Vec<Planned>> {
+    tests.retain(|test| test.needs.belongs_to(options.run));
+    for filter in &options.filters {
+        let is_found = tests.iter().any(|test| test.full_name().contains(filter));
+        ensure!(is_found, "no test of the {} run matches {filter:?}", options.run.name());
     }
+    tests.retain(|t| options.filters.is_empty() || options.filters.iter().any(|f| t.full_name().contains(f)));
+    let measured_here = report::read_durations(&options.out.join(report::DURATIONS))?;
+    let committed = report::read_durations(Path::new("tools/durations.json"))?;
+    let with_demand = |test: Test| {
+        let name = test.full_name();
+        let passed = results.and_then(|r| r.latest(&name)).filter(|latest| latest.outcome == Verdict::Passed);
+        let known = [
+            measured_here.get(&name).copied(),
+            passed.map(|l| l.seconds.into()),
+            committed.get(&name).copied(),
+        ];
+        let mut demand = Demand::new(&test.needs, options.run);
+        demand.expected_s = known.into_iter().flatten().next().unwrap_or(demand.expected_s);
+        Planned { test, demand }
+    };
+    let mut planned = Vec::from_iter(tests.into_iter().map(with_demand));
+    if let Some(shard) = options.shard {
+        planned = shard.select(planned);
+    }
+    order::longest_first(&mut planned);
+    if let Some(results) = results {
+        order::most_urgent_first(&mut planned, results, git::changed_since);
+    }
+    Ok(planned)
 }
 
 /// Durations in seconds, keyed by full test name.
 type Durations = BTreeMap<String, f64>;
+
+#[cfg(test)]
+impl Planned {
+    /// Returns the test `p::it::NAME`.
+    fn example(name: &str, tier: stead_testkit::needs::Tier) -> Self {
+        let binary = binaries::Binary {
+            package: "p".into(),
+            dir: "/".into(),
+            workspace: "/".into(),
+            file: "/b".into(),
+            integration: Some("it".into()),
+        };
+        let needs = stead_testkit::needs::Needs::new(tier);
+        let demand = Demand::new(&needs, Run::Standard);
+        Self { test: Test { binary: Arc::new(binary), name: name.into(), needs }, demand }
+    }
+}

@@ -2,17 +2,17 @@
 
 use super::binaries::Test;
 use rustix::process::{Pid, Signal, kill_process_group};
-use serde::{Deserialize, Serialize};
 use std::{fs, io, path::Path, process::Stdio, time::Duration};
 use stead_testkit::{
+    inputs,
     needs::{RUN_VARIABLE, Run},
     parts::MARK,
     skip::{SKIP_PREFIX, Skip},
 };
-use tokio::process::Command;
+use tokio::process::{Child, Command};
 
 /// How a test, or a part of one, ended.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Outcome {
     Passed,
     Skipped(Skip),
@@ -37,7 +37,7 @@ impl Outcome {
 }
 
 /// A part of a test (`stead_testkit::parts`) that has ended.
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq)]
 pub struct Part {
     pub name: String,
     pub seconds: f64,
@@ -66,8 +66,14 @@ pub fn parts(output: &str) -> Vec<Part> {
     parts
 }
 
-/// Kills the test's process group when dropped.
-struct Group(Pid);
+/// Kills a process group when dropped.
+pub struct Group(Pid);
+
+impl Group {
+    pub fn of(leader: &Child) -> Option<Self> {
+        leader.id().and_then(|id| Pid::from_raw(id.cast_signed())).map(Self)
+    }
+}
 
 impl Drop for Group {
     fn drop(&mut self) {
@@ -77,8 +83,15 @@ impl Drop for Group {
 }
 
 /// Runs a test, and kills it after `timeout` or when `cancelled` completes. It has exited when this returns.
-pub async fn run(test: &Test, run: Run, timeout: Duration, output: &Path, cancelled: impl Future) -> Outcome {
-    match try_run(test, run, timeout, output, cancelled).await {
+pub async fn run(
+    test: &Test,
+    run: Run,
+    inputs: &str,
+    timeout: Duration,
+    output: &Path,
+    cancelled: impl Future,
+) -> Outcome {
+    match try_run(test, run, inputs, timeout, output, cancelled).await {
         Ok(outcome) => outcome,
         Err(error) => Outcome::Failed(format!("cannot run: {error}")),
     }
@@ -87,6 +100,7 @@ pub async fn run(test: &Test, run: Run, timeout: Duration, output: &Path, cancel
 async fn try_run(
     test: &Test,
     run: Run,
+    inputs: &str,
     timeout: Duration,
     output: &Path,
     cancelled: impl Future,
@@ -96,6 +110,7 @@ async fn try_run(
     let mut child = Command::new(&test.binary.file)
         .args(["--exact", &test.name, "--include-ignored", "--nocapture"])
         .env(RUN_VARIABLE, run.name())
+        .env(inputs::VARIABLE, inputs)
         .current_dir(dir)
         // Set `CARGO_MANIFEST_DIR` as cargo does. Without the next variable, insta would run cargo in every test
         // process.
@@ -106,7 +121,7 @@ async fn try_run(
         .stderr(out)
         .process_group(0)
         .spawn()?;
-    let group = child.id().and_then(|id| Pid::from_raw(id.cast_signed())).map(Group);
+    let group = Group::of(&child);
     let kill_reason = tokio::select! {
         _ = child.wait() => None,
         () = tokio::time::sleep(timeout) => Some(format!("not done after {} s", timeout.as_secs())),
@@ -207,7 +222,7 @@ mod tests {
         };
         let test = Test { binary: Arc::new(binary), name: "t".into(), needs: Needs::files() };
         let output = dir.path().join("output");
-        let outcome = run(&test, Run::Standard, timeout, &output, cancelled).await;
+        let outcome = run(&test, Run::Standard, "{}", timeout, &output, cancelled).await;
         (outcome, fs::read_to_string(output).unwrap())
     }
 

@@ -1,13 +1,8 @@
 //! Reports a run: progress lines, the final tables, a JUnit file, and durations for scheduling the next run.
 
-use super::{Durations, Ran, process::Outcome};
+use super::{Durations, Ran, execute::Ended, process::Outcome};
 use anyhow::{Context, Result};
-use std::{
-    collections::BTreeMap,
-    fmt::Write,
-    fs, io,
-    path::{Path, PathBuf},
-};
+use std::{collections::BTreeMap, fmt::Write, fs, io, path::Path};
 use stead_testkit::needs::Tier;
 
 /// How many of the slowest tests are shown.
@@ -19,31 +14,21 @@ const PROGRESS_THRESHOLD_S: f64 = 1.0;
 /// Tests shorter than this many seconds are left out of `tools/durations.json`.
 const KEEP_THRESHOLD_S: f64 = 2.0;
 
-/// Returns the path of the file in which a run saves the test durations for the next run.
-fn durations_file(out: &Path) -> PathBuf {
-    out.with_file_name("durations.json")
-}
+/// The file in a run's directory with the durations that were measured on this machine.
+pub const DURATIONS: &str = "durations.json";
 
-/// Returns each test's expected duration: from the last local run, or else from `tools/durations.json`.
-pub fn expected(out: &Path) -> Result<Durations> {
-    let mut durations = Durations::new();
-    for file in [Path::new("tools/durations.json"), &durations_file(out)] {
-        match fs::read(file) {
-            Ok(text) => {
-                let read: Durations = serde_json::from_slice(&text)
-                    .with_context(|| format!("cannot read {}", file.display()))?;
-                durations.extend(read);
-            }
-            Err(e) if e.kind() == io::ErrorKind::NotFound => {}
-            Err(e) => return Err(e).with_context(|| format!("cannot read {}", file.display())),
-        }
-    }
-    Ok(durations)
+/// Reads a file of durations, which need not exist.
+pub fn read_durations(file: &Path) -> Result<Durations> {
+    let read = match fs::read(file) {
+        Ok(text) => serde_json::from_slice(&text).map_err(io::Error::from),
+        Err(e) if e.kind() == io::ErrorKind::NotFound => Ok(Durations::new()),
+        Err(e) => Err(e),
+    };
+    read.with_context(|| format!("cannot read {}", file.display()))
 }
 
 /// Prints a line for a slow, skipped or failed test, and a count after every hundredth test.
-pub fn progress(ran: Option<&Ran>, done: usize, total: usize) {
-    let Some(ran) = ran else { return };
+pub fn progress(ran: &Ran, done: usize, total: usize) {
     let name = ran.plan.test.full_name();
     let text = text(&ran.output);
     let lines: Vec<&str> = text.lines().collect();
@@ -113,9 +98,13 @@ fn counted(ran: &[Ran]) -> impl Iterator<Item = Counted<'_>> {
 
 /// Writes `junit.xml`, the duration files and the file `counts`. `counts` holds the totals and a line for each test
 /// that did not pass.
-pub fn write(out: &Path, ran: &[Ran]) -> Result<()> {
-    let mut durations = expected(out)?;
-    durations.extend(ran.iter().map(|r| (r.plan.test.full_name(), (r.seconds * 1000.0).round() / 1000.0)));
+pub fn write(out: &Path, Ended { ran, killed, .. }: &Ended) -> Result<()> {
+    let mut durations = read_durations(&out.join(DURATIONS))?;
+    let passed = ran.iter().filter(|r| r.outcome == Outcome::Passed);
+    durations.extend(passed.map(|r| (r.plan.test.full_name(), (r.seconds * 1000.0).round() / 1000.0)));
+    // A killed test needs at least the time that it had. Otherwise it would occupy every run with the same budget.
+    let overdue = killed.iter().filter(|r| r.seconds > r.plan.demand.expected_s);
+    durations.extend(overdue.map(|r| (r.plan.test.full_name(), r.seconds.ceil())));
     let kept: Durations = durations
         .iter()
         .filter(|(_, s)| **s >= KEEP_THRESHOLD_S)
@@ -124,7 +113,7 @@ pub fn write(out: &Path, ran: &[Ran]) -> Result<()> {
     for (file, text) in [
         (out.join("junit.xml"), junit(ran)),
         (out.join("counts"), counts(ran)),
-        (durations_file(out), serde_json::to_string_pretty(&durations)? + "\n"),
+        (out.join(DURATIONS), serde_json::to_string_pretty(&durations)? + "\n"),
         (out.join("durations-to-keep.json"), serde_json::to_string_pretty(&kept)? + "\n"),
     ] {
         fs::write(&file, text).with_context(|| format!("cannot write {}", file.display()))?;
@@ -170,13 +159,13 @@ pub fn summary(ran: &[Ran], wall_s: f64) -> String {
             out,
             "{:>8.1} s  {:<8}  {}",
             r.seconds,
-            r.plan.budget.tier.name(),
+            r.plan.demand.tier.name(),
             r.plan.test.full_name()
         );
     }
     let _ = writeln!(out, "\n{:<8}  {:>5}  {:>9}", "tier", "tests", "seconds");
     for tier in Tier::ALL {
-        let of: Vec<&Ran> = ran.iter().filter(|r| r.plan.budget.tier == tier).collect();
+        let of: Vec<&Ran> = ran.iter().filter(|r| r.plan.demand.tier == tier).collect();
         let seconds = of.iter().fold(0.0, |sum, r| sum + r.seconds);
         let number: usize = of.iter().map(|r| r.parts.len() + 1).sum();
         let _ = writeln!(out, "{:<8}  {number:>5}  {seconds:>9.1}", tier.name());
@@ -258,30 +247,13 @@ fn escaped(text: &str) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::test::{
-        Planned,
-        binaries::{Binary, Test},
-        budget::Budget,
-        process::Part,
-    };
+    use crate::test::{Planned, process::Part};
     use std::sync::Arc;
-    use stead_testkit::{
-        needs::{Needs, Run},
-        skip::Skip,
-    };
+    use stead_testkit::skip::Skip;
 
     fn ran(name: &str, seconds: f64, outcome: Outcome) -> Ran {
-        let binary = Binary {
-            package: "p".into(),
-            dir: "/".into(),
-            workspace: "/".into(),
-            file: "/b".into(),
-            integration: Some("it".into()),
-        };
-        let test = Test { binary: Arc::new(binary), name: name.into(), needs: Needs::files() };
-        let budget = Budget::new(&test.needs, Run::Standard);
-        let plan = Arc::new(Planned { test, budget });
-        Ran { plan, seconds, outcome, output: "/nowhere".into(), parts: Vec::new() }
+        let plan = Arc::new(Planned::example(name, Tier::Files));
+        Ran { seconds, outcome, ..Ran::unfinished(plan, Path::new("/nowhere")) }
     }
 
     #[test]

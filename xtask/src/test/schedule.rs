@@ -1,6 +1,6 @@
-//! Schedules tests. The next test to start is the longest one for which enough CPUs and memory are free.
+//! Schedules tests. The next test to start is the first one for which enough CPUs, memory, resources and time are left.
 
-use super::budget::Budget;
+use super::demand::Demand;
 use std::collections::BTreeSet;
 use stead_testkit::needs::Tier;
 
@@ -29,9 +29,9 @@ impl Limits {
         match tier {
             Tier::Unit | Tier::Files => self.cpus,
             // These tests mostly wait for the kernel and other processes.
-            Tier::Host | Tier::Engine => 2,
+            Tier::Host | Tier::Engine => self.cpus.max(2),
             // An emulated machine keeps one or two CPUs busy.
-            Tier::Vm => 1,
+            Tier::Vm => self.cpus.div_ceil(2),
         }
     }
 
@@ -44,25 +44,25 @@ impl Limits {
 /// The waiting and the running tests.
 #[derive(Debug)]
 pub struct Queue {
-    budgets: Vec<Budget>,
-    /// Sorted with the longest test last.
+    demands: Vec<Demand>,
     waiting: Vec<usize>,
     running: BTreeSet<usize>,
     limits: Limits,
 }
 
 impl Queue {
-    pub fn new(budgets: Vec<Budget>, limits: Limits) -> Self {
-        let mut waiting: Vec<usize> = (0..budgets.len()).collect();
-        // VM tests run one at a time, so they must start first or they would delay the end of the run.
-        let key = |n: &usize| (budgets[*n].tier == Tier::Vm, budgets[*n].expected_s);
-        waiting.sort_by(|a, b| key(a).0.cmp(&key(b).0).then(key(a).1.total_cmp(&key(b).1)).then(b.cmp(a)));
-        Self { budgets, waiting, running: BTreeSet::new(), limits }
+    /// Takes the tests in the order in which they should start.
+    pub fn new(demands: Vec<Demand>, limits: Limits) -> Self {
+        Self { waiting: (0..demands.len()).collect(), demands, running: BTreeSet::new(), limits }
     }
 
-    /// Removes and returns the next test for which enough resources are free.
-    pub fn next(&mut self) -> Option<usize> {
-        let at = self.waiting.iter().rposition(|n| self.fits(&self.budgets[*n]))?;
+    /// Removes and returns the next test for which enough resources are free. Drops the tests that are expected to take
+    /// longer than `seconds_left`.
+    pub fn next(&mut self, seconds_left: f64) -> Option<usize> {
+        self.waiting.retain(|n| self.demands[*n].expected_s <= seconds_left);
+        // Later tests would keep the machine busy for ever, so they wait for a test that needs all of it.
+        let is_draining = self.demands[*self.waiting.first()?].is_alone && !self.running.is_empty();
+        let at = self.waiting.iter().position(|n| !is_draining && self.fits(&self.demands[*n]))?;
         let n = self.waiting.remove(at);
         self.running.insert(n);
         Some(n)
@@ -77,86 +77,89 @@ impl Queue {
         self.running.iter().copied()
     }
 
-    fn fits(&self, budget: &Budget) -> bool {
-        let running = || self.running.iter().map(|n| &self.budgets[*n]);
+    fn fits(&self, demand: &Demand) -> bool {
+        let running = || self.running.iter().map(|n| &self.demands[*n]);
         if self.running.is_empty() {
             return true;
         }
-        let same_tier = running().filter(|r| r.tier == budget.tier).count();
+        let same_tier = running().filter(|r| r.tier == demand.tier).count();
         let memory: u64 = running().map(|r| r.memory_mib).sum();
         self.running.len() < self.limits.all()
-            && !budget.is_alone
+            && !demand.is_alone
             && running().all(|r| !r.is_alone)
-            && same_tier < self.limits.of(budget.tier)
-            && (budget.memory_mib == 0 || memory + budget.memory_mib <= self.limits.memory_mib)
-            && running().all(|r| r.exclusive.iter().all(|resource| !budget.exclusive.contains(resource)))
+            && same_tier < self.limits.of(demand.tier)
+            && (demand.memory_mib == 0 || memory + demand.memory_mib <= self.limits.memory_mib)
+            && demand.resources.iter().all(|resource| {
+                running().filter(|r| r.resources.contains(resource)).count()
+                    < resource.capacity(self.limits.cpus)
+            })
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use stead_testkit::needs::{Needs, Run};
+    use stead_testkit::{
+        needs::{Needs, Run},
+        resource::Resource,
+    };
 
     const LIMITS: Limits = Limits { cpus: 2, memory_mib: 4096 };
 
-    fn budget(tier: Tier, expected_s: f64, memory_mib: u64, exclusive: Option<&str>) -> Budget {
-        let needs = Needs::new(tier).exclusive(exclusive.as_slice());
-        Budget { expected_s, memory_mib, ..Budget::new(&needs, Run::Standard) }
+    fn demand(needs: Needs, memory_mib: u64) -> Demand {
+        Demand { memory_mib, ..Demand::new(&needs, Run::Standard) }
+    }
+
+    /// Starts every test that can start now.
+    fn started(queue: &mut Queue) -> Vec<usize> {
+        std::iter::from_fn(|| queue.next(f64::INFINITY)).collect()
     }
 
     #[test]
-    fn the_longest_that_fits_is_next() {
-        let mut q = Queue::new(
-            vec![
-                budget(Tier::Unit, 1.0, 0, None),
-                budget(Tier::Vm, 5.0, 1024, None),
-                budget(Tier::Unit, 9.0, 0, None),
-                budget(Tier::Vm, 50.0, 1024, None),
-                budget(Tier::Unit, 3.0, 0, None),
-            ],
-            LIMITS,
-        );
-        assert_eq!([q.next(), q.next(), q.next(), q.next()], [Some(3), Some(2), Some(4), None]);
-        q.ended(2);
-        assert_eq!([q.next(), q.next()], [Some(0), None]);
-        q.ended(3);
-        assert_eq!([q.next(), q.next()], [Some(1), None]);
+    fn the_first_that_fits_is_next() {
+        let tiers = [Tier::Vm, Tier::Vm, Tier::Unit, Tier::Unit, Tier::Unit];
+        let mut queue = Queue::new(tiers.map(|tier| demand(Needs::new(tier), 0)).into(), LIMITS);
+        assert_eq!(started(&mut queue), [0, 2, 3]);
+        queue.ended(2);
+        assert_eq!(started(&mut queue), [4]);
+        queue.ended(0);
+        assert_eq!(started(&mut queue), [1]);
     }
 
     #[test]
-    fn memory_and_exclusive_resources_are_respected() {
-        let mut q = Queue::new(
-            vec![
-                budget(Tier::Engine, 9.0, 3000, Some("loops")),
-                budget(Tier::Host, 8.0, 0, Some("loops")),
-                budget(Tier::Engine, 7.0, 2000, None),
-            ],
-            LIMITS,
-        );
-        assert_eq!([q.next(), q.next()], [Some(0), None]);
-        q.ended(0);
-        assert_eq!([q.next(), q.next()], [Some(1), Some(2)]);
-    }
-
-    #[test]
-    fn a_test_can_have_the_machine_to_itself() {
-        let alone = |expected_s| Budget { is_alone: true, ..budget(Tier::Engine, expected_s, 0, None) };
-        let mut q = Queue::new(vec![alone(9.0), budget(Tier::Unit, 5.0, 0, None), alone(1.0)], LIMITS);
-        for n in 0..3 {
-            assert_eq!([q.next(), q.next()], [Some(n), None]);
-            q.ended(n);
+    fn resources_are_counted() {
+        for (cpus, resource, at_once) in
+            [(2, Resource::Kubernetes, 1), (6, Resource::Kubernetes, 3), (6, Resource::DevCluster, 1)]
+        {
+            let demands = vec![demand(Needs::engine().uses(&[resource]), 0); 9];
+            assert_eq!(started(&mut Queue::new(demands, Limits { cpus, ..LIMITS })).len(), at_once);
         }
     }
 
     #[test]
-    fn a_test_that_needs_more_than_the_machine_has_runs_alone() {
-        let mut q = Queue::new(
-            vec![budget(Tier::Engine, 9.0, 30_000, None), budget(Tier::Engine, 1.0, 30_000, None)],
-            LIMITS,
-        );
-        assert_eq!([q.next(), q.next()], [Some(0), None]);
-        q.ended(0);
-        assert_eq!(q.next(), Some(1));
+    fn a_test_that_needs_more_memory_than_is_free_waits_and_runs_alone() {
+        let mut queue =
+            Queue::new([3000, 30_000, 1000].map(|mib| demand(Needs::engine(), mib)).into(), LIMITS);
+        assert_eq!(started(&mut queue), [0, 2]);
+        queue.ended(0);
+        queue.ended(2);
+        assert_eq!(started(&mut queue), [1]);
+    }
+
+    #[test]
+    fn a_test_can_have_the_machine_to_itself_in_its_turn() {
+        let needs = [Needs::engine(), Needs::engine().alone(), Needs::files()];
+        let mut queue = Queue::new(needs.map(|needs| demand(needs, 0)).into(), LIMITS);
+        for n in 0..3 {
+            assert_eq!(started(&mut queue), [n]);
+            queue.ended(n);
+        }
+    }
+
+    #[test]
+    fn a_test_that_would_end_too_late_does_not_start() {
+        let demands = [100.0, 10.0].map(|expected_s| Demand { expected_s, ..demand(Needs::engine(), 0) });
+        let mut queue = Queue::new(demands.into(), LIMITS);
+        assert_eq!([queue.next(50.0), queue.next(50.0)], [Some(1), None]);
     }
 }

@@ -1,12 +1,12 @@
 //! The Helm chart on a Kubernetes node that has only cgroup v2, and offers `/dev/kvm` and `/dev/net/tun` through a
 //! device plugin.
 
-use std::{fs, path::Path, process::Command};
+use std::{fs, process::Command};
 use stead_host_tests::{
     Guest, Host,
     pod::{assert_restricted, share_images},
 };
-use stead_testkit::{helm, parts::Parts, released::checkout, stead_test};
+use stead_testkit::{inputs, parts::Parts, released::checkout, stead_test};
 
 const CLUSTER: &str = "
 name: kube
@@ -47,14 +47,14 @@ const FIRECRACKER: &str = "backend=firecracker,tun.resource=devic.es/tun";
 
 /// Renders the chart on this machine as `$SHARE/chart.yaml`.
 fn render(host: &Host, arguments: &[&str]) {
-    let mut command = Command::new(helm::program(Path::new(env!("CARGO_TARGET_TMPDIR"))));
+    let mut command = Command::new(inputs::path("helm"));
     command.args(["template", "lab", "charts/stead", "--set", VALUES]).args(arguments);
     let output = command.current_dir(checkout()).output().unwrap();
     assert!(output.status.success(), "{output:?}");
     fs::write(host.shared("chart.yaml"), output.stdout).unwrap();
 }
 
-#[stead_test(hosts)]
+#[stead_test(hosts, inputs("helm"))]
 fn a_device_plugin_gives_members_kvm() {
     let host = Host::fresh();
     host.require_programs(&["generic-device-plugin", "firecracker"]);

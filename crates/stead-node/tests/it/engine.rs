@@ -164,7 +164,7 @@ fn a_disk_with_data_is_left_unchanged() {
 
 /// After a power cut at any point during initialisation, the node still comes online as the only member, and its pool
 /// is on the storage disk.
-#[stead_test(engine, extended)]
+#[stead_test(engine, soak)]
 fn power_cuts_while_initialising() {
     require_engine(Kind::Incus);
     let lan = Lan::new();
@@ -193,7 +193,7 @@ fn power_cuts_while_initialising() {
 
 /// If the power is cut or the daemon is killed at any point during a join, the node still comes online, either directly
 /// or with a new token. The failed attempt leaves nothing behind in the cluster.
-#[stead_test(engine, extended)]
+#[stead_test(engine, soak)]
 fn a_joiner_dies_at_any_moment() {
     require_engine(Kind::Incus);
     let lan = Lan::new();

@@ -129,7 +129,7 @@ impl Model {
     }
 }
 
-#[stead_test(files, programs("cbc"), extended)]
+#[stead_test(files, programs("cbc"), soak)]
 fn no_placement_is_much_better_than_the_plan() {
     let policy = Policy { tolerance_percent: 2, ..Policy::default() };
     let mut answers: BTreeMap<(&str, Answer), Vec<u64>> = BTreeMap::new();

@@ -78,7 +78,7 @@ fn examples() -> BTreeMap<String, String> {
     files.map(named).collect()
 }
 
-#[stead_test(files)]
+#[stead_test(files, inputs("helm"))]
 fn values_become_objects() {
     let helm = helm();
     let lint = run(&helm, &["lint", "--strict", "charts/stead"]);
@@ -107,7 +107,7 @@ fn values_become_objects() {
     assert!(objects(&helm, &["--set", "fullnameOverride=incus"]).contains_key("StatefulSet incus"));
 }
 
-#[stead_test(files)]
+#[stead_test(files, inputs("helm"))]
 fn a_tag_may_look_like_a_number() {
     let helm = helm();
     for (tag, image) in [("1", "localhost/stead-pod:1\""), ("1.10-a", "localhost/stead-pod:1.10-a\"")] {
@@ -117,7 +117,7 @@ fn a_tag_may_look_like_a_number() {
     }
 }
 
-#[stead_test(files)]
+#[stead_test(files, inputs("helm"))]
 fn a_null_value_is_empty_or_refused_by_name() {
     let helm = helm();
     let values: BTreeMap<String, Value> =
@@ -139,7 +139,7 @@ fn compose_pod_file_is_valid() {
     assert!(file.unwrap_or_else(|e| panic!("{e}")).peers.is_some());
 }
 
-#[stead_test(files)]
+#[stead_test(files, inputs("helm"))]
 fn values_that_cannot_work_are_refused() {
     let helm = helm();
     for (value, expected) in [

@@ -208,7 +208,7 @@ fn qemu_accepts_random_machine_files() {
 }
 
 /// Killing `suspend` at a random moment leaves the machine running or suspended, with its memory intact.
-#[stead_test(vm, long)]
+#[stead_test(vm, long, soak)]
 fn killed_suspend_preserves_memory() {
     let (w, _) = prepared();
     // Start from a boot snapshot, because its format differs from the state that `suspend` saves.
@@ -231,7 +231,7 @@ fn killed_suspend_preserves_memory() {
     assert_no_leftovers(&w);
 }
 
-#[stead_test(vm, long)]
+#[stead_test(vm, long, soak)]
 fn killed_fork_leaves_no_partial_or_paused_machine() {
     let (w, _) = prepared();
     w.ok(&["machine", "run", "-d", "base", "--name", "web"]);
@@ -257,7 +257,7 @@ fn killed_fork_leaves_no_partial_or_paused_machine() {
     assert_eq!(left.collect::<Vec<_>>(), [".lock"]);
 }
 
-#[stead_test(vm)]
+#[stead_test(host)]
 fn an_image_gets_kernel_arguments() {
     let (w, _) = prepared();
     let shown = decode_output(

@@ -103,7 +103,7 @@ fn with_kernel() -> (World, String) {
     (w, kernel)
 }
 
-#[stead_test(vm, long)]
+#[stead_test(vm, long, inputs("image-base-minimal"))]
 fn machines_of_an_ordinary_user_boot_a_kernel_and_a_disk() {
     let (w, kernel) = with_kernel();
     initrd::from_script(
@@ -132,7 +132,7 @@ fn machines_of_an_ordinary_user_boot_a_kernel_and_a_disk() {
 }
 
 /// This guest never sends traffic unprompted, so a restarted passt cannot learn the guest's address from its packets.
-#[stead_test(vm, long)]
+#[stead_test(vm, long, inputs("image-base-minimal"))]
 fn machines_are_reached_again_after_passt_was_killed() {
     let (w, kernel) = with_kernel();
     let script = "echo 1 >/proc/sys/net/ipv6/conf/eth0/disable_ipv6; ip link set eth0 up; ip address add 10.0.2.15/24 dev eth0
@@ -155,7 +155,7 @@ fn machines_are_reached_again_after_passt_was_killed() {
     within(EMULATED, "the machine responds after passt was killed", answers);
 }
 
-#[stead_test(vm, long)]
+#[stead_test(vm, long, inputs("image-base-minimal"))]
 fn machines_run_on_the_minimal_kernel() {
     let (w, _) = with_kernel();
     let release = w.ok(&["machine", "run", "base-minimal", "--", "uname", "-r"]);
@@ -186,7 +186,7 @@ fn up_on_full(w: &World, cluster: &str, recipe: &str, size: &str) {
     assert!(release.trim().ends_with("-stead"), "{release}");
 }
 
-#[stead_test(vm, programs("qemu-system-x86_64", "lxc"), long)]
+#[stead_test(vm, programs("qemu-system-x86_64", "lxc"), long, inputs("image-base-full"))]
 fn lxd_runs_a_container_on_the_full_kernel() {
     let (w, cluster) = (World::new(&["base-full", "lxd-node", "debian-12"]), "t-full-lxd");
     up_on_full(&w, cluster, "lxd-node", "cpus: 1, memory: 1GiB");
@@ -250,7 +250,7 @@ spec:
   containers: [{ name: c, image: "localhost/toolbox:1" }]
 "#;
 
-#[stead_test(vm, programs("qemu-system-x86_64"), exclusive("kubernetes"), alone, long)]
+#[stead_test(vm, programs("qemu-system-x86_64"), uses(Kubernetes), alone, long, inputs("image-base-full"))]
 fn kubernetes_runs_pods_on_the_full_kernel() {
     let (w, cluster) = (World::new(&["base-full", "kubernetes-node"]), "t-full-kube");
     // With one emulated CPU, the API server times out.

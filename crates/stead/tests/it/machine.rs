@@ -205,7 +205,7 @@ fn a_machine_dies_with_its_command() {
     }
 }
 
-#[stead_test(vm)]
+#[stead_test(host)]
 fn dry_run_prints_the_commands() {
     let (w, kernel) = prepared();
     let file = w.file(
@@ -227,7 +227,7 @@ fn dry_run_prints_the_commands() {
     assert!(qemu.windows(2).any(|words| words[0] == "-smp" && words[1] == "2"), "{qemu:?}");
 }
 
-#[stead_test(vm)]
+#[stead_test(host)]
 fn dry_run_shows_the_root_disk_of_a_detached_machine() {
     let w = World::new(&["base"]);
     let plan =
@@ -236,7 +236,7 @@ fn dry_run_shows_the_root_disk_of_a_detached_machine() {
     assert!(!w.state.join("machines/one").exists());
 }
 
-#[stead_test(vm)]
+#[stead_test(host)]
 fn dry_run_prints_firecracker_requests() {
     let (w, kernel) = prepared();
     fs::write(w.state.join("a.img"), [0; 4096]).unwrap();

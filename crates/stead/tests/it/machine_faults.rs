@@ -22,6 +22,7 @@ use std::{
 use stead_testkit::{
     host::run,
     initrd,
+    needs::repetitions,
     parts::Parts,
     stead_test,
     wait::{EMULATED, wait_for_value, within},
@@ -255,8 +256,8 @@ fn passt_carries_bidirectional_bulk_traffic() {
     assert_eq!((done.code, done.stdout.as_str()), (0, "16777216\n"), "{done:?}");
 }
 
-#[stead_test(vm, long)]
+#[stead_test(vm, long, soak)]
 fn repeated_qemu_restarts_do_not_leak() {
     let (w, _) = prepared();
-    check_restarts(&w, &["--fork"], 200);
+    check_restarts(&w, &["--fork"], repetitions(12, 200));
 }

@@ -201,7 +201,7 @@ fn resource_usage(pid: i64) -> (usize, u64) {
     (fs::read_dir(format!("/proc/{pid}/fd")).unwrap().count(), own)
 }
 
-#[stead_test(host, extended)]
+#[stead_test(host, soak)]
 fn repeated_restarts_do_not_leak() {
     let w = prepared();
     check_restarts(&w, &["--backend", "namespace"], repetitions(12, 200));

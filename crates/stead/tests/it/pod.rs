@@ -136,7 +136,7 @@ for n in 0 1; do is $n quorumz; health $n metrics | grep 'version="7'; done
 grep 'waiting for pod-0 to be upgraded' "$STATE/pod1.log"
 "#;
 
-#[stead_test(vm, programs("passt", "curl", "unshare"), long)]
+#[stead_test(engine, programs("passt", "curl", "unshare"), long)]
 fn upgraded_pod_becomes_ready_so_the_rollout_continues() {
     let w = World::new(&["incus-node", "incus7-node"]);
     let output = decode_output(script(&w, &[PAIR, VERSIONS].concat()).output().unwrap());
@@ -144,7 +144,7 @@ fn upgraded_pod_becomes_ready_so_the_rollout_continues() {
     assert!(output.code == 0, "{output:?}\n{}", logs.join("\n---\n"));
 }
 
-#[stead_test(vm, programs("qemu-system-x86_64", "passt", "unshare"))]
+#[stead_test(host, programs("qemu-system-x86_64", "passt", "unshare"))]
 fn dry_run_prints_the_plan_and_creates_nothing() {
     let w = World::new(&["incus-node"]);
     let data = w.state.join("data");

@@ -271,7 +271,7 @@ fn nodes_are_instances(f: &Fleet, away: &'static str, network: u8) {
     w.down(f.name);
 }
 
-#[stead_test(engine, exclusive("kubernetes"), long)]
+#[stead_test(engine, uses(Kubernetes), long)]
 fn kubernetes_survives_losing_a_remote_member() {
     require_images(&["kubernetes-node"]);
     let f = home("t-homek", "incus-node", 73, &["incus", "config", "trust", "add"]);

@@ -168,7 +168,7 @@ fn check_kubernetes(original: &'static str, copy: &'static str, settings: &str) 
     assert!(new_keys[..2].iter().all(|new| published.contains(new)));
 }
 
-#[stead_test(engine, exclusive("kubernetes"), long)]
+#[stead_test(engine, uses(Kubernetes), long)]
 fn kubernetes_gets_new_keys() {
     check_kubernetes(
         "t-keys-k8s",
@@ -177,7 +177,7 @@ fn kubernetes_gets_new_keys() {
     );
 }
 
-#[stead_test(engine, exclusive("kubernetes"), long)]
+#[stead_test(engine, uses(Kubernetes), long)]
 fn three_control_planes_get_new_keys() {
     check_kubernetes("t-keys-ha", "t-keys-ha-a", "nodes: 3\nkubernetes: {control_planes: 3}\n");
 }

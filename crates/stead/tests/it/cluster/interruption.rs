@@ -152,14 +152,14 @@ fn starting_supervisors_die_with_a_killed_command() {
     );
 }
 
-#[stead_test(host, extended)]
+#[stead_test(host, soak)]
 fn base_cluster_survives_kills() {
     let w = World::new(&["base"]);
     let file = w.file("t-kill", "name: t-kill\nimage: base\nnodes: 2\nmachine: {backend: namespace}\n");
     rounds(&w, "t-kill", &file, repetitions(30, 100), |w| assert_both(w, "t-kill", "/phase", "running"));
 }
 
-#[stead_test(host, extended)]
+#[stead_test(host, soak)]
 fn lab_with_faults_survives_kills() {
     let w = World::new(&["base"]);
     let text = "name: t-killl\nimage: base\nnodes: {node: 2, router: 2}\nmachine: {backend: namespace}\n\
@@ -173,7 +173,7 @@ fn lab_with_faults_survives_kills() {
     });
 }
 
-#[stead_test(engine, extended)]
+#[stead_test(engine, soak)]
 fn incus_cluster_survives_kills() {
     let w = World::new(&["incus-node"]);
     let file =
@@ -183,7 +183,7 @@ fn incus_cluster_survives_kills() {
 
 /// The engine continues to remove a member after the command is killed. The next `up` can therefore find the removal at
 /// any stage: not started, evacuating, leaving the database, resetting, or done.
-#[stead_test(engine, extended)]
+#[stead_test(engine, soak)]
 fn interrupted_removal_is_rolled_back() {
     let w = World::new(&["incus-node"]);
     let file =

@@ -187,7 +187,7 @@ fn sweep() {
 }
 
 pub fn helm() -> PathBuf {
-    stead_testkit::helm::program(Path::new(env!("CARGO_TARGET_TMPDIR")))
+    stead_testkit::inputs::path("helm")
 }
 
 pub fn decode_output(output: Output) -> CommandOutput {

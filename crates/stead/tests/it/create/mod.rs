@@ -124,7 +124,7 @@ fn clusters_without_a_file() {
     w.down("t-create");
 }
 
-#[stead_test(engine, programs("ip", "nft", "tcpdump", "tar"), exclusive("kubernetes"), long)]
+#[stead_test(engine, programs("ip", "nft", "tcpdump", "tar"), uses(Kubernetes), long)]
 fn kubernetes_without_a_file() {
     let uplink = Uplink::enter("t-create-kube-host");
     let w = World::new(&["kubernetes-node"]);

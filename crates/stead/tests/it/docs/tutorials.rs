@@ -132,17 +132,17 @@ fn every_tutorial_has_a_test_and_valid_steps() {
 }
 
 // A cluster name can be used only once per host, and two pages use the default name.
-#[stead_test(engine, programs("incus", "unshare", "nft"), exclusive("cluster-dev"))]
+#[stead_test(engine, programs("incus", "unshare", "nft"), uses(DevCluster))]
 fn readme_runs_as_written() {
     run_page(README);
 }
 
-#[stead_test(engine, programs("incus", "unshare", "nft"), exclusive("cluster-dev"))]
+#[stead_test(engine, programs("incus", "unshare", "nft"), uses(DevCluster))]
 fn test_cluster_tutorial_runs_as_written() {
     run_page(TEST_CLUSTER);
 }
 
-#[stead_test(engine, programs("curl", "unshare", "nft"), exclusive("kubernetes"), long)]
+#[stead_test(engine, programs("curl", "unshare", "nft"), uses(Kubernetes, OutageCluster), long)]
 fn kubernetes_tutorial_runs_as_written() {
     run_page(KUBERNETES);
 }

@@ -384,10 +384,11 @@ fn compare_generated_instances(f: &Fleet) {
     ];
     // Add instances that qualify for a copy-and-refresh move, because few random ones do. This is the method whose
     // result can differ from the engine's move.
-    let copies = if dialect == Dialect::Incus { repetitions(0, 14) } else { 0 };
+    let copies = if dialect == Dialect::Incus && is_long_run() { repetitions(2, 14) } else { 0 };
     let candidates = std::iter::repeat_with(|| Spec::random(&mut random, dialect));
     specs.extend(candidates.filter(Spec::is_copyable).take(copies as usize));
-    specs.extend((0..repetitions(1, 24)).map(|_| Spec::random(&mut random, dialect)));
+    let others = if is_long_run() { repetitions(3, 24) } else { 1 };
+    specs.extend((0..others).map(|_| Spec::random(&mut random, dialect)));
     let (found, copied): (Vec<_>, Vec<_>) = specs.chunks(BATCH).map(|batch| compare(f, batch)).unzip();
     let (found, copied) = (found.concat(), copied.iter().sum::<usize>());
     println!("{} pairs, {copied} moved by copy and refresh", specs.len());
@@ -466,12 +467,12 @@ pub(super) fn moves_equal_those_of(name: &'static str, image: &str, network: u8)
     f.w.down(f.name);
 }
 
-#[stead_test(engine, extended)]
+#[stead_test(engine, extended, soak)]
 fn moves_equal_those_of_incus_6() {
     moves_equal_those_of("fl-twin", "incus-node", 171);
 }
 
-#[stead_test(engine, extended)]
+#[stead_test(engine, extended, soak)]
 fn moves_equal_those_of_lxd_5() {
     moves_equal_those_of("fl-twlxd", "lxd-node", 172);
 }

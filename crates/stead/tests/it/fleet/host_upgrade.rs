@@ -75,7 +75,7 @@ impl Fleet {
     }
 }
 
-#[stead_test(engine, extended)]
+#[stead_test(engine, extended, soak)]
 fn incus_6_cluster_is_upgraded_while_in_service() {
     let f = Fleet::with_disks("fl-up", "incus-node", 93, DISKS);
     let mut parts = Parts::new();

@@ -227,7 +227,7 @@ fn moves(plan: &Value) -> &Vec<Value> {
     plan["moves"].as_array().unwrap()
 }
 
-#[stead_test(engine, extended)]
+#[stead_test(engine, extended, soak)]
 fn fleet_operations_on_incus_6() {
     let f = Fleet::up("fl-incus", "incus-node", 97);
     trust_remote(&f, &["incus", "config", "trust", "add"]);

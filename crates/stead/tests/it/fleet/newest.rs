@@ -57,7 +57,7 @@ fn the_newest_incus_is_rebalanced_upgraded_and_recovered() {
     f.w.down(f.name);
 }
 
-#[stead_test(engine, long)]
+#[stead_test(engine, long, soak)]
 fn moves_equal_those_of_the_newest_incus() {
     build_image();
     differential::moves_equal_those_of("fl-twnew", IMAGE, 174);

@@ -139,7 +139,7 @@ fn json_keys_only_grow() {
     run.finish("json-keys");
 }
 
-#[stead_test(engine, exclusive("kubernetes"))]
+#[stead_test(engine, uses(Kubernetes))]
 fn json_keys_of_kubernetes_only_grow() {
     let file = "image: kubernetes-node\nnodes: 1\nmachine: {backend: namespace}\n\
                 networks: [{name: lan, ipv4: 10.163.1.0/24, nat: false}]\n";
@@ -161,7 +161,7 @@ fn json_keys_of_kubernetes_only_grow() {
     run.finish("json-keys-kubernetes");
 }
 
-#[stead_test(vm)]
+#[stead_test(host)]
 fn json_keys_of_bare_metal_only_grow() {
     let file = "image: base\nengine: none\nnodes: [{name: one, mac: '52:54:00:00:00:01'}]\n";
     let mut run = Scenario::new(&["base"], "released-rack", file);

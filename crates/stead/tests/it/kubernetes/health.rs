@@ -47,7 +47,7 @@ fn assert_fails(output: &CommandOutput, texts: &[&str]) {
     assert!(output.code == 1 && names_cause && !output.stdout.contains("is up"), "{output:?}");
 }
 
-#[stead_test(engine, exclusive("kubernetes"))]
+#[stead_test(engine, uses(Kubernetes))]
 fn up_names_what_does_not_work() {
     const NAME: &str = "t-khealth";
     let w = World::new(&[IMAGE]);
@@ -127,7 +127,7 @@ fn up_names_what_does_not_work() {
     w.down(NAME);
 }
 
-#[stead_test(engine, exclusive("kubernetes"), long)]
+#[stead_test(engine, uses(Kubernetes), long)]
 fn nodes_register_without_a_network_plugin_and_with_their_labels() {
     const NAME: &str = "t-knocni";
     let w = World::new(&[IMAGE]);
@@ -154,7 +154,7 @@ fn nodes_register_without_a_network_plugin_and_with_their_labels() {
     w.down(NAME);
 }
 
-#[stead_test(engine, exclusive("kubernetes"), long)]
+#[stead_test(engine, uses(Kubernetes), long)]
 fn an_upgrade_updates_the_add_ons_and_keeps_edits() {
     const NAME: &str = "t-kaddons";
     let w = World::new(&[IMAGE]);

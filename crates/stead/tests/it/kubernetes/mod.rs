@@ -104,7 +104,7 @@ fn example(name: &str) -> String {
     format!("{}/../../examples/kubernetes/{name}", env!("CARGO_MANIFEST_DIR"))
 }
 
-#[stead_test(engine, exclusive("kubernetes"))]
+#[stead_test(engine, uses(Kubernetes))]
 fn a_control_plane_and_two_workers() {
     let w = World::new(&[IMAGE]);
     let before = host_parameters();
@@ -299,7 +299,7 @@ fn a_control_plane_and_two_workers() {
     w.down("t-kube");
 }
 
-#[stead_test(engine, exclusive("kubernetes"), long)]
+#[stead_test(engine, uses(Kubernetes), long)]
 fn one_of_three_control_planes_is_lost() {
     let w = World::new(&[IMAGE]);
     let file = w.file(
@@ -397,7 +397,7 @@ fn plug_together(one: &str, other: &str) {
 
 /// Covers the three uses of kubeadm: `bootstrap: kubeadm`, trigger files on machines without an engine, and `stead
 /// token`.
-#[stead_test(engine, exclusive("kubernetes"), long)]
+#[stead_test(engine, uses(Kubernetes), long)]
 fn clusters_by_kubeadm() {
     let w = World::new(&[IMAGE]);
     let file = w.file(
@@ -486,7 +486,7 @@ fn clusters_by_kubeadm() {
 }
 
 /// Runs the same image as a QEMU worker, with its own kernel and cgroup v2, under a namespace control plane.
-#[stead_test(vm, exclusive("kubernetes"), long)]
+#[stead_test(vm, uses(Kubernetes), long)]
 fn a_worker_in_a_virtual_machine() {
     let w = World::new(&[IMAGE]);
     let file = w.file(

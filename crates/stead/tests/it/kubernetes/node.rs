@@ -95,7 +95,7 @@ fn shared_volume() -> &'static str {
     blocks.find(|block| block.contains("ReadWriteMany")).unwrap()
 }
 
-#[stead_test(engine, exclusive("kubernetes"), long)]
+#[stead_test(engine, uses(Kubernetes), long)]
 fn pods_end_in_order_and_leave_the_host_alone() {
     // A mount's source must be outside the state directory.
     let dir = tempfile::tempdir().unwrap();

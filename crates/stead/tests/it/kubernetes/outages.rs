@@ -57,7 +57,7 @@ fn host_network() -> String {
         grep -r . /proc/sys/net/ipv[46]/conf/*/forwarding")
 }
 
-#[stead_test(engine, programs("nft"), exclusive("kubernetes"))]
+#[stead_test(engine, programs("nft"), uses(Kubernetes))]
 fn the_host_reaches_load_balancers_and_pods_see_its_files() {
     let w = World::new(&[IMAGE]);
     let _host = enter_new_namespace();
@@ -150,7 +150,7 @@ fn the_tutorial_shows_the_files_of_the_outage_example() {
     }
 }
 
-#[stead_test(engine, programs("curl", "nft"), exclusive("kubernetes"), long)]
+#[stead_test(engine, programs("curl", "nft"), uses(Kubernetes, OutageCluster), long)]
 fn a_workload_outlives_its_etcd_leader_and_a_worker() {
     let w = World::new(&[IMAGE]);
     let _host = enter_new_namespace();
@@ -176,7 +176,7 @@ fn a_workload_outlives_its_etcd_leader_and_a_worker() {
     w.down("outage");
 }
 
-#[stead_test(engine, programs("nft"), exclusive("kubernetes"), long)]
+#[stead_test(engine, programs("nft"), uses(Kubernetes), long)]
 fn the_api_address_moves_to_a_healthy_control_plane() {
     let w = World::new(&[IMAGE]);
     let kubernetes = "kubernetes: {control_planes: 3, api_address: 10.88.0.50}";

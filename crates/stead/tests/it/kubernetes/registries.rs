@@ -119,7 +119,7 @@ fn load_from_pipe(node: Node<'_>, servers: &Servers) {
     assert!(gzip.wait().unwrap().success() && loaded.stdout.contains("localhost/piped:1"), "{loaded:?}");
 }
 
-#[stead_test(engine, programs("docker-registry", "openssl"), exclusive("kubernetes"))]
+#[stead_test(engine, programs("docker-registry", "openssl"), uses(Kubernetes))]
 fn nodes_pull_from_mirrors_and_private_registries() {
     let w = World::new(&[IMAGE]);
     let servers = Servers::start(&w.state);
@@ -176,7 +176,7 @@ fn nodes_pull_from_mirrors_and_private_registries() {
     parts.end();
 }
 
-#[stead_test(engine, programs("docker-registry", "openssl"), exclusive("kubernetes"), long)]
+#[stead_test(engine, programs("docker-registry", "openssl"), uses(Kubernetes), long)]
 fn a_second_cluster_downloads_nothing() {
     let w = World::new(&[IMAGE]);
     let servers = Servers::start(&w.state);
@@ -231,7 +231,7 @@ fn a_second_cluster_downloads_nothing() {
     parts.end();
 }
 
-#[stead_test(engine, programs("docker-registry", "openssl", "podman"), exclusive("kubernetes"), long)]
+#[stead_test(engine, programs("docker-registry", "openssl", "podman"), uses(Kubernetes), long)]
 fn loaded_and_preloaded_images_stay() {
     let w = World::new(&[IMAGE]);
     let servers = Servers::start(&w.state);
@@ -321,7 +321,7 @@ fn incus_and_lxd_download_through_the_proxy() {
     }
 }
 
-#[stead_test(engine, programs("docker-registry", "openssl"), exclusive("kubernetes"), long)]
+#[stead_test(engine, programs("docker-registry", "openssl"), uses(Kubernetes), long)]
 fn crio_runs_pods_and_pulls_images() {
     let w = World::new(&[CRIO_IMAGE]);
     let servers = Servers::start(&w.state);

@@ -117,7 +117,7 @@ fn assert_service_answers(kube: &Kube, from: &str, name: &str) {
     }
 }
 
-#[stead_test(engine, exclusive("kubernetes"))]
+#[stead_test(engine, uses(Kubernetes))]
 fn every_setting_has_its_effect() {
     const NAME: &str = "t-ksettings";
     let w = World::new(&[IMAGE]);
@@ -295,7 +295,7 @@ fn with_services(w: &World, name: &'static str, settings: &str, more: impl FnOnc
     w.down(name);
 }
 
-#[stead_test(engine, exclusive("kubernetes"), long)]
+#[stead_test(engine, uses(Kubernetes), long)]
 fn iptables_mode_with_structured_authorization() {
     let w = World::new(&[IMAGE]);
     let authorizers = [
@@ -317,7 +317,7 @@ fn iptables_mode_with_structured_authorization() {
     });
 }
 
-#[stead_test(engine, exclusive("kubernetes"), long)]
+#[stead_test(engine, uses(Kubernetes), long)]
 fn ipvs_mode() {
     let w = World::new(&[IMAGE]);
     with_services(
@@ -330,7 +330,7 @@ fn ipvs_mode() {
     );
 }
 
-#[stead_test(engine, exclusive("kubernetes"), long)]
+#[stead_test(engine, uses(Kubernetes), long)]
 fn settings_with_kubeadm() {
     let w = World::new(&[IMAGE]);
     let scheduler = json!({

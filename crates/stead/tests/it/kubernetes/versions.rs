@@ -96,7 +96,7 @@ fn versions(w: &World, cluster: &str) -> Vec<String> {
     api["gitVersion"].as_str().into_iter().chain(kubelets.split_whitespace()).map(str::to_owned).collect()
 }
 
-#[stead_test(engine, programs("curl"), exclusive("kubernetes"), long)]
+#[stead_test(engine, programs("curl"), uses(Kubernetes), long)]
 fn a_release_is_downloaded_and_upgraded_to_the_next_minor_version() {
     let (old, new) = (release("1.33"), release("1.34"));
     let (w, c, url) = (world(), "t-version", mirror(vec![old.clone(), new.clone()]));
@@ -132,7 +132,7 @@ fn a_release_is_downloaded_and_upgraded_to_the_next_minor_version() {
     w.down(c);
 }
 
-#[stead_test(engine, exclusive("kubernetes"), long)]
+#[stead_test(engine, uses(Kubernetes), long)]
 fn kubeadm_bootstraps_another_version_from_a_directory() {
     let (dir, version) = release("1.34");
     let (w, c, empty) = (world(), "t-version-kubeadm", mirror(Vec::new()));
@@ -177,7 +177,7 @@ fn write_checkout(dir: &Path, minor: &str, proxy_text: &str) {
     }
 }
 
-#[stead_test(engine, programs("go"), exclusive("kubernetes"), long)]
+#[stead_test(engine, programs("go"), uses(Kubernetes), long)]
 fn a_changed_component_is_replaced_without_restarting_the_nodes() {
     let (w, c, empty) = (world(), "t-version-own", mirror(Vec::new()));
     let image = stead_image::Store::open(&w.state.join("images"))

@@ -343,7 +343,7 @@ fn state_avoids_reserved_disks_and_a_late_data_disk_is_awaited() {
 
 const RACK: &str = "image: base\nengine: none\nnodes: [{name: one, mac: '52:54:00:00:00:01'}]\n";
 
-#[stead_test(vm)]
+#[stead_test(host)]
 fn a_refused_server_changes_nothing() {
     let w = World::new(&["base"]);
     let rack = |more: &str| {
@@ -392,7 +392,7 @@ fn a_refused_server_changes_nothing() {
 
 /// The default gateway in this test does not exist. A neighbour table entry for its address shows that a packet was
 /// routed towards it.
-#[stead_test(vm, programs("ip"))]
+#[stead_test(host, programs("ip"))]
 fn nodes_are_not_dialled_through_the_default_route() {
     let w = World::new(&["base"]);
     ip("netns add t-route");

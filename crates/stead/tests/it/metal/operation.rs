@@ -18,7 +18,7 @@ pub(super) fn json(w: &World, lan: &Lan, arguments: &[&str]) -> Value {
     serde_json::from_str(&output.stdout).unwrap()
 }
 
-#[stead_test(vm, programs("ip", "dnsmasq"))]
+#[stead_test(host, programs("ip", "dnsmasq"))]
 fn a_rack_is_listed_and_planned_but_not_deleted() {
     let w = World::new(&["base"]);
     let lan = Lan::new("t-listed");
@@ -68,7 +68,7 @@ fn a_rack_is_listed_and_planned_but_not_deleted() {
     assert!(refused.code == 2 && refused.stderr.contains("ca.key is missing"), "{refused:?}");
 }
 
-#[stead_test(vm, programs("ip", "dnsmasq"))]
+#[stead_test(host, programs("ip", "dnsmasq"))]
 fn the_server_follows_its_file_but_keeps_addresses() {
     let w = World::new(&["base"]);
     let lan = Lan::new("t-reload");
@@ -115,7 +115,7 @@ fn the_server_follows_its_file_but_keeps_addresses() {
     assert!(served.stdout == fs::read("/usr/lib/ipxe/snponly.efi").unwrap());
 }
 
-#[stead_test(vm, programs("ip", "dnsmasq"))]
+#[stead_test(host, programs("ip", "dnsmasq"))]
 fn gc_keeps_the_image_of_a_rack() {
     let (w, lan) = (World::new(&["base"]), Lan::new("t-rack-gc"));
     // Other tests share the world's store, so this one uses a copy of the image.
@@ -137,7 +137,7 @@ fn gc_keeps_the_image_of_a_rack() {
     assert!(before > 0 && kept() == before);
 }
 
-#[stead_test(vm, programs("ip", "dnsmasq"))]
+#[stead_test(host, programs("ip", "dnsmasq"))]
 fn a_rack_gets_no_defaults_of_virtual_networks() {
     let (w, lan) = (World::new(&["base"]), Lan::new("t-wired"));
     let serial = "6d09466_0a1b2c3d.4e5f60718293a4b5";

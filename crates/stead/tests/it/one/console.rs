@@ -102,7 +102,7 @@ fn messages(parts: &[&[u8]]) -> Vec<u8> {
     parts.iter().flat_map(|p| [&(p.len() as u16).to_be_bytes()[..], p].concat()).collect()
 }
 
-#[stead_test(engine, exclusive("one"), long)]
+#[stead_test(engine, uses(OneDatastores), long)]
 fn a_console_for_a_stock_vnc_client() {
     let perl = Command::new("perl").args(["-MNet::VNC", "-e", "1"]).output();
     if !perl.is_ok_and(|o| o.status.success()) {

@@ -7,7 +7,7 @@ use stead_testkit::stead_test;
 
 /// Uses two hosts with shared datastores. A fake `ssh` passes each call to the test, which runs the script on the other
 /// node.
-#[stead_test(engine, exclusive("one"))]
+#[stead_test(engine, uses(OneDatastores))]
 fn vms_move_between_members_of_a_cluster() {
     with_two_hosts(
         &World::new(&["incus-node"]),
@@ -22,7 +22,7 @@ fn vms_move_between_members_of_a_cluster() {
     );
 }
 
-#[stead_test(engine, exclusive("one"), long)]
+#[stead_test(engine, uses(OneDatastores), long)]
 fn vms_move_between_hosts_that_share_datastores_only() {
     with_two_hosts(
         &World::new(&["incus-node"]),

@@ -33,17 +33,17 @@ fn every_script(host: &Host<'_>) {
     parts.end();
 }
 
-#[stead_test(engine, exclusive("one"))]
+#[stead_test(engine, uses(OneDatastores))]
 fn every_script_on_incus() {
     with_host("one-incus", "incus", "6.6.0", every_script);
 }
 
-#[stead_test(engine, exclusive("one"), long)]
+#[stead_test(engine, uses(OneDatastores), long)]
 fn every_script_on_lxd() {
     with_host("one-lxd", "lxd", "6.6.0", every_script);
 }
 
-#[stead_test(engine, exclusive("one"), long)]
+#[stead_test(engine, uses(OneDatastores), long)]
 fn twenty_concurrent_deploys_with_some_failures() {
     with_host("one-many", "incus", "6.6.0", |host| {
         let mut parts = Parts::new();
@@ -164,7 +164,7 @@ fn locks(host: &Host<'_>) {
 }
 
 /// Kills a deploy at successive points in time. Each time, the next deploy must succeed and leave nothing behind.
-#[stead_test(engine, exclusive("one"))]
+#[stead_test(engine, uses(OneDatastores))]
 fn killed_deploy_can_be_retried() {
     with_host("one-kill", "incus", "6.6.0", |host| {
         host.prepare(7);
@@ -209,7 +209,7 @@ fn killed_deploy_can_be_retried() {
     });
 }
 
-#[stead_test(engine, exclusive("one"))]
+#[stead_test(engine, uses(OneDatastores))]
 fn wild_instances_are_imported_and_never_deleted() {
     with_host("one-wild", "incus", "6.6.0", |host| {
         let mut parts = Parts::new();
@@ -296,7 +296,7 @@ fn installed_and_uninstalled(host: &Host<'_>) {
 }
 
 /// Runs the scripts as oneadmin through the real sudo, with only the sudoers rule that `stead one check` prints.
-#[stead_test(engine, exclusive("one"), long)]
+#[stead_test(engine, uses(OneDatastores), long)]
 fn oneadmin_runs_scripts_through_sudo() {
     with_host("one-sudo", "incus", "6.6.0", |host| {
         // The image does not include sudo, so download Debian's package.

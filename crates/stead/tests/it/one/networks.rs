@@ -216,7 +216,7 @@ fn every_driver(hosts: &[Host<'_>; 2], releases: &[PathBuf], datapath: &str, dri
     parts.end();
 }
 
-#[stead_test(engine, exclusive("one"), long)]
+#[stead_test(engine, uses(OneDatastores), long)]
 fn opennebulas_network_drivers_filter_a_vm() {
     let (releases, w) = (releases(), World::new(&["incus-node"]));
     let image = build(&w, "one-networks", "incus", &PACKAGES);

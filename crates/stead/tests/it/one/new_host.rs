@@ -8,7 +8,7 @@ use stead_testkit::stead_test;
 const UNIT: &str =
     "[Unit]\nWants=dev-sr0.device\nAfter=dev-sr0.device\n[Service]\nType=oneshot\nExecStart=true\n";
 
-#[stead_test(engine, exclusive("one"))]
+#[stead_test(engine, uses(OneDatastores))]
 fn a_new_host_runs_a_debian_disk() {
     let w = World::new(&["incus-node", "debian-12"]);
     let disk = w.state.join("debian.raw");

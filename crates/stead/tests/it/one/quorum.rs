@@ -8,7 +8,7 @@ use stead_testkit::{needs::is_long_run, stead_test};
 const NODES: [&str; 3] = ["node1", "node2", "node3"];
 const DAEMON: &str = "/usr/libexec/incus/incusd";
 
-#[stead_test(engine, exclusive("one"), long)]
+#[stead_test(engine, uses(OneDatastores), long)]
 fn member_failure_does_not_block_deploys() {
     let w = World::new(&["incus-node"]);
     let image = image(&w);

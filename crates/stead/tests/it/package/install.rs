@@ -2,9 +2,9 @@
 
 use super::stead;
 use serde_json::Value;
-use std::{fs, path::Path, process::Command};
+use std::{fs, process::Command};
 use stead_testkit::{
-    host::Scratch,
+    inputs,
     parts::Parts,
     released::checkout,
     root::{IMAGE_REGISTRY, Network, Packages, Root, succeed},
@@ -52,7 +52,7 @@ fn copy_from_checkout(root: &Root, paths: &[&str], to: &str) {
     );
 }
 
-#[stead_test(engine, programs("mmdebstrap", "docker-registry"), exclusive("kubernetes"))]
+#[stead_test(engine, programs("mmdebstrap", "docker-registry"), uses(Kubernetes))]
 fn debian_package_gives_clusters() {
     let images = ["incus-node", "debian-12", "kubernetes-node"];
     let store = require_images(&images);
@@ -142,19 +142,16 @@ fn tarball_gives_a_cluster() {
     assert_incus_runs(&root, &cluster);
 }
 
-/// Installs the last commit, not the working tree. The images are built, so that the nodes run the installed stead-node.
-#[stead_test(engine, programs("mmdebstrap", "git"), long)]
+/// Tests what `cargo install --git` makes of the last commit. The images are built, so that the nodes run the installed
+/// stead-node.
+#[stead_test(engine, programs("mmdebstrap"), long, inputs("cargo-install"))]
 fn cargo_install_gives_a_cluster() {
     let root = Root::start("bookworm", &Packages::pack(stead(), &["deb"]).file(".deb"), Network::Host);
     root.sh(INSTALL_DEPENDENCIES);
-    let source = format!("file://{}", checkout().canonicalize().unwrap().display());
-    let elsewhere = Scratch::new("stead-install");
-    let mut cargo = Command::new("cargo");
-    cargo.args(["install", "--git", &source, "stead", "--locked", "--root"]).arg(root.path("/usr/local"));
-    cargo.arg("--target-dir").arg(Path::new(env!("CARGO_TARGET_TMPDIR")).join("install"));
-    succeed(cargo.current_dir(&*elsewhere));
+    let installed = inputs::path("cargo-install");
+    succeed(Command::new("cp").arg("-r").arg(installed.join("bin")).arg(root.path("/usr/local")));
 
-    let commit = succeed(Command::new("git").args(["rev-parse", "HEAD"]).current_dir(checkout()));
+    let commit = fs::read_to_string(installed.join("commit")).unwrap();
     assert!(root.sh("stead --version").contains(&commit[..12]));
     for program in ["stead", "stead-node"] {
         let headers =

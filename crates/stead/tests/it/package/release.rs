@@ -18,7 +18,7 @@ fn the_tag_must_name_the_version() {
     assert!(refused.code == 2 && refused.stderr.contains(NUMBER), "{refused:?}");
 }
 
-#[stead_test(files)]
+#[stead_test(files, inputs("helm"))]
 fn the_released_chart_uses_the_released_image() {
     let (helm, out) = (helm(), tempfile::tempdir().unwrap());
     succeed(release(&["chart", "registry.example/stead"]).arg(out.path()).env("HELM", &helm));

@@ -1,21 +1,18 @@
 //! Upgrade tests. Each earlier release creates an Incus cluster, and the current build then operates and upgrades that
 //! cluster while it is running.
 
-mod build;
-
 use crate::common::{World, decode_output, eventually};
-use build::Release;
 use serde_json::Value;
 use std::{
     fs,
     path::{Path, PathBuf},
     process::{Command, Stdio},
 };
-use stead_testkit::{parts::Parts, released, skip::require_programs, stead_test};
+use stead_testkit::{inputs, parts::Parts, released, skip::require_programs, stead_test};
 
 const CONTENT: &str = "written before the upgrade\n";
 
-#[stead_test(engine, long)]
+#[stead_test(engine, long, inputs("releases"))]
 fn a_cluster_with_data_disks_is_upgraded() {
     let yaml = "image: incus-node\nnodes: 2\noverlays: [overlay]\n\
                 machine: {backend: namespace, disks: [{name: data, size: 4GiB, role: data}]}\n\
@@ -29,7 +26,7 @@ fn a_cluster_with_data_disks_is_upgraded() {
     });
 }
 
-#[stead_test(engine, long)]
+#[stead_test(engine, long, inputs("releases"))]
 fn a_stopped_cluster_starts_with_its_old_image() {
     let yaml = "image: incus-node\nnodes: 2\n\
                 machine: {backend: namespace, disks: [{name: data, size: 4GiB, role: data}]}\n\
@@ -43,7 +40,7 @@ fn a_stopped_cluster_starts_with_its_old_image() {
     });
 }
 
-#[stead_test(engine, long)]
+#[stead_test(engine, long, inputs("releases"))]
 fn the_demo_cluster_is_upgraded() {
     let demo = include_str!("../../../../../examples/demo.yaml").replace("\nname: demo\n", "\n");
     for_each_release("demo", &demo, |cluster, parts| {
@@ -59,7 +56,7 @@ fn for_each_release(shape: &str, yaml: &str, check: impl Fn(&OldCluster, &mut Pa
     let mut parts = Parts::new();
     for commit in released::commits() {
         let world = World::new(&["incus-node", "debian-12"]);
-        let release = Release::get(&commit);
+        let release = inputs::path("releases").join(&commit);
         let cluster = OldCluster::start(world, release, format!("rel-{shape}-{commit}"), yaml);
         check(&cluster, &mut parts);
         if parts.any_failed() {
@@ -73,7 +70,8 @@ fn for_each_release(shape: &str, yaml: &str, check: impl Fn(&OldCluster, &mut Pa
 /// A cluster started by an earlier release, with the instance `c1` on `node2`.
 struct OldCluster {
     world: World,
-    release: Release,
+    /// Has the release's `stead` and `stead-node`, and its image store `state/images`.
+    release: PathBuf,
     /// The store with this build's images.
     new_images: PathBuf,
     name: String,
@@ -81,7 +79,7 @@ struct OldCluster {
 }
 
 impl OldCluster {
-    fn start(world: World, release: Release, name: String, yaml: &str) -> Self {
+    fn start(world: World, release: PathBuf, name: String, yaml: &str) -> Self {
         let shown: Value =
             serde_json::from_str(&world.ok(&["image", "show", "debian-12", "--json"])).unwrap();
         let path = |key: &str| fs::canonicalize(shown["paths"][key].as_str().unwrap()).unwrap();
@@ -91,7 +89,7 @@ impl OldCluster {
         let store = world.state.join("images");
         let new_images = fs::read_link(&store).unwrap();
         fs::remove_file(&store).unwrap();
-        copy_image(&release.images(), &store);
+        copy_image(&release.join("state/images"), &store);
         fs::create_dir_all(world.state.join("overlay/etc")).unwrap();
         fs::write(world.state.join("overlay/etc/motd"), "from the overlay\n").unwrap();
         let file = world.file(&name, &format!("name: {name}\n{yaml}"));
@@ -122,7 +120,7 @@ impl OldCluster {
     /// Runs the release's `stead` and asserts that it succeeds.
     #[track_caller]
     fn old(&self, args: &[&str]) -> String {
-        succeed(Command::new(self.release.stead()).arg("--state-dir").arg(&self.world.state).args(args))
+        succeed(Command::new(self.release.join("stead")).arg("--state-dir").arg(&self.world.state).args(args))
     }
 
     fn network_file(&self, name: &str) -> String {
@@ -205,7 +203,7 @@ impl OldCluster {
         let before = self.boot_ids();
         // Builds are reproducible, so the latest release can have the same image as this build.
         let digest = |store: &Path| fs::read(store.join("images/incus-node")).unwrap();
-        let is_same_image = digest(&self.new_images) == digest(&self.release.images());
+        let is_same_image = digest(&self.new_images) == digest(&self.release.join("state/images"));
         copy_image(&self.new_images, &self.world.state.join("images"));
         self.world.ok(&["up", &self.file]);
         let after = self.boot_ids();

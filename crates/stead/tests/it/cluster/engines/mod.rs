@@ -130,7 +130,7 @@ fn up_fails_at_once_if_the_engine_rejects_its_preseed() {
     w.down("t-refused");
 }
 
-#[stead_test(engine)]
+#[stead_test(engine, quick)]
 fn three_incus_nodes_run_instances() {
     let w = World::new(&["incus-node", "debian-12"]);
     let file = w.file(

@@ -35,7 +35,7 @@ spec:
     )
 }
 
-#[stead_test(vm, exclusive("kubernetes"), long)]
+#[stead_test(vm, uses(Kubernetes, PodsCluster), inputs("helm"), long)]
 fn a_member_keeps_its_data_on_block_volumes() {
     let w = World::new(&[IMAGE, "pod"]);
     let pods = kubernetes_with(&w, "pod", KEYS, VALUES);

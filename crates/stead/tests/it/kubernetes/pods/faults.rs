@@ -102,7 +102,7 @@ fn world(image: &str) -> World {
     World::new(&[IMAGE, image])
 }
 
-#[stead_test(vm, exclusive("kubernetes"), long)]
+#[stead_test(engine, uses(Kubernetes, PodsCluster), inputs("helm"), long)]
 fn pods_serve_and_outlast_faults() {
     let w = world("pod");
     let pods = kubernetes(&w, "pod", 1, VALUES);
@@ -420,7 +420,7 @@ fn lose(pods: &Pods<'_>, parts: &mut Parts) {
     });
 }
 
-#[stead_test(vm, exclusive("kubernetes"), long)]
+#[stead_test(engine, uses(Kubernetes, PodsCluster), inputs("helm", "image-pod-lxd"), long)]
 fn an_lxd_cluster_in_pods_without_volumes() {
     let w = world("pod-lxd");
     let pods = kubernetes(&w, "pod-lxd", 1, LXD);

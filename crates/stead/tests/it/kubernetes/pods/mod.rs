@@ -206,7 +206,7 @@ fn uninstall(pods: &Pods<'_>, parts: &mut Parts, kept: &[&str]) {
     });
 }
 
-#[stead_test(engine, exclusive("kubernetes"), extended)]
+#[stead_test(engine, uses(Kubernetes, PodsCluster), inputs("helm"), extended)]
 fn an_incus_cluster_in_pods() {
     let w = World::new(&[IMAGE, "pod"]);
     let pods = kubernetes(&w, "pod", 1, NESTED);
@@ -220,7 +220,7 @@ fn an_incus_cluster_in_pods() {
     w.down(CLUSTER);
 }
 
-#[stead_test(vm, exclusive("kubernetes"), alone, long)]
+#[stead_test(vm, uses(Kubernetes, PodsCluster), inputs("helm"), alone, long)]
 fn an_incus_cluster_in_emulated_pods() {
     let w = World::new(&[IMAGE, "pod"]);
     let pods = kubernetes(&w, "pod", 3, EMULATE);

@@ -1,0 +1,23 @@
+//! Asks git which code the tests run on, and what has changed since an earlier result.
+
+use std::{path::Path, process::Command};
+
+fn git(arguments: &[&str]) -> Option<String> {
+    let output = Command::new("git").args(arguments).output().ok()?;
+    output.status.success().then(|| String::from_utf8_lossy(&output.stdout).trim().to_owned())
+}
+
+/// Returns the current commit, abbreviated. Returns `None` outside a git checkout, or if a file other than `results` has
+/// uncommitted changes.
+pub fn clean_commit(results: &Path) -> Option<String> {
+    let changed = git(&["status", "--porcelain"])?;
+    let is_results =
+        |line: &str| line.split_whitespace().last().is_some_and(|file| Path::new(file) == results);
+    changed.lines().all(is_results).then(|| git(&["rev-parse", "--short=12", "HEAD"]))?
+}
+
+/// Returns the files that differ between `commit` and the working tree, or `None` if this clone lacks the commit.
+pub fn changed_since(commit: &str) -> Option<Vec<String>> {
+    let names = git(&["diff", "--name-only", "--no-renames", "--end-of-options", commit, "--"])?;
+    Some(names.lines().map(str::to_owned).collect())
+}
