@@ -29,9 +29,11 @@ pub(crate) struct MemberSteps {
     pub(crate) protected: BTreeSet<NodeName>,
     /// The Kubernetes objects that this command has changed, such as `manifest app.yaml`.
     pub(crate) applied: Mutex<Vec<String>>,
-    /// The stored record and the nodes that the plan deletes, if the plan adds none. That record keeps its settings
+    /// The stored record and the nodes that the plan deletes, if the plan adds none. The record keeps those nodes
     /// until they are gone, so that no later command continues a removal that was refused, failed or was interrupted.
     before_removal: Option<(Record, Vec<NodeName>)>,
+    /// The members that the plan removes by force.
+    forced: Vec<NodeName>,
     /// The deletions that the current plan lists. No step may delete any other instance or volume.
     deletes: Vec<Deletion>,
     /// Held by the step that requests heartbeats. They reach all members.
@@ -46,6 +48,7 @@ impl MemberSteps {
             protected: BTreeSet::new(),
             applied: Mutex::default(),
             before_removal: None,
+            forced: Vec::new(),
             deletes: Vec::new(),
             hastening: Mutex::default(),
         }
@@ -54,6 +57,9 @@ impl MemberSteps {
     /// Saves the record for a plan that is about to start.
     pub(crate) async fn begin(&mut self, plan: &Plan) -> Result<(), ClusterError> {
         self.deletes.clone_from(&plan.deletes);
+        let removals =
+            plan.steps.iter().map(|step| &step.action).filter(|a| matches!(a, Action::Remove { .. }));
+        self.forced = removals.filter_map(Action::node).cloned().collect();
         let mut record = self.record.lock().await;
         if plan.initialises().is_some() {
             record.members.clear();
@@ -70,16 +76,14 @@ impl MemberSteps {
         self.nodes.begin(plan).await
     }
 
-    /// Returns the stored record, for as long as it must keep its settings.
+    /// Returns the stored record, for as long as its nodes must be kept.
     fn unfinished_removal(&self) -> Option<&Record> {
         let (stored, deleted) = self.before_removal.as_ref()?;
         deleted.iter().any(|node| self.nodes.cluster.layout.node(node).exists()).then_some(stored)
     }
 
     fn save(&self, record: &Record) -> Result<(), ClusterError> {
-        let Record { members, leaving, .. } = record;
-        let kept = self.unfinished_removal().cloned();
-        let kept = kept.map(|stored| Record { members: members.clone(), leaving: leaving.clone(), ..stored });
+        let kept = self.unfinished_removal().map(|stored| record.with_nodes_of(stored));
         kept.as_ref().unwrap_or(record).save(&self.nodes.cluster.layout)
     }
 
@@ -118,6 +122,28 @@ impl MemberSteps {
         Ok(())
     }
 
+    /// Fails if any member that the plan still has to remove by force holds data. The cluster may have been stopped when
+    /// the plan was made, and a refusal must come before the first removal.
+    async fn check_forced(&self, through: Peer<'_>) -> Result<(), StepError> {
+        let NodeSteps { cluster, desired, .. } = &self.nodes;
+        let members = self.record.lock().await.members.clone();
+        for node in self.forced.iter().filter(|node| members.contains(*node)) {
+            let seen = ObservedNode::from_files(&cluster.layout, node);
+            match members::obstacle(node, &seen, through.agent, desired.engine, true).await {
+                Ok(None) => {}
+                Ok(Some(reason)) => {
+                    let cluster = cluster.name().clone();
+                    let is_running = seen.is_up();
+                    return Err(
+                        ClusterError::HoldsData { cluster, node: node.clone(), reason, is_running }.into()
+                    );
+                }
+                Err(e) => return Err(members::classify_error(node, through, e).await),
+            }
+        }
+        Ok(())
+    }
+
     async fn remove(&self, node: &NodeName, through: &NodeName, how: Removal) -> Result<(), StepError> {
         let what = match how {
             Removal::Drain => "draining",
@@ -128,22 +154,7 @@ impl MemberSteps {
         let NodeSteps { cluster, desired, events, .. } = &self.nodes;
         let (mut agent, machine) = (self.nodes.agent(through).await?, &self.nodes.desired(through)?.machine);
         if how == Removal::Force {
-            // The cluster may have been stopped when the plan was made.
-            let seen = ObservedNode::from_files(&cluster.layout, node);
-            match members::obstacle(node, &seen, &agent, desired.engine, true).await {
-                Ok(None) => {}
-                Ok(Some(reason)) => {
-                    let cluster = cluster.name().clone();
-                    return Err(ClusterError::HoldsData {
-                        cluster,
-                        node: node.clone(),
-                        reason,
-                        is_running: seen.is_up(),
-                    }
-                    .into());
-                }
-                Err(e) => return Err(members::classify_error(node, Peer { machine, agent: &agent }, e).await),
-            }
+            self.check_forced(Peer { machine, agent: &agent }).await?;
         }
         {
             let mut record = self.record.lock().await;

@@ -210,8 +210,11 @@ async fn obstacle(node: &NodeName, plan: &Plan, observed: &Observed, agents: &Ag
     {
         return answer;
     }
-    // A new cluster has no removal step.
-    (plan.initialises().is_some() && !seen.disk_files.is_empty()).then(|| {
+    // A new cluster has no removal step. New members join before that step, and its refusal could not undo that.
+    let is_new_member =
+        |action: &Action| matches!(action, Action::Join { node, .. } if !observed.members.contains(node));
+    let is_too_late = through.is_none() && plan.steps.iter().any(|step| is_new_member(&step.action));
+    ((plan.initialises().is_some() || is_too_late) && !seen.disk_files.is_empty()).then(|| {
         format!("cannot remove {node}: it has disks, and no member is online to list the data on them")
     })
 }

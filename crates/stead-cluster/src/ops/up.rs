@@ -160,8 +160,10 @@ async fn converge(
     let desired = prepared.desired.clone();
     let spec = prepared.record.spec.clone();
     let mut target = LocalCluster::new(cluster, prepared, events);
-    let was_stopped =
-        layout.existing_nodes()?.iter().all(|node| supervise::observe(&layout.node(node)).is_none());
+    let nodes = layout.existing_nodes()?;
+    let was_stopped = nodes.iter().all(|node| supervise::observe(&layout.node(node)).is_none());
+    let had_network = stead_network::observe(&desired.network).is_some();
+    let was_kept_down = Record::load(layout)?.is_some_and(|record| record.stopped);
     let plans = execute::converge(&mut target, &desired, events).await;
     // A stopped cluster has to start before its engine can refuse a removal.
     if was_stopped
@@ -170,7 +172,12 @@ async fn converge(
         && stead_network::observe(&desired.network).is_some()
     {
         events.warning("the removal was refused; stopping the cluster again");
-        down::tear_down(cluster, DownMode::UntilBoot, events).await?;
+        if had_network {
+            power::converge(cluster, nodes.into_iter().collect(), Power::Off, events).await?;
+        } else {
+            let mode = if was_kept_down { DownMode::KeepDisks } else { DownMode::UntilBoot };
+            down::tear_down(cluster, mode, events).await?;
+        }
     }
     let plans = plans?;
     target.downloads.send_credentials(host, &spec, events).await;

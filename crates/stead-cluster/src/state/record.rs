@@ -65,6 +65,22 @@ impl Record {
         let members = self.members.iter().filter(|m| !wanted.contains(m));
         members.filter(|m| layout.node(m).exists()).cloned().collect()
     }
+    /// Returns the record to store while nodes of `stored` still have to be removed. It has the new settings, because the
+    /// other nodes restart with them first. It has the stored settings if the new ones do not allow those nodes.
+    pub(crate) fn with_nodes_of(&self, stored: &Self) -> Self {
+        let mut kept = self.clone();
+        kept.spec.nodes = stored.spec.nodes.clone();
+        if let Some((new, old)) = kept.spec.kubernetes.as_mut().zip(stored.spec.kubernetes.as_ref()) {
+            let staying = self.spec.node_names();
+            new.nodes.extend(old.nodes.clone().into_iter().filter(|(node, _)| !staying.contains(node)));
+        }
+        match kept.spec.check() {
+            Ok(()) => kept,
+            Err(_) => {
+                Self { members: kept.members, leaving: kept.leaving, stopped: kept.stopped, ..stored.clone() }
+            }
+        }
+    }
     /// Fails unless the cluster runs Kubernetes. `feature` is a plural noun for the error message.
     pub(crate) fn require_kubernetes(&self, feature: &'static str) -> Result<(), ClusterError> {
         if self.engine.has_control_planes() {

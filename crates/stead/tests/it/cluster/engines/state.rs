@@ -173,3 +173,40 @@ fn faults_of_incus_nodes_lose_no_instance() {
     lab.assert_intact("an interrupted reboot");
     w.down(name);
 }
+
+#[stead_test(engine, long)]
+fn a_removal_that_a_stopped_cluster_refuses_changes_nothing() {
+    const NAME: &str = "t-refuse";
+    let w = World::new(&["incus-node"]);
+    let machine = "{backend: namespace, disks: [{name: pool, size: 4GiB, role: storage}]}";
+    let file = |nodes: &str| {
+        w.file(NAME, &format!("name: {NAME}\nimage: incus-node\nnodes: {nodes}\nmachine: {machine}\n"))
+    };
+    // The first three members are the voters, so the cluster has a quorum without the others.
+    w.ok(&["up", &file("3")]);
+    w.ok(&["up", &file("5")]);
+    w.exec(
+        NAME,
+        "node5",
+        &["incus", "storage", "volume", "create", "default", "precious", "--target", "node5"],
+    );
+    let dir = w.state.join("clusters").join(NAME);
+    let assert_refused = |command: &[&str], reason: &str| {
+        let record = fs::read_to_string(dir.join("cluster.json")).unwrap();
+        let result = w.stead(command);
+        assert!(result.code == 1 && result.stderr.contains(reason), "{}", result.stderr);
+        assert_eq!(fs::read_to_string(dir.join("cluster.json")).unwrap(), record);
+        assert!(dir.join("nodes/node4/disks/pool.raw").exists() && !dir.join("nodes/other").exists());
+    };
+
+    w.ok(&["stop", NAME, "node1", "node2", "node3", "node4", "node5"]);
+    assert_refused(&["scale", NAME, "3"], "default/precious");
+    w.ok(&["start", NAME, "node1", "node2", "node3"]);
+
+    w.ok(&["down", NAME, "--keep-disks"]);
+    assert_refused(&["scale", NAME, "3"], "default/precious");
+    assert_refused(&["up", &file("[node1, node2, node3, node4, other]")], "no member is online");
+    w.ok(&["up", NAME]);
+    assert!(w.exec(NAME, "node5", &["incus", "storage", "volume", "list", "default"]).contains("precious"));
+    w.down(NAME);
+}
