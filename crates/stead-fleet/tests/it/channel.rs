@@ -124,6 +124,21 @@ async fn interrupted_rebuild_resumes() {
 }
 
 #[tokio::test]
+async fn an_instance_that_gets_data_after_the_plan_is_not_rebuilt() {
+    let (fake, dir) = (Fake::cluster(Dialect::Incus, 2).start(), tempfile::tempdir().unwrap());
+    let client = fake.client();
+    let new = outdated(&client, dir.path()).await;
+    let channels = Channels::open(&client, PROJECT).await.unwrap();
+    let plan = channels.plan_rebuild(&stable(), &[]).await.unwrap();
+    client.create_snapshot(PROJECT, "a", "mine", false).await.unwrap();
+    let (_keep, stop) = watch::channel(false);
+    let error = channels.rebuild(&plan, PACE, stop, &drop).await.unwrap_err();
+    assert!(matches!(error, ChannelError::NotRebuildable { .. }), "{error}");
+    let a = client.instance(PROJECT, "a").await.unwrap().value;
+    assert!(a.status == "Running" && a.config["volatile.base_image"] != new, "{a:?}");
+}
+
+#[tokio::test]
 async fn failed_start_rolls_back_and_keeps_the_copy() {
     let (fake, dir) = (Fake::cluster(Dialect::Incus, 2).start(), tempfile::tempdir().unwrap());
     let client = fake.client();

@@ -10,10 +10,7 @@ use stead_incus::{
     types::{Config, Instance, Network, Snapshot, StoragePool},
 };
 use stead_placement::Policy;
-use stead_testkit::{
-    fake::{Fake, Fault, Usage},
-    kill::killed_after,
-};
+use stead_testkit::fake::{Fake, Fault, Usage};
 
 /// Starts a cluster with one running container on node1. Its settings include some that a plain copy would lose.
 fn cluster_with_container() -> Fake {
@@ -211,27 +208,51 @@ async fn a_snapshot_taken_at_any_point_of_a_move_is_kept() {
     assert!(join_all((0..50).map(taken)).await.contains(&true), "no snapshot fell between the two copies");
 }
 
+/// Leaves a move as a kill does right after the copy has taken the instance's name.
+async fn killed_after_the_swap(fake: &Fake, dir: &Path) {
+    killed_before(fake, dir, SECOND_RENAME).await;
+    fake.client().rename_instance("default", "stead-copy-of-c0", "c0").await.unwrap();
+}
+
 #[tokio::test]
 async fn a_snapshot_of_a_copy_that_loses_the_name_again_is_kept() {
-    let taken = |steps: usize| async move {
-        let (fake, dir) = (cluster_with_container(), tempfile::tempdir().unwrap());
-        let client = fake.client();
-        let policy = drain("node1");
-        killed_after(steps, Box::pin(rebalance(&client, &policy, dir.path(), Limits::default()))).await;
-        if client.create_snapshot("default", "c0", "hourly", false).await.is_err() {
-            return false;
-        }
-        let is_of_a_stopped_copy = fake.names("default").contains(&"stead-original-of-c0".into())
-            && c0(&fake).await.status == "Stopped";
-        rebalanced(&fake, &policy, dir.path()).await;
-        let now = c0(&fake).await;
-        let snapshots: Vec<String> = now.snapshots.into_iter().flatten().map(|s| s.name).collect();
-        assert_eq!(snapshots, ["hourly"], "killed after {steps} steps");
-        assert_eq!(now.status, "Running", "killed after {steps} steps");
-        is_of_a_stopped_copy
+    let (fake, dir) = (cluster_with_container(), tempfile::tempdir().unwrap());
+    killed_after_the_swap(&fake, dir.path()).await;
+    fake.client().create_snapshot("default", "c0", "hourly", false).await.unwrap();
+    assert!(Box::pin(rebalanced(&fake, &drain("node1"), dir.path())).await.0.is_success());
+    let snapshots: Vec<String> = c0(&fake).await.snapshots.into_iter().flatten().map(|s| s.name).collect();
+    assert_eq!(snapshots, ["hourly"]);
+}
+
+#[tokio::test]
+async fn a_change_to_a_complete_copy_is_kept() {
+    let (fake, dir) = (cluster_with_container(), tempfile::tempdir().unwrap());
+    killed_after_the_swap(&fake, dir.path()).await;
+    let changed = |now: &Instance| {
+        let mut put = now.writable();
+        put.config.insert("volatile.uuid".into(), "5eed".into());
+        put.description = "changed".into();
+        put
     };
-    let hits = join_all((0..100).map(|n| taken(3 * n))).await;
-    assert!(hits.contains(&true), "no kill fell between the swap and the start");
+    fake.client().change_instance("default", "c0", changed).await.unwrap();
+    assert!(Box::pin(rebalanced(&fake, &drain("node1"), dir.path())).await.0.is_success());
+    let now = c0(&fake).await;
+    assert_eq!((&*now.description, &*now.status, fake.names("default").len()), ("changed", "Running", 1));
+}
+
+#[tokio::test]
+async fn a_copy_that_has_run_is_kept_even_if_it_fails_to_start_again() {
+    let (fake, dir) = (cluster_with_container(), tempfile::tempdir().unwrap());
+    killed_after_the_swap(&fake, dir.path()).await;
+    for action in [StateAction::Start, StateAction::Stop] {
+        fake.client().set_instance_state("default", "c0", action, Duration::ZERO).await.unwrap();
+    }
+    let copy = c0(&fake).await;
+    fake.inject(Fault::Fail { operation: "Starting".into(), message: "no such device".into() }, 1);
+    Box::pin(rebalanced(&fake, &drain("node1"), dir.path())).await;
+    let now = c0(&fake).await;
+    assert_eq!((&now.created_at, &*now.status), (&copy.created_at, "Running"));
+    assert_eq!(fake.names("default"), ["c0"]);
 }
 
 /// If a run leaves a copy behind and its journal is lost, the next run ignores the copy when planning and deletes it.

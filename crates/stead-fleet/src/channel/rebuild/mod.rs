@@ -96,10 +96,9 @@ pub enum Event {
     Done(InstanceId),
 }
 
-/// Returns the reason why `instance` cannot be rebuilt from `image`, if there is one.
-fn rebuild_blocker(instance: &Instance, image: &Image) -> Option<String> {
+/// Returns the reason why the root disk of `instance` must not be replaced, if there is one.
+fn data_blocker(instance: &Instance) -> Option<String> {
     let snapshots = instance.snapshots.as_ref().map_or(0, Vec::len);
-    let differs = |actual: &str, images: &str| !images.is_empty() && actual != images;
     if !may_be_rebuilt(instance) {
         Some("its root disk may hold data; set user.stead.rebuild=true if the disk is disposable".to_owned())
     } else if instance.ephemeral {
@@ -110,7 +109,15 @@ fn rebuild_blocker(instance: &Instance, image: &Image) -> Option<String> {
         Some(format!(
             "it has {snapshots} snapshots, and the engine cannot rebuild an instance with snapshots"
         ))
-    } else if let Some(reason) = lost_by_deletion(instance) {
+    } else {
+        lost_by_deletion(instance)
+    }
+}
+
+/// Returns the reason why `instance` cannot be rebuilt from `image`, if there is one.
+fn rebuild_blocker(instance: &Instance, image: &Image) -> Option<String> {
+    let differs = |actual: &str, images: &str| !images.is_empty() && actual != images;
+    if let Some(reason) = data_blocker(instance) {
         Some(reason)
     } else if differs(&instance.kind, &image.kind) {
         Some(format!("it is a {}, but the image is for a {}", instance.kind, image.kind))
@@ -288,6 +295,9 @@ impl InstanceRebuild<'_> {
         self.remove_helper(&name_of_probe(&self.id.name)).await?;
         let resumed = self.resume().await?;
         let now = self.fetch().await?;
+        if resumed.is_none() {
+            self.check_disposable(&now)?;
+        }
         let mut record = resumed.unwrap_or_else(|| RebuildRecord {
             from: now.config.get("volatile.base_image").cloned().unwrap_or_default(),
             channel: channel.to_string(),
@@ -317,6 +327,12 @@ impl InstanceRebuild<'_> {
             return Err(ChannelError::Unhealthy { instance: self.id.clone(), reason, outcome: now });
         }
         self.finish(&mut record).await
+    }
+
+    /// Repeats the plan's check, because users may have changed the instance since.
+    fn check_disposable(&self, now: &Instance) -> Result<(), ChannelError> {
+        data_blocker(now)
+            .map_or(Ok(()), |reason| Err(ChannelError::NotRebuildable { instance: self.id.clone(), reason }))
     }
 
     /// Returns the record of an interrupted rebuild. If that rebuild may have damaged the root disk, the instance is
@@ -354,6 +370,7 @@ impl InstanceRebuild<'_> {
         }
         if !record.copied {
             self.copy(now).await?;
+            self.check_disposable(&self.fetch().await?)?;
             let copied = RebuildRecord { copied: true, ..record.clone() };
             self.save_record(Some(&copied)).await?;
             *record = copied;

@@ -509,7 +509,7 @@ impl<F: Fn(Event)> Mover<'_, F> {
         self.wait_until_idle(project, name).await?;
         let members = self.online(&ends(planned)).await?;
         if state.copied {
-            self.undo_swap(&planned.instance).await.map_err(RetryReason::stranded)?;
+            self.undo_incomplete_swap(&planned.instance).await.map_err(RetryReason::stranded)?;
         }
         let now = match (self.client.instance(project, name).await, &state.uuid) {
             // LXD was interrupted while the instance had its temporary name.
@@ -595,12 +595,14 @@ impl<F: Fn(Event)> Mover<'_, F> {
         state: &mut MoveState,
     ) -> Result<(), RetryReason> {
         let (ends, to) = (ends(planned), &planned.to);
+        // An interrupted move may have started the copy. Ask now, because even a failed start counts as a use.
+        let ran_before = state.copied && self.has_run(&planned.instance).await?;
         let started = self.restore(&ends, &planned.instance, power).await;
         if started.is_ok() && power == Power::Running && std::mem::take(&mut state.had_address) {
             self.await_address(planned).await;
         }
         let (cause, has_run) = match started {
-            Err(RetryReason::Refused(cause)) => (cause, false),
+            Err(RetryReason::Refused(cause)) => (cause, ran_before),
             Ok(()) if state.copied && !self.commit(&planned.instance, Some(state)).await? => {
                 ("it stopped right after starting".to_owned(), true)
             }

@@ -9,7 +9,7 @@
 //! ```
 //!
 //! The names alone show how to recover from any of these states ([`Mover::undo_swap`]). If the copy has never run, the
-//! original gets its name back. Otherwise the original is deleted. Autostart is disabled on both in the meantime, so
+//! original can get its name back. Otherwise the original is deleted. Autostart is disabled on both in the meantime, so
 //! two running instances never share a MAC address.
 //!
 //! [`crate::rebalance::method`] decides which instances qualify, and the parent module performs the rest of the move.
@@ -293,7 +293,23 @@ impl<F: Fn(Event)> Mover<'_, F> {
     /// Restores the original's name and settings after an interrupted swap, unless the copy has already run. Returns
     /// whether the original was renamed back.
     pub(super) async fn undo_swap(&self, instance: &InstanceId) -> Result<bool, RetryReason> {
-        self.undo_swap_if(instance, |copy| !has_run(copy)).await
+        self.undo_swap_if(instance, |copy, _| !has_run(copy)).await
+    }
+
+    /// Like [`Self::undo_swap`], but keeps a copy that already has the original's identity, because users may have
+    /// changed it since.
+    pub(super) async fn undo_incomplete_swap(&self, instance: &InstanceId) -> Result<bool, RetryReason> {
+        let is_unused = |copy: &Instance, original: &Instance| {
+            !has_run(copy) && copy.config.get(UUID) != original.config.get(UUID)
+        };
+        self.undo_swap_if(instance, is_unused).await
+    }
+
+    pub(super) async fn has_run(
+        &self,
+        InstanceId { project, name }: &InstanceId,
+    ) -> Result<bool, RetryReason> {
+        Ok(has_run(&self.client.instance(project, name).await?.value))
     }
 
     /// Like [`Self::undo_swap`], for a copy that just failed to start. Such a copy appears to have run, because the
@@ -302,23 +318,23 @@ impl<F: Fn(Event)> Mover<'_, F> {
         &self,
         instance: &InstanceId,
     ) -> Result<bool, RetryReason> {
-        self.undo_swap_if(instance, |_| true).await
+        self.undo_swap_if(instance, |_, _| true).await
     }
 
     async fn undo_swap_if(
         &self,
         instance: &InstanceId,
-        is_unused: impl Fn(&Instance) -> bool,
+        is_unused: impl Fn(&Instance, &Instance) -> bool,
     ) -> Result<bool, RetryReason> {
         let InstanceId { project, name } = instance;
         let [copy, original] = [COPY_PREFIX, ORIGINAL_PREFIX].map(|prefix| format!("{prefix}{name}"));
         self.wait_until_idle(project, &copy).await?;
         self.wait_until_idle(project, &original).await?;
-        let is_replaced = self.original(instance).await?.is_some();
-        if is_replaced {
+        let replaced = self.original(instance).await?;
+        if let Some(replaced) = &replaced {
             match self.find_instance(project, name).await? {
                 Some(now) if !now.config.contains_key(IDENTITY) => return Err(name_conflict(name)),
-                Some(now) if power::may_run(&now) || !is_unused(&now) => return Ok(false),
+                Some(now) if power::may_run(&now) || !is_unused(&now, replaced) => return Ok(false),
                 Some(_) => self.client.rename_instance(project, name, &copy).await?,
                 None => {}
             }
@@ -333,7 +349,7 @@ impl<F: Fn(Event)> Mover<'_, F> {
         {
             self.release(instance).await?;
         }
-        Ok(is_replaced)
+        Ok(replaced.is_some())
     }
 
     /// Gives the original the snapshots that were taken of its copy while the copy had the instance's name. The copy has
