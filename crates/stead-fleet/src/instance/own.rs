@@ -46,6 +46,13 @@ pub(crate) async fn is_own(client: &Client, instance: &Instance) -> bool {
     !find(client, [instance]).await.is_empty()
 }
 
+/// Returns the name of the container that this process runs in, for commands that cannot ask the engine.
+pub(crate) fn container() -> Option<InstanceId> {
+    let name = Surroundings::observe().container?;
+    let (project, name) = name.rsplit_once('_').unwrap_or(("default", &name));
+    Some(InstanceId { project: project.to_owned(), name: name.to_owned() })
+}
+
 /// Returns true only if both boot IDs can be read and differ.
 async fn has_other_boot_id(client: &Client, instance: &Instance) -> bool {
     let Some(own) = read_line(Path::new(BOOT_ID)) else { return false };

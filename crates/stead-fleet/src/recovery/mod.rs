@@ -19,6 +19,7 @@ use crate::{
         backup::{BackupError, Manifest},
     },
     health::{ApiState, Health},
+    instance::own,
     liveness,
     liveness::{Evidence, HostFacts, Suspect},
     query::QueryError,
@@ -33,7 +34,7 @@ use std::{
     time::Duration,
 };
 use stead_model::{Failure, FailureKind};
-use stead_placement::snapshot::MemberName;
+use stead_placement::snapshot::{InstanceId, MemberName};
 
 /// Time within which a leader notices that it has lost its majority.
 const STEP_DOWN_TIME: Duration = Duration::from_secs(15);
@@ -50,6 +51,8 @@ pub struct Observed {
     /// The members' addresses, according to the surviving members.
     pub addresses: BTreeMap<MemberName, String>,
     pub has_quorum: bool,
+    /// The container that this process runs in, which may belong to another cluster.
+    pub own: Option<InstanceId>,
 }
 
 /// Inspects the members' hosts. If no members are known, the search starts at `local_member`, which is this host.
@@ -79,7 +82,7 @@ pub async fn observe(shell: &dyn Shell, health: &Health, local_member: Option<&s
     let has_majority = voters.iter().filter(is_ready).count() * 2 > voters.len();
     let has_quorum = health.quorum.holds == Some(true)
         && (voters.is_empty() || has_majority || still_has_leader(shell, &found).await);
-    Observed { daemons: found, reachable, voters, addresses, has_quorum }
+    Observed { daemons: found, reachable, voters, addresses, has_quorum, own: own::container() }
 }
 
 /// Returns whether the database still responds once a leader without a majority must have stepped down. Such a leader
@@ -143,6 +146,8 @@ pub enum RecoveryError {
     Unknown { member: MemberName, reason: DetectError },
     #[error("no recovery is needed: the surviving members {} are a majority of the database voters", join_names(.0))]
     Majority(Vec<MemberName>),
+    #[error("stopping the LXD snap on {member} would stop {instance}, and {}", own::REASON)]
+    StopsOwnInstance { member: MemberName, instance: InstanceId },
     #[error("no surviving member has a copy of the database")]
     NoDatabase,
     #[error(transparent)]
@@ -211,6 +216,9 @@ impl Failure for RecoveryError {
             Self::NoMember(member) => {
                 Some(format!("if an earlier run has removed {member}, rerun without --lost {member}"))
             }
+            Self::StopsOwnInstance { instance, .. } => {
+                Some(format!("rerun the command on a host, outside {instance}"))
+            }
             Self::NoDatabase => None,
         }
     }
@@ -263,6 +271,7 @@ mod tests {
             voters: names(&["a", "b", "c"]),
             addresses: BTreeMap::new(),
             has_quorum: false,
+            own: None,
         }
     }
 

@@ -5,7 +5,7 @@
 
 use super::{
     Observed, RecoveryError,
-    inventory::{Disposition, Inventory, Item},
+    inventory::{Disposition, Inventory, Item, Kind},
 };
 use crate::{
     daemon::Daemon,
@@ -112,6 +112,7 @@ impl Plan {
         if !observed.has_quorum {
             for (member, daemon) in &survivors {
                 let description = if daemon.stop_shuts_down_instances() {
+                    check_not_own(observed, member, inventory)?;
                     warnings.push(shutdown_warning(member, inventory));
                     "stops the daemon and shuts down all instances on this member"
                 } else {
@@ -203,6 +204,20 @@ impl Plan {
     }
 }
 
+fn check_not_own(
+    observed: &Observed,
+    member: &MemberName,
+    inventory: Option<&Inventory>,
+) -> Result<(), RecoveryError> {
+    let Some((own, inventory)) = observed.own.as_ref().zip(inventory) else { return Ok(()) };
+    let is_own =
+        |item: &Item| item.kind == Kind::Instance && item.project == own.project && item.name == own.name;
+    match inventory.items_on(&BTreeSet::from([member.clone()])).iter().any(is_own) {
+        true => Err(RecoveryError::StopsOwnInstance { member: member.clone(), instance: own.clone() }),
+        false => Ok(()),
+    }
+}
+
 fn shutdown_warning(member: &MemberName, inventory: Option<&Inventory>) -> String {
     let ephemeral = match inventory.map(|inventory| inventory.ephemeral_on(member)) {
         None => "; that deletes ephemeral instances".to_owned(),
@@ -223,6 +238,7 @@ mod tests {
         },
     };
     use jiff::Timestamp;
+    use stead_placement::snapshot::InstanceId;
 
     fn copies(of: &[(&str, u64, u64)]) -> Manifest {
         let kept = |(name, term, entry): &(&str, u64, u64)| {
@@ -278,6 +294,14 @@ mod tests {
             plan.to_string().ends_with("that deletes the ephemeral instances default/scratch\n"),
             "{plan}"
         );
+        observed.own = Some(InstanceId { project: "default".into(), name: "scratch".into() });
+        let inside = Plan::new(
+            &observed,
+            &names(&["b", "c"]),
+            &copies(&[("d", 5, 870)]),
+            Some(&Inventory::parse(CLUSTER)),
+        );
+        assert!(matches!(inside, Err(RecoveryError::StopsOwnInstance { .. })), "{inside:?}");
     }
 
     #[test]

@@ -10,6 +10,8 @@ use super::{
 use crate::{
     daemon::{Daemon, detect_all, sql_string},
     database::backup::{BackupOptions, Manifest, back_up},
+    liveness,
+    liveness::{HostFacts, Suspect},
     lock,
     query::Connection,
     shell::{Shell, ShellError, to_argv},
@@ -145,7 +147,31 @@ async fn observe(context: Context<'_>, backup: &Backup, daemons: &Daemons) -> Re
     let mut plan = Plan::new(&Observed { backup: &backup.tables, current: current.as_ref(), hosts: &hosts });
     let unreadable = saved.skipped.iter().map(|(_, reason)| reason.clone());
     plan.warnings.extend(unreadable);
+    if current.is_none() {
+        check_later_members(context.shell, daemons, &mut plan).await;
+    }
     Ok(Report { plan, previous })
+}
+
+/// Finds the members that joined after the backup, in the local databases. The restored cluster does not know them, and
+/// would start the instances on shared storage that they run a second time.
+async fn check_later_members(shell: &dyn Shell, daemons: &Daemons, plan: &mut Plan) {
+    let mut later = BTreeMap::new();
+    for (member, daemon) in daemons {
+        later.extend(daemon.raft_members(shell, member).await.into_iter().map(|m| (m.name, m.address)));
+    }
+    later.retain(|name, _| !daemons.contains_key(&MemberName(name.clone())));
+    let witnesses: Vec<&str> = daemons.keys().map(|member| member.0.as_str()).collect();
+    for (member, address) in &later {
+        let suspect = Suspect { member, address, facts: &HostFacts::default() };
+        if liveness::probe(shell, suspect, &witnesses).await.signs_of_life.is_empty() {
+            plan.warnings
+                .push(format!("{member} joined the cluster after the backup; keep its host powered off"));
+        } else {
+            plan.obstacles
+                .push(format!("{member} joined the cluster after the backup, and its host is still up"));
+        }
+    }
 }
 
 fn has_marker(tables: &Tables, marker: &str) -> bool {

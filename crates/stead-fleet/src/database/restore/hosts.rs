@@ -3,6 +3,7 @@
 use crate::{
     daemon::Daemon,
     database::certificate_fingerprint,
+    instance::own,
     shell::{Shell, ShellError, stdout_of},
 };
 use std::collections::BTreeSet;
@@ -30,13 +31,16 @@ pub struct Host {
     pub server: String,
     /// Whether stopping the daemon shuts down its instances.
     pub stops_instances: bool,
+    /// The container on this host that this process runs in.
+    pub own: Option<InstanceId>,
 }
 
 impl Host {
     pub async fn inspect(shell: &dyn Shell, member: &str, daemon: &Daemon) -> Result<Self, ShellError> {
         let output = stdout_of(shell, member, &["sh", "-c", INSPECT_SCRIPT]).await?;
         let stops_instances = daemon.stop_shuts_down_instances();
-        Ok(Self { stops_instances, ..Self::parse(&output, daemon.dialect, &daemon.directory) })
+        let host = Self::parse(&output, daemon.dialect, &daemon.directory);
+        Ok(Self { stops_instances, own: own::container().filter(|id| host.running.contains(id)), ..host })
     }
 
     fn parse(output: &str, dialect: Dialect, directory: &str) -> Self {
@@ -47,7 +51,7 @@ impl Host {
             stored: labelled("stored ").map(instance_id).collect(),
             has_patch: output.lines().any(|line| line == "patch"),
             server: certificate_fingerprint(output.as_bytes()).unwrap_or_default(),
-            stops_instances: false,
+            ..Self::default()
         }
     }
 }

@@ -8,7 +8,7 @@ use super::{
     hosts::Host,
     records::{Changes, INSTANCES, MEMBERS, Record, Tables, VOLUMES, integer, text},
 };
-use crate::{database::sqlite::Row, maintenance::record::KEY as EVACUATION_KEY};
+use crate::{database::sqlite::Row, instance::own, maintenance::record::KEY as EVACUATION_KEY};
 use serde::Serialize;
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -200,6 +200,9 @@ impl Planner<'_> {
                 self.plan
                     .warnings
                     .push(format!("{member} runs the LXD snap, which restarts all its instances"));
+                self.plan.obstacles.extend(host.own.iter().map(|own| {
+                    format!("stopping the LXD snap on {member} would stop {own}, and {}", own::REASON)
+                }));
             }
         }
         for node in current.rows("nodes") {

@@ -9,7 +9,7 @@
 
 use super::{EvacuationError, get_member, update_member};
 use crate::{
-    instance::{id_of, power},
+    instance::{id_of, own, power},
     liveness,
     liveness::{Evidence, HostFacts, Suspect},
     maintenance::{record, record::EvacuationRecord},
@@ -167,6 +167,16 @@ pub async fn plan(
     let database = Connection { shell: request.shell, member: &via, dialect: request.client.dialect() };
     let completed = offline::complete(database, &member.0, &mut facts.instances).await;
     completed.map_err(|source| FailoverError::Query { member: via, source })?;
+    // Only the member's daemon may be dead, and the fence command would then power off this process.
+    let here: Vec<&Instance> = facts.instances.iter().filter(|i| i.location == member.0).collect();
+    if let Some(instance) = own::find(request.client, here).await.pop_first() {
+        return Err(EvacuationError::StopsOwnInstance {
+            action: "fail over",
+            member: member.clone(),
+            instance,
+        }
+        .into());
+    }
     Box::pin(facts.gather_dependencies(request.client)).await.map_err(unobserved)?;
     present_as_evacuated(&mut facts, member);
     let plan = Box::pin(place(request.client, &facts, member, request.policy)).await;
