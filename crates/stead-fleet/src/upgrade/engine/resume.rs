@@ -35,7 +35,8 @@ pub fn resumption(saved: &Progress, observed: &Observed, may_give_up: bool) -> R
     };
     // The first member is in an unknown state because of the upgrade itself. The last members are exempt from the checks
     // only if the earlier run may have shut them down, or if the operator accepts their loss.
-    let is_last_exempt = may_give_up || matches!(saved.options.method, InstallMethod::Image { .. });
+    let is_by_image = matches!(saved.options.method, InstallMethod::Image { .. });
+    let is_last_exempt = may_give_up || is_by_image;
     let mut exempt: Vec<MemberName> = Vec::new();
     for (index, step) in saved.steps.iter().enumerate().take(saved.step + 1) {
         let is_first = matches!(saved.steps.get(index + 1), Some(Step::Prove { .. }));
@@ -45,8 +46,14 @@ pub fn resumption(saved: &Progress, observed: &Observed, may_give_up: bool) -> R
             exempt.extend(members.iter().cloned());
         }
     }
+    // A member that is switched to an image keeps responding while its shutdown is under way.
+    let may_stop = |name: &MemberName| is_by_image && exempt.contains(name);
+    let is_old = |name: &&MemberName| {
+        is_ready(name) && !may_stop(name) && observed.releases.get(*name) == saved.releases.get(*name)
+    };
+    let back_up = observed.releases.keys().filter(is_old).cloned().collect();
     let is_unchanged = observed.releases == saved.releases
-        && exempt.iter().all(is_ready)
+        && exempt.iter().all(|name| is_ready(name) && !may_stop(name))
         && members.iter().all(|member| member.version.as_ref().is_none_or(|version| *version == saved.from));
     let has_switched =
         saved.steps.iter().take(saved.step + 1).any(|step| matches!(step, Step::Switch { .. }));
@@ -64,19 +71,14 @@ pub fn resumption(saved: &Progress, observed: &Observed, may_give_up: bool) -> R
         stops: 0,
         obstacles: Vec::new(),
     };
-    let is_old =
-        |name: &&MemberName| is_ready(name) && observed.releases.get(*name) == saved.releases.get(*name);
-    Resumption::Continue {
-        obstacles: obstacles(observed, &rest, &exempt),
-        back_up: observed.releases.keys().filter(is_old).cloned().collect(),
-    }
+    Resumption::Continue { obstacles: obstacles(observed, &rest, &exempt), back_up }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
     use crate::upgrade::engine::plan::{
-        Release,
+        Release, UpgradeOptions,
         tests::{by_command, observed},
     };
 
@@ -102,6 +104,27 @@ mod tests {
     fn an_upgrade_that_changed_nothing_is_planned_again() {
         assert_eq!(resume(2, &[], false), Resumption::Replan);
         assert_eq!(resume(2, &[2], false), Resumption::Replan);
+    }
+
+    #[test]
+    fn a_member_that_may_be_shutting_down_is_not_backed_up() {
+        let observed = observed();
+        let options = UpgradeOptions { method: InstallMethod::Image { name: "next".into() }, ..by_command() };
+        let steps = Plan::new(&observed, &options).steps;
+        let step = steps.iter().position(|step| matches!(step, Step::Switch { .. })).unwrap();
+        let saved = Progress {
+            options,
+            from: observed.version.clone(),
+            releases: observed.releases.clone(),
+            steps,
+            step,
+            backup: None,
+        };
+        let back_up = ["a", "b", "c"].map(MemberName::from).into();
+        assert_eq!(
+            resumption(&saved, &observed, false),
+            Resumption::Continue { obstacles: Vec::new(), back_up }
+        );
     }
 
     #[test]
