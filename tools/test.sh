@@ -146,7 +146,7 @@ else
   echo "test: without root, no packages are installed, and the test of a real cluster is skipped"
 fi
 export BUILD_FLAGS=--tests
-step build "$compile_seconds" make build || finish
+step build "$compile_seconds" make build PROFILE="$profile" || finish
 if [ "$binaries" != "$profile" ]; then
   step "$binaries" 7200 make build PROFILE="$binaries" BUILD_FLAGS= || finish
   export STEAD_TEST_BINARIES=$PWD/build
@@ -164,6 +164,9 @@ elif is_root; then
   step images 1500 make --old-file=build images IMAGES="incus-node debian-12" &
   beside+=($!)
 fi
+# Without Go, the tests that need helm are skipped.
+step helm 1500 bash -c 'tools/test-input.sh helm || [ $? = 77 ]' &
+beside+=($!)
 step compile "$compile_seconds" bash -c 'compile Cargo.toml'
 prepared=$?
 # A failure of these steps is counted, but the tests still run.

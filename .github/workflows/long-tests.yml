@@ -33,6 +33,7 @@ jobs:
           docker run --detach --name tester --init --privileged --cgroupns host --volume "$PWD:/src" --workdir /src \
             --volume /var/lib/stead --volume /var/tmp --volume /dev:/dev rust:1.95-trixie sleep infinity
           docker exec tester git config --global safe.directory '*'
+          docker cp "$(command -v helm)" tester:/usr/local/bin/
       - name: Run the tests
         run: docker exec tester make test-long PROFILE=release BUDGET=4h SHARD=${{ matrix.shard }}/${{ strategy.job-total }}
       - uses: actions/upload-artifact@v6

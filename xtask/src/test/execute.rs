@@ -1,7 +1,9 @@
 //! Runs the planned tests in the scheduler's order until the deadline or a signal, and cleans up after those it kills.
 
 use super::{
-    Options, Planned, Ran, inputs, process, report,
+    Options, Planned, Ran, inputs, process,
+    process::Outcome,
+    report,
     schedule::{Limits, Queue},
 };
 use anyhow::{Context, Result};
@@ -21,7 +23,7 @@ const SILENCE: Duration = Duration::from_secs(60);
 #[derive(Debug, Default)]
 pub struct Ended {
     pub ran: Vec<Ran>,
-    /// The tests that were killed at the end of the run, each with the time that it had run for.
+    /// The tests that were killed at the end of the run before any part had failed, each with the time that it had run for.
     pub killed: Vec<Ran>,
     pub is_interrupted: bool,
 }
@@ -35,7 +37,7 @@ pub fn run(
 ) -> Result<Ended> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let ended = runtime.block_on(run_until_stopped(planned, options, deadline.map(Instant::from), record))?;
-    if !ended.killed.is_empty() {
+    if ended.is_interrupted || deadline.is_some() {
         remove_abandoned_clusters(planned);
     }
     Ok(ended)
@@ -58,6 +60,13 @@ async fn run_until_stopped(
     let mut terminate = signal(SignalKind::terminate())?;
     let cancel = watch::Sender::new(());
     let seconds_left = || deadline.map_or(f64::INFINITY, |at| (at - Instant::now()).as_secs_f64());
+    for plan in planned.iter().filter(|plan| plan.demand.expected_s > seconds_left()) {
+        println!(
+            "test: {} needs a budget of at least {:.0} s",
+            plan.test.full_name(),
+            plan.demand.expected_s
+        );
+    }
     while !ended.is_interrupted {
         while let Some(n) = queue.next(seconds_left()) {
             started.insert(n, Instant::now());
@@ -85,7 +94,13 @@ async fn run_until_stopped(
     cancel.send_replace(());
     for (_, ran) in running.join_all().await {
         println!("test: killed {}", ran.plan.test.full_name());
-        ended.killed.push(ran);
+        if ran.parts.iter().any(|part| matches!(part.outcome, Outcome::Failed(_))) {
+            record(&ran)?;
+            report::progress(&ran, ended.ran.len() + 1, total);
+            ended.ran.push(ran);
+        } else {
+            ended.killed.push(ran);
+        }
     }
     Ok(ended)
 }

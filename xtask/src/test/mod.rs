@@ -116,12 +116,15 @@ pub fn run(options: &Options) -> Result<ExitCode> {
         }
         return Ok(ExitCode::SUCCESS);
     }
-    let recording = options.results.as_deref().and_then(|file| Some((file, git::clean_commit(file)?)));
-    if results.is_some() && recording.is_none() {
-        println!(
-            "test: the results are not recorded, because this is not a git checkout without uncommitted changes"
-        );
-    }
+    let recording = options.results.as_deref().zip(git::clean_commit());
+    let warn_unless_recording = || {
+        if results.is_some() && recording.is_none() {
+            println!(
+                "test: results are not recorded, because this is not a git checkout without uncommitted changes"
+            );
+        }
+    };
+    warn_unless_recording();
     let started = Instant::now();
     let ended = execute::run(&planned, options, deadline, |ran| {
         let Some((file, commit)) = &recording else { return Ok(()) };
@@ -137,6 +140,7 @@ pub fn run(options: &Options) -> Result<ExitCode> {
     if let Some(file) = &options.results {
         print!("\n{}\n{}", file.display(), Results::read(file)?.report(Timestamp::now()));
     }
+    warn_unless_recording();
     let [_, failed, _] = report::tally(&ended.ran);
     Ok(if ended.is_interrupted { INTERRUPTED } else { u8::from(failed > 0) }.into())
 }

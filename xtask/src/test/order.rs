@@ -53,7 +53,7 @@ enum Urgency {
     Unchanged(Timestamp),
 }
 
-/// Orders the tests by what a new result would tell. `changed_since` returns the files that have changed since a
+/// Orders the tests by the value of a new result. `changed_since` returns the files that have changed since a
 /// commit, or `None` if that is unknown.
 pub fn most_urgent_first(
     tests: &mut [Planned],

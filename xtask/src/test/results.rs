@@ -3,7 +3,7 @@
 //! It is a JSON object with one line for each test, so that git can merge the results of different tests.
 
 use super::{Ran, process::Outcome};
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result};
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 use std::{
@@ -116,7 +116,7 @@ impl Results {
         self.0.get(name)?.latest.as_ref()
     }
 
-    pub fn names(&self) -> impl Iterator<Item = &str> {
+    fn names(&self) -> impl Iterator<Item = &str> {
         self.0.keys().map(String::as_str)
     }
 
@@ -143,6 +143,7 @@ impl Results {
     /// Adds the results of another machine.
     pub fn merge(&mut self, other: Self) {
         for (name, row) in other.0 {
+            self.0.entry(name.clone()).or_insert(Row { group: row.group, latest: None });
             row.latest.into_iter().for_each(|latest| self.record(&name, latest));
         }
     }
@@ -188,10 +189,6 @@ impl Results {
 pub fn merge_and_report(others: &[impl AsRef<Path>]) -> Result<()> {
     let others = others.iter().map(|path| Results::read(path.as_ref())).collect::<Result<Vec<_>>>()?;
     let mut results = Results::read(Path::new(FILE))?;
-    let unknown = others.iter().flat_map(Results::names).find(|name| !results.0.contains_key(*name));
-    if let Some(name) = unknown {
-        bail!("{FILE} does not list {name}; merge at the commit that the other machines tested");
-    }
     if !others.is_empty() {
         results = Results::update(Path::new(FILE), |results| {
             others.into_iter().for_each(|other| results.merge(other))
@@ -222,7 +219,7 @@ pub(super) mod tests {
 
     #[test]
     fn merging_keeps_the_newest_real_result_in_either_order() {
-        let one = results(&[("a", Some(latest(Passed, 1))), ("b", Some(latest(Failed, 1))), ("c", None)]);
+        let one = results(&[("a", Some(latest(Passed, 1))), ("b", Some(latest(Failed, 1)))]);
         let two = results(&[
             ("a", Some(latest(Failed, 2))),
             ("b", Some(latest(Skipped, 2))),

@@ -109,7 +109,7 @@ fn the_client_on_incus_6() {
     check_engine("incus-node", Dialect::Incus, 96, None);
 }
 
-/// `make test` builds the image for this test, but `make images` does not.
+/// `make ci` builds the image for this test, but `make images` does not.
 #[stead_test(engine)]
 fn the_client_on_incus_7() {
     // LXC 7 cannot start containers with cgroup v1: "unsupported cgroup layout".
