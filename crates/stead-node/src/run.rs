@@ -86,10 +86,14 @@ async fn run_until_stopped(mut state: BootState) -> io::Result<()> {
         }
         tokio::spawn(slots::supervise_trial(slots, handle.clone()));
     }
+    let interrupted = async {
+        handle.stop_requested().await;
+        disks::resize::offline_growth_ended().await;
+    };
     let booted = tokio::select! {
         booted = boot(&state, &handle) => booted,
         // A stop request interrupts the boot. No service has started yet.
-        _ = handle.stop_requested() => Booted::default(),
+        () = interrupted => Booted::default(),
     };
     let reason = state.rescue.clone().or_else(|| booted.failed.clone());
     if let Some(reason) = reason {

@@ -32,8 +32,13 @@ const MIN_POLL_INTERVAL: Duration = Duration::from_millis(250);
 const SLACK: u64 = 16 << 20;
 /// Timeout for a resize, which writes little but can be slow on a busy disk.
 const RESIZE_TIMEOUT: Duration = Duration::from_secs(300);
+/// Timeout for a step of an offline resize. Such a resize has no journal, so killing it can damage the filesystem.
+const OFFLINE_TIMEOUT: Duration = Duration::from_secs(24 * 3600);
 /// Number of bytes to read from a superblock, enough for all the fields that this module uses.
 const SUPERBLOCK_BYTES: usize = 0x160;
+
+/// Held during an offline resize.
+static OFFLINE: tokio::sync::Mutex<()> = tokio::sync::Mutex::const_new(());
 
 /// A mounted filesystem that is smaller than its disk.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -105,7 +110,7 @@ pub fn offline_commands(device: &Path, label: &str) -> Vec<Program> {
     if !probe_device(device).is_ok_and(is_intact) || is_smaller() != Some(true) {
         return Vec::new();
     }
-    let program = |name: &str| Program::new(name).package("e2fsprogs").timeout(RESIZE_TIMEOUT);
+    let program = |name: &str| Program::new(name).package("e2fsprogs").timeout(OFFLINE_TIMEOUT);
     // resize2fs requires a check first. e2fsck exits with 1 if it has made a safe correction.
     vec![program("e2fsck").args(["-f", "-p"]).arg(device).accept(1), program("resize2fs").arg(device)]
 }
@@ -119,8 +124,9 @@ pub async fn grow_unmounted(rule: &DiskRule, device: &Path, handle: &Handle) {
     }
     let path = device.to_owned();
     let label = rule.label.clone();
+    let _resizing = OFFLINE.lock().await;
     for program in blocking(move || offline_commands(&path, &label)).await {
-        match run(&program, RESIZE_TIMEOUT, handle.reaper()).await {
+        match run(&program, OFFLINE_TIMEOUT, handle.reaper()).await {
             Ok(()) => {}
             Err(CommandError::Failed { status, .. }) if program.name() == "e2fsck" && status == "exit 1" => {}
             Err(e) => {
@@ -132,6 +138,11 @@ pub async fn grow_unmounted(rule: &DiskRule, device: &Path, handle: &Handle) {
             }
         }
     }
+}
+
+/// Waits until [`grow_unmounted`] can be cancelled safely.
+pub async fn offline_growth_ended() {
+    drop(OFFLINE.lock().await);
 }
 
 /// Returns the growable filesystems on disks whose size differs from the one in `seen`, and updates `seen`.
