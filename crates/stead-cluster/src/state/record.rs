@@ -9,6 +9,7 @@ use std::{
 use stead_files::state;
 use stead_model::{
     ClusterSpec, Digest, EngineKind, NodeName,
+    cluster::Nodes,
     format::{Format, Stored},
 };
 
@@ -70,7 +71,14 @@ impl Record {
     pub(crate) fn with_nodes_of(&self, stored: &Self) -> Self {
         let mut kept = self.clone();
         kept.spec.nodes = stored.spec.nodes.clone();
-        if let Some((new, old)) = kept.spec.kubernetes.as_mut().zip(stored.spec.kubernetes.as_ref()) {
+        if let (Nodes::List(all), Nodes::List(staying)) = (&mut kept.spec.nodes, &self.spec.nodes) {
+            for entry in all {
+                *entry = staying.iter().find(|new| new.name == entry.name).unwrap_or(entry).clone();
+            }
+        }
+        if let Some(old) = &stored.spec.kubernetes {
+            let new = kept.spec.kubernetes.get_or_insert_default();
+            new.control_planes = old.control_planes;
             let staying = self.spec.node_names();
             new.nodes.extend(old.nodes.clone().into_iter().filter(|(node, _)| !staying.contains(node)));
         }
@@ -98,5 +106,30 @@ impl Record {
         state::private_dir(&layout.dir())?;
         state::write_json(&layout.record(), self)?;
         Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use serde_json::json;
+
+    fn record(keys: &str) -> Record {
+        let spec = ClusterSpec::from_yaml("c", &format!("{{name: c, engine: kubernetes, {keys}}}")).unwrap();
+        let image = format!("sha256:{}", "0".repeat(64));
+        let record =
+            json!({"schema": 1, "spec": spec, "base_dir": "/", "image": image, "engine": "kubernetes"});
+        serde_json::from_value(record).unwrap()
+    }
+
+    #[test]
+    fn an_unfinished_removal_keeps_the_nodes_and_takes_the_new_settings() {
+        let stored =
+            record("image: old, nodes: [{name: a}, {name: b}, {name: c}], kubernetes: {control_planes: 3}");
+        let new = record("image: new, nodes: [{name: a, machine: {cpus: 3}}]");
+        let expected = record(
+            "image: new, nodes: [{name: a, machine: {cpus: 3}}, {name: b}, {name: c}], kubernetes: {control_planes: 3}",
+        );
+        assert_eq!(new.with_nodes_of(&stored).spec, expected.spec);
     }
 }

@@ -205,7 +205,8 @@ fn a_removal_that_a_stopped_cluster_refuses_changes_nothing() {
 
     w.ok(&["down", NAME, "--keep-disks"]);
     assert_refused(&["scale", NAME, "3"], "default/precious");
-    assert_refused(&["up", &file("[node1, node2, node3, node4, other]")], "no member is online");
+    let replaced = file("[{name: node1}, {name: node2}, {name: node3}, {name: node4}, {name: other}]");
+    assert_refused(&["up", &replaced], "no member is online");
     w.ok(&["up", NAME]);
     assert!(w.exec(NAME, "node5", &["incus", "storage", "volume", "list", "default"]).contains("precious"));
     w.down(NAME);
