@@ -7,7 +7,7 @@ use std::{path::Path, time::Duration};
 use stead_fleet::rebalance::{Event, Limits, MoveMethod, Outcome, move_method};
 use stead_incus::{
     requests::instances::{NewInstance, StateAction},
-    types::{Config, Instance, Network, Snapshot, StoragePool},
+    types::{Config, Instance, InstancePut, Network, Snapshot, StoragePool},
 };
 use stead_placement::Policy;
 use stead_testkit::fake::{Fake, Fault, Usage};
@@ -247,11 +247,12 @@ async fn a_copy_that_has_run_is_kept_even_if_it_fails_to_start_again() {
     for action in [StateAction::Start, StateAction::Stop] {
         fake.client().set_instance_state("default", "c0", action, Duration::ZERO).await.unwrap();
     }
-    let copy = c0(&fake).await;
+    let written = |now: &Instance| InstancePut { description: "written".into(), ..now.writable() };
+    fake.client().change_instance("default", "c0", written).await.unwrap();
     fake.inject(Fault::Fail { operation: "Starting".into(), message: "no such device".into() }, 1);
     Box::pin(rebalanced(&fake, &drain("node1"), dir.path())).await;
     let now = c0(&fake).await;
-    assert_eq!((&now.created_at, &*now.status), (&copy.created_at, "Running"));
+    assert_eq!((&*now.description, &*now.status), ("written", "Running"));
     assert_eq!(fake.names("default"), ["c0"]);
 }
 
