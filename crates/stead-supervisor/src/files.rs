@@ -21,6 +21,9 @@ use stead_os::poll::poll_until;
 /// it for a few microseconds.
 pub const LOCK_TIMEOUT: Duration = Duration::from_millis(500);
 
+/// How often `/proc/locks` is read at most, on a host whose locks keep changing.
+const MAX_READINGS: usize = 4;
+
 /// Returns whether a supervisor holds `<dir>/lock`. An unreadable lock counts as held, so that a machine that may be
 /// running is never started twice or treated as stopped.
 pub fn is_supervised(dir: &Path) -> bool {
@@ -46,7 +49,22 @@ impl Holders {
     /// Reads the current lock holders. `/proc/locks` covers the entire host, so read it once when checking many
     /// directories.
     pub fn now() -> Self {
-        Self::parse(&fs::read_to_string("/proc/locks").unwrap_or_default())
+        Self::from_readings(|| {
+            // A large buffer makes each `read` return a whole page.
+            let mut text = String::with_capacity(1 << 16);
+            let _ = File::open("/proc/locks").and_then(|mut file| file.read_to_string(&mut text));
+            text
+        })
+    }
+
+    /// The kernel continues each `read` of `/proc/locks` at a position in its list. It therefore skips a lock if an
+    /// earlier one is released in between. This reads until two readings agree, and combines all of them.
+    fn from_readings(mut read: impl FnMut() -> String) -> Self {
+        let mut readings = vec![read(), read()];
+        while readings.len() < MAX_READINGS && readings[readings.len() - 2] != readings[readings.len() - 1] {
+            readings.push(read());
+        }
+        Self::parse(&readings.join("\n"))
     }
 
     /// Returns the PID that holds `<dir>/lock`.
@@ -84,7 +102,10 @@ impl Holders {
             let pid = words.next().and_then(|pid| pid.parse().ok());
             let inode = words.next().and_then(|file| file.rsplit(':').next()?.parse().ok());
             if let (Some(pid), Some(inode)) = (pid, inode) {
-                holders.entry(inode).or_default().push(pid);
+                let pids = holders.entry(inode).or_default();
+                if !pids.contains(&pid) {
+                    pids.push(pid);
+                }
             }
         }
         Self(holders)
@@ -177,6 +198,17 @@ mod tests {
         fs::create_dir(&unreadable).unwrap();
         std::os::unix::fs::symlink("lock", unreadable.join("lock")).unwrap();
         assert!(is_supervised(&unreadable) && supervisor(&unreadable).is_none());
+    }
+
+    #[test]
+    fn a_holder_that_one_reading_skips_is_found() {
+        let dir = tempfile::tempdir().unwrap();
+        let inode = File::create(dir.path().join("lock")).unwrap().metadata().unwrap().ino();
+        let line = format!("1: FLOCK ADVISORY WRITE 7 08:02:{inode} 0 EOF\n");
+        for skipped in 0..2 {
+            let mut readings = (0..).map(|n| if n == skipped { String::new() } else { line.clone() });
+            assert_eq!(Holders::from_readings(|| readings.next().unwrap()).of(dir.path()), Some(7));
+        }
     }
 
     #[test]
