@@ -94,8 +94,14 @@ fn commands_share_one_life_cycle() {
     parts.run("no later command continues a removal that failed", || {
         let broken = text(1, "services: [{name: broken, command: [/bin/false], restart: never}]\n");
         assert_eq!(w.stead(&["up", &w.file("broken", &broken)]).code, 1);
+        // The record has the new service, with which node1 has restarted, and still has both nodes.
+        let stored: serde_json::Value = serde_json::from_slice(&record()).unwrap();
+        assert!(
+            stored["spec"]["nodes"] == 2 && stored["spec"]["services"][0]["name"] == "broken",
+            "{stored}"
+        );
         w.ok(&["down", CLUSTER, "--keep-disks"]);
-        w.ok(&["up", CLUSTER]);
+        w.ok(&["up", &w.file(CLUSTER, &text(2, ""))]);
         assert_eq!(node(1)["phase"], "running");
         w.ok(&["scale", CLUSTER, "1"]);
         assert!(w.ok(&["up", CLUSTER]).contains("nothing to do") && node(1).is_null());
