@@ -14,6 +14,13 @@ pub(crate) fn id_of(instance: &Instance) -> InstanceId {
     InstanceId { project: project_of(instance).to_owned(), name: instance.name.clone() }
 }
 
+/// Parses the name that the engines use on a host: `NAME` in the default project, and otherwise `PROJECT_NAME`. Only
+/// a project's name can contain an underscore.
+pub(crate) fn id_from_host_name(name: &str) -> InstanceId {
+    let (project, name) = name.rsplit_once('_').unwrap_or(("default", name));
+    InstanceId { project: project.to_owned(), name: name.to_owned() }
+}
+
 /// Returns an instance's project, which old servers omit for the default project.
 pub(crate) fn project_of(instance: &Instance) -> &str {
     project_or_default(&instance.project)

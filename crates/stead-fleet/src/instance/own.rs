@@ -4,7 +4,7 @@
 //! The evidence needs neither root nor the guest API. An instance's name alone proves nothing, because another cluster
 //! may have an instance of the same name.
 
-use super::{id_of, power, project_of};
+use super::{id_from_host_name, id_of, power, project_of};
 use std::{
     collections::{BTreeMap, BTreeSet},
     fs,
@@ -48,9 +48,7 @@ pub(crate) async fn is_own(client: &Client, instance: &Instance) -> bool {
 
 /// Returns the name of the container that this process runs in, for commands that cannot ask the engine.
 pub(crate) fn container() -> Option<InstanceId> {
-    let name = Surroundings::observe().container?;
-    let (project, name) = name.rsplit_once('_').unwrap_or(("default", &name));
-    Some(InstanceId { project: project.to_owned(), name: name.to_owned() })
+    Surroundings::observe().container
 }
 
 /// Returns true only if both boot IDs can be read and differ.
@@ -68,8 +66,7 @@ struct Surroundings {
     interfaces: BTreeMap<String, String>,
     /// The SMBIOS UUID, which is a VM's `volatile.uuid`. Only root can read it.
     product_uuid: Option<String>,
-    /// The engine's name for this container: `NAME` in the default project, and otherwise `PROJECT_NAME`.
-    container: Option<String>,
+    container: Option<InstanceId>,
 }
 
 impl Surroundings {
@@ -87,7 +84,7 @@ impl Surroundings {
                 .filter_map(interface)
                 .collect(),
             product_uuid: read_line(Path::new("/sys/class/dmi/id/product_uuid")),
-            container: shared.and_then(|mount| mount.root.file_name()?.to_str()).map(str::to_owned),
+            container: shared.and_then(|mount| mount.root.file_name()?.to_str()).map(id_from_host_name),
         }
     }
 
@@ -110,11 +107,8 @@ impl Surroundings {
     }
 
     fn has_name_of(&self, instance: &Instance) -> bool {
-        let Some(own) = self.container.as_deref().filter(|_| instance.kind != "virtual-machine") else {
-            return false;
-        };
-        // Instance names have no underscores.
-        own.rsplit_once('_').unwrap_or(("default", own)) == (project_of(instance), instance.name.as_str())
+        instance.kind != "virtual-machine"
+            && self.container.as_ref().is_some_and(|own| *own == id_of(instance))
     }
 }
 
@@ -161,7 +155,8 @@ mod tests {
 
     #[test]
     fn a_container_name_includes_its_project() {
-        let named = |name: &str| Surroundings { container: Some(name.into()), ..Surroundings::default() };
+        let named =
+            |name: &str| Surroundings { container: Some(id_from_host_name(name)), ..Surroundings::default() };
         let default = instance("container", &[]);
         let other = Instance { project: "ops_eu".into(), ..default.clone() };
         assert!(named("admin").has_name_of(&default) && !named("admin").has_name_of(&other));

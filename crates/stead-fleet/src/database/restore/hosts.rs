@@ -3,7 +3,7 @@
 use crate::{
     daemon::Daemon,
     database::certificate_fingerprint,
-    instance::own,
+    instance::{id_from_host_name, own},
     shell::{Shell, ShellError, stdout_of},
 };
 use std::collections::BTreeSet;
@@ -47,8 +47,8 @@ impl Host {
         let labelled = |label: &'static str| output.lines().filter_map(move |line| line.strip_prefix(label));
         let running = labelled("process ").filter_map(|line| instance_of_process(line, dialect, directory));
         Self {
-            running: running.map(instance_id).collect(),
-            stored: labelled("stored ").map(instance_id).collect(),
+            running: running.map(id_from_host_name).collect(),
+            stored: labelled("stored ").map(id_from_host_name).collect(),
             has_patch: output.lines().any(|line| line == "patch"),
             server: certificate_fingerprint(output.as_bytes()).unwrap_or_default(),
             ..Self::default()
@@ -72,12 +72,6 @@ fn instance_of_process<'a>(command_line: &'a str, dialect: Dialect, directory: &
         }
         _ => None,
     }
-}
-
-/// Instance names cannot contain an underscore.
-fn instance_id(name: &str) -> InstanceId {
-    let (project, name) = name.rsplit_once('_').unwrap_or(("default", name));
-    InstanceId { project: project.to_owned(), name: name.to_owned() }
 }
 
 #[cfg(test)]
