@@ -144,34 +144,36 @@ async fn observe(context: Context<'_>, backup: &Backup, daemons: &Daemons) -> Re
         previous = progress.previous;
         current = read_tables(&previous, &Manifest::read(&previous)?).await;
     }
-    let mut plan = Plan::new(&Observed { backup: &backup.tables, current: current.as_ref(), hosts: &hosts });
+    let later_members = match current {
+        Some(_) => BTreeMap::new(),
+        None => probe_later_members(context.shell, daemons).await,
+    };
+    let mut plan = Plan::new(&Observed {
+        backup: &backup.tables,
+        current: current.as_ref(),
+        hosts: &hosts,
+        later_members: &later_members,
+    });
     let unreadable = saved.skipped.iter().map(|(_, reason)| reason.clone());
     plan.warnings.extend(unreadable);
-    if current.is_none() {
-        check_later_members(context.shell, daemons, &mut plan).await;
-    }
     Ok(Report { plan, previous })
 }
 
-/// Finds the members that joined after the backup, in the local databases. The restored cluster does not know them, and
-/// would start the instances on shared storage that they run a second time.
-async fn check_later_members(shell: &dyn Shell, daemons: &Daemons, plan: &mut Plan) {
-    let mut later = BTreeMap::new();
+/// Finds the members that joined after the backup in the local databases, and returns whether each one's host is up.
+async fn probe_later_members(shell: &dyn Shell, daemons: &Daemons) -> BTreeMap<MemberName, bool> {
+    let mut addresses = BTreeMap::new();
     for (member, daemon) in daemons {
-        later.extend(daemon.raft_members(shell, member).await.into_iter().map(|m| (m.name, m.address)));
+        let listed = daemon.raft_members(shell, member).await;
+        addresses.extend(listed.into_iter().map(|m| (MemberName(m.name), m.address)));
     }
-    later.retain(|name, _| !daemons.contains_key(&MemberName(name.clone())));
     let witnesses: Vec<&str> = daemons.keys().map(|member| member.0.as_str()).collect();
-    for (member, address) in &later {
-        let suspect = Suspect { member, address, facts: &HostFacts::default() };
-        if liveness::probe(shell, suspect, &witnesses).await.signs_of_life.is_empty() {
-            plan.warnings
-                .push(format!("{member} joined the cluster after the backup; keep its host powered off"));
-        } else {
-            plan.obstacles
-                .push(format!("{member} joined the cluster after the backup, and its host is still up"));
-        }
+    let mut later = BTreeMap::new();
+    for (member, address) in addresses.into_iter().filter(|(name, _)| !daemons.contains_key(name)) {
+        let suspect = Suspect { member: &member.0, address: &address, facts: &HostFacts::default() };
+        let is_up = !liveness::probe(shell, suspect, &witnesses).await.signs_of_life.is_empty();
+        later.insert(member, is_up);
     }
+    later
 }
 
 fn has_marker(tables: &Tables, marker: &str) -> bool {

@@ -29,6 +29,8 @@ pub(super) struct Observed<'a> {
     /// `None` if no member has a readable database.
     pub current: Option<&'a Tables>,
     pub hosts: &'a BTreeMap<MemberName, Host>,
+    /// Without a readable database: the members that joined after the backup, and whether each one's host is up.
+    pub later_members: &'a BTreeMap<MemberName, bool>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
@@ -158,6 +160,7 @@ impl Plan {
             records: Vec::new(),
         };
         planner.check_members();
+        planner.check_later_members(observed.later_members);
         if !planner.plan.obstacles.is_empty() {
             return planner.plan;
         }
@@ -223,6 +226,19 @@ impl Planner<'_> {
             self.plan.warnings.push(
                 "no member has a readable database, so the instances were located by their processes and files".to_owned(),
             );
+        }
+    }
+
+    /// The restored cluster does not know these members, and would start the instances on shared storage that they run a
+    /// second time.
+    fn check_later_members(&mut self, later: &BTreeMap<MemberName, bool>) {
+        for (member, is_up) in later {
+            let joined = format!("{member} joined the cluster after the backup");
+            if *is_up {
+                self.plan.obstacles.push(format!("{joined}, and its host is still up"));
+            } else {
+                self.plan.warnings.push(format!("{joined}; keep its host powered off"));
+            }
         }
     }
 
@@ -437,7 +453,39 @@ mod tests {
             ..Host::default()
         };
         let hosts = BTreeMap::from([("a".into(), host(hosts[0])), ("b".into(), host(hosts[1]))]);
-        Plan::new(&Observed { backup: &tables(backup), current: current.map(tables).as_ref(), hosts: &hosts })
+        Plan::new(&Observed {
+            backup: &tables(backup),
+            current: current.map(tables).as_ref(),
+            hosts: &hosts,
+            later_members: &BTreeMap::new(),
+        })
+    }
+
+    #[test]
+    fn a_daemon_that_would_stop_this_commands_instance_blocks_the_restore() {
+        let tables = Tables::parse(&format!("{CLUSTER}\n{}", db(1, "1GiB")));
+        let own = InstanceId { project: "default".into(), name: "db".into() };
+        let obstacles = |stops_instances| {
+            let host = Host {
+                running: [own.clone()].into(),
+                server: "trusted".into(),
+                stops_instances,
+                own: Some(own.clone()),
+                ..Host::default()
+            };
+            let observed = Observed {
+                backup: &tables,
+                current: Some(&tables),
+                hosts: &BTreeMap::from([("a".into(), host)]),
+                later_members: &BTreeMap::new(),
+            };
+            Plan::new(&observed).obstacles
+        };
+        assert_eq!(obstacles(false), [""; 0]);
+        assert_eq!(
+            obstacles(true),
+            ["stopping the LXD snap on a would stop db, and this command is running inside it"]
+        );
     }
 
     #[test]

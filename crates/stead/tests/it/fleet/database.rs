@@ -16,6 +16,37 @@ fn database_of_lxd_5_is_restored_and_recovered() {
     restore_and_recover("fl-dblxd", "lxd-node", 69);
 }
 
+#[stead_test(engine, long)]
+fn a_member_that_joined_after_the_backup_must_be_off_for_a_restore() {
+    let name = "fl-later";
+    let file = format!(
+        "name: {name}\nimage: incus-node\nnodes: 2\nmachine: {{backend: namespace, disks: {DISKS}}}\n"
+    );
+    let f = Fleet::from_file(World::new(&["incus-node"]), name, &file);
+    let backup = f.w.state.join("backup").display().to_string();
+    assert_eq!(f.run_fleet(&["backup", "--to", &backup]).code, 0);
+    f.w.ok(&["scale", name, "3"]);
+    for node in ["node1", "node2"] {
+        // The local database lists the other members from the next heartbeat on.
+        eventually("the member knows node3", || {
+            f.w.exec(name, node, &["incus", "admin", "cluster", "show"]).contains("node3")
+        });
+    }
+    for node in ["node1", "node2"] {
+        f.w.exec(name, node, &["rm", "-r", "/var/lib/incus/database/global"]);
+    }
+    let blocked = f.run_fleet(&["restore-database", &backup]);
+    let reason = "node3 joined the cluster after the backup, and its host is still up";
+    assert!(blocked.code == 1 && blocked.stderr.contains(reason), "{blocked:?}");
+
+    f.w.ok(&["stop", name, "node3", "--kill"]);
+    let restored = f.run_fleet(&["restore-database", &backup]);
+    let warning = "node3 joined the cluster after the backup; keep its host powered off";
+    assert!(restored.code == 0 && restored.stdout.contains(warning), "{restored:?}");
+    assert_eq!(f.runtime.block_on(f.client.members()).unwrap().len(), 2);
+    f.w.down(name);
+}
+
 fn restore_and_recover(name: &'static str, image: &str, network: u8) {
     let file = format!(
         "name: {name}\nimage: {image}\nnodes: 4\nmachine: {{backend: namespace, disks: {DISKS}}}\n\
