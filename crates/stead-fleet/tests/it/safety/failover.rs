@@ -6,7 +6,7 @@ use jiff::Zoned;
 use stead_fleet::{
     liveness::HostFacts,
     maintenance::evacuation::{
-        failover,
+        EvacuationError, failover,
         failover::{Failover, FailoverError},
         restore,
     },
@@ -33,12 +33,12 @@ fn cluster(driver: &str) -> Fake {
     fake
 }
 
-/// Shell access to these members, whose database has the instances of [`cluster`].
-struct Members(&'static [&'static str]);
+/// Shell access to these members, which have this database.
+struct Members<'a>(&'a [&'a str], &'a str);
 
-const SURVIVOR: Members = Members(&["node1"]);
+const SURVIVOR: Members = Members(&["node1"], DATABASE);
 
-/// Each line has a table and the selected values of one row.
+/// The instances of [`cluster`]. Each line has a table and the selected values of one row.
 const DATABASE: &str = "\
 instances 1 default web 2 0 0
 instances 2 default off 2 0 0
@@ -54,7 +54,7 @@ profiles_config 1 limits.memory 1GiB
 profiles_devices 1 root 2 path /
 profiles_devices 1 root 2 pool default";
 
-impl Shell for Members {
+impl Shell for Members<'_> {
     fn reaches(&self, member: &str) -> bool {
         self.0.contains(&member)
     }
@@ -67,7 +67,7 @@ impl Shell for Members {
             return NoShell.run(member, argv);
         }
         let table = argv.last().unwrap().split(' ').skip_while(|word| *word != "FROM").nth(1);
-        let rows = DATABASE.lines().filter_map(|line| line.strip_prefix(table?)?.strip_prefix(' '));
+        let rows = self.1.lines().filter_map(|line| line.strip_prefix(table?)?.strip_prefix(' '));
         let hex = |byte: u8| if byte == b' ' { ".".to_owned() } else { format!("{byte:02X}") };
         let rows: String =
             rows.map(|row| format!("| x{} |\n", row.bytes().map(hex).collect::<String>())).collect();
@@ -131,7 +131,7 @@ async fn nothing_changes_unless_the_member_is_off() {
     let fake = cluster("ceph");
     assert!(matches!(run(&fake, "false", &SURVIVOR).await, Err(FailoverError::Fence { .. })));
     assert!(matches!(run(&fake, "true", &NoShell).await, Err(FailoverError::NoShell)));
-    let responding = Members(&["node1", "node3"]);
+    let responding = Members(&["node1", "node3"], DATABASE);
     assert!(matches!(run(&fake, "true", &responding).await, Err(FailoverError::StillRunning { .. })));
     let facts = HostFacts { machine_runs: Some(true), ..HostFacts::default() };
     assert!(matches!(
@@ -143,6 +143,22 @@ async fn nothing_changes_unless_the_member_is_off() {
     let fenced = dir.path().join("fenced");
     let online = run(&fake, &format!("touch {}", fenced.display()), &SURVIVOR).await;
     assert!(matches!(online, Err(FailoverError::NotOffline { .. })) && !fenced.exists());
+    assert_eq!(changes(&fake), [""; 0]);
+}
+
+#[tokio::test]
+async fn the_member_that_runs_this_command_is_not_fenced() {
+    let fake = cluster("ceph");
+    let dir = tempfile::tempdir().unwrap();
+    let fenced = dir.path().join("fenced");
+    let database = format!("{DATABASE}\ninstances_devices 1 eth0 1 hwaddr {}", site::own_address());
+    let result = run(&fake, &format!("touch {}", fenced.display()), &Members(&["node1"], &database)).await;
+    assert!(
+        matches!(&result, Err(FailoverError::Evacuation(EvacuationError::StopsOwnInstance { instance, .. }))
+            if instance.name == "web"),
+        "{result:?}"
+    );
+    assert!(!fenced.exists());
     assert_eq!(changes(&fake), [""; 0]);
 }
 

@@ -14,14 +14,19 @@ fn stops(fake: &Fake) -> usize {
     fake.requests().iter().filter(|r| r.starts_with("PUT /1.0/instances/c0/state")).count()
 }
 
-#[tokio::test]
-async fn the_instance_with_this_hosts_address_is_never_stopped() {
+/// Returns one of this host's MAC addresses.
+pub(super) fn own_address() -> String {
     let interfaces = fs::read_dir("/sys/class/net").into_iter().flatten().flatten();
     let addresses = interfaces.filter_map(|entry| fs::read_to_string(entry.path().join("address")).ok());
-    let address = addresses.max().expect("every host has a loopback interface");
+    addresses.max().expect("every host has a loopback interface").trim().to_owned()
+}
+
+#[tokio::test]
+async fn the_instance_with_this_hosts_address_is_never_stopped() {
+    let address = own_address();
     let fake = unbalanced_cluster(2, |n, new| {
         if n == 0 {
-            let nic = [("type", "nic"), ("nictype", "p2p"), ("hwaddr", address.trim())];
+            let nic = [("type", "nic"), ("nictype", "p2p"), ("hwaddr", &address)];
             new.devices.insert("eth0".into(), nic.map(|(k, v)| (k.to_owned(), v.to_owned())).into());
             new.config.insert("user.stead.portable-devices".into(), "eth0".into());
         }

@@ -1,8 +1,8 @@
-//! Checks of a node's disks that change size or fail. They run on the cluster of another test.
+//! Tests of a node's disks that change size or fail.
 
 use crate::common::{CommandOutput, World, eventually};
-use std::{fs, process::Command};
-use stead_testkit::parts::Parts;
+use std::{fs, os::unix::fs::PermissionsExt, process::Command};
+use stead_testkit::{binaries, parts::Parts, stead_test};
 
 const CLUSTER: &str = "t-disk";
 
@@ -51,4 +51,52 @@ pub fn grow_and_repair(w: &World, yaml: &str) {
         assert_eq!(on("touch /root/new; cat /root/file"), "kept");
     });
     parts.end();
+}
+
+/// Waits until the test stops the node, and then takes longer than an interrupted boot needs to end.
+const SLOW_RESIZE: &str = "#!/bin/sh
+touch /signals/started
+until [ -e /signals/stopping ]; do sleep 0.1; done
+sleep 5
+/usr/sbin/resize2fs \"$@\" && touch /signals/finished
+";
+
+#[stead_test(engine, programs("setpriv"), long)]
+fn a_clean_stop_waits_for_an_offline_resize() {
+    let w = World::new(&["incus-node"]);
+    let signals = w.state.join("signals");
+    let program = w.state.join("overlay/usr/local/sbin/resize2fs");
+    fs::create_dir(&signals).unwrap();
+    fs::create_dir_all(program.parent().unwrap()).unwrap();
+    fs::write(&program, SLOW_RESIZE).unwrap();
+    fs::set_permissions(&program, fs::Permissions::from_mode(0o755)).unwrap();
+    let file = |size: &str| {
+        let yaml = format!(
+            "name: t-grow\nimage: incus-node\nnodes: 1\noverlays: [overlay]\n\
+             mounts: [{{source: signals, target: /signals}}]\n\
+             machine: {{backend: namespace, disks: [{{name: data, size: {size}, role: data}}]}}\n"
+        );
+        w.file("t-grow", &yaml)
+    };
+    w.ok(&["up", &file("1GiB")]);
+    w.ok(&["down", "t-grow", "--keep-disks"]);
+
+    // Without this capability, a node cannot grow a mounted ext4 filesystem.
+    let mut up = Command::new("setpriv")
+        .args(["--bounding-set=-sys_resource", binaries::stead(), "up", &file("2GiB")])
+        .env("STEAD_STATE_DIR", &w.state)
+        .spawn()
+        .unwrap();
+    eventually("the resize has started", || signals.join("started").exists());
+    up.kill().unwrap();
+    up.wait().unwrap();
+    fs::write(signals.join("stopping"), "").unwrap();
+    w.ok(&["stop", "t-grow", "node1"]);
+    assert!(signals.join("finished").exists(), "the stop interrupted the resize");
+
+    w.ok(&["up", "t-grow"]);
+    let size = w.exec("t-grow", "node1", &["df", "-BM", "--output=size", "/var/lib/stead/data"]);
+    let mib: u32 = size.lines().last().unwrap().trim().trim_end_matches('M').parse().unwrap();
+    assert!(mib > 1500, "{mib} MiB");
+    w.down("t-grow");
 }
