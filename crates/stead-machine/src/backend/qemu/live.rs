@@ -31,7 +31,7 @@ use stead_os::{
     qmp::{
         BlockResize, BlockSetIoThrottle, BlockdevAdd, BlockdevDel, Command, Cont, DeviceAdd, DeviceDel,
         MigrateSetCapabilities, MigrateSetParameters, MigrationCapability, NetdevAdd, NetdevDel, ObjectAdd,
-        ObjectDel, Qmp, QmpError, QomGet, QomSet, QueryBlockstats, QueryChardev, Screendump,
+        ObjectDel, Qmp, QmpError, QomGet, QomSet, QueryBlockstats, QueryChardev, Screendump, Stop,
     },
 };
 use stead_supervisor::{files, files::Durability};
@@ -146,12 +146,10 @@ impl LiveControl for Qemu {
     ) -> LocalBoxFuture<'a, Result<(), MachineError>> {
         Box::pin(async move {
             let qmp = connect(vm, TIMEOUT).await?;
-            // The guest keeps running until nearly all of its memory has been written.
-            let converges = MigrationCapability { capability: "auto-converge", state: true };
             // A machine that was restored from a template (a fork) starts with this capability set. Clear it, or the
             // state file would depend on the template's memory.
             let in_file = MigrationCapability { capability: "x-ignore-shared", state: false };
-            execute(&qmp, &MigrateSetCapabilities { capabilities: vec![converges, in_file] }).await?;
+            execute(&qmp, &MigrateSetCapabilities { capabilities: vec![in_file] }).await?;
             execute(&qmp, &MigrateSetParameters { max_bandwidth: UNLIMITED_BANDWIDTH }).await?;
             let chardevs = qmp.execute(&QueryChardev {}, TIMEOUT).await.map_err(MachineError::backend)?;
             let is_shared = |nic: &&Nic| chardevs.iter().any(|chardev| chardev.label == nic_ids(nic.mac)[1]);
@@ -164,7 +162,14 @@ impl LiveControl for Qemu {
             files::write_json(&path, &Plain(version.map(str::to_owned)), Durability::Durable)
                 .at("write", &path)?;
             let new = vm.dir.join(NEW_SUSPENDED);
-            let written = template::save(&qmp, &vm.dir, NEW_SUSPENDED).await;
+            // If this process is killed, the file shows the supervisor why the machine is paused.
+            files::write(&new, b"", Durability::Volatile).at("write", &new)?;
+            let save = async {
+                // Before QEMU 9.0, a live migration can miss the writes of an emulated CPU, and corrupt the guest's memory.
+                qmp.execute(&Stop {}, TIMEOUT).await?;
+                template::save(&qmp, &vm.dir, NEW_SUSPENDED).await
+            };
+            let written = save.await;
             let kept = written.map_err(MachineError::backend).and_then(|()| {
                 File::open(&new).and_then(|file| file.sync_all()).at("write", &new)?;
                 on_paused().at("inspect the disks of", &vm.dir)?;
@@ -172,8 +177,9 @@ impl LiveControl for Qemu {
             });
             if kept.is_err() {
                 // Resume the machine so that a failed suspend has no effect.
-                let _ = fs::remove_file(&new);
-                let _ = qmp.execute(&Cont {}, TIMEOUT).await;
+                if qmp.execute(&Cont {}, TIMEOUT).await.is_ok() {
+                    let _ = fs::remove_file(&new);
+                }
             }
             kept
         })

@@ -124,10 +124,13 @@ async fn finish_abandoned(qmp: &Qmp, dir: &Path) -> bool {
     if Lock::is_held(&suspend_lock(dir)).unwrap_or(true) {
         return false;
     }
-    let state = qmp.execute(&QueryStatus {}, COMMAND_TIMEOUT).await;
-    if !state.is_ok_and(|state| state.status == "postmigrate") {
+    let Ok(state) = qmp.execute(&QueryStatus {}, COMMAND_TIMEOUT).await else { return false };
+    match state.status.as_str() {
+        "finish-migrate" => return false,
+        "postmigrate" => {}
+        "paused" if dir.join(NEW_SUSPENDED).exists() => {}
         // The machine was paused for another reason.
-        return true;
+        _ => return true,
     }
     match suspended(dir).exists() {
         true => {
@@ -136,8 +139,11 @@ async fn finish_abandoned(qmp: &Qmp, dir: &Path) -> bool {
         }
         false => {
             note("the suspend command was killed before saving the state; resuming the machine");
-            let _ = std::fs::remove_file(dir.join(NEW_SUSPENDED));
-            qmp.execute(&Cont {}, COMMAND_TIMEOUT).await.is_ok()
+            let has_resumed = qmp.execute(&Cont {}, COMMAND_TIMEOUT).await.is_ok();
+            if has_resumed {
+                let _ = std::fs::remove_file(dir.join(NEW_SUSPENDED));
+            }
+            has_resumed
         }
     }
 }
@@ -168,7 +174,7 @@ async fn watch(
     // QEMU pauses the machine when the host's disk is full. Resume it once space is available.
     let (mut disk_full, mut has_logged) = (false, false);
     let mut plug = tokio::time::interval(RECONNECT_INTERVAL);
-    // During a suspend, the machine pauses once its state is written. The suspend command is then expected to stop it.
+    // The suspend command pauses the machine, and is expected to stop it once its state is written.
     let mut paused = false;
     loop {
         tokio::select! {
