@@ -2,7 +2,7 @@
 
 use super::{
     Backup, RestoreError,
-    hosts::Host,
+    hosts::{Host, known_members},
     plan::{Observed, Plan},
     read_tables,
     records::{Tables, text},
@@ -145,14 +145,14 @@ async fn observe(context: Context<'_>, backup: &Backup, daemons: &Daemons) -> Re
         current = read_tables(&previous, &Manifest::read(&previous)?).await;
     }
     let later_members = match current {
-        Some(_) => BTreeMap::new(),
-        None => probe_later_members(context.shell, daemons).await,
+        Some(_) => Some(BTreeMap::new()),
+        None => probe_later_members(context.shell, backup, daemons).await,
     };
     let mut plan = Plan::new(&Observed {
         backup: &backup.tables,
         current: current.as_ref(),
         hosts: &hosts,
-        later_members: &later_members,
+        later_members: later_members.as_ref(),
     });
     let unreadable = saved.skipped.iter().map(|(_, reason)| reason.clone());
     plan.warnings.extend(unreadable);
@@ -160,20 +160,30 @@ async fn observe(context: Context<'_>, backup: &Backup, daemons: &Daemons) -> Re
 }
 
 /// Finds the members that joined after the backup in the local databases, and returns whether each one's host is up.
-async fn probe_later_members(shell: &dyn Shell, daemons: &Daemons) -> BTreeMap<MemberName, bool> {
-    let mut addresses = BTreeMap::new();
-    for (member, daemon) in daemons {
-        let listed = daemon.raft_members(shell, member).await;
-        addresses.extend(listed.into_iter().map(|m| (MemberName(m.name), m.address)));
-    }
+/// Returns `None` if no local database is readable.
+async fn probe_later_members(
+    shell: &dyn Shell,
+    backup: &Backup,
+    daemons: &Daemons,
+) -> Option<BTreeMap<MemberName, bool>> {
     let witnesses: Vec<&str> = daemons.keys().map(|member| member.0.as_str()).collect();
-    let mut later = BTreeMap::new();
-    for (member, address) in addresses.into_iter().filter(|(name, _)| !daemons.contains_key(name)) {
-        let suspect = Suspect { member: &member.0, address: &address, facts: &HostFacts::default() };
-        let is_up = !liveness::probe(shell, suspect, &witnesses).await.signs_of_life.is_empty();
-        later.insert(member, is_up);
+    let lists = join_all(witnesses.iter().map(|member| known_members(shell, member))).await;
+    let mut known = lists.into_iter().flatten().reduce(|all, list| [all, list].concat())?;
+    // A name sorts after its absence, and so replaces it.
+    known.sort();
+    let mut names: BTreeMap<String, String> =
+        known.into_iter().map(|[name, address]| (address, name)).collect();
+    for row in backup.tables.rows("nodes") {
+        names.retain(|address, name| *address != text(row, "address") && *name != text(row, "name"));
     }
-    later
+    let mut later = BTreeMap::new();
+    for (address, name) in &names {
+        let member = if name.is_empty() { address } else { name };
+        let suspect = Suspect { member, address, facts: &HostFacts::default() };
+        let is_up = !liveness::probe(shell, suspect, &witnesses).await.signs_of_life.is_empty();
+        later.insert(MemberName(member.clone()), is_up);
+    }
+    Some(later)
 }
 
 fn has_marker(tables: &Tables, marker: &str) -> bool {

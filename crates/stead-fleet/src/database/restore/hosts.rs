@@ -1,11 +1,12 @@
-//! Finds the instances on a member's host from its processes and files, without the engine's daemon or database.
+//! Finds the instances on a member's host, and the peers that it knows, without the engine's daemon or global database.
 
 use crate::{
     daemon::Daemon,
-    database::certificate_fingerprint,
+    database::{certificate_fingerprint, sqlite::Database},
     instance::{id_from_host_name, own},
     shell::{Shell, ShellError, stdout_of},
 };
+use base64::{Engine as _, engine::general_purpose::STANDARD};
 use std::collections::BTreeSet;
 use stead_incus::Dialect;
 use stead_placement::snapshot::InstanceId;
@@ -54,6 +55,18 @@ impl Host {
             ..Self::default()
         }
     }
+}
+
+/// Returns the name and address of each member that a member's local database lists, or `None` if it is unreadable. A
+/// member that has only just joined has no name yet.
+///
+/// The engines' `cluster show` reads the same table, but fails if the global database is missing.
+pub async fn known_members(shell: &dyn Shell, member: &str) -> Option<Vec<[String; 2]>> {
+    let script = r#"base64 <"$STEAD_ENGINE_DIR/database/local.db""#;
+    let encoded = stdout_of(shell, member, &["sh", "-c", script]).await.ok()?;
+    let file = STANDARD.decode(encoded.split_whitespace().collect::<String>()).ok()?;
+    let rows = Database::from_file(&file)?.select("raft_nodes", &["name", "address"])?;
+    rows.into_iter().map(|row| row.try_into().ok()).collect()
 }
 
 /// Returns the instance that a process of this engine runs, as `PROJECT_NAME` or `NAME`.

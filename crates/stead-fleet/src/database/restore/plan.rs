@@ -29,8 +29,9 @@ pub(super) struct Observed<'a> {
     /// `None` if no member has a readable database.
     pub current: Option<&'a Tables>,
     pub hosts: &'a BTreeMap<MemberName, Host>,
-    /// Without a readable database: the members that joined after the backup, and whether each one's host is up.
-    pub later_members: &'a BTreeMap<MemberName, bool>,
+    /// Without `current`: the members that joined after the backup, and whether each one's host is up. `None` if they
+    /// cannot be found.
+    pub later_members: Option<&'a BTreeMap<MemberName, bool>>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
@@ -231,7 +232,11 @@ impl Planner<'_> {
 
     /// The restored cluster does not know these members, and would start the instances on shared storage that they run a
     /// second time.
-    fn check_later_members(&mut self, later: &BTreeMap<MemberName, bool>) {
+    fn check_later_members(&mut self, later: Option<&BTreeMap<MemberName, bool>>) {
+        let Some(later) = later else {
+            let warning = "no database lists the current members; if any joined after the backup, keep their hosts powered off";
+            return self.plan.warnings.push(warning.to_owned());
+        };
         for (member, is_up) in later {
             let joined = format!("{member} joined the cluster after the backup");
             if *is_up {
@@ -457,7 +462,7 @@ mod tests {
             backup: &tables(backup),
             current: current.map(tables).as_ref(),
             hosts: &hosts,
-            later_members: &BTreeMap::new(),
+            later_members: Some(&BTreeMap::new()),
         })
     }
 
@@ -477,7 +482,7 @@ mod tests {
                 backup: &tables,
                 current: Some(&tables),
                 hosts: &BTreeMap::from([("a".into(), host)]),
-                later_members: &BTreeMap::new(),
+                later_members: Some(&BTreeMap::new()),
             };
             Plan::new(&observed).obstacles
         };

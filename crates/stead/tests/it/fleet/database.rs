@@ -154,6 +154,7 @@ fn a_destroyed_database_is_restored(f: &Fleet) {
     }
     let output = f.run_fleet(&["restore-database", &backup]);
     assert!(output.code == 0 && output.stdout.contains("no member has a readable database"), "{output:?}");
+    assert!(output.stdout.contains("no database lists the current members"), "{output:?}");
     assert_eq!(pid(f, "web"), before);
     f.assert_runs_on("web", "node1");
 }
