@@ -10,11 +10,17 @@ use stead_fleet::{
     shell::{CommandOutput, NoShell, Shell, ShellError},
 };
 use stead_incus::{Client, Endpoint};
-use stead_model::{ClusterName, EngineFacts, agent::ExecRequest};
-use stead_os::chain;
+use stead_model::{
+    ClusterName, EngineFacts,
+    agent::{ExecRequest, NodePhase},
+};
+use stead_os::{chain, poll::Poller};
 
 /// Timeout for a command on a member. `du` can take minutes for a large instance on slow disks.
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(600);
+/// Shorter than the timeout of a liveness probe, for which a node that is stuck in its boot must still answer.
+const BOOT_TIMEOUT: Duration = Duration::from_secs(15);
+const BOOT_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The available kinds of shell access, in order of preference.
 #[derive(Debug, Clone, Copy)]
@@ -103,6 +109,15 @@ fn connection_failed(error: impl std::error::Error + 'static) -> ShellError {
     ShellError::Connection(chain(&error))
 }
 
+/// An agent answers before the engine's directory is mounted, when its node would look like a wrong host.
+async fn wait_for_boot(agent: &stead_agent::Client) -> Result<(), ShellError> {
+    let poller = Poller::new(BOOT_TIMEOUT, BOOT_POLL_INTERVAL);
+    while agent.status().await.map_err(connection_failed)?.phase == NodePhase::Booting && poller.wait().await
+    {
+    }
+    Ok(())
+}
+
 impl Transport for AgentTransport {
     fn reaches(&self, member: &str) -> bool {
         remote::require_node(&self.host, &self.cluster, member).is_ok()
@@ -115,6 +130,7 @@ impl Transport for AgentTransport {
     ) -> BoxFuture<'a, Result<CommandOutput, ShellError>> {
         let exec = async move {
             let agent = remote::connect(&self.host, &self.cluster, member).map_err(connection_failed)?;
+            wait_for_boot(&agent).await?;
             let session = agent.exec(&ExecRequest::new(argv)).await.map_err(connection_failed)?;
             match redirect {
                 Redirect::None => session.collect(b"").await,
