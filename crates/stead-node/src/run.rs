@@ -183,6 +183,8 @@ async fn boot(state: &BootState, handle: &Handle) -> Booted {
         bound.inspect_err(|e| handle.warn(format!("{UNAVAILABLE}: {e}; {hint}"))).ok()
     });
     let listening = serve_agent(&spec, handle, engine.clone(), on_vsock);
+    // The agent binds its address now. A node with nothing else to wait for would otherwise report `running` first.
+    tokio::task::yield_now().await;
     let deferred = tokio::spawn(deferred.load_after(listening, handle.clone(), state.mode));
     if in_rescue {
         return Booted { failed, ..Booted::default() };
