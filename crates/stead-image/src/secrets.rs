@@ -4,6 +4,7 @@
 //! regenerated at boot. Private keys in the user's own files produce a warning but are never removed.
 
 use crate::archive::tarball::{Entry, Kind};
+use memchr::{memchr, memmem};
 use std::{io, io::Read};
 use stead_model::{Recipe, recipe::Onboot};
 
@@ -255,11 +256,12 @@ pub fn private_key(bytes: &[u8]) -> Option<&'static str> {
         b"LS0tLS1CRUdJTiBFQyBQUklWQVRFIEtFWS0tLS0t",
         b"LS0tLS1CRUdJTiBPUEVOU1NIIFBSSVZBVEUgS0VZLS0tLS",
     ];
+    const IN_BASE64_PREFIX: &[u8] = b"LS0tLS1CRUdJTiB";
     if bytes.starts_with(b"PuTTY-User-Key-File-") {
         return Some("PuTTY");
     }
     let mut rest = bytes;
-    while let Some(dash) = rest.iter().position(|b| *b == b'-') {
+    while let Some(dash) = memchr(b'-', rest) {
         rest = &rest[dash..];
         if let Some(after) = rest.strip_prefix(BEGIN)
             && let Some((text, kind)) = KINDS.iter().find(|(text, _)| after.starts_with(text))
@@ -273,7 +275,7 @@ pub fn private_key(bytes: &[u8]) -> Option<&'static str> {
         rest = &rest[if run > 5 { run - 5 } else { run }..];
     }
     let mut rest = bytes;
-    while let Some(at) = rest.iter().position(|b| *b == b'L') {
+    while let Some(at) = memmem::find(rest, IN_BASE64_PREFIX) {
         rest = &rest[at..];
         if let Some(key) = IN_BASE64.iter().find(|k| rest.starts_with(k))
             && rest.iter().take_while(|b| is_base64(**b)).count() >= key.len() + MIN_LINE_BYTES

@@ -168,7 +168,7 @@ fn read_u32(bytes: &[u8], at: usize) -> Option<u32> {
 
 /// Computes CRC-32 with the most significant bit first and an initial value of 0.
 fn checksum(bytes: &[u8]) -> u32 {
-    const TABLE: [u32; 256] = {
+    static TABLE: [u32; 256] = {
         let mut table = [0; 256];
         let mut byte = 0;
         while byte < 256 {
