@@ -64,17 +64,18 @@ sleep 5
 #[stead_test(engine, programs("setpriv"), long)]
 fn a_clean_stop_waits_for_an_offline_resize() {
     let w = World::new(&["incus-node"]);
-    let signals = w.state.join("signals");
+    let shared = tempfile::tempdir().unwrap();
+    let signals = shared.path();
     let program = w.state.join("overlay/usr/local/sbin/resize2fs");
-    fs::create_dir(&signals).unwrap();
     fs::create_dir_all(program.parent().unwrap()).unwrap();
     fs::write(&program, SLOW_RESIZE).unwrap();
     fs::set_permissions(&program, fs::Permissions::from_mode(0o755)).unwrap();
     let file = |size: &str| {
         let yaml = format!(
             "name: t-grow\nimage: incus-node\nnodes: 1\noverlays: [overlay]\n\
-             mounts: [{{source: signals, target: /signals}}]\n\
-             machine: {{backend: namespace, disks: [{{name: data, size: {size}, role: data}}]}}\n"
+             mounts: [{{source: {}, target: /signals}}]\n\
+             machine: {{backend: namespace, disks: [{{name: data, size: {size}, role: data}}]}}\n",
+            signals.display()
         );
         w.file("t-grow", &yaml)
     };

@@ -466,11 +466,21 @@ fn check_reconnection(cluster: &str, image: &str, client: &str) {
     let assert_connected = || {
         for (from, to) in [("node1", "node3"), ("node2", "node3"), ("node3", "node1"), ("node1", "node2")] {
             let query = ["exec", "-T", cluster, from, "--", client, "query", &format!("/1.0?target={to}")];
-            eventually(&format!("{from} reaches {to}"), || w.stead(&query).code == 0);
+            eventually(&format!("{from} reaches {to}"), || {
+                let output = w.stead(&query);
+                print!("{}", output.stderr);
+                output.code == 0
+            });
         }
         assert_eq!(count_hubs(&w, cluster, client), 0);
     };
-    w.ok(&["reboot", cluster, "node3"]);
+    // The log shows which members were asked, and whether a heartbeat was requested.
+    let restart_node3 = |command: &str| {
+        let output = w.stead(&["--verbose", command, cluster, "node3"]);
+        println!("{}", output.stderr);
+        assert_eq!(output.code, 0);
+    };
+    restart_node3("reboot");
     assert_connected();
     let sql = |query: &str| {
         let body = serde_json::json!({ "database": "global", "query": query }).to_string();
@@ -481,7 +491,7 @@ fn check_reconnection(cluster: &str, image: &str, client: &str) {
     // As if node3 had missed heartbeats. The first reboot ended the leader's round, so it records no new one.
     for restart in ["reboot", "reset"] {
         sql("UPDATE nodes SET heartbeat=datetime('now', '-50 minutes') WHERE name='node3'");
-        w.ok(&[restart, cluster, "node3"]);
+        restart_node3(restart);
         let expiring =
             sql("SELECT count(*) FROM nodes WHERE datetime(heartbeat) < datetime('now', '-40 minutes')");
         assert_eq!(expiring[0][0], 0, "{restart} must renew the member's heartbeat");
