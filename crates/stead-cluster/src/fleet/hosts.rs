@@ -12,16 +12,18 @@ use stead_fleet::{
 use stead_incus::Client;
 use stead_model::{
     ClusterName, ImageName,
-    agent::{DiskOutcome, StopRequest},
+    agent::{DiskOutcome, NodePhase, StopRequest},
 };
 use stead_os::poll::Poller;
 use stead_placement::snapshot::MemberName;
 
 /// Seconds that a node's services get to stop before a reboot.
 const STOP_TIMEOUT_S: u32 = 60;
+/// Time allowed for a node that is rebooting to mount its disks.
+const REBOOT_TIMEOUT: Duration = Duration::from_secs(30);
 /// Time allowed for a supervisor to notice that its machine has been killed.
 const EXIT_TIMEOUT: Duration = Duration::from_secs(10);
-const EXIT_POLL_INTERVAL: Duration = Duration::from_millis(200);
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 impl Target<'_> {
     /// Collects what this host knows about the host of a member that is supposed to be off.
@@ -45,7 +47,7 @@ impl Target<'_> {
         if self.host.is_bare_metal(cluster).unwrap_or(false) {
             return HostFacts { addresses, is_routable: true, machine_runs: None };
         }
-        let poller = Poller::new(EXIT_TIMEOUT, EXIT_POLL_INTERVAL);
+        let poller = Poller::new(EXIT_TIMEOUT, POLL_INTERVAL);
         loop {
             let machine_runs = match remote::connect(self.host, cluster, member) {
                 Ok(_) => Some(true),
@@ -85,7 +87,16 @@ impl Hosts<'_> {
     /// Fails if a reboot would remove the member from its cluster. Hosts that are not Stead nodes always pass.
     pub async fn check_persistent(&self, member: &str) -> Result<(), FleetError> {
         let Some(cluster) = self.target.cluster() else { return Ok(()) };
-        let status = remote::connect(self.target.host, cluster, member)?.status().await?;
+        let agent = remote::connect(self.target.host, cluster, member)?;
+        // An interrupted upgrade may have left the node rebooting, and its disks are listed only after the boot.
+        let poller = Poller::new(REBOOT_TIMEOUT, POLL_INTERVAL);
+        let status = loop {
+            let status = agent.status().await;
+            if status.as_ref().is_ok_and(|status| status.phase != NodePhase::Booting) || !poller.wait().await
+            {
+                break status?;
+            }
+        };
         let is_kept = |outcome| matches!(outcome, DiskOutcome::Formatted | DiskOutcome::Found);
         let nodes = Record::require(&self.target.host.any_layout(cluster))?.spec.resolve();
         let has_persistent_root = nodes.iter().any(|n| n.name == status.name && n.persistent_root);
