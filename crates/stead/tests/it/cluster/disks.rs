@@ -1,6 +1,6 @@
 //! Tests of a node's disks that change size or fail.
 
-use crate::common::{CommandOutput, World, eventually};
+use crate::common::{CommandOutput, World, decode_output, eventually};
 use std::{fs, os::unix::fs::PermissionsExt, process::Command};
 use stead_testkit::{binaries, parts::Parts, stead_test};
 
@@ -55,17 +55,15 @@ pub fn grow_and_repair(w: &World, yaml: &str) {
 
 /// Waits until the test stops the node, and then takes longer than an interrupted boot needs to end.
 const SLOW_RESIZE: &str = "#!/bin/sh
-touch /signals/started
-until [ -e /signals/stopping ]; do sleep 0.1; done
+touch /run/resizing
+until [ -e /run/stopping ]; do sleep 0.1; done
 sleep 5
-/usr/sbin/resize2fs \"$@\" && touch /signals/finished
+exec /usr/sbin/resize2fs \"$@\"
 ";
 
-#[stead_test(engine, programs("setpriv"), long)]
+#[stead_test(engine, programs("setpriv", "dumpe2fs"), long)]
 fn a_clean_stop_waits_for_an_offline_resize() {
     let w = World::new(&["incus-node"]);
-    let shared = tempfile::tempdir().unwrap();
-    let signals = shared.path();
     let program = w.state.join("overlay/usr/local/sbin/resize2fs");
     fs::create_dir_all(program.parent().unwrap()).unwrap();
     fs::write(&program, SLOW_RESIZE).unwrap();
@@ -73,14 +71,19 @@ fn a_clean_stop_waits_for_an_offline_resize() {
     let file = |size: &str| {
         let yaml = format!(
             "name: t-grow\nimage: incus-node\nnodes: 1\noverlays: [overlay]\n\
-             mounts: [{{source: {}, target: /signals}}]\n\
-             machine: {{backend: namespace, disks: [{{name: data, size: {size}, role: data}}]}}\n",
-            signals.display()
+             machine: {{backend: namespace, disks: [{{name: data, size: {size}, role: data}}]}}\n"
         );
         w.file("t-grow", &yaml)
     };
+    let blocks = || {
+        let disk = w.state.join("clusters/t-grow/nodes/node1/disks/data.raw");
+        let header = decode_output(Command::new("dumpe2fs").arg("-h").arg(disk).output().unwrap()).stdout;
+        let count = header.lines().find_map(|line| line.strip_prefix("Block count:"));
+        count.unwrap().trim().parse::<u64>().unwrap()
+    };
     w.ok(&["up", &file("1GiB")]);
     w.ok(&["down", "t-grow", "--keep-disks"]);
+    let before = blocks();
 
     // Without this capability, a node cannot grow a mounted ext4 filesystem.
     let mut up = Command::new("setpriv")
@@ -88,16 +91,15 @@ fn a_clean_stop_waits_for_an_offline_resize() {
         .env("STEAD_STATE_DIR", &w.state)
         .spawn()
         .unwrap();
-    eventually("the resize has started", || signals.join("started").exists());
+    let is_resizing =
+        || w.stead(&["exec", "-T", "t-grow", "node1", "--", "test", "-e", "/run/resizing"]).code == 0;
+    eventually("the resize has started", || is_resizing() || up.try_wait().unwrap().is_some());
     up.kill().unwrap();
     up.wait().unwrap();
-    fs::write(signals.join("stopping"), "").unwrap();
+    assert!(is_resizing());
+    w.exec("t-grow", "node1", &["touch", "/run/stopping"]);
     w.ok(&["stop", "t-grow", "node1"]);
-    assert!(signals.join("finished").exists(), "the stop interrupted the resize");
-
+    assert_eq!(blocks(), 2 * before, "the stop interrupted the resize");
     w.ok(&["up", "t-grow"]);
-    let size = w.exec("t-grow", "node1", &["df", "-BM", "--output=size", "/var/lib/stead/data"]);
-    let mib: u32 = size.lines().last().unwrap().trim().trim_end_matches('M').parse().unwrap();
-    assert!(mib > 1500, "{mib} MiB");
     w.down("t-grow");
 }
