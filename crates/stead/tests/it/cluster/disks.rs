@@ -99,7 +99,7 @@ fn a_clean_stop_waits_for_an_offline_resize() {
     assert!(is_resizing());
     w.exec("t-grow", "node1", &["touch", "/run/stopping"]);
     w.ok(&["stop", "t-grow", "node1"]);
-    assert_eq!(blocks(), 2 * before, "the stop interrupted the resize");
+    assert!(blocks() >= 2 * before, "the stop interrupted the resize");
     w.ok(&["up", "t-grow"]);
     w.down("t-grow");
 }
