@@ -31,7 +31,8 @@ use stead_os::{
     qmp::{
         BlockResize, BlockSetIoThrottle, BlockdevAdd, BlockdevDel, Command, Cont, DeviceAdd, DeviceDel,
         MigrateSetCapabilities, MigrateSetParameters, MigrationCapability, NetdevAdd, NetdevDel, ObjectAdd,
-        ObjectDel, Qmp, QmpError, QomGet, QomSet, QueryBlockstats, QueryChardev, Screendump, Stop,
+        ObjectDel, Qmp, QmpError, QomGet, QomSet, QueryBlockstats, QueryChardev, QueryStatus, Screendump,
+        Stop,
     },
 };
 use stead_supervisor::{files, files::Durability};
@@ -146,6 +147,11 @@ impl LiveControl for Qemu {
     ) -> LocalBoxFuture<'a, Result<(), MachineError>> {
         Box::pin(async move {
             let qmp = connect(vm, TIMEOUT).await?;
+            let state = qmp.execute(&QueryStatus {}, TIMEOUT).await.map_err(MachineError::backend)?;
+            if state.status == "postmigrate" && suspended(&vm.dir).exists() {
+                // A killed suspend has saved the state. The guest must not run again beside that file.
+                return Ok(());
+            }
             // A machine that was restored from a template (a fork) starts with this capability set. Clear it, or the
             // state file would depend on the template's memory.
             let in_file = MigrationCapability { capability: "x-ignore-shared", state: false };
@@ -176,7 +182,8 @@ impl LiveControl for Qemu {
                 Ok(fs::rename(&new, suspended(&vm.dir)).at("rename", &new)?)
             });
             if kept.is_err() {
-                // Resume the machine so that a failed suspend has no effect.
+                // Resume the machine so that a failed suspend has no effect. The disk may be full, so empty the file first.
+                let _ = File::options().write(true).truncate(true).open(&new);
                 if qmp.execute(&Cont {}, TIMEOUT).await.is_ok() {
                     let _ = fs::remove_file(&new);
                 }

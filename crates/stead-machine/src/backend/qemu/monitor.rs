@@ -19,7 +19,11 @@ use stead_os::{
     qmp::{Balloon, Cont, Event, Qmp, QmpError, QueryStatus, Quit, SystemPowerdown},
 };
 use stead_supervisor::files::Lock;
-use tokio::{sync::Notify, task::JoinHandle, time::timeout};
+use tokio::{
+    sync::Notify,
+    task::JoinHandle,
+    time::{Instant, timeout},
+};
 
 /// How long to wait for QEMU to listen on its socket. This normally takes milliseconds, but can take much longer on an
 /// overloaded host.
@@ -176,16 +180,23 @@ async fn watch(
     let mut plug = tokio::time::interval(RECONNECT_INTERVAL);
     // The suspend command pauses the machine, and is expected to stop it once its state is written.
     let mut paused = false;
+    // Deadlines, because every other branch below would restart a sleep.
+    let mut check_suspend_at = Instant::now();
+    let mut retry_disk_at = Instant::now();
     loop {
         tokio::select! {
             event = qmp.event() => match event {
-                Some(event) if event.name == "STOP" => paused = true,
+                Some(event) if event.name == "STOP" => {
+                    paused = true;
+                    check_suspend_at = Instant::now() + SUSPEND_POLL_INTERVAL;
+                }
                 Some(event) if event.name == "RESUME" => {
                     paused = false;
                     let _ = std::fs::remove_file(disk_full_marker(&dir));
                 }
                 Some(event) if is_disk_full(&event) => {
                     disk_full = true;
+                    retry_disk_at = Instant::now() + DISK_FULL_RETRY_INTERVAL;
                     // An empty file can usually be created even on a full disk.
                     let _ = std::fs::File::create(disk_full_marker(&dir));
                     if !std::mem::replace(&mut has_logged, true) {
@@ -199,11 +210,13 @@ async fn watch(
                 Some(event) => reason = reason.or(Reason::from_event(&event)),
                 None => return reason,
             },
-            () = tokio::time::sleep(DISK_FULL_RETRY_INTERVAL), if disk_full => {
+            () = tokio::time::sleep_until(retry_disk_at), if disk_full => {
                 disk_full = qmp.execute(&Cont {}, COMMAND_TIMEOUT).await.is_err();
+                retry_disk_at = Instant::now() + DISK_FULL_RETRY_INTERVAL;
             }
-            () = tokio::time::sleep(SUSPEND_POLL_INTERVAL), if paused => {
+            () = tokio::time::sleep_until(check_suspend_at), if paused => {
                 paused = !finish_abandoned(&qmp, &dir).await;
+                check_suspend_at = Instant::now() + SUSPEND_POLL_INTERVAL;
             }
             () = ports.next_disconnect() => {}
             _ = plug.tick(), if ports.has_unplugged() => ports.reconnect().await,
@@ -257,10 +270,13 @@ mod tests {
             Self(BufReader::new(reading).lines(), writing)
         }
         async fn expect_command(&mut self, expected: &str) {
+            self.answer(expected, json!({})).await;
+        }
+        async fn answer(&mut self, expected: &str, result: Value) {
             let line = self.0.next_line().await.unwrap().unwrap();
             let command: Value = serde_json::from_str(&line).unwrap();
             assert_eq!(command["execute"], expected);
-            self.send(&json!({"return": {}, "id": command["id"]})).await;
+            self.send(&json!({"return": result, "id": command["id"]})).await;
         }
         async fn send(&mut self, message: &Value) {
             self.1.write_all(format!("{message}\n").as_bytes()).await.unwrap();
@@ -283,6 +299,24 @@ mod tests {
         drop(qemu);
         assert_eq!(monitor.reason().await, None);
         assert!(!disk_full_marker(dir.path()).exists());
+    }
+
+    #[tokio::test(flavor = "current_thread")]
+    async fn a_machine_that_a_killed_suspend_has_paused_is_resumed() {
+        let dir = tempfile::tempdir().unwrap();
+        let partial = dir.path().join(NEW_SUSPENDED);
+        std::fs::write(&partial, "").unwrap();
+        let mut monitor = Monitor::start(dir.path(), None, Ports::default());
+        let mut qemu = FakeQemu::open(dir.path()).await;
+        qemu.expect_command("qmp_capabilities").await;
+        qemu.send(&json!({"event": "STOP"})).await;
+        for status in ["finish-migrate", "paused"] {
+            qemu.answer("query-status", json!({"status": status, "running": false})).await;
+        }
+        qemu.expect_command("cont").await;
+        drop(qemu);
+        assert_eq!(monitor.reason().await, None);
+        assert!(!partial.exists());
     }
 
     #[tokio::test(flavor = "current_thread")]
