@@ -18,8 +18,8 @@ use stead_os::{chain, poll::Poller};
 
 /// Timeout for a command on a member. `du` can take minutes for a large instance on slow disks.
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(600);
-/// Shorter than the timeout of a liveness probe, for which a node that is stuck in its boot must still answer.
-const BOOT_TIMEOUT: Duration = Duration::from_secs(15);
+/// A liveness probe runs up to three commands in 20 seconds, and a node that is stuck in its boot must still answer it.
+const BOOT_TIMEOUT: Duration = Duration::from_secs(5);
 const BOOT_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The available kinds of shell access, in order of preference.
@@ -109,7 +109,7 @@ fn connection_failed(error: impl std::error::Error + 'static) -> ShellError {
     ShellError::Connection(chain(&error))
 }
 
-/// An agent answers before the engine's directory is mounted, when its node would look like a wrong host.
+/// The agent answers before the engine's directory is mounted. Until then, the node looks like a host without an engine.
 async fn wait_for_boot(agent: &stead_agent::Client) -> Result<(), ShellError> {
     let poller = Poller::new(BOOT_TIMEOUT, BOOT_POLL_INTERVAL);
     while agent.status().await.map_err(connection_failed)?.phase == NodePhase::Booting && poller.wait().await
