@@ -60,7 +60,13 @@ struct Progress {
     previous: PathBuf,
     /// The value of [`MARKER_KEY`] once the restore has taken effect.
     marker: String,
+    /// Kept here because the restore replaces the local databases that list them.
+    #[serde(default)]
+    later_members: Option<LaterMembers>,
 }
+
+/// The names of the members that joined after the backup, by address. A member that has only just joined has no name.
+type LaterMembers = BTreeMap<String, String>;
 
 impl Stored for Progress {
     const FORMAT: Format = Format::new("database restore progress");
@@ -93,6 +99,7 @@ pub struct Report {
     pub plan: Plan,
     /// The backup of the cluster from before the restore.
     pub previous: PathBuf,
+    later_members: Option<LaterMembers>,
 }
 
 type Daemons = BTreeMap<MemberName, Daemon>;
@@ -133,6 +140,10 @@ async fn observe(context: Context<'_>, backup: &Backup, daemons: &Daemons) -> Re
     let saved = back_up(context.shell, &members, context.backup_dir, options).await?;
     let mut previous = context.backup_dir.to_owned();
     let mut current = read_tables(&previous, &saved.manifest).await;
+    let mut later_members = match current {
+        Some(_) => Some(LaterMembers::new()),
+        None => find_later_members(context.shell, backup, daemons).await,
+    };
 
     // After an interruption, the members may hold a backup that has not been adjusted yet. It says nothing about where
     // the instances are now.
@@ -142,48 +153,52 @@ async fn observe(context: Context<'_>, backup: &Backup, daemons: &Daemons) -> Re
         && !current.as_ref().is_some_and(|tables| has_marker(tables, &progress.marker))
     {
         previous = progress.previous;
+        later_members = progress.later_members;
         current = read_tables(&previous, &Manifest::read(&previous)?).await;
     }
-    let later_members = match current {
-        Some(_) => Some(BTreeMap::new()),
-        None => probe_later_members(context.shell, backup, daemons).await,
+    let probed = match &later_members {
+        Some(members) => Some(probe_hosts(context.shell, daemons, members).await),
+        None => None,
     };
     let mut plan = Plan::new(&Observed {
         backup: &backup.tables,
         current: current.as_ref(),
         hosts: &hosts,
-        later_members: later_members.as_ref(),
+        later_members: probed.as_ref(),
     });
     let unreadable = saved.skipped.iter().map(|(_, reason)| reason.clone());
     plan.warnings.extend(unreadable);
-    Ok(Report { plan, previous })
+    Ok(Report { plan, previous, later_members })
 }
 
-/// Finds the members that joined after the backup in the local databases, and returns whether each one's host is up.
-/// Returns `None` if no local database is readable.
-async fn probe_later_members(
-    shell: &dyn Shell,
-    backup: &Backup,
-    daemons: &Daemons,
-) -> Option<BTreeMap<MemberName, bool>> {
-    let witnesses: Vec<&str> = daemons.keys().map(|member| member.0.as_str()).collect();
-    let lists = join_all(witnesses.iter().map(|member| known_members(shell, member))).await;
+/// Finds the members that joined after the backup in the local databases. Returns `None` if none of them is readable.
+async fn find_later_members(shell: &dyn Shell, backup: &Backup, daemons: &Daemons) -> Option<LaterMembers> {
+    let lists = join_all(daemons.keys().map(|member| known_members(shell, &member.0))).await;
     let mut known = lists.into_iter().flatten().reduce(|all, list| [all, list].concat())?;
-    // A name sorts after its absence, and so replaces it.
+    // Empty names sort first, so a named entry replaces them.
     known.sort();
-    let mut names: BTreeMap<String, String> =
-        known.into_iter().map(|[name, address]| (address, name)).collect();
+    let mut later: LaterMembers = known.into_iter().map(|[name, address]| (address, name)).collect();
     for row in backup.tables.rows("nodes") {
-        names.retain(|address, name| *address != text(row, "address") && *name != text(row, "name"));
+        later.retain(|address, name| *address != text(row, "address") && *name != text(row, "name"));
     }
-    let mut later = BTreeMap::new();
-    for (address, name) in &names {
+    Some(later)
+}
+
+/// Returns whether the host of each later member is up.
+async fn probe_hosts(
+    shell: &dyn Shell,
+    daemons: &Daemons,
+    later: &LaterMembers,
+) -> BTreeMap<MemberName, bool> {
+    let witnesses: Vec<&str> = daemons.keys().map(|member| member.0.as_str()).collect();
+    let mut hosts = BTreeMap::new();
+    for (address, name) in later {
         let member = if name.is_empty() { address } else { name };
         let suspect = Suspect { member, address, facts: &HostFacts::default() };
         let is_up = !liveness::probe(shell, suspect, &witnesses).await.signs_of_life.is_empty();
-        later.insert(MemberName(member.clone()), is_up);
+        hosts.insert(MemberName(member.clone()), is_up);
     }
-    Some(later)
+    hosts
 }
 
 fn has_marker(tables: &Tables, marker: &str) -> bool {
@@ -272,7 +287,11 @@ async fn stop_and_prepare(
     let uploads =
         daemons.keys().map(|member| upload(context.shell, member, "adjust the backup", &argv, &path));
     try_join_all(uploads).await?;
-    let progress = Progress { previous: report.previous.clone(), marker: marker.to_owned() };
+    let progress = Progress {
+        previous: report.previous.clone(),
+        marker: marker.to_owned(),
+        later_members: report.later_members.clone(),
+    };
     let file = context.progress_file();
     stead_files::write_json(&file, &progress, Durability::Durable).at("write", &file)?;
     Ok(report)

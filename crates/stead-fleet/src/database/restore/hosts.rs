@@ -1,4 +1,4 @@
-//! Finds the instances on a member's host, and the peers that it knows, without the engine's daemon or global database.
+//! Reads a member's instances and its list of peers from its host, without the engine's daemon or global database.
 
 use crate::{
     daemon::Daemon,

@@ -80,7 +80,7 @@ async fn run(app: &App, args: RestoreDatabase) -> Result<Exit> {
         return Ok(Exit::success_if(plan.obstacles.is_empty()));
     }
     check_lock(app, &args).await?;
-    let restore::Report { plan, previous } = Box::pin(restore::restore(context, &backup)).await?;
+    let restore::Report { plan, previous, .. } = Box::pin(restore::restore(context, &backup)).await?;
     let text = format!(
         "{plan}restored the database of {taken}; the previous one is saved in {}\n",
         previous.display()
