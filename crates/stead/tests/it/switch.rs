@@ -121,7 +121,7 @@ const SEND: &str = "perl -MIO::Socket::INET -e '
 const RECEIVE: &str = "perl -MIO::Socket::INET -e '
     $s = IO::Socket::INET->new(LocalPort => 5001, Listen => 1); $c = $s->accept; open D, \"|md5sum >/root/sum\";
     while (sysread($c, $b, 1 << 20)) { print D $b }
-    close D; rename \"/root/sum\", \"/root/digest\"' >/dev/null 2>&1 </dev/null & sleep 0.5";
+    close D; rename \"/root/sum\", \"/root/digest\"' >/dev/null 2>&1 </dev/null &";
 
 /// Two machines use vhost-user. The third uses the stream transport because it has metadata.
 #[stead_test(vm, programs("qemu-system-x86_64"), long)]
@@ -149,10 +149,14 @@ fn traffic_survives_suspends_and_a_killed_switch() {
     };
     assert_eq!(ports.iter().map(is_shared).collect::<Vec<_>>(), [true, true, false]);
 
-    // Frames that arrive while memory is being saved must be included in the saved state.
+    // A transfer survives a suspend of its receiver. The sender tries to connect only once.
+    let await_socket = |state: &str| {
+        within(EMULATED, state, || exec("two", &format!("ss -Htn state {state}")).contains(":5001"));
+    };
     exec("two", RECEIVE);
+    await_socket("listening");
     exec("one", SEND);
-    exec("one", "sleep 1");
+    await_socket("established");
     w.ok(&["machine", "suspend", "two"]);
     w.ok(&["machine", "start", "two"]);
     let digest = |name: &str| w.stead(&["machine", "exec", name, "--", "cat", "/root/digest"]).stdout;
