@@ -319,6 +319,8 @@ pub fn agent_requests(data: &[u8]) {
         Route::RestoreMember => read::<agent::RestoreMemberRequest>(body),
         Route::Reset => read::<agent::ResetRequest>(body),
         Route::Reconcile => read::<agent::ReconcileRequest>(body),
+        Route::Routes => read::<Vec<stead_model::node::SharedRoute>>(body),
+        Route::Fault => read::<agent::FaultRequest>(body),
         Route::StopServices | Route::Reboot | Route::Shutdown => read::<agent::StopRequest>(body),
         Route::Status
         | Route::Logs { .. }

@@ -78,7 +78,9 @@ impl Cluster {
     ) -> Result<Self, ClusterError> {
         let began = Instant::now();
         let mut has_reported = false;
+        let mut precedence = None;
         while !self.try_lock(mode)? {
+            precedence = precedence.or_else(|| crate::state::faults::take_precedence(&self.layout));
             if began.elapsed() > INHERITED_LOCK_TIMEOUT {
                 // `is_held` ignores shared locks.
                 if !waits && Lock::is_held(&self.layout.lock()).unwrap_or(true) {

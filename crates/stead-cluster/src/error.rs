@@ -1,9 +1,11 @@
 //! The error type for cluster operations, with its exit code classification and hints.
 
+mod fault;
 mod request;
 mod runtime;
 mod unhealthy;
 
+pub use fault::FaultProblem;
 pub use request::{FileProblem, ManifestProblem, NodeProblem, RequestError, SnapshotProblem};
 pub use runtime::{ClientConfigError, NotUp, RebootError};
 pub use unhealthy::Unhealthy;
@@ -48,6 +50,8 @@ pub enum ClusterError {
     ClientConfig { node: NodeName, problem: Box<ClientConfigError> },
     #[error(transparent)]
     Reboot(Box<RebootError>),
+    #[error(transparent)]
+    Fault(Box<FaultProblem>),
     #[error(transparent)]
     Unhealthy(Box<Unhealthy>),
     #[error(transparent)]
@@ -218,6 +222,7 @@ macro_rules! from_boxed {
 from_boxed!(
     Agent(ClientError),
     Request(RequestError),
+    Fault(FaultProblem),
     Reboot(RebootError),
     Unhealthy(Unhealthy),
     Serve(ServeError)
@@ -271,6 +276,7 @@ impl Failure for ClusterError {
             | Self::NameTaken { .. }
             | Self::PoolDropped { .. } => FailureKind::BadInput,
             Self::Task { .. } | Self::InvalidPlan { .. } | Self::NoCertificate(_) => FailureKind::Internal,
+            Self::Fault(source) => source.failure_kind(),
             Self::Serve(source) => source.failure_kind(),
             Self::Image(source) => source.failure_kind(),
             Self::Compat(source) => source.failure_kind(),
@@ -332,6 +338,7 @@ impl Failure for ClusterError {
             Self::Agent(source) => source.hint(),
             Self::Engine { source, .. } => source.hint(),
             Self::NoQuorum { source, .. } => source.hint(),
+            Self::Fault(source) => source.hint(),
             Self::Reboot(source) => source.hint(),
             Self::Unhealthy(source) => source.hint(),
             Self::Serve(source) => source.hint(),

@@ -20,6 +20,7 @@ mod domain;
 pub mod downloads;
 pub mod error;
 mod event;
+pub mod faults;
 #[cfg(test)]
 mod fixtures;
 pub mod fleet;
@@ -40,7 +41,7 @@ pub mod support;
 pub use cluster::Cluster;
 pub use error::ClusterError;
 pub use event::{Event, Events};
-pub use ops::{down, power, up};
+pub use ops::{down, fault, power, up};
 pub use plan::Plan;
 pub use state::{layout::Layout, record::Record};
 

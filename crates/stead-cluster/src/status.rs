@@ -4,7 +4,9 @@ use crate::{
     ClusterError, Host, Record,
     access::bare_metal,
     apply::{observe, observe::Agents},
-    damage, metal,
+    damage,
+    faults::{self, ListedFault},
+    metal,
     plan::{health::serde_name, observed::ObservedNode, state_disk},
     state::identities,
 };
@@ -34,6 +36,9 @@ pub struct ClusterStatus {
     /// Host ports that are forwarded to nodes.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub published: Vec<Published>,
+    /// The injected and the scheduled faults.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub faults: Vec<ListedFault>,
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub warnings: Vec<String>,
 }
@@ -164,6 +169,7 @@ pub async fn status_with_agents(
         true => metal::nodes::observe(&layout, known).await?,
         false => observe::observe(&layout, operator.as_ref(), known).await?,
     };
+    let faults = faults::list(&layout);
     let mut nodes = Vec::new();
     let specs = observed.nodes.values().filter(|_| is_metal).filter_map(|node| node.spec.as_ref());
     let mut warnings = Vec::from_iter(bare_metal::route_warning(specs));
@@ -272,7 +278,7 @@ pub async fn status_with_agents(
         }
     }
     let published = observed.network.as_ref().map(published).unwrap_or_default();
-    Ok(ClusterStatus { cluster: cluster.clone(), nodes, instances, published, warnings })
+    Ok(ClusterStatus { cluster: cluster.clone(), nodes, instances, published, faults, warnings })
 }
 
 /// Returns the published ports of a running network.

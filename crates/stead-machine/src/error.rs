@@ -10,7 +10,7 @@ use stead_supervisor::DaemonError;
 impl Failure for MachineError {
     fn failure_kind(&self) -> FailureKind {
         match self {
-            Self::Spec { .. } | Self::Unsupported { .. } => FailureKind::BadInput,
+            Self::Spec { .. } | Self::Unsupported { .. } | Self::NoDisk { .. } => FailureKind::BadInput,
             _ => FailureKind::Failed,
         }
     }
@@ -88,6 +88,8 @@ pub enum MachineError {
         /// The operation, as a verb phrase.
         operation: &'static str,
     },
+    #[error("machine {name} has no disk {serial}")]
+    NoDisk { name: String, serial: String },
     #[error("{} is not installed; {}", .0.name, .0.install_hint())]
     Missing(Tool),
     #[error("the kernel of machine {name} panicked")]

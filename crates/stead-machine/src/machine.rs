@@ -17,7 +17,7 @@ use stead_model::{
     machine::{ConsoleRate, MachineType, PublishArg, RngArg},
     mounts::HostMount,
     node::{Fork, RootUpper, VmBoot},
-    rate_limit::Limits,
+    rate_limit::{Limits, Rate},
 };
 use stead_os::{PathContext, PathError};
 use stead_supervisor::{files, files::Durability};
@@ -377,6 +377,13 @@ pub struct Drive {
 }
 
 impl Drive {
+    /// Returns the drive with another limit on its operations per second, or with its own if `iops` is `None`.
+    pub(crate) fn with_iops(&self, iops: Option<u32>) -> Self {
+        let ops =
+            iops.map(|iops| Rate { amount: iops.into(), period_ms: 1000, burst: 0 }).or(self.limits.ops);
+        Self { limits: Limits { ops, ..self.limits }, ..self.clone() }
+    }
+
     /// Returns the size that the guest sees, in bytes. A raw drive is not opened, because closing it would release this
     /// process's lock on it.
     pub(crate) fn visible_size(&self) -> Result<u64, PathError> {

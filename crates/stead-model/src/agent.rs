@@ -24,12 +24,16 @@
 //! | `POST /v1/engine/reconcile` | [`ReconcileRequest`] | [`ReconcileReport`] after one attempt to apply everything |
 //! | `GET /v1/engine/readiness` | | [`Readiness`] |
 //! | `GET /v1/engine/instances` | | a list of [`InstanceStatus`] for all members |
+//! | `POST /v1/routes` | a list of [`SharedRoute`] | 204 after replacing the routes of the node's spec until its next boot |
+//! | `POST /v1/fault` | [`FaultRequest`] | [`FaultOutcome`] |
 //! | `POST /v1/reboot`, `POST /v1/shutdown` | [`StopRequest`] | 202; the services then stop in order |
 //!
 //! Errors use a 4xx or 5xx status with an [`ErrorBody`].
 
+mod faults;
 mod kubernetes;
 
+pub use faults::{FaultOutcome, FaultRequest};
 pub use kubernetes::{
     CrashLoop, FailureCause, NodeSettings, Readiness, ReadinessCheck, ReconcileFailure, ReconcileReport,
     ReconcileRequest, Unready,
@@ -39,6 +43,7 @@ use crate::{
     EngineFacts,
     engine::EngineKind,
     names::{ClusterName, NodeName},
+    node::SharedRoute,
 };
 use serde::{Deserialize, Serialize};
 use std::{collections::BTreeMap, net::SocketAddr, path::PathBuf};
@@ -111,6 +116,9 @@ pub struct NodeStatus {
     pub engine: Option<EngineStatus>,
     /// The node's IP addresses, excluding link-local ones.
     pub addresses: Vec<String>,
+    /// The topology's routes that the node has set. `None` if its image is too old to change them without a restart.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub routes: Option<Vec<SharedRoute>>,
     /// The kernel release, as printed by `uname -r`.
     pub kernel: String,
     pub agent_rss_bytes: u64,
@@ -325,6 +333,9 @@ pub struct EngineStatus {
     /// The component that keeps crashing, if any. Kubernetes only.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub crash_loop: Option<CrashLoop>,
+    /// Whether the API server failed the node's last read, as it does without quorum. Kubernetes only.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub api_unavailable: bool,
 }
 
 /// The optional features that an Incus or LXD member provides to the containers that it starts.
@@ -636,6 +647,7 @@ mod tests {
             rescue: None,
             engine: None,
             addresses: vec![],
+            routes: None,
             kernel: String::new(),
             agent_rss_bytes: 0,
             version: String::new(),

@@ -28,10 +28,10 @@ pub mod session;
 pub mod tap;
 mod uplink_log;
 
+pub use cluster::{ApiProbe, CacheHandler, Extensions, HostService, ServiceTarget, run_with};
 pub use cluster::{
     BridgeSpec, Drift, HostEntry, HostNetworkSpec, Inspection, NatError, NetworkError, NetworkState,
     PublishTarget, SUPERVISOR_VERSION, capture, dns_alias, domain, down, faults, forward, host_routes,
     inspect, observe, pcapng, refuse_newer, run, up,
 };
-pub use cluster::{CacheHandler, HostService, ServiceTarget, run_with_cache};
 pub use netlink::{Drivers, LinkError, drivers};

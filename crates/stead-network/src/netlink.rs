@@ -71,6 +71,12 @@ pub struct VethPeer<'a> {
     pub mac: Option<MacAddress>,
 }
 
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct LinkState {
+    pub(crate) is_up: bool,
+    pub(crate) has_carrier: bool,
+}
+
 /// A netlink connection to one network namespace.
 #[derive(Debug, Clone)]
 pub struct Links(Handle);
@@ -152,6 +158,28 @@ impl Links {
                 (name, link.header.index, kind)
             })
             .collect())
+    }
+
+    /// Returns the state of every link, by name.
+    pub(crate) async fn states(&self) -> Result<BTreeMap<String, LinkState>> {
+        let links: Vec<LinkMessage> =
+            self.0.link().get().execute().try_collect().await.map_err(failed("list", "links"))?;
+        let state = |link: LinkMessage| {
+            let has = |flag| link.header.flags.contains(flag);
+            let state = LinkState { is_up: has(LinkFlags::Up), has_carrier: has(LinkFlags::LowerUp) };
+            link.attributes.into_iter().find_map(|attribute| match attribute {
+                LinkAttribute::IfName(name) => Some((name, state)),
+                _ => None,
+            })
+        };
+        Ok(links.into_iter().filter_map(state).collect())
+    }
+
+    /// Undoes [`Self::disable_arp`], and returns the link's index.
+    pub(crate) async fn enable_arp(&self, name: &str) -> Result<u32> {
+        let index = self.index(name).await?;
+        let message = LinkUnspec::new_with_index(index).arp(true).build();
+        self.0.link().change(message).execute().await.map_err(failed("enable ARP on", name)).map(|()| index)
     }
 
     /// Returns whether a link exists, is up and has all of these addresses.
@@ -473,6 +501,11 @@ impl Links {
     pub(crate) async fn disable_arp(&self, name: &str) -> Result<()> {
         let message = LinkUnspec::new_with_index(self.index(name).await?).arp(false).build();
         self.0.link().change(message).execute().await.map_err(failed("disable ARP on", name))
+    }
+
+    pub(crate) async fn set_alias(&self, name: &str, alias: &str) -> Result<()> {
+        let message = LinkUnspec::new_with_index(self.index(name).await?).alias(alias).build();
+        self.0.link().change(message).execute().await.map_err(failed("set the alias of", name))
     }
 
     /// Returns the index of the bridge that a link is attached to, or `None` if the link is unattached or does not

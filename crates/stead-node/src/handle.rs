@@ -2,14 +2,14 @@
 
 use crate::sys::{log::Log, reaper::Reaper};
 use std::{
-    collections::VecDeque,
+    collections::{BTreeSet, VecDeque},
     path::PathBuf,
     sync::{Arc, Mutex, MutexGuard, PoisonError},
     time::{Duration, Instant},
 };
 use stead_model::{
     agent::{DamagedDisk, DiskStatus, EventKind, NodePhase, NodeStatus, ServiceStatus, TimelineEvent},
-    node::NodeSpec,
+    node::{NodeSpec, SharedRoute},
 };
 use tokio::sync::watch;
 
@@ -54,6 +54,8 @@ struct Inner {
     reaper: Reaper,
     stop: watch::Sender<Option<Stop>>,
     halt_delays: watch::Sender<()>,
+    /// The services that a fault keeps from restarting.
+    held: watch::Sender<BTreeSet<String>>,
     state: Mutex<State>,
 }
 
@@ -67,6 +69,7 @@ struct State {
     warnings: Vec<String>,
     unmet: Vec<String>,
     rescue: Option<String>,
+    routes: Vec<SharedRoute>,
     has_run: bool,
     was_contacted: bool,
 }
@@ -84,6 +87,7 @@ impl Handle {
     /// Creates the state. `started` is when init started, and `log_dir` is where all logs are written.
     pub fn new(spec: NodeSpec, started: Instant, boot_id: String, log_dir: PathBuf, reaper: Reaper) -> Self {
         let log = Log::new(log_dir.join("node.log"), started);
+        let routes = spec.network.routes.clone();
         Self(Arc::new(Inner {
             spec,
             started,
@@ -93,6 +97,7 @@ impl Handle {
             reaper,
             stop: watch::Sender::new(None),
             halt_delays: watch::Sender::new(()),
+            held: watch::Sender::default(),
             state: Mutex::new(State {
                 phase: NodePhase::Booting,
                 timeline: VecDeque::new(),
@@ -102,6 +107,7 @@ impl Handle {
                 warnings: Vec::new(),
                 unmet: Vec::new(),
                 rescue: None,
+                routes,
                 has_run: false,
                 was_contacted: false,
             }),
@@ -212,6 +218,23 @@ impl Handle {
     pub fn service(&self, name: &str) -> Option<ServiceStatus> {
         self.state().services.iter().find(|s| s.name == name).cloned()
     }
+    /// Prevents or allows the restart of a service.
+    pub fn hold_service(&self, name: &str, is_held: bool) {
+        self.0
+            .held
+            .send_if_modified(|held| if is_held { held.insert(name.to_owned()) } else { held.remove(name) });
+    }
+    /// Resolves once a service may restart.
+    pub async fn service_released(&self, name: &str) {
+        let _ = self.0.held.subscribe().wait_for(|held| !held.contains(name)).await;
+    }
+    /// Returns the topology's routes that are in effect.
+    pub fn routes(&self) -> Vec<SharedRoute> {
+        self.state().routes.clone()
+    }
+    pub fn set_routes(&self, routes: Vec<SharedRoute>) {
+        self.state().routes = routes;
+    }
     /// Records the outcome of a disk rule.
     pub fn add_disk(&self, disk: DiskStatus) {
         self.state().disks.push(disk);
@@ -268,6 +291,7 @@ impl Handle {
             rescue: state.rescue.clone(),
             engine: None,
             addresses: Vec::new(),
+            routes: Some(state.routes.clone()),
             kernel: rustix::system::uname().release().to_string_lossy().into_owned(),
             agent_rss_bytes: resident_bytes().unwrap_or(0),
             version: env!("CARGO_PKG_VERSION").to_owned(),

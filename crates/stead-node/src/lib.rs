@@ -12,6 +12,7 @@
 pub mod api;
 pub mod cli;
 pub mod engine;
+mod faults;
 pub mod handle;
 pub mod init;
 pub mod run;

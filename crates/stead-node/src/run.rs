@@ -44,6 +44,7 @@ use stead_os::{PathError, mountinfo};
 use tokio::sync::oneshot;
 
 const LOG_DIR: &str = "/var/log/stead";
+const BOOT_ID: &str = "kernel/random/boot_id";
 /// How long the boot waits for the first DHCP leases before continuing without them.
 const LEASE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Nice value for background work.
@@ -146,6 +147,14 @@ async fn boot(state: &BootState, handle: &Handle) -> Booted {
         handle.warn(crate::chain(&e));
     }
     set_hostname(&spec, &system, handle);
+    if in_namespace {
+        // Programs compare this ID to detect a reboot. If it cannot be replaced, they see that of the host.
+        let _ = sysctl::shadow(
+            &sysctl::path(BOOT_ID),
+            &Path::new(sysctl::SHADOWS).join(BOOT_ID),
+            Some(&state.boot_id),
+        );
+    }
     if matches!(state.upper, Some(Upper::Disk(_))) {
         identity::ensure_unique(spec.name.as_str(), handle).await;
     }

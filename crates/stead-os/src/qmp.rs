@@ -114,6 +114,7 @@ commands! {
     QomSet: "qom-set" => Done,
     BlockdevAdd: "blockdev-add" => Done,
     BlockdevDel: "blockdev-del" => Done,
+    BlockdevReopen: "blockdev-reopen" => Done,
     NetdevAdd: "netdev_add" => Done,
     NetdevDel: "netdev_del" => Done,
     DeviceAdd: "device_add" => Done,
@@ -296,6 +297,12 @@ pub struct ObjectDel {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 #[serde(transparent)]
 pub struct BlockdevAdd(pub Value);
+
+/// Changes the properties of block nodes, such as the node that one is layered on.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+pub struct BlockdevReopen {
+    pub options: Vec<Value>,
+}
 
 /// Removes a block node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]

@@ -34,7 +34,7 @@ impl Random {
     }
 
     /// Returns true with a probability of `percent` percent.
-    fn chance(&mut self, percent: f64) -> bool {
+    pub fn chance(&mut self, percent: f64) -> bool {
         // An f64 has 53 bits of precision.
         percent > 0.0 && (self.next_u64() >> 11) as f64 / (1u64 << 53) as f64 * 100.0 < percent
     }

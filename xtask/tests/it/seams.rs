@@ -121,9 +121,10 @@ fn nothing_else_matches_on_an_engine() {
 }
 
 /// The files that connect only to IP addresses. A host that may be given by name needs `stead_http::dial`.
-const CONNECT_TO_ADDRESSES: [&str; 9] = [
+const CONNECT_TO_ADDRESSES: [&str; 10] = [
     "stead-agent/src/client/mod.rs",
     "stead-cluster/src/access/dial.rs",
+    "stead-cluster/src/access/node_dialer.rs",
     "stead-fleet/src/liveness.rs",
     "stead-http/src/dial.rs",
     "stead-network/src/",

@@ -36,10 +36,11 @@ use std::{
 use stead_model::{
     NodeName,
     agent::{
-        Access, AccessRequest, EngineStatus, ExecRequest, InstanceStatus, JoinRequest, JoinTokenRequest,
-        NodeStatus, Readiness, ReconcileReport, ReconcileRequest, RemoveMemberRequest, ResetRequest,
-        RestoreMemberRequest, StopRequest, Token, TrustTokenRequest,
+        Access, AccessRequest, EngineStatus, ExecRequest, FaultOutcome, FaultRequest, InstanceStatus,
+        JoinRequest, JoinTokenRequest, NodeStatus, Readiness, ReconcileReport, ReconcileRequest,
+        RemoveMemberRequest, ResetRequest, RestoreMemberRequest, StopRequest, Token, TrustTokenRequest,
     },
+    node::SharedRoute,
 };
 use tokio::{
     io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt},
@@ -347,6 +348,19 @@ impl Client {
             Ok(response) => response.map(drop),
             Err(_) => Err(self.unreachable(operation, io::ErrorKind::TimedOut.into())),
         }
+    }
+
+    /// Injects a fault into the node, or ends one.
+    pub async fn fault(&self, request: &FaultRequest) -> Result<FaultOutcome, ClientError> {
+        let operation = "change a fault";
+        self.post(operation, "/v1/fault", request, self.timeouts.request).await.map_err(|error| match error {
+            ClientError::Status { code: 404, node, .. } => ClientError::Unsupported { operation, node },
+            other => other,
+        })
+    }
+    /// Replaces the topology's routes. Requires a node whose status has `routes`.
+    pub async fn set_routes(&self, routes: &[SharedRoute]) -> Result<(), ClientError> {
+        self.post_empty("set the routes", "/v1/routes", &routes, self.timeouts.request).await
     }
 
     /// Queries the engine's current status. In contrast, [`Self::status`] returns the last observed status.

@@ -415,6 +415,7 @@ mod tests {
             target: "10.88.0.2:8443".parse().unwrap(),
             others: Vec::new(),
             identity: None,
+            probe: None,
         };
         let network = |published: &[&str]| HostNetworkSpec {
             host_routes: Vec::new(),

@@ -11,8 +11,7 @@ use std::{
     sync::{Arc, Mutex, PoisonError},
     time::Duration,
 };
-use stead_agent::{Client, ClientError, Dial, Identity};
-use stead_model::NodeName;
+use stead_agent::Dial;
 use stead_network::{netns, netns::AddressFamily};
 use stead_os::{
     route,
@@ -156,14 +155,4 @@ impl Dial for HostDialer {
             tokio::net::TcpStream::connect(address).await
         })
     }
-}
-
-/// Returns a client for a node's agent that connects from inside `netns`.
-pub fn agent(
-    identity: &Identity,
-    netns: &str,
-    node: &NodeName,
-    address: SocketAddr,
-) -> Result<Client, ClientError> {
-    Client::new(identity, node, address, Arc::new(NetnsDialer::new(netns)))
 }

@@ -9,6 +9,7 @@ pub mod dial;
 pub(crate) mod forwarding;
 pub(crate) mod heartbeat;
 pub mod kubeconfig;
+pub(crate) mod node_dialer;
 pub(crate) mod quorum;
 pub mod remote;
 pub mod token;

@@ -2,12 +2,12 @@
 
 use crate::{
     ClusterError, Host, Layout, Record,
-    access::{bare_metal, dial, dial::NetnsDialer},
-    error::NotUp,
+    access::{bare_metal, dial::NetnsDialer, node_dialer::NodeDialer},
+    error::{FaultProblem, NotUp},
     plan::desired::agent_address,
-    state::identities,
+    state::{faults::stopping_fault, identities},
 };
-use std::net::SocketAddr;
+use std::{net::SocketAddr, sync::Arc};
 use stead_agent::{Dial, Identity, client::Client};
 use stead_files::state;
 use stead_machine::{NodeMachine, supervise};
@@ -27,8 +27,20 @@ pub fn connect(host: &Host, cluster: &ClusterName, node: &str) -> Result<Client,
     let layout = host.layout(cluster);
     let agent = agent(&layout, &identities::operator(&layout)?, &name)?;
     match supervise::observe(&layout.node(&name)) {
-        Some(_) => Ok(agent),
-        None => Err(NotUp::Stopped { cluster: cluster.clone(), node: name }.into()),
+        Some(_) if stopping_fault(&layout, &name).is_none() => Ok(agent),
+        _ => Err(stopped(&layout, &name)),
+    }
+}
+
+/// Returns the error for a node that is not running, which names the fault that has caused this.
+pub(crate) fn stopped(layout: &Layout, node: &NodeName) -> ClusterError {
+    let (fault, cluster, node) = (stopping_fault(layout, node), layout.cluster().clone(), node.clone());
+    match fault {
+        Some(fault) => {
+            let state = if fault.is_outage() { "stopped" } else { "halted" };
+            FaultProblem::Unresponsive { cluster, node, state, effect: fault.effect() }.into()
+        }
+        None => NotUp::Stopped { cluster, node }.into(),
     }
 }
 
@@ -36,7 +48,8 @@ pub fn connect(host: &Host, cluster: &ClusterName, node: &str) -> Result<Client,
 pub(crate) fn agent(layout: &Layout, operator: &Identity, node: &NodeName) -> Result<Client, ClusterError> {
     let spec: Option<NodeSpec> = state::read_json(&layout.node_spec_dir(node).join("node.json"))?;
     let address = spec.as_ref().and_then(agent_address).ok_or_else(|| never_started(node))?;
-    Ok(dial::agent(operator, &machine(layout, node)?.netns, node, address)?)
+    machine(layout, node)?;
+    Ok(Client::new(operator, node, address, Arc::new(NodeDialer::new(layout)))?)
 }
 
 /// Opens a TCP connection to an address on the cluster's network, such as the address of an instance.

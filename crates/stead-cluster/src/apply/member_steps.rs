@@ -303,7 +303,10 @@ impl MemberSteps {
                 super::replace::replace(desired, &agent, (program, digest), &self.nodes.events).await?;
             }
             Action::Drain { node, through } => self.remove(node, through, Removal::Drain).await?,
-            Action::Evacuate { node, through, .. } => self.remove(node, through, Removal::Evacuate).await?,
+            Action::Evacuate { node, through, .. } => {
+                self.remove(node, through, Removal::Evacuate).await?;
+                self.nodes.sync_pools().await;
+            }
             Action::Remove { node, through } => self.remove(node, through, Removal::Force).await?,
             Action::AwaitSteady { nodes } => self.steady(nodes).await?,
             Action::Delete { .. } => {

@@ -1,20 +1,21 @@
 //! Applies the plan steps that start, stop and reboot nodes, and the step for their network.
 
 use super::{
-    execute::StepError, machines, machines::save_state, observe::Agents, placement, reboot,
-    start_limiter::StartLimiter, wait::Watch,
+    execute::StepError,
+    machines,
+    machines::{power_cut, save_state},
+    observe::Agents,
+    placement, reboot,
+    start_limiter::StartLimiter,
+    wait::Watch,
 };
 use crate::{
     Cluster, ClusterError, Events, Plan,
-    access::{
-        bare_metal,
-        dial::{HostDialer, NetnsDialer},
-        forwarding, remote,
-    },
+    access::{bare_metal, dial::HostDialer, forwarding, node_dialer::NodeDialer, remote},
     blocking::blocking,
     error::NotUp,
     plan::{
-        Action, StopMode,
+        Action, Power, StopMode,
         desired::{Desired, DesiredNode, agent_address},
         health, state_disk,
     },
@@ -41,6 +42,9 @@ use tokio::sync::Mutex;
 
 /// How long an agent may take to report its status.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// How long a member may take to write its cached data.
+const SYNC_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// A cluster's machines and agents, for the duration of one command.
 pub(crate) struct NodeSteps {
@@ -82,6 +86,17 @@ impl NodeSteps {
     pub(crate) async fn begin(&mut self, plan: &Plan) -> Result<(), ClusterError> {
         self.starts.reset();
         self.remote_members.clone_from(&plan.members);
+        if self.cuts_power() {
+            // All logs are read first, so that the nodes then lose their power together.
+            let nodes = Vec::from_iter(self.desired.power.iter().flat_map(|goal| goal.nodes.iter().cloned()));
+            join_all(
+                self.agents_of(&nodes)
+                    .await
+                    .iter()
+                    .map(|agent| power_cut::save_logs(&self.cluster.layout, agent)),
+            )
+            .await;
+        }
         let stops_workloads =
             plan.steps.iter().any(|step| matches!(step.action, Action::StopWorkloads { .. }));
         for step in plan.steps.iter().filter(|_| stops_workloads) {
@@ -97,6 +112,11 @@ impl NodeSteps {
             }
         }
         Ok(())
+    }
+
+    /// Returns whether a kill is a fault. Any other kill only saves time, and loses no more than it has to.
+    fn cuts_power(&self) -> bool {
+        self.desired.power.as_ref().is_some_and(|goal| matches!(goal.power, Power::Kill | Power::Reset))
     }
 
     pub(crate) fn desired(&self, node: &NodeName) -> Result<&DesiredNode, ClusterError> {
@@ -121,7 +141,7 @@ impl NodeSteps {
         };
         let dialer: Arc<dyn Dial> = match self.cluster.is_bare_metal {
             true => Arc::new(HostDialer),
-            false => Arc::new(NetnsDialer::new(self.desired.network.netns())),
+            false => Arc::new(NodeDialer::new(&self.cluster.layout)),
         };
         let agent = match (agents.values().next(), &self.operator) {
             (Some(other), _) => other.for_node(node, address)?,
@@ -168,7 +188,12 @@ impl NodeSteps {
         let may_linger = supervise::observe(&dir).is_none()
             || remote::machine(layout, node).is_ok_and(|m| m.hosting.is_some());
         match mode {
-            StopMode::Kill => machines::kill(&dir, node).await?,
+            StopMode::Kill => {
+                if self.cuts_power() {
+                    power_cut::prepare(layout, node, &self.events).await?;
+                }
+                machines::kill(&dir, node).await?;
+            }
             StopMode::Clean => machines::stop(&dir, node, self.agent(node).await.ok().as_ref()).await?,
             StopMode::SaveState => {
                 self.begin_saving(node)?;
@@ -189,6 +214,24 @@ impl NodeSteps {
         let status = watch.until("its services to start", is_ready).await;
         self.starts.end(node);
         Ok(health::uptime(&status?))
+    }
+
+    /// Syncs the disks of the members that remain, because the engine does not sync the instances that it has moved there.
+    pub(crate) async fn sync_pools(&self) {
+        let members = self
+            .desired
+            .nodes
+            .iter()
+            .filter(|want| want.spec.engine.is_some() && state_disk::has_pools(self.desired.engine));
+        let agents = self.agents_of(&Vec::from_iter(members.map(|want| want.machine.name.clone()))).await;
+        let Some(facts) = self.desired.engine.facts() else { return };
+        // On a namespace node, a plain `sync` would wait for all disks of the host.
+        let sync = ["sh", "-c", "sync -f $0 $0/storage-pools/*", facts.directory];
+        // A member that does not respond has received nothing.
+        join_all(
+            agents.iter().map(|agent| tokio::time::timeout(SYNC_TIMEOUT, remote::run(agent, &sync, ""))),
+        )
+        .await;
     }
 
     async fn await_peers(&self, nodes: &[NodeName]) {
@@ -253,6 +296,9 @@ impl NodeSteps {
                 let uptime =
                     self.await_node(node, |s| health::is_settled(s) || health::engine_responds(s)).await?;
                 events.node(node, if is_last_step { "running" } else { "engine" }, uptime);
+            }
+            Action::SetRoutes { node } => {
+                self.agent(node).await?.set_routes(&self.desired(node)?.spec.network.routes).await?
             }
             Action::AwaitPeers { nodes } => self.await_peers(nodes).await,
             Action::Delete { node } if cluster.is_bare_metal => {

@@ -2,7 +2,7 @@
 
 use crate::{
     ClusterError, Events, Layout, Record,
-    access::dial,
+    access::node_dialer::NodeDialer,
     apply::{machines::save_state, members, members::records, network},
     blocking::blocking,
     plan,
@@ -17,6 +17,7 @@ use crate::{
 use futures_util::{future::join_all, stream, stream::StreamExt as _};
 use std::{
     collections::{BTreeMap, BTreeSet},
+    sync::Arc,
     time::{Duration, Instant},
 };
 use stead_agent::{Client, Identity};
@@ -78,7 +79,8 @@ pub(crate) fn from_files(
     for name in layout.existing_nodes()? {
         let node = ObservedNode::from_files(layout, &name);
         if node.is_up() {
-            let agent = known.remove(&name).or_else(|| node.agent(operator?, &name, agents.values().next()));
+            let agent =
+                known.remove(&name).or_else(|| node.agent(layout, operator?, &name, agents.values().next()));
             agents.extend(agent.map(|agent| (name.clone(), agent)));
         }
         observed.nodes.insert(name, node);
@@ -262,11 +264,20 @@ impl ObservedNode {
         node
     }
     /// Creates a client for the node's agent, sharing the configuration of `other` if given.
-    fn agent(&self, operator: &Identity, name: &NodeName, other: Option<&Client>) -> Option<Client> {
+    fn agent(
+        &self,
+        layout: &Layout,
+        operator: &Identity,
+        name: &NodeName,
+        other: Option<&Client>,
+    ) -> Option<Client> {
         let address = agent_address(self.spec.as_ref()?)?;
         match other {
             Some(other) => other.for_node(name, address).ok(),
-            None => dial::agent(operator, &self.machine.as_ref()?.netns, name, address).ok(),
+            None => self
+                .machine
+                .as_ref()
+                .and(Client::new(operator, name, address, Arc::new(NodeDialer::new(layout))).ok()),
         }
     }
 }

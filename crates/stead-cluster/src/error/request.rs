@@ -93,9 +93,6 @@ pub enum RequestError {
     UnknownLink(ParseError),
     #[error(transparent)]
     Fault(FaultError),
-    /// The groups of a partition are invalid.
-    #[error(transparent)]
-    Partition(ParseError),
     #[error("the cluster file of {0} defines no `faults`")]
     NoFaults(ClusterName),
     #[error("node {node} has no address{}", .network.as_ref().map(|name| format!(" on {name}")).unwrap_or_default())]
@@ -156,8 +153,6 @@ pub enum NodeProblem {
     KernelArguments(Backend),
     #[error("fork: {0}")]
     Fork(ForksUnsupported),
-    #[error("the {0} backend cannot remove a carrier; use --down to drop the link's frames")]
-    CarrierLoss(Backend),
     #[error("engine {0} cannot run on a remote, because its instances would get no IP addresses")]
     EngineOnRemote(EngineKind),
     #[error(

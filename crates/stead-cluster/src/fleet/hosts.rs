@@ -1,7 +1,12 @@
 //! Gives upgrades and failovers access to the members' hosts: through the agent on Stead nodes, and through a shell elsewhere.
 
 use super::{FleetError, Selector, ShellOptions, Target};
-use crate::{ClusterError, Events, Record, access::remote, error::NotUp, up};
+use crate::{
+    ClusterError, Events, Record,
+    access::remote,
+    error::{FaultProblem, NotUp},
+    up,
+};
 use std::time::Duration;
 use stead_fleet::{
     health::Health,
@@ -10,6 +15,7 @@ use stead_fleet::{
     upgrade::{AccessError, World, WorldFuture},
 };
 use stead_incus::Client;
+use stead_machine::supervise;
 use stead_model::{
     ClusterName, ImageName,
     agent::{DiskOutcome, NodePhase, StopRequest},
@@ -52,6 +58,13 @@ impl Target<'_> {
             let machine_runs = match remote::connect(self.host, cluster, member) {
                 Ok(_) => Some(true),
                 Err(ClusterError::NotUp(NotUp::Stopped { .. })) => Some(false),
+                // A paused machine counts as running, because it can resume at any moment.
+                Err(ClusterError::Fault(problem)) => match *problem {
+                    FaultProblem::Unresponsive { node, .. } => {
+                        Some(supervise::observe(&self.host.layout(cluster).node(&node)).is_some())
+                    }
+                    _ => None,
+                },
                 Err(_) => None,
             };
             if machine_runs != Some(true) || !poller.wait().await {

@@ -8,6 +8,7 @@ use crate::{
     apply::{machines, members::records, observe},
     blocking::blocking,
     error::RequestError,
+    faults,
     plan::{Deletion, DeletionKind, Power, state_disk},
     state::{claim, identities},
 };
@@ -109,6 +110,7 @@ pub(crate) async fn tear_down(
         // Record this first, so that `up --all` skips the cluster even if stopping it fails.
         Record { stopped: true, ..record }.save(layout)?;
     }
+    faults::end_for_shutdown(layout, mode != DownMode::Delete, events).await;
     events.step("nodes");
     let nodes = layout.existing_nodes()?;
     let mut errors = Vec::new();

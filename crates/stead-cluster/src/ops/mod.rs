@@ -2,5 +2,6 @@
 //! plan.
 
 pub mod down;
+pub mod fault;
 pub mod power;
 pub mod up;

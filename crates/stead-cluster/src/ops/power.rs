@@ -11,18 +11,18 @@ use crate::{
         observe::{self, Agents},
     },
     error::{NotUp, RequestError},
-    metal,
+    faults, metal,
     plan::{
         Action, Power, PowerGoal,
         desired::Desired,
         observed::{Observed, ObservedNode},
         state_disk,
     },
-    state::{identities, lock::LockMode},
+    state::{faults::stopping_fault, identities, lock::LockMode},
 };
 use std::collections::BTreeSet;
 use stead_machine::{MachinePhase, supervise};
-use stead_model::{ClusterName, EngineKind, NodeName};
+use stead_model::{ClusterName, EngineKind, NodeName, faults::Fault};
 
 /// Brings nodes to a power state in parallel. Returns once they have stopped, or once their services are running and
 /// the other members can reach them.
@@ -61,10 +61,17 @@ pub async fn switch(
     }
     // The command that held the lock may have changed the cluster.
     let nodes = select(&cluster, names, &power)?;
+    match power {
+        Power::Kill => faults::record_power_cut(&cluster.layout, &nodes).await,
+        Power::Reset => {}
+        _ => faults::resume(&cluster.layout, |node| nodes.contains(node)).await?,
+    }
     if power == Power::On {
         finish_stops(&cluster, events).await?;
     }
-    converge(&cluster, nodes, power, events).await
+    let switched = converge(&cluster, nodes, power, events).await;
+    faults::follow_boots(&cluster.layout).await;
+    switched
 }
 
 /// Returns the plan that [`switch`] would apply.
@@ -92,6 +99,13 @@ fn select(cluster: &Cluster, names: &[String], power: &Power) -> Result<BTreeSet
         Power::On | Power::Reset | Power::Restart => {
             stead_network::observe(&layout.last_network())
                 .ok_or_else(|| NotUp::Cluster(cluster.name().clone()))?;
+            // A blank node must also join, which is more than a start.
+            let is_lost = |node: &&NodeName| matches!(stopping_fault(layout, node), Some(Fault::Lose { .. }));
+            if let Some(node) = nodes.iter().find(is_lost)
+                && !cluster.record()?.engine.is_none()
+            {
+                return Err(remote::stopped(layout, node));
+            }
             let operator = identities::operator(layout)?;
             nodes.iter().try_for_each(|node| remote::agent(layout, &operator, node).map(drop))?;
         }

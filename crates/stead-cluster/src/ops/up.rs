@@ -8,8 +8,8 @@ use crate::{
     Cluster, ClusterError, Events, Host, Plan, Record,
     apply::{compat, execute, local::LocalCluster, member_steps::MemberSteps, observe::Agents, prepare},
     damage,
-    error::RequestError,
-    lab,
+    error::{FaultProblem, RequestError},
+    faults,
     metal::MetalCluster,
     plan::{Power, PowerGoal},
 };
@@ -38,6 +38,9 @@ pub struct UpReport {
     /// The Kubernetes add-ons, manifests, labels and taints that were applied after the plan's other steps.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub applied: Vec<String>,
+    /// Whether the timeline of the cluster file's faults was started.
+    #[serde(skip)]
+    pub has_started_faults: bool,
     /// Total duration.
     pub seconds: f64,
     /// Open agent connections, for [`crate::status::status_with_agents`].
@@ -52,6 +55,7 @@ impl UpReport {
             plan,
             later,
             applied: steps.applied.into_inner(),
+            has_started_faults: false,
             seconds,
             agents: steps.nodes.agents.into_inner(),
         }
@@ -75,7 +79,39 @@ pub async fn dry_run(cluster: &Cluster, request: UpRequest, events: &Events) -> 
 /// # Errors
 /// Reports the first failure of each node. Running nodes stay up, and running `up` again resumes the work.
 pub async fn up(cluster: &Cluster, request: UpRequest, events: &Events) -> Result<UpReport, ClusterError> {
-    damage::report_around(cluster, events, Box::pin(converge(cluster, request, None, None, events))).await
+    let report =
+        damage::report_around(cluster, events, Box::pin(converge(cluster, request, None, None, events)))
+            .await?;
+    start_timeline(cluster, report).await
+}
+
+/// Starts the cluster file's faults if they or the cluster have changed.
+pub(crate) async fn start_timeline(
+    cluster: &Cluster,
+    mut report: UpReport,
+) -> Result<UpReport, ClusterError> {
+    let (Cluster { host, layout, .. }, record) = (cluster, cluster.record()?);
+    // A fault would interrupt the rotation, which starts the timeline at its end.
+    if cluster.is_bare_metal || layout.dir().join(crate::Layout::KEYS_ROTATING).exists() {
+        return Ok(report);
+    }
+    let is_due = faults::is_timeline_due(layout, &record, !report.plan.is_empty());
+    report.has_started_faults = is_due && !record.spec.faults.is_empty();
+    if is_due && let Some(reason) = faults::start_timeline(host, layout, &record, false).await?.error {
+        return Err(FaultProblem::Network(reason).into());
+    }
+    faults::follow_boots(layout).await;
+    Ok(report)
+}
+
+/// Starts nodes with blank disks, and joins them in place of the members that they were. The other nodes keep their
+/// configuration.
+pub(super) async fn rejoin(
+    cluster: &Cluster,
+    nodes: &[NodeName],
+    events: &Events,
+) -> Result<(), ClusterError> {
+    converge(cluster, recorded_request(cluster)?, Some(nodes), None, events).await.map(drop)
 }
 
 /// Like [`up`], with the settings that the cluster last had.
@@ -154,7 +190,9 @@ async fn converge(
     {
         down::kill_orphans(layout, events).await?;
     }
+    faults::adopt(layout).await?;
     compat::replace_network_supervisor(host, layout, events).await?;
+    faults::resume(layout, |_| true).await?;
     only.map_or(Ok(()), |nodes| prepared.keep_others(nodes))?;
     prepared.desired.power = goal;
     let desired = prepared.desired.clone();
@@ -163,7 +201,8 @@ async fn converge(
     let nodes = layout.existing_nodes()?;
     let was_stopped = nodes.iter().all(|node| supervise::observe(&layout.node(node)).is_none());
     let had_network = stead_network::observe(&desired.network).is_some();
-    let was_kept_down = Record::load(layout)?.is_some_and(|record| record.stopped);
+    let before = Record::load(layout)?;
+    let was_kept_down = before.as_ref().is_some_and(|record| record.stopped);
     let plans = execute::converge(&mut target, &desired, events).await;
     // A stopped cluster has to start before its engine can refuse a removal.
     if was_stopped
@@ -179,9 +218,11 @@ async fn converge(
             down::tear_down(cluster, mode, events).await?;
         }
     }
+    // A plan that has failed may also have rewired nodes.
+    let followed = faults::follow_links(layout, before).await;
     let plans = plans?;
+    followed?;
     target.downloads.send_credentials(host, &spec, events).await;
-    lab::start_timeline(layout, &spec, !plans.0.is_empty()).await?;
     Ok(UpReport::new(plans, target.steps, began))
 }
 

@@ -32,7 +32,7 @@ use stead_model::{
         Route, Vlan,
     },
 };
-use stead_network::{BridgeSpec, HostEntry, HostNetworkSpec, PublishTarget};
+use stead_network::{ApiProbe, BridgeSpec, HostEntry, HostNetworkSpec, PublishTarget};
 
 /// How many ARP targets a bond monitors. With several targets, one node being down does not look like a link failure.
 const MAX_ARP_TARGETS: usize = 4;
@@ -477,7 +477,7 @@ fn node_spec(
             routes: place.routes.clone(),
             forwards: place.forwards,
         },
-        system: spec.system(),
+        system: spec.system_of(&node.role),
         mounts: spec
             .mounts_of(node)
             .map(|m| NodeMount { target: m.target.clone().into(), read_only: m.read_only })
@@ -538,7 +538,13 @@ fn host_network(inputs: &Inputs<'_>, nodes: &[ResolvedNode], parts: &[Kubernetes
     let target = |p: &Publish| {
         let mut served = p.targets(nodes).into_iter().map(|n| SocketAddr::new(first_address(n), p.port));
         let target = served.next()?;
-        Some(PublishTarget { publish: p.clone(), target, others: served.collect(), identity: None })
+        Some(PublishTarget {
+            publish: p.clone(),
+            target,
+            others: served.collect(),
+            identity: None,
+            probe: None,
+        })
     };
     // The registry only accepts clients with a certificate from the cluster's CA.
     let registry = spec.publish_registry().as_ref().and_then(target);
@@ -548,7 +554,7 @@ fn host_network(inputs: &Inputs<'_>, nodes: &[ResolvedNode], parts: &[Kubernetes
         dir: inputs.layout.network(),
         bridges,
         host_routes: if spec.has_host_routes() { load_balancers.to_vec() } else { Vec::new() },
-        publish: engine_publish(inputs.record, nodes, parts)
+        publish: engine_publish(inputs, nodes, parts)
             .into_iter()
             .chain(spec.publish.iter().filter_map(target))
             .chain(registry)
@@ -561,18 +567,23 @@ fn host_network(inputs: &Inputs<'_>, nodes: &[ResolvedNode], parts: &[Kubernetes
 /// published port.
 ///
 /// Connections go to the first node and fail over to any other member. On Kubernetes, they fail over only to control
-/// planes.
+/// planes, and also leave one that has lost its quorum.
 fn engine_publish(
-    record: &Record,
+    inputs: &Inputs<'_>,
     nodes: &[ResolvedNode],
     parts: &[KubernetesSpec],
 ) -> Option<PublishTarget> {
-    let port = record.engine.facts()?.port;
+    let port = inputs.record.engine.facts()?.port;
     let first = nodes.first()?;
     let serves = |node: &ResolvedNode| SocketAddr::new(first_address(node), port);
     let is_served = |at: usize| parts.get(at).is_none_or(|part| part.control_plane);
     let members = nodes.iter().filter(|node| node.is_member);
-    let others = members.enumerate().skip(1).filter(|(at, _)| is_served(*at));
+    let others: Vec<&ResolvedNode> =
+        members.enumerate().skip(1).filter(|(at, _)| is_served(*at)).map(|(_, node)| node).collect();
+    let probe = (!parts.is_empty() && !others.is_empty()).then(|| ApiProbe {
+        identity: inputs.layout.operator(),
+        nodes: [first].into_iter().chain(others.iter().copied()).map(|node| node.name.clone()).collect(),
+    });
     Some(PublishTarget {
         publish: Publish {
             listen: SocketAddr::new(IpAddr::from([127, 0, 0, 1]), 0),
@@ -580,7 +591,8 @@ fn engine_publish(
             port,
         },
         target: serves(first),
-        others: others.map(|(_, node)| serves(node)).collect(),
+        others: others.into_iter().map(serves).collect(),
         identity: None,
+        probe,
     })
 }

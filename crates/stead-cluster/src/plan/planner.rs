@@ -75,6 +75,9 @@ fn plan_part(desired: &Desired, observed: &Observed) -> Plan {
     let quorum = views.iter().any(|v| v.membership == Membership::Online && !v.is_worker());
     let with_state = views.iter().filter(|v| !v.is_worker()).count();
     let mut planner = Planner { plan, observed, views, first: network.into_iter().collect(), quorum };
+    for view in planner.views.iter().filter(|view| view.has_outdated_routes()) {
+        planner.plan.push(Action::SetRoutes { node: view.name().clone() }, &planner.first);
+    }
     planner.replace_binaries();
     if desired.engine.is_none() {
         planner.without_engine();

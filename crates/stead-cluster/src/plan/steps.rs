@@ -84,6 +84,8 @@ pub enum Action {
         /// The digest of the new binary.
         digest: Digest,
     },
+    /// Replaces the topology's routes on a node that keeps running.
+    SetRoutes { node: NodeName },
     /// Cordons and drains a member that is about to be restarted.
     Drain {
         node: NodeName,
@@ -178,6 +180,7 @@ impl Action {
             | Self::AwaitMember { node }
             | Self::Backup { node }
             | Self::Replace { node, .. }
+            | Self::SetRoutes { node }
             | Self::Drain { node, .. }
             | Self::Readmit { node, .. }
             | Self::Join { node, .. }

@@ -92,6 +92,7 @@ pub(crate) fn text(action: &Action, engine: EngineKind) -> String {
         Action::Replace { node, program, digest } => {
             format!("{node}: replace {program} ({})", digest.short())
         }
+        Action::SetRoutes { node } => format!("{node}: change its routes"),
         Action::Drain { node, through } => format!("{node}: drain through {through}"),
         Action::Readmit { node, through, drained: true } => format!("{node}: uncordon through {through}"),
         Action::Readmit { node, through, .. } if node == through => {

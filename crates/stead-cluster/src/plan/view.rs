@@ -116,6 +116,11 @@ impl<'a> View<'a> {
         });
         binaries
     }
+    /// Returns whether a node that keeps running must take other routes.
+    pub(super) fn has_outdated_routes(&self) -> bool {
+        let routes = self.status().and_then(|status| status.routes.as_ref());
+        self.is_unchanged() && routes.is_some_and(|routes| *routes != self.desired.spec.network.routes)
+    }
     /// Returns whether the node is running and must be restarted.
     pub(super) fn is_changed(&self) -> bool {
         self.changes.as_ref().is_some_and(|c| !c.is_empty())
@@ -194,12 +199,17 @@ fn changes(desired: &DesiredNode, observed: &ObservedNode) -> Vec<String> {
             }));
         }
     }
-    match &observed.spec {
+    match observed.spec.as_ref().map(comparable) {
         None => reasons.push("its node.json is damaged".to_owned()),
-        Some(s) if comparable(s) != comparable(&desired.spec) => {
-            reasons.push("its node spec changed".to_owned())
+        Some(mut spec) => {
+            if observed.status.as_ref().is_some_and(|status| status.routes.is_some()) {
+                // This node takes new routes without a restart.
+                spec.network.routes.clone_from(&desired.spec.network.routes);
+            }
+            if spec != comparable(&desired.spec) {
+                reasons.push("its node spec changed".to_owned());
+            }
         }
-        Some(_) => {}
     }
     reasons
 }

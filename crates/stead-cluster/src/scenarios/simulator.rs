@@ -452,6 +452,7 @@ impl Simulator {
                 }
                 self.remember(node);
             }
+            Action::SetRoutes { .. } => unreachable!("simulated nodes report no routes"),
             Action::Replace { .. } => unreachable!("simulated clusters have no own binaries"),
             Action::Backup { node } => {
                 self.until(node, "its engine to come online", |f| f.online(node)).await?;

@@ -13,6 +13,7 @@ use stead_model::NodeSpec;
 pub(crate) fn check_cluster(layout: &Layout) -> Result<(), ClusterError> {
     refuse_newer::<Record>(&layout.record())?;
     refuse_newer::<Identity>(&layout.operator())?;
+    refuse_newer::<super::faults::FaultList>(&layout.faults())?;
     stead_network::refuse_newer(&layout.network())
         .map_err(|e| ClusterError::Network { cluster: layout.cluster().clone(), source: Box::new(e) })?;
     for node in layout.existing_nodes()? {
@@ -33,6 +34,7 @@ mod tests {
         for file in [
             "network/network.json",
             "network/state.json",
+            "faults.json",
             "network/faults.json",
             "network/ports.json",
             "nodes/n1/machine.json",

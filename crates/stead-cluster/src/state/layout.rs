@@ -4,10 +4,11 @@
 //! <state>/clusters/.lock-<name>    held by the command that changes the cluster
 //! <state>/clusters/<name>/
 //!   cluster.json    the record of the desired cluster (written first, removed last)
+//!   faults.json     the injected and scheduled faults
 //!   pki/            the CA and the operator's certificate, mode 0600
 //!   layers/         mounted root layers of namespace machines
 //!   network/        host network: network.json, state.json, dnsmasq's files
-//!   nodes/<node>/   machine: machine.json, lock, state.json, console.log, spec/node.json, disks/*.raw
+//!   nodes/<node>/   machine: machine.json, lock, state.json, console.log, spec/node.json, disks/*.raw, previous-logs/
 //!   client/         configuration for the engine's standard client
 //!   backup.tar      the backup saved before a rolling restart of the control planes
 //!   snapshot.json   the snapshot that the cluster was created from
@@ -71,6 +72,9 @@ impl Layout {
     }
     pub fn record(&self) -> PathBuf {
         self.dir().join("cluster.json")
+    }
+    pub(crate) fn faults(&self) -> PathBuf {
+        self.dir().join("faults.json")
     }
     pub fn pki(&self) -> PathBuf {
         self.dir().join("pki")

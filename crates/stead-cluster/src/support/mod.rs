@@ -9,7 +9,10 @@ mod redact;
 
 pub use bundle::{Bundle, Missing};
 
-use crate::{Events, Host, Layout, Record, access::remote, create, downloads, error::chain, status, up};
+use crate::{
+    Events, Host, Layout, Record, access::remote, create, downloads, error::chain, state::previous_logs,
+    status, up,
+};
 use base64::{Engine as _, prelude::BASE64_STANDARD};
 use bundle::MAX_LOG_BYTES;
 use futures_util::{StreamExt as _, stream};
@@ -88,6 +91,9 @@ async fn collect_cluster(bundle: &mut Bundle, host: &Host, cluster: &ClusterName
     add_files(bundle, "network", &layout.network(), &NETWORK_FILES);
     for node in &nodes {
         add_files(bundle, &format!("nodes/{node}"), &layout.node(node), &MACHINE_FILES);
+        for (path, text) in previous_logs::all(&layout, node) {
+            bundle.add_log(&format!("nodes/{node}/before-power-cut/{}", path.display()), Ok(text));
+        }
     }
     let layout = &layout;
     let requests = nodes.iter().map(|node| async move {

@@ -2,6 +2,7 @@
 
 use crate::{
     Accelerator, MachineError, TeardownError,
+    backend::fault_control::FaultControl,
     guest::Guest,
     host::{HostFacts, Probed, Tool},
     links::LinkKind,
@@ -209,6 +210,10 @@ pub(crate) trait Driver: Sync {
     /// Returns the operations available on a running machine, or `None` if stopping the machine is the only operation
     /// that the backend supports.
     fn live(&self) -> Option<&dyn LiveControl> {
+        None
+    }
+    /// Returns how faults are injected into a running machine, if Stead controls it.
+    fn faults(&self) -> Option<&dyn FaultControl> {
         None
     }
     /// Returns the files in a machine's directory that can be deleted after it stops.

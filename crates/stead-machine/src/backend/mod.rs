@@ -3,6 +3,8 @@
 //! Other modules must not match on [`Backend`]. They use the functions here to find out how backends differ.
 
 mod driver;
+mod fault_control;
+pub mod faults;
 pub(crate) mod firecracker;
 mod incus;
 mod metal;
@@ -282,6 +284,11 @@ pub fn linked(machines: &[&Machine]) -> io::Result<Vec<bool>> {
 /// Returns the name of the host side of a machine's NIC, in the cluster's network namespace.
 pub fn device(machine: &Machine, nic: usize) -> Option<String> {
     machine.bridge_ports().nth(nic).map(|(port, _)| driver(machine.backend).link_kind().device(port))
+}
+
+/// Returns the index among a machine's NICs of the one that is on a network.
+pub fn nic_on(machine: &Machine, network: &str) -> Option<usize> {
+    machine.bridge_ports().position(|(port, _)| port.bridge == network)
 }
 
 /// Returns how to set the carrier of a VM's NIC, or `None` if the VMM has no part in that.

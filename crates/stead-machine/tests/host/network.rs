@@ -278,6 +278,7 @@ fn published_ports() {
         target: target.parse().unwrap(),
         others: vec![],
         identity: None,
+        probe: None,
     };
     // Nothing listens on port 81, and the second address is unassigned.
     let mut either = publish("127.0.0.2:0", "10.88.0.1:81");
@@ -324,7 +325,7 @@ fn record_version(spec: &HostNetworkSpec, version: u32) {
 fn other_releases() {
     let up = Up::new("tst-r", |spec| {
         let (publish, target) = ("127.0.0.1:0:node1:80".parse().unwrap(), "10.88.0.2:80".parse().unwrap());
-        spec.publish.push(PublishTarget { publish, target, others: vec![], identity: None });
+        spec.publish.push(PublishTarget { publish, target, others: vec![], identity: None, probe: None });
     });
     let first = stead_network::observe(&up.0).unwrap();
     let stored = || std::fs::read(up.0.dir.join("network.json")).unwrap();

@@ -3,7 +3,7 @@
 
 use super::{
     BackendChoice, ClusterSpec, Engine, EngineKind, GENERATED_MAC_PREFIX, MachineDefaults, Network, Nodes,
-    Publish, ResolvedNode,
+    Publish, ResolvedNode, Targets,
     lab::{NODE, ROUTER, TESTER},
 };
 use crate::{
@@ -79,6 +79,10 @@ pub(super) fn check(spec: &ClusterSpec) -> Result<(), KeyError> {
         // image is known.
         _ => {}
     }
+    for (name, role) in &spec.roles {
+        let in_role = |KeyError { key, reason }| KeyError::new(format!("roles.{name}.{key}"), reason);
+        role.system().check_partial().map_err(in_role)?;
+    }
     spec.system().check_partial()
 }
 
@@ -135,12 +139,6 @@ fn check_machines(spec: &ClusterSpec) -> Result<(), KeyError> {
     }
     if spec.machine.remote.is_none() {
         return Ok(());
-    }
-    if !spec.faults.is_empty() {
-        return Err(KeyError::new(
-            "faults",
-            "faults cannot be injected into a cluster that runs on a remote",
-        ));
     }
     let instance = |node: &crate::NodeName| format!("{}-{node}", spec.name);
     match spec.node_names().iter().map(instance).find(|name| name.len() > MAX_INSTANCE_NAME) {
@@ -300,59 +298,11 @@ fn check_vlans_and_bonds(spec: &ClusterSpec) -> Result<(), KeyError> {
     Ok(())
 }
 
-/// Checks that each fault rule describes a valid partition, or valid faults of an existing link.
 fn check_faults(spec: &ClusterSpec, topology: &Topology) -> Result<(), KeyError> {
-    let nodes = if spec.faults.iter().any(|rule| rule.no_carrier) { spec.resolve() } else { Vec::new() };
-    for (i, rule) in spec.faults.iter().enumerate() {
-        let fail = |key: &str, reason: String| Err(KeyError::new(format!("faults[{i}]{key}"), reason));
-        let faults = rule.faults();
-        let has_fault = !faults.is_none() || rule.no_carrier;
-        match (&rule.link, &rule.partition) {
-            (None, Some(_)) if has_fault || rule.one_way => {
-                return fail("", "a rule with `partition` accepts only `at`, `for` and `every`".to_owned());
-            }
-            (None, Some(groups)) => {
-                topology.partition(groups).map(drop).or_else(|e| fail(".partition", e.to_string()))?;
-            }
-            (Some(link), None) => {
-                let wire = match topology.wire(link) {
-                    Ok(wire) => wire,
-                    Err(reason) => return fail(".link", reason.to_string()),
-                };
-                if !has_fault {
-                    let keys = "`delay`, `loss`, `rate`, `down` or `no_carrier`";
-                    return fail("", format!("the rule for {link} has no fault; set {keys}"));
-                }
-                if rule.no_carrier && rule.one_way {
-                    return fail(".one_way", "a carrier is always lost in both directions".to_owned());
-                }
-                if let Some(node) = nodes.iter().find(|node| rule.no_carrier && node.name == *wire.node)
-                    && let BackendChoice::Fixed(backend) = node.backend
-                    && !backend.supports_carrier_loss()
-                {
-                    let reason = format!("the {backend} backend cannot remove a carrier; use `down: true`");
-                    return fail(".no_carrier", reason);
-                }
-            }
-            _ => return fail("", "a rule needs either `link` or `partition`".to_owned()),
-        }
-        if let Err(e) = faults.changed(&Default::default()) {
-            return fail("", e.to_string());
-        }
-        match (rule.every, rule.lasts) {
-            (Some(_), None) => {
-                return fail(".every", "`every` requires `for`, the duration of each occurrence".to_owned());
-            }
-            (Some(every), Some(lasts)) if every.0 <= lasts.0 => {
-                return fail(
-                    ".every",
-                    format!("the period {every} must be longer than the duration {lasts}"),
-                );
-            }
-            _ => {}
-        }
+    match spec.faults.is_empty() {
+        true => Ok(()),
+        false => Targets::new(spec, topology).timeline(&spec.faults).map(drop),
     }
-    Ok(())
 }
 
 fn check_mac_addresses(spec: &ClusterSpec) -> Result<(), KeyError> {
@@ -513,7 +463,8 @@ fn check_addresses(spec: &ClusterSpec) -> Result<(), KeyError> {
 /// Returns an error message if the address derived from the node's number cannot be used on the network.
 fn invalid_node_address(node: &ResolvedNode, network: &Network, addresses: &[IpNet]) -> Option<String> {
     let is_of = |prefix: IpNet, ip: IpAddr| {
-        prefix.contains(&ip) && ip != prefix.network() && (ip.is_ipv6() || ip != prefix.broadcast())
+        let is_reserved = ip == prefix.network() || (ip.is_ipv4() && ip == prefix.broadcast());
+        prefix.contains(&ip) && (!is_reserved || prefix.prefix_len() + 1 == prefix.max_prefix_len())
     };
     let has_place = |address: &IpNet| prefixes_of(network).any(|(_, prefix)| is_of(prefix, address.addr()));
     let lost = addresses.iter().find(|address| !has_place(address))?;

@@ -1,4 +1,4 @@
-//! The cluster file keys that describe a network topology: roles, links, routes, faults, naming and address templates.
+//! The cluster file keys that describe a network topology: roles, links, routes, naming and address templates.
 //!
 //! When a file is parsed, [`normalize`] converts links and address templates into networks with prefixes. Later code
 //! deals only with networks.
@@ -6,15 +6,14 @@
 use super::{ClusterSpec, MachineDefaults, Network};
 use crate::{
     KeyError,
-    faults::{Bitrate, Faults, Share, Time},
     names::{ImageName, NodeName},
-    recipe::OverlaySource,
+    recipe::{OverlaySource, Scalar, Service, SystemSpec},
 };
 use ipnet::{IpNet, Ipv4Net, Ipv6Net};
 use schemars::JsonSchema;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use serde_untagged::UntaggedEnumVisitor;
-use std::borrow::Cow;
+use std::{borrow::Cow, collections::BTreeMap};
 
 /// The default role.
 pub const NODE: &str = "node";
@@ -83,6 +82,12 @@ pub struct Role {
     /// Overlays for this role, in addition to the cluster's overlays.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub overlays: Vec<OverlaySource>,
+    /// Kernel parameters (sysctls) for this role. They override the cluster's `sysctl`.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub sysctl: BTreeMap<String, Scalar>,
+    /// Services for this role, in addition to the cluster's services. A service replaces one with the same name.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub services: Vec<Service>,
     /// Whether the nodes forward IP packets. Defaults to true for `router` and false for other roles.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub forwards: Option<bool>,
@@ -101,6 +106,11 @@ pub struct Role {
 }
 
 impl Role {
+    /// Returns what the role adds to the system settings of its nodes.
+    pub fn system(&self) -> SystemSpec {
+        SystemSpec { sysctl: self.sysctl.clone(), services: self.services.clone(), ..SystemSpec::default() }
+    }
+
     /// Returns whether nodes of the role `name` join the engine's cluster.
     pub(super) fn is_member(&self, name: &NodeName) -> bool {
         self.engine.unwrap_or(![ROUTER, TESTER].contains(&name.as_str()))
@@ -150,11 +160,12 @@ pub struct LinkOptions {
     /// `LEFT-RIGHT` for such a link too.
     #[serde(default)]
     pub name: Option<String>,
-    /// The IPv4 prefix. Defaults to one from the `addresses` template.
+    /// The IPv4 prefix, up to a /31. Defaults to one from the `addresses` template. If the nodes' numbers do not fit,
+    /// they get the prefix's first two addresses, in the order of `between`.
     #[serde(default)]
     #[schemars(with = "Option<String>")]
     pub ipv4: Option<Ipv4Net>,
-    /// The IPv6 prefix. Defaults to one from the `addresses` template.
+    /// The IPv6 prefix, up to a /127. Defaults to one from the `addresses` template.
     #[serde(default)]
     #[schemars(with = "Option<String>")]
     pub ipv6: Option<Ipv6Net>,
@@ -178,72 +189,6 @@ impl LinkRule {
                 unnumbered: false,
                 mtu: None,
             },
-        }
-    }
-}
-
-/// Network faults to inject on a link, or a network partition, with a schedule.
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
-#[serde(deny_unknown_fields)]
-pub struct FaultRule {
-    /// The affected link: a link name, or a node with an interface or network, such as `node1:eth1` or `node1:lan`.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub link: Option<String>,
-    /// Instead of a link: groups of nodes or roles that cannot reach each other, such as `[[node1, node2], [node3]]`.
-    /// The nodes that are not listed form one more group.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub partition: Option<Vec<Vec<NodeName>>>,
-    /// When the faults start, relative to the moment the cluster is up. Defaults to immediately.
-    #[serde(default)]
-    pub at: Time,
-    /// How long the faults last. By default, they last until `stead net heal` is run.
-    #[serde(default, rename = "for", skip_serializing_if = "Option::is_none")]
-    pub lasts: Option<Time>,
-    /// Repeat the faults with this period, measured from one start to the next.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub every: Option<Time>,
-    /// Affect only the frames sent by the link's first node.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub one_way: bool,
-    /// The delay added to each frame.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub delay: Option<Time>,
-    /// The maximum random variation of the delay, in either direction.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub jitter: Option<Time>,
-    /// The percentage of frames to drop.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub loss: Option<Share>,
-    /// The percentage of frames to duplicate.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub duplicate: Option<Share>,
-    /// The percentage of frames to deliver out of order.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub reorder: Option<Share>,
-    /// The bandwidth limit, in bits per second.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub rate: Option<Bitrate>,
-    /// Drop all frames.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub down: bool,
-    /// Remove the interface's carrier, like unplugging its cable. Requires the `namespace` or `qemu` backend.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub no_carrier: bool,
-}
-
-impl FaultRule {
-    /// Returns the faults without their schedule.
-    pub fn faults(&self) -> Faults {
-        let time = |time: Option<Time>| time.map_or(0, |t| t.0);
-        let share = |share: Option<Share>| share.map_or(0.0, |s| s.0);
-        Faults {
-            delay_us: time(self.delay),
-            jitter_us: time(self.jitter),
-            loss_percent: share(self.loss),
-            duplicate_percent: share(self.duplicate),
-            reorder_percent: share(self.reorder),
-            rate_bits: self.rate.map_or(0, |r| r.0),
-            down: self.down,
         }
     }
 }

@@ -33,6 +33,12 @@ pub(super) fn check_lists(spec: &ClusterSpec) -> Result<(), KeyError> {
     check_count("faults", "faults", spec.faults.len(), MAX_RULES)?;
     let grouped = spec.faults.iter().flat_map(|rule| &rule.partition).flatten().map(Vec::len).sum();
     check_count("faults", "names in partitions", grouped, MAX_RULES)?;
+    check_count(
+        "faults",
+        "names in `node`",
+        spec.faults.iter().map(|rule| rule.node.len()).sum(),
+        MAX_RULES,
+    )?;
     check_count("mounts", "mounts", spec.mounts.len(), MAX_MOUNTS)?;
     let selected = spec.mounts.iter().flat_map(|mount| &mount.nodes).map(Vec::len).sum();
     check_count("mounts", "names in `nodes`", selected, MAX_RULES)?;
@@ -71,7 +77,11 @@ pub(super) fn check_lists(spec: &ClusterSpec) -> Result<(), KeyError> {
 /// Checks the totals that grow with the number of nodes. Links must already have been converted to networks.
 pub(super) fn check_totals(spec: &ClusterSpec) -> Result<(), KeyError> {
     let nodes = spec.names_and_roles();
-    let role_bytes = spec.roles.values().map(|role| bytes(&(&role.machine, &role.overlays))).max();
+    let role_bytes = spec
+        .roles
+        .values()
+        .map(|role| bytes(&(&role.machine, &role.overlays, &role.services, &role.sysctl)))
+        .max();
     let inherited = bytes(&(&spec.machine, &spec.overlays)) + role_bytes.unwrap_or(0);
     let what = "bytes of `machine` and `overlays` for all nodes";
     check_count("nodes", what, inherited * nodes.len(), MAX_INHERITED_BYTES)?;

@@ -1,6 +1,7 @@
 //! The cluster file, which describes a cluster's nodes, networks and engine.
 
 mod check;
+mod fault_rule;
 mod gateways;
 mod kubernetes;
 pub mod lab;
@@ -14,9 +15,11 @@ pub mod topology;
 
 use crate::{KeyError, ParseError};
 pub use crate::{engine::EngineKind, node::BondMode};
+pub use fault_rule::{FaultRule, Targets};
 pub use kubernetes::{Cni, CniManifests, IpFamily, Kubernetes, NodeOptions, registries};
-pub use lab::{FaultRule, LinkRule, Naming, Role, RoleCounts, RouteRule};
+pub use lab::{LinkRule, Naming, Role, RoleCounts, RouteRule};
 pub use mounts::Mount;
+pub use partition::separation;
 pub use resolve::{NicKind, ResolvedNic, ResolvedNode};
 
 use crate::{
@@ -85,6 +88,11 @@ impl Backend {
 
     /// Returns whether this host can remove the carrier of a machine's interface.
     pub fn supports_carrier_loss(self) -> bool {
+        matches!(self, Self::Namespace | Self::Qemu)
+    }
+
+    /// Returns whether this host can make the reads and writes of a machine's disk fail.
+    pub fn supports_disk_errors(self) -> bool {
         matches!(self, Self::Namespace | Self::Qemu)
     }
 
@@ -195,7 +203,7 @@ pub struct ClusterSpec {
     /// per address family.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub addresses: Vec<String>,
-    /// Network faults to inject. Their times are relative to the moment the cluster is up.
+    /// Faults to inject. Their times are relative to the moment the cluster is up.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub faults: Vec<FaultRule>,
     /// The engine to run. Defaults to the image's engine.
@@ -348,7 +356,7 @@ pub enum DiskRole {
 }
 
 /// The first two bytes of generated MAC addresses.
-const GENERATED_MAC_PREFIX: [u8; 2] = [0x02, 0xad];
+pub const GENERATED_MAC_PREFIX: [u8; 2] = [0x02, 0xad];
 
 /// The serial number that identifies the data disk to a node.
 pub const DATA_SERIAL: &str = "data";
@@ -644,17 +652,27 @@ impl ClusterSpec {
             if !nets.insert(&n.name) {
                 return fail("networks", format!("network {} is listed twice", n.name));
             }
-            // A /30 is enough if the host has no address on the network.
-            let longest = if n.host == Some(0) { 30 } else { 28 };
+            let has_two_nodes =
+                |listed: &Vec<NodeName>| listed.len() == 2 && listed.iter().all(|x| seen.contains(x));
+            let is_cable = n.host == Some(0) && n.nodes.as_ref().is_some_and(has_two_nodes);
+            let longest = match n.host {
+                Some(0) if is_cable => 31,
+                Some(0) => 30,
+                _ => 28,
+            };
             if n.ipv4.is_some_and(|p| p.prefix_len() > longest || p.prefix_len() < 8) {
                 return fail(
                     &of("ipv4"),
                     format!("the prefix length of network {} must be 8 to {longest}", n.name),
                 );
             }
-            let longest = if n.dhcp { 64 } else { 126 };
+            let without_dhcp = if is_cable { 127 } else { 126 };
+            let longest = if n.dhcp { 64 } else { without_dhcp };
             if n.ipv6.is_some_and(|p| !(64..=longest).contains(&p.prefix_len())) {
-                let lengths = if n.dhcp { "64 (up to 126 with `dhcp: false`)" } else { "64 to 126" };
+                let lengths = match n.dhcp {
+                    true => format!("64 (up to {without_dhcp} with `dhcp: false`)"),
+                    false => format!("64 to {without_dhcp}"),
+                };
                 return fail(
                     &of("ipv6"),
                     format!("the prefix length of network {} must be {lengths}", n.name),
@@ -922,7 +940,7 @@ mod tests {
             ),
             (
                 "machine: {backend: incus, remote: a}\nfaults: [{link: 'node1:lan', down: true}]",
-                "faults cannot be injected",
+                "use a partition",
             ),
         ] {
             let message = err(&format!("nodes: {{node: 1}}\n{rest}"));

@@ -1,39 +1,39 @@
-//! Network partitions: groups of nodes that cannot reach any node outside their own group.
+//! Network partitions: groups of nodes that cannot reach any node outside their own groups.
 
 use super::topology::Topology;
 use crate::{ParseError, names::NodeName};
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 impl Topology {
+    /// Returns the node with this name, or else the nodes with this role.
+    pub(super) fn select(&self, name: &NodeName) -> Result<Vec<&NodeName>, ParseError> {
+        let is_node = self.node(name.as_str()).is_some();
+        let selected = self.nodes.iter().filter(|n| *name == *if is_node { &n.name } else { &n.role });
+        let nodes: Vec<&NodeName> = selected.map(|node| &node.name).collect();
+        if nodes.is_empty() {
+            return Err(ParseError(format!("no node has the name or the role {name}")));
+        }
+        Ok(nodes)
+    }
+
     /// Expands groups of node and role names into groups of nodes. The nodes that no group lists form one more group,
     /// which is not part of the result.
     ///
     /// # Errors
-    /// Fails if a name is unknown, a node is in two groups, or the groups separate no nodes.
+    /// Fails if a name is unknown, or one group has all nodes.
     pub fn partition(&self, groups: &[Vec<NodeName>]) -> Result<Vec<Vec<NodeName>>, ParseError> {
-        let mut seen = BTreeSet::new();
-        let mut expanded = Vec::new();
+        let mut expanded: Vec<Vec<NodeName>> = Vec::new();
         for names in groups {
             let mut group = BTreeSet::new();
             for name in names {
-                let is_node = self.node(name.as_str()).is_some();
-                let selected =
-                    self.nodes.iter().filter(|n| *name == *if is_node { &n.name } else { &n.role });
-                let nodes: Vec<&NodeName> = selected.map(|node| &node.name).collect();
-                if nodes.is_empty() {
-                    return Err(ParseError(format!("no node has the name or the role {name}")));
-                }
-                group.extend(nodes);
+                group.extend(self.select(name)?);
             }
             if group.is_empty() {
                 return Err(ParseError("a group of a partition needs at least one node".to_owned()));
             }
-            if let Some(twice) = group.iter().find(|node| !seen.insert(**node)) {
-                return Err(ParseError(format!("{twice} is in two groups of the partition")));
-            }
             expanded.push(group.into_iter().cloned().collect());
         }
-        if expanded.len() + usize::from(seen.len() < self.nodes.len()) < 2 {
+        if expanded.is_empty() || expanded.iter().any(|group| group.len() == self.nodes.len()) {
             return Err(ParseError(
                 "all nodes are in one group, so the partition separates nothing".to_owned(),
             ));
@@ -42,41 +42,40 @@ impl Topology {
     }
 }
 
+/// Returns a test for whether a partition drops the frames that one node sends to another; see
+/// [`crate::faults::Fault::Partition`].
+pub fn separation(groups: &[Vec<NodeName>], one_way: bool) -> impl Fn(&NodeName, &NodeName) -> bool + use<> {
+    let (count, mut groups_of) = (groups.len(), BTreeMap::<NodeName, Vec<usize>>::new());
+    for (at, group) in groups.iter().enumerate() {
+        group.iter().for_each(|node| groups_of.entry(node.clone()).or_default().push(at));
+    }
+    move |from, to| {
+        let [from, to] = [from, to].map(|node| groups_of.get(node).map_or(&[][..], Vec::as_slice));
+        match (one_way, count) {
+            (true, 1) => from.contains(&0) && !to.contains(&0),
+            (true, _) => from.contains(&0) && to.contains(&1),
+            (false, _) => !(from.is_empty() && to.is_empty() || from.iter().any(|group| to.contains(group))),
+        }
+    }
+}
+
 #[cfg(test)]
 mod tests {
-    use crate::ClusterSpec;
-
-    fn parse(rule: &str, machine: &str) -> Result<ClusterSpec, String> {
-        let text =
-            format!("name: d\nimage: base\nnodes: {{node: 3, tester: 1}}\nfaults:\n- {rule}\n{machine}\n");
-        ClusterSpec::from_yaml("c.yaml", &text).map_err(|e| e.to_string())
-    }
+    use super::*;
 
     #[test]
-    fn roles_are_expanded() {
-        let spec = parse("{partition: [[node, node1], [tester1]], at: 1s, for: 2s, every: 9s}", "").unwrap();
-        let topology = super::Topology::from_spec(&spec).unwrap();
-        let groups = topology.partition(spec.faults[0].partition.as_ref().unwrap()).unwrap();
-        assert_eq!(serde_json::json!(groups), serde_json::json!([["node1", "node2", "node3"], ["tester1"]]));
-    }
-
-    #[test]
-    fn invalid_rules_are_refused_with_their_line() {
-        for (rule, machine, expected) in [
-            ("{partition: []}", "", "separates nothing"),
-            ("{partition: [[node, tester]]}", "", "separates nothing"),
-            ("{partition: [[node1], []]}", "", "at least one node"),
-            ("{partition: [[node], [node2]]}", "", "node2 is in two groups"),
-            ("{partition: [[node9]]}", "", "the role node9"),
-            ("{partition: [[node1]], every: 5s}", "", "requires `for`"),
-            ("{partition: [[node1]], loss: 5%}", "", "only `at`, `for` and `every`"),
-            ("{partition: [[node1]], link: 'node1:lan'}", "", "either `link` or `partition`"),
-            ("{down: true}", "", "either `link` or `partition`"),
-            ("{link: 'node1:lan', no_carrier: true, one_way: true}", "", "both directions"),
-            ("{link: 'node1:lan', no_carrier: true}", "machine: {backend: firecracker}", "cannot remove"),
-        ] {
-            let error = parse(rule, machine).unwrap_err();
-            assert!(error.contains("c.yaml:5") && error.contains(expected), "{rule}: {error}");
-        }
+    fn nodes_reach_each_other_if_they_share_a_group() {
+        let cuts = |groups: &[&str], one_way| {
+            let name = |c: char| NodeName::new(c.to_string()).unwrap();
+            let groups: Vec<Vec<NodeName>> =
+                groups.iter().map(|group| group.chars().map(name).collect()).collect();
+            let pairs = "abcd".chars().flat_map(|from| "abcd".chars().map(move |to| (from, to)));
+            let cut = pairs.filter(|(from, to)| separation(&groups, one_way)(&name(*from), &name(*to)));
+            Vec::from_iter(cut.map(|(from, to)| format!("{from}{to}"))).join(" ")
+        };
+        assert_eq!(cuts(&["a"], false), "ab ac ad ba ca da");
+        assert_eq!(cuts(&["ab", "bc", "cd", "da"], false), "ac bd ca db");
+        assert_eq!(cuts(&["a"], true), "ab ac ad");
+        assert_eq!(cuts(&["a", "b"], true), "ab");
     }
 }

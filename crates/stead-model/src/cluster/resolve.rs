@@ -7,12 +7,12 @@ use super::{
 };
 use crate::{
     names::{ImageName, MacAddress, NodeName},
-    recipe::OverlaySource,
+    recipe::{OverlaySource, SystemSpec},
     sizes::Memory,
 };
 use ipnet::{IpNet, Ipv4Net, Ipv6Net};
 use serde::{Deserialize, Serialize};
-use std::net::IpAddr;
+use std::{collections::BTreeMap, net::IpAddr};
 
 /// The default host part of this host's address on a network.
 const HOST: u32 = 1;
@@ -118,6 +118,14 @@ impl ClusterSpec {
         self.entries().into_iter().map(|entry| (entry.name, entry.role)).collect()
     }
 
+    /// Returns what the cluster file adds to the system settings of a role's nodes.
+    pub fn system_of(&self, role: &NodeName) -> SystemSpec {
+        match self.roles.get(role) {
+            Some(role) => self.system().merged(&role.system()),
+            None => self.system(),
+        }
+    }
+
     /// Returns whether nodes of this role forward IP packets.
     pub(super) fn forwards(&self, role: &NodeName) -> bool {
         self.roles.get(role).and_then(|role| role.forwards).unwrap_or(role.as_str() == ROUTER)
@@ -193,6 +201,10 @@ impl ClusterSpec {
     /// number>`. A node's entry in the cluster file can override its IP and MAC addresses on the first network.
     pub fn resolve(&self) -> Vec<ResolvedNode> {
         let plain = Role::default();
+        let entries = self.entries();
+        let numbers = entries.iter().map(|entry| (entry.name.clone(), entry.number)).collect();
+        let ends: Vec<Option<[u32; 2]>> =
+            self.networks.iter().map(|network| network.ends(&numbers)).collect();
         let resolved = |(index, entry): (usize, Entry<'_>)| {
             let role = self.roles.get(&entry.role).unwrap_or(&plain);
             let mut machine = self.machine.overridden(&role.machine);
@@ -201,7 +213,7 @@ impl ClusterSpec {
             }
             let own_overlays = entry.own.iter().flat_map(|own| &own.overlays);
             ResolvedNode {
-                nics: self.nics(&entry),
+                nics: self.nics(&entry, &ends),
                 index: index as u32,
                 number: entry.number,
                 forwards: self.forwards(&entry.role),
@@ -220,10 +232,11 @@ impl ClusterSpec {
                 name: entry.name,
             }
         };
-        self.entries().into_iter().enumerate().map(resolved).collect()
+        entries.into_iter().enumerate().map(resolved).collect()
     }
 
-    fn nics(&self, entry: &Entry<'_>) -> Vec<ResolvedNic> {
+    /// `ends` has the result of [`Network::ends`] for each network.
+    fn nics(&self, entry: &Entry<'_>, ends: &[Option<[u32; 2]>]) -> Vec<ResolvedNic> {
         let mut nics: Vec<ResolvedNic> = Vec::new();
         let (mut wires, mut bonds) = (0, 0);
         for (net, network) in self.networks.iter().enumerate() {
@@ -252,6 +265,7 @@ impl ClusterSpec {
             let own = entry.own.map(|own| &own.addresses[..]).filter(|own| net == 0 && !own.is_empty());
             let addresses = match own {
                 Some(own) => own.iter().map(|address| network.with_prefix_len(*address)).collect(),
+                None if let Some(ends) = ends[net] => network.end_addresses(ends, entry.number),
                 None => network.addresses(entry.number),
             };
             let mtu = network.mtu.or(below.first().map(|link| link.mtu)).unwrap_or(1500);
@@ -351,6 +365,28 @@ impl Network {
     /// Returns whether a node with this name and role is attached to the network.
     pub(super) fn attaches(&self, node: &NodeName, role: &NodeName) -> bool {
         self.nodes.as_ref().is_none_or(|on_it| on_it.contains(node) || on_it.contains(role))
+    }
+
+    /// Returns the numbers of the two nodes, if the network is a link.
+    fn ends(&self, numbers: &BTreeMap<NodeName, u32>) -> Option<[u32; 2]> {
+        let [left, right] = self.nodes.as_deref().filter(|_| self.host == Some(0))? else { return None };
+        Some([*numbers.get(left)?, *numbers.get(right)?])
+    }
+
+    /// Returns the addresses of the node with this `number` on a link. In a prefix that is too small for the nodes'
+    /// numbers, the nodes get the first two usable addresses. In a /31 (RFC 3021) and a /127 (RFC 6164), both are usable.
+    fn end_addresses(&self, ends: [u32; 2], number: u32) -> Vec<IpNet> {
+        let position = u32::from(number != ends[0]);
+        let address = |prefix: IpNet| {
+            let size = 1u64 << (prefix.max_prefix_len() - prefix.prefix_len()).min(32);
+            let usable = 1..size - u64::from(prefix.addr().is_ipv4());
+            let host = match ends.iter().all(|end| usable.contains(&u64::from(*end))) {
+                true => number,
+                false => position + u32::from(size > 2),
+            };
+            self.addresses(host).into_iter().find(|own| own.addr().is_ipv4() == prefix.addr().is_ipv4())
+        };
+        self.ipv4.map(IpNet::V4).into_iter().chain(self.ipv6.map(IpNet::V6)).filter_map(address).collect()
     }
 
     /// Returns the host's addresses, or an empty list if the host is not attached to the network.

@@ -118,7 +118,7 @@ fn ignored_keys(
     }
     when(!spec.publish.is_empty(), "publish", "connect to the nodes directly");
     when(spec.publish_registry().is_some(), "kubernetes.registry", "its port cannot be published");
-    when(!spec.faults.is_empty(), "faults", "Stead does not control the links");
+    when(!spec.faults.is_empty(), "faults", "Stead controls neither the links nor the power");
     when(!raw.links.is_empty(), "links", "Stead does not control the links");
     for (i, as_written) in raw.networks.iter().enumerate() {
         when(

@@ -46,7 +46,8 @@ impl NodeRevision {
         let contains = |text| after_each(binary, text).next().is_some();
         match after_each(binary, "stead-node-revision=").find_map(number) {
             Some(revision) => Self(revision),
-            None if contains(crate::agent::PROTOCOL_HEADER) => Self::SECOND,
+            // The second revision introduced this header of the agent's API.
+            None if contains("stead-agent-protocol") => Self::SECOND,
             None if contains("no such path in the agent API") => Self::FIRST,
             None => Self::CURRENT,
         }

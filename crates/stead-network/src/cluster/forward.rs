@@ -2,6 +2,7 @@
 //!
 //! A port can have several targets, with failover between them. The network's spec decides which ports are published.
 
+use super::api_health::{self, ApiHealth};
 use crate::{cluster::PublishTarget, netns};
 use rustix::net::sockopt;
 use std::{
@@ -71,6 +72,7 @@ struct Targets {
     preferred: AtomicUsize,
     /// The file with the client certificate, for targets that require mutual TLS.
     identity: Option<PathBuf>,
+    health: Option<ApiHealth>,
 }
 
 /// A plain or TLS connection to a node.
@@ -79,16 +81,44 @@ impl<T: AsyncRead + AsyncWrite + Unpin + Send> Duplex for T {}
 
 impl Targets {
     fn new(published: &PublishTarget) -> Arc<Self> {
-        let targets = [published.target].into_iter().chain(published.others.iter().copied()).collect();
+        let targets: Vec<SocketAddr> =
+            [published.target].into_iter().chain(published.others.iter().copied()).collect();
         Arc::new(Self {
+            health: published.probe.clone().map(|probe| ApiHealth::new(probe, &targets)),
             addresses: targets,
             preferred: AtomicUsize::new(0),
             identity: published.identity.clone(),
         })
     }
 
-    /// Connects to a target, with mutual TLS if an identity is configured.
-    async fn open(&self, client: &mut TcpStream) -> io::Result<Box<dyn Duplex>> {
+    /// If the target at index `at` is offline, prefers one that is not, and returns true.
+    async fn leave(&self, at: usize) -> bool {
+        let Some(health) = &self.health else { return false };
+        health
+            .replacement(at)
+            .await
+            .inspect(|other| self.preferred.store(*other, Ordering::Relaxed))
+            .is_some()
+    }
+
+    /// Resolves once connections to `target` should be closed, so that their clients reconnect to another.
+    async fn abandoned(&self, target: Option<SocketAddr>) {
+        let at = self.addresses.iter().position(|address| Some(*address) == target);
+        let Some(at) = at.filter(|_| self.health.is_some()) else { return std::future::pending().await };
+        let mut failures = 0;
+        while failures < api_health::FAILURES_TO_CLOSE {
+            tokio::time::sleep(api_health::INTERVAL).await;
+            failures = if self.leave(at).await { failures + 1 } else { 0 };
+        }
+    }
+
+    /// Connects to a target, with mutual TLS if an identity is configured. Stores its address in `chosen`.
+    async fn open(
+        &self,
+        client: &mut TcpStream,
+        chosen: &mut Option<SocketAddr>,
+    ) -> io::Result<Box<dyn Duplex>> {
+        self.leave(self.preferred.load(Ordering::Relaxed)).await;
         let connecting = tokio::time::timeout(CONNECT_TIMEOUT, self.connect());
         let mut node = connecting.await.map_err(|_| io::ErrorKind::TimedOut)??;
         if self.identity.is_none()
@@ -99,6 +129,7 @@ impl Targets {
         }
         // Disable Nagle's algorithm so that small requests are not delayed.
         let _ = node.set_nodelay(true);
+        *chosen = node.peer_addr().ok();
         let Some(file) = &self.identity else { return Ok(Box::new(node)) };
         // Read the certificate for each connection, because it gets renewed.
         let identity: Identity = files::read_json(file).ok_or(io::ErrorKind::NotFound)?;
@@ -222,8 +253,12 @@ impl Connector {
 async fn proxy(accepted: Accepted) {
     let Accepted { client, targets, _permit } = accepted;
     if let Ok(mut client) = client.set_nonblocking(true).and_then(|()| TcpStream::from_std(client)) {
-        let node = targets.open(&mut client).await;
-        forward_stream(client, node, OnFailure::Reset).await;
+        let mut chosen = None;
+        let node = targets.open(&mut client, &mut chosen).await;
+        tokio::select! {
+            () = forward_stream(client, node, OnFailure::Reset) => {}
+            () = targets.abandoned(chosen) => {}
+        }
     }
 }
 
@@ -310,7 +345,8 @@ mod tests {
         let bind = async || TcpListener::bind("127.0.0.1:0").await.unwrap();
         let (front, nodes) = (bind().await, [bind().await, bind().await]);
         let addresses = nodes.iter().map(|node| node.local_addr().unwrap()).collect();
-        let targets = Arc::new(Targets { addresses, preferred: AtomicUsize::new(0), identity: None });
+        let targets =
+            Arc::new(Targets { addresses, preferred: AtomicUsize::new(0), identity: None, health: None });
         let near = TcpStream::connect(front.local_addr().unwrap()).await.unwrap();
         let client = front.accept().await.unwrap().0.into_std().unwrap();
         let _permit = Arc::new(Semaphore::new(1)).acquire_owned().await.unwrap();
@@ -339,7 +375,8 @@ mod tests {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let open = listener.local_addr().unwrap();
         let targets = vec![closed().await, open, closed().await];
-        let aim = Targets { addresses: targets, preferred: AtomicUsize::new(0), identity: None };
+        let aim =
+            Targets { addresses: targets, preferred: AtomicUsize::new(0), identity: None, health: None };
         for _ in 0..2 {
             assert_eq!(aim.connect().await.unwrap().peer_addr().unwrap(), open);
             assert_eq!(aim.preferred.load(Ordering::Relaxed), 1);

@@ -3,6 +3,7 @@
 //! This module manages the namespace `stead-<cluster>` and its contents. It also manages the veth pair and the nftables
 //! table on the host that provide egress. Each machine's supervisor attaches that machine's interfaces.
 
+mod api_health;
 pub mod capture;
 pub mod dns_alias;
 mod dns_forwarder;
@@ -23,7 +24,7 @@ pub use host_services::CacheHandler;
 pub use inspect::{Drift, Inspection, inspect};
 pub use nat::NatError;
 pub use spec::*;
-pub use supervisor::{run, run_with_cache};
+pub use supervisor::{Extensions, run, run_with};
 
 use crate::{LinkError, firewall::FirewallError, netlink, netlink::Links, netns};
 use rtnetlink::packet_route::link::InfoKind;
@@ -115,19 +116,8 @@ pub enum NetworkError {
     /// The running supervisor is from a newer release.
     #[error("the network supervisor was started by a newer Stead: upgrade Stead")]
     NewerSupervisor,
-    /// The running supervisor does not support link faults.
-    #[error(
-        "the network supervisor is still starting, or is from an older Stead without link faults: run \
-         `stead up CLUSTER` to replace it"
-    )]
-    NoFaults,
-    #[error(
-        "the network supervisor is from an older Stead without partitions and carrier loss: run `stead up CLUSTER` \
-         to replace it"
-    )]
+    #[error("the network supervisor is from an older Stead: run `stead up CLUSTER` to replace it")]
     OlderFaults,
-    #[error("the cluster's network is not running")]
-    NotRunning,
     #[error("the network is not ready after {} s", UP_TIMEOUT.as_secs())]
     NotReady,
     #[error("the network supervisor exited")]

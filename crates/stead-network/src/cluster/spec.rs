@@ -116,6 +116,19 @@ pub struct PublishTarget {
     /// to the target are then encrypted, but connections to the published port are not.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub identity: Option<PathBuf>,
+    /// If set, connections avoid and leave a target whose engine is offline.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub probe: Option<ApiProbe>,
+}
+
+/// How to query the agents of a published port's targets.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct ApiProbe {
+    /// The file with the operator's [`Identity`](stead_agent::Identity).
+    pub identity: PathBuf,
+    /// The node of each target, starting with the main one.
+    pub nodes: Vec<NodeName>,
 }
 
 /// The state that the network's supervisor writes to `<dir>/state.json`. It is valid only while the supervisor holds
@@ -144,7 +157,7 @@ pub struct NetworkState {
 
 /// The version of this release's network supervisor. `up` replaces a supervisor with a lower version, so increase it
 /// whenever the supervisor's behaviour or [`HostNetworkSpec`] changes.
-pub const SUPERVISOR_VERSION: u32 = 3;
+pub const SUPERVISOR_VERSION: u32 = 4;
 
 impl NetworkState {
     /// Returns whether the supervisor is from an older release.

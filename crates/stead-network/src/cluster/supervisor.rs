@@ -52,16 +52,26 @@ const STOP_TIMEOUT: Duration = Duration::from_secs(2);
 /// # Errors
 /// Returns [`NetworkError::AlreadyRunning`], or the error that prevented the initial startup.
 pub fn run(spec: HostNetworkSpec) -> Result<(), NetworkError> {
-    run_with_cache(spec, None)
+    run_with(spec, Extensions::default())
 }
 
-/// Like [`run`], but can also serve the image cache.
-pub fn run_with_cache(spec: HostNetworkSpec, cache: Option<CacheHandler>) -> Result<(), NetworkError> {
+/// The parts of a cluster that run in its network's supervisor, but that other crates implement.
+#[derive(Default)]
+pub struct Extensions {
+    /// Serves the image cache.
+    pub cache: Option<CacheHandler>,
+    /// Runs on its own thread once the network is ready, until the process exits. It may listen for SIGUSR1, which
+    /// [`super::faults::wake`] sends.
+    pub background: Option<Box<dyn FnOnce() + Send>>,
+}
+
+/// Like [`run`], with extensions.
+pub fn run_with(spec: HostNetworkSpec, extensions: Extensions) -> Result<(), NetworkError> {
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()
         .at("supervise the network in", &spec.dir)?;
-    let ended = runtime.block_on(supervise(spec, cache));
+    let ended = runtime.block_on(supervise(spec, extensions));
     // Do not wait for the cache's downloads.
     runtime.shutdown_background();
     ended
@@ -84,7 +94,10 @@ struct Supervisor {
     reload_error: Option<String>,
 }
 
-async fn supervise(spec: HostNetworkSpec, cache: Option<CacheHandler>) -> Result<(), NetworkError> {
+async fn supervise(
+    spec: HostNetworkSpec,
+    Extensions { cache, background }: Extensions,
+) -> Result<(), NetworkError> {
     let dir = spec.dir.clone();
     let taken = |signals: io::Result<_>| signals.at("install signal handlers for", &dir);
     let mut end = taken(signal(SignalKind::terminate()))?;
@@ -126,6 +139,12 @@ async fn supervise(spec: HostNetworkSpec, cache: Option<CacheHandler>) -> Result
     // Apply the faults before reporting ready, because clients may change them from then on.
     let (mut wires, mut next_check) = apply_faults(wires).await?;
     supervisor.write_state(up.is_ok(), up.as_ref().err())?;
+    if let Some(work) = background.filter(|_| up.is_ok()) {
+        std::thread::Builder::new()
+            .name("background".to_owned())
+            .spawn(work)
+            .at("start a thread for", &dir)?;
+    }
     let ended = loop {
         if let Err(e) = up {
             break Err(e);
@@ -138,6 +157,8 @@ async fn supervise(spec: HostNetworkSpec, cache: Option<CacheHandler>) -> Result
                 supervisor.reload();
                 supervisor.write_state(false, None)?;
                 let outcome = supervisor.converge().await;
+                // The bridges of cables may have been removed.
+                (wires, next_check) = apply_faults(wires).await?;
                 supervisor.write_state(outcome.is_ok(), outcome.as_ref().err())?;
             }
             _ = faults.recv() => (wires, next_check) = apply_faults(wires).await?,

@@ -8,7 +8,9 @@ use super::{
 };
 use crate::{
     engine::{Engine, EngineError},
+    faults::Faults,
     handle::{Handle, Stop},
+    init::network::routes,
 };
 use http_body_util::{BodyExt, LengthLimitError, Limited};
 use hyper::{
@@ -19,15 +21,15 @@ use hyper::{
 use serde::de::DeserializeOwned;
 use std::{collections::BTreeSet, io, sync::Arc, time::Duration};
 use stead_model::agent::{
-    AccessRequest, FIRST_PROTOCOL, JoinRequest, JoinTokenRequest, NodeStatus, PROTOCOL, PROTOCOL_HEADER,
-    ReconcileRequest, RemoveMemberRequest, ResetRequest, RestoreMemberRequest, StopRequest,
+    AccessRequest, FIRST_PROTOCOL, FaultOutcome, JoinRequest, JoinTokenRequest, NodeStatus, PROTOCOL,
+    PROTOCOL_HEADER, ReconcileRequest, RemoveMemberRequest, ResetRequest, RestoreMemberRequest, StopRequest,
     TrustTokenRequest,
 };
 use tokio::{sync::Semaphore, time::timeout};
 
 /// Maximum size of a JSON request, in bytes. A join token takes a few KiB.
 const MAX_JSON: usize = 64 * 1024;
-/// Maximum size of a request that contains manifests, in bytes. They take up to 2 MiB before escaping.
+/// Maximum size of a request that contains manifests or routes, in bytes. Manifests take up to 2 MiB before escaping.
 const MAX_MANIFESTS_JSON: usize = 8 << 20;
 /// Timeout for receiving a JSON request body.
 const BODY_TIMEOUT: Duration = Duration::from_secs(10);
@@ -45,6 +47,7 @@ pub struct Api {
     handle: Handle,
     engine: Option<Arc<dyn Engine>>,
     addresses: Addresses,
+    faults: Faults,
     execs: Arc<Semaphore>,
     transfers: Arc<Semaphore>,
 }
@@ -52,6 +55,7 @@ pub struct Api {
 impl Api {
     pub fn new(handle: Handle, engine: Option<Arc<dyn Engine>>) -> Self {
         Self {
+            faults: Faults::new(handle.clone()),
             handle,
             engine,
             addresses: Addresses::default(),
@@ -167,6 +171,19 @@ impl Api {
             Route::Instances => {
                 let engine = self.engine()?;
                 response::json(&engine.workloads().await.map_err(engine_error)?)
+            }
+            Route::Routes => {
+                let routes = json_up_to(request, MAX_MANIFESTS_JSON).await?;
+                routes::replace(&self.handle, routes).await.map_err(internal_error)?;
+                Ok(response::empty(StatusCode::NO_CONTENT))
+            }
+            Route::Fault => {
+                let (message, faults) = (json(request).await?, self.faults.clone());
+                // Finish even if the client disconnects, so that the node knows what it has to undo.
+                let found = tokio::spawn(async move { faults.apply(message).await }).await;
+                response::json(&FaultOutcome {
+                    found: found.map_err(internal_error)?.map_err(internal_error)?,
+                })
             }
             Route::Reboot => self.stop(json(request).await?, Stop::Reboot),
             Route::Shutdown => self.stop(json(request).await?, Stop::Shutdown),
@@ -313,6 +330,10 @@ async fn run_to_completion<T: Send + 'static>(
             format!("the engine operation failed unexpectedly: {e}"),
         )),
     }
+}
+
+fn internal_error(error: impl std::error::Error + 'static) -> ApiError {
+    ApiError::new(StatusCode::INTERNAL_SERVER_ERROR, crate::chain(&error))
 }
 
 fn engine_error(error: EngineError) -> ApiError {

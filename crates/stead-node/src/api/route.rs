@@ -61,6 +61,10 @@ pub enum Route {
     Readiness,
     /// `GET /v1/engine/instances`
     Instances,
+    /// `POST /v1/routes`
+    Routes,
+    /// `POST /v1/fault`
+    Fault,
     /// `POST /v1/reboot`
     Reboot,
     /// `POST /v1/shutdown`
@@ -103,6 +107,8 @@ pub fn route(method: &str, path_and_query: &str) -> Result<Route, RouteError> {
         | "/v1/engine/stop-services"
         | "/v1/engine/reset"
         | "/v1/engine/reconcile"
+        | "/v1/routes"
+        | "/v1/fault"
         | "/v1/reboot"
         | "/v1/shutdown" => "POST",
         _ => return Err(RouteError::NotFound),
@@ -158,6 +164,8 @@ pub fn route(method: &str, path_and_query: &str) -> Result<Route, RouteError> {
                 "/v1/engine/reset" => Route::Reset,
                 "/v1/engine/reconcile" => Route::Reconcile,
                 "/v1/engine/readiness" => Route::Readiness,
+                "/v1/routes" => Route::Routes,
+                "/v1/fault" => Route::Fault,
                 "/v1/reboot" => Route::Reboot,
                 "/v1/shutdown" => Route::Shutdown,
                 _ => return Err(RouteError::NotFound),
@@ -224,6 +232,8 @@ mod tests {
             ("POST", "/v1/engine/reconcile", Route::Reconcile),
             ("GET", "/v1/engine/readiness", Route::Readiness),
             ("GET", "/v1/engine/instances", Route::Instances),
+            ("POST", "/v1/routes", Route::Routes),
+            ("POST", "/v1/fault", Route::Fault),
             ("POST", "/v1/reboot", Route::Reboot),
             ("POST", "/v1/shutdown", Route::Shutdown),
         ] {

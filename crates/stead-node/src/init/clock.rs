@@ -8,7 +8,10 @@ use crate::{handle::Handle, init::vsock::Listener};
 use rustix::time::{ClockId, Timespec, clock_gettime, clock_settime};
 use std::{
     fs,
-    sync::{Mutex, MutexGuard, PoisonError},
+    sync::{
+        Mutex, MutexGuard, PoisonError,
+        atomic::{AtomicI64, Ordering},
+    },
     time::Duration,
 };
 use stead_agent::vsock::receive_time;
@@ -57,6 +60,9 @@ impl Sample {
 /// The current baseline. `None` if there is no RTC or [`monitor`] is not running.
 static LAST: Mutex<Option<Sample>> = Mutex::new(None);
 
+/// The offset that [`shift`] has set.
+static OFFSET_US: AtomicI64 = AtomicI64::new(0);
+
 /// Advances the system clock after each pause. Returns immediately if there is no RTC.
 pub async fn monitor(handle: Handle) {
     *last() = Sample::now();
@@ -98,8 +104,24 @@ pub async fn follow_host(listener: Listener, handle: Handle) {
     }
 }
 
+/// Sets the distance of the system clock from the correct time.
+pub fn shift(offset_us: i64) -> rustix::io::Result<()> {
+    let step_us = offset_us.saturating_sub(OFFSET_US.load(Ordering::Relaxed));
+    if step_us != 0 {
+        clock_settime(ClockId::Realtime, shifted(clock_gettime(ClockId::Realtime), step_us))?;
+        OFFSET_US.store(offset_us, Ordering::Relaxed);
+    }
+    Ok(())
+}
+
+fn shifted(time: Timespec, by_us: i64) -> Timespec {
+    let ns = i128::from(time.tv_sec) * 1_000_000_000 + i128::from(time.tv_nsec) + i128::from(by_us) * 1000;
+    Timespec { tv_sec: ns.div_euclid(1_000_000_000) as i64, tv_nsec: ns.rem_euclid(1_000_000_000) as i64 }
+}
+
 fn set(time: Duration, handle: &Handle) {
     let time = Timespec { tv_sec: time.as_secs() as i64, tv_nsec: i64::from(time.subsec_nanos()) };
+    let time = shifted(time, OFFSET_US.load(Ordering::Relaxed));
     let missed = time.tv_sec - clock_gettime(ClockId::Realtime).tv_sec;
     let result = clock_settime(ClockId::Realtime, time);
     // A machine that also has an RTC must not correct the same pause twice.

@@ -2,9 +2,13 @@
 //!
 //! The identity consists of `/etc/machine-id` and the SSH host keys, if the disk has them.
 
-use crate::{handle::Handle, sys::command};
+use crate::{
+    handle::Handle,
+    sys::{command, files},
+};
 use std::{
     fs, io,
+    io::Write,
     path::{Path, PathBuf},
     time::Duration,
 };
@@ -40,6 +44,11 @@ pub async fn ensure_unique(name: &str, handle: &Handle) {
             if had_keys && let Err(e) = command::run(&keys, KEYGEN_TIMEOUT, handle.reaper()).await {
                 handle.warn(format!("cannot generate SSH host keys: {}", chain(&e)));
             }
+            // After a power cut, the disk must not have its new owner and empty keys.
+            let root = Path::new("/");
+            if let Err(e) = files::sync_filesystem(root).and_then(|()| claim(root, name)) {
+                handle.warn(format!("cannot save the new machine identity: {e}"));
+            }
         }
         Err(e) => handle.warn(format!("cannot check whether the disk was copied from another machine: {e}")),
     }
@@ -52,19 +61,26 @@ fn ensure_unique_in(root: &Path, name: &str) -> io::Result<Outcome> {
     if before.trim() == name {
         return Ok(Outcome::Unchanged);
     }
-    let mut outcome = Outcome::Unchanged;
-    if !before.is_empty() {
-        let id = at(MACHINE_ID);
-        if fs::metadata(&id).is_ok_and(|metadata| metadata.len() > 0) {
-            fs::write(id, format!("{}\n", random_id()?))?;
-        }
-        let keys = host_keys(&at(SSH));
-        keys.iter().try_for_each(fs::remove_file)?;
-        outcome = Outcome::Renewed { had_keys: !keys.is_empty() };
+    if before.is_empty() {
+        return claim(root, name).map(|()| Outcome::Unchanged);
     }
+    let id = at(MACHINE_ID);
+    if fs::metadata(&id).is_ok_and(|metadata| metadata.len() > 0) {
+        fs::write(id, format!("{}\n", random_id()?))?;
+    }
+    let keys = host_keys(&at(SSH));
+    // An earlier attempt may have been interrupted after it had removed the keys.
+    let had_keys = !keys.is_empty() || at(SSH).join("sshd_config").exists();
+    keys.iter().try_for_each(fs::remove_file)?;
+    Ok(Outcome::Renewed { had_keys })
+}
+
+fn claim(root: &Path, name: &str) -> io::Result<()> {
+    let owner = root.join(OWNER.trim_start_matches('/'));
     fs::create_dir_all(owner.parent().unwrap_or(root))?;
-    fs::write(owner, format!("{name}\n"))?;
-    Ok(outcome)
+    let mut file = fs::File::create(owner)?;
+    writeln!(file, "{name}")?;
+    file.sync_all()
 }
 
 fn host_keys(ssh: &Path) -> Vec<PathBuf> {
@@ -99,6 +115,9 @@ mod tests {
         assert_eq!(ensure_unique_in(dir.path(), "web-1").unwrap(), Outcome::Renewed { had_keys: true });
         assert_eq!(id().trim().len(), 32);
         assert_eq!(fs::read_dir(at("etc/ssh")).unwrap().count(), 1);
+        // A power cut before the claim repeats the renewal.
+        assert_eq!(ensure_unique_in(dir.path(), "web-1").unwrap(), Outcome::Renewed { had_keys: true });
+        claim(dir.path(), "web-1").unwrap();
         let own = id();
         assert_eq!(ensure_unique_in(dir.path(), "web-1").unwrap(), Outcome::Unchanged);
         assert_eq!(id(), own);

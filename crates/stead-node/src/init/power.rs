@@ -3,7 +3,7 @@
 use crate::{
     handle::{Handle, Stop, print_console},
     init::state::Mode,
-    sys::{blocking::blocking, mounts},
+    sys::{blocking::blocking, files, mounts},
 };
 use rustix::{
     mount::{MountFlags, UnmountFlags, mount_remount, unmount},
@@ -11,13 +11,14 @@ use rustix::{
     system::{RebootCommand, reboot},
 };
 use std::{
+    collections::BTreeSet,
     fs,
     io::Read,
     path::Path,
     time::{Duration, Instant},
 };
 use stead_model::{EngineFacts, agent::EventKind};
-use stead_os::poll::poll_until_blocking;
+use stead_os::{mountinfo::Mount, poll::poll_until_blocking};
 use tokio::signal::unix::{SignalKind, signal};
 
 /// The default time for services to stop after a signal or a power button press. It is shorter than the timeout after
@@ -118,7 +119,8 @@ pub async fn halt(stop: Stop, mode: Mode) {
     kill_stragglers().await;
     // Syncing and unmounting can take a long time on a slow disk, so use another thread to keep the agent responsive.
     blocking(move || {
-        rustix::fs::sync();
+        super::disks::fill::free_all();
+        sync(mode);
         unmount_all(mode);
     })
     .await;
@@ -200,7 +202,22 @@ fn unmount_all(mode: Mode) {
     if mode == Mode::Vm && remount_all_read_only().is_ok_and(|has_finished| !has_finished) {
         print_console(format_args!("warning: timed out remounting the disks read-only"));
     }
-    rustix::fs::sync();
+    sync(mode);
+}
+
+/// Writes the node's cached data to its disks. In a namespace, sync(2) would also save the unsynced data of all other
+/// nodes from their next power cut.
+fn sync(mode: Mode) {
+    if mode == Mode::Vm {
+        return rustix::fs::sync();
+    }
+    let own = |mount: &&Mount| mount.at == Path::new("/") || mount.source.starts_with("/dev/");
+    let mut synced = BTreeSet::new();
+    for mount in mounts::current().iter().filter(own) {
+        if !synced.contains(&mount.device) && files::sync_filesystem(&mount.at).is_ok() {
+            synced.insert(mount.device.clone());
+        }
+    }
 }
 
 /// Remounts all filesystems with SysRq, and returns whether that finished in time. The kernel does it in the background,

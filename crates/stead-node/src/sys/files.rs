@@ -33,6 +33,12 @@ pub fn replace_with(path: &Path, write: impl FnOnce(&mut File) -> io::Result<()>
     File::open(dir)?.sync_all()
 }
 
+/// Syncs the filesystem that contains a directory, including the files that other programs have written.
+pub fn sync_filesystem(dir: &Path) -> io::Result<()> {
+    let flags = rustix::fs::OFlags::DIRECTORY.bits() as i32;
+    Ok(rustix::fs::syncfs(OpenOptions::new().read(true).custom_flags(flags).open(dir)?)?)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -149,17 +149,7 @@ fn attach_in_two_steps(
     info: &Info,
 ) -> rustix::io::Result<()> {
     ioctl::set_fd(device, backing)?;
-    let mut tries = 0;
-    let set = loop {
-        match ioctl::set_status(device, info) {
-            Err(Errno::AGAIN) if tries < MAX_TRIES => {
-                tries += 1;
-                thread::sleep(RETRY_DELAY);
-            }
-            other => break other,
-        }
-    };
-    if let Err(e) = set {
+    if let Err(e) = set_status(device, info) {
         let _ = ioctl::clear(device);
         return Err(e);
     }
@@ -168,6 +158,17 @@ fn attach_in_two_steps(
         let _ = ioctl::set_direct_io(device, true);
     }
     Ok(())
+}
+
+/// Retries while the kernel flushes the device's cache.
+fn set_status(device: &File, info: &Info) -> rustix::io::Result<()> {
+    for _ in 0..MAX_TRIES {
+        match ioctl::set_status(device, info) {
+            Err(Errno::AGAIN) => thread::sleep(RETRY_DELAY),
+            other => return other,
+        }
+    }
+    Err(Errno::AGAIN)
 }
 
 fn create_node(path: &Path, number: u32) -> rustix::io::Result<()> {
@@ -206,6 +207,26 @@ impl Attached {
         let device = File::open(&self.device).at("open", &self.device)?;
         match ioctl::status(&device) {
             Ok(info) if Self::new(self.device.clone(), &info).is_same(self) => clear(&device, &self.device),
+            Ok(_) | Err(Errno::NXIO) => Ok(()),
+            Err(e) => Err(e).at("read the state of", &self.device),
+        }
+    }
+
+    /// Changes the device's maximum size, as in [`Options::limit_bytes`]. Reads and writes beyond it fail from then on,
+    /// including those that a mounted filesystem has cached. Does nothing if the device has been detached or reused.
+    pub fn set_limit(&self, limit_bytes: u64) -> Result<(), PathError> {
+        let device = File::open(&self.device).at("open", &self.device)?;
+        match ioctl::status(&device) {
+            Ok(info) if Self::new(self.device.clone(), &info).file == self.file => {
+                match ioctl::set_status(&device, &Info { size_limit: limit_bytes, ..info }) {
+                    // Retrying cannot help, because a mounted filesystem always has cached pages.
+                    Err(Errno::AGAIN) => {
+                        Err(io::Error::other("this kernel cannot resize a loop device in use"))
+                    }
+                    other => other.map_err(Into::into),
+                }
+                .at("resize", &self.device)
+            }
             Ok(_) | Err(Errno::NXIO) => Ok(()),
             Err(e) => Err(e).at("read the state of", &self.device),
         }

@@ -33,12 +33,14 @@ enum Next {
 }
 
 /// The commands that require a cluster name as their first positional argument.
-const COMMANDS: [(&str, Next); 27] = [
+const COMMANDS: [(&str, Next); 29] = [
     ("capture", Next::Link),
     ("console", Next::Node),
     ("env", Next::Nothing),
     ("exec", Next::Node),
+    ("fault", Next::Nothing),
     ("graph", Next::Nothing),
+    ("heal", Next::Nothing),
     ("image load", Next::File),
     ("kubeconfig", Next::Nothing),
     ("kubernetes backup", Next::File),

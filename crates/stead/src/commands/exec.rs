@@ -107,6 +107,10 @@ impl Run for Exec {
             return app.block_on(on_all(app, &self.cluster, &request));
         }
         let agent = remote::connect(&app.host, &self.cluster, &self.node)?;
+        if let Some(fault) = stead_cluster::faults::cutting_off(&app.host.layout(&self.cluster), &self.node) {
+            app.output
+                .print_err(format_args!("warning: {} is cut off by an injected fault ({fault})", self.node));
+        }
         run_to_exit(app, &agent, &self.how.request(app, self.command))
     }
 }

@@ -2,7 +2,6 @@
 
 use crate::{
     cli::{App, Exit, Run},
-    commands::net::faults,
     error::{Error, Result, ResultExt},
     lab_view::{page, page::LabState, picture::Picture, serve::Server},
     progress::interrupted,
@@ -150,7 +149,7 @@ fn sample(
         .collect();
     let state = lab.faults();
     let partitions = state.partitions.iter().map(|partition| lab.describe(partition)).collect();
-    let bad = state.wires.into_iter().map(|bad| (bad.wire.name.clone(), faults(&bad.faults)));
+    let bad = state.wires.into_iter().map(|bad| (bad.wire.name.clone(), bad.faults.to_string()));
     let layout = app.host.layout(&name.parse::<ClusterName>()?);
     let runs = |place: &&stead_model::cluster::topology::TopologyNode| {
         supervise::observe(&layout.node(&place.name)).is_some()

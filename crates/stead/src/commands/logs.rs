@@ -2,11 +2,11 @@
 
 use crate::{
     cli::{App, Exit, Run},
-    error::Result,
+    error::{Error, Result},
 };
 use clap::Args;
 use stead_agent::Client;
-use stead_cluster::access::remote;
+use stead_cluster::{access::remote, state::previous_logs};
 use stead_model::ClusterName;
 
 /// Show the log of a node or one of its services.
@@ -22,6 +22,9 @@ pub struct Logs {
     node: String,
     #[command(flatten)]
     part: Part,
+    /// Show the log as it was at the node's last power cut. The node need not be running.
+    #[arg(long, conflicts_with = "follow")]
+    previous: bool,
 }
 
 /// Selects which log lines to show.
@@ -43,7 +46,27 @@ pub struct Part {
 
 impl Run for Logs {
     fn run(self, app: &App) -> Result<Exit> {
-        self.part.show(app, &remote::connect(&app.host, &self.cluster, &self.node)?)
+        if !self.previous {
+            return self.part.show(app, &remote::connect(&app.host, &self.cluster, &self.node)?);
+        }
+        let node = remote::require_node(&app.host, &self.cluster, &self.node)?;
+        let logs = previous_logs::of_services(&app.host.any_layout(&self.cluster), &node);
+        let Some(log) = logs.get(&self.part.service) else {
+            let hint = match logs.is_empty() {
+                true => "logs are saved when Stead cuts the power of a node that still responds".to_owned(),
+                false => {
+                    format!("saved logs: {}", Vec::from_iter(logs.keys().map(String::as_str)).join(", "))
+                }
+            };
+            return Err(Error::failed_hint(
+                format!("{node} has no saved log of {:?}", self.part.service),
+                hint,
+            ));
+        };
+        let lines: Vec<&str> = log.split_inclusive('\n').collect();
+        let skipped = if self.part.all { 0 } else { lines.len().saturating_sub(self.part.tail as usize) };
+        app.output.print_raw(lines[skipped..].concat())?;
+        Ok(Exit::SUCCESS)
     }
 }
 

@@ -14,8 +14,10 @@ pub mod doctor;
 pub mod down;
 pub mod env;
 pub mod exec;
+pub mod fault;
 pub mod fleet;
 pub mod graph;
+pub mod heal;
 pub mod image;
 pub mod init;
 pub mod inventory;
@@ -97,6 +99,8 @@ subcommands! {
     Inventory(inventory::Inventory),
     Image(image::Image),
     Kernel(kernel::Kernel),
+    Fault(Box<fault::Fault>),
+    Heal(heal::Heal),
     Graph(graph::Graph),
     Net(net::Net),
     Capture(capture::Capture),

@@ -6,6 +6,8 @@ use crate::{
 };
 use clap::{Args, Subcommand};
 use std::path::PathBuf;
+use stead_cluster::Host;
+use stead_network::{Extensions, HostNetworkSpec};
 
 /// Supervise a cluster's network (started by `up`).
 #[derive(Debug, Args)]
@@ -29,9 +31,15 @@ impl Run for Network {
         let NetworkCommand::Run { file } = self.subcommand;
         stead_os::process_state::reset();
         stead_os::process_state::raise_open_file_limit();
-        stead_network::run_with_cache(
-            super::read_spec(app, &file)?,
-            Some(stead_cluster::downloads::serve_cache),
+        let spec: HostNetworkSpec = super::read_spec(app, &file)?;
+        // The network's directory is `clusters/NAME/network`.
+        let user_dir = spec.dir.ancestors().nth(3).unwrap_or(&spec.dir).to_owned();
+        let (host, cluster) =
+            (Host { state_dir: user_dir.clone(), user_dir, ..app.host.clone() }, spec.cluster.clone());
+        let background = Box::new(move || stead_cluster::fault::watch(&host, &cluster));
+        stead_network::run_with(
+            spec,
+            Extensions { cache: Some(stead_cluster::downloads::serve_cache), background: Some(background) },
         )?;
         Ok(Exit::SUCCESS)
     }

@@ -8,9 +8,9 @@ use crate::{
 use clap::Args;
 use stead_cluster::plan::Power;
 
-/// Hard-reset nodes: kill them and start them again, even if they are hung.
+/// Hard-reset nodes: cut their power and start them again, even if they are hung.
 ///
-/// Disks are kept. A node without a disk loses its instances, which the command lists before the reset. Run `stead up`
+/// Disks are kept, without their unsynced writes. A node without a disk loses its instances, which the command lists before the reset. Run `stead up`
 /// to rejoin such a node to the cluster.
 #[derive(Debug, Args)]
 pub struct Reset {

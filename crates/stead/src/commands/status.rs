@@ -16,7 +16,7 @@ use stead_model::{
     agent::{EngineState, NodeStatus, ServiceState},
 };
 
-/// Show a cluster's nodes, engine and instances.
+/// Show a cluster's nodes, engine, instances and injected faults.
 #[derive(Debug, Args)]
 pub struct Status {
     /// Cluster name.
@@ -60,6 +60,10 @@ pub fn render(status: &ClusterStatus, verbose: bool) -> String {
             .collect();
         out.push('\n');
         out.push_str(&output::table(&["PUBLISHED", "TARGET"], &rows));
+    }
+    if !status.faults.is_empty() {
+        out.push('\n');
+        out.push_str(&super::fault::table(&status.faults));
     }
     for w in &status.warnings {
         let _ = writeln!(out, "warning: {w}");
@@ -188,7 +192,7 @@ fn details(out: &mut String, name: &NodeName, agent: &NodeStatus) {
         .iter()
         .map(|s| {
             vec![
-                s.name.clone(),
+                format!("  {}", s.name),
                 format!("{:?}", s.state).to_lowercase(),
                 s.pid.map(|p| p.to_string()).unwrap_or_default(),
                 s.restarts.to_string(),

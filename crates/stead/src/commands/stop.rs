@@ -17,7 +17,8 @@ use stead_model::ClusterName;
 pub struct Stop {
     #[command(flatten)]
     nodes: Nodes,
-    /// Kill the nodes immediately, as in a power failure. This also works while another command changes the cluster.
+    /// Cut the nodes' power: unsynced writes are lost, and peers get no notice. This also works while another command
+    /// changes the cluster.
     #[arg(long)]
     kill: bool,
     /// Print the plan and the data that it loses, without applying it.

@@ -316,6 +316,7 @@ pub async fn finish(app: &App, cluster: &ClusterName, report: &UpReport, json: b
     let seconds = report.seconds;
     if report.plan.is_empty() && report.later.is_empty() {
         let outcome = match &report.applied[..] {
+            [] if report.has_started_faults => "started the timeline of faults".to_owned(),
             [] => "nothing to do".to_owned(),
             applied => format!("applied {}", stead_model::text::one_line(applied.join(", "))),
         };

@@ -66,7 +66,7 @@ fn partitions_and_carrier_loss() {
         assert!(lab.net("status", &[]).ends_with(line));
         let links: Value = serde_json::from_str(&lab.net("status", &["--json"])).unwrap();
         assert_eq!(links[4]["partitioned_from"], json!(["node1", "node2"]));
-        for groups in [&["node9"][..], &["node"], &["node1", "node1,node2"], &["node1,"]] {
+        for groups in [&["node9"][..], &["node"], &["node1,"]] {
             assert_eq!(w.stead(&[&["net", "partition", LAB], groups].concat()).code, 2, "{groups:?}");
         }
     });

@@ -2,6 +2,7 @@
 //!
 //! This module acts on a machine's supervisor and files. The plan decides when and why that happens.
 
+pub(crate) mod power_cut;
 pub(crate) mod save_state;
 
 use crate::{ClusterError, Layout, blocking::blocking, plan::state_disk, state::lock::try_lock};

@@ -3,6 +3,7 @@
 pub(crate) mod binaries;
 mod disks;
 pub(crate) mod kubernetes;
+mod macs;
 
 use crate::{
     ClusterError, Events, Host, Layout, Record,
@@ -26,8 +27,8 @@ use stead_files::state;
 use stead_image::Store;
 use stead_machine::supervise;
 use stead_model::{
-    ClusterSpec, Digest, EngineKind, Manifest, NodeName, cluster::ResolvedNode, node::Interface,
-    recipe::OverlaySource,
+    ClusterSpec, Digest, EngineKind, Manifest, NodeName, Topology, cluster::ResolvedNode, cluster::Targets,
+    node::Interface, recipe::OverlaySource,
 };
 
 /// Default MTU for a network on a remote. Tunnels between members use up to 70 of the usual 1500 bytes. Incus uses the
@@ -67,6 +68,22 @@ impl Prepared {
         }
         Ok(())
     }
+}
+
+/// Checks the cluster file's faults again, now that the engine and the backends are known.
+fn check_faults(record: &Record, desired: &Desired) -> Result<(), RequestError> {
+    if record.spec.faults.is_empty() {
+        return Ok(());
+    }
+    let checked = Topology::from_spec(&record.spec).and_then(|topology| {
+        let mut targets = Targets::new(&record.spec, &topology);
+        targets.engine = Some(record.engine);
+        targets.set_backends(|node| {
+            desired.nodes.iter().find(|want| want.machine.name == *node).map(|want| want.machine.backend)
+        });
+        targets.timeline(&record.spec.faults)
+    });
+    checked.map(drop).map_err(|stead_model::KeyError { key, reason }| RequestError::Key { key, reason })
 }
 
 pub(crate) async fn prepare(
@@ -142,6 +159,8 @@ pub(crate) async fn prepare(
         templates: host.templates(),
         fleet: host.fleet(),
     })?;
+    check_faults(&record, &desired)?;
+    macs::keep(&mut desired);
     binaries::add(&mut desired, (&layout, &record, &manifest), &store, &overlays, events).await?;
     let all_images = [&manifest].into_iter().chain(images.values()).cloned().collect();
     let downloads =

@@ -96,6 +96,7 @@ fn check_part(plan: &Plan, desired: &Desired, observed: &Observed) -> Result<(),
         check.steady()?;
     }
     check.replacements()?;
+    check.routes()?;
     check.surplus()
 }
 
@@ -692,6 +693,10 @@ fn is_as_desired(want: &DesiredNode, seen: &ObservedNode) -> bool {
         machine
             .disks
             .extend(want.machine.disks.iter().filter(|disk| state_disk::is_automatic(disk)).cloned());
+    }
+    if seen.status.as_ref().is_some_and(|status| status.routes.is_some()) {
+        // The rule on routes covers these.
+        spec.network.routes.clone_from(&want.spec.network.routes);
     }
     // The rule on replacements covers the digests of own binaries, and the layer that holds them.
     let mut wanted = want.spec.clone();

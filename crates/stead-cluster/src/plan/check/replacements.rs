@@ -1,9 +1,27 @@
-//! Checks the steps that replace Kubernetes binaries on running nodes.
+//! Checks the steps that replace Kubernetes binaries and routes on running nodes.
 
 use super::{Check, Flaw};
 use crate::plan::{Action, Step, own_binaries};
 
 impl Check<'_> {
+    /// Checks that exactly the nodes that keep running with other routes than desired get new ones.
+    pub(super) fn routes(&self) -> Result<(), Flaw> {
+        for want in &self.desired.nodes {
+            let node = &want.machine.name;
+            let running = self.observed_node(node).and_then(|seen| seen.status.as_ref()?.routes.as_ref());
+            let differ =
+                self.is_up(node) && running.is_some_and(|routes| *routes != want.spec.network.routes);
+            match self.steps(node).find(|step| matches!(step.action, Action::SetRoutes { .. })) {
+                Some(step) if !differ => return Err(Flaw::Unrequested { step: step.id }),
+                None if differ && self.starts(node).next().is_none() => {
+                    return Err(Flaw::NotAsDesired { node: node.clone() });
+                }
+                _ => {}
+            }
+        }
+        Ok(())
+    }
+
     /// Checks that a node that keeps running ends up with its desired binaries, and gets no others. A control plane
     /// takes a binary only while no other node does.
     pub(super) fn replacements(&self) -> Result<(), Flaw> {

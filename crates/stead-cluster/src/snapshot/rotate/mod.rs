@@ -61,5 +61,5 @@ pub async fn rotate_keys(cluster: &Cluster, events: &Events) -> Result<UpReport,
     }
     let [from, to] = [Layout::KEYS_ROTATING, Layout::KEYS_ROTATED].map(|name| layout.dir().join(name));
     fs::rename(&from, to).map_err(ClusterError::file("rename", &from))?;
-    Ok(report)
+    up::start_timeline(cluster, report).await
 }

@@ -7,6 +7,7 @@ mod body;
 pub(crate) mod client;
 mod counters;
 mod error;
+mod faults;
 mod jail;
 mod live;
 mod network;
@@ -22,7 +23,9 @@ use super::{
     templates,
 };
 use crate::{
-    Accelerator, MachineError, TeardownError, cgroup,
+    Accelerator, MachineError, TeardownError,
+    backend::fault_control::FaultControl,
+    cgroup,
     cgroup::Cgroups,
     console, disks,
     guest::Guest,
@@ -62,6 +65,10 @@ impl Driver for Firecracker {
 
     fn tools(&self) -> &'static [Tool] {
         &[PROGRAM]
+    }
+
+    fn faults(&self) -> Option<&dyn FaultControl> {
+        Some(self)
     }
 
     fn link_kind(&self) -> LinkKind {
@@ -179,6 +186,7 @@ impl Driver for Firecracker {
     fn cleanup(&self, machines: &[&Machine]) -> Result<(), TeardownError> {
         let mut failures = Failures::default();
         failures.record(links::delete(LinkKind::Tap, machines));
+        failures.merge(super::fault_control::remove_cgroups(machines));
         for vm in machines {
             let vsock = vm.extras.vsock.clone().filter(|path| unix_listener::is_stale(path));
             let memory = matches!(vm.dir.join(SNAPSHOT).try_exists(), Ok(false)).then(|| vm.dir.join(MEMORY));

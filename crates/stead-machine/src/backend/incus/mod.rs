@@ -11,6 +11,7 @@
 //! Unlike machines on other backends, an instance keeps running if its supervisor is killed. The next supervisor
 //! replaces the instance.
 
+mod faults;
 mod image;
 mod member;
 mod objects;
@@ -21,7 +22,9 @@ mod watch;
 
 use super::driver::{DiscardScope, Driver, LaunchPlan, Prepared, Profile, StartupTimeouts};
 use crate::{
-    Accelerator, MachineError, TeardownError, console,
+    Accelerator, MachineError, TeardownError,
+    backend::fault_control::FaultControl,
+    console,
     guest::Guest,
     host::{HostFacts, Tool},
     links,
@@ -69,6 +72,10 @@ impl Driver for Incus {
 
     fn is_automatic(&self) -> bool {
         false
+    }
+
+    fn faults(&self) -> Option<&dyn FaultControl> {
+        Some(self)
     }
 
     fn link_kind(&self) -> LinkKind {

@@ -9,11 +9,14 @@
 //! PID namespaces before it forks, so the interfaces exist before PID 1 starts.
 
 mod apparmor;
+mod faults;
 mod network;
 
 use super::driver::{Driver, LaunchPlan, Prepared, Profile, StartupTimeouts};
 use crate::{
-    Accelerator, MachineError, TeardownError, cgroup,
+    Accelerator, MachineError, TeardownError,
+    backend::fault_control::FaultControl,
+    cgroup,
     cgroup::Cgroups,
     console, disks, export,
     guest::{Exit, Guest},
@@ -70,6 +73,10 @@ impl Driver for Namespace {
         &[]
     }
 
+    fn faults(&self) -> Option<&dyn FaultControl> {
+        Some(self)
+    }
+
     fn link_kind(&self) -> LinkKind {
         LinkKind::Veth
     }
@@ -105,7 +112,12 @@ impl Driver for Namespace {
             return Err(machine.unsupported("this backend has no serial console"));
         }
         let (spec_dir, _) = check(machine)?;
-        let cgroups = Cgroups::create(&machine.cgroup(), machine.cpus, machine.memory)?;
+        let mut cgroups = Cgroups::create(&machine.cgroup(), machine.cpus, machine.memory)?;
+        if !cgroups.is_fresh() {
+            // A killed supervisor has left them, and a fault may have frozen or limited them.
+            cgroup::remove(&[machine.cgroup()]).map_err(MachineError::Teardown)?;
+            cgroups = Cgroups::create(&machine.cgroup(), machine.cpus, machine.memory)?;
+        }
         let layers: Vec<PathBuf> = machine.layers().cloned().collect();
         let layers = layers::mount_all(&machine.layers_dir(), &layers)?;
         let (mut attached, mut disks) = (Vec::new(), BTreeMap::new());
@@ -268,6 +280,7 @@ impl Guest for Init {
     }
     fn request_shutdown(&self) {
         self.process.signal(Signal::TERM);
+        self.cgroups.resume();
     }
     fn kill(&self) {
         self.process.signal(Signal::KILL);

@@ -99,6 +99,7 @@ impl Network {
                 target: (Ipv4Addr::LOCALHOST, port).into(),
                 others: Vec::new(),
                 identity: None,
+                probe: None,
             };
             let open = Forwarder::listen(&gate, &target, None).await;
             self._ports.push(open.map_err(|source| MachineError::Publish { port: *published, source })?);

@@ -75,7 +75,7 @@ enum ControlError {
     UnplugTimeout,
 }
 
-async fn connect(vm: &Machine, timeout: Duration) -> Result<Qmp, MachineError> {
+pub(super) async fn connect(vm: &Machine, timeout: Duration) -> Result<Qmp, MachineError> {
     let socket = vm.dir.join(CONTROL_SOCKET);
     let timeout = if socket.exists() { timeout } else { timeout.min(SOCKET_TIMEOUT) };
     Qmp::connect(&socket, timeout).await.map_err(|e| match socket.exists() {
@@ -84,7 +84,7 @@ async fn connect(vm: &Machine, timeout: Duration) -> Result<Qmp, MachineError> {
     })
 }
 
-async fn execute(qmp: &Qmp, command: &impl Command) -> Result<(), MachineError> {
+pub(super) async fn execute(qmp: &Qmp, command: &impl Command) -> Result<(), MachineError> {
     qmp.execute(command, TIMEOUT).await.map(drop).map_err(MachineError::backend)
 }
 
@@ -212,7 +212,7 @@ fn tap_counter(nic: &Nic, counter: &str) -> Option<u64> {
 }
 
 /// Applies a drive's rate limits and notifies the guest of its current size.
-async fn update_drive(qmp: &Qmp, drive: &Drive) -> Result<(), MachineError> {
+pub(super) async fn update_drive(qmp: &Qmp, drive: &Drive) -> Result<(), MachineError> {
     let group = QomSet {
         path: format!("/objects/{}", group_id(drive)),
         property: "limits",

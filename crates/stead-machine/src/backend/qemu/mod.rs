@@ -5,6 +5,7 @@
 
 mod devices;
 mod extras;
+mod faults;
 mod installed;
 mod invocation;
 mod live;
@@ -16,7 +17,9 @@ mod virtiofs;
 
 use super::driver::{Driver, LaunchPlan, LiveControl, Prepared, Profile};
 use crate::{
-    Accelerator, MachineError, TeardownError, console, disks,
+    Accelerator, MachineError, TeardownError,
+    backend::fault_control::FaultControl,
+    console, disks,
     guest::{Exit, Guest},
     host::{Device, DeviceProblem, HostFacts, Probed, Tool},
     links,
@@ -84,6 +87,10 @@ impl Driver for Qemu {
 
     fn has_templates(&self) -> bool {
         true
+    }
+
+    fn faults(&self) -> Option<&dyn FaultControl> {
+        Some(self)
     }
 
     fn link_kind(&self) -> LinkKind {
@@ -187,9 +194,9 @@ impl Driver for Qemu {
         Some(self)
     }
 
-    /// Does nothing: QEMU is killed when its supervisor exits, and its taps disappear with it.
-    fn cleanup(&self, _: &[&Machine]) -> Result<(), TeardownError> {
-        Ok(())
+    /// QEMU is killed when its supervisor exits, and its taps disappear with it. Only a CPU limit gives it cgroups.
+    fn cleanup(&self, machines: &[&Machine]) -> Result<(), TeardownError> {
+        super::fault_control::remove_cgroups(machines)
     }
 
     fn cleanup_stops_guest(&self) -> bool {

@@ -96,6 +96,13 @@ impl Topology {
         self.nodes.iter().find(|topo_node| topo_node.name.as_str() == name)
     }
 
+    /// Returns the two nodes of a network that behaves like a cable, because nothing else is attached to it.
+    pub fn cable(&self, network: &str) -> Option<[&NodeName; 2]> {
+        self.networks.iter().find(|own| own.name == network && !own.has_host && own.over.is_empty())?;
+        let ends = self.nodes.iter().filter(|node| node.nic_on(network).is_some());
+        Vec::from_iter(ends.map(|node| &node.name).take(3)).try_into().ok()
+    }
+
     /// Looks up a link by a name such as `node1:eth1` or `node1:lan`. If `name` is a network with exactly two nodes,
     /// the first node's link to that network is returned.
     ///

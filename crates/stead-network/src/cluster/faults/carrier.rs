@@ -3,9 +3,14 @@
 //! A veth loses its carrier when the host's end is down. A VM does not see the state of its tap, so its VMM must set
 //! the state of the virtual NIC.
 
-use super::schedule::VmNic;
+use super::schedule::{Schedule, VmNic};
 use crate::{LinkError, netlink, netlink::Links, netns};
-use std::{collections::BTreeMap, io, os::fd::BorrowedFd, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    io,
+    os::fd::BorrowedFd,
+    time::Duration,
+};
 use stead_os::qmp::{Qmp, QmpError, SetLink};
 
 /// A VMM that does not respond delays the other faults by this long.
@@ -33,14 +38,11 @@ struct Removed {
 }
 
 impl Carriers {
-    /// Starts with the VM interfaces that an earlier supervisor may have left without a carrier.
-    pub(super) fn new(vm_nics: BTreeMap<String, VmNic>) -> Self {
-        Self(
-            vm_nics
-                .into_iter()
-                .map(|(device, nic)| (device, Removed { vm_nic: Some(nic), index: None }))
-                .collect(),
-        )
+    /// Starts with the interfaces that an earlier supervisor may have left without a carrier.
+    pub(super) fn new(Schedule { vm_nics, cables, .. }: Schedule) -> Self {
+        let ends = cables.into_iter().flat_map(|cable| cable.ends).map(|device| (device, None));
+        let all = ends.chain(vm_nics.into_iter().map(|(device, nic)| (device, Some(nic))));
+        Self(all.map(|(device, vm_nic)| (device, Removed { vm_nic, index: None })).collect())
     }
 
     pub(super) fn is_empty(&self) -> bool {
@@ -69,11 +71,11 @@ impl Carriers {
     pub(super) fn restore_except(
         &mut self,
         ns: BorrowedFd<'_>,
-        keep: &[&str],
+        keep: &BTreeSet<String>,
     ) -> Vec<(String, CarrierError)> {
         let mut failures = Vec::new();
         self.0.retain(|device, removed| {
-            if keep.contains(&device.as_str()) {
+            if keep.contains(device) {
                 return true;
             }
             removed.index = None;

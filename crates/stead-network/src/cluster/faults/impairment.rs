@@ -8,26 +8,26 @@
 //! The impairment is the qdisc or thread that applies the faults. `_b…` is a helper bridge for that one device. The
 //! node's own interface is never changed.
 
-use super::{
-    schedule::{Wire, WireFaults},
-    userspace,
-    userspace::UserspaceNetem,
-};
+use super::{schedule::Wire, userspace, userspace::UserspaceNetem};
 use crate::{
     LinkError, netlink,
     netlink::{Links, VethPeer},
     netns,
 };
+use rtnetlink::packet_route::link::LinkAttribute;
 use serde::{Deserialize, Serialize};
 use std::{fmt, io, os::fd::BorrowedFd};
-use stead_model::{MacAddress, faults::Faults};
+use stead_model::{
+    MacAddress,
+    faults::{Faults, WireFaults},
+};
 use stead_os::{CommandError, Program};
 
 /// The first character of helper link names. Network names start with a letter, so they cannot collide with helper link
 /// names.
 pub const HELPER: char = '_';
-/// The MAC address of the helper bridges, which have no IP addresses.
-const HELPER_MAC: MacAddress = MacAddress([0x02, 0xad, 0xff, 0, 0, 1]);
+/// The MAC address of the helper bridges.
+pub(super) const HELPER_MAC: MacAddress = MacAddress([0x02, 0xad, 0xff, 0, 0, 1]);
 /// The maximum time a frame is queued on a rate-limited link, in milliseconds. The switch uses the same value.
 const RATE_QUEUE_MS: u32 = 200;
 /// The minimum burst size of a rate-limited link in bytes, which fits one large segment.
@@ -94,8 +94,8 @@ pub(super) fn helpers(device: &str) -> [String; 3] {
 /// Chooses the cheapest backend that can apply these faults.
 pub(super) fn choose(faults: &WireFaults, has_netem: bool) -> ImpairmentBackend {
     let only_rate = |f: &Faults| Faults { rate_bits: 0, ..*f }.is_none();
-    // netem can reorder only frames that it also delays.
-    let by_netem = |f: &Faults| f.reorder_percent == 0.0;
+    // netem can reorder only frames that it also delays. Its corruption also hits the Ethernet header.
+    let by_netem = |f: &Faults| f.reorder_percent == 0.0 && f.corrupt_percent == 0.0;
     match faults {
         WireFaults { no_carrier: true, .. }
         | WireFaults { from: Faults { down: true, .. }, to: Faults { down: true, .. }, .. } => {
@@ -173,6 +173,7 @@ pub(super) fn impair(
         links.delete(&near).await?;
         links.delete(&far).await?;
         links.ensure_bridge(&bridge, HELPER_MAC, wire.mtu, &[]).await?;
+        links.set_alias(&bridge, &wire.bridge).await?;
         // The network's own bridge decides which link-local protocols pass.
         links.make_transparent(&bridge).await?;
         links.disable_arp(&bridge).await
@@ -198,10 +199,9 @@ pub(super) fn impair(
         if by != ImpairmentBackend::Cut {
             links.attach(&far, &wire.bridge, wire.mtu).await?;
         }
-        match links.find(&wire.device).await? {
-            Some(_) => links.attach(&wire.device, &bridge, wire.mtu).await,
-            // The machine is not running.
-            None => Ok(()),
+        match carries(&links, wire).await? {
+            true => links.attach(&wire.device, &bridge, wire.mtu).await,
+            false => Ok(()),
         }
     })?;
     Ok(Impairment { faults, by, userspace: thread })
@@ -240,17 +240,40 @@ pub(super) fn is_in_effect(
             return Ok(false);
         }
         let own = links.find(&bridge).await?.map(|link| link.header.index);
-        let exists = links.find(&wire.device).await?.is_some();
-        Ok(!exists || links.bridge_of(&wire.device).await? == own)
+        Ok(!carries(&links, wire).await? || links.bridge_of(&wire.device).await? == own)
     })?)
+}
+
+/// Returns whether the wire's device exists and belongs to its network. While `up` changes a node's links, the same
+/// device can belong to another one.
+async fn carries(links: &Links, wire: &Wire) -> Result<bool, LinkError> {
+    let Some(bridge) = links.bridge_of(&wire.device).await? else {
+        return Ok(links.find(&wire.device).await?.is_some());
+    };
+    let [helper, ..] = helpers(&wire.device);
+    let own = [links.find(&helper).await?, links.find(&wire.bridge).await?];
+    Ok(own.iter().flatten().any(|link| link.header.index == bridge))
+}
+
+/// Returns the helper bridge that applies the faults of a device on this network, if there is one.
+pub(super) async fn helper_of(
+    links: &Links,
+    device: &str,
+    network: &str,
+) -> Result<Option<String>, LinkError> {
+    let [helper, ..] = helpers(device);
+    let is_foreign =
+        |attribute: &LinkAttribute| matches!(attribute, LinkAttribute::IfAlias(own) if own != network);
+    Ok(links.find(&helper).await?.filter(|link| !link.attributes.iter().any(is_foreign)).map(|_| helper))
 }
 
 /// Reattaches a device to its network and removes the helper links. Idempotent. Blocks.
 pub(super) fn restore(ns: BorrowedFd<'_>, wire: &Wire) -> Result<(), ImpairmentError> {
     Ok(netlink::with(Some(ns), async |links: Links| {
-        let attach = async || match links.find(&wire.device).await?.and(links.find(&wire.bridge).await?) {
-            Some(_) => links.attach(&wire.device, &wire.bridge, wire.mtu).await,
-            None => Ok(()),
+        let attach = async || match carries(&links, wire).await? && links.find(&wire.bridge).await?.is_some()
+        {
+            true => links.attach(&wire.device, &wire.bridge, wire.mtu).await,
+            false => Ok(()),
         };
         attach().await?;
         for helper in helpers(&wire.device) {

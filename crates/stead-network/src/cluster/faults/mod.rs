@@ -1,21 +1,27 @@
 //! Injects faults into the links between machines and networks. `<dir>/faults.json` holds the desired faults, and
 //! `<dir>/wires.json` the applied ones.
 //!
-//! [`change`] writes `faults.json`, sends SIGUSR1 to the network's supervisor, and waits for the supervisor to update
+//! [`replace`] writes `faults.json`, sends SIGUSR1 to the network's supervisor, and waits for the supervisor to update
 //! `wires.json`. [`FaultController`] implements the supervisor's part. Callers decide which links exist.
 
+mod bypass;
+mod cables;
 mod carrier;
+mod filter;
 mod impairment;
-mod partition;
 mod schedule;
 mod userspace;
 
+pub use bypass::bypass;
 pub use impairment::{HELPER, ImpairmentBackend};
-pub use schedule::{Group, Partition, Schedule, TimedFault, TimedPartition, VmNic, Wire, WireFaults};
+pub use schedule::{
+    Cable, Filter, Group, Partition, Peer, Schedule, TimedFault, TimedPartition, VmNic, Wire,
+};
 
 use super::{NatError, NetworkError, NetworkState};
 use crate::{LinkError, netlink::Links};
 use carrier::Carriers;
+use filter::Rules;
 use impairment::Impairment;
 use rustix::{
     process::{Pid, Signal, kill_process},
@@ -23,17 +29,17 @@ use rustix::{
 };
 use serde::{Deserialize, Serialize};
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     os::fd::{AsFd, OwnedFd},
     path::{Path, PathBuf},
     time::Duration,
 };
-use stead_model::format::{Format, Stored};
-use stead_os::{PathContext, chain, poll::Poller};
-use stead_supervisor::{
-    files,
-    files::{Durability, Lock},
+use stead_model::{
+    faults::WireFaults,
+    format::{Format, Stored},
 };
+use stead_os::{PathContext, chain, note, poll::Poller};
+use stead_supervisor::{files, files::Durability};
 
 /// How long the supervisor may take to apply a change. It normally takes a few milliseconds.
 const TIMEOUT: Duration = Duration::from_secs(20);
@@ -53,7 +59,7 @@ pub struct WiresState {
     /// The partitions that are in effect.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub partitions: Vec<Partition>,
-    /// The error, if the partitions could not be changed or a carrier could not be restored.
+    /// The error, if the partitions, the filters or a carrier could not be changed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub error: Option<String>,
 }
@@ -87,10 +93,11 @@ pub async fn plug(
     network: &str,
     attach: impl AsyncFn(&str) -> Result<(), LinkError>,
 ) -> Result<(), LinkError> {
-    let [carrier, ..] = impairment::helpers(device);
     // The helper bridge disappears if the faults are cleared concurrently. In that case, attach the device to the
     // network.
-    if links.find(&carrier).await?.is_some() && attach(&carrier).await.is_ok() {
+    if let Some(helper) = impairment::helper_of(links, device, network).await?
+        && attach(&helper).await.is_ok()
+    {
         return Ok(());
     }
     attach(network).await
@@ -112,31 +119,44 @@ pub fn state(dir: &Path) -> WiresState {
     files::read_json(&dir.join("wires.json")).unwrap_or_default()
 }
 
-/// Modifies the desired faults and blocks until the supervisor has applied them.
+/// Returns the process ID of the network's supervisor if it can apply this release's faults.
+fn current_supervisor(dir: &Path) -> Option<Pid> {
+    // SIGUSR1 would terminate a supervisor of the first release.
+    files::read_json(&dir.join("state.json")).filter(|state: &NetworkState| !state.is_outdated())?;
+    files::supervisor(dir).and_then(Pid::from_raw)
+}
+
+/// Makes the network's supervisor check its faults, if it is running.
+pub fn wake(dir: &Path) {
+    let _ = current_supervisor(dir).map(|pid| kill_process(pid, Signal::USR1));
+}
+
+/// Replaces the desired faults, and blocks until the supervisor has applied them. If no supervisor is running, the next
+/// one applies them. The caller must prevent concurrent calls.
 ///
 /// # Errors
-/// Fails if the network is not running or its supervisor does not respond. Errors for individual links are reported in
+/// Fails if the supervisor is from an older release or does not respond. Errors for individual links are reported in
 /// the returned state.
-pub fn change(dir: &Path, change: impl FnOnce(&mut Schedule)) -> Result<WiresState, NetworkError> {
-    let lock = dir.join("faults.lock");
-    let _one_at_a_time = Lock::wait(&lock).at("lock", &lock)?;
-    let Some(supervisor) = files::supervisor(dir).and_then(Pid::from_raw) else {
-        return Err(NetworkError::NotRunning);
-    };
-    // A supervisor from Stead's first release does not write `wires.json`, and SIGUSR1 would terminate that supervisor.
-    if !dir.join("wires.json").exists() {
-        return Err(NetworkError::NoFaults);
+pub fn replace(dir: &Path, mut new: Schedule) -> Result<WiresState, NetworkError> {
+    let old = schedule(dir);
+    new.revision = old.revision;
+    new.vm_nics = old.vm_nics.clone().into_iter().chain(new.vm_nics).collect();
+    let is_running = files::is_supervised(dir);
+    if new != old {
+        let supervisor = current_supervisor(dir);
+        if is_running && supervisor.is_none() {
+            return Err(NetworkError::OlderFaults);
+        }
+        new.revision += 1;
+        let file = schedule_file(dir);
+        files::write_json(&file, &new, Durability::Volatile).at("write", &file)?;
     }
-    let mut new = schedule(dir);
-    change(&mut new);
-    let running: Option<NetworkState> = files::read_json(&dir.join("state.json"));
-    if new.needs_version_2() && running.is_some_and(|state| state.supervisor_version < 2) {
-        return Err(NetworkError::OlderFaults);
+    if !is_running {
+        return Ok(WiresState::default());
     }
-    new.revision += 1;
-    let file = schedule_file(dir);
-    files::write_json(&file, &new, Durability::Volatile).at("write", &file)?;
-    let _ = kill_process(supervisor, Signal::USR1);
+    if state(dir).revision < new.revision {
+        wake(dir);
+    }
     let poller = Poller::new(TIMEOUT, Duration::from_millis(1));
     loop {
         let now = state(dir);
@@ -156,9 +176,11 @@ pub(super) struct FaultController {
     netns: OwnedFd,
     impairments: BTreeMap<Wire, Impairment>,
     carriers: Carriers,
-    /// The partitions that were last applied.
-    partitions: Vec<Partition>,
-    /// Whether the kernel may have other rules than those of `partitions`, because a supervisor was killed.
+    /// Whether link changes wake the supervisor.
+    watches_links: bool,
+    /// The partitions and filters that were last applied.
+    rules: Rules,
+    /// Whether the kernel may have other rules than `rules`, because a supervisor was killed.
     has_stale_rules: bool,
     /// Whether the host's kernel has netem and tbf. Both are assumed to work until they fail.
     has_netem: bool,
@@ -170,18 +192,19 @@ impl FaultController {
     /// Creates the controller and restores any links that an earlier supervisor left impaired. Blocks.
     pub(super) fn new(dir: PathBuf, netns: OwnedFd) -> Self {
         let left = state(&dir);
-        let has_stale_rules = partition::may_exist(&dir);
+        let has_stale_rules = filter::may_exist(&dir);
         for left in left.wires {
             // The machine may be gone. Any leftover helper links are removed the next time the link gets faults.
             let _ = impairment::restore(netns.as_fd(), &left.wire);
         }
-        let carriers = Carriers::new(schedule(&dir).vm_nics);
+        let carriers = Carriers::new(schedule(&dir));
         Self {
             dir,
             netns,
             impairments: BTreeMap::new(),
             carriers,
-            partitions: Vec::new(),
+            watches_links: false,
+            rules: Rules::default(),
             has_stale_rules,
             has_netem: true,
             has_tbf: true,
@@ -193,8 +216,8 @@ impl FaultController {
     pub(super) fn converge(&mut self) -> Option<Duration> {
         let schedule = schedule(&self.dir);
         let now = since_boot();
-        let (active, next) = schedule.at(now);
-        let (partitions, next_partition) = schedule.partitions_at(now);
+        let active = schedule.wires_at(now);
+        let rules = Rules { partitions: schedule.partitions_at(now), filters: schedule.filters_at(now) };
         let expired: Vec<Wire> =
             self.impairments.keys().filter(|wire| !active.contains_key(wire)).cloned().collect();
         // Record the links before changing them, so that the next supervisor can restore them.
@@ -207,7 +230,7 @@ impl FaultController {
             self.report(WiresState {
                 revision: schedule.revision,
                 wires: intent,
-                partitions: self.partitions.clone(),
+                partitions: self.rules.partitions.clone(),
                 ..WiresState::default()
             });
         }
@@ -218,37 +241,63 @@ impl FaultController {
                 wires.push(self.state_of(&wire, WireFaults::default(), Some(chain(&e))));
             }
         }
-        let unplugged = active.iter().filter(|(_, faults)| faults.no_carrier);
-        let unplugged: Vec<&str> = unplugged.map(|(wire, _)| wire.device.as_str()).collect();
-        let unrestored = self.carriers.restore_except(self.netns.as_fd(), &unplugged);
+        let unplugged = active
+            .iter()
+            .filter(|(_, faults)| faults.no_carrier)
+            .map(|(wire, _)| wire.device.clone())
+            .collect();
         for (wire, faults) in active {
-            let mut error = self.impair(&wire, faults).err().map(|e| chain(&e));
-            if faults.no_carrier && error.is_none() {
-                let vm_nic = schedule.vm_nics.get(&wire.device);
-                error =
-                    self.carriers.remove(self.netns.as_fd(), &wire.device, vm_nic).err().map(|e| chain(&e));
-            }
+            let error = self.impair(&wire, faults).err().map(|e| chain(&e));
             wires.push(self.state_of(&wire, faults, error));
         }
-        let error =
-            self.partition(partitions).err().map(|e| format!("cannot change the partitions: {}", chain(&e)));
-        let error = error.or_else(|| unrestored.first().map(|(device, e)| format!("{device}: {}", chain(e))));
-        let partitions = self.partitions.clone();
+        let mut errors = Vec::from_iter(
+            self.filter(rules)
+                .err()
+                .map(|e| format!("cannot change the partitions and filters: {}", chain(&e))),
+        );
+        for (device, error) in self.set_carriers(&schedule, unplugged) {
+            match wires.iter_mut().find(|one| one.wire.device == device) {
+                Some(one) => one.error = one.error.take().or(Some(error)),
+                None => errors.push(format!("{device}: {error}")),
+            }
+        }
+        let (partitions, error) = (self.rules.partitions.clone(), errors.into_iter().next());
         self.report(WiresState { revision: schedule.revision, is_settled: true, wires, partitions, error });
-        let until = [next, next_partition].into_iter().flatten().min().map(|next| next.saturating_sub(now));
+        let until = schedule.next_change(now).map(|next| next.saturating_sub(since_boot()));
         match self.impairments.is_empty() && self.carriers.is_empty() {
             true => until,
             false => Some(until.unwrap_or(POLL_INTERVAL).min(POLL_INTERVAL)),
         }
     }
 
-    fn partition(&mut self, partitions: Vec<Partition>) -> Result<(), NatError> {
-        if self.has_stale_rules || self.partitions != partitions {
+    fn filter(&mut self, rules: Rules) -> Result<(), NatError> {
+        if self.has_stale_rules || self.rules != rules {
             self.has_stale_rules = false;
-            partition::apply(&self.dir, self.netns.as_fd(), &partitions)?;
-            self.partitions = partitions;
+            rules.apply(&self.dir, self.netns.as_fd())?;
+            self.rules = rules;
         }
         Ok(())
+    }
+
+    /// Removes the carrier of the `unplugged` devices and of the far ends of cables, and restores all others. Returns
+    /// the errors with their devices.
+    fn set_carriers(&mut self, schedule: &Schedule, unplugged: BTreeSet<String>) -> Vec<(String, String)> {
+        let ns = self.netns.as_fd();
+        if !schedule.cables.is_empty() && !self.watches_links {
+            self.watches_links =
+                cables::watch(ns).inspect_err(|e| note(format!("cannot watch the links: {e}"))).is_ok();
+        }
+        let devices = match cables::without_carrier(ns, &schedule.cables, unplugged) {
+            Ok(devices) => devices,
+            Err(e) => return vec![("cables".to_owned(), chain(&e))],
+        };
+        let mut errors = self.carriers.restore_except(ns, &devices);
+        for device in devices {
+            errors.extend(
+                self.carriers.remove(ns, &device, schedule.vm_nics.get(&device)).err().map(|e| (device, e)),
+            );
+        }
+        errors.into_iter().map(|(device, e)| (device, chain(&e))).collect()
     }
 
     fn impair(&mut self, wire: &Wire, faults: WireFaults) -> Result<(), impairment::ImpairmentError> {
@@ -292,7 +341,7 @@ impl FaultController {
 
     fn report(&mut self, state: WiresState) {
         if self.reported.as_ref() != Some(&state) {
-            // If this write fails, `change` times out and reports it.
+            // If this write fails, `replace` times out and reports it.
             let _ = files::write_json(&self.dir.join("wires.json"), &state, Durability::Volatile);
             self.reported = Some(state);
         }

@@ -1,10 +1,10 @@
 //! The desired faults of a network's links, both persistent and timed, and which of them apply at a given time.
 
 use serde::{Deserialize, Serialize};
-use std::{collections::BTreeMap, path::PathBuf, time::Duration};
+use std::{collections::BTreeMap, net::IpAddr, path::PathBuf, time::Duration};
 use stead_model::{
     NodeName,
-    faults::Faults,
+    faults::{Timing, WireFaults},
     format::{Format, Stored},
 };
 
@@ -21,21 +21,6 @@ pub struct Wire {
     pub mtu: u16,
 }
 
-/// A link's faults in each direction.
-#[derive(Debug, Clone, Copy, PartialEq, Default, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub struct WireFaults {
-    /// Faults applied to frames that the node sends.
-    #[serde(default)]
-    pub from: Faults,
-    /// Faults applied to frames that the node receives.
-    #[serde(default)]
-    pub to: Faults,
-    /// Whether the node's interface has no carrier, which also stops all frames.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub no_carrier: bool,
-}
-
 /// The NIC of a QEMU machine, whose carrier is set over QMP.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -45,11 +30,14 @@ pub struct VmNic {
     pub id: String,
 }
 
-/// Groups of nodes that exchange no frames with any node outside their own group.
+/// Groups of nodes that exchange no frames with any node outside their own groups.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Partition {
     pub groups: Vec<Group>,
+    /// Whether only the frames of the first group are dropped, and only those to the second group if there is one.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub one_way: bool,
 }
 
 /// One side of a [`Partition`].
@@ -71,16 +59,33 @@ pub struct TimedPartition {
     pub every_us: Option<u64>,
 }
 
-impl WireFaults {
-    /// Returns whether neither direction has faults.
-    pub fn is_none(&self) -> bool {
-        self.from.is_none() && self.to.is_none() && !self.no_carrier
-    }
+/// Drops the frames of one link that match a port, a peer or both.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Filter {
+    pub device: String,
+    /// A TCP or UDP port, as the source or the destination.
+    pub port: Option<u16>,
+    pub peer: Option<Peer>,
+    /// Whether only the frames that the device's node sends are dropped.
+    pub one_way: bool,
+}
 
-    fn with(self, other: &Self) -> Self {
-        let no_carrier = self.no_carrier || other.no_carrier;
-        Self { from: self.from.with(&other.from), to: self.to.with(&other.to), no_carrier }
-    }
+/// The node at the other end of the traffic that a [`Filter`] drops.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Peer {
+    pub devices: Vec<String>,
+    pub addresses: Vec<IpAddr>,
+}
+
+/// A network that connects exactly two machines.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Cable {
+    pub bridge: String,
+    /// The [`Wire::device`] of each machine.
+    pub ends: [String; 2],
 }
 
 /// A fault that is scheduled on the timeline.
@@ -99,24 +104,15 @@ pub struct TimedFault {
     pub every_us: Option<u64>,
 }
 
-/// Returns whether an entry of the timeline is active at `now_us`, and the next time at which it starts or ends.
-fn phase(at_us: u64, lasts_us: Option<u64>, every_us: Option<u64>, now_us: u64) -> (bool, Option<u64>) {
-    let Some(since) = now_us.checked_sub(at_us) else { return (false, Some(at_us)) };
-    let Some(lasts) = lasts_us else { return (true, None) };
-    let (begun, phase) = match every_us.filter(|every| *every > 0) {
-        Some(every) => (now_us - since % every, since % every),
-        None => (at_us, since),
-    };
-    match (phase < lasts, every_us) {
-        (true, _) => (true, begun.checked_add(lasts)),
-        (false, Some(every)) => (false, begun.checked_add(every)),
-        (false, None) => (false, None),
+impl TimedFault {
+    pub fn timing(&self) -> Timing {
+        Timing { at_us: self.at_us, lasts_us: self.lasts_us, every_us: self.every_us }
     }
 }
 
-impl TimedFault {
-    fn at(&self, now_us: u64) -> (bool, Option<u64>) {
-        phase(self.at_us, self.lasts_us, self.every_us, now_us)
+impl TimedPartition {
+    pub fn timing(&self) -> Timing {
+        Timing { at_us: self.at_us, lasts_us: self.lasts_us, every_us: self.every_us }
     }
 }
 
@@ -136,7 +132,7 @@ pub struct Schedule {
     /// The start of the timeline, in microseconds since the host booted. `None` means the timeline is not running.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub began_us: Option<u64>,
-    /// The partition that stays in effect until it is cleared.
+    /// A partition that stays in effect until it is cleared. Only earlier releases set it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub partition: Option<Partition>,
     /// Partitions that start and end at scheduled times.
@@ -146,6 +142,12 @@ pub struct Schedule {
     /// supervisor can restore a carrier that a killed one has removed.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub vm_nics: BTreeMap<String, VmNic>,
+    /// Filters, with their times on the timeline.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub filters: Vec<(Filter, Timing)>,
+    /// The links whose ends share their carrier.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub cables: Vec<Cable>,
 }
 
 impl Stored for Schedule {
@@ -153,68 +155,46 @@ impl Stored for Schedule {
 }
 
 impl Schedule {
-    /// Returns the active faults of each link at `now` (time since boot), and when they next change.
-    pub fn at(&self, now: Duration) -> (BTreeMap<Wire, WireFaults>, Option<Duration>) {
-        let now_us = now.as_micros() as u64;
+    /// Returns whether an entry of the timeline is active at `now` (time since boot).
+    fn is_active(&self, timing: Timing, now: Duration) -> bool {
+        self.began_us.is_some_and(|began| timing.after(began).active_since(now.as_micros() as u64).is_some())
+    }
+
+    /// Returns the active faults of each link. The timeline overrides a persistent fault of the same kind.
+    pub fn wires_at(&self, now: Duration) -> BTreeMap<Wire, WireFaults> {
         let mut active: BTreeMap<Wire, WireFaults> = self.persistent.iter().cloned().collect();
-        let mut next = None;
-        for (began, timed) in
-            self.began_us.iter().flat_map(|began| self.timeline.iter().map(move |t| (*began, t)))
-        {
-            let (is_active, changes) = timed.at(now_us.saturating_sub(began));
-            if is_active {
-                let faults = active.entry(timed.wire.clone()).or_default();
-                *faults = faults.with(&timed.faults);
-            }
-            let changes = changes.and_then(|at| at.checked_add(began)).map(Duration::from_micros);
-            next = [next, changes].into_iter().flatten().min();
+        for timed in self.timeline.iter().filter(|timed| self.is_active(timed.timing(), now)) {
+            let faults = active.entry(timed.wire.clone()).or_default();
+            *faults = faults.with(&timed.faults);
         }
         active.retain(|_, faults| !faults.is_none());
-        (active, next)
+        active
     }
 
-    /// Returns the active partitions at `now` (time since boot), and when they next change.
-    pub fn partitions_at(&self, now: Duration) -> (Vec<Partition>, Option<Duration>) {
-        let (mut active, mut next) = (Vec::from_iter(self.partition.clone()), None);
-        let Some(began) = self.began_us else { return (active, next) };
-        let now_us = (now.as_micros() as u64).saturating_sub(began);
-        for timed in &self.timed_partitions {
-            let (is_active, changes) = phase(timed.at_us, timed.lasts_us, timed.every_us, now_us);
-            active.extend(is_active.then(|| timed.partition.clone()));
-            let changes = changes.and_then(|at| at.checked_add(began)).map(Duration::from_micros);
-            next = [next, changes].into_iter().flatten().min();
-        }
-        (active, next)
+    pub fn partitions_at(&self, now: Duration) -> Vec<Partition> {
+        let timed = self.timed_partitions.iter().filter(|timed| self.is_active(timed.timing(), now));
+        self.partition.iter().chain(timed.map(|timed| &timed.partition)).cloned().collect()
     }
 
-    /// Returns whether the schedule has partitions or carrier faults, which supervisors before version 2 cannot read.
-    pub(super) fn needs_version_2(&self) -> bool {
-        let mut all = self.persistent.iter().map(|(_, f)| f).chain(self.timeline.iter().map(|t| &t.faults));
-        self.partition.is_some() || !self.timed_partitions.is_empty() || all.any(|faults| faults.no_carrier)
+    pub fn filters_at(&self, now: Duration) -> Vec<Filter> {
+        let active = self.filters.iter().filter(|(_, timing)| self.is_active(*timing, now));
+        active.map(|(filter, _)| filter.clone()).collect()
     }
 
-    /// Replaces a link's persistent faults.
-    pub fn set(&mut self, wire: Wire, faults: WireFaults) {
-        self.persistent.retain(|(other, _)| other.device != wire.device);
-        if !faults.is_none() {
-            self.persistent.push((wire, faults));
-        }
-    }
-
-    /// Returns a link's persistent faults.
-    pub fn persistent(&self, wire: &Wire) -> WireFaults {
-        self.persistent
-            .iter()
-            .find(|(other, _)| other.device == wire.device)
-            .map(|(_, f)| *f)
-            .unwrap_or_default()
+    /// Returns the next time at which an entry of the timeline starts or ends.
+    pub fn next_change(&self, now: Duration) -> Option<Duration> {
+        let links = self.timeline.iter().map(TimedFault::timing);
+        let partitions = self.timed_partitions.iter().map(TimedPartition::timing);
+        let all = links.chain(partitions).chain(self.filters.iter().map(|(_, timing)| *timing));
+        let next = all.filter_map(|timing| timing.after(self.began_us?).next_change(now.as_micros() as u64));
+        next.min().map(Duration::from_micros)
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use proptest::prelude::*;
+    use stead_model::faults::Faults;
 
     fn wire(n: u8) -> Wire {
         Wire { name: format!("node{n}:eth1"), device: format!("v{n}"), bridge: "lan".into(), mtu: 1500 }
@@ -240,11 +220,10 @@ mod tests {
             every_us: every.map(|n| n * 1_000_000),
         };
         let mut schedule = Schedule { timeline: vec![timed(10, Some(5), Some(20))], ..Schedule::default() };
-        assert_eq!(schedule.at(s(12)), (BTreeMap::new(), None), "the timeline has not started");
+        assert_eq!(schedule.next_change(s(12)), None, "the timeline has not started");
         schedule.began_us = Some(100_000_000);
         let seen = |schedule: &Schedule, at: u64| {
-            let (active, next) = schedule.at(s(at));
-            (active.len(), next.map(|next| next.as_secs()))
+            (schedule.wires_at(s(at)).len(), schedule.next_change(s(at)).map(|next| next.as_secs()))
         };
         for (at, want) in [
             (99, (0, Some(110))),
@@ -256,38 +235,10 @@ mod tests {
             assert_eq!(seen(&schedule, at), want, "at {at} s");
         }
         // The timeline overrides a persistent fault of the same kind.
-        schedule.set(wire(1), faults(3));
-        schedule.set(wire(2), faults(3));
-        assert_eq!(schedule.at(s(110)).0, BTreeMap::from([(wire(1), faults(7)), (wire(2), faults(3))]));
-        assert_eq!(schedule.at(s(115)).0[&wire(1)], faults(3));
-        schedule.set(wire(2), WireFaults::default());
-        assert_eq!((seen(&schedule, 115).0, schedule.persistent(&wire(1))), (1, faults(3)));
+        schedule.persistent = vec![(wire(1), faults(3)), (wire(2), faults(3))];
+        assert_eq!(schedule.wires_at(s(110)), BTreeMap::from([(wire(1), faults(7)), (wire(2), faults(3))]));
+        assert_eq!(schedule.wires_at(s(115))[&wire(1)], faults(3));
         schedule.timeline = vec![timed(1, None, None)];
-        assert_eq!(seen(&schedule, 500), (1, None));
-    }
-
-    proptest! {
-        /// The active faults never change before the reported next change.
-        #[test]
-        fn faults_change_only_at_the_reported_time(
-            timeline in proptest::collection::vec((0u8..3, 0u64..40, proptest::option::of(1u64..9), proptest::option::of(1u64..9)), 0..6),
-            now in 0u64..100,
-        ) {
-            let timeline = timeline.into_iter().map(|(n, at_us, lasts_us, more)| TimedFault {
-                wire: wire(n),
-                faults: faults(u64::from(n) + 1),
-                at_us,
-                lasts_us,
-                every_us: lasts_us.and_then(|lasts| Some(lasts + more?)),
-            });
-            let schedule = Schedule { timeline: timeline.collect(), began_us: Some(0), ..Schedule::default() };
-            let at = |us: u64| schedule.at(Duration::from_micros(us));
-            let (active, next) = at(now);
-            let next = next.map_or(now + 50, |next| next.as_micros() as u64);
-            prop_assert!(next > now);
-            for later in now..next {
-                prop_assert_eq!(&at(later).0, &active, "{} to {}", now, later);
-            }
-        }
+        assert_eq!(seen(&schedule, 500), (2, None));
     }
 }

@@ -1,7 +1,6 @@
 //! A userspace replacement for netem. It forwards frames between two taps and applies faults with the same code as
 //! Stead's userspace switch.
 
-use super::schedule::WireFaults;
 use crate::tap;
 use rustix::{
     event::{EventfdFlags, PollFd, PollFlags, Timespec, eventfd, poll},
@@ -20,13 +19,16 @@ use std::{
     thread,
     time::{Duration, Instant},
 };
+use stead_model::faults::WireFaults;
 use stead_switch::{
+    fault::Random,
     frame::MAX_FRAME_BYTES,
     switch::{Direction, Machine, Switch},
 };
 
 /// The maximum number of frames read from one tap before switching to the other.
 const BATCH_SIZE: usize = 64;
+const HEADER_BYTES: usize = 14;
 /// The switch port numbers of the two taps.
 const NODE: usize = 0;
 const NETWORK: usize = 1;
@@ -53,7 +55,7 @@ impl UserspaceNetem {
         let seed = rustix::time::clock_gettime(rustix::time::ClockId::Monotonic).tv_nsec as u64;
         thread::Builder::new().name("netem".to_owned()).spawn(move || {
             // Forwarding fails once the taps are deleted, for example when the cluster's namespace is removed.
-            let _ = forward(&ends, &wakeup, &taken, Switch::new(ends.len(), seed));
+            let _ = forward(&ends, &wakeup, &taken, seed);
         })?;
         Ok(netem)
     }
@@ -77,12 +79,9 @@ impl Drop for UserspaceNetem {
     }
 }
 
-fn forward(
-    ends: &[File; 2],
-    wakeup: &OwnedFd,
-    updates: &Receiver<WireFaults>,
-    mut switch: Switch,
-) -> io::Result<()> {
+fn forward(ends: &[File; 2], wakeup: &OwnedFd, updates: &Receiver<WireFaults>, seed: u64) -> io::Result<()> {
+    let (mut switch, mut random) = (Switch::new(ends.len(), seed), Random::new(!seed));
+    let mut corrupt_percent = [0.0; 2];
     for _ in ends {
         switch.plug(Machine::default());
     }
@@ -93,7 +92,11 @@ fn forward(
         let _ = rustix::io::read(wakeup, &mut [0; 8]);
         loop {
             match updates.try_recv() {
-                Ok(faults) => change(&mut switch, faults, start.elapsed()),
+                Ok(faults) => {
+                    change(&mut switch, faults, start.elapsed());
+                    (corrupt_percent[NODE], corrupt_percent[NETWORK]) =
+                        (faults.from.corrupt_percent, faults.to.corrupt_percent);
+                }
                 Err(TryRecvError::Empty) => break,
                 Err(TryRecvError::Disconnected) => return Ok(()),
             }
@@ -101,7 +104,12 @@ fn forward(
         for port in [NODE, NETWORK] {
             for _ in 0..BATCH_SIZE {
                 match (&ends[port]).read(&mut buffer) {
-                    Ok(bytes) => switch.receive(port, &buffer[..bytes], start.elapsed()),
+                    Ok(bytes) => {
+                        if random.chance(corrupt_percent[port]) {
+                            flip_bit(&mut buffer[..bytes], &mut random);
+                        }
+                        switch.receive(port, &buffer[..bytes], start.elapsed());
+                    }
                     Err(e) if e.kind() == io::ErrorKind::WouldBlock => break,
                     Err(e) if e.kind() == io::ErrorKind::Interrupted => {}
                     Err(e) => return Err(e),
@@ -117,6 +125,14 @@ fn forward(
                 waiting.pop_front();
             }
         }
+    }
+}
+
+/// Flips one bit after the Ethernet header, so that the frame still reaches its receiver.
+fn flip_bit(frame: &mut [u8], random: &mut Random) {
+    if let Some(payload) = frame.get_mut(HEADER_BYTES..).filter(|payload| !payload.is_empty()) {
+        let bit = random.next_u64() as usize % (payload.len() * 8);
+        payload[bit / 8] ^= 1 << (bit % 8);
     }
 }
 
@@ -138,7 +154,7 @@ fn wait(ends: &[File; 2], wakeup: &OwnedFd, until: Option<Duration>) -> io::Resu
 
 fn change(switch: &mut Switch, faults: WireFaults, now: Duration) {
     for (direction, faults) in [(Direction::From, faults.from), (Direction::To, faults.to)] {
-        // `Lab::fault` has already validated the faults.
+        // The command that injected the faults has validated them.
         let _ = switch.change_faults(NODE, &[direction], &faults.into(), now);
     }
 }

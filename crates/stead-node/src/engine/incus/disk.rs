@@ -68,6 +68,7 @@ pub fn find(serial: &str, dev: &Path, sys: &Path) -> Option<PathBuf> {
 pub fn probe(device: &Path) -> io::Result<Content> {
     let mut file = File::open(device)?;
     let length = file.seek(SeekFrom::End(0))?;
+    signatures::require_working(length)?;
     let [primary, mirror] = BTRFS_SUPERBLOCKS;
     let mut read = |start: u64, count: u64| {
         let mut bytes = Vec::new();

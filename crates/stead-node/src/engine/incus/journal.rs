@@ -80,6 +80,15 @@ impl Journal {
     /// Replaces the file atomically and syncs it to disk.
     pub fn write(&self, phase: Phase) -> io::Result<()> {
         self.check_version()?;
+        if phase == Phase::Member {
+            // The engine does not sync its certificates or a new pool, and a member cannot start without them.
+            let pools = fs::read_dir(self.directory.join("storage-pools")).into_iter().flatten().flatten();
+            for dir in
+                pools.map(|pool| pool.path()).chain([self.directory.clone()]).filter(|dir| dir.is_dir())
+            {
+                files::sync_filesystem(&dir)?;
+            }
+        }
         files::replace(&self.directory.join(FILE), &serde_json::to_vec(&Content { phase })?)
     }
 }

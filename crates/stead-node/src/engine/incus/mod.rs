@@ -151,6 +151,7 @@ impl Incus {
                 failed_permanently: false,
                 containers: None,
                 crash_loop: None,
+                api_unavailable: false,
             }),
             features: containers::Detector::new(handle.log_dir().join(format!("{}.log", facts.daemon))),
             journal: Journal::new(&directory),

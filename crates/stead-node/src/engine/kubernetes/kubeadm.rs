@@ -367,7 +367,13 @@ impl Member {
             if needs_kubelet {
                 self.start_kubelet_if_configured().await;
             }
-            return Ok(());
+            // kubeadm does not sync its certificates.
+            let path = self.directory.clone();
+            let sync = move || match crate::sys::files::sync_filesystem(&path) {
+                Err(source) if path.is_dir() => Err(KubernetesError::File { path, source }),
+                _ => Ok(()),
+            };
+            return blocking(sync).await;
         }
         let text = blocking(move || fs::read(paths::KUBEADM_LOG)).await.unwrap_or_default();
         let text = text.get(usize::try_from(log_start).unwrap_or_default()..).unwrap_or_default();

@@ -55,7 +55,11 @@ mod unknown_settings;
 mod warnings;
 
 use super::{Engine, EngineError, EngineFuture};
-use crate::{handle::Handle, init::services::Supervisor, sys::blocking::blocking};
+use crate::{
+    handle::Handle,
+    init::services::Supervisor,
+    sys::{blocking::blocking, files},
+};
 use client::ApiClient;
 use components::Context;
 pub use error::KubernetesError;
@@ -191,6 +195,7 @@ impl Kubernetes {
                 failed_permanently: false,
                 containers: None,
                 crash_loop: None,
+                api_unavailable: false,
             })),
             forming: Arc::default(),
             changing: Arc::default(),
@@ -257,8 +262,15 @@ impl Member {
     }
 
     async fn save_membership(&self, membership: Membership) -> Result<(), KubernetesError> {
-        let file = self.membership.clone();
-        let written = blocking(move || file.write(&membership)).await;
+        let (file, directory) = (self.membership.clone(), self.directory.clone());
+        let written = blocking(move || {
+            if file.read().is_ok_and(|old| old.phase != membership.phase) && directory.is_dir() {
+                // A phase vouches for files that kubeadm, the kubelet and etcdutl write without syncing them.
+                files::sync_filesystem(&directory)?;
+            }
+            file.write(&membership)
+        })
+        .await;
         written.map_err(|source| KubernetesError::File { path: self.directory.clone(), source })
     }
 

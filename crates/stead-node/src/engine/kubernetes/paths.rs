@@ -6,11 +6,12 @@
 use std::path::Path;
 
 /// Subdirectories of the engine's directory, and where each is bind-mounted.
-pub const BINDS: [(&str, &str); 6] = [
+pub const BINDS: [(&str, &str); 7] = [
     ("containerd", "/var/lib/containerd"),
     ("etc", ETC),
     ("etcd", ETCD),
     ("kubelet", KUBELET),
+    ("pod-logs", POD_LOGS),
     ("registry", REGISTRY),
     ("volumes", VOLUMES),
 ];
@@ -20,6 +21,8 @@ pub const ETC: &str = "/etc/kubernetes";
 pub const PKI: &str = "/etc/kubernetes/pki";
 /// etcd's data directory.
 pub const ETCD: &str = "/var/lib/etcd";
+/// The logs of pods, in one directory for each, named `NAMESPACE_NAME_UID`.
+pub const POD_LOGS: &str = "/var/log/pods";
 /// Storage of the built-in registry.
 pub const REGISTRY: &str = "/var/lib/docker-registry";
 /// Volumes of the local storage class.

@@ -56,6 +56,8 @@ impl Member {
         if let Some(version) = kubelet.filter(|version| !version.is_empty()) {
             self.state.lock().unwrap_or_else(PoisonError::into_inner).version = Some(version.to_owned());
         }
+        self.state.lock().unwrap_or_else(PoisonError::into_inner).api_unavailable =
+            matches!(fetched, Err(NodeReadError::Unavailable(_)));
         let (state, detail) = engine_state(fetched, last, self.spec.control_plane, self.spec.pod_network);
         self.set(state, detail);
     }

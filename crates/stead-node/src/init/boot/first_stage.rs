@@ -325,6 +325,8 @@ fn read_spec(text: &str) -> Result<NodeSpec, BootError> {
 /// Runs the first stage as PID 1 of a namespace machine. `file` contains a [`NamespaceBoot`]. Returns only if the
 /// second stage could not be executed.
 pub fn namespace(file: &Path) -> BootState {
+    // If this fails, the node shows the uptime of the host.
+    let _ = super::uptime::start_at_zero();
     let mut state = BootState::new(Mode::Namespace);
     state.boot_id = read_line("/proc/sys/kernel/random/uuid");
     state.event("init began");

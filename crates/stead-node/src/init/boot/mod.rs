@@ -12,6 +12,7 @@ pub mod first_stage;
 mod fork;
 mod metal;
 mod spec_archive;
+mod uptime;
 mod user_data;
 
 pub(crate) use container::protect_container;

@@ -3,6 +3,7 @@
 //! The first boot stage prepares the root's data disk with [`prepare_root_disk`]. The second stage handles all other
 //! disks with [`set_up`].
 
+pub mod fill;
 pub(crate) mod health;
 pub mod probe;
 pub(crate) mod resize;
@@ -48,7 +49,7 @@ pub enum DiskError {
         source: io::Error,
     },
     /// The device is neither blank nor the filesystem that the rule expects.
-    #[error("{device} contains {content}, not {expected}; left unchanged")]
+    #[error("{device} contains {content}{}; left unchanged", if *.is_damaged { String::new() } else { format!(", not {expected}") })]
     Occupied { device: PathBuf, content: String, expected: String, is_damaged: bool },
     #[error("{device} contains {content}, which cannot be mounted on {target}; left unchanged")]
     Mount {

@@ -97,8 +97,14 @@ pub fn signature_areas(size: u64) -> Vec<(u64, u64)> {
         .collect()
 }
 
+/// Fails for a device of one sector. A failed disk of a namespace node has this size, and would look blank.
+pub fn require_working(size: u64) -> io::Result<()> {
+    if size == 512 { Err(rustix::io::Errno::IO.into()) } else { Ok(()) }
+}
+
 /// Identifies the content of a device of `size` bytes without modifying it.
 pub fn probe(device: &mut (impl Read + Seek), size: u64) -> io::Result<Content> {
+    require_working(size)?;
     let head = read_at(device, 0, IDENTIFIED.min(size))?;
     let mark_start = size.saturating_sub(MARK_BYTES);
     if let Some(label) = parse_mark(&read_at(device, mark_start, size - mark_start)?) {
@@ -205,6 +211,11 @@ mod tests {
     fn probe_bytes(bytes: Vec<u8>) -> Content {
         let size = bytes.len() as u64;
         probe(&mut Cursor::new(bytes), size).unwrap()
+    }
+
+    #[test]
+    fn a_disk_that_has_shrunk_to_one_sector_is_not_blank() {
+        assert!(probe(&mut Cursor::new([0; 512]), 512).is_err());
     }
 
     #[test]

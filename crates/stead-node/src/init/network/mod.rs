@@ -7,6 +7,7 @@ pub mod announcement;
 pub mod dhcp;
 pub mod files;
 pub mod netlink;
+pub mod routes;
 
 use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
@@ -107,14 +108,7 @@ pub fn plan(spec: &NetworkSpec, links: &[Link]) -> NetworkPlan {
     for interface in spec.interfaces.iter().filter(|i| !i.is_virtual()) {
         plan_name(interface, &mut current, &mut plan);
     }
-    let multipath = spec.forwards || spec.routes.iter().any(|route| route.via.len() > 1);
-    let fixed = FORWARDING.iter().filter(|_| spec.forwards).chain(MULTIPATH.iter().filter(|_| multipath));
-    for (key, value) in fixed {
-        plan.steps.push(Step::Sysctl { key: (*key).to_owned(), value: (*value).to_owned() });
-    }
-    if multipath {
-        plan.steps.push(Step::Sysctl { key: SEED.to_owned(), value: seed(spec).to_string() });
-    }
+    plan.steps.extend(routing_sysctls(spec));
     let missing = plan.missing.clone();
     let exists = |name: &str| !missing.iter().any(|m| m == name);
     for interface in &spec.interfaces {
@@ -159,6 +153,15 @@ pub fn plan(spec: &NetworkSpec, links: &[Link]) -> NetworkPlan {
     }
     plan.steps.extend(spec.routes.iter().cloned().map(Step::SharedRoute));
     plan
+}
+
+/// Returns the steps that enable forwarding and ECMP, if the node needs them.
+fn routing_sysctls(spec: &NetworkSpec) -> Vec<Step> {
+    let multipath = spec.forwards || spec.routes.iter().any(|route| route.via.len() > 1);
+    let fixed = FORWARDING.iter().filter(|_| spec.forwards).chain(MULTIPATH.iter().filter(|_| multipath));
+    let fixed = fixed.map(|(key, value)| (*key, (*value).to_owned()));
+    let all = fixed.chain(multipath.then(|| (SEED, seed(spec).to_string())));
+    all.map(|(key, value)| Step::Sysctl { key: key.to_owned(), value }).collect()
 }
 
 /// Derives a per-node ECMP hash seed. With a shared seed, all nodes would choose the same next hop for a connection,

@@ -9,9 +9,10 @@ use rtnetlink::{
     packet_route::{
         address::{AddressAttribute, AddressFlags, AddressMessage, CacheInfo},
         link::{BondMode as Mode, BondXmitHashPolicy, LinkAttribute, LinkMessage},
-        route::{RouteAddress, RouteAttribute, RouteNextHop},
+        route::{RouteAddress, RouteAttribute, RouteMessage, RouteNextHop},
     },
 };
+use rustix::io::Errno;
 use std::{
     collections::HashMap,
     io,
@@ -105,6 +106,21 @@ impl Netlink {
         added
             .await
             .map_err(|source| NetworkError::Netlink { what: format!("add neighbour {address}"), source })
+    }
+
+    /// Removes a neighbour entry if it exists.
+    pub async fn remove_neighbour(
+        &self,
+        Neighbour { interface, address, .. }: &Neighbour,
+    ) -> Result<(), NetworkError> {
+        let Some(link) = self.links().await?.into_iter().find(|link| link.name == *interface) else {
+            return Ok(());
+        };
+        let message = self.handle.neighbours().add(link.index, *address).message_mut().clone();
+        match self.handle.neighbours().del(message).execute().await {
+            Err(rtnetlink::Error::NetlinkError(e)) if e.raw_code() == -Errno::NOENT.raw_os_error() => Ok(()),
+            done => done.map_err(failed(&format!("remove neighbour {address}"))),
+        }
     }
 
     /// Plans and applies a network spec. Continues after failures and returns them all.
@@ -271,12 +287,17 @@ impl Netlink {
                 .output_interface(index)
                 .build(),
         };
+        self.delete_route(message, to).await
+    }
+
+    /// Removes the route that [`Self::add_shared_route`] has added, if it exists.
+    pub async fn remove_shared_route(&self, to: IpNet) -> Result<(), NetworkError> {
+        self.delete_route(shared_route_message(to), to).await
+    }
+
+    async fn delete_route(&self, message: RouteMessage, to: IpNet) -> Result<(), NetworkError> {
         match self.handle.route().del(message).execute().await {
-            Err(rtnetlink::Error::NetlinkError(e))
-                if e.raw_code() == -rustix::io::Errno::SRCH.raw_os_error() =>
-            {
-                Ok(())
-            }
+            Err(rtnetlink::Error::NetlinkError(e)) if e.raw_code() == -Errno::SRCH.raw_os_error() => Ok(()),
             done => done.map_err(failed(&format!("remove route {to}"))),
         }
     }
@@ -314,26 +335,32 @@ impl Netlink {
     /// Adds or replaces a multipath route. The kernel picks the interfaces, and fails if a next hop is not directly
     /// reachable.
     pub async fn add_shared_route(&self, route: &SharedRoute) -> Result<(), NetworkError> {
-        let prefix = route.to.prefix_len();
         let hops = route.via.iter().map(|hop| {
             let mut next = RouteNextHop::default();
             next.attributes.push(RouteAttribute::Gateway(RouteAddress::from(*hop)));
             next
         });
         let hops: Vec<RouteNextHop> = hops.collect();
-        let mut message = match route.to.network() {
-            IpAddr::V4(to) => RouteMessageBuilder::<Ipv4Addr>::new().destination_prefix(to, prefix).build(),
-            IpAddr::V6(to) => RouteMessageBuilder::<Ipv6Addr>::new().destination_prefix(to, prefix).build(),
-        };
+        let mut message = shared_route_message(route.to);
         message.attributes.push(match (&hops[..], route.via.first()) {
             ([_], Some(hop)) => RouteAttribute::Gateway(RouteAddress::from(*hop)),
             _ => RouteAttribute::MultiPath(hops),
         });
-        message.attributes.push(RouteAttribute::Priority(TOPOLOGY_METRIC));
         let via: Vec<String> = route.via.iter().map(ToString::to_string).collect();
         let what = format!("add route {} via {}", route.to, via.join(", "));
         self.handle.route().add(message).replace().execute().await.map_err(failed(&what))
     }
+}
+
+/// Builds the message for a route of the topology, without its next hops.
+fn shared_route_message(to: IpNet) -> RouteMessage {
+    let prefix = to.prefix_len();
+    let mut message = match to.network() {
+        IpAddr::V4(to) => RouteMessageBuilder::<Ipv4Addr>::new().destination_prefix(to, prefix).build(),
+        IpAddr::V6(to) => RouteMessageBuilder::<Ipv6Addr>::new().destination_prefix(to, prefix).build(),
+    };
+    message.attributes.push(RouteAttribute::Priority(TOPOLOGY_METRIC));
+    message
 }
 
 /// Builds the message that creates a bond. The bond monitors its links by ARP if it has ARP targets, and by carrier

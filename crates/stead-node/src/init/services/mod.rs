@@ -448,8 +448,12 @@ impl Task {
             self.log.line(format!("stead-node: {reason}; restarting in {delay_ms} ms").as_bytes());
             self.event(EventKind::ServiceEnded, &format!("exited: {reason}"));
             self.set_state(ServiceState::Backoff, None);
+            let may_restart = async {
+                tokio::time::sleep(wait).await;
+                self.shared.handle.service_released(&self.service.name).await;
+            };
             tokio::select! {
-                () = tokio::time::sleep(wait) => {}
+                () = may_restart => {}
                 deadline = stop_requested(&mut self.stop) => {
                     return self.shut_down(None, Group::default(), deadline).await;
                 }

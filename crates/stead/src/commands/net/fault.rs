@@ -5,12 +5,13 @@ use crate::{
     cli::{App, Exit, Run},
     error::Result,
     fault_args::FaultArgs,
+    progress,
 };
 use clap::Args;
-use stead_cluster::lab::Lab;
+use stead_cluster::fault;
 use stead_model::ClusterName;
 
-/// Inject faults into a link until `stead net heal`.
+/// Add or remove faults of a link. `stead fault` injects every kind of fault.
 ///
 /// Faults apply in both directions, so a delay of 20ms adds 40ms to a round trip. The output shows whether the faults
 /// are applied by the host kernel or by Stead's userspace fallback.
@@ -36,16 +37,23 @@ pub struct Fault {
 
 impl Run for Fault {
     fn run(self, app: &App) -> Result<Exit> {
-        let lab = Lab::open(&app.host, &self.cluster)?;
         let change = self.faults.change();
         let is_up = change.down == Some(false);
         let no_carrier = (self.no_carrier || is_up).then_some(self.no_carrier);
-        let state =
-            app.block_on(async { Ok(lab.fault(&self.link, self.one_way, change, no_carrier).await?) })?;
+        let state = app.block_on(progress::show(app, async |events| {
+            Ok(fault::change_link(
+                &app.host,
+                &self.cluster,
+                &self.link,
+                (self.one_way, change, no_carrier),
+                events,
+            )
+            .await?)
+        }))?;
         if state.wires.is_empty() {
             app.output.print(format!("{}: no faults\n", self.link))?;
         }
         show(app, &state.wires)?;
-        show_partitions(app, &lab, &state)
+        show_partitions(app, &self.cluster, &state)
     }
 }

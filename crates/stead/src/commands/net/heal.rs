@@ -4,12 +4,13 @@ use super::{show, show_partitions};
 use crate::{
     cli::{App, Exit, Run},
     error::Result,
+    progress,
 };
 use clap::Args;
-use stead_cluster::lab::Lab;
-use stead_model::ClusterName;
+use stead_cluster::{fault, fault::Selection};
+use stead_model::{ClusterName, cluster::FaultRule};
 
-/// Clear the faults of one link, or clear all of a cluster's faults and partitions and stop its fault timeline.
+/// End the faults of one link, or those of all links and all partitions. `stead heal` also ends those of nodes.
 #[derive(Debug, Args)]
 pub struct Heal {
     /// Cluster name.
@@ -20,10 +21,14 @@ pub struct Heal {
 
 impl Run for Heal {
     fn run(self, app: &App) -> Result<Exit> {
-        let lab = Lab::open(&app.host, &self.cluster)?;
-        let state = app.block_on(async { Ok(lab.heal(self.link.as_deref()).await?) })?;
+        let rule = FaultRule { link: self.link, ..FaultRule::default() };
+        let selection = if rule.link.is_some() { Selection::Target(&rule) } else { Selection::Network };
+        app.block_on(progress::show(app, async |events| {
+            Ok(fault::heal(&app.host, &self.cluster, selection, events).await?)
+        }))?;
+        let state = super::applied(app, &self.cluster);
         // Show the faults that remain on other links.
         show(app, &state.wires)?;
-        show_partitions(app, &lab, &state)
+        show_partitions(app, &self.cluster, &state)
     }
 }

@@ -15,7 +15,8 @@ use crate::{
 };
 use clap::Args;
 use stead_cluster::lab::Lab;
-use stead_network::faults::{WireFaults, WireState, WiresState};
+use stead_model::ClusterName;
+use stead_network::faults::{WireState, WiresState};
 
 /// Trace packets, show traffic, inject faults, and open the host's firewall.
 ///
@@ -43,30 +44,23 @@ impl Run for Net {
     }
 }
 
-/// Formats a link's faults. The two directions are listed separately if their faults differ.
-pub fn faults(of: &WireFaults) -> String {
-    let others = WireFaults { no_carrier: false, ..*of };
-    match (of.from.is_none(), of.to.is_none()) {
-        (true, true) if of.no_carrier => "no carrier".to_owned(),
-        _ if of.no_carrier => format!("no carrier, {}", faults(&others)),
-        _ if of.from == of.to => of.from.to_string(),
-        (true, _) => format!("to the node: {}", of.to),
-        (_, true) => format!("from the node: {}", of.from),
-        _ => format!("from the node: {}; to the node: {}", of.from, of.to),
-    }
+fn applied(app: &App, cluster: &ClusterName) -> WiresState {
+    stead_network::faults::state(&app.host.layout(cluster).network())
 }
 
 /// Prints one line for each partition. Fails if the supervisor reports an error that belongs to no link.
-fn show_partitions(app: &App, lab: &Lab, state: &WiresState) -> Result<Exit> {
-    for partition in &state.partitions {
-        app.output.print(lab.describe(partition) + "\n")?;
+fn show_partitions(app: &App, cluster: &ClusterName, state: &WiresState) -> Result<Exit> {
+    if !state.partitions.is_empty() {
+        let lab = Lab::open(&app.host, cluster)?;
+        state.partitions.iter().try_for_each(|partition| app.output.print(lab.describe(partition) + "\n"))?;
     }
     state.error.clone().map_or(Ok(Exit::SUCCESS), |reason| Err(Error::failed(reason)))
 }
 
 /// Prints each link with its faults and the backend that applies them. Fails if a fault could not be applied.
 fn show(app: &App, wires: &[WireState]) -> Result<Exit> {
-    let row = |wire: &WireState| vec![wire.wire.name.clone(), faults(&wire.faults), wire.backend.to_string()];
+    let row =
+        |wire: &WireState| vec![wire.wire.name.clone(), wire.faults.to_string(), wire.backend.to_string()];
     let rows: Vec<Vec<String>> = wires.iter().map(row).collect();
     if !rows.is_empty() {
         app.output.print(output::table(&["LINK", "FAULTS", ""], &rows))?;

@@ -3,13 +3,15 @@
 use super::show_partitions;
 use crate::{
     cli::{App, Exit, Run},
+    commands::fault::{Group, parse_group},
     error::Result,
+    progress,
 };
 use clap::Args;
-use stead_cluster::lab::Lab;
-use stead_model::{ClusterName, NodeName, names::NameError};
+use stead_cluster::fault;
+use stead_model::{ClusterName, cluster::FaultRule};
 
-/// Split the nodes into groups that cannot reach each other, until `stead net heal`.
+/// Split the nodes into groups that cannot reach each other, as `stead fault --partition` does.
 ///
 /// The nodes that you do not list form one more group, so a single group is cut off from all other nodes. The partition
 /// applies to all networks, and replaces the one from an earlier command. Interfaces keep their carrier, and this host
@@ -25,18 +27,13 @@ pub struct Partition {
     groups: Vec<Group>,
 }
 
-#[derive(Debug, Clone)]
-struct Group(Vec<NodeName>);
-
-fn parse_group(text: &str) -> std::result::Result<Group, NameError> {
-    text.split(',').map(str::parse).collect::<std::result::Result<_, _>>().map(Group)
-}
-
 impl Run for Partition {
     fn run(self, app: &App) -> Result<Exit> {
-        let lab = Lab::open(&app.host, &self.cluster)?;
-        let groups: Vec<Vec<NodeName>> = self.groups.into_iter().map(|group| group.0).collect();
-        let state = app.block_on(async { Ok(lab.partition(&groups).await?) })?;
-        show_partitions(app, &lab, &state)
+        let groups = self.groups.into_iter().map(|group| group.0).collect();
+        let rule = FaultRule { partition: Some(groups), ..FaultRule::default() };
+        app.block_on(progress::show(app, async |events| {
+            Ok(fault::inject(&app.host, &self.cluster, &rule, events).await?)
+        }))?;
+        show_partitions(app, &self.cluster, &super::applied(app, &self.cluster))
     }
 }

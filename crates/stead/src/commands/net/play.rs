@@ -4,9 +4,10 @@ use super::{show, show_partitions};
 use crate::{
     cli::{App, Exit, Run},
     error::Result,
+    progress,
 };
 use clap::Args;
-use stead_cluster::{lab, lab::Lab};
+use stead_cluster::fault;
 use stead_model::ClusterName;
 
 /// Replay the cluster file's fault timeline. `stead up` also plays it whenever it changes the cluster.
@@ -18,8 +19,10 @@ pub struct Play {
 
 impl Run for Play {
     fn run(self, app: &App) -> Result<Exit> {
-        let state = app.block_on(async { Ok(lab::play(&app.host, &self.cluster).await?) })?;
+        let state = app.block_on(progress::show(app, async |events| {
+            Ok(fault::play(&app.host, &self.cluster, events).await?)
+        }))?;
         show(app, &state.wires)?;
-        show_partitions(app, &Lab::open(&app.host, &self.cluster)?, &state)
+        show_partitions(app, &self.cluster, &state)
     }
 }

@@ -1,6 +1,6 @@
 //! `stead net status`.
 
-use super::{faults, show_partitions};
+use super::show_partitions;
 use crate::{
     cli::{App, Exit, Run},
     error::Result,
@@ -9,7 +9,7 @@ use crate::{
 use clap::Args;
 use std::collections::BTreeSet;
 use stead_cluster::{lab, lab::Lab};
-use stead_model::ClusterName;
+use stead_model::{ClusterName, NodeName, cluster::separation};
 use stead_network::faults::WiresState;
 
 /// Show the traffic and faults on a cluster's links, and its partitions.
@@ -30,12 +30,18 @@ impl Run for Status {
         let state = lab.faults();
         let mut rows = Vec::new();
         let mut list = Vec::new();
-        let partitions: Vec<_> = state.partitions.iter().map(|partition| lab.sides(partition)).collect();
+        let partitions: Vec<_> = state
+            .partitions
+            .iter()
+            .map(|one| {
+                separation(&Vec::from_iter(one.groups.iter().map(|group| group.nodes.clone())), one.one_way)
+            })
+            .collect();
         for wire in lab.wires() {
-            let node = wire.name.split(':').next().unwrap_or_default();
-            let other_sides =
-                partitions.iter().flatten().filter(|side| side.iter().all(|n| n.as_str() != node));
-            let partitioned_from: BTreeSet<_> = other_sides.flatten().collect();
+            let node: NodeName = wire.name.split(':').next().unwrap_or_default().parse()?;
+            let is_cut_off = |other: &&NodeName| partitions.iter().any(|separates| separates(&node, other));
+            let partitioned_from: BTreeSet<_> =
+                lab.topology().nodes.iter().map(|other| &other.name).filter(is_cut_off).collect();
             let (sent, got) = traffic.get(&wire.name).copied().unwrap_or_default();
             let bad = state.wires.iter().find(|bad| bad.wire.device == wire.device);
             rows.push(vec![
@@ -43,7 +49,7 @@ impl Run for Status {
                 wire.bridge.clone(),
                 size(sent),
                 size(got),
-                bad.map_or_else(|| "none".to_owned(), |bad| faults(&bad.faults)),
+                bad.map_or_else(|| "none".to_owned(), |bad| bad.faults.to_string()),
                 bad.map(|bad| bad.backend.to_string()).unwrap_or_default(),
             ]);
             list.push(serde_json::json!({
@@ -60,6 +66,6 @@ impl Run for Status {
         if let Some(error) = &state.error {
             app.output.print_err(format_args!("warning: {error}"));
         }
-        show_partitions(app, &lab, &WiresState { error: None, ..state })
+        show_partitions(app, &self.cluster, &WiresState { error: None, ..state })
     }
 }

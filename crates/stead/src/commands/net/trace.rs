@@ -41,14 +41,17 @@ impl Run for Trace {
             let paths = lab::trace(&app.host, &self.cluster, &self.from, &self.to, self.connections, wait);
             Ok(paths.await?)
         })?;
-        let arrives = !paths.is_empty() && paths.iter().all(|path| path.arrives);
+        let unsent = self.connections.saturating_sub(paths.iter().map(|path| path.connections).sum());
+        let arrives = unsent == 0 && paths.iter().all(|path| path.arrives);
         if self.json {
             app.output.json(&paths)?;
         } else {
             app.output.print(paths.iter().map(|path| text(path, self.connections)).collect::<String>())?;
-            if paths.is_empty() {
-                app.output.print_err(format_args!("{}: no packet left the node", self.from));
-            }
+        }
+        if paths.is_empty() {
+            app.output.print_err(format_args!("{}: no packet left the node", self.from));
+        } else if unsent > 0 {
+            app.output.print_err(format_args!("{}: {unsent} packets did not leave the node", self.from));
         }
         Ok(Exit::success_if(arrives))
     }

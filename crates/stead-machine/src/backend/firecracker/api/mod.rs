@@ -148,7 +148,7 @@ impl Request {
         Self::patch("/machine-config", DirtyPageTracking { size, track_dirty_pages: true })
     }
 
-    fn pause() -> Self {
+    pub(super) fn pause() -> Self {
         Self::patch("/vm", State { state: "Paused" })
     }
 

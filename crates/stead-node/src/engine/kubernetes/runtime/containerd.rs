@@ -95,10 +95,15 @@ disabled_plugins = ["io.containerd.snapshotter.v1.aufs", "io.containerd.snapshot
 [plugins."io.containerd.gc.v1.scheduler"]
 startup_delay = "2m"
 
+# Without this and image_pull_with_sync_fs, a power cut leaves images whose files are empty.
+[plugins."io.containerd.service.v1.diff-service"]
+sync_fs = true
+
 [{CRI}]
 sandbox_image = "{PAUSE}"
 restrict_oom_score_adj = {restricted}
 disable_apparmor = true
+image_pull_with_sync_fs = true
 
 [{CRI}.containerd]
 snapshotter = "overlayfs"

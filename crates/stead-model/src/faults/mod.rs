@@ -1,7 +1,11 @@
-//! Network fault settings (delay, loss, rate limits and so on) and their text formats.
-//!
-//! Cluster files, the switch and cluster networks share these types. Applying the faults to traffic is left to the code
-//! that implements the link.
+//! Faults and their text formats. [`Fault`] is any fault of a cluster, and [`Faults`] are the settings of one direction
+//! of a link, which the switch also uses. Injecting them is left to other crates.
+
+mod fault;
+mod timing;
+
+pub use fault::{Fault, Process, WireFaults};
+pub use timing::Timing;
 
 use crate::{Failure, FailureKind};
 use schemars::JsonSchema;
@@ -10,6 +14,8 @@ use std::{borrow::Cow, fmt, str::FromStr, time::Duration};
 
 /// The maximum delay. Use `down` to simulate anything worse.
 const MAX_DELAY: Duration = Duration::from_secs(60);
+/// The maximum shift of a clock, in microseconds.
+const MAX_OFFSET_US: u64 = 10 * 366 * 86_400 * 1_000_000;
 
 /// The faults in one direction of a link. The default is no faults.
 #[derive(Debug, Clone, Copy, PartialEq, Default, Serialize, Deserialize)]
@@ -25,6 +31,9 @@ pub struct Faults {
     /// The percentage of frames to drop.
     #[serde(skip_serializing_if = "is_default")]
     pub loss_percent: f64,
+    /// The percentage of frames in which one bit is flipped. Only the links of a cluster support this.
+    #[serde(skip_serializing_if = "is_default")]
+    pub corrupt_percent: f64,
     /// The percentage of frames to duplicate.
     #[serde(skip_serializing_if = "is_default")]
     pub duplicate_percent: f64,
@@ -81,12 +90,14 @@ pub enum FaultError {
     Delay(Duration),
     #[error("{0}% is not between 0% and 100%")]
     Percent(f64),
-    #[error("expected a duration with a unit, such as 20ms, 1.5s or 300us")]
+    #[error("expected a duration with a unit, such as 300us, 20ms, 1.5s, 10min or 1h")]
     InvalidDuration,
     #[error("expected a percentage, such as 1% or 0.1%")]
     InvalidPercentage,
     #[error("expected a bit rate with a unit, such as 10mbit, 1gbit or 64kbit")]
     InvalidRate,
+    #[error("a clock can be shifted by at most ten years")]
+    Offset,
 }
 
 impl Failure for FaultError {
@@ -103,6 +114,7 @@ impl Faults {
             delay_us: change.delay_us.unwrap_or(old.delay_us),
             jitter_us: change.jitter_us.unwrap_or(old.jitter_us),
             loss_percent: change.loss_percent.unwrap_or(old.loss_percent),
+            corrupt_percent: old.corrupt_percent,
             duplicate_percent: change.duplicate_percent.unwrap_or(old.duplicate_percent),
             reorder_percent: change.reorder_percent.unwrap_or(old.reorder_percent),
             rate_bits: change.rate_bits.unwrap_or(old.rate_bits),
@@ -113,7 +125,7 @@ impl Faults {
                 return Err(FaultError::Delay(delay));
             }
         }
-        for percent in [new.loss_percent, new.duplicate_percent, new.reorder_percent] {
+        for percent in [new.loss_percent, new.corrupt_percent, new.duplicate_percent, new.reorder_percent] {
             if !(0.0..=100.0).contains(&percent) {
                 return Err(FaultError::Percent(percent));
             }
@@ -130,6 +142,7 @@ impl Faults {
             delay_us: either(self.delay_us, other.delay_us),
             jitter_us: either(self.jitter_us, other.jitter_us),
             loss_percent: either(self.loss_percent, other.loss_percent),
+            corrupt_percent: either(self.corrupt_percent, other.corrupt_percent),
             duplicate_percent: either(self.duplicate_percent, other.duplicate_percent),
             reorder_percent: either(self.reorder_percent, other.reorder_percent),
             rate_bits: either(self.rate_bits, other.rate_bits),
@@ -155,6 +168,7 @@ impl fmt::Display for Faults {
             (self.delay_us > 0).then(|| format!("delay {}", Time(self.delay_us))),
             (self.jitter_us > 0).then(|| format!("jitter {}", Time(self.jitter_us))),
             (self.loss_percent > 0.0).then(|| format!("loss {}%", self.loss_percent)),
+            (self.corrupt_percent > 0.0).then(|| format!("corrupt {}%", self.corrupt_percent)),
             (self.duplicate_percent > 0.0).then(|| format!("duplicate {}%", self.duplicate_percent)),
             (self.reorder_percent > 0.0).then(|| format!("reorder {}%", self.reorder_percent)),
             (self.rate_bits > 0).then(|| format!("rate {}", Bitrate(self.rate_bits))),
@@ -169,6 +183,16 @@ impl fmt::Display for Faults {
 pub fn parse_time(text: &str) -> Result<u64, FaultError> {
     let units = [("us", 1.0), ("µs", 1.0), ("ms", 1e3), ("s", 1e6), ("min", 6e7), ("h", 3.6e9)];
     number(&text.to_lowercase(), &units).ok_or(FaultError::InvalidDuration).map(|us| us as u64)
+}
+
+/// Parses a duration with an optional sign, such as `-30s`, into microseconds.
+fn parse_offset(text: &str) -> Result<i64, FaultError> {
+    let (sign, rest) =
+        text.strip_prefix('-').map_or((1, text.strip_prefix('+').unwrap_or(text)), |rest| (-1, rest));
+    match parse_time(rest)? {
+        us @ ..=MAX_OFFSET_US => Ok(sign * us as i64),
+        _ => Err(FaultError::Offset),
+    }
 }
 
 /// Parses a percentage from 0 to 100. The `%` sign is optional.
@@ -235,7 +259,13 @@ quantity!(
     "20ms"
 );
 quantity!(
-    /// A percentage of frames, written as `1%`.
+    /// A signed duration in microseconds, written as `-30s` or `2h`.
+    Offset(i64),
+    parse_offset,
+    "-30s"
+);
+quantity!(
+    /// A percentage, written as `1%`.
     Share(f64),
     parse_percent,
     "1%"
@@ -254,6 +284,11 @@ impl fmt::Display for Time {
             us if us.is_multiple_of(1000) => write!(f, "{}ms", us / 1000),
             us => write!(f, "{us}us"),
         }
+    }
+}
+impl fmt::Display for Offset {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}{}", if self.0 < 0 { '-' } else { '+' }, Time(self.0.unsigned_abs()))
     }
 }
 impl fmt::Display for Share {
@@ -320,6 +355,8 @@ mod tests {
         fn values_round_trip_through_text(us in 0u64..1 << 40, bits in 0u64..1 << 40, tenths in 0u32..=1000) {
             prop_assert_eq!(Time(us).to_string().parse::<Time>().unwrap(), Time(us));
             prop_assert_eq!(Bitrate(bits).to_string().parse::<Bitrate>().unwrap(), Bitrate(bits));
+            let offset = Offset(us as i64 - bits as i64);
+            prop_assert_eq!(offset.to_string().parse::<Offset>().unwrap(), offset);
             let share = Share(f64::from(tenths) / 10.0);
             prop_assert_eq!(share.to_string().parse::<Share>().unwrap(), share);
         }

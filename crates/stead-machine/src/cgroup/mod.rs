@@ -5,6 +5,8 @@
 //! scope. Without a scope, it is relative to the root of the hierarchy, or to the cgroup of the container that Stead
 //! runs in.
 
+mod faults;
+
 use crate::TeardownError;
 use rustix::process::Signal;
 use std::{
@@ -55,6 +57,10 @@ pub enum CgroupError {
         what: &'static str,
         controller: &'static str,
     },
+    #[error("this host has no cgroup freezer")]
+    NoFreezer,
+    #[error("cgroup v1 rejects a CPU limit below that of a pod or instance on the node")]
+    LargerQuota,
     #[error("cannot remove cgroup {}", .path.display())]
     Remove {
         path: PathBuf,
@@ -117,9 +123,23 @@ impl Cgroups {
     /// Creates the cgroups and sets their limits. If the cgroups already exist, any processes left in them keep running
     /// until [`Self::empty`] is called.
     pub(crate) fn create(path: &Path, cpus: Option<u32>, memory: Option<Bytes>) -> Result<Self, CgroupError> {
+        Self::create_in(scope(path).delegated_cgroup(), path, cpus, memory)
+    }
+
+    /// `scope` is the cgroup of the machine's systemd scope, if it has one.
+    fn create_in(
+        scope: Option<PathBuf>,
+        path: &Path,
+        cpus: Option<u32>,
+        memory: Option<Bytes>,
+    ) -> Result<Self, CgroupError> {
+        let hierarchies = match scope {
+            Some(root) => vec![delegated(root)],
+            None => writable_hierarchies()?,
+        };
         let mut tries = 0;
         loop {
-            match Self::try_create(path, cpus, memory) {
+            match Self::try_create(&hierarchies, path, cpus, memory) {
                 // Retry if the only other machine in the cluster has just exited and removed the parent cgroup.
                 Err(e) if tries < MAX_CREATE_ATTEMPTS && e.is_missing() => tries += 1,
                 other => return other,
@@ -127,17 +147,18 @@ impl Cgroups {
         }
     }
 
-    fn try_create(path: &Path, cpus: Option<u32>, memory: Option<Bytes>) -> Result<Self, CgroupError> {
-        let hierarchies = match scope(path).delegated_cgroup() {
-            Some(root) => vec![delegated(root)],
-            None => writable_hierarchies()?,
-        };
+    fn try_create(
+        hierarchies: &[Hierarchy],
+        path: &Path,
+        cpus: Option<u32>,
+        memory: Option<Bytes>,
+    ) -> Result<Self, CgroupError> {
         if hierarchies.is_empty() {
             return Err(CgroupError::None);
         }
         let (mut limited_cpus, mut limited_memory) = (cpus.is_none(), memory.is_none());
         let (mut leaves, mut fresh) = (Vec::new(), true);
-        for h in &hierarchies {
+        for h in hierarchies {
             // Only the host's root cgroup, which has no `cgroup.type`, may both hold processes and delegate
             // controllers.
             if h.version == Version::V2
@@ -175,8 +196,21 @@ impl Cgroups {
         CgroupHandles::open(&self.leaves)
     }
 
+    pub(crate) fn is_fresh(&self) -> bool {
+        self.fresh
+    }
+
+    /// Ends a pause of the whole machine. What the machine has frozen itself stays frozen.
+    pub(crate) fn resume(&self) {
+        for leaf in &self.leaves {
+            let _ = set_if_exists(&leaf.join("cgroup.freeze"), "0");
+            let _ = set_if_exists(&leaf.join("freezer.state"), "THAWED");
+        }
+    }
+
     /// Thaws any frozen processes in the cgroups. A frozen process cannot be killed.
     pub(crate) fn thaw(&self) {
+        self.resume();
         self.leaves.iter().for_each(|leaf| thaw_below(leaf));
     }
 

@@ -1,0 +1,105 @@
+//! Injects or undoes one fault of a running node, through its backend or its agent. Every operation can be repeated.
+
+use super::plan::Step;
+use crate::{
+    ClusterError, Layout,
+    access::remote,
+    error::{FaultProblem, NotUp},
+    state::{
+        faults::{Seen, stopping_fault},
+        identities,
+    },
+};
+use futures_util::future::join_all;
+use stead_machine::{
+    StoredMachine,
+    backend::faults::{self, Setting},
+};
+use stead_model::{NodeName, agent::FaultRequest, faults::Fault};
+
+/// How a fault reaches its node.
+enum Means<'a> {
+    Backend(Setting<'a>),
+    Agent(FaultRequest),
+}
+
+/// Returns `None` for the faults of the network and of the power.
+fn means(step: &Step) -> Option<Means<'_>> {
+    let on = step.injects();
+    Some(match &step.entry.fault {
+        Fault::Pause { .. } => Means::Backend(Setting::Paused(on)),
+        Fault::Cpu { percent, .. } => Means::Backend(Setting::CpuLimit(on.then_some(*percent))),
+        Fault::SlowDisk { disk, iops, .. } => Means::Backend(Setting::DiskLimit(disk, on.then_some(*iops))),
+        Fault::FailingDisk { disk, .. } => Means::Backend(Setting::DiskFails(disk, on)),
+        Fault::FullDisk { disk, .. } => Means::Agent(FaultRequest::Fill { disk: disk.clone(), full: on }),
+        Fault::Clock { offset_us, .. } => {
+            Means::Agent(FaultRequest::Clock { offset_us: if on { *offset_us } else { 0 } })
+        }
+        Fault::KillProcess { process, .. } => Means::Agent(match process.clone() {
+            process if on => FaultRequest::Kill { process, hold: !step.entry.is_momentary() },
+            process => FaultRequest::Release { process },
+        }),
+        Fault::PauseProcess { process, .. } => Means::Agent(match process.clone() {
+            process if on => FaultRequest::Pause { process },
+            process => FaultRequest::Resume { process },
+        }),
+        Fault::Link { .. }
+        | Fault::Filter { .. }
+        | Fault::Partition { .. }
+        | Fault::PowerCut { .. }
+        | Fault::Lose { .. } => return None,
+    })
+}
+
+/// Sends a request to a node's agent, and returns whether the node has the request's target.
+pub(super) async fn request(
+    layout: &Layout,
+    node: &NodeName,
+    request: &FaultRequest,
+) -> Result<bool, ClusterError> {
+    Ok(remote::agent(layout, &identities::operator(layout)?, node)?.fault(request).await?.found)
+}
+
+/// Performs a step, and returns the nodes that have its target.
+pub(super) async fn perform(layout: &Layout, step: &Step) -> Result<Vec<NodeName>, ClusterError> {
+    let Some(means) = means(step) else { return Ok(Vec::new()) };
+    let fault = &step.entry.fault;
+    let known: Vec<NodeName> =
+        step.entry.applied.iter().flat_map(|applied| applied.boots.keys().cloned()).collect();
+    let nodes = match fault.node() {
+        Some(node) => vec![node.clone()],
+        None if step.injects() || known.is_empty() => layout.existing_nodes()?,
+        None => known,
+    };
+    let running = nodes.into_iter().filter_map(|node| Some((Seen::read(layout, &node)?.pid?, node)));
+    let on_node = async |(pid, node): (i32, NodeName)| {
+        let found = match &means {
+            Means::Agent(_) if stopping_fault(layout, &node).is_some() => Err(remote::stopped(layout, &node)),
+            Means::Agent(message) => request(layout, &node, message).await,
+            Means::Backend(setting) => {
+                let set = faults::set(&remote::machine(layout, &node)?.to_machine(), pid, *setting).await;
+                set.map(|()| true)
+                    .map_err(|source| FaultProblem::Backend { fault: fault.to_string(), source }.into())
+            }
+        };
+        Ok::<_, ClusterError>(found?.then_some(node))
+    };
+    let (mut found, mut errors, results) = (Vec::new(), Vec::new(), join_all(running.map(on_node)).await);
+    let is_stopped = results.is_empty();
+    results.into_iter().for_each(|result| result.map_or_else(|e| errors.push(e), |node| found.extend(node)));
+    if !step.injects() {
+        // A fault that could not be injected for these reasons has nothing to undo.
+        errors.retain(|e| !FaultProblem::is_unsupported(e));
+        return ClusterError::all(errors).map(|()| found);
+    }
+    match (fault.node(), errors.into_iter().next()) {
+        // Another node may be unreachable, which does not matter once the pod or instance is found.
+        _ if !found.is_empty() => Ok(found),
+        (Some(node), _) if is_stopped => {
+            Err(NotUp::Stopped { cluster: layout.cluster().clone(), node: node.clone() }.into())
+        }
+        (_, Some(error)) => Err(error),
+        _ if fault.disk().is_some() => Err(FaultProblem::NotMounted(fault.target()).into()),
+        _ => Err(FaultProblem::NotRunning(fault.target()).into()),
+    }
+}

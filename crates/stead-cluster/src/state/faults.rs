@@ -1,0 +1,222 @@
+//! The list of a cluster's faults. A fault is recorded before it is injected, and stays listed until it has been undone.
+//!
+//! Times are microseconds since the host booted.
+
+use super::layout::Layout;
+use serde::{Deserialize, Serialize};
+use std::{collections::BTreeMap, net::IpAddr, path::PathBuf, time::Duration};
+use stead_files::Lock;
+use stead_machine::{MachinePhase, supervise};
+use stead_model::{
+    NodeName,
+    cluster::FaultRule,
+    faults::{Fault, Timing},
+    format::{Format, Stored},
+};
+
+/// Covers the moment in which the supervisor tests the [`precedence`] lock.
+const PRECEDENCE_TIMEOUT: Duration = Duration::from_millis(20);
+
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct FaultList {
+    /// The boot of the host to which the times refer.
+    pub(crate) host_boot: Option<String>,
+    /// [`crate::Host::state_dir`], for the supervisor that replaces a lost node.
+    pub(crate) state_dir: Option<PathBuf>,
+    next_id: u64,
+    pub(crate) entries: Vec<Entry>,
+    /// The cluster file's faults, if their timeline has been started and not healed.
+    pub(crate) timeline: Vec<FaultRule>,
+    /// The cluster file's faults when their timeline was last started.
+    pub(crate) played: Vec<FaultRule>,
+    /// On a remote, the neighbours that each node has been asked to lose its frames to.
+    pub(crate) silenced: BTreeMap<NodeName, Silenced>,
+}
+
+impl Stored for FaultList {
+    const FORMAT: Format = Format::new("fault list");
+}
+
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct Entry {
+    pub(crate) id: u64,
+    pub(crate) fault: Fault,
+    pub(crate) timing: Timing,
+    pub(crate) is_from_file: bool,
+    pub(crate) is_healed: bool,
+    /// The occurrence that was last injected into a node. Faults in the network have none.
+    pub(crate) applied: Option<Applied>,
+}
+
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct Applied {
+    pub(crate) start_us: u64,
+    /// The nodes that have the fault, and the boots that received it.
+    pub(crate) boots: BTreeMap<NodeName, Boot>,
+    pub(crate) stage: Stage,
+    /// Why the last attempt to inject or undo the fault failed.
+    pub(crate) error: Option<String>,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub(crate) enum Stage {
+    /// The fault may be in effect, wholly or in part.
+    Injecting,
+    InEffect,
+    Undoing,
+    /// The occurrence has ended early, or took only a moment.
+    Over,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct Silenced {
+    pub(crate) neighbours: Vec<IpAddr>,
+    /// When the node last confirmed them, or `None` if it has not.
+    pub(crate) confirmed_us: Option<u64>,
+}
+
+/// Identifies one boot of a node.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct Boot {
+    pub(crate) supervisor_pid: i32,
+    pub(crate) number: u32,
+}
+
+/// A node's current or last boot.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct Seen {
+    pub(crate) boot: Boot,
+    /// The machine's process, if it is running.
+    pub(crate) pid: Option<i32>,
+}
+
+impl Seen {
+    /// Returns `None` if the node has never been started.
+    pub(crate) fn read(layout: &Layout, node: &NodeName) -> Option<Self> {
+        let dir = layout.node(node);
+        let running = supervise::observe(&dir);
+        let pid = running
+            .as_ref()
+            .filter(|state| state.phase == MachinePhase::Running)
+            .and_then(|state| state.machine_pid);
+        let state = running.or_else(|| supervise::last_state(&dir))?;
+        Some(Self { boot: Boot { supervisor_pid: state.supervisor_pid, number: state.boots }, pid })
+    }
+}
+
+pub(crate) fn now_us() -> u64 {
+    stead_network::faults::since_boot().as_micros() as u64
+}
+
+impl FaultList {
+    /// Returns `None` if there is no list, or if it is damaged. Only the indefinite faults of the network outlast a
+    /// reboot of the host.
+    pub(crate) fn read(layout: &Layout) -> Option<Self> {
+        let mut list: Self = stead_files::read_json(&layout.faults()).ok()??;
+        if list.host_boot != supervise::host_boot() {
+            list.entries.retain(|entry| entry.fault.is_in_network() && entry.is_standing());
+            list.entries.iter_mut().for_each(|entry| entry.timing = Timing::default());
+            list.timeline.clear();
+        }
+        Some(list)
+    }
+
+    /// Adds a fault and returns its ID.
+    pub(crate) fn add(&mut self, fault: Fault, timing: Timing, is_from_file: bool) -> u64 {
+        let id = self.next_id;
+        self.next_id += 1;
+        self.entries.push(Entry { id, fault, timing, is_from_file, is_healed: false, applied: None });
+        id
+    }
+
+    pub(crate) fn heal(&mut self, selected: impl Fn(&Entry) -> bool) {
+        for entry in self.entries.iter_mut().filter(|entry| selected(entry)) {
+            entry.is_healed = true;
+        }
+    }
+
+    /// Ends the current occurrence of these faults. Those that repeat continue with their next one.
+    pub(crate) fn end_occurrences(&mut self, ids: &[u64], now_us: u64) {
+        for entry in self.entries.iter_mut().filter(|entry| ids.contains(&entry.id)) {
+            match entry.timing.last_start(now_us).zip(entry.timing.every_us) {
+                Some((start, every)) => entry.timing.at_us = start.saturating_add(every),
+                None => entry.is_healed = true,
+            }
+        }
+    }
+
+    pub(crate) fn get_mut(&mut self, id: u64) -> Option<&mut Entry> {
+        self.entries.iter_mut().find(|entry| entry.id == id)
+    }
+}
+
+impl Entry {
+    /// Returns whether a command has injected the fault until it is healed.
+    pub(crate) fn is_standing(&self) -> bool {
+        !self.is_from_file
+            && !self.is_healed
+            && self.timing.lasts_us.is_none()
+            && self.timing.every_us.is_none()
+    }
+
+    /// Returns whether the fault takes only a moment, and leaves nothing to undo.
+    pub(crate) fn is_momentary(&self) -> bool {
+        matches!(self.fault, Fault::KillProcess { .. }) && self.timing.lasts_us.is_none()
+    }
+
+    /// Returns the start of the occurrence that should be in effect.
+    pub(crate) fn wanted(&self, now_us: u64) -> Option<u64> {
+        self.timing.active_since(now_us).filter(|_| !self.is_healed)
+    }
+
+    /// Returns whether something else has ended the injected occurrence: a start after an outage, or the end of the
+    /// boot that had a pause or a dead process. All other faults are injected again after a boot.
+    pub(crate) fn has_ended(&self, seen: impl Fn(&NodeName) -> Option<Seen>) -> bool {
+        let Some(applied) = &self.applied else { return false };
+        let any = |has_ended: fn(Seen, Boot) -> bool| {
+            applied.boots.iter().any(|(node, boot)| seen(node).is_none_or(|now| has_ended(now, *boot)))
+        };
+        match (&self.fault, applied.stage) {
+            (_, Stage::Over) => true,
+            // The new node has yet to join.
+            (Fault::Lose { .. }, Stage::Undoing) => false,
+            (fault, _) if fault.is_outage() => {
+                any(|now, then| now.boot.supervisor_pid != then.supervisor_pid)
+            }
+            (Fault::Pause { .. } | Fault::PauseProcess { .. } | Fault::KillProcess { .. }, _) => {
+                any(|now, then| now.boot != then || now.pid.is_none())
+            }
+            _ => false,
+        }
+    }
+}
+
+/// Returns the power cut or pause that keeps a node from responding.
+pub(crate) fn stopping_fault(layout: &Layout, node: &NodeName) -> Option<Fault> {
+    let stops = |entry: &Entry| {
+        // A power cut is recorded before it happens.
+        let is_off = || supervise::observe(&layout.node(node)).is_none();
+        entry.fault.node() == Some(node)
+            && (matches!(entry.fault, Fault::Pause { .. }) || entry.fault.is_outage() && is_off())
+            && entry.applied.as_ref().is_some_and(|applied| applied.stage == Stage::InEffect)
+            && !entry.has_ended(|node| Seen::read(layout, node))
+    };
+    FaultList::read(layout)?.entries.into_iter().find(stops).map(|entry| entry.fault)
+}
+
+/// The lock with which a command asks the network's supervisor to interrupt the replacement of a lost node, and so to
+/// release the cluster's lock.
+pub(crate) fn precedence(layout: &Layout) -> PathBuf {
+    layout.faults().with_extension("precedence.lock")
+}
+
+/// Takes the [`precedence`] lock, unless the cluster has never had a fault or another command has the lock.
+pub(crate) fn take_precedence(layout: &Layout) -> Option<Lock> {
+    layout.faults().exists().then(|| Lock::take(&precedence(layout), PRECEDENCE_TIMEOUT).ok()?)?
+}

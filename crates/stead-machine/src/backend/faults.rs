@@ -1,0 +1,45 @@
+//! The faults that a backend injects into a running machine from outside. They need no help from its supervisor or its
+//! guest, and each can be repeated.
+
+use super::{driver, fault_control::OnFrozen};
+use crate::{Machine, MachineError, machine::Drive};
+use stead_supervisor::{daemon, daemon::StopMode};
+
+/// A setting of a running machine. `None` and `false` restore its normal state.
+#[derive(Debug, Clone, Copy, PartialEq)]
+pub enum Setting<'a> {
+    Paused(bool),
+    /// A percentage of one CPU.
+    CpuLimit(Option<f64>),
+    /// The operations per second of the disk with this serial number.
+    DiskLimit(&'a str, Option<u32>),
+    DiskFails(&'a str, bool),
+}
+
+fn disk<'a>(machine: &'a Machine, serial: &str) -> Result<&'a Drive, MachineError> {
+    let no_disk = || MachineError::NoDisk { name: machine.name.clone(), serial: serial.to_owned() };
+    machine.disks().find(|disk| disk.serial == serial).ok_or_else(no_disk)
+}
+
+/// Changes a setting of a machine whose process is `pid`.
+pub async fn set(machine: &Machine, pid: i32, setting: Setting<'_>) -> Result<(), MachineError> {
+    let unsupported = MachineError::Unsupported { backend: machine.backend, operation: "inject faults" };
+    let control = driver(machine.backend).faults().ok_or(unsupported)?;
+    match setting {
+        Setting::Paused(is_paused) => control.pause(machine, is_paused).await,
+        Setting::CpuLimit(percent) => control.limit_cpu(machine, pid, percent).await,
+        Setting::DiskLimit(serial, iops) => control.limit_disk(machine, disk(machine, serial)?, iops).await,
+        Setting::DiskFails(serial, fails) => control.fail_disk(machine, disk(machine, serial)?, fails).await,
+    }
+}
+
+/// Prepares a running machine for a kill that acts like a power cut: unsynced writes are lost, and peers receive
+/// nothing. The machine is unusable afterwards. Returns a warning for each part that this host cannot provide.
+pub async fn cut_power(machine: &Machine, pid: i32, on_frozen: OnFrozen<'_>) -> Vec<String> {
+    // If this command is killed, the next one finishes the kill. A power cut must also work when the disk is full.
+    let _ = daemon::mark_stopping(&machine.dir, StopMode::Kill);
+    match driver(machine.backend).faults() {
+        Some(control) => control.cut_power(machine, pid, on_frozen).await,
+        None => Vec::new(),
+    }
+}

@@ -1,0 +1,137 @@
+//! The syntax of a fault, which is the same in a cluster file's `faults` and in the options of `stead fault`.
+
+mod resolve;
+#[cfg(test)]
+mod tests;
+
+pub use resolve::Targets;
+
+use crate::{
+    faults::{Bitrate, Faults, Offset, Share, Time, Timing},
+    names::NodeName,
+};
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+
+/// A fault to inject: one target, what happens to it, and when.
+#[derive(Debug, Clone, PartialEq, Default, Serialize, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub struct FaultRule {
+    /// Target: a link name, or a node with an interface or network, such as `node1:eth1` or `node1:lan`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub link: Option<String>,
+    /// Target: groups of nodes or roles, such as `[[node1, node2], [node3]]`. Two nodes reach each other only if they
+    /// share a group. The nodes that are not listed form one more group.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub partition: Option<Vec<Vec<NodeName>>>,
+    /// Target: a node or role, or a list of them.
+    #[serde(default, deserialize_with = "super::lab::one_or_more", skip_serializing_if = "Vec::is_empty")]
+    #[schemars(schema_with = "super::lab::one_or_more_schema")]
+    pub node: Vec<String>,
+    /// Target: the disk of `node` with this name.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub disk: Option<String>,
+    /// Target: the service of `node` with this name, such as `etcd`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub service: Option<String>,
+    /// Target: a Kubernetes pod, as `NAME` or `NAMESPACE/NAME`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub pod: Option<String>,
+    /// Target: an Incus or LXD instance, as `NAME` or `PROJECT/NAME`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub instance: Option<String>,
+    /// When the fault starts, relative to the moment the cluster is up. Defaults to immediately.
+    #[serde(default)]
+    pub at: Time,
+    /// How long the fault lasts. By default, it lasts until `stead heal` is run.
+    #[serde(default, rename = "for", skip_serializing_if = "Option::is_none")]
+    pub lasts: Option<Time>,
+    /// Repeat the fault with this period, measured from one start to the next.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub every: Option<Time>,
+    /// Affect only the frames sent by the link's first node, or by the partition's first group.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub one_way: bool,
+    /// Link: the delay added to each frame.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub delay: Option<Time>,
+    /// Link: the maximum random variation of the delay, in either direction.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub jitter: Option<Time>,
+    /// Link: the percentage of frames to drop.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub loss: Option<Share>,
+    /// Link: the percentage of frames in which one bit is flipped.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub corrupt: Option<Share>,
+    /// Link: the percentage of frames to duplicate.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub duplicate: Option<Share>,
+    /// Link: the percentage of frames to deliver out of order.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub reorder: Option<Share>,
+    /// Link: the bandwidth limit, in bits per second.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub rate: Option<Bitrate>,
+    /// Link: drop all frames.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub down: bool,
+    /// Link: limit `down` to TCP and UDP traffic from or to this port.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub port: Option<u16>,
+    /// Link: limit `down` to the traffic with this node.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub peer: Option<NodeName>,
+    /// Link: remove the carrier, like unplugging the cable. Requires the `namespace` or `qemu` backend.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub no_carrier: bool,
+    /// Node: cut the power, which loses unsynced writes. The node boots when the fault ends.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub power_cut: bool,
+    /// Node: cut the power and remove the disks. A blank node with the same name replaces it when the fault ends.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub lose: bool,
+    /// Node, service, pod or instance: stop it from running, without ending it.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub pause: bool,
+    /// Node: limit it to this percentage of one CPU, from 1% to 100%.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub cpu: Option<Share>,
+    /// Node: shift its clock by this much, such as `-30s` or `2h`. Requires a VM.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub clock: Option<Offset>,
+    /// Service, pod or instance: kill its processes once or, with `for`, keep them dead for that long.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub kill: bool,
+    /// Disk: limit it to this many operations per second.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub iops: Option<u32>,
+    /// Disk: use up the free space of its filesystem.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub full: bool,
+    /// Disk: make its reads and writes fail.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub errors: bool,
+}
+
+impl FaultRule {
+    /// Returns the faults of a link in one direction.
+    pub fn faults(&self) -> Faults {
+        let time = |time: Option<Time>| time.map_or(0, |t| t.0);
+        let share = |share: Option<Share>| share.map_or(0.0, |s| s.0);
+        Faults {
+            delay_us: time(self.delay),
+            jitter_us: time(self.jitter),
+            loss_percent: share(self.loss),
+            corrupt_percent: share(self.corrupt),
+            duplicate_percent: share(self.duplicate),
+            reorder_percent: share(self.reorder),
+            rate_bits: self.rate.map_or(0, |r| r.0),
+            down: self.down,
+        }
+    }
+
+    pub fn timing(&self) -> Timing {
+        Timing { at_us: self.at.0, lasts_us: self.lasts.map(|t| t.0), every_us: self.every.map(|t| t.0) }
+    }
+}

@@ -1,0 +1,75 @@
+use super::*;
+use crate::{ClusterSpec, Topology};
+
+const DISKS: &str = "disks: [{name: state, size: 1GiB, role: data}]";
+
+fn parse(rule: &str, rest: &str) -> Result<ClusterSpec, String> {
+    let text = format!("name: d\nimage: base\nnodes: {{node: 3, tester: 1}}\nfaults:\n- {rule}\n{rest}\n");
+    ClusterSpec::from_yaml("c.yaml", &text).map_err(|e| e.to_string())
+}
+
+#[test]
+fn rules_become_faults() {
+    for (rule, expected) in [
+        ("{partition: [[node, node1], [tester1]]}", "network: partition node1,node2,node3 | tester1"),
+        ("{partition: [[node1, node2], [node2, node3]]}", "network: partition node1,node2 | node2,node3"),
+        ("{partition: [[node1]], one_way: true, loss: 0%}", "network: one-way partition node1"),
+        ("{link: 'node1:eth0', corrupt: 1%, one_way: true}", "node1:lan: from the node: corrupt 1%"),
+        (
+            "{link: 'node1:lan', down: true, port: 80, peer: node2}",
+            "node1:lan: drop of port 80 for peer node2",
+        ),
+        ("{node: [tester, node2], power_cut: true}", "node2: power cut; tester1: power cut"),
+        ("{node: node1, cpu: 5%}", "node1: limited to 5% of a CPU"),
+        ("{node: node1, clock: -1.5s}", "node1: clock -1500ms"),
+        ("{node: node1, disk: state, iops: 9}", "disk data of node1: limited to 9 IOPS"),
+        ("{node: node1, service: etcd, kill: true, every: 9s}", "service etcd on node1: killed"),
+        ("{pod: db-0, pause: true}", "pod default/db-0: paused"),
+        ("{instance: default/web, kill: true}", "instance web: killed"),
+    ] {
+        let spec = parse(rule, &format!("machine: {{{DISKS}}}")).unwrap();
+        let topology = Topology::from_spec(&spec).unwrap();
+        let targets = Targets::new(&spec, &topology);
+        let faults = targets.resolve(&spec.faults[0]).unwrap();
+        assert_eq!(Vec::from_iter(faults.iter().map(ToString::to_string)).join("; "), expected);
+        assert!(faults.iter().all(targets.matcher(&spec.faults[0]).unwrap()), "{rule}");
+        let other = FaultRule { node: vec!["node3".into()], ..FaultRule::default() };
+        assert!(!faults.iter().any(targets.matcher(&other).unwrap()), "{rule}");
+    }
+}
+
+#[test]
+fn invalid_rules_are_refused_with_their_line() {
+    let remote = "machine: {backend: incus, remote: far}";
+    for (rule, rest, expected) in [
+        ("{partition: []}", "", "separates nothing"),
+        ("{partition: [[node, tester]]}", "", "separates nothing"),
+        ("{partition: [[node, tester], [node1]]}", "", "separates nothing"),
+        ("{partition: [[node1], []]}", "", "at least one node"),
+        ("{partition: [[node9]]}", "", "the role node9"),
+        ("{partition: [[node1]], every: 5s}", "", "requires `for`"),
+        ("{partition: [[node1]], loss: 5%}", "", "`loss` does not apply to a partition"),
+        ("{partition: [[node], [node2]], one_way: true}", "", "cannot overlap"),
+        ("{partition: [[node1]], link: 'node1:lan'}", "", "either `link` or `partition`"),
+        ("{down: true}", "", "needs a target"),
+        ("{link: 'node1:lan', no_carrier: true, one_way: true}", "", "both directions"),
+        ("{link: 'node1:lan', no_carrier: true}", "machine: {backend: firecracker}", "cannot remove"),
+        ("{link: 'node1:lan', loss: 1%, port: 80}", "", "require `down`"),
+        ("{link: 'node1:lan', down: true, peer: node1}", "", "its own peer"),
+        ("{link: 'node1:lan', down: true}", remote, "use a partition"),
+        ("{node: node1}", "", "the node has no fault"),
+        ("{node: node1, pause: true, cpu: 5%}", "", "two faults"),
+        ("{node: node1, kill: true}", "", "`kill` does not apply to a node"),
+        ("{node: node1, pause: true, for: 0s}", "", "must not be 0"),
+        ("{node: node1, clock: 5s}", "machine: {backend: namespace}", "shares the clock"),
+        ("{node: node1, clock: 999999h}", "", "ten years"),
+        ("{node: node1, disk: other, full: true}", "", "has no disks"),
+        ("{node: node1, disk: data, full: true}", remote, "directories"),
+        ("{service: etcd, kill: true}", "", "requires `node`"),
+        ("{node: node1, service: ../x, kill: true}", "", "not a valid name"),
+        ("{pod: x, kill: true}", "engine: incus", "require Kubernetes"),
+    ] {
+        let error = parse(rule, rest).unwrap_err();
+        assert!(error.contains("c.yaml:5") && error.contains(expected), "{rule}: {error}");
+    }
+}

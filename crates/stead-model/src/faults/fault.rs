@@ -1,0 +1,252 @@
+//! The one type for every fault that Stead can inject into a cluster. Its targets are names, so a fault stays with its
+//! link or disk when the host's devices change.
+
+use super::{Faults, Offset, Share};
+use crate::names::NodeName;
+use serde::{Deserialize, Serialize};
+use std::fmt;
+
+/// A fault and its target.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+#[serde(tag = "kind", rename_all = "kebab-case", deny_unknown_fields)]
+pub enum Fault {
+    /// Impairs the link between a node and a network.
+    Link {
+        node: NodeName,
+        network: String,
+        faults: WireFaults,
+    },
+    /// Drops the frames on a link that match a TCP or UDP port, a peer, or both.
+    Filter {
+        node: NodeName,
+        network: String,
+        port: Option<u16>,
+        peer: Option<NodeName>,
+        one_way: bool,
+    },
+    /// Nodes exchange frames only if they share a group. The nodes that no group lists form one more group. With
+    /// `one_way`, only the frames that the first group sends are dropped.
+    Partition {
+        groups: Vec<Vec<NodeName>>,
+        one_way: bool,
+    },
+    PowerCut {
+        node: NodeName,
+    },
+    /// A power cut after which the node has blank disks.
+    Lose {
+        node: NodeName,
+    },
+    Pause {
+        node: NodeName,
+    },
+    /// Limits a node to a percentage of one CPU.
+    Cpu {
+        node: NodeName,
+        percent: f64,
+    },
+    Clock {
+        node: NodeName,
+        offset_us: i64,
+    },
+    /// Limits the operations per second of the disk with this serial number.
+    SlowDisk {
+        node: NodeName,
+        disk: String,
+        iops: u32,
+    },
+    FullDisk {
+        node: NodeName,
+        disk: String,
+    },
+    /// Makes the reads and writes of a disk fail.
+    FailingDisk {
+        node: NodeName,
+        disk: String,
+    },
+    /// Without a node, the process is searched on all nodes.
+    KillProcess {
+        node: Option<NodeName>,
+        process: Process,
+    },
+    PauseProcess {
+        node: Option<NodeName>,
+        process: Process,
+    },
+}
+
+/// A link's faults in each direction.
+#[derive(Debug, Clone, Copy, PartialEq, Default, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct WireFaults {
+    /// Faults applied to frames that the node sends.
+    #[serde(default)]
+    pub from: Faults,
+    /// Faults applied to frames that the node receives.
+    #[serde(default)]
+    pub to: Faults,
+    /// Whether the node's interface has no carrier, which also stops all frames.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub no_carrier: bool,
+}
+
+/// The processes of one service, pod or instance.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Process {
+    Service(String),
+    /// `NAMESPACE/NAME`.
+    Pod(String),
+    /// `NAME`, or `PROJECT/NAME` outside the default project.
+    Instance(String),
+}
+
+impl WireFaults {
+    /// Returns whether neither direction has faults.
+    pub fn is_none(&self) -> bool {
+        self.from.is_none() && self.to.is_none() && !self.no_carrier
+    }
+
+    /// Merges in the faults of `other`, as [`Faults::with`] does.
+    pub fn with(self, other: &Self) -> Self {
+        let no_carrier = self.no_carrier || other.no_carrier;
+        Self { from: self.from.with(&other.from), to: self.to.with(&other.to), no_carrier }
+    }
+}
+
+impl Fault {
+    /// Returns the node that the fault names. For a link, this is the node at its first end.
+    pub fn node(&self) -> Option<&NodeName> {
+        match self {
+            Self::Partition { .. } => None,
+            Self::KillProcess { node, .. } | Self::PauseProcess { node, .. } => node.as_ref(),
+            Self::Link { node, .. }
+            | Self::Filter { node, .. }
+            | Self::PowerCut { node }
+            | Self::Lose { node }
+            | Self::Pause { node }
+            | Self::Cpu { node, .. }
+            | Self::Clock { node, .. }
+            | Self::SlowDisk { node, .. }
+            | Self::FullDisk { node, .. }
+            | Self::FailingDisk { node, .. } => Some(node),
+        }
+    }
+
+    /// Returns the node and the network of a link fault.
+    pub fn link(&self) -> Option<(&NodeName, &str)> {
+        match self {
+            Self::Link { node, network, .. } | Self::Filter { node, network, .. } => Some((node, network)),
+            _ => None,
+        }
+    }
+
+    /// Returns the serial number of the disk that the fault affects.
+    pub fn disk(&self) -> Option<&str> {
+        match self {
+            Self::SlowDisk { disk, .. } | Self::FullDisk { disk, .. } | Self::FailingDisk { disk, .. } => {
+                Some(disk)
+            }
+            _ => None,
+        }
+    }
+
+    pub fn process(&self) -> Option<&Process> {
+        match self {
+            Self::KillProcess { process, .. } | Self::PauseProcess { process, .. } => Some(process),
+            _ => None,
+        }
+    }
+
+    pub fn is_in_network(&self) -> bool {
+        matches!(self, Self::Link { .. } | Self::Filter { .. } | Self::Partition { .. })
+    }
+
+    /// Returns whether the fault's node is powered off.
+    pub fn is_outage(&self) -> bool {
+        matches!(self, Self::PowerCut { .. } | Self::Lose { .. })
+    }
+
+    /// Returns whether two faults set the same property of the same target, so that only one can be in effect.
+    pub fn is_same_setting(&self, other: &Self) -> bool {
+        match self {
+            Self::Filter { .. } => self == other,
+            _ if self.is_outage() => other.is_outage() && self.node() == other.node(),
+            _ => {
+                std::mem::discriminant(self) == std::mem::discriminant(other)
+                    && (self.node(), self.link(), self.disk(), self.process())
+                        == (other.node(), other.link(), other.disk(), other.process())
+            }
+        }
+    }
+
+    /// Describes the target, such as `node1`, `node1:lan` or `disk data of node1`.
+    pub fn target(&self) -> String {
+        match (self.node(), self.link(), self.disk(), self.process()) {
+            (_, Some((node, network)), ..) => format!("{node}:{network}"),
+            (Some(node), _, Some(disk), _) => format!("disk {disk} of {node}"),
+            (Some(node), .., Some(process)) => format!("{process} on {node}"),
+            (None, .., Some(process)) => process.to_string(),
+            (Some(node), ..) => node.to_string(),
+            (None, ..) => "network".to_owned(),
+        }
+    }
+
+    /// Describes the fault without its target, such as `power cut` or `delay 20ms`.
+    pub fn effect(&self) -> String {
+        let direction = |one_way: bool| if one_way { "one-way " } else { "" };
+        match self {
+            Self::Link { faults, .. } => faults.to_string(),
+            Self::Filter { port, peer, one_way, .. } => {
+                let port = port.map(|port| format!(" of port {port}")).unwrap_or_default();
+                let peer = peer.as_ref().map(|peer| format!(" for peer {peer}")).unwrap_or_default();
+                format!("{}drop{port}{peer}", direction(*one_way))
+            }
+            Self::Partition { groups, one_way } => {
+                let names =
+                    |group: &Vec<NodeName>| Vec::from_iter(group.iter().map(NodeName::as_str)).join(",");
+                let groups = Vec::from_iter(groups.iter().map(names)).join(" | ");
+                format!("{}partition {groups}", direction(*one_way))
+            }
+            Self::PowerCut { .. } => "power cut".to_owned(),
+            Self::Lose { .. } => "lost with its disks".to_owned(),
+            Self::Pause { .. } | Self::PauseProcess { .. } => "paused".to_owned(),
+            Self::Cpu { percent, .. } => format!("limited to {} of a CPU", Share(*percent)),
+            Self::Clock { offset_us, .. } => format!("clock {}", Offset(*offset_us)),
+            Self::SlowDisk { iops, .. } => format!("limited to {iops} IOPS"),
+            Self::FullDisk { .. } => "full".to_owned(),
+            Self::FailingDisk { .. } => "I/O errors".to_owned(),
+            Self::KillProcess { .. } => "killed".to_owned(),
+        }
+    }
+}
+
+impl fmt::Display for Fault {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}: {}", self.target(), self.effect())
+    }
+}
+
+/// Lists the two directions separately if their faults differ.
+impl fmt::Display for WireFaults {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match (self.from.is_none(), self.to.is_none()) {
+            (true, true) if self.no_carrier => f.write_str("no carrier"),
+            _ if self.no_carrier => write!(f, "no carrier, {}", Self { no_carrier: false, ..*self }),
+            _ if self.from == self.to => self.from.fmt(f),
+            (true, _) => write!(f, "to the node: {}", self.to),
+            (_, true) => write!(f, "from the node: {}", self.from),
+            _ => write!(f, "from the node: {}; to the node: {}", self.from, self.to),
+        }
+    }
+}
+
+impl fmt::Display for Process {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Service(name) => write!(f, "service {name}"),
+            Self::Pod(name) => write!(f, "pod {name}"),
+            Self::Instance(name) => write!(f, "instance {name}"),
+        }
+    }
+}

@@ -1,0 +1,149 @@
+//! Applies partitions and the filters of single links, with an nftables table of the bridge family in the cluster's
+//! namespace.
+//!
+//! A partition filters only the frames that a bridge forwards from one port to another, so the host still reaches every
+//! node.
+
+use super::{
+    impairment::helpers,
+    schedule::{Filter, Partition},
+};
+use crate::cluster::{NatError, nat};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    fs,
+    os::fd::BorrowedFd,
+    path::Path,
+};
+
+const TABLE: &str = "bridge partitions";
+/// The file with the rules, in the network's directory. It exists for as long as the table may exist.
+const FILE: &str = "partitions.nft";
+/// Without address resolution, a drop in one direction would soon stop both.
+const PASS_ADDRESS_RESOLUTION: [&str; 2] =
+    ["ether type arp accept", "icmpv6 type { nd-neighbor-solicit, nd-neighbor-advert } accept"];
+
+/// Everything that the table applies.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(super) struct Rules {
+    pub(super) partitions: Vec<Partition>,
+    pub(super) filters: Vec<Filter>,
+}
+
+/// Returns a set of the devices' ports. The frames of a link with faults pass through its helper links.
+fn ports<'a>(devices: impl IntoIterator<Item = &'a String>) -> String {
+    let quoted = |device: &String| {
+        let [_, near, far] = helpers(device);
+        format!("\"{device}\", \"{near}\", \"{far}\"")
+    };
+    format!("{{ {} }}", Vec::from_iter(devices.into_iter().map(quoted)).join(", "))
+}
+
+/// Returns the matches of the frames that a partition drops in both directions.
+fn two_way(partition: &Partition) -> Vec<String> {
+    let mut groups_of: BTreeMap<&String, BTreeSet<usize>> = BTreeMap::new();
+    for (at, group) in partition.groups.iter().enumerate() {
+        for device in &group.devices {
+            groups_of.entry(device).or_default().insert(at);
+        }
+    }
+    // Devices that are in the same groups share their rules.
+    let mut classes: BTreeMap<BTreeSet<usize>, Vec<&String>> = BTreeMap::new();
+    groups_of.into_iter().for_each(|(device, groups)| classes.entry(groups).or_default().push(device));
+    let matches = |(groups, own): (BTreeSet<usize>, Vec<&String>)| {
+        let reachable: BTreeSet<&String> =
+            groups.iter().flat_map(|at| &partition.groups[*at].devices).collect();
+        let (own, reachable) = (ports(own), ports(reachable));
+        [format!("iifname {own} oifname != {reachable}"), format!("oifname {own} iifname != {reachable}")]
+    };
+    classes.into_iter().flat_map(matches).collect()
+}
+
+fn one_way(partition: &Partition) -> Option<String> {
+    let from = ports(&partition.groups.first().filter(|group| !group.devices.is_empty())?.devices);
+    match partition.groups.get(1) {
+        Some(to) if to.devices.is_empty() => None,
+        Some(to) => Some(format!("iifname {from} oifname {}", ports(&to.devices))),
+        None => Some(format!("iifname {from} oifname != {from}")),
+    }
+}
+
+/// Returns the matches of a filter in one direction. `own` and `other` are the keys of the node's and the peer's port,
+/// and `address` is the key of the peer's address.
+fn filtered(filter: &Filter, [own, other, address]: [&str; 3]) -> Vec<String> {
+    let mut peers = vec![String::new()];
+    if let Some(peer) = &filter.peer {
+        // The port also matches the peer's pods and instances, and the addresses also match through routers.
+        peers =
+            Vec::from_iter((!peer.devices.is_empty()).then(|| format!(" {other} {}", ports(&peer.devices))));
+        let family = |ip: &std::net::IpAddr| if ip.is_ipv4() { "ip" } else { "ip6" };
+        peers.extend(peer.addresses.iter().map(|ip| format!(" {} {address} {ip}", family(ip))));
+    }
+    let services = match filter.port {
+        Some(port) => {
+            ["sport", "dport"].map(|end| format!(" meta l4proto {{ tcp, udp }} th {end} {port}")).to_vec()
+        }
+        None => vec![String::new()],
+    };
+    // The near helper has the frames of the other direction.
+    let [.., far] = helpers(&filter.device);
+    let link = format!("{{ \"{}\", \"{far}\" }}", filter.device);
+    peers
+        .iter()
+        .flat_map(|peer| {
+            services.iter().map(|service| format!("{own} {link}{peer}{service}")).collect::<Vec<_>>()
+        })
+        .collect()
+}
+
+impl Rules {
+    fn is_empty(&self) -> bool {
+        self.partitions.is_empty() && self.filters.is_empty()
+    }
+
+    /// Returns the commands that replace the table in one transaction.
+    fn commands(&self) -> String {
+        let mut text = format!("table {TABLE} {{}}\ndelete table {TABLE}\n");
+        if self.is_empty() {
+            return text;
+        }
+        let drop = |matches: String| matches + " drop";
+        let (partial, whole): (Vec<_>, Vec<_>) =
+            self.partitions.iter().partition(|partition| partition.one_way);
+        let mut forward: Vec<String> = whole.into_iter().flat_map(two_way).map(drop).collect();
+        forward.extend(PASS_ADDRESS_RESOLUTION.map(str::to_owned));
+        forward.extend(partial.into_iter().filter_map(one_way).map(drop));
+        let (mut input, mut output) = (Vec::new(), Vec::new());
+        for filter in &self.filters {
+            let sent = filtered(filter, ["iifname", "oifname", "daddr"]);
+            let received =
+                if filter.one_way { Vec::new() } else { filtered(filter, ["oifname", "iifname", "saddr"]) };
+            forward.extend(sent.iter().chain(&received).cloned().map(drop));
+            if filter.peer.is_none() {
+                // A dropped port is also dropped for clients on this host.
+                input.extend(sent.into_iter().map(drop));
+                output.extend(received.into_iter().map(drop));
+            }
+        }
+        text += &format!("add table {TABLE}\n");
+        for (hook, rules) in [("forward", forward), ("input", input), ("output", output)] {
+            text += &format!("add chain {TABLE} {hook} {{ type filter hook {hook} priority 0; }}\n");
+            text.extend(rules.iter().map(|rule| format!("add rule {TABLE} {hook} {rule}\n")));
+        }
+        text
+    }
+
+    /// Replaces the rules that are in effect. `dir` is the network's directory. Blocks.
+    pub(super) fn apply(&self, dir: &Path, ns: BorrowedFd<'_>) -> Result<(), NatError> {
+        let result = nat::nft(&dir.join(FILE), &self.commands(), Some(ns));
+        if self.is_empty() && result.is_ok() {
+            let _ = fs::remove_file(dir.join(FILE));
+        }
+        result
+    }
+}
+
+/// Returns whether an earlier supervisor may have left the table behind.
+pub(super) fn may_exist(dir: &Path) -> bool {
+    dir.join(FILE).exists()
+}

@@ -1,0 +1,185 @@
+//! Injects the faults that only the node itself can: those of its processes, its clock and its free disk space. The host
+//! decides when they start and end. None of them outlasts a reboot.
+
+mod processes;
+
+use crate::{
+    handle::Handle,
+    init::{
+        clock,
+        disks::fill,
+        network::netlink::{Netlink, NetworkError},
+    },
+    sys::blocking::blocking,
+};
+use rustix::process::Signal;
+use std::{collections::BTreeMap, io, net::IpAddr, sync::Arc, time::Duration};
+use stead_model::{
+    MacAddress,
+    agent::{EventKind, FaultRequest},
+    faults::{Offset, Process},
+    node::Neighbour,
+};
+use tokio::{sync::Mutex, task::AbortHandle};
+
+/// How often a pod or instance that must stay dead is killed again.
+const KILL_INTERVAL: Duration = Duration::from_millis(100);
+/// How often a full disk is filled again, because programs free space when they delete files.
+const REFILL_INTERVAL: Duration = Duration::from_secs(1);
+/// A locally administered address that no interface has. Frames to it are lost.
+const NOWHERE: MacAddress = MacAddress([0x02, 0xad, 0xff, 0xff, 0xff, 0xff]);
+
+#[derive(Debug, thiserror::Error)]
+pub enum FaultError {
+    #[error("cannot fill disk {0}")]
+    Fill(String, #[source] io::Error),
+    #[error("cannot set the clock")]
+    Clock(#[source] rustix::io::Errno),
+    #[error(transparent)]
+    Network(#[from] NetworkError),
+}
+
+/// The node's active faults. Clones share them.
+#[derive(Debug, Clone)]
+pub struct Faults {
+    handle: Handle,
+    active: Arc<Mutex<Active>>,
+}
+
+#[derive(Debug, Default)]
+struct Active {
+    killed: BTreeMap<Process, Task>,
+    /// Each task continues its process if the node shuts down.
+    paused: BTreeMap<Process, Task>,
+    /// Each task keeps its disk full.
+    full: BTreeMap<String, Task>,
+    silenced: Vec<Neighbour>,
+}
+
+/// A background task that ends when this value is dropped.
+#[derive(Debug)]
+struct Task(AbortHandle);
+
+impl Task {
+    fn spawn(work: impl Future<Output = ()> + Send + 'static) -> Self {
+        Self(tokio::spawn(work).abort_handle())
+    }
+}
+
+impl Drop for Task {
+    fn drop(&mut self) {
+        self.0.abort();
+    }
+}
+
+impl Faults {
+    pub fn new(handle: Handle) -> Self {
+        Self { handle, active: Arc::default() }
+    }
+
+    /// Applies a request, and returns whether the node has its target.
+    pub async fn apply(&self, request: FaultRequest) -> Result<bool, FaultError> {
+        let (handle, mut active) = (self.handle.clone(), self.active.lock().await);
+        match request {
+            FaultRequest::Kill { process, hold } => {
+                if !processes::exists(&handle, &process).await {
+                    return Ok(false);
+                }
+                handle.event(EventKind::ServiceEnded, format!("fault: killing {process}"));
+                if let (true, Process::Service(name)) = (hold, &process) {
+                    handle.hold_service(name, true);
+                }
+                processes::signal(&handle, &process, Signal::KILL).await;
+                if hold {
+                    active.killed.insert(process.clone(), Task::spawn(keep_dead(handle, process)));
+                }
+            }
+            FaultRequest::Release { process } => {
+                active.killed.remove(&process);
+                if let Process::Service(name) = &process {
+                    handle.hold_service(name, false);
+                }
+            }
+            FaultRequest::Pause { process } => {
+                if !processes::signal(&handle, &process, Signal::STOP).await {
+                    return Ok(false);
+                }
+                handle.event(EventKind::ServiceStopped, format!("fault: paused {process}"));
+                let paused = process.clone();
+                let resume_for_shutdown = async move {
+                    handle.stop_requested().await;
+                    processes::signal(&handle, &paused, Signal::CONT).await;
+                };
+                active.paused.insert(process, Task::spawn(resume_for_shutdown));
+            }
+            FaultRequest::Resume { process } => {
+                if active.paused.remove(&process).is_some() {
+                    processes::signal(&handle, &process, Signal::CONT).await;
+                    handle.event(EventKind::ServiceStarted, format!("fault: resumed {process}"));
+                }
+            }
+            FaultRequest::Fill { disk, full: true } if active.full.contains_key(&disk) => {}
+            FaultRequest::Fill { disk, full: true } => {
+                let (serial, root) = (disk.clone(), handle.spec().root.clone());
+                let filled = blocking(move || fill::fill(&serial, &root)).await;
+                if !filled.map_err(|e| FaultError::Fill(disk.clone(), e))? {
+                    return Ok(false);
+                }
+                handle.event(EventKind::Disk, format!("fault: filled disk {disk}"));
+                active.full.insert(disk.clone(), Task::spawn(keep_full(handle, disk)));
+            }
+            FaultRequest::Fill { disk, full: false } => {
+                if active.full.remove(&disk).is_some() {
+                    let serial = disk.clone();
+                    blocking(move || fill::free(&serial)).await;
+                    handle.event(EventKind::Disk, format!("fault: freed disk {disk}"));
+                }
+            }
+            FaultRequest::Clock { offset_us } => {
+                clock::shift(offset_us).map_err(FaultError::Clock)?;
+                handle.event(EventKind::Clock, format!("fault: the clock's offset is {}", Offset(offset_us)));
+            }
+            FaultRequest::Silence { neighbours } => self.silence(&mut active.silenced, &neighbours).await?,
+        }
+        Ok(true)
+    }
+
+    /// Sends the frames for these neighbours to [`NOWHERE`]. Unlike a firewall rule, this needs no program in the image
+    /// and no module in the host's kernel.
+    async fn silence(&self, silenced: &mut Vec<Neighbour>, addresses: &[IpAddr]) -> Result<(), NetworkError> {
+        let netlink = Netlink::open()?;
+        while let Some(at) = silenced.iter().position(|old| !addresses.contains(&old.address)) {
+            netlink.remove_neighbour(&silenced[at]).await?;
+            silenced.swap_remove(at);
+        }
+        for interface in &self.handle.spec().network.interfaces {
+            for address in addresses.iter().filter(|a| interface.addresses.iter().any(|own| own.contains(*a)))
+            {
+                let neighbour =
+                    Neighbour { interface: interface.name.clone(), address: *address, mac: NOWHERE };
+                netlink.add_neighbour(&neighbour).await?;
+                if !silenced.contains(&neighbour) {
+                    silenced.push(neighbour);
+                }
+            }
+        }
+        Ok(())
+    }
+}
+
+async fn keep_dead(handle: Handle, process: Process) {
+    loop {
+        tokio::time::sleep(KILL_INTERVAL).await;
+        processes::signal(&handle, &process, Signal::KILL).await;
+    }
+}
+
+/// Keeps the disk full until the node shuts down, when its services need space again.
+async fn keep_full(handle: Handle, serial: String) {
+    while tokio::time::timeout(REFILL_INTERVAL, handle.stop_requested()).await.is_err() {
+        let serial = serial.clone();
+        // After an error, the disk has as little space as this fault can leave.
+        let _ = blocking(move || fill::refill(&serial)).await;
+    }
+    blocking(move || fill::free(&serial)).await;
+}

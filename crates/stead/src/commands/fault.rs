@@ -1,0 +1,243 @@
+//! `stead fault`, and the options and output that it shares with `stead heal` and `stead status`.
+
+use crate::{
+    cli::{App, Exit, Run},
+    error::Result,
+    output, progress,
+};
+use clap::Args;
+use stead_cluster::{
+    fault,
+    faults::{FaultState, ListedFault},
+};
+use stead_model::{
+    ClusterName, NodeName,
+    cluster::FaultRule,
+    faults::{Bitrate, Offset, Share, Time},
+    names::NameError,
+};
+
+/// Inject a fault into a node, process, disk or link, or partition the network
+///
+/// The options are the keys of `faults` in a cluster file. A fault lasts until `stead heal`, unless you give --for.
+///
+/// Examples:
+///   stead fault dev --node node1 --power-cut --for 30s
+///   stead fault dev --node node2 --service etcd --pause
+///   stead fault dev --node node2 --disk data --iops 20
+///   stead fault dev --link node1:lan --delay 20ms --loss 1%
+///   stead fault dev --partition node1,node2 --partition node2,node3
+#[derive(Debug, Args)]
+#[command(verbatim_doc_comment)]
+pub struct Fault {
+    /// Cluster name.
+    cluster: ClusterName,
+    /// Print JSON.
+    #[arg(long)]
+    json: bool,
+    #[command(flatten, next_help_heading = "Target")]
+    target: Target,
+    /// Nodes or roles that reach each other, separated by commas; repeat it for each group. Groups may overlap, and the
+    /// nodes that you do not list form one more.
+    #[arg(long, value_name = "GROUP", value_parser = parse_group)]
+    partition: Vec<Group>,
+    #[command(flatten, next_help_heading = "Time")]
+    time: Times,
+    #[command(flatten, next_help_heading = "Nodes and processes")]
+    node: NodeFaults,
+    #[command(flatten, next_help_heading = "Disks")]
+    disk: DiskFaults,
+    #[command(flatten, next_help_heading = "Links")]
+    link: LinkFaults,
+}
+
+/// The target of a fault, other than a partition.
+#[derive(Debug, Args)]
+pub struct Target {
+    /// Nodes or roles, separated by commas.
+    #[arg(long, value_delimiter = ',')]
+    node: Vec<String>,
+    /// A service of --node, such as etcd.
+    #[arg(long, value_name = "NAME")]
+    service: Option<String>,
+    /// A disk of --node.
+    #[arg(long, value_name = "NAME")]
+    disk: Option<String>,
+    /// A Kubernetes pod.
+    #[arg(long, value_name = "[NAMESPACE/]NAME")]
+    pod: Option<String>,
+    /// An Incus or LXD instance.
+    #[arg(long, value_name = "[PROJECT/]NAME")]
+    instance: Option<String>,
+    /// A link name, `NODE:INTERFACE` or `NODE:NETWORK`.
+    #[arg(long)]
+    link: Option<String>,
+}
+
+#[derive(Debug, Args)]
+struct Times {
+    /// Start after this time, for example 10s.
+    #[arg(long, value_name = "TIME")]
+    at: Option<Time>,
+    /// End after this time. The command does not wait for that.
+    #[arg(long = "for", value_name = "TIME")]
+    lasts: Option<Time>,
+    /// Repeat with this period.
+    #[arg(long, value_name = "TIME")]
+    every: Option<Time>,
+}
+
+#[derive(Debug, Args)]
+struct NodeFaults {
+    /// Cut the node's power, which loses unsynced writes. The node boots when the fault ends.
+    #[arg(long)]
+    power_cut: bool,
+    /// Cut the node's power and remove its disks. A blank node replaces it when the fault ends.
+    #[arg(long)]
+    lose: bool,
+    /// Pause the node, service, pod or instance.
+    #[arg(long)]
+    pause: bool,
+    /// Kill the service, pod or instance once or, with --for, keep it dead.
+    #[arg(long)]
+    kill: bool,
+    /// Limit the node to this percentage of one CPU.
+    #[arg(long, value_name = "P%")]
+    cpu: Option<Share>,
+    /// Shift the clock of a VM, for example by -30s or 2h.
+    #[arg(long, value_name = "TIME", allow_hyphen_values = true)]
+    clock: Option<Offset>,
+}
+
+#[derive(Debug, Args)]
+struct DiskFaults {
+    /// Limit the disk to this many operations per second.
+    #[arg(long, value_name = "N")]
+    iops: Option<u32>,
+    /// Use up the free space of the disk's filesystem.
+    #[arg(long)]
+    full: bool,
+    /// Make the disk's reads and writes fail.
+    #[arg(long)]
+    errors: bool,
+}
+
+#[derive(Debug, Args)]
+struct LinkFaults {
+    /// Delay each frame, for example by 20ms.
+    #[arg(long, value_name = "TIME")]
+    delay: Option<Time>,
+    /// Vary each frame's delay by up to this much in either direction.
+    #[arg(long, value_name = "TIME")]
+    jitter: Option<Time>,
+    /// Drop this percentage of frames.
+    #[arg(long, value_name = "P%")]
+    loss: Option<Share>,
+    /// Flip one bit in this percentage of frames.
+    #[arg(long, value_name = "P%")]
+    corrupt: Option<Share>,
+    /// Duplicate this percentage of frames.
+    #[arg(long, value_name = "P%")]
+    duplicate: Option<Share>,
+    /// Reorder this percentage of frames.
+    #[arg(long, value_name = "P%")]
+    reorder: Option<Share>,
+    /// Limit the bandwidth, for example to 10mbit.
+    #[arg(long)]
+    rate: Option<Bitrate>,
+    /// Drop all frames. The interface keeps its carrier.
+    #[arg(long)]
+    down: bool,
+    /// Limit --down to TCP and UDP traffic from or to this port.
+    #[arg(long)]
+    port: Option<u16>,
+    /// Limit --down to the traffic with this node.
+    #[arg(long, value_name = "NODE")]
+    peer: Option<NodeName>,
+    /// Remove the carrier, like unplugging the cable.
+    #[arg(long)]
+    no_carrier: bool,
+    /// Affect only the frames sent by the link's node, or by the partition's first group.
+    #[arg(long)]
+    one_way: bool,
+}
+
+/// One group of a partition.
+#[derive(Debug, Clone)]
+pub struct Group(pub Vec<NodeName>);
+
+pub fn parse_group(text: &str) -> std::result::Result<Group, NameError> {
+    text.split(',').map(str::parse).collect::<std::result::Result<_, _>>().map(Group)
+}
+
+impl Target {
+    /// Returns a rule that has only this target.
+    pub fn rule(self) -> FaultRule {
+        let Self { node, service, disk, pod, instance, link } = self;
+        FaultRule { node, service, disk, pod, instance, link, ..FaultRule::default() }
+    }
+}
+
+impl Run for Fault {
+    fn run(self, app: &App) -> Result<Exit> {
+        let Self { cluster, json, target, partition, time, node, disk, link } = self;
+        let groups: Vec<Vec<NodeName>> = partition.into_iter().map(|group| group.0).collect();
+        let rule = FaultRule {
+            partition: Some(groups).filter(|groups| !groups.is_empty()),
+            at: time.at.unwrap_or_default(),
+            lasts: time.lasts,
+            every: time.every,
+            power_cut: node.power_cut,
+            lose: node.lose,
+            pause: node.pause,
+            kill: node.kill,
+            cpu: node.cpu,
+            clock: node.clock,
+            iops: disk.iops,
+            full: disk.full,
+            errors: disk.errors,
+            delay: link.delay,
+            jitter: link.jitter,
+            loss: link.loss,
+            corrupt: link.corrupt,
+            duplicate: link.duplicate,
+            reorder: link.reorder,
+            rate: link.rate,
+            down: link.down,
+            port: link.port,
+            peer: link.peer,
+            no_carrier: link.no_carrier,
+            one_way: link.one_way,
+            ..target.rule()
+        };
+        let inject =
+            progress::show(app, async |events| Ok(fault::inject(&app.host, &cluster, &rule, events).await?));
+        show(app, &app.block_on(inject)?, json)
+    }
+}
+
+pub fn show(app: &App, faults: &[ListedFault], json: bool) -> Result<Exit> {
+    match faults {
+        _ if json => app.output.json(&serde_json::json!({ "faults": faults }))?,
+        [] => app.output.print("no faults\n")?,
+        _ => app.output.print(table(faults))?,
+    }
+    Ok(Exit::SUCCESS)
+}
+
+pub fn table(faults: &[ListedFault]) -> String {
+    let row = |one: &ListedFault| {
+        let state = match (one.state, one.changes_in_s.map(f64::ceil)) {
+            (FaultState::Scheduled, Some(seconds)) => format!("starts in {seconds} s"),
+            (FaultState::Scheduled, None) => "waiting for its node".to_owned(),
+            (FaultState::Active, Some(seconds)) => format!("ends in {seconds} s"),
+            (FaultState::Active, None) => "until healed".to_owned(),
+            (FaultState::Healing, _) => "healing".to_owned(),
+            (FaultState::Failed, _) => "failed".to_owned(),
+            (FaultState::Done, _) => "done".to_owned(),
+        };
+        let error = one.error.as_ref().map(|error| format!(": {error}")).unwrap_or_default();
+        vec![one.effect.clone(), one.target.clone(), state + &error]
+    };
+    output::table(&["FAULT", "TARGET", "STATE"], &Vec::from_iter(faults.iter().map(row)))
+}

@@ -1,0 +1,40 @@
+//! `stead heal`.
+
+use super::fault::{Target, show};
+use crate::{
+    cli::{App, Exit, Run},
+    error::Result,
+    progress,
+};
+use clap::Args;
+use stead_cluster::{fault, fault::Selection, faults};
+use stead_model::{ClusterName, cluster::FaultRule};
+
+/// End all faults of a cluster, or those of one target
+///
+/// This also stops their timeline, starts the nodes whose power was cut, and replaces lost nodes. It prints the faults that
+/// remain.
+#[derive(Debug, Args)]
+pub struct Heal {
+    /// Cluster name.
+    cluster: ClusterName,
+    /// Print JSON.
+    #[arg(long)]
+    json: bool,
+    #[command(flatten, next_help_heading = "Target")]
+    target: Target,
+    /// All partitions.
+    #[arg(long)]
+    partition: bool,
+}
+
+impl Run for Heal {
+    fn run(self, app: &App) -> Result<Exit> {
+        let rule = FaultRule { partition: self.partition.then(Vec::new), ..self.target.rule() };
+        let selection = if rule == FaultRule::default() { Selection::All } else { Selection::Target(&rule) };
+        app.block_on(progress::show(app, async |events| {
+            Ok(fault::heal(&app.host, &self.cluster, selection, events).await?)
+        }))?;
+        show(app, &faults::list(&app.host.layout(&self.cluster)), self.json)
+    }
+}
