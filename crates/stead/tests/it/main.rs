@@ -10,6 +10,7 @@ mod devices;
 mod docs;
 mod engine;
 mod environment;
+mod faults;
 mod firewall;
 mod fleet;
 mod interface;

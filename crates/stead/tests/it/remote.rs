@@ -3,6 +3,7 @@
 
 use crate::{
     common::{World, decode_output, eventually, faults::kill_after},
+    faults,
     fleet::{Fleet, PROJECT},
     kubernetes::client::Kube,
 };
@@ -188,6 +189,7 @@ fn nodes_are_instances(f: &Fleet, away: &'static str, network: u8) {
         }
         assert_eq!(w.exec(away, "node2", &["cat", kept]).len(), 5 << 20);
     });
+    parts.run("partitions, pauses and power cuts", || faults::remote::check(faults::Lab { w, name: away }));
     if is_long_run() {
         parts.run("scale, stop and kill", || {
             w.ok(&["scale", away, "3"]);

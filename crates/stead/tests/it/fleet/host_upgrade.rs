@@ -7,7 +7,7 @@ use crate::{
     engine,
     fleet::{DISKS, Fleet, PROJECT, engine_upgrade, trust_remote},
 };
-use rustix::process::{Pid, Signal, kill_process};
+use rustix::process::Pid;
 use serde_json::Value;
 use std::{
     collections::BTreeSet,
@@ -46,9 +46,8 @@ impl Fleet {
         let output = self.run_fleet(&["health", "--json"]);
         (output.code, serde_json::from_str(&output.stdout).unwrap())
     }
-    /// Kills a node's machine, like a power failure.
     pub fn cut_power(&self, node: &str) {
-        kill_process(self.machine_pid(node), Signal::KILL).unwrap();
+        self.w.ok(&["stop", "--kill", self.name, node]);
     }
     pub fn machine_pid(&self, node: &str) -> Pid {
         let file = self.w.state.join("clusters").join(self.name).join("nodes").join(node).join("state.json");
