@@ -31,8 +31,8 @@ pub(crate) trait FaultControl: Sync {
         let error = MachineError::Unsupported { backend: machine.backend, operation: "make a disk fail" };
         Box::pin(async { Err(error) })
     }
-    /// Makes sure that the kill that follows writes and sends nothing. Returns a warning for each way in which it will
-    /// differ from a power cut. A VM needs no preparation.
+    /// Makes sure that the kill that follows writes and sends nothing. Returns a warning for each remaining
+    /// difference from a power cut. A VM needs no preparation.
     fn cut_power<'a>(&self, _: &'a Machine, _: i32, _: OnFrozen<'a>) -> LocalBoxFuture<'a, Vec<String>> {
         Box::pin(async { Vec::new() })
     }

@@ -125,8 +125,8 @@ fn common_faults(lab: Lab, parts: &mut Parts) {
 fn faults_of_namespace_nodes() {
     let w = World::new(&["base"]);
     let lab = Lab::up(&w, "t-fnode", &file("backend: namespace"));
-    let bystander = Lab::up(&w, "t-fother", &file("backend: namespace"));
-    bystander.sh("node2", "echo unsynced >/root/file");
+    let other = Lab::up(&w, "t-fother", &file("backend: namespace"));
+    other.sh("node2", "echo unsynced >/root/file");
     let mut parts = Parts::new();
     common_faults(lab, &mut parts);
     parts.run("bad requests change nothing", || {
@@ -168,9 +168,9 @@ fn faults_of_namespace_nodes() {
         w.down(lab.name);
     });
     parts.run("another cluster is unaffected", || {
-        assert_eq!(bystander.sh("node2", "cat /root/file"), "unsynced");
-        assert!(bystander.connects("node1", "node2", 7000) && bystander.faults().is_empty());
-        w.down(bystander.name);
+        assert_eq!(other.sh("node2", "cat /root/file"), "unsynced");
+        assert!(other.connects("node1", "node2", 7000) && other.faults().is_empty());
+        w.down(other.name);
     });
     parts.end();
 }
@@ -193,6 +193,14 @@ fn faults_of_qemu_nodes() {
         assert!(offset().abs() < 60.0);
     });
     common_faults(lab, &mut parts);
+    parts.run("commands reach a VM whose link is cut, unless it has no carrier", || {
+        lab.ok("fault --link node2:lan --down");
+        assert!(!lab.pings("node2", "node1") && lab.ok("logs node2 hold").contains("life "));
+        lab.ok("fault --link node2:lan --no-carrier");
+        let exec = lab.try_sh("node2", "true");
+        assert!(exec.code != 0 && exec.stderr.contains("no carrier"), "{exec:?}");
+        lab.heal();
+    });
     parts.run("down works with a paused node", || {
         lab.ok("fault --node node1 --disk data --errors");
         lab.ok("fault --node node1 --pause");
