@@ -1,5 +1,6 @@
 //! Replaces files atomically, so that they survive a power loss.
 
+use rustix::fs::{IFlags, ioctl_getflags, ioctl_setflags};
 use std::{
     fs,
     fs::{DirBuilder, File, OpenOptions},
@@ -37,6 +38,17 @@ pub fn replace_with(path: &Path, write: impl FnOnce(&mut File) -> io::Result<()>
 pub fn sync_filesystem(dir: &Path) -> io::Result<()> {
     let flags = rustix::fs::OFlags::DIRECTORY.bits() as i32;
     Ok(rustix::fs::syncfs(OpenOptions::new().read(true).custom_flags(flags).open(dir)?)?)
+}
+
+/// Sets whether the files that are created in a directory from now on are written synchronously, as with `chattr +S`.
+/// Does nothing on a filesystem without this attribute.
+pub fn sync_new_files(dir: &Path, is_on: bool) {
+    let Ok(dir) = File::open(dir) else { return };
+    if let Ok(flags) = ioctl_getflags(&dir)
+        && flags.contains(IFlags::SYNC) != is_on
+    {
+        let _ = ioctl_setflags(&dir, flags ^ IFlags::SYNC);
+    }
 }
 
 #[cfg(test)]

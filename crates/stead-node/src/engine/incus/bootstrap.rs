@@ -5,6 +5,7 @@ use super::{
     FAST_POLL_INTERVAL, Incus, IncusError, ONLINE_TIMEOUT, STATUS_TIMEOUT, apply, chain, daemon, disk,
     engine, is_online, journal::Phase, plan, preseed, preseed::Preseed, reset, scalars::ScalarRules, step,
 };
+use crate::sys::files;
 use std::{
     path::{Path, PathBuf},
     time::Duration,
@@ -46,6 +47,8 @@ impl Incus {
     /// Call this before the daemon starts. Blocks on I/O.
     pub(super) fn reset_if_first_start_interrupted(&self) -> Result<(), IncusError> {
         let journal = |source| IncusError::Journal { directory: self.directory.clone(), source };
+        // A join may have been interrupted.
+        files::sync_new_files(&self.directory, false);
         self.journal.record_first_start().map_err(journal)?;
         let is_unused = match self.journal.read() {
             Phase::Starting => true,
@@ -262,6 +265,9 @@ impl Incus {
         let before = self.journal.read();
         self.write_journal(Phase::Joining).await?;
         self.handle.event(EventKind::Engine, "engine: joining");
+        // The engine becomes a voter right after it has written the cluster's certificate, which it does not sync. If a
+        // power cut left that file empty, the engine would not start, and the others could lose their quorum for good.
+        files::sync_new_files(&self.directory, true);
         let joined = tokio::select! {
             joined = self.with_disk_link(device.as_deref(), self.client.join_cluster(&join)) => {
                 joined.map_err(|e| (state_after(&e), engine("join")(e)))
@@ -270,6 +276,7 @@ impl Incus {
                 Err((AfterFailedJoin::HalfFormed, IncusError::Interrupted { action: "join", what }))
             }
         };
+        files::sync_new_files(&self.directory, false);
         if let Err((outcome, e)) = joined {
             let is_member = outcome == AfterFailedJoin::Unknown && self.joined_despite_error().await;
             match outcome {

@@ -41,7 +41,7 @@ fn uptime(lab: Lab) -> f64 {
 fn identifiers(lab: Lab) -> BTreeMap<&'static str, String> {
     let files = [
         "/proc/sys/kernel/random/boot_id",
-        "/etc/machine-id",
+        "/proc/sys/kernel/hostname",
         "/etc/hostname",
         "/sys/class/net/eth1/address",
     ];

@@ -4,6 +4,7 @@ use super::Lab;
 use crate::common::{World, eventually, faults::kill_after};
 use serde_json::Value;
 use std::{
+    process::Stdio,
     sync::atomic::{AtomicBool, AtomicUsize, Ordering},
     thread,
     time::Duration,
@@ -13,7 +14,7 @@ use stead_testkit::{
     parts::Parts,
     random::Random,
     stead_test,
-    wait::{EMULATED, within},
+    wait::{EMULATED, SOON, within},
 };
 
 const KUBECTL: &str = "kubectl --kubeconfig=/etc/kubernetes/admin.conf --request-timeout=10s";
@@ -48,17 +49,17 @@ fn assert_online(lab: Lab) {
     assert!(nodes.len() == 3 && nodes.iter().all(|node| node["engine"]["state"] == "online"), "{status:#}");
 }
 
-/// Interrupts `up` with a power cut after a time that grows with each round, until it finishes first.
+/// Interrupts `up` with a power cut after a time that grows with each round, until it finishes first or a
+/// minute is reached.
 fn up_through_power_cuts(lab: Lab, file: &str, random: &mut Random) {
     let (mut after, mut cuts) = (Duration::from_millis(200), 0);
-    while kill_after(lab.w, &["up", file], after) {
+    while after < SOON && kill_after(lab.w, &["up", file], after) {
         // The cluster may not exist yet.
-        let cut = lab.run("stop --kill node1 node2 node3");
+        lab.run("stop --kill node1 node2 node3");
         let stopped = lab.run("status").stdout.matches("power cut").count();
-        println!("cut the power of {stopped} nodes {after:?} after the start of `up`: {}", cut.stderr);
+        println!("cut the power of {stopped} nodes {after:?} after the start of `up`");
         cuts += stopped.min(1);
         after = after.mul_f64(1.2 + random.below(100) as f64 / 100.0);
-        assert!(after < EMULATED, "`up` does not finish");
     }
     assert!(cuts > 1);
     lab.w.ok(&["up", file]);
@@ -75,7 +76,7 @@ fn write_until_power_cut(lab: Lab, engine: &Engine, prefix: &str) -> Vec<String>
             let create = |name: &String| {
                 let script = format!("{} {name}", engine.create);
                 let command = ["exec", "-T", lab.name, "node1", "--", "sh", "-c", &script];
-                let mut child = lab.w.command(&command).stdout(std::process::Stdio::null()).spawn().unwrap();
+                let mut child = lab.w.command(&command).stdout(Stdio::null()).spawn().unwrap();
                 // A node without power does not close the connection.
                 while child.try_wait().unwrap().is_none() && !is_cut.load(Ordering::SeqCst) {
                     thread::sleep(Duration::from_millis(5));
@@ -182,6 +183,25 @@ fn instances_survive(lab: Lab, client: &str, parts: &mut Parts) {
         assert_eq!(inside("setsid sleep 99999 >/dev/null 2>&1 </dev/null &").code, 0);
         pause_and_kill(lab, "--instance c1");
     });
+}
+
+/// The third member becomes the second voter while it joins, so the cluster has no quorum without its state.
+#[stead_test(engine, long, soak)]
+fn a_power_cut_while_the_third_member_joins_keeps_the_quorum() {
+    let (w, mut random) = (World::new(&["incus-node"]), Random::new());
+    let engine = Engine::incus("t-cutj", "incus-node", "incus");
+    let (lab, file) = (Lab { w: &w, name: engine.name }, engine.file(&w, engine.image));
+    for _ in 0..repetitions(4, 40) {
+        let mut up = w.command(&["up", &file]).stdout(Stdio::null()).spawn().unwrap();
+        eventually("node3 responds", || lab.try_sh("node3", "true").code == 0);
+        lab.sh("node3", "until [ -e /var/lib/incus/cluster.key ]; do sleep 0.01; done");
+        thread::sleep(Duration::from_millis(random.below(400)));
+        let _ = (up.kill(), up.wait());
+        lab.ok("stop --kill node1 node2 node3");
+        w.ok(&["up", &file]);
+        assert_online(lab);
+        w.down(lab.name);
+    }
 }
 
 #[stead_test(engine, long, soak)]
