@@ -61,6 +61,8 @@ fn observe(lab: Lab, (failure, begin, end): (&str, &str, &str)) -> Observations 
     within(EMULATED, "node2 has run for a while", || uptime(lab) > 4.0 * LASTS);
     let (ids, log) = (identifiers(lab), lab.ok("logs node2 hold"));
     let files = "cd /root; rm -f *; echo 1 >synced; sync synced .; echo 1 >unsynced; echo 1 >/run/volatile";
+    // When a kernel writes unsynced data by itself depends on its settings.
+    lab.sh("node2", "sync /var/log/stead/hold.log /var/log/stead");
     lab.sh("node2", files);
     let (before, began) = (uptime(lab), std::time::Instant::now());
 
@@ -77,7 +79,7 @@ fn observe(lab: Lab, (failure, begin, end): (&str, &str, &str)) -> Observations 
     lab.ok(end);
     let missing = began.elapsed().as_secs_f64() - (uptime(lab) - before);
     let uptime = match missing {
-        _ if missing > before => "restarts",
+        _ if missing > 0.75 * before => "restarts",
         _ if missing > LASTS / 2.0 => "excludes the failure",
         _ => "includes the failure",
     };
