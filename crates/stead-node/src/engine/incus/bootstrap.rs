@@ -3,7 +3,8 @@
 
 use super::{
     FAST_POLL_INTERVAL, Incus, IncusError, ONLINE_TIMEOUT, STATUS_TIMEOUT, apply, chain, daemon, disk,
-    engine, is_online, journal::Phase, plan, preseed, preseed::Preseed, reset, scalars::ScalarRules, step,
+    engine, half_join, is_online, journal::Phase, members, plan, preseed, preseed::Preseed, reset,
+    scalars::ScalarRules, step,
 };
 use crate::sys::files;
 use std::{
@@ -53,6 +54,7 @@ impl Incus {
         let is_unused = match self.journal.read() {
             Phase::Starting => true,
             Phase::Initialising => self.has_no_data(),
+            Phase::Joining => return half_join::prepare_start(&self.directory, &self.node).map_err(journal),
             _ => false,
         };
         if is_unused && self.directory.join("database").exists() {
@@ -122,7 +124,12 @@ impl Incus {
             self.reset_engine().await?;
         }
         let server = self.await_api(Duration::MAX).await?;
-        if server.environment.server_clustered {
+        let is_half_joined = server.environment.server_clustered
+            && self.journal.read() == Phase::Joining
+            && half_join::is_marked(&self.own_member().await.map_err(engine("read the member"))?);
+        if is_half_joined {
+            members::remove_now(&self.client, self.node.as_str(), true).await?;
+        } else if server.environment.server_clustered {
             // For an established member, the status poller reports whether it is online.
             if self.is_unfinished() {
                 self.await_online(ONLINE_TIMEOUT).await?;
@@ -172,7 +179,7 @@ impl Incus {
         self.write_journal(then).await
     }
 
-    /// Waits until the engine reports that it is either not clustered or an online member.
+    /// Waits until the engine reports that it is not clustered, an online member, or one that has to leave.
     async fn await_formed(&self) {
         let start = Instant::now();
         loop {
@@ -180,7 +187,7 @@ impl Incus {
                 if !server.environment.server_clustered {
                     return;
                 }
-                if self.own_member().await.is_ok_and(|m| is_online(&m)) {
+                if self.own_member().await.is_ok_and(|m| is_online(&m) || half_join::is_marked(&m)) {
                     return;
                 }
             }

@@ -17,7 +17,7 @@ use tokio::time::sleep;
 /// Timeout for probing a member. A running member completes the TLS handshake in milliseconds.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 /// The `nodes.state` value, in both engines, of a member that was accepted but has not finished joining.
-const PENDING: u8 = 1;
+pub(super) const PENDING: u8 = 1;
 
 /// Config key that marks an instance as running while its original member is restored, so that the instance is started
 /// again after it moves back.
@@ -228,7 +228,7 @@ async fn instances(client: &Client) -> Result<Vec<Instance>, IncusError> {
     client.instances().await.map_err(engine("list instances"))
 }
 
-async fn remove_now(client: &Client, name: &str, force: bool) -> Result<(), IncusError> {
+pub(super) async fn remove_now(client: &Client, name: &str, force: bool) -> Result<(), IncusError> {
     match client.remove_member(name, force).await {
         Err(e) if !e.is_not_found() => Err(engine("remove the member")(e)),
         _ => Ok(()),

@@ -16,6 +16,7 @@ mod disk;
 mod error;
 mod evacuation;
 mod event_hubs;
+mod half_join;
 mod journal;
 mod members;
 mod plan;

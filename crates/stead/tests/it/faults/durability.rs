@@ -191,15 +191,18 @@ fn a_power_cut_while_the_third_member_joins_keeps_the_quorum() {
     let (w, mut random) = (World::new(&["incus-node"]), Random::new());
     let engine = Engine::incus("t-cutj", "incus-node", "incus");
     let (lab, file) = (Lab { w: &w, name: engine.name }, engine.file(&w, engine.image));
-    for _ in 0..repetitions(4, 40) {
+    for round in (0..4).cycle().take(repetitions(3, 40)) {
         let mut up = w.command(&["up", &file]).stdout(Stdio::null()).spawn().unwrap();
         eventually("node3 responds", || lab.try_sh("node3", "true").code == 0);
-        lab.sh("node3", "until [ -e /var/lib/incus/cluster.key ]; do sleep 0.01; done");
-        thread::sleep(Duration::from_millis(random.below(400)));
+        // The leader sends its log to a member that it has added.
+        let has_log = "[ -e cluster.key ] && [ -n \"$(head -c64 database/global/open-1 | tr -d '\\0')\" ]";
+        lab.sh("node3", &format!("cd /var/lib/incus; until {has_log}; do sleep 0.005; done 2>/dev/null"));
+        thread::sleep(Duration::from_millis(random.below(100) * round));
         let _ = (up.kill(), up.wait());
         lab.ok("stop --kill node1 node2 node3");
         w.ok(&["up", &file]);
         assert_online(lab);
+        println!("{}", lab.ok("logs node3"));
         w.down(lab.name);
     }
 }
