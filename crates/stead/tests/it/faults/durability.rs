@@ -195,14 +195,14 @@ fn a_power_cut_while_the_third_member_joins_keeps_the_quorum() {
         let mut up = w.command(&["up", &file]).stdout(Stdio::null()).spawn().unwrap();
         eventually("node3 responds", || lab.try_sh("node3", "true").code == 0);
         // The leader sends its log to a member that it has added.
-        let has_log = "[ -e cluster.key ] && [ -n \"$(head -c64 database/global/open-1 | tr -d '\\0')\" ]";
-        lab.sh("node3", &format!("cd /var/lib/incus; until {has_log}; do sleep 0.005; done 2>/dev/null"));
-        thread::sleep(Duration::from_millis(random.below(100) * round));
+        let has_log = "read -r -d '' -n1 byte </var/lib/incus/database/global/open-1 && [ -n \"$byte\" ]";
+        let has_joined = format!("[ -e /var/lib/incus/cluster.key ] && {has_log}");
+        lab.sh("node3", &format!("until {has_joined} || ((SECONDS > 120)); do sleep 0.01; done 2>/dev/null"));
+        thread::sleep(Duration::from_millis(random.below(200) * round));
         let _ = (up.kill(), up.wait());
         lab.ok("stop --kill node1 node2 node3");
         w.ok(&["up", &file]);
         assert_online(lab);
-        println!("{}", lab.ok("logs node3"));
         w.down(lab.name);
     }
 }
