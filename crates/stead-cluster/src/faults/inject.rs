@@ -11,11 +11,16 @@ use crate::{
     },
 };
 use futures_util::future::join_all;
+use std::time::Duration;
 use stead_machine::{
     StoredMachine,
     backend::faults::{self, Setting},
 };
 use stead_model::{NodeName, agent::FaultRequest, faults::Fault};
+use tokio::time::{sleep, timeout};
+
+/// Longer than the interval at which a supervisor polls its remote.
+const RESUME_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// How a fault reaches its node.
 enum Means<'a> {
@@ -60,6 +65,18 @@ pub(super) async fn request(
     Ok(remote::agent(layout, &identities::operator(layout)?, node)?.fault(request).await?.found)
 }
 
+/// Gives the supervisor of a node on a remote time to see that the node has resumed. It refuses connections until then.
+async fn await_agent(layout: &Layout, node: &NodeName) -> Result<(), ClusterError> {
+    let agent = remote::agent(layout, &identities::operator(layout)?, node)?;
+    let responds = async {
+        while agent.status().await.is_err() {
+            sleep(Duration::from_millis(100)).await;
+        }
+    };
+    let _ = timeout(RESUME_TIMEOUT, responds).await;
+    Ok(())
+}
+
 /// Performs a step, and returns the nodes that have its target.
 pub(super) async fn perform(layout: &Layout, step: &Step) -> Result<Vec<NodeName>, ClusterError> {
     let Some(means) = means(step) else { return Ok(Vec::new()) };
@@ -77,7 +94,11 @@ pub(super) async fn perform(layout: &Layout, step: &Step) -> Result<Vec<NodeName
             Means::Agent(_) if stopping_fault(layout, &node).is_some() => Err(remote::stopped(layout, &node)),
             Means::Agent(message) => request(layout, &node, message).await,
             Means::Backend(setting) => {
-                let set = faults::set(&remote::machine(layout, &node)?.to_machine(), pid, *setting).await;
+                let machine = remote::machine(layout, &node)?.to_machine();
+                let set = faults::set(&machine, pid, *setting).await;
+                if set.is_ok() && *setting == Setting::Paused(false) && machine.hosting().is_some() {
+                    await_agent(layout, &node).await?;
+                }
                 set.map(|()| true)
                     .map_err(|source| FaultProblem::Backend { fault: fault.to_string(), source }.into())
             }

@@ -7,9 +7,8 @@ use crate::common::eventually;
 pub fn check(lab: Lab) {
     let recovers = || {
         lab.heal();
-        eventually("the nodes reach each other", || {
-            lab.pings("node1", "node2") && lab.pings("node2", "node1")
-        });
+        let reaches = |from, to| lab.try_sh(from, &format!("ping -4 -c1 -W1 {to}")).code == 0;
+        eventually("the nodes reach each other", || reaches("node1", "node2") && reaches("node2", "node1"));
     };
     let boot = lab.boot_id("node2");
     for fault in ["--partition node2", "--partition node1 --one-way", "--node node2 --pause"] {
