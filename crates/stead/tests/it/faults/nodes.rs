@@ -138,9 +138,12 @@ fn faults_of_namespace_nodes() {
     });
     parts.run("a power cut outlasts a shorter loss, and a scheduled fault is listed", || {
         lab.ok("fault --node node2 --power-cut");
-        lab.ok("fault --node node2 --lose --for 1ms");
+        lab.ok("fault --node node2 --lose --for 1s");
+        lab.sh("node1", "sleep 2");
         lab.ok("fault --node node1 --pause --at 1h");
-        assert!(!lab.pings("node1", "node2") && lab.faults().len() == 3, "{:?}", lab.faults());
+        assert!(!lab.pings("node1", "node2"));
+        let listed = lab.faults().join(", ");
+        assert!(listed.contains("node2: power cut") && listed.contains("node1: paused"), "{listed}");
         lab.heal();
     });
     parts.run("a timeline repeats a fault of a node", || {
