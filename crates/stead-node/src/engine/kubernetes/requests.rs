@@ -22,6 +22,7 @@ use stead_model::{
     },
     kubernetes::{API_PORT, PodNetwork},
 };
+use stead_os::poll::Poller;
 use tokio::time::timeout;
 
 /// How long the API server may take to return the binding that makes a client an administrator.
@@ -169,7 +170,13 @@ impl Member {
         let database = &self.etcd;
         let members = etcd::members(database).await.map_err(failed("list the members of etcd"))?;
         if let Some(member) = members.iter().find(|m| m.name == node.as_str()) {
-            etcd::remove(database, member).await.map_err(failed("remove a member from etcd"))?;
+            // etcd refuses the change until its other members have been connected for five seconds.
+            let poller = Poller::new(Duration::from_secs(10), Duration::from_millis(500));
+            while let Err(e) = etcd::remove(database, member).await {
+                if !chain(&e).contains("unhealthy cluster") || !poller.wait().await {
+                    return Err(failed("remove a member from etcd")(e));
+                }
+            }
         }
         match api.delete(&drain::node_path(node)).await {
             Err(e) if !e.is_not_found() => Err(failed("delete a node")(e)),
