@@ -273,7 +273,7 @@ impl Incus {
         self.write_journal(Phase::Joining).await?;
         self.handle.event(EventKind::Engine, "engine: joining");
         // The engine becomes a voter right after it has written the cluster's certificate, which it does not sync. If a
-        // power cut left that file empty, the engine would not start, and the others could lose their quorum for good.
+        // power cut left that file empty, the engine would not start, and the others could lose their quorum.
         files::sync_new_files(&self.directory, true);
         let joined = tokio::select! {
             joined = self.with_disk_link(device.as_deref(), self.client.join_cluster(&join)) => {

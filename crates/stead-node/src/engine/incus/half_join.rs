@@ -1,7 +1,7 @@
 //! Lets an engine whose join was interrupted leave its cluster before it is reset.
 //!
 //! The third member becomes the second voter while it is still pending. A pending member's daemon does not start, and a
-//! reset would leave the other voter without a quorum for good.
+//! reset would leave the other voter without a quorum.
 
 use super::members::PENDING;
 use crate::sys::files;
