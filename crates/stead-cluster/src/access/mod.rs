@@ -7,6 +7,7 @@ pub mod containers;
 pub(crate) mod database;
 pub mod dial;
 pub(crate) mod forwarding;
+mod half_open;
 pub(crate) mod heartbeat;
 pub mod kubeconfig;
 pub(crate) mod node_dialer;

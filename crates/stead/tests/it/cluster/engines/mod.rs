@@ -463,6 +463,7 @@ fn check_reconnection(cluster: &str, image: &str, client: &str) {
     let file = w.file(cluster, &format!("name: {cluster}\nimage: {image}\nnodes: 3\n{machine}\n"));
     w.ok(&["up", &file]);
     w.exec(cluster, "node1", &[client, "config", "set", "cluster.offline_threshold", "3600"]);
+    w.exec(cluster, "node1", &[client, "storage", "volume", "create", "default", "one", "--target", "node3"]);
     let assert_connected = || {
         for (from, to) in [("node1", "node3"), ("node2", "node3"), ("node3", "node1"), ("node1", "node2")] {
             let query = ["exec", "-T", cluster, from, "--", client, "query", &format!("/1.0?target={to}")];
@@ -473,6 +474,12 @@ fn check_reconnection(cluster: &str, image: &str, client: &str) {
             });
         }
         assert_eq!(count_hubs(&w, cluster, client), 0);
+        // The copy is an operation on node3, whose end the client on node1 learns from an event.
+        let copy = format!(
+            "{client} storage volume copy default/one default/two --target node3 --destination-target node3 &&
+             {client} storage volume delete default two --target node3"
+        );
+        w.exec(cluster, "node1", &["timeout", "60", "sh", "-c", &copy]);
     };
     // The log shows which members were asked, and whether a heartbeat was requested.
     let restart_node3 = |command: &str| {
@@ -484,8 +491,28 @@ fn check_reconnection(cluster: &str, image: &str, client: &str) {
     assert_connected();
     let sql = |query: &str| {
         let body = serde_json::json!({ "database": "global", "query": query }).to_string();
-        let response =
-            w.exec(cluster, "node1", &[client, "query", "-X", "POST", "-d", &body, "/internal/sql"]);
+        let post = [
+            "exec",
+            "-T",
+            cluster,
+            "node1",
+            "--",
+            client,
+            "query",
+            "-X",
+            "POST",
+            "-d",
+            &body,
+            "/internal/sql",
+        ];
+        // This route does not wait for the lock that another member's write holds.
+        let mut response = String::new();
+        eventually("the database runs the statement", || {
+            let output = w.stead(&post);
+            print!("{}", output.stderr);
+            response = output.stdout;
+            output.code == 0
+        });
         serde_json::from_str::<Value>(&response).unwrap()["Results"][0]["rows"].clone()
     };
     // As if node3 had missed heartbeats. The first reboot ended the leader's round, so it records no new one.
