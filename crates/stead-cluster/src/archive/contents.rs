@@ -106,9 +106,13 @@ pub(crate) fn copy_files(from: &Path, named: &[PathBuf], to: &Path) -> Result<()
 
 /// Makes a record use the copies of its files in the cluster's directory.
 pub(crate) fn relocate(record: &mut Record, layout: &Layout) {
-    // The sources of mounts are not copied, so they keep their original paths.
-    for mount in &mut record.spec.mounts {
-        mount.source = record.base_dir.join(&mount.source).to_string_lossy().into_owned();
+    // The sources of mounts and of preloaded images are not copied, so they keep their original paths.
+    let mounts = record.spec.mounts.iter_mut().map(|mount| &mut mount.source);
+    let images = record.spec.kubernetes.iter_mut().flat_map(|kubernetes| &mut kubernetes.images);
+    let images =
+        images.flat_map(|image| image.recipe.iter_mut().chain(image.oci.as_mut().map(|oci| &mut oci.path)));
+    for path in mounts.chain(images) {
+        *path = record.base_dir.join(&*path).to_string_lossy().into_owned();
     }
     record.base_dir = layout.dir().join(FILES);
     record.stopped = false;
