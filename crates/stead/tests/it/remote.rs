@@ -239,6 +239,8 @@ fn nodes_are_instances(f: &Fleet, away: &'static str, network: u8) {
             let mut all = f.instances().into_iter();
             let member = all.find(|one| one.location != "node1").unwrap().location;
             let offline = format!("member {member} is offline");
+            // The engine does not sync a new instance's files.
+            w.exec(f.name, &member, &["sh", "-c", "sync -f /var/lib/*/storage-pools/* /var/lib/*/database"]);
             f.cut_power(&member);
             await_status(&offline);
             let output = w.stead(&["up", &file]);
