@@ -90,7 +90,7 @@ bench: $(if $(filter ci placement,$(ONLY)),,deps) build ## the table of docs/ref
 fuzz: ## each fuzz target for FUZZ_SECONDS (30) seconds, on nightly
 	@tools/fuzz.sh $(FUZZ_SECONDS)
 
-lint: ## cargo fmt --check, clippy without warnings, bash -n, shellcheck, go vet, actionlint
+lint: ## cargo fmt --check, clippy without warnings, bash -n, shellcheck, go vet, ruff, mypy, actionlint
 	@tools/lint.sh
 
 deny: ## licences, sources and banned crates, by cargo-deny

@@ -18,6 +18,8 @@ git ls-files '*.sh' | { grep -vxFf tools/shellcheck-exempt.txt || true; } | xarg
 echo "lint: go vet"
 git ls-files '*.go' | { grep -vxFf tools/go-vet-exempt.txt || true; } | xargs --no-run-if-empty dirname | sort -u |
   xargs --no-run-if-empty -I{} go vet -C {} .
+echo "lint: ruff and mypy"
+tools/python-lint.sh
 echo "lint: actionlint"
 tools/actionlint.sh
 echo "lint: cargo clippy -D warnings"

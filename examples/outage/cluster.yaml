@@ -6,5 +6,4 @@ machine:
   disks: [{ name: data, size: 8GiB, role: data }]   # a node keeps its state when it loses power
 kubernetes:
   control_planes: 3        # node1 to node3; node4 and node5 are workers
-  host_routes: true        # this host can reach LoadBalancer addresses
   manifests: [web.yaml]

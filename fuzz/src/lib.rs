@@ -2,9 +2,11 @@
 //! it parses.
 
 mod protocols;
+mod scenarios;
 mod stored;
 
 pub use protocols::{cri_messages, dhcp_replies, dns_queries, pod_handshake, vnc_messages};
+pub use scenarios::{scenario_file, scenario_history};
 pub use stored::{kernel_image, saved_cluster, snapshot_files};
 
 use bytes::BytesMut;
@@ -114,6 +116,8 @@ pub const TARGETS: &[(&str, Target)] = &[
     ("qmp", qmp),
     ("recipe", recipe),
     ("saved_cluster", saved_cluster),
+    ("scenario_file", scenario_file),
+    ("scenario_history", scenario_history),
     ("snapshot_files", snapshot_files),
     ("switch_frames", switch_frames),
     ("switch_memory", switch_memory),

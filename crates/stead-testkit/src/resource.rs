@@ -9,8 +9,6 @@ pub enum Resource {
     Kubernetes,
     /// The cluster name `dev`, which the tutorials use. A name is unique on a host.
     DevCluster,
-    /// The cluster name `outage`, which is in the example's file.
-    OutageCluster,
     /// The cluster name `t-pods`, which the tests of the chart share.
     PodsCluster,
     /// The loop devices below /var/lib/one/datastores. The check for leftovers sees those of all nodes on the host.
@@ -24,11 +22,7 @@ impl Resource {
     pub fn capacity(self, cpus: usize) -> usize {
         match self {
             Self::Kubernetes => cpus.div_ceil(2),
-            Self::DevCluster
-            | Self::OutageCluster
-            | Self::PodsCluster
-            | Self::OneDatastores
-            | Self::TestHost => 1,
+            Self::DevCluster | Self::PodsCluster | Self::OneDatastores | Self::TestHost => 1,
         }
     }
 }

@@ -80,12 +80,16 @@ impl Error {
         (&**source as &(dyn std::error::Error + 'static)).downcast_ref()
     }
     pub fn is_bad_input(&self) -> bool {
-        match self {
-            Self::Failed { kind, source, .. } => {
-                kind.unwrap_or_else(|| source.failure_kind()) == FailureKind::BadInput
-            }
-            Self::BrokenPipe => false,
-        }
+        self.kind() == Some(FailureKind::BadInput)
+    }
+    pub fn kind(&self) -> Option<FailureKind> {
+        let Self::Failed { kind, source, .. } = self else { return None };
+        Some(kind.unwrap_or_else(|| source.failure_kind()))
+    }
+    /// Like [`Error::message`], with the hint on another line.
+    pub fn message_and_hint(&self) -> String {
+        let hint = Report::from_error(self).and_then(|report| report.hint);
+        hint.map_or_else(|| self.message(), |hint| format!("{}\nhint: {hint}", self.message()))
     }
     /// Removes the hint, for cases where it no longer applies.
     pub fn without_hint(self) -> Self {

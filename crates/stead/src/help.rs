@@ -10,7 +10,7 @@ const GROUPS: [(&str, &str); 8] = [
     ("init", "Manage clusters"),
     ("exec", "Access nodes"),
     ("image", "Build images"),
-    ("fault", "Inject faults and inspect networks"),
+    ("test", "Inject faults and inspect networks"),
     ("machine", "Run nodes in other ways"),
     ("fleet", "Operate existing Incus and LXD clusters"),
     ("support-bundle", "Tools"),

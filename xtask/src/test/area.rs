@@ -2,12 +2,13 @@
 
 /// The code that a module of `stead`'s integration tests or of the host tests mainly exercises, as prefixes of paths below
 /// crates/. The first matching row applies, and the last row matches every module.
-const AREAS: [(&[&str], &[&str]); 12] = [
+const AREAS: [(&[&str], &[&str]); 13] = [
     (&["fleet"], &["stead-fleet/", "stead-placement/", "stead-incus/", "stead/src/commands/fleet/"]),
     (&["client"], &["stead-incus/"]),
     (&["one"], &["stead-one/", "stead-incus/"]),
     (&["pod", "chart"], &["stead-pod/", "stead/src/commands/pod/"]),
     (&["provision"], &["stead-provision/", "stead-fleet/"]),
+    (&["scenarios"], &["stead-scenario/", "stead-cluster/"]),
     (&["kubernetes"], &["stead-cluster/", "stead-node/", "stead-pod/"]),
     (&["metal"], &["stead-metal/", "stead-cluster/", "stead-node/", "stead-image/"]),
     (&["kernel", "rootless_build"], &["stead-image/", "stead-machine/"]),

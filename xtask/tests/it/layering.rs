@@ -30,6 +30,7 @@ const ALLOWED: &[(&str, &[&str])] = &[
     ("standalone", &["agent", "image", "machine", "network"]),
     ("pod", &["agent", "image", "machine", "network", "standalone", "switch"]),
     ("cluster", &["agent", "fleet", "image", "incus", "machine", "metal", "network", "placement"]),
+    ("scenario", &["agent", "cluster", "image", "network"]),
     ("provision", &["fleet", "incus", "placement"]),
     ("test-macros", &[]),
     ("testkit", &["incus", "test-macros"]),

@@ -121,7 +121,7 @@ fn nothing_else_matches_on_an_engine() {
 }
 
 /// The files that connect only to IP addresses. A host that may be given by name needs `stead_http::dial`.
-const CONNECT_TO_ADDRESSES: [&str; 10] = [
+const CONNECT_TO_ADDRESSES: [&str; 11] = [
     "stead-agent/src/client/mod.rs",
     "stead-cluster/src/access/dial.rs",
     "stead-cluster/src/access/node_dialer.rs",
@@ -132,6 +132,7 @@ const CONNECT_TO_ADDRESSES: [&str; 10] = [
     "stead-node/src/init/",
     "stead-node/src/subcommands/connect.rs",
     "stead-pod/src/lan/",
+    "stead-scenario/src/run/command.rs",
 ];
 
 #[test]

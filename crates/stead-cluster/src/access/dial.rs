@@ -94,6 +94,13 @@ impl NetnsDialer {
         self.spare.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
+    /// Connects as any program would, with TCP's own retransmissions and without a timeout.
+    pub async fn connect_once(&self, address: SocketAddr) -> io::Result<tokio::net::TcpStream> {
+        let (socket, routes, _) = self.socket(address).await?;
+        routes.check(address.ip(), &[])?;
+        socket.connect(address).await
+    }
+
     /// Connects to `address`. A SYN that is sent before the machine's link is up is lost, and TCP would wait one second
     /// to retransmit it, so this function retries sooner.
     async fn connect(&self, address: SocketAddr) -> io::Result<tokio::net::TcpStream> {

@@ -21,7 +21,7 @@ mod restore;
 mod rotate;
 
 pub use capture::{Captured, capture};
-pub use restore::{Action, Existing, Keys, Restoration};
+pub use restore::{Action, Existing, Keys, Restoration, rename};
 pub use rotate::rotate_keys;
 pub use stead_model::names::SnapshotName;
 

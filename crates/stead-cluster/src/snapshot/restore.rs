@@ -162,11 +162,15 @@ impl Restoration {
 
         events.step("copy the disks");
         let source = super::dir(host, &self.snapshot.name);
-        let (staged, to, copied) = (layout.trash(), layout.clone(), record.clone());
+        let (staged, locked, copied) = (layout.trash(), self.cluster.clone(), record.clone());
         let (snapshot, rotates_keys) = (self.snapshot.clone(), self.rotates_keys);
         let kept = self.kept_files.clone();
         let replace = async {
-            let copy = move || stage(&source, &snapshot, &to, &copied, &kept, rotates_keys);
+            // The copy outlives a cancelled future, so it holds the lock too.
+            let copy = move || {
+                let cluster = locked;
+                stage(&source, &snapshot, &cluster.layout, &copied, &kept, rotates_keys)
+            };
             blocking("copy the snapshot", copy).await??;
             let mut flags = RenameFlags::NOREPLACE;
             if self.action == Action::Reset {
@@ -205,7 +209,7 @@ fn choose(cluster: &Cluster, snapshot: &Snapshot, existing: Existing) -> Result<
 }
 
 /// Renames a cluster, and removes the settings that only one cluster on a host can have. Returns their keys.
-fn rename(spec: &mut ClusterSpec, name: &ClusterName) -> Vec<&'static str> {
+pub fn rename(spec: &mut ClusterSpec, name: &ClusterName) -> Vec<&'static str> {
     spec.name = name.clone();
     let mut removed = vec![("publish", !std::mem::take(&mut spec.publish).is_empty())];
     if let Some(kubernetes) = &mut spec.kubernetes {

@@ -24,6 +24,8 @@ use stead_files::state;
 use stead_model::{ClusterName, NodeName};
 use stead_network::HostNetworkSpec;
 
+const LOCK_PREFIX: &str = ".lock-";
+
 /// The paths of one cluster's files.
 #[derive(Debug, Clone)]
 pub struct Layout {
@@ -40,14 +42,23 @@ impl Layout {
     }
     /// Returns the names of the clusters under `state_dir`, sorted.
     pub fn list(state_dir: &Path) -> Result<Vec<ClusterName>, ClusterError> {
+        Self::list_with_prefix(state_dir, "")
+    }
+    /// Returns the names that have a lock file, sorted. They include clusters that a killed command had begun to assemble.
+    pub fn list_locks(state_dir: &Path) -> Result<Vec<ClusterName>, ClusterError> {
+        Self::list_with_prefix(state_dir, LOCK_PREFIX)
+    }
+    fn list_with_prefix(state_dir: &Path, prefix: &str) -> Result<Vec<ClusterName>, ClusterError> {
         let dir = state_dir.join("clusters");
         let entries = match fs::read_dir(&dir) {
             Ok(e) => e,
             Err(e) if e.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
             Err(e) => return Err(ClusterError::file("read", dir)(e)),
         };
-        let mut names: Vec<ClusterName> =
-            entries.flatten().filter_map(|e| ClusterName::new(e.file_name().to_str()?).ok()).collect();
+        let mut names: Vec<ClusterName> = entries
+            .flatten()
+            .filter_map(|e| ClusterName::new(e.file_name().to_str()?.strip_prefix(prefix)?).ok())
+            .collect();
         names.sort();
         Ok(names)
     }
@@ -68,7 +79,7 @@ impl Layout {
     }
     /// Returns the lock file. It is outside the cluster's directory so that it outlives the directory.
     pub fn lock(&self) -> PathBuf {
-        self.clusters.join(format!(".lock-{}", self.cluster))
+        self.clusters.join(format!("{LOCK_PREFIX}{}", self.cluster))
     }
     pub fn record(&self) -> PathBuf {
         self.dir().join("cluster.json")
@@ -92,7 +103,7 @@ impl Layout {
     }
     /// Returns the network that was last applied. If there is none, an empty one is enough to find its remains, because
     /// all names derive from the cluster's.
-    pub(crate) fn last_network(&self) -> HostNetworkSpec {
+    pub fn last_network(&self) -> HostNetworkSpec {
         let spec = state::read_json(&self.network().join("network.json")).unwrap_or_default();
         // The state directory may have been moved.
         spec.map_or_else(|| self.empty_network(), |spec| HostNetworkSpec { dir: self.network(), ..spec })

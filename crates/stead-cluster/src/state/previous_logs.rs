@@ -56,7 +56,7 @@ pub(crate) fn save(layout: &Layout, node: &NodeName, logs: Vec<(PathBuf, String)
 }
 
 /// Returns the path and the text of each saved log.
-pub(crate) fn all(layout: &Layout, node: &NodeName) -> Vec<(PathBuf, String)> {
+pub fn all(layout: &Layout, node: &NodeName) -> Vec<(PathBuf, String)> {
     let dir = dir(layout, node);
     find(&dir)
         .into_iter()

@@ -92,6 +92,11 @@ impl Bundle {
         self.files.keys().map(String::as_str)
     }
 
+    /// Returns the name and the text of each collected file.
+    pub fn files(&self) -> impl Iterator<Item = (&str, &str)> {
+        self.files.iter().map(|(name, text)| (name.as_str(), text.as_str()))
+    }
+
     /// Writes a gzip-compressed tar archive with mode 0600 and returns its size. The file appears only when it is
     /// complete, and never replaces another one.
     pub fn write(&self, path: &Path) -> Result<u64, ClusterError> {

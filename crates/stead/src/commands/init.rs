@@ -19,6 +19,7 @@ use stead_model::{
     cluster::template::Template,
     kind::{self, Converted},
 };
+use stead_scenario::Scenario;
 
 /// Write a commented cluster file to edit and pass to `stead up`.
 ///
@@ -29,6 +30,7 @@ use stead_model::{
 pub struct Init {
     /// The file to create, or `-` for stdout. A name without `.` or `/` creates NAME.yaml for a cluster of that name.
     #[arg(default_value = "cluster.yaml", value_hint = ValueHint::FilePath)]
+    #[arg(default_value_if("scenario", "true", "test.yaml"))]
     file: PathBuf,
     /// Cluster name [default: FILE if it is a plain name, the kind cluster's name with --from-kind, or dev]
     #[arg(long)]
@@ -41,6 +43,9 @@ pub struct Init {
     #[arg(long, value_name = "FILE", value_hint = ValueHint::FilePath)]
     #[arg(conflicts_with_all = ["from", "engine", "nodes", "control_planes"])]
     from_kind: Option<PathBuf>,
+    /// Write an example for `stead test` instead, by default to test.yaml.
+    #[arg(long, conflicts_with_all = ["name", "from", "from_kind"], conflicts_with_all = ClusterOptions::IDS)]
+    scenario: bool,
     #[command(flatten)]
     options: ClusterOptions,
 }
@@ -55,6 +60,7 @@ impl Run for Init {
         let chosen = self.name.or(named);
         let cluster = chosen.clone().map_or_else(|| DEFAULT_NAME.parse(), Ok)?;
         let (text, mode) = match (&self.from, &self.from_kind) {
+            _ if self.scenario => (Scenario::example(), 0o666),
             (None, None) => (self.options.resolve(app, cluster, None)?.0.render(), 0o666),
             (None, Some(path)) => {
                 let (file, text) = read_text(app, path)?;
@@ -92,7 +98,8 @@ impl Run for Init {
         let word = name.to_string();
         let is_plain = word.chars().all(|c| c.is_ascii_alphanumeric() || "._-/".contains(c));
         let word = if is_plain { word } else { super::env::quoted(&word) };
-        app.output.print(format!("wrote {name}; edit it, then run `stead up {word}`\n"))?;
+        let next = if self.scenario { "test" } else { "up" };
+        app.output.print(format!("wrote {name}; edit it, then run `stead {next} {word}`\n"))?;
         Ok(Exit::SUCCESS)
     }
 }

@@ -48,6 +48,7 @@ pub mod status;
 pub mod stop;
 pub mod support_bundle;
 pub mod switch;
+pub mod test;
 pub mod token;
 pub mod up;
 
@@ -99,6 +100,7 @@ subcommands! {
     Inventory(inventory::Inventory),
     Image(image::Image),
     Kernel(kernel::Kernel),
+    Test(test::Test),
     Fault(Box<fault::Fault>),
     Heal(heal::Heal),
     Graph(graph::Graph),
@@ -125,8 +127,9 @@ impl Subcommand {
     fn needs_session(&self) -> bool {
         !matches!(
             self,
-            // These three join the session themselves, after getting their images.
+            // These four join the session themselves, after getting their images.
             Self::Up(_)
+                | Self::Test(_)
                 | Self::Create(_)
                 | Self::Image(_)
                 | Self::Ls(_)

@@ -7,6 +7,7 @@ use crate::{
 use clap::{Args, ValueEnum};
 use stead_model::{ClusterSpec, MachineFile, Manifest, NodeSpec, PodFile, Recipe, config::Config};
 use stead_placement::Policy;
+use stead_scenario::Scenario;
 
 /// Print the JSON Schema of a file format.
 #[derive(Debug, Args)]
@@ -26,6 +27,8 @@ enum Format {
     Machine,
     /// A pod file, for `stead pod run`.
     Pod,
+    /// A scenario, for `stead test`.
+    Scenario,
     /// A placement policy, for `stead fleet`.
     Policy,
     /// The configuration file of a host or user.
@@ -43,6 +46,7 @@ impl Run for Schema {
             Format::Cluster => schemars::schema_for!(ClusterSpec),
             Format::Machine => schemars::schema_for!(MachineFile),
             Format::Pod => schemars::schema_for!(PodFile),
+            Format::Scenario => schemars::schema_for!(Scenario),
             Format::Policy => schemars::schema_for!(Policy),
             Format::Config => schemars::schema_for!(Config),
             Format::Node => schemars::schema_for!(NodeSpec),

@@ -167,7 +167,7 @@ fn existing_cluster(app: &App, argument: &Path) -> Option<ClusterName> {
 }
 
 /// Returns the request, and the file's name and text.
-fn read_request(app: &App, file: &Path) -> Result<(UpRequest, String, String)> {
+pub fn read_request(app: &App, file: &Path) -> Result<(UpRequest, String, String)> {
     if file.to_str().is_some_and(|word| word.parse::<ClusterName>().is_ok())
         && !app.context.absolute(file).exists()
     {

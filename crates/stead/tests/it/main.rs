@@ -35,6 +35,7 @@ mod registry;
 mod releases;
 mod remote;
 mod rootless_build;
+mod scenarios;
 mod snapshot_keys;
 mod snapshots;
 mod switch;

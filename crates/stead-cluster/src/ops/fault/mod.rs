@@ -265,6 +265,23 @@ pub async fn heal(
     if cut.is_empty() { Ok(()) } else { power::switch(host, name, &cut, Power::On, events).await }
 }
 
+/// Ends faults that [`inject`] has returned, as if their time had passed. Unlike [`heal`], this does not wait for a node
+/// to boot.
+pub async fn end(
+    host: &Host,
+    name: &ClusterName,
+    faults: &[ListedFault],
+    events: &Events,
+) -> Result<(), ClusterError> {
+    let cluster = Faulty::open(host, name)?.cluster;
+    let ids: Vec<u64> = faults.iter().map(|fault| fault.id).collect();
+    let ended = ids.clone();
+    let ((), state) =
+        store::edit(&cluster.layout, move |list| list.heal(|entry| ended.contains(&entry.id))).await?;
+    settle(&cluster, None, Some(&ids), events).await?;
+    state.error.map_or(Ok(()), |reason| Err(FaultProblem::Network(reason).into()))
+}
+
 /// Restarts the cluster file's fault timeline. Fails if the file defines no faults.
 pub async fn play(host: &Host, name: &ClusterName, events: &Events) -> Result<WiresState, ClusterError> {
     let faulty = Faulty::open(host, name)?;

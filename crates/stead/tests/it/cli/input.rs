@@ -14,9 +14,10 @@ const CLUSTER: &str = "name: a\nimage: base\nnodes: 2\nengine: incus\n";
 const CONTAINER: &str = "name: a\nkind: container\nbase: scratch\n";
 
 /// Commands that take a configuration file as their next argument.
-const READERS: [&[&str]; 10] = [
+const READERS: [&[&str]; 11] = [
     &["init", "-", "--from-kind"],
     &["up", "--dry-run"],
+    &["test", "--dry-run"],
     &["graph"],
     &["serve"],
     &["image", "build", "--dry-run"],

@@ -12,8 +12,9 @@ use std::process::Command;
 use stead_testkit::binaries;
 
 /// The argument of `stead schema`, the page's title, and the command that reads the file.
-const FILES: [(&str, &str, &str); 7] = [
+const FILES: [(&str, &str, &str); 8] = [
     ("cluster", "Cluster file", "[`stead up`](../cli/up.md)"),
+    ("scenario", "Scenario", "[`stead test`](../cli/test.md)"),
     ("recipe", "Image recipe", "[`stead image build`](../cli/image.md#stead-image-build)"),
     ("machine", "Machine file", "[`stead machine run`](../cli/machine.md#stead-machine-run)"),
     ("pod", "Pod file", "[`stead pod run`](../cli/pod.md#stead-pod-run)"),

@@ -142,7 +142,7 @@ fn test_cluster_tutorial_runs_as_written() {
     run_page(TEST_CLUSTER);
 }
 
-#[stead_test(engine, programs("curl", "unshare", "nft"), uses(Kubernetes, OutageCluster), long)]
+#[stead_test(engine, programs("unshare"), uses(Kubernetes), long)]
 fn kubernetes_tutorial_runs_as_written() {
     run_page(KUBERNETES);
 }

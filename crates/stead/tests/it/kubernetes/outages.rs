@@ -4,18 +4,17 @@
 
 use super::{DATA, IMAGE, client::Kube};
 use crate::{
-    common::{World, decode_output, eventually, faults::kill_after},
+    common::{World, eventually, faults::kill_after},
     firewall::enter_new_namespace,
     qemu::rootless,
 };
 use std::{
-    env, fs,
+    fs,
     net::{SocketAddr, TcpStream},
     path::Path,
-    process::Command,
     time::Duration,
 };
-use stead_testkit::{binaries, host::run, parts::Parts, stead_test};
+use stead_testkit::{host::run, parts::Parts, stead_test};
 
 const EXAMPLE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../examples/outage");
 const CLUSTER: &str = "t-routed";
@@ -144,36 +143,10 @@ fn host_routes_are_refused_without_root() {
 #[test]
 fn the_tutorial_shows_the_files_of_the_outage_example() {
     let tutorial = include_str!("../../../../../docs/getting-started/kubernetes.md");
-    for name in ["cluster.yaml", "web.yaml", "outage.sh"] {
+    for name in ["cluster.yaml", "web.yaml", "test.yaml"] {
         let text = fs::read_to_string(Path::new(EXAMPLE).join(name)).unwrap();
         assert!(tutorial.contains(&text), "the tutorial's {name} differs from the example's");
     }
-}
-
-#[stead_test(engine, programs("curl", "nft"), uses(Kubernetes, OutageCluster), long)]
-fn a_workload_outlives_its_etcd_leader_and_a_worker() {
-    let w = World::new(&[IMAGE]);
-    let _host = enter_new_namespace();
-    sh("ip link set lo up");
-    w.ok(&["up", &format!("{EXAMPLE}/cluster.yaml")]);
-    let programs = Path::new(binaries::stead()).parent().unwrap();
-    let mut script = Command::new("bash");
-    script.arg(format!("{EXAMPLE}/outage.sh")).env("STEAD_STATE_DIR", &w.state);
-    script.env("PATH", format!("{}:{}", programs.display(), env::var("PATH").unwrap()));
-    let result = decode_output(script.output().unwrap());
-    println!("{}{}", result.stdout, result.stderr);
-    assert_eq!(result.code, 0);
-    // The lines end in `FAILED of SENT requests failed, for SECONDS s`.
-    let counts = |line: &str| {
-        let (failed, sent) = line.split_once(": ")?.1.split_once(" requests failed")?.0.split_once(" of ")?;
-        Some((failed.parse::<u32>().ok()?, sent.parse::<u32>().ok()?))
-    };
-    let counts: Vec<(u32, u32)> = result.stdout.lines().filter_map(counts).collect();
-    let [(leader_failed, leader_sent), (worker_failed, worker_sent)] = counts[..] else {
-        panic!("{counts:?}")
-    };
-    assert!(leader_failed < leader_sent && (1..worker_sent).contains(&worker_failed), "{counts:?}");
-    w.down("outage");
 }
 
 #[stead_test(engine, programs("nft"), uses(Kubernetes), long)]

@@ -1,0 +1,197 @@
+//! A scenario together with its cluster, and the names by which its faults select nodes.
+
+mod validate;
+
+use crate::file::{Endpoint, Scenario, Workload};
+use std::{collections::BTreeMap, net::IpAddr, path::PathBuf};
+use stead_cluster::{
+    Cluster, ClusterError, Events, Host, snapshot,
+    up::{self, UpRequest},
+};
+use stead_model::{Bytes, ClusterName, Failure, KeyError, NodeName, Topology, cluster::FaultRule};
+
+const ZONE_LABEL: &str = "topology.kubernetes.io/zone";
+/// The memory of a VM by default, which is also assumed for other nodes without a limit.
+const NODE_MEMORY: Bytes = Bytes::gib(2);
+
+/// A scenario that has been checked against its cluster.
+#[derive(Debug, Clone)]
+pub struct Experiment {
+    pub scenario: Scenario,
+    pub cluster: UpRequest,
+    /// The absolute directory in which commands run on this host.
+    pub directory: PathBuf,
+    pub(crate) topology: Topology,
+}
+
+/// The nodes that each name of `targets` stands for at one moment.
+pub(crate) type Located = BTreeMap<NodeName, Vec<NodeName>>;
+
+impl Experiment {
+    /// # Errors
+    /// Fails with a key of the scenario.
+    pub fn new(scenario: Scenario, cluster: UpRequest, directory: PathBuf) -> Result<Self, KeyError> {
+        let topology = Topology::from_spec(&cluster.spec)
+            .map_err(|error| KeyError { key: "cluster".to_owned(), reason: error.to_string() })?;
+        let experiment = Self { scenario, cluster, directory, topology };
+        validate::validate(&experiment).map(|()| experiment)
+    }
+
+    /// Returns the cluster file's settings for a cluster with this name, and the keys that such a copy cannot have.
+    pub(crate) fn request(&self, name: &ClusterName) -> (UpRequest, Vec<&'static str>) {
+        let mut request = self.cluster.clone();
+        let ignored = snapshot::rename(&mut request.spec, name);
+        (request, ignored)
+    }
+
+    /// Returns the keys of the cluster file that claim ports or routes of this host.
+    pub fn ignored_keys(&self) -> Vec<&'static str> {
+        self.request(&self.cluster.spec.name).1
+    }
+
+    /// Fails if `up` would refuse the cluster file on this host. Other errors are left to the runs.
+    pub async fn check_cluster(&self, host: &Host) -> Result<(), ClusterError> {
+        let Ok(name) = format!("test-plan-{}", std::process::id()).parse() else { return Ok(()) };
+        let planned =
+            up::dry_run(&Cluster::inspect(host, &name)?, self.request(&name).0, &Events::none()).await;
+        planned.err().filter(Failure::is_bad_input).map_or(Ok(()), Err)
+    }
+
+    /// Estimates how many runs fit on this host without slowing each other down.
+    pub fn parallel_runs(&self, available: Bytes) -> usize {
+        let nodes = self.cluster.spec.resolve();
+        let memory = nodes.iter().map(|node| node.memory.map_or(NODE_MEMORY, |own| own.resolve(available)).0);
+        let cpus = std::thread::available_parallelism().map_or(1, usize::from);
+        (cpus / nodes.len().max(1)).min((available.0 / memory.sum::<u64>().max(1)) as usize).max(1)
+    }
+
+    /// Returns `None` for a program.
+    pub(crate) fn endpoint(&self, workload: &Workload) -> Option<Result<Endpoint, String>> {
+        let http = workload.http.as_ref().map(|url| Endpoint::http(url, &self.topology));
+        http.or_else(|| Some(Endpoint::tcp(workload.tcp.as_ref()?, &self.topology)))
+    }
+
+    /// Returns the node with this name, or else the nodes with this role.
+    pub(crate) fn select(&self, name: &NodeName) -> Vec<NodeName> {
+        let is_node = self.topology.node(name.as_str()).is_some();
+        let selected =
+            self.topology.nodes.iter().filter(|n| *name == *if is_node { &n.name } else { &n.role });
+        selected.map(|node| node.name.clone()).collect()
+    }
+
+    /// Returns the node that has this name or address.
+    pub(crate) fn identify(&self, word: &str) -> Option<NodeName> {
+        let address = word.parse::<IpAddr>().ok();
+        let mut nodes = self.topology.nodes.iter();
+        let found = nodes.find(|node| {
+            let mut own = node.nics.iter().flat_map(|nic| &nic.addresses);
+            node.name.as_str() == word || own.any(|own| Some(own.addr()) == address)
+        });
+        found.map(|node| node.name.clone())
+    }
+
+    pub(crate) fn zone(&self, zone: &str) -> Vec<NodeName> {
+        let Some(kubernetes) = &self.cluster.spec.kubernetes else { return Vec::new() };
+        let is_in_zone = |node: &NodeName| {
+            let own = kubernetes.nodes.get(node).and_then(|own| own.labels.get(ZONE_LABEL));
+            own.or(kubernetes.labels.get(ZONE_LABEL)).is_some_and(|label| label.0 == zone)
+        };
+        self.members().into_iter().filter(is_in_zone).collect()
+    }
+
+    /// Returns the nodes that join the engine, or would if there were one.
+    pub(crate) fn members(&self) -> Vec<NodeName> {
+        self.cluster.spec.resolve().into_iter().filter(|node| node.is_member).map(|node| node.name).collect()
+    }
+
+    /// Returns the nodes that run a workload.
+    pub(crate) fn clients(&self) -> Vec<NodeName> {
+        self.scenario.workload.iter().filter_map(|workload| workload.node.clone()).collect()
+    }
+
+    /// Returns the nodes and the targets among which random faults choose.
+    pub(crate) fn candidates(&self) -> (Vec<NodeName>, Vec<NodeName>) {
+        let named = self.scenario.random.iter().flat_map(|random| &random.nodes);
+        let (targets, names): (Vec<NodeName>, Vec<NodeName>) =
+            named.cloned().partition(|name| self.scenario.targets.contains_key(name));
+        let mut nodes: Vec<NodeName> = names.iter().flat_map(|name| self.select(name)).collect();
+        if targets.is_empty() && names.is_empty() {
+            let clients = self.clients();
+            nodes = self.members().into_iter().filter(|node| !clients.contains(node)).collect();
+        }
+        nodes.sort();
+        nodes.dedup();
+        (nodes, targets)
+    }
+
+    /// Returns the names of `targets` that a rule uses.
+    pub(crate) fn targets_of(&self, rule: &FaultRule) -> Vec<&NodeName> {
+        let in_groups = rule.partition.iter().flatten().flatten().chain(&rule.peer).map(NodeName::as_str);
+        let of_link = rule.link.iter().filter_map(|link| Some(link.split_once(':')?.0));
+        let used: Vec<&str> = rule.node.iter().map(String::as_str).chain(in_groups).chain(of_link).collect();
+        self.scenario.targets.keys().filter(|name| used.contains(&name.as_str())).collect()
+    }
+
+    /// Returns the rules that result from replacing the names of targets with nodes.
+    pub(crate) fn expand(&self, rule: &FaultRule, located: &Located) -> Vec<FaultRule> {
+        let lookup =
+            |name: &str| located.iter().find(|(own, _)| own.as_str() == name).map(|(_, nodes)| nodes);
+        let nodes = |name: &NodeName| lookup(name.as_str()).cloned().unwrap_or_else(|| vec![name.clone()]);
+        let words = |name: &str| match lookup(name) {
+            Some(nodes) => nodes.iter().map(ToString::to_string).collect(),
+            None => vec![name.to_owned()],
+        };
+        let mut rule = rule.clone();
+        rule.node = rule.node.iter().flat_map(|name| words(name)).collect();
+        if let Some(groups) = &mut rule.partition {
+            groups.iter_mut().for_each(|group| *group = group.iter().flat_map(nodes).collect());
+            if !rule.one_way {
+                self.connect_clients(groups);
+            }
+        }
+        let links: Vec<Option<String>> = match rule.link.as_ref().and_then(|link| link.split_once(':')) {
+            Some((node, nic)) => words(node).iter().map(|node| Some(format!("{node}:{nic}"))).collect(),
+            None => vec![rule.link.clone()],
+        };
+        let peers: Vec<Option<NodeName>> =
+            rule.peer.as_ref().map_or(vec![None], |peer| nodes(peer).into_iter().map(Some).collect());
+        let pairs = links.iter().flat_map(|link| peers.iter().map(move |peer| (link.clone(), peer.clone())));
+        pairs.map(|(link, peer)| FaultRule { link, peer, ..rule.clone() }).collect()
+    }
+
+    /// Adds the clients that a partition does not name to all its groups. Like this host, they then see both sides.
+    fn connect_clients(&self, groups: &mut Vec<Vec<NodeName>>) {
+        let listed: Vec<NodeName> = groups.iter().flatten().flat_map(|name| self.select(name)).collect();
+        let unlisted =
+            self.topology.nodes.iter().map(|node| node.name.clone()).filter(|n| !listed.contains(n));
+        let all_clients = self.clients();
+        let (clients, rest): (Vec<NodeName>, Vec<NodeName>) = unlisted.partition(|n| all_clients.contains(n));
+        if !clients.is_empty() {
+            groups.extend((!rest.is_empty()).then_some(rest));
+            groups.iter_mut().for_each(|group| group.extend(clients.iter().cloned()));
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::fixtures::{experiment, names};
+
+    #[test]
+    fn targets_are_replaced_and_clients_see_both_sides() {
+        let found = experiment(
+            "workload: [{run: x, node: tester1}]\ntargets: {leader: {run: y}}\n\
+             faults: [{partition: [[leader]]}, {link: 'leader:lan', down: true, peer: node3}, {node: leader, pause: true}]",
+        );
+        let located = [("leader".parse().unwrap(), names("node1 node2"))].into();
+        let expanded = |at: usize| found.expand(&found.scenario.faults[at], &located);
+        assert_eq!(
+            expanded(0)[0].partition,
+            Some(vec![names("node1 node2 tester1"), names("node3 tester1")])
+        );
+        assert_eq!(Vec::from_iter(expanded(1).into_iter().flat_map(|r| r.link)), ["node1:lan", "node2:lan"]);
+        assert_eq!(expanded(2)[0].node, ["node1", "node2"]);
+        assert!(found.scenario.faults.iter().all(|rule| found.targets_of(rule).len() == 1));
+        assert_eq!(found.identify("10.88.0.2"), "node1".parse().ok());
+    }
+}

@@ -1,0 +1,277 @@
+//! Finds the mistakes in a scenario before anything starts.
+
+use super::{Experiment, Located};
+use crate::file::{Checks, Command, Kind, Random};
+use stead_model::{
+    KeyError, NodeName,
+    cluster::{FaultRule, Targets},
+    faults::Time,
+};
+
+/// The most entries of each list, and the most faults of one run.
+const MAX_ENTRIES: usize = 1024;
+const MAX_TIME: Time = Time(24 * 3_600_000_000);
+
+type Checked = Result<(), KeyError>;
+
+fn require(holds: bool, key: impl Into<String>, reason: impl Into<String>) -> Checked {
+    if holds { Ok(()) } else { Err(KeyError { key: key.into(), reason: reason.into() }) }
+}
+
+pub(super) fn validate(experiment: &Experiment) -> Checked {
+    let (scenario, spec) = (&experiment.scenario, &experiment.cluster.spec);
+    require(!spec.is_bare_metal(), "cluster", "bare metal has no faults")?;
+    require(spec.faults.is_empty(), "cluster", "the cluster file has `faults`; move them to this file")?;
+    let lengths = [
+        ("setup", scenario.setup.len()),
+        ("workload", scenario.workload.len()),
+        ("targets", scenario.targets.len()),
+        ("faults", scenario.faults.len()),
+        ("checks.commands", scenario.checks.commands.len()),
+    ];
+    for (key, length) in lengths {
+        require(length <= MAX_ENTRIES, key, format!("{length} entries exceed the limit of {MAX_ENTRIES}"))?;
+    }
+    for (key, time) in [
+        ("duration", scenario.duration),
+        ("timeout", scenario.timeout),
+        ("checks.longest_outage", scenario.checks.longest_outage),
+        ("checks.recovers_within", scenario.checks.recovers_within),
+    ] {
+        check_time(key, time)?;
+    }
+    for (list, commands) in [("setup", &scenario.setup), ("checks.commands", &scenario.checks.commands)] {
+        for (at, command) in commands.iter().enumerate() {
+            check_command(experiment, &format!("{list}[{at}]"), command)?;
+        }
+    }
+    check_setup(experiment)?;
+    check_workloads(experiment)?;
+    let located = check_targets(experiment)?;
+    check_faults(experiment, &located)?;
+    scenario.random.iter().try_for_each(|random| check_random(experiment, random, &located))?;
+    require(
+        scenario.checks != Checks::default(),
+        "checks",
+        "set at least one check, such as `recovers_within`",
+    )?;
+    let has_program = scenario.workload.iter().any(|workload| workload.run.is_some());
+    for (key, is_set) in
+        [("no_lost_writes", scenario.checks.no_lost_writes), ("linearizable", scenario.checks.linearizable)]
+    {
+        require(!is_set || has_program, format!("checks.{key}"), "this check needs a workload with `run`")?;
+    }
+    Ok(())
+}
+
+fn check_time(key: &str, time: Option<Time>) -> Checked {
+    require(
+        time.is_none_or(|time| time.0 > 0 && time <= MAX_TIME),
+        key,
+        "must be more than 0 and at most 24h",
+    )
+}
+
+fn check_command(experiment: &Experiment, key: &str, Command { run, node }: &Command) -> Checked {
+    require(!run.trim().is_empty(), format!("{key}.run"), "the command is empty")?;
+    require(!run.contains('\0'), format!("{key}.run"), "the command contains a NUL character")?;
+    node.iter().try_for_each(|node| {
+        let exists = experiment.topology.node(node.as_str()).is_some();
+        require(exists, format!("{key}.node"), format!("node {node} not found"))
+    })
+}
+
+fn check_setup(experiment: &Experiment) -> Checked {
+    let spec = &experiment.cluster.spec;
+    let has_disks = spec.resolve().iter().any(|node| !node.disks.is_empty());
+    let is_kept = experiment.scenario.setup.is_empty() || spec.machine.remote.is_some() || has_disks;
+    require(is_kept, "setup", "its result is kept in a snapshot of the disks; give the nodes a data disk")
+}
+
+fn check_workloads(experiment: &Experiment) -> Checked {
+    let workloads = &experiment.scenario.workload;
+    require(!workloads.is_empty(), "workload", "add a probe or a program, or nothing observes the faults")?;
+    for (at, workload) in workloads.iter().enumerate() {
+        let key = format!("workload[{at}]");
+        let sources = [&workload.http, &workload.tcp, &workload.run].into_iter().flatten().count();
+        require(sources == 1, &key, "set exactly one of `http`, `tcp` and `run`")?;
+        check_time(&format!("{key}.timeout"), workload.timeout)?;
+        match workload.command() {
+            Some(command) => {
+                require(workload.timeout.is_none(), format!("{key}.timeout"), "requires `http` or `tcp`")?;
+                check_command(experiment, &key, &command)?;
+            }
+            None => require(workload.node.is_none(), format!("{key}.node"), "a probe runs on this host")?,
+        }
+        if let Some(Err(reason)) = experiment.endpoint(workload) {
+            return Err(KeyError { key, reason });
+        }
+    }
+    Ok(())
+}
+
+/// Returns placeholder nodes for each target, with which the faults are checked.
+fn check_targets(experiment: &Experiment) -> Result<Located, KeyError> {
+    let (members, mut located) = (experiment.members(), Located::new());
+    for (at, (name, target)) in experiment.scenario.targets.iter().enumerate() {
+        let key = format!("targets.{name}");
+        require(experiment.select(name).is_empty(), &key, "a node or role already has this name")?;
+        let sources = [&target.run, &target.pod, &target.zone].into_iter().flatten().count();
+        require(sources == 1, &key, "set exactly one of `run`, `pod` and `zone`")?;
+        match target.command() {
+            Some(command) => check_command(experiment, &key, &command)?,
+            None => require(target.node.is_none(), format!("{key}.node"), "requires `run`")?,
+        }
+        if let Some(pod) = &target.pod {
+            let rule = FaultRule { pod: Some(pod.clone()), pause: true, ..FaultRule::default() };
+            resolve(experiment, &rule, &located)
+                .map_err(|error| KeyError { key: format!("{key}.pod"), ..error })?;
+        }
+        let nodes = match &target.zone {
+            Some(zone) => experiment.zone(zone),
+            None => Vec::from_iter(members.iter().cycle().nth(at).cloned()),
+        };
+        require(
+            !nodes.is_empty(),
+            &key,
+            "no node is in this zone; outside Kubernetes, give each zone a role",
+        )?;
+        located.insert(name.clone(), nodes);
+    }
+    Ok(located)
+}
+
+fn resolve(experiment: &Experiment, rule: &FaultRule, located: &Located) -> Checked {
+    let targets = Targets::new(&experiment.cluster.spec, &experiment.topology);
+    let mut rules = experiment.expand(rule, located);
+    let named =
+        rule.node.iter().filter_map(|name| name.parse().ok()).flat_map(|name| experiment.select(&name));
+    for node in named.filter(|_| rule.power_cut || rule.lose) {
+        let reason = format!("{node} runs a workload, which would not survive a power cut");
+        require(!experiment.clients().contains(&node), "node", reason)?;
+    }
+    // Which node a target is, and so whether it is its own peer, is only known later.
+    if !experiment.targets_of(rule).is_empty() {
+        let is_own = |link: &str, peer: &NodeName| link.split(':').next() == Some(peer.as_str());
+        let owned = rules
+            .iter_mut()
+            .filter(|r| r.link.as_ref().zip(r.peer.as_ref()).is_some_and(|(l, p)| is_own(l, p)));
+        owned.for_each(|rule| rule.peer = None);
+    }
+    rules.iter().try_for_each(|rule| targets.resolve(rule).map(drop))
+}
+
+fn check_faults(experiment: &Experiment, located: &Located) -> Checked {
+    let (duration, mut count) = (experiment.scenario.duration(), 0);
+    for (at, rule) in experiment.scenario.faults.iter().enumerate() {
+        let key = format!("faults[{at}]");
+        resolve(experiment, rule, located).map_err(|error| KeyError {
+            key: format!("{key}.{}", error.key).trim_end_matches('.').to_owned(),
+            ..error
+        })?;
+        check_time(&format!("{key}.for"), rule.lasts)?;
+        require(rule.at < MAX_TIME, format!("{key}.at"), "must be less than 24h")?;
+        let end = rule.at.0 + rule.lasts.map_or(1, |lasts| lasts.0);
+        require(
+            end <= duration.0,
+            &key,
+            format!("the fault does not end within the `duration` of {duration}"),
+        )?;
+        count += rule.every.map_or(1, |every| duration.0 / every.0 + 1);
+        require(
+            count <= MAX_ENTRIES as u64,
+            key,
+            format!("a run has at most {MAX_ENTRIES} scripted faults"),
+        )?;
+    }
+    Ok(())
+}
+
+fn check_random(experiment: &Experiment, random: &Random, located: &Located) -> Checked {
+    require(!random.kinds.is_empty(), "random.kinds", "name at least one kind, such as `power-cut`")?;
+    let kills = random.kinds.contains(&Kind::Kill);
+    require(
+        kills == random.service.is_some(),
+        "random.service",
+        "`service` and the kind `kill` require each other",
+    )?;
+    let duration = experiment.scenario.duration();
+    let longest = random.longest(duration);
+    require(longest >= Random::MIN_LONGEST, "random.for", "must be at least 1s")?;
+    let fits = longest.0.saturating_mul(3) / 2 <= duration.0;
+    require(
+        fits,
+        "random.for",
+        format!("{longest} is more than two thirds of the `duration` of {duration}"),
+    )?;
+    for name in &random.nodes {
+        let exists = located.contains_key(name) || !experiment.select(name).is_empty();
+        require(exists, "random.nodes", format!("no node, role or target has the name {name}"))?;
+    }
+    let (nodes, targets) = experiment.candidates();
+    let can_fail = random.keep.may_fail(nodes.len()) > 0 || nodes.is_empty() && !targets.is_empty();
+    require(can_fail, "random.keep", format!("none of the {} nodes could fail; lower `keep`", nodes.len()))?;
+    for kind in &random.kinds {
+        for name in nodes.iter().chain(&targets) {
+            for rule in experiment.random_rules(*kind, std::slice::from_ref(name), 0) {
+                resolve(experiment, &rule, located).map_err(|error| KeyError {
+                    key: format!("random.{}", if error.key == "service" { "service" } else { "kinds" }),
+                    ..error
+                })?;
+            }
+        }
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::{Scenario, fixtures::try_experiment};
+
+    #[test]
+    fn mistakes_are_named_with_their_keys() {
+        for (text, key, reason) in [
+            ("workload: []", "workload", "add a probe"),
+            ("workload: [{tcp: 'node9:80'}]", "workload[0]", "neither a node"),
+            ("workload: [{http: 'http://node1:99999/'}]", "workload[0]", ""),
+            ("workload: [{http: 'http://127.0.0.1/'}]", "workload[0]", "not in the cluster"),
+            ("workload: [{http: 'https://node1/'}]", "workload[0]", "http://"),
+            ("workload: [{run: x, tcp: 'node1:1'}]", "workload[0]", "exactly one"),
+            ("workload: [{run: x, timeout: 1s}]", "workload[0].timeout", "requires"),
+            ("checks: {}", "checks", "at least one"),
+            ("checks: {linearizable: true}", "checks.linearizable", "`run`"),
+            ("setup: [{run: x}]", "setup", "data disk"),
+            ("targets: {node: {run: x}}", "targets.node", "already"),
+            ("targets: {east: {zone: a}}", "targets.east", "no node"),
+            ("targets: {db: {pod: a}}", "targets.db.pod", "Kubernetes"),
+            ("faults: [{node: leader, pause: true}]", "faults[0].node", "leader"),
+            (
+                "duration: 5s\nfaults: [{node: node1, pause: true, at: 4s, for: 2s}]",
+                "faults[0]",
+                "does not end",
+            ),
+            ("faults: [{node: node1, pause: true, for: 1ms, every: 2ms}]", "faults[0]", "at most"),
+            ("faults: [{node: node1, pause: true, at: 99999999999999999999h}]", "faults[0].at", "24h"),
+            (
+                "workload: [{run: x, node: node1}]\nfaults: [{node: node, lose: true}]",
+                "faults[0].node",
+                "workload",
+            ),
+            ("random: {kinds: [kill]}", "random.service", "each other"),
+            ("random: {kinds: [clock]}", "random.kinds", "qemu"),
+            ("random: {kinds: [pause], nodes: [node1, node2]}", "random.keep", "lower"),
+            ("random: {kinds: [pause], for: 1min}", "random.for", "two thirds"),
+        ] {
+            let error = try_experiment(text).expect_err(text);
+            assert!(error.key == key && error.reason.contains(reason), "{text}: {error}");
+        }
+    }
+
+    #[test]
+    fn the_example_is_valid_and_survives_being_written() {
+        let scenario = try_experiment(&Scenario::example()).unwrap().scenario;
+        let written = scenario.to_yaml();
+        assert!(written.starts_with("cluster:"), "{written}");
+        assert_eq!(Scenario::from_yaml("again", &written).unwrap(), scenario);
+    }
+}

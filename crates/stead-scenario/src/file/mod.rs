@@ -1,0 +1,216 @@
+//! The scenario file. [`crate::Experiment`] checks it against its cluster.
+
+mod address;
+
+pub use address::Endpoint;
+
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+use std::{collections::BTreeMap, path::PathBuf, time::Duration};
+use stead_model::{NodeName, SpecError, cluster::FaultRule, faults::Time, node::AGENT_PORT, text};
+
+const MAX_NAME_BYTES: usize = 100;
+const DEFAULT_TIMEOUT: Duration = Duration::from_secs(120);
+
+/// A scenario, which names a cluster, a workload, the faults to inject and the checks that decide the verdict.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub struct Scenario {
+    /// The directory in which commands run on this host, relative to this file. Defaults to this file's directory.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub directory: Option<PathBuf>,
+    /// The path of a cluster file, relative to `directory`. The clusters of the runs get other names.
+    pub cluster: PathBuf,
+    /// Commands to run once, in order. Every run starts from a snapshot of the result, so the nodes need a data disk.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub setup: Vec<Command>,
+    /// Probes and programs that run at the same time. The faults start when each has had a successful operation.
+    pub workload: Vec<Workload>,
+    /// Names that faults can use in place of a node.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub targets: BTreeMap<NodeName, Target>,
+    /// When the last faults end. Defaults to 60s with `random` or `every`, and otherwise to the end of the last fault,
+    /// counting 10s for a fault without `for`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub duration: Option<Time>,
+    /// Faults at fixed times, as in a cluster file.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub faults: Vec<FaultRule>,
+    /// Faults that the seed chooses.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub random: Option<Random>,
+    /// What must hold for a run to pass.
+    pub checks: Checks,
+    /// The time limit for each command, for the workload's first success, for its exit, and for the check of
+    /// linearizability. Defaults to 2min.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub timeout: Option<Time>,
+}
+
+/// A shell command.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub struct Command {
+    /// The command, for `sh -c`.
+    pub run: String,
+    /// The node to run it on. Defaults to this host.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub node: Option<NodeName>,
+}
+
+/// A source of operations. Set exactly one of `http`, `tcp` and `run`.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub struct Workload {
+    /// A URL to request ten times per second, such as `http://node1:8080/`. A status below 400 is a success.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub http: Option<String>,
+    /// A node or IP address and a port to connect to ten times per second, such as `node1:5432`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub tcp: Option<String>,
+    /// The time limit for one request of `http` or `tcp`. Defaults to 1s.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub timeout: Option<Time>,
+    /// A shell command that prints its operations as JSON lines until it gets SIGTERM.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub run: Option<String>,
+    /// The node for `run`. Defaults to this host.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub node: Option<NodeName>,
+}
+
+/// Nodes that are looked up whenever a fault starts. Set exactly one of `run`, `pod` and `zone`.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub struct Target {
+    /// A shell command that prints the names or addresses of nodes. It is repeated until it succeeds.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub run: Option<String>,
+    /// The node for `run`. Defaults to this host.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub node: Option<NodeName>,
+    /// The node of this Kubernetes pod, given as `NAME` or `NAMESPACE/NAME`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub pod: Option<String>,
+    /// The nodes whose label `topology.kubernetes.io/zone` has this value in the cluster file.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub zone: Option<String>,
+}
+
+/// The choices and limits of random faults.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub struct Random {
+    /// The kinds to choose from.
+    pub kinds: Vec<Kind>,
+    /// The nodes, roles and targets to choose from. Defaults to all nodes except routers, testers and those that run a
+    /// workload. A fault on a target never overlaps another, and `keep` does not limit it.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub nodes: Vec<NodeName>,
+    /// How many of these nodes have no random fault at any time. Defaults to `majority`.
+    #[serde(default)]
+    pub keep: Keep,
+    /// The longest duration of a fault. The shortest is half of it, and so is a node's rest after a fault. Defaults to 10s,
+    /// or to a third of `duration` if that is less.
+    #[serde(default, rename = "for", skip_serializing_if = "Option::is_none")]
+    pub lasts: Option<Time>,
+    /// The service for the kind `kill`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub service: Option<String>,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "kebab-case")]
+pub enum Kind {
+    /// Cut the nodes' power.
+    PowerCut,
+    /// Pause the nodes.
+    Pause,
+    /// Separate the nodes from the others.
+    Partition,
+    /// Keep `service` dead on the nodes.
+    Kill,
+    /// Replace the nodes with blank ones. This overlaps no other random fault.
+    Lose,
+    /// Delay the frames of the nodes' first link by 50 to 500 ms.
+    Delay,
+    /// Drop 10 to 50 % of the frames of the nodes' first link.
+    Loss,
+    /// Shift the nodes' clocks by up to two minutes. Requires VMs.
+    Clock,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "kebab-case")]
+pub enum Keep {
+    /// More than half.
+    #[default]
+    Majority,
+    /// At least one.
+    One,
+    /// All nodes may fail at once.
+    None,
+}
+
+/// Set at least one key.
+#[derive(Debug, Clone, PartialEq, Default, Serialize, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub struct Checks {
+    /// The last read of each key shows every `add` and the latest `write` that was acknowledged.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub no_lost_writes: bool,
+    /// The `read`, `write` and `cas` operations of each key are linearizable.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub linearizable: bool,
+    /// The longest time for which a workload may have no successful operation.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub longest_outage: Option<Time>,
+    /// The longest time from the end of the faults until each workload succeeds for 3 s without an error.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub recovers_within: Option<Time>,
+    /// Commands that must succeed after the workload has ended.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub commands: Vec<Command>,
+}
+
+impl Scenario {
+    /// Parses a scenario. `file` is its name in errors.
+    pub fn from_yaml(file: &str, yaml: &str) -> Result<Self, SpecError> {
+        text::from_yaml(file, yaml)
+    }
+
+    /// Returns a commented scenario that works with any cluster file of `stead init`.
+    pub fn example() -> String {
+        include_str!("example.yaml").replace("PORT", &AGENT_PORT.to_string())
+    }
+
+    pub fn timeout(&self) -> Duration {
+        self.timeout.map_or(DEFAULT_TIMEOUT, |time| Duration::from_micros(time.0))
+    }
+
+    pub fn to_yaml(&self) -> String {
+        // JSON is YAML too, and stands in if a string would not survive the YAML writer.
+        let is_exact = |yaml: &String| Self::from_yaml("", yaml).is_ok_and(|again| again == *self);
+        let yaml = serde_saphyr::to_string(self).ok().filter(is_exact);
+        yaml.unwrap_or_else(|| serde_json::to_string_pretty(self).unwrap_or_default() + "\n")
+    }
+}
+
+impl Workload {
+    /// Returns the address or the command, shortened to one line.
+    pub fn name(&self) -> String {
+        let source =
+            [&self.http, &self.tcp, &self.run].into_iter().flatten().next().map_or("", String::as_str);
+        text::excerpt(&Vec::from_iter(source.split_whitespace()).join(" "), MAX_NAME_BYTES)
+    }
+
+    pub fn command(&self) -> Option<Command> {
+        Some(Command { run: self.run.clone()?, node: self.node.clone() })
+    }
+}
+
+impl Target {
+    pub fn command(&self) -> Option<Command> {
+        Some(Command { run: self.run.clone()?, node: self.node.clone() })
+    }
+}

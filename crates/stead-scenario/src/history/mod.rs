@@ -1,0 +1,218 @@
+//! What happened in one run: the workload's operations and the faults. The checks need nothing else.
+//!
+//! A stored history is JSON lines: [`History`] without its operations, and then each [`Operation`].
+
+mod edn;
+mod recorder;
+
+pub use recorder::{MAX_LINE_BYTES, Recorder};
+
+use jiff::Timestamp;
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+use std::fmt;
+use stead_model::{SpecError, text::excerpt};
+
+const SCHEMA: u32 = 1;
+/// The size limit for a stored history. A recorder stays below it.
+pub const MAX_BYTES: u64 = 512 << 20;
+const MAX_SHOWN_BYTES: usize = 120;
+/// A stored time is less than this, about 35 years, so that sums of times cannot overflow.
+const MAX_TIME_US: u64 = 1 << 50;
+
+/// All times are in microseconds since `began`.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct History {
+    pub schema: u32,
+    pub seed: u64,
+    /// When the workload was started.
+    pub began: Timestamp,
+    /// The name of each workload.
+    pub workloads: Vec<String>,
+    /// When the schedule started, or `None` if it never did.
+    pub start_us: Option<u64>,
+    /// When the schedule ended.
+    pub healed_us: u64,
+    /// When Stead began to stop the workload.
+    pub stopped_us: u64,
+    pub faults: Vec<InjectedFault>,
+    /// The reasons why this run cannot pass, such as a fault that was not applied.
+    pub problems: Vec<String>,
+    /// Sorted by their start.
+    #[serde(skip)]
+    pub operations: Vec<Operation>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct InjectedFault {
+    /// The fault's position in the schedule.
+    pub index: usize,
+    /// The nodes that the fault really had, and its effect.
+    pub description: String,
+    pub start_us: u64,
+    pub end_us: u64,
+}
+
+/// No two events of a run have the same time, so the times also give the order in which they were printed.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Operation {
+    /// An index of [`History::workloads`].
+    pub workload: usize,
+    pub process: u64,
+    pub f: String,
+    #[serde(default, skip_serializing_if = "Value::is_null")]
+    pub key: Value,
+    #[serde(default, skip_serializing_if = "Value::is_null")]
+    pub value: Value,
+    pub outcome: Outcome,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub error: Option<String>,
+    pub start_us: u64,
+    /// `None` if the operation never ended.
+    pub end_us: Option<u64>,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Outcome {
+    Ok,
+    /// The operation certainly had no effect.
+    Fail,
+    /// The operation may have had its effect, or may have it later.
+    Info,
+}
+
+impl Outcome {
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::Ok => "ok",
+            Self::Fail => "fail",
+            Self::Info => "info",
+        }
+    }
+}
+
+impl Operation {
+    /// Returns whether the system answered. A `cas` that found another value is an answer too.
+    pub fn is_answered(&self) -> bool {
+        self.outcome == Outcome::Ok
+            || self.outcome == Outcome::Fail && self.f == "cas" && self.error.is_none()
+    }
+
+    /// Returns when the operation was acknowledged.
+    pub fn acknowledged_us(&self) -> Option<u64> {
+        self.end_us.filter(|_| self.outcome == Outcome::Ok)
+    }
+}
+
+/// Formats as `process 2: write "a" 7: ok`.
+impl fmt::Display for Operation {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "process {}: {}", self.process, self.f)?;
+        if !self.key.is_null() {
+            write!(f, " {}", excerpt(&self.key.to_string(), MAX_SHOWN_BYTES))?;
+        }
+        if !self.value.is_null() || self.f == "read" && self.outcome == Outcome::Ok {
+            write!(f, " {}", excerpt(&self.value.to_string(), MAX_SHOWN_BYTES))?;
+        }
+        write!(f, ": {}", self.outcome.name())?;
+        self.error.iter().try_for_each(|error| write!(f, " ({})", excerpt(error, MAX_SHOWN_BYTES)))
+    }
+}
+
+impl History {
+    pub fn new(seed: u64, workloads: Vec<String>) -> Self {
+        Self {
+            schema: SCHEMA,
+            seed,
+            began: Timestamp::now(),
+            workloads,
+            start_us: None,
+            healed_us: 0,
+            stopped_us: 0,
+            faults: Vec::new(),
+            problems: Vec::new(),
+            operations: Vec::new(),
+        }
+    }
+
+    /// Returns the seconds from the start of the schedule to a time of this history.
+    pub fn seconds(&self, time_us: u64) -> f64 {
+        (time_us as f64 - self.start_us.unwrap_or_default() as f64) / 1e6
+    }
+
+    pub fn to_lines(&self) -> String {
+        let mut header = serde_json::json!(self);
+        // The count shows that a file is complete.
+        header["operations"] = self.operations.len().into();
+        let operations = self.operations.iter().map(|one| serde_json::to_string(one).unwrap_or_default());
+        [header.to_string()].into_iter().chain(operations).map(|line| line + "\n").collect()
+    }
+
+    /// Parses the result of [`Self::to_lines`]. `file` is its name in errors.
+    pub fn from_lines(file: &str, text: &str) -> Result<Self, SpecError> {
+        let invalid = |line: u64, message: String| SpecError {
+            file: file.to_owned(),
+            line: Some(line),
+            column: None,
+            key: None,
+            message,
+            suggestion: None,
+        };
+        let mut lines = (1..).zip(text.lines()).filter(|(_, line)| !line.trim().is_empty());
+        let (number, first) = lines.next().unwrap_or((1, ""));
+        let not_a_history =
+            |e: serde_json::Error| invalid(number, format!("not a history of `stead test`: {e}"));
+        let mut header: serde_json::Map<String, Value> =
+            serde_json::from_str(first).map_err(not_a_history)?;
+        if header.get("schema").is_some_and(|schema| *schema != SCHEMA) {
+            return Err(invalid(number, "written by a newer Stead: upgrade Stead".to_owned()));
+        }
+        let count = header.remove("operations").unwrap_or_default();
+        let mut history: Self = serde_json::from_value(header.into()).map_err(not_a_history)?;
+        let of_faults = history.faults.iter().flat_map(|fault| [fault.start_us, fault.end_us]);
+        let mut times = of_faults.chain(history.start_us).chain([history.healed_us, history.stopped_us]);
+        if times.any(|time| time >= MAX_TIME_US) {
+            return Err(invalid(number, "a time is out of range".to_owned()));
+        }
+        for (number, line) in lines {
+            let operation: Operation =
+                serde_json::from_str(line).map_err(|e| invalid(number, e.to_string()))?;
+            let ends_in_order = match operation.end_us {
+                Some(end) => (operation.start_us..MAX_TIME_US).contains(&end),
+                None => operation.outcome == Outcome::Info && operation.start_us < MAX_TIME_US,
+            };
+            if !ends_in_order || operation.workload >= history.workloads.len() {
+                return Err(invalid(number, "the operation's times or workload are out of range".to_owned()));
+            }
+            history.operations.push(operation);
+        }
+        if count != history.operations.len() {
+            let found = history.operations.len();
+            return Err(invalid(number, format!("the file should have {count} operations, but has {found}")));
+        }
+        history.operations.sort_by_key(|operation| operation.start_us);
+        Ok(history)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::fixtures::history;
+
+    #[test]
+    fn a_history_is_read_back_whole_or_refused() {
+        let history = history("0 invoke write 1; 1 invoke read; 1 ok read 1");
+        let text = history.to_lines();
+        assert_eq!(History::from_lines("h", &text).unwrap(), history);
+        let refusal = |text: &str| History::from_lines("h", text).unwrap_err().to_string();
+        assert!(refusal(text.trim_end().rsplit_once('\n').unwrap().0).contains("should have 2 operations"));
+        assert!(refusal(&text.replace(r#""schema":1"#, r#""schema":2"#)).contains("newer Stead"));
+        assert!(refusal(&text.replace(r#""workload":0"#, r#""workload":1"#)).starts_with("h:2:"));
+        assert!(refusal("").contains("not a history"));
+    }
+}

@@ -1,0 +1,60 @@
+//! The report for the terminal.
+
+use super::{Report, RunReport, seconds};
+use crate::checks::{Finding, Verdict};
+use std::fmt;
+use stead_model::text::one_line;
+
+impl fmt::Display for Report {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let detailed = self.runs.iter().find(|run| run.verdict == self.verdict).map(|run| run.seed);
+        for run in &self.runs {
+            if self.runs.len() == 1 || run.verdict != Verdict::Passed && Some(run.seed) == detailed {
+                writeln!(f, "seed {}: {}\n{}", run.seed, run.verdict, run.details())?;
+            } else if let Some(found) = run.findings.iter().find(|found| found.verdict == run.verdict)
+                && run.verdict != Verdict::Passed
+            {
+                writeln!(f, "seed {}: {}: {}", run.seed, run.verdict, one_line(&found.summary))?;
+            }
+        }
+        if let Some(smallest) = &self.smallest {
+            writeln!(f, "{}", smallest.summary())?;
+            smallest.schedule.lines().try_for_each(|line| writeln!(f, "  {line}"))?;
+            writeln!(f, "wrote {}\n", smallest.file.display())?;
+        }
+        self.problems.iter().try_for_each(|problem| writeln!(f, "{}", indented(problem)))?;
+        if let Some(cluster) = &self.kept {
+            writeln!(f, "kept cluster {cluster}; remove it with `stead down {cluster}`")?;
+        }
+        writeln!(f, "{}", one_line(self.headline()))
+    }
+}
+
+/// Indents the further lines of a user's text, so that they cannot pass for lines of the report.
+fn indented(text: &str) -> String {
+    text.replace('\n', "\n      ")
+}
+
+impl RunReport {
+    /// Returns the faults, the workloads and the findings, on indented lines.
+    pub(super) fn details(&self) -> String {
+        let faults = self.faults.iter().map(|fault| {
+            let (start, lasts) =
+                (self.time(fault.start_us), seconds(fault.end_us.saturating_sub(fault.start_us)));
+            format!("  {start:>9}  {} for {lasts}: {}\n", one_line(&fault.description), fault.impact())
+        });
+        let workloads = self.workloads.iter().filter(|workload| workload.ok > 0);
+        let workloads =
+            workloads.map(|workload| format!("  {}: {}\n", one_line(&workload.name), workload.summary()));
+        faults.chain(workloads).chain(self.findings.iter().map(|found| self.finding(found))).collect()
+    }
+
+    pub(super) fn finding(&self, found: &Finding) -> String {
+        let evidence = found
+            .operations
+            .iter()
+            .map(|one| format!("    {:>9}  {}\n", self.time(one.start_us), one_line(one)));
+        let line = format!("  {} {}: {}\n", one_line(&found.check), found.verdict, indented(&found.summary));
+        [line].into_iter().chain(evidence).collect()
+    }
+}

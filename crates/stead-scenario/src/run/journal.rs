@@ -1,0 +1,99 @@
+//! Collects everything about one run while it happens: its history, the output of its commands, and its progress.
+
+use crate::history::{History, Recorder};
+use jiff::Timestamp;
+use std::{
+    cell::{Cell, Ref, RefCell},
+    time::Instant,
+};
+use stead_cluster::{Event, Events};
+
+/// The size limit for the output of a run's commands. Later output is dropped.
+const MAX_LOG_BYTES: usize = 16 << 20;
+const MAX_PROBLEMS: usize = 10;
+
+pub(crate) struct Journal<'a> {
+    recorder: RefCell<Recorder>,
+    began: Cell<Instant>,
+    has_lost_workload: Cell<bool>,
+    pub log: RefCell<Vec<u8>>,
+    /// The logs that power cuts have taken from the nodes, by their names in a support bundle.
+    pub saved_logs: RefCell<Vec<(String, String)>>,
+    progress: &'a dyn Fn(&str),
+}
+
+impl<'a> Journal<'a> {
+    pub fn new(history: History, progress: &'a dyn Fn(&str)) -> Self {
+        Self {
+            recorder: RefCell::new(Recorder::new(history)),
+            began: Cell::new(Instant::now()),
+            has_lost_workload: Cell::new(false),
+            log: RefCell::default(),
+            saved_logs: RefCell::default(),
+            progress,
+        }
+    }
+
+    pub fn start_clock(&self) {
+        self.began.set(Instant::now());
+        self.recorder.borrow_mut().history.began = Timestamp::now();
+    }
+
+    pub fn now_us(&self) -> u64 {
+        self.began.get().elapsed().as_micros() as u64
+    }
+
+    pub fn history(&self) -> Ref<'_, History> {
+        Ref::map(self.recorder.borrow(), |recorder| &recorder.history)
+    }
+
+    /// Changes the history, given the current time.
+    pub fn mark(&self, change: impl FnOnce(&mut History, u64)) {
+        change(&mut self.recorder.borrow_mut().history, self.now_us());
+    }
+
+    pub fn record(&self, workload: usize, line: &[u8]) -> Result<(), String> {
+        self.recorder.borrow_mut().record_line(workload, self.now_us(), line)
+    }
+
+    /// Records why the run cannot pass.
+    pub fn problem(&self, text: String) {
+        self.output(format!("stead: {text}\n").as_bytes());
+        self.mark(|history, _| {
+            history.problems.extend((history.problems.len() < MAX_PROBLEMS).then_some(text))
+        });
+    }
+
+    /// Records that a workload has ended early, after which more faults would prove nothing.
+    pub fn lose_workload(&self, reason: String) {
+        self.has_lost_workload.set(true);
+        self.problem(reason);
+    }
+
+    pub fn has_lost_workload(&self) -> bool {
+        self.has_lost_workload.get()
+    }
+
+    pub fn step(&self, text: &str) {
+        self.output(format!("stead: {text}\n").as_bytes());
+        (self.progress)(text);
+    }
+
+    /// Runs an operation on a cluster, and shows its warnings as steps of the run.
+    pub async fn with_warnings<T>(&self, work: impl AsyncFnOnce(&Events) -> T) -> T {
+        let (sender, mut receiver) = tokio::sync::mpsc::unbounded_channel();
+        let result = Box::pin(work(&Events::to(sender))).await;
+        while let Ok(event) = receiver.try_recv() {
+            if let Event::Warning { text } = event {
+                self.step(&format!("warning: {text}"));
+            }
+        }
+        result
+    }
+
+    pub fn output(&self, bytes: &[u8]) {
+        let mut log = self.log.borrow_mut();
+        let room = MAX_LOG_BYTES.saturating_sub(log.len());
+        log.extend(bytes.iter().take(room));
+    }
+}

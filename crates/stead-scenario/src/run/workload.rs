@@ -1,0 +1,106 @@
+//! Runs one workload until the run ends, and records its operations.
+
+use super::{
+    Journal,
+    command::{Shell, Tail},
+    probe,
+};
+use crate::{file::Command, history::MAX_LINE_BYTES};
+use std::{future::pending, pin::pin};
+use stead_agent::Event;
+use stead_model::text::excerpt;
+use tokio::sync::watch;
+
+/// The exit code of a program that SIGTERM has ended.
+const TERMINATED: i32 = 128 + 15;
+const MAX_QUOTED_BYTES: usize = 200;
+
+pub(super) async fn run(shell: &Shell<'_>, index: usize, journal: &Journal<'_>, stop: watch::Receiver<bool>) {
+    let workload = &shell.experiment.scenario.workload[index];
+    let result = match (workload.command(), shell.experiment.endpoint(workload)) {
+        (Some(command), _) => run_program(shell, &command, index, journal, stop).await,
+        (_, Some(Ok(endpoint))) => {
+            let record = |line: serde_json::Value| journal.record(index, line.to_string().as_bytes());
+            probe::run(shell.netns(), &endpoint, workload.timeout, record, stop).await
+        }
+        _ => Err("it is neither a probe nor a program".to_owned()),
+    };
+    if let Err(reason) = result {
+        journal.lose_workload(format!("workload {}: {reason}", workload.name()));
+    }
+}
+
+async fn run_program(
+    shell: &Shell<'_>,
+    command: &Command,
+    index: usize,
+    journal: &Journal<'_>,
+    mut stop: watch::Receiver<bool>,
+) -> Result<(), String> {
+    let limit = shell.experiment.scenario.timeout();
+    let mut process = shell.start(command).await?;
+    let (mut line, mut others, mut is_stopping) = (Vec::new(), Tail::default(), false);
+    let mut own_stop = stop.clone();
+    let mut overdue = pin!(async move {
+        if own_stop.changed().await.is_err() {
+            pending::<()>().await;
+        }
+        tokio::time::sleep(limit).await;
+    });
+    loop {
+        let event = tokio::select! {
+            event = process.next() => event?,
+            _ = stop.changed(), if !is_stopping => {
+                is_stopping = true;
+                process.terminate().await;
+                continue;
+            }
+            () = &mut overdue => {
+                return Err(others.explain(format!("it did not exit within {} s of SIGTERM", limit.as_secs())));
+            }
+        };
+        let mut keep = |text: &[u8]| {
+            journal.output(text);
+            others.push(text);
+        };
+        match event {
+            Event::Stderr(data) => keep(&data),
+            Event::Stdout(data) => {
+                for part in data.split_inclusive(|byte| *byte == b'\n') {
+                    line.extend(part);
+                    if line.len() > MAX_LINE_BYTES {
+                        return Err(format!("it printed a line of more than {} MiB", MAX_LINE_BYTES >> 20));
+                    }
+                    if part.ends_with(b"\n") {
+                        record(&std::mem::take(&mut line), index, journal, &mut keep)?;
+                    }
+                }
+            }
+            Event::Exit(exit) if !is_stopping => {
+                return Err(
+                    others.explain(format!("it exited with code {} before the end of the run", exit.code))
+                );
+            }
+            // A line that SIGTERM has cut short leaves its operation's outcome unknown.
+            Event::Exit(exit) if exit.code == TERMINATED => return Ok(()),
+            Event::Exit(exit) if exit.code == 0 => return record(&line, index, journal, &mut keep),
+            Event::Exit(exit) => return Err(others.explain(format!("it exited with code {}", exit.code))),
+        }
+    }
+}
+
+/// Records a line that starts like a JSON object, and passes any other to `keep`.
+fn record(
+    line: &[u8],
+    index: usize,
+    journal: &Journal<'_>,
+    keep: &mut impl FnMut(&[u8]),
+) -> Result<(), String> {
+    if !line.trim_ascii_start().starts_with(b"{") {
+        keep(line);
+        return Ok(());
+    }
+    journal.record(index, line).map_err(|reason| {
+        format!("{reason}, in the line {}", excerpt(String::from_utf8_lossy(line).trim(), MAX_QUOTED_BYTES))
+    })
+}

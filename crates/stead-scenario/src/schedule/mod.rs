@@ -1,0 +1,114 @@
+//! The faults of one run, and when each starts and ends.
+
+mod random;
+
+use crate::{Experiment, Scenario};
+use serde::Serialize;
+use std::collections::BTreeMap;
+use stead_model::{cluster::FaultRule, faults::Time};
+
+/// The default duration if faults are random or repeat.
+const OPEN_DURATION: Time = Time(60_000_000);
+/// The default time from the start of a fault without an end, or of a run without faults, to the end of the run.
+const TAIL_US: u64 = 10_000_000;
+
+#[derive(Debug, Clone, PartialEq, Serialize)]
+pub struct Schedule {
+    pub duration: Time,
+    /// Sorted by their start. None repeats, and only a single kill has no `for`.
+    pub faults: Vec<FaultRule>,
+}
+
+/// The faults that end and then those that start at one time, as indexes of [`Schedule::faults`].
+#[derive(Debug, Default, PartialEq, Eq)]
+pub(crate) struct Changes {
+    pub ends: Vec<usize>,
+    pub starts: Vec<usize>,
+}
+
+impl Scenario {
+    pub fn duration(&self) -> Time {
+        let end = |rule: &FaultRule| rule.at.0.saturating_add(rule.lasts.map_or(TAIL_US, |lasts| lasts.0));
+        let scripted = self.faults.iter().map(end).max().unwrap_or(TAIL_US);
+        let is_open = self.random.is_some() || self.faults.iter().any(|rule| rule.every.is_some());
+        self.duration.unwrap_or(Time(if is_open { scripted.max(OPEN_DURATION.0) } else { scripted }))
+    }
+}
+
+impl Schedule {
+    /// The same scenario, nodes and seed always give the same schedule.
+    pub fn new(experiment: &Experiment, seed: u64) -> Self {
+        let duration = experiment.scenario.duration();
+        let mut faults = Vec::new();
+        for rule in &experiment.scenario.faults {
+            let rest = (!rule.kill).then(|| Time(duration.0 - rule.at.0));
+            let once = FaultRule { every: None, lasts: rule.lasts.or(rest), ..rule.clone() };
+            let starts = std::iter::successors(Some(rule.at.0), |at| at.checked_add(rule.every?.0));
+            let occurrences = starts.map(|at| FaultRule { at: Time(at), ..once.clone() });
+            faults.extend(occurrences.take_while(|rule| rule.at < duration && end_us(rule) <= duration.0));
+        }
+        faults.extend(random::choose(experiment, seed));
+        faults.sort_by_key(|rule| rule.at.0);
+        Self { duration, faults }
+    }
+
+    /// Returns a line such as `2 faults in 12.5 s`.
+    pub fn summary(&self) -> String {
+        let plural = if self.faults.len() == 1 { "" } else { "s" };
+        format!("{} fault{plural} in {:.1} s", self.faults.len(), self.duration.0 as f64 / 1e6)
+    }
+
+    /// Returns a line for each fault, which is also an entry of `faults` in a scenario.
+    pub fn lines(&self) -> impl Iterator<Item = String> {
+        self.faults.iter().map(|rule| {
+            let lasts =
+                rule.lasts.map(|lasts| format!("for: {}s, ", lasts.0 as f64 / 1e6)).unwrap_or_default();
+            format!("- {{ at: {}s, {lasts}{} }}", rule.at.0 as f64 / 1e6, describe(rule))
+        })
+    }
+
+    /// Returns what happens at each time, in microseconds. The last entry is the end of the schedule.
+    pub(crate) fn changes(&self) -> BTreeMap<u64, Changes> {
+        let mut changes = BTreeMap::from([(self.duration.0, Changes::default())]);
+        for (at, rule) in self.faults.iter().enumerate() {
+            changes.entry(rule.at.0).or_default().starts.push(at);
+            if rule.lasts.is_some() {
+                changes.entry(end_us(rule)).or_default().ends.push(at);
+            }
+        }
+        changes
+    }
+}
+
+pub(crate) fn end_us(rule: &FaultRule) -> u64 {
+    rule.at.0.saturating_add(rule.lasts.map_or(0, |lasts| lasts.0))
+}
+
+/// Formats a rule without its times, in the words of a scenario file.
+pub(crate) fn describe(rule: &FaultRule) -> String {
+    let serde_json::Value::Object(keys) = serde_json::json!(rule) else { return String::new() };
+    let shown = keys.iter().filter(|(key, _)| !["at", "for"].contains(&key.as_str()));
+    let words =
+        shown.map(|(key, value)| format!("{key}: {}", value.to_string().replace('"', "").replace(',', ", ")));
+    Vec::from_iter(words).join(", ")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::fixtures::experiment;
+
+    #[test]
+    fn scripted_faults_repeat_and_end_within_the_duration() {
+        let text = "duration: 10s\nfaults: [{node: node1, pause: true, at: 1s, for: 2s, every: 4s}, \
+                    {partition: [[node2]], at: 3s}, {node: node3, service: s, kill: true, at: 5s}]";
+        let schedule = Schedule::new(&experiment(text), 1);
+        let changes = schedule.changes();
+        let seen = changes.iter().map(|(at, c)| format!("{} -{:?} +{:?}", Time(*at), c.ends, c.starts));
+        assert_eq!(
+            Vec::from_iter(seen),
+            ["1s -[] +[0]", "3s -[0] +[1]", "5s -[] +[2, 3]", "7s -[2] +[]", "10s -[1] +[]"]
+        );
+        assert_eq!(describe(&schedule.faults[1]), "partition: [[node2]]");
+    }
+}

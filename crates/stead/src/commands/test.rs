@@ -1,0 +1,256 @@
+//! `stead test`.
+
+use super::{preflight, up};
+use crate::{
+    cli::{App, Exit, Run},
+    error::{Error, Result, ResultExt},
+    input, progress,
+};
+use clap::{Args, ValueHint, value_parser};
+use std::{
+    path::{Path, PathBuf},
+    str::FromStr,
+    thread,
+};
+use stead_model::{FailureKind, KeyError, SpecError};
+use stead_scenario::{
+    Experiment, OutputDir, Scenario,
+    checks::{self, Verdict},
+    history::{self, History},
+    report::{Report, RunReport},
+    schedule::Schedule,
+    session::{Options, STACK_BYTES, Session},
+};
+use tokio::sync::{oneshot, watch};
+
+const INCONCLUSIVE: Exit = Exit(3);
+/// The options of a run on a cluster.
+const RUN_OPTIONS: [&str; 4] = ["jobs", "keep", "no_shrink", "output"];
+
+/// Run a workload through faults, and check whether the system survived
+///
+/// Each seed runs on a new cluster, which is deleted afterwards. After a failure, Stead removes and shortens faults
+/// while it recurs, and writes the smallest scenario. `stead init --scenario` writes an example.
+///
+/// The exit code is 0 if the test passed, 1 if it failed, 2 for bad input, and 3 if it was inconclusive.
+#[derive(Debug, Args)]
+pub struct Test {
+    /// A scenario file, or `-` for stdin.
+    #[arg(default_value = "test.yaml", value_hint = ValueHint::FilePath)]
+    file: PathBuf,
+    /// The first seed. A seed decides the random faults.
+    #[arg(long, value_name = "N", default_value_t = 1)]
+    seed: u32,
+    /// Run this many consecutive seeds.
+    #[arg(long, value_name = "COUNT", default_value_t = 1, value_parser = value_parser!(u32).range(1..=10_000))]
+    seeds: u32,
+    /// Run only one part of the seeds, such as 2/5, to divide them between machines.
+    #[arg(long, value_name = "PART/PARTS", requires = "seeds")]
+    shard: Option<Shard>,
+    /// Run this many clusters at once [default: as many as this host's CPUs and memory allow]
+    #[arg(long, short, value_name = "COUNT", value_parser = value_parser!(u32).range(1..=256))]
+    jobs: Option<u32>,
+    /// Keep the cluster of the first seed that does not pass, until the next test with the same --output.
+    #[arg(long)]
+    keep: bool,
+    /// Do not search for a smaller scenario after a failure.
+    #[arg(long)]
+    no_shrink: bool,
+    /// The directory for the reports and histories. They replace those of the last test [default: FILE with the
+    /// extension .results]
+    #[arg(long, short, value_name = "DIR", value_hint = ValueHint::DirPath)]
+    output: Option<PathBuf>,
+    /// Print each seed's faults without running anything.
+    #[arg(long, conflicts_with_all = RUN_OPTIONS)]
+    dry_run: bool,
+    /// Apply the checks to a stored history.jsonl, without a cluster.
+    #[arg(long, value_name = "HISTORY", value_hint = ValueHint::FilePath)]
+    #[arg(conflicts_with_all = RUN_OPTIONS, conflicts_with_all = ["seed", "seeds", "dry_run"])]
+    check: Option<PathBuf>,
+    /// Print JSON.
+    #[arg(long)]
+    json: bool,
+}
+
+#[derive(Debug, Clone, Copy)]
+struct Shard {
+    part: u32,
+    parts: u32,
+}
+
+impl FromStr for Shard {
+    type Err = &'static str;
+    fn from_str(text: &str) -> Result<Self, Self::Err> {
+        let numbers =
+            text.split_once('/').and_then(|(part, parts)| part.parse().ok().zip(parts.parse().ok()));
+        let shard = numbers.filter(|(part, parts)| (1..=*parts).contains(part));
+        shard
+            .map(|(part, parts)| Self { part, parts })
+            .ok_or("expected a part and the number of parts, such as 2/5")
+    }
+}
+
+impl Run for Test {
+    fn run(self, app: &App) -> Result<Exit> {
+        let (name, text) = input::read_text(app, &self.file).map_err(|e| {
+            match app.context.absolute(&self.file).exists() {
+                true => e,
+                false => Error::bad_input_hint(e.message(), "write an example with `stead init --scenario`"),
+            }
+        })?;
+        let scenario = Scenario::from_yaml(&name, &text)?;
+        if let Some(path) = &self.check {
+            return self.check_again(app, &name, &scenario, path);
+        }
+        let experiment = self.experiment(app, scenario, (&name, &text))?;
+        let seeds = self.seeds()?;
+        if self.dry_run {
+            return self.print_schedules(app, &experiment, &seeds);
+        }
+        let output = self.open_output(app)?;
+        let report = match preflight::prepare(app, &experiment.cluster.spec, &[]) {
+            Err(e) if e.kind() == Some(FailureKind::Failed) => {
+                let report = Report { problems: vec![e.message_and_hint()], ..Report::new(&name) };
+                output.replace_results(&report).map(|()| report)?
+            }
+            prepared => {
+                prepared?;
+                app.block_on(async { Ok(experiment.check_cluster(&app.host).await?) })?;
+                let available = preflight::facts(app).memory_available;
+                let jobs =
+                    self.jobs.map_or_else(|| experiment.parallel_runs(available), |jobs| jobs as usize);
+                let options = Options { name, seeds, jobs, keeps: self.keep, shrinks: !self.no_shrink };
+                run_session(app, &experiment, &options, &output)?
+            }
+        };
+        app.output.print_err(format_args!("the report is {}\n", output.page().display()));
+        self.finish(app, &report)
+    }
+}
+
+impl Test {
+    fn experiment(&self, app: &App, scenario: Scenario, (name, text): (&str, &str)) -> Result<Experiment> {
+        let invalid = |KeyError { key, reason }| SpecError::for_key(name, text, &key, reason);
+        let require = |key: &str, path: &Path, exists: bool| match exists {
+            true => Ok(()),
+            false => Err(invalid(KeyError {
+                key: key.to_owned(),
+                reason: format!("{} not found", path.display()),
+            })),
+        };
+        let beside = self
+            .file
+            .parent()
+            .unwrap_or(Path::new(""))
+            .join(scenario.directory.as_deref().unwrap_or(Path::new("")));
+        let (directory, file) = (app.context.absolute(&beside), beside.join(&scenario.cluster));
+        require("directory", &beside, directory.is_dir())?;
+        require("cluster", &file, app.context.absolute(&file).is_file())?;
+        let (request, ..) = up::read_request(app, &file)?;
+        let experiment = Experiment::new(scenario, request, directory).map_err(invalid)?;
+        for key in experiment.ignored_keys() {
+            input::warn_no_effect(
+                app,
+                &format!("`{key}` of {}", file.display()),
+                "a test's commands reach the nodes directly",
+            );
+        }
+        Ok(experiment)
+    }
+
+    fn seeds(&self) -> Result<Vec<u64>> {
+        let Shard { part, parts } = self.shard.unwrap_or(Shard { part: 1, parts: 1 });
+        if parts > self.seeds {
+            return Err(Error::bad_input(format!(
+                "{} seeds cannot be divided into {parts} parts",
+                self.seeds
+            )));
+        }
+        let all = (0..self.seeds).map(|number| u64::from(self.seed) + u64::from(number));
+        Ok(all.skip(part as usize - 1).step_by(parts as usize).collect())
+    }
+
+    fn open_output(&self, app: &App) -> Result<OutputDir> {
+        let is_stdin = self.file == Path::new("-");
+        let default = if is_stdin { Path::new("test") } else { &self.file }.with_extension("results");
+        let path = app.context.absolute(self.output.as_ref().unwrap_or(&default));
+        let scenario = app.context.absolute(&self.file).canonicalize().unwrap_or_default();
+        if path.canonicalize().is_ok_and(|path| scenario.parent() == Some(&path)) {
+            let message = format!("the results would replace files beside {}", self.file.display());
+            return Err(Error::bad_input_hint(message, "choose another directory with --output"));
+        }
+        Ok(OutputDir::open(&path)?)
+    }
+
+    fn print_schedules(&self, app: &App, experiment: &Experiment, seeds: &[u64]) -> Result<Exit> {
+        let schedules = seeds.iter().map(|seed| (seed, Schedule::new(experiment, *seed)));
+        if self.json {
+            let describe = |(seed, Schedule { duration, faults })| serde_json::json!({ "seed": seed, "duration": duration, "faults": faults });
+            app.output.json(&Vec::from_iter(schedules.map(describe)))?;
+            return Ok(Exit::SUCCESS);
+        }
+        for (seed, schedule) in schedules {
+            let lines: String = schedule.lines().map(|line| format!("  {line}\n")).collect();
+            app.output.print(format!("seed {seed}: {}\n{lines}", schedule.summary()))?;
+        }
+        Ok(Exit::SUCCESS)
+    }
+
+    fn check_again(&self, app: &App, name: &str, scenario: &Scenario, path: &Path) -> Result<Exit> {
+        let (file, text) = input::read_text_within(app, path, history::MAX_BYTES)?;
+        let history = History::from_lines(&file, &text)?;
+        let findings = checks::judge(scenario, &history);
+        if !scenario.checks.commands.is_empty() {
+            input::warn_no_effect(app, "`checks.commands`", "they need a cluster");
+        }
+        let mut report = Report { runs: vec![RunReport::new(&history, findings)], ..Report::new(name) };
+        report.conclude();
+        self.finish(app, &report)
+    }
+
+    fn finish(&self, app: &App, report: &Report) -> Result<Exit> {
+        let printed = if self.json { app.output.json(report) } else { app.output.print(report.to_string()) };
+        // A closed pipe must not turn a failure into a success.
+        printed.or_else(|e| if matches!(e, Error::BrokenPipe) { Ok(()) } else { Err(e) })?;
+        Ok(match report.verdict {
+            _ if report.is_interrupted => up::INTERRUPTED,
+            Verdict::Passed => Exit::SUCCESS,
+            Verdict::Failed => Exit::FAILURE,
+            Verdict::Inconclusive => INCONCLUSIVE,
+        })
+    }
+}
+
+/// Runs the session on another thread, while this one waits for Ctrl-C.
+fn run_session(app: &App, experiment: &Experiment, options: &Options, output: &OutputDir) -> Result<Report> {
+    let (interrupt, interrupted) = watch::channel(false);
+    let (has_ended, ended) = oneshot::channel::<()>();
+    let progress = |line: &str| app.output.print_err(stead_model::text::one_line(line));
+    thread::scope(|scope| {
+        let mut session = None;
+        app.block_on(async {
+            // The first branch installs the signal handlers before the session creates anything.
+            let run = async {
+                let work = || {
+                    let _has_ended = has_ended;
+                    Session::new(&app.host, experiment, options, output, &progress, interrupted).run()
+                };
+                session = Some(thread::Builder::new().stack_size(STACK_BYTES).spawn_scoped(scope, work)?);
+                let _ = ended.await;
+                Ok(())
+            };
+            tokio::select! {
+                biased;
+                Ok(()) = progress::interrupted() => {
+                    app.output.print_err("\ninterrupted; removing the test's clusters");
+                    interrupt.send_replace(true);
+                    Ok(())
+                }
+                started = run => started,
+            }
+        })
+        .context("cannot start the test")?;
+        let session = session.ok_or_else(|| Error::interrupted("interrupted"))?;
+        Ok(session.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic)))
+    })
+}

@@ -1,0 +1,4 @@
+name: etcd
+image: etcd
+nodes: 3
+machine: { disks: [{ name: data, size: 2GiB, role: data }] }

@@ -1,0 +1,4 @@
+name: valkey
+image: valkey
+nodes: 3
+machine: { disks: [{ name: data, size: 2GiB, role: data }] }

@@ -1,0 +1,42 @@
+//! Targets for the files and the lines that `stead test` reads.
+
+use stead_cluster::up::UpRequest;
+use stead_model::ClusterSpec;
+use stead_scenario::{
+    Experiment, Scenario, checks,
+    history::{History, Recorder},
+    report::RunReport,
+    schedule::Schedule,
+};
+
+const CLUSTER: &str = "{name: c, image: base, nodes: {node: 3, tester: 1}}";
+const CHECKS: &str = "{cluster: c, workload: [], timeout: 100ms, \
+                      checks: {no_lost_writes: true, linearizable: true, longest_outage: 1s, recovers_within: 1s}}";
+
+/// Every accepted scenario has a schedule whose faults end in time.
+pub fn scenario_file(data: &[u8]) {
+    let Some(scenario) = std::str::from_utf8(data).ok().and_then(|text| Scenario::from_yaml("f", text).ok())
+    else {
+        return;
+    };
+    let spec = ClusterSpec::from_yaml("c", CLUSTER).expect("the cluster is valid");
+    if let Ok(experiment) = Experiment::new(scenario, UpRequest { spec, base_dir: "/".into() }, "/".into()) {
+        let Schedule { duration, faults } = Schedule::new(&experiment, data.len() as u64);
+        assert!(faults.iter().all(|rule| rule.at.0 + rule.lasts.map_or(0, |lasts| lasts.0) <= duration.0));
+    }
+}
+
+/// Reads the input as a stored history, or else as a workload's output, which must then be stored without loss.
+pub fn scenario_history(data: &[u8]) {
+    let history = History::from_lines("f", &String::from_utf8_lossy(data)).unwrap_or_else(|_| {
+        let mut recorder = Recorder::new(History::new(1, vec![String::new()]));
+        data.split(|byte| *byte == b'\n').for_each(|line| drop(recorder.record_line(0, 0, line)));
+        let history = History { start_us: Some(0), stopped_us: data.len() as u64, ..recorder.history };
+        let again = History::from_lines("f", &history.to_lines()).expect("a written history can be read");
+        assert_eq!(again.operations.len(), history.operations.len());
+        history
+    });
+    let scenario = Scenario::from_yaml("f", CHECKS).expect("the scenario is valid");
+    assert!(!RunReport::new(&history, checks::judge(&scenario, &history)).findings.is_empty());
+    assert!(history.to_edn().lines().count() >= history.operations.len());
+}

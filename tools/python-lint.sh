@@ -1,0 +1,20 @@
+#!/usr/bin/env bash
+# Checks the Python files with pinned versions of ruff and mypy, which are installed into the cache once.
+set -euo pipefail
+cd "$(dirname "$0")/.."
+
+readonly ruff=0.14.10 mypy=1.19.1
+readonly root=${XDG_CACHE_HOME:-$HOME/.cache}/stead-ci-tools/python-$ruff-$mypy
+
+if [ ! -e "$root/installed" ]; then
+  python3 -m venv --clear "$root"
+  "$root/bin/pip" install --quiet --disable-pip-version-check "ruff==$ruff" "mypy==$mypy"
+  touch "$root/installed"
+fi
+mapfile -t files < <(git ls-files '*.py')
+"$root/bin/ruff" check --quiet --no-cache --line-length 120 --select E,F,W,B,UP "${files[@]}"
+"$root/bin/ruff" format --quiet --no-cache --line-length 120 --diff "${files[@]}"
+# Several examples have a module of the same name, so each file is checked alone.
+for file in "${files[@]}"; do
+  [ -L "$file" ] || "$root/bin/mypy" --strict --no-error-summary --cache-dir "$root/cache" "$file"
+done
