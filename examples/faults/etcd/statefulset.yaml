@@ -28,6 +28,7 @@ spec:
             - --initial-advertise-peer-urls=http://$(NAME).etcd:2380
             - --initial-cluster=etcd-0=http://etcd-0.etcd:2380,etcd-1=http://etcd-1.etcd:2380,etcd-2=http://etcd-2.etcd:2380
           ports: [{ containerPort: 2379, hostPort: 12379 }]     # each process of the client uses one member
+          readinessProbe: { httpGet: { path: /health, port: 2379 }, periodSeconds: 2 }
           volumeMounts: [{ name: data, mountPath: /data }]
   volumeClaimTemplates:
     - metadata: { name: data }
