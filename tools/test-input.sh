@@ -21,10 +21,11 @@ unavailable() { result "$1"; exit 77; }
 # Provides the directory $cache/$name/KEY. If it is missing, COMMAND fills a new one, which replaces those of other keys.
 cached() { # KEY COMMAND…
   local directory=$cache/$name/$1
-  if [ ! -d "$directory" ]; then
+  if [ -z "$(ls -A "$directory" 2>/dev/null)" ]; then
     rm -rf --one-file-system "${cache:?}/$name"
     mkdir -p "$directory.new"
-    "${@:2}" "$directory.new"
+    # A daemon of the compiler must keep neither the result's pipe nor the lock.
+    "${@:2}" "$directory.new" 3>&- 9>&-
     mv "$directory.new" "$directory"
   fi
 }
@@ -80,7 +81,7 @@ input_releases() {
     [ ! -e "$releases/$commit/state/images/images/incus-node" ] || continue
     [ "$(id -u)" = 0 ] || unavailable "needs root"
     git cat-file -e "$commit^{commit}" || unavailable "commit $commit is not in this clone: run \`git fetch --unshallow\`"
-    build_release "$commit" "$releases/$commit"
+    build_release "$commit" "$releases/$commit" 3>&- 9>&-
   done
   rm -rf "$cache/work/releases"
   result "$releases"
@@ -100,7 +101,7 @@ install_with_cargo() { # DIRECTORY
 input_cargo_install() {
   local key
   git rev-parse HEAD >/dev/null || unavailable "this is not a git checkout"
-  key=$({ git ls-tree -r HEAD Cargo.toml Cargo.lock crates images kernels | grep -v /tests/ && rustc -V && echo "${PROFILE:-ci}"; } | digest)
+  key=$({ git ls-tree -r HEAD Cargo.toml Cargo.lock crates images kernels packaging | grep -v /tests/ && rustc -V && echo "${PROFILE:-ci}"; } | digest)
   cached "$key" install_with_cargo
   result "$cache/$name/$key"
 }

@@ -18,8 +18,8 @@ case $run in
   soak) readonly test_seconds=57600 logs=build/test-soak results=build/test-soak/results.json ;;
   *) echo "test: there is no run $run" >&2; exit 2 ;;
 esac
-export PROFILE=$profile
 . tools/test-options.sh
+export PROFILE=$profile
 tools/rust-version.sh || exit
 is_root() { [ "$(id -u)" = 0 ]; }
 if [ "$run" != quick ] && ! is_root; then
@@ -31,15 +31,20 @@ fi
 state=cold
 [ -n "$(find "${CARGO_TARGET_DIR:-target}" -name 'libtokio-*.rlib' -print -quit 2>/dev/null)" ] && [ -e "$STEAD_TEST_STORE/images/incus-node" ] && state=warm
 
-rm -rf "$logs"/{steps,counts,output,junit.xml,*.log,*.pid}
 mkdir -p "$logs"
+exec 8<"$logs"
+if ! flock --nonblock 8; then
+  echo "test: another run is using $logs; wait until it has ended" >&2
+  exit 2
+fi
+rm -rf "$logs"/{steps,counts,output,junit.xml,*.log,*.pid}
 : >"$logs/notes"
 began=$SECONDS
 
 # `timeout` starts a process group of its own, which does not receive Ctrl-C, so `interrupt` needs its process ID.
 limited() { # NAME SECONDS COMMAND…
   local file=$logs/$1.pid status
-  timeout --kill-after=120 "${@:2}" </dev/null &
+  setpriv --pdeathsig TERM timeout --kill-after=120 "${@:2}" </dev/null 8<&- &
   echo $! >"$file"
   wait $!
   status=$?
@@ -47,13 +52,19 @@ limited() { # NAME SECONDS COMMAND…
   return "$status"
 }
 
+# Outlasts a signal and a closed terminal, so that a step can still report and clean up.
+log_to() { # FILE
+  trap '' HUP TERM
+  exec tee -p "$1"
+}
+
 interrupt() {
-  trap '' INT TERM
+  trap '' HUP INT TERM
   cat "$logs"/*.pid 2>/dev/null | xargs --no-run-if-empty kill
   wait
   exit 130
 }
-trap interrupt INT TERM
+trap interrupt HUP INT TERM
 
 step() { # NAME SECONDS COMMAND…: runs it, with a copy of its output in NAME.log; its exit code is the command's
   local name=$1 limit started=$SECONDS status
@@ -61,7 +72,7 @@ step() { # NAME SECONDS COMMAND…: runs it, with a copy of its output in NAME.l
   shift 2
   printf '\n==> %s\n' "$name"
   # Each line is marked, because another step may write at the same time.
-  limited "$name" "$limit" "$@" 2>&1 | tee "$logs/$name.log" | sed --unbuffered "s/^/[$name] /" &
+  limited "$name" "$limit" "$@" 2>&1 | log_to "$logs/$name.log" | sed --unbuffered "s/^/[$name] /" &
   wait $!
   status=$?
   printf -- '--- %s: %d s\n' "$name" $((SECONDS - started))
@@ -82,12 +93,12 @@ tests() { # NAME SECONDS ARGUMENTS…
   shift 2
   printf '\n==> %s\n' "$name"
   limited "$name" "$limit" "$xtask" test --profile "$profile" --run "$run" ${CI:+--deny-skips} ${results:+--results "$results"} \
-    $(runner_options) --out "$logs" "$@" 2>&1 | tee "$logs/$name.log" &
+    $(runner_options) --out "$logs" "$@" 2>&1 | log_to "$logs/$name.log" &
   wait $!
   status=$?
   printf -- '--- %s: %d s\n' "$name" $((SECONDS - started))
   printf '%s %d %d\n' "$name" $((SECONDS - started)) "$status" >>"$logs/steps"
-  [ "$status" -le 1 ] && [ -s "$logs/counts" ] || echo "FAIL $name: exit $status" >>"$logs/notes"
+  [ "$status" = 0 ] || { [ "$status" = 1 ] && grep -qs '^FAIL ' "$logs/counts"; } || echo "FAIL $name: exit $status" >>"$logs/notes"
   return "$status"
 }
 

@@ -102,6 +102,7 @@ impl Ran {
 /// Builds and runs the tests. The exit code is a failure if any test failed.
 pub fn run(options: &Options) -> Result<ExitCode> {
     let deadline = options.budget.map(|seconds| Instant::now() + Duration::from_secs(seconds.into()));
+    let built_commit = git::clean_commit();
     let mut tests = Vec::new();
     for manifest in &options.manifests {
         tests.extend(binaries::build(manifest, &options.profile)?);
@@ -116,11 +117,14 @@ pub fn run(options: &Options) -> Result<ExitCode> {
         }
         return Ok(ExitCode::SUCCESS);
     }
-    let recording = options.results.as_deref().zip(git::clean_commit());
+    let recording = options
+        .results
+        .as_deref()
+        .zip(built_commit.filter(|commit| git::clean_commit().as_ref() == Some(commit)));
     let warn_unless_recording = || {
         if results.is_some() && recording.is_none() {
             println!(
-                "test: results are not recorded, because this is not a git checkout without uncommitted changes"
+                "test: results are not recorded, because the checkout differs from its commit, or changed during the build"
             );
         }
     };
@@ -142,6 +146,11 @@ pub fn run(options: &Options) -> Result<ExitCode> {
     }
     warn_unless_recording();
     let [_, failed, _] = report::tally(&ended.ran);
+    ensure!(
+        ended.is_interrupted || planned.is_empty() || !ended.ran.is_empty(),
+        "no test ended within the budget; the output of the killed tests is in {}",
+        options.out.join("output").display()
+    );
     Ok(if ended.is_interrupted { INTERRUPTED } else { u8::from(failed > 0) }.into())
 }
 
@@ -161,7 +170,7 @@ fn plan(mut tests: Vec<Test>, results: Option<&Results>, options: &Options) -> R
         ensure!(is_found, "no test of the {} run matches {filter:?}", options.run.name());
     }
     tests.retain(|t| options.filters.is_empty() || options.filters.iter().any(|f| t.full_name().contains(f)));
-    let measured_here = report::read_durations(&options.out.join(report::DURATIONS))?;
+    let measured_here = report::measured_durations(&options.out);
     let committed = report::read_durations(Path::new("tools/durations.json"))?;
     let with_demand = |test: Test| {
         let name = test.full_name();

@@ -15,7 +15,7 @@ const PROGRESS_THRESHOLD_S: f64 = 1.0;
 const KEEP_THRESHOLD_S: f64 = 2.0;
 
 /// The file in a run's directory with the durations that were measured on this machine.
-pub const DURATIONS: &str = "durations.json";
+const DURATIONS: &str = "durations.json";
 
 /// Reads a file of durations, which need not exist.
 pub fn read_durations(file: &Path) -> Result<Durations> {
@@ -25,6 +25,11 @@ pub fn read_durations(file: &Path) -> Result<Durations> {
         Err(e) => Err(e),
     };
     read.with_context(|| format!("cannot read {}", file.display()))
+}
+
+/// Returns the durations of earlier runs with this directory. They only affect the order, so a damaged file is ignored.
+pub fn measured_durations(out: &Path) -> Durations {
+    read_durations(&out.join(DURATIONS)).unwrap_or_default()
 }
 
 /// Prints a line for a slow, skipped or failed test, and a count after every hundredth test.
@@ -99,7 +104,7 @@ fn counted(ran: &[Ran]) -> impl Iterator<Item = Counted<'_>> {
 /// Writes `junit.xml`, the duration files and the file `counts`. `counts` holds the totals and a line for each test
 /// that did not pass.
 pub fn write(out: &Path, Ended { ran, killed, .. }: &Ended) -> Result<()> {
-    let mut durations = read_durations(&out.join(DURATIONS))?;
+    let mut durations = measured_durations(out);
     let passed = ran.iter().filter(|r| r.outcome == Outcome::Passed);
     durations.extend(passed.map(|r| (r.plan.test.full_name(), (r.seconds * 1000.0).round() / 1000.0)));
     // A killed test needs at least the time that it had. Otherwise it would occupy every run with the same budget.

@@ -4,7 +4,7 @@
 
 use super::{Ran, process::Outcome};
 use anyhow::{Context, Result};
-use jiff::Timestamp;
+use jiff::{SignedDuration, Timestamp};
 use serde::{Deserialize, Serialize};
 use std::{
     collections::BTreeMap,
@@ -18,6 +18,7 @@ use stead_testkit::needs::Tier;
 
 /// The committed file.
 pub const FILE: &str = "tools/test-results.json";
+const MAX_CLOCK_ERROR: SignedDuration = SignedDuration::from_mins(1);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
@@ -130,9 +131,11 @@ impl Results {
     }
 
     /// Stores a result unless a newer one is stored. A skip says nothing about the code, so it never replaces a pass or a
-    /// failure, and those always replace a skip.
+    /// failure, and those always replace a skip. A time in the future comes from a wrong clock, and counts as the oldest.
     pub fn record(&mut self, name: &str, new: Latest) {
-        let rank = |latest: &Latest| (latest.outcome != Verdict::Skipped, latest.ended);
+        let limit = Timestamp::now() + MAX_CLOCK_ERROR;
+        let rank =
+            |latest: &Latest| (latest.outcome != Verdict::Skipped, latest.ended <= limit, latest.ended);
         if let Some(row) = self.0.get_mut(name)
             && row.latest.as_ref().is_none_or(|old| rank(old) <= rank(&new))
         {
@@ -230,6 +233,13 @@ pub(super) mod tests {
             let outcomes = ["a", "b", "c"].map(|name| merged.latest(name).unwrap().outcome);
             assert_eq!(outcomes, [Failed, Failed, Skipped]);
         }
+    }
+
+    #[test]
+    fn a_pass_from_the_future_hides_no_failure() {
+        let mut all = results(&[("a", Some(latest(Passed, 10_000_000)))]);
+        all.record("a", latest(Failed, 1));
+        assert_eq!(all.latest("a").unwrap().outcome, Failed);
     }
 
     #[test]
