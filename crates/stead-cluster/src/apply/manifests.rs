@@ -5,7 +5,11 @@ use crate::{
     error::{ManifestProblem, RequestError},
 };
 use serde_json::Value;
-use std::{collections::BTreeMap, fs, path::Path};
+use std::{
+    collections::BTreeMap,
+    fs, io,
+    path::{Path, PathBuf},
+};
 use stead_files::input;
 use stead_model::ClusterSpec;
 
@@ -28,25 +32,16 @@ pub(crate) fn read(spec: &ClusterSpec, base_dir: &Path) -> Result<BTreeMap<Strin
     for (at, given) in paths.enumerate() {
         let refused = |problem| RequestError::Manifests { entry: given.to_string(), problem };
         let path = base_dir.join(given);
-        let mut files = vec![path.clone()];
-        if path.is_dir() {
-            let entries = fs::read_dir(&path).and_then(Iterator::collect::<Result<Vec<_>, _>>);
-            let entries = entries.map_err(|e| refused(e.into()))?;
-            let named = |p: &std::path::PathBuf| {
-                p.extension().is_some_and(|e| EXTENSIONS.iter().any(|end| e == *end))
-            };
-            files = entries.into_iter().map(|e| e.path()).filter(named).collect();
-            files.sort();
-            if files.is_empty() {
-                return Err(refused(ManifestProblem::EmptyDirectory).into());
-            }
+        let files = list(&path).map_err(|e| refused(e.into()))?;
+        if files.is_empty() {
+            return Err(refused(ManifestProblem::EmptyDirectory).into());
         }
         for file in files {
             if !file.metadata().map_err(|e| refused(e.into()))?.is_file() {
                 return Err(refused(ManifestProblem::NotAFile).into());
             }
-            let text = input::read_text(&file, MAX_BYTES as u64)
-                .map_err(|e| refused(std::io::Error::other(e).into()))?;
+            let text =
+                input::read_text(&file, MAX_BYTES as u64).map_err(|e| refused(io::Error::other(e).into()))?;
             bytes += text.len();
             if bytes > MAX_BYTES {
                 return Err(refused(ManifestProblem::TooLarge { limit_mib: MAX_BYTES >> 20 }).into());
@@ -57,6 +52,17 @@ pub(crate) fn read(spec: &ClusterSpec, base_dir: &Path) -> Result<BTreeMap<Strin
         }
     }
     Ok(found)
+}
+
+/// Returns the manifests in a directory, sorted, or else `path` itself.
+pub(crate) fn list(path: &Path) -> io::Result<Vec<PathBuf>> {
+    if !path.is_dir() {
+        return Ok(vec![path.to_owned()]);
+    }
+    let mut files: Vec<PathBuf> = fs::read_dir(path)?.map(|e| Ok(e?.path())).collect::<io::Result<_>>()?;
+    files.retain(|file| file.extension().is_some_and(|e| EXTENSIONS.iter().any(|end| e == *end)));
+    files.sort();
+    Ok(files)
 }
 
 /// Checks that every YAML document is a Kubernetes resource. Only rejects input that kubectl would certainly reject

@@ -58,35 +58,22 @@ pub(crate) fn name_images(
 
 /// Returns the files that the cluster file refers to. They must be inside the cluster file's directory.
 pub(crate) fn referenced_files(record: &Record) -> Result<Vec<PathBuf>, ClusterError> {
-    let named = record.spec.files().into_iter().map(|(key, path)| {
-        let plain = Path::new(&path)
-            .components()
-            .all(|part| matches!(part, Component::Normal(_) | Component::CurDir));
-        match plain {
-            true => Ok(PathBuf::from(path)),
-            false => Err(RequestError::Key {
-                key: key.to_string(),
-                reason: format!(
-                    "{path} is outside the cluster file's directory and cannot be saved with the cluster"
-                ),
-            }
-            .into()),
+    let named = record.spec.files().into_iter().map(|(key, path)| match is_inside(&path) {
+        true => Ok(PathBuf::from(path)),
+        false => Err(RequestError::Key {
+            key: key.to_string(),
+            reason: format!(
+                "{path} is outside the cluster file's directory and cannot be saved with the cluster"
+            ),
         }
+        .into()),
     });
     named.collect()
 }
 
-/// Like [`referenced_files`], but also fails if one of them no longer exists.
-pub(crate) fn existing_files(record: &Record) -> Result<Vec<PathBuf>, ClusterError> {
-    for (key, file) in record.spec.files() {
-        let path = record.base_dir.join(file);
-        if !path.exists() {
-            return Err(
-                RequestError::Key { key, reason: format!("{} does not exist", path.display()) }.into()
-            );
-        }
-    }
-    referenced_files(record)
+/// Returns whether a path in the cluster file stays in that file's directory.
+pub(super) fn is_inside(path: &str) -> bool {
+    Path::new(path).components().all(|part| matches!(part, Component::Normal(_) | Component::CurDir))
 }
 
 pub(super) fn command(action: &'static str, path: &Path, program: &Program) -> Result<(), ClusterError> {
@@ -106,12 +93,7 @@ pub(crate) fn copy_files(from: &Path, named: &[PathBuf], to: &Path) -> Result<()
 
 /// Makes a record use the copies of its files in the cluster's directory.
 pub(crate) fn relocate(record: &mut Record, layout: &Layout) {
-    // The sources of mounts and of preloaded images are not copied, so they keep their original paths.
-    let mounts = record.spec.mounts.iter_mut().map(|mount| &mut mount.source);
-    let images = record.spec.kubernetes.iter_mut().flat_map(|kubernetes| &mut kubernetes.images);
-    let images =
-        images.flat_map(|image| image.recipe.iter_mut().chain(image.oci.as_mut().map(|oci| &mut oci.path)));
-    for path in mounts.chain(images) {
+    for path in record.spec.shared_paths_mut() {
         *path = record.base_dir.join(&*path).to_string_lossy().into_owned();
     }
     record.base_dir = layout.dir().join(FILES);

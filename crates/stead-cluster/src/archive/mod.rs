@@ -9,6 +9,7 @@
 //! Unpacking it creates a stopped cluster, which `up` can start.
 
 pub(crate) mod contents;
+pub(crate) mod files;
 mod scan;
 
 use crate::{
@@ -19,6 +20,7 @@ use crate::{
     state::lock::LockMode,
 };
 use contents::{COPY_TIMEOUT, FILES, command};
+use files::Files;
 use std::{
     collections::BTreeMap,
     fs, io,
@@ -43,7 +45,7 @@ const SCRATCH_PREFIX: &str = ".parcel-";
 /// Packs a stopped cluster into a new file. Returns the file size in bytes.
 ///
 /// # Errors
-/// Fails if the cluster is running, the file exists, or the cluster file refers to files outside its own directory.
+/// Fails if the cluster is running, the file exists, or a file that the cluster file refers to cannot be copied.
 pub async fn pack(handle: &Cluster, file: &Path) -> Result<u64, ClusterError> {
     let Cluster { host, layout, .. } = handle;
     let cluster = handle.name();
@@ -66,9 +68,9 @@ pub async fn pack(handle: &Cluster, file: &Path) -> Result<u64, ClusterError> {
     }
     damage::check(handle).await?;
     let (store, images) = (host.store()?, contents::images(host, &record)?);
-    let named = contents::existing_files(&record)?;
+    let files = Files::plan(&record)?;
     let (layout, file) = (layout.clone(), file.to_owned());
-    blocking("pack the cluster", move || write(&layout, &record, &store, &images, &named, &file)).await?
+    blocking("pack the cluster", move || write(&layout, &files, &store, &images, &file)).await?
 }
 
 /// Returns a tar command, after checking that zstd is installed.
@@ -79,14 +81,13 @@ fn tar(action: &'static str, path: &Path) -> Result<Program, ClusterError> {
 
 fn write(
     layout: &Layout,
-    record: &Record,
+    files: &Files,
     store: &Store,
     images: &BTreeMap<ImageName, Digest>,
-    named: &[PathBuf],
     file: &Path,
 ) -> Result<u64, ClusterError> {
     let scratch = scratch(&layout.dir())?;
-    contents::copy_files(&record.base_dir, named, &scratch.path().join(FILES))?;
+    files.write(scratch.path())?;
     // Write the digests explicitly, because the names in the store may now refer to newer images.
     let names = scratch.path().join("images");
     state::private_dir(&names)?;
@@ -111,8 +112,11 @@ fn write(
         .args(["--create", "--sparse", "--file"])
         .arg(part.path())
         .arg("--directory")
+        .arg(scratch.path())
+        .arg("cluster.json")
+        .arg("--directory")
         .arg(layout.dir())
-        .args(["cluster.json", "pki"])
+        .arg("pki")
         .args(more.filter(|path| layout.dir().join(path).exists()))
         .arg("--directory")
         .arg(scratch.path())

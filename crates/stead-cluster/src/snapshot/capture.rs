@@ -4,7 +4,7 @@ use super::{DESCRIPTION, Snapshot, SnapshotName, copy, leases, refuse};
 use crate::{
     Cluster, ClusterError, Events, Host, Layout, Record,
     apply::{host_access, observe},
-    archive::contents,
+    archive::{contents, files::Files},
     blocking::blocking,
     damage, down,
     down::DownMode,
@@ -58,7 +58,7 @@ pub async fn capture(
     let disks = nodes.iter().flat_map(|(name, node)| node.disk_files.iter().map(move |file| (name, file)));
     let sizes = disks.filter_map(|(name, file)| layout.node(name).join("disks").join(file).metadata().ok());
     copy::check_space(&layout.dir(), sizes.map(|disk| disk.blocks() * 512).sum())?;
-    let files = contents::existing_files(&record)?;
+    let files = Files::plan(&record)?;
     host_access::check_mounts(host, &record)?;
     let mut snapshot = Snapshot {
         schema: 1,
@@ -85,7 +85,7 @@ pub async fn capture(
         let locked = handle.clone();
         let write = move || {
             let cluster = locked;
-            write(&cluster.layout, &record, &files, &mut snapshot, &target).map(|()| snapshot)
+            write(&cluster.layout, &files, &mut snapshot, &target).map(|()| snapshot)
         };
         blocking("copy the cluster", write).await?
     };
@@ -139,15 +139,9 @@ fn diskless_node(record: &Record, nodes: &Nodes<'_>) -> Option<NodeName> {
     found.map(|(name, _)| (*name).clone())
 }
 
-fn write(
-    layout: &Layout,
-    record: &Record,
-    files: &[PathBuf],
-    snapshot: &mut Snapshot,
-    target: &Path,
-) -> Result<(), ClusterError> {
+fn write(layout: &Layout, files: &Files, snapshot: &mut Snapshot, target: &Path) -> Result<(), ClusterError> {
     let staged = layout.trash();
-    contents::copy_files(&record.base_dir, files, &staged.join(contents::FILES))?;
+    files.write(&staged)?;
     let nodes = layout.existing_nodes()?;
     snapshot.size_bytes = copy::nodes(&layout.dir(), &staged, &nodes)?;
     for node in &nodes {
@@ -158,7 +152,6 @@ fn write(
         }
     }
     copy::if_present(&layout.dir(), &staged, leases::FILE)?;
-    state::write_json(&staged.join("cluster.json"), record)?;
     state::write_json(&staged.join(DESCRIPTION), snapshot)?;
     state::private_dir(target.parent().unwrap_or(target))?;
     copy::sync(&staged).and_then(|()| copy::rename(&staged, target, RenameFlags::NOREPLACE)).map_err(|e| {

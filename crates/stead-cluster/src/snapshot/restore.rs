@@ -208,10 +208,17 @@ fn choose(cluster: &Cluster, snapshot: &Snapshot, existing: Existing) -> Result<
     }
 }
 
-/// Renames a cluster, and removes the settings that only one cluster on a host can have. Returns their keys.
+/// Renames a cluster, publishes its ports on free ports of the host, and removes the settings that only one cluster on a
+/// host can have. Returns their keys.
 pub fn rename(spec: &mut ClusterSpec, name: &ClusterName) -> Vec<&'static str> {
     spec.name = name.clone();
-    let mut removed = vec![("publish", !std::mem::take(&mut spec.publish).is_empty())];
+    for mut publish in std::mem::take(&mut spec.publish) {
+        publish.listen.set_port(0);
+        if !spec.publish.contains(&publish) {
+            spec.publish.push(publish);
+        }
+    }
+    let mut removed = Vec::new();
     if let Some(kubernetes) = &mut spec.kubernetes {
         removed.push(("kubernetes.host_routes", std::mem::take(&mut kubernetes.host_routes)));
         removed.push(("kubernetes.registry", kubernetes.registry.take().is_some()));

@@ -264,6 +264,15 @@ impl Kubernetes {
     pub fn manifest_paths(&self) -> impl Iterator<Item = &String> {
         self.manifests_by_key().flat_map(|(_, paths)| paths)
     }
+    /// Returns the paths of the manifests and of the registries' CA certificates.
+    pub fn data_files_mut(&mut self) -> impl Iterator<Item = &mut String> {
+        let plugin: &mut [String] = match &mut self.cni {
+            Cni::Network(_) => &mut [],
+            Cni::Installed(plugin) => &mut plugin.manifests,
+        };
+        let certificates = self.registries.values_mut().filter_map(|registry| registry.ca.as_mut());
+        plugin.iter_mut().chain(&mut self.manifests).chain(certificates)
+    }
     /// Returns the manifest paths, grouped by the key that lists them.
     pub(super) fn manifests_by_key(&self) -> impl Iterator<Item = (&'static str, &[String])> {
         let plugin: &[String] = match &self.cni {

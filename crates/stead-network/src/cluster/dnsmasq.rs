@@ -13,6 +13,9 @@ use std::{
     path::Path,
 };
 
+/// The name under which nodes, pods and instances reach this host. It is the same in every cluster, so that it also holds
+/// in a copy.
+const HOST_NAME: &str = "host.stead.internal";
 /// The DHCP lease time. It is short because instances are created and deleted often and the range is small.
 const LEASE: &str = "1h";
 /// The number of addresses left free after the last node, for future nodes.
@@ -123,6 +126,11 @@ pub(crate) fn config(spec: &HostNetworkSpec, forwarder: SocketAddr) -> Option<St
         }
     }
     Some(c)
+}
+
+/// Returns the lines that give [`HOST_NAME`] the host's address on the uplink.
+pub(crate) fn host_record(address: IpAddr) -> String {
+    format!("local=/{HOST_NAME}/\nhost-record={HOST_NAME},{address}\n")
 }
 
 /// Returns dnsmasq's arguments. Leases persist across restarts.

@@ -336,7 +336,12 @@ impl Supervisor {
                 source,
             })?);
         }
-        let config = dnsmasq::config(&self.spec, dns_forwarder::ADDRESS);
+        let mut config = dnsmasq::config(&self.spec, dns_forwarder::ADDRESS);
+        // In a rootless session, the other end of the uplink is pasta, which hides the host.
+        if let Some(config) = config.as_mut().filter(|_| self.has_egress() && !session::is_inside()) {
+            let (host, _) = nat::Plan::stored(&self.spec).ends(false);
+            config.push_str(&dnsmasq::host_record(host.addr()));
+        }
         if config == self.config && self.dnsmasq.is_some() == config.is_some() {
             return Ok(());
         }

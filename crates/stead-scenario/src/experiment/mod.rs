@@ -40,7 +40,11 @@ impl Experiment {
     /// Returns the cluster file's settings for a cluster with this name, and the keys that such a copy cannot have.
     pub(crate) fn request(&self, name: &ClusterName) -> (UpRequest, Vec<&'static str>) {
         let mut request = self.cluster.clone();
-        let ignored = snapshot::rename(&mut request.spec, name);
+        let mut ignored = snapshot::rename(&mut request.spec, name);
+        // The scenario's commands run in the cluster's network, where the host's ports are out of reach.
+        if !std::mem::take(&mut request.spec.publish).is_empty() {
+            ignored.insert(0, "publish");
+        }
         (request, ignored)
     }
 
