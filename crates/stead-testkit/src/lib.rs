@@ -11,6 +11,7 @@
 //! - [`state_dirs`]: the state directories of tests, and their removal after a kill.
 //! - [`wait`], [`kill`] and [`parts`]: polling, simulated kills and multi-part tests.
 //! - [`random`] and [`twins`]: generated cases, and the comparison of two moves.
+//! - [`sequences`]: random sequences of commands, kills and faults, and the rules that a cluster must keep.
 //! - [`root`]: a minimal Debian system in which to install the packages.
 //! - [`released`]: the recorded interfaces of earlier releases.
 //!
@@ -33,6 +34,7 @@ pub mod random;
 pub mod released;
 pub mod resource;
 pub mod root;
+pub mod sequences;
 pub mod skip;
 pub mod state_dirs;
 pub mod twins;

@@ -3,6 +3,7 @@
 //! The real planner, checker and executor run against a simulated cluster ([`simulator`]).
 
 mod random;
+mod sequences;
 mod simulator;
 
 use crate::{

@@ -14,12 +14,13 @@ use crate::{
     },
 };
 use std::{
-    cell::RefCell,
+    cell::{Cell, RefCell},
     collections::{BTreeMap, BTreeSet},
 };
 use stead_machine::{MachinePhase, NodeMachine};
 use stead_model::{EngineKind, NodeName, NodeSpec, agent::EngineState, node::EngineRole};
 use stead_network::HostNetworkSpec;
+use stead_testkit::{kill::killed_after, sequences::Disturbance};
 
 /// How many times a wait step yields before it times out.
 const MAX_YIELDS: u32 = 200;
@@ -68,6 +69,17 @@ pub(super) struct Simulator {
     state: RefCell<SimState>,
     desired: Desired,
     triggers: RefCell<Vec<Trigger>>,
+    /// How many more times a command is polled before it is killed.
+    kill_after: Option<usize>,
+    /// A node that loses its power once this many more steps have begun.
+    power_cut_after: Cell<Option<(u32, u32)>>,
+}
+
+/// A copy has no scheduled failures.
+impl Clone for Simulator {
+    fn clone(&self) -> Self {
+        Self::with(self.engine, self.state.borrow().clone(), self.desired.clone())
+    }
 }
 
 impl SimState {
@@ -150,8 +162,18 @@ impl SimState {
 
 impl Simulator {
     pub(super) fn new(engine: EngineKind) -> Self {
-        let desired = desired_state("nodes: 1", 1, engine);
-        Self { engine, state: RefCell::default(), desired, triggers: RefCell::default() }
+        Self::with(engine, SimState::default(), desired_state("nodes: 1", 1, engine))
+    }
+    fn with(engine: EngineKind, state: SimState, desired: Desired) -> Self {
+        let state = RefCell::new(state);
+        Self {
+            engine,
+            state,
+            desired,
+            triggers: RefCell::default(),
+            kill_after: None,
+            power_cut_after: Cell::new(None),
+        }
     }
     /// Sets the desired state from a cluster file.
     pub(super) fn file(&mut self, yaml: &str, layer: u8) {
@@ -167,17 +189,24 @@ impl Simulator {
     }
     /// Brings nodes to a power state and returns a transcript.
     pub(super) fn switch(&mut self, nodes: &[&str], power: Power) -> String {
+        self.state.get_mut().forced.clear();
+        let transcript = self.with_goal(nodes, power, Self::transcript);
+        let forced = self.state.get_mut().forced.iter();
+        transcript + &forced.map(|node| format!("the workloads of {node} were killed\n")).collect::<String>()
+    }
+    pub(super) fn try_switch(&mut self, nodes: &[&str], power: Power) -> Result<(), ClusterError> {
+        self.with_goal(nodes, power, |simulator| simulator.converge(&Events::none()).map(drop))
+    }
+    fn with_goal<T>(&mut self, nodes: &[&str], power: Power, run: impl FnOnce(&mut Self) -> T) -> T {
         let goal = PowerGoal { nodes: nodes.iter().map(|node| name(node)).collect(), power };
         let as_started =
             Desired::as_started(self.desired.network.clone(), self.engine, &self.observed(), goal);
         let of_file = std::mem::replace(&mut self.desired, as_started);
-        self.state.get_mut().forced.clear();
-        let transcript = self.transcript();
+        let result = run(self);
         self.desired = of_file;
         // The user asked for any outage.
         self.outages();
-        let forced = self.state.get_mut().forced.iter();
-        transcript + &forced.map(|node| format!("the workloads of {node} were killed\n")).collect::<String>()
+        result
     }
     fn transcript(&mut self) -> String {
         let (sender, mut receiver) = tokio::sync::mpsc::unbounded_channel();
@@ -207,7 +236,9 @@ impl Simulator {
     pub(super) fn converge(&mut self, events: &Events) -> Result<(Plan, Vec<Plan>), ClusterError> {
         let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
         let desired = self.desired.clone();
-        runtime.block_on(converge(self, &desired, events))
+        let polls = self.kill_after.unwrap_or(usize::MAX);
+        let result = runtime.block_on(killed_after(polls, converge(self, &desired, events)));
+        result.unwrap_or_else(|| Err(failure(&name("host"), "the command was killed")))
     }
     /// Formats the state of every node.
     pub(super) fn state(&self) -> String {
@@ -248,6 +279,10 @@ impl Simulator {
     pub(super) fn nodes(&self) -> Vec<NodeName> {
         self.state.borrow().nodes.keys().cloned().collect()
     }
+    /// Returns the number of the engine cluster whose state a running node holds.
+    pub(super) fn running_state(&self, node: &str) -> Option<u32> {
+        self.state.borrow().nodes.get(&name(node)).filter(|h| h.runs)?.state
+    }
     /// Returns whether a majority of the voters is running.
     pub(super) fn has_quorum(&self) -> bool {
         self.state.borrow().quorum()
@@ -287,6 +322,18 @@ impl Simulator {
     pub(super) fn when(&mut self, step: &str, happens: impl FnOnce(&mut Simulator) + 'static) {
         self.triggers.get_mut().push((step.to_owned(), Box::new(happens)));
     }
+    /// Sets what happens during the next commands. A long plan has about ten steps.
+    pub(super) fn disturb(&mut self, disturbance: Option<Disturbance>) {
+        self.kill_after = None;
+        self.power_cut_after.set(None);
+        match disturbance {
+            Some(Disturbance::Kill { percent }) => self.kill_after = Some(1 + percent as usize / 10),
+            Some(Disturbance::PowerCut { percent, node }) => {
+                self.power_cut_after.set(Some((node, percent / 10)))
+            }
+            None => {}
+        }
+    }
     pub(super) fn crash(&mut self, node: &str) {
         self.state.get_mut().power_off(&name(node));
     }
@@ -324,17 +371,16 @@ impl Simulator {
 
     /// Runs the failure scheduled for this step, if any.
     fn fire_triggers(&self, action: &Action) {
+        match self.power_cut_after.take() {
+            Some((node, 0)) => self.state.borrow_mut().power_off(&name(&format!("node{node}"))),
+            later => self.power_cut_after.set(later.map(|(node, steps)| (node, steps - 1))),
+        }
         let text = text(action, self.engine);
         let mut triggers = self.triggers.borrow_mut();
         if let Some(at) = triggers.iter().position(|(step, _)| *step == text) {
             let (_, happens) = triggers.remove(at);
             drop(triggers);
-            let mut simulator = Simulator {
-                engine: self.engine,
-                state: RefCell::new(self.state.take()),
-                desired: self.desired.clone(),
-                triggers: RefCell::default(),
-            };
+            let mut simulator = Self::with(self.engine, self.state.take(), self.desired.clone());
             happens(&mut simulator);
             self.state.replace(simulator.state.into_inner());
         }
@@ -417,8 +463,14 @@ impl Simulator {
                 let mut spec = want.spec.clone();
                 let state =
                     old.filter(|h| h.keeps_state).and_then(|h| h.state).filter(|_| want.data_disk.is_some());
+                // A node whose initialisation was interrupted continues it.
+                let is_initialising =
+                    |h: &SimNode| h.spec.engine.as_ref().is_some_and(|e| e.role == EngineRole::Init);
+                let resumes = state.is_some() && old.is_some_and(is_initialising);
                 if *initialises {
                     spec.engine.as_mut().unwrap().role = EngineRole::Init;
+                }
+                if *initialises && !resumes {
                     assert!(state.is_none(), "{node} initialises a new cluster over existing state");
                     f.cluster += 1;
                     f.registry = BTreeSet::from([node.clone()]);
@@ -431,7 +483,7 @@ impl Simulator {
                     keeps_state: want.data_disk.is_some(),
                     runs: true,
                     is_idle: false,
-                    state: if *initialises { Some(f.cluster) } else { state },
+                    state: if *initialises && !resumes { Some(f.cluster) } else { state },
                 };
                 f.nodes.insert(node.clone(), sim_node);
             }
