@@ -43,7 +43,7 @@ images: build ## the images of images/*.yaml, into the store (root)
 kernel: build ## the kernels of kernels/*.config, their images, and the tests that boot them (root; takes minutes)
 	@for config in minimal full; do $(STEAD) image build images/base-$$config.yaml || exit; done
 	@$(CARGO) build --locked --profile ci -p stead -p xtask
-	@STEAD_TEST_BINARIES=$(CURDIR)/build $(CI_XTASK) test --profile ci --run long --out build/kernel stead::it::kernel::
+	@STEAD_TEST_BINARIES="$(CURDIR)/build" "$(CI_XTASK)" test --profile ci --run long --out build/kernel stead::it::kernel::
 
 demo: ## a three-node Incus cluster with two containers, from nothing (root)
 	@tools/demo.sh
@@ -71,9 +71,9 @@ test-hosts: ## the .deb on an emulated host with systemd, AppArmor and KVM (root
 
 test-report: ## the latest results of the long and host tests; MERGE="FILE ..." adds those of other machines
 	@PROFILE=ci tools/build.sh --tests >&2
-	@$(CI_XTASK) results $(MERGE)
+	@"$(CI_XTASK)" results $(MERGE)
 
-soak: ## the tests that repeat kills and faults, with many more rounds, for BUDGET=1h (root); SHARD, ONLY
+soak: ## random sequences of commands, and more rounds of the tests with kills and faults, for BUDGET=1h (root); SHARD, ONLY
 	@BUDGET=$(or $(BUDGET),1h) tools/test.sh soak
 
 # Earlier names.
@@ -85,7 +85,7 @@ conformance: build ## Kubernetes' own end-to-end tests on a cluster of three nod
 
 bench: BUILD_FLAGS := --tests
 bench: $(if $(filter ci placement,$(ONLY)),,deps) build ## the table of docs/reference/benchmarks.md, and target/bench.json (root); ONLY=name for one row
-	@$(XTASK) bench $(if $(ONLY),--only $(ONLY))
+	@"$(XTASK)" bench $(if $(ONLY),--only $(ONLY))
 
 fuzz: ## each fuzz target for FUZZ_SECONDS (30) seconds, on nightly
 	@tools/fuzz.sh $(FUZZ_SECONDS)

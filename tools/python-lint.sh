@@ -3,18 +3,18 @@
 set -euo pipefail
 cd "$(dirname "$0")/.."
 
-readonly ruff=0.14.10 mypy=1.19.1
-readonly root=${XDG_CACHE_HOME:-$HOME/.cache}/stead-ci-tools/python-$ruff-$mypy
+readonly ruff=0.14.10 mypy=1.19.1 pytest=8.4.2
+readonly root=${XDG_CACHE_HOME:-$HOME/.cache}/stead-ci-tools/python-$ruff-$mypy-$pytest
 
 if [ ! -e "$root/installed" ]; then
   python3 -m venv --clear "$root"
-  "$root/bin/pip" install --quiet --disable-pip-version-check "ruff==$ruff" "mypy==$mypy"
+  "$root/bin/pip" install --quiet --disable-pip-version-check "ruff==$ruff" "mypy==$mypy" "pytest==$pytest"
   touch "$root/installed"
 fi
 mapfile -t files < <(git ls-files '*.py')
 "$root/bin/ruff" check --quiet --no-cache --line-length 120 --select E,F,W,B,UP "${files[@]}"
 "$root/bin/ruff" format --quiet --no-cache --line-length 120 --diff "${files[@]}"
-# Several examples have a module of the same name, so each file is checked alone.
+# Several examples have a module of the same name, so each file is checked alone. Tests need no types.
 for file in "${files[@]}"; do
-  [ -L "$file" ] || "$root/bin/mypy" --strict --no-error-summary --cache-dir "$root/cache" "$file"
+  [[ -L $file || $file == */tests/* ]] || "$root/bin/mypy" --strict --no-error-summary --cache-dir "$root/cache" "$file"
 done

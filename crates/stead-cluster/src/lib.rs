@@ -31,6 +31,7 @@ pub mod metal;
 mod ops;
 pub mod plan;
 pub mod preflight;
+pub mod ready;
 #[cfg(test)]
 mod scenarios;
 pub mod snapshot;

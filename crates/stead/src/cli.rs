@@ -43,11 +43,11 @@ macro_rules! subcommands {
         #[derive(Debug, clap::Subcommand)]
         // Build only the selected subcommand: building all of them takes longer than most commands run.
         #[command(defer = true)]
-        pub enum Subcommand { $($subcommand($arguments),)+ }
+        pub enum Subcommand { $($subcommand($crate::json_flag::WithJson<$arguments>),)+ }
 
         impl $crate::cli::Run for Subcommand {
             fn run(self, app: &$crate::cli::App) -> $crate::error::Result<$crate::cli::Exit> {
-                match self { $(Self::$subcommand(subcommand) => subcommand.run(app),)+ }
+                match self { $(Self::$subcommand(subcommand) => subcommand.0.run(app),)+ }
             }
         }
     };

@@ -15,6 +15,7 @@ mod fleet_view;
 mod help;
 mod hints;
 mod input;
+mod json_flag;
 mod lab_view;
 mod logging;
 mod logout_note;

@@ -9,7 +9,7 @@ use std::{
     fmt::Display,
     io,
     io::Write,
-    sync::{Arc, Mutex, PoisonError},
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
 };
 use stead_model::text::{one_line, printable};
 
@@ -19,6 +19,8 @@ pub struct Output {
     out: Stream,
     err: Stream,
     hints: Hints,
+    /// Collects the text for stdout until the command ends, if that text is to be printed as JSON.
+    wrapped: Arc<Mutex<Option<Vec<u8>>>>,
 }
 
 /// A shared output stream.
@@ -83,18 +85,37 @@ impl Captured {
 impl Output {
     /// Returns the streams of this process.
     pub fn from_process() -> Self {
-        Self { out: Stream::to(io::stdout()), err: Stream::to(io::stderr()), hints: Hints::default() }
+        Self::new(Stream::to(io::stdout()), Stream::to(io::stderr()))
+    }
+
+    fn new(out: Stream, err: Stream) -> Self {
+        Self { out, err, hints: Hints::default(), wrapped: Arc::default() }
     }
 
     /// Returns in-memory streams, for tests.
     pub fn captured() -> (Self, Captured) {
         let captured = Captured::default();
         let out = Stream::to(captured.out.clone());
-        (Self { out, err: Stream::to(captured.err.clone()), hints: Hints::default() }, captured)
+        (Self::new(out, Stream::to(captured.err.clone())), captured)
     }
 
     pub(crate) fn with_hints(self, hints: Hints) -> Self {
         Self { hints, ..self }
+    }
+
+    /// Holds all text back for [`Self::print_wrapped_text`], unless the command turns out to print JSON or a stream.
+    pub(crate) fn wrapping_text(self) -> Self {
+        Self { wrapped: Arc::new(Mutex::new(Some(Vec::new()))), ..self }
+    }
+
+    fn wrapped(&self) -> MutexGuard<'_, Option<Vec<u8>>> {
+        self.wrapped.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Prints the text that was held back as a JSON object. A command that fails without any text prints none.
+    pub(crate) fn print_wrapped_text(&self, has_succeeded: bool) -> Result<()> {
+        let text = self.wrapped().take().filter(|text| has_succeeded || !text.is_empty());
+        text.map_or(Ok(()), |text| self.json(&serde_json::json!({ "text": String::from_utf8_lossy(&text) })))
     }
 
     /// For text that is shown without these streams.
@@ -102,7 +123,14 @@ impl Output {
         &self.hints
     }
 
+    /// Declares that stdout carries a stream of bytes or JSON, to which nothing may be added.
+    pub(crate) fn stop_wrapping(&self) {
+        self.wrapped().take();
+    }
+
+    /// Returns stdout for a stream of bytes.
     pub(crate) fn out(&self) -> Stream {
+        self.stop_wrapping();
         self.out.clone()
     }
 
@@ -122,6 +150,10 @@ impl Output {
     /// # Errors
     /// Returns [`Error::BrokenPipe`] if the reader has closed the stream.
     pub(crate) fn print_raw(&self, text: impl AsRef<[u8]>) -> Result<()> {
+        if let Some(wrapped) = &mut *self.wrapped() {
+            wrapped.extend(text.as_ref());
+            return Ok(());
+        }
         let mut out = self.out();
         match out.write_all(text.as_ref()).and_then(|()| out.flush()) {
             Err(e) if e.kind() == io::ErrorKind::BrokenPipe => Err(Error::BrokenPipe),
@@ -131,7 +163,13 @@ impl Output {
 
     /// Prints a value as indented JSON.
     pub(crate) fn json<T: Serialize>(&self, value: &T) -> Result<()> {
+        self.stop_wrapping();
         self.print(serde_json::to_string_pretty(value)? + "\n")
+    }
+
+    /// Prints a command's result in one of its two forms.
+    pub(crate) fn result<T: Serialize>(&self, as_json: bool, value: &T, text: impl AsRef<str>) -> Result<()> {
+        if as_json { self.json(value) } else { self.print(text) }
     }
 
     /// Prints on stderr without a trailing newline.
@@ -200,6 +238,21 @@ mod tests {
         let text = table(&["A", "B"], &rows);
         assert_eq!(text.lines().count(), 3);
         assert!(text.contains(r"a\nb\u001b ") && !text.contains('\x1b'));
+    }
+
+    #[test]
+    fn text_is_wrapped_once_and_json_is_not() {
+        let printed = |print: fn(&Output), has_succeeded| {
+            let (output, read) = Output::captured();
+            let output = output.wrapping_text();
+            print(&output);
+            output.print_wrapped_text(has_succeeded).unwrap();
+            read.stdout().replace([' ', '\n'], "")
+        };
+        let two_lines = |output: &Output| ["a\n", "b\n"].iter().for_each(|line| output.print(line).unwrap());
+        assert_eq!(printed(two_lines, true), r#"{"text":"a\nb\n"}"#);
+        assert_eq!(printed(|output| output.json(&[1]).unwrap(), true), "[1]");
+        assert_eq!([printed(|_| (), true), printed(|_| (), false)], [r#"{"text":""}"#, ""]);
     }
 
     #[test]

@@ -2,8 +2,9 @@
 
 /// The code that a module of `stead`'s integration tests or of the host tests mainly exercises, as prefixes of paths below
 /// crates/. The first matching row applies, and the last row matches every module.
-const AREAS: [(&[&str], &[&str]); 13] = [
+const AREAS: [(&[&str], &[&str]); 14] = [
     (&["fleet"], &["stead-fleet/", "stead-placement/", "stead-incus/", "stead/src/commands/fleet/"]),
+    (&["soak"], &["stead-cluster/", "stead-fleet/", "stead-node/", "stead-testkit/src/sequences/"]),
     (&["client"], &["stead-incus/"]),
     (&["one"], &["stead-one/", "stead-incus/"]),
     (&["pod", "chart"], &["stead-pod/", "stead/src/commands/pod/"]),
@@ -22,11 +23,12 @@ const AREAS: [(&[&str], &[&str]); 13] = [
 ];
 
 /// The directories outside crates/ that belong to a module's area.
-const OTHER_AREAS: [(&str, &str); 5] = [
+const OTHER_AREAS: [(&str, &str); 6] = [
     ("package", "packaging/"),
     ("kernel", "kernels/"),
     ("kubernetes", "charts/"),
     ("docs", "docs/"),
+    ("suites", "integrations/"),
     ("releases", "releases/"),
 ];
 

@@ -93,6 +93,10 @@ pub(crate) fn command_error(agent: &Client, command: &[&str], reason: &str) -> C
     ClusterError::Program { node: agent.node().clone(), reason }
 }
 
+/// The start of a kubectl command on a control plane.
+pub(crate) const KUBECTL: [&str; 3] =
+    ["kubectl", "--kubeconfig=/etc/kubernetes/admin.conf", "--request-timeout=10s"];
+
 /// Runs a command on a node with the given stdin and returns its stdout. Fails if the exit status is not zero.
 pub(crate) async fn run(agent: &Client, command: &[&str], input: &str) -> Result<String, ClusterError> {
     let session = agent.exec(&ExecRequest::new(command)).await?;

@@ -13,6 +13,8 @@ pub enum Unhealthy {
     NotApplied { cluster: ClusterName, failures: Vec<ReconcileFailure> },
     #[error("node {node} is not ready for workloads: {reason}")]
     NotReady { cluster: ClusterName, node: NodeName, reason: String },
+    #[error("cluster {cluster} is not ready:\n{}", .unready.join("\n"))]
+    TimedOut { cluster: ClusterName, unready: Vec<String> },
     /// `advice` has the repair for each of the `problems`.
     #[error("{}", .problems.join("\n"))]
     Disks { problems: Vec<String>, advice: Vec<String> },
@@ -31,6 +33,11 @@ impl Failure for Unhealthy {
                 "fix the cause, then run `stead up` again; `stead logs {cluster} {node} {}` shows the log",
                 crash_loop.component
             ),
+            Self::TimedOut { cluster, .. } => {
+                format!(
+                    "run `stead status {cluster}` for details and active faults, or pass a longer --timeout"
+                )
+            }
             Self::Disks { advice, .. } => advice.join("\n"),
             Self::Replacement { component, .. } => format!("fix {component}, then run `stead up` again"),
             Self::NotApplied { cluster, .. } => format!(

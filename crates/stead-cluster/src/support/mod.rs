@@ -36,7 +36,6 @@ const MACHINE_FILES: [&str; 6] =
 const NETWORK_FILES: [&str; 7] =
     ["supervisor.log", "dnsmasq.log", "uplink.log", "dnsmasq.conf", "leases", "network.json", "state.json"];
 
-const KUBECTL: [&str; 3] = ["kubectl", "--kubeconfig=/etc/kubernetes/admin.conf", "--request-timeout=10s"];
 /// The tables to collect from Kubernetes. Whole objects are not collected, because they contain environment variables.
 const KUBERNETES_TABLES: [&str; 4] = ["nodes", "pods", "services", "events"];
 
@@ -155,8 +154,13 @@ async fn collect_kubernetes(bundle: &mut Bundle, host: &Host, record: &Record, d
     for node in record.spec.node_names().iter().take(count as usize) {
         let get = async |what: &str, format: &str, limit| {
             let agent = remote::connect(host, &record.spec.name, node.as_str()).map_err(|e| chain(&e))?;
-            node::run(&agent, &[&KUBECTL[..], &["get", what, "-A", "-o", format]].concat(), limit, deadline)
-                .await
+            node::run(
+                &agent,
+                &[&remote::KUBECTL[..], &["get", what, "-A", "-o", format]].concat(),
+                limit,
+                deadline,
+            )
+            .await
         };
         let secrets = get("secrets", "json", MAX_SECRETS_BYTES).await;
         let parse = |text: String| {

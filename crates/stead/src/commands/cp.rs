@@ -254,6 +254,7 @@ async fn from_nodes(app: &App, from: &[OnNode], to: &Place) -> Result<()> {
             return Err(Error::bad_input("only one source can be written to stdout"));
         };
         let client = one.node.connect(app)?;
+        app.output.stop_wrapping();
         let stream = &mut tokio::io::stdout();
         return client.get_files(&one.path, stream).await.map(drop).map_err(failed);
     };

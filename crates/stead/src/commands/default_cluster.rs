@@ -33,7 +33,7 @@ enum Next {
 }
 
 /// The commands that require a cluster name as their first positional argument.
-const COMMANDS: [(&str, Next); 29] = [
+const COMMANDS: [(&str, Next); 30] = [
     ("capture", Next::Link),
     ("console", Next::Node),
     ("env", Next::Nothing),
@@ -63,6 +63,7 @@ const COMMANDS: [(&str, Next); 29] = [
     ("status", Next::Nothing),
     ("stop", Next::Node),
     ("token", Next::Nothing),
+    ("wait", Next::Nothing),
 ];
 
 /// Returns the only cluster. Fails if there is none, or lists the clusters if there are several.

@@ -18,6 +18,9 @@ pub struct Env {
     /// Print commands that unset the variables instead.
     #[arg(long)]
     unset: bool,
+    /// Print JSON.
+    #[arg(long)]
+    json: bool,
 }
 
 impl Run for Env {
@@ -25,12 +28,16 @@ impl Run for Env {
         let host = &app.host;
         if self.unset {
             let record = Record::require(&host.any_layout(&self.cluster))?;
-            if let Some(facts) = record.engine.facts() {
-                app.output.print(format!("unset {}\n", facts.client_variable))?;
-            }
+            let names = Vec::from_iter(record.engine.facts().map(|facts| facts.client_variable));
+            let text: String = names.iter().map(|name| format!("unset {name}\n")).collect();
+            app.output.result(self.json, &serde_json::json!({ "unset": names }), text)?;
             return Ok(Exit::SUCCESS);
         }
         let env = app.block_on(async { Ok(client_env::client_env(host, &self.cluster).await?) })?;
+        if self.json {
+            app.output.json(&env)?;
+            return Ok(Exit::SUCCESS);
+        }
         for (variable, value) in &env.environment {
             app.output.print_raw(format!("export {variable}={}\n", quoted(value)))?;
         }

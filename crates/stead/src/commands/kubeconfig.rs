@@ -20,6 +20,9 @@ pub struct Kubeconfig {
     /// ~/.kube/config]
     #[arg(long, value_name = "FILE", num_args = 0..=1, require_equals = true, value_hint = ValueHint::FilePath)]
     merge: Option<Option<PathBuf>>,
+    /// Print JSON.
+    #[arg(long)]
+    json: bool,
 }
 
 impl Run for Kubeconfig {
@@ -36,11 +39,13 @@ impl Run for Kubeconfig {
         };
         let config = app.block_on(async { Ok(client_env::kubeconfig(&app.host, &self.cluster).await?) })?;
         match file {
-            None => app.output.print(kubeconfig::to_yaml(&config)?)?,
+            None => app.output.result(self.json, &config, kubeconfig::to_yaml(&config)?)?,
             Some(file) => {
                 kubeconfig::merge(&config, &file)?;
                 let context = kubeconfig::context_name(&self.cluster);
                 app.output.print_err(format_args!("{}: switched to context {context}", file.display()));
+                let merged = serde_json::json!({ "file": file.to_string_lossy(), "context": context });
+                app.output.result(self.json, &merged, "")?;
                 let kubeconfigs = app.context.kubeconfig.as_deref();
                 if kubeconfigs
                     .is_some_and(|list| !list.split(':').any(|it| app.context.absolute(it.as_ref()) == file))

@@ -51,6 +51,7 @@ pub mod switch;
 pub mod test;
 pub mod token;
 pub mod up;
+pub mod wait;
 
 use crate::{
     Context, Output, Terminals,
@@ -58,6 +59,7 @@ use crate::{
     error,
     error::Result,
     input::{read_spec, read_text},
+    json_flag::{self, JsonMode, WithJson},
 };
 use clap::{CommandFactory, FromArgMatches, Parser, ValueHint, error::ErrorKind};
 use std::{
@@ -82,6 +84,7 @@ subcommands! {
     Doctor(doctor::Doctor),
     Init(init::Init),
     Up(up::Up),
+    Wait(wait::Wait),
     Ls(ls::Ls),
     Scale(scale::Scale),
     Stop(stop::Stop),
@@ -177,7 +180,7 @@ pub fn run(arguments: &[OsString], context: Context, output: Output) -> u8 {
     let host_of = |matches: &clap::ArgMatches| select_host(matches.get_one("state_dir"), &context);
     let completed = match default_cluster::complete(arguments, command, host_of) {
         Ok(completed) => completed,
-        Err(e) => return error::report(&e, &output, has_json_flag(arguments)),
+        Err(e) => return error::report(&e, &output, json_flag::is_among(arguments)),
     };
     let arguments = completed.as_deref().unwrap_or(arguments);
     let matches = command().try_get_matches_from(arguments).or_else(|_| {
@@ -185,16 +188,18 @@ pub fn run(arguments: &[OsString], context: Context, output: Output) -> u8 {
         crate::help::with_groups(default_cluster::document(command())).try_get_matches_from(arguments)
     });
     let parsed = matches.and_then(|mut m| {
-        let json = wants_json(&m);
-        Cli::from_arg_matches_mut(&mut m).map(|cli| (cli, json))
+        let mode = JsonMode::of(&m);
+        Cli::from_arg_matches_mut(&mut m).map(|cli| (cli, mode))
     });
-    let (mut cli, json) = match parsed {
+    let (mut cli, mode) = match parsed {
         Ok(parsed) => parsed,
         Err(error) => return usage(&error, arguments, context.terminals, &output),
     };
+    let json = mode != JsonMode::Off;
+    let output = if mode == JsonMode::Wrapped { output.wrapping_text() } else { output };
     // For `status`, `--verbose` only adds details to the table and does not enable logging. This keeps the flag
     // compatible with earlier releases.
-    if let Subcommand::Status(status) = &mut cli.subcommand {
+    if let Subcommand::Status(WithJson(status)) = &mut cli.subcommand {
         status.details |= std::mem::take(&mut cli.verbose);
     }
     if let Err(e) = crate::logging::init(cli.verbose, context.log_filter.as_deref(), &output) {
@@ -207,7 +212,9 @@ pub fn run(arguments: &[OsString], context: Context, output: Output) -> u8 {
     {
         return error::report(&e, &app.output, json);
     }
-    match cli.subcommand.run(&app) {
+    let result = cli.subcommand.run(&app);
+    let printed = app.output.print_wrapped_text(result.is_ok());
+    match result.and_then(|exit| printed.map(|()| exit)) {
         Ok(exit) => exit.0,
         Err(error) => error::report(&error, &app.output, json),
     }
@@ -225,20 +232,6 @@ fn select_host(state_dir: Option<&PathBuf>, context: &Context) -> Host {
     host(state_dir, &own, context)
 }
 
-/// Returns whether a command line that could not be parsed contains `--json`.
-fn has_json_flag(arguments: &[OsString]) -> bool {
-    // Arguments after `--` belong to another program.
-    arguments.iter().take_while(|a| *a != "--").any(|a| a == "--json")
-}
-
-/// Returns whether the selected command was given `--json`.
-fn wants_json(matches: &clap::ArgMatches) -> bool {
-    match matches.subcommand() {
-        Some((_, subcommand)) => wants_json(subcommand),
-        None => matches.try_get_one::<bool>("json").ok().flatten().is_some_and(|json| *json),
-    }
-}
-
 /// Prints the parser's output: help and version on stdout, errors on stderr.
 fn usage(error: &clap::Error, arguments: &[OsString], terminals: Terminals, output: &Output) -> u8 {
     let text = error.render();
@@ -251,7 +244,7 @@ fn usage(error: &clap::Error, arguments: &[OsString], terminals: Terminals, outp
         ErrorKind::DisplayHelpOnMissingArgumentOrSubcommand => text.to_string(),
         _ => reword_number_errors(&excerpt(&text.to_string(), error::MAX_INPUT_MESSAGE_BYTES)),
     };
-    if has_json_flag(arguments) {
+    if json_flag::is_among(arguments) {
         return error::report_usage(&text, output);
     }
     output.print_err(text.trim_end());

@@ -4,6 +4,7 @@ use crate::{
     Context, Output,
     cli::{App, Exit, Run},
     error::{Error, Result, ResultExt, report},
+    json_flag::WithJson,
     output,
 };
 use clap::{Args, Subcommand, ValueEnum, ValueHint};
@@ -34,13 +35,13 @@ enum OneCommand {
     /// Install the driver's scripts and probes into OpenNebula's remotes directory. It is safe to run again.
     ///
     /// Example: stead one install --remotes /var/lib/one/remotes --program /usr/local/bin/stead
-    Install(Install),
+    Install(WithJson<Install>),
     /// Remove the driver's scripts and probes, and restore the files that they replaced.
-    Uninstall(Uninstall),
+    Uninstall(WithJson<Uninstall>),
     /// Check that this host meets the driver's requirements.
     Check(Check),
     /// Run a driver script or monitoring probe. `stead one NAME ARGUMENTS…` is a shorthand for this.
-    Run(Call),
+    Run(WithJson<Call>),
     /// Run the driver script with the given name.
     #[command(external_subcommand)]
     Named(Vec<OsString>),
@@ -143,7 +144,7 @@ impl Run for One {
     fn run(self, app: &App) -> Result<Exit> {
         let context = &app.context;
         match self.subcommand {
-            OneCommand::Run(call) => run_script(context, &app.output, call),
+            OneCommand::Run(WithJson(call)) => run_script(context, &app.output, call),
             OneCommand::Named(words) => {
                 let mut words = words.into_iter();
                 let name = words.next().unwrap_or_default().to_string_lossy().into_owned();
@@ -160,7 +161,7 @@ impl Run for One {
                 console::serve(&context.absolute(&directory)).context("cannot run the console")?;
                 Ok(Exit::SUCCESS)
             }
-            OneCommand::Install(args) => {
+            OneCommand::Install(WithJson(args)) => {
                 let remotes = remotes(context, &args.remotes)?;
                 let program = args.program.unwrap_or_else(|| context.exe.clone());
                 if program
@@ -190,7 +191,7 @@ impl Run for One {
                 });
                 print_changes(app, lines.collect(), "the driver is already installed and up to date")
             }
-            OneCommand::Uninstall(args) => {
+            OneCommand::Uninstall(WithJson(args)) => {
                 if args.old || args.program.is_some() {
                     app.output.print_err(
                         "warning: --old and --program are deprecated and ignored; all installed driver \

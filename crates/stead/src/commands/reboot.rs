@@ -1,5 +1,6 @@
 //! `stead reboot`.
 
+use super::stop::Nodes;
 use crate::{
     cli::{App, Exit, Run},
     error::Result,
@@ -32,16 +33,19 @@ pub struct Reboot {
     /// Print the plan and the data that it loses, without applying it.
     #[arg(long)]
     dry_run: bool,
+    /// Print JSON.
+    #[arg(long)]
+    json: bool,
 }
 
 impl Run for Reboot {
     fn run(self, app: &App) -> Result<Exit> {
-        let Self { cluster, node, deadline, image, no_wait, dry_run } = self;
+        let Self { cluster, node, deadline, image, no_wait, dry_run, json } = self;
         let power = Power::Reboot(RebootOptions { deadline_s: deadline, image, no_wait });
-        let seconds = super::stop::switch(app, &cluster, std::slice::from_ref(&node), power, dry_run)?;
-        if let Some(seconds) = seconds.filter(|_| !no_wait) {
-            app.output.print(format!("node {node} is running again ({seconds:.1} s)\n"))?;
-        }
-        Ok(Exit::SUCCESS)
+        let nodes = Nodes { cluster, names: vec![node.clone()], json };
+        nodes.switch_with(app, power, dry_run, |seconds| match no_wait {
+            true => String::new(),
+            false => format!("node {node} is running again ({seconds:.1} s)\n"),
+        })
     }
 }

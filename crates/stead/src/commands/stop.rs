@@ -30,10 +30,13 @@ pub struct Stop {
 #[derive(Debug, Args)]
 pub struct Nodes {
     /// Cluster name.
-    cluster: ClusterName,
+    pub cluster: ClusterName,
     /// Node names.
     #[arg(required = true, value_name = "NODE")]
-    names: Vec<String>,
+    pub names: Vec<String>,
+    /// Print JSON.
+    #[arg(long)]
+    pub json: bool,
 }
 
 impl Run for Stop {
@@ -45,29 +48,32 @@ impl Run for Stop {
 impl Nodes {
     pub fn switch(&self, app: &App, power: Power, dry_run: bool) -> Result<Exit> {
         let state = if power.ends_off() { "stopped" } else { "running" };
-        if let Some(seconds) = switch(app, &self.cluster, &self.names, power, dry_run)? {
-            app.output.print(format!("{}: {state} ({seconds:.1} s)\n", self.names.join(", ")))?;
-        }
+        self.switch_with(app, power, dry_run, |seconds| {
+            format!("{}: {state} ({seconds:.1} s)\n", self.names.join(", "))
+        })
+    }
+
+    /// Brings the nodes to a power state, or prints the plan. `text` describes the result, given its duration in seconds.
+    pub fn switch_with(
+        &self,
+        app: &App,
+        power: Power,
+        dry_run: bool,
+        text: impl FnOnce(f64) -> String,
+    ) -> Result<Exit> {
+        let Self { cluster, names, json } = self;
+        let began = Instant::now();
+        app.block_on(async {
+            if dry_run {
+                let plan = power::dry_run(&app.host, cluster, names, power).await?;
+                return app.output.result(*json, &plan, plan.to_string());
+            }
+            progress::show(app, async |events| power::switch(&app.host, cluster, names, power, events).await)
+                .await?;
+            let seconds = began.elapsed().as_secs_f64();
+            let result = serde_json::json!({ "cluster": cluster, "nodes": names, "seconds": seconds });
+            app.output.result(*json, &result, text(seconds))
+        })?;
         Ok(Exit::SUCCESS)
     }
-}
-
-/// Brings nodes to a power state and returns how many seconds that took. A dry run prints the plan and returns `None`.
-pub fn switch(
-    app: &App,
-    cluster: &ClusterName,
-    names: &[String],
-    power: Power,
-    dry_run: bool,
-) -> Result<Option<f64>> {
-    let began = Instant::now();
-    app.block_on(async {
-        if dry_run {
-            app.output.print(power::dry_run(&app.host, cluster, names, power).await?.to_string())?;
-            return Ok(None);
-        }
-        progress::show(app, async |events| power::switch(&app.host, cluster, names, power, events).await)
-            .await?;
-        Ok(Some(began.elapsed().as_secs_f64()))
-    })
 }

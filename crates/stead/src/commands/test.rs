@@ -146,7 +146,7 @@ impl Test {
         let (directory, file) = (app.context.absolute(&beside), beside.join(&scenario.cluster));
         require("directory", &beside, directory.is_dir())?;
         require("cluster", &file, app.context.absolute(&file).is_file())?;
-        let (request, ..) = up::read_request(app, &file)?;
+        let (request, ..) = up::read_request(app, &file, None)?;
         let experiment = Experiment::new(scenario, request, directory).map_err(invalid)?;
         for key in experiment.ignored_keys() {
             input::warn_no_effect(

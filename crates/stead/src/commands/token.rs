@@ -16,12 +16,15 @@ use stead_model::ClusterName;
 pub struct Token {
     /// Cluster name.
     cluster: ClusterName,
+    /// Print JSON.
+    #[arg(long)]
+    json: bool,
 }
 
 impl Run for Token {
     fn run(self, app: &App) -> Result<Exit> {
         let command = app.block_on(async { Ok(token::join_command(&app.host, &self.cluster).await?) })?;
-        app.output.print(command + "\n")?;
+        app.output.result(self.json, &serde_json::json!({ "command": command }), format!("{command}\n"))?;
         Ok(Exit::SUCCESS)
     }
 }

@@ -31,6 +31,9 @@ pub struct Up {
     /// A cluster file, `-` for stdin, or the name of an existing cluster [default: the only cluster]
     #[arg(value_name = "FILE|CLUSTER", value_hint = ValueHint::FilePath)]
     file: Option<PathBuf>,
+    /// Use this name instead of the one in the cluster file, to run several clusters from one file.
+    #[arg(long, value_name = "NAME", requires = "file", conflicts_with = "all")]
+    name: Option<ClusterName>,
     /// Start a cluster from a file written by `stead save`. Only use files that you trust.
     #[arg(long, value_name = "FILE", value_hint = ValueHint::FilePath, conflicts_with_all = ["file", "all", "dry_run"])]
     from: Option<PathBuf>,
@@ -88,6 +91,10 @@ impl Run for Up {
             None if self.all => self.resume_all(app),
             None => self.resume(app, &default_cluster::only(&app.host)?),
             Some(file) => match existing_cluster(app, file) {
+                Some(name) if self.name.is_some() => Err(Error::bad_input_hint(
+                    format!("--name requires a cluster file, but {name} is a cluster"),
+                    "to copy a cluster, take a snapshot and pass it to `stead create --from-snapshot`",
+                )),
                 Some(name) => self.resume(app, &name),
                 None => self.apply_file(app, file),
             },
@@ -98,7 +105,7 @@ impl Run for Up {
 impl Up {
     /// Applies a cluster file. An error about one of its keys gets the file's name and the line.
     fn apply_file(&self, app: &App, file: &Path) -> Result<Exit> {
-        let (request, name, text) = read_request(app, file)?;
+        let (request, name, text) = read_request(app, file, self.name.as_ref())?;
         self.apply(app, request).map_err(|e| {
             match e.source_as::<ClusterError>().and_then(ClusterError::key) {
                 Some((key, reason)) => SpecError::for_key(&name, &text, key, reason).into(),
@@ -166,8 +173,12 @@ fn existing_cluster(app: &App, argument: &Path) -> Option<ClusterName> {
     (exists && !is_file).then_some(name)
 }
 
-/// Returns the request, and the file's name and text.
-pub fn read_request(app: &App, file: &Path) -> Result<(UpRequest, String, String)> {
+/// Returns the request, and the file's name and text. `cluster` replaces the name in the file.
+pub fn read_request(
+    app: &App,
+    file: &Path,
+    cluster: Option<&ClusterName>,
+) -> Result<(UpRequest, String, String)> {
     if file.to_str().is_some_and(|word| word.parse::<ClusterName>().is_ok())
         && !app.context.absolute(file).exists()
     {
@@ -178,7 +189,14 @@ pub fn read_request(app: &App, file: &Path) -> Result<(UpRequest, String, String
         ));
     }
     let (name, text) = super::read_text(app, file)?;
-    let spec = crate::input::cluster_file(app, &name, &text)?;
+    let mut spec = crate::input::cluster_file(app, &name, &text)?;
+    if let Some(cluster) = cluster {
+        spec.name = cluster.clone();
+        spec.check().map_err(|e| SpecError::for_key(&name, &text, &e.key, e.reason))?;
+        if app.host.targets_bare_metal(&spec) {
+            return Err(Error::bad_input("--name is not supported on bare metal"));
+        }
+    }
     if app.host.targets_bare_metal(&spec) {
         // A file that was written for local machines must not change physical ones.
         if !spec.is_bare_metal() && spec.machine.backend.is_some_and(|backend| backend != BackendChoice::Auto)

@@ -38,4 +38,6 @@ mod rootless_build;
 mod scenarios;
 mod snapshot_keys;
 mod snapshots;
+mod soak;
+mod suites;
 mod switch;

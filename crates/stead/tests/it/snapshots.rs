@@ -52,7 +52,10 @@ fn copies_are_independent_and_keep_their_files_and_images() {
 
     refused(&w, &["create", "t-snap-a", "--from-snapshot", "one", "--rotate-keys"], "has no engine");
     let created = w.stead(&["create", "t-snap-a", "--from-snapshot", "one"]);
-    assert!(created.code == 0 && created.stderr.contains("does not use `publish`"), "{created:?}");
+    assert_eq!(created.code, 0, "{created:?}");
+    let published = |cluster| w.status(cluster)["published"][0].clone();
+    let of_copy = published("t-snap-a");
+    assert!(of_copy["port"] == 80 && of_copy["listen"] != published("t-snap")["listen"], "{of_copy}");
     assert_eq!((note(&w, "t-snap-a"), note(&w, "t-snap")), ("before".into(), "after".into()));
     assert_eq!(w.exec("t-snap-a", "node1", &["cat", "/etc/build", "/etc/mark"]), "firstmarked");
     let ca = |cluster: &str| fs::read(w.state.join(format!("clusters/{cluster}/pki/ca.key"))).unwrap();
@@ -81,6 +84,7 @@ fn copies_are_independent_and_keep_their_files_and_images() {
         assert_eq!((note(&w, cluster), ca(cluster)), ("before".into(), key));
     }
     assert_eq!(fs::read_to_string(own_file).unwrap(), "own");
+    assert_eq!(published("t-snap-a"), of_copy);
 
     // A copy can still return to its origin after it has used a snapshot of its own.
     write_note(&w, "t-snap-a", "own");
@@ -159,6 +163,10 @@ fn a_cluster_is_stopped_only_if_it_can_start_again() {
     w.ok(&["snapshot", "create", "t-checked", "one"]);
     w.ok(&["snapshot", "restore", "t-checked", "renamed"]);
     assert_eq!(note(&w, "t-checked"), "old");
+    // The original holds the port of the cluster file, so a copy needs another.
+    w.ok(&["create", "t-checked-a", "--from-snapshot", "renamed"]);
+    assert_eq!(w.status("t-checked-a")["published"][0]["port"], 80);
+    w.down("t-checked-a");
     w.down("t-checked");
     w.ok(&["image", "rm", "t-checked"]);
 }
@@ -309,7 +317,8 @@ fn incus_copies_run_side_by_side() {
     });
     let has_file = |cluster| {
         let list = ["exec", "-T", cluster, "node1", "--", "incus", "exec", "web", "--", "ls", "/root/before"];
-        eventually("the instance runs and has its file", || w.stead(&list).code == 0);
+        w.ok(&["wait", cluster]);
+        w.ok(&list);
     };
     has_file("t-isnap-a");
     eventually("the instance has its address", || incus("t-isnap-a", &["list", "-c4"]).contains(LEASED));

@@ -33,6 +33,9 @@ pub struct Fault {
     no_carrier: bool,
     #[command(flatten)]
     faults: FaultArgs,
+    /// Print JSON.
+    #[arg(long)]
+    json: bool,
 }
 
 impl Run for Fault {
@@ -50,6 +53,9 @@ impl Run for Fault {
             )
             .await?)
         }))?;
+        if self.json {
+            return super::show_json(app, &self.cluster);
+        }
         if state.wires.is_empty() {
             app.output.print(format!("{}: no faults\n", self.link))?;
         }

@@ -17,6 +17,9 @@ pub struct Heal {
     cluster: ClusterName,
     /// The link to heal [default: all].
     link: Option<String>,
+    /// Print JSON.
+    #[arg(long)]
+    json: bool,
 }
 
 impl Run for Heal {
@@ -26,6 +29,9 @@ impl Run for Heal {
         app.block_on(progress::show(app, async |events| {
             Ok(fault::heal(&app.host, &self.cluster, selection, events).await?)
         }))?;
+        if self.json {
+            return super::show_json(app, &self.cluster);
+        }
         let state = super::applied(app, &self.cluster);
         // Show the faults that remain on other links.
         show(app, &state.wires)?;

@@ -70,3 +70,8 @@ fn show(app: &App, wires: &[WireState]) -> Result<Exit> {
         None => Ok(Exit::SUCCESS),
     }
 }
+
+/// Prints all faults of a cluster, as `stead heal --json` does.
+fn show_json(app: &App, cluster: &ClusterName) -> Result<Exit> {
+    super::fault::show(app, &stead_cluster::faults::list(&app.host.layout(cluster)), true)
+}

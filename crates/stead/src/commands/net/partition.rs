@@ -25,6 +25,9 @@ pub struct Partition {
     /// Node or role names, separated by commas.
     #[arg(value_name = "GROUP", required = true, value_parser = parse_group)]
     groups: Vec<Group>,
+    /// Print JSON.
+    #[arg(long)]
+    json: bool,
 }
 
 impl Run for Partition {
@@ -34,6 +37,9 @@ impl Run for Partition {
         app.block_on(progress::show(app, async |events| {
             Ok(fault::inject(&app.host, &self.cluster, &rule, events).await?)
         }))?;
+        if self.json {
+            return super::show_json(app, &self.cluster);
+        }
         show_partitions(app, &self.cluster, &super::applied(app, &self.cluster))
     }
 }

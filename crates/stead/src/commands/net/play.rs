@@ -15,6 +15,9 @@ use stead_model::ClusterName;
 pub struct Play {
     /// Cluster name.
     cluster: ClusterName,
+    /// Print JSON.
+    #[arg(long)]
+    json: bool,
 }
 
 impl Run for Play {
@@ -22,6 +25,9 @@ impl Run for Play {
         let state = app.block_on(progress::show(app, async |events| {
             Ok(fault::play(&app.host, &self.cluster, events).await?)
         }))?;
+        if self.json {
+            return super::show_json(app, &self.cluster);
+        }
         show(app, &state.wires)?;
         show_partitions(app, &self.cluster, &state)
     }

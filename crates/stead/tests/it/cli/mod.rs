@@ -442,7 +442,9 @@ fn bad_input_exits_with_2() {
             assert_eq!(object["error"]["exit_code"], 2, "{args:?}");
             let text = result.stderr.split("\nhint: ").next().unwrap();
             let message = object["error"]["message"].as_str().unwrap();
-            assert_eq!(text.trim_end(), format!("error: {message}"), "{args:?}");
+            // A usage line repeats the flags that were given.
+            let expected = format!("error: {message}");
+            assert_eq!(text.trim_end().replace(" --json", ""), expected.replace(" --json", ""), "{args:?}");
         }
     }
     insta::assert_snapshot!("bad_input", listed);

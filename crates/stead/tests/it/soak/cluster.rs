@@ -1,0 +1,258 @@
+//! Runs the steps of a sequence with the real command line.
+
+use super::{
+    holders::{self, Holder},
+    subject::{Subject, Workloads},
+};
+use crate::common::World;
+use std::{
+    collections::{BTreeMap, HashMap},
+    fs,
+    mem::{Discriminant, discriminant},
+    process::Stdio,
+    thread,
+    time::{Duration, Instant},
+};
+use stead_os::poll::poll_until_blocking;
+use stead_testkit::{
+    sequences::{Command, Disturbance, Outcome, Records, StoreId, System},
+    wait::{EMULATED, SOON},
+};
+
+const SNAPSHOT: &str = "saved";
+const WORKLOADS: usize = 2;
+/// A command that takes longer is killed. It usually waits for a node that a fault has taken away.
+const PATIENCE: Duration = Duration::from_secs(40);
+const FIRST_ESTIMATE: Duration = Duration::from_secs(1);
+const RECOVERY_ROUNDS: u32 = 3;
+/// The start of the error for a node whose removal would lose data.
+const REFUSED_REMOVAL: &str = "error: cannot remove node";
+/// The commands that are run if a message recommends them. They delete nothing that a workload uses.
+const HARMLESS: [&str; 6] = ["up", "start", "heal", "fleet repair", "fleet restore ", "fleet rebalance"];
+
+pub struct Cluster<'a> {
+    w: &'a World,
+    subject: Subject,
+    file: String,
+    /// How long each kind of command usually takes to succeed.
+    durations: HashMap<Discriminant<Command>, Duration>,
+    /// The last fleet command that did not finish. Stead's advice is to run it again.
+    unfinished: Option<Command>,
+    /// The hostname of the workload in which each store was created.
+    stores: BTreeMap<StoreId, String>,
+    launched: u32,
+}
+
+/// The exit code, or `None` after a kill, and the standard error.
+type Ended = (Option<i32>, String);
+
+impl<'a> Cluster<'a> {
+    pub fn new(w: &'a World, subject: Subject) -> Self {
+        let file = w.file(subject.name, &subject.cluster_file());
+        Self {
+            w,
+            subject,
+            file,
+            durations: HashMap::new(),
+            unfinished: None,
+            stores: BTreeMap::new(),
+            launched: 0,
+        }
+    }
+
+    fn line(&self, command: Command) -> String {
+        let name = self.subject.name;
+        let backup = self.w.state.join("backup");
+        let fleet = |words: String| format!("fleet {words} --cluster {name}");
+        match command {
+            Command::Up if self.w.state.join(format!("clusters/{name}/cluster.json")).exists() => {
+                format!("up {name}")
+            }
+            Command::Up => format!("up {}", self.file),
+            Command::Scale(nodes) => format!("scale {name} {nodes}"),
+            Command::Stop(n) => format!("stop {name} node{n}"),
+            Command::Start(n) => format!("start {name} node{n}"),
+            Command::Reset(n) => format!("reset {name} node{n}"),
+            Command::Reboot(n) => format!("reboot {name} node{n}"),
+            Command::Shutdown => format!("down {name} --keep-disks"),
+            Command::Down => format!("down {name} --if-exists"),
+            Command::CreateSnapshot => format!("snapshot create {name} {SNAPSHOT}"),
+            Command::RestoreSnapshot => format!("snapshot restore {name} {SNAPSHOT}"),
+            Command::DeleteSnapshot => format!("snapshot rm {SNAPSHOT}"),
+            Command::PowerCut(n) => format!("stop {name} node{n} --kill"),
+            Command::Pause(n) => format!("fault {name} --node node{n} --pause"),
+            Command::Partition(n) => format!("fault {name} --partition node{n}"),
+            Command::Heal => format!("heal {name}"),
+            Command::Rebalance => fleet("rebalance".to_owned()),
+            Command::Evacuate(n) => fleet(format!("evacuate node{n}")),
+            Command::RestoreMember(n) => fleet(format!("restore node{n}")),
+            Command::Failover(n) => fleet(format!("failover node{n} --fence true")),
+            Command::BackUp => fleet(format!("backup --to {}", backup.display())),
+            Command::RestoreDatabase => fleet(format!("restore-database {}", backup.display())),
+        }
+    }
+
+    /// Runs a command line, kills it after `limit`, and calls `meanwhile` with the time that has passed.
+    fn execute(&self, line: &str, limit: Duration, mut meanwhile: impl FnMut(Duration)) -> Ended {
+        // The supervisors that a killed command has started may keep a pipe open.
+        let log = tempfile::NamedTempFile::new().unwrap();
+        let mut command = self.w.command(&Vec::from_iter(line.split(' ')));
+        let mut child = command.stdout(Stdio::null()).stderr(log.reopen().unwrap()).spawn().unwrap();
+        let began = Instant::now();
+        while child.try_wait().unwrap().is_none() && began.elapsed() < limit {
+            meanwhile(began.elapsed());
+            thread::sleep((began.elapsed() / 50).max(Duration::from_millis(1)));
+        }
+        let _ = child.kill();
+        let code = child.wait().unwrap().code();
+        let stderr = fs::read_to_string(log.path()).unwrap();
+        let ending = code.map_or("killed".to_owned(), |code| format!("exit code {code}"));
+        println!("$ stead {line}: {ending} after {:.2?}", began.elapsed());
+        stderr.lines().take(12).for_each(|line| println!("    {line}"));
+        assert!(code != Some(101) && !stderr.contains("this is a bug in Stead"), "{stderr}");
+        (code, stderr)
+    }
+
+    /// Runs a command line. If it fails, follows the advice in its error, and returns that error.
+    fn attempt(&self, line: &str) -> Result<(), String> {
+        let (code, stderr) = self.execute(line, EMULATED, drop);
+        if code == Some(0) {
+            return Ok(());
+        }
+        let advice = stderr.split('`').filter_map(|quoted| quoted.strip_prefix("stead "));
+        for advice in advice.filter(|advice| HARMLESS.iter().any(|start| advice.starts_with(start))) {
+            self.execute(advice, EMULATED, drop);
+        }
+        Err(format!("stead {line}: {stderr}"))
+    }
+
+    fn try_to_recover(&mut self) -> Result<(), String> {
+        let name = self.subject.name;
+        self.execute(&self.line(Command::Heal), EMULATED, drop);
+        // This one leaves the daemons stopped.
+        if let Some(command) = self.unfinished.take_if(|command| *command == Command::RestoreDatabase) {
+            let _ = self.attempt(&self.line(command));
+        }
+        self.attempt(&self.line(Command::Up))?;
+        if let Some(command) = self.unfinished.take() {
+            let _ = self.attempt(&self.line(command));
+        }
+        let status = self.w.status(name);
+        let evacuated =
+            status["nodes"].as_array().unwrap().iter().filter(|n| n["engine"]["state"] == "evacuated");
+        for node in evacuated.filter(|_| self.subject.workloads != Workloads::Pods) {
+            self.attempt(&format!("fleet restore {} --cluster {name}", node["name"].as_str().unwrap()))?;
+        }
+        self.attempt(&format!("wait {name} --timeout 3min"))
+    }
+
+    fn holders(&self) -> Vec<Holder> {
+        holders::find(self.subject.name)
+    }
+}
+
+impl System for Cluster<'_> {
+    fn clear(&mut self) {
+        println!("--- the cluster and its snapshot are deleted");
+        self.w.ok(&["down", self.subject.name, "--if-exists"]);
+        self.w.assert_nothing_left(self.subject.name);
+        if self.has_snapshot() {
+            self.w.ok(&["snapshot", "rm", SNAPSHOT]);
+        }
+        let _ = fs::remove_dir_all(self.w.state.join("backup"));
+        self.unfinished = None;
+    }
+
+    fn run(&mut self, command: Command, disturbance: Option<Disturbance>) -> Outcome {
+        let usual = *self.durations.entry(discriminant(&command)).or_insert(FIRST_ESTIMATE);
+        let moment = |percent| usual * percent / 100;
+        let (limit, mut power_cut) = match disturbance {
+            None => (PATIENCE, None),
+            Some(Disturbance::Kill { percent }) => (moment(percent), None),
+            Some(Disturbance::PowerCut { percent, node }) => (PATIENCE, Some((moment(percent), node))),
+        };
+        let line = self.line(command);
+        let began = Instant::now();
+        let (code, stderr) = self.execute(&line, limit, |elapsed| {
+            if let Some((_, node)) = power_cut.take_if(|(moment, _)| elapsed >= *moment) {
+                self.execute(&self.line(Command::PowerCut(node)), PATIENCE, drop);
+            }
+        });
+        let outcome = match code {
+            Some(0) => Outcome::Done,
+            Some(2) => Outcome::Refused,
+            // A retry can help here, so the exit code is 1.
+            Some(1) if stderr.starts_with(REFUSED_REMOVAL) => Outcome::Refused,
+            _ => Outcome::Unfinished,
+        };
+        match (outcome, command) {
+            (Outcome::Unfinished, Command::BackUp) => {}
+            (Outcome::Unfinished, _) if line.starts_with("fleet") => self.unfinished = Some(command),
+            (Outcome::Done, _) => {
+                _ = self.durations.insert(discriminant(&command), (usual + began.elapsed()) / 2)
+            }
+            _ => {}
+        }
+        if (outcome, command) == (Outcome::Done, Command::Down) {
+            self.w.assert_nothing_left(self.subject.name);
+        }
+        outcome
+    }
+
+    fn recover(&mut self) -> Result<(), String> {
+        println!("--- recovery");
+        (1..RECOVERY_ROUNDS).fold(self.try_to_recover(), |last, _| last.or_else(|_| self.try_to_recover()))
+    }
+
+    fn populate(&mut self) -> Vec<StoreId> {
+        for _ in self.holders().len()..WORKLOADS {
+            self.launched += 1;
+            if self.subject.launch(self.w, &format!("store{}", self.launched)) {
+                self.w.ok(&["wait", self.subject.name]);
+            }
+        }
+        let holders = self.holders();
+        assert!(!holders.is_empty(), "no workload was found among the host's processes");
+        let mut added = Vec::new();
+        for holder in holders.iter().filter(|holder| holder.store().is_none()) {
+            let store = self.stores.len() as StoreId + 1;
+            holder.create_store(store).unwrap();
+            self.stores.insert(store, holder.hostname());
+            added.push(store);
+        }
+        added
+    }
+
+    fn read(&mut self, awaited: &[StoreId]) -> Vec<(StoreId, Records)> {
+        let read = || Vec::from_iter(self.holders().iter().filter_map(Holder::read));
+        let is_complete = |found: &Vec<(StoreId, Records)>| {
+            awaited.iter().all(|store| found.iter().any(|(id, _)| id == store))
+        };
+        poll_until_blocking(SOON, Duration::from_secs(1), || Some(read()).filter(is_complete))
+            .unwrap_or_else(read)
+    }
+
+    fn write(&mut self, record: u64) -> Vec<StoreId> {
+        let written = Vec::from_iter(self.holders().iter().filter_map(|holder| holder.write(record)));
+        println!("stores {written:?} have record {record}");
+        written
+    }
+
+    fn deleted_by_scale(&self, nodes: u32) -> Vec<StoreId> {
+        let is_removed =
+            |host: &str| host.strip_prefix("node").is_some_and(|n| n.parse::<u32>().unwrap() > nodes);
+        let on_nodes = self.stores.iter().filter(|_| self.subject.workloads == Workloads::Services);
+        on_nodes.filter(|(_, host)| is_removed(host)).map(|(store, _)| *store).collect()
+    }
+
+    fn has_snapshot(&self) -> bool {
+        self.w.state.join("clusters/.snapshots").join(SNAPSHOT).exists()
+    }
+
+    fn stored_state(&self) -> String {
+        let dir = self.w.state.join("clusters").join(self.subject.name);
+        let disks = (1..10).filter(|n| dir.join(format!("nodes/node{n}/disks/data.raw")).exists());
+        let record = fs::read_to_string(dir.join("cluster.json")).unwrap_or_default();
+        format!("disks: {:?}, snapshot: {}, {record}", Vec::from_iter(disks), self.has_snapshot())
+    }
+}

@@ -1,0 +1,43 @@
+//! Random sequences of commands, kills and faults on real clusters. `stead_testkit::sequences` has the rules.
+
+mod cluster;
+mod holders;
+mod subject;
+
+use crate::common::World;
+use cluster::Cluster;
+use stead_testkit::{
+    needs::repetitions,
+    random::Random,
+    sequences::{Effort, explore},
+    stead_test,
+};
+use subject::Subject;
+
+/// Runs the same sequences every time, and new ones in `make soak`.
+fn run(subject: Subject, sequences: u32) {
+    let w = World::new(&[subject.image]);
+    let mut random = repetitions(Random::seeded(7), Random::new());
+    let effort = Effort { sequences, steps: 12, shrink_runs: repetitions(0, 20) };
+    explore(&mut Cluster::new(&w, subject), &mut random, effort);
+}
+
+#[stead_test(host, programs("nft"), soak)]
+fn no_sequence_harms_plain_nodes() {
+    run(subject::PLAIN, repetitions(4, 40));
+}
+
+#[stead_test(engine, programs("nft", "busybox"), long, soak)]
+fn no_sequence_harms_incus() {
+    run(subject::INCUS, repetitions(1, 5));
+}
+
+#[stead_test(engine, programs("nft", "busybox"), long, soak)]
+fn no_sequence_harms_lxd() {
+    run(subject::LXD, repetitions(1, 5));
+}
+
+#[stead_test(engine, programs("nft"), uses(Kubernetes), long, soak)]
+fn no_sequence_harms_kubernetes() {
+    run(subject::KUBERNETES, repetitions(1, 5));
+}

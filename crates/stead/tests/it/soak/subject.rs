@@ -1,0 +1,95 @@
+//! The clusters under test, and how each starts a workload.
+
+use super::holders::MARK;
+use crate::common::World;
+use serde_json::json;
+use stead_testkit::image;
+
+#[derive(Clone, Copy)]
+pub struct Subject {
+    pub name: &'static str,
+    pub image: &'static str,
+    pub workloads: Workloads,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Workloads {
+    /// Each node runs a service, whose store is on the node's own disk.
+    Services,
+    /// Containers, which this client starts.
+    Instances(&'static str),
+    /// StatefulSets with a local volume.
+    Pods,
+}
+
+pub const PLAIN: Subject = Subject { name: "t-soak", image: "base", workloads: Workloads::Services };
+pub const INCUS: Subject =
+    Subject { name: "t-soaki", image: "incus-node", workloads: Workloads::Instances("incus") };
+pub const LXD: Subject =
+    Subject { name: "t-soakl", image: "lxd-node", workloads: Workloads::Instances("lxc") };
+pub const KUBERNETES: Subject =
+    Subject { name: "t-soakk", image: "kubernetes-node", workloads: Workloads::Pods };
+
+impl Subject {
+    pub fn cluster_file(&self) -> String {
+        let Self { name, image, workloads } = self;
+        let is_plain = *workloads == Workloads::Services;
+        let disks =
+            json!([{"name": "data", "size": if is_plain { "256MiB" } else { "8GiB" }, "role": "data"}]);
+        let service = json!({"name": "holder", "command": ["sleep", "1000000"], "environment": {MARK: name}});
+        json!({
+            "name": name,
+            "image": image,
+            "nodes": stead_testkit::sequences::NODES,
+            "machine": {"backend": "namespace", "persistent_root": is_plain, "disks": disks},
+            "services": Vec::from_iter(is_plain.then_some(service)),
+        })
+        .to_string()
+    }
+
+    /// Starts a workload on a ready cluster, and returns whether it had to.
+    pub fn launch(&self, w: &World, workload: &str) -> bool {
+        let name = self.name;
+        let script = match self.workloads {
+            Workloads::Services => return false,
+            Workloads::Instances(client) => {
+                let files = image::tiny(&w.state, "soak").unwrap();
+                for (file, copy) in [(&files.metadata, "metadata"), (&files.rootfs, "rootfs")] {
+                    w.ok(&["cp", file.to_str().unwrap(), &format!("{name}/node1:/tmp/{copy}")]);
+                }
+                format!(
+                    "{client} image info tiny >/dev/null || {client} image import /tmp/metadata /tmp/rootfs --alias tiny
+                     {client} launch tiny {workload} --config environment.{MARK}={name}"
+                )
+            }
+            Workloads::Pods => format!("echo '{}' | kubectl apply --filename -", self.stateful_set(workload)),
+        };
+        w.exec(name, "node1", &["sh", "-ec", &script]);
+        true
+    }
+
+    fn stateful_set(&self, workload: &str) -> serde_json::Value {
+        let labels = json!({"app": workload});
+        let container = json!({
+            "name": "holder",
+            "image": "localhost/toolbox:1",
+            "command": ["sleep", "1000000"],
+            "env": [{"name": MARK, "value": self.name}],
+            "volumeMounts": [{"name": "stores", "mountPath": "/stores"}],
+        });
+        let claim = json!({"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "16Mi"}}});
+        json!({
+            "apiVersion": "apps/v1",
+            "kind": "StatefulSet",
+            "metadata": {"name": workload},
+            "spec": {
+                "selector": {"matchLabels": labels},
+                "template": {
+                    "metadata": {"labels": labels},
+                    "spec": {"containers": [container], "terminationGracePeriodSeconds": 1},
+                },
+                "volumeClaimTemplates": [{"metadata": {"name": "stores"}, "spec": claim}],
+            },
+        })
+    }
+}

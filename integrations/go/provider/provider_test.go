@@ -1,0 +1,47 @@
+// This test runs on a real cluster. Stead's own tests provide the state directory.
+package provider_test
+
+import (
+	"context"
+	"os"
+	"testing"
+
+	corev1 "k8s.io/api/core/v1"
+	"sigs.k8s.io/e2e-framework/pkg/env"
+	"sigs.k8s.io/e2e-framework/pkg/envconf"
+	"sigs.k8s.io/e2e-framework/pkg/envfuncs"
+	"sigs.k8s.io/e2e-framework/pkg/features"
+
+	"stead/integrations/go/provider"
+)
+
+const name = "t-e2e"
+
+var (
+	environment = env.New()
+	cluster     = provider.New()
+)
+
+func TestMain(m *testing.M) {
+	options := provider.WithOptions("--nodes", "2", "--no-internet")
+	environment.Setup(envfuncs.CreateClusterWithOpts(cluster, name, options), envfuncs.CreateNamespace("app"))
+	environment.Finish(envfuncs.ExportClusterLogs(name, "logs"), envfuncs.DestroyCluster(name))
+	os.Exit(environment.Run(m))
+}
+
+func TestTheFrameworkReachesTheClusterAfterAFault(t *testing.T) {
+	assess := func(ctx context.Context, t *testing.T, config *envconf.Config) context.Context {
+		if err := cluster.Stead(ctx, nil, "reset", "node1"); err != nil {
+			t.Fatal(err)
+		}
+		if err := cluster.Wait(ctx); err != nil {
+			t.Fatal(err)
+		}
+		var nodes corev1.NodeList
+		if err := config.Client().Resources().List(ctx, &nodes); err != nil || len(nodes.Items) != 2 {
+			t.Fatal(nodes.Items, err)
+		}
+		return ctx
+	}
+	environment.Test(t, features.New("nodes").Assess("are listed", assess).Feature())
+}

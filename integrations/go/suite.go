@@ -1,0 +1,153 @@
+package stead
+
+import (
+	"context"
+	"crypto/sha256"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"net"
+	"os"
+	"path/filepath"
+	"regexp"
+	"slices"
+	"strings"
+	"sync"
+	"sync/atomic"
+	"syscall"
+	"testing"
+)
+
+// results is the directory for support bundles.
+const results = "stead.results"
+
+var unsafeInFileName = regexp.MustCompile(`[^A-Za-z0-9_.-]+`)
+
+// Suite is a cluster, and a snapshot of it with the same name.
+type Suite struct {
+	cluster Cluster
+	claim   net.Listener
+	// inUse is held from a reset until the end of its test.
+	inUse sync.Mutex
+	// user is the name of the test that holds inUse.
+	user atomic.Pointer[string]
+}
+
+// Start creates a cluster with a name of its own from a cluster file. It calls setup, which may be nil, and takes a
+// snapshot of the result. Call it in TestMain, and [Suite.Close] afterwards.
+func Start(ctx context.Context, file string, setup func(*Cluster) error) (*Suite, error) {
+	file, err := filepath.Abs(file)
+	if err != nil {
+		return nil, err
+	}
+	suite := &Suite{}
+	if err := suite.claimName(file); err != nil {
+		return nil, err
+	}
+	if err := suite.prepare(ctx, file, setup); err != nil {
+		return nil, errors.Join(err, errors.New(suite.saveBundle("setup")), suite.Close())
+	}
+	return suite, nil
+}
+
+// claimName chooses a name that no running suite has. A later suite gets it again, and deletes what a killed one left.
+func (s *Suite) claimName(file string) (err error) {
+	digest := sha256.Sum256(fmt.Appendf(nil, "%d %s", os.Getuid(), file))
+	for number := 1; ; number++ {
+		s.cluster.Name = fmt.Sprintf("gotest-%x-%d", digest[:4], number)
+		s.claim, err = net.Listen("unix", "@stead-"+s.cluster.Name)
+		if !errors.Is(err, syscall.EADDRINUSE) {
+			return err
+		}
+	}
+}
+
+func (s *Suite) prepare(ctx context.Context, file string, setup func(*Cluster) error) error {
+	cluster := &s.cluster
+	if err := s.remove(ctx); err != nil {
+		return err
+	}
+	if _, err := cluster.Command(ctx, "up", file, "--name", cluster.Name); err != nil {
+		return err
+	}
+	if setup != nil {
+		if err := setup(cluster); err != nil {
+			return err
+		}
+	}
+	if err := cluster.Wait(ctx); err != nil {
+		return err
+	}
+	return cluster.Stead(ctx, nil, "snapshot create", cluster.Name, "--no-restart")
+}
+
+// Reset returns the cluster without faults, with the disks that it had after the set-up, and ready. If the test fails,
+// a support bundle is written to stead.results.
+//
+// Another call waits until the test has ended, so a parallel test must call t.Parallel first.
+func (s *Suite) Reset(t testing.TB) *Cluster {
+	t.Helper()
+	name := t.Name()
+	if user := s.user.Load(); user != nil && strings.HasPrefix(name+"/", *user+"/") {
+		t.Fatalf("%s already uses the cluster; call Reset either in a test or in its subtests, and only once", *user)
+	}
+	s.inUse.Lock()
+	s.user.Store(&name)
+	t.Cleanup(func() {
+		defer s.inUse.Unlock()
+		defer s.user.Store(nil)
+		if t.Failed() {
+			t.Log(s.saveBundle(name))
+		}
+	})
+	if err := s.cluster.Stead(t.Context(), nil, "snapshot restore", s.cluster.Name); err != nil {
+		t.Fatal(err)
+	}
+	if err := s.cluster.Wait(t.Context()); err != nil {
+		t.Fatal(err)
+	}
+	return &s.cluster
+}
+
+// Close deletes the cluster and its snapshot.
+func (s *Suite) Close() error {
+	return errors.Join(s.remove(context.Background()), s.claim.Close())
+}
+
+func (s *Suite) remove(ctx context.Context) error {
+	if err := s.cluster.Delete(ctx); err != nil {
+		return err
+	}
+	type snapshot struct{ Name string }
+	var snapshots []snapshot
+	listing, err := s.cluster.Command(ctx, "snapshot", "ls", "--json")
+	if err == nil {
+		err = json.Unmarshal(listing, &snapshots)
+	}
+	if err != nil || !slices.Contains(snapshots, snapshot{s.cluster.Name}) {
+		return err
+	}
+	return s.cluster.Stead(ctx, nil, "snapshot rm")
+}
+
+// saveBundle writes a support bundle, and returns a line for the log.
+func (s *Suite) saveBundle(title string) string {
+	digest := sha256.Sum256([]byte(title))
+	name := fmt.Sprintf("%.100s-%x.tar.gz", unsafeInFileName.ReplaceAllString(title, "-"), digest[:4])
+	file := filepath.Join(results, name)
+	if err := s.cluster.SaveBundle(context.Background(), file); err != nil {
+		return fmt.Sprint("no support bundle: ", err)
+	}
+	return "support bundle: " + file
+}
+
+// SaveBundle writes a support bundle, and replaces the file if it exists.
+func (c *Cluster) SaveBundle(ctx context.Context, file string) error {
+	if err := os.MkdirAll(filepath.Dir(file), 0o755); err != nil {
+		return err
+	}
+	if err := os.Remove(file); err != nil && !errors.Is(err, os.ErrNotExist) {
+		return err
+	}
+	return c.Stead(ctx, nil, "support-bundle", "--output", file)
+}

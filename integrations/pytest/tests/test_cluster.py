@@ -1,0 +1,29 @@
+"""Runs on a real cluster. Stead's own tests provide the cluster file, and expect one test to fail."""
+
+import socket
+
+import pytest
+from pytest_stead import SteadError
+
+
+@pytest.mark.parametrize("attempt", [1, 2])
+def test_each_test_starts_from_the_set_up(stead, attempt):
+    assert stead.exec("node1", "cat", "/root/state") == "installed\n"
+    assert "faults" not in stead.stead("status")
+    stead.exec("node1", "sh", "-c", "echo changed >>/root/state")
+    stead.fault("--partition", "node1")
+
+
+def test_a_node_returns_after_a_power_cut(stead):
+    stead.fault("--node", "node2", "--power-cut")
+    with pytest.raises(SteadError, match="node node2 is stopped"):
+        stead.wait("0s")
+    stead.heal()
+    stead.wait()
+    host, port = stead.address(7000).split(":")
+    with socket.create_connection((host, int(port)), 60) as connection:
+        assert connection.recv(100) == b"hello"
+
+
+def test_that_fails(stead):
+    stead.exec("node1", "false")
