@@ -60,7 +60,8 @@ impl Finding {
 
     /// A problem of the run, such as a fault that did not end, can make a correct system unavailable.
     pub(crate) fn unless_disturbed(self, history: &History) -> Self {
-        let most = if history.problems.is_empty() { Verdict::Failed } else { Verdict::Inconclusive };
+        let is_disturbed = history.problems.len() > history.late_problems;
+        let most = if is_disturbed { Verdict::Inconclusive } else { Verdict::Failed };
         Self { verdict: self.verdict.min(most), ..self }
     }
 
@@ -141,6 +142,8 @@ mod tests {
         assert_eq!(verdict(&long), Some(Verdict::Failed));
         long.problems.push("a fault did not end".to_owned());
         assert_eq!(verdict(&long), Some(Verdict::Inconclusive));
+        // A system that never recovers also fails the workload's final read.
+        assert_eq!(verdict(&History { late_problems: 1, ..long }), Some(Verdict::Failed));
     }
 
     #[test]

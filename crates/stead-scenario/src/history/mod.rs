@@ -39,6 +39,9 @@ pub struct History {
     pub faults: Vec<InjectedFault>,
     /// The reasons why this run cannot pass, such as a fault that was not applied.
     pub problems: Vec<String>,
+    /// How many of the problems arose while the workload was being stopped. They cannot have caused an outage.
+    #[serde(default)]
+    pub late_problems: usize,
     /// Sorted by their start.
     #[serde(skip)]
     pub operations: Vec<Operation>,
@@ -135,6 +138,7 @@ impl History {
             stopped_us: 0,
             faults: Vec::new(),
             problems: Vec::new(),
+            late_problems: 0,
             operations: Vec::new(),
         }
     }

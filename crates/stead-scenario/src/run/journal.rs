@@ -60,7 +60,10 @@ impl<'a> Journal<'a> {
     pub fn problem(&self, text: String) {
         self.output(format!("stead: {text}\n").as_bytes());
         self.mark(|history, _| {
-            history.problems.extend((history.problems.len() < MAX_PROBLEMS).then_some(text))
+            if history.problems.len() < MAX_PROBLEMS {
+                history.problems.push(text);
+                history.late_problems += usize::from(history.stopped_us > 0);
+            }
         });
     }
 
