@@ -7,7 +7,7 @@ import secrets
 import socket
 from typing import Any
 
-from history import ADDRESSES, TIMEOUT, grow_set, stopped
+from history import ADDRESSES, TIMEOUT, grow_set
 
 
 class Connection:
@@ -32,17 +32,8 @@ def require(reply: Any) -> Any:
     return reply
 
 
-def create_stream() -> None:
-    while not stopped.wait(0.5):
-        try:
-            require(Connection(0).request("$JS.API.STREAM.CREATE.s", {"name": "s", "num_replicas": 3}))
-            return
-        except OSError as error:
-            print(f"waiting for JetStream: {error}", flush=True)
-
-
 def read() -> list[int]:
-    connection, numbers = Connection(0), []
+    connection, numbers = Connection(secrets.randbelow(len(ADDRESSES))), []
     state = require(connection.request("$JS.API.STREAM.INFO.s", {}))["state"]
     for sequence in range(1, state["last_seq"] + 1):
         reply = connection.request("$JS.API.STREAM.MSG.GET.s", {"seq": sequence})
@@ -51,5 +42,4 @@ def read() -> list[int]:
     return numbers
 
 
-create_stream()
 grow_set(lambda number: require(Connection(number).request("s", number)), read)

@@ -7,5 +7,16 @@ files:
     contents: |
       server_name: $NAME
       jetstream { store_dir: /data, sync_interval: $SYNC }
-      # With a pool of routes, two servers that start together sometimes close each other's last route as a duplicate.
-      cluster { name: nats, port: 6222, pool_size: -1, routes: [nats://node1:6222, nats://node2:6222, nats://node3:6222] }
+      cluster { name: nats, port: 6222, routes: [nats://node1:6222, nats://node2:6222, nats://node3:6222] }
+  - path: /usr/local/bin/create-stream
+    mode: "0755"
+    contents: |
+      #!/bin/bash
+      body='{"name": "s", "num_replicas": 3}'
+      for _ in 1 2 3 4 5; do
+        sleep 1
+        exec 3<>/dev/tcp/127.0.0.1/4222 || continue
+        printf 'CONNECT {}\r\nSUB reply 1\r\nPUB $JS.API.STREAM.CREATE.s reply %d\r\n%s\r\n' ${#body} "$body" >&3
+        timeout 2 grep --quiet '"created"' <&3 && exit
+      done
+      exit 1
