@@ -1,18 +1,24 @@
 //! Finds running workloads among the host's processes, and reads and writes their stores through `/proc`. This needs
 //! neither Stead nor the engine, and sees a second copy that neither of them knows.
 
+use rustix::{
+    fs::{Gid, Mode, OFlags, Uid, mkdirat, openat, syncfs},
+    thread::{set_thread_gid, set_thread_uid},
+};
 use std::{
     collections::BTreeMap,
     fs::{self, File},
     io::{self, Write},
+    os::unix::fs::MetadataExt,
     path::PathBuf,
+    thread,
 };
 use stead_testkit::sequences::{Records, StoreId};
 
 /// The variable that marks a workload's processes. Its value is the cluster's name.
 pub const MARK: &str = "STEAD_SOAK";
 
-/// A process of a workload, which has its store in `/stores`.
+/// The `sleep` process of a workload, which has its store in `/stores`.
 pub struct Holder {
     process: PathBuf,
     mark: String,
@@ -23,7 +29,9 @@ pub fn find(cluster: &str) -> Vec<Holder> {
     let mut by_namespace = BTreeMap::new();
     for entry in fs::read_dir("/proc").unwrap().flatten() {
         let holder = Holder { process: entry.path(), mark: format!("{MARK}={cluster}") };
-        if holder.is_running()
+        // The runtime's own processes can have the variable too.
+        if fs::read(holder.process.join("cmdline")).is_ok_and(|words| words.starts_with(b"sleep"))
+            && holder.is_running()
             && let Ok(namespace) = fs::read_link(holder.process.join("ns/mnt"))
         {
             by_namespace.entry(namespace).or_insert(holder);
@@ -56,8 +64,17 @@ impl Holder {
 
     /// Also syncs the workload's other files, which an engine may leave unsynced when it creates them.
     pub fn create_store(&self, store: StoreId) -> io::Result<()> {
-        fs::create_dir_all(self.dir())?;
-        Ok(rustix::fs::syncfs(File::create_new(self.file(store))?)?)
+        let root = File::open(self.process.join("root"))?;
+        let owner = root.metadata()?;
+        // An ID-mapped filesystem accepts new files only from the container's own users.
+        let create = || -> io::Result<()> {
+            set_thread_gid(Gid::from_raw(owner.gid()))?;
+            set_thread_uid(Uid::from_raw(owner.uid()))?;
+            let _ = mkdirat(&root, "stores", Mode::RWXU);
+            let flags = OFlags::CREATE | OFlags::EXCL | OFlags::WRONLY | OFlags::CLOEXEC;
+            Ok(syncfs(openat(&root, format!("stores/{store}"), flags, Mode::RWXU)?)?)
+        };
+        thread::scope(|scope| scope.spawn(create).join().unwrap())
     }
 
     /// Returns `None` if the workload has no store, or has stopped meanwhile.
