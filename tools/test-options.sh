@@ -6,13 +6,13 @@ readonly clean_up_seconds=30
 # The value of $SECONDS at which the tests must stop, if there is a budget.
 deadline=
 if [ -n "${BUDGET-}" ]; then
-  if [[ ! $BUDGET =~ ^([1-9][0-9]{0,4})(s|m|h)$ ]]; then
+  if [[ ! $BUDGET =~ ^([1-9][0-9]{0,4})(s|m|min|h)$ ]]; then
     echo "test: BUDGET=$BUDGET is not a duration such as 90s, 40m or 5h" >&2
     exit 2
   fi
   case ${BASH_REMATCH[2]} in
     s) deadline=${BASH_REMATCH[1]} ;;
-    m) deadline=$((BASH_REMATCH[1] * 60)) ;;
+    m | min) deadline=$((BASH_REMATCH[1] * 60)) ;;
     h) deadline=$((BASH_REMATCH[1] * 3600)) ;;
   esac
   deadline=$((deadline - clean_up_seconds))

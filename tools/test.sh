@@ -32,7 +32,7 @@ state=cold
 [ -n "$(find "${CARGO_TARGET_DIR:-target}" -name 'libtokio-*.rlib' -print -quit 2>/dev/null)" ] && [ -e "$STEAD_TEST_STORE/images/incus-node" ] && state=warm
 
 mkdir -p "$logs"
-exec 8<"$logs"
+exec 8>"$logs/lock"
 if ! flock --nonblock 8; then
   echo "test: another run is using $logs; wait until it has ended" >&2
   exit 2
@@ -44,7 +44,7 @@ began=$SECONDS
 # `timeout` starts a process group of its own, which does not receive Ctrl-C, so `interrupt` needs its process ID.
 limited() { # NAME SECONDS COMMAND…
   local file=$logs/$1.pid status
-  setpriv --pdeathsig TERM timeout --kill-after=120 "${@:2}" </dev/null 8<&- &
+  setpriv --pdeathsig TERM timeout --kill-after=120 "${@:2}" </dev/null 8>&- &
   echo $! >"$file"
   wait $!
   status=$?
