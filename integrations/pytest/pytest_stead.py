@@ -33,7 +33,7 @@ class Cluster:
         self._program = os.environ.get("STEAD", "stead")
 
     def stead(self, command: str, *arguments: str) -> Any:
-        """Runs a command, such as "snapshot create", with the cluster's name as its first argument. Returns its JSON."""
+        """Runs a command, such as "snapshot create", on this cluster, and returns its JSON."""
         return json.loads(_run([self._program, *command.split(), self.name, "--json", *arguments]))
 
     def exec(self, node: str, *command: str) -> str:

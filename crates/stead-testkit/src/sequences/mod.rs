@@ -1,4 +1,4 @@
-//! Runs random sequences of Stead's commands, mixed with kills and faults, and shrinks a sequence that does harm.
+//! Runs random sequences of commands, mixed with kills and faults, and shrinks a sequence that does harm.
 //!
 //! The data under test is in *stores*: files that a running workload holds, to which a record is added and synced after
 //! every step. A [`System`] is a real cluster or a simulated one. The rules that it must keep are in `rules`.

@@ -22,7 +22,7 @@ use stead_testkit::{
 const SNAPSHOT: &str = "saved";
 const WORKLOADS: usize = 2;
 /// A command that takes longer is killed. It usually waits for a node that a fault has taken away.
-const PATIENCE: Duration = Duration::from_secs(40);
+const COMMAND_TIMEOUT: Duration = Duration::from_secs(40);
 const FIRST_ESTIMATE: Duration = Duration::from_secs(1);
 const RECOVERY_ROUNDS: u32 = 3;
 /// The start of the error for a node whose removal would lose data.
@@ -167,15 +167,15 @@ impl System for Cluster<'_> {
         let usual = *self.durations.entry(discriminant(&command)).or_insert(FIRST_ESTIMATE);
         let moment = |percent| usual * percent / 100;
         let (limit, mut power_cut) = match disturbance {
-            None => (PATIENCE, None),
+            None => (COMMAND_TIMEOUT, None),
             Some(Disturbance::Kill { percent }) => (moment(percent), None),
-            Some(Disturbance::PowerCut { percent, node }) => (PATIENCE, Some((moment(percent), node))),
+            Some(Disturbance::PowerCut { percent, node }) => (COMMAND_TIMEOUT, Some((moment(percent), node))),
         };
         let line = self.line(command);
         let began = Instant::now();
         let (code, stderr) = self.execute(&line, limit, |elapsed| {
             if let Some((_, node)) = power_cut.take_if(|(moment, _)| elapsed >= *moment) {
-                self.execute(&self.line(Command::PowerCut(node)), PATIENCE, drop);
+                self.execute(&self.line(Command::PowerCut(node)), COMMAND_TIMEOUT, drop);
             }
         });
         let outcome = match code {
