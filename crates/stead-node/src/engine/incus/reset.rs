@@ -129,8 +129,8 @@ pub fn remove_pool(pool: &Path) -> io::Result<()> {
         match unmount(pool, UnmountFlags::empty()) {
             // There may be another mount underneath.
             Ok(()) => {}
-            // Not a mount point, as with the `dir` driver.
-            Err(rustix::io::Errno::INVAL) => break,
+            // Not a mount point, as with the `dir` driver. Without privileges, the kernel does not say so.
+            Err(rustix::io::Errno::INVAL | rustix::io::Errno::PERM) => break,
             Err(rustix::io::Errno::NOENT) => return Ok(()),
             Err(e) => return Err(e.into()),
         }
