@@ -1,7 +1,7 @@
 //! Runs the random sequences of `make soak` on the simulator.
 //!
 //! The planner, the checker and the executor are real. A snapshot is a copy of the simulator, and a store is a volume that
-//! cannot move. The simulator has no pauses, partitions or fleet, so it refuses their commands.
+//! cannot move. The simulator has no pauses, partitions or fleet, so sequences leave out their commands.
 
 use super::{REBOOT, data, simulator::Simulator};
 use crate::{ClusterError, Events, error::chain, fixtures::name, plan::Power};
@@ -94,6 +94,10 @@ fn outcome(result: Result<(), ClusterError>) -> Outcome {
 }
 
 impl System for Simulated {
+    fn supports(&self, command: Command) -> bool {
+        !command.is_fleet() && !matches!(command, Command::Pause(_) | Command::Partition(_) | Command::Heal)
+    }
+
     fn clear(&mut self) {
         self.cluster = Cluster::new(self.engine);
         self.snapshot = None;
@@ -177,8 +181,9 @@ impl System for Simulated {
         self.snapshot.is_some()
     }
 
-    fn stored_state(&self) -> String {
-        format!("{} nodes {}", self.cluster.size, self.cluster.simulator.state())
+    fn stored_state(&self) -> BTreeMap<String, String> {
+        let Cluster { size, simulator, .. } = &self.cluster;
+        BTreeMap::from([("size".to_owned(), size.to_string()), ("nodes".to_owned(), simulator.state())])
     }
 }
 

@@ -10,7 +10,7 @@ pub use rules::{Harm, Violation};
 pub use step::{Command, Disturbance, Step};
 
 use crate::random::Random;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 pub type StoreId = u32;
 pub type Records = BTreeSet<u64>;
@@ -31,6 +31,8 @@ pub enum Outcome {
 
 /// A cluster with at most one snapshot.
 pub trait System {
+    /// Returns whether random sequences should have this command.
+    fn supports(&self, command: Command) -> bool;
     /// Deletes the cluster and the snapshot.
     fn clear(&mut self);
     fn run(&mut self, command: Command, disturbance: Option<Disturbance>) -> Outcome;
@@ -45,8 +47,8 @@ pub trait System {
     /// Returns the stores that the documentation allows `scale` to delete, with this number of nodes.
     fn deleted_by_scale(&self, nodes: u32) -> Vec<StoreId>;
     fn has_snapshot(&self) -> bool;
-    /// Describes everything that later commands depend on.
-    fn stored_state(&self) -> String;
+    /// Describes everything that later commands depend on, by the name of each part.
+    fn stored_state(&self) -> BTreeMap<String, String>;
 }
 
 /// How much to try.
@@ -66,7 +68,10 @@ pub fn explore(system: &mut impl System, random: &mut Random, effort: Effort) {
     let replayed = std::env::var(REPLAY).ok().map(|json| serde_json::from_str(&json).expect(REPLAY));
     let sequences: Vec<Vec<Step>> = match replayed {
         Some(steps) => vec![steps],
-        None => (0..effort.sequences).map(|_| step::generate(random, effort.steps)).collect(),
+        None => {
+            let generate = |_| step::generate(random, effort.steps, |command| system.supports(command));
+            (0..effort.sequences).map(generate).collect()
+        }
     };
     let replay = |steps: &[Step]| format!("{REPLAY}='{}'", serde_json::json!(steps));
     for steps in sequences {
@@ -119,7 +124,6 @@ fn shrink(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use std::collections::BTreeMap;
 
     /// One store, and one bug that takes a sequence to show.
     #[derive(Default)]
@@ -137,6 +141,9 @@ mod tests {
     }
 
     impl System for Toy {
+        fn supports(&self, _: Command) -> bool {
+            true
+        }
         fn clear(&mut self) {
             *self = Self { bug: self.bug, ..Self::default() };
         }
@@ -169,8 +176,8 @@ mod tests {
         fn has_snapshot(&self) -> bool {
             false
         }
-        fn stored_state(&self) -> String {
-            self.shows(Harm::RefusalChangedState).to_string()
+        fn stored_state(&self) -> BTreeMap<String, String> {
+            BTreeMap::from([("record".to_owned(), self.shows(Harm::RefusalChangedState).to_string())])
         }
     }
 
@@ -182,7 +189,8 @@ mod tests {
         for harm in [LostData, RunsTwice, NotRunning, NoRecovery, RefusalChangedState] {
             let mut toy = Toy { bug: Some(harm), ..Toy::default() };
             let mut random = Random::seeded(1);
-            let mut sequences = (0..effort.sequences).map(|_| step::generate(&mut random, effort.steps));
+            let mut sequences =
+                (0..effort.sequences).map(|_| step::generate(&mut random, effort.steps, |_| true));
             let (steps, first) = sequences
                 .find_map(|steps| Some((steps.clone(), rules::check(&mut toy, &steps).err()?)))
                 .unwrap();

@@ -50,6 +50,8 @@ struct Expected {
     snapshot_step: u64,
     /// The records that the last restore has discarded.
     discarded: Range<u64>,
+    /// Whether only refused commands have run since the last recovery. Other commands can have delayed effects.
+    is_settled: bool,
 }
 
 pub(super) fn check(system: &mut impl System, steps: &[Step]) -> Result<(), Violation> {
@@ -80,18 +82,29 @@ impl Expected {
     ) -> Checked {
         let before = system.stored_state();
         let outcome = system.run(command, disturbance);
+        let is_cut = matches!(disturbance, Some(Disturbance::PowerCut { .. }));
         if outcome != Outcome::Refused {
             self.follow(system, command, outcome);
-        } else if !matches!(disturbance, Some(Disturbance::PowerCut { .. })) {
+        } else if !is_cut {
             let after = system.stored_state();
-            if after != before {
-                return Err((
-                    Harm::RefusalChangedState,
-                    format!("{command:?} changed\n{before}\ninto\n{after}"),
-                ));
+            if let Some(part) = before.keys().chain(after.keys()).find(|p| before.get(*p) != after.get(*p)) {
+                let [before, after] =
+                    [&before, &after].map(|state| state.get(part).map_or("", String::as_str));
+                let evidence = format!("{command:?} changed {part} from\n{before}\ninto\n{after}");
+                return Err((Harm::RefusalChangedState, evidence));
             }
         }
-        self.compare(&system.read(&[]))
+        self.is_settled &= outcome == Outcome::Refused && !is_cut;
+        let running = system.read(&[]);
+        match self.stopped(&running).filter(|_| self.is_settled) {
+            Some(store) => Err((Harm::RefusalChangedState, format!("{command:?} stopped store {store}"))),
+            None => self.compare(&running),
+        }
+    }
+
+    /// Returns a store that must exist, and whose workload does not run.
+    fn stopped(&self, running: &[(StoreId, Records)]) -> Option<StoreId> {
+        self.cluster.keys().copied().find(|store| running.iter().all(|(id, _)| id != store))
     }
 
     /// Accounts for a command that was not refused.
@@ -129,13 +142,14 @@ impl Expected {
         let awaited = Vec::from_iter(self.cluster.keys().copied());
         let running = system.read(&awaited);
         self.compare(&running)?;
-        if let Some(store) = awaited.iter().find(|store| running.iter().all(|(id, _)| id != *store)) {
+        if let Some(store) = self.stopped(&running) {
             return Err((Harm::NotRunning, format!("store {store}")));
         }
         // A store may have survived a command that was asked to delete it, and was killed.
         for store in running.into_iter().map(|(store, _)| store).chain(system.populate()) {
             self.cluster.entry(store).or_default();
         }
+        self.is_settled = true;
         Ok(())
     }
 

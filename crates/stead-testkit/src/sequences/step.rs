@@ -3,6 +3,7 @@
 use super::NODES;
 use crate::random::Random;
 use serde::{Deserialize, Serialize};
+use std::array;
 
 /// A command of Stead. A number is that of a node, except in `Scale`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -32,6 +33,28 @@ pub enum Command {
     RestoreDatabase,
 }
 
+impl Command {
+    pub fn is_fleet(self) -> bool {
+        use Command::{BackUp, Evacuate, Failover, Rebalance, RestoreDatabase, RestoreMember};
+        matches!(self, Rebalance | Evacuate(_) | RestoreMember(_) | Failover(_) | BackUp | RestoreDatabase)
+    }
+
+    /// Returns commands after which this one has work to do. Without one, it is usually refused or changes nothing.
+    fn preparations(self, node: u32) -> Vec<Self> {
+        match self {
+            Self::Up => vec![Self::Down, Self::Shutdown, Self::Stop(node)],
+            Self::Start(node) => vec![Self::Stop(node), Self::PowerCut(node)],
+            Self::RestoreSnapshot | Self::DeleteSnapshot => vec![Self::CreateSnapshot],
+            Self::Heal => vec![Self::Pause(node), Self::Partition(node)],
+            Self::Rebalance => vec![Self::Scale(1), Self::Evacuate(node)],
+            Self::RestoreMember(node) => vec![Self::Evacuate(node)],
+            Self::Failover(node) => vec![Self::PowerCut(node), Self::Pause(node), Self::Partition(node)],
+            Self::RestoreDatabase => vec![Self::BackUp],
+            _ => Vec::new(),
+        }
+    }
+}
+
 /// Something that happens while a command runs, after `percent` of its usual duration.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Disturbance {
@@ -46,54 +69,72 @@ pub enum Step {
     Recover,
 }
 
-pub(super) fn generate(random: &mut Random, steps: usize) -> Vec<Step> {
-    let mut all = Vec::from_iter((0..steps).map(|_| step(random)));
-    // Without this, most restores would be refused.
-    for (save, restore) in
-        [(Command::CreateSnapshot, Command::RestoreSnapshot), (Command::BackUp, Command::RestoreDatabase)]
-    {
-        if let Some(at) =
-            all.iter().position(|step| matches!(step, Step::Run(command, _) if *command == restore))
-        {
-            all.insert(random.below(at as u64 + 1) as usize, Step::Run(save, None));
+/// How many kinds of commands one sequence is made of.
+const KINDS: usize = 5;
+/// How many steps can separate a command from its preparation.
+const MAX_DISTANCE: usize = 3;
+
+/// Generates at least `steps` steps.
+///
+/// A bug often needs two or three particular commands on the same node. They meet far more often if a sequence has only a
+/// few kinds of commands and prefers one node (Groce et al., "Swarm Testing", 2012).
+pub(super) fn generate(random: &mut Random, steps: usize, supports: impl Fn(Command) -> bool) -> Vec<Step> {
+    let mut below = |n: usize| random.below(n as u64) as usize;
+    let supported = |mut commands: Vec<Command>| {
+        commands.retain(|command| supports(*command));
+        commands
+    };
+    let kinds: [usize; KINDS] = array::from_fn(|_| below(supported(weighted(1, 1)).len()));
+    let preferred = below(NODES as usize);
+    let mut all = Vec::new();
+    while all.len() < steps {
+        let node = 1 + if below(2) == 0 { preferred } else { below(NODES as usize) } as u32;
+        let size = 1 + below(NODES as usize + 1) as u32;
+        let command = supported(weighted(node, size))[kinds[below(KINDS)]];
+        let percent = below(100) as u32;
+        let disturbance = match below(20) {
+            0..=2 => {
+                all.push(Step::Recover);
+                continue;
+            }
+            3..=8 => Some(Disturbance::Kill { percent }),
+            9..=10 => Some(Disturbance::PowerCut { percent, node: 1 + below(NODES as usize) as u32 }),
+            _ => None,
+        };
+        let preparations = supported(command.preparations(node));
+        if !preparations.is_empty() && below(4) > 0 {
+            let at = all.len().saturating_sub(below(MAX_DISTANCE + 1));
+            all.insert(at, Step::Run(preparations[below(preparations.len())], None));
         }
+        all.push(Step::Run(command, disturbance));
     }
     all
 }
 
-fn step(random: &mut Random) -> Step {
-    let mut below = |n: u32| random.below(n.into()) as u32;
-    let node = 1 + below(NODES);
-    let weighted = [
+/// Returns every kind of command, the more important ones several times.
+fn weighted(node: u32, size: u32) -> Vec<Command> {
+    let weights = [
         (3, Command::Up),
-        (6, Command::Scale(1 + below(NODES + 1))),
+        (6, Command::Scale(size)),
         (3, Command::Stop(node)),
-        (2, Command::Start(node)),
+        (1, Command::Start(node)),
         (2, Command::Reset(node)),
         (1, Command::Reboot(node)),
         (1, Command::Shutdown),
         (1, Command::Down),
-        (3, Command::CreateSnapshot),
+        (2, Command::CreateSnapshot),
         (3, Command::RestoreSnapshot),
         (1, Command::DeleteSnapshot),
         (2, Command::PowerCut(node)),
         (1, Command::Pause(node)),
         (1, Command::Partition(node)),
-        (2, Command::Heal),
+        (1, Command::Heal),
         (2, Command::Rebalance),
-        (3, Command::Evacuate(node)),
-        (2, Command::RestoreMember(node)),
-        (1, Command::Failover(node)),
-        (2, Command::BackUp),
-        (2, Command::RestoreDatabase),
+        (4, Command::Evacuate(node)),
+        (3, Command::RestoreMember(node)),
+        (3, Command::Failover(node)),
+        (1, Command::BackUp),
+        (3, Command::RestoreDatabase),
     ];
-    let commands = Vec::from_iter(weighted.iter().flat_map(|(weight, command)| [*command].repeat(*weight)));
-    let command = commands[below(commands.len() as u32) as usize];
-    let percent = below(100);
-    match below(20) {
-        0..=2 => Step::Recover,
-        3..=8 => Step::Run(command, Some(Disturbance::Kill { percent })),
-        9..=10 => Step::Run(command, Some(Disturbance::PowerCut { percent, node: 1 + below(NODES) })),
-        _ => Step::Run(command, None),
-    }
+    weights.iter().flat_map(|(weight, command)| [*command].repeat(*weight)).collect()
 }

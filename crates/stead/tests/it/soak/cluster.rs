@@ -15,7 +15,7 @@ use std::{
 };
 use stead_os::poll::poll_until_blocking;
 use stead_testkit::{
-    sequences::{Command, Disturbance, Outcome, Records, StoreId, System},
+    sequences::{Command, Disturbance, NODES, Outcome, Records, StoreId, System},
     wait::{EMULATED, SOON},
 };
 
@@ -143,7 +143,11 @@ impl<'a> Cluster<'a> {
         for node in evacuated.filter(|_| self.subject.workloads != Workloads::Pods) {
             self.attempt(&format!("fleet restore {} --cluster {name}", node["name"].as_str().unwrap()))?;
         }
-        self.attempt(&format!("wait {name} --timeout 3min"))
+        self.attempt(&format!("wait {name} --timeout 3min"))?;
+        if self.subject.workloads == Workloads::Services {
+            self.attempt(&format!("net trace {name} node1 router2:far --wait 30s"))?;
+        }
+        Ok(())
     }
 
     fn holders(&self) -> Vec<Holder> {
@@ -152,6 +156,10 @@ impl<'a> Cluster<'a> {
 }
 
 impl System for Cluster<'_> {
+    fn supports(&self, command: Command) -> bool {
+        !command.is_fleet() || matches!(self.subject.workloads, Workloads::Instances(_))
+    }
+
     fn clear(&mut self) {
         println!("--- the cluster and its snapshot are deleted");
         self.w.ok(&["down", self.subject.name, "--if-exists"]);
@@ -249,10 +257,17 @@ impl System for Cluster<'_> {
         self.w.state.join("clusters/.snapshots").join(SNAPSHOT).exists()
     }
 
-    fn stored_state(&self) -> String {
+    fn stored_state(&self) -> BTreeMap<String, String> {
         let dir = self.w.state.join("clusters").join(self.subject.name);
-        let disks = (1..10).filter(|n| dir.join(format!("nodes/node{n}/disks/data.raw")).exists());
-        let record = fs::read_to_string(dir.join("cluster.json")).unwrap_or_default();
-        format!("disks: {:?}, snapshot: {}, {record}", Vec::from_iter(disks), self.has_snapshot())
+        let mut files = Vec::from(["cluster.json", "faults.json", "network/network.json"].map(str::to_owned));
+        let mut state = BTreeMap::from([("snapshot".to_owned(), self.has_snapshot().to_string())]);
+        for node in (1..=NODES + 1).map(|n| format!("nodes/node{n}")) {
+            files.extend([format!("{node}/machine.json"), format!("{node}/spec/node.json")]);
+            let disk = format!("{node}/disks/data.raw");
+            state.insert(disk.clone(), dir.join(disk).exists().to_string());
+        }
+        let read = |file: String| Some((file.clone(), fs::read_to_string(dir.join(file)).ok()?));
+        state.extend(files.into_iter().filter_map(read));
+        state
     }
 }

@@ -3,7 +3,7 @@
 use super::holders::MARK;
 use crate::common::World;
 use serde_json::json;
-use stead_testkit::image;
+use stead_testkit::{image, sequences::NODES};
 
 #[derive(Clone, Copy)]
 pub struct Subject {
@@ -14,7 +14,7 @@ pub struct Subject {
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum Workloads {
-    /// Each node runs a service, whose store is on the node's own disk.
+    /// Each node runs a service, whose store is on the node's own disk. Two more nodes route between networks.
     Services,
     /// Containers, which this client starts.
     Instances(&'static str),
@@ -37,14 +37,21 @@ impl Subject {
         let disks =
             json!([{"name": "data", "size": if is_plain { "256MiB" } else { "8GiB" }, "role": "data"}]);
         let service = json!({"name": "holder", "command": ["sleep", "1000000"], "environment": {MARK: name}});
-        json!({
+        let mut file = json!({
             "name": name,
             "image": image,
-            "nodes": stead_testkit::sequences::NODES,
+            "nodes": NODES,
             "machine": {"backend": "namespace", "persistent_root": is_plain, "disks": disks},
-            "services": Vec::from_iter(is_plain.then_some(service)),
-        })
-        .to_string()
+        });
+        if is_plain {
+            file["services"] = json!([service]);
+            file["nodes"] = json!({"node": NODES, "router": 2});
+            file["networks"] = json!([{"name": "lan"}, {"name": "inside", "nodes": ["node", "router1"]}]);
+            file["links"] = json!([{"between": ["router1", "router2"], "name": "far"}]);
+            file["addresses"] = json!(["10.32.{net}.{index}/24"]);
+            file["faults"] = json!([{"link": "far", "delay": "5ms"}]);
+        }
+        file.to_string()
     }
 
     /// Starts a workload on a ready cluster, and returns whether it had to.
