@@ -6,7 +6,10 @@ use std::collections::{BTreeMap, BTreeSet};
 
 impl Topology {
     /// Returns the node with this name, or else the nodes with this role.
-    pub(super) fn select(&self, name: &NodeName) -> Result<Vec<&NodeName>, ParseError> {
+    ///
+    /// # Errors
+    /// Fails if there is none.
+    pub fn select(&self, name: &NodeName) -> Result<Vec<&NodeName>, ParseError> {
         let is_node = self.node(name.as_str()).is_some();
         let selected = self.nodes.iter().filter(|n| *name == *if is_node { &n.name } else { &n.role });
         let nodes: Vec<&NodeName> = selected.map(|node| &node.name).collect();

@@ -47,7 +47,7 @@ fn errors(
     ended(history, workload, times).into_iter().map(|(_, one)| one).filter(|one| !one.is_answered())
 }
 
-fn seconds(us: u64) -> String {
+pub(crate) fn seconds(us: u64) -> String {
     format!("{:.1} s", us as f64 / 1e6)
 }
 

@@ -77,10 +77,7 @@ impl Experiment {
 
     /// Returns the node with this name, or else the nodes with this role.
     pub(crate) fn select(&self, name: &NodeName) -> Vec<NodeName> {
-        let is_node = self.topology.node(name.as_str()).is_some();
-        let selected =
-            self.topology.nodes.iter().filter(|n| *name == *if is_node { &n.name } else { &n.role });
-        selected.map(|node| node.name.clone()).collect()
+        self.topology.select(name).into_iter().flatten().cloned().collect()
     }
 
     /// Returns the node that has this name or address.

@@ -7,7 +7,7 @@ mod text;
 mod timeline;
 
 use crate::{
-    checks::{Finding, Verdict, availability},
+    checks::{Finding, Verdict, availability, availability::seconds},
     history::{History, Outcome},
     schedule::Schedule,
 };
@@ -198,10 +198,6 @@ impl RunReport {
     fn time(&self, time_us: u64) -> String {
         format!("{:.2} s", (time_us as f64 - self.start_us as f64) / 1e6)
     }
-}
-
-fn seconds(us: u64) -> String {
-    format!("{:.1} s", us as f64 / 1e6)
 }
 
 impl FaultReport {

@@ -1,0 +1,138 @@
+//! One `stead test`: the set-up, a run for each seed, the shrinking of the first failure, and the clean-up.
+
+mod attempt;
+mod search;
+mod threads;
+
+pub use threads::STACK_BYTES;
+
+use crate::{
+    Experiment, OutputDir, ScenarioError,
+    checks::Verdict,
+    history::History,
+    output,
+    report::Report,
+    run::{Journal, clusters::Clusters},
+    schedule::Schedule,
+};
+use attempt::Purpose;
+use std::{
+    path::Path,
+    sync::{
+        OnceLock,
+        atomic::{AtomicBool, AtomicUsize},
+    },
+};
+use stead_cluster::Host;
+use stead_model::ClusterName;
+use stead_os::chain;
+use threads::block_on;
+use tokio::sync::watch;
+
+#[derive(Debug, Clone)]
+pub struct Options {
+    /// The scenario's file, as the user named it.
+    pub name: String,
+    pub seeds: Vec<u64>,
+    /// How many runs happen at once.
+    pub jobs: usize,
+    /// Whether the cluster of the first run that does not pass is kept.
+    pub keeps: bool,
+    pub shrinks: bool,
+}
+
+pub struct Session<'a> {
+    clusters: Clusters<'a>,
+    options: &'a Options,
+    output: &'a OutputDir,
+    progress: &'a (dyn Fn(&str) + Sync),
+    interrupted: watch::Receiver<bool>,
+    kept: OnceLock<ClusterName>,
+    has_confirmed: AtomicBool,
+    cluster_count: AtomicUsize,
+}
+
+impl<'a> Session<'a> {
+    /// `progress` gets lines for the user. Setting `interrupted` ends the session, which still cleans up.
+    pub fn new(
+        host: &'a Host,
+        experiment: &'a Experiment,
+        options: &'a Options,
+        output: &'a OutputDir,
+        progress: &'a (dyn Fn(&str) + Sync),
+        interrupted: watch::Receiver<bool>,
+    ) -> Self {
+        let clusters = Clusters { host, experiment, prefix: output.prefix() };
+        Self {
+            clusters,
+            options,
+            output,
+            progress,
+            interrupted,
+            kept: OnceLock::new(),
+            has_confirmed: false.into(),
+            cluster_count: 0.into(),
+        }
+    }
+
+    /// Runs the test, and writes its report. After an interruption or an error, the report has the runs that had ended.
+    pub fn run(&self) -> Report {
+        let mut report = Report::new(&self.options.name);
+        let tested = self.output.clear().and_then(|()| self.test(&mut report));
+        report.is_interrupted = matches!(tested, Err(ScenarioError::Interrupted));
+        report.problems.extend(tested.err().map(|e| chain(&e)));
+        report.problems.extend(block_on(self.clusters.remove_all(self.kept.get())).err());
+        report.kept = self.kept.get().cloned();
+        report.conclude();
+        report.problems.extend(self.output.write_report(&report).err().map(|e| chain(&e)));
+        report.conclude();
+        report
+    }
+
+    fn test(&self, report: &mut Report) -> Result<(), ScenarioError> {
+        if let Err(reason) =
+            block_on(self.clusters.remove_all(None)).map_or_else(|e| Ok(Err(e)), |()| self.set_up())?
+        {
+            report.problems.push(format!("the set-up failed: {reason}"));
+            return Ok(());
+        }
+        let experiment = self.clusters.experiment;
+        let results = self.in_parallel(&self.options.seeds, |seed| {
+            let run = self.execute(&Schedule::new(experiment, *seed), *seed, Purpose::Seed)?;
+            (self.progress)(&format!("seed {seed}: {}", run.verdict));
+            Ok(run)
+        });
+        let (runs, errors): (Vec<_>, Vec<_>) = results.into_iter().partition(Result::is_ok);
+        report.runs.extend(runs.into_iter().flatten());
+        errors.into_iter().try_for_each(|error| error.map(drop))?;
+        if let Some(failed) = report.runs.iter().find(|run| run.verdict == Verdict::Failed)
+            && self.options.shrinks
+        {
+            self.shrink(failed, &mut report.smallest)?;
+        }
+        Ok(())
+    }
+
+    fn set_up(&self) -> Result<Result<(), String>, ScenarioError> {
+        let Some(snapshot) = self.clusters.snapshot() else { return Ok(Ok(())) };
+        let progress = |text: &str| (self.progress)(&format!("setup: {text}"));
+        let journal = Journal::new(History::new(0, Vec::new()), &progress);
+        let result = self.unless_interrupted(async {
+            let name = self.clusters.name("setup")?;
+            let captured = self.clusters.capture(&name, &snapshot, &journal).await;
+            self.release(&name, captured.is_err()).await?;
+            captured
+        });
+        self.output
+            .write(Path::new("setup").join(output::LOG), &String::from_utf8_lossy(&journal.log.borrow()))?;
+        result
+    }
+
+    /// Removes a cluster, unless it is the first one that has failed and the user wants to keep it.
+    async fn release(&self, name: &ClusterName, has_failed: bool) -> Result<(), String> {
+        match has_failed && self.options.keeps && self.kept.set(name.clone()).is_ok() {
+            true => Ok(()),
+            false => self.clusters.remove(name).await,
+        }
+    }
+}
