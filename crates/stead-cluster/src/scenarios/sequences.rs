@@ -189,7 +189,12 @@ impl System for Simulated {
 
 fn run(engine: EngineKind, seed: u64) {
     let mut system = Simulated { engine, cluster: Cluster::new(engine), snapshot: None, last_store: 0 };
-    explore(&mut system, &mut Random::seeded(seed), Effort { sequences: 1000, steps: 12, shrink_runs: 200 });
+    explore(
+        &mut system,
+        &[],
+        &mut Random::seeded(seed),
+        Effort { sequences: 1000, steps: 12, shrink_runs: 200 },
+    );
 }
 
 #[test]

@@ -23,8 +23,8 @@ impl Instance {
 }
 
 impl Client {
-    /// Like [`Self::move_instance`], but the instance keeps its cluster group. The move must not change the instance's
-    /// name or project.
+    /// Like [`Self::move_instance`], but the instance keeps its cluster group, and a container is
+    /// [synced](Self::sync_container) on its target. The move must not change the instance's name or project.
     pub async fn move_within_group(
         &self,
         project: &str,
@@ -36,7 +36,13 @@ impl Client {
             Dialect::Lxd => Instance::cluster_group_of(&self.instance(project, name).await?.value.config)
                 .map(str::to_owned),
         };
-        let Some(group) = group else { return self.move_instance(project, name, to).await };
+        let relocate = Box::pin(async {
+            let outcome = self.move_instance(project, name, to).await?;
+            // The move has succeeded even if this fails.
+            let _ = self.sync_container(project, name).await;
+            Ok(outcome)
+        });
+        let Some(group) = group else { return relocate.await };
         let set = |key: &'static str| {
             let group = &group;
             self.change_instance(project, name, move |instance| {
@@ -47,7 +53,7 @@ impl Client {
             })
         };
         set(SAVED_CLUSTER_GROUP).await?;
-        let moved = self.move_instance(project, name, to).await;
+        let moved = relocate.await;
         // If this fails, the saved key still holds the group.
         let _ = set(CLUSTER_GROUP).await;
         moved

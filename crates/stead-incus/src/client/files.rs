@@ -65,6 +65,19 @@ impl Client {
             kind,
         })
     }
+    /// Makes a container's member sync the filesystem that has its files. The sync ends before the container next starts.
+    ///
+    /// The engines do not sync a volume that they have received, so a power cut soon after a move would destroy the only
+    /// copy. They have no request for it, but sync after every file request (`main_forkfile.go`). That leaves the volume
+    /// mounted for some seconds, so a container in a shared pool is skipped, as is a VM.
+    pub async fn sync_container(&self, project: &str, name: &str) -> Result<(), Error> {
+        let instance = self.instance(project, name).await?.value;
+        let shared = self.shared_pools(&self.storage_pools().await?).await?;
+        if instance.kind != "container" || instance.root_pool().is_some_and(|pool| shared.contains(pool)) {
+            return Ok(());
+        }
+        self.raw(&files::get(project, name, "/")).await.map(drop)
+    }
     /// Writes a file, directory or symlink in an instance. An existing file keeps its owner and permissions.
     pub async fn write_file(
         &self,

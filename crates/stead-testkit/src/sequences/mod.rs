@@ -60,17 +60,17 @@ pub struct Effort {
     pub shrink_runs: u32,
 }
 
-/// Runs random sequences.
+/// Runs the `known` sequences, which have done harm before, and then random ones.
 ///
 /// # Panics
 /// Panics at the first violation, with the shortest sequence that repeated it.
-pub fn explore(system: &mut impl System, random: &mut Random, effort: Effort) {
+pub fn explore(system: &mut impl System, known: &[&[Step]], random: &mut Random, effort: Effort) {
     let replayed = std::env::var(REPLAY).ok().map(|json| serde_json::from_str(&json).expect(REPLAY));
     let sequences: Vec<Vec<Step>> = match replayed {
         Some(steps) => vec![steps],
         None => {
             let generate = |_| step::generate(random, effort.steps, |command| system.supports(command));
-            (0..effort.sequences).map(generate).collect()
+            known.iter().map(|steps| steps.to_vec()).chain((0..effort.sequences).map(generate)).collect()
         }
     };
     let replay = |steps: &[Step]| format!("{REPLAY}='{}'", serde_json::json!(steps));
@@ -185,7 +185,7 @@ mod tests {
     fn each_harm_is_found_and_shrunk_to_its_cause() {
         use Harm::{LostData, NoRecovery, NotRunning, RefusalChangedState, RunsTwice};
         let effort = Effort { sequences: 200, steps: 15, shrink_runs: 100 };
-        explore(&mut Toy::default(), &mut Random::seeded(1), effort);
+        explore(&mut Toy::default(), &[], &mut Random::seeded(1), effort);
         for harm in [LostData, RunsTwice, NotRunning, NoRecovery, RefusalChangedState] {
             let mut toy = Toy { bug: Some(harm), ..Toy::default() };
             let mut random = Random::seeded(1);

@@ -39,17 +39,22 @@ impl Command {
         matches!(self, Rebalance | Evacuate(_) | RestoreMember(_) | Failover(_) | BackUp | RestoreDatabase)
     }
 
-    /// Returns commands after which this one has work to do. Without one, it is usually refused or changes nothing.
-    fn preparations(self, node: u32) -> Vec<Self> {
+    /// Returns the ways to give this command work to do, or to make that work hard. Without them, most commands would be
+    /// refused or change nothing.
+    fn preparations(self, node: u32) -> Vec<Vec<Self>> {
+        let any = |commands: &[Self]| Vec::from_iter(commands.iter().map(|command| vec![*command]));
         match self {
-            Self::Up => vec![Self::Down, Self::Shutdown, Self::Stop(node)],
-            Self::Start(node) => vec![Self::Stop(node), Self::PowerCut(node)],
-            Self::RestoreSnapshot | Self::DeleteSnapshot => vec![Self::CreateSnapshot],
-            Self::Heal => vec![Self::Pause(node), Self::Partition(node)],
-            Self::Rebalance => vec![Self::Scale(1), Self::Evacuate(node)],
-            Self::RestoreMember(node) => vec![Self::Evacuate(node)],
-            Self::Failover(node) => vec![Self::PowerCut(node), Self::Pause(node), Self::Partition(node)],
-            Self::RestoreDatabase => vec![Self::BackUp],
+            Self::Up => any(&[Self::Down, Self::Shutdown, Self::Stop(node)]),
+            Self::Scale(size @ ..NODES) => {
+                any(&[Self::Stop(size + 1), Self::PowerCut(size + 1), Self::Scale(NODES)])
+            }
+            Self::Start(node) => any(&[Self::Stop(node), Self::PowerCut(node)]),
+            Self::RestoreSnapshot | Self::DeleteSnapshot => any(&[Self::CreateSnapshot]),
+            Self::Heal => any(&[Self::Pause(node), Self::Partition(node)]),
+            Self::Rebalance => vec![vec![Self::Scale(1), Self::Scale(NODES)]],
+            Self::RestoreMember(node) => any(&[Self::Evacuate(node)]),
+            Self::Failover(node) => any(&[Self::PowerCut(node), Self::Pause(node), Self::Partition(node)]),
+            Self::RestoreDatabase => vec![vec![Self::BackUp], vec![Self::BackUp, Self::Evacuate(node)]],
             _ => Vec::new(),
         }
     }
@@ -101,10 +106,11 @@ pub(super) fn generate(random: &mut Random, steps: usize, supports: impl Fn(Comm
             9..=10 => Some(Disturbance::PowerCut { percent, node: 1 + below(NODES as usize) as u32 }),
             _ => None,
         };
-        let preparations = supported(command.preparations(node));
+        let mut preparations = command.preparations(node);
         if !preparations.is_empty() && below(4) > 0 {
+            let chosen = supported(preparations.swap_remove(below(preparations.len())));
             let at = all.len().saturating_sub(below(MAX_DISTANCE + 1));
-            all.insert(at, Step::Run(preparations[below(preparations.len())], None));
+            all.splice(at..at, chosen.into_iter().map(|command| Step::Run(command, None)));
         }
         all.push(Step::Run(command, disturbance));
     }

@@ -278,6 +278,7 @@ impl<F: Fn(Event)> Mover<'_, F> {
         self.still_copyable(project, &replaced).await?;
         let exchanged = async {
             self.client.rename_instance(project, &format!("{COPY_PREFIX}{name}"), name).await?;
+            Box::pin(self.client.sync_container(project, name)).await?;
             let Tagged { value: copy, etag } = self.client.instance(project, name).await?;
             self.client.update_instance(project, name, &identity(&original, &copy), etag).await
         };

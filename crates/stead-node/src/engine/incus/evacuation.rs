@@ -191,9 +191,14 @@ async fn apply_transfer(client: &Client, member: &str, transfer: &Transfer) -> R
 /// Runs the engine's evacuation. A failed evacuation leaves instances stopped, so in that case the instances that had
 /// been running are restarted.
 async fn evacuate(client: &Client, member: &str) -> Result<(), IncusError> {
-    let mut ran = client.instances().await.map_err(engine("list instances"))?;
-    ran.retain(|i| i.location == member && i.status != "Stopped");
-    let Err(source) = client.set_member_state(member, MemberAction::Evacuate).await else {
+    let all = client.instances().await.map_err(engine("list instances"))?;
+    let (ran, stopped): (Vec<_>, Vec<_>) =
+        all.into_iter().filter(|i| i.location == member).partition(|i| i.status != "Stopped");
+    let evacuated = client.set_member_state(member, MemberAction::Evacuate).await;
+    for Instance { project, name, .. } in ran.iter().chain(&stopped) {
+        let _ = client.sync_container(project, name).await;
+    }
+    let Err(source) = evacuated else {
         // The engine does not restore the frozen state when it starts an instance, so freeze those instances again.
         for Instance { project, name, .. } in ran.iter().filter(|i| i.status == "Frozen") {
             let _ = client.set_instance_state(project, name, StateAction::Freeze, START_TIMEOUT).await;

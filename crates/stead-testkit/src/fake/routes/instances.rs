@@ -222,6 +222,7 @@ fn one(shared: &Arc<Shared>, request: &ParsedRequest, project: &str, name: &str,
             tagged(world.instance(project, name, request.recursion() > 0), writable::INSTANCE, MISSING)
         }
         ("GET", ["state"]) if !offline => Reply::Done(instance_state(instance)),
+        ("GET", ["files"]) if !offline => Reply::Done(json!([])),
         (_, _) if offline && request.body["migration"] != true => {
             refuse(503, format!("Failed to connect to cluster member {:?}: no answer", instance.location))
         }

@@ -25,8 +25,8 @@ const WORKLOADS: usize = 2;
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(40);
 const FIRST_ESTIMATE: Duration = Duration::from_secs(1);
 const RECOVERY_ROUNDS: u32 = 3;
-/// The start of the error for a node whose removal would lose data.
-const REFUSED_REMOVAL: &str = "error: cannot remove node";
+/// Parts of the refusals that have exit code 1, because the same command can succeed later.
+const REFUSALS: [&str; 4] = ["cannot remove node", "would lose", "is not offline", "is not up"];
 /// The commands that are run if a message recommends them. They delete nothing that a workload uses.
 const HARMLESS: [&str; 6] = ["up", "start", "heal", "fleet repair", "fleet restore ", "fleet rebalance"];
 
@@ -145,7 +145,9 @@ impl<'a> Cluster<'a> {
         }
         self.attempt(&format!("wait {name} --timeout 3min"))?;
         if self.subject.workloads == Workloads::Services {
-            self.attempt(&format!("net trace {name} node1 router2:far --wait 30s"))?;
+            let trace = ["net", "trace", name, "node1", "router2:far"];
+            poll_until_blocking(SOON, Duration::ZERO, || (self.w.stead(&trace).code == 0).then_some(()))
+                .ok_or("no packet crosses the routers")?;
         }
         Ok(())
     }
@@ -189,8 +191,7 @@ impl System for Cluster<'_> {
         let outcome = match code {
             Some(0) => Outcome::Done,
             Some(2) => Outcome::Refused,
-            // A retry can help here, so the exit code is 1.
-            Some(1) if stderr.starts_with(REFUSED_REMOVAL) => Outcome::Refused,
+            Some(1) if REFUSALS.iter().any(|words| stderr.contains(words)) => Outcome::Refused,
             _ => Outcome::Unfinished,
         };
         match (outcome, command) {

@@ -9,35 +9,46 @@ use cluster::Cluster;
 use stead_testkit::{
     needs::repetitions,
     random::Random,
-    sequences::{Effort, explore},
+    sequences::{Command, Disturbance, Effort, Step, explore},
     stead_test,
 };
 use subject::Subject;
 
+/// The target of a move loses its power.
+const MOVE_AND_POWER_CUT: &[Step] = &[
+    Step::Run(Command::Evacuate(2), None),
+    Step::Run(Command::PowerCut(3), None),
+    Step::Recover,
+    Step::Run(Command::Scale(1), Some(Disturbance::Kill { percent: 90 })),
+    Step::Recover,
+    Step::Run(Command::Scale(1), None),
+    Step::Run(Command::Reset(1), None),
+];
+
 /// Runs the same sequences every time, and new ones in `make soak`.
-fn run(subject: Subject, sequences: u32) {
+fn run(subject: Subject, known: &[&[Step]], sequences: u32) {
     let w = World::new(&[subject.image]);
     let mut random = repetitions(Random::seeded(7), Random::new());
     let effort = Effort { sequences, steps: 12, shrink_runs: repetitions(0, 20) };
-    explore(&mut Cluster::new(&w, subject), &mut random, effort);
+    explore(&mut Cluster::new(&w, subject), repetitions(known, &[]), &mut random, effort);
 }
 
 #[stead_test(host, programs("nft"), soak)]
 fn no_sequence_harms_plain_nodes() {
-    run(subject::PLAIN, repetitions(4, 40));
+    run(subject::PLAIN, &[], repetitions(6, 40));
 }
 
-#[stead_test(engine, programs("nft", "busybox"), long, soak)]
+#[stead_test(engine, programs("nft", "busybox"), soak)]
 fn no_sequence_harms_incus() {
-    run(subject::INCUS, repetitions(1, 5));
+    run(subject::INCUS, &[MOVE_AND_POWER_CUT], repetitions(0, 5));
 }
 
 #[stead_test(engine, programs("nft", "busybox"), long, soak)]
 fn no_sequence_harms_lxd() {
-    run(subject::LXD, repetitions(1, 5));
+    run(subject::LXD, &[MOVE_AND_POWER_CUT], repetitions(1, 5));
 }
 
 #[stead_test(engine, programs("nft"), uses(Kubernetes), long, soak)]
 fn no_sequence_harms_kubernetes() {
-    run(subject::KUBERNETES, repetitions(1, 5));
+    run(subject::KUBERNETES, &[], repetitions(1, 5));
 }

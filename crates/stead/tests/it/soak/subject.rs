@@ -34,8 +34,12 @@ impl Subject {
     pub fn cluster_file(&self) -> String {
         let Self { name, image, workloads } = self;
         let is_plain = *workloads == Workloads::Services;
-        let disks =
-            json!([{"name": "data", "size": if is_plain { "256MiB" } else { "8GiB" }, "role": "data"}]);
+        let size = if is_plain { "256MiB" } else { "8GiB" };
+        let mut disks = vec![json!({"name": "data", "size": size, "role": "data"})];
+        // Incus gets a btrfs pool, where containers are copied while they run. LXD keeps its `dir` pool.
+        if *workloads == INCUS.workloads {
+            disks.push(json!({"name": "pool", "size": "2GiB", "role": "storage"}));
+        }
         let service = json!({"name": "holder", "command": ["sleep", "1000000"], "environment": {MARK: name}});
         let mut file = json!({
             "name": name,
