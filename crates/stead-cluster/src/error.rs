@@ -263,6 +263,8 @@ impl ClusterError {
         if errors.is_empty() { Ok(()) } else { Err(Self::combined(errors)) }
     }
     pub(crate) fn combined(mut errors: Vec<Self>) -> Self {
+        // Parallel steps can fail for the same reason.
+        errors.dedup_by_key(|error| chain(error));
         if errors.len() == 1 { errors.remove(0) } else { Self::Several(errors) }
     }
 }

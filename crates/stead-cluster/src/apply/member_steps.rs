@@ -32,8 +32,8 @@ pub(crate) struct MemberSteps {
     /// The stored record and the nodes that the plan deletes, if the plan adds none. The record keeps those nodes
     /// until they are gone, so that no later command continues a removal that was refused, failed or was interrupted.
     before_removal: Option<(Record, Vec<NodeName>)>,
-    /// The members that the plan removes by force.
-    forced: Vec<NodeName>,
+    /// The removals of the plan that have not been checked yet.
+    unchecked: Mutex<Vec<(NodeName, Removal)>>,
     /// The deletions that the current plan lists. No step may delete any other instance or volume.
     deletes: Vec<Deletion>,
     /// Held by the step that requests heartbeats. They reach all members.
@@ -48,7 +48,7 @@ impl MemberSteps {
             protected: BTreeSet::new(),
             applied: Mutex::default(),
             before_removal: None,
-            forced: Vec::new(),
+            unchecked: Mutex::default(),
             deletes: Vec::new(),
             hastening: Mutex::default(),
         }
@@ -57,9 +57,12 @@ impl MemberSteps {
     /// Saves the record for a plan that is about to start.
     pub(crate) async fn begin(&mut self, plan: &Plan) -> Result<(), ClusterError> {
         self.deletes.clone_from(&plan.deletes);
-        let removals =
-            plan.steps.iter().map(|step| &step.action).filter(|a| matches!(a, Action::Remove { .. }));
-        self.forced = removals.filter_map(Action::node).cloned().collect();
+        let removals = plan.steps.iter().filter_map(|step| match &step.action {
+            Action::Evacuate { node, .. } => Some((node.clone(), Removal::Evacuate)),
+            Action::Remove { node, .. } => Some((node.clone(), Removal::Force)),
+            _ => None,
+        });
+        *self.unchecked.get_mut() = removals.collect();
         let mut record = self.record.lock().await;
         if plan.initialises().is_some() {
             record.members.clear();
@@ -122,15 +125,16 @@ impl MemberSteps {
         Ok(())
     }
 
-    /// Fails if any member that the plan still has to remove by force holds data. The cluster may have been stopped when
-    /// the plan was made, and a refusal must come before the first removal.
-    async fn check_forced(&self, through: Peer<'_>) -> Result<(), StepError> {
+    /// Fails if any removal of the plan would lose data. No member may have been able to answer when the plan was made, and
+    /// a refusal must come before the first removal.
+    async fn check_removals(&self, through: Peer<'_>) -> Result<(), StepError> {
         let NodeSteps { cluster, desired, .. } = &self.nodes;
+        let mut unchecked = self.unchecked.lock().await;
         let members = self.record.lock().await.members.clone();
-        for node in self.forced.iter().filter(|node| members.contains(*node)) {
+        for (node, how) in unchecked.iter().filter(|(node, _)| members.contains(node)) {
             let seen = ObservedNode::from_files(&cluster.layout, node);
-            match members::obstacle(node, &seen, through.agent, desired.engine, true).await {
-                Ok(None) => {}
+            let is_forced = *how == Removal::Force;
+            match members::obstacle(node, &seen, through.agent, desired.engine, is_forced).await {
                 Ok(Some(reason)) => {
                     let cluster = cluster.name().clone();
                     let is_running = seen.is_up();
@@ -138,9 +142,12 @@ impl MemberSteps {
                         ClusterError::HoldsData { cluster, node: node.clone(), reason, is_running }.into()
                     );
                 }
-                Err(e) => return Err(members::classify_error(node, through, e).await),
+                Err(e) if is_forced => return Err(members::classify_error(node, through, e).await),
+                // An evacuation checks the member again.
+                Ok(None) | Err(_) => {}
             }
         }
+        unchecked.clear();
         Ok(())
     }
 
@@ -153,8 +160,8 @@ impl MemberSteps {
         self.nodes.events.node(node, "stopping", format!("{what} through {through}"));
         let NodeSteps { cluster, desired, events, .. } = &self.nodes;
         let (mut agent, machine) = (self.nodes.agent(through).await?, &self.nodes.desired(through)?.machine);
-        if how == Removal::Force {
-            self.check_forced(Peer { machine, agent: &agent }).await?;
+        if how != Removal::Drain {
+            self.check_removals(Peer { machine, agent: &agent }).await?;
         }
         {
             let mut record = self.record.lock().await;

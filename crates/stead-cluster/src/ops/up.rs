@@ -199,23 +199,24 @@ async fn converge(
     let spec = prepared.record.spec.clone();
     let mut target = LocalCluster::new(cluster, prepared, events);
     let nodes = layout.existing_nodes()?;
-    let was_stopped = nodes.iter().all(|node| supervise::observe(&layout.node(node)).is_none());
+    let runs = |node: &NodeName| supervise::observe(&layout.node(node)).is_some();
+    let stopped = Vec::from_iter(nodes.iter().filter(|node| !runs(node)).cloned());
     let had_network = stead_network::observe(&desired.network).is_some();
     let before = Record::load(layout)?;
     let was_kept_down = before.as_ref().is_some_and(|record| record.stopped);
     let plans = execute::converge(&mut target, &desired, events).await;
-    // A stopped cluster has to start before its engine can refuse a removal.
-    if was_stopped
-        && plans.as_ref().is_err_and(ClusterError::is_refused_removal)
+    // Stopped nodes may have to start before the engine can refuse a removal.
+    if plans.as_ref().is_err_and(ClusterError::is_refused_removal)
         && cluster.record()?.spec != spec
         && stead_network::observe(&desired.network).is_some()
     {
-        events.warning("the removal was refused; stopping the cluster again");
-        if had_network {
-            power::converge(cluster, nodes.into_iter().collect(), Power::Off, events).await?;
-        } else {
+        if !had_network && stopped.len() == nodes.len() {
+            events.warning("the removal was refused; stopping the cluster again");
             let mode = if was_kept_down { DownMode::KeepDisks } else { DownMode::UntilBoot };
             down::tear_down(cluster, mode, events).await?;
+        } else if stopped.iter().any(runs) {
+            events.warning("the removal was refused; stopping the nodes that were started for it");
+            power::converge(cluster, stopped.into_iter().collect(), Power::Off, events).await?;
         }
     }
     // A plan that has failed may also have rewired nodes.
