@@ -5,6 +5,7 @@ use super::{
     subject::{Subject, Workloads},
 };
 use crate::common::World;
+use serde_json::Value;
 use std::{
     collections::{BTreeMap, HashMap},
     fs,
@@ -260,8 +261,14 @@ impl System for Cluster<'_> {
 
     fn stored_state(&self) -> BTreeMap<String, String> {
         let dir = self.w.state.join("clusters").join(self.subject.name);
-        let mut files = Vec::from(["cluster.json", "faults.json", "network/network.json"].map(str::to_owned));
+        let mut files = Vec::from(["cluster.json", "network/network.json"].map(str::to_owned));
         let mut state = BTreeMap::from([("snapshot".to_owned(), self.has_snapshot().to_string())]);
+        // A power cut ends if its node has to start for a check. The node is then stopped again.
+        let faults = fs::read(dir.join("faults.json")).unwrap_or_default();
+        let faults: Value = serde_json::from_slice(&faults).unwrap_or_default();
+        let entries = faults["entries"].as_array().into_iter().flatten();
+        let lasting = entries.filter(|entry| entry["fault"]["kind"] != "power-cut");
+        state.extend(lasting.map(|entry| (format!("fault {}", entry["id"]), entry["is_healed"].to_string())));
         for node in (1..=NODES + 1).map(|n| format!("nodes/node{n}")) {
             files.extend([format!("{node}/machine.json"), format!("{node}/spec/node.json")]);
             let disk = format!("{node}/disks/data.raw");
