@@ -131,10 +131,11 @@ pub(crate) async fn record_power_cut(layout: &Layout, nodes: impl IntoIterator<I
 }
 
 /// Ends the current pause of the selected nodes and the faults of their services, because an operation needs them to run.
+/// Returns the faults that will not recur, for [`reinstate`].
 pub(crate) async fn resume(
     layout: &Layout,
     selected: impl Fn(&NodeName) -> bool,
-) -> Result<(), ClusterError> {
+) -> Result<Vec<Entry>, ClusterError> {
     let halts = |fault: &Fault| {
         matches!(fault, Fault::Pause { .. }) || matches!(fault.process(), Some(Process::Service(_)))
     };
@@ -144,11 +145,13 @@ pub(crate) async fn resume(
             && entry.applied.is_some()
             && !entry.is_momentary()
     };
-    let ids: Vec<u64> =
-        store::read(layout).entries.iter().filter(|entry| is_paused(entry)).map(|entry| entry.id).collect();
+    let mut ended = store::read(layout).entries;
+    ended.retain(is_paused);
+    let ids: Vec<u64> = ended.iter().map(|entry| entry.id).collect();
     if ids.is_empty() {
-        return Ok(());
+        return Ok(Vec::new());
     }
+    ended.retain(|entry| entry.timing.every_us.is_none());
     let controller = Controller::open(layout).await?;
     store::update(layout, move |list| list.end_occurrences(&ids, now_us())).await?;
     let mut failures = controller.converge(|step| !step.injects()).await?;
@@ -157,6 +160,23 @@ pub(crate) async fn resume(
     let list = store::read(layout);
     let is_pause = |entry: &Entry| matches!(entry.fault, Fault::Pause { .. });
     failures.retain(|(ids, _)| list.entries.iter().any(|entry| is_pause(entry) && ids.contains(&entry.id)));
+    ClusterError::all(failures.into_iter().map(|(_, error)| error).collect()).map(|()| ended)
+}
+
+/// Undoes [`resume`] for an operation that was refused.
+pub(crate) async fn reinstate(layout: &Layout, ended: Vec<Entry>) -> Result<(), ClusterError> {
+    if ended.is_empty() {
+        return Ok(());
+    }
+    let controller = Controller::open(layout).await?;
+    let add = move |list: &mut FaultList| {
+        for entry in ended {
+            list.add(entry.fault, entry.timing, entry.is_from_file);
+        }
+    };
+    store::update(layout, add).await?;
+    let failures = controller.converge(|_| true).await?;
+    stead_network::faults::wake(&layout.network());
     ClusterError::all(failures.into_iter().map(|(_, error)| error).collect())
 }
 

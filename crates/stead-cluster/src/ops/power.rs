@@ -64,7 +64,7 @@ pub async fn switch(
     match power {
         Power::Kill => faults::record_power_cut(&cluster.layout, &nodes).await,
         Power::Reset => {}
-        _ => faults::resume(&cluster.layout, |node| nodes.contains(node)).await?,
+        _ => _ = faults::resume(&cluster.layout, |node| nodes.contains(node)).await?,
     }
     if power == Power::On {
         finish_stops(&cluster, events).await?;

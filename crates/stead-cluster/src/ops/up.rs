@@ -192,7 +192,7 @@ async fn converge(
     }
     faults::adopt(layout).await?;
     compat::replace_network_supervisor(host, layout, events).await?;
-    faults::resume(layout, |_| true).await?;
+    let resumed = faults::resume(layout, |_| true).await?;
     only.map_or(Ok(()), |nodes| prepared.keep_others(nodes))?;
     prepared.desired.power = goal;
     let desired = prepared.desired.clone();
@@ -214,9 +214,12 @@ async fn converge(
             events.warning("the removal was refused; stopping the cluster again");
             let mode = if was_kept_down { DownMode::KeepDisks } else { DownMode::UntilBoot };
             down::tear_down(cluster, mode, events).await?;
-        } else if stopped.iter().any(runs) {
-            events.warning("the removal was refused; stopping the nodes that were started for it");
-            power::converge(cluster, stopped.into_iter().collect(), Power::Off, events).await?;
+        } else {
+            if stopped.iter().any(runs) {
+                events.warning("the removal was refused; stopping the nodes that were started for it");
+                power::converge(cluster, stopped.into_iter().collect(), Power::Off, events).await?;
+            }
+            faults::reinstate(layout, resumed).await?;
         }
     }
     // A plan that has failed may also have rewired nodes.

@@ -268,7 +268,7 @@ impl System for Cluster<'_> {
         let faults: Value = serde_json::from_slice(&faults).unwrap_or_default();
         let entries = faults["entries"].as_array().into_iter().flatten();
         let lasting = entries.filter(|entry| entry["fault"]["kind"] != "power-cut");
-        state.extend(lasting.map(|entry| (format!("fault {}", entry["id"]), entry["is_healed"].to_string())));
+        state.extend(lasting.map(|entry| (entry["fault"].to_string(), entry["is_healed"].to_string())));
         for node in (1..=NODES + 1).map(|n| format!("nodes/node{n}")) {
             files.extend([format!("{node}/machine.json"), format!("{node}/spec/node.json")]);
             let disk = format!("{node}/disks/data.raw");

@@ -25,8 +25,14 @@ const MOVE_AND_POWER_CUT: &[Step] = &[
     Step::Run(Command::Reset(1), None),
 ];
 
-/// No member can list the volumes when the removal is planned.
-const LATE_REFUSAL: &[Step] = &[Step::Run(Command::PowerCut(1), None), Step::Run(Command::Scale(1), None)];
+/// Each removal is refused only after a node has been started or resumed.
+const LATE_REFUSALS: &[Step] = &[
+    Step::Run(Command::PowerCut(1), None),
+    Step::Run(Command::Scale(1), None),
+    Step::Recover,
+    Step::Run(Command::Pause(3), None),
+    Step::Run(Command::Scale(1), None),
+];
 
 /// Runs the same sequences every time, and new ones in `make soak`.
 fn run(subject: Subject, known: &[&[Step]], sequences: u32) {
@@ -53,5 +59,5 @@ fn no_sequence_harms_lxd() {
 
 #[stead_test(engine, programs("nft"), uses(Kubernetes), long, soak)]
 fn no_sequence_harms_kubernetes() {
-    run(subject::KUBERNETES, &[LATE_REFUSAL], repetitions(1, 5));
+    run(subject::KUBERNETES, &[LATE_REFUSALS], repetitions(1, 5));
 }
