@@ -210,7 +210,12 @@ impl MemberSteps {
                 }
                 let (member_agent, machine) =
                     (self.nodes.agent(through).await?, &self.nodes.desired(through)?.machine);
-                members::readmit(&watch, Peer { machine, agent: &member_agent }).await?;
+                let through = Peer { machine, agent: &member_agent };
+                members::readmit(&watch, through).await?;
+                if !drained {
+                    let own = Peer { machine: watch.machine, agent: &agent };
+                    members::reset_if_dropped(own, through, self.nodes.desired.engine).await?;
+                }
             }
             Action::Join { through, rejoin, worker, .. } => {
                 let (member_agent, machine) =

@@ -179,6 +179,17 @@ impl Incus {
         self.write_journal(then).await
     }
 
+    /// Finishes a removal that was interrupted after the cluster had dropped this member. The engine would otherwise look
+    /// for its cluster forever. Refuses if this node has data.
+    pub(super) async fn discard_membership(&self) -> Result<(), IncusError> {
+        let _forming = self.forming.lock().await;
+        if !self.has_no_data() {
+            return Err(reset::ResetError::InUse(self.directory.join("storage-pools")).into());
+        }
+        reset::reset(&self.socket, &self.directory).await?;
+        self.record_removed().await
+    }
+
     /// Waits until the engine reports that it is not clustered, an online member, or one that has to leave.
     async fn await_formed(&self) {
         let start = Instant::now();

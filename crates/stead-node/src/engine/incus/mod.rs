@@ -54,7 +54,7 @@ use stead_model::{
     NodeName,
     agent::{
         Access, AccessRequest, EngineState, EngineStatus, EventKind, InstanceStatus, JoinRequest,
-        JoinTokenRequest, RemoveMemberRequest, RestoreMemberRequest, Token,
+        JoinTokenRequest, RemoveMemberRequest, ResetRequest, RestoreMemberRequest, Token,
     },
     node::EngineSpec,
 };
@@ -503,6 +503,14 @@ impl Engine for Incus {
             let _one_at_a_time = self.removing.lock().await;
             let target = MemberRef { name: request.member.as_str(), address: request.address };
             members::restore(&self.client, target).await.map_err(EngineError::new)
+        })
+    }
+    fn reset<'a>(&'a self, request: &'a ResetRequest) -> EngineFuture<'a, Result<(), EngineError>> {
+        Box::pin(async {
+            if request.from_backup {
+                return Err(EngineError::unsupported("be reset to a backup"));
+            }
+            self.discard_membership().await.map_err(EngineError::new)
         })
     }
     fn stop_workloads(&self) -> EngineFuture<'_, Result<(), EngineError>> {

@@ -1,4 +1,4 @@
-//! Kills `up` while it starts a supervisor. The random sequences of `soak` kill commands at other moments.
+//! Interruptions at moments that the random sequences of `soak` rarely hit.
 
 use crate::common::{World, eventually};
 use rustix::process::{Pid, Signal, kill_process};
@@ -83,4 +83,27 @@ fn starting_supervisors_die_with_a_killed_command() {
         seen > 0 && caught > seen / 4,
         "only {caught} of {seen} supervisors were caught before taking their lock"
     );
+}
+
+/// The state after a power cut of the member that handles a removal, before it has told the leaving member.
+#[stead_test(engine)]
+fn a_member_that_was_dropped_without_its_knowledge_joins_again() {
+    let w = World::new(&["incus-node"]);
+    let disks = "[{name: data, size: 1GiB, role: data}]";
+    let text = format!(
+        "name: t-drop\nimage: incus-node\nnodes: 2\nmachine: {{backend: namespace, disks: {disks}}}\n"
+    );
+    w.ok(&["up", &w.file("t-drop", &text)]);
+    w.exec("t-drop", "node1", &["incus", "cluster", "remove", "--force", "--yes", "node2"]);
+    w.ok(&["reset", "t-drop", "node1"]);
+    eventually("node2 has lost its cluster", || {
+        w.status("t-drop")["nodes"][1]["engine"]["state"] == "offline"
+    });
+    let file = w.state.join("clusters/t-drop/cluster.json");
+    let mut record: serde_json::Value = serde_json::from_slice(&fs::read(&file).unwrap()).unwrap();
+    record["leaving"] = serde_json::json!({"node2": "node1"});
+    fs::write(&file, record.to_string()).unwrap();
+    w.ok(&["up", "t-drop"]);
+    assert_both(&w, "t-drop", "/engine/state", "online");
+    w.down("t-drop");
 }
