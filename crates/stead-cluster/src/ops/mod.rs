@@ -4,4 +4,5 @@
 pub mod down;
 pub mod fault;
 pub mod power;
+mod refusal;
 pub mod up;

@@ -2,7 +2,7 @@
 
 use super::{
     down::{self, DownMode},
-    power,
+    power, refusal,
 };
 use crate::{
     Cluster, ClusterError, Events, Host, Plan, Record,
@@ -15,7 +15,6 @@ use crate::{
 };
 use serde::Serialize;
 use std::time::{Duration, Instant};
-use stead_machine::supervise;
 use stead_model::{
     ClusterName, ImageName, NodeName,
     cluster::{Nodes, RoleCounts},
@@ -198,29 +197,13 @@ async fn converge(
     let desired = prepared.desired.clone();
     let spec = prepared.record.spec.clone();
     let mut target = LocalCluster::new(cluster, prepared, events);
-    let nodes = layout.existing_nodes()?;
-    let runs = |node: &NodeName| supervise::observe(&layout.node(node)).is_some();
-    let stopped = Vec::from_iter(nodes.iter().filter(|node| !runs(node)).cloned());
-    let had_network = stead_network::observe(&desired.network).is_some();
+    let state = refusal::Before::observe(layout, resumed)?;
     let before = Record::load(layout)?;
-    let was_kept_down = before.as_ref().is_some_and(|record| record.stopped);
     let plans = execute::converge(&mut target, &desired, events).await;
-    // Stopped nodes may have to start before the engine can refuse a removal.
     if plans.as_ref().is_err_and(ClusterError::is_refused_removal)
-        && cluster.record()?.spec != spec
-        && stead_network::observe(&desired.network).is_some()
+        && before.as_ref().is_some_and(|record| record.spec != spec)
     {
-        if !had_network && stopped.len() == nodes.len() {
-            events.warning("the removal was refused; stopping the cluster again");
-            let mode = if was_kept_down { DownMode::KeepDisks } else { DownMode::UntilBoot };
-            down::tear_down(cluster, mode, events).await?;
-        } else {
-            if stopped.iter().any(runs) {
-                events.warning("the removal was refused; stopping the nodes that were started for it");
-                power::converge(cluster, stopped.into_iter().collect(), Power::Off, events).await?;
-            }
-            faults::reinstate(layout, resumed).await?;
-        }
+        Box::pin(state.restore(cluster, events)).await?;
     }
     // A plan that has failed may also have rewired nodes.
     let followed = faults::follow_links(layout, before).await;
