@@ -14,7 +14,7 @@
 //!
 //! [`crate::rebalance::method`] decides which instances qualify, and the parent module performs the rest of the move.
 
-use super::{MoveState, Mover, RetryReason, ends, id, now_s};
+use super::{MoveError, MoveState, Mover, RetryReason, ends, id, now_s};
 use crate::{
     instance::{
         operations::is_busy,
@@ -49,10 +49,6 @@ use stead_placement::{plan::Move, snapshot::InstanceId};
 const BASE_EXPIRES_S: u64 = 24 * 3600;
 const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Fragments of the error that the engine reports when the target has no space for a copy. The preflight check can miss
-/// a full target, because btrfs reserves some of its free space for metadata.
-const TARGET_IS_FULL: [&str; 2] = ["Failed migration on target", "No space left on device"];
-
 const UUID: &str = "volatile.uuid";
 const AUTOSTART: &str = "boot.autostart";
 const CLOUD_INIT_ID: &str = "volatile.cloud-init.instance-id";
@@ -62,14 +58,6 @@ const TEMPLATE: &str = "volatile.apply_template";
 const TEMPORARY_KEYS: [&str; 2] = [AUTOSTART, CLOUD_INIT_ID];
 /// Prefixes of the ID map settings. The copy keeps the ID map that the target member assigned to it.
 const IDMAPS: [&str; 2] = ["volatile.idmap.", "volatile.last_state.idmap"];
-
-/// Returns the error for the case that an unrelated instance has taken the name of the instance being moved. In that
-/// case, nothing may be renamed, copied or deleted.
-fn name_conflict(name: &str) -> RetryReason {
-    RetryReason::Refused(format!(
-        "another instance has taken its name, so it is still named {ORIGINAL_PREFIX}{name}; rename the other instance"
-    ))
-}
 
 /// The value of [`IDENTITY`], which holds the settings to restore after the move.
 #[derive(Debug, Serialize, Deserialize)]
@@ -93,7 +81,7 @@ pub fn saved_settings(config: &Config) -> Result<Option<SavedSettings>, FormatEr
 fn readable(instance: Instance) -> Result<Instance, RetryReason> {
     match saved_settings(&instance.config) {
         Ok(_) => Ok(instance),
-        Err(e) => Err(RetryReason::Refused(format!("cannot read {IDENTITY} of {}: {e}", instance.name))),
+        Err(cause) => Err(MoveError::Record { name: instance.name, cause }.into()),
     }
 }
 
@@ -163,7 +151,7 @@ impl<F: Fn(Event)> Mover<'_, F> {
         let (project, name) = id(planned);
         let instance = readable(self.client.instance_full(project, name).await?)?;
         if self.original(&planned.instance).await?.is_some() {
-            return Err(name_conflict(name));
+            return Err(MoveError::NameTaken(name.to_owned()).into());
         }
         let runs = power::may_run(&instance);
         let copy = self.find_instance(project, &format!("{COPY_PREFIX}{name}")).await?;
@@ -199,17 +187,15 @@ impl<F: Fn(Event)> Mover<'_, F> {
             }
             match self.copy_running(planned, &instance).await {
                 // Do not fall back if the target is full, because the engine's own move would fail in the same way.
-                Err(RetryReason::Refused(cause))
-                    if !TARGET_IS_FULL.iter().all(|words| cause.contains(words)) =>
-                {
-                    return self.fall_back(planned, state, cause).await;
+                Err(RetryReason::Failed(cause)) if !cause.is_target_full() => {
+                    return self.fall_back(planned, state, cause.to_string()).await;
                 }
                 done => done?,
             }
             self.shut_down(planned, state).await?;
         }
         match self.swap(planned).await {
-            Err(RetryReason::Refused(cause)) => self.fall_back(planned, state, cause).await,
+            Err(RetryReason::Failed(cause)) => self.fall_back(planned, state, cause.to_string()).await,
             done => done.map(|()| true),
         }
     }
@@ -288,7 +274,7 @@ impl<F: Fn(Event)> Mover<'_, F> {
     /// Fetches an instance that is being copied. Fails if it has gained a snapshot or a backup since its move began.
     async fn still_copyable(&self, project: &str, name: &str) -> Result<Instance, RetryReason> {
         let instance = self.client.instance_full(project, name).await?;
-        late_obstacle(&instance).map_or(Ok(instance), |cause| Err(RetryReason::Refused(cause)))
+        late_obstacle(&instance).map_or(Ok(instance), |cause| Err(MoveError::NotCopyable(cause).into()))
     }
 
     /// Restores the original's name and settings after an interrupted swap, unless the copy has already run. Returns
@@ -334,7 +320,9 @@ impl<F: Fn(Event)> Mover<'_, F> {
         let replaced = self.original(instance).await?;
         if let Some(replaced) = &replaced {
             match self.find_instance(project, name).await? {
-                Some(now) if !now.config.contains_key(IDENTITY) => return Err(name_conflict(name)),
+                Some(now) if !now.config.contains_key(IDENTITY) => {
+                    return Err(MoveError::NameTaken(name.to_owned()).into());
+                }
                 Some(now) if power::may_run(&now) || !is_unused(&now, replaced) => return Ok(false),
                 Some(_) => self.client.rename_instance(project, name, &copy).await?,
                 None => {}
@@ -406,7 +394,7 @@ impl<F: Fn(Event)> Mover<'_, F> {
         };
         concluded.await.map_err(|reason| match reason {
             // The instance is running, so leave the cleanup to a retry or to the next run.
-            RetryReason::Refused(cause) => {
+            RetryReason::Failed(cause) => {
                 RetryReason::Busy(format!("it is running, but {original} could not be removed: {cause}"))
             }
             other => other,
@@ -466,7 +454,7 @@ impl<F: Fn(Event)> Mover<'_, F> {
             self.undo_swap(&planned.instance).await.map_err(RetryReason::stranded)?;
             match self.discard(&planned.instance).await {
                 // Plans ignore a leftover copy, and the next run tries to delete it again.
-                Ok(()) | Err(RetryReason::Refused(_)) => {}
+                Ok(()) | Err(RetryReason::Failed(_)) => {}
                 Err(other) => return Err(other),
             }
         }

@@ -37,9 +37,9 @@ impl<F: Fn(Event)> Mover<'_, F> {
         reason: RetryReason,
     ) -> Result<RetryReason, JournalError> {
         let obstacles = match reason {
-            RetryReason::Refused(cause) => {
-                let Some(constraint) = self.constraint_in(planned, &cause).await else {
-                    return Ok(RetryReason::Refused(cause));
+            RetryReason::Failed(cause) => {
+                let Some(constraint) = self.constraint_in(planned, &cause.to_string()).await else {
+                    return Ok(RetryReason::Failed(cause));
                 };
                 self.record_rejection(planned, &constraint)?;
                 vec![Obstacle::Rejected(constraint)]

@@ -1,0 +1,186 @@
+//! Records the instances that a move has left stopped, and starts them in this run or a later one.
+
+use super::{LXD_MOVE_PREFIX, MoveError, MoveState, Mover, RetryReason, id, now_s, uuid_of};
+use crate::{
+    instance::{power, power::Power},
+    rebalance::{
+        Event,
+        journal::{Entry, JournalError, PendingRestart, UnfinishedMove},
+    },
+};
+use stead_incus::Dialect;
+use stead_placement::plan::Move;
+
+/// Seconds for which a guest may still shut down after its stop has timed out.
+const LATE_STOP_S: u64 = 600;
+
+/// The result of an attempt to resolve a pending restart.
+#[derive(Debug, PartialEq, Eq)]
+pub enum RestartOutcome {
+    /// The instance is running again.
+    Started,
+    /// The instance is still running but may yet shut down.
+    StillStopping,
+    /// No restart is needed: the instance never stopped or no longer exists.
+    NotNeeded,
+    /// The instance is still stopped, for this reason.
+    Failed(String),
+}
+
+impl<F: Fn(Event)> Mover<'_, F> {
+    /// Starts an instance that a failed move left stopped, regardless of which step failed.
+    pub(super) async fn start_after_failure(
+        &self,
+        planned: &Move,
+        state: &MoveState,
+    ) -> Result<(), RetryReason> {
+        let (project, name) = id(planned);
+        if state.power.is_none_or(|power| power == Power::Stopped)
+            || state.shutting_down
+            || self.client.instance(project, name).await.is_ok_and(|now| power::may_run(&now.value))
+            || self.was_stopped_by_evacuation(planned, state).await?
+        {
+            return Ok(());
+        }
+        self.try_restart(&self.pending_restart(planned, state, None, "").await).await.map(drop)
+    }
+
+    /// Abandons a move that cannot be finished now, so that other moves can start. A pending restart is recorded for
+    /// the instance, and every later run tries to start it.
+    pub async fn defer(&self, left: &UnfinishedMove, cause: &str) -> Result<(), JournalError> {
+        let (instance, home) = (left.planned.instance.clone(), left.planned.from.clone());
+        // LXD changes the UUID when a move succeeds, so the UUID identifies only an instance that still has its
+        // temporary name.
+        let has_name = self.client.instance(&instance.project, &instance.name).await;
+        let lost_name = has_name.is_err_and(|e| e.is_not_found());
+        let uuid = left.uuid.clone().filter(|_| lost_name || self.client.dialect() != Dialect::Lxd);
+        let (power, cause, at_s) = (left.power, cause.to_owned(), now_s(self.clock));
+        self.record(PendingRestart { instance, home, power, uuid, reason: cause, shutting_down: false, at_s })
+    }
+
+    /// Records a pending restart for the instance.
+    pub(super) async fn add_pending_restart(
+        &self,
+        planned: &Move,
+        state: &MoveState,
+        pending: Option<PendingRestart>,
+        cause: &str,
+    ) -> Result<(), JournalError> {
+        self.record(self.pending_restart(planned, state, pending, cause).await)
+    }
+
+    pub(super) fn record(&self, restart: PendingRestart) -> Result<(), JournalError> {
+        self.pending_restarts.borrow_mut().insert(restart.instance.clone(), restart.clone());
+        self.journal.borrow_mut().write(&Entry::RestartPending(restart))
+    }
+
+    pub(super) async fn pending_restart(
+        &self,
+        planned: &Move,
+        state: &MoveState,
+        pending: Option<PendingRestart>,
+        cause: &str,
+    ) -> PendingRestart {
+        let (project, name) = id(planned);
+        let now = self.client.instance(project, name).await.ok().and_then(|i| uuid_of(&i.value));
+        // LXD assigns a new UUID on every move, so use the current UUID there. In Incus, a different UUID means a
+        // different instance, so keep the recorded UUID.
+        let now = now.filter(|_| self.client.dialect() == Dialect::Lxd || state.uuid.is_none());
+        PendingRestart {
+            instance: planned.instance.clone(),
+            home: pending.map_or_else(|| planned.from.clone(), |restart| restart.home),
+            power: state.power.unwrap_or(Power::Running),
+            uuid: now.or_else(|| state.uuid.clone()),
+            reason: cause.to_owned(),
+            shutting_down: state.shutting_down,
+            at_s: now_s(self.clock),
+        }
+    }
+
+    /// Starts an instance that was left stopped, either on its current member or back on its source.
+    pub async fn restart(&self, restart: &PendingRestart) -> Result<RestartOutcome, JournalError> {
+        // Do not wait for an unavailable server, because that would hold up the rest of the run.
+        let outcome = Box::pin(self.try_restart(restart))
+            .await
+            .unwrap_or_else(|reason| RestartOutcome::Failed(reason.into_message()));
+        if outcome == RestartOutcome::Started {
+            // Best effort: the next run retries the cleanup.
+            let _ = self.clean_up(&restart.instance).await;
+        }
+        if matches!(outcome, RestartOutcome::Started | RestartOutcome::NotNeeded) {
+            self.pending_restarts.borrow_mut().remove(&restart.instance);
+            let paid = Entry::RestartResolved { instance: restart.instance.clone(), at_s: now_s(self.clock) };
+            self.journal.borrow_mut().write(&paid)?;
+        }
+        Ok(outcome)
+    }
+
+    pub(super) async fn try_restart(&self, restart: &PendingRestart) -> Result<RestartOutcome, RetryReason> {
+        let (project, name) = (restart.instance.project.as_str(), restart.instance.name.as_str());
+        self.wait_until_idle(project, name).await?;
+        self.undo_swap(&restart.instance).await?;
+        let there = match self.client.instance(project, name).await {
+            Ok(found) => found.value,
+            Err(e) if e.is_not_found() => return self.restart_renamed(restart).await,
+            Err(e) => return Err(e.into()),
+        };
+        if uuid_of(&there).zip(restart.uuid.clone()).is_some_and(|(is, was)| is != was) {
+            // The instance was deleted and another one has taken its name.
+            return Ok(RestartOutcome::NotNeeded);
+        }
+        if restart.shutting_down && power::may_run(&there) {
+            let may_stop = now_s(self.clock).saturating_sub(restart.at_s) < LATE_STOP_S;
+            return Ok(if may_stop { RestartOutcome::StillStopping } else { RestartOutcome::NotNeeded });
+        }
+        self.start_somewhere(restart, there.location).await.map(|()| RestartOutcome::Started)
+    }
+
+    /// Handles a pending restart for an instance that is not found by name. LXD may have left the instance under a
+    /// temporary name.
+    pub(super) async fn restart_renamed(
+        &self,
+        restart: &PendingRestart,
+    ) -> Result<RestartOutcome, RetryReason> {
+        let Some(uuid) = &restart.uuid else { return Ok(RestartOutcome::NotNeeded) };
+        let copy = match self
+            .client
+            .instance(&restart.instance.project, &format!("{LXD_MOVE_PREFIX}{uuid}"))
+            .await
+        {
+            Ok(copy) => copy.value,
+            // The instance was deleted.
+            Err(e) if e.is_not_found() => return Ok(RestartOutcome::NotNeeded),
+            Err(e) => return Err(e.into()),
+        };
+        let ends = [copy.location.as_str(), restart.home.0.as_str()];
+        self.restore_name(&ends, &restart.instance, uuid).await?;
+        self.restore(&ends, &restart.instance, restart.power).await.map(|()| RestartOutcome::Started)
+    }
+
+    /// Starts an instance on the member `at`, falling back to its source.
+    pub(super) async fn start_somewhere(
+        &self,
+        restart: &PendingRestart,
+        at: String,
+    ) -> Result<(), RetryReason> {
+        let ends = [at.as_str(), restart.home.0.as_str()];
+        let cause = match self.restore(&ends, &restart.instance, restart.power).await {
+            Err(RetryReason::Failed(cause)) => cause,
+            done => return done,
+        };
+        if at == restart.home.0 {
+            return Err(RetryReason::Failed(cause));
+        }
+        let home = async {
+            self.move_back(&ends, &restart.instance).await?;
+            self.restore(&ends, &restart.instance, restart.power).await
+        };
+        match home.await {
+            Err(RetryReason::Failed(back)) => {
+                Err(MoveError::StartsNowhere { at: at.clone(), there: cause.into(), back: back.into() }
+                    .into())
+            }
+            done => done,
+        }
+    }
+}

@@ -1,0 +1,219 @@
+//! Finds where an instance is, and takes it to its target or back.
+
+use super::{LXD_MOVE_PREFIX, MoveError, MoveState, Mover, RetryReason, ends, id, uuid_of};
+use crate::{
+    instance::{power, power::Power, temporary::COPY_PREFIX},
+    rebalance::{Event, Outcome, preflight},
+};
+use std::time::Instant;
+use stead_incus::{
+    Dialect,
+    requests::instances::Move as MoveRequest,
+    types::{Instance, Member},
+};
+use stead_model::instance::IDENTITY;
+use stead_placement::{plan::Move, snapshot::InstanceId};
+
+/// The current location of an instance that is being moved.
+pub(super) enum Location {
+    /// Still on the source. Includes the cluster's members.
+    AtSource(Box<Instance>, Vec<Member>),
+    /// Already on the target, so the move is complete.
+    AtTarget(Outcome),
+}
+
+impl<F: Fn(Event)> Mover<'_, F> {
+    /// Waits until the instance is idle and finds its location. If it is already on the target, restores its power
+    /// state.
+    pub(super) async fn find(&self, planned: &Move, state: &mut MoveState) -> Result<Location, RetryReason> {
+        let (project, name) = id(planned);
+        if state.power.is_some() {
+            self.await_transfer(project, name).await?;
+            self.await_transfer(project, &format!("{COPY_PREFIX}{name}")).await?;
+        }
+        self.wait_until_idle(project, name).await?;
+        let members = self.online(&ends(planned)).await?;
+        if state.copied {
+            self.undo_incomplete_swap(&planned.instance).await.map_err(RetryReason::stranded)?;
+        }
+        let now = match (self.client.instance(project, name).await, &state.uuid) {
+            // LXD was interrupted while the instance had its temporary name.
+            (Err(e), Some(uuid)) if e.is_not_found() => {
+                self.restore_name(&ends(planned), &planned.instance, uuid).await?;
+                self.client.instance(project, name).await?.value
+            }
+            (found, _) => found?.value,
+        };
+        if now.location == planned.to.0 {
+            if let Some(power) = state.power {
+                self.start_on_target(planned, power, state).await?;
+            }
+            return Ok(Location::AtTarget(match state.power {
+                Some(_) => state.moved(),
+                None => Outcome::AlreadyThere,
+            }));
+        }
+        if now.location != planned.from.0 {
+            return Err(MoveError::Elsewhere { at: now.location, from: planned.from.clone() }.into());
+        }
+        let is_another = uuid_of(&now).zip(state.uuid.as_ref()).is_some_and(|(is, was)| is != *was);
+        if is_another && self.client.dialect() != Dialect::Lxd && !now.config.contains_key(IDENTITY) {
+            return Err(MoveError::Replaced.into());
+        }
+        Ok(Location::AtSource(Box::new(now), members))
+    }
+
+    /// Transfers the instance from its source to its target and restores its power state.
+    pub(super) async fn transfer(
+        &self,
+        planned: &Move,
+        instance: &Instance,
+        power: Power,
+        state: &mut MoveState,
+    ) -> Result<Outcome, RetryReason> {
+        let to = planned.to.0.as_str();
+        let (live, refresh) = Box::pin(preflight::online_methods(self.client, instance)).await?;
+        if power == Power::Running && !live && !refresh && self.replace_with_copy(planned, state).await? {
+            self.start_on_target(planned, power, state).await?;
+            return Ok(state.moved());
+        }
+        if power::may_run(instance) && !live && !refresh {
+            self.shut_down(planned, state).await?;
+        }
+        if live && self.client.server_info().await?.suspends_to_migrate() {
+            state.down_since.get_or_insert_with(Instant::now);
+        }
+        let moved = self.move_to(&ends(planned), &planned.instance, to, (live, refresh)).await;
+        match moved {
+            Err(RetryReason::Failed(cause)) => {
+                let undone = async {
+                    if let Some(uuid) = &state.uuid {
+                        self.restore_name(&ends(planned), &planned.instance, uuid).await?;
+                    }
+                    self.restore_at_source(planned, power, state).await
+                };
+                undone.await.map_err(|e| e.after(&cause))?;
+                return Err(RetryReason::Failed(cause));
+            }
+            moved => moved?,
+        }
+        let (project, name) = id(planned);
+        let there = self.client.instance(project, name).await?.value;
+        if there.location != to {
+            let cause = MoveError::NotMoved(there.location);
+            self.restore_at_source(planned, power, state).await.map_err(|e| e.after(&cause))?;
+            return Err(RetryReason::Failed(cause));
+        }
+        self.start_on_target(planned, power, state).await?;
+        Ok(state.moved())
+    }
+
+    /// Restores the instance's power state on its target. Moves it back if it fails to start there.
+    pub(super) async fn start_on_target(
+        &self,
+        planned: &Move,
+        power: Power,
+        state: &mut MoveState,
+    ) -> Result<(), RetryReason> {
+        let (ends, to) = (ends(planned), &planned.to);
+        // An interrupted move may have started the copy. Ask now, because even a failed start counts as a use.
+        let ran_before = state.copied && self.has_run(&planned.instance).await?;
+        let started = self.restore(&ends, &planned.instance, power).await;
+        if started.is_ok() && power == Power::Running && std::mem::take(&mut state.had_address) {
+            self.await_address(planned).await;
+        }
+        let (cause, has_run) = match started {
+            Err(RetryReason::Failed(cause)) => (cause, ran_before),
+            Ok(()) if state.copied && !self.commit(&planned.instance, Some(state)).await? => {
+                (MoveError::StoppedAtOnce, true)
+            }
+            done => return done,
+        };
+        (self.emit)(Event::MovingBack { planned: planned.clone(), reason: cause.to_string() });
+        let (cause, from) = (format!("on {to}, {cause}"), &planned.from);
+        let back = async {
+            if state.copied && !has_run && self.undo_swap_after_failed_start(&planned.instance).await? {
+                return Ok(());
+            }
+            self.move_back(&ends, &planned.instance).await?;
+            // Keep the copy and delete the original, because only the copy has the data that the instance wrote on the
+            // target.
+            if state.copied { self.delete_original(&planned.instance).await } else { Ok(()) }
+        };
+        back.await.map_err(|e: RetryReason| e.after(&cause))?;
+        let undone = format!("{cause}; it was moved back to {from}");
+        match self.restore_at_source(planned, power, state).await {
+            Ok(()) => Err(RetryReason::Undone(undone)),
+            Err(reason) => Err(reason.after(&undone)),
+        }
+    }
+
+    /// Restores the name of an instance that LXD left under its temporary name.
+    ///
+    /// LXD 5.0 copies the instance under the temporary name, deletes the original and renames the copy
+    /// (lxd/instance_post.go). If the rename fails, only the copy remains. This function moves the copy to the member
+    /// `ends[1]`, where the original name is also free on disk.
+    pub(super) async fn restore_name(
+        &self,
+        ends: &[&str; 2],
+        instance: &InstanceId,
+        uuid: &str,
+    ) -> Result<(), RetryReason> {
+        let InstanceId { project, name } = instance;
+        match self.client.instance(project, name).await {
+            Ok(_) => return Ok(()),
+            Err(e) if !e.is_not_found() => return Err(e.into()),
+            Err(_) => {}
+        }
+        let temporary = format!("{LXD_MOVE_PREFIX}{uuid}");
+        self.wait_until_idle(project, &temporary).await?;
+        let copy = match self.client.instance(project, &temporary).await {
+            Ok(copy) => copy.value,
+            Err(e) if e.is_not_found() => {
+                return Err(MoveError::Deleted.into());
+            }
+            Err(e) => return Err(e.into()),
+        };
+        let named = async {
+            if copy.location == ends[1] {
+                return self.client.rename_instance(project, &temporary, name).await;
+            }
+            let home = MoveRequest {
+                target: Some(ends[1].to_owned()),
+                name: Some(name.clone()),
+                ..MoveRequest::default()
+            };
+            self.client.move_instance(project, &temporary, &home).await.map(drop)
+        };
+        match self.run_request(ends, named).await {
+            Err(RetryReason::Failed(cause)) => {
+                Err(MoveError::RenameBack { name: temporary, member: copy.location, cause: cause.into() }
+                    .into())
+            }
+            done => done,
+        }
+    }
+
+    /// Moves an instance that failed to start back to the member `ends[1]`.
+    pub(super) async fn move_back(&self, ends: &[&str; 2], instance: &InstanceId) -> Result<(), RetryReason> {
+        let moved = self.move_to(ends, instance, ends[1], (false, false)).await;
+        match moved {
+            Err(RetryReason::Failed(cause)) => {
+                Err(MoveError::MoveBack { to: ends[1].to_owned(), cause: cause.into() }.into())
+            }
+            moved => moved,
+        }
+    }
+
+    pub(super) async fn move_to(
+        &self,
+        ends: &[&str; 2],
+        instance: &InstanceId,
+        to: &str,
+        (live, refresh): (bool, bool),
+    ) -> Result<(), RetryReason> {
+        let request = MoveRequest { target: Some(to.to_owned()), live, refresh, ..MoveRequest::default() };
+        self.run_request(ends, self.client.move_within_group(&instance.project, &instance.name, &request))
+            .await
+    }
+}
