@@ -1,4 +1,4 @@
-//! One `stead test`: the set-up, a run for each seed, the shrinking of the first failure, and the clean-up.
+//! One `stead test`: the set-up, a run for each seed, the shrinking of a failure, and the clean-up.
 
 mod attempt;
 mod search;
@@ -8,7 +8,6 @@ pub use threads::STACK_BYTES;
 
 use crate::{
     Experiment, OutputDir, ScenarioError,
-    checks::Verdict,
     history::History,
     output,
     report::Report,
@@ -105,7 +104,7 @@ impl<'a> Session<'a> {
         let (runs, errors): (Vec<_>, Vec<_>) = results.into_iter().partition(Result::is_ok);
         report.runs.extend(runs.into_iter().flatten());
         errors.into_iter().try_for_each(|error| error.map(drop))?;
-        if let Some(failed) = report.runs.iter().find(|run| run.verdict == Verdict::Failed)
+        if let Some(failed) = search::most_typical(&report.runs)
             && self.options.shrinks
         {
             self.shrink(failed, &mut report.smallest)?;

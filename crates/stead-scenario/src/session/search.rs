@@ -9,10 +9,24 @@ use crate::{
     schedule::Schedule,
     shrink::shrink,
 };
+use std::cmp::Reverse;
 
 /// The most runs that shrinking takes, and how often its result is run to see how reliably it fails.
 const MAX_SHRINK_RUNS: usize = 40;
 const CONFIRMATIONS: usize = 5;
+
+/// Returns the first run with the failure that most seeds have. A rare failure would seldom recur in a shorter schedule.
+pub(super) fn most_typical(runs: &[RunReport]) -> Option<&RunReport> {
+    let failed = runs.iter().filter(|run| run.verdict == Verdict::Failed);
+    failed.min_by_key(|run| Reverse(runs.iter().filter(|other| fails_alike(run, other)).count()))
+}
+
+/// Returns whether some check has failed in both runs.
+fn fails_alike(one: &RunReport, other: &RunReport) -> bool {
+    let is_failed = |found: &&Finding| found.verdict == Verdict::Failed;
+    let mut own = one.findings.iter().filter(is_failed);
+    own.any(|own| other.findings.iter().filter(is_failed).any(|found| found.check == own.check))
+}
 
 impl Session<'_> {
     /// Sets `result` also if the search is interrupted.
@@ -22,12 +36,7 @@ impl Session<'_> {
         result: &mut Option<Smallest>,
     ) -> Result<(), ScenarioError> {
         let (experiment, seed) = (self.clusters.experiment, failed.seed);
-        let is_same = |found: &Finding| {
-            let mut before = failed.findings.iter();
-            found.verdict == Verdict::Failed
-                && before.any(|own| own.verdict == Verdict::Failed && own.check == found.check)
-        };
-        let recurs = |run: &RunReport| run.findings.iter().any(is_same);
+        let recurs = |run: &RunReport| fails_alike(failed, run);
         let (schedule, mut trials, mut error) = (Schedule::new(experiment, seed), 0, None);
         let faults_before = schedule.faults.len();
         (self.progress)(&format!("shrinking the faults of seed {seed}; Ctrl-C keeps the results so far"));
@@ -87,5 +96,23 @@ impl Session<'_> {
             }
         }
         Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::history::History;
+
+    #[test]
+    fn the_most_common_failure_is_shrunk() {
+        let run = |seed, check| {
+            RunReport::new(
+                &History::new(seed, Vec::new()),
+                vec![Finding::new(check, Verdict::Failed, String::new())],
+            )
+        };
+        let runs = [run(1, "recovers_within"), run(2, "no_lost_writes"), run(3, "no_lost_writes")];
+        assert_eq!(most_typical(&runs).map(|run| run.seed), Some(2));
     }
 }
