@@ -2,13 +2,14 @@
 //!
 //! The priorities are, in order: hard constraints, group preferences, balance, and the cost of moves. The crate
 //! provides a planner ([`plan()`]), an independent plan checker ([`check()`]), a function that places new instances
-//! ([`place()`]), and a [`scriptlet`] that applies the same rules inside the server.
+//! ([`place()`]), a check of which members can be lost ([`loss`]), and a [`scriptlet`] that applies the same rules inside the server.
 //!
 //! The crate does no I/O and reads no clock, so the caller must take the snapshots and perform the moves. Results do
 //! not depend on the order of the snapshot's lists.
 
 pub mod check;
 pub mod load;
+pub mod loss;
 mod model;
 mod objective;
 pub mod place;

@@ -82,7 +82,46 @@ pub fn place(snapshot: &Snapshot, policy: &Policy, batch: &[Workload]) -> Result
     let p = Problem::new(snapshot, policy);
     let shares = FairShares::new(&p);
     let state = State::new(&p, &shares, &p.start);
-    Ok(Batch::new(&state, batch).run())
+    let mut batch = Batch::new(&state, arrivals(&p, batch), &[]);
+    let assignment = batch.assign(MAX_SEARCH_STEPS);
+    Ok(batch.result(&assignment))
+}
+
+/// An instance that needs a member.
+pub(crate) struct Arrival<'p> {
+    pub workload: &'p Workload,
+    pub settings: InstanceSettings,
+    pub demand: Vec<u64>,
+    pub eligible: MemberSet,
+}
+
+fn arrivals<'p>(p: &Problem<'p>, batch: &'p [Workload]) -> Vec<Arrival<'p>> {
+    let settings: Vec<InstanceSettings> = batch.iter().map(InstanceSettings::of).collect();
+    let (classes, class) = problem::classes(p.policy, &p.members, batch.iter().zip(&settings));
+    let arrival = |((workload, settings), class): ((&'p Workload, InstanceSettings), u32)| {
+        let commitment = p.policy.required(workload, Amounts::default());
+        let demand = p.resources.iter().map(|r| match r {
+            Resource::Memory => commitment.memory_mib,
+            Resource::Cpu => commitment.cpu_milli,
+            Resource::Disk(pool) => workload.disk_mib.get(pool).copied().unwrap_or(0),
+        });
+        Arrival {
+            workload,
+            settings,
+            demand: demand.collect(),
+            eligible: classes[class as usize].eligible.clone(),
+        }
+    };
+    batch.iter().zip(settings).zip(class).map(arrival).collect()
+}
+
+/// The member of each [`Unit`], if it has one.
+pub(crate) struct Assignment {
+    at: Vec<Option<usize>>,
+    /// Whether each unit would fit without the rest of the batch.
+    fits_individually: Vec<bool>,
+    /// The verdict for a unit that fits individually, and has no member.
+    together: Verdict,
 }
 
 /// Instances that must be placed together: either a single instance or an entire strictly compact group.
@@ -103,7 +142,7 @@ struct GroupState {
     on: BTreeMap<usize, u64>,
 }
 
-struct Batch<'p> {
+pub(crate) struct Batch<'p> {
     p: &'p Problem<'p>,
     new: Vec<&'p Workload>,
     settings_of: Vec<InstanceSettings>,
@@ -114,11 +153,16 @@ struct Batch<'p> {
 }
 
 impl<'p> Batch<'p> {
-    fn new(state: &State<'p>, batch: &'p [Workload]) -> Self {
+    /// The members in `lost` take no instances, and their own instances do not count for any group.
+    pub fn new(state: &State<'p>, mut arrivals: Vec<Arrival<'p>>, lost: &[usize]) -> Self {
         let p = state.p;
-        let mut new: Vec<&Workload> = batch.iter().collect();
-        new.sort_unstable_by(|a, b| a.id.cmp(&b.id));
-        let settings_of: Vec<InstanceSettings> = new.iter().map(|w| InstanceSettings::of(w)).collect();
+        arrivals.sort_unstable_by(|a, b| a.workload.id.cmp(&b.workload.id));
+        let (mut new, mut settings_of, mut needs) = (Vec::new(), Vec::new(), Vec::new());
+        for Arrival { workload, settings, demand, eligible } in arrivals {
+            new.push(workload);
+            settings_of.push(settings);
+            needs.push((demand, eligible.without(lost)));
+        }
         let mut findings = Vec::new();
         for (w, own) in new.iter().zip(&settings_of) {
             findings.extend(own.bad.iter().map(|(key, value)| Finding::BadSetting {
@@ -136,13 +180,13 @@ impl<'p> Batch<'p> {
             groups: Vec::new(),
             findings,
         };
-        let group_of = batch.gather_groups();
-        batch.gather_units(&group_of);
+        let group_of = batch.gather_groups(lost);
+        batch.gather_units(&group_of, needs);
         batch
     }
 
     /// Collects the groups that the new instances belong to, taking existing instances into account.
-    fn gather_groups(&mut self) -> Vec<Option<usize>> {
+    fn gather_groups(&mut self, lost: &[usize]) -> Vec<Option<usize>> {
         let mut number: HashMap<&GroupId, usize> = HashMap::new();
         let group_of: Vec<Option<usize>> = self
             .settings_of
@@ -172,7 +216,10 @@ impl<'p> Batch<'p> {
             let Some(g) = number.get(&group.id) else { continue };
             for i in &group.instances {
                 note(*g, &InstanceSettings::of(&self.p.instances[*i as usize].workload));
-                *on[*g].entry(self.p.start[*i as usize] as usize).or_default() += 1;
+                let member = self.p.start[*i as usize] as usize;
+                if !lost.contains(&member) {
+                    *on[*g].entry(member).or_default() += 1;
+                }
             }
         }
         let default = self.p.policy.group;
@@ -189,23 +236,11 @@ impl<'p> Batch<'p> {
         group_of
     }
 
-    fn gather_units(&mut self, group_of: &[Option<usize>]) {
+    /// `needs` has the demand and the eligible members of each instance.
+    fn gather_units(&mut self, group_of: &[Option<usize>], needs: Vec<(Vec<u64>, MemberSet)>) {
         let p = self.p;
-        let (classes, class) =
-            problem::classes(p.policy, &p.members, self.new.iter().copied().zip(self.settings_of.iter()));
         let mut whole: HashMap<usize, usize> = HashMap::new();
-        for (n, w) in self.new.iter().enumerate() {
-            let commitment = p.policy.required(w, Amounts::default());
-            let demand: Vec<u64> = p
-                .resources
-                .iter()
-                .map(|r| match r {
-                    Resource::Memory => commitment.memory_mib,
-                    Resource::Cpu => commitment.cpu_milli,
-                    Resource::Disk(pool) => w.disk_mib.get(pool).copied().unwrap_or(0),
-                })
-                .collect();
-            let eligible = &classes[class[n] as usize].eligible;
+        for (n, (demand, eligible)) in needs.into_iter().enumerate() {
             let strict = |g: &usize| {
                 (self.groups[*g].mode, self.groups[*g].strength)
                     == (GroupMode::Compact, GroupStrength::Strict)
@@ -215,17 +250,12 @@ impl<'p> Batch<'p> {
                     let unit: &mut Unit = &mut self.units[*unit];
                     unit.instances.push(n);
                     unit.demand.iter_mut().zip(&demand).for_each(|(sum, d)| *sum += d);
-                    unit.eligible = unit.eligible.intersection(eligible);
+                    unit.eligible = unit.eligible.intersection(&eligible);
                     continue;
                 }
                 whole.insert(g, self.units.len());
             }
-            self.units.push(Unit {
-                instances: vec![n],
-                demand,
-                group: group_of[n],
-                eligible: eligible.clone(),
-            });
+            self.units.push(Unit { instances: vec![n], demand, group: group_of[n], eligible });
         }
         let largest: Vec<u64> = (0..p.width())
             .map(|r| (0..p.members.len()).map(|m| p.usable[m * p.width() + r]).max().unwrap_or(0))
@@ -323,7 +353,8 @@ impl<'p> Batch<'p> {
         }
     }
 
-    fn run(mut self) -> Placement {
+    /// Places as many units as it can. The search for a way to place all of them ends after `max_steps`.
+    pub fn assign(&mut self, max_steps: u32) -> Assignment {
         let members = self.p.members.len();
         // Check whether each `Unit` would fit on its own, ignoring the rest of the batch.
         let fits_individually: Vec<bool> =
@@ -343,7 +374,7 @@ impl<'p> Batch<'p> {
             let greedy = at.clone();
             self.take_back(&at);
             at.fill(None);
-            let mut choices = if placeable.len() <= MAX_SEARCH_UNITS { MAX_SEARCH_STEPS } else { 0 };
+            let mut choices = if placeable.len() <= MAX_SEARCH_UNITS { max_steps } else { 0 };
             if choices == 0 || !self.backtrack(&placeable, &mut at, &mut choices) {
                 if choices == 0 {
                     verdict = Verdict::NotFound;
@@ -356,7 +387,28 @@ impl<'p> Batch<'p> {
                 }
             }
         }
-        self.result(&at, &fits_individually, verdict)
+        Assignment { at, fits_individually, together: verdict }
+    }
+
+    /// Lists the units that have no member. Each has its instances, and its demand for the resources that a member which
+    /// could otherwise take it lacks. That demand is empty if no such member exists.
+    pub fn unassigned(&self, assignment: &Assignment) -> Vec<(Vec<&'p InstanceId>, Vec<u64>)> {
+        let describe = |unit: &Unit| {
+            let allowed = Vec::from_iter(unit.eligible.iter().filter(|m| self.group_allows(unit, *m)));
+            let lacks = |r: usize, demand: u64| {
+                let mut cells = allowed.iter().map(|m| m * self.p.width() + r);
+                cells.any(|at| self.used[at].saturating_add(demand) > self.p.usable[at])
+            };
+            let short = unit.demand.iter().enumerate().map(|(r, d)| if lacks(r, *d) { *d } else { 0 });
+            let instances = unit.instances.iter().map(|i| &self.new[*i].id).collect();
+            (instances, if allowed.is_empty() { Vec::new() } else { short.collect() })
+        };
+        self.units
+            .iter()
+            .zip(&assignment.at)
+            .filter(|(_, at)| at.is_none())
+            .map(|(unit, _)| describe(unit))
+            .collect()
     }
 
     fn take_back(&mut self, at: &[Option<usize>]) {
@@ -390,7 +442,7 @@ impl<'p> Batch<'p> {
         false
     }
 
-    fn result(mut self, at: &[Option<usize>], fits_individually: &[bool], together: Verdict) -> Placement {
+    fn result(mut self, Assignment { at, fits_individually, together }: &Assignment) -> Placement {
         let (mut placed, mut refused) = (Vec::new(), Vec::new());
         // Save the usage that includes the placed batch. If a `Unit` does not fit even on its own, its explanation uses
         // the usage without the batch instead.
@@ -420,7 +472,7 @@ impl<'p> Batch<'p> {
         for (n, unit) in self.units.iter().enumerate() {
             if at[n].is_none() {
                 let (verdict, used) = match fits_individually[n] {
-                    true => (together, &with_batch),
+                    true => (*together, &with_batch),
                     false => (Verdict::Impossible, &self.used),
                 };
                 let reason = self.explain(unit, used, fits_individually[n]);

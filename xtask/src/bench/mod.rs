@@ -4,7 +4,7 @@
 //! themselves are in [`rows`].
 
 mod host;
-mod measure;
+pub mod measure;
 mod row;
 mod rows;
 mod stead;

@@ -6,10 +6,11 @@
 mod baselines;
 pub mod workloads;
 
+use crate::bench::measure::{median, seconds};
 use anyhow::{Context, Result};
 use serde::{Deserialize, Serialize};
 use std::{fs, path::Path, time::Instant};
-use stead_placement::{Plan, Policy, Snapshot, check, plan};
+use stead_placement::{Plan, Policy, Snapshot, check, loss::losses, plan};
 
 /// The result of one rule on one cluster.
 #[derive(Debug, Serialize, Deserialize)]
@@ -49,6 +50,8 @@ pub struct Measured {
     pub huge: Seconds,
     /// Timings for both sizes with [`workloads::skewed`] and the default policy.
     pub skewed: [Seconds; 2],
+    /// The seconds to check every member's loss, and to plan, for 100 members and 2,000 instances.
+    pub losses: [f64; 2],
     /// The imbalance of the 1,000-member cluster after its plan. 1 is perfectly balanced.
     pub imbalance: f64,
     /// A proven lower bound on the imbalance.
@@ -85,6 +88,7 @@ pub fn run(recorded: &Path, runs: usize) -> Result<()> {
         large,
         huge,
         skewed,
+        losses: timed_losses(runs)?,
         imbalance: i.after_ppm as f64 / 1e6,
         bound: i.bound_ppm as f64 / 1e6,
         comparisons,
@@ -107,6 +111,13 @@ fn timed(snapshot: &Snapshot, policy: &Policy, runs: usize) -> Result<(Seconds, 
         last = Some(result);
     }
     Ok((seconds, last.context("--runs must be at least 1")?))
+}
+
+fn timed_losses(runs: usize) -> Result<[f64; 2]> {
+    let (snapshot, policy) = (workloads::large(100), Policy::default());
+    let once = |_| seconds(|| Ok(losses(&snapshot, &policy)?));
+    let all = (0..runs).map(once).collect::<Result<_>>()?;
+    Ok([median(all), median(timed(&snapshot, &policy, runs)?.0.plan)])
 }
 
 /// Returns the recorded snapshot files, sorted by name. A missing directory yields an empty list.

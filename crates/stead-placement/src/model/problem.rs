@@ -52,6 +52,10 @@ impl MemberSet {
     pub fn intersection(&self, other: &Self) -> Self {
         Self(self.0.iter().zip(&other.0).map(|(a, b)| a & b).collect())
     }
+    pub fn without(mut self, members: &[usize]) -> Self {
+        members.iter().for_each(|m| self.0[m / 64] &= !(1 << (m % 64)));
+        self
+    }
     pub fn is_subset(&self, other: &Self) -> bool {
         self.0.iter().zip(&other.0).all(|(a, b)| a & !b == 0)
     }

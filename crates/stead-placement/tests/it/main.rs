@@ -2,6 +2,7 @@
 
 mod common;
 mod exact;
+mod loss;
 mod milp;
 mod place;
 mod properties;

@@ -11,6 +11,8 @@ use std::process::Command;
 
 /// How much longer a cluster of three times the size may take.
 const GROWTH_GOAL: f64 = 4.0;
+/// How much longer than a plan it may take to check which members can be lost.
+const LOSSES_GOAL: f64 = 5.0;
 /// The maximum imbalance, as a multiple of the proven lower bound on the imbalance.
 const IMBALANCE_GOAL: f64 = 1.02;
 
@@ -37,6 +39,13 @@ pub fn run(bench: &Bench) -> Result<Vec<Row>> {
             both(skewed_huge),
             both(skewed),
             GROWTH_GOAL,
+        ),
+        Row::against(
+            "losses of 100 members, against one plan",
+            "s",
+            measured.losses[0],
+            measured.losses[1],
+            LOSSES_GOAL,
         ),
         Row::against("imbalance after the plan", "", measured.imbalance, measured.bound, IMBALANCE_GOAL),
     ])
