@@ -97,7 +97,8 @@ compress() { gzip -9 --no-name "$@"; }
 stage_common() {
   local prefix=$work/common
   install -D -m 755 --strip --strip-program "$strip" -t "$prefix/bin" "$bin/stead" "$bin/stead-node"
-  put packaging/systemd/system/stead.service "$prefix/lib/systemd/system/stead.service"
+  install -D -m 644 -t "$prefix/lib/systemd/system" packaging/systemd/system/*
+  put packaging/prometheus/alerts.yml "$prefix/share/stead/prometheus/alerts.yml"
   put packaging/systemd/user/stead.service "$prefix/lib/systemd/user/stead.service"
   put packaging/apparmor/stead "$prefix/share/stead/apparmor/stead"
   put packaging/apparmor/abstractions/base.d/stead "$prefix/share/stead/apparmor/abstractions/base.d/stead"
@@ -192,7 +193,7 @@ pack_rpm() {
 pack_tar() {
   local name=stead-$version-linux-$architecture level=-9
   stage "$work/tar/$name"
-  sed -i 's|=/usr/bin/stead |=/usr/local/bin/stead |' "$work/tar/$name"/lib/systemd/*/stead.service
+  sed -i 's|=/usr/bin/stead |=/usr/local/bin/stead |' "$work/tar/$name"/lib/systemd/*/stead*.service
   [ $quick = 0 ] || level=-1
   tar --create --directory "$work/tar" --format gnu --sort name --numeric-owner --owner 0 --group 0 \
     --mtime "@$SOURCE_DATE_EPOCH" "$name" | gzip "$level" --no-name >"$work/out/$name.tar.gz"

@@ -42,7 +42,7 @@ cp -a "$STEAD_STAGE/usr" "%{buildroot}/"
 %files
 /usr/bin/stead
 /usr/bin/stead-node
-/usr/lib/systemd/system/stead.service
+/usr/lib/systemd/system/stead*
 /usr/lib/systemd/user/stead.service
 /usr/share/bash-completion/completions/stead
 /usr/share/fish/vendor_completions.d/stead.fish

@@ -173,9 +173,13 @@ impl Daemon {
         }
     }
 
+    pub fn is_snap(&self) -> bool {
+        self.manager == ServiceManager::Snap
+    }
+
     /// Returns whether [`Self::stop`] also shuts down the member's instances. The snap's stop script always does.
     pub fn stop_shuts_down_instances(&self) -> bool {
-        self.manager == ServiceManager::Snap
+        self.is_snap()
     }
 
     /// Returns the command that stops the daemon. On a Stead node, the command suspends the daemon instead, because the

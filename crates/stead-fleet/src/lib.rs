@@ -7,38 +7,41 @@
 //! | [`rebalance`] | executes moves, with a journal that survives crashes |
 //! | [`maintenance`] | evacuates, fails over and restores members, and repairs interrupted moves |
 //! | [`upgrade`] | upgrades the hosts or the engine |
-//! | [`health`] | evaluates quorum, clocks and certificates |
+//! | [`health`] | evaluates the quorum, members, storage and instances |
 //! | [`database`], [`recovery`] | backs up and restores the database, and recovers from quorum loss |
+//! | [`audit`] | records who has changed what |
 //! | [`liveness`] | looks for signs that a supposedly dead host still runs |
 //! | [`sysctl`] | applies the kernel parameters and modules that instances require |
 //! | [`channel`] | versions image aliases and rebuilds instances from them |
-//! | [`provision`], [`scriptlet`], [`frontend`] | sets up new instances, server-side placement and a virtual IP |
+//! | [`scriptlet`], [`frontend`] | sets up server-side placement and a virtual IP |
 //! | [`remote`], [`shell`], [`access`], [`lock`] | API access, verified shell access and the cluster lock |
 //!
 //! `stead-placement` decides where instances belong. Access to the nodes of a Stead cluster is in `stead-cluster`.
 
 pub mod access;
+pub mod audit;
 pub mod channel;
 mod daemon;
 pub mod database;
 pub mod frontend;
 pub mod health;
+mod host;
 pub mod instance;
 pub mod liveness;
 pub mod lock;
 pub mod maintenance;
 pub mod observe;
 pub mod plan;
-pub mod provision;
 mod query;
 pub mod rebalance;
 pub mod recovery;
 mod request;
 pub mod scriptlet;
+mod settings;
 pub mod shell;
 pub mod sysctl;
 pub mod upgrade;
 
 pub use query::QueryError;
-pub use request::RequestError;
+pub use request::{RequestError, request_failed};
 pub use stead_incus::remote;

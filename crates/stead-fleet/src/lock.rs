@@ -123,7 +123,7 @@ pub struct Claim<'a> {
 
 /// A held cluster lock.
 #[derive(Debug)]
-pub(crate) struct Lock {
+pub struct Lock {
     holder: Holder,
     /// The lock file on this host, released on drop.
     _local: stead_files::Lock,

@@ -10,6 +10,6 @@ pub struct RequestError {
 }
 
 /// `action` is a verb phrase, such as "list the profiles".
-pub(crate) fn request_failed(action: &'static str) -> impl Fn(Error) -> RequestError {
+pub fn request_failed(action: &'static str) -> impl Fn(Error) -> RequestError {
     move |source| RequestError { action, source: Box::new(source) }
 }

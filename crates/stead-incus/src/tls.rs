@@ -3,7 +3,7 @@
 
 use crate::error::Error;
 use rustls::{
-    ClientConfig, DigitallySignedStruct, SignatureScheme,
+    ClientConfig, DigitallySignedStruct, RootCertStore, SignatureScheme,
     client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier},
     crypto::{CryptoProvider, verify_tls12_signature, verify_tls13_signature},
 };
@@ -130,8 +130,29 @@ pub(crate) fn pinned(
 /// # Errors
 /// Fails if the connection or the TLS handshake fails or exceeds `timeout`.
 pub async fn fetch_certificate(address: &str, timeout: Duration) -> Result<CertificateDer<'static>, Error> {
+    handshake(config(Accept::Any, None)?, address, timeout).await
+}
+
+/// Fetches a server's certificate, and fails unless one of this host's CAs has issued it for the host in `address`.
+pub(crate) async fn fetch_issued_certificate(
+    address: &str,
+    timeout: Duration,
+) -> Result<CertificateDer<'static>, Error> {
+    let mut roots = RootCertStore::empty();
+    roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
+    let builder = ClientConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()))
+        .with_safe_default_protocol_versions()
+        .map_err(|e| Error::Tls { what: "TLS", source: Box::new(e) })?;
+    handshake(builder.with_root_certificates(roots).with_no_client_auth(), address, timeout).await
+}
+
+async fn handshake(
+    config: ClientConfig,
+    address: &str,
+    timeout: Duration,
+) -> Result<CertificateDer<'static>, Error> {
     let failed = |source| Error::Connect { endpoint: address.to_owned(), source };
-    let connector = tokio_rustls::TlsConnector::from(Arc::new(config(Accept::Any, None)?));
+    let connector = tokio_rustls::TlsConnector::from(Arc::new(config));
     let handshake = async {
         let stream = dial::connect_or_tunnel(address, &Proxies::from_environment()).await.map_err(failed)?;
         connector.connect(server_name(address), stream).await.map_err(failed)

@@ -1,7 +1,7 @@
 //! Errors from provisioning steps.
 
+use crate::instance::ProvisionError;
 use std::{io, path::PathBuf};
-use stead_fleet::provision::ProvisionError;
 use stead_model::{Failure, FailureKind};
 
 pub(crate) type Result<T, E = StepError> = std::result::Result<T, E>;

@@ -3,6 +3,7 @@
 //! Each instance has a directory, `ansible/CLUSTER/PROJECT.INSTANCE` under the state directory, with its inventory and
 //! its SSH host keys.
 
+use crate::instance::Task;
 use crate::{
     error::{Result, StepError},
     inventory::{Variables, host_name, single_host_inventory, variables},
@@ -17,7 +18,7 @@ use std::{
     time::Duration,
 };
 use stead_files::Durability;
-use stead_fleet::{provision::Task, shell::quote};
+use stead_fleet::shell::quote;
 use stead_model::format::Stored;
 use stead_os::{command, poll::Poller};
 use stead_placement::snapshot::InstanceId;

@@ -1,11 +1,11 @@
-//! Configures an instance after it has been placed on a member: runs its bootstrap script, waits for SSH, and runs
-//! Ansible against it.
+//! Places an instance and configures it: runs its bootstrap script, waits for SSH, and runs Ansible against it.
 //!
-//! Planning the steps, placing the instance and calling the engine are left to `stead_fleet::provision`.
+//! [`instance`] plans the steps, and runs those that go through the engine.
 
 pub mod emulator;
 mod error;
 mod host;
+pub mod instance;
 pub mod inventory;
 pub mod link;
 pub mod ssh;

@@ -1,8 +1,8 @@
 //! Runs the provisioning steps that follow placement.
 
+use crate::instance::{Step, Task};
 use crate::{error::Result, host::AnsibleHost};
 use std::path::Path;
-use stead_fleet::provision::{Step, Task};
 use stead_incus::ExecChunk;
 use stead_model::instance::GROUP;
 

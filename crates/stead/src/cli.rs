@@ -4,11 +4,13 @@ use crate::{
     Context, Output, error,
     error::{Error, Result},
 };
+use std::sync::OnceLock;
 use std::{
     future::Future,
     path::{Path, PathBuf},
 };
 use stead_cluster::Host;
+use stead_fleet::audit::AuditLog;
 use stead_network::session;
 
 /// A command, implemented by the struct that holds its arguments.
@@ -60,6 +62,8 @@ pub struct App {
     pub context: Context,
     pub output: Output,
     pub host: Host,
+    /// Set once a fleet command has begun to change a cluster.
+    pub audit: OnceLock<AuditLog>,
 }
 
 impl App {

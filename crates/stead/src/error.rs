@@ -326,7 +326,7 @@ mod tests {
             Err::<(), _>(stopped()).context("cannot reboot").unwrap_err(),
             // Internal.
             ClusterError::Task { task: "bring a node up", source: cancelled_task() }.into(),
-            PlanError::Refused(vec!["c1 is moved twice".into()]).into(),
+            PlanError::Invalid(vec!["c1 is moved twice".into()]).into(),
             // Interrupted.
             Error::interrupted("interrupted"),
         ];

@@ -20,7 +20,12 @@ use tokio::io::stdin;
 /// Emulates ssh for the given arguments, and returns the exit code.
 pub fn run(link: &Path, arguments: &[OsString], context: Context, output: Output) -> u8 {
     let state_dir = user_dir(link).to_owned();
-    let app = App { host: host(state_dir.clone(), &state_dir, &context), context, output };
+    let app = App {
+        host: host(state_dir.clone(), &state_dir, &context),
+        context,
+        output,
+        audit: std::sync::OnceLock::new(),
+    };
     if let Err(e) = app.join_session_of_clusters() {
         return report(&e, &app.output, false);
     }

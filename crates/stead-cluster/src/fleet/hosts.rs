@@ -1,17 +1,17 @@
 //! Gives upgrades and failovers access to the members' hosts: through the agent on Stead nodes, and through a shell elsewhere.
 
-use super::{FleetError, Selector, ShellOptions, Target};
+use super::{FleetError, Selector, ShellOptions, Target, scratch};
 use crate::{
     ClusterError, Events, Record,
     access::remote,
     error::{FaultProblem, NotUp},
     up,
 };
-use std::time::Duration;
+use std::{fs::File, time::Duration};
 use stead_fleet::{
     health::Health,
     liveness::HostFacts,
-    shell::{Shell, stdout_of},
+    shell::{CommandOutput, Shell, stdout_of},
     upgrade::{AccessError, World, WorldFuture},
 };
 use stead_incus::Client;
@@ -133,6 +133,10 @@ impl World for Hosts<'_> {
         Box::pin(async { self.target.health(self.shell_options).await.map_err(failed) })
     }
 
+    fn inspect(&self, health: Health) -> WorldFuture<'_, Health> {
+        Box::pin(async { Ok(self.target.inspect(health, self.shell_options, None).await) })
+    }
+
     fn boot_id<'a>(&'a self, member: &'a str) -> WorldFuture<'a, String> {
         Box::pin(async move {
             let Some(cluster) = self.target.cluster() else {
@@ -159,6 +163,18 @@ impl World for Hosts<'_> {
             let node = remote::require_node(host, cluster, member).map_err(failed)?;
             let image = image.parse::<ImageName>().map_err(failed)?;
             up::reimage_node(host, cluster, &node, image, &Events::none()).await.map(drop).map_err(failed)
+        })
+    }
+
+    fn run_in_image<'a>(
+        &'a self,
+        image: &'a str,
+        argv: &'a [String],
+        input: File,
+    ) -> WorldFuture<'a, CommandOutput> {
+        Box::pin(async move {
+            let cluster = self.target.cluster().ok_or(AccessError::NotANode)?;
+            Ok(scratch::run(self.target.host, cluster, image, argv, input).await.map_err(failed)??)
         })
     }
 

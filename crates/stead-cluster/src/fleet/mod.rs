@@ -5,6 +5,7 @@
 
 mod hosts;
 mod identity;
+mod scratch;
 mod shell;
 
 pub use hosts::{Hosts, check_image};
@@ -13,7 +14,7 @@ pub use shell::{OfflineShell, ShellOptions};
 use crate::{ClusterError, Host, access::client_env};
 use std::path::PathBuf;
 use stead_fleet::{
-    health::{Health, ProbeOptions, evaluate, probe},
+    health::{Health, InspectOptions, ProbeOptions, evaluate, inspect, probe},
     remote::{RemoteError, Remotes},
     shell::{MEMBER, NoShell, Shell},
 };
@@ -22,6 +23,7 @@ use stead_incus::{
     quorum::{KnownMember, MemberList, Reachability},
 };
 use stead_model::{ClusterName, EngineFacts, EngineKind, Failure, FailureKind, ImageName, RemoteName};
+use stead_placement::Policy;
 
 /// Returns the fingerprint of the certificate of the cluster behind `client`.
 pub async fn fingerprint_of(client: &Client) -> Result<String, FleetError> {
@@ -132,7 +134,7 @@ impl Target<'_> {
     /// Connects with any access level.
     pub async fn any_client(&self) -> Result<Client, FleetError> {
         let socket = match &self.selector {
-            Selector::Remote(name) => return Ok(self.remotes().get(name)?.connect().await?),
+            Selector::Remote(name) => return Ok(Box::pin(self.remotes().connect(name)).await?),
             Selector::Cluster(name) => return Ok(client_env::engine_client(self.host, name).await?),
             Selector::Socket { path, .. } if path.exists() => path.clone(),
             Selector::Socket { given, .. } => return Err(FleetError::SocketNotFound(given.clone())),
@@ -144,7 +146,7 @@ impl Target<'_> {
         Ok(Client::discover(Endpoint::Unix(socket)).await?)
     }
 
-    /// Evaluates the cluster's current health. An unreachable cluster is reported in the returned value, not as an
+    /// Evaluates the quorum and the members. An unreachable cluster is reported in the returned value, not as an
     /// error.
     pub async fn health(&self, shell: ShellOptions<'_>) -> Result<Health, FleetError> {
         let client = match self.any_client().await {
@@ -160,6 +162,40 @@ impl Target<'_> {
         // overloaded host, so check again.
         let client = self.any_client().await.ok();
         self.check_once(shell, client.as_ref()).await
+    }
+
+    /// Adds the slower checks to the result of [`Self::health`]. Without a policy, the loss of members is not checked.
+    pub async fn inspect(
+        &self,
+        mut health: Health,
+        shell: ShellOptions<'_>,
+        policy: Option<&Policy>,
+    ) -> Health {
+        if health.quorum.holds != Some(true) {
+            return health;
+        }
+        let connect = async {
+            let client = self.any_client().await?;
+            let is_restricted = match &self.selector {
+                Selector::Remote(name) => self.remotes().get(name)?.restriction(&client).await?.is_some(),
+                _ => false,
+            };
+            Ok::<_, FleetError>((shell.resolve(&client).await?, client, is_restricted))
+        };
+        match Box::pin(connect).await {
+            Ok((shell, client, is_restricted)) => {
+                let options =
+                    InspectOptions { client: &client, shell: shell.as_ref(), is_restricted, policy };
+                Box::pin(inspect(health, options)).await
+            }
+            Err(e) => {
+                health
+                    .inspection
+                    .not_checked
+                    .insert(format!("storage and instances: {}", stead_os::chain(&e)));
+                health
+            }
+        }
     }
 
     async fn check_once(

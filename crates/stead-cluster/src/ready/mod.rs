@@ -9,7 +9,7 @@ use crate::{
     status::{self, ClusterStatus, NodeLine},
 };
 use std::time::Duration;
-use stead_incus::types::Instance;
+use stead_fleet::instance::power;
 use stead_model::ClusterName;
 use stead_os::poll::Poller;
 
@@ -85,39 +85,8 @@ async fn unready_instances(host: &Host, status: &ClusterStatus) -> Result<Vec<St
     let is_evacuated = |member: &str| {
         status.nodes.iter().any(|node| node.name.as_str() == member && node.engine.state == "evacuated")
     };
-    let unready = instances.iter().filter(|one| is_due(one) && !is_evacuated(&one.location));
+    let unready = instances.iter().filter(|one| power::is_due(one) && !is_evacuated(&one.location));
     Ok(unready
         .map(|one| format!("instance {}/{} is {}", one.project, one.name, one.status.to_lowercase()))
         .collect())
-}
-
-/// Returns whether an instance does not run, although it did when its member stopped, and starts with that member.
-fn is_due(instance: &Instance) -> bool {
-    let autostart = instance.expanded_config.get("boot.autostart").map(|value| value.to_lowercase());
-    let is_manual = autostart.is_some_and(|value| ["false", "0", "no", "off"].contains(&value.as_str()));
-    instance.was_running()
-        && !is_manual
-        && !["Running", "Ready", "Frozen"].contains(&instance.status.as_str())
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use serde_json::json;
-
-    #[test]
-    fn only_instances_that_will_start_are_awaited() {
-        let due = |status: &str, power: &str, autostart: &str| {
-            let instance = json!({
-                "name": "web",
-                "status": status,
-                "config": {"volatile.last_state.power": power},
-                "expanded_config": {"boot.autostart": autostart},
-            });
-            is_due(&serde_json::from_value(instance).unwrap())
-        };
-        assert!(due("Stopped", "RUNNING", "") && due("Error", "RUNNING", "true"));
-        assert!(!due("Running", "RUNNING", "") && !due("Stopped", "STOPPED", "true"));
-        assert!(!due("Stopped", "RUNNING", "False"));
-    }
 }

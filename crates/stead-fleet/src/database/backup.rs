@@ -267,6 +267,26 @@ pub async fn back_up(
     Ok(Saved { manifest, skipped })
 }
 
+/// The place for a backup that is deleted when this is dropped. After a kill, a later backup deletes it.
+#[derive(Debug)]
+pub(crate) struct Scratch(PathBuf);
+
+impl Scratch {
+    pub fn beside(dir: &Path) -> Self {
+        Self(dir.with_extension(PARTIAL_EXTENSION))
+    }
+
+    pub fn path(&self) -> &Path {
+        &self.0
+    }
+}
+
+impl Drop for Scratch {
+    fn drop(&mut self) {
+        let _ = fs::remove_dir_all(&self.0);
+    }
+}
+
 /// Finds a member whose daemon runs queries. A daemon that hangs or waits for an upgrade never responds.
 async fn responding<'a>(
     shell: &dyn Shell,

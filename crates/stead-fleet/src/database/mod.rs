@@ -8,6 +8,7 @@
 pub mod backup;
 pub mod replay;
 pub mod restore;
+pub mod retention;
 pub mod sqlite;
 
 use serde::{Deserialize, Serialize};

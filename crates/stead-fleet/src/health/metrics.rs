@@ -2,13 +2,14 @@
 //!
 //! Dashboards depend on the metric names. Unknown values produce no sample.
 
-use super::{ApiState, Health, Role};
-use std::fmt::Write as _;
+use super::{ApiState, Health, Inspection, Pool, Role};
+use jiff::Timestamp;
+use std::{collections::BTreeMap, fmt::Write as _};
 
 /// Renders the metrics in the Prometheus text format, version 0.0.4.
-pub fn text(health: &Health) -> String {
+pub fn text(health: &Health, now: Timestamp) -> String {
     let mut text = String::new();
-    let mut family = |name: &str, help: &str, samples: Vec<(String, String)>| {
+    let mut family = |name: &str, help: &str, samples: Samples| {
         if samples.is_empty() {
             return;
         }
@@ -24,6 +25,7 @@ pub fn text(health: &Health) -> String {
         "Overall health: 0 healthy, 1 warning, 2 critical, 3 unknown.",
         one(health.level.exit_code().to_string()),
     );
+    family("check_timestamp_seconds", "Time of this check.", one(now.as_second().to_string()));
     let quorum = health.quorum;
     family("quorum", "Whether the cluster has a quorum.", quorum.holds.map_or(vec![], |h| one(flag(h))));
     family("voters", "Number of database voters.", one(quorum.voters.to_string()));
@@ -70,7 +72,70 @@ pub fn text(health: &Health) -> String {
         Some((labels(&[("member", &m.name), ("version", version), ("kernel", kernel)]), "1".to_owned()))
     });
     family("member_info", "Versions of the member's engine and running kernel.", info.collect());
+    of_inspection(health, &mut family);
     text
+}
+
+/// The labels and the value of each sample.
+type Samples = Vec<(String, String)>;
+
+fn of_inspection(health: &Health, family: &mut impl FnMut(&str, &str, Samples)) {
+    let mut problems = BTreeMap::<String, usize>::new();
+    for problem in &health.problems {
+        let kind = serde_json::json!(problem.kind);
+        let level = problem.level.to_string();
+        let pairs = [
+            ("kind", kind.as_str()),
+            ("level", Some(level.as_str())),
+            ("member", problem.member.as_deref()),
+            ("subject", problem.subject.as_deref()),
+        ];
+        let pairs = Vec::from_iter(pairs.into_iter().filter_map(|(name, value)| Some((name, value?))));
+        *problems.entry(labels(&pairs)).or_default() += 1;
+    }
+    let problems = problems.into_iter().map(|(labels, count)| (labels, count.to_string()));
+    family("problem", "Number of problems with these labels.", problems.collect());
+    let Inspection { pools, database_disks, losses, not_checked } = &health.inspection;
+    let of_pools = |value: fn(&Pool) -> Option<u64>| -> Samples {
+        let sample = |pool: &Pool| {
+            Some((labels(&[("member", &pool.member), ("pool", &pool.name)]), value(pool)?.to_string()))
+        };
+        pools.iter().filter_map(sample).collect()
+    };
+    family(
+        "pool_available",
+        "Whether the member can use the pool.",
+        of_pools(|pool| Some(pool.is_available().into())),
+    );
+    family("pool_size_bytes", "Size of the pool.", of_pools(|pool| pool.size_bytes));
+    family("pool_free_bytes", "Free space in the pool.", of_pools(|pool| pool.free_bytes));
+    let disks =
+        database_disks.iter().map(|disk| (labels(&[("member", &disk.member)]), disk.free_bytes.to_string()));
+    family(
+        "database_disk_free_bytes",
+        "Free space on the filesystem of the member's database.",
+        disks.collect(),
+    );
+    let (mut members, mut domains) = (Vec::new(), Vec::new());
+    for loss in losses {
+        let value = u8::from(loss.can_be_lost).to_string();
+        match &loss.instances.domain {
+            Some(domain) => domains.push((labels(&[("domain", domain)]), value)),
+            None => members.push((labels(&[("member", &loss.name())]), value)),
+        }
+    }
+    family(
+        "member_can_be_lost",
+        "Whether the quorum and all instances could do without the member.",
+        members,
+    );
+    family(
+        "domain_can_be_lost",
+        "Whether the quorum and all instances could do without the failure domain.",
+        domains,
+    );
+    let skipped = vec![(String::new(), not_checked.len().to_string())];
+    family("checks_skipped", "Number of checks that could not be made.", skipped);
 }
 
 fn labels(pairs: &[(&str, &str)]) -> String {
@@ -83,7 +148,7 @@ fn labels(pairs: &[(&str, &str)]) -> String {
 #[cfg(test)]
 mod tests {
     use super::{
-        super::{Level, MemberHealth, Quorum},
+        super::{Kind, Level, MemberHealth, Problem, Quorum},
         *,
     };
 
@@ -101,17 +166,20 @@ mod tests {
             version: (api == ApiState::Ready).then(|| "6.0\"4".into()),
             kernel: None,
         };
+        let down = Problem::new(Level::Critical, Kind::MemberDown, "is unreachable", "").on("b");
         let health = Health {
             level: Level::Critical,
             quorum: Quorum::new(2, 1, Some(false)),
             leader: None,
             certificate_expires: None,
             members: vec![member("a", ApiState::Ready), member("b", ApiState::Silent)],
-            problems: Vec::new(),
+            problems: vec![down.clone(), down],
+            inspection: Inspection::default(),
         };
-        let text = text(&health);
+        let text = text(&health, Timestamp::UNIX_EPOCH);
         let samples = stead_incus::metrics::parse(text.as_bytes()).unwrap();
-        assert_eq!(samples.len(), 5 + 2 + 2 + 2 + 1 + 1, "{text}");
+        assert_eq!(samples.len(), 6 + 2 + 2 + 2 + 1 + 1 + 2, "{text}");
+        assert!(text.contains(r#"_problem{kind="member-down",level="critical",member="b"} 2"#), "{text}");
         assert!(text.contains("stead_fleet_member_up{member=\"b\"} 0\n"), "{text}");
         assert!(text.contains("stead_fleet_member_heartbeat_age_seconds{member=\"a\"} 1.500\n"), "{text}");
         assert!(text.contains(r#"version="6.0\"4""#) && !text.contains("online"), "{text}");

@@ -1,38 +1,29 @@
 //! Evaluates the health of a cluster.
 //!
-//! [`probe()`] collects the data and [`evaluate`] applies the thresholds without any I/O. [`metrics`] exports the
-//! result for Prometheus. Values that the engine does not report are `None` and are never guessed.
+//! [`probe()`] contacts the members, and [`evaluate`] judges them and the quorum. That is quick, and works without a
+//! quorum. [`inspect`] adds what takes longer to find: storage, instances, the engine's warnings, and which members can be
+//! lost. [`metrics`] exports the result for Prometheus. Values that the engine does not report are never guessed.
 
+mod inspection;
+mod members;
 pub mod metrics;
 pub mod overview;
 pub mod probe;
+mod problem;
 
+pub use inspection::{Disk, InspectOptions, Inspection, MemberLoss, Pool, inspect};
 pub use probe::{ProbeOptions, probe};
+pub use problem::{Kind, Level, Problem};
 
-use crate::maintenance::record;
 use jiff::{Timestamp, fmt::rfc2822, tz::TimeZone};
 use serde::Serialize;
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    fmt,
-};
+use std::{collections::BTreeMap, fmt};
 use stead_incus::{
     PingResponse,
     quorum::{KnownMember, Reachability},
     tls,
-    types::Member,
+    types::{Config, Member},
 };
-
-/// Clock skew, in seconds, that causes a warning. Skew matters because a member is marked offline 20 s after its last
-/// heartbeat, as measured by another member's clock. Clocks are read from the HTTP `Date` header, which has a
-/// resolution of one second.
-const MAX_CLOCK_SKEW_S: i64 = 5;
-
-/// A certificate that expires within 30 days causes a warning.
-const EXPIRES_SOON_S: i64 = 30 * 86_400;
-
-/// The statuses of a member, in lower case. The status is empty without a quorum.
-const KNOWN_STATES: [&str; 7] = ["", "online", "offline", "blocked", "evacuated", "evacuating", "restoring"];
 
 /// The raw health data of a cluster.
 #[derive(Debug, Clone, PartialEq)]
@@ -42,6 +33,8 @@ pub struct Observation {
     pub database: bool,
     /// The cluster certificate.
     pub certificate_pem: Option<String>,
+    /// The engine's global settings. A restricted client sees none.
+    pub config: Config,
     pub members: Vec<MemberObservation>,
 }
 
@@ -59,43 +52,6 @@ pub struct MemberObservation {
     pub heartbeat_age_ms: Option<u64>,
     /// The server certificate that identifies the member to its peers.
     pub certificate_pem: Option<String>,
-}
-
-/// The severity of a problem, in ascending order.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize)]
-#[serde(rename_all = "kebab-case")]
-pub enum Level {
-    #[serde(rename = "well")]
-    Healthy,
-    /// No member could be reached.
-    Unknown,
-    /// The cluster works but needs attention.
-    Warning,
-    /// Part of the cluster does not work.
-    Critical,
-}
-
-impl Level {
-    /// Returns the Nagios-style exit code that monitoring systems expect.
-    pub fn exit_code(self) -> u8 {
-        match self {
-            Self::Healthy => 0,
-            Self::Warning => 1,
-            Self::Critical => 2,
-            Self::Unknown => 3,
-        }
-    }
-}
-
-impl fmt::Display for Level {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.pad(match self {
-            Self::Healthy => "healthy",
-            Self::Unknown => "unknown",
-            Self::Warning => "warning",
-            Self::Critical => "critical",
-        })
-    }
 }
 
 /// The state of a member's API.
@@ -213,32 +169,6 @@ impl Quorum {
     }
 }
 
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
-pub struct Problem {
-    pub level: Level,
-    /// The affected member, if the problem is not cluster-wide.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub member: Option<String>,
-    /// The description. If `member` is set, the text continues a sentence that starts with the member's name.
-    pub text: String,
-}
-
-impl Problem {
-    /// Returns the description, prefixed with the member's name if there is one.
-    pub fn sentence(&self) -> String {
-        match &self.member {
-            Some(member) => format!("{member} {}", self.text),
-            None => self.text.clone(),
-        }
-    }
-}
-
-impl fmt::Display for Problem {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}: {}", self.level, self.sentence())
-    }
-}
-
 /// The health of a cluster.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct Health {
@@ -252,9 +182,18 @@ pub struct Health {
     pub members: Vec<MemberHealth>,
     /// All problems, most severe first.
     pub problems: Vec<Problem>,
+    /// Empty until [`inspect`] has run.
+    #[serde(flatten)]
+    pub inspection: Inspection,
 }
 
 impl Health {
+    fn add(&mut self, problems: impl IntoIterator<Item = Problem>) {
+        self.problems.extend(problems);
+        self.problems.sort_by_key(|p| std::cmp::Reverse(p.level));
+        self.level = self.problems.first().map_or(Level::Healthy, |p| p.level);
+    }
+
     pub fn member(&self, name: &str) -> Option<&MemberHealth> {
         self.members.iter().find(|m| m.name == name)
     }
@@ -306,125 +245,10 @@ pub fn evaluate(observation: &Observation) -> Health {
         certificate_expires: observation.certificate_pem.as_deref().and_then(expires),
         members,
         problems: Vec::new(),
+        inspection: Inspection::default(),
     };
-    health.problems = problems(&health, observation.at);
-    let listed = observation.members.iter().filter_map(|m| m.listed.as_ref());
-    let unfinished = listed.filter(|m| m.status != "Offline" && record::is_unfinished(m));
-    health.problems.extend(unfinished.map(unfinished_evacuation));
-    health.problems.sort_by_key(|p| std::cmp::Reverse(p.level));
-    health.level = health.problems.iter().map(|p| p.level).max().unwrap_or(Level::Healthy);
+    health.add(members::problems(&health, observation));
     health
-}
-
-fn problems(health: &Health, now: Timestamp) -> Vec<Problem> {
-    let mut found = Vec::new();
-    let mut add = |level, member: Option<&MemberHealth>, text: String| {
-        found.push(Problem { level, member: member.map(|m| m.name.clone()), text });
-    };
-    let Quorum { holds, voters, answering, needed, .. } = health.quorum;
-    match holds {
-        Some(true) if health.leader.is_none() => {
-            add(Level::Warning, None, "the cluster's database currently has no leader".to_owned());
-        }
-        Some(true) => {}
-        Some(false) if answering >= needed && voters > 0 => {
-            add(
-                Level::Critical,
-                None,
-                "the cluster's database is not responding, although a majority of its voters is".to_owned(),
-            );
-        }
-        Some(false) => add(
-            Level::Critical,
-            None,
-            format!(
-                "the cluster has no quorum: {answering} of {voters} voters are responding, but {needed} are required"
-            ),
-        ),
-        None => add(Level::Unknown, None, "no member is reachable".to_owned()),
-    }
-    for m in &health.members {
-        let state = m.state.as_deref().unwrap_or_default();
-        // An evacuated member may have been powered off on purpose.
-        let away = if state == "evacuated" { Level::Warning } else { Level::Critical };
-        match m.api {
-            _ if m.lacks_heartbeat() => {
-                add(
-                    Level::Critical,
-                    Some(m),
-                    "is responding, but its heartbeats are not reaching the leader".to_owned(),
-                );
-            }
-            Some(ApiState::Ready) | None => {}
-            // Without a quorum, no member's API becomes ready. The loss of quorum has already been reported.
-            Some(ApiState::Starting) if holds == Some(false) => {}
-            Some(ApiState::Starting) => add(
-                Level::Warning,
-                Some(m),
-                "is not ready: its daemon is starting or is waiting for other members to be upgraded"
-                    .to_owned(),
-            ),
-            Some(ApiState::Down) => {
-                add(away, Some(m), "is reachable, but its daemon is not running".to_owned())
-            }
-            Some(ApiState::Silent) if holds.is_some() => add(away, Some(m), "is unreachable".to_owned()),
-            Some(ApiState::Silent) => {}
-        }
-        if state == "blocked" {
-            add(
-                Level::Warning,
-                Some(m),
-                "is blocked until it is upgraded to the version of the other members".to_owned(),
-            );
-        }
-        if !KNOWN_STATES.contains(&state) {
-            add(Level::Warning, Some(m), format!("has the status {state:?}, which Stead does not know"));
-        }
-        if m.role == Some(Role::Unknown) {
-            let text = "has a database role that Stead does not know, so the number of voters may be wrong";
-            add(Level::Warning, Some(m), text.to_owned());
-        }
-        if let Some(ahead) = m.clock_ahead_s.filter(|s| s.abs() > MAX_CLOCK_SKEW_S) {
-            let direction = if ahead > 0 { "ahead of" } else { "behind" };
-            add(
-                Level::Warning,
-                Some(m),
-                format!("has a clock that is {} s {direction} the other members", ahead.abs()),
-            );
-        }
-        if let Some((level, when)) = m.certificate_expires.and_then(|at| expiry(at, now)) {
-            add(level, Some(m), format!("has a certificate that {when}"));
-        }
-    }
-    if let Some((level, when)) = health.certificate_expires.and_then(|at| expiry(at, now)) {
-        add(level, None, format!("the cluster certificate {when}"));
-    }
-    let versions: BTreeSet<&str> = health.members.iter().filter_map(|m| m.version.as_deref()).collect();
-    if versions.len() > 1 {
-        let versions: Vec<&str> = versions.into_iter().collect();
-        add(Level::Warning, None, format!("members run different engine versions: {}", versions.join(", ")));
-    }
-    found
-}
-
-fn unfinished_evacuation(member: &Member) -> Problem {
-    let name = &member.server_name;
-    let text = format!(
-        "has an unfinished evacuation or restore; if no command is still running, run `stead fleet evacuate \
-         {name}` to take it out of service or `stead fleet restore {name}` to return it to service"
-    );
-    Problem { level: Level::Warning, member: Some(name.clone()), text }
-}
-
-/// Checks a certificate that expires at the time `at`. If the expiry should be reported, returns the problem's level
-/// and description.
-fn expiry(at: Timestamp, now: Timestamp) -> Option<(Level, String)> {
-    let left_s = at.as_second() - now.as_second();
-    match left_s {
-        ..=0 => Some((Level::Critical, "has expired".to_owned())),
-        s if s < EXPIRES_SOON_S => Some((Level::Warning, format!("expires in {} days", s / 86_400))),
-        _ => None,
-    }
 }
 
 fn greeting(m: &MemberObservation) -> Option<&PingResponse> {
@@ -473,7 +297,11 @@ pub fn format_date(at: Timestamp) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use std::time::{Duration, SystemTime};
+    use crate::maintenance::record;
+    use std::{
+        collections::BTreeSet,
+        time::{Duration, SystemTime},
+    };
     use stead_incus::types::{Environment, MemberPut, Server};
 
     const NOW: i64 = 1_800_000_000;
@@ -531,6 +359,7 @@ mod tests {
             at: Timestamp::from_second(NOW).unwrap(),
             database,
             certificate_pem: None,
+            config: Config::new(),
             members: members.iter().map(member).collect(),
         }
     }
@@ -610,6 +439,19 @@ mod tests {
     }
 
     #[test]
+    fn a_member_that_the_engine_has_evacuated_is_dead_until_stead_evacuates_it() {
+        let mut observed =
+            observation(true, &[("a", &["leader"]), ("b", &["silent", "evacuated"]), ("c", &[])]);
+        assert_eq!(evaluate(&observed).level, Level::Warning);
+        observed.config.insert("cluster.healing_threshold".into(), "30".into());
+        assert_eq!(evaluate(&observed).problems[0].kind, Kind::MemberHealed);
+        assert_eq!(evaluate(&observed).level, Level::Critical);
+        let member = observed.members[1].listed.as_mut().unwrap();
+        member.config = record::begin(member, &BTreeSet::new(), &[]).config;
+        assert_eq!(evaluate(&observed).level, Level::Warning);
+    }
+
+    #[test]
     fn reports_an_evacuation_only_while_it_is_unfinished() {
         let mut observed = observation(true, &[("a", &["leader"]), ("b", &[]), ("c", &[])]);
         let mut after = |status: &str, change: fn(&Member) -> MemberPut| {
@@ -625,18 +467,5 @@ mod tests {
         // A restore that was killed after the engine's part leaves automatic placement disabled.
         assert_eq!(after("Online", Member::writable).problems, begun.problems);
         assert_eq!(after("Online", record::restore_scheduler).problems, []);
-    }
-
-    #[test]
-    fn reports_expiring_certificates() {
-        let at = |days: i64| {
-            let now = Timestamp::from_second(NOW).unwrap();
-            expiry(Timestamp::from_second(NOW + days * 86_400).unwrap(), now)
-                .map(|(level, text)| format!("{level}: {text}"))
-        };
-        assert_eq!(
-            [at(31), at(7), at(-1)],
-            [None, Some("warning: expires in 7 days".into()), Some("critical: has expired".into())]
-        );
     }
 }

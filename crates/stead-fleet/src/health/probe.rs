@@ -121,8 +121,9 @@ pub async fn probe(options: ProbeOptions<'_>, known: MemberList) -> Observation 
             known,
         }
     });
+    let config = server.as_ref().map(|s| s.config.clone()).unwrap_or_default();
     let certificate_pem = server.map(|s| s.environment.certificate.clone()).filter(|pem| !pem.is_empty());
-    Observation { at: Timestamp::now(), database, certificate_pem, members: members.collect() }
+    Observation { at: Timestamp::now(), database, certificate_pem, config, members: members.collect() }
 }
 
 /// Per-member data that is available only with a quorum, keyed by member name.

@@ -7,6 +7,8 @@ pub mod power;
 pub(crate) mod temporary;
 pub(crate) mod units;
 
+pub use temporary::name_of_original;
+
 use stead_incus::types::{Config, Devices, Instance};
 use stead_placement::snapshot::{Amounts, InstanceId, MAX_AMOUNT};
 

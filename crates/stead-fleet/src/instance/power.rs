@@ -37,6 +37,15 @@ pub fn may_run(instance: &Instance) -> bool {
     instance.status != "Stopped"
 }
 
+/// Returns whether an instance does not run, although it did when its member stopped, and starts with that member.
+pub fn is_due(instance: &Instance) -> bool {
+    let autostart = instance.expanded_config.get("boot.autostart").map(|value| value.to_lowercase());
+    let is_manual = autostart.is_some_and(|value| ["false", "0", "no", "off"].contains(&value.as_str()));
+    instance.was_running()
+        && !is_manual
+        && !["Running", "Ready", "Frozen"].contains(&instance.status.as_str())
+}
+
 /// Returns whether the instance was stopped by its member's evacuation. Any other kind of stop sets the instance's last
 /// power state to STOPPED. The engines use the same test when they restore a member
 /// (cmd/incusd/api_cluster_evacuation.go, lxd/api_cluster.go).
@@ -52,6 +61,23 @@ pub fn is_evacuated(member: &Member) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use serde_json::json;
+
+    #[test]
+    fn only_instances_that_will_start_are_due() {
+        let due = |status: &str, power: &str, autostart: &str| {
+            let instance = json!({
+                "name": "web",
+                "status": status,
+                "config": {"volatile.last_state.power": power},
+                "expanded_config": {"boot.autostart": autostart},
+            });
+            is_due(&serde_json::from_value(instance).unwrap())
+        };
+        assert!(due("Stopped", "RUNNING", "") && due("Error", "RUNNING", "true"));
+        assert!(!due("Running", "RUNNING", "") && !due("Stopped", "STOPPED", "true"));
+        assert!(!due("Stopped", "RUNNING", "False"));
+    }
 
     #[test]
     fn instance_stopped_by_evacuation_counts_as_running() {

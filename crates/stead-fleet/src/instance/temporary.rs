@@ -43,6 +43,6 @@ pub(crate) fn is_abandoned<'a>(name: &str, all: impl Iterator<Item = &'a Instanc
 }
 
 /// Returns the temporary name that the original instance has while its copy replaces it.
-pub(crate) fn name_of_original(name: &str) -> String {
+pub fn name_of_original(name: &str) -> String {
     format!("{ORIGINAL_PREFIX}{name}")
 }

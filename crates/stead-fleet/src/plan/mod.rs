@@ -84,7 +84,7 @@ pub enum PlanError {
     NoMember(String),
     /// The independent checker rejected the plan.
     #[error("the plan violates the placement rules: {}", .0.join("; "))]
-    Refused(Vec<String>),
+    Invalid(Vec<String>),
 }
 
 impl Failure for PlanError {
@@ -95,7 +95,7 @@ impl Failure for PlanError {
             Self::Request(e) => e.source.failure_kind(),
             Self::Inconsistent(_) => FailureKind::Failed,
             Self::NoMember(_) => FailureKind::BadInput,
-            Self::Refused(_) => FailureKind::Internal,
+            Self::Invalid(_) => FailureKind::Internal,
         }
     }
     fn hint(&self) -> Option<String> {
@@ -121,7 +121,7 @@ fn check_drain_names(snapshot: &Snapshot, policy: &Policy) -> Result<(), PlanErr
 
 fn verify(snapshot: &Snapshot, policy: &Policy, objective: Objective, plan: &Plan) -> Result<(), PlanError> {
     check_for(snapshot, policy, objective, plan)
-        .map_err(|faults| PlanError::Refused(faults.iter().map(ToString::to_string).collect()))
+        .map_err(|faults| PlanError::Invalid(faults.iter().map(ToString::to_string).collect()))
 }
 
 /// Observes the cluster, then computes and verifies a plan. Instances that the plan moves are measured if the engine

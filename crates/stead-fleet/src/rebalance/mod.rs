@@ -89,6 +89,11 @@ pub enum Event {
         /// The reason why it is still stopped, or `None` if it is running.
         error: Option<String>,
     },
+    /// An instance that cannot move is being stopped for its member's evacuation.
+    Stopping {
+        instance: InstanceId,
+        reason: String,
+    },
     /// The next move is delayed by the bandwidth limit.
     Throttled {
         planned: Move,

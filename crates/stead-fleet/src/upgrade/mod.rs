@@ -7,9 +7,13 @@ pub mod engine;
 pub mod host;
 mod progress;
 
-use crate::{daemon::DetectError, health::Health, shell::ShellError};
+use crate::{
+    daemon::DetectError,
+    health::Health,
+    shell::{CommandOutput, ShellError},
+};
 use futures_util::future::LocalBoxFuture;
-use std::time::Duration;
+use std::{fs::File, time::Duration};
 use stead_incus::Client;
 use stead_os::{chain, poll::Poller};
 use stead_placement::snapshot::MemberName;
@@ -57,14 +61,23 @@ pub type WorldFuture<'a, T> = LocalBoxFuture<'a, Result<T, AccessError>>;
 pub trait World {
     /// Connects to any member that currently responds.
     fn connect(&self) -> WorldFuture<'_, Client>;
-    /// Evaluates the cluster's current health.
+    /// Evaluates the quorum and the members.
     fn health(&self) -> WorldFuture<'_, Health>;
+    /// Adds the slower checks to the result of [`Self::health`].
+    fn inspect(&self, health: Health) -> WorldFuture<'_, Health>;
     /// Returns a value that changes each time the member's host boots.
     fn boot_id<'a>(&'a self, member: &'a str) -> WorldFuture<'a, String>;
     /// Starts a reboot of a member's host without waiting for it.
     fn reboot<'a>(&'a self, member: &'a str) -> WorldFuture<'a, ()>;
     /// Boots a member from another image and waits until it is up.
     fn boot_image<'a>(&'a self, member: &'a str, image: &'a str) -> WorldFuture<'a, ()>;
+    /// Runs a command on a temporary machine that boots an image and is not a member. `input` is its standard input.
+    fn run_in_image<'a>(
+        &'a self,
+        image: &'a str,
+        argv: &'a [String],
+        input: File,
+    ) -> WorldFuture<'a, CommandOutput>;
     /// Boots several members from another image in parallel and waits for their hosts. Their engines may still be
     /// waiting for other members.
     fn boot_image_on_all<'a>(&'a self, members: &'a [MemberName], image: &'a str) -> WorldFuture<'a, ()>;
@@ -78,9 +91,11 @@ async fn health_after_heartbeats(world: &dyn World, report: impl Fn(String)) -> 
     let mut wait = Wait::new(HEARTBEAT_TIMEOUT, HEARTBEAT_POLL_INTERVAL);
     loop {
         let health = world.health().await?;
-        let Some(late) = health.members.iter().find(|m| m.lacks_heartbeat()) else { return Ok(health) };
+        let Some(late) = health.members.iter().find(|m| m.lacks_heartbeat()) else {
+            return world.inspect(health).await;
+        };
         if !wait.because(&late.name, &report).await {
-            return Ok(health);
+            return world.inspect(health).await;
         }
     }
 }

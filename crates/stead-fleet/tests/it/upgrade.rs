@@ -72,8 +72,20 @@ impl World for Hosts<'_> {
                 certificate_expires: None,
                 members: members.iter().enumerate().map(health).collect(),
                 problems: Vec::new(),
+                inspection: stead_fleet::health::Inspection::default(),
             })
         })
+    }
+    fn run_in_image<'a>(
+        &'a self,
+        _: &'a str,
+        _: &'a [String],
+        _: fs::File,
+    ) -> WorldFuture<'a, CommandOutput> {
+        unreachable!("only engine upgrades use this")
+    }
+    fn inspect(&self, health: Health) -> WorldFuture<'_, Health> {
+        Box::pin(async { Ok(health) })
     }
     fn boot_id<'a>(&'a self, member: &'a str) -> WorldFuture<'a, String> {
         Box::pin(async { Ok(self.boots.borrow().get(member).copied().unwrap_or(0).to_string()) })

@@ -4,6 +4,7 @@
 //! Each remote has its own client certificate. The file that stores a remote contains the private key and has mode
 //! 0600.
 
+mod renewal;
 mod routes;
 
 pub use routes::probe_members;
@@ -105,7 +106,7 @@ pub enum RemoteError {
     /// This host's certificate is restricted to certain projects.
     #[error("this host's access to {name} is restricted to {}", describe_projects(.projects))]
     Restricted { name: RemoteName, projects: Vec<String> },
-    #[error("the server accepted the token but does not trust this client")]
+    #[error("the server does not trust this client")]
     StillUntrusted,
 }
 
@@ -117,9 +118,7 @@ impl Failure for RemoteError {
             | Self::Token(_)
             | Self::NoAddress
             | Self::Restricted { .. } => FailureKind::BadInput,
-            Self::Unreachable { source, .. } if matches!(**source, Error::Fingerprint { .. }) => {
-                FailureKind::BadInput
-            }
+            _ if self.is_certificate_mismatch() => FailureKind::BadInput,
             _ => FailureKind::Failed,
         }
     }
@@ -139,10 +138,10 @@ impl Failure for RemoteError {
                 "this command needs unrestricted access (`stead fleet health` does not); run `stead fleet \
                  forget {name}`, then trust the cluster again with an unrestricted token"
             )),
-            Self::Unreachable { source, .. } if matches!(**source, Error::Fingerprint { .. }) => Some(
+            _ if self.is_certificate_mismatch() => Some(
                 "if this address belongs to another server, pass the right one with `trust --address`; if \
-                 the cluster certificate was renewed, run `stead fleet forget` and trust the cluster again \
-                 with a new token"
+                 the cluster certificate was renewed, read `certificate_fingerprint` from `incus info` or `lxc info` on a \
+                 member, and pass it to `stead fleet trust NAME --fingerprint`"
                     .into(),
             ),
             Self::File(error) if stead_model::format::NewerFormat::find(error).is_some() => None,

@@ -206,7 +206,7 @@ pub fn run(arguments: &[OsString], context: Context, output: Output) -> u8 {
         return error::report(&e, &output, json);
     }
     let host = select_host(cli.state_dir.as_ref(), &context);
-    let app = App { host, context, output };
+    let app = App { host, context, output, audit: std::sync::OnceLock::new() };
     if cli.subcommand.needs_session()
         && let Err(e) = app.join_session_of_clusters()
     {

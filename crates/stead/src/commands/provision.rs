@@ -1,7 +1,11 @@
 //! `stead provision`.
 
 use super::{
-    fleet::{LaunchArgs, PolicyFile, Target, directory, event_text},
+    fleet::{
+        LaunchArgs, PolicyFile, Target,
+        audit::{self, Reason},
+        directory, print_events,
+    },
     read_text,
 };
 use crate::{
@@ -19,10 +23,10 @@ use std::{
     path::{Path, PathBuf},
     time::Duration,
 };
-use stead_fleet::provision::{ProvisionOptions, Script, Step, Task};
 use stead_incus::ExecChunk;
 use stead_model::format::{Format, Stored};
 use stead_placement::snapshot::InstanceId;
+use stead_provision::instance::{ProvisionOptions, Script, Step, Task};
 use stead_provision::{AnsibleHost, AnsibleOptions};
 use tokio::sync::watch;
 
@@ -110,7 +114,7 @@ impl Run for Provision {
         let placement = self.described.into_options()?;
         let files = options.image.as_deref().and_then(|image| local_image_files(app, image));
         let id = InstanceId { project: placement.project.clone(), name: self.instance };
-        app.block_on(async {
+        let provision = async {
             let client = self.target.client(app).await?;
             let shell = self.shell.resolve(app, self.target.cluster.as_ref(), &client).await?;
             let task = Task {
@@ -129,10 +133,10 @@ impl Run for Provision {
                 let steps = self.target.with_quorum(app, task.plan(&|who| app.output.print_err(who))).await?;
                 return show(app, &id, &steps, self.json);
             }
+            Reason::default().begin(app, &self.target, "provision", &id.to_string())?;
             let host = ansible_host(app, &InstanceConnection { target: self.target, id: id.clone() })?;
             let (_stop, stopping) = watch::channel(false);
-            let steps =
-                task.place(&clock, stopping, &|event| app.output.print_err(event_text(event))).await?;
+            let steps = task.place(&clock, stopping, &print_events(app)).await?;
             let identity = key.as_ref().map(|key| key.identity.as_path());
             let ansible = AnsibleOptions { identity, groups: &self.group, arguments: &self.arguments };
             let on_step = |step: &Step| app.output.print_err(format_args!("{id}: {step}"));
@@ -149,7 +153,8 @@ impl Run for Provision {
                 false => app.output.print(format!("{id} is ready: {}\n", addresses.join(", ")))?,
             }
             Ok(Exit::SUCCESS)
-        })
+        };
+        audit::end(app, app.block_on(provision))
     }
 }
 

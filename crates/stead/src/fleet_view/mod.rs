@@ -4,10 +4,12 @@ pub mod page;
 pub mod screen;
 
 use crate::output;
+use std::collections::BTreeMap;
 use stead_fleet::health::{
-    Quorum,
+    Health, MemberLoss, Quorum,
     overview::{MemberView, Overview, PlanView},
 };
+use stead_model::text::one_line;
 use stead_placement::{Resource, load::Load, plan::Move};
 
 /// Width of a usage bar, in characters.
@@ -23,7 +25,7 @@ pub fn text(overview: &Overview) -> String {
         false => output::table(&["MEMBER", "STATE", "DOMAIN", "INSTANCES", "MEMORY", "CPU"], &rows) + "\n",
     };
     for line in remarks(overview) {
-        text += &format!("{}\n", stead_model::text::one_line(line));
+        text += &format!("{}\n", line);
     }
     text
 }
@@ -56,9 +58,44 @@ fn row(member: &MemberView) -> Vec<String> {
 
 /// Returns the lines below the table.
 fn remarks(overview: &Overview) -> Vec<String> {
-    let problems = overview.health.problems.iter().map(ToString::to_string);
     let plan = overview.plan.iter().flat_map(|plan| plan.remarks.iter().cloned().chain([balance(plan)]));
-    [quorum(overview.health.quorum)].into_iter().flatten().chain(problems).chain(plan).collect()
+    quorum(overview.health.quorum)
+        .into_iter()
+        .chain(findings(&overview.health))
+        .chain(plan.map(one_line))
+        .collect()
+}
+
+/// Returns lines that say what can be lost, what was not checked, and what is wrong.
+pub fn findings(health: &Health) -> Vec<String> {
+    let mut lines = Vec::from_iter(notes(health).into_iter().map(one_line));
+    for problem in &health.problems {
+        lines.extend([one_line(problem.to_string()), format!("  next: {}", one_line(&problem.next))]);
+    }
+    lines
+}
+
+/// Returns the findings that are not problems.
+fn notes(health: &Health) -> Vec<String> {
+    let (spare, needed): (Vec<_>, Vec<_>) =
+        health.inspection.losses.iter().partition(|loss| loss.can_be_lost);
+    let names = |losses: &[&MemberLoss]| Vec::from_iter(losses.iter().map(|loss| loss.name())).join(", ");
+    let mut lines = Vec::new();
+    if !spare.is_empty() {
+        lines.push(format!("can be lost, one at a time: {}", names(&spare)));
+    }
+    let mut by_reason = BTreeMap::<String, Vec<&MemberLoss>>::new();
+    for loss in needed {
+        // A lack of room alone is already among the problems.
+        if !loss.keeps_quorum || !loss.instances.tied.is_empty() {
+            by_reason.entry(loss.reason()).or_default().push(loss);
+        }
+    }
+    lines.extend(
+        by_reason.iter().map(|(reason, losses)| format!("cannot be lost: {}: {reason}", names(losses))),
+    );
+    lines.extend(health.inspection.not_checked.iter().map(|check| format!("not checked: {check}")));
+    lines
 }
 
 fn quorum(q: Quorum) -> Option<String> {
@@ -121,10 +158,10 @@ fn bar_and_share(load: &Load) -> String {
 #[cfg(test)]
 fn example() -> Overview {
     use stead_fleet::{
-        health::{ApiState, Health, Level, MemberHealth, Problem, Role},
+        health::{ApiState, Inspection, Kind, Level, MemberHealth, Problem, Role},
         plan::ClusterPlan,
     };
-    use stead_placement::{Policy, Snapshot, plan};
+    use stead_placement::{Policy, Snapshot, loss::losses, plan};
     let member = |name: &str, domain: &str| {
         serde_json::json!({ "name": name, "architectures": ["x86_64"], "state": if name == "node4" { "offline" } else { "online" },
             "schedulable": "all", "domain": domain, "memory_mib": 8192, "cpu_milli": 8000 })
@@ -147,7 +184,7 @@ fn example() -> Overview {
         role: Some(role),
         ..MemberHealth::default()
     };
-    let health = Health {
+    let mut health = Health {
         level: Level::Critical,
         quorum: Quorum::new(3, 3, Some(true)),
         leader: Some("node1".into()),
@@ -158,12 +195,13 @@ fn example() -> Overview {
             health("node3", ApiState::Ready, Role::Voter),
             health("node4", ApiState::Silent, Role::StandBy),
         ],
-        problems: vec![Problem {
-            level: Level::Critical,
-            member: Some("node4".into()),
-            text: "is unreachable".into(),
-        }],
+        problems: vec![
+            Problem::new(Level::Critical, Kind::MemberDown, "is unreachable", "power it on").on("node4"),
+        ],
+        inspection: Inspection::default(),
     };
+    let all = losses(&snapshot, &policy).unwrap().into_iter();
+    health.inspection.losses = all.map(|loss| MemberLoss::new(loss, &health)).collect();
     let planned = ClusterPlan { fingerprint: String::new(), snapshot, plan, own: [].into() };
     Overview::new("lab".into(), "2026-03-01T12:00:00Z".parse().unwrap(), health, Some((&planned, &policy)))
 }

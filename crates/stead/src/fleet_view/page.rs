@@ -7,7 +7,7 @@ use stead_fleet::health::{
     Level,
     overview::{InstanceView, MemberView, Overview, PlanView},
 };
-use stead_placement::load::Load;
+use stead_placement::{load::Load, loss::Loss};
 
 const STYLE: &str = include_str!("page.css");
 
@@ -35,12 +35,13 @@ pub fn text(overview: &Overview) -> String {
                     }
                 }
                 @if !health.problems.is_empty() {
-                    ul.problems { @for problem in &health.problems { li class=(class(problem.level)) { (problem.sentence()) } } }
+                    ul.problems { @for problem in &health.problems { li class=(class(problem.level)) { (problem.sentence()) br; small { "Next: " (problem.next) } } } }
                 }
+                @for check in &health.inspection.not_checked { p { "Not checked: " (check) } }
                 main {
                     @for (domain, members) in &domains {
                         section {
-                            @if let Some(domain) = domain { h2 { (domain) } }
+                            @if let Some(domain) = domain { h2 { (domain) } (loss(overview, |loss| loss.domain.as_deref() == Some(domain))) }
                             div.members { @for member in members { (card(overview, member)) } }
                         }
                     }
@@ -65,8 +66,19 @@ fn card(overview: &Overview, member: &MemberView) -> Markup {
     html! {
         article {
             h3 { (member.name.0) " " span class=(class(worst)) { (member.state) } }
+            (loss(overview, |loss| loss.domain.is_none() && loss.members.contains(&member.name)))
             @for load in &member.loads { (bars(load)) }
             @if !member.instances.is_empty() { ul.instances { @for instance in &member.instances { (chip(instance)) } } }
+        }
+    }
+}
+
+/// Says whether a member or a failure domain can be lost.
+fn loss(overview: &Overview, is_own: impl Fn(&Loss) -> bool) -> Markup {
+    let own = overview.health.inspection.losses.iter().find(|loss| is_own(&loss.instances));
+    html! {
+        @if let Some(loss) = own {
+            p.loss { @if loss.can_be_lost { "Can be lost" } @else { "Cannot be lost: " (loss.reason()) } }
         }
     }
 }

@@ -2,7 +2,6 @@
 
 use super::{
     Backup, RestoreError,
-    hosts::{Host, known_members},
     plan::{Observed, Plan},
     read_tables,
     records::{Tables, text},
@@ -10,6 +9,7 @@ use super::{
 use crate::{
     daemon::{Daemon, detect_all, sql_string},
     database::backup::{BackupOptions, Manifest, back_up},
+    host::{Host, known_members},
     liveness,
     liveness::{HostFacts, Suspect},
     lock,

@@ -7,7 +7,6 @@
 //! Only shell access is needed, so a restore also works while the database is damaged. Keys are not restored.
 
 mod apply;
-mod hosts;
 mod plan;
 mod records;
 

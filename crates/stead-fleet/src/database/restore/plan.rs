@@ -4,10 +4,8 @@
 //! Settings come from the backup. The records that describe processes and disks stay current: each instance's member,
 //! power state and snapshots, the volumes, and the members' evacuation state.
 
-use super::{
-    hosts::Host,
-    records::{Changes, INSTANCES, MEMBERS, Record, Tables, VOLUMES, integer, text},
-};
+use super::records::{Changes, INSTANCES, MEMBERS, Record, Tables, VOLUMES, integer, text};
+use crate::host::Host;
 use crate::{database::sqlite::Row, instance::own, maintenance::record::KEY as EVACUATION_KEY};
 use serde::Serialize;
 use std::{

@@ -21,6 +21,7 @@ use crate::{
     rebalance::Request,
     request::request_failed,
     scriptlet::installed::Installed,
+    settings::{HEALING, is_enabled},
     shell::{MEMBER, ShellError, WRONG_HOST_HINT, check_substitution, run_user_command_locally},
 };
 use serde::Serialize;
@@ -43,8 +44,6 @@ use stead_placement::{
 };
 use tokio::sync::watch;
 
-/// Makes the engine itself move the instances of an offline member, without fencing it.
-const HEALING: &str = "cluster.healing_threshold";
 /// A move copies no data, but may mount the disk and replay its journal.
 const MOVE_TIMEOUT: Duration = Duration::from_secs(600);
 
@@ -150,13 +149,7 @@ pub async fn plan(
 ) -> Result<Failover, FailoverError> {
     check_offline(request.client, member).await?;
     let server = request.client.server().await.map_err(request_failed("read the server's configuration"));
-    if server
-        .map_err(EvacuationError::Request)?
-        .value
-        .config
-        .get(HEALING)
-        .is_some_and(|s| !["", "0"].contains(&s.as_str()))
-    {
+    if is_enabled(&server.map_err(EvacuationError::Request)?.value.config, HEALING) {
         return Err(FailoverError::Healing);
     }
     let options = GatherOptions { cache_dir: Some(request.journals), on_wait };
@@ -178,6 +171,28 @@ pub async fn plan(
         .into());
     }
     Box::pin(facts.gather_dependencies(request.client)).await.map_err(unobserved)?;
+    plan_with(request, facts, member).await
+}
+
+/// Like [`plan`], but a member that is not offline is treated as if it had just died. That plan cannot be applied.
+pub async fn preview(
+    request: Request<'_>,
+    member: &MemberName,
+    on_wait: &dyn Fn(String),
+) -> Result<Failover, FailoverError> {
+    if get_member(request.client, member).await?.status == "Offline" {
+        return Box::pin(plan(request, member, on_wait)).await;
+    }
+    let options = GatherOptions { cache_dir: Some(request.journals), on_wait };
+    let facts = Box::pin(observe::gather(request.client, options)).await;
+    plan_with(request, facts.map_err(|e| EvacuationError::Plan(e.into()))?, member).await
+}
+
+async fn plan_with(
+    request: Request<'_>,
+    mut facts: Facts,
+    member: &MemberName,
+) -> Result<Failover, FailoverError> {
     present_as_evacuated(&mut facts, member);
     let plan = Box::pin(place(request.client, &facts, member, request.policy)).await;
     Ok(from_plan(&facts, member, &plan.map_err(EvacuationError::Plan)?))
@@ -262,12 +277,12 @@ fn obstacle(facts: &Facts, instance: &Instance) -> Option<String> {
 }
 
 /// The planner ignores an offline member. This presents the member as evacuated instead, with the instances that were
-/// running as stopped by the evacuation. Its size is unknown, so limits in percent refer to the largest member.
+/// running as stopped by the evacuation. If its size is unknown, limits in percent refer to the largest member.
 fn present_as_evacuated(facts: &mut Facts, member: &MemberName) {
     let largest = facts.members.iter().filter_map(|m| m.resources.clone()).max_by_key(|r| r.memory.total);
     for dead in facts.members.iter_mut().filter(|m| m.member.server_name == member.0) {
         dead.member.status = "Evacuated".into();
-        dead.resources.clone_from(&largest);
+        dead.resources = dead.resources.take().or_else(|| largest.clone());
     }
     for instance in facts.instances.iter_mut().filter(|i| i.location == member.0) {
         instance.status = "Stopped".into();

@@ -382,6 +382,9 @@ pub async fn evacuate(
         return Ok(report);
     }
     if let Some(shutdown) = Box::pin(check_evacuation(client, &evacuation, stop_unmovable)).await? {
+        for left in evacuation.remaining.iter().filter(|left| left.disposition != Disposition::Idle) {
+            emit(Event::Stopping { instance: left.instance.clone(), reason: left.reason.clone() });
+        }
         Box::pin(shutdown.apply(client, member)).await?;
     }
     let outcome = |s: &RemainingInstance| match s.disposition {

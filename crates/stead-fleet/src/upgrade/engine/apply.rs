@@ -9,6 +9,7 @@ use super::{
     outage::OutageMonitor,
     plan::{InstallMethod, Observed, Plan, Release, Step, UpgradeOptions},
     progress::Progress,
+    rehearsal::{Rehearsal, Source, rehearse},
     resume::{Resumption, resumption},
 };
 use crate::{
@@ -63,6 +64,9 @@ pub enum Event {
     /// An interrupted upgrade is being resumed.
     Resumed,
     StepStarted(Step),
+    /// The schema update is being rehearsed.
+    Rehearsing,
+    Rehearsed(Rehearsal),
     /// A step failed on some members. The upgrade continues and waits for all of them.
     PartialFailure(String),
     Waiting(String),
@@ -104,6 +108,13 @@ pub enum EngineUpgradeError {
     /// A step failed on every member, or staging failed on any. Each failure starts with its member's name.
     #[error("the step \"{step}\" failed: {}", failures.join("; "))]
     Step { step: Step, failures: Vec<String> },
+    #[error("version {version} cannot update this cluster's database: {error}")]
+    Schema {
+        version: String,
+        error: String,
+        /// The member that already has the new version.
+        upgraded: Option<MemberName>,
+    },
     /// The upgrade command did not change the version.
     #[error("{member} still runs {version}")]
     Unchanged { member: MemberName, version: String },
@@ -134,6 +145,15 @@ impl Failure for EngineUpgradeError {
             }
             Self::WrongHost(_) => Some(WRONG_HOST_HINT.into()),
             Self::Backup(source) => source.hint(),
+            Self::Schema { upgraded: None, .. } => Some(
+                "this happened on a copy, and no member was changed; remove the cause from the database and rerun the \
+                 command"
+                    .into(),
+            ),
+            Self::Schema { upgraded: Some(member), .. } => Some(format!(
+                "this happened on a copy, and the other members are unchanged; reinstall the old version on {member}, \
+                 or remove the cause from the database and {RESUME_HINT}"
+            )),
             Self::Step { .. } => Some(RESUME_HINT.into()),
             Self::Unchanged { .. } => {
                 Some("the --run command must install the new version and restart the engine".into())
@@ -166,6 +186,8 @@ pub struct Context<'a> {
     pub timeout: Duration,
     /// Time after which the cluster continues without members that have not come back.
     pub give_up_after: Option<Duration>,
+    /// Whether the schema update is rehearsed.
+    pub rehearses: bool,
     pub emit: &'a dyn Fn(Event),
 }
 
@@ -313,7 +335,17 @@ pub async fn upgrade(
     let is_new = progress.step == 0;
     let (mut outage, mut ended) = (None, Completion::default());
     let mut background = None;
+    // Once the last members may have been switched, only finishing the upgrade brings the API back.
+    let mut is_rehearsal_due = context.rehearses && context.is_api_up;
     while let Some(step) = progress.steps.get(progress.step).cloned() {
+        if is_rehearsal_due && matches!(step, Step::Switch { .. }) {
+            let rehearsed =
+                with_background(context, &mut background, Box::pin(before_switch(context, &progress))).await;
+            if matches!(rehearsed, Err(EngineUpgradeError::Schema { upgraded: None, .. })) {
+                file.remove()?;
+            }
+            is_rehearsal_due = !rehearsed?;
+        }
         file.write(&progress)?;
         (context.emit)(Event::StepStarted(step.clone()));
         let mut begun = None;
@@ -349,6 +381,60 @@ pub async fn upgrade(
         remaining: ended.remaining,
         backup: progress.backup.unwrap_or_default(),
     })
+}
+
+/// Rehearses the schema update before the current step, which is a switch. Returns false if that is impossible. The next
+/// switch then tries again, with the version that the first member has got.
+async fn before_switch(context: Context<'_>, progress: &Progress) -> Result<bool, EngineUpgradeError> {
+    let proven = progress.steps[..progress.step].iter().find_map(|step| match step {
+        Step::Prove { member } => Some(member),
+        _ => None,
+    });
+    let source = match (proven, &progress.steps[progress.step]) {
+        (Some(member), _) => Source { member, method: None },
+        (None, Step::Switch { members, method }) if !members.is_empty() => {
+            Source { member: &members[0], method: Some(method) }
+        }
+        _ => return Ok(false),
+    };
+    let Some(backup) = &progress.backup else { return Ok(false) };
+    (context.emit)(Event::Rehearsing);
+    match rehearse(context, source, backup, &progress.from).await? {
+        Rehearsal::Failed { version, error } => {
+            Err(EngineUpgradeError::Schema { version, error, upgraded: proven.cloned() })
+        }
+        other => {
+            let has_passed = matches!(other, Rehearsal::Passed { .. });
+            (context.emit)(Event::Rehearsed(other));
+            Ok(has_passed)
+        }
+    }
+}
+
+/// Stages the new version on one member, and rehearses its schema update on a backup that is deleted afterwards.
+pub async fn rehearse_only(
+    context: Context<'_>,
+    options: &UpgradeOptions,
+) -> Result<Rehearsal, EngineUpgradeError> {
+    let Progress { steps, from, releases, .. } = begin(observe(context).await?, options)?;
+    let first = steps.iter().find_map(|step| match step {
+        Step::Switch { members, .. } => members.first(),
+        _ => None,
+    });
+    let member = first.ok_or(AccessError::NoMembers)?;
+    if let Some(line) = &options.stage {
+        let step = Step::Stage { members: vec![member.clone()], line: line.clone() };
+        (context.emit)(Event::StepStarted(step.clone()));
+        let failures = run_on_all(context.shell, std::slice::from_ref(member), line).await;
+        if !failures.is_empty() {
+            return Err(EngineUpgradeError::Step { step, failures });
+        }
+    }
+    (context.emit)(Event::Rehearsing);
+    let scratch = backup::Scratch::beside(context.backup_dir);
+    let members = Vec::from_iter(releases.into_keys());
+    backup::back_up(context.shell, &members, scratch.path(), BackupOptions::default()).await?;
+    rehearse(context, Source { member, method: Some(&options.method) }, scratch.path(), &from).await
 }
 
 /// The result of the last step.

@@ -10,10 +10,12 @@ mod apply;
 mod outage;
 mod plan;
 mod progress;
+mod rehearsal;
 mod resume;
 
-pub use apply::{Context, EngineUpgradeError, Event, Report, plan, upgrade};
-pub use plan::{InstallMethod, Plan, UpgradeOptions, join_names};
+pub use apply::{Context, EngineUpgradeError, Event, Report, plan, rehearse_only, upgrade};
+pub use plan::{InstallMethod, Plan, Step, UpgradeOptions, join_names};
 pub use progress::progress_path;
+pub use rehearsal::Rehearsal;
 
 use super::World;

@@ -268,6 +268,7 @@ pub(super) mod tests {
                     member("d", Role::None, ApiState::Ready),
                 ],
                 problems: Vec::new(),
+                inspection: crate::health::Inspection::default(),
             },
             version: "6.0.4".into(),
             releases: BTreeMap::from(

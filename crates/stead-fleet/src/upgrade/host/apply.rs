@@ -432,7 +432,7 @@ async fn check_before_turn(
 ) -> Result<usize, UpgradeError> {
     let mut tries = 0;
     loop {
-        let health = context.world.health().await?;
+        let health = context.world.inspect(context.world.health().await?).await?;
         let client = context.world.connect().await?;
         let request = Request { client: &client, ..context.request };
         let evacuation = plan_evacuation(request, member, context.clock).await?;

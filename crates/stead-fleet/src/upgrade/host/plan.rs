@@ -302,12 +302,12 @@ mod tests {
                 })
                 .collect(),
             problems: down
-                .map(|m| Problem {
-                    level: Level::Critical,
-                    member: Some(m.0.into()),
-                    text: "is unreachable".into(),
+                .map(|m| {
+                    Problem::new(Level::Critical, crate::health::Kind::MemberDown, "is unreachable", "")
+                        .on(m.0)
                 })
                 .collect(),
+            inspection: crate::health::Inspection::default(),
         }
     }
 

@@ -3,13 +3,18 @@
 use super::{Target, new_backup, print_result};
 use crate::{
     cli::{App, Exit, Run},
-    error::Result,
+    error::{Result, ResultExt},
     member_shell::ShellArgument,
     output,
 };
 use clap::{Args, ValueHint};
-use std::path::{Path, PathBuf};
+use jiff::Timestamp;
+use std::{
+    num::NonZeroUsize,
+    path::{Path, PathBuf},
+};
 use stead_fleet::database::backup::{BackupOptions, Manifest, Saved, back_up, members_down};
+use stead_fleet::database::retention;
 use stead_placement::snapshot::MemberName;
 
 /// Back up a cluster's database and its members' keys to this host.
@@ -28,6 +33,9 @@ pub struct Backup {
     /// Directory to create for the backup [default: a new one in the state directory]
     #[arg(long, value_name = "DIR", value_hint = ValueHint::DirPath)]
     to: Option<PathBuf>,
+    /// Afterwards, delete all but the last N backups that were made with this option. Cannot be combined with --to.
+    #[arg(long, value_name = "N", conflicts_with = "to")]
+    keep: Option<NonZeroUsize>,
     /// Print JSON.
     #[arg(long)]
     json: bool,
@@ -42,6 +50,9 @@ impl Run for Backup {
             let shell = self.target.shell(app, &self.shell, &client).await?;
             let dir = match &self.to {
                 Some(dir) => app.context.absolute(dir),
+                None if self.keep.is_some() => {
+                    new_backup(app, &self.target).with_file_name(retention::name(Timestamp::now()))
+                }
                 None => new_backup(app, &self.target),
             };
             let down = members_down(&client, &members).await;
@@ -51,6 +62,16 @@ impl Run for Backup {
                 app.output.print_err(format!(
                     "warning: the backup has no archive of {member}, which is down: {reason}"
                 ));
+            }
+            // Older backups may be the only ones with the keys of a member that is down.
+            if let Some(keep) = self.keep.filter(|_| skipped.is_empty()) {
+                for old in retention::surplus(&dir, keep)
+                    .map_err(std::io::Error::other)
+                    .context("cannot list the older backups")?
+                {
+                    std::fs::remove_dir_all(&old).context(format!("cannot delete {}", old.display()))?;
+                    app.output.print_err(format!("deleted {}", old.display()));
+                }
             }
             let skipped: Vec<&MemberName> = skipped.iter().map(|(member, _)| member).collect();
             print_result(

@@ -55,6 +55,7 @@ impl Run for Evacuate {
                 print_result(app, self.json, &planned, table(&planned))?;
                 return Ok(Exit::success_if(planned.blockers(self.stop).is_empty()));
             }
+            self.moving.reason.begin(app, &self.moving.target, "evacuate", &member.0)?;
             let report = session
                 .with_lock(app, "evacuate", async |stop| {
                     let emit = print_events(app);

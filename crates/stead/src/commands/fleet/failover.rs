@@ -1,12 +1,14 @@
 //! `stead fleet failover`.
 
 use super::{PolicyFile, Target, directory, print_evidence, print_result, reasons_json, session::Session};
+use crate::commands::fleet::audit::{self, Reason};
 use crate::{
     cli::{App, Exit, Run},
     error::Result,
     member_shell::ShellArgument,
 };
 use clap::Args;
+use stead_fleet::audit::Action;
 use stead_fleet::{
     liveness::Evidence,
     lock,
@@ -38,10 +40,12 @@ pub struct Failover {
     shell: ShellArgument,
     #[command(flatten)]
     policy: PolicyFile,
+    #[command(flatten)]
+    reason: Reason,
     /// Take over the cluster lock from a command that exited without releasing it.
     #[arg(long)]
     take_over: bool,
-    /// Print the plan without changing anything.
+    /// Print the plan without changing anything. For a member that works, show what its loss would mean.
     #[arg(long)]
     dry_run: bool,
     /// Print JSON.
@@ -61,12 +65,17 @@ impl Run for Failover {
             let session = Session::open(app, &self.target, &self.shell, &self.policy, self.take_over).await?;
             let progress = |message: String| app.output.print_err(message);
             let make_plan = || Box::pin(failover::plan(session.request(), &member, &progress));
-            let plan = make_plan().await?;
+            let plan = match self.dry_run {
+                true => Box::pin(failover::preview(session.request(), &member, &progress)).await?,
+                false => make_plan().await?,
+            };
             let Some(fence) = self.fence.as_deref().filter(|_| !self.dry_run && !plan.relocations.is_empty())
             else {
                 return self.report(app, &plan, &plan.relocations, &[], None);
             };
             lock::check_free(&session.client, &directory(app), self.take_over).await?;
+            self.reason.begin(app, &self.target, "failover", &member.0)?;
+            audit::record(app, Action::Fence, &member, "");
             progress(format!("fencing {member}"));
             let facts = async || self.target.resolve(app).host_facts(&member.0).await;
             let fenced = Box::pin(failover::power_off(session.request(), &member, fence, facts)).await?;
@@ -76,9 +85,18 @@ impl Run for Failover {
             let mut record = |relocation: &Relocation, error: Option<String>| match error {
                 None => {
                     progress(one_line(format!("{} is on {}", relocation.instance, relocation.to)));
+                    audit::record(
+                        app,
+                        Action::Moved,
+                        &relocation.instance,
+                        format!("from {member} to {}", relocation.to),
+                    );
                     moved.push(relocation.clone());
                 }
-                Some(error) => failed.push((relocation.instance.clone(), error)),
+                Some(error) => {
+                    audit::record(app, Action::NotMoved, &relocation.instance, &error);
+                    failed.push((relocation.instance.clone(), error));
+                }
             };
             let run = async |stop| {
                 // The cluster may have changed before the lock was taken.

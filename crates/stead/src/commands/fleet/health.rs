@@ -1,20 +1,21 @@
 //! `stead fleet health`.
 
-use super::Target;
+use super::{PolicyFile, Target};
 use crate::{
     cli::{App, Exit, Run},
     error::Result,
+    fleet_view::findings,
     member_shell::ShellArgument,
     output,
 };
 use clap::Args;
 use jiff::Zoned;
 use std::time::Duration;
-use stead_fleet::health::{Health as Found, Level, MemberHealth, format_date, metrics};
+use stead_fleet::health::{Health as Found, Kind, Level, MemberHealth, format_date, metrics};
 
 const UNKNOWN: &str = "unknown";
 
-/// Check the health of a cluster and each of its members.
+/// Check a cluster's members, storage and instances, and which members it can lose.
 ///
 /// Members are contacted directly, so this also works without a quorum. The exit code follows the Nagios convention: 0
 /// healthy, 1 warning, 2 critical, 3 unknown.
@@ -26,6 +27,8 @@ pub struct Health {
     target: Target,
     #[command(flatten)]
     shell: ShellArgument,
+    #[command(flatten)]
+    policy: PolicyFile,
     /// Print JSON.
     #[arg(long)]
     json: bool,
@@ -40,10 +43,11 @@ pub struct Health {
 
 impl Run for Health {
     fn run(self, app: &App) -> Result<Exit> {
+        let policy = self.policy.read(app)?;
         app.block_on(async {
             let mut last: Option<Found> = None;
             loop {
-                let health = self.target.health(app, &self.shell).await?;
+                let health = self.target.full_health(app, &self.shell, &policy).await?;
                 if last.as_ref().is_none_or(|last| has_changed(last, &health)) {
                     self.show(app, &health)?;
                 }
@@ -65,7 +69,7 @@ impl Health {
             (true, _, None) => app.output.json(health),
             // One JSON object per line.
             (true, _, Some(_)) => app.output.print(serde_json::to_string(health)? + "\n"),
-            (_, true, _) => app.output.print(metrics::text(health)),
+            (_, true, _) => app.output.print(metrics::text(health, Zoned::now().timestamp())),
             (_, _, None) => app.output.print(table(health)),
             (_, _, Some(_)) => {
                 app.output.print(format!("{}\n{}\n", Zoned::now().strftime("%F %T"), table(health)))
@@ -74,13 +78,18 @@ impl Health {
     }
 }
 
-/// Returns whether anything other than heartbeat ages and clock offsets has changed.
+/// Returns whether anything other than heartbeat ages, clock offsets and free space has changed.
 fn has_changed(before: &Found, now: &Found) -> bool {
     let timeless = |health: &Found| {
         let mut health = health.clone();
         for m in &mut health.members {
             (m.heartbeat_age_ms, m.clock_ahead_s) = (None, None);
         }
+        health.inspection.pools.clear();
+        health.inspection.database_disks.clear();
+        let measured =
+            health.problems.iter_mut().filter(|p| matches!(p.kind, Kind::PoolFull | Kind::DatabaseDiskFull));
+        measured.for_each(|problem| problem.text.clear());
         health
     };
     timeless(before) != timeless(now)
@@ -102,8 +111,8 @@ fn table(health: &Found) -> String {
             false => "the cluster's database is not responding\n".to_owned(),
         };
     }
-    for problem in &health.problems {
-        text += &format!("{problem}\n");
+    for line in findings(health) {
+        text += &format!("{line}\n");
     }
     if health.level == Level::Healthy {
         text += "healthy\n";

@@ -1,5 +1,6 @@
 //! `stead fleet`: the list of subcommands and their shared arguments.
 
+pub mod audit;
 mod backup;
 mod channel;
 mod evacuate;
@@ -89,12 +90,12 @@ subcommands! {
 
 impl Run for Fleet {
     fn run(self, app: &App) -> Result<Exit> {
-        self.subcommand.run(app)
+        audit::end(app, self.subcommand.run(app))
     }
 }
 
 pub use place::LaunchArgs;
-pub use rebalance::text as event_text;
+pub use rebalance::print_events;
 pub use session::{clock, operator};
 
 /// Selects the cluster.
@@ -202,6 +203,17 @@ impl Target {
 
     async fn health(&self, app: &App, shell: &ShellArgument) -> Result<Health> {
         Ok(self.resolve(app).health(shell.options(app, self.cluster.as_ref())).await?)
+    }
+
+    /// Like [`Self::health`], with the slower checks.
+    async fn full_health(&self, app: &App, shell: &ShellArgument, policy: &Policy) -> Result<Health> {
+        let health = self.health(app, shell).await?;
+        Ok(Box::pin(self.resolve(app).inspect(
+            health,
+            shell.options(app, self.cluster.as_ref()),
+            Some(policy),
+        ))
+        .await)
     }
 
     fn hosts<'a>(&'a self, app: &'a App, argument: &'a ShellArgument, shell: &'a dyn Shell) -> Hosts<'a> {

@@ -6,6 +6,7 @@ use super::{
     reasons_json,
     session::{parallel_moves, with_lock},
 };
+use crate::commands::fleet::audit::{self, Reason};
 use crate::{
     cli::{App, Exit, Run},
     error::Result,
@@ -50,6 +51,8 @@ pub struct Rebalance {
     /// Exit instead of waiting when no window is open.
     #[arg(long, requires = "window")]
     no_wait: bool,
+    #[command(flatten)]
+    reason: Reason,
     /// Take over the cluster lock from a command that exited without releasing it.
     #[arg(long)]
     take_over: bool,
@@ -91,6 +94,7 @@ async fn rebalance(app: &App, args: Rebalance) -> Result<Exit> {
         shell: shell.as_ref(),
     };
     let emit = print_events(app);
+    args.reason.begin(app, &args.plan.target, "rebalance", "")?;
     with_lock(app, &client, "rebalance", args.take_over, async |stopping| {
         let report = rebalance::rebalance(request, &Zoned::now, stopping, emit).await?;
         print_report(app, &report, args.plan.json)
@@ -110,14 +114,12 @@ pub async fn note_cleanup(app: &App, client: &stead_incus::Client) -> Result<()>
     Ok(())
 }
 
-/// Returns an event sink that prints progress.
+/// Returns an event sink that prints progress and writes the audit log.
 pub fn print_events(app: &App) -> impl Fn(Event) {
-    |event| app.output.print_err(text(event))
-}
-
-/// Formats an event as one line.
-pub fn text(event: Event) -> String {
-    one_line(describe(event))
+    |event| {
+        audit::record_move(app, &event);
+        app.output.print_err(one_line(describe(event)));
+    }
 }
 
 fn describe(event: Event) -> String {
@@ -162,6 +164,7 @@ fn describe(event: Event) -> String {
             wait.as_secs_f64().ceil(),
             size_mib.unwrap_or(0)
         ),
+        Event::Stopping { instance, reason } => format!("stopping {instance}: {reason}"),
         Event::Replanning => "replanning to avoid the members that rejected an instance".to_owned(),
         Event::ScriptletBypassed => {
             "warning: this server does not apply its placement scriptlet to Stead's moves; \

@@ -1,6 +1,7 @@
 //! `stead fleet recover`.
 
 use super::{Target, new_backup, print_evidence};
+use crate::commands::fleet::audit::{self, Reason};
 use crate::{
     cli::{App, Exit, Run},
     error::Result,
@@ -13,6 +14,7 @@ use std::{
     time::Duration,
 };
 use stead_cluster::{fleet::OfflineShell, lost};
+use stead_fleet::audit::Action;
 use stead_fleet::{
     database::backup::{BackupOptions, back_up},
     recovery::{Observed, Plan, confirm_lost, observe, read_inventory, recover},
@@ -41,6 +43,8 @@ pub struct Recover {
     /// A member that is permanently gone. May be repeated.
     #[arg(long, value_name = "NAME")]
     lost: Vec<String>,
+    #[command(flatten)]
+    reason: Reason,
     /// Run the recovery instead of printing its plan.
     #[arg(long, requires = "lost")]
     yes: bool,
@@ -92,6 +96,10 @@ async fn run(app: &App, args: Recover) -> Result<Exit> {
         return Ok(Exit::SUCCESS);
     }
     app.output.print_err(format_args!("backup saved in {}", dir.display()));
+    args.reason.begin(app, &args.target, "recover", "")?;
+    for member in &lost {
+        audit::record(app, Action::Delete, member, "the operator has declared it lost");
+    }
     plan.consequences().iter().for_each(|line| app.output.print_err(line));
     if let Some(cluster) = &args.target.cluster {
         let nodes: Vec<NodeName> = lost.iter().filter_map(|m| NodeName::new(&m.0).ok()).collect();

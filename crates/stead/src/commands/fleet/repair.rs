@@ -1,12 +1,14 @@
 //! `stead fleet repair`.
 
 use super::{Target, directory, session::with_lock};
+use crate::commands::fleet::audit::{self, Reason};
 use crate::{
     cli::{App, Exit, Run},
     error::Result,
     member_shell::ShellArgument,
 };
 use clap::Args;
+use stead_fleet::audit::Action;
 use stead_fleet::maintenance::{
     repair::RepairError,
     sweep::{Leftover, sweep},
@@ -31,6 +33,8 @@ pub struct Repair {
     target: Target,
     #[command(flatten)]
     shell: ShellArgument,
+    #[command(flatten)]
+    reason: Reason,
     /// Take over the cluster lock from a command that exited without releasing it.
     #[arg(long)]
     take_over: bool,
@@ -50,6 +54,7 @@ async fn run(app: &App, args: Repair) -> Result<Exit> {
         return remove(app, &args, &args.target.client(app).await?).await;
     }
     let client = args.target.quorate_client(app).await?;
+    args.reason.begin(app, &args.target, "repair", "")?;
     // Take the cluster lock, because a volume that another operator is moving would look like a leftover.
     with_lock(app, &client, "repair", args.take_over, async |_| remove(app, &args, &client).await).await
 }
@@ -61,6 +66,9 @@ async fn remove(app: &App, args: &Repair, client: &Client) -> Result<Exit> {
         sweep(client, shell.as_ref(), &facts, &directory(app), &args.names, args.dry_run).await?;
     for error in &unsearched {
         app.output.print_err(format!("warning: {}", stead_os::chain(error)));
+    }
+    for removed in found.iter().filter(|leftover| matches!(leftover.removal, Some(Ok(())))) {
+        audit::record(app, Action::Delete, &removed.member, &removed.description);
     }
     let text: String = found.iter().map(describe).collect();
     app.output.print(if found.is_empty() { "no leftovers found\n" } else { &text })?;

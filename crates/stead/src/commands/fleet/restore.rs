@@ -35,6 +35,7 @@ impl Run for Restore {
         let member = MemberName(self.member);
         app.block_on(async {
             let session = self.moving.connect(app).await?;
+            self.moving.reason.begin(app, &self.moving.target, "restore", &member.0)?;
             let report = session
                 .with_lock(app, "restore", async |stop| {
                     let emit = print_events(app);

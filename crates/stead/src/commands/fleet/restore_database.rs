@@ -1,6 +1,7 @@
 //! `stead fleet restore-database`.
 
 use super::{Target, directory, new_backup, print_result};
+use crate::commands::fleet::audit::Reason;
 use crate::{
     cli::{App, Exit, Run},
     error::Result,
@@ -41,6 +42,8 @@ pub struct RestoreDatabase {
     /// Time allowed for the cluster to become available again.
     #[arg(long, value_name = "SECONDS", default_value_t = 300)]
     timeout: u64,
+    #[command(flatten)]
+    reason: Reason,
     /// Ignore the cluster lock of a command that exited without releasing it.
     #[arg(long)]
     take_over: bool,
@@ -80,6 +83,7 @@ async fn run(app: &App, args: RestoreDatabase) -> Result<Exit> {
         return Ok(Exit::success_if(plan.obstacles.is_empty()));
     }
     check_lock(app, &args).await?;
+    args.reason.begin(app, &args.target, "restore-database", &format!("the backup of {taken}"))?;
     let restore::Report { plan, previous, .. } = Box::pin(restore::restore(context, &backup)).await?;
     let text = format!(
         "{plan}restored the database of {taken}; the previous one is saved in {}\n",

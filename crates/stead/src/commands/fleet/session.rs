@@ -1,6 +1,6 @@
 //! Arguments, locking and Ctrl-C handling shared by the fleet commands that move instances.
 
-use super::{PolicyFile, Target, directory};
+use super::{PolicyFile, Target, audit::Reason, directory};
 use crate::{
     cli::App,
     error::{Error, Result, ResultExt},
@@ -38,6 +38,8 @@ pub struct MoveArgs {
     /// Time allowed for an instance to shut down. An instance that takes longer is not moved.
     #[arg(long, value_name = "SECONDS", default_value_t = 60)]
     stop_timeout: u32,
+    #[command(flatten)]
+    pub reason: Reason,
     /// Take over the cluster lock from a command that exited without releasing it.
     #[arg(long)]
     take_over: bool,

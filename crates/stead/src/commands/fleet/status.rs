@@ -75,7 +75,7 @@ async fn load_overview(
     policy: &Policy,
     on_wait: &dyn Fn(String),
 ) -> Result<Overview> {
-    let health = how.target.health(app, &how.shell).await?;
+    let health = how.target.full_health(app, &how.shell, policy).await?;
     // Without a quorum, only the health report is available, so no plan is computed.
     let planned = match health.quorum.holds {
         Some(true) => Some(how.compute(app, &how.target.client(app).await?, policy, on_wait).await?),

@@ -32,11 +32,27 @@ pub struct Trust {
     /// The address of a member, for when the addresses in the token are unreachable from this host. May be repeated.
     #[arg(long, value_name = "HOST[:PORT]")]
     address: Vec<String>,
+    /// Instead of adding a remote, accept the renewed cluster certificate of an existing one. Read its SHA-256 fingerprint
+    /// on a member.
+    #[arg(long, value_name = "HEX", conflicts_with_all = ["token", "address"], value_parser = parse_fingerprint)]
+    fingerprint: Option<String>,
+}
+
+/// Also accepts OpenSSL's form, which has colons.
+fn parse_fingerprint(text: &str) -> Result<String, &'static str> {
+    let digits = text.replace(':', "").to_ascii_lowercase();
+    let is_valid = digits.len() == 64 && digits.bytes().all(|byte| byte.is_ascii_hexdigit());
+    is_valid.then_some(digits).ok_or("expected 64 hexadecimal digits")
 }
 
 impl Run for Trust {
     fn run(self, app: &App) -> Result<Exit> {
         let remotes = super::remotes(app);
+        if let Some(fingerprint) = &self.fingerprint {
+            app.block_on(async { Ok(remotes.repin(&self.name, fingerprint).await?) })?;
+            app.output.print(format!("{} now has the certificate {fingerprint}\n", self.name))?;
+            return Ok(Exit::SUCCESS);
+        }
         remotes.check_unused(&self.name)?;
         let token = token(app, &self.token)?;
         let (remote, projects) =

@@ -2,9 +2,10 @@
 
 use super::{
     directory, print_result,
-    rebalance::text,
+    rebalance::print_events,
     session::{MoveArgs, clock},
 };
+use crate::commands::fleet::audit;
 use crate::{
     cli::{App, Exit, Run},
     error::{Error, Result},
@@ -12,12 +13,13 @@ use crate::{
 use clap::{ArgGroup, Args};
 use std::{cell::Cell, time::Duration};
 use stead_cluster::fleet::check_image;
+use stead_fleet::audit::Action;
 use stead_fleet::{
     lock::LockError,
     rebalance::{OutsideWindow, Request, window::Window},
     upgrade::{
         Wait, host,
-        host::{Context, Event, Report, UpgradeOptions, member_in_downtime},
+        host::{Context, Event, Report, Step, UpgradeOptions, member_in_downtime},
     },
 };
 use stead_model::ImageName;
@@ -133,7 +135,7 @@ async fn upgrade(app: &App, args: Upgrade) -> Result<Exit> {
         let Some(member) = away.clone().filter(|_| !is_final) else {
             return Err(error);
         };
-        let report = |reason| app.output.print_err(line(Event::Waiting(member, reason)));
+        let report = |reason| report_event(app, Event::Waiting(member, reason));
         if !wait.because(&error.message(), report).await {
             return Err(error);
         }
@@ -148,7 +150,7 @@ async fn attempt(app: &App, args: &Upgrade, options: &UpgradeOptions, has_lock: 
         outside_window: if args.no_wait { OutsideWindow::Exit } else { OutsideWindow::Wait },
         ..session.request()
     };
-    let emit = |event| app.output.print_err(line(event));
+    let emit = |event| report_event(app, event);
     let timeout = Duration::from_secs(args.timeout);
     let context = Context {
         world: &hosts,
@@ -170,6 +172,7 @@ async fn attempt(app: &App, args: &Upgrade, options: &UpgradeOptions, has_lock: 
         print_result(app, args.json, &plan, plan.to_string())?;
         return Ok(Exit::success_if(plan.obstacles.is_empty()));
     }
+    args.moving.reason.begin(app, &args.moving.target, "upgrade", "")?;
     let report = session
         .with_lock(app, "upgrade", async |stop| {
             has_lock.set(true);
@@ -179,16 +182,22 @@ async fn attempt(app: &App, args: &Upgrade, options: &UpgradeOptions, has_lock: 
     print_report(app, &report, args.json)
 }
 
-/// Formats an event as one line.
-fn line(event: Event) -> String {
-    match event {
+fn report_event(app: &App, event: Event) {
+    app.output.print_err(match event {
         Event::Resumed(member) => format!("resuming the upgrade at {member}"),
-        Event::StepStarted(member, step) => format!("{member}: {step}"),
-        Event::Moves(event) => text(event),
+        Event::StepStarted(member, step) => {
+            match &step {
+                Step::Run { .. } => audit::record(app, Action::Upgrade, &member, "run the --run command"),
+                Step::BootImage { .. } | Step::Reboot => audit::record(app, Action::Upgrade, &member, &step),
+                _ => {}
+            }
+            format!("{member}: {step}")
+        }
+        Event::Moves(event) => return print_events(app)(event),
         Event::Waiting(member, reason) => format!("waiting for {member}: {reason}"),
         Event::Done(member) => format!("{member}: done"),
         Event::Pausing(seconds) => format!("pausing for {seconds} s"),
-    }
+    });
 }
 
 fn print_report(app: &App, report: &Report, json: bool) -> Result<Exit> {

@@ -1,6 +1,7 @@
 //! `stead fleet upgrade-engine`.
 
 use super::{Target, directory, new_backup, print_result, session::with_lock};
+use crate::commands::fleet::audit::{self, Reason};
 use crate::{
     cli::{App, Exit, Run},
     error::{Error, Result},
@@ -9,18 +10,19 @@ use crate::{
 use clap::{ArgGroup, Args};
 use std::{cell::Cell, collections::BTreeMap, time::Duration};
 use stead_cluster::fleet::{FleetError, check_image, fingerprint_of};
+use stead_fleet::audit::Action;
 use stead_fleet::{
     lock::LockError,
     upgrade::{
         engine,
         engine::{
-            Context, EngineUpgradeError, Event, InstallMethod, Report, UpgradeOptions, join_names,
-            progress_path,
+            Context, EngineUpgradeError, Event, InstallMethod, Rehearsal, Report, Step, UpgradeOptions,
+            join_names, progress_path,
         },
     },
 };
 use stead_incus::Client;
-use stead_model::ImageName;
+use stead_model::{ImageName, text::one_line};
 
 /// If listing the members takes longer than this, the cluster's API is considered blocked.
 const API_TIMEOUT: Duration = Duration::from_secs(10);
@@ -29,7 +31,8 @@ const API_TIMEOUT: Duration = Duration::from_secs(10);
 ///
 /// Upgraded members wait until all members have the new version, and the API is unavailable during that time. The
 /// command therefore requires a healthy cluster, backs up its database, and prepares the new version on all members
-/// (--stage). One member is upgraded first. Once that member has started the new version, the others are upgraded in
+/// (--stage). It then rehearses the schema update on a copy of the database, for which --run also runs once in a sandbox
+/// without network access. One member is upgraded first. Once that member has started the new version, the others are upgraded in
 /// parallel. The total API downtime is reported at the end. Rerun a failed or interrupted command to resume it; the
 /// checks and the backup are repeated while the API is available.
 ///
@@ -60,9 +63,17 @@ pub struct UpgradeEngine {
     /// have the new version. This time is added to --timeout.
     #[arg(long, value_name = "SECONDS")]
     give_up_after: Option<u64>,
+    /// Only rehearse the new version's schema update on a copy of the database. --stage runs on one member.
+    #[arg(long, conflicts_with_all = ["dry_run", "restart", "skip_rehearsal", "reason"])]
+    rehearse: bool,
+    /// Upgrade without rehearsing the schema update.
+    #[arg(long)]
+    skip_rehearsal: bool,
     /// Discard an unfinished upgrade and start over.
     #[arg(long, alias = "anew")]
     restart: bool,
+    #[command(flatten)]
+    reason: Reason,
     /// Take over the cluster lock from a command that exited without releasing it.
     #[arg(long)]
     take_over: bool,
@@ -112,7 +123,14 @@ async fn upgrade(app: &App, args: UpgradeEngine) -> Result<Exit> {
         }
     }
     let backup_dir = new_backup(app, &args.target);
-    let emit = |event| app.output.print_err(line(event));
+    let emit = |event| {
+        if let Event::StepStarted(Step::Switch { members, .. }) = &event {
+            members
+                .iter()
+                .for_each(|member| audit::record(app, Action::Upgrade, member, "install the new engine"));
+        }
+        app.output.print_err(line(event));
+    };
     let context = Context {
         world: &hosts,
         shell: shell.as_ref(),
@@ -121,6 +139,7 @@ async fn upgrade(app: &App, args: UpgradeEngine) -> Result<Exit> {
         is_api_up: client.is_some(),
         timeout: Duration::from_secs(args.timeout),
         give_up_after: args.give_up_after.map(Duration::from_secs),
+        rehearses: !args.skip_rehearsal,
         emit: &emit,
     };
     if args.dry_run {
@@ -128,6 +147,12 @@ async fn upgrade(app: &App, args: UpgradeEngine) -> Result<Exit> {
         print_result(app, args.json, &plan, plan.to_string())?;
         return Ok(Exit::success_if(plan.obstacles.is_empty()));
     }
+    if args.rehearse {
+        let rehearsal = Box::pin(engine::rehearse_only(context, &options)).await?;
+        print_result(app, args.json, &rehearsal, format!("{}\n", one_line(&rehearsal)))?;
+        return Ok(Exit::success_if(matches!(rehearsal, Rehearsal::Passed { .. })));
+    }
+    args.reason.begin(app, &args.target, "upgrade-engine", "")?;
     let upgraded = async || Ok::<_, Error>(engine::upgrade(context, &options, args.restart).await?);
     if let Some(client) = &client {
         let has_lock = Cell::new(false);
@@ -172,6 +197,9 @@ fn line(event: Event) -> String {
     match event {
         Event::Resumed => "resuming the upgrade".to_owned(),
         Event::StepStarted(step) => step.to_string(),
+        Event::Rehearsing => "rehearsing the schema update on a copy of the database".to_owned(),
+        Event::Rehearsed(passed @ Rehearsal::Passed { .. }) => one_line(passed),
+        Event::Rehearsed(other) => format!("warning: {}", one_line(other)),
         Event::PartialFailure(reason) => format!("failed: {reason}"),
         Event::Waiting(reason) => format!("waiting: {reason}"),
         Event::GivingUp(members) => {
@@ -185,6 +213,7 @@ fn line(event: Event) -> String {
 
 fn print_report(app: &App, report: &Report, json: bool) -> Result<Exit> {
     let Report { from, to, blocked_ms, is_complete_measurement: saw_all, remaining: left, backup } = report;
+    audit::record(app, Action::Upgrade, "", format!("from {from} to {to}"));
     if json {
         app.output.json(&serde_json::json!({
             "from": from, "to": to, "blocked_ms": blocked_ms, "saw_all": saw_all, "left": left, "backup": backup,

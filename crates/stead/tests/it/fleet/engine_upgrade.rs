@@ -245,6 +245,38 @@ fn progress_file(f: &Fleet) -> PathBuf {
     f.w.state.join("fleet").join(format!("{}.version", server.environment.certificate_fingerprint))
 }
 
+/// The new version cannot create a table that already exists.
+#[stead_test(engine, long)]
+fn a_schema_update_that_would_fail_is_found_on_a_copy() {
+    require_images(&[NEXT]);
+    let f = Fleet::with_disks("fl-try", "incus-node", 64, DISKS);
+    let sql = |query: &str| f.w.exec(f.name, "node1", &["incus", "admin", "sql", "global", query]);
+    NODES.iter().for_each(|node| download(&f, node));
+    let install = format!("{UNPACK} && {INSTALL} && kill {DAEMON}");
+    let upgrade = |options: &[&str]| f.run_fleet(&[&["upgrade-engine"], options].concat());
+    for how in [["--run", &install], ["--image", NEXT]] {
+        let output = upgrade(&[&how[..], &["--rehearse"]].concat());
+        assert!(output.code == 0 && output.stdout.contains("has updated a copy"), "{output:?}");
+    }
+    assert_eq!(f.w.ok(&["ls", "--json"]).matches("\"try-").count(), 0, "the temporary cluster is left");
+    let backups = f.w.state.join(format!("fleet/backups/{}.cluster", f.name));
+    assert_eq!(fs::read_dir(backups).unwrap().count(), 0);
+    let output = upgrade(&["--run", "false", "--rehearse"]);
+    assert!(output.code == 1 && output.stdout.contains("installs no other version"), "{output:?}");
+
+    sql("CREATE TABLE networks_address_sets (id INTEGER)");
+    let output = upgrade(&["--run", &install]);
+    assert!(output.code == 1 && output.stderr.contains("already exists"), "{output:?}");
+    assert!(versions(&f).iter().all(|version| version.starts_with("6.")));
+    assert_eq!(f.w.exec(f.name, "node2", &["ls", "/srv"]), "next.squashfs\n");
+
+    // This command needs the network, so the first member has to get the new version before the rehearsal.
+    let output = upgrade(&["--run", &format!("ip link show eth0 >/dev/null && {install}")]);
+    assert!(output.code == 1 && output.stderr.contains("reinstall the old version on"), "{output:?}");
+    assert!(sql("SELECT name FROM nodes").contains("node3"), "the API must still answer");
+    f.w.down(f.name);
+}
+
 /// An engine upgrade resumes after being killed in any step.
 #[stead_test(engine, long)]
 fn killed_engine_upgrade_resumes() {

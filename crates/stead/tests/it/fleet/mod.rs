@@ -9,6 +9,7 @@ pub mod differential;
 pub mod engine_upgrade;
 mod failover;
 pub mod faults;
+mod health;
 pub mod host_upgrade;
 mod newest;
 mod recorded;

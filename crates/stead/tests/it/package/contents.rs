@@ -39,7 +39,9 @@ fn packages_are_complete_reproducible_and_pass_lintian() {
             "/_stead\n",
             "/stead.fish",
             "/systemd/system/stead.service",
+            "/systemd/system/stead-fleet-backup.timer",
             "/systemd/user/stead.service",
+            "/stead/prometheus/alerts.yml",
             "/stead/apparmor/stead",
             "/THIRD-PARTY-LICENSES",
         ];

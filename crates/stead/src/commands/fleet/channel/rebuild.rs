@@ -1,6 +1,7 @@
 //! `stead fleet channel rebuild`.
 
 use super::ChannelArgs;
+use crate::commands::fleet::audit::{self, Reason};
 use crate::{
     cli::{App, Exit, Run},
     commands::fleet::{print_result, session::with_lock},
@@ -8,6 +9,7 @@ use crate::{
 };
 use clap::Args;
 use std::time::Duration;
+use stead_fleet::audit::Action;
 use stead_fleet::channel::{
     ChannelName,
     rebuild::{Event, Plan, Timing},
@@ -35,6 +37,8 @@ pub struct Rebuild {
     /// Time for which a rebuilt instance must keep running before the next one is rebuilt.
     #[arg(long, value_name = "SECONDS", default_value_t = 3)]
     settle: u32,
+    #[command(flatten)]
+    reason: Reason,
     /// Take over the cluster lock from a command that exited without releasing it.
     #[arg(long)]
     take_over: bool,
@@ -59,9 +63,13 @@ impl Run for Rebuild {
                 stop_timeout: Duration::from_secs(self.stop_timeout.into()),
                 settle: Duration::from_secs(self.settle.into()),
             };
+            self.reason.begin(app, &self.place.target, "channel rebuild", &self.channel.to_string())?;
             let (plan, left) = with_lock(app, &client, "rebuild", self.take_over, async |stop| {
                 let plan = channels.plan_rebuild(&self.channel, &self.instances).await?;
                 let emit = |event| {
+                    if let Event::Started(instance) = &event {
+                        audit::record(app, Action::Rebuild, instance, format!("from image {}", plan.image));
+                    }
                     app.output.print_err(match event {
                         Event::Started(instance) => format!("rebuilding {instance}"),
                         Event::Restoring(instance) => format!("restoring {instance} from its copy"),

@@ -7,8 +7,18 @@
 //! This module runs the steps that go through the engine. The ssh and Ansible steps are in the plan, but the caller
 //! runs them.
 
-use crate::{
-    instance::{power, temporary::name_of_original},
+use serde::Serialize;
+use sha2::{Digest, Sha256};
+use std::{
+    collections::BTreeSet,
+    fmt,
+    path::{Path, PathBuf},
+    time::Duration,
+};
+use stead_files::Lock;
+use stead_fleet::{
+    RequestError,
+    instance::{name_of_original, power},
     lock,
     lock::{Claim, LockError},
     observe,
@@ -22,18 +32,9 @@ use crate::{
     },
     rebalance,
     rebalance::{Clock, Event, Limits, OutsideWindow, RebalanceError, Request, journal::JournalError},
-    request::{RequestError, request_failed},
+    request_failed,
     shell::Shell,
 };
-use serde::Serialize;
-use sha2::{Digest, Sha256};
-use std::{
-    collections::BTreeSet,
-    fmt,
-    path::{Path, PathBuf},
-    time::Duration,
-};
-use stead_files::Lock;
 use stead_incus::{
     Client, Error, ExecChunk, Source,
     client::{FileKind, FileStat},

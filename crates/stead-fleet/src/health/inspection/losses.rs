@@ -1,0 +1,107 @@
+//! Decides which members and failure domains the cluster can lose.
+
+use super::Inspector;
+use crate::{
+    health::{ApiState, Health, Kind, Level, Problem, Role},
+    observe::{GatherOptions, gather, snapshot::snapshot},
+};
+use serde::Serialize;
+use stead_placement::{
+    Resource,
+    loss::{Loss, losses},
+    snapshot::InstanceId,
+};
+
+/// How many instances a sentence names.
+const MAX_NAMED: usize = 3;
+
+/// What the loss of a member or of a failure domain would mean.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+pub struct MemberLoss {
+    pub can_be_lost: bool,
+    pub keeps_quorum: bool,
+    #[serde(flatten)]
+    pub instances: Loss,
+}
+
+impl MemberLoss {
+    pub fn new(instances: Loss, health: &Health) -> Self {
+        let lost = instances.members.iter().filter_map(|member| health.member(&member.0));
+        let votes =
+            lost.filter(|m| m.api == Some(ApiState::Ready) && m.role.is_some_and(Role::votes)).count();
+        let keeps_quorum = votes <= health.quorum.may_lose;
+        let can_be_lost = keeps_quorum && instances.without_room.is_empty() && instances.tied.is_empty();
+        Self { can_be_lost, keeps_quorum, instances }
+    }
+
+    /// Returns the member's name, or `domain NAME`.
+    pub fn name(&self) -> String {
+        let Loss { domain, members, .. } = &self.instances;
+        domain.as_ref().map_or_else(
+            || members.iter().map(ToString::to_string).collect(),
+            |name| format!("domain {name}"),
+        )
+    }
+
+    /// Returns why it cannot be lost, or an empty text.
+    pub fn reason(&self) -> String {
+        let tied = &self.instances.tied;
+        let quorum = (!self.keeps_quorum).then(|| "the database would have no quorum".to_owned());
+        let tied = (!tied.is_empty()).then(|| format!("no other member may run {}", names(tied)));
+        Vec::from_iter([quorum, self.shortage(), tied].into_iter().flatten()).join("; ")
+    }
+
+    fn shortage(&self) -> Option<String> {
+        let Loss { without_room, missing, .. } = &self.instances;
+        let amounts = missing.iter().map(|short| match &short.resource {
+            Resource::Cpu => Resource::Cpu.show(short.amount),
+            resource => format!("{} of {resource}", resource.show(short.amount)),
+        });
+        let amounts = Vec::from_iter(amounts).join(" and ");
+        (!without_room.is_empty())
+            .then(|| format!("the other members lack {amounts} for {}", names(without_room)))
+    }
+
+    /// Only a lack of room is a problem. The other reasons follow from the cluster's design.
+    pub(super) fn problem(&self) -> Option<Problem> {
+        let text = format!("cannot be lost: {}", self.shortage()?);
+        let next = "add a member or lower the instances' limits; if the cluster is overcommitted on purpose, pass its --policy";
+        Some(match &self.instances.domain {
+            Some(domain) => {
+                Problem::new(Level::Warning, Kind::NoRoom, format!("domain {domain} {text}"), next)
+                    .about(domain)
+            }
+            None => Problem::new(Level::Warning, Kind::NoRoom, text, next).on(&self.name()),
+        })
+    }
+}
+
+fn names(instances: &[InstanceId]) -> String {
+    let named = Vec::from_iter(instances.iter().take(MAX_NAMED).map(ToString::to_string)).join(", ");
+    match instances.len().saturating_sub(MAX_NAMED) {
+        0 => named,
+        more => format!("{named} and {more} more"),
+    }
+}
+
+impl Inspector<'_> {
+    pub(super) async fn losses(&self) -> Vec<MemberLoss> {
+        let all = self.find_losses().await.unwrap_or_default();
+        all.into_iter().map(|loss| MemberLoss::new(loss, self.health)).collect()
+    }
+
+    async fn find_losses(&self) -> Option<Vec<Loss>> {
+        const WHAT: &str = "which members can be lost";
+        let policy = self.options.policy.filter(|_| self.may_check(WHAT))?;
+        // The engine waits for a member until it has marked it as offline.
+        let mut members = self.health.members.iter();
+        if let Some(down) =
+            members.find(|m| m.api != Some(ApiState::Ready) && m.state.as_deref() == Some("online"))
+        {
+            self.skip(WHAT, &format!("{} is not responding", down.name));
+            return None;
+        }
+        let facts = self.attempt(WHAT, gather(self.options.client, GatherOptions::QUIET)).await?;
+        self.attempt(WHAT, async { losses(&snapshot(&facts), policy) }).await
+    }
+}

@@ -1,0 +1,136 @@
+//! Rehearses the schema update of a new engine on a backup, isolated from the cluster. `rehearsal.sh` does the work.
+//!
+//! In a cluster, the update runs only once the last member has the new version. If it fails then, no member serves the API.
+
+use super::{Context, EngineUpgradeError, plan::InstallMethod};
+use crate::{
+    daemon::detect_all,
+    database::backup::Manifest,
+    shell::{CommandOutput, MEMBER, to_argv},
+    upgrade::AccessError,
+};
+use serde::Serialize;
+use std::{fmt, fs::File, path::Path};
+use stead_os::PathContext;
+use stead_placement::snapshot::MemberName;
+
+const SCRIPT: &str = include_str!("rehearsal.sh");
+const NAMESPACES: [&str; 7] = ["unshare", "--mount", "--pid", "--net", "--ipc", "--uts", "--kill-child"];
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[serde(tag = "result", rename_all = "kebab-case")]
+pub enum Rehearsal {
+    Passed {
+        version: String,
+    },
+    /// `error` is the engine's own.
+    Failed {
+        version: String,
+        error: String,
+    },
+    Impossible {
+        reason: String,
+    },
+}
+
+impl fmt::Display for Rehearsal {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Passed { version } => write!(f, "version {version} has updated a copy of the database"),
+            Self::Failed { version, error } => {
+                write!(f, "version {version} cannot update a copy of the database: {error}")
+            }
+            Self::Impossible { reason } => write!(f, "cannot rehearse the schema update: {reason}"),
+        }
+    }
+}
+
+impl Rehearsal {
+    fn impossible(reason: &impl ToString) -> Self {
+        Self::Impossible { reason: reason.to_string() }
+    }
+
+    fn parse(output: &CommandOutput) -> Self {
+        match output.stdout.lines().collect::<Vec<_>>()[..] {
+            ["passed", version] => Self::Passed { version: version.to_owned() },
+            ["failed", version, error] => {
+                Self::Failed { version: version.to_owned(), error: error.to_owned() }
+            }
+            ["impossible", reason] => Self::impossible(&reason),
+            ["unchanged", ""] => Self::impossible(&"the command installs no other version"),
+            ["unchanged", last_line] => Self::impossible(&format!(
+                "without network access, the command installs no other version, and ends with: {last_line}"
+            )),
+            _ => Self::impossible(&output.script_error("the rehearsal")),
+        }
+    }
+}
+
+/// Where the new version comes from.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Source<'a> {
+    /// The member whose host runs the rehearsal, unless the version is in an image.
+    pub member: &'a MemberName,
+    /// `None` if that member already has the new version.
+    pub method: Option<&'a InstallMethod>,
+}
+
+/// Rehearses the update from version `from` on the backup in `backup`.
+pub(super) async fn rehearse(
+    context: Context<'_>,
+    source: Source<'_>,
+    backup: &Path,
+    from: &str,
+) -> Result<Rehearsal, EngineUpgradeError> {
+    let Source { member, method } = source;
+    let manifest = Manifest::read(backup)?;
+    let Some((owner, _)) = manifest.newest() else {
+        return Ok(Rehearsal::impossible(&"the backup has no database"));
+    };
+    let daemon = match detect_all(context.shell, [member]).await.into_values().next() {
+        Some(Ok(daemon)) if daemon.is_snap() => return Ok(Rehearsal::impossible(&"the engine is a snap")),
+        Some(Ok(daemon)) => daemon,
+        Some(Err(reason)) => return Ok(Rehearsal::impossible(&reason)),
+        None => return Err(AccessError::NoMembers.into()),
+    };
+    let peers = daemon.raft_members(context.shell, member).await;
+    let Some(peer) = peers.iter().find(|peer| peer.name == owner.0) else {
+        return Ok(Rehearsal::impossible(&format!("{member} does not know the address of {owner}")));
+    };
+    let install = match method {
+        Some(InstallMethod::Command { line }) => line.replace(MEMBER, &member.0),
+        _ => String::new(),
+    };
+    let script = ["sh", "-c", SCRIPT, "sh", daemon.dialect.facts().daemon, from, &peer.address, &install];
+    let argv = to_argv(&[&NAMESPACES[..], &script].concat());
+    let path = backup.join(&manifest.members[owner].file);
+    let archive = File::open(&path).at("read", &path)?;
+    let output = match method {
+        Some(InstallMethod::Image { name }) => context.world.run_in_image(name, &argv, archive).await,
+        _ => context.shell.run_from_file(&member.0, &argv, archive).await.map_err(AccessError::from),
+    };
+    Ok(output.map_or_else(|reason| Rehearsal::impossible(&reason), |output| Rehearsal::parse(&output)))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_complete_answer_is_a_verdict() {
+        let parse = |stdout: &str| {
+            Rehearsal::parse(&CommandOutput { code: 1, stdout: stdout.into(), stderr: "no unshare".into() })
+                .to_string()
+        };
+        assert_eq!(parse("passed\n7.0\n"), "version 7.0 has updated a copy of the database");
+        assert_eq!(
+            parse("failed\n7.0\ntable exists\n"),
+            "version 7.0 cannot update a copy of the database: table exists"
+        );
+        assert_eq!(parse("passed\n"), "cannot rehearse the schema update: no unshare");
+        assert_eq!(
+            parse("unchanged\n\n"),
+            "cannot rehearse the schema update: the command installs no other version"
+        );
+    }
+}
