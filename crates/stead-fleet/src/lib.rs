@@ -25,7 +25,6 @@ mod daemon;
 pub mod database;
 pub mod frontend;
 pub mod health;
-mod host;
 pub mod instance;
 pub mod liveness;
 pub mod lock;

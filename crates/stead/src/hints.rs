@@ -195,7 +195,7 @@ mod tests {
         assert_eq!(added("fleet channel status"), "run `stead … --cluster demo --state-dir /srv` now");
         assert_eq!(
             added("fleet health --cluster demo"),
-            "run `stead … --shell 'ssh {member}' --state-dir /srv` now"
+            "run `stead … --shell 'ssh {member}' --policy p.yaml --state-dir /srv` now"
         );
         for command in
             ["fleet forget lab", "fleet health --remote lab", "fleet health --cluster demo2", "up demo"]

@@ -6,6 +6,7 @@
 //! named `open-N` and may end in a partly written entry. All integers are little-endian.
 
 pub mod backup;
+pub(crate) mod hosts;
 pub mod replay;
 pub mod restore;
 pub mod retention;

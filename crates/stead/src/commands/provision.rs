@@ -126,7 +126,7 @@ impl Run for Provision {
                 policy: &policy,
                 shell: shell.as_ref(),
                 journals: &directory(app),
-                by: &crate::commands::fleet::operator(app),
+                by: &audit::operator(app),
                 timeout: Duration::from_secs(self.timeout.into()),
             };
             if self.dry_run {

@@ -9,7 +9,7 @@ use super::{
 use crate::{
     daemon::{Daemon, detect_all, sql_string},
     database::backup::{BackupOptions, Manifest, back_up},
-    host::{Host, known_members},
+    database::hosts::{Host, known_members},
     liveness,
     liveness::{HostFacts, Suspect},
     lock,

@@ -5,7 +5,7 @@
 //! power state and snapshots, the volumes, and the members' evacuation state.
 
 use super::records::{Changes, INSTANCES, MEMBERS, Record, Tables, VOLUMES, integer, text};
-use crate::host::Host;
+use crate::database::hosts::Host;
 use crate::{database::sqlite::Row, instance::own, maintenance::record::KEY as EVACUATION_KEY};
 use serde::Serialize;
 use std::{

@@ -3,12 +3,12 @@
 use super::{CONCURRENCY, Inspector};
 use crate::{
     daemon::detect_all,
+    database::hosts::Host,
     health::{
         Kind,
         Level::{Critical, Warning},
         Problem,
     },
-    host::Host,
     instance::{id_of, operations::is_busy, power, temporary::belongs_to},
 };
 use futures_util::{StreamExt, stream};

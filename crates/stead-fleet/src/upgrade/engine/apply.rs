@@ -399,7 +399,7 @@ async fn before_switch(context: Context<'_>, progress: &Progress) -> Result<bool
     };
     let Some(backup) = &progress.backup else { return Ok(false) };
     (context.emit)(Event::Rehearsing);
-    match rehearse(context, source, backup, &progress.from).await? {
+    match rehearse(context.world, context.shell, source, backup, &progress.from).await? {
         Rehearsal::Failed { version, error } => {
             Err(EngineUpgradeError::Schema { version, error, upgraded: proven.cloned() })
         }
@@ -434,7 +434,8 @@ pub async fn rehearse_only(
     let scratch = backup::Scratch::beside(context.backup_dir);
     let members = Vec::from_iter(releases.into_keys());
     backup::back_up(context.shell, &members, scratch.path(), BackupOptions::default()).await?;
-    rehearse(context, Source { member, method: Some(&options.method) }, scratch.path(), &from).await
+    let source = Source { member, method: Some(&options.method) };
+    Ok(rehearse(context.world, context.shell, source, scratch.path(), &from).await?)
 }
 
 /// The result of the last step.

@@ -2,12 +2,12 @@
 //!
 //! In a cluster, the update runs only once the last member has the new version. If it fails then, no member serves the API.
 
-use super::{Context, EngineUpgradeError, plan::InstallMethod};
+use super::plan::InstallMethod;
 use crate::{
     daemon::detect_all,
-    database::backup::Manifest,
-    shell::{CommandOutput, MEMBER, to_argv},
-    upgrade::AccessError,
+    database::backup::{BackupError, Manifest},
+    shell::{CommandOutput, MEMBER, Shell, to_argv},
+    upgrade::{AccessError, World},
 };
 use serde::Serialize;
 use std::{fmt, fs::File, path::Path};
@@ -77,23 +77,24 @@ pub(super) struct Source<'a> {
 
 /// Rehearses the update from version `from` on the backup in `backup`.
 pub(super) async fn rehearse(
-    context: Context<'_>,
+    world: &dyn World,
+    shell: &dyn Shell,
     source: Source<'_>,
     backup: &Path,
     from: &str,
-) -> Result<Rehearsal, EngineUpgradeError> {
+) -> Result<Rehearsal, BackupError> {
     let Source { member, method } = source;
     let manifest = Manifest::read(backup)?;
     let Some((owner, _)) = manifest.newest() else {
         return Ok(Rehearsal::impossible(&"the backup has no database"));
     };
-    let daemon = match detect_all(context.shell, [member]).await.into_values().next() {
+    let daemon = match detect_all(shell, [member]).await.into_values().next() {
         Some(Ok(daemon)) if daemon.is_snap() => return Ok(Rehearsal::impossible(&"the engine is a snap")),
         Some(Ok(daemon)) => daemon,
         Some(Err(reason)) => return Ok(Rehearsal::impossible(&reason)),
-        None => return Err(AccessError::NoMembers.into()),
+        None => return Ok(Rehearsal::impossible(&AccessError::NoMembers)),
     };
-    let peers = daemon.raft_members(context.shell, member).await;
+    let peers = daemon.raft_members(shell, member).await;
     let Some(peer) = peers.iter().find(|peer| peer.name == owner.0) else {
         return Ok(Rehearsal::impossible(&format!("{member} does not know the address of {owner}")));
     };
@@ -106,8 +107,8 @@ pub(super) async fn rehearse(
     let path = backup.join(&manifest.members[owner].file);
     let archive = File::open(&path).at("read", &path)?;
     let output = match method {
-        Some(InstallMethod::Image { name }) => context.world.run_in_image(name, &argv, archive).await,
-        _ => context.shell.run_from_file(&member.0, &argv, archive).await.map_err(AccessError::from),
+        Some(InstallMethod::Image { name }) => world.run_in_image(name, &argv, archive).await,
+        _ => shell.run_from_file(&member.0, &argv, archive).await.map_err(AccessError::from),
     };
     Ok(output.map_or_else(|reason| Rehearsal::impossible(&reason), |output| Rehearsal::parse(&output)))
 }

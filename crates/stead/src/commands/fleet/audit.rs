@@ -1,6 +1,6 @@
 //! Writes what a fleet command changes to the audit log.
 
-use super::{Target, directory, operator};
+use super::{Target, directory};
 use crate::{
     cli::{App, Exit},
     error::{Result, ResultExt},
@@ -40,6 +40,12 @@ impl Reason {
         let _ = app.audit.set(log);
         Ok(())
     }
+}
+
+/// Returns the current operator as `user@host`.
+pub fn operator(app: &App) -> String {
+    let user = app.context.sudo_user.as_deref().unwrap_or(if app.context.is_root { "root" } else { "user" });
+    format!("{user}@{}", super::hostname())
 }
 
 /// Does nothing in a dry run. A failure is only reported, because stopping halfway would do more harm.

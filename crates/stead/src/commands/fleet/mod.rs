@@ -96,7 +96,7 @@ impl Run for Fleet {
 
 pub use place::LaunchArgs;
 pub use rebalance::print_events;
-pub use session::{clock, operator};
+pub use session::clock;
 
 /// Selects the cluster.
 #[derive(Debug, Clone, Args, Serialize, Deserialize)]

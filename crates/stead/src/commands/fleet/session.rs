@@ -1,6 +1,10 @@
 //! Arguments, locking and Ctrl-C handling shared by the fleet commands that move instances.
 
-use super::{PolicyFile, Target, audit::Reason, directory};
+use super::{
+    PolicyFile, Target,
+    audit::{Reason, operator},
+    directory,
+};
 use crate::{
     cli::App,
     error::{Error, Result, ResultExt},
@@ -150,12 +154,6 @@ pub async fn with_lock<T>(
         app.output.print_err("taking the cluster lock, which is slow while a member is unreachable");
     }
     run.await
-}
-
-/// Returns the current operator as `user@host`.
-pub fn operator(app: &App) -> String {
-    let user = app.context.sudo_user.as_deref().unwrap_or(if app.context.is_root { "root" } else { "user" });
-    format!("{user}@{}", super::hostname())
 }
 
 /// Returns the current time in this host's time zone.
