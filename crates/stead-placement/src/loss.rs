@@ -27,7 +27,7 @@ pub struct Loss {
     pub domain: Option<String>,
     /// The lost members.
     pub members: Vec<MemberName>,
-    /// The instances for which no room was found.
+    /// The instances for which no capacity was found.
     pub without_room: Vec<InstanceId>,
     /// How much those instances need of each resource that the other members lack.
     pub missing: Vec<Shortage>,

@@ -65,7 +65,7 @@ pub(super) fn problems(health: &Health, observation: &Observation) -> Vec<Proble
 
 fn of_quorum(health: &Health) -> Option<Problem> {
     let Quorum { holds, voters, answering, needed, .. } = health.quorum;
-    let restart = "start the members that are down; if they are lost for good, run `stead fleet recover`";
+    let restart = "start the members that are down; if they are permanently lost, run `stead fleet recover`";
     Some(match holds {
         Some(true) if health.leader.is_some() => return None,
         Some(true) => {

@@ -1,4 +1,4 @@
-//! Tells an outage of the source or the target from a refusal, and waits for its end.
+//! Distinguishes an outage of the source or the target from a refusal, and waits for its end.
 
 use super::{MoveError, Mover, RETRY_INTERVAL, RetryReason, ends};
 use crate::rebalance::{Event, Outcome};

@@ -60,7 +60,7 @@ echo "UPDATE nodes SET state = 1 WHERE address != '$address';" >>"$root$copy/dat
 
 enter "$daemon" --verbose >"$root$log" 2>&1 &
 for _ in $(seq 2400); do
-  # The daemon would go on to its pools and instances. It is killed when this script ends.
+  # The daemon would continue with its pools and instances. It is killed when this script ends.
   grep -q 'Initialized global database' "$root$log" && end passed "$version"
   if ! kill -0 $! 2>/dev/null; then
     error=$(sed -n 's/^Error: //p' "$root$log" | tail -n 1)

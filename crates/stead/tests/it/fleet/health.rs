@@ -61,7 +61,7 @@ fn provoke_findings(name: &'static str, image: &str, network: u8) {
             "{output:?}"
         );
     });
-    parts.run("no room", || {
+    parts.run("too little capacity", || {
         f.run_on("node1", &format!("{client} config set web limits.memory=10TiB"));
         f.await_problem("warning", "no-room", Some("node2"));
         f.run_on("node1", &format!("{client} config unset web limits.memory"));
