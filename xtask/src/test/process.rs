@@ -11,6 +11,9 @@ use stead_testkit::{
 };
 use tokio::process::{Child, Command};
 
+/// The variable that selects the cases of property tests.
+const PROPERTY_SEED: &str = "PROPTEST_RNG_SEED";
+
 /// How a test, or a part of one, ended.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Outcome {
@@ -107,10 +110,13 @@ async fn try_run(
 ) -> io::Result<Outcome> {
     let out = fs::File::create(output)?;
     let dir = &test.binary.dir;
+    // CI must judge a commit the same way each time.
+    let seed = std::env::var_os(PROPERTY_SEED).unwrap_or_else(|| "1".into());
     let mut child = Command::new(&test.binary.file)
         .args(["--exact", &test.name, "--include-ignored", "--nocapture"])
         .env(RUN_VARIABLE, run.name())
         .env(inputs::VARIABLE, inputs)
+        .env(PROPERTY_SEED, seed)
         .current_dir(dir)
         // Set `CARGO_MANIFEST_DIR` as cargo does. Without the next variable, insta would run cargo in every test
         // process.
