@@ -6,24 +6,23 @@
 
 use super::{
     World,
+    error::EngineUpgradeError,
     outage::OutageMonitor,
-    plan::{InstallMethod, Observed, Plan, Release, Step, UpgradeOptions},
+    plan::{InstallMethod, Observed, Plan, Release, Source, Step, UpgradeOptions},
     progress::Progress,
-    rehearsal::{Rehearsal, Source, rehearse},
+    rehearsal::{Rehearsal, rehearse},
     resume::{Resumption, resumption},
 };
 use crate::{
     daemon::{detect_all, sql_list, table_rows},
     database::{
         backup,
-        backup::{BackupError, BackupOptions, Manifest},
+        backup::{BackupOptions, Manifest},
     },
     liveness,
     liveness::{HostFacts, Suspect},
-    shell::{CommandOutput, MEMBER, Shell, ShellError, WRONG_HOST_HINT, check_reach, run_user_command},
-    upgrade::{
-        AccessError, OPTIONS_DIFFER_HINT, RESUME_HINT, Wait, health_after_heartbeats, progress::ProgressFile,
-    },
+    shell::{CommandOutput, MEMBER, Shell, ShellError, check_reach, run_user_command},
+    upgrade::{AccessError, Wait, health_after_heartbeats, progress::ProgressFile},
 };
 use futures_util::{
     FutureExt,
@@ -35,8 +34,7 @@ use std::{
     pin::pin,
     time::Duration,
 };
-use stead_model::{Failure, FailureKind};
-use stead_os::{PathError, poll::Poller};
+use stead_os::poll::Poller;
 use stead_placement::snapshot::MemberName;
 use tokio::time::timeout;
 
@@ -89,86 +87,6 @@ pub struct Report {
     pub remaining: Vec<MemberName>,
     /// The backup taken before the upgrade.
     pub backup: PathBuf,
-}
-
-/// A failed engine upgrade. Its progress is saved, so rerunning the command resumes it.
-#[derive(Debug, thiserror::Error)]
-pub enum EngineUpgradeError {
-    #[error("this cluster has an unfinished upgrade with different options")]
-    OptionsDiffer,
-    #[error("cannot upgrade the cluster now: {}", .0.join("; "))]
-    Unsafe(Vec<String>),
-    #[error(transparent)]
-    WrongHost(ShellError),
-    #[error(transparent)]
-    Backup(#[from] BackupError),
-    /// A member's copy of the database lags too far behind.
-    #[error("the database of {member} is {entries} entries behind")]
-    Behind { member: MemberName, entries: u64 },
-    /// A step failed on every member, or staging failed on any. Each failure starts with its member's name.
-    #[error("the step \"{step}\" failed: {}", failures.join("; "))]
-    Step { step: Step, failures: Vec<String> },
-    #[error("version {version} cannot update this cluster's database: {error}")]
-    Schema {
-        version: String,
-        error: String,
-        /// The member that already has the new version.
-        upgraded: Option<MemberName>,
-    },
-    /// The upgrade command did not change the version.
-    #[error("{member} still runs {version}")]
-    Unchanged { member: MemberName, version: String },
-    /// The first member did not start with the new version.
-    #[error("{member} did not start with the new version within {after_s} s: {reason}")]
-    CanaryFailed { member: MemberName, after_s: u64, reason: String },
-    #[error("the cluster did not become healthy within {after_s} s: {reason}")]
-    Unhealthy { after_s: u64, reason: String },
-    #[error(transparent)]
-    Progress(#[from] PathError),
-    #[error("cannot query the cluster: {0}")]
-    Query(#[from] AccessError),
-}
-
-impl Failure for EngineUpgradeError {
-    fn failure_kind(&self) -> FailureKind {
-        match self {
-            Self::OptionsDiffer | Self::WrongHost(_) => FailureKind::BadInput,
-            Self::Backup(source) => source.failure_kind(),
-            _ => FailureKind::Failed,
-        }
-    }
-    fn hint(&self) -> Option<String> {
-        match self {
-            Self::OptionsDiffer => Some(OPTIONS_DIFFER_HINT.into()),
-            Self::Unsafe(_) | Self::Behind { .. } => {
-                Some("this run changed no member; check the cluster with `stead fleet health`".into())
-            }
-            Self::WrongHost(_) => Some(WRONG_HOST_HINT.into()),
-            Self::Backup(source) => source.hint(),
-            Self::Schema { upgraded: None, .. } => Some(
-                "this happened on a copy, and no member was changed; remove the cause from the database and rerun the \
-                 command"
-                    .into(),
-            ),
-            Self::Schema { upgraded: Some(member), .. } => Some(format!(
-                "this happened on a copy, and the other members are unchanged; reinstall the old version on {member}, \
-                 or remove the cause from the database and {RESUME_HINT}"
-            )),
-            Self::Step { .. } => Some(RESUME_HINT.into()),
-            Self::Unchanged { .. } => {
-                Some("the --run command must install the new version and restart the engine".into())
-            }
-            Self::CanaryFailed { member, .. } => Some(format!(
-                "the other members are unchanged and still available. To continue the upgrade, repair \
-                 {member}, then {RESUME_HINT}. Alternatively, reinstall its old version so that it rejoins the \
-                 cluster"
-            )),
-            Self::Unhealthy { .. } => Some(format!(
-                "repair the missing members, then {RESUME_HINT}, or pass --give-up-after 0 to continue without them"
-            )),
-            Self::Progress(_) | Self::Query(_) => None,
-        }
-    }
 }
 
 /// The environment in which an upgrade runs.
@@ -252,7 +170,7 @@ fn parse_release(row: Vec<&str>) -> Option<(MemberName, Release)> {
 pub async fn plan(context: Context<'_>, options: &UpgradeOptions) -> Result<Plan, EngineUpgradeError> {
     let observed = observe(context).await?;
     check_hosts(context.shell, observed.releases.keys()).await?;
-    Ok(Plan::new(&observed, options))
+    Ok(Plan { rehearses: context.rehearses, ..Plan::new(&observed, options) })
 }
 
 /// Fails if the shell for any member reaches the wrong host.
@@ -338,9 +256,9 @@ pub async fn upgrade(
     // Once the last members may have been switched, only finishing the upgrade brings the API back.
     let mut is_rehearsal_due = context.rehearses && context.is_api_up;
     while let Some(step) = progress.steps.get(progress.step).cloned() {
-        if is_rehearsal_due && matches!(step, Step::Switch { .. }) {
-            let rehearsed =
-                with_background(context, &mut background, Box::pin(before_switch(context, &progress))).await;
+        if let Some(source) = Source::before(&progress.steps, progress.step).filter(|_| is_rehearsal_due) {
+            let rehearsal = Box::pin(before_switch(context, source, &progress));
+            let rehearsed = with_background(context, &mut background, rehearsal).await;
             if matches!(rehearsed, Err(EngineUpgradeError::Schema { upgraded: None, .. })) {
                 file.remove()?;
             }
@@ -385,23 +303,17 @@ pub async fn upgrade(
 
 /// Rehearses the schema update before the current step, which is a switch. Returns false if that is impossible. The next
 /// switch then tries again, with the version that the first member has got.
-async fn before_switch(context: Context<'_>, progress: &Progress) -> Result<bool, EngineUpgradeError> {
-    let proven = progress.steps[..progress.step].iter().find_map(|step| match step {
-        Step::Prove { member } => Some(member),
-        _ => None,
-    });
-    let source = match (proven, &progress.steps[progress.step]) {
-        (Some(member), _) => Source { member, method: None },
-        (None, Step::Switch { members, method }) if !members.is_empty() => {
-            Source { member: &members[0], method: Some(method) }
-        }
-        _ => return Ok(false),
-    };
+async fn before_switch(
+    context: Context<'_>,
+    source: Source<'_>,
+    progress: &Progress,
+) -> Result<bool, EngineUpgradeError> {
     let Some(backup) = &progress.backup else { return Ok(false) };
     (context.emit)(Event::Rehearsing);
     match rehearse(context.world, context.shell, source, backup, &progress.from).await? {
         Rehearsal::Failed { version, error } => {
-            Err(EngineUpgradeError::Schema { version, error, upgraded: proven.cloned() })
+            let upgraded = source.method.is_none().then(|| source.member.clone());
+            Err(EngineUpgradeError::Schema { version, error, upgraded })
         }
         other => {
             let has_passed = matches!(other, Rehearsal::Passed { .. });
@@ -417,11 +329,8 @@ pub async fn rehearse_only(
     options: &UpgradeOptions,
 ) -> Result<Rehearsal, EngineUpgradeError> {
     let Progress { steps, from, releases, .. } = begin(observe(context).await?, options)?;
-    let first = steps.iter().find_map(|step| match step {
-        Step::Switch { members, .. } => members.first(),
-        _ => None,
-    });
-    let member = first.ok_or(AccessError::NoMembers)?;
+    let (_, source) = Source::first(&steps).ok_or(AccessError::NoMembers)?;
+    let member = source.member;
     if let Some(line) = &options.stage {
         let step = Step::Stage { members: vec![member.clone()], line: line.clone() };
         (context.emit)(Event::StepStarted(step.clone()));
@@ -434,7 +343,6 @@ pub async fn rehearse_only(
     let scratch = backup::Scratch::beside(context.backup_dir);
     let members = Vec::from_iter(releases.into_keys());
     backup::back_up(context.shell, &members, scratch.path(), BackupOptions::default()).await?;
-    let source = Source { member, method: Some(&options.method) };
     Ok(rehearse(context.world, context.shell, source, scratch.path(), &from).await?)
 }
 

@@ -7,13 +7,15 @@
 //! The new version is installed by a user's command or by booting a Stead image ([`World`]).
 
 mod apply;
+mod error;
 mod outage;
 mod plan;
 mod progress;
 mod rehearsal;
 mod resume;
 
-pub use apply::{Context, EngineUpgradeError, Event, Report, plan, rehearse_only, upgrade};
+pub use apply::{Context, Event, Report, plan, rehearse_only, upgrade};
+pub use error::EngineUpgradeError;
 pub use plan::{InstallMethod, Plan, Step, UpgradeOptions, join_names};
 pub use progress::progress_path;
 pub use rehearsal::Rehearsal;

@@ -93,6 +93,32 @@ impl fmt::Display for Step {
     }
 }
 
+/// Where a rehearsal gets the new version.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Source<'a> {
+    /// The member whose host runs the rehearsal, unless the version is in an image.
+    pub member: &'a MemberName,
+    /// `None` if that member already has the new version.
+    pub method: Option<&'a InstallMethod>,
+}
+
+impl<'a> Source<'a> {
+    /// Returns the source for a rehearsal before the step with the index `at`, if that step is a switch.
+    pub fn before(steps: &'a [Step], at: usize) -> Option<Self> {
+        let Step::Switch { members, method } = steps.get(at)? else { return None };
+        let proven = steps[..at].iter().find_map(|step| match step {
+            Step::Prove { member } => Some(Self { member, method: None }),
+            _ => None,
+        });
+        proven.or_else(|| Some(Self { member: members.first()?, method: Some(method) }))
+    }
+
+    /// Returns the index of the first switch, and the source for the rehearsal before it.
+    pub fn first(steps: &'a [Step]) -> Option<(usize, Self)> {
+        (0..steps.len()).find_map(|at| Some((at, Self::before(steps, at)?)))
+    }
+}
+
 /// Joins member names with commas.
 pub fn join_names(members: &[MemberName]) -> String {
     members.iter().map(|m| m.0.as_str()).collect::<Vec<_>>().join(", ")
@@ -117,6 +143,8 @@ pub struct Plan {
     /// The new version, if it is known.
     pub to: Option<String>,
     pub steps: Vec<Step>,
+    /// Whether the schema update is rehearsed before a switch, until one rehearsal has passed.
+    pub rehearses: bool,
     /// Number of instances that restart together with their members.
     pub stops: usize,
     /// Problems that block the upgrade.
@@ -129,6 +157,15 @@ impl fmt::Display for Plan {
         writeln!(f, "from {}{to}", self.from)?;
         for (n, step) in self.steps.iter().enumerate() {
             writeln!(f, "{}. {step}", n + 1)?;
+        }
+        if let Some((at, Source { member, method })) = Source::first(&self.steps).filter(|_| self.rehearses) {
+            write!(f, "before step {}, the schema update is rehearsed on a copy of the database", at + 1)?;
+            match method {
+                Some(InstallMethod::Command { .. }) => {
+                    writeln!(f, ", for which the command runs in a sandbox on {member}")?
+                }
+                _ => writeln!(f)?,
+            }
         }
         writeln!(f, "the API is unavailable from the last switch until all members have the new version")?;
         match (self.stops, self.reboots()) {
@@ -184,6 +221,7 @@ impl Plan {
             from: observed.version.clone(),
             to: options.version.clone(),
             steps,
+            rehearses: true,
             stops: members.iter().filter(|m| !ahead.contains(m)).map(|m| runs_on(&m.0)).sum(),
             obstacles: Vec::new(),
         };
@@ -295,6 +333,10 @@ pub(super) mod tests {
             "{text}"
         );
         assert!(text.contains("5. a, b, c: run `apt-get -y install incus`, in parallel"), "{text}");
+        assert!(
+            text.contains("before step 3, the schema update") && text.contains("sandbox on d\n"),
+            "{text}"
+        );
         let by_image = UpgradeOptions {
             stage: None,
             method: InstallMethod::Image { name: "incus7-node".into() },

@@ -2,7 +2,7 @@
 //!
 //! In a cluster, the update runs only once the last member has the new version. If it fails then, no member serves the API.
 
-use super::plan::InstallMethod;
+use super::plan::{InstallMethod, Source};
 use crate::{
     daemon::detect_all,
     database::backup::{BackupError, Manifest},
@@ -12,7 +12,6 @@ use crate::{
 use serde::Serialize;
 use std::{fmt, fs::File, path::Path};
 use stead_os::PathContext;
-use stead_placement::snapshot::MemberName;
 
 const SCRIPT: &str = include_str!("rehearsal.sh");
 const NAMESPACES: [&str; 7] = ["unshare", "--mount", "--pid", "--net", "--ipc", "--uts", "--kill-child"];
@@ -64,15 +63,6 @@ impl Rehearsal {
             _ => Self::impossible(&output.script_error("the rehearsal")),
         }
     }
-}
-
-/// Where the new version comes from.
-#[derive(Debug, Clone, Copy)]
-pub(super) struct Source<'a> {
-    /// The member whose host runs the rehearsal, unless the version is in an image.
-    pub member: &'a MemberName,
-    /// `None` if that member already has the new version.
-    pub method: Option<&'a InstallMethod>,
 }
 
 /// Rehearses the update from version `from` on the backup in `backup`.

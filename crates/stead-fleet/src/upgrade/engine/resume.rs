@@ -68,6 +68,7 @@ pub fn resumption(saved: &Progress, observed: &Observed, may_give_up: bool) -> R
         from: saved.from.clone(),
         to: saved.options.version.clone(),
         steps: saved.steps.iter().skip(saved.step).cloned().collect(),
+        rehearses: false,
         stops: 0,
         obstacles: Vec::new(),
     };
