@@ -28,6 +28,9 @@ const SETTLE_DELAY: Duration = Duration::from_millis(300);
 
 /// Time allowed for a member's daemon to shut down. The cluster rejects configuration changes during that time.
 const MEMBER_SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(90);
+/// The same after a failed command, whose error is not printed until the lock is released. A member that waits for an
+/// engine upgrade rejects changes indefinitely.
+const RELEASE_AFTER_FAILURE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Start of the engines' error message when a member did not accept a configuration change.
 const PEER_NOTIFY_FAILED: &str = "failed to notify peer";
@@ -200,8 +203,11 @@ pub async fn with_lock<T, E: From<LockError>>(
         error = abort => return Err(error),
         result = action => result,
     };
-    let released = lock.release(client).await;
-    result.and_then(|value| Ok(released.map(|()| value)?))
+    match result {
+        Ok(_) => lock.release(client).await?,
+        Err(_) => drop(tokio::time::timeout(RELEASE_AFTER_FAILURE_TIMEOUT, lock.release(client)).await),
+    }
+    result
 }
 
 /// Updates the server configuration, retrying while a member shuts down. This can happen if an interrupted upgrade has
