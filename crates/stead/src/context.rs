@@ -26,6 +26,8 @@ pub struct Context {
     pub editor: Option<String>,
     /// `SUDO_USER`, unless it is root.
     pub sudo_user: Option<String>,
+    /// `USER`.
+    pub user: Option<String>,
     /// `KUBECONFIG`.
     pub kubeconfig: Option<String>,
     /// `SSH_AUTH_SOCK`.
@@ -70,6 +72,7 @@ impl Context {
             terminal_type: text("TERM"),
             editor: text("VISUAL").or_else(|| text("EDITOR")),
             sudo_user: text("SUDO_USER").filter(|user| user != "root"),
+            user: text("USER"),
             kubeconfig: text("KUBECONFIG"),
             ssh_agent: text("SSH_AUTH_SOCK").map(PathBuf::from),
             registry: Access::from_environment(

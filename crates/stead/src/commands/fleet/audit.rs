@@ -3,6 +3,7 @@
 use super::{Target, directory};
 use crate::{
     cli::{App, Exit},
+    context::Context,
     error::{Result, ResultExt},
 };
 use clap::Args;
@@ -24,12 +25,11 @@ pub struct Reason {
 impl Reason {
     /// Call this before the first change. A command that cannot be logged does not run.
     pub fn begin(&self, app: &App, target: &Target, command: &'static str, subject: &str) -> Result<()> {
-        let flags = target.flags();
         let actor = Actor {
             by: operator(app),
             uid: rustix::process::getuid().as_raw(),
             pid: std::process::id(),
-            cluster: flags.trim().split_once(' ').map_or("local", |(_, name)| name).to_owned(),
+            cluster: target.selection().map_or_else(|| "local".to_owned(), |(_, name)| name),
             command,
             reason: self.reason.clone(),
         };
@@ -44,7 +44,9 @@ impl Reason {
 
 /// Returns the current operator as `user@host`.
 pub fn operator(app: &App) -> String {
-    let user = app.context.sudo_user.as_deref().unwrap_or(if app.context.is_root { "root" } else { "user" });
+    let Context { sudo_user, user, is_root, .. } = &app.context;
+    let user =
+        if *is_root { sudo_user.as_deref().unwrap_or("root") } else { user.as_deref().unwrap_or("user") };
     format!("{user}@{}", super::hostname())
 }
 

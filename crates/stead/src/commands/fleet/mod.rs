@@ -129,13 +129,16 @@ impl Target {
     /// Returns the command-line flag that selects this cluster, with a leading space, for use in hints. Returns an
     /// empty string for this host's own Incus or LXD.
     pub fn flags(&self) -> String {
+        let flag = |(flag, value): (&str, String)| format!(" --{flag} {}", stead_fleet::shell::quote(&value));
+        self.selection().map(flag).unwrap_or_default()
+    }
+
+    /// Returns the flag that was given, and its value.
+    fn selection(&self) -> Option<(&'static str, String)> {
         match (&self.remote, &self.cluster, &self.socket) {
-            (Some(remote), ..) => format!(" --remote {remote}"),
-            (_, Some(cluster), _) => format!(" --cluster {cluster}"),
-            (.., Some(socket)) => {
-                format!(" --socket {}", stead_fleet::shell::quote(&socket.to_string_lossy()))
-            }
-            _ => String::new(),
+            (Some(remote), ..) => Some(("remote", remote.to_string())),
+            (_, Some(cluster), _) => Some(("cluster", cluster.to_string())),
+            (.., socket) => Some(("socket", socket.as_ref()?.to_string_lossy().into_owned())),
         }
     }
 

@@ -71,6 +71,7 @@ impl Sandbox {
             terminal_type: None,
             editor: None,
             sudo_user: None,
+            user: None,
             kubeconfig: None,
             ssh_agent: None,
             registry: Default::default(),
