@@ -16,6 +16,10 @@ pub(crate) fn id_of(instance: &Instance) -> InstanceId {
     InstanceId { project: project_of(instance).to_owned(), name: instance.name.clone() }
 }
 
+pub(crate) fn uuid_of(instance: &Instance) -> Option<String> {
+    instance.config.get("volatile.uuid").cloned()
+}
+
 /// Parses the name that the engines use on a host: `NAME` in the default project, and otherwise `PROJECT_NAME`. Only
 /// a project's name can contain an underscore.
 pub(crate) fn id_from_host_name(name: &str) -> InstanceId {

@@ -10,6 +10,8 @@ use stead_placement::snapshot::InstanceId;
 pub(crate) const COPY_PREFIX: &str = "stead-copy-of-";
 /// Name prefix of the original instance after its copy has taken over its name.
 pub(crate) const ORIGINAL_PREFIX: &str = "stead-original-of-";
+/// Prefix of the temporary name that LXD gives an instance during a move. The instance's `volatile.uuid` follows.
+pub(crate) const LXD_MOVE_PREFIX: &str = "lxd-move-of-";
 /// The snapshot that serves as the base for copying the remaining changes.
 pub(crate) const BASE_SNAPSHOT: &str = "stead-move";
 
@@ -18,6 +20,11 @@ pub(crate) const BASE_SNAPSHOT: &str = "stead-move";
 pub async fn temporary_instances(client: &Client) -> Result<Vec<InstanceId>, Error> {
     let all = client.list_instances(Scope::AllProjects, Detail::Settings, None).await?;
     Ok(all.iter().filter(|i| belongs_to(i).is_some()).map(id_of).collect())
+}
+
+/// Returns whether an instance has a name that a move gives it for a while.
+pub(crate) fn is_temporary(instance: &Instance) -> bool {
+    [COPY_PREFIX, ORIGINAL_PREFIX, LXD_MOVE_PREFIX].iter().any(|prefix| instance.name.starts_with(prefix))
 }
 
 /// If `instance` is a stopped temporary copy or replaced original, returns the name of the instance that it belongs to.

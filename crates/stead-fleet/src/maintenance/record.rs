@@ -3,9 +3,10 @@
 //! The functions here compute the updated member configuration, including the setting that disables the engine's
 //! scheduler. They do no I/O.
 
+use crate::instance::{id_of, temporary::is_temporary, uuid_of};
 use serde::{Deserialize, Serialize};
-use std::collections::BTreeSet;
-use stead_incus::types::{Member, MemberPut};
+use std::collections::{BTreeMap, BTreeSet};
+use stead_incus::types::{Instance, Member, MemberPut};
 use stead_model::{
     format,
     format::{Format, FormatError, Stored},
@@ -32,6 +33,9 @@ pub struct EvacuationRecord {
     /// these are the instances that have not been started on their new members yet.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub stopped: BTreeSet<InstanceId>,
+    /// The name under which each instance is listed above, by its `volatile.uuid`.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub uuids: BTreeMap<String, InstanceId>,
 }
 
 impl Stored for EvacuationRecord {
@@ -108,14 +112,37 @@ pub fn with_stopped(member: &Member, change: impl FnOnce(&mut BTreeSet<InstanceI
     if record == before { member.writable() } else { with_record(member.writable(), &record) }
 }
 
+/// Lists renamed instances under their new names, and stores every listed instance's UUID, by which the next call
+/// recognizes it. Call this after moves too, because LXD gives a moved instance a new UUID.
+pub fn with_current_names(member: &Member, all: &[Instance]) -> MemberPut {
+    let Some(mut record) = EvacuationRecord::of(member) else { return member.writable() };
+    let mut owners: BTreeMap<String, Vec<InstanceId>> = BTreeMap::new();
+    for (uuid, instance) in all.iter().filter(|i| !is_temporary(i)).filter_map(|i| Some((uuid_of(i)?, i))) {
+        owners.entry(uuid).or_default().push(id_of(instance));
+    }
+    // An instance that was imported from an export shares the UUID of the original.
+    let unique =
+        owners.into_iter().filter_map(|(uuid, mut ids)| Some((uuid, ids.pop().filter(|_| ids.is_empty())?)));
+    let now = BTreeMap::from_iter(unique);
+    let renames =
+        BTreeMap::from_iter(record.uuids.iter().filter_map(|(uuid, old)| Some((old, now.get(uuid)?))));
+    for list in [&mut record.instances, &mut record.stopped] {
+        *list = list.iter().map(|id| renames.get(id).copied().unwrap_or(id).clone()).collect();
+    }
+    record.uuids = now;
+    with_record(member.writable(), &record)
+}
+
 fn with_record(mut member: MemberPut, record: &EvacuationRecord) -> MemberPut {
     if member.config.get(KEY).is_some_and(|text| format::decode::<EvacuationRecord>(text).is_err()) {
         return member;
     }
-    match *record == EvacuationRecord::default() {
+    let mut record = record.clone();
+    record.uuids.retain(|_, id| record.instances.contains(id) || record.stopped.contains(id));
+    match record == EvacuationRecord::default() {
         true => drop(member.config.remove(KEY)),
         false => {
-            let text = format::encode(record).expect("an evacuation record always serializes").to_string();
+            let text = format::encode(&record).expect("an evacuation record always serializes").to_string();
             member.config.insert(KEY.to_owned(), text);
         }
     }
@@ -148,6 +175,27 @@ mod tests {
             assert_eq!(with("a", restore_scheduler(&open)), open);
             assert_eq!(with("a", with_instances(&open, &ids(&[]))), member);
         }
+    }
+
+    #[test]
+    fn instances_are_followed_by_their_uuids() {
+        let after = |now: &[(&str, &str)]| {
+            let instances = |all: &[(&str, &str)]| {
+                Vec::from_iter(all.iter().map(|(name, uuid)| Instance {
+                    name: (*name).into(),
+                    config: [("volatile.uuid".into(), (*uuid).into())].into(),
+                    ..Instance::default()
+                }))
+            };
+            let began = with("a", begin(&Member::default(), &ids(&["x"]), &[]));
+            let known = with("a", with_current_names(&began, &instances(&[("x", "1"), ("y", "2")])));
+            let followed = with("a", with_current_names(&known, &instances(now)));
+            EvacuationRecord::of(&followed).unwrap().instances
+        };
+        assert_eq!(after(&[("y", "1"), ("x", "2")]), ids(&["y"]), "the names were swapped");
+        assert_eq!(after(&[("x", "3")]), ids(&["x"]), "a move changed the UUID");
+        assert_eq!(after(&[("x", "1"), ("imported", "1")]), ids(&["x"]));
+        assert_eq!(after(&[("lxd-move-of-1", "1")]), ids(&["x"]));
     }
 
     #[test]

@@ -7,7 +7,7 @@
 //! The instances are listed in the member's evacuation record, so an interrupted failover can be resumed, and `restore`
 //! moves them back when the member returns.
 
-use super::{EvacuationError, get_member, update_member};
+use super::{EvacuationError, follow_renames, get_member, update_member};
 use crate::{
     instance::{id_of, own, power},
     liveness,
@@ -319,7 +319,7 @@ pub async fn apply(
         }
         on_result(relocation, done.err().map(|e| chain(&e)));
     }
-    Ok(())
+    Ok(Box::pin(follow_renames(client, member)).await?)
 }
 
 async fn check_offline(client: &Client, member: &MemberName) -> Result<(), FailoverError> {

@@ -360,6 +360,7 @@ pub async fn evacuate(
         let moved =
             Box::pin(rebalance::rebalance(Request { goal: &goal, ..request }, clock, stop.clone(), emit))
                 .await?;
+        Box::pin(follow_renames(client, member)).await?;
         let is_moved = |o: &Outcome| matches!(o, Outcome::Moved { .. } | Outcome::AlreadyThere);
         let mut failed = moved.summary.moves.clone();
         failed.retain(|(planned, outcome)| planned.from == *member && !is_moved(outcome));
@@ -386,6 +387,7 @@ pub async fn evacuate(
             emit(Event::Stopping { instance: left.instance.clone(), reason: left.reason.clone() });
         }
         Box::pin(shutdown.apply(client, member)).await?;
+        Box::pin(follow_renames(client, member)).await?;
     }
     let outcome = |s: &RemainingInstance| match s.disposition {
         Disposition::Unmovable => {
@@ -483,6 +485,12 @@ async fn get_member(client: &Client, member: &MemberName) -> Result<Member, Evac
 fn check_record(member: &Member) -> Result<(), EvacuationError> {
     let unreadable = |source| EvacuationError::Record { member: member.server_name.as_str().into(), source };
     EvacuationRecord::read(member).map(drop).map_err(unreadable)
+}
+
+/// Updates the instances' names in the member's record. See [`record::with_current_names`].
+async fn follow_renames(client: &Client, member: &MemberName) -> Result<(), EvacuationError> {
+    let all = remaining::instances(client).await?;
+    update_member(client, member, |now| record::with_current_names(now, &all)).await
 }
 
 async fn update_member(

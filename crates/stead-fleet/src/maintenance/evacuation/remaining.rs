@@ -188,7 +188,7 @@ async fn set_last_power(client: &Client, id: &InstanceId, power: &str) -> Result
     client.patch_instance(&id.project, &id.name, &config, &Devices::new()).await
 }
 
-async fn instances(client: &Client) -> Result<Vec<Instance>, EvacuationError> {
+pub(super) async fn instances(client: &Client) -> Result<Vec<Instance>, EvacuationError> {
     let all = client.list_instances(Scope::AllProjects, Detail::Settings, None).await;
     Ok(all.map_err(request_failed("list the cluster's instances"))?)
 }

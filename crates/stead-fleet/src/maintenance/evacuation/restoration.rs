@@ -1,7 +1,8 @@
 //! Returns an evacuated member to service, and moves its instances back.
 
 use super::{
-    EvacuationError, MAX_ROUNDS, Report, finds_offline, get_member, remaining, stuck, update_member,
+    EvacuationError, MAX_ROUNDS, Report, finds_offline, follow_renames, get_member, remaining, stuck,
+    update_member,
 };
 use crate::{
     maintenance::{record, record::EvacuationRecord},
@@ -42,6 +43,7 @@ pub async fn restore(
         Box::pin(remaining::restore_member(client, member)).await?;
     }
     wait_until_online(client, member).await?;
+    Box::pin(follow_renames(client, member)).await?;
     let not_started = Box::pin(remaining::start_recorded(client, member)).await?;
     update_member(client, member, record::restore_scheduler).await?;
     let instances = EvacuationRecord::of(&get_member(client, member).await?).unwrap_or_default().instances;

@@ -24,7 +24,7 @@ pub use restart::RestartOutcome;
 
 use super::{Clock, Event, Limits, Outcome};
 use crate::{
-    instance::{power, power::Power},
+    instance::{power, power::Power, temporary::LXD_MOVE_PREFIX, uuid_of},
     rebalance::{
         journal::{Entry, Journal, JournalError, PendingRestart, Rejection, UnfinishedMove},
         preflight,
@@ -38,13 +38,11 @@ use std::{
     collections::{BTreeMap, BTreeSet},
     time::{Duration, Instant},
 };
-use stead_incus::{Client, types::Instance};
+use stead_incus::Client;
 use stead_placement::{plan::Move, snapshot::InstanceId};
 use transfer::Location;
 
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
-/// Prefix of the temporary name that LXD gives an instance during a move. The instance's `volatile.uuid` follows.
-const LXD_MOVE_PREFIX: &str = "lxd-move-of-";
 
 pub struct Mover<'a, F> {
     pub client: &'a Client,
@@ -238,10 +236,6 @@ impl<F: Fn(Event)> Mover<'_, F> {
 /// Returns the target and the source of a move, in that order.
 pub(super) fn ends(planned: &Move) -> [&str; 2] {
     [&planned.to.0, &planned.from.0]
-}
-
-fn uuid_of(instance: &Instance) -> Option<String> {
-    instance.config.get("volatile.uuid").cloned()
 }
 
 /// Returns the project and name of the moved instance.

@@ -184,3 +184,14 @@ async fn a_missed_heartbeat_does_not_make_instances_unmovable() {
     let planned = Box::pin(planned).await.unwrap();
     assert_eq!((planned.moves.len(), planned.remaining.len()), (1, 0));
 }
+
+#[tokio::test]
+async fn an_instance_that_was_renamed_meanwhile_returns() {
+    let (fake, dir) = (with_settings(&[("volatile.uuid", "5eed")]), tempfile::tempdir().unwrap());
+    assert!(on_node1(&fake, dir.path(), Command::Evacuate { stop: false }).await.unwrap().is_done);
+    let client = fake.client();
+    client.set_instance_state("default", "c0", StateAction::Kill, Duration::from_secs(60)).await.unwrap();
+    client.rename_instance("default", "c0", "new").await.unwrap();
+    assert!(on_node1(&fake, dir.path(), Command::Restore).await.unwrap().is_done);
+    assert_eq!(placement_of(&fake, "new"), ("node1".into(), "Stopped".into()));
+}

@@ -132,6 +132,23 @@ fn provoke_findings(name: &'static str, image: &str, network: u8) {
         f.delete("twin");
     });
     if client == "incus" {
+        parts.run("an interrupted move", || {
+            let arguments = ["fleet", "evacuate", "node2", "--cluster", f.name];
+            let mut evacuation = f.w.command(&arguments).spawn().unwrap();
+            let has_copy = || f.instances().iter().any(|i| i.name == "stead-copy-of-web");
+            while !has_copy() {
+                assert!(evacuation.try_wait().unwrap().is_none(), "the move made no copy");
+            }
+            evacuation.kill().unwrap();
+            evacuation.wait().unwrap();
+            let copy = f.places(&["stead-copy-of-web"]);
+            f.await_problem("warning", "interrupted-move", Some(&copy[0]));
+            f.await_problem("warning", "unfinished-evacuation", Some("node2"));
+            assert_eq!(f.run_fleet(&["rebalance"]).code, 0);
+            assert!(!has_copy());
+            assert_eq!(f.run_fleet(&["restore", "node2"]).code, 0);
+            fs::remove_file(f.w.state.join("fleet/audit.jsonl")).unwrap();
+        });
         parts.run("the engine's rebalancer", || {
             f.run_on("node1", "incus config set cluster.rebalance.interval=5");
             f.await_problem("warning", "engine-rebalancer", None);
@@ -149,6 +166,11 @@ fn provoke_findings(name: &'static str, image: &str, network: u8) {
             "{log}"
         );
         assert!(lines.iter().all(|line| line["reason"] == "new disk" && line["cluster"] == f.name), "{log}");
+    });
+    parts.run("an instance that was renamed meanwhile returns", || {
+        f.run_on("node1", &format!("{client} stop --force web && {client} rename web site"));
+        assert_eq!(f.run_fleet(&["restore", "node2"]).code, 0);
+        assert_eq!(f.places(&["site"]), ["node2"]);
     });
     parts.run("only the last backups are kept", || {
         let folder = |_| {
