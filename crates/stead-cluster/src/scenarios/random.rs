@@ -87,7 +87,7 @@ fn cluster_state() -> impl Strategy<Value = (Desired, Observed)> {
         1 => Just(Some(EngineState::Failed)),
         1 => Just(None),
     ];
-    let node = (any::<bool>(), state, prop::bool::weighted(0.8), prop::bool::weighted(0.1), any::<bool>());
+    let node = (any::<bool>(), state, prop::bool::weighted(0.8), prop::bool::weighted(0.3), any::<bool>());
     (
         engine(),
         (1u32..5, any::<bool>(), 1u8..3),

@@ -479,7 +479,9 @@ impl<'a> Check<'a> {
                 }
             }
             // The node that started a removal may handle its rollback, even if that node is itself about to be removed.
+            // Two database members may be rolling back each other's removal, but a worker can wait for that to end.
             let drove = matches!(step.action, Action::Readmit { .. })
+                && !(self.is_worker(node) && self.observed.leaving.contains_key(through))
                 && self.observed.leaving.get(node) == Some(through)
                 && self.recorded(through)
                 && self.is_online(through)
