@@ -101,6 +101,11 @@ pub enum IncusError {
          the previous number of nodes so that they can be moved, or delete them or the member in the engine"
     )]
     Down { member: String, instances: String },
+    #[error(
+        "{member} is the database's only voter, and the other member cannot be prepared to succeed it: \
+         rerun the command when both members are online"
+    )]
+    NoSuccessor { member: String },
     /// Instances failed to start on their new member and were moved back.
     #[error(
         "{instances} failed to start on another member and was moved back to {member}{}: configure it with \

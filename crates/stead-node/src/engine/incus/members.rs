@@ -1,6 +1,6 @@
 //! Manages other cluster members: removes them, restores them, and cleans up before one rejoins.
 
-use super::{IncusError, chain, engine, evacuation};
+use super::{IncusError, chain, engine, evacuation, succession};
 use std::{net::SocketAddr, time::Duration};
 use stead_incus::{
     Client, Error, requests,
@@ -134,6 +134,7 @@ pub async fn remove(client: &Client, target: MemberRef<'_>, removal: Removal) ->
         }
         Removal::Force => {}
     }
+    succession::prepare(client, name).await?;
     remove_now(client, name, removal != Removal::Evacuate).await?;
     // Ignore errors. The member has been removed, even if an instance on an offline member still has it as its
     // evacuation origin.

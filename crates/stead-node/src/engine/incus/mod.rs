@@ -27,6 +27,7 @@ mod reset;
 mod scalars;
 mod shutdown;
 mod stale_role;
+mod succession;
 
 use super::{Engine, EngineError, EngineFuture};
 use crate::{

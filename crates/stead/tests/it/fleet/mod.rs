@@ -17,6 +17,7 @@ pub mod safety;
 mod site;
 mod storage;
 mod stuck_member;
+mod succession;
 pub mod sysctl;
 pub mod unmovable;
 
