@@ -45,7 +45,8 @@ pub struct Shortage {
     pub amount: u64,
 }
 
-/// Returns the loss of each online member, and then that of each failure domain, if there are several.
+/// Returns the loss of each member that is not offline, and then that of each failure domain, if there are several. An
+/// evacuated member is included, because it still holds the database.
 ///
 /// # Errors
 /// Fails if the snapshot is inconsistent.
@@ -54,16 +55,17 @@ pub fn losses(snapshot: &Snapshot, policy: &Policy) -> Result<Vec<Loss>, Snapsho
     let p = Problem::new(snapshot, policy);
     let shares = FairShares::new(&p);
     let state = State::new(&p, &shares, &p.start);
-    let online = Vec::from_iter((0..p.members.len()).filter(|m| p.members[*m].state == MemberState::Online));
+    let present =
+        Vec::from_iter((0..p.members.len()).filter(|m| p.members[*m].state != MemberState::Offline));
     let mut domains: BTreeMap<&str, Vec<usize>> = BTreeMap::new();
-    for m in &online {
+    for m in &present {
         if let Some(domain) = policy.domain_of(p.members[*m]) {
             domains.entry(domain).or_default().push(*m);
         }
     }
-    domains.retain(|_, members| members.len() < online.len());
-    let steps = SEARCH_EFFORT / ((online.len() + domains.len()) * online.len()).max(1);
-    let of_members = online.iter().map(|m| loss(&state, &[*m], steps as u32));
+    domains.retain(|_, members| members.len() < present.len());
+    let steps = SEARCH_EFFORT / ((present.len() + domains.len()) * present.len()).max(1);
+    let of_members = present.iter().map(|m| loss(&state, &[*m], steps as u32));
     let of_domains = domains.iter().map(|(domain, lost)| Loss {
         domain: Some((*domain).to_owned()),
         ..loss(&state, lost, steps as u32)

@@ -31,6 +31,9 @@ fn a_domain_can_lack_room_that_each_of_its_members_has() {
         member.domain = Some(domain.to_owned());
     }
     assert_eq!(describe(&snapshot), ["n0", "n1", "n2", "a 5 memory for i1", "b"]);
+    snapshot.members[1].state = stead_placement::snapshot::MemberState::Evacuated;
+    let all = losses(&snapshot, &Policy::default()).unwrap();
+    assert_eq!((all.len(), all[3].members.len()), (5, 2), "an evacuated member is lost with its domain");
 }
 
 #[test]
