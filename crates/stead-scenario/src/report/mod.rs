@@ -149,7 +149,9 @@ impl RunReport {
             }
         };
         let faults = history.faults.iter().enumerate().map(|(at, fault)| {
-            let until = history.faults.get(at + 1).map_or(history.stopped_us, |next| next.start_us);
+            // Faults that overlap share their errors.
+            let next = history.faults[at + 1..].iter().find(|next| next.start_us >= fault.end_us);
+            let until = next.map_or(history.stopped_us, |next| next.start_us);
             let [from, to] = [fault.start_us, until.max(fault.start_us)]
                 .map(|time| history.operations.partition_point(|one| one.start_us < time));
             let errors = Vec::from_iter(
@@ -273,5 +275,15 @@ pub(super) mod tests {
         assert_eq!(report.verdict, Verdict::Failed);
         assert_eq!(report.runs[0].faults[0].impact(), "1 of 1 operations failed, for 1.0 s");
         assert!(report.to_string().contains("1 of 1 acknowledged writes are lost"));
+    }
+
+    #[test]
+    fn a_short_fault_does_not_take_the_errors_of_a_longer_one() {
+        let mut history = history("0 invoke add 1; 0 ok; 0 invoke add 2; 0 info");
+        let fault =
+            |index, start_us, end_us| InjectedFault { index, description: String::new(), start_us, end_us };
+        history.faults = vec![fault(0, 2_100_000, 4_500_000), fault(1, 2_200_000, 2_300_000)];
+        history.stopped_us = 4_900_000;
+        assert_eq!(RunReport::new(&history, Vec::new()).faults[0].errors, 1);
     }
 }
