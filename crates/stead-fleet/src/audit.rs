@@ -7,7 +7,7 @@ use serde::Serialize;
 use std::{
     fs::{File, OpenOptions},
     io::{self, Write},
-    os::unix::fs::OpenOptionsExt,
+    os::unix::fs::{FileExt, OpenOptionsExt},
     path::{Path, PathBuf},
 };
 use stead_os::{PathContext, PathError};
@@ -75,9 +75,14 @@ impl AuditLog {
         let line = Line { at: Timestamp::now(), actor: &self.actor, action, subject, detail };
         let append = || -> io::Result<()> {
             self.path.parent().map_or(Ok(()), stead_files::private_dir)?;
-            let mut file: File = OpenOptions::new().append(true).create(true).mode(0o600).open(&self.path)?;
+            let mut file: File =
+                OpenOptions::new().read(true).append(true).create(true).mode(0o600).open(&self.path)?;
+            // A full disk can leave a part of a line.
+            let mut last = [b'\n'];
+            file.read_at(&mut last, file.metadata()?.len().saturating_sub(1))?;
+            let start = if last == [b'\n'] { "" } else { "\n" };
             // One write, so that the lines of two commands do not mix.
-            file.write_all((serde_json::to_string(&line)? + "\n").as_bytes())?;
+            file.write_all(format!("{start}{}\n", serde_json::to_string(&line)?).as_bytes())?;
             file.sync_data()
         };
         append().at("write the audit log", &self.path)
@@ -89,15 +94,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_reason_cannot_forge_a_line() {
+    fn neither_a_reason_nor_a_short_write_damages_a_line() {
         let dir = tempfile::tempdir().unwrap();
         let reason = Some("new\n{\"by\": \"another\"}".to_owned());
         let actor =
             Actor { by: "ops@a".into(), uid: 1, pid: 2, cluster: "lab".into(), command: "evacuate", reason };
         let log = AuditLog::new(&dir.path().join("fleet"), actor.clone());
         log.record(Action::Begin, "node2", "").unwrap();
+        let first = std::fs::read_to_string(&log.path).unwrap();
+        std::fs::write(&log.path, first.trim_end()).unwrap();
         log.record(Action::Move, "web", "from node2 to node1").unwrap();
-        let text = std::fs::read_to_string(dir.path().join("fleet").join(FILE)).unwrap();
+        let text = std::fs::read_to_string(&log.path).unwrap();
         let lines =
             Vec::from_iter(text.lines().map(|line| serde_json::from_str::<serde_json::Value>(line).unwrap()));
         assert_eq!(lines.len(), 2);

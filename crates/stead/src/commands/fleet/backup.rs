@@ -1,6 +1,6 @@
 //! `stead fleet backup`.
 
-use super::{Target, new_backup, print_result};
+use super::{Target, audit, audit::Reason, new_backup, print_result};
 use crate::{
     cli::{App, Exit, Run},
     error::{Result, ResultExt},
@@ -13,8 +13,13 @@ use std::{
     num::NonZeroUsize,
     path::{Path, PathBuf},
 };
-use stead_fleet::database::backup::{BackupOptions, Manifest, Saved, back_up, members_down};
-use stead_fleet::database::retention;
+use stead_fleet::{
+    audit::Action,
+    database::{
+        backup::{BackupOptions, Manifest, Saved, back_up, members_down},
+        retention,
+    },
+};
 use stead_placement::snapshot::MemberName;
 
 /// Back up a cluster's database and its members' keys to this host.
@@ -34,7 +39,7 @@ pub struct Backup {
     #[arg(long, value_name = "DIR", value_hint = ValueHint::DirPath)]
     to: Option<PathBuf>,
     /// Afterwards, delete all but the last N backups that were made with this option. Cannot be combined with --to.
-    #[arg(long, value_name = "N", conflicts_with = "to")]
+    #[arg(long, value_name = "N", conflicts_with = "to", value_parser = at_least_one)]
     keep: Option<NonZeroUsize>,
     /// Print JSON.
     #[arg(long)]
@@ -63,15 +68,11 @@ impl Run for Backup {
                     "warning: the backup has no archive of {member}, which is down: {reason}"
                 ));
             }
-            // Older backups may be the only ones with the keys of a member that is down.
-            if let Some(keep) = self.keep.filter(|_| skipped.is_empty()) {
-                for old in retention::surplus(&dir, keep)
-                    .map_err(std::io::Error::other)
-                    .context("cannot list the older backups")?
-                {
-                    std::fs::remove_dir_all(&old).context(format!("cannot delete {}", old.display()))?;
-                    app.output.print_err(format!("deleted {}", old.display()));
-                }
+            match self.keep {
+                // Older backups may be the only ones with the keys of a member that is down.
+                Some(_) if !skipped.is_empty() => app.output.print_err("no older backup was deleted"),
+                Some(keep) => delete(app, &self.target, &retention::surplus(&dir, keep)?)?,
+                None => {}
             }
             let skipped: Vec<&MemberName> = skipped.iter().map(|(member, _)| member).collect();
             print_result(
@@ -83,6 +84,22 @@ impl Run for Backup {
             Ok(Exit::SUCCESS)
         })
     }
+}
+
+fn delete(app: &App, target: &Target, backups: &[PathBuf]) -> Result<()> {
+    if !backups.is_empty() {
+        Reason::default().begin(app, target, "backup", "")?;
+    }
+    for old in backups {
+        audit::record(app, Action::Delete, old.display(), "it is older than the backups to keep");
+        std::fs::remove_dir_all(old).context(format!("cannot delete {}", old.display()))?;
+        app.output.print_err(format!("deleted {}", old.display()));
+    }
+    Ok(())
+}
+
+fn at_least_one(count: &str) -> Result<NonZeroUsize, &'static str> {
+    count.parse().map_err(|_| "expected a number of at least 1")
 }
 
 /// Renders the contents of a backup.
