@@ -97,6 +97,12 @@ pub struct Hosts<'a> {
 }
 
 impl Hosts<'_> {
+    /// Deletes the node of a rehearsal with an image, after that rehearsal was cancelled.
+    pub async fn remove_temporary_node(&self) -> Result<(), FleetError> {
+        let Some(cluster) = self.target.cluster() else { return Ok(()) };
+        scratch::remove(self.target.host, cluster).await
+    }
+
     /// Fails if a reboot would remove the member from its cluster. Hosts that are not Stead nodes always pass.
     pub async fn check_persistent(&self, member: &str) -> Result<(), FleetError> {
         let Some(cluster) = self.target.cluster() else { return Ok(()) };

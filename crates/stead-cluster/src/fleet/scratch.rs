@@ -19,12 +19,11 @@ pub(super) async fn run(
     input: File,
 ) -> Result<Result<CommandOutput, ShellError>, FleetError> {
     let Record { spec, base_dir, .. } = Record::require(&host.any_layout(like))?;
-    // The digest keeps the name apart from those that users choose.
-    let name = format!("try-{}", &stead_image::digest::of_bytes(like.as_str().as_bytes()).hex()[..8]);
+    let name = name(like);
     let file = serde_json::json!({
         "name": name, "image": image, "engine": "none", "nodes": 1, "machine": {"backend": spec.machine.backend},
     });
-    let spec = ClusterSpec::from_yaml(&name, &file.to_string())
+    let spec = ClusterSpec::from_yaml(name.as_str(), &file.to_string())
         .map_err(|e| ClusterError::from(RequestError::Syntax(e)))?;
     let events = Events::none();
     let cluster = Cluster::inspect(host, &spec.name)?.lock(&events).await?;
@@ -35,4 +34,17 @@ pub(super) async fn run(
     };
     Box::pin(up::roll_back(&cluster, &events)).await?;
     output
+}
+
+/// Deletes the temporary cluster of a [`run`] that was cancelled.
+pub(super) async fn remove(host: &Host, like: &ClusterName) -> Result<(), FleetError> {
+    let events = Events::none();
+    let cluster = Cluster::inspect(host, &name(like))?.lock(&events).await?;
+    Ok(Box::pin(up::roll_back(&cluster, &events)).await?)
+}
+
+/// The digest keeps the name apart from those that users choose.
+fn name(like: &ClusterName) -> ClusterName {
+    let digest = stead_image::digest::of_bytes(like.as_str().as_bytes());
+    format!("try-{}", &digest.hex()[..8]).parse().expect("hexadecimal digits are valid in a name")
 }

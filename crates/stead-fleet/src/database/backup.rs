@@ -14,7 +14,9 @@
 use crate::{
     daemon,
     daemon::{Daemon, DetectError},
-    database::{Log, LogError, Position, certificate_fingerprint, replay, sqlite::Database},
+    database::{
+        Log, LogError, Position, certificate_fingerprint, partial::PartialDir, replay, sqlite::Database,
+    },
     shell::{Shell, ShellError, WRONG_HOST_HINT},
 };
 use futures_util::future::join_all;
@@ -26,7 +28,7 @@ use std::{
     fs::{File, OpenOptions},
     io,
     io::{BufReader, Read},
-    os::unix::fs::{DirBuilderExt, OpenOptionsExt},
+    os::unix::fs::OpenOptionsExt,
     path::{Path, PathBuf},
     time::Duration,
 };
@@ -45,11 +47,6 @@ const ARCHIVE_SCRIPT: &str = r#"cd "$1" && set -- database && for file in cluste
 
 /// Maximum number of attempts to archive a member whose daemon keeps writing to its database.
 const MAX_ATTEMPTS: u32 = 5;
-/// Extension of an incomplete backup. It must be unusual, because stale directories with this extension are deleted.
-const PARTIAL_EXTENSION: &str = "stead-backup-part";
-/// Age after which an incomplete backup is considered abandoned.
-const ABANDONED_AFTER: Duration = Duration::from_secs(3600);
-
 /// Size limit for a raft segment. A real segment holds 8 MiB, or a single larger transaction.
 const MAX_SEGMENT_BYTES: u64 = 1 << 30;
 
@@ -230,61 +227,38 @@ pub async fn back_up(
             Err(reason) => skip(&member, BackupError::Daemon { member: member.clone(), reason })?,
         }
     }
-    remove_abandoned(dir);
-    let mut part = dir.as_os_str().to_owned();
-    part.push(format!(".{PARTIAL_EXTENSION}"));
-    let part = PartialDir::new(part.into())?;
+    let part = PartialDir::beside(dir)?;
     let needed_mib = found.values().map(|daemon| daemon.database_kib).sum::<u64>() / 1024;
-    let space = rustix::fs::statvfs(&part.0).at("check free space in", &part.0)?;
+    let space = rustix::fs::statvfs(part.path()).at("check free space in", part.path())?;
     let free_mib = space.f_bavail.saturating_mul(space.f_frsize) >> 20;
     if needed_mib >= free_mib {
         return Err(BackupError::NoSpace { needed_mib, free_mib, dir: dir.to_owned() });
     }
-    let copies = found.iter().map(|(member, daemon)| archive_member(shell, member, daemon, &part.0));
+    let copies = found.iter().map(|(member, daemon)| archive_member(shell, member, daemon, part.path()));
     let mut archives = BTreeMap::new();
     for (member, archive) in found.keys().zip(join_all(copies).await) {
         match archive {
             Ok(archive) => drop(archives.insert(member.clone(), archive)),
             Err(error) => {
                 skip(member, error)?;
-                let _ = fs::remove_file(part.0.join(archive_name(member)));
+                let _ = fs::remove_file(part.path().join(archive_name(member)));
             }
         }
     }
     if options.with_dump {
         let (member, daemon) =
             responding(shell, &found, options.optional).await.ok_or(BackupError::NoDaemon)?;
-        write_dump(shell, member, &daemon.sql(".dump"), &part.0).await?;
+        write_dump(shell, member, &daemon.sql(".dump"), part.path()).await?;
     }
     let manifest = Manifest {
         at: Timestamp::now(),
         engine: found.values().next().map_or("", |daemon| daemon.dialect.facts().title).to_owned(),
         members: archives,
     };
-    let file = part.0.join(MANIFEST_FILE);
+    let file = part.path().join(MANIFEST_FILE);
     stead_files::write_json(&file, &manifest, Durability::Durable).at("write", &file)?;
     part.commit(dir)?;
     Ok(Saved { manifest, skipped })
-}
-
-/// The place for a backup that is deleted when this is dropped. After a kill, a later backup deletes it.
-#[derive(Debug)]
-pub(crate) struct Scratch(PathBuf);
-
-impl Scratch {
-    pub fn beside(dir: &Path) -> Self {
-        Self(dir.with_extension(PARTIAL_EXTENSION))
-    }
-
-    pub fn path(&self) -> &Path {
-        &self.0
-    }
-}
-
-impl Drop for Scratch {
-    fn drop(&mut self) {
-        let _ = fs::remove_dir_all(&self.0);
-    }
 }
 
 /// Finds a member whose daemon runs queries. A daemon that hangs or waits for an upgrade never responds.
@@ -303,19 +277,6 @@ async fn responding<'a>(
         }
     }
     None
-}
-
-/// Removes abandoned partial backups next to `dir`. They contain private keys.
-fn remove_abandoned(dir: &Path) {
-    let siblings = dir.parent().and_then(|parent| fs::read_dir(parent).ok());
-    for path in siblings.into_iter().flatten().flatten().map(|entry| entry.path()) {
-        let age = || path.metadata().ok()?.modified().ok()?.elapsed().ok();
-        if path.extension().is_some_and(|end| end == PARTIAL_EXTENSION)
-            && age().is_some_and(|age| age > ABANDONED_AFTER)
-        {
-            let _ = fs::remove_dir_all(&path);
-        }
-    }
 }
 
 /// Runs the `dump` command on a member and saves its output as the backup's SQL dump.
@@ -434,47 +395,4 @@ pub fn cluster_of(dir: &Path) -> Option<String> {
 /// Creates or truncates a file with mode 0600.
 fn create_private(path: &Path) -> Result<File, PathError> {
     OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(path).at("create", path)
-}
-
-/// A backup directory under its temporary name. It is deleted on drop unless it has been committed.
-struct PartialDir(PathBuf);
-
-impl PartialDir {
-    fn new(path: PathBuf) -> Result<Self, PathError> {
-        let parent = path.parent().unwrap_or(Path::new("/"));
-        stead_files::private_dir(parent).at("create directory", parent)?;
-        // Fails if the directory already exists.
-        fs::DirBuilder::new().mode(0o700).create(&path).at("create directory", &path)?;
-        Ok(Self(path))
-    }
-    fn commit(self, dir: &Path) -> Result<(), PathError> {
-        stead_files::sync_dir(&self.0).at("write", &self.0)?;
-        fs::rename(&self.0, dir).at("create", dir)?;
-        stead_files::sync_dir(dir.parent().unwrap_or(Path::new("/"))).at("write", dir)
-    }
-}
-
-impl Drop for PartialDir {
-    fn drop(&mut self) {
-        // After `commit`, the path no longer exists.
-        let _ = fs::remove_dir_all(&self.0);
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn only_partial_backups_are_removed() {
-        let dir = tempfile::tempdir().unwrap();
-        let [mine, half] =
-            ["thesis.part", &format!("old.{PARTIAL_EXTENSION}")].map(|name| dir.path().join(name));
-        for folder in [&mine, &half] {
-            fs::create_dir(folder).unwrap();
-            File::open(folder).unwrap().set_modified(std::time::UNIX_EPOCH).unwrap();
-        }
-        remove_abandoned(&dir.path().join("new"));
-        assert_eq!((mine.exists(), half.exists()), (true, false));
-    }
 }

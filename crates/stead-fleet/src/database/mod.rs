@@ -7,6 +7,7 @@
 
 pub mod backup;
 pub(crate) mod hosts;
+pub(crate) mod partial;
 pub mod replay;
 pub mod restore;
 pub mod retention;

@@ -18,6 +18,7 @@ use crate::{
     database::{
         backup,
         backup::{BackupOptions, Manifest},
+        partial::PartialDir,
     },
     liveness,
     liveness::{HostFacts, Suspect},
@@ -340,10 +341,11 @@ pub async fn rehearse_only(
         }
     }
     (context.emit)(Event::Rehearsing);
-    let scratch = backup::Scratch::beside(context.backup_dir);
+    let scratch = PartialDir::beside(context.backup_dir)?;
+    let copy = scratch.path().join("backup");
     let members = Vec::from_iter(releases.into_keys());
-    backup::back_up(context.shell, &members, scratch.path(), BackupOptions::default()).await?;
-    Ok(rehearse(context.world, context.shell, source, scratch.path(), &from).await?)
+    backup::back_up(context.shell, &members, &copy, BackupOptions::default()).await?;
+    Ok(rehearse(context.world, context.shell, source, &copy, &from).await?)
 }
 
 /// The result of the last step.

@@ -35,7 +35,9 @@ pub enum Rehearsal {
 impl fmt::Display for Rehearsal {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Passed { version } => write!(f, "version {version} has updated a copy of the database"),
+            Self::Passed { version } => {
+                write!(f, "the rehearsal passed: version {version} has updated a copy of the database")
+            }
             Self::Failed { version, error } => {
                 write!(f, "version {version} cannot update a copy of the database: {error}")
             }
@@ -58,7 +60,7 @@ impl Rehearsal {
             ["impossible", reason] => Self::impossible(&reason),
             ["unchanged", ""] => Self::impossible(&"the command installs no other version"),
             ["unchanged", last_line] => Self::impossible(&format!(
-                "without network access, the command installs no other version, and ends with: {last_line}"
+                "in the sandbox, which has no network, the command installs no other version, and ends with: {last_line}"
             )),
             _ => Self::impossible(&output.script_error("the rehearsal")),
         }
@@ -113,7 +115,10 @@ mod tests {
             Rehearsal::parse(&CommandOutput { code: 1, stdout: stdout.into(), stderr: "no unshare".into() })
                 .to_string()
         };
-        assert_eq!(parse("passed\n7.0\n"), "version 7.0 has updated a copy of the database");
+        assert_eq!(
+            parse("passed\n7.0\n"),
+            "the rehearsal passed: version 7.0 has updated a copy of the database"
+        );
         assert_eq!(
             parse("failed\n7.0\ntable exists\n"),
             "version 7.0 cannot update a copy of the database: table exists"

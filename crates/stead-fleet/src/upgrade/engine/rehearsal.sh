@@ -17,7 +17,7 @@ end() {
   exit
 }
 
-enter() { chroot "$root" env INCUS_DIR="$copy" LXD_DIR="$copy" LD_LIBRARY_PATH=/opt/incus/lib "$@"; }
+enter() { env INCUS_DIR="$copy" LXD_DIR="$copy" LD_LIBRARY_PATH=/opt/incus/lib "$@"; }
 
 isolate() {
   mount -t tmpfs -o mode=700 tmpfs /run && mkdir "$root" && cd "$root" || return
@@ -39,34 +39,36 @@ isolate() {
   case $host in
     *:* | *.*.*.*[0-9]) ip address add "$host" dev lo ;;
     *) rm -f etc/hosts && echo "127.0.0.1 localhost $host" >etc/hosts ;;
-  esac
+  esac || return
+  # LXD would leave a chroot when one of its threads enters a mount namespace.
+  mkdir old && mount --rbind "$root" "$root" && cd "$root" && pivot_root . old && cd / && umount -l /old
 }
 
-isolate >/dev/null 2>/dev/null </dev/null || end impossible "the host cannot isolate a copy; it needs overlayfs, mount and ip"
-tar -xz -C "$root$copy" 2>"$root$log" || end impossible "cannot unpack the backup: $(tail -n 1 "$root$log")"
+isolate >/dev/null 2>/dev/null </dev/null || end impossible "the host cannot isolate a copy; it needs overlayfs, mount, pivot_root and ip"
+tar -xz -C "$copy" 2>"$log" || end impossible "cannot unpack the backup: $(tail -n 1 "$log")"
 exec </dev/null
 
 if [ -n "$install" ]; then
   # Its restart of the engine fails here, so the version decides whether it has worked.
-  timeout 300 chroot "$root" sh -c "$install" >"$root$log" 2>&1
+  timeout 300 sh -c "$install" >"$log" 2>&1
 fi
 version=$(enter "$daemon" --version 2>/dev/null) || end impossible "the new $daemon does not run"
-[ "$version" != "$from" ] || end unchanged "$(tail -n 1 "$root$log")"
+[ "$version" != "$from" ] || end unchanged "$(tail -n 1 "$log")"
 
-enter "$daemon" cluster recover-from-quorum-loss --quiet >"$root$log" 2>&1 ||
-  end impossible "cannot make the copy a cluster of one member: $(tail -n 1 "$root$log")"
+enter "$daemon" cluster recover-from-quorum-loss --quiet >"$log" 2>&1 ||
+  end impossible "cannot make the copy a cluster of one member: $(tail -n 1 "$log")"
 # The update waits for all members but those that are pending.
-echo "UPDATE nodes SET state = 1 WHERE address != '$address';" >>"$root$copy/database/patch.global.sql"
+echo "UPDATE nodes SET state = 1 WHERE address != '$address';" >>"$copy/database/patch.global.sql"
 
-enter "$daemon" --verbose >"$root$log" 2>&1 &
+enter "$daemon" --verbose >"$log" 2>&1 &
 for _ in $(seq 2400); do
   # The daemon would continue with its pools and instances. It is killed when this script ends.
-  grep -q 'Initialized global database' "$root$log" && end passed "$version"
+  grep -q 'Initialized global database' "$log" && end passed "$version"
   if ! kill -0 $! 2>/dev/null; then
-    error=$(sed -n 's/^Error: //p' "$root$log" | tail -n 1)
+    error=$(sed -n 's/^Error: //p' "$log" | tail -n 1)
     case $error in
       *'Failed to initialize global database'* | *'creating database'* | *'apply update'*) end failed "$version" "$error" ;;
-      *) end impossible "the daemon ended before its schema update: ${error:-$(tail -n 1 "$root$log")}" ;;
+      *) end impossible "the daemon ended before its schema update: ${error:-$(tail -n 1 "$log")}" ;;
     esac
   fi
   sleep 0.1

@@ -1,17 +1,17 @@
 //! `stead fleet upgrade-engine`.
 
-use super::{Target, directory, new_backup, print_result, session::with_lock};
-use crate::commands::fleet::audit::{self, Reason};
+use super::{Target, audit, audit::Reason, directory, new_backup, print_result, session::with_lock};
 use crate::{
     cli::{App, Exit, Run},
     error::{Error, Result},
     member_shell::ShellArgument,
+    progress::interrupted,
 };
 use clap::{ArgGroup, Args};
 use std::{cell::Cell, collections::BTreeMap, time::Duration};
 use stead_cluster::fleet::{FleetError, check_image, fingerprint_of};
-use stead_fleet::audit::Action;
 use stead_fleet::{
+    audit::Action,
     lock::LockError,
     upgrade::{
         engine,
@@ -64,7 +64,7 @@ pub struct UpgradeEngine {
     #[arg(long, value_name = "SECONDS")]
     give_up_after: Option<u64>,
     /// Only rehearse the new version's schema update on a copy of the database. --stage runs on one member.
-    #[arg(long, conflicts_with_all = ["dry_run", "restart", "skip_rehearsal", "reason"])]
+    #[arg(long, conflicts_with_all = ["dry_run", "restart", "skip_rehearsal", "timeout", "give_up_after", "take_over"])]
     rehearse: bool,
     /// Upgrade without rehearsing the schema update.
     #[arg(long)]
@@ -148,7 +148,17 @@ async fn upgrade(app: &App, args: UpgradeEngine) -> Result<Exit> {
         return Ok(Exit::success_if(plan.obstacles.is_empty()));
     }
     if args.rehearse {
-        let rehearsal = Box::pin(engine::rehearse_only(context, &options)).await?;
+        args.reason.begin(app, &args.target, "upgrade-engine --rehearse", "")?;
+        let rehearsal = tokio::select! {
+            rehearsal = Box::pin(engine::rehearse_only(context, &options)) => rehearsal?,
+            signal = interrupted() => {
+                signal?;
+                if args.image.is_some() {
+                    Box::pin(hosts.remove_temporary_node()).await?;
+                }
+                return Err(Error::interrupted("interrupted; the copy of the database was deleted"));
+            }
+        };
         print_result(app, args.json, &rehearsal, format!("{}\n", one_line(&rehearsal)))?;
         return Ok(Exit::success_if(matches!(rehearsal, Rehearsal::Passed { .. })));
     }

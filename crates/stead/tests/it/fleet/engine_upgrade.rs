@@ -254,13 +254,22 @@ fn a_schema_update_that_would_fail_is_found_on_a_copy() {
     NODES.iter().for_each(|node| download(&f, node));
     let install = format!("{UNPACK} && {INSTALL} && kill {DAEMON}");
     let upgrade = |options: &[&str]| f.run_fleet(&[&["upgrade-engine"], options].concat());
+    let has_temporary_cluster = || f.w.ok(&["ls", "--json"]).contains("\"try-");
+    let backups = f.w.state.join(format!("fleet/backups/{}.cluster", f.name));
+    let has_copy = || fs::read_dir(&backups).unwrap().count() > 0;
+    for (signal, leaves_them) in [("-INT", false), ("-KILL", true)] {
+        let line = ["fleet", "upgrade-engine", "--rehearse", "--image", NEXT, "--cluster", f.name];
+        let mut rehearsal = f.w.command(&line).spawn().unwrap();
+        eventually("the temporary cluster exists", has_temporary_cluster);
+        stead_testkit::host::run("kill", &[signal, &rehearsal.id().to_string()]);
+        rehearsal.wait().unwrap();
+        assert_eq!([has_temporary_cluster(), has_copy()], [leaves_them; 2], "{signal}");
+    }
     for how in [["--run", &install], ["--image", NEXT]] {
         let output = upgrade(&[&how[..], &["--rehearse"]].concat());
         assert!(output.code == 0 && output.stdout.contains("has updated a copy"), "{output:?}");
     }
-    assert_eq!(f.w.ok(&["ls", "--json"]).matches("\"try-").count(), 0, "the temporary cluster is left");
-    let backups = f.w.state.join(format!("fleet/backups/{}.cluster", f.name));
-    assert_eq!(fs::read_dir(backups).unwrap().count(), 0);
+    assert_eq!([has_temporary_cluster(), has_copy()], [false; 2]);
     let output = upgrade(&["--run", "false", "--rehearse"]);
     assert!(output.code == 1 && output.stdout.contains("installs no other version"), "{output:?}");
 
