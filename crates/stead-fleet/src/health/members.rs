@@ -131,7 +131,10 @@ fn of_daemon(member: &MemberHealth, quorum: Quorum, may_be_healed: bool) -> Opti
             Problem::new(away, Kind::MemberDown, "is unreachable", next)
         }
         ApiState::Silent => {
-            let next = format!("power it on, or see what `stead fleet failover {name} --dry-run` would move");
+            let next = format!(
+                "if it is on, read its daemon's log; if not, power it on, or see what \
+                 `stead fleet failover {name} --dry-run` would move (a remote needs --shell)"
+            );
             Problem::new(away, Kind::MemberDown, "is unreachable", next)
         }
     })

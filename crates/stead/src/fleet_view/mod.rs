@@ -82,7 +82,7 @@ fn notes(health: &Health) -> Vec<String> {
     let names = |losses: &[&MemberLoss]| Vec::from_iter(losses.iter().map(|loss| loss.name())).join(", ");
     let mut lines = Vec::new();
     if !spare.is_empty() {
-        lines.push(format!("can be lost, one at a time: {}", names(&spare)));
+        lines.push(format!("can be lost one at a time, apart from local data: {}", names(&spare)));
     }
     let mut by_reason = BTreeMap::<String, Vec<&MemberLoss>>::new();
     for loss in needed {

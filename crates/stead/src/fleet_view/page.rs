@@ -46,7 +46,13 @@ pub fn text(overview: &Overview) -> String {
                         }
                     }
                 }
-                @if let Some(plan) = &overview.plan { (moves(plan)) }
+                @if let Some(plan) = &overview.plan {
+                    p.loss {
+                        "The bars show what the instances' limits commit, not what is in use. A member can be lost if the "
+                        "others have a quorum and room for its instances, but its local data is lost with it."
+                    }
+                    (moves(plan))
+                }
             }
         }
     };

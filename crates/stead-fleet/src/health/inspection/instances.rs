@@ -27,6 +27,7 @@ type Running<'a> = BTreeMap<&'a str, BTreeSet<InstanceId>>;
 
 impl Inspector<'_> {
     pub(super) async fn instances(&self) -> Vec<Problem> {
+        self.may_check("the instances of other projects");
         let first = self.compare().await;
         if first.is_empty() {
             return Vec::new();
@@ -51,6 +52,8 @@ impl Inspector<'_> {
         let mut found = misplaced(&instances, &running, client.dialect());
         let is_online =
             |name: &str| self.health.member(name).is_some_and(|m| m.state.as_deref() == Some("online"));
+        // Starting an instance that runs on another member would make a second copy.
+        instances.retain(|i| found.iter().all(|(id, _)| *id != id_of(i)));
         instances.retain(|i| self.ready.contains(&i.location.as_str()) && is_online(&i.location));
         found.extend(instances.iter().filter_map(|i| Some((id_of(i), stopped(i, client.dialect())?))));
         found

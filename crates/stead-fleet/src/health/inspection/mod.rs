@@ -23,6 +23,7 @@ use stead_placement::Policy;
 const TIMEOUT: Duration = Duration::from_secs(45);
 /// How many members are asked at once.
 const CONCURRENCY: usize = 16;
+const RESTRICTED: &str = "this host's certificate is restricted";
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize)]
 pub struct Inspection {
@@ -74,7 +75,7 @@ impl Inspector<'_> {
     /// Returns whether the client may make a check that needs all projects.
     fn may_check(&self, what: &str) -> bool {
         if self.options.is_restricted {
-            self.skip(what, "this host's certificate is restricted");
+            self.skip(what, RESTRICTED);
         }
         !self.options.is_restricted
     }

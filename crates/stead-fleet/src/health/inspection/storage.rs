@@ -1,6 +1,6 @@
 //! Checks the storage pools, and the disk that each member's database is on.
 
-use super::{CONCURRENCY, Inspector};
+use super::{CONCURRENCY, Inspector, RESTRICTED};
 use crate::{
     health::{
         Kind,
@@ -19,6 +19,8 @@ use stead_incus::{
 use stead_placement::Resource;
 
 const MIB: u64 = 1 << 20;
+/// The names that the engines' `init` gives to pools.
+const USUAL_POOLS: [&str; 3] = ["default", "local", "remote"];
 /// The percentages of a pool's space or inodes in use that are a problem.
 const POOL_LIMITS: [(u64, Level); 2] = [(98, Critical), (90, Warning)];
 /// The free space that the database needs: a minimum, and a multiple of its size. The daemon reserves three log segments of
@@ -125,8 +127,7 @@ pub(super) fn problems(pools: &[Pool], disks: &[Disk]) -> Vec<Problem> {
 
 impl Inspector<'_> {
     pub(super) async fn storage(&self) -> (Vec<Pool>, Vec<Disk>) {
-        let pools =
-            self.attempt("storage pools", self.options.client.storage_pools()).await.unwrap_or_default();
+        let pools = self.attempt("storage pools", self.visible_pools()).await.unwrap_or_default();
         let of_member = async |member: &&str| {
             let mut own = Vec::new();
             for pool in pools.iter().filter(|pool| pool.locations.iter().any(|at| at == member)) {
@@ -139,6 +140,26 @@ impl Inspector<'_> {
         let all: Vec<_> = stream::iter(&self.ready).map(of_member).buffered(CONCURRENCY).collect().await;
         let (pools, disks): (Vec<_>, Vec<_>) = all.into_iter().unzip();
         (pools.concat(), disks.into_iter().flatten().collect())
+    }
+
+    /// Incus 6.0 shows a restricted client any pool that it names, but not the list (`storagePoolsGet`).
+    async fn visible_pools(&self) -> Result<Vec<StoragePool>, Error> {
+        let client = self.options.client;
+        let refusal = match client.storage_pools().await {
+            Err(e) if self.options.is_restricted => e,
+            listed => return listed,
+        };
+        let mut found = Vec::new();
+        for name in USUAL_POOLS {
+            match client.fetch(&requests::storage::pool(name)).await {
+                Ok(pool) => found.push(pool),
+                Err(e) if e.is_not_found() => {}
+                Err(_) => return Err(refusal),
+            }
+        }
+        let others = format!("pools with other names than {}", USUAL_POOLS.join(", "));
+        self.skip(&others, RESTRICTED);
+        Ok(found)
     }
 
     async fn pool(&self, name: &str, member: &str) -> Result<Pool, Error> {

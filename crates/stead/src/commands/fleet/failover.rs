@@ -129,7 +129,8 @@ impl Failover {
         lines.extend(plan.remaining.iter().map(|(id, reason)| format!("{id} stays on {member}: {reason}")));
         let is_complete = moved.len() == plan.relocations.len();
         if plan.relocations.is_empty() {
-            lines.push(format!("{member} has no instance that can move, so it is not fenced"));
+            let verb = if self.dry_run { "would not be" } else { "is not" };
+            lines.push(format!("{member} has no instance that can move, so it {verb} fenced"));
         } else if !is_complete {
             lines.push("the failover is incomplete; rerun the command to retry".to_owned());
         } else if !self.dry_run {

@@ -20,7 +20,7 @@ const UNKNOWN: &str = "unknown";
 /// Members are contacted directly, so this also works without a quorum. The exit code follows the Nagios convention: 0
 /// healthy, 1 warning, 2 critical, 3 unknown.
 ///
-/// Example: stead fleet health --remote lab --metrics >/var/lib/node_exporter/lab.prom
+/// Example: stead fleet health --remote lab --shell 'ssh root@{member}'
 #[derive(Debug, Args)]
 pub struct Health {
     #[command(flatten)]

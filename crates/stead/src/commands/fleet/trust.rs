@@ -80,8 +80,8 @@ impl Run for Trust {
                     remote::describe_projects(&projects)
                 ))?;
                 app.output.print_err(format!(
-                    "warning: a restricted token is enough only for `stead fleet health --remote {name}`; for other \
-                     commands, run `stead fleet forget {name}` and use an unrestricted token"
+                    "warning: a restricted token is enough only for `stead fleet health --remote {name}`; other \
+                     commands need a remote with an unrestricted token"
                 ));
             }
         }

@@ -155,6 +155,17 @@ fn provoke_findings(name: &'static str, image: &str, network: u8) {
             f.run_on("node1", "incus config unset cluster.rebalance.interval");
         });
     }
+    if client == "lxc" {
+        // No newer LXD is packaged, so the daemon only claims to be one.
+        parts.run("a rehearsal", || {
+            let install = r#"path=$(command -v lxd) && mv "$path" /lxd &&
+                printf '#!/bin/sh\n[ "$1" != --version ] || exec echo 5.0.99\nexec /lxd "$@"' >"$path" && chmod +x "$path""#;
+            f.await_healthy();
+            let output = f.run_fleet(&["upgrade-engine", "--rehearse", "--run", install]);
+            assert!(output.code == 0 && output.stdout.contains("version 5.0.99 has updated"), "{output:?}");
+            fs::remove_file(f.w.state.join("fleet/audit.jsonl")).unwrap();
+        });
+    }
     parts.run("the audit log says who moved what, and why", || {
         f.await_healthy();
         assert_eq!(f.run_fleet(&["evacuate", "node2", "--reason", "new disk"]).code, 0);
@@ -224,10 +235,9 @@ fn monitor_through_renewals(f: &Fleet) {
     create("ca", "");
     let output = check();
     assert!(output.code == 0 && output.stdout.contains("not checked: the engine's warnings"), "{output:?}");
-    assert!(
-        !output.stdout.contains("not checked: pool") && !output.stdout.contains("not checked: the space"),
-        "{output:?}"
-    );
+    assert!(output.stdout.contains("not checked: the instances of other projects"), "{output:?}");
+    let metrics = f.w.stead(&["fleet", "health", "--remote", "monitor", "--metrics"]).stdout;
+    assert_eq!(metrics.matches("\nstead_fleet_pool_free_bytes{").count(), 3, "{metrics}");
     renew("-CA ca.crt -CAkey ca.key");
     eventually("the monitor accepts the CA's certificate", || check().code == 0);
     renew("");
