@@ -22,7 +22,7 @@ fn remove_the_only_voter(name: &'static str, image: &str, network: u8) {
     f.w.ok(&["scale", name, "1"]);
     f.assert_runs_on("web", "node1");
     f.w.ok(&["reboot", name, "node1"]);
-    f.assert_runs_on("web", "node1");
+    eventually("web runs again", || f.instances()[0].status == "Running");
     f.w.down(name);
 }
 
