@@ -17,7 +17,9 @@ fn with_cluster(test: impl FnOnce(&dyn Fn(&str) -> CommandOutput, &Sandbox, &str
     let Endpoint::Unix(socket) = fake.endpoint() else { unreachable!("the fake listens on a unix socket") };
     let (running, ended) = tokio::sync::oneshot::channel::<()>();
     std::thread::scope(|scope| {
-        scope.spawn(move || {
+        // As much as the program's main thread has.
+        let thread = std::thread::Builder::new().stack_size(8 << 20);
+        let spawned = thread.spawn_scoped(scope, move || {
             let _running = running;
             let sandbox = Sandbox::new();
             let socket = socket.to_str().unwrap();
@@ -27,6 +29,7 @@ fn with_cluster(test: impl FnOnce(&dyn Fn(&str) -> CommandOutput, &Sandbox, &str
             };
             test(&fleet, &sandbox, socket);
         });
+        spawned.unwrap();
         let _ = runtime.block_on(ended);
     });
 }
