@@ -1,6 +1,6 @@
 //! Manages other cluster members: removes them, restores them, and cleans up before one rejoins.
 
-use super::{IncusError, chain, engine, evacuation, succession};
+use super::{IncusError, chain, engine, evacuation, retry::retry_transient, succession};
 use std::{net::SocketAddr, time::Duration};
 use stead_incus::{
     Client, Error, requests,
@@ -12,7 +12,6 @@ use stead_incus::{
     types::{Config, Devices, Instance, Member},
 };
 use stead_os::poll::{Poller, poll_until};
-use tokio::time::sleep;
 
 /// Timeout for probing a member. A running member completes the TLS handshake in milliseconds.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -255,29 +254,6 @@ async fn remove_pending(client: &Client, name: &str) -> Result<(), IncusError> {
     );
     retry_transient(|| client.fetch::<serde_json::Value>(&change)).await.map_err(failed())?;
     remove_now(client, name, true).await
-}
-
-/// Messages of transient errors: another writer holds the database, or the daemon has just started.
-const TRANSIENT_ERRORS: [&str; 2] = ["database is locked", "isn't ready yet"];
-
-/// Retries a request for up to five seconds while it fails with a transient error.
-pub async fn retry_transient<T, A: Future<Output = Result<T, Error>>>(
-    request: impl Fn() -> A,
-) -> Result<T, Error> {
-    const ATTEMPTS: u32 = 20;
-    const RETRY_INTERVAL: Duration = Duration::from_millis(250);
-    let mut tries = 1;
-    loop {
-        match request().await {
-            Err(e)
-                if tries < ATTEMPTS && TRANSIENT_ERRORS.iter().any(|text| e.to_string().contains(text)) =>
-            {
-                tries += 1;
-                sleep(RETRY_INTERVAL).await;
-            }
-            other => return other,
-        }
-    }
 }
 
 async fn members(client: &Client) -> Result<Vec<Member>, IncusError> {

@@ -24,6 +24,7 @@ mod preseed;
 mod pressure;
 mod recovery;
 mod reset;
+mod retry;
 mod scalars;
 mod shutdown;
 mod stale_role;

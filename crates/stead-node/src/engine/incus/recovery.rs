@@ -9,7 +9,7 @@
 //!
 //! [`RECOVERY_DIRECTORY`] exists until recovery is complete. Every step is idempotent, and none deletes data.
 
-use super::{Incus, IncusError, disk, engine, journal::Phase, members::retry_transient, preseed, reset};
+use super::{Incus, IncusError, disk, engine, journal::Phase, preseed, reset, retry::retry_transient};
 use crate::{
     chain,
     sys::{blocking::blocking, mounts},

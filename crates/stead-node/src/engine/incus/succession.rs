@@ -5,7 +5,7 @@
 //! spare, and no engine promotes a member that it still lists as a voter. The database would then never elect a leader
 //! again. A stand-by is always promoted, and never demoted.
 
-use super::{IncusError, LEADER, engine, members::retry_transient};
+use super::{IncusError, LEADER, engine, retry::retry_transient};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use std::time::{Duration, Instant};
