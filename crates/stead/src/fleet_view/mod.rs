@@ -99,7 +99,7 @@ fn notes(health: &Health) -> Vec<String> {
 }
 
 fn quorum(q: Quorum) -> Option<String> {
-    q.holds.map(|holds| match holds {
+    q.holds.filter(|_| q.voters > 0).map(|holds| match holds {
         true => format!("{} of {} voters available, failure tolerance {}", q.answering, q.voters, q.may_lose),
         false => {
             format!("{} of {} voters available, {} required for a quorum", q.answering, q.voters, q.needed)

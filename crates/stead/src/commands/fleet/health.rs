@@ -104,7 +104,7 @@ fn table(health: &Found) -> String {
         false => output::table(&head, &rows) + "\n",
     };
     let q = health.quorum;
-    if let Some(holds) = q.holds {
+    if let Some(holds) = q.holds.filter(|_| q.voters > 0) {
         text += &format!("{} of {} voters available, {} required; ", q.answering, q.voters, q.needed);
         text += &match holds {
             true => format!("failure tolerance {}\n", q.may_lose),
