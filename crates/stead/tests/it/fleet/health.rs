@@ -46,6 +46,11 @@ fn provoke_findings(name: &'static str, image: &str, network: u8) {
     let dialect = f.client.dialect();
     let (client, directory) = (dialect.client(), dialect.facts().directory);
     let sql = if client == "incus" { "incus admin sql global" } else { "lxd sql global" };
+    // The engines do not sync an image that they have received from another member.
+    let reset = |node: &str| {
+        f.run_on(node, &format!("sync -f {directory}/images"));
+        f.w.ok(&["reset", f.name, node]);
+    };
     f.create("web", "node2", &[]);
     let mut parts = Parts::new();
     parts.run("a healthy cluster can lose any member", || {
@@ -88,7 +93,7 @@ fn provoke_findings(name: &'static str, image: &str, network: u8) {
         f.run_on("node1", &format!("{client} storage create tank dir && fallocate -l 9500k /srv/tank/full"));
         f.await_problem("warning", "pool-full", Some("node1"));
         f.run_on("node1", "rm /srv/tank/full");
-        f.w.ok(&["reset", f.name, "node3"]);
+        reset("node3");
         f.await_problem("critical", "pool-unavailable", Some("node3"));
         assert_eq!(f.run_fleet(&["upgrade", "--reboot", "--dry-run"]).code, 1);
         f.run_on("node1", &format!("{client} storage delete tank"));
@@ -108,7 +113,7 @@ fn provoke_findings(name: &'static str, image: &str, network: u8) {
                 "mkdir /srv/gone && {client} config device add web gone disk source=/srv/gone path=/gone"
             ),
         );
-        f.w.ok(&["reset", f.name, "node2"]);
+        reset("node2");
         f.await_problem("warning", "instance-stopped", Some("node2"));
         f.await_problem("critical", "engine-warning", Some("node2"));
         f.run_on("node2", &format!("{client} network delete wan && {client} config device remove web gone"));
