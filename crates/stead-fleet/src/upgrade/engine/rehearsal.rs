@@ -5,7 +5,10 @@
 use super::plan::{InstallMethod, Source};
 use crate::{
     daemon::detect_all,
-    database::backup::{BackupError, Manifest},
+    database::{
+        backup::{BackupError, Manifest},
+        hosts::known_members,
+    },
     shell::{CommandOutput, MEMBER, Shell, to_argv},
     upgrade::{AccessError, World},
 };
@@ -86,15 +89,16 @@ pub(super) async fn rehearse(
         Some(Err(reason)) => return Ok(Rehearsal::impossible(&reason)),
         None => return Ok(Rehearsal::impossible(&AccessError::NoMembers)),
     };
-    let peers = daemon.raft_members(shell, member).await;
-    let Some(peer) = peers.iter().find(|peer| peer.name == owner.0) else {
+    // The engine's client may wait for a daemon that already has the new version, and never return.
+    let peers = known_members(shell, &member.0).await.unwrap_or_default();
+    let Some([_, address]) = peers.iter().find(|[name, _]| *name == owner.0) else {
         return Ok(Rehearsal::impossible(&format!("{member} does not know the address of {owner}")));
     };
     let install = match method {
         Some(InstallMethod::Command { line }) => line.replace(MEMBER, &member.0),
         _ => String::new(),
     };
-    let script = ["sh", "-c", SCRIPT, "sh", daemon.dialect.facts().daemon, from, &peer.address, &install];
+    let script = ["sh", "-c", SCRIPT, "sh", daemon.dialect.facts().daemon, from, address, &install];
     let argv = to_argv(&[&NAMESPACES[..], &script].concat());
     let path = backup.join(&manifest.members[owner].file);
     let archive = File::open(&path).at("read", &path)?;
