@@ -5,10 +5,8 @@
 
 use crate::shell::{REACH_TIMEOUT, Shell, ShellError, stdout_of, to_argv};
 use futures_util::future::join_all;
-use serde::Deserialize;
 use std::collections::BTreeMap;
 use stead_incus::Dialect;
-use stead_model::text;
 use stead_placement::snapshot::MemberName;
 
 /// Prints three lines:
@@ -68,25 +66,6 @@ impl DetectError {
     pub fn is_wrong_host(&self) -> bool {
         matches!(self, Self::Shell(error) if error.is_wrong_host())
     }
-}
-
-/// The raft configuration that `cluster show` prints.
-#[derive(Deserialize)]
-struct RaftConfig {
-    #[serde(default)]
-    members: Vec<RaftMember>,
-}
-
-/// A member as another member's local database lists it.
-#[derive(Debug, Deserialize)]
-pub struct RaftMember {
-    #[serde(default)]
-    pub name: String,
-    /// `HOST:PORT`.
-    #[serde(default)]
-    pub address: String,
-    #[serde(default)]
-    pub role: String,
 }
 
 /// Each member's daemon, or the reason why it could not be detected.
@@ -236,14 +215,6 @@ impl Daemon {
             &[socket_override, admin(self.dialect), &["cluster", "recover-from-quorum-loss"], quietly]
                 .concat(),
         )
-    }
-
-    /// Reads this member's view of the raft configuration, which needs no running daemon. Returns nothing on failure.
-    pub async fn raft_members(&self, shell: &dyn Shell, member: &MemberName) -> Vec<RaftMember> {
-        let argv = to_argv(&[admin(self.dialect), &["cluster", "show"]].concat());
-        let Ok(output) = shell.run(&member.0, &argv).await else { return Vec::new() };
-        let config = text::from_yaml::<RaftConfig>("cluster show", &output.stdout);
-        config.into_iter().flat_map(|config| config.members).filter(|m| !m.name.is_empty()).collect()
     }
 
     /// Returns the command that runs SQL on the global database.

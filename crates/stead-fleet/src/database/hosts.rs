@@ -57,16 +57,29 @@ impl Host {
     }
 }
 
-/// Returns the name and address of each member that a member's local database lists, or `None` if it is unreadable. A
-/// member that has only just joined has no name yet.
+/// A member as another member's local database lists it.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub struct RaftMember {
+    /// Empty if the member has only just joined.
+    pub name: String,
+    /// `HOST:PORT`.
+    pub address: String,
+    pub is_voter: bool,
+}
+
+/// Returns the members that a member's local database lists, or `None` if it is unreadable.
 ///
-/// The engines' `cluster show` reads the same table, but fails if the global database is missing.
-pub async fn known_members(shell: &dyn Shell, member: &str) -> Option<Vec<[String; 2]>> {
+/// The engines' `cluster show` reads the same table. It fails if the global database is missing, and waits forever for a
+/// daemon that is waiting for other members.
+pub async fn known_members(shell: &dyn Shell, member: &str) -> Option<Vec<RaftMember>> {
+    /// `DQLITE_VOTER`.
+    const VOTER: &str = "0";
     let script = r#"base64 <"$STEAD_ENGINE_DIR/database/local.db""#;
     let encoded = stdout_of(shell, member, &["sh", "-c", script]).await.ok()?;
     let file = STANDARD.decode(encoded.split_whitespace().collect::<String>()).ok()?;
-    let rows = Database::from_file(&file)?.select("raft_nodes", &["name", "address"])?;
-    rows.into_iter().map(|row| row.try_into().ok()).collect()
+    let rows = Database::from_file(&file)?.select("raft_nodes", &["name", "address", "role"])?;
+    let parse = |[name, address, role]: [String; 3]| RaftMember { name, address, is_voter: role == VOTER };
+    rows.into_iter().map(|row| row.try_into().ok().map(parse)).collect()
 }
 
 /// Returns the instance that a process of this engine runs, as `PROJECT_NAME` or `NAME`.

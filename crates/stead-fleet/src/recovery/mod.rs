@@ -17,6 +17,7 @@ use crate::{
     database::{
         backup,
         backup::{BackupError, Manifest},
+        hosts::known_members,
     },
     health::{ApiState, Health},
     instance::own,
@@ -62,9 +63,10 @@ pub async fn observe(shell: &dyn Shell, health: &Health, local_member: Option<&s
     let mut found = detect_all(shell, &names).await;
     let mut voters = BTreeSet::new();
     let mut addresses = BTreeMap::new();
-    for (member, daemon) in found.iter().filter_map(|(m, d)| Some((m, d.as_ref().ok()?))) {
-        for m in daemon.raft_members(shell, member).await {
-            if m.role == "voter" {
+    for (member, _) in found.iter().filter(|(_, daemon)| daemon.is_ok()) {
+        let known = known_members(shell, &member.0).await.unwrap_or_default();
+        for m in known.into_iter().filter(|m| !m.name.is_empty()) {
+            if m.is_voter {
                 voters.insert(MemberName(m.name.clone()));
             }
             addresses.insert(MemberName(m.name), m.address);

@@ -177,7 +177,7 @@ async fn find_later_members(shell: &dyn Shell, backup: &Backup, daemons: &Daemon
     let mut known = lists.into_iter().flatten().reduce(|all, list| [all, list].concat())?;
     // Empty names sort first, so a named entry replaces them.
     known.sort();
-    let mut later: LaterMembers = known.into_iter().map(|[name, address]| (address, name)).collect();
+    let mut later: LaterMembers = known.into_iter().map(|member| (member.address, member.name)).collect();
     for row in backup.tables.rows("nodes") {
         later.retain(|address, name| *address != text(row, "address") && *name != text(row, "name"));
     }

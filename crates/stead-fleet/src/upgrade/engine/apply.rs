@@ -18,6 +18,7 @@ use crate::{
     database::{
         backup,
         backup::{BackupOptions, Manifest},
+        hosts::known_members,
         partial::PartialDir,
     },
     liveness,
@@ -588,7 +589,7 @@ async fn give_up_on_missing(
     let reachable = found.iter().find_map(|(member, daemon)| Some((member, daemon.as_ref().ok()?)));
     let Some((through, daemon)) = reachable.filter(|_| !lost.is_empty()) else { return Ok(Vec::new()) };
     // A member whose shell fails may still run the old version, which must not use the new schema.
-    let raft = daemon.raft_members(context.shell, through).await;
+    let raft = known_members(context.shell, &through.0).await.unwrap_or_default();
     for member in &lost {
         let address = raft.iter().find(|m| m.name == member.0).map_or("", |m| m.address.as_str());
         let suspect = Suspect { member: &member.0, address, facts: &HostFacts::default() };

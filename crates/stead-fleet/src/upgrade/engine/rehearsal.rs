@@ -89,9 +89,8 @@ pub(super) async fn rehearse(
         Some(Err(reason)) => return Ok(Rehearsal::impossible(&reason)),
         None => return Ok(Rehearsal::impossible(&AccessError::NoMembers)),
     };
-    // The engine's client may wait for a daemon that already has the new version, and never return.
     let peers = known_members(shell, &member.0).await.unwrap_or_default();
-    let Some([_, address]) = peers.iter().find(|[name, _]| *name == owner.0) else {
+    let Some(address) = peers.iter().find(|peer| peer.name == owner.0).map(|peer| &peer.address) else {
         return Ok(Rehearsal::impossible(&format!("{member} does not know the address of {owner}")));
     };
     let install = match method {
