@@ -15,6 +15,8 @@ use stead_placement::snapshot::InstanceId;
 
 /// The member configuration key that holds the record.
 pub const KEY: &str = "user.stead.evacuation";
+/// The key that holds [`EvacuationRecord::uuids`]. Earlier releases refuse a record with an unknown field.
+pub const UUIDS_KEY: &str = "user.stead.evacuation.uuids";
 /// The engine's setting that controls automatic placement on a member.
 const SCHEDULER: &str = "scheduler.instance";
 /// The value of `scheduler.instance` with which the member accepts only instances that target it explicitly.
@@ -34,7 +36,7 @@ pub struct EvacuationRecord {
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub stopped: BTreeSet<InstanceId>,
     /// The name under which each instance is listed above, by its `volatile.uuid`.
-    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    #[serde(default, skip_serializing)]
     pub uuids: BTreeMap<String, InstanceId>,
 }
 
@@ -48,7 +50,13 @@ impl EvacuationRecord {
     /// # Errors
     /// Fails if the record is invalid or was written by a newer release. This module never overwrites such a record.
     pub fn read(member: &Member) -> Result<Option<Self>, FormatError> {
-        member.config.get(KEY).map(format::decode).transpose()
+        let Some(mut record) = member.config.get(KEY).map(format::decode::<Self>).transpose()? else {
+            return Ok(None);
+        };
+        if let Some(Ok(uuids)) = member.config.get(UUIDS_KEY).map(|text| serde_json::from_str(text)) {
+            record.uuids = uuids;
+        }
+        Ok(Some(record))
     }
 
     /// Returns the record of a member that has already passed [`Self::read`].
@@ -139,6 +147,10 @@ fn with_record(mut member: MemberPut, record: &EvacuationRecord) -> MemberPut {
     }
     let mut record = record.clone();
     record.uuids.retain(|_, id| record.instances.contains(id) || record.stopped.contains(id));
+    member.config.remove(UUIDS_KEY);
+    if !record.uuids.is_empty() {
+        member.config.insert(UUIDS_KEY.to_owned(), serde_json::json!(record.uuids).to_string());
+    }
     match record == EvacuationRecord::default() {
         true => drop(member.config.remove(KEY)),
         false => {
@@ -189,6 +201,7 @@ mod tests {
             };
             let began = with("a", begin(&Member::default(), &ids(&["x"]), &[]));
             let known = with("a", with_current_names(&began, &instances(&[("x", "1"), ("y", "2")])));
+            assert_eq!(known.config[KEY], began.config[KEY], "earlier releases can read the record");
             let followed = with("a", with_current_names(&known, &instances(now)));
             EvacuationRecord::of(&followed).unwrap().instances
         };

@@ -6,7 +6,11 @@
 
 use super::records::{Changes, INSTANCES, MEMBERS, Record, Tables, VOLUMES, integer, text};
 use crate::database::hosts::Host;
-use crate::{database::sqlite::Row, instance::own, maintenance::record::KEY as EVACUATION_KEY};
+use crate::{
+    database::sqlite::Row,
+    instance::own,
+    maintenance::record::{KEY as EVACUATION_KEY, UUIDS_KEY},
+};
 use serde::Serialize;
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -255,7 +259,7 @@ impl Planner<'_> {
                     .extend(now.values.get("state").map(|state| ("state".to_owned(), state.clone())));
                 if member.setting(EVACUATION_KEY).is_some() || now.setting(EVACUATION_KEY).is_some() {
                     let is_evacuation = |child: &Record| {
-                        [EVACUATION_KEY, "scheduler.instance"].contains(&&*child.text("key"))
+                        [EVACUATION_KEY, UUIDS_KEY, "scheduler.instance"].contains(&&*child.text("key"))
                     };
                     member.children.retain(|child| !is_evacuation(child));
                     member.children.extend(now.children.iter().filter(|child| is_evacuation(child)).cloned());

@@ -20,6 +20,7 @@ use crate::{
         operations::is_busy,
         power,
         temporary::{BASE_SNAPSHOT, COPY_PREFIX, ORIGINAL_PREFIX, belongs_to, name_of_original},
+        uuid_of,
     },
     rebalance::{
         Event,
@@ -49,7 +50,6 @@ use stead_placement::{plan::Move, snapshot::InstanceId};
 const BASE_EXPIRES_S: u64 = 24 * 3600;
 const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(60);
 
-const UUID: &str = "volatile.uuid";
 const AUTOSTART: &str = "boot.autostart";
 const CLOUD_INIT_ID: &str = "volatile.cloud-init.instance-id";
 const TEMPLATE: &str = "volatile.apply_template";
@@ -286,9 +286,8 @@ impl<F: Fn(Event)> Mover<'_, F> {
     /// Like [`Self::undo_swap`], but keeps a copy that already has the original's identity, because users may have
     /// changed it since.
     pub(super) async fn undo_incomplete_swap(&self, instance: &InstanceId) -> Result<bool, RetryReason> {
-        let is_unused = |copy: &Instance, original: &Instance| {
-            !has_run(copy) && copy.config.get(UUID) != original.config.get(UUID)
-        };
+        let is_unused =
+            |copy: &Instance, original: &Instance| !has_run(copy) && uuid_of(copy) != uuid_of(original);
         self.undo_swap_if(instance, is_unused).await
     }
 
@@ -384,7 +383,7 @@ impl<F: Fn(Event)> Mover<'_, F> {
                     // The original is deleted only when the copy is known to run.
                     return Err(RetryReason::Busy(format!("its status is {}", now.status)));
                 }
-                if replaced.config.get(UUID) != now.config.get(UUID) {
+                if uuid_of(&replaced) != uuid_of(&now) {
                     self.client.change_instance(project, name, |now| late_identity(&replaced, now)).await?;
                 }
                 self.client.delete_instance(project, &original).await?;
