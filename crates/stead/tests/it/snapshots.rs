@@ -1,11 +1,11 @@
 //! Tests `stead snapshot` and `stead create --from-snapshot`.
 
 use crate::{
-    common::{World, eventually, faults::kill_after},
+    common::{World, eventually},
     kubernetes::client::Kube,
 };
 use serde_json::{Value, json};
-use std::{fs, net::TcpListener, process::Command, thread, time::Duration};
+use std::{fs, net::TcpListener, process::Command, thread};
 use stead_testkit::stead_test;
 
 const DATA: &str = "machine: {backend: namespace, disks: [{name: data, size: 8GiB, role: data}]}";
@@ -182,33 +182,6 @@ fn a_rebuilt_image_of_a_role_prevents_a_restart() {
     refused(&w, &["snapshot", "create", "t-role", "two"], "t-role has changed");
     w.down("t-role");
     w.ok(&["image", "rm", "t-role"]);
-}
-
-#[stead_test(host)]
-fn a_killed_snapshot_or_reset_is_complete_or_absent() {
-    let w = World::new(&["base"]);
-    build(&w, "t-cut", "cut");
-    w.ok(&["up", &w.file("t-cut", &format!("name: t-cut\nimage: t-cut\nnodes: 2\n{DATA}\n"))]);
-    for after_ms in [10, 30, 60, 100, 160, 250, 400] {
-        let (after, name) = (Duration::from_millis(after_ms), format!("s{after_ms}"));
-        write_note(&w, "t-cut", &name);
-        kill_after(&w, &["snapshot", "create", "t-cut", &name], after);
-        w.ok(&["up", "t-cut"]);
-        assert_eq!(note(&w, "t-cut"), name);
-        if !w.ok(&["snapshot", "ls"]).contains(&name) {
-            w.ok(&["snapshot", "create", "t-cut", &name]);
-        }
-        write_note(&w, "t-cut", "later");
-        kill_after(&w, &["snapshot", "restore", "t-cut", &name], after);
-        w.ok(&["up", "t-cut"]);
-        assert!([name.as_str(), "later"].contains(&note(&w, "t-cut").as_str()));
-        w.ok(&["snapshot", "restore", "t-cut", &name]);
-        assert_eq!(note(&w, "t-cut"), name);
-        w.ok(&["snapshot", "rm", &name]);
-    }
-    w.down("t-cut");
-    w.ok(&["image", "rm", "t-cut"]);
-    assert_eq!(fs::read_dir(w.state.join("clusters/.snapshots")).unwrap().count(), 0);
 }
 
 /// An XFS filesystem of 512 MiB that holds a world's clusters.

@@ -34,6 +34,18 @@ const LATE_REFUSALS: &[Step] = &[
     Step::Run(Command::Scale(1), None),
 ];
 
+/// Kills a snapshot and a restore at moments throughout their work, and then repeats each.
+fn killed_snapshots() -> Vec<Step> {
+    let round = |percent| {
+        let attempts = move |command| {
+            [Step::Run(command, Some(Disturbance::Kill { percent })), Step::Recover, Step::Run(command, None)]
+        };
+        let both = [Command::CreateSnapshot, Command::RestoreSnapshot].into_iter().flat_map(attempts);
+        both.chain([Step::Run(Command::DeleteSnapshot, None)])
+    };
+    [2, 10, 20, 35, 50, 70].into_iter().flat_map(round).collect()
+}
+
 /// Runs the same sequences every time, and new ones in `make soak`.
 fn run(subject: Subject, known: &[&[Step]], sequences: u32) {
     let w = World::new(&[subject.image]);
@@ -44,7 +56,7 @@ fn run(subject: Subject, known: &[&[Step]], sequences: u32) {
 
 #[stead_test(host, programs("nft"), soak)]
 fn no_sequence_harms_plain_nodes() {
-    run(subject::PLAIN, &[], repetitions(6, 40));
+    run(subject::PLAIN, &[&killed_snapshots()], repetitions(6, 40));
 }
 
 #[stead_test(engine, programs("nft", "busybox"), soak)]
