@@ -7,16 +7,16 @@ use crate::{
     apply::{
         execute::StepError,
         kubernetes, members,
-        members::{JoinOptions, Peer, Removal},
+        members::{JoinOptions, Peer, Removal, dropped},
         node_steps::NodeSteps,
         wait::Watch,
     },
-    plan::{Action, Deletion, health, observed::ObservedNode},
+    plan::{Action, Deletion, health, observed::ObservedNode, state_disk},
 };
 use futures_util::future::join_all;
 use std::{collections::BTreeSet, time::Duration};
 use stead_files::state;
-use stead_model::{NodeName, agent::NodeStatus, node::EngineRole};
+use stead_model::{EngineFacts, NodeName, agent::NodeStatus, node::EngineRole};
 use tokio::sync::Mutex;
 
 const TRUST_TIMEOUT: Duration = Duration::from_secs(10);
@@ -212,10 +212,6 @@ impl MemberSteps {
                     (self.nodes.agent(through).await?, &self.nodes.desired(through)?.machine);
                 let through = Peer { machine, agent: &member_agent };
                 members::readmit(&watch, through).await?;
-                if !drained {
-                    let own = Peer { machine: watch.machine, agent: &agent };
-                    members::reset_if_dropped(own, through, self.nodes.desired.engine).await?;
-                }
             }
             Action::Join { through, rejoin, worker, .. } => {
                 let (member_agent, machine) =
@@ -297,8 +293,40 @@ impl MemberSteps {
         kubernetes::watch_crash_loops(&members).await
     }
 
+    /// Runs until a node that its cluster has [dropped] cannot be reset.
+    async fn watch_dropped(&self, node: &NodeName, engine: &EngineFacts) -> Result<(), StepError> {
+        loop {
+            tokio::time::sleep(dropped::CHECK_INTERVAL).await;
+            let others =
+                Vec::from_iter(self.record.lock().await.members.iter().filter(|name| *name != node).cloned());
+            let own =
+                Peer { machine: &self.nodes.desired(node)?.machine, agent: &self.nodes.agent(node).await? };
+            dropped::reset(own, &self.nodes.agents_of(&others).await, engine).await?;
+        }
+    }
+
     /// Executes a step.
     pub(crate) async fn act(&self, action: &Action) -> Result<(), StepError> {
+        use Action::{AwaitAgent, AwaitMember, Join, Readmit};
+        let desired = &self.nodes.desired;
+        let engine = desired
+            .engine
+            .facts()
+            .filter(|_| state_disk::has_pools(desired.engine) && desired.power.is_none());
+        let step = Box::pin(self.execute(action));
+        match (action, engine) {
+            (
+                AwaitAgent { node } | AwaitMember { node } | Join { node, .. } | Readmit { node, .. },
+                Some(engine),
+            ) => tokio::select! {
+                result = step => result,
+                failure = Box::pin(self.watch_dropped(node, engine)) => failure,
+            },
+            _ => step.await,
+        }
+    }
+
+    async fn execute(&self, action: &Action) -> Result<(), StepError> {
         match action {
             Action::Initialise { node }
             | Action::AwaitMember { node }

@@ -152,7 +152,7 @@ impl NodeSteps {
         Ok(agent)
     }
 
-    async fn agents_of(&self, nodes: &[NodeName]) -> Vec<Client> {
+    pub(crate) async fn agents_of(&self, nodes: &[NodeName]) -> Vec<Client> {
         join_all(nodes.iter().map(|node| self.agent(node))).await.into_iter().flatten().collect()
     }
 

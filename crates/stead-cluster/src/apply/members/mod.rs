@@ -4,11 +4,11 @@
 //! The plan chooses which member handles each request. If that member turns out to be unusable, the step returns
 //! [`StepError::Stale`] and the cluster is replanned.
 
+pub(crate) mod dropped;
 pub(crate) mod records;
 
 use crate::{
     ClusterError, Events,
-    access::database::sql,
     apply::{
         execute::StepError,
         kubernetes,
@@ -34,8 +34,8 @@ use stead_machine::{NodeMachine, supervise};
 use stead_model::{
     EngineKind, NodeName, NodeSpec,
     agent::{
-        EngineState, JoinRequest, JoinTokenRequest, NodeStatus, RemoveMemberRequest, ResetRequest,
-        RestoreMemberRequest, Token,
+        EngineState, JoinRequest, JoinTokenRequest, NodeStatus, RemoveMemberRequest, RestoreMemberRequest,
+        Token,
     },
 };
 use stead_os::poll::Poller;
@@ -372,26 +372,6 @@ pub(crate) async fn readmit(watch: &Watch<'_>, through: Peer<'_>) -> Result<(), 
             StepError::Failed(_) if attempt < RESTORE_ATTEMPTS => {}
             error => return Err(error),
         }
-    }
-    Ok(())
-}
-
-/// Resets the engine of a node that its cluster no longer lists, so that it can join again. The engine does that itself as
-/// the last step of a removal, unless the member that handles the removal fails first.
-pub(crate) async fn reset_if_dropped(
-    node: Peer<'_>,
-    through: Peer<'_>,
-    engine: EngineKind,
-) -> Result<(), ClusterError> {
-    let facts = engine.facts().filter(|_| state_disk::has_pools(engine));
-    let Some((facts, address)) = facts.zip(engine_address(&node.machine.spec_dir)) else { return Ok(()) };
-    if has_settled(&node.agent.status().await?) {
-        return Ok(());
-    }
-    let query = format!("SELECT COUNT(*) FROM nodes WHERE address = '{address}' OR name = '{}'", node.name());
-    let count = sql(through.agent, facts, &query).await?;
-    if count.pointer("/Results/0/rows/0/0").is_some_and(|count| count == 0) {
-        node.agent.reset(&ResetRequest { from_backup: false, new_keys: false }).await?;
     }
     Ok(())
 }

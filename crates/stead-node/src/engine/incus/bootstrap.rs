@@ -180,9 +180,16 @@ impl Incus {
     }
 
     /// Finishes a removal that was interrupted after the cluster had dropped this member. The engine would otherwise look
-    /// for its cluster forever. Refuses if this node has data.
+    /// for its cluster forever. Refuses if this node has data, and does nothing unless it is a member that is not online.
+    ///
+    /// This cannot wait for `forming`: after a boot, the bootstrap holds that lock until the engine has found its cluster.
     pub(super) async fn discard_membership(&self) -> Result<(), IncusError> {
-        let _forming = self.forming.lock().await;
+        use EngineState::{Failed, Offline, Starting};
+        if self.journal.read() != Phase::Member
+            || !matches!(self.cached_status().state, Starting | Offline | Failed)
+        {
+            return Ok(());
+        }
         if !self.has_no_data() {
             return Err(reset::ResetError::InUse(self.directory.join("storage-pools")).into());
         }

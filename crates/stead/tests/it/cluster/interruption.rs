@@ -2,6 +2,7 @@
 
 use crate::common::{World, eventually};
 use rustix::process::{Pid, Signal, kill_process};
+use serde_json::json;
 use std::{
     fs,
     path::Path,
@@ -101,9 +102,22 @@ fn a_member_that_was_dropped_without_its_knowledge_joins_again() {
     });
     let file = w.state.join("clusters/t-drop/cluster.json");
     let mut record: serde_json::Value = serde_json::from_slice(&fs::read(&file).unwrap()).unwrap();
-    record["leaving"] = serde_json::json!({"node2": "node1"});
+    record["leaving"] = json!({"node2": "node1"});
     fs::write(&file, record.to_string()).unwrap();
     w.ok(&["up", "t-drop"]);
     assert_both(&w, "t-drop", "/engine/state", "online");
+
+    // The node boots after its removal, which the record may or may not have yet.
+    for (members, leaving) in
+        [(json!(["node1", "node2"]), json!({"node2": "node1"})), (json!(["node1"]), json!({}))]
+    {
+        w.ok(&["stop", "t-drop", "node2", "--kill"]);
+        w.exec("t-drop", "node1", &["incus", "cluster", "remove", "--force", "--yes", "node2"]);
+        record["members"] = members;
+        record["leaving"] = leaving;
+        fs::write(&file, record.to_string()).unwrap();
+        w.ok(&["up", "t-drop"]);
+        assert_both(&w, "t-drop", "/engine/state", "online");
+    }
     w.down("t-drop");
 }

@@ -211,7 +211,12 @@ impl System for Cluster<'_> {
 
     fn recover(&mut self) -> Result<(), String> {
         println!("--- recovery");
-        (1..RECOVERY_ROUNDS).fold(self.try_to_recover(), |last, _| last.or_else(|_| self.try_to_recover()))
+        let mut result = self.try_to_recover();
+        for _ in 1..RECOVERY_ROUNDS {
+            result = result.or_else(|_| self.try_to_recover());
+        }
+        // Shrinking deletes this cluster, and the harm may not recur.
+        result.inspect_err(|_| self.w.dump_diagnostics(self.subject.name))
     }
 
     fn populate(&mut self) -> Vec<StoreId> {
