@@ -19,7 +19,7 @@ Requires: ca-certificates, curl, dnsmasq, gzip, iproute, kmod, nftables, squashf
 # Building images needs Debian's tools, which not every distribution has. Pulling images does not need them.
 Recommends: apt, debian-keyring, dpkg, gnupg2, mmdebstrap
 Recommends: e2fsprogs, iproute-tc, openssh-clients
-Suggests: passt, qemu-img, skopeo, tcpdump, virtiofsd
+Suggests: passt, qemu-img, tcpdump, virtiofsd
 %ifarch aarch64
 Suggests: qemu-system-aarch64-core
 %else

@@ -45,8 +45,6 @@ pub const UNZIP: Tool = Tool { name: "unzip", package: "unzip" };
 /// Used for downloads because it honours the host's configuration for name resolution, proxies and CA certificates. A
 /// static binary cannot do that.
 pub const CURL: Tool = Tool { name: "curl", package: "curl" };
-/// Used for pulls because it follows the host's registry configuration and credentials.
-pub const SKOPEO: Tool = Tool { name: "skopeo", package: "skopeo" };
 
 /// Number of trailing stderr bytes to keep for an error message.
 const STDERR_KEPT_BYTES: usize = 64 << 10;
@@ -114,6 +112,10 @@ impl Canceller {
         for pid in &running.pids {
             interrupt(*pid);
         }
+    }
+
+    pub fn is_cancelled(&self) -> bool {
+        self.running().cancelled
     }
 
     /// Runs `act` unless it has already succeeded for the same key in this build.

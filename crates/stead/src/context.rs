@@ -75,10 +75,7 @@ impl Context {
             user: text("USER"),
             kubeconfig: text("KUBECONFIG"),
             ssh_agent: text("SSH_AUTH_SOCK").map(PathBuf::from),
-            registry: Access::from_environment(
-                |name| std::env::var_os(name),
-                rustix::process::geteuid().as_raw(),
-            ),
+            registry: Access::of_this_process(),
             image_registry: std::env::var_os("STEAD_IMAGE_REGISTRY")
                 .map(|value| value.to_string_lossy().into()),
             kubernetes_mirror: std::env::var_os("STEAD_KUBERNETES_MIRROR")

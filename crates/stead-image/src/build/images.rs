@@ -54,7 +54,7 @@ pub(crate) fn build_all(
             &source.inputs,
             refresh,
             blobs,
-            |scratch| source.import(steps.store, scratch, steps.canceller),
+            |scratch| source.import(steps, scratch),
         )?);
         keys.push(source.inputs.clone());
     }

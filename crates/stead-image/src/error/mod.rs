@@ -101,11 +101,14 @@ pub enum ImageError {
     #[error("cannot download {url}: {detail}")]
     Download {
         url: String,
-        /// The error message from curl or skopeo.
+        /// The error message from curl.
         detail: String,
         /// Whether the server reported that the resource does not exist.
         missing: bool,
     },
+    /// The registry client's error for a container image of a recipe or a cluster file.
+    #[error("cannot pull {reference}: {detail}")]
+    Pull { reference: String, detail: String, hint: Option<String>, is_bad_input: bool },
     /// A file of a Kubernetes release is unavailable, or is not what it should be.
     #[error("cannot download {url}: {detail}")]
     KubernetesRelease {
@@ -216,6 +219,7 @@ impl Failure for ImageError {
                 "install {tool} {needed} or newer and put it first in PATH (on Debian: golang-go from \
                  backports or a newer suite)"
             )),
+            Self::Pull { hint, .. } => hint.clone(),
             Self::KubernetesRelease { missing: true, .. } => Some(
                 "check the version against https://kubernetes.io/releases/, and that the mirror has it".to_owned(),
             ),
@@ -258,6 +262,7 @@ impl ImageError {
                     ..
                 }
                 | Self::Download { missing: true, .. }
+                | Self::Pull { is_bad_input: true, .. }
                 | Self::KubernetesRelease { missing: true, .. }
                 | Self::GoBuild { .. }
                 | Self::Kernel { source: BzImageError::NotAmd64 | BzImageError::NotArm64, .. }

@@ -1,10 +1,8 @@
-//! OCI container images: reads and writes layouts, pulls a recipe's images with skopeo, and has the registry
-//! client and the pull-through cache.
+//! OCI container images: reads and writes layouts, and has the registry client and the pull-through cache.
 
 pub mod cache;
 pub mod export;
 mod layout;
-pub(crate) mod pull;
 pub mod registry;
 mod select;
 pub(crate) mod writer;

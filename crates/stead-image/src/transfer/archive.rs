@@ -181,7 +181,7 @@ pub fn import(
     let _shared = store.lock_shared()?;
     let mut staged = Staged { scratch: store.scratch()?, sizes: BTreeMap::new() };
     let index = staged.unpack(archive, origin, progress)?;
-    let image = resolve::resolve(origin, index, &mut staged)?;
+    let image = resolve::resolve(origin, index, stead_model::Architecture::HOST, &mut staged)?;
     let name =
         name.or(image.name.as_ref()).cloned().or_else(|| resolve::repository_name(image.reference.as_ref()?));
     let name = name.ok_or_else(|| TransferError::NoName { origin: origin.to_owned() })?;

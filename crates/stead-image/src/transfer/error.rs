@@ -2,7 +2,7 @@
 
 use crate::{error::ImageError, oci::registry::RegistryError};
 use std::{io, path::PathBuf};
-use stead_model::{Bytes, Digest, Failure, FailureKind, ImageName, format::NewerFormat};
+use stead_model::{Architecture, Bytes, Digest, Failure, FailureKind, ImageName, format::NewerFormat};
 
 pub(super) type Result<T, E = TransferError> = std::result::Result<T, E>;
 
@@ -23,8 +23,8 @@ pub enum TransferError {
     /// A manifest or archive is malformed, exceeds a limit, or does not contain one image.
     #[error("cannot use {origin}: {detail}")]
     Invalid { origin: String, detail: String },
-    #[error("{origin} is built for {found}, but this host is linux/{}", crate::architecture())]
-    Architecture { origin: String, found: String },
+    #[error("{origin} is built for {found}, but {} is linux/{wanted}", if *wanted == Architecture::HOST { "this host" } else { "the build" })]
+    Architecture { origin: String, found: String, wanted: Architecture },
     #[error("cannot use {origin}")]
     Newer {
         origin: String,
@@ -44,6 +44,8 @@ pub enum TransferError {
     Damaged { name: ImageName, label: String },
     #[error("not enough disk space: {path} has {free} free, but the image needs about {needed}")]
     Space { path: PathBuf, free: Bytes, needed: Bytes },
+    #[error("the download was cancelled")]
+    Cancelled,
     #[error("cannot write the archive")]
     Write(#[source] io::Error),
 }

@@ -15,6 +15,7 @@ mod push;
 mod receive;
 mod resolve;
 
+pub(crate) use self::pull::pull_layout;
 pub use self::{
     archive::{Saved, import, save, save_to_file},
     error::{Cause, TransferError},

@@ -4,14 +4,17 @@ use super::{
     error::{Result, TransferError},
     progress::{self, Event, Events, Outcome},
     receive::Received,
-    resolve::{self, Resolved, Source},
+    resolve::{self, Content, Resolved, Source},
 };
 use crate::{
     digest,
+    error::IoContext,
     oci::registry::{Access, Action, Backoff, Config, Endpoint, Registry, with_retries},
     store::{Store, partial::Partial, space},
+    tools::Canceller,
 };
-use stead_model::{Artifact, ImageName, oci::Reference};
+use std::{fs, path::Path};
+use stead_model::{Architecture, Artifact, ImageName, oci::Reference};
 
 /// Pulls an image into the store, and repairs those of its blobs that are damaged there. The image gets `name`, or
 /// else the name that it was built with. The name is set only after every blob has been verified.
@@ -28,7 +31,7 @@ pub fn pull(
     progress::run(progress, |events| {
         let origin = reference.to_string();
         let _shared = store.lock_shared()?;
-        let (registry, image) = locate(reference, access, events)?;
+        let (registry, image) = locate(reference, Architecture::HOST, access, events)?;
         let repository_name = resolve::repository_name(reference);
         let chosen = name.or(image.name.as_ref()).or(repository_name.as_ref()).cloned();
         let chosen = chosen.ok_or_else(|| TransferError::NoName { origin: origin.clone() })?;
@@ -39,23 +42,76 @@ pub fn pull(
             }
             events.warn(format!("{origin} will replace a different local image named \"{chosen}\""));
         }
-        let missing =
-            image.blobs.iter().map(|(_, blob)| blob).filter(|blob| !store.blob(&blob.digest).exists());
-        match missing.map(|blob| blob.size.0.saturating_sub(store.partial_length(&blob.digest))).sum() {
-            0 => {}
-            needed => space::check(store.dir(), needed)?,
-        }
-        let sizes = image.blobs.iter().map(|(label, blob)| (label.clone(), blob.size.0)).collect();
-        let received = progress::each_blob(&registry, sizes, events, |registry, number| {
-            let (label, blob) = &image.blobs[number];
-            BlobPull { registry, events, origin: &origin, number, label, blob }.run(store)
-        })?;
+        let received = download(store, &registry, &image, &origin, &Canceller::default(), events)?;
         image.commit(store, chosen, reference.names(), received)
     })
 }
 
+/// Pulls a container image into a new OCI layout on the store's filesystem. The caller must hold the shared store lock.
+pub(crate) fn pull_layout(
+    store: &Store,
+    reference: &Reference,
+    architecture: Architecture,
+    layout: &Path,
+    canceller: &Canceller,
+    progress: &mut dyn FnMut(Event),
+) -> Result<()> {
+    progress::run(progress, |events| {
+        let origin = reference.to_string();
+        let (registry, image) = locate(reference, architecture, &Access::of_this_process(), events)?;
+        let Content::Container { media_type, .. } = &image.content else {
+            return Err(TransferError::invalid(&origin, "it is not a container image"));
+        };
+        download(store, &registry, &image, &origin, canceller, events)?;
+        let blobs = layout.join("blobs/sha256");
+        let write = || {
+            fs::create_dir_all(&blobs)?;
+            for document in [&image.manifest, &image.config] {
+                fs::write(blobs.join(digest::of_bytes(document).hex()), document)?;
+            }
+            for (_, layer) in &image.blobs {
+                fs::hard_link(store.blob(&layer.digest), blobs.join(layer.digest.hex()))?;
+            }
+            let manifest = serde_json::json!({
+                "mediaType": media_type,
+                "digest": digest::of_bytes(&image.manifest),
+                "size": image.manifest.len(),
+            });
+            let index = serde_json::json!({ "schemaVersion": 2, "manifests": [manifest] });
+            fs::write(layout.join("index.json"), index.to_string())
+        };
+        Ok(write().at("write", layout)?)
+    })
+}
+
+/// Stores the image's large blobs, and returns how many bytes were received.
+fn download(
+    store: &Store,
+    registry: &Registry,
+    image: &Resolved,
+    origin: &str,
+    canceller: &Canceller,
+    events: &Events,
+) -> Result<u64> {
+    let missing = image.blobs.iter().map(|(_, blob)| blob).filter(|blob| !store.blob(&blob.digest).exists());
+    match missing.map(|blob| blob.size.0.saturating_sub(store.partial_length(&blob.digest))).sum() {
+        0 => {}
+        needed => space::check(store.dir(), needed)?,
+    }
+    let sizes = image.blobs.iter().map(|(label, blob)| (label.clone(), blob.size.0)).collect();
+    progress::each_blob(registry, sizes, events, |registry, number| {
+        let (label, blob) = &image.blobs[number];
+        BlobPull { registry, canceller, events, origin, number, label, blob }.run(store)
+    })
+}
+
 /// Resolves the image at the first mirror that has it, or else at the registry itself.
-fn locate(reference: &Reference, access: &Access, events: &Events) -> Result<(Registry, Resolved)> {
+fn locate(
+    reference: &Reference,
+    architecture: Architecture,
+    access: &Access,
+    events: &Events,
+) -> Result<(Registry, Resolved)> {
     let config = Config::load(access)?;
     let (mirrors, primary) = config.pull_endpoints(reference)?;
     let at = |endpoint: &Endpoint| -> Result<(Registry, Resolved)> {
@@ -72,7 +128,7 @@ fn locate(reference: &Reference, access: &Access, events: &Events) -> Result<(Re
         if !matches {
             return Err(TransferError::corrupt(&origin, "the manifest does not match its digest"));
         }
-        let image = resolve::resolve(&origin, root, &mut remote)?;
+        let image = resolve::resolve(&origin, root, architecture, &mut remote)?;
         Ok((remote.registry, image))
     };
     for mirror in &mirrors {
@@ -91,6 +147,10 @@ struct Remote<'a> {
 }
 
 impl Source for Remote<'_> {
+    fn lists_alternatives(&self) -> bool {
+        true
+    }
+
     fn manifest(&mut self, blob: &Artifact) -> Result<Option<Vec<u8>>> {
         let found =
             with_retries(&|text| self.events.warn(text), || self.registry.manifest(blob.digest.as_str()))?;
@@ -115,6 +175,7 @@ impl Source for Remote<'_> {
 struct BlobPull<'a> {
     registry: &'a mut Registry,
     events: &'a Events,
+    canceller: &'a Canceller,
     origin: &'a str,
     number: usize,
     label: &'a str,
@@ -175,6 +236,9 @@ impl BlobPull<'_> {
             *reused = 0;
         }
         while let Some(chunk) = self.registry.chunk(&mut download)? {
+            if self.canceller.is_cancelled() {
+                return Err(TransferError::Cancelled);
+            }
             if chunk.len() as u64 > self.blob.size.0 - partial.length() {
                 partial.clear()?;
                 return Err(self.corrupt("is larger than its size in the manifest"));

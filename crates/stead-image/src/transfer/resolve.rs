@@ -5,7 +5,7 @@ use super::{
     error::{Result, TransferError},
 };
 use crate::{
-    architecture, digest,
+    digest,
     oci::{
         CONFIG_TYPES, Descriptor, Document, MANIFEST_TYPES, MAX_JSON_BYTES, MAX_LAYERS, MAX_NESTING, Platform,
     },
@@ -13,7 +13,7 @@ use crate::{
 use serde::de::DeserializeOwned;
 use std::collections::BTreeSet;
 use stead_model::{
-    Artifact, Bytes, Digest, ImageName, Manifest,
+    Architecture, Artifact, Bytes, Digest, ImageName, Manifest,
     format::{self, FormatError, NewerFormat},
     oci::Reference,
     recipe::RecipeKind,
@@ -24,8 +24,13 @@ pub(super) const MAX_IMAGE_BYTES: u64 = 64 << 30;
 const MAX_LABEL_BYTES: usize = 256;
 const REFERENCE_ANNOTATIONS: [&str; 2] = ["io.containerd.image.name", "org.opencontainers.image.ref.name"];
 
-/// A registry or an archive. Both methods return `None` for missing content, and need not verify it.
+/// A registry or an archive. `manifest` and `config` return `None` for missing content, and need not verify it.
 pub(super) trait Source {
+    /// Returns whether an index's entries for one platform are forms of one image, as with gzip and zstd layers in a
+    /// registry. In an archive they may be unrelated.
+    fn lists_alternatives(&self) -> bool {
+        false
+    }
     fn manifest(&mut self, blob: &Artifact) -> Result<Option<Vec<u8>>>;
     fn config(&mut self, blob: &Artifact) -> Result<Option<Vec<u8>>>;
 }
@@ -51,14 +56,19 @@ pub(super) enum Content {
     Container { media_type: String, layers: Vec<(String, Artifact)> },
 }
 
-/// Follows indexes from `root` to the image for this host.
-pub(super) fn resolve(origin: &str, root: Vec<u8>, source: &mut dyn Source) -> Result<Resolved> {
+/// Follows indexes from `root` to the image for the `wanted` architecture.
+pub(super) fn resolve(
+    origin: &str,
+    root: Vec<u8>,
+    wanted: Architecture,
+    source: &mut dyn Source,
+) -> Result<Resolved> {
     let (mut manifest, mut name, mut reference) = (root, None, None);
     for _ in 0..=MAX_NESTING {
         let document: Document = parse(origin, &manifest, "the manifest")?;
         match (document.manifests, document.config, document.layers) {
             (Some(entries), None, None) => {
-                let entry = choose(origin, &entries)?;
+                let entry = choose(origin, &entries, wanted, source.lists_alternatives())?;
                 name = name.or_else(|| entry.annotations.get(artifact::NAME_ANNOTATION)?.parse().ok());
                 let mut names = REFERENCE_ANNOTATIONS.iter().filter_map(|key| entry.annotations.get(*key));
                 reference = reference.or_else(|| names.find_map(|name| name.parse().ok()));
@@ -72,8 +82,8 @@ pub(super) fn resolve(origin: &str, root: Vec<u8>, source: &mut dyn Source) -> R
                 let layers = layers.collect::<Result<Vec<_>>>()?;
                 check_limits(origin, &layers)?;
                 let (blobs, content) = match is_artifact {
-                    true => stead_image(origin, &config, &layers)?,
-                    false => container_image(origin, &config, document.media_type, layers)?,
+                    true => stead_image(origin, wanted, &config, &layers)?,
+                    false => container_image(origin, wanted, &config, document.media_type, layers)?,
                 };
                 if let Content::Stead(image) = &content {
                     name.get_or_insert_with(|| image.name.clone());
@@ -126,31 +136,45 @@ fn fetch(
     }
 }
 
-fn is_for_this_host(platform: &Platform) -> bool {
+fn is_for(wanted: Architecture, platform: &Platform) -> bool {
     let platform = platform.normalized();
-    platform.os == "linux" && platform.architecture == architecture() && platform.variant.is_empty()
+    platform.os == "linux" && platform.architecture == wanted.name() && platform.variant.is_empty()
 }
 
-fn other_architecture(origin: &str, found: &str) -> TransferError {
-    TransferError::Architecture { origin: origin.to_owned(), found: found.escape_debug().take(200).collect() }
+fn other_architecture(origin: &str, wanted: Architecture, found: &str) -> TransferError {
+    TransferError::Architecture {
+        origin: origin.to_owned(),
+        found: found.escape_debug().take(200).collect(),
+        wanted,
+    }
 }
 
-/// Returns the entry of an index for this host. An entry without a platform is used only if no other matches.
-fn choose<'a>(origin: &str, entries: &'a [Descriptor]) -> Result<&'a Descriptor> {
+/// Returns the entry of an index for an architecture. An entry without a platform is used only if no other matches.
+fn choose<'a>(
+    origin: &str,
+    entries: &'a [Descriptor],
+    wanted: Architecture,
+    takes_first: bool,
+) -> Result<&'a Descriptor> {
     let platform = |entry: &Descriptor| entry.platform.clone().filter(|platform| !platform.is_empty());
     let mut found: Vec<&Descriptor> =
-        entries.iter().filter(|entry| platform(entry).is_some_and(|it| is_for_this_host(&it))).collect();
+        entries.iter().filter(|entry| platform(entry).is_some_and(|it| is_for(wanted, &it))).collect();
     if found.is_empty() {
         found = entries.iter().filter(|entry| platform(entry).is_none()).collect();
     }
     let digests: BTreeSet<&str> = found.iter().map(|entry| entry.digest.as_str()).collect();
     match digests.len() {
         1 => Ok(found[0]),
+        2.. if takes_first => Ok(found[0]),
         0 if entries.is_empty() => Err(TransferError::invalid(origin, "the index lists no images")),
         0 => {
             // Attestations have the platform unknown/unknown.
             let others = entries.iter().filter_map(platform).filter(|platform| platform.os != "unknown");
-            Err(other_architecture(origin, &others.map(|it| it.to_string()).collect::<Vec<_>>().join(", ")))
+            Err(other_architecture(
+                origin,
+                wanted,
+                &others.map(|it| it.to_string()).collect::<Vec<_>>().join(", "),
+            ))
         }
         count => Err(TransferError::invalid(
             origin,
@@ -192,13 +216,18 @@ fn check_limits(origin: &str, layers: &[(String, Artifact)]) -> Result<()> {
 
 type Parts = (Vec<(String, Artifact)>, Content);
 
-fn stead_image(origin: &str, config: &[u8], layers: &[(String, Artifact)]) -> Result<Parts> {
+fn stead_image(
+    origin: &str,
+    wanted: Architecture,
+    config: &[u8],
+    layers: &[(String, Artifact)],
+) -> Result<Parts> {
     let image: Manifest = format::decode(config).map_err(|error| match error {
         FormatError::Newer(source) => TransferError::Newer { origin: origin.to_owned(), source },
         invalid => TransferError::invalid(origin, invalid),
     })?;
-    if image.architecture != architecture() {
-        return Err(other_architecture(origin, &format!("linux/{}", image.architecture)));
+    if image.architecture != wanted.name() {
+        return Err(other_architecture(origin, wanted, &format!("linux/{}", image.architecture)));
     }
     let parts = (
         image.boot.is_some() && !image.layers.is_empty(),
@@ -235,13 +264,14 @@ fn stead_image(origin: &str, config: &[u8], layers: &[(String, Artifact)]) -> Re
 
 fn container_image(
     origin: &str,
+    wanted: Architecture,
     config: &[u8],
     media_type: String,
     layers: Vec<(String, Artifact)>,
 ) -> Result<Parts> {
     let platform: Platform = parse(origin, config, "the image configuration")?;
-    if !is_for_this_host(&Platform { variant: String::new(), ..platform.clone() }) {
-        return Err(other_architecture(origin, &platform.to_string()));
+    if !is_for(wanted, &Platform { variant: String::new(), ..platform.clone() }) {
+        return Err(other_architecture(origin, wanted, &platform.to_string()));
     }
     let mut blobs: Vec<(String, Artifact)> = Vec::new();
     for (_, layer) in &layers {
@@ -256,6 +286,7 @@ fn container_image(
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::architecture;
     use proptest::prelude::*;
     use serde_json::{Value, json};
 
@@ -306,7 +337,7 @@ mod tests {
             },
         ] }),
         );
-        resolve("X", index, &mut Blobs(vec![image, manifest]))
+        resolve("X", index, Architecture::HOST, &mut Blobs(vec![image, manifest]))
     }
 
     #[test]

@@ -37,8 +37,6 @@ pub struct Needs {
     pub build: bool,
     /// Building programs from Go modules.
     pub go: bool,
-    /// Pulling the container images of a recipe.
-    pub pull: bool,
     /// Writing disk and ISO images.
     pub boot_media: bool,
     /// Also report the backends that are used only on request, and how to install them.
@@ -64,7 +62,6 @@ impl Needs {
         let (build, rootless) = (self.build, !is_root);
         let nft = self.nat || self.host_routes || self.partitions;
         let no_debian = "images cannot be built from Debian packages";
-        let no_pull = "`--kubernetes-version` and recipes cannot pull container images";
         // The program, its Debian package, the verdict if it is missing, and the impact.
         let table = [
             ("dnsmasq", "dnsmasq-base", required(self.network), "clusters have no DHCP or DNS"),
@@ -83,7 +80,6 @@ impl Needs {
             ("zstd", "zstd", optional(build), "zstd-compressed images cannot be unpacked"),
             ("curl", "curl", required(self.go).or(optional(build)), "recipes cannot download programs or Go"),
             ("unzip", "unzip", required(self.go), "a downloaded Go toolchain cannot be unpacked"),
-            ("skopeo", "skopeo", required(self.pull).or(optional(self.pods)), no_pull),
             ("mkfs.ext4", "e2fsprogs", required(self.boot_media), "disk images cannot be built"),
             ("xorriso", "xorriso", optional(self.boot_media), "ISO images cannot be built"),
         ];

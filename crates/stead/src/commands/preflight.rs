@@ -34,10 +34,7 @@ pub fn with_builds(app: &App, mut needs: Needs, images: &[ImageName]) -> Result<
     for image in images.iter().filter(|image| would_fetch(app, image)) {
         if missing::reference(app, image)?.is_none() {
             needs.build = true;
-            if let Some(recipe) = builtin_recipe(image.as_str()) {
-                needs.go |= !recipe.programs.is_empty();
-                needs.pull |= recipe.images.iter().any(|source| source.registry.is_some());
-            }
+            needs.go |= builtin_recipe(image.as_str()).is_some_and(|recipe| !recipe.programs.is_empty());
         }
     }
     Ok(needs)

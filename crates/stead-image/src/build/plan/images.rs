@@ -6,19 +6,22 @@ use crate::{
     digest::Key,
     error::{ImageError, Result},
     oci,
-    oci::{pull, writer},
-    store::{Scratch, Store, inputs::Inputs},
-    tools::Canceller,
+    oci::writer,
+    store::{Scratch, Store, inputs::Inputs, steps::Steps},
+    transfer::{Event, pull_layout},
 };
 use std::path::{Path, PathBuf};
 use stead_model::{
-    Architecture, Digest,
+    Architecture, Digest, Failure,
     manifest::ContainerImage,
     oci::{ImageSource, Reference},
     recipe::RecipeKind,
 };
 
 pub(crate) const LAYER: &str = "images";
+/// Replaces the hints that name options of `stead image pull`.
+const TLS_HINT: &str = "put the registry's ca.crt, or client.cert and client.key, in ~/.config/containers/certs.d/HOST[:PORT]/; \
+                        for plain HTTP, mark the registry as `insecure` in registries.conf";
 
 /// An image source whose inputs have been resolved and hashed.
 #[derive(Debug)]
@@ -27,8 +30,6 @@ pub(crate) struct Observed {
     pub step: String,
     /// Human-readable description of the step.
     pub description: String,
-    /// The command that the step runs, or empty if it runs none.
-    pub argv: Vec<String>,
     /// Hash of everything the image depends on.
     pub inputs: Digest,
     architecture: Architecture,
@@ -68,7 +69,6 @@ pub(crate) fn observe(
         return Ok(Observed {
             step: format!("image:{}", job.recipe.name),
             description: format!("build {recipe}"),
-            argv: Vec::new(),
             inputs: key.digest(),
             architecture,
             origin: Origin::Recipe(Box::new(job)),
@@ -85,7 +85,6 @@ pub(crate) fn observe(
         return Ok(Observed {
             step,
             description: format!("pull {reference}"),
-            argv: pull::command(&reference, architecture, Path::new("LAYOUT")).argv(),
             inputs: key.digest(),
             architecture,
             origin: Origin::Registry { reference, name: source.name.clone() },
@@ -104,7 +103,6 @@ pub(crate) fn observe(
     Ok(Observed {
         step,
         description: format!("import the image from {}", oci.path),
-        argv: Vec::new(),
         inputs: key.digest(),
         architecture,
         origin: Origin::Archive { path, selector, name: source.name.clone() },
@@ -120,17 +118,26 @@ impl Observed {
     }
 
     /// Imports the image from an archive or pulls it from a registry.
-    pub fn import(&self, store: &Store, scratch: &Scratch, canceller: &Canceller) -> Result<ContainerImage> {
+    pub fn import(&self, steps: &Steps<'_>, scratch: &Scratch) -> Result<ContainerImage> {
+        let store = steps.store;
         let (path, selector, names) = match &self.origin {
             Origin::Archive { path, selector, name } => (path.clone(), selector.clone(), full_names(name)),
             Origin::Registry { reference, name } => {
                 let layout = scratch.path("pulled");
-                // skopeo stages layers in TMPDIR.
-                pull::run(
-                    reference,
-                    &pull::command(reference, self.architecture, &layout).env("TMPDIR", scratch.dir()),
-                    canceller,
-                )?;
+                let mut progress = |event| {
+                    if let Event::Warning(text) = event {
+                        steps.note(&self.step, &text);
+                    }
+                };
+                pull_layout(store, reference, self.architecture, &layout, steps.canceller, &mut progress)
+                    .map_err(|e| ImageError::Pull {
+                        reference: reference.to_string(),
+                        detail: stead_os::chain(&e),
+                        hint: e
+                            .hint()
+                            .map(|hint| if hint.contains("`--") { TLS_HINT.to_owned() } else { hint }),
+                        is_bad_input: e.is_bad_input(),
+                    })?;
                 let selector = oci::Selector { architecture: self.architecture.to_string(), reference: None };
                 (layout, selector, if name.is_some() { full_names(name) } else { reference.names() })
             }

@@ -387,13 +387,7 @@ impl Job {
         }
         for image in &self.images {
             let cached = image.cached(store).is_some();
-            step(
-                &image.step,
-                image.description.clone(),
-                Some(image.inputs.clone()),
-                cached,
-                image.argv.clone(),
-            );
+            step(&image.step, image.description.clone(), Some(image.inputs.clone()), cached, Vec::new());
         }
         if !self.images.is_empty() {
             let built: Option<Vec<_>> = self.images.iter().map(|image| image.cached(store)).collect();

@@ -27,6 +27,11 @@ pub struct Access {
 }
 
 impl Access {
+    /// Returns the standard locations for this process.
+    pub fn of_this_process() -> Self {
+        Self::from_environment(|name| std::env::var_os(name), rustix::process::geteuid().as_raw())
+    }
+
     /// Returns the standard locations for the user `uid`. `variable` reads an environment variable.
     pub fn from_environment(variable: impl Fn(&str) -> Option<OsString>, uid: u32) -> Self {
         let set = |name: &str| variable(name).filter(|value| !value.is_empty());

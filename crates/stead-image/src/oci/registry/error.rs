@@ -141,7 +141,7 @@ impl Failure for RegistryError {
                 Some(format!("log in with `skopeo login {registry}` or `docker login {registry}`"))
             }
             Self::Rejected { status: 401 | 403, registry, .. } => Some(format!(
-                "check the repository's name, and run `skopeo login {}` with an account that has access to it",
+                "check the repository's name, and run `docker login {}` with an account that has access to it",
                 registry.split(' ').next().unwrap_or_default()
             )),
             _ => None,

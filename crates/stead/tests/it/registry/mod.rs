@@ -2,6 +2,7 @@
 //! registries are based.
 
 mod access;
+mod preload;
 mod transfer;
 
 use crate::common::{CommandOutput, decode_output};
