@@ -114,6 +114,7 @@ pub const TARGETS: &[(&str, Target)] = &[
     ("private_keys", private_keys),
     ("program_files", program_files),
     ("qmp", qmp),
+    ("migration_stream", migration_stream),
     ("recipe", recipe),
     ("saved_cluster", saved_cluster),
     ("scenario_file", scenario_file),
@@ -323,6 +324,7 @@ pub fn agent_requests(data: &[u8]) {
         Route::RestoreMember => read::<agent::RestoreMemberRequest>(body),
         Route::Reset => read::<agent::ResetRequest>(body),
         Route::Reconcile => read::<agent::ReconcileRequest>(body),
+        Route::Resume => read::<agent::ResumeRequest>(body),
         Route::Routes => read::<Vec<stead_model::node::SharedRoute>>(body),
         Route::Fault => read::<agent::FaultRequest>(body),
         Route::StopServices | Route::Reboot | Route::Shutdown => read::<agent::StopRequest>(body),
@@ -659,6 +661,20 @@ pub fn program_files(data: &[u8]) {
     if let Some(version) = &module.go {
         assert_eq!(version.to_string().parse().as_ref(), Ok(version));
     }
+}
+
+/// Splits QEMU's saved state. The pages must lie within the memory, and the rest must be a stream without any.
+pub fn migration_stream(data: &[u8]) {
+    use stead_machine::parsers::split_migration_stream as split;
+    let mut rest = Vec::new();
+    let mut last = 0;
+    let size = split(data, &mut rest, |offset, _| {
+        last = offset;
+        Ok(())
+    });
+    let Ok(size) = size else { return };
+    assert!(last < size);
+    assert_eq!(split(&rest[..], io::sink(), |_, _| panic!("a page remained")).unwrap(), size);
 }
 
 /// Parses QMP lines. The fields of events and errors must come from the input line.

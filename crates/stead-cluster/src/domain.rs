@@ -46,6 +46,17 @@ pub(crate) fn keep_names(spec: &mut NodeSpec, running: &NodeSpec) {
     }
 }
 
+/// Gives a node of the cluster `from` the names of the cluster `to`.
+pub(crate) fn rename(spec: &mut NodeSpec, from: &ClusterSpec, to: &ClusterSpec) {
+    spec.cluster = to.name.clone();
+    spec.network.search = vec![domain(&to.name)];
+    let Some(proxy) = &mut spec.http_proxy else { return };
+    let old = proxy_exceptions(from);
+    if let Some(at) = proxy.no_proxy.windows(old.len()).position(|entries| entries == old) {
+        proxy.no_proxy.splice(at..at + old.len(), proxy_exceptions(to));
+    }
+}
+
 /// Returns the entries that do not come from [`proxy_exceptions`].
 fn others<'a>(no_proxy: &'a [String], cluster: &str) -> Vec<&'a String> {
     let suffix = format!(".{cluster}");

@@ -6,7 +6,7 @@ mod runtime;
 mod unhealthy;
 
 pub use fault::FaultProblem;
-pub use request::{FileProblem, ManifestProblem, NodeProblem, RequestError, SnapshotProblem};
+pub use request::{FileProblem, ManifestProblem, MemoryProblem, NodeProblem, RequestError, SnapshotProblem};
 pub use runtime::{ClientConfigError, NotUp, RebootError};
 pub use unhealthy::Unhealthy;
 

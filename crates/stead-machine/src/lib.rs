@@ -30,6 +30,7 @@ pub mod supervise;
 /// Parsers of untrusted input from guests and VMMs, exported for fuzzing.
 pub mod parsers {
     pub use crate::backend::firecracker::client::error_message as firecracker_refusal;
+    pub use crate::backend::qemu::migration_stream::split as split_migration_stream;
     pub use stead_network::{dns_alias::Alias as DnsAlias, metadata::http::Service as MetadataService};
 }
 

@@ -24,6 +24,7 @@
 //! | `POST /v1/engine/reconcile` | [`ReconcileRequest`] | [`ReconcileReport`] after one attempt to apply everything |
 //! | `GET /v1/engine/readiness` | | [`Readiness`] |
 //! | `GET /v1/engine/instances` | | a list of [`InstanceStatus`] for all members |
+//! | `POST /v1/resume` | [`ResumeRequest`] | 204 after setting the clock and reseeding the kernel |
 //! | `POST /v1/routes` | a list of [`SharedRoute`] | 204 after replacing the routes of the node's spec until its next boot |
 //! | `POST /v1/fault` | [`FaultRequest`] | [`FaultOutcome`] |
 //! | `POST /v1/reboot`, `POST /v1/shutdown` | [`StopRequest`] | 202; the services then stop in order |
@@ -564,6 +565,15 @@ pub struct ResetRequest {
     /// With `from_backup`, generates new CAs and a new service account key instead of using those in the backup.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub new_keys: bool,
+}
+
+/// What a VM needs after it has resumed from a snapshot.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ResumeRequest {
+    /// The current Unix time, in microseconds.
+    pub time_us: u64,
+    /// A seed for the kernel's random number generator. It is never reused.
+    pub seed: [u8; 32],
 }
 
 /// Requests a shutdown or reboot.

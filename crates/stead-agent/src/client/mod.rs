@@ -38,7 +38,8 @@ use stead_model::{
     agent::{
         Access, AccessRequest, EngineStatus, ExecRequest, FaultOutcome, FaultRequest, InstanceStatus,
         JoinRequest, JoinTokenRequest, NodeStatus, Readiness, ReconcileReport, ReconcileRequest,
-        RemoveMemberRequest, ResetRequest, RestoreMemberRequest, StopRequest, Token, TrustTokenRequest,
+        RemoveMemberRequest, ResetRequest, RestoreMemberRequest, ResumeRequest, StopRequest, Token,
+        TrustTokenRequest,
     },
     node::SharedRoute,
 };
@@ -152,6 +153,14 @@ impl Stream for Chunks {
                 }
             }
         }
+    }
+}
+
+/// Returns a function that recognises an agent without the route.
+fn or_unsupported(operation: &'static str) -> impl FnOnce(ClientError) -> ClientError {
+    move |error| match error {
+        ClientError::Status { code: 404, node, .. } => ClientError::Unsupported { operation, node },
+        other => other,
     }
 }
 
@@ -353,10 +362,16 @@ impl Client {
     /// Injects a fault into the node, or ends one.
     pub async fn fault(&self, request: &FaultRequest) -> Result<FaultOutcome, ClientError> {
         let operation = "change a fault";
-        self.post(operation, "/v1/fault", request, self.timeouts.request).await.map_err(|error| match error {
-            ClientError::Status { code: 404, node, .. } => ClientError::Unsupported { operation, node },
-            other => other,
-        })
+        self.post(operation, "/v1/fault", request, self.timeouts.request)
+            .await
+            .map_err(or_unsupported(operation))
+    }
+    /// Sets a VM's clock, and reseeds its random number generator.
+    pub async fn resume(&self, request: &ResumeRequest) -> Result<(), ClientError> {
+        let operation = "resume from a snapshot";
+        self.post_empty(operation, "/v1/resume", request, self.timeouts.request)
+            .await
+            .map_err(or_unsupported(operation))
     }
     /// Replaces the topology's routes. Requires a node whose status has `routes`.
     pub async fn set_routes(&self, routes: &[SharedRoute]) -> Result<(), ClientError> {

@@ -418,6 +418,7 @@ mod tests {
             probe: None,
         };
         let network = |published: &[&str]| HostNetworkSpec {
+            dns_name: None,
             host_routes: Vec::new(),
             cluster: "demo".parse().unwrap(),
             dir: "/s".into(),

@@ -34,7 +34,7 @@ pub(crate) fn is_missing(status: &NodeStatus) -> bool {
 ///
 /// A member that missed a heartbeat while it was down still counts as online until its last one expires. That can be
 /// seconds after the restart, and before the leader records the next. Requested heartbeats are not recorded.
-pub(super) async fn renew(member: &Client, engine: &EngineFacts) {
+pub(crate) async fn renew(member: &Client, engine: &EngineFacts) {
     // Node names contain no quotes.
     let update = format!("UPDATE nodes SET heartbeat=CURRENT_TIMESTAMP WHERE name='{}'", member.node());
     let attempts = async {

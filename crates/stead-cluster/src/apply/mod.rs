@@ -9,6 +9,7 @@ pub(crate) mod machines;
 pub(crate) mod manifests;
 pub(crate) mod member_steps;
 pub(crate) mod members;
+pub(crate) mod memory;
 pub(crate) mod network;
 pub(crate) mod node_steps;
 pub(crate) mod observe;

@@ -4,6 +4,7 @@ use super::{
     execute::StepError,
     machines,
     machines::{power_cut, save_state},
+    memory,
     observe::Agents,
     placement, reboot,
     start_limiter::StartLimiter,
@@ -170,12 +171,22 @@ impl NodeSteps {
         // The node may have been killed while it was saving its state.
         save_state::resume(&self.cluster.layout, node).await?;
         placement::record(&desired.machine, &self.remote_members)?;
-        self.starts.begin(node).await;
+        let resumes = memory::is_saved(&desired.machine);
+        // Nodes resume together, before their peers miss them.
+        if !resumes {
+            self.starts.begin(node).await;
+        }
         self.events.node(node, "starting", desired.machine.backend.to_string());
         self.agents.lock().await.remove(node);
         let spec = desired.boot_spec(initialises);
         let started = machines::start(self.cluster.host.exe.clone(), desired.machine.clone(), &spec).await;
-        started.inspect_err(|_| self.starts.end(node))
+        started.inspect_err(|_| self.starts.end(node))?;
+        if resumes {
+            let agent = self.agent(node).await?;
+            Watch::new(&desired.machine, &agent, &Events::none()).until("its agent", |_| true).await?;
+            memory::wake(&agent, spec.engine.map(|engine| engine.kind)).await?;
+        }
+        Ok(())
     }
 
     async fn stop(&self, node: &NodeName, mode: StopMode) -> Result<(), ClusterError> {

@@ -202,6 +202,8 @@ pub enum SnapshotProblem {
         "cannot be taken, because the key rotation of cluster {0} has not finished; see `stead status {0}`"
     )]
     HalfRotated(ClusterName),
+    #[error("cannot include memory, because {0}")]
+    Memory(MemoryProblem),
     #[error("is damaged: {} is missing or has the wrong size; no cluster was changed", .0.display())]
     Damaged(PathBuf),
     #[error("cannot be used with --rotate-keys, because {0}")]
@@ -211,6 +213,19 @@ pub enum SnapshotProblem {
          keys, run `stead snapshot restore {cluster} {snapshot} --rotate-keys`"
     )]
     NotRotated { cluster: ClusterName, snapshot: SnapshotName },
+}
+
+/// Why the memory of a cluster cannot be saved.
+#[derive(Debug, thiserror::Error)]
+pub enum MemoryProblem {
+    #[error("{0} uses the {1} backend; omit --memory, or use `backend: qemu`")]
+    Backend(NodeName, Backend),
+    #[error("{0} has `mounts`; omit --memory")]
+    Mounts(NodeName),
+    #[error("{0} is not running; start it with `stead up {1}`")]
+    Stopped(NodeName, ClusterName),
+    #[error("{0} has a fault; end it with `stead heal {1}`")]
+    Fault(String, ClusterName),
 }
 
 /// Why a file that the user named cannot be used. Each message continues a sentence that starts with the path.

@@ -6,7 +6,9 @@ use super::{
 };
 use crate::{
     Cluster, ClusterError, Events, Host, Plan, Record,
-    apply::{compat, execute, local::LocalCluster, member_steps::MemberSteps, observe::Agents, prepare},
+    apply::{
+        compat, execute, local::LocalCluster, member_steps::MemberSteps, memory, observe::Agents, prepare,
+    },
     damage,
     error::{FaultProblem, RequestError},
     faults,
@@ -193,6 +195,7 @@ async fn converge(
     compat::replace_network_supervisor(host, layout, events).await?;
     let resumed = faults::resume(layout, |_| true).await?;
     only.map_or(Ok(()), |nodes| prepared.keep_others(nodes))?;
+    memory::discard_unusable(&prepared.desired, events)?;
     prepared.desired.power = goal;
     let desired = prepared.desired.clone();
     let spec = prepared.record.spec.clone();

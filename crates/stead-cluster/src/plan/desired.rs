@@ -551,6 +551,7 @@ fn host_network(inputs: &Inputs<'_>, nodes: &[ResolvedNode], parts: &[Kubernetes
     let registry = registry.map(|t| PublishTarget { identity: Some(inputs.layout.operator()), ..t });
     HostNetworkSpec {
         cluster: spec.name.clone(),
+        dns_name: None,
         dir: inputs.layout.network(),
         bridges,
         host_routes: if spec.has_host_routes() { load_balancers.to_vec() } else { Vec::new() },

@@ -1,9 +1,9 @@
-//! Takes a snapshot. The cluster is shut down cleanly for it, so that the disks of all nodes agree with each other.
+//! Takes a snapshot. The cluster is shut down cleanly or paused for it, so that the disks of all nodes agree with each other.
 
-use super::{DESCRIPTION, Snapshot, SnapshotName, copy, leases, refuse};
+use super::{DESCRIPTION, Snapshot, SnapshotName, copy, leases, memory, refuse};
 use crate::{
     Cluster, ClusterError, Events, Host, Layout, Record,
-    apply::{host_access, observe},
+    apply::{host_access, memory::BOOTED_AS},
     archive::{contents, files::Files},
     blocking::blocking,
     damage, down,
@@ -12,26 +12,29 @@ use crate::{
     plan::observed::ObservedNode,
 };
 use rustix::fs::RenameFlags;
-use std::{
-    collections::BTreeMap,
-    io,
-    os::unix::fs::MetadataExt,
-    path::{Path, PathBuf},
-};
+use std::{collections::BTreeMap, fs, io, os::unix::fs::MetadataExt, path::Path};
 use stead_files::state;
+use stead_image::store::space;
 use stead_model::{ImageName, NodeName, manifest::Layer};
 
 type Nodes<'a> = BTreeMap<&'a NodeName, ObservedNode>;
+
+/// What a snapshot has of each node.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Contents {
+    Disks,
+    DisksAndMemory,
+}
 
 /// The outcome of [`capture`] once it has changed the cluster.
 #[derive(Debug)]
 pub struct Captured {
     pub snapshot: Result<Snapshot, ClusterError>,
-    /// Whether the cluster was running, and must be started again even if the snapshot failed.
-    pub was_running: bool,
+    /// Whether the cluster was shut down, and must be started again even if the snapshot failed.
+    pub was_stopped: bool,
 }
 
-/// Stops a locked cluster and copies it to a new snapshot.
+/// Copies a locked cluster to a new snapshot.
 ///
 /// # Errors
 /// Fails without changing anything if the name is taken, if a disk is damaged, or if the cluster cannot be stopped and
@@ -39,6 +42,7 @@ pub struct Captured {
 pub async fn capture(
     handle: &Cluster,
     name: &SnapshotName,
+    wanted: Contents,
     events: &Events,
 ) -> Result<Captured, ClusterError> {
     let Cluster { host, layout, .. } = handle;
@@ -54,13 +58,20 @@ pub async fn capture(
     if let Some(problem) = problem(host, &record, name, &nodes) {
         return Err(refuse(name, problem));
     }
+    let booted = (wanted == Contents::DisksAndMemory).then(|| memory::check(layout, &record)).transpose();
+    let booted = booted.map_err(|problem| refuse(name, SnapshotProblem::Memory(problem)))?;
     damage::check(handle).await?;
     let disks = nodes.iter().flat_map(|(name, node)| node.disk_files.iter().map(move |file| (name, file)));
     let sizes = disks.filter_map(|(name, file)| layout.node(name).join("disks").join(file).metadata().ok());
     copy::check_space(&layout.dir(), sizes.map(|disk| disk.blocks() * 512).sum())?;
+    if let Some(booted) = &booted {
+        // One node's memory at a time is on the disk twice.
+        let sizes = booted.iter().filter_map(|node| Some(node.machine.memory?.0));
+        space::check(&layout.dir(), sizes.clone().chain(sizes.max()).sum())?;
+    }
     let files = Files::plan(&record)?;
     host_access::check_mounts(host, &record)?;
-    let mut snapshot = Snapshot {
+    let snapshot = Snapshot {
         schema: 1,
         name: name.clone(),
         cluster: cluster.clone(),
@@ -71,26 +82,32 @@ pub async fn capture(
         nodes: names.len(),
         size_bytes: 0,
         disks: BTreeMap::new(),
+        memory: BTreeMap::new(),
         images: contents::images(host, &record)?,
     };
     let target = super::dir(host, name);
+    let was_stopped = is_running && booted.is_none();
+    // The blocking tasks outlive a cancelled future, so they hold the lock too.
+    let copy_disks = async {
+        events.step("copy the disks");
+        let locked = handle.clone();
+        blocking("copy the cluster", move || copy_disks(&locked, &files)).await?
+    };
     let snapshot = async {
-        if is_running {
+        if was_stopped {
             down::tear_down(handle, DownMode::UntilBoot, events).await?;
             // The last writes may have failed.
             damage::check(handle).await?;
         }
-        events.step("copy the disks");
-        // The copy outlives a cancelled future, so it holds the lock too.
+        match booted {
+            Some(booted) => Box::pin(memory::save(layout, booted, copy_disks, events)).await?,
+            None => copy_disks.await?,
+        }
         let locked = handle.clone();
-        let write = move || {
-            let cluster = locked;
-            write(&cluster.layout, &files, &mut snapshot, &target).map(|()| snapshot)
-        };
-        blocking("copy the cluster", write).await?
+        blocking("write the snapshot", move || publish(&locked, snapshot, &target)).await?
     };
     let snapshot = snapshot.await.inspect_err(|_| drop(state::remove_tree(&layout.trash())));
-    Ok(Captured { snapshot, was_running: is_running })
+    Ok(Captured { snapshot, was_stopped })
 }
 
 /// Returns why the cluster cannot be captured.
@@ -139,25 +156,38 @@ fn diskless_node(record: &Record, nodes: &Nodes<'_>) -> Option<NodeName> {
     found.map(|(name, _)| (*name).clone())
 }
 
-fn write(layout: &Layout, files: &Files, snapshot: &mut Snapshot, target: &Path) -> Result<(), ClusterError> {
+fn copy_disks(Cluster { layout, .. }: &Cluster, files: &Files) -> Result<(), ClusterError> {
     let staged = layout.trash();
     files.write(&staged)?;
-    let nodes = layout.existing_nodes()?;
-    snapshot.size_bytes = copy::nodes(&layout.dir(), &staged, &nodes)?;
-    for node in &nodes {
-        for file in observe::disk_files(layout, node) {
-            let disk = PathBuf::from(format!("nodes/{node}/disks/{file}"));
-            let length = staged.join(&disk).metadata().map_err(ClusterError::file("read", &disk))?.len();
-            snapshot.disks.insert(disk, length);
+    copy::nodes(&layout.dir(), &staged, &layout.existing_nodes()?)?;
+    copy::if_present(&layout.dir(), &staged, BOOTED_AS)?;
+    copy::if_present(&layout.dir(), &staged, leases::FILE)
+}
+
+/// Lists the copied files in the description, and moves everything to `target`.
+fn publish(
+    Cluster { layout, .. }: &Cluster,
+    mut snapshot: Snapshot,
+    target: &Path,
+) -> Result<Snapshot, ClusterError> {
+    let staged = layout.trash();
+    for node in layout.existing_nodes()? {
+        for (part, lengths) in [("disks", &mut snapshot.disks), (memory::DIR, &mut snapshot.memory)] {
+            let dir = Path::new("nodes").join(node.as_str()).join(part);
+            for file in fs::read_dir(staged.join(&dir)).into_iter().flatten().flatten() {
+                let found = file.metadata().map_err(ClusterError::file("read", file.path()))?;
+                lengths.insert(dir.join(file.file_name()), found.len());
+                snapshot.size_bytes += found.blocks() * 512;
+            }
         }
     }
-    copy::if_present(&layout.dir(), &staged, leases::FILE)?;
-    state::write_json(&staged.join(DESCRIPTION), snapshot)?;
+    state::write_json(&staged.join(DESCRIPTION), &snapshot)?;
     state::private_dir(target.parent().unwrap_or(target))?;
-    copy::sync(&staged).and_then(|()| copy::rename(&staged, target, RenameFlags::NOREPLACE)).map_err(|e| {
-        match e.kind() {
-            io::ErrorKind::AlreadyExists => refuse(&snapshot.name, SnapshotProblem::Exists),
-            _ => ClusterError::file("create", target)(e),
+    match copy::sync(&staged).and_then(|()| copy::rename(&staged, target, RenameFlags::NOREPLACE)) {
+        Ok(()) => Ok(snapshot),
+        Err(e) if e.kind() == io::ErrorKind::AlreadyExists => {
+            Err(refuse(&snapshot.name, SnapshotProblem::Exists))
         }
-    })
+        Err(e) => Err(ClusterError::file("create", target)(e)),
+    }
 }

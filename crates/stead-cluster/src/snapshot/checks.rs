@@ -17,8 +17,11 @@ pub(super) fn read_intact(host: &Host, snapshot: &Snapshot) -> Result<Record, Cl
         Ok(found) if length.is_none_or(|length| found.len() == length) => Ok(()),
         _ => Err(refuse(&snapshot.name, SnapshotProblem::Damaged(path.to_owned()))),
     };
-    for (disk, length) in &snapshot.disks {
-        require(disk, Some(*length))?;
+    for (file, length) in snapshot.disks.iter().chain(&snapshot.memory) {
+        require(file, Some(*length))?;
+    }
+    if !snapshot.memory.is_empty() {
+        ["pki/ca.pem", "pki/ca.key"].into_iter().try_for_each(|file| require(Path::new(file), None))?;
     }
     for image in snapshot.images.values() {
         require(&store.blob(image), None)?;

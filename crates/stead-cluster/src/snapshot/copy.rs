@@ -2,19 +2,17 @@
 
 use crate::ClusterError;
 use rustix::fs::{CWD, RenameFlags, ioctl_ficlone, renameat_with};
-use std::{fs, fs::File, io, os::unix::fs::MetadataExt, path::Path};
+use std::{fs, fs::File, io, path::Path};
 use stead_model::NodeName;
 
-/// Copies the specs and disks of `nodes` from one cluster or snapshot directory to another. Returns the space that the
-/// copies take, in bytes.
-pub(super) fn nodes(from: &Path, to: &Path, nodes: &[NodeName]) -> Result<u64, ClusterError> {
-    let mut bytes = 0;
+/// Copies the specs and disks of `nodes` from one cluster or snapshot directory to another.
+pub(super) fn nodes(from: &Path, to: &Path, nodes: &[NodeName]) -> Result<(), ClusterError> {
     for node in nodes {
         for part in ["spec", "disks"] {
-            bytes += if_present(from, to, &format!("nodes/{node}/{part}"))?;
+            if_present(from, to, &format!("nodes/{node}/{part}"))?;
         }
     }
-    Ok(bytes)
+    Ok(())
 }
 
 /// Fails unless the filesystem of `dir` has space for a copy of `bytes`. With reflinks, a copy needs none.
@@ -28,26 +26,26 @@ pub(super) fn check_space(dir: &Path, bytes: u64) -> Result<(), ClusterError> {
 }
 
 /// Copies the file or directory `name` from one directory to another, unless it is missing.
-pub(super) fn if_present(from: &Path, to: &Path, name: &str) -> Result<u64, ClusterError> {
+pub(super) fn if_present(from: &Path, to: &Path, name: &str) -> Result<(), ClusterError> {
     let (from, to) = (from.join(name), to.join(name));
     let copy = || match from.try_exists()? {
         true => stead_files::private_dir(to.parent().unwrap_or(&to)).and_then(|()| tree(&from, &to)),
-        false => Ok(0),
+        false => Ok(()),
     };
     copy().map_err(ClusterError::file("copy", &from))
 }
 
-fn tree(from: &Path, to: &Path) -> io::Result<u64> {
+fn tree(from: &Path, to: &Path) -> io::Result<()> {
     let kind = fs::metadata(from)?.file_type();
     if kind.is_dir() {
         stead_files::private_dir(to)?;
-        return fs::read_dir(from)?.map(|e| e.and_then(|e| tree(&e.path(), &to.join(e.file_name())))).sum();
+        return fs::read_dir(from)?
+            .try_for_each(|e| e.and_then(|e| tree(&e.path(), &to.join(e.file_name()))));
     }
     if !kind.is_file() {
         return Err(io::Error::other(format!("{} is not a regular file", from.display())));
     }
-    stead_files::copy_sparse(from, to)?;
-    Ok(fs::metadata(to)?.blocks() * 512)
+    stead_files::copy_sparse(from, to)
 }
 
 /// Syncs everything in a directory, so that a power failure cannot leave a visible but incomplete copy.

@@ -5,6 +5,7 @@
 //!   snapshot.json                  the description; see [`Snapshot`]
 //!   cluster.json                   the cluster's record
 //!   nodes/<node>/{spec,disks}/     copied from the cluster's directory
+//!   nodes/<node>/memory/, pki/     the saved memory, if any, and the certificates that its agents accept
 //!   network/leases                 the instances' DHCP leases
 //!   files/                         files that the cluster file refers to
 //! ```
@@ -17,10 +18,11 @@ mod capture;
 mod checks;
 mod copy;
 mod leases;
+mod memory;
 mod restore;
 mod rotate;
 
-pub use capture::{Captured, capture};
+pub use capture::{Captured, Contents, capture};
 pub use restore::{Action, Existing, Keys, Restoration, rename};
 pub use rotate::rotate_keys;
 pub use stead_model::names::SnapshotName;
@@ -62,10 +64,13 @@ pub struct Snapshot {
     pub created: i64,
     pub engine: EngineKind,
     pub nodes: usize,
-    /// The space that its disks take, including blocks that they share with other files.
+    /// The space that its disks and memory take, including blocks that they share with other files.
     pub size_bytes: u64,
     /// The length of each disk file, by its path in the snapshot.
     pub disks: BTreeMap<PathBuf, u64>,
+    /// The same for the files with the nodes' memory. Empty if the snapshot has only disks.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub memory: BTreeMap<PathBuf, u64>,
     pub images: BTreeMap<ImageName, Digest>,
 }
 

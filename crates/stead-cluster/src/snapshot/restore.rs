@@ -1,9 +1,9 @@
 //! Creates a cluster from a snapshot, or resets one to it.
 
-use super::{DESCRIPTION, Snapshot, SnapshotName, added_files, checks, copy, leases, refuse, rotate};
+use super::{DESCRIPTION, Snapshot, SnapshotName, added_files, checks, copy, leases, memory, refuse, rotate};
 use crate::{
     Cluster, ClusterError, Events, Layout, Record,
-    apply::host_access,
+    apply::{host_access, memory::BOOTED_AS},
     archive::contents,
     blocking::blocking,
     down,
@@ -129,6 +129,14 @@ impl Restoration {
         }
         let rotates_keys = keys == Keys::Own && action != Action::Keep;
         if action == Action::Reset {
+            if !snapshot.memory.is_empty()
+                && super::cluster_id(layout).is_some_and(|id| id != snapshot.cluster_id)
+            {
+                warnings.push(format!(
+                    "{cluster} gets the CA of cluster {}, which the nodes of snapshot {name} have in memory",
+                    snapshot.cluster
+                ));
+            }
             deletions = down::deletions(handle).await;
             let (current, captured) = (layout.dir().join(contents::FILES), source.join(contents::FILES));
             kept_files = added_files::find(&current, &captured, &contents::referenced_files(&record)?)
@@ -148,7 +156,7 @@ impl Restoration {
     }
 
     /// Puts the contents of the snapshot into the cluster, which must be locked, and leaves it stopped. A new cluster
-    /// gets its own CA when it starts.
+    /// gets its own CA when it starts, unless the snapshot has memory.
     ///
     /// The old cluster is stopped only when the copy is complete, and is replaced atomically.
     pub async fn apply(mut self, events: &Events) -> Result<(), ClusterError> {
@@ -250,7 +258,12 @@ fn stage(
     } else {
         state::write_json(&staged.join(DESCRIPTION), snapshot)?;
     }
-    for name in KEPT {
+    if !snapshot.memory.is_empty() {
+        memory::restore(source, snapshot, &staged)?;
+    } else if snapshot.cluster == *layout.cluster() {
+        copy::if_present(source, &staged, BOOTED_AS)?;
+    }
+    for name in KEPT.into_iter().filter(|name| !staged.join(name).exists()) {
         copy::if_present(&layout.dir(), &staged, name)?;
     }
     state::write_json(&staged.join("cluster.json"), record)?;

@@ -111,6 +111,7 @@ impl Layout {
     pub(crate) fn empty_network(&self) -> HostNetworkSpec {
         HostNetworkSpec {
             cluster: self.cluster.clone(),
+            dns_name: None,
             dir: self.network(),
             bridges: Vec::new(),
             publish: Vec::new(),

@@ -2,7 +2,7 @@
 
 use crate::{
     Accelerator, MachineError, TeardownError,
-    backend::fault_control::FaultControl,
+    backend::fault_control::{Applied, FaultControl},
     guest::Guest,
     host::{HostFacts, Probed, Tool},
     links::LinkKind,
@@ -136,6 +136,14 @@ pub(crate) trait LiveControl: Sync {
     }
 }
 
+/// The steps of [`Saving`](super::memory::Saving).
+pub(crate) trait MemoryControl: Sync {
+    fn hold<'a>(&self, vm: &'a Machine) -> Applied<'a>;
+    fn save<'a>(&self, vm: &'a Machine, to: &'a Path) -> Applied<'a>;
+    fn release<'a>(&self, vm: &'a Machine) -> Applied<'a>;
+    fn finish(&self, saved: &Path) -> io::Result<Option<String>>;
+}
+
 /// Device hotplug and screenshots for a running machine.
 pub(crate) trait Hotplug: Sync {
     /// Returns a free slot for one more device.
@@ -210,6 +218,10 @@ pub(crate) trait Driver: Sync {
     /// Returns the operations available on a running machine, or `None` if stopping the machine is the only operation
     /// that the backend supports.
     fn live(&self) -> Option<&dyn LiveControl> {
+        None
+    }
+    /// Returns how the memory of a running machine is saved, if the backend can do that.
+    fn memory(&self) -> Option<&dyn MemoryControl> {
         None
     }
     /// Returns how faults are injected into a running machine, if Stead controls it.

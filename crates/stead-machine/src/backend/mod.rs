@@ -7,9 +7,10 @@ mod fault_control;
 pub mod faults;
 pub(crate) mod firecracker;
 mod incus;
+pub mod memory;
 mod metal;
 mod namespace;
-mod qemu;
+pub(crate) mod qemu;
 mod templates;
 
 pub use driver::{

@@ -32,6 +32,7 @@ pub const TESTS: &[Test] = &[
 pub fn spec(cluster: &str, dir: &Path) -> HostNetworkSpec {
     HostNetworkSpec {
         cluster: cluster.parse().unwrap(),
+        dns_name: None,
         dir: dir.to_owned(),
         bridges: vec![BridgeSpec {
             name: "lan".into(),

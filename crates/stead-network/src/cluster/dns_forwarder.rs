@@ -66,7 +66,7 @@ struct Settings {
 impl Settings {
     fn of(spec: &HostNetworkSpec) -> Self {
         Self {
-            cluster: spec.cluster.to_string(),
+            cluster: spec.name_in_dns().to_string(),
             dnsmasq: spec.bridges.iter().find_map(|bridge| Some(bridge.addresses.first()?.addr())),
             has_egress: spec.has_nat(),
         }

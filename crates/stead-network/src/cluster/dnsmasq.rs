@@ -38,7 +38,7 @@ pub(crate) fn config(spec: &HostNetworkSpec, forwarder: SocketAddr) -> Option<St
     let mut push = |line: String| {
         let _ = writeln!(c, "{line}");
     };
-    let cluster = &spec.cluster;
+    let cluster = spec.name_in_dns();
     let domain = domain(cluster);
     for line in [
         // Ignore the host's configuration.
@@ -304,6 +304,7 @@ mod tests {
         lan.nat = true;
         let spec = HostNetworkSpec {
             cluster: "demo".parse().unwrap(),
+            dns_name: None,
             dir: "/var/lib/x".into(),
             bridges: vec![lan, storage],
             publish: vec![],
@@ -350,6 +351,7 @@ mod tests {
         let dir = Path::new(odd).to_owned();
         let spec = HostNetworkSpec {
             cluster: "demo".parse().unwrap(),
+            dns_name: None,
             dir: dir.clone(),
             bridges: vec![bridge("10.88.0.0/24", 1)],
             publish: vec![],

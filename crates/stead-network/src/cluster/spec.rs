@@ -24,6 +24,9 @@ pub fn domain(cluster: impl std::fmt::Display) -> String {
 pub struct HostNetworkSpec {
     /// The cluster's name, from which its [`domain`] follows.
     pub cluster: ClusterName,
+    /// The name that takes the place of `cluster` in DNS.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub dns_name: Option<ClusterName>,
     /// The network's directory (mode 0700). It holds `network.json`, `lock`, `state.json`, `dnsmasq.conf`,
     /// `dnsmasq.log` and `supervisor.log`.
     pub dir: PathBuf,
@@ -43,6 +46,10 @@ impl Stored for HostNetworkSpec {
 }
 
 impl HostNetworkSpec {
+    pub(crate) fn name_in_dns(&self) -> &ClusterName {
+        self.dns_name.as_ref().unwrap_or(&self.cluster)
+    }
+
     /// Name of the network namespace, as `ip netns` lists it.
     pub fn netns(&self) -> String {
         format!("stead-{}", self.cluster)

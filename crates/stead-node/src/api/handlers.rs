@@ -10,7 +10,7 @@ use crate::{
     engine::{Engine, EngineError},
     faults::Faults,
     handle::{Handle, Stop},
-    init::network::routes,
+    init::{clock, entropy, network::routes},
 };
 use http_body_util::{BodyExt, LengthLimitError, Limited};
 use hyper::{
@@ -22,8 +22,8 @@ use serde::de::DeserializeOwned;
 use std::{collections::BTreeSet, io, sync::Arc, time::Duration};
 use stead_model::agent::{
     AccessRequest, FIRST_PROTOCOL, FaultOutcome, JoinRequest, JoinTokenRequest, NodeStatus, PROTOCOL,
-    PROTOCOL_HEADER, ReconcileRequest, RemoveMemberRequest, ResetRequest, RestoreMemberRequest, StopRequest,
-    TrustTokenRequest,
+    PROTOCOL_HEADER, ReconcileRequest, RemoveMemberRequest, ResetRequest, RestoreMemberRequest,
+    ResumeRequest, StopRequest, TrustTokenRequest,
 };
 use tokio::{sync::Semaphore, time::timeout};
 
@@ -175,6 +175,15 @@ impl Api {
             Route::Routes => {
                 let routes = json_up_to(request, MAX_MANIFESTS_JSON).await?;
                 routes::replace(&self.handle, routes).await.map_err(internal_error)?;
+                Ok(response::empty(StatusCode::NO_CONTENT))
+            }
+            Route::Resume => {
+                let ResumeRequest { time_us, seed } = json(request).await?;
+                if !clock::is_own() {
+                    return Err(ApiError::new(StatusCode::CONFLICT, "this node is not a running VM"));
+                }
+                clock::set(Duration::from_micros(time_us), &self.handle);
+                entropy::reseed(&seed).map_err(internal_error)?;
                 Ok(response::empty(StatusCode::NO_CONTENT))
             }
             Route::Fault => {

@@ -10,7 +10,7 @@ use std::{
     fs,
     sync::{
         Mutex, MutexGuard, PoisonError,
-        atomic::{AtomicI64, Ordering},
+        atomic::{AtomicBool, AtomicI64, Ordering},
     },
     time::Duration,
 };
@@ -63,8 +63,16 @@ static LAST: Mutex<Option<Sample>> = Mutex::new(None);
 /// The offset that [`shift`] has set.
 static OFFSET_US: AtomicI64 = AtomicI64::new(0);
 
+static IS_OWN: AtomicBool = AtomicBool::new(false);
+
+/// Returns whether [`monitor`] has started, which it does only in a VM. A namespace node must not set the host's clock.
+pub fn is_own() -> bool {
+    IS_OWN.load(Ordering::Relaxed)
+}
+
 /// Advances the system clock after each pause. Returns immediately if there is no RTC.
 pub async fn monitor(handle: Handle) {
+    IS_OWN.store(true, Ordering::Relaxed);
     *last() = Sample::now();
     while last().is_some() {
         tokio::time::sleep(POLL_INTERVAL).await;
@@ -119,7 +127,8 @@ fn shifted(time: Timespec, by_us: i64) -> Timespec {
     Timespec { tv_sec: ns.div_euclid(1_000_000_000) as i64, tv_nsec: ns.rem_euclid(1_000_000_000) as i64 }
 }
 
-fn set(time: Duration, handle: &Handle) {
+/// Sets the system clock to the host's time since 1970.
+pub fn set(time: Duration, handle: &Handle) {
     let time = Timespec { tv_sec: time.as_secs() as i64, tv_nsec: i64::from(time.subsec_nanos()) };
     let time = shifted(time, OFFSET_US.load(Ordering::Relaxed));
     let missed = time.tv_sec - clock_gettime(ClockId::Realtime).tv_sec;

@@ -5,6 +5,7 @@ pub(crate) mod boot_clock;
 pub(crate) mod clock;
 pub(crate) mod data_disk;
 pub mod disks;
+pub(crate) mod entropy;
 mod gpio_button;
 pub(crate) mod hardware;
 pub(crate) mod host_mounts;

@@ -5,7 +5,7 @@ use crate::Experiment;
 use std::{collections::BTreeSet, time::Duration};
 use stead_cluster::{
     Cluster, ClusterError, Events, Host, Layout,
-    snapshot::{self, Existing, Keys, Restoration, SnapshotName},
+    snapshot::{self, Contents, Existing, Keys, Restoration, SnapshotName},
     up,
 };
 use stead_model::{ClusterName, Failure};
@@ -78,7 +78,15 @@ impl Clusters<'_> {
         self.create(name, journal).await?;
         journal.step("taking a snapshot");
         let captured = journal.with_warnings(async |events| {
-            snapshot::capture(&self.lock(name).await?, snapshot, events).await?.snapshot
+            let cluster = self.lock(name).await?;
+            let take = async |contents| {
+                Box::pin(snapshot::capture(&cluster, snapshot, contents, events)).await?.snapshot
+            };
+            // The backend, an older image or a lack of space can rule out the memory.
+            match take(Contents::DisksAndMemory).await {
+                Err(_) => take(Contents::Disks).await,
+                taken => taken,
+            }
         });
         captured.await.map(drop).map_err(explain)
     }

@@ -37,6 +37,7 @@ mod remote;
 mod rootless_build;
 mod scenarios;
 mod snapshot_keys;
+mod snapshot_memory;
 mod snapshots;
 mod soak;
 mod suites;

@@ -46,6 +46,7 @@ fn copies_are_independent_and_keep_their_files_and_images() {
     w.ok(&["snapshot", "create", "one"]);
     write_note(&w, "t-snap", "after");
     refused(&w, &["snapshot", "create", "t-snap", "one"], "already exists");
+    refused(&w, &["snapshot", "create", "t-snap", "two", "--memory"], "uses the namespace backend");
     fs::remove_dir_all(w.state.join("overlay")).unwrap();
     build(&w, "t-snapped", "second");
     refused(&w, &["snapshot", "create", "t-snap", "two"], "t-snapped has changed");

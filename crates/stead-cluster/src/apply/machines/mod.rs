@@ -27,7 +27,7 @@ const POWER_OFF_TIMEOUT: Duration = Duration::from_secs(25);
 /// How long an agent may be silent before its node counts as powered off.
 const SILENCE: Duration = Duration::from_secs(5);
 
-fn machine_error<E: std::error::Error + Send + Sync + 'static>(
+pub(crate) fn machine_error<E: std::error::Error + Send + Sync + 'static>(
     action: &'static str,
     node: &NodeName,
 ) -> impl FnOnce(E) -> ClusterError + use<E> {

@@ -167,6 +167,14 @@ pub(crate) async fn prepare(
         Downloads::prepare(host, &layout, &record, all_images, NodeLocation::ThisHost, events).await?;
     desired.nodes.iter_mut().for_each(|node| downloads.configure(&mut node.spec));
     desired.network.services.clone_from(&downloads.services);
+    if let Some(name) = super::memory::booted_as(&layout)?.filter(|name| *name != record.spec.name) {
+        let original = ClusterSpec { name: name.clone(), ..record.spec.clone() };
+        desired
+            .nodes
+            .iter_mut()
+            .for_each(|node| crate::domain::rename(&mut node.spec, &record.spec, &original));
+        desired.network.dns_name = Some(name);
+    }
     compat::adapt(&mut desired, &record.spec, &store, images.values().chain([&manifest]))?;
     if let Some(hosting) = desired.nodes.first().and_then(|node| node.machine.hosting.as_ref()) {
         let hint = "list remotes with `stead fleet remotes`, or add one with `stead fleet trust`";

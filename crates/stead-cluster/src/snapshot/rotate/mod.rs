@@ -21,6 +21,9 @@ pub(super) fn obstacle(
     snapshot: &Snapshot,
     record: &Record,
 ) -> Result<Option<&'static str>, ClusterError> {
+    if !snapshot.memory.is_empty() {
+        return Ok(Some("its nodes have their keys in memory; take a snapshot without --memory"));
+    }
     if !record.engine.has_control_planes() {
         return Ok(record.engine.is_none().then_some("its cluster has no engine"));
     }

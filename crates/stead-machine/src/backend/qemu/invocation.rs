@@ -47,8 +47,13 @@ pub(crate) enum StartMode {
     Template(PathBuf),
     /// Restore from a template, with a copy-on-write mapping of its memory file.
     Fork(PathBuf),
-    /// Resume a suspended machine, using its original versioned machine type if that is known.
-    Resume(Option<String>),
+    /// Resume a suspended machine.
+    Resume {
+        /// Its original versioned machine type, if that is known.
+        machine_type: Option<String>,
+        /// The file to map copy-on-write, if the saved state does not include the memory.
+        memory: Option<PathBuf>,
+    },
 }
 
 /// The host side of a NIC.
@@ -162,7 +167,7 @@ fn invocation_on(
         }
     }
     let name = match &facts.start {
-        StartMode::Resume(Some(version)) => escaped(version),
+        StartMode::Resume { machine_type: Some(version), .. } => escaped(version),
         _ => machine.to_string(),
     };
     let options = match machine {
@@ -181,18 +186,18 @@ fn invocation_on(
     let is_shared = facts.virtiofs.is_some()
         || facts.netdevs.iter().any(|netdev_kind| matches!(netdev_kind, Netdev::VhostUser(_)));
     let backend = match &facts.start {
+        StartMode::Template(file) => in_file(file, "on"),
+        StartMode::Fork(file) | StartMode::Resume { memory: Some(file), .. } => in_file(file, "off"),
         // Use a memfd, which is sealed against shrinking. The switch maps the memory only if it has that seal.
-        StartMode::Kernel | StartMode::Resume(_) if is_shared => {
+        StartMode::Kernel | StartMode::Resume { .. } if is_shared => {
             format!("memory-backend-memfd,id=ram,size={memory},share=on")
         }
-        StartMode::Kernel | StartMode::Resume(_) => format!("memory-backend-ram,id=ram,size={memory}"),
-        StartMode::Template(file) => in_file(file, "on"),
-        StartMode::Fork(file) => in_file(file, "off"),
+        StartMode::Kernel | StartMode::Resume { .. } => format!("memory-backend-ram,id=ram,size={memory}"),
     };
     argv.pair("-object", backend);
     argv.pair("-smp", vm.vcpus().to_string());
     argv.pair("-m", memory);
-    if let StartMode::Fork(_) | StartMode::Resume(_) = facts.start {
+    if let StartMode::Fork(_) | StartMode::Resume { .. } = facts.start {
         argv.push_all(&["-S", "-incoming", "defer"]);
     } else if let Some(kernel) = &vm.kernel {
         argv.pair("-kernel", kernel);
@@ -497,7 +502,9 @@ mod tests {
             let netdevs = vec![Netdev::VhostUser("nic.sock".into())];
             lines(&invocation(&vm, &LaunchContext { start, netdevs, ..facts() }).unwrap())
         };
-        for line in [created(StartMode::Kernel), created(StartMode::Resume(None))] {
+        for line in
+            [created(StartMode::Kernel), created(StartMode::Resume { machine_type: None, memory: None })]
+        {
             for expected in [
                 "-object memory-backend-memfd,id=ram,size=1536M,share=on\n",
                 "-chardev socket,id=net-020000000001,path=nic.sock,server=on,wait=off\n",

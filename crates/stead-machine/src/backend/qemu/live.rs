@@ -40,6 +40,8 @@ use tokio::time::timeout;
 
 /// The state file of a suspended machine. It holds everything except the disks.
 pub(super) const SUSPENDED: &str = "suspended";
+/// The guest's memory, if it is not in the state file. Other machines may map the same file.
+pub(super) const MEMORY: &str = "suspended.memory";
 /// The temporary name of the state file while it is being written.
 pub(super) const NEW_SUSPENDED: &str = "suspended.new";
 /// The file that lists the MAC addresses of a suspended machine's vhost-user NICs. The guest has negotiated offloads on
@@ -103,6 +105,43 @@ pub(super) fn suspended_type(dir: &Path) -> Option<String> {
     files::read_json::<Plain<_>>(&dir.join(TYPE))?.0
 }
 
+/// Configures the migration, and writes the files that accompany the state to the directory `to`.
+pub(super) async fn prepare_saving(qmp: &Qmp, vm: &Machine, to: &Path) -> Result<(), MachineError> {
+    // A machine that was restored from a template (a fork) starts with this capability set. Clear it, or the
+    // state file would depend on the template's memory.
+    let in_file = MigrationCapability { capability: "x-ignore-shared", state: false };
+    execute(qmp, &MigrateSetCapabilities { capabilities: vec![in_file] }).await?;
+    execute(qmp, &MigrateSetParameters { max_bandwidth: UNLIMITED_BANDWIDTH }).await?;
+    let chardevs = qmp.execute(&QueryChardev {}, TIMEOUT).await.map_err(MachineError::backend)?;
+    let is_shared = |nic: &&Nic| chardevs.iter().any(|chardev| chardev.label == nic_ids(nic.mac)[1]);
+    let shared: Vec<MacAddress> = vm.nics.iter().filter(is_shared).map(|nic| nic.mac).collect();
+    let path = to.join(SHARED);
+    files::write_json(&path, &Plain(shared), Durability::Durable).at("write", &path)?;
+    let class = qmp.execute(&QomGet { path: "/machine", property: "type" }, TIMEOUT);
+    let (class, path) = (class.await.map_err(MachineError::backend)?, to.join(TYPE));
+    let version = class.as_str().and_then(|class| class.strip_suffix("-machine"));
+    files::write_json(&path, &Plain(version.map(str::to_owned)), Durability::Durable).at("write", &path)?;
+    Ok(())
+}
+
+/// Before QEMU 9.0, a live migration can miss the writes of an emulated CPU, and corrupt the guest's memory.
+pub(super) async fn pause_for_saving(qmp: &Qmp, vm: &Machine) -> Result<(), MachineError> {
+    let new = vm.dir.join(NEW_SUSPENDED);
+    // If this process is killed, the file shows the supervisor why the machine is paused.
+    files::write(&new, b"", Durability::Volatile).at("write", &new)?;
+    execute(qmp, &Stop {}).await
+}
+
+/// Undoes [`pause_for_saving`], and deletes any incomplete state.
+pub(super) async fn resume_after_saving(qmp: &Qmp, vm: &Machine) -> Result<(), MachineError> {
+    let new = vm.dir.join(NEW_SUSPENDED);
+    // The disk may be full, so empty the file first.
+    let _ = File::options().write(true).truncate(true).open(&new);
+    execute(qmp, &Cont {}).await?;
+    let _ = fs::remove_file(&new);
+    Ok(())
+}
+
 impl LiveControl for Qemu {
     fn traffic<'a>(&self, vm: &'a Machine) -> LocalBoxFuture<'a, Option<Traffic>> {
         Box::pin(async {
@@ -152,43 +191,21 @@ impl LiveControl for Qemu {
                 // A killed suspend has saved the state. The guest must not run again beside that file.
                 return Ok(());
             }
-            // A machine that was restored from a template (a fork) starts with this capability set. Clear it, or the
-            // state file would depend on the template's memory.
-            let in_file = MigrationCapability { capability: "x-ignore-shared", state: false };
-            execute(&qmp, &MigrateSetCapabilities { capabilities: vec![in_file] }).await?;
-            execute(&qmp, &MigrateSetParameters { max_bandwidth: UNLIMITED_BANDWIDTH }).await?;
-            let chardevs = qmp.execute(&QueryChardev {}, TIMEOUT).await.map_err(MachineError::backend)?;
-            let is_shared = |nic: &&Nic| chardevs.iter().any(|chardev| chardev.label == nic_ids(nic.mac)[1]);
-            let shared: Vec<MacAddress> = vm.nics.iter().filter(is_shared).map(|nic| nic.mac).collect();
-            let path = vm.dir.join(SHARED);
-            files::write_json(&path, &Plain(shared), Durability::Durable).at("write", &path)?;
-            let class = qmp.execute(&QomGet { path: "/machine", property: "type" }, TIMEOUT);
-            let (class, path) = (class.await.map_err(MachineError::backend)?, vm.dir.join(TYPE));
-            let version = class.as_str().and_then(|class| class.strip_suffix("-machine"));
-            files::write_json(&path, &Plain(version.map(str::to_owned)), Durability::Durable)
-                .at("write", &path)?;
-            let new = vm.dir.join(NEW_SUSPENDED);
-            // If this process is killed, the file shows the supervisor why the machine is paused.
-            files::write(&new, b"", Durability::Volatile).at("write", &new)?;
+            prepare_saving(&qmp, vm, &vm.dir).await?;
             let save = async {
-                // Before QEMU 9.0, a live migration can miss the writes of an emulated CPU, and corrupt the guest's memory.
-                qmp.execute(&Stop {}, TIMEOUT).await?;
-                template::save(&qmp, &vm.dir, NEW_SUSPENDED).await
-            };
-            let written = save.await;
-            let kept = written.map_err(MachineError::backend).and_then(|()| {
+                pause_for_saving(&qmp, vm).await?;
+                template::save(&qmp, &vm.dir, NEW_SUSPENDED).await.map_err(MachineError::backend)?;
+                let new = vm.dir.join(NEW_SUSPENDED);
                 File::open(&new).and_then(|file| file.sync_all()).at("write", &new)?;
                 on_paused().at("inspect the disks of", &vm.dir)?;
                 Ok(fs::rename(&new, suspended(&vm.dir)).at("rename", &new)?)
-            });
-            if kept.is_err() {
-                // Resume the machine so that a failed suspend has no effect. The disk may be full, so empty the file first.
-                let _ = File::options().write(true).truncate(true).open(&new);
-                if qmp.execute(&Cont {}, TIMEOUT).await.is_ok() {
-                    let _ = fs::remove_file(&new);
-                }
+            };
+            let saved = save.await;
+            if saved.is_err() {
+                // A failed suspend must have no effect.
+                let _ = resume_after_saving(&qmp, vm).await;
             }
-            kept
+            saved
         })
     }
 
@@ -197,7 +214,7 @@ impl LiveControl for Qemu {
     }
 
     fn suspended_files(&self) -> &'static [&'static str] {
-        &[SUSPENDED, SHARED, TYPE]
+        &[SUSPENDED, MEMORY, SHARED, TYPE]
     }
 
     fn hotplug(&self) -> Option<&dyn Hotplug> {

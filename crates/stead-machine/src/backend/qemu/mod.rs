@@ -9,13 +9,15 @@ mod faults;
 mod installed;
 mod invocation;
 mod live;
+mod memory;
+pub(crate) mod migration_stream;
 mod monitor;
 mod ports;
 mod slots;
 mod template;
 mod virtiofs;
 
-use super::driver::{Driver, LaunchPlan, LiveControl, Prepared, Profile};
+use super::driver::{Driver, LaunchPlan, LiveControl, MemoryControl, Prepared, Profile};
 use crate::{
     Accelerator, MachineError, TeardownError,
     backend::fault_control::FaultControl,
@@ -32,7 +34,7 @@ use invocation::{
     CONSOLE_SOCKET, CONTROL_SOCKET, Console, Invocation, LaunchContext, Netdev, PROGRAM, QMP_SOCKET,
     StartMode, invocation,
 };
-use live::{NEW_SUSPENDED, shared, suspended, suspended_type};
+use live::{MEMORY, NEW_SUSPENDED, shared, suspended, suspended_type};
 use monitor::{Monitor, Reason};
 use ports::{Port, Ports};
 use rustix::{
@@ -194,6 +196,10 @@ impl Driver for Qemu {
         Some(self)
     }
 
+    fn memory(&self) -> Option<&dyn MemoryControl> {
+        Some(self)
+    }
+
     /// QEMU is killed when its supervisor exits, and its taps disappear with it. Only a CPU limit gives it cgroups.
     fn cleanup(&self, machines: &[&Machine]) -> Result<(), TeardownError> {
         super::fault_control::remove_cgroups(machines)
@@ -306,8 +312,9 @@ impl PreparedVm {
         }
         let state = template::open(&path)?;
         let number = state.as_raw_fd();
-        let (mut process, mut network) =
-            self.start(StartMode::Resume(suspended_type(&vm.dir)), vec![state]).await?;
+        let memory = Some(vm.dir.join(MEMORY)).filter(|file| file.exists());
+        let start = StartMode::Resume { machine_type: suspended_type(&vm.dir), memory };
+        let (mut process, mut network) = self.start(start, vec![state]).await?;
         let mut ports = network.take_ports();
         let restore = async {
             ports.connect_at_start().await;
@@ -343,7 +350,7 @@ impl PreparedVm {
         let mut netdevs = Vec::new();
         let mut network = Network::default();
         // A resumed machine must use vhost-user on the same NICs as when it was suspended.
-        let shared = if matches!(start, StartMode::Resume(_)) { shared(&vm.dir) } else { Vec::new() };
+        let shared = if matches!(start, StartMode::Resume { .. }) { shared(&vm.dir) } else { Vec::new() };
         for nic in &vm.nics {
             let file = vm.relayed_metadata(nic).filter(|_| !shared.contains(&nic.mac));
             let metadata = file.map(|path| Metadata::read(path).at("read", path)).transpose()?;

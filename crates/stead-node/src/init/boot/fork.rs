@@ -5,7 +5,10 @@
 //! memory, so the random number generator must be reseeded.
 #![allow(unsafe_code)]
 
-use crate::{handle::print_console, init::disks};
+use crate::{
+    handle::print_console,
+    init::{disks, entropy},
+};
 use rustix::{
     fs::OFlags,
     io::Errno,
@@ -15,7 +18,6 @@ use rustix::{
 use std::{
     fs::{File, OpenOptions},
     io,
-    io::Write,
     os::unix::fs::{FileExt, OpenOptionsExt},
     path::Path,
     thread,
@@ -27,8 +29,6 @@ const POLL_INTERVAL: Duration = Duration::from_millis(2);
 /// The largest sector size, in bytes. O_DIRECT reads must be aligned to it.
 const SECTOR: usize = 4096;
 
-/// Reseeds the CRNG from the entropy pool immediately instead of within a minute (linux/random.h).
-const RNDRESEEDCRNG: Opcode = 0x5207;
 /// Drops a block device's buffer cache (linux/fs.h).
 const BLKFLSBUF: Opcode = 0x1261;
 /// Rereads a block device's partition table (linux/fs.h).
@@ -75,8 +75,5 @@ pub(super) fn reset_clock_and_rng(fork: &Fork) -> io::Result<()> {
     let time = Duration::from_micros(fork.time_us);
     let time = Timespec { tv_sec: time.as_secs() as i64, tv_nsec: i64::from(time.subsec_nanos()) };
     clock_settime(ClockId::Realtime, time)?;
-    let mut random = OpenOptions::new().write(true).open("/dev/urandom")?;
-    random.write_all(&fork.seed.map(u64::to_ne_bytes).concat())?;
-    // SAFETY: the ioctl takes no argument.
-    Ok(unsafe { ioctl(&random, NoArg::<RNDRESEEDCRNG>::new()) }?)
+    entropy::reseed(&fork.seed.map(u64::to_ne_bytes).concat())
 }

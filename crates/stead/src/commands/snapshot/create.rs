@@ -8,19 +8,25 @@ use crate::{
     progress,
 };
 use clap::Args;
-use stead_cluster::{snapshot, snapshot::SnapshotName, up::recorded_request};
+use stead_cluster::{
+    snapshot,
+    snapshot::{Contents, SnapshotName},
+    up::recorded_request,
+};
 use stead_model::ClusterName;
 
 /// Take a snapshot of a cluster's disks, settings and images.
 ///
-/// A running cluster is shut down cleanly, copied, and started again. The snapshot does not include the
-/// nodes' memory.
+/// A running cluster is shut down cleanly, copied, and started again. With --memory, it is only paused.
 #[derive(Debug, Args)]
 pub struct Create {
     /// Cluster name.
     cluster: ClusterName,
     /// Name of the new snapshot.
     snapshot: SnapshotName,
+    /// Include the nodes' memory, so that a restore resumes their programs instead of booting. Needs the qemu backend.
+    #[arg(long, conflicts_with = "no_restart")]
+    memory: bool,
     /// Leave the cluster stopped.
     #[arg(long)]
     no_restart: bool,
@@ -32,11 +38,12 @@ pub struct Create {
 impl Run for Create {
     fn run(self, app: &App) -> Result<Exit> {
         let Self { cluster, snapshot: name, .. } = &self;
+        let contents = if self.memory { Contents::DisksAndMemory } else { Contents::Disks };
         app.block_on(async {
             let locked = up::open(app, cluster).await?;
             let (events, display) = progress::start(app);
             let captured = tokio::select! {
-                result = snapshot::capture(&locked, name, &events) => result.map_err(Error::from),
+                result = snapshot::capture(&locked, name, contents, &events) => result.map_err(Error::from),
                 interrupted = progress::interrupted() => {
                     interrupted?;
                     Err(Error::interrupted(format!("interrupted; start the cluster with `stead up {cluster}`. The snapshot is complete if `stead snapshot ls` lists it")))
@@ -49,7 +56,7 @@ impl Run for Create {
                 Ok(taken) => app.output.print(format!("snapshot {name} of cluster {cluster} ({})\n", size(taken.size_bytes)))?,
                 Err(_) => {}
             }
-            let restarted = match captured.was_running && !self.no_restart {
+            let restarted = match captured.was_stopped && !self.no_restart {
                 true => tokio::select! {
                     biased;
                     interrupted = progress::interrupted() => {

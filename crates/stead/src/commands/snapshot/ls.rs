@@ -29,7 +29,7 @@ impl Run for Ls {
             app.output.json(&snapshots)?;
         } else {
             let rows: Vec<_> = snapshots.iter().map(row).collect();
-            let header = ["SNAPSHOT", "CLUSTER", "ENGINE", "NODES", "SIZE", "CREATED (UTC)"];
+            let header = ["SNAPSHOT", "CLUSTER", "ENGINE", "NODES", "SIZE", "CREATED (UTC)", "MEMORY"];
             app.output.print(output::table(&header, &rows))?;
         }
         Ok(Exit::SUCCESS)
@@ -38,5 +38,14 @@ impl Run for Ls {
 
 fn row(it: &Snapshot) -> Vec<String> {
     let (name, cluster, engine) = (it.name.to_string(), it.cluster.to_string(), it.engine.to_string());
-    vec![name, cluster, engine, it.nodes.to_string(), output::size(it.size_bytes), it.created_text()]
+    let memory = if it.memory.is_empty() { "no" } else { "yes" };
+    vec![
+        name,
+        cluster,
+        engine,
+        it.nodes.to_string(),
+        output::size(it.size_bytes),
+        it.created_text(),
+        memory.to_owned(),
+    ]
 }

@@ -1,0 +1,129 @@
+//! Nodes that resume from the memory of a snapshot. A restore links the saved files into their directories, and the
+//! machines' supervisors load them at the next start.
+
+use super::machines::machine_error;
+use crate::{
+    ClusterError, Events, Layout,
+    access::{forwarding, heartbeat},
+    plan::{
+        comparable,
+        desired::{Desired, DesiredNode},
+    },
+};
+use serde::{Deserialize, Serialize};
+use std::time::SystemTime;
+use stead_agent::Client;
+use stead_files::state;
+use stead_machine::{MachinePhase, NodeMachine, StoredMachine, backend, supervise};
+use stead_model::{
+    ClusterName, EngineKind, NodeSpec,
+    agent::ResumeRequest,
+    format::{Format, Plain, Stored},
+};
+
+/// The file in a copy's directory with the name of the cluster in which its nodes have booted.
+pub(crate) const BOOTED_AS: &str = "booted-as.json";
+
+/// The configuration of a node whose memory was saved. It is stored beside that memory.
+#[derive(Debug, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct Booted {
+    pub machine: NodeMachine,
+    pub spec: NodeSpec,
+}
+
+impl Stored for Booted {
+    const FORMAT: Format = Format::new("configuration of a saved node");
+}
+
+impl Booted {
+    pub const FILE: &str = "booted.json";
+
+    /// Returns whether the guest would find everything as it left it. Only paths on the host may differ.
+    fn matches(&self, node: &DesiredNode) -> bool {
+        let hardware = |m: &NodeMachine| {
+            // The store names each file by its digest.
+            let files = m
+                .layers
+                .iter()
+                .chain(&m.vmlinux)
+                .chain(&m.initrd)
+                .map(|path| path.file_name().map(ToOwned::to_owned));
+            let disks = m.disks.iter().map(|disk| (disk.serial.clone(), disk.size));
+            let devices = (Vec::from_iter(files), Vec::from_iter(disks), m.nics.clone(), m.mounts.len());
+            (m.backend, m.accelerator, m.cpus, m.memory, m.kernel_arguments.clone(), devices)
+        };
+        hardware(&self.machine) == hardware(&node.machine) && comparable(&self.spec) == comparable(&node.spec)
+    }
+}
+
+/// Returns whether the next start resumes this machine.
+pub(crate) fn is_saved(machine: &NodeMachine) -> bool {
+    backend::is_suspended(&machine.to_machine())
+}
+
+/// Returns the name that the nodes of a copy know their cluster by. Their programs have it in memory, so it also remains
+/// the DNS domain.
+pub(crate) fn booted_as(layout: &Layout) -> Result<Option<ClusterName>, ClusterError> {
+    Ok(state::read_json(&layout.dir().join(BOOTED_AS))?.map(|Plain(name)| name))
+}
+
+/// Discards the saved memory of the nodes that cannot resume, so that they boot from their disks.
+pub(crate) fn discard_unusable(desired: &Desired, events: &Events) -> Result<(), ClusterError> {
+    for node in desired.nodes.iter().filter(|node| is_saved(&node.machine)) {
+        let NodeMachine { name, dir, .. } = &node.machine;
+        let booted: Option<Booted> = state::read_json(&dir.join(Booted::FILE))?;
+        let reason = if supervise::last_state(dir).is_some_and(|state| state.phase == MachinePhase::Failed) {
+            "its memory could not be loaded"
+        } else if booted.is_some_and(|booted| booted.matches(node)) {
+            continue;
+        } else {
+            "its overlays or settings have changed since the snapshot's nodes started"
+        };
+        events.warning(format!(
+            "{name} boots from its disks as after a power cut, because {reason}; take a new snapshot"
+        ));
+        supervise::discard_suspended_state(dir).map_err(machine_error("start", name))?;
+    }
+    Ok(())
+}
+
+/// Gives a node the current time and new entropy.
+pub(crate) async fn refresh(agent: &Client) -> Result<(), ClusterError> {
+    // The handshake takes long, and must not delay the time.
+    agent.status().await?;
+    let seed = stead_os::random().map_err(machine_error("reseed", agent.node()))?;
+    let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
+    Ok(agent.resume(&ResumeRequest { time_us: now.as_micros() as u64, seed }).await?)
+}
+
+/// Like [`refresh`], after a pause. By the new time, the last heartbeat of a member of `engine` may have expired.
+pub(crate) async fn wake(agent: &Client, engine: Option<EngineKind>) -> Result<(), ClusterError> {
+    refresh(agent).await?;
+    if let Some(facts) = engine.filter(|engine| forwarding::applies_to(*engine)).and_then(EngineKind::facts) {
+        heartbeat::renew(agent, facts).await;
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::fixtures::{DATA, desired_state};
+
+    #[test]
+    fn only_a_node_with_the_same_devices_and_spec_resumes() {
+        let node = desired_state(&format!("nodes: 1\n{DATA}"), 1, EngineKind::Incus).nodes.remove(0);
+        let booted = Booted { machine: node.machine.clone(), spec: node.boot_spec(true) };
+        let resumes = |change: fn(&mut DesiredNode)| {
+            let mut changed = node.clone();
+            change(&mut changed);
+            booted.matches(&changed)
+        };
+        assert!(resumes(|node| node.machine.disks[0].path = "/copy/data.raw".into()));
+        assert!(!resumes(|node| node.machine.layers[0].set_file_name("other")));
+        assert!(!resumes(|node| node.machine.disks[0].size.0 += 512));
+        assert!(!resumes(|node| node.machine.cpus = Some(7)));
+        assert!(!resumes(|node| node.spec.network.nameservers.clear()));
+    }
+}
