@@ -23,10 +23,25 @@ const results = "stead.results"
 
 var unsafeInFileName = regexp.MustCompile(`[^A-Za-z0-9_.-]+`)
 
+// Option makes the resets of a suite faster.
+type Option int
+
+const (
+	// Memory includes the nodes' memory in the snapshot. It needs the qemu backend.
+	Memory Option = iota + 1
+	// PrepareNext resets a second cluster while a test runs. The tests alternate between two copies of the snapshot.
+	PrepareNext
+)
+
 // Suite is a cluster, and a snapshot of it with the same name.
 type Suite struct {
 	cluster Cluster
 	claim   net.Listener
+	options []Option
+	// copies are the clusters of [PrepareNext]. The next test gets the first.
+	copies [2]*Cluster
+	// prepared, unless it is nil, receives the result of that cluster's reset.
+	prepared chan error
 	// inUse is held from a reset until the end of its test.
 	inUse sync.Mutex
 	// user is the name of the test that holds inUse.
@@ -35,17 +50,18 @@ type Suite struct {
 
 // Start creates a cluster with a name of its own from a cluster file. It calls setup, which may be nil, and takes a
 // snapshot of the result. Call it in TestMain, and [Suite.Close] afterwards.
-func Start(ctx context.Context, file string, setup func(*Cluster) error) (*Suite, error) {
+func Start(ctx context.Context, file string, setup func(*Cluster) error, options ...Option) (*Suite, error) {
 	file, err := filepath.Abs(file)
 	if err != nil {
 		return nil, err
 	}
-	suite := &Suite{}
+	suite := &Suite{options: options}
 	if err := suite.claimName(file); err != nil {
 		return nil, err
 	}
+	suite.copies = [2]*Cluster{{Name: suite.cluster.Name + "a"}, {Name: suite.cluster.Name + "b"}}
 	if err := suite.prepare(ctx, file, setup); err != nil {
-		return nil, errors.Join(err, errors.New(suite.saveBundle("setup")), suite.Close())
+		return nil, errors.Join(err, errors.New(suite.cluster.reportBundle("setup")), suite.Close())
 	}
 	return suite, nil
 }
@@ -78,7 +94,43 @@ func (s *Suite) prepare(ctx context.Context, file string, setup func(*Cluster) e
 	if err := cluster.Wait(ctx); err != nil {
 		return err
 	}
-	return cluster.Stead(ctx, nil, "snapshot create", cluster.Name, "--no-restart")
+	flag := "--no-restart"
+	if slices.Contains(s.options, Memory) {
+		flag = "--memory"
+	}
+	if err := cluster.Stead(ctx, nil, "snapshot create", cluster.Name, flag); err != nil {
+		return err
+	}
+	if slices.Contains(s.options, PrepareNext) {
+		s.prepareNext()
+		return cluster.Delete(ctx)
+	}
+	return nil
+}
+
+func (s *Suite) restore(ctx context.Context, cluster *Cluster) error {
+	if err := cluster.Stead(ctx, nil, "snapshot restore", s.cluster.Name); err != nil {
+		return err
+	}
+	return cluster.Wait(ctx)
+}
+
+// prepareNext begins to reset the copy that no test uses.
+func (s *Suite) prepareNext() {
+	slices.Reverse(s.copies[:])
+	cluster := s.copies[0]
+	result := make(chan error, 1)
+	s.prepared = result
+	go func() { result <- s.restore(context.Background(), cluster) }()
+}
+
+// take returns the cluster for a test, even if its reset has failed.
+func (s *Suite) take(ctx context.Context) (*Cluster, error) {
+	if s.prepared == nil {
+		return &s.cluster, s.restore(ctx, &s.cluster)
+	}
+	defer s.prepareNext()
+	return s.copies[0], <-s.prepared
 }
 
 // Reset returns the cluster without faults, with the disks that it had after the set-up, and ready. If the test fails,
@@ -93,20 +145,18 @@ func (s *Suite) Reset(t testing.TB) *Cluster {
 	}
 	s.inUse.Lock()
 	s.user.Store(&name)
+	cluster, err := s.take(t.Context())
 	t.Cleanup(func() {
 		defer s.inUse.Unlock()
 		defer s.user.Store(nil)
 		if t.Failed() {
-			t.Log(s.saveBundle(name))
+			t.Log(cluster.reportBundle(name))
 		}
 	})
-	if err := s.cluster.Stead(t.Context(), nil, "snapshot restore", s.cluster.Name); err != nil {
+	if err != nil {
 		t.Fatal(err)
 	}
-	if err := s.cluster.Wait(t.Context()); err != nil {
-		t.Fatal(err)
-	}
-	return &s.cluster
+	return cluster
 }
 
 // Close deletes the cluster and its snapshot.
@@ -115,7 +165,11 @@ func (s *Suite) Close() error {
 }
 
 func (s *Suite) remove(ctx context.Context) error {
-	if err := s.cluster.Delete(ctx); err != nil {
+	if s.prepared != nil {
+		<-s.prepared
+		s.prepared = nil
+	}
+	if err := errors.Join(s.cluster.Delete(ctx), s.copies[0].Delete(ctx), s.copies[1].Delete(ctx)); err != nil {
 		return err
 	}
 	type snapshot struct{ Name string }
@@ -130,12 +184,12 @@ func (s *Suite) remove(ctx context.Context) error {
 	return s.cluster.Stead(ctx, nil, "snapshot rm")
 }
 
-// saveBundle writes a support bundle, and returns a line for the log.
-func (s *Suite) saveBundle(title string) string {
+// reportBundle writes a support bundle, and returns a line for the log.
+func (c *Cluster) reportBundle(title string) string {
 	digest := sha256.Sum256([]byte(title))
 	name := fmt.Sprintf("%.100s-%x.tar.gz", unsafeInFileName.ReplaceAllString(title, "-"), digest[:4])
 	file := filepath.Join(results, name)
-	if err := s.cluster.SaveBundle(context.Background(), file); err != nil {
+	if err := c.SaveBundle(context.Background(), file); err != nil {
 		return fmt.Sprint("no support bundle: ", err)
 	}
 	return "support bundle: " + file

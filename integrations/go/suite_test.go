@@ -16,11 +16,15 @@ import (
 var suite *stead.Suite
 
 func TestMain(m *testing.M) {
+	var options []stead.Option
+	if os.Getenv("PREPARE_NEXT") == "true" {
+		options = append(options, stead.PrepareNext)
+	}
 	var err error
 	suite, err = stead.Start(context.Background(), "cluster.yaml", func(cluster *stead.Cluster) error {
 		_, err := cluster.Exec(context.Background(), "node1", "sh", "-c", "echo installed >>/root/state")
 		return err
-	})
+	}, options...)
 	if err != nil {
 		log.Fatal(err)
 	}

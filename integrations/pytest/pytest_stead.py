@@ -9,6 +9,7 @@ import re
 import socket
 import subprocess
 from collections.abc import Generator, Iterator
+from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
@@ -66,11 +67,46 @@ class Cluster:
         """Waits until the nodes and workloads are ready."""
         self.stead("wait", "--timeout", timeout)
 
-    def _remove(self) -> None:
-        """Deletes the cluster and its snapshot, which has the same name."""
-        self.stead("down", "--if-exists")
-        if any(one["name"] == self.name for one in json.loads(_run([self._program, "snapshot", "ls", "--json"]))):
-            self.stead("snapshot rm")
+
+class _Suite:
+    """A cluster and a snapshot with the same name. With `prepares_next`, tests alternate between two copies."""
+
+    def __init__(self, name: str, prepares_next: bool) -> None:
+        self.original = Cluster(name)
+        self._copies = [Cluster(f"{name}a"), Cluster(f"{name}b")]
+        self._prepares_next = prepares_next
+        self._background = ThreadPoolExecutor(1)
+        self._next: Future[Cluster] | None = None
+
+    def _reset(self, cluster: Cluster) -> Cluster:
+        cluster.stead("snapshot restore", self.original.name)
+        cluster.wait()
+        return cluster
+
+    def take(self) -> Cluster:
+        """Returns a cluster for a test. The previous test must have ended."""
+        if not self._prepares_next:
+            return self._reset(self.original)
+        if self._next is None:
+            self.original.stead("down", "--if-exists")
+        prepared, self._next = self._next, None
+        cluster = prepared.result() if prepared else self._reset(self._copies[0])
+        self._copies.reverse()
+        self._next = self._background.submit(self._reset, self._copies[0])
+        return cluster
+
+    def upcoming(self) -> Cluster:
+        """Returns the cluster that `take` returns next, or fails to reset."""
+        return self._copies[0] if self._prepares_next else self.original
+
+    def remove(self) -> None:
+        if self._next:
+            self._next.exception()
+        for cluster in [self.original, *self._copies]:
+            cluster.stead("down", "--if-exists")
+        snapshots = json.loads(_run([self.original._program, "snapshot", "ls", "--json"]))
+        if any(one["name"] == self.original.name for one in snapshots):
+            self.original.stead("snapshot rm")
 
 
 class Hooks:
@@ -89,6 +125,8 @@ def pytest_addhooks(pluginmanager: pytest.PytestPluginManager) -> None:
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addini("stead_cluster", "the cluster file, relative to the root directory", default="cluster.yaml")
     parser.addini("stead_results", "the directory for support bundles", default="stead.results")
+    parser.addini("stead_memory", "include the nodes' memory in the snapshot", type="bool", default=False)
+    parser.addini("stead_prepare_next", "reset a second cluster while a test runs", type="bool", default=False)
 
 
 @contextmanager
@@ -122,32 +160,32 @@ def _save_bundle(config: pytest.Config, cluster: Cluster, title: str) -> str:
 
 
 @pytest.fixture(scope="session")
-def _stead_session(request: pytest.FixtureRequest) -> Iterator[Cluster]:
+def _stead_session(request: pytest.FixtureRequest) -> Iterator[_Suite]:
     file = request.config.rootpath / str(request.config.getini("stead_cluster"))
     with _claim_name(file) as name:
-        cluster = Cluster(name)
-        cluster._remove()
+        suite = _Suite(name, bool(request.config.getini("stead_prepare_next")))
+        cluster = suite.original
+        suite.remove()
         try:
             try:
                 _run([cluster._program, "up", str(file), "--name", name])
                 request.config.hook.pytest_stead_setup(cluster=cluster)
                 cluster.wait()
-                cluster.stead("snapshot create", name, "--no-restart")
+                option = "--memory" if request.config.getini("stead_memory") else "--no-restart"
+                cluster.stead("snapshot create", name, option)
             except Exception:
                 print(_save_bundle(request.config, cluster, "setup"))
                 raise
-            yield cluster
+            yield suite
         finally:
-            cluster._remove()
+            suite.remove()
 
 
 @pytest.fixture
-def stead(request: pytest.FixtureRequest, _stead_session: Cluster) -> Cluster:
+def stead(request: pytest.FixtureRequest, _stead_session: _Suite) -> Cluster:
     """The session's cluster: without faults, with the disks that it had after the set-up, and ready."""
-    request.node.stash[_CLUSTER] = _stead_session
-    _stead_session.stead("snapshot restore", _stead_session.name)
-    _stead_session.wait()
-    return _stead_session
+    request.node.stash[_CLUSTER] = _stead_session.upcoming()
+    return _stead_session.take()
 
 
 @pytest.hookimpl(hookwrapper=True)

@@ -4,6 +4,7 @@ package provider_test
 import (
 	"context"
 	"os"
+	"strings"
 	"testing"
 
 	corev1 "k8s.io/api/core/v1"
@@ -40,6 +41,9 @@ func TestTheFrameworkReachesTheClusterAfterAFault(t *testing.T) {
 		var nodes corev1.NodeList
 		if err := config.Client().Resources().List(ctx, &nodes); err != nil || len(nodes.Items) != 2 {
 			t.Fatal(nodes.Items, err)
+		}
+		if names, err := cluster.Run(ctx, "sh", "-c", `cat "$KUBECONFIG"`); err != nil || !strings.Contains(names, name) {
+			t.Fatal("a client does not get the cluster's kubeconfig:", err)
 		}
 		return ctx
 	}

@@ -46,6 +46,7 @@ impl Session<'_> {
             let observe = async {
                 let name = name.as_ref().map_err(String::clone)?;
                 self.clusters.start(name, &journal).await?;
+                let _turn = self.turns.acquire().await;
                 let mut shell = Shell::new(host, experiment, name, seed).await?;
                 shell.enter_network().map_err(|e| format!("cannot enter the cluster's network: {e}"))?;
                 Ok::<_, String>(Box::pin(run::run(&shell, schedule, &journal)).await)

@@ -26,7 +26,7 @@ use stead_cluster::Host;
 use stead_model::ClusterName;
 use stead_os::chain;
 use threads::block_on;
-use tokio::sync::watch;
+use tokio::sync::{Semaphore, watch};
 
 #[derive(Debug, Clone)]
 pub struct Options {
@@ -35,6 +35,8 @@ pub struct Options {
     pub seeds: Vec<u64>,
     /// How many runs happen at once.
     pub jobs: usize,
+    /// Whether each job has a second cluster, which starts while the first is in use.
+    pub prepares_next: bool,
     /// Whether the cluster of the first run that does not pass is kept.
     pub keeps: bool,
     pub shrinks: bool,
@@ -46,6 +48,8 @@ pub struct Session<'a> {
     output: &'a OutputDir,
     progress: &'a (dyn Fn(&str) + Sync),
     interrupted: watch::Receiver<bool>,
+    /// A run holds a permit from the start of its workload until its checks have ended.
+    turns: Semaphore,
     kept: OnceLock<ClusterName>,
     has_confirmed: AtomicBool,
     cluster_count: AtomicUsize,
@@ -68,6 +72,7 @@ impl<'a> Session<'a> {
             output,
             progress,
             interrupted,
+            turns: Semaphore::new(options.jobs),
             kept: OnceLock::new(),
             has_confirmed: false.into(),
             cluster_count: 0.into(),

@@ -10,6 +10,7 @@ use std::{
 impl Session<'_> {
     /// Returns the result of `work` for each item, in order.
     pub(super) fn in_parallel<I: Sync, T: Send>(&self, items: &[I], work: impl Fn(&I) -> T + Sync) -> Vec<T> {
+        let clusters = self.options.jobs * if self.options.prepares_next { 2 } else { 1 };
         let next = AtomicUsize::new(0);
         let worker = || {
             let indexes = std::iter::repeat_with(|| next.fetch_add(1, Ordering::Relaxed));
@@ -17,7 +18,7 @@ impl Session<'_> {
         };
         let mut results: Vec<(usize, T)> = thread::scope(|scope| {
             let start = |_| thread::Builder::new().stack_size(STACK_BYTES).spawn_scoped(scope, worker).ok();
-            let threads = Vec::from_iter((1..self.options.jobs.min(items.len())).filter_map(start));
+            let threads = Vec::from_iter((1..clusters.min(items.len())).filter_map(start));
             let own = worker();
             let others = threads
                 .into_iter()

@@ -12,7 +12,7 @@ use std::{
     str::FromStr,
     thread,
 };
-use stead_model::{FailureKind, KeyError, SpecError};
+use stead_model::{Bytes, FailureKind, KeyError, SpecError};
 use stead_scenario::{
     Experiment, OutputDir, Scenario,
     checks::{self, Verdict},
@@ -25,7 +25,7 @@ use tokio::sync::{oneshot, watch};
 
 const INCONCLUSIVE: Exit = Exit(3);
 /// The options of a run on a cluster.
-const RUN_OPTIONS: [&str; 4] = ["jobs", "keep", "no_shrink", "output"];
+const RUN_OPTIONS: [&str; 5] = ["jobs", "prepare_next", "keep", "no_shrink", "output"];
 
 /// Run a workload through faults, and check whether the system survived
 ///
@@ -50,6 +50,9 @@ pub struct Test {
     /// Run this many clusters at once [default: as many as this host's CPUs and memory allow]
     #[arg(long, short, value_name = "COUNT", value_parser = value_parser!(u32).range(1..=256))]
     jobs: Option<u32>,
+    /// Start the next seed's cluster while the current one is in use. This doubles the memory, and can slow the workload.
+    #[arg(long)]
+    prepare_next: bool,
     /// Keep the cluster of the first seed that does not pass, until the next test with the same --output.
     #[arg(long)]
     keep: bool,
@@ -116,10 +119,18 @@ impl Run for Test {
             prepared => {
                 prepared?;
                 app.block_on(async { Ok(experiment.check_cluster(&app.host).await?) })?;
-                let available = preflight::facts(app).memory_available;
+                let clusters_per_job = if self.prepare_next { 2 } else { 1 };
+                let available = Bytes(preflight::facts(app).memory_available.0 / clusters_per_job);
                 let jobs =
                     self.jobs.map_or_else(|| experiment.parallel_runs(available), |jobs| jobs as usize);
-                let options = Options { name, seeds, jobs, keeps: self.keep, shrinks: !self.no_shrink };
+                let options = Options {
+                    name,
+                    seeds,
+                    jobs,
+                    prepares_next: self.prepare_next,
+                    keeps: self.keep,
+                    shrinks: !self.no_shrink,
+                };
                 run_session(app, &experiment, &options, &output)?
             }
         };

@@ -90,6 +90,15 @@ fn nodes_are_instances_of_incus() {
     nodes_are_instances(&f, "t-away", 71);
 }
 
+#[stead_test(engine, programs("perl"), long)]
+fn scenarios_run_on_a_remote() {
+    let f = home("t-homes", "incus-node", 76, &["incus", "config", "trust", "add"]);
+    let before = remote_objects(&f);
+    crate::scenarios::check_backend(&f.w, "backend: incus, remote: home", |arguments| f.w.stead(arguments));
+    assert_eq!(remote_objects(&f), before);
+    f.w.down(f.name);
+}
+
 #[stead_test(engine, long)]
 fn nodes_are_instances_of_lxd() {
     let f = home("t-homel", "lxd-node", 72, &["lxc", "config", "trust", "add", "--name"]);

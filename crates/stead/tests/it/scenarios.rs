@@ -133,6 +133,16 @@ checks:
         assert_eq!(fs::read_to_string(bench.w.state.join("count")).unwrap(), "once\n");
         bench.assert_clean();
     });
+    parts.run("the_next_cluster_starts_early_and_waits_for_its_turn", || {
+        let text = r#"
+workload: [{run: 'mkdir busy && exec perl client.pl'}]
+duration: 1s
+checks:
+  commands:
+    - run: test -e seen || until [ $(stead ls | grep -c ^test-) = 2 ]; do sleep 1; done; touch seen; rmdir busy"#;
+        bench.test(text, &["--seeds", "3", "--jobs", "1", "--prepare-next"], 0);
+        bench.assert_clean();
+    });
     for (part, text, reason) in [
         (
             "a_fault_is_not_applied",
@@ -176,6 +186,58 @@ checks:
     parts.end();
 }
 
+/// Checks that a store on other machines survives a partition and a pause, and not a power cut. The set-up leaves a file
+/// in memory.
+pub fn check_backend(w: &World, backend: &str, stead: impl Fn(&[&str]) -> CommandOutput) {
+    w.file(
+        "cluster",
+        &CLUSTER.replace("backend: namespace, persistent_root: true", backend).replace(", tester: 1", ""),
+    );
+    fs::write(w.state.join("client.pl"), CLIENT).unwrap();
+    let harmless = "{at: 1s, for: 5s, partition: [[node1]]}, {at: 7s, for: 5s, node: node1, pause: true}";
+    for (faults, code) in [(harmless, 0), ("{at: 1s, for: 5s, node: node1, power_cut: true}", 1)] {
+        let text = format!(
+            "cluster: cluster.yaml\ntimeout: 5min\nsetup: [{{node: node2, run: touch /run/installed}}]\n\
+             workload: [{{run: perl client.pl}}]\nfaults: [{faults}]\n\
+             checks: {{no_lost_writes: true, commands: [{{node: node2, run: test -e /run/installed}}]}}"
+        );
+        let found = report(stead(&["test", &w.file("test", &text), "--json", "--no-shrink"]), code);
+        let findings = found["runs"][0]["findings"].as_array().unwrap();
+        assert!(
+            findings.iter().all(|one| one["verdict"] == "passed" || one["check"] == "no_lost_writes"),
+            "{found:#}"
+        );
+        assert!(!stead(&["ls"]).stdout.contains("test-"));
+    }
+}
+
+#[stead_test(vm, programs("perl", "qemu-system-x86_64", "unshare", "setpriv"), long)]
+fn vms_are_tested_without_root() {
+    let w = World::new(&["base"]);
+    check_backend(&w, "backend: qemu, cpus: 1, memory: 384MiB", crate::qemu::rootless(&w));
+}
+
+#[stead_test(engine, uses(Kubernetes), long)]
+fn a_zone_loses_its_power() {
+    let bench = Bench { w: World::new(&["kubernetes-node"]) };
+    let cluster = "
+name: zones
+image: kubernetes-node
+nodes: 3
+machine: {backend: namespace, disks: [{name: data, size: 8GiB, role: data}]}
+kubernetes:
+  labels: {topology.kubernetes.io/zone: east}
+  nodes: {node1: {labels: {topology.kubernetes.io/zone: west}}}";
+    bench.w.file("cluster", cluster);
+    let text = "
+workload: [{tcp: 'node3:10250'}]
+targets: {east: {zone: east}}
+faults: [{at: 1s, for: 10s, node: east, power_cut: true}]
+checks: {recovers_within: 5min}";
+    let fault = &bench.test(text, &[], 0)["runs"][0]["faults"][0];
+    assert!(fault["description"] == "node2, node3: power cut" && fault["errors"] != 0, "{fault}");
+}
+
 /// Runs a scenario of the examples, and returns the number of failed seeds and the report.
 fn run_example(w: &World, scenario: &str, options: &[&str]) -> (usize, Value) {
     let (file, results) = (format!("{EXAMPLES}/{scenario}"), w.state.join("results"));
@@ -187,12 +249,15 @@ fn run_example(w: &World, scenario: &str, options: &[&str]) -> (usize, Value) {
     (runs.iter().filter(|run| run["verdict"] == "failed").count(), found)
 }
 
-fn check_example(system: &str, has_safe_setting: bool) {
+fn check_example(system: &str, check: &str, has_safe_setting: bool) {
     let w = World::new(&["base"]);
     w.ok(&["image", "build", &format!("{EXAMPLES}/{system}/image.yaml")]);
     let seeds = repetitions(4, 10);
     let options = ["--seeds", &seeds.to_string(), "--jobs", "4"];
-    let (failed, found) = run_example(&w, &format!("{system}/unsafe.yaml"), &options);
+    let (_, found) = run_example(&w, &format!("{system}/unsafe.yaml"), &options);
+    let findings =
+        found["runs"].as_array().unwrap().iter().flat_map(|run| run["findings"].as_array().unwrap());
+    let failed = findings.filter(|one| one["check"] == check && one["verdict"] == "failed").count();
     assert!(failed >= seeds * 8 / 10, "{found:#}");
     assert!((1..=2).contains(&found["smallest"]["faults"].as_array().unwrap().len()), "{found:#}");
     if has_safe_setting {
@@ -204,22 +269,22 @@ fn check_example(system: &str, has_safe_setting: bool) {
 
 #[stead_test(engine, programs("python3", "mmdebstrap"), long, soak)]
 fn etcd_has_stale_reads_only_if_they_are_serializable() {
-    check_example("etcd", true);
+    check_example("etcd", "linearizable", true);
 }
 
 #[stead_test(engine, programs("python3", "mmdebstrap"), long, soak)]
 fn nats_loses_messages_unless_it_syncs() {
-    check_example("nats", true);
+    check_example("nats", "no_lost_writes", true);
 }
 
 #[stead_test(engine, programs("python3", "mmdebstrap"), long, soak)]
 fn patroni_loses_commits_unless_it_is_synchronous() {
-    check_example("patroni", true);
+    check_example("patroni", "no_lost_writes", true);
 }
 
 #[stead_test(engine, programs("python3", "mmdebstrap"), long, soak)]
 fn valkey_loses_the_writes_to_an_isolated_master() {
-    check_example("valkey", false);
+    check_example("valkey", "no_lost_writes", false);
 }
 
 #[stead_test(engine, programs("python3", "mmdebstrap"), uses(Kubernetes), long)]

@@ -46,6 +46,7 @@ fn assert_one_bundle(w: &World, test: &str, output: &CommandOutput) {
     assert!(name.contains(test) && output.stdout.contains(&name), "{name}");
     let listing = Command::new("tar").arg("--list").arg("--file").arg(bundle.path()).output().unwrap();
     assert!(decode_output(listing).stdout.contains("nodes/node2/services/greeter.log"));
+    fs::remove_file(bundle.path()).unwrap();
 }
 
 fn compile_go_tests(w: &World, package: &str) -> PathBuf {
@@ -61,20 +62,28 @@ fn the_pytest_plugin_resets_its_cluster_for_each_test() {
     let w = World::new(&["base"]);
     w.file("cluster", CLUSTER);
     let plugin = checkout().join("integrations/pytest");
-    let mut pytest = Command::new("pytest-3");
-    pytest.args(["-p", "pytest_stead", "-p", "no:cacheprovider", "--rootdir", "."]).arg(plugin.join("tests"));
-    let output = run_suite(&w, pytest.env("PYTHONPATH", &plugin).env("PYTHONDONTWRITEBYTECODE", "1"));
-    assert!(output.code == 1 && output.stdout.contains("= 1 failed, 3 passed in"));
-    assert_one_bundle(&w, "test_that_fails", &output);
+    for prepares_next in [false, true] {
+        let mut pytest = Command::new("pytest-3");
+        pytest
+            .args(["-p", "pytest_stead", "-p", "no:cacheprovider", "--rootdir", "."])
+            .arg(plugin.join("tests"));
+        pytest.arg(format!("--override-ini=stead_prepare_next={prepares_next}"));
+        let output = run_suite(&w, pytest.env("PYTHONPATH", &plugin).env("PYTHONDONTWRITEBYTECODE", "1"));
+        assert!(output.code == 1 && output.stdout.contains("= 1 failed, 3 passed in"));
+        assert_one_bundle(&w, "test_that_fails", &output);
+    }
 }
 
 #[stead_test(host, programs("go"))]
 fn the_go_package_resets_its_cluster_for_each_test() {
     let w = World::new(&["base"]);
     w.file("cluster", CLUSTER);
-    let output = run_suite(&w, Command::new(compile_go_tests(&w, ".")).arg("-test.v"));
-    assert_eq!(["--- PASS", "--- FAIL"].map(|line| output.stdout.matches(line).count()), [4, 1]);
-    assert_one_bundle(&w, "TestThatFails", &output);
+    let binary = compile_go_tests(&w, ".");
+    for prepares_next in ["false", "true"] {
+        let output = run_suite(&w, Command::new(&binary).arg("-test.v").env("PREPARE_NEXT", prepares_next));
+        assert_eq!(["--- PASS", "--- FAIL"].map(|line| output.stdout.matches(line).count()), [4, 1]);
+        assert_one_bundle(&w, "TestThatFails", &output);
+    }
 }
 
 #[stead_test(engine, programs("go"), uses(Kubernetes), long)]
