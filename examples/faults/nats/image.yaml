@@ -7,7 +7,8 @@ files:
     contents: |
       server_name: $NAME
       jetstream { store_dir: /data, sync_interval: $SYNC }
-      cluster { name: nats, port: 6222, routes: [nats://node1:6222, nats://node2:6222, nats://node3:6222] }
+      # With a pool of routes, servers that connect to each other at the same moment sometimes never elect a leader.
+      cluster { name: nats, port: 6222, pool_size: -1, routes: [nats://node1:6222, nats://node2:6222, nats://node3:6222] }
   - path: /usr/local/bin/create-stream
     mode: "0755"
     contents: |

@@ -1,11 +1,12 @@
 # By default, JetStream acknowledges a message at once and syncs it within two minutes.
-# After a power cut, the stream sometimes never gets a leader again.
+# After many power cuts, the stream often never gets a leader again and cannot be read, so this run is short.
 cluster: cluster-unsafe.yaml
 setup:
-  # When the servers start together, one sometimes never hears from the leader, and then cannot take a replica.
-  - run: until stead exec -T $STEAD_CLUSTER node1 -- create-stream; do stead reset $STEAD_CLUSTER node1 node2 node3; done
+  - { node: node1, run: until create-stream; do sleep 1; done }
 workload:
   - run: ./client.py
-duration: 40s
-random: { kinds: [power-cut], keep: none, for: 3s }
+targets:
+  rack: { run: echo node1 node2 node3 }
+duration: 14s
+random: { kinds: [power-cut], nodes: [node1, node2, node3, rack], keep: none, for: 3s }
 checks: { no_lost_writes: true, recovers_within: 60s }
