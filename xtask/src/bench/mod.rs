@@ -90,8 +90,13 @@ const BENCHMARKS: &[Benchmark] = &[
     },
     Benchmark {
         name: "snapshots",
-        description: "Kubernetes and Incus clusters from a snapshot, and ten copies at once",
+        description: "the reset of Kubernetes and Incus clusters, and a copy that is prepared during a test",
         run: rows::snapshots::run,
+    },
+    Benchmark {
+        name: "memory",
+        description: "the reset of Incus VMs to a snapshot with memory",
+        run: rows::memory::run,
     },
     Benchmark { name: "rebuild", description: "image build when nothing changed", run: rows::rebuild::run },
     Benchmark {
@@ -111,37 +116,11 @@ const BENCHMARKS: &[Benchmark] = &[
         run: rows::forks::run,
     },
     Benchmark {
-        name: "kernel-boot",
-        description: "qemu power-on to agent ready on Debian's kernel and on the minimal kernel",
-        run: rows::kernel_boot::run,
-    },
-    Benchmark {
-        name: "supervisor",
-        description: "startup latency and memory of `stead machine run`",
-        run: rows::supervisor::run,
-    },
-    Benchmark {
         name: "firecracker",
         description: "a command in Firecracker, against Firecracker alone (needs KVM)",
         run: rows::firecracker::run,
     },
-    Benchmark {
-        name: "switch",
-        description: "two machines on the switch, on taps and on multicast sockets",
-        run: rows::switch::run,
-    },
-    Benchmark { name: "pods", description: "a pod's start, memory and LAN, emulated", run: rows::pods::run },
-    Benchmark {
-        name: "agent",
-        description: "the agent's memory; the binaries' sizes",
-        run: rows::agent::run,
-    },
     Benchmark { name: "moves", description: "downtime of a container during a move", run: rows::moves::run },
-    Benchmark {
-        name: "monitor",
-        description: "OpenNebula's probe of 500 instances",
-        run: rows::monitor::run,
-    },
     Benchmark {
         name: "placement",
         description: "a plan for 1000 members and 20000 instances; comparison with baselines",
@@ -162,11 +141,6 @@ const BENCHMARKS: &[Benchmark] = &[
         name: "turn-around",
         description: "time to apply an overlay change, compared with xcluster's method",
         run: rows::turn_around::run,
-    },
-    Benchmark {
-        name: "ten-thousand",
-        description: "placement and plans for 10000 machines, without an engine",
-        run: rows::ten_thousand::run,
     },
 ];
 

@@ -89,7 +89,7 @@ pub fn needs_root() -> Result<()> {
 pub fn needs_program(program: &str) -> Result<()> {
     let path = std::env::var_os("PATH").unwrap_or_default();
     let found = std::env::split_paths(&path).any(|dir| dir.join(program).exists());
-    ensure!(found, Skip(format!("{program} is not installed; run `make deps` to install it")));
+    ensure!(found, Skip(format!("{program} is not on the PATH")));
     Ok(())
 }
 

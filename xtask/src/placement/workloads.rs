@@ -135,19 +135,6 @@ pub fn skewed(members: usize) -> Snapshot {
     s
 }
 
-/// Generates empty members in racks of 20, and the machines to place on them. The machines of each Stead cluster form
-/// one placement group, as they do with `backend: incus`.
-pub fn tenants(members: usize, clusters: usize, machines: usize) -> (Snapshot, Vec<Workload>) {
-    let snapshot = Snapshot { instances: Vec::new(), ..large(members) };
-    let machine = |n: usize| {
-        let mut one = instance(n, 0, SIZES[n / machines % 4], 8);
-        group(&mut one, &format!("cluster{}", n / machines), "spread", "preferred");
-        one.workload.settings.insert(settings::GROUP_DOMAINS.to_owned(), "preferred".to_owned());
-        one.workload
-    };
-    (snapshot, (0..clusters * machines).map(machine).collect())
-}
-
 fn group(i: &mut Instance, name: &str, mode: &str, strength: &str) {
     for (key, value) in
         [(settings::GROUP, name), (settings::GROUP_MODE, mode), (settings::GROUP_STRENGTH, strength)]

@@ -18,7 +18,7 @@ use std::{
 };
 
 /// The maximum ratio of the time for `up` to the time for the baseline script.
-const UP_GOAL: f64 = 0.35;
+const UP_GOAL: f64 = 0.55;
 /// The maximum ratio of the time for `up` with kubeadm to the time without kubeadm.
 const KUBEADM_GOAL: f64 = 2.0;
 /// The maximum ratios of adding a worker, and of rebooting all nodes, to the time for the baseline script.

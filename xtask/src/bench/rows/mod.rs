@@ -1,6 +1,5 @@
 //! The benchmarks, one per file.
 
-pub mod agent;
 pub mod ci;
 pub mod cold_build;
 pub mod cpio;
@@ -8,21 +7,16 @@ pub mod firecracker;
 pub mod first_cluster;
 pub mod forks;
 pub mod joins;
-pub mod kernel_boot;
 pub mod kubernetes;
 pub mod lab;
-pub mod monitor;
+pub mod memory;
 pub mod moves;
 pub mod overlay;
 pub mod peer;
 pub mod placement;
-pub mod pods;
 pub mod qemu_boot;
 pub mod rebuild;
 pub mod snapshots;
-pub mod supervisor;
-pub mod switch;
-pub mod ten_thousand;
 pub mod thousand;
 pub mod turn_around;
 pub mod warm_up;

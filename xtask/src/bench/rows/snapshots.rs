@@ -1,10 +1,11 @@
-//! Compares clusters from a snapshot with clusters that are set up from nothing.
+//! Compares the reset between two tests with creating the cluster and installing its workload.
 
 use crate::bench::{
     Bench,
+    host::{busy_ms, unreclaimable_mib},
     measure::{interleaved, output, seconds},
     row::Row,
-    stead::{Cluster, needs_root},
+    stead::{Cluster, needs_program, needs_root},
 };
 use anyhow::{Result, ensure};
 use std::{
@@ -13,43 +14,30 @@ use std::{
     thread,
     time::{Duration, Instant},
 };
-use stead_os::command::find;
 
-/// The maximum ratio of a start from a snapshot to a start from nothing.
-const START_GOAL: f64 = 0.4;
-/// The maximum ratio of ten concurrent copies to ten times one copy.
-const COPIES_GOAL: f64 = 1.2;
+/// The maximum ratio of a reset with memory or with a prepared copy to a start from nothing.
+pub(super) const RESET_GOAL: f64 = 0.1;
+/// The same for a reset that boots the nodes.
+const BOOT_GOAL: f64 = 0.5;
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(120);
+/// How long the test takes during which a copy is prepared. It uses no CPU itself.
+const TEST: Duration = Duration::from_secs(15);
 /// The name of the cluster and of its snapshot.
-const NAME: &str = "bench-snapshot";
-const COPIES: [&str; 10] = [
-    "bench-copy0",
-    "bench-copy1",
-    "bench-copy2",
-    "bench-copy3",
-    "bench-copy4",
-    "bench-copy5",
-    "bench-copy6",
-    "bench-copy7",
-    "bench-copy8",
-    "bench-copy9",
-];
+pub(super) const NAME: &str = "bench-snapshot";
+const COPY: &str = "bench-copy";
+const KUBERNETES: (&str, usize) = ("kubernetes-node", 3);
 
 /// A snapshot that is deleted when dropped.
-struct Snapshot<'a>(&'a Bench);
+pub(super) struct Snapshot<'a>(&'a Bench);
 
 impl<'a> Snapshot<'a> {
-    /// Captures the cluster and deletes it.
-    fn take(bench: &'a Bench, cluster: &Cluster<'_>) -> Result<Self> {
+    pub(super) fn take(bench: &'a Bench, option: &str) -> Result<Self> {
         drop(Self(bench));
-        output(&mut bench.stead(["snapshot", "create", NAME, NAME, "--no-restart"]))?;
-        let snapshot = Self(bench);
-        cluster.down()?;
-        Ok(snapshot)
+        output(&mut bench.stead(["snapshot", "create", NAME, NAME, option])).map(|_| Self(bench))
     }
 
-    fn copy_to(&self, cluster: &str) -> Result<()> {
-        output(&mut self.0.stead(["create", cluster, "--from-snapshot", NAME])).map(drop)
+    pub(super) fn restore(&self, cluster: &str) -> Result<()> {
+        output(&mut self.0.stead(["snapshot", "restore", cluster, NAME])).map(drop)
     }
 }
 
@@ -61,25 +49,14 @@ impl Drop for Snapshot<'_> {
 
 pub fn run(bench: &Bench) -> Result<Vec<Row>> {
     needs_root()?;
-    // The goal is for a chart. Without Helm, a manifest is measured, and no goal applies.
-    let has_helm = find("helm").is_some();
-    let install = || if has_helm { install_chart(bench) } else { apply_manifest(bench) };
-    let (copied, new) = start(bench, ("kubernetes-node", 3), &install, &|| wait_for_hello(bench))?;
-    let incus = start(bench, ("incus-node", 12), &|| Ok(()), &|| Ok(()))?;
-    Ok(vec![
-        match has_helm {
-            true => {
-                Row::against("3 Kubernetes nodes and a chart, from a snapshot", "s", copied, new, START_GOAL)
-            }
-            false => Row::without_goal(
-                "3 Kubernetes nodes from a snapshot (no helm on the PATH)",
-                "x",
-                copied / new,
-            ),
-        },
-        Row::against("12 Incus nodes, from a snapshot", "s", incus.0, incus.1, START_GOAL),
-        copies(bench)?,
-    ])
+    needs_program("helm")?;
+    let (snapshot, reset, new) =
+        compare(bench, KUBERNETES, &|| install_chart(bench), &|| wait_for_hello(bench, NAME))?;
+    let mut rows = vec![Row::against("reset of 3 Kubernetes nodes and a chart", "s", reset, new, BOOT_GOAL)];
+    rows.extend(prepared(bench, snapshot, new)?);
+    let (_, reset, new) = compare(bench, ("incus-node", 12), &|| Ok(()), &|| Ok(()))?;
+    rows.push(Row::against("reset of 12 Incus nodes", "s", reset, new, BOOT_GOAL));
+    Ok(rows)
 }
 
 fn install_chart(bench: &Bench) -> Result<()> {
@@ -90,67 +67,63 @@ fn install_chart(bench: &Bench) -> Result<()> {
     output(helm.env("KUBECONFIG", config.path())).map(drop)
 }
 
-fn apply_manifest(bench: &Bench) -> Result<()> {
-    let hello = bench.root.join("examples/kubernetes/hello.yaml");
-    output(bench.stead(["cp"]).arg(hello).arg(format!("{NAME}/node1:/run/hello.yaml")))?;
-    kubectl(bench, &["apply", "-f", "/run/hello.yaml"]).map(drop)
-}
-
 fn cluster<'a>(bench: &'a Bench, name: &'static str, (image, nodes): (&str, usize)) -> Result<Cluster<'a>> {
     let machine = "machine: {backend: namespace, disks: [{name: data, size: 8GiB, role: data}]}";
     bench.cluster(name, &format!("image: {image}\nnodes: {nodes}\n{machine}\n"))
 }
 
-/// Returns the seconds until `wait` succeeds, for a cluster from a snapshot and for a new one.
-fn start(
-    bench: &Bench,
+/// Returns a snapshot, and the seconds until `wait` succeeds after a reset of a running cluster and in a new one.
+fn compare<'a>(
+    bench: &'a Bench,
     (image, nodes): (&str, usize),
     install: &dyn Fn() -> Result<()>,
     wait: &dyn Fn() -> Result<()>,
-) -> Result<(f64, f64)> {
+) -> Result<(Snapshot<'a>, f64, f64)> {
     bench.image(image)?;
     let cluster = cluster(bench, NAME, (image, nodes))?;
     let create = || cluster.up().and_then(|_| install());
     create().and_then(|()| wait())?;
-    let snapshot = Snapshot::take(bench, &cluster)?;
+    let snapshot = Snapshot::take(bench, "--no-restart")?;
+    cluster.down()?;
     let timed = |begin: &dyn Fn() -> Result<()>| {
         let took = seconds(|| begin().and_then(|()| wait()))?;
         cluster.check_healthy(nodes)?;
         cluster.down().map(|_| took)
     };
-    interleaved(bench.slow_runs(), || timed(&|| snapshot.copy_to(NAME)), || timed(&create))
+    let restore = || snapshot.restore(NAME);
+    let reset = || restore().and_then(|()| wait()).and_then(|()| timed(&restore));
+    let (reset, new) = interleaved(bench.slow_runs(), reset, || timed(&create))?;
+    Ok((snapshot, reset, new))
 }
 
-fn copies(bench: &Bench) -> Result<Row> {
-    let shape = ("incus-node", 3);
-    let original = cluster(bench, NAME, shape)?;
-    original.up()?;
-    let snapshot = &Snapshot::take(bench, &original)?;
-    let timed = |names: &[&'static str]| {
-        let clusters = names.iter().map(|name| cluster(bench, name, shape)).collect::<Result<Vec<_>>>()?;
-        let took = seconds(|| {
-            thread::scope(|scope| {
-                let copies: Vec<_> =
-                    names.iter().map(|name| scope.spawn(|| snapshot.copy_to(name))).collect();
-                copies
-                    .into_iter()
-                    .try_for_each(|copy| copy.join().unwrap_or_else(|e| std::panic::resume_unwind(e)))
-            })
-        })?;
-        clusters.iter().try_for_each(|cluster| cluster.check_healthy(shape.1)).map(|()| took)
+/// Prepares a copy while a test uses the cluster, and measures the wait after that test and what the copy costs.
+fn prepared(bench: &Bench, snapshot: Snapshot<'_>, new: f64) -> Result<[Row; 3]> {
+    let _clusters = [cluster(bench, NAME, KUBERNETES)?, cluster(bench, COPY, KUBERNETES)?];
+    let restore = |name| snapshot.restore(name).and_then(|()| wait_for_hello(bench, name));
+    restore(NAME)?;
+    let test = |meanwhile: &dyn Fn() -> Result<()>| {
+        let busy = busy_ms()?;
+        let end = Instant::now() + TEST;
+        meanwhile()?;
+        thread::sleep(end.saturating_duration_since(Instant::now()));
+        anyhow::Ok((end, (busy_ms()? - busy) / 1000.0, unreclaimable_mib()?))
     };
-    let (ten, one) = interleaved(bench.slow_runs(), || timed(&COPIES), || timed(&COPIES[..1]))?;
-    Ok(Row::against("10 copies of 3 Incus nodes, against 10 x one", "s", ten, one * 10.0, COPIES_GOAL))
+    let (_, cpu_alone, memory_alone) = test(&|| Ok(()))?;
+    restore(COPY)?;
+    let (end, cpu, memory) = test(&|| restore(COPY))?;
+    wait_for_hello(bench, COPY)?;
+    Ok([
+        Row::against("the same, prepared during the test", "s", end.elapsed().as_secs_f64(), new, RESET_GOAL),
+        Row::without_goal("CPU time of that copy during the test", "s", cpu - cpu_alone),
+        Row::without_goal("memory of that copy", "MiB", memory - memory_alone),
+    ])
 }
 
-fn kubectl(bench: &Bench, arguments: &[&str]) -> Result<String> {
-    output(bench.stead(["exec", NAME, "node1", "--", "kubectl"]).args(arguments))
-}
-
-fn wait_for_hello(bench: &Bench) -> Result<()> {
+fn wait_for_hello(bench: &Bench, cluster: &str) -> Result<()> {
     let path = "/api/v1/namespaces/default/services/hello:80/proxy/";
     let deadline = Instant::now() + ANSWER_TIMEOUT;
-    while let Err(error) = kubectl(bench, &["get", "--raw", path, "--request-timeout=1s"]) {
+    let get = ["exec", cluster, "node1", "--", "kubectl", "get", "--raw", path, "--request-timeout=1s"];
+    while let Err(error) = output(&mut bench.stead(get)) {
         ensure!(Instant::now() < deadline, "the Service is not responding: {error:#}");
         thread::sleep(Duration::from_millis(100));
     }
