@@ -206,6 +206,8 @@ pub enum SnapshotProblem {
     Memory(MemoryProblem),
     #[error("is damaged: {} is missing or has the wrong size; no cluster was changed", .0.display())]
     Damaged(PathBuf),
+    #[error("is damaged: pki/ca.pem and pki/ca.key are not a valid CA; no cluster was changed")]
+    DamagedCa,
     #[error("cannot be used with --rotate-keys, because {0}")]
     CannotRotate(&'static str),
     #[error(

@@ -6,7 +6,8 @@ use crate::{
     archive::contents,
     error::{RequestError, SnapshotProblem},
 };
-use std::{io, net::TcpListener, path::Path};
+use std::{fs, io, net::TcpListener, path::Path};
+use stead_agent::pki::ClusterCa;
 use stead_files::state;
 use stead_image::store::artifacts;
 
@@ -21,7 +22,10 @@ pub(super) fn read_intact(host: &Host, snapshot: &Snapshot) -> Result<Record, Cl
         require(file, Some(*length))?;
     }
     if !snapshot.memory.is_empty() {
-        ["pki/ca.pem", "pki/ca.key"].into_iter().try_for_each(|file| require(Path::new(file), None))?;
+        let [certificate, key] = ["pki/ca.pem", "pki/ca.key"]
+            .map(|file| fs::read_to_string(source.join(file)).unwrap_or_default());
+        ClusterCa::from_pem(&snapshot.cluster, &certificate, &key)
+            .map_err(|_| refuse(&snapshot.name, SnapshotProblem::DamagedCa))?;
     }
     for image in snapshot.images.values() {
         require(&store.blob(image), None)?;

@@ -67,6 +67,15 @@ struct Node {
     saving: Saving,
 }
 
+/// Deletes a directory when dropped, so that Ctrl-C leaves no saved memory behind.
+struct Unfinished<'a>(Option<&'a Path>);
+
+impl Drop for Unfinished<'_> {
+    fn drop(&mut self) {
+        let _ = self.0.map(state::remove_tree);
+    }
+}
+
 /// Saves the nodes' memory in the cluster's trash, and runs `copy_disks` while they are paused. They continue afterwards,
 /// also after a failure.
 pub(super) async fn save(
@@ -76,6 +85,7 @@ pub(super) async fn save(
     events: &Events,
 ) -> Result<(), ClusterError> {
     let staged = layout.trash();
+    let mut unfinished = Unfinished(Some(&staged));
     let operator = identities::operator(layout)?;
     let prepare = async |booted: Booted| {
         let name = &booted.machine.name;
@@ -113,6 +123,7 @@ pub(super) async fn save(
             events.warning(format!("copies of {name} will not share their memory: {reason}"));
         }
     }
+    unfinished.0.take();
     Ok(())
 }
 

@@ -106,6 +106,15 @@ fn nodes_resume_with_their_memory_disks_and_connections() {
         let rotated = w.stead(&["snapshot", "restore", "t-mem", "warm", "--rotate-keys"]);
         assert!(rotated.code == 2 && rotated.stderr.contains("keys in memory"), "{rotated:?}");
     });
+    parts.run("a damaged CA is found before the reset", || {
+        let file = w.state.join("clusters/.snapshots/warm/pki/ca.key");
+        let key = fs::read(&file).unwrap();
+        fs::write(&file, &key[..10]).unwrap();
+        let refused = w.stead(&["snapshot", "restore", "t-mem", "warm"]);
+        fs::write(&file, key).unwrap();
+        assert!(refused.code == 2 && refused.stderr.contains("not a valid CA"), "{refused:?}");
+        assert_eq!(notes("t-mem"), "saved\nsaved");
+    });
     parts.run("up boots a node whose memory cannot be loaded", || {
         let saved = w.state.join("clusters/.snapshots/warm/nodes/node2/memory/suspended.type");
         fs::write(&saved, fs::read_to_string(&saved).unwrap().replace('.', "x")).unwrap();

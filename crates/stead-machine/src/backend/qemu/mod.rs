@@ -270,10 +270,10 @@ impl Prepared for PreparedVm {
 }
 
 #[derive(Debug, thiserror::Error)]
-#[error("cannot resume the machine: {}; delete {} to boot from scratch", chain(.cause), .state.display())]
+#[error("cannot resume the machine: {}; {remedy} to boot from scratch", chain(.cause))]
 struct ResumeError {
     cause: TemplateError,
-    state: PathBuf,
+    remedy: String,
 }
 
 fn log_template_fallback(error: &TemplateError) {
@@ -327,10 +327,14 @@ impl PreparedVm {
             qmp.execute(&Cont {}, TIMEOUT).await?;
             Ok::<_, TemplateError>(qmp)
         };
+        let remedy = match vm.cluster {
+            Some(_) => "run `stead up`".to_owned(),
+            None => format!("delete {}", path.display()),
+        };
         let qmp = process
             .await_restore(&vm.dir, restore)
             .await
-            .map_err(|cause| MachineError::backend(ResumeError { cause, state: path.clone() }))?;
+            .map_err(|cause| MachineError::backend(ResumeError { cause, remedy }))?;
         let monitor = Monitor::with_connection(async { Ok((qmp, ports)) }, &vm.dir, None);
         Ok(self.running(process, monitor, network))
     }

@@ -46,7 +46,11 @@ impl Run for Create {
                 result = snapshot::capture(&locked, name, contents, &events) => result.map_err(Error::from),
                 interrupted = progress::interrupted() => {
                     interrupted?;
-                    Err(Error::interrupted(format!("interrupted; start the cluster with `stead up {cluster}`. The snapshot is complete if `stead snapshot ls` lists it")))
+                    let state = match self.memory {
+                        true => "the nodes continue".to_owned(),
+                        false => format!("start the cluster with `stead up {cluster}`"),
+                    };
+                    Err(Error::interrupted(format!("interrupted; {state}. The snapshot is complete if `stead snapshot ls` lists it")))
                 }
             };
             display.end(events).await;
