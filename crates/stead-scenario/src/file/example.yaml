@@ -9,6 +9,7 @@ cluster: cluster.yaml
 
 # What runs during the faults: probes, and programs that print their operations as JSON lines.
 workload:
+  # This is the node's agent. Replace it with your system.
   - tcp: node1:PORT
   # - http: http://10.88.0.200/
   # - run: ./client.py

@@ -81,7 +81,10 @@ async fn await_first_answers(journal: &Journal<'_>, limit: Duration) -> bool {
         let own = |at| history.operations.iter().filter(move |one| one.workload == at);
         let at = (0..history.workloads.len()).find(|at| !own(*at).any(Operation::is_answered))?;
         let last = own(at).rfind(|one| one.end_us.is_some());
-        let last = last.map_or("it printed no result".to_owned(), |one| format!("the last was {one}"));
+        let last = last
+            .map_or("it printed no result in that time, or does not flush each line".to_owned(), |one| {
+                format!("the last was {one}")
+            });
         Some(format!(
             "{} had no successful operation in {} s; {last}",
             history.workloads[at],

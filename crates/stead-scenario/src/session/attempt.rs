@@ -73,6 +73,9 @@ impl Session<'_> {
                 }
                 // The final clean-up tries again, and reports the error.
                 let _ = self.release(name, has_failed && purpose == Purpose::Seed).await;
+                if self.kept.get() == Some(name) {
+                    journal.step(&format!("keeping cluster {name} until the next test"));
+                }
             }
             (history, findings, directory, bundle)
         })?;

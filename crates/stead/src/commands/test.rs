@@ -212,7 +212,7 @@ impl Test {
         let history = History::from_lines(&file, &text)?;
         let findings = checks::judge(scenario, &history);
         if !scenario.checks.commands.is_empty() {
-            input::warn_no_effect(app, "`checks.commands`", "they need a cluster");
+            input::warn_no_effect(app, "`checks.commands`", "--check has no cluster to run commands on");
         }
         let mut report = Report { runs: vec![RunReport::new(&history, findings)], ..Report::new(name) };
         report.conclude();
