@@ -37,8 +37,8 @@ pub struct Cluster<'a> {
     file: String,
     /// How long each kind of command usually takes to succeed.
     durations: HashMap<Discriminant<Command>, Duration>,
-    /// The last fleet command that did not finish. Stead's advice is to run it again.
-    unfinished: Option<Command>,
+    /// The fleet commands that did not finish. Stead's advice is to run them again.
+    unfinished: Vec<Command>,
     /// The hostname of the workload in which each store was created.
     stores: BTreeMap<StoreId, String>,
     launched: u32,
@@ -55,7 +55,7 @@ impl<'a> Cluster<'a> {
             subject,
             file,
             durations: HashMap::new(),
-            unfinished: None,
+            unfinished: Vec::new(),
             stores: BTreeMap::new(),
             launched: 0,
         }
@@ -131,11 +131,12 @@ impl<'a> Cluster<'a> {
         let name = self.subject.name;
         self.execute(&self.line(Command::Heal), EMULATED, drop);
         // This one leaves the daemons stopped.
-        if let Some(command) = self.unfinished.take_if(|command| *command == Command::RestoreDatabase) {
-            let _ = self.attempt(&self.line(command));
+        if self.unfinished.contains(&Command::RestoreDatabase) {
+            self.unfinished.retain(|command| *command != Command::RestoreDatabase);
+            let _ = self.attempt(&self.line(Command::RestoreDatabase));
         }
         self.attempt(&self.line(Command::Up))?;
-        if let Some(command) = self.unfinished.take() {
+        for command in std::mem::take(&mut self.unfinished) {
             let _ = self.attempt(&self.line(command));
         }
         let status = self.w.status(name);
@@ -171,7 +172,7 @@ impl System for Cluster<'_> {
             self.w.ok(&["snapshot", "rm", SNAPSHOT]);
         }
         let _ = fs::remove_dir_all(self.w.state.join("backup"));
-        self.unfinished = None;
+        self.unfinished.clear();
     }
 
     fn run(&mut self, command: Command, disturbance: Option<Disturbance>) -> Outcome {
@@ -197,7 +198,7 @@ impl System for Cluster<'_> {
         };
         match (outcome, command) {
             (Outcome::Unfinished, Command::BackUp) => {}
-            (Outcome::Unfinished, _) if line.starts_with("fleet") => self.unfinished = Some(command),
+            (Outcome::Unfinished, _) if line.starts_with("fleet") => self.unfinished.push(command),
             (Outcome::Done, _) => {
                 _ = self.durations.insert(discriminant(&command), (usual + began.elapsed()) / 2)
             }
