@@ -41,14 +41,14 @@ fn child_with(parent: &mut Child, words: &str) -> Option<Pid> {
 fn starting_supervisors_die_with_a_killed_command() {
     const ROUNDS: u32 = 24;
     let w = World::new(&["base"]);
-    let file = w.file("t-late", "name: t-late\nimage: base\nnodes: 2\nmachine: {backend: namespace}\n");
+    let file = w.file("t-refusal", "name: t-refusal\nimage: base\nnodes: 2\nmachine: {backend: namespace}\n");
     let (mut seen, mut caught) = (0, 0);
     for round in 0..ROUNDS {
         let words = ["network run", "machine supervise"][round as usize % 2];
         let mut up = w.command(&["up", &file]).stdout(Stdio::null()).stderr(Stdio::null()).spawn().unwrap();
         let Some(supervisor) = child_with(&mut up, words) else {
             // On a busy host, `up` may finish before the child is seen.
-            w.down("t-late");
+            w.down("t-refusal");
             continue;
         };
         seen += 1;
@@ -74,10 +74,10 @@ fn starting_supervisors_die_with_a_killed_command() {
         // Both `up` and `down` must cope with the resulting state.
         if round % 4 < 2 {
             w.ok(&["up", &file]);
-            assert_both(&w, "t-late", "/phase", "running");
+            assert_both(&w, "t-refusal", "/phase", "running");
         }
-        w.down("t-late");
-        assert!(!w.state.join("clusters/t-late").exists());
+        w.down("t-refusal");
+        assert!(!w.state.join("clusters/t-refusal").exists());
     }
     println!("{caught} of {seen} supervisors were caught before taking their lock, in {ROUNDS} rounds");
     assert!(
@@ -120,4 +120,24 @@ fn a_member_that_was_dropped_without_its_knowledge_joins_again() {
         assert_both(&w, "t-drop", "/engine/state", "online");
     }
     w.down("t-drop");
+}
+
+/// A stopped cluster refuses a removal only after its first member has started. A router needs no removal from the engine.
+#[stead_test(engine)]
+fn a_late_refusal_deletes_no_other_node() {
+    let w = World::new(&["incus-node"]);
+    let file = |nodes: &str| {
+        let machine = "{backend: namespace, disks: [{name: data, size: 1GiB, role: data}]}";
+        w.file(
+            "t-refusal",
+            &format!("name: t-refusal\nimage: incus-node\nnodes: {nodes}\nmachine: {machine}\n"),
+        )
+    };
+    w.ok(&["up", &file("{node: 3, router: 1}")]);
+    w.exec("t-refusal", "node1", &["incus", "create", "--empty", "kept", "--target", "node3"]);
+    w.ok(&["down", "t-refusal", "--keep-disks"]);
+    let refused = w.stead(&["up", &file("{node: 2}")]);
+    assert!(refused.code == 1 && refused.stderr.contains("cannot remove node3"), "{refused:?}");
+    assert!(w.state.join("clusters/t-refusal/nodes/router1/disks/data.raw").exists());
+    w.down("t-refusal");
 }
