@@ -34,8 +34,6 @@ pub(crate) struct MemberSteps {
     before_removal: Option<(Record, Vec<NodeName>)>,
     /// The removals of the plan that have not been checked yet.
     unchecked: Mutex<Vec<(NodeName, Removal)>>,
-    /// The member that handles those removals.
-    remover: Option<NodeName>,
     /// The deletions that the current plan lists. No step may delete any other instance or volume.
     deletes: Vec<Deletion>,
     /// Held by the step that requests heartbeats. They reach all members.
@@ -51,7 +49,6 @@ impl MemberSteps {
             applied: Mutex::default(),
             before_removal: None,
             unchecked: Mutex::default(),
-            remover: None,
             deletes: Vec::new(),
             hastening: Mutex::default(),
         }
@@ -66,10 +63,6 @@ impl MemberSteps {
             _ => None,
         });
         *self.unchecked.get_mut() = removals.collect();
-        self.remover = plan.steps.iter().find_map(|step| match &step.action {
-            Action::Evacuate { through, .. } | Action::Remove { through, .. } => Some(through.clone()),
-            _ => None,
-        });
         let mut record = self.record.lock().await;
         if plan.initialises().is_some() {
             record.members.clear();
@@ -357,11 +350,6 @@ impl MemberSteps {
             Action::Remove { node, through } => self.remove(node, through, Removal::Force).await?,
             Action::AwaitSteady { nodes } => self.steady(nodes).await?,
             Action::Delete { .. } => {
-                // A node that is not a member has no removal step before this one.
-                if let Some(through) = &self.remover {
-                    let machine = &self.nodes.desired(through)?.machine;
-                    self.check_removals(Peer { machine, agent: &self.nodes.agent(through).await? }).await?;
-                }
                 self.nodes.act(action).await?;
                 if self.before_removal.is_some() && self.unfinished_removal().is_none() {
                     self.save(&*self.record.lock().await)?;

@@ -82,6 +82,27 @@ mod tests {
     }
 
     #[test]
+    fn surplus_router_is_stopped_after_the_removal_of_members() {
+        let both = desired_state(LAB, 1, EngineKind::Incus);
+        let observed = as_applied(&both, EngineState::Online, &["node1", "node2"]);
+        let desired = desired_state("nodes: {node: 1}", 1, EngineKind::Incus);
+        let mut plan = plan(&desired, &observed);
+        check(&plan, &desired, &observed).unwrap();
+        let is_stop =
+            |action: &Action| matches!(action, Action::Stop { node, .. } if node.as_str() == "router1");
+        let evacuation =
+            plan.steps.iter().find(|step| matches!(step.action, Action::Evacuate { .. })).unwrap().id;
+        plan.steps
+            .iter_mut()
+            .find(|step| is_stop(&step.action))
+            .unwrap()
+            .after
+            .retain(|id| *id != evacuation);
+        let flaw = check(&plan, &desired, &observed).unwrap_err().to_string();
+        assert!(flaw.contains("can still be refused"), "{flaw}");
+    }
+
+    #[test]
     fn removed_router_is_not_evacuated() {
         let both = desired_state(LAB, 1, EngineKind::Incus);
         let mut observed = as_applied(&both, EngineState::Online, &["node1", "node2"]);

@@ -101,17 +101,28 @@ fn network_action(desired: &Desired, observed: &Observed) -> Option<Action> {
 }
 
 impl Plan {
+    /// Returns the steps that remove members. They can still be refused, so other surplus nodes are stopped after them.
+    fn member_removals(&self) -> impl Iterator<Item = StepId> {
+        let is_removal =
+            |step: &&Step| matches!(step.action, Action::Evacuate { .. } | Action::Remove { .. });
+        self.steps.iter().filter(is_removal).map(|step| step.id)
+    }
+
     /// Appends a plan for a different set of nodes. If both plans change the network, only one network step is kept.
     fn append(&mut self, other: Self) {
         let is_network = |step: &&Step| matches!(step.action, Action::Network { .. });
         let own = self.steps.iter().find(is_network).map(|step| step.id);
         let mut renumbered: BTreeMap<StepId, StepId> = BTreeMap::new();
+        let deleted: Vec<NodeName> = other.deleted().cloned().collect();
         for step in other.steps {
             let id = match own.filter(|_| is_network(&&step)) {
                 Some(own) => own,
                 None => {
-                    let after: Vec<StepId> =
+                    let mut after: Vec<StepId> =
                         step.after.iter().filter_map(|id| renumbered.get(id).copied()).collect();
+                    if matches!(&step.action, Action::Stop { node, .. } if deleted.contains(node)) {
+                        after.extend(self.member_removals());
+                    }
                     self.push(step.action, &after)
                 }
             };
@@ -595,9 +606,14 @@ impl<'a> Planner<'a> {
         removed: &BTreeMap<NodeName, StepId>,
     ) -> Vec<StepId> {
         let mut ends = Vec::new();
-        for (node, has_state) in self.surplus() {
+        let mut surplus = self.surplus();
+        surplus.sort_by_key(|(node, _)| !self.observed.members.contains(node));
+        for (node, has_state) in surplus {
             let is_member = self.observed.members.contains(&node);
             let mut last: Vec<StepId> = after.iter().chain(removed.get(&node)).copied().collect();
+            if !is_member {
+                last.extend(self.plan.member_removals());
+            }
             if let Some(through) = through.filter(|_| is_member && has_state) {
                 let seen = self.observed.nodes.get(&node).and_then(|o| o.spec.as_ref());
                 let worker = seen.is_some_and(is_worker);

@@ -1,6 +1,7 @@
-//! Checks that a plan lists exactly the resources that its steps delete. Shares no code with the planner.
+//! Checks that a plan lists exactly the resources that its steps delete, and deletes them last. Shares no code with the
+//! planner.
 
-use super::Flaw;
+use super::{Flaw, Order};
 use crate::plan::{Action, Deletion, DeletionKind, Plan, StopMode, desired::Desired, observed::Observed};
 use std::collections::BTreeSet;
 use stead_model::NodeName;
@@ -54,4 +55,24 @@ pub(super) fn check(plan: &Plan, desired: &Desired, observed: &Observed) -> Resu
         }
         None => Ok(()),
     }
+}
+
+/// A member's removal can be refused, and no other surplus node may have been stopped by then.
+pub(super) fn check_order(plan: &Plan, observed: &Observed) -> Result<(), Flaw> {
+    let order = Order::new(&plan.steps)?;
+    let others: BTreeSet<&NodeName> =
+        plan.deleted().filter(|node| !observed.members.contains(*node)).collect();
+    let removals = plan
+        .steps
+        .iter()
+        .filter(|step| matches!(step.action, Action::Evacuate { .. } | Action::Remove { .. }));
+    for step in &plan.steps {
+        if let Action::Stop { node, .. } = &step.action
+            && others.contains(node)
+            && !removals.clone().all(|removal| order.before(removal.id, step.id))
+        {
+            return Err(Flaw::StopsBeforeRemovals { step: step.id, node: node.clone() });
+        }
+    }
+    Ok(())
 }

@@ -99,6 +99,8 @@ pub enum Flaw {
     DeletesRunning { step: StepId, node: NodeName },
     #[error("step {step} stops {node} permanently before it is evacuated and removed from the engine")]
     StopsMember { step: StepId, node: NodeName },
+    #[error("step {step} stops {node} permanently while the removal of a member can still be refused")]
+    StopsBeforeRemovals { step: StepId, node: NodeName },
     #[error("step {step} removes {node} before the remaining nodes are healthy")]
     RemovesTooEarly { step: StepId, node: NodeName },
 }

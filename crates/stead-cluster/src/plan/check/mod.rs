@@ -53,7 +53,8 @@ pub fn check(plan: &Plan, desired: &Desired, observed: &Observed) -> Result<(), 
         Some(goal) => power::check(plan, goal, desired, observed)?,
         None => check_steps(plan, desired, observed)?,
     }
-    deletions::check(plan, desired, observed)
+    deletions::check(plan, desired, observed)?;
+    deletions::check_order(plan, observed)
 }
 
 fn check_steps(plan: &Plan, desired: &Desired, observed: &Observed) -> Result<(), Flaw> {
@@ -69,9 +70,12 @@ fn check_steps(plan: &Plan, desired: &Desired, observed: &Observed) -> Result<()
         })
     };
     let is_network = |step: &Step| matches!(step.action, Action::Network { .. });
-    let part = |keeps: &dyn Fn(&Step) -> bool| Plan {
-        steps: plan.steps.iter().filter(|step| is_network(step) || keeps(step)).cloned().collect(),
-        ..plan.clone()
+    let part = |keeps: &dyn Fn(&Step) -> bool| {
+        let mut steps: Vec<Step> =
+            plan.steps.iter().filter(|step| is_network(step) || keeps(step)).cloned().collect();
+        let ids: BTreeSet<StepId> = steps.iter().map(|step| step.id).collect();
+        steps.iter_mut().for_each(|step| step.after.retain(|id| ids.contains(id)));
+        Plan { steps, ..plan.clone() }
     };
     check_part(&part(&|step| !is_other(step)), &members, &seen)?;
     check_part(&part(&is_other), &others, &others_seen)

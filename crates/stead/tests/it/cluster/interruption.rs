@@ -41,14 +41,14 @@ fn child_with(parent: &mut Child, words: &str) -> Option<Pid> {
 fn starting_supervisors_die_with_a_killed_command() {
     const ROUNDS: u32 = 24;
     let w = World::new(&["base"]);
-    let file = w.file("t-refusal", "name: t-refusal\nimage: base\nnodes: 2\nmachine: {backend: namespace}\n");
+    let file = w.file("t-late", "name: t-late\nimage: base\nnodes: 2\nmachine: {backend: namespace}\n");
     let (mut seen, mut caught) = (0, 0);
     for round in 0..ROUNDS {
         let words = ["network run", "machine supervise"][round as usize % 2];
         let mut up = w.command(&["up", &file]).stdout(Stdio::null()).stderr(Stdio::null()).spawn().unwrap();
         let Some(supervisor) = child_with(&mut up, words) else {
             // On a busy host, `up` may finish before the child is seen.
-            w.down("t-refusal");
+            w.down("t-late");
             continue;
         };
         seen += 1;
@@ -74,10 +74,10 @@ fn starting_supervisors_die_with_a_killed_command() {
         // Both `up` and `down` must cope with the resulting state.
         if round % 4 < 2 {
             w.ok(&["up", &file]);
-            assert_both(&w, "t-refusal", "/phase", "running");
+            assert_both(&w, "t-late", "/phase", "running");
         }
-        w.down("t-refusal");
-        assert!(!w.state.join("clusters/t-refusal").exists());
+        w.down("t-late");
+        assert!(!w.state.join("clusters/t-late").exists());
     }
     println!("{caught} of {seen} supervisors were caught before taking their lock, in {ROUNDS} rounds");
     assert!(
