@@ -19,6 +19,8 @@ use stead_os::poll::backoff;
 const POLL_INTERVAL: Duration = Duration::from_millis(15);
 /// Poll interval while the agent is not listening yet.
 const POLL_UNREACHABLE: Duration = Duration::from_millis(10);
+/// How long the first poll waits for the supervisor to create the machine.
+const PLUG_TIMEOUT: Duration = Duration::from_secs(2);
 /// Poll interval for a machine without a supervisor, which takes minutes to boot.
 const POLL_UNSUPERVISED: Duration = Duration::from_millis(500);
 /// How long an engine must keep rejecting its configuration for the same reason before the failure counts as permanent.
@@ -81,6 +83,11 @@ impl WaitTarget<'_> {
         let mut agent_seen = false;
         let mut refusals = Refusals::default();
         let mut crashing_since = None;
+        // Until the machine has its links, the bridge would flood each attempt to connect to all other nodes.
+        let is_unplugged = |state: MachineState| state.phase == MachinePhase::Starting && state.boots == 0;
+        while began.elapsed() < PLUG_TIMEOUT && supervise::observe(self.dir).is_some_and(is_unplugged) {
+            tokio::time::sleep(POLL_UNREACHABLE).await;
+        }
         let mut present = Instant::now();
         loop {
             let pause = match agent.status().await {

@@ -10,6 +10,7 @@ mod dns_forwarder;
 mod dns_probe;
 mod dnsmasq;
 pub mod faults;
+mod flooding;
 pub mod forward;
 pub mod host_routes;
 mod host_services;
@@ -273,6 +274,11 @@ const SYSCTLS: [(&str, &str, bool); 8] = [
 /// The host part of the host's own address on every network. Node addresses start at 2 (`ClusterSpec::resolve`).
 const HOST_PART: u8 = 1;
 
+/// Returns the MAC address of the bridge of the network with this index.
+fn host_mac(net: usize) -> MacAddress {
+    MacAddress([0x02, 0xad, net as u8, 0, 0, HOST_PART])
+}
+
 fn create_links(spec: &HostNetworkSpec) -> Result<(), NetworkError> {
     let name = spec.netns();
     let enter = |source| NetworkError::Namespace { operation: "enter", netns: name.clone(), source };
@@ -287,8 +293,7 @@ fn create_links(spec: &HostNetworkSpec) -> Result<(), NetworkError> {
             }
         }
         for (net, bridge) in spec.bridges.iter().enumerate() {
-            let mac = MacAddress([0x02, 0xad, net as u8, 0, 0, HOST_PART]);
-            links.ensure_bridge(&bridge.name, mac, bridge.mtu, &bridge.addresses).await?;
+            links.ensure_bridge(&bridge.name, host_mac(net), bridge.mtu, &bridge.addresses).await?;
             if bridge.addresses.is_empty() {
                 // The host is not on this network and must not reply to ARP for its other addresses.
                 links.disable_arp(&bridge.name).await?;
@@ -305,6 +310,7 @@ fn create_links(spec: &HostNetworkSpec) -> Result<(), NetworkError> {
         }
         Ok(())
     })?;
+    flooding::limit(spec, ns.as_fd());
     // The host side of a machine's link needs no IPv6 address, and having one would cause extra traffic.
     let no_address = ("net/ipv6/conf/default/addr_gen_mode".to_owned(), "1", false);
     set_sysctls(spec, ns.as_fd(), [no_address])
