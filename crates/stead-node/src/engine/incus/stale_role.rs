@@ -1,14 +1,19 @@
-//! Restarts a daemon that wrongly considers itself a database voter.
+//! Restarts a daemon that is wrong about whether it is a database voter.
 //!
-//! A daemon reads its role once, from its local database. That copy is stale if the member lost its vote while it was
-//! stopping or starting, as happens when a whole cluster stops. The daemon then asks its own dqlite node for the leader,
-//! which only voters know, and every request that lists members fails (`Gateway.LeaderAddress`). Heartbeats correct the
-//! local database, so a restart is enough. Instances keep running.
+//! A daemon reads its role once, from its local database. That copy is stale if the role changed while the member was
+//! stopping or starting, as happens when a whole cluster stops. Finding the leader (`Gateway.LeaderAddress`) then fails:
+//!
+//! - A former voter asks its own dqlite node, which does not know the leader. Every request that lists members fails.
+//! - A new voter asks the voters in turn. If it is the first of them, it calls itself without end, until the whole
+//!   cluster is overloaded.
+//!
+//! Heartbeats correct the local database, so a restart is enough. Instances keep running.
 
 use super::{Incus, STATUS_TIMEOUT, daemon};
-use rustix::process::{Signal, kill_process};
+use crate::sys::blocking::blocking;
+use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
-use std::{sync::atomic::Ordering, time::Duration};
+use std::{collections::BTreeSet, fs, sync::atomic::Ordering, time::Duration};
 use stead_incus::{Error, requests};
 use stead_model::agent::EngineState;
 use tokio::time::{sleep, timeout};
@@ -18,26 +23,52 @@ const POLL_INTERVAL: Duration = Duration::from_secs(2);
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(15);
 /// How many consecutive checks must agree. A single one could span an election.
 const CONFIRMATIONS: u32 = 2;
+const LOOP_POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// A daemon with this many connections to its own API is in a loop. A healthy one has a few, for its database.
+const LOOP_CONNECTIONS: usize = 48;
 /// Role 0 is a voter.
 const NON_VOTERS: &str = "SELECT address FROM raft_nodes WHERE role != 0";
 
 impl Incus {
     /// Runs forever.
     pub(super) async fn correct_stale_role(&self) {
+        tokio::join!(self.correct_former_voter(), self.correct_new_voter());
+    }
+
+    async fn correct_former_voter(&self) {
         let mut seen = 0;
         loop {
             sleep(POLL_INTERVAL).await;
             let is_suspect = self.cached_status().state == EngineState::Offline;
             seen = if is_suspect && self.has_stale_role().await { seen + 1 } else { 0 };
-            // A new daemon would start the instances that were stopped for a shutdown.
-            if seen >= CONFIRMATIONS
-                && !self.instances_stopped.load(Ordering::SeqCst)
-                && let Ok(pid) = daemon::listener(&self.socket)
-            {
-                self.handle.warn("engine: restarted the daemon, because its database role was stale");
-                let _ = kill_process(pid, Signal::TERM);
+            if seen >= CONFIRMATIONS {
+                self.restart_daemon(Signal::TERM);
                 seen = 0;
             }
+        }
+    }
+
+    async fn correct_new_voter(&self) {
+        loop {
+            sleep(LOOP_POLL_INTERVAL).await;
+            let socket = self.socket.clone();
+            let port = self.spec.address.port();
+            let is_looping = move || daemon::listener(&socket).is_ok_and(|pid| calls_itself(pid, port));
+            // Each connection has two sockets on this node.
+            if tcp_sockets() >= 2 * LOOP_CONNECTIONS && blocking(is_looping).await {
+                // A clean shutdown would also look for the leader.
+                self.restart_daemon(Signal::KILL);
+            }
+        }
+    }
+
+    fn restart_daemon(&self, signal: Signal) {
+        // A new daemon would start the instances that were stopped for a shutdown.
+        if !self.instances_stopped.load(Ordering::SeqCst)
+            && let Ok(pid) = daemon::listener(&self.socket)
+        {
+            self.handle.warn("engine: restarted the daemon, because its database role was stale");
+            let _ = kill_process(pid, signal);
         }
     }
 
@@ -53,4 +84,35 @@ impl Incus {
             && matches!(timeout(STATUS_TIMEOUT, self.client.heartbeat_ages()).await, Ok(Ok(_)))
             && self.client.fetch::<Value>(&lookup).await.is_err_and(is_lost)
     }
+}
+
+/// Counts the node's TCP sockets, which is much cheaper than listing them.
+fn tcp_sockets() -> usize {
+    let text = both_families("sockstat");
+    let lines = text.lines().filter(|line| line.starts_with("TCP"));
+    lines.filter_map(|line| line.split_whitespace().nth(2)?.parse::<usize>().ok()).sum()
+}
+
+fn both_families(table: &str) -> String {
+    ["", "6"]
+        .map(|family| fs::read_to_string(format!("/proc/net/{table}{family}")).unwrap_or_default())
+        .concat()
+}
+
+/// Returns whether a process has opened at least [`LOOP_CONNECTIONS`] to `port` on its own node. Blocks on I/O.
+fn calls_itself(pid: Pid, port: u16) -> bool {
+    let files = fs::read_dir(format!("/proc/{pid}/fd")).into_iter().flatten().flatten();
+    let own: BTreeSet<_> =
+        files.filter_map(|file| fs::read_link(file.path()).ok()).map(|it| it.into_os_string()).collect();
+    let tables = both_families("tcp");
+    let sockets = tables.lines().filter_map(|line| local_client(line, port));
+    sockets.filter(|inode| own.contains(std::ffi::OsStr::new(&format!("socket:[{inode}]")))).count()
+        >= LOOP_CONNECTIONS
+}
+
+/// Returns the inode in a line of `/proc/net/tcp`, if its socket is connected to `port` at its own address.
+fn local_client(line: &str, port: u16) -> Option<&str> {
+    let fields: Vec<&str> = line.split_whitespace().collect();
+    let (own, _) = fields.get(1)?.split_once(':')?;
+    fields.get(9).copied().filter(|_| fields[2] == format!("{own}:{port:04X}"))
 }

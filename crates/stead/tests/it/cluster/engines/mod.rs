@@ -414,7 +414,8 @@ fn five_incus_nodes_have_event_hubs() {
     w.down("t-hubs");
 }
 
-/// Starts a daemon with the local database that it has after losing its vote during a shutdown.
+/// Starts a daemon with the local database that it has after losing its vote during a shutdown, and another with
+/// the one that it has after gaining a vote.
 fn check_stale_role(cluster: &str, engine: &str, client: &str) {
     let w = World::new(&[&format!("{engine}-node"), "debian-12"]);
     w.ok(&["create", cluster, "--engine", engine, "--nodes", "4", "--no-internet"]);
@@ -436,6 +437,16 @@ fn check_stale_role(cluster: &str, engine: &str, client: &str) {
     eventually("the instances still run", || {
         query("/1.0/instances?recursion=2").code == 0 && pids() == before
     });
+
+    let patch = "UPDATE raft_nodes SET role = 1 WHERE address LIKE '10.88.0.2:%';";
+    let daemon = json("/1.0?target=node1")["environment"]["server_pid"].take();
+    let script = format!("echo \"{patch}\" >/var/lib/{engine}/database/patch.local.sql; kill -KILL {daemon}");
+    w.exec(cluster, "node1", &["sh", "-c", &script]);
+    eventually("the node notices the loop", || {
+        w.stead(&["logs", cluster, "node1"]).stdout.contains("its database role was stale")
+    });
+    w.ok(&["up", cluster]);
+    assert_online(&w, cluster, client, 4);
     w.down(cluster);
 }
 
