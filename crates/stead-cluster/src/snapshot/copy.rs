@@ -2,17 +2,23 @@
 
 use crate::ClusterError;
 use rustix::fs::{CWD, RenameFlags, ioctl_ficlone, renameat_with};
-use std::{fs, fs::File, io, path::Path};
+use std::{fs, fs::File, io, panic::resume_unwind, path::Path, thread};
 use stead_model::NodeName;
+
+/// How many nodes are copied at once.
+const THREADS: usize = 4;
 
 /// Copies the specs and disks of `nodes` from one cluster or snapshot directory to another.
 pub(super) fn nodes(from: &Path, to: &Path, nodes: &[NodeName]) -> Result<(), ClusterError> {
-    for node in nodes {
-        for part in ["spec", "disks"] {
-            if_present(from, to, &format!("nodes/{node}/{part}"))?;
-        }
-    }
-    Ok(())
+    let copy = |node: &NodeName| {
+        ["spec", "disks"].iter().try_for_each(|part| if_present(from, to, &format!("nodes/{node}/{part}")))
+    };
+    thread::scope(|scope| {
+        let shares = nodes.chunks(nodes.len().div_ceil(THREADS).max(1));
+        let threads: Vec<_> =
+            shares.map(|share| scope.spawn(move || share.iter().try_for_each(copy))).collect();
+        threads.into_iter().try_for_each(|thread| thread.join().unwrap_or_else(|panic| resume_unwind(panic)))
+    })
 }
 
 /// Fails unless the filesystem of `dir` has space for a copy of `bytes`. With reflinks, a copy needs none.

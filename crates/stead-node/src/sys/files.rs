@@ -2,12 +2,15 @@
 
 use rustix::fs::{IFlags, ioctl_getflags, ioctl_setflags};
 use std::{
+    collections::{BTreeMap, BTreeSet},
     fs,
     fs::{DirBuilder, File, OpenOptions},
     io,
     io::Write as _,
-    os::unix::fs::{DirBuilderExt, OpenOptionsExt},
-    path::Path,
+    os::unix::fs::{DirBuilderExt, OpenOptionsExt, PermissionsExt},
+    panic::resume_unwind,
+    path::{Path, PathBuf},
+    thread,
 };
 
 /// Replaces a file atomically and syncs it to disk. The file gets mode 0600, and missing parent directories get 0755.
@@ -17,7 +20,43 @@ pub fn replace(path: &Path, content: &[u8]) -> io::Result<()> {
 
 /// Like [`replace`], but lets `write` produce the content.
 pub fn replace_with(path: &Path, write: impl FnOnce(&mut File) -> io::Result<()>) -> io::Result<()> {
-    let dir = path.parent().unwrap_or(Path::new("/"));
+    fs::rename(stage(path, write)?, path)?;
+    File::open(directory(path))?.sync_all()
+}
+
+/// Like [`replace`] for a few dozen files, each with its content and mode. They are synced concurrently, so that they
+/// share commits of the filesystem's journal. No file is replaced unless all could be written.
+pub fn replace_all(all: &BTreeMap<&Path, (&[u8], u32)>) -> Result<(), (PathBuf, io::Error)> {
+    let failed = |path: &Path, e| (path.to_owned(), e);
+    let staged: Vec<PathBuf> = thread::scope(|scope| {
+        let mut threads = Vec::new();
+        for (&path, &(content, mode)) in all {
+            let write = move |file: &mut File| {
+                file.write_all(content).and_then(|()| file.set_permissions(fs::Permissions::from_mode(mode)))
+            };
+            let work = move || stage(path, write).map_err(|e| failed(path, e));
+            threads.push(thread::Builder::new().spawn_scoped(scope, work).map_err(|e| failed(path, e))?);
+        }
+        threads
+            .into_iter()
+            .map(|thread| thread.join().unwrap_or_else(|panic| resume_unwind(panic)))
+            .collect::<Result<_, _>>()
+    })?;
+    for (temporary, path) in staged.iter().zip(all.keys()) {
+        fs::rename(temporary, path).map_err(|e| failed(path, e))?;
+    }
+    let dirs: BTreeSet<&Path> = all.keys().map(|path| directory(path)).collect();
+    dirs.into_iter()
+        .try_for_each(|dir| File::open(dir).and_then(|it| it.sync_all()).map_err(|e| failed(dir, e)))
+}
+
+fn directory(path: &Path) -> &Path {
+    path.parent().unwrap_or(Path::new("/"))
+}
+
+/// Writes and syncs a temporary file next to `path`, and returns its name.
+fn stage(path: &Path, write: impl FnOnce(&mut File) -> io::Result<()>) -> io::Result<PathBuf> {
+    let dir = directory(path);
     DirBuilder::new().recursive(true).mode(0o755).create(dir)?;
     let mut name = path.file_name().unwrap_or_default().to_owned();
     name.push(".new");
@@ -30,8 +69,7 @@ pub fn replace_with(path: &Path, write: impl FnOnce(&mut File) -> io::Result<()>
         let _ = fs::remove_file(&temporary);
         return Err(e);
     }
-    fs::rename(&temporary, path)?;
-    File::open(dir)?.sync_all()
+    Ok(temporary)
 }
 
 /// Syncs the filesystem that contains a directory, including the files that other programs have written.
@@ -54,7 +92,17 @@ pub fn sync_new_files(dir: &Path, is_on: bool) {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use std::os::unix::fs::PermissionsExt;
+
+    #[test]
+    fn several_files_are_replaced_only_if_all_can_be_written() {
+        let dir = tempfile::tempdir().unwrap();
+        let [key, below_a_file] = ["pki/key", "pki/key/x"].map(|name| dir.path().join(name));
+        replace_all(&[(&*key, (&b"old"[..], 0o640))].into()).unwrap();
+        let both = [&*key, &*below_a_file].map(|path| (path, (&b"new"[..], 0o600)));
+        assert_eq!(replace_all(&both.into()).unwrap_err().0, below_a_file);
+        assert_eq!(fs::read(&key).unwrap(), b"old");
+        assert_eq!(key.metadata().unwrap().permissions().mode() & 0o777, 0o640);
+    }
 
     #[test]
     fn replaced_file_is_complete_and_private() {

@@ -13,7 +13,7 @@ use serde_json::{Value, json};
 use std::{
     fs, io,
     net::IpAddr,
-    os::unix::fs::{PermissionsExt as _, symlink},
+    os::unix::fs::symlink,
     path::{Path, PathBuf},
 };
 use stead_agent::Identity;
@@ -200,16 +200,13 @@ fn issued(name: &str) -> String {
 /// Writes the files and, if they include new kubelet certificates, points the kubelet's symlinks at them. Blocks on
 /// I/O.
 pub fn write(all: &[ConfigFile]) -> Result<(), (PathBuf, io::Error)> {
-    for (path, text) in all {
+    let with_modes = all.iter().map(|(path, text)| {
         let path = Path::new(path);
         // As with kubeadm, pods that mount a certificate need not run as root.
         let is_public = path.starts_with(paths::PKI) && path.extension().is_some_and(|e| e == "crt");
-        let written = files::replace_with(path, |file| {
-            io::Write::write_all(file, text.as_bytes())?;
-            if is_public { file.set_permissions(fs::Permissions::from_mode(0o644)) } else { Ok(()) }
-        });
-        written.map_err(|e| (path.to_owned(), e))?;
-    }
+        (path, (text.as_bytes(), if is_public { 0o644 } else { 0o600 }))
+    });
+    files::replace_all(&with_modes.collect())?;
     for name in ["kubelet-client", "kubelet-server"] {
         if all.iter().any(|(path, _)| *path == issued(name)) {
             let link = PathBuf::from(paths::kubelet_pem(name));
