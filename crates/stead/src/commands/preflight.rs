@@ -29,6 +29,12 @@ pub fn images_to_fetch(app: &App, spec: &ClusterSpec, more: &[ImageName]) -> Vec
     images_of(spec, more).into_iter().filter(|image| would_fetch(app, image)).collect()
 }
 
+/// Returns whether the store has all images of a cluster and its Kubernetes release, so that it can be planned.
+pub fn is_prepared(app: &App, spec: &ClusterSpec) -> bool {
+    images_of(spec, &[]).iter().all(|image| app.host.stores().contains(image).unwrap_or(false))
+        && matches!(preflight::missing_release(&app.host, spec), Ok(None))
+}
+
 /// Adds what it takes to get `images`. Nothing is needed if they are in the store or a registry is configured.
 pub fn with_builds(app: &App, mut needs: Needs, images: &[ImageName]) -> Result<Needs> {
     for image in images.iter().filter(|image| would_fetch(app, image)) {
@@ -46,7 +52,6 @@ pub fn prepare(app: &App, spec: &ClusterSpec, more: &[ImageName]) -> Result<()> 
     let (facts, images, stores) = (facts(app), images_of(spec, more), app.host.stores());
     // `up` reports an unknown image. Do not make the user install packages or wait for other images first.
     if images.iter().all(|image| would_fetch(app, image) || stores.contains(image).unwrap_or(false)) {
-        missing::suggest_base_image(app, spec)?;
         let needs =
             if app.host.targets_bare_metal(spec) { Needs::default() } else { preflight::needs(spec, &facts) };
         let needs = with_builds(app, needs, &images)?;

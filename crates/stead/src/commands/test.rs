@@ -108,6 +108,10 @@ impl Run for Test {
         let experiment = self.experiment(app, scenario, (&name, &text))?;
         let seeds = self.seeds()?;
         if self.dry_run {
+            if preflight::is_prepared(app, &experiment.cluster.spec) {
+                preflight::join_session(app, &experiment.cluster.spec)?;
+                app.block_on(async { Ok(experiment.check_cluster(&app.host).await?) })?;
+            }
             return self.print_schedules(app, &experiment, &seeds);
         }
         let output = self.open_output(app)?;
