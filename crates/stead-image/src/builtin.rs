@@ -41,6 +41,14 @@ pub fn text(name: &str) -> Option<&'static str> {
     recipes().find(|(found, _)| *found == name).and_then(|(_, bytes)| str::from_utf8(bytes).ok())
 }
 
+/// Returns the text of a built-in file, by its path relative to `images`.
+pub(crate) fn file(path: &str) -> Option<&'static str> {
+    match FILES.iter().find(|(found, _)| *found == path)? {
+        (_, Content::File { bytes, .. }) => str::from_utf8(bytes).ok(),
+        _ => None,
+    }
+}
+
 /// Recreates the layout of a checkout under `root`, and returns the directory of the recipes. The pod recipes copy
 /// `../build/stead`, which becomes a link to `stead`.
 pub(crate) fn unpack(root: &Path, stead: &Path) -> io::Result<PathBuf> {

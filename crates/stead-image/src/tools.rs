@@ -42,6 +42,7 @@ pub const TAR: Tool = Tool { name: "tar", package: "tar" };
 /// The Go toolchain. The version in Debian's package may be too old for some Go modules.
 pub const GO: Tool = Tool { name: "go", package: "golang-go" };
 pub const UNZIP: Tool = Tool { name: "unzip", package: "unzip" };
+pub const SKOPEO: Tool = Tool { name: "skopeo", package: "skopeo" };
 /// Used for downloads because it honours the host's configuration for name resolution, proxies and CA certificates. A
 /// static binary cannot do that.
 pub const CURL: Tool = Tool { name: "curl", package: "curl" };

@@ -38,6 +38,7 @@ pub mod sequences;
 pub mod skip;
 pub mod state_dirs;
 pub mod twins;
+pub mod upstream;
 pub mod wait;
 
 pub use stead_test_macros::stead_test;

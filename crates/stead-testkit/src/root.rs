@@ -147,13 +147,8 @@ impl Root {
     pub fn start_registry(&mut self, stead: &Path, store: &Path, images: &[&str]) {
         assert_eq!(self.network, Network::Isolated, "the registry's port is fixed");
         let config = self.scratch.join("registry.yaml");
-        let settings = serde_json::json!({
-            "version": "0.1",
-            "log": {"level": "error", "accesslog": {"disabled": true}},
-            "storage": {"filesystem": {"rootdirectory": self.scratch.join("registry")}},
-            "http": {"addr": IMAGE_REGISTRY.split('/').next()},
-        });
-        fs::write(&config, settings.to_string()).unwrap();
+        fs::write(&config, registry_config(&self.scratch, IMAGE_REGISTRY.split('/').next().unwrap()))
+            .unwrap();
         let mut serve = self.nsenter();
         serve.arg(self.pid_namespace()).args(["docker-registry", "serve"]).arg(&config);
         self.registry = Some(serve.stdin(Stdio::null()).spawn().unwrap());
@@ -200,4 +195,15 @@ impl Drop for Root {
             let _ = child.wait();
         }
     }
+}
+
+/// Returns the configuration of a docker-registry that listens on `address` and keeps its data below `dir`.
+pub(crate) fn registry_config(dir: &Path, address: &str) -> String {
+    let settings = serde_json::json!({
+        "version": "0.1",
+        "log": {"level": "error", "accesslog": {"disabled": true}},
+        "storage": {"filesystem": {"rootdirectory": dir.join("registry")}},
+        "http": {"addr": address},
+    });
+    settings.to_string()
 }

@@ -2,7 +2,7 @@
 //! files ([`pxe`]).
 //!
 //! All three contain the same files ([`BootImage`]). They are reproducible and are written without root, mounts or loop
-//! devices. The caller supplies the node spec. See `docs/guides/bare-metal.md` for the disk layout.
+//! devices. The caller supplies the node spec. See `docs/reference/bare-metal.md` for the disk layout.
 
 pub mod disk;
 mod fat;

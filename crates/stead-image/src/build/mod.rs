@@ -8,6 +8,7 @@ mod files;
 pub mod images;
 mod instance;
 pub(crate) mod plan;
+mod preload;
 
 use crate::{
     archive::{
@@ -353,7 +354,9 @@ impl Builder<'_> {
             });
             let parts = scope.spawn(move || {
                 let _ = lower_priority();
-                Ok::<_, ImageError>((self.programs()?, images::build_all(&self.steps, &job.images)?))
+                let parts = self.programs()?;
+                let layer = self.programs_layer(&parts)?;
+                Ok::<_, ImageError>((parts, layer, images::build_all(&self.steps, &job.images)?))
             });
             let overlays = self.overlays().inspect_err(stop);
             let join = "a build thread panicked";
@@ -365,8 +368,7 @@ impl Builder<'_> {
             (Err(b), Err(k)) if k.is_bad_input() && !b.is_bad_input() => return Err(k),
             (base, kernel) => (base?, kernel?),
         };
-        let (parts, (images, image_keys)) = parts?;
-        let programs = self.programs_layer(&parts)?;
+        let (parts, programs, (images, image_keys)) = parts?;
         let (files, files_key) = self.files_layer(&base)?;
         let (initrd, initrd_key) = self.initrd(kernel.as_ref())?;
 

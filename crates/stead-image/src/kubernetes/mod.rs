@@ -7,6 +7,7 @@
 mod checkout;
 pub mod containerd;
 pub mod own;
+pub mod prebuilt;
 pub mod release;
 pub mod versions;
 

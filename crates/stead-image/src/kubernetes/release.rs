@@ -13,6 +13,7 @@ use crate::{
         Scratch, Store, space, steps,
         steps::{Progress, Steps},
     },
+    tools::Canceller,
 };
 use std::{
     collections::BTreeMap,
@@ -23,7 +24,6 @@ use stead_model::{
     Architecture, Digest,
     programs::kubernetes::{ALL, KubernetesVersion, Mirror},
 };
-use stead_os::Program;
 
 const STEP: &str = "kubernetes";
 /// Size limit for a checksum file.
@@ -74,10 +74,6 @@ pub fn fetch(
     })
 }
 
-fn curl(url: &str) -> Program {
-    download::curl("=https,http,file").args(["--netrc-optional", "--url", url])
-}
-
 /// Downloads and verifies one binary, unless `dir` has it already.
 fn fetch_binary(
     steps: &Steps<'_>,
@@ -89,12 +85,18 @@ fn fetch_binary(
     let position = ALL.iter().position(|other| *other == name).unwrap_or_default() + 1;
     let label = format!("downloading {name} ({position} of {})", ALL.len());
     steps.note(STEP, &label);
-    let sha256 = checksum(steps, scratch, &format!("{url}.sha256"))?;
+    let sha256 = checksum(steps.canceller, scratch, &format!("{url}.sha256"), name)?;
     let file = dir.join(name);
     if !digest::of_file(&file).is_ok_and(|(found, _)| found == sha256) {
         let note = |size| steps.note(STEP, &format!("{label}: {size}"));
-        let (found, _) =
-            download::save(steps.canceller, &curl(&url), &url, download::MAX_BYTES, &file, note)?;
+        let (found, _) = download::save(
+            steps.canceller,
+            &download::from_mirror(&url),
+            &url,
+            download::MAX_BYTES,
+            &file,
+            note,
+        )?;
         if found != sha256 {
             fs::remove_file(&file).at("remove", &file)?;
             let detail = format!(
@@ -113,16 +115,34 @@ fn fetch_binary(
     Ok((file, binary))
 }
 
-/// Downloads a checksum file. The output of `sha256sum` is accepted too, so that a mirror is easy to fill.
-fn checksum(steps: &Steps<'_>, scratch: &Scratch, url: &str) -> Result<Digest> {
+/// Downloads a checksum file, and returns the digest of the file `name`. It has one digest, or the output of
+/// `sha256sum`.
+pub(super) fn checksum(canceller: &Canceller, scratch: &Scratch, url: &str, name: &str) -> Result<Digest> {
     let file = scratch.path("checksum");
-    download::save(steps.canceller, &curl(url), url, MAX_CHECKSUM_BYTES, &file, |_| ())?;
+    download::save(canceller, &download::from_mirror(url), url, MAX_CHECKSUM_BYTES, &file, |_| ())?;
     let text = fs::read(&file).at("read", &file)?;
-    let hex =
-        String::from_utf8_lossy(&text).split_whitespace().next().unwrap_or_default().to_ascii_lowercase();
-    format!("sha256:{hex}").parse().map_err(|_| ImageError::Download {
+    find_digest(&String::from_utf8_lossy(&text), name).ok_or_else(|| ImageError::Download {
         url: url.to_owned(),
         detail: "the file does not contain a SHA-256 checksum".to_owned(),
         missing: false,
     })
+}
+
+fn find_digest(checksums: &str, name: &str) -> Option<Digest> {
+    let line = checksums.lines().find(|line| line.trim_end().ends_with(name)).unwrap_or(checksums);
+    format!("sha256:{}", line.split_whitespace().next()?.to_ascii_lowercase()).parse().ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_digest_stands_alone_or_before_its_file() {
+        let [a, b] = ["a", "b"].map(|digit| digit.repeat(64));
+        for text in [b.clone(), format!("{b}  -\n"), format!("{a}  x.zip\r\n{b}  ./x.tar.gz\r\n")] {
+            assert_eq!(find_digest(&text, "x.tar.gz").unwrap().hex(), b);
+        }
+        assert_eq!(find_digest("<html>", "x.tar.gz"), None);
+    }
 }

@@ -28,6 +28,11 @@ pub fn invocation(url: &str) -> Program {
     curl("=https").args(["--url", url])
 }
 
+/// Like [`invocation`], for a URL below the host's `kubernetes_mirror`, which may be local or need a password.
+pub fn from_mirror(url: &str) -> Program {
+    curl("=https,http,file").args(["--netrc-optional", "--url", url])
+}
+
 /// Returns a curl command without a URL. It may start with any of `protocols`, but follows only redirects to HTTPS.
 pub fn curl(protocols: &str) -> Program {
     let args = [

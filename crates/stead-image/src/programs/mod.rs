@@ -166,6 +166,14 @@ pub(crate) fn observe(
 }
 
 impl Observed {
+    /// Marks a download's URL as coming from the host's configuration instead of a recipe.
+    pub fn use_mirror(&mut self) {
+        if let Origin::Download { url, run, .. } = &mut self.origin {
+            **run = download::from_mirror(url);
+            self.argv = run.argv();
+        }
+    }
+
     /// Builds, downloads or copies the programs into the store, and checks that they are for the image's architecture.
     pub fn build(
         &self,
@@ -246,7 +254,7 @@ fn list_files(path: &Path, members: &[String]) -> Result<Vec<PathBuf>> {
     }
     let mut files = Vec::new();
     for member in members {
-        let file = path.join(member);
+        let file = path.join(if path.join(member).exists() { member } else { without_usr(member) });
         if !file.is_file() {
             return Err(ImageError::input(
                 file.display().to_string(),
@@ -271,6 +279,11 @@ fn list_files(path: &Path, members: &[String]) -> Result<Vec<PathBuf>> {
     Ok(files)
 }
 
+/// A member such as `bin/tool` is normalised to `usr/bin/tool`, but a source that is not a root filesystem has no `usr`.
+fn without_usr(member: &str) -> &str {
+    member.strip_prefix("usr/").unwrap_or(member)
+}
+
 /// Extracts `members` from a tar archive. The entire archive is read and validated.
 fn unpack(archive: &Path, url: &str, members: &[String], scratch: &Scratch) -> Result<Vec<PathBuf>> {
     let refused = |source| ImageError::Archive { archive: url.to_owned(), source };
@@ -284,8 +297,12 @@ fn unpack(archive: &Path, url: &str, members: &[String], scratch: &Scratch) -> R
         if matches!(entry.kind, Kind::File(_)) && entry.mode & 0o111 != 0 && listed.len() < SHOWN_FILES {
             listed.insert(name.clone());
         }
-        for (n, _) in members.iter().enumerate().filter(|(_, m)| **m == name) {
-            if !matches!(entry.kind, Kind::File(_)) {
+        let is_file = matches!(entry.kind, Kind::File(_));
+        for (n, member) in members.iter().enumerate() {
+            if *member != name && !(is_file && found[n].is_none() && without_usr(member) == name) {
+                continue;
+            }
+            if !is_file {
                 failed = Some(ImageError::input(
                     url,
                     format!("member {name} is not a regular file; if it is a link, list its target instead"),
@@ -457,7 +474,7 @@ mod tests {
         let script = "#!/bin/sh\necho hello\n";
         let tar = archive(&[
             ("v1/tool", 0o755, script),
-            ("./v1/bin/other", 0o755, "#!/bin/sh\n"),
+            ("./bin/other", 0o755, "#!/bin/sh\n"),
             ("v1/LICENSE", 0o644, "L"),
         ]);
         let found = |to: &str| (format!("302 Found\r\nLocation: {to}"), Vec::new(), false);
@@ -494,7 +511,7 @@ mod tests {
             assert_eq!(built.programs[0].artifact.digest, script_digest);
             assert_eq!(built.programs[0].interpreter.as_deref(), Some("/bin/sh"));
         }
-        let members = ", members: [v1/bin/other, ./v1/tool]";
+        let members = ", members: [bin/other, ./v1/tool]";
         let built = get("/release.tar.gz", tar_digest.hex(), members, Some(trusted)).unwrap();
         assert_eq!(built.programs[1].artifact.digest, script_digest);
 
@@ -523,7 +540,7 @@ mod tests {
             ", members: [v1/none]",
             Some(trusted),
             true,
-            "member v1/none not found; executable files in the archive: v1/bin/other, v1/tool",
+            "member v1/none not found; executable files in the archive: bin/other, v1/tool",
         );
         fails(
             "/release.tar.gz",

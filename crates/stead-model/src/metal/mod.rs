@@ -1,6 +1,6 @@
 //! Formats shared by the bare-metal disk builder, the boot loader, the node and `stead serve`.
 //!
-//! `docs/guides/bare-metal.md` describes the disk layout. This module contains only values and pure functions.
+//! `docs/reference/bare-metal.md` describes the disk layout. This module contains only values and pure functions.
 
 pub mod check;
 pub mod cmdline;

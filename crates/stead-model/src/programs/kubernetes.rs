@@ -158,6 +158,12 @@ impl Mirror {
     ) -> String {
         format!("{}/release/{version}/bin/linux/{architecture}/{program}", self.0)
     }
+
+    /// Returns the URL of a file in a GitHub release. A mirror other than upstream's has these files below `github.com`.
+    pub fn github_url(&self, repository: &str, tag: &str, file: &str) -> String {
+        let path = format!("github.com/{repository}/releases/download/{tag}/{file}");
+        if *self == Self::default() { format!("https://{path}") } else { format!("{}/{path}", self.0) }
+    }
 }
 
 impl Default for Mirror {

@@ -127,8 +127,8 @@ impl ClusterOptions {
         Ok((template, spec))
     }
 
-    /// Returns the node image. A cluster that downloads its Kubernetes gets the image that needs no compiler, unless
-    /// the full image is available without one. An existing cluster keeps the choice.
+    /// Returns the node image. A cluster with its own Kubernetes version gets the image without Kubernetes, unless
+    /// the full image needs no build. An existing cluster keeps the choice.
     fn image(&self, app: &App, cluster: &ClusterName, engine: EngineKind) -> Result<ImageName> {
         if let Some(image) = &self.image {
             return Ok(image.clone());

@@ -2,26 +2,22 @@
 
 use super::{BaseParts, Job, existing, request::BuildRequest};
 use crate::{
-    build::container::ContainerParts,
+    build::{container::ContainerParts, preload},
     digest::Key,
     error::{ImageError, Result},
     oci,
     oci::writer,
     store::{Scratch, Store, inputs::Inputs, steps::Steps},
-    transfer::{Event, pull_layout},
 };
 use std::path::{Path, PathBuf};
 use stead_model::{
-    Architecture, Digest, Failure,
+    Architecture, Digest,
     manifest::ContainerImage,
     oci::{ImageSource, Reference},
     recipe::RecipeKind,
 };
 
 pub(crate) const LAYER: &str = "images";
-/// Replaces the hints that name options of `stead image pull`.
-const TLS_HINT: &str = "put the registry's ca.crt, or client.cert and client.key, in ~/.config/containers/certs.d/HOST[:PORT]/; \
-                        for plain HTTP, mark the registry as `insecure` in registries.conf";
 
 /// An image source whose inputs have been resolved and hashed.
 #[derive(Debug)]
@@ -124,20 +120,7 @@ impl Observed {
             Origin::Archive { path, selector, name } => (path.clone(), selector.clone(), full_names(name)),
             Origin::Registry { reference, name } => {
                 let layout = scratch.path("pulled");
-                let mut progress = |event| {
-                    if let Event::Warning(text) = event {
-                        steps.note(&self.step, &text);
-                    }
-                };
-                pull_layout(store, reference, self.architecture, &layout, steps.canceller, &mut progress)
-                    .map_err(|e| ImageError::Pull {
-                        reference: reference.to_string(),
-                        detail: stead_os::chain(&e),
-                        hint: e
-                            .hint()
-                            .map(|hint| if hint.contains("`--") { TLS_HINT.to_owned() } else { hint }),
-                        is_bad_input: e.is_bad_input(),
-                    })?;
+                preload::pull(steps, &self.step, reference, self.architecture, &layout)?;
                 let selector = oci::Selector { architecture: self.architecture.to_string(), reference: None };
                 (layout, selector, if name.is_some() { full_names(name) } else { reference.names() })
             }

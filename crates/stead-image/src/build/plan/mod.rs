@@ -171,6 +171,9 @@ impl Job {
             .iter()
             .map(|source| programs::observe(source, recipe.base.debian(), architecture, &dir, &mut inputs))
             .collect::<Result<Vec<_>>>()?;
+        if request.prebuilt.is_some() {
+            programs.iter_mut().for_each(programs::Observed::use_mirror);
+        }
         let mut images = recipe
             .images
             .iter()

@@ -4,6 +4,7 @@ use crate::{
     build::engine,
     builtin,
     error::{ImageError, IoContext, Result},
+    kubernetes::prebuilt::Prebuilt,
     store::{Scratch, Store},
 };
 use std::{
@@ -19,7 +20,7 @@ use stead_model::{
 const MAX_ANCESTORS: usize = 16;
 
 /// A request to build an image.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq)]
 pub struct BuildRequest {
     /// Path of the recipe. Relative paths in the recipe start from its directory.
     pub recipe_path: PathBuf,
@@ -40,6 +41,8 @@ pub struct BuildRequest {
     /// The store in which to look up images that the recipe references. Defaults to the store that receives the built
     /// image.
     pub kernels: Option<PathBuf>,
+    /// Downloads that replace what a built-in Kubernetes recipe compiles.
+    pub prebuilt: Option<Prebuilt>,
 }
 
 impl BuildRequest {
@@ -55,6 +58,7 @@ impl BuildRequest {
             refresh: false,
             unified: false,
             kernels: None,
+            prebuilt: None,
         }
     }
 
@@ -88,6 +92,7 @@ impl BuildRequest {
         for recipe in [&mut merged.recipe, &mut merged.written] {
             let invalid = |KeyError { key, reason }| ImageError::Recipe(file.error(&key, reason));
             recipe.select(self.architecture).map_err(invalid)?;
+            self.prebuilt.iter().for_each(|prebuilt| prebuilt.apply(recipe));
         }
         engine::check_recipe(&merged.recipe)
             .map_err(|reason| ImageError::Recipe(file.error("engine", reason)))?;

@@ -128,21 +128,25 @@ fn default_stead_node(app: &App, architecture: Architecture) -> PathBuf {
 }
 
 /// Builds an image and shows its progress on stderr: a bar on a terminal, and otherwise a line for each step.
-pub fn with_bar(app: &App, store: &Store, request: &BuildRequest) -> Result<BuildOutcome> {
+pub fn with_bar(
+    app: &App,
+    store: &Store,
+    request: &BuildRequest,
+) -> Result<BuildOutcome, stead_image::ImageError> {
     if !app.context.terminals.stderr {
-        return Ok(with_log(&app.output, Duration::ZERO, |log| stead_image::build(store, request, log))?);
+        return with_log(&app.output, Duration::ZERO, |log| stead_image::build(store, request, log));
     }
     // If planning fails, the build reports the reason.
     let mut pending = stead_image::plan(store, request).map(|plan| plan.steps).unwrap_or_default();
     let bar = ProgressBar::new(pending.len() as u64);
-    Ok(show(&bar, "{spinner} [{bar:20}] {pos}/{len} {wide_msg} {elapsed}", |show| {
+    show(&bar, "{spinner} [{bar:20}] {pos}/{len} {wide_msg} {elapsed}", |show| {
         stead_image::build(store, request, &mut |progress| {
             if let Progress::Done(done) = &progress {
                 bar.inc(pending.extract_if(.., |step| step.name == done.step).count() as u64);
             }
             show(progress);
         })
-    })?)
+    })
 }
 
 /// Runs a build and shows its progress on stderr: a spinner on a terminal, and otherwise plain lines.

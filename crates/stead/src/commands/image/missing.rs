@@ -10,13 +10,12 @@ use crate::{
 };
 use std::time::Instant;
 use stead_image::{
-    BuildRequest, ImageError, Progress, Store, builtin, builtin_recipe, kubernetes::release, transfer::Cause,
+    BuildOutcome, BuildRequest, ImageError, Progress, Store, builtin, builtin_recipe,
+    kubernetes::{prebuilt::Prebuilt, release},
+    transfer::Cause,
 };
 use stead_model::{
-    ClusterSpec, ImageName, ParseError, SpecError,
-    cluster::template::{KUBERNETES_BASE_IMAGE, default_image},
-    config::Config,
-    oci::Reference,
+    ClusterSpec, ImageName, ParseError, SpecError, config::Config, oci::Reference,
     programs::kubernetes::Mirror,
 };
 
@@ -30,19 +29,6 @@ pub fn would_build(app: &App, name: &ImageName) -> Result<bool> {
     Ok(would_fetch(app, name) && reference(app, name)?.is_none())
 }
 
-/// Prints a note if a cluster that downloads its Kubernetes is about to wait for another one to be compiled.
-pub fn suggest_base_image(app: &App, spec: &ClusterSpec) -> Result<()> {
-    let has_version = spec.kubernetes.as_ref().is_some_and(|kubernetes| kubernetes.version.is_some());
-    let is_full = spec.image.as_str() == default_image(stead_model::EngineFacts::KUBERNETES.kind);
-    if has_version && is_full && would_build(app, &spec.image)? {
-        app.output.print_err(format_args!(
-            "note: image {} is compiled from source; to skip that, press Ctrl-C and set `image: {KUBERNETES_BASE_IMAGE}`",
-            spec.image
-        ));
-    }
-    Ok(())
-}
-
 /// Downloads the release in `kubernetes.version`, unless it is cached or the image has it. Does nothing while the image
 /// is missing.
 pub fn ensure_release(app: &App, spec: &ClusterSpec) -> Result<()> {
@@ -50,14 +36,9 @@ pub fn ensure_release(app: &App, spec: &ClusterSpec) -> Result<()> {
         return Ok(());
     }
     let Some(version) = stead_cluster::preflight::missing_release(&app.host, spec)? else { return Ok(()) };
-    let variable = ("STEAD_KUBERNETES_MIRROR", app.context.kubernetes_mirror.as_deref());
-    let mirror = setting(
-        app,
-        variable,
-        ("kubernetes_mirror", |config| config.kubernetes_mirror),
-        str::parse::<Mirror>,
-    )?;
-    let (mirror, store, started) = (mirror.unwrap_or_default(), app.host.store()?, Instant::now());
+    let mirror = mirror(app)?;
+    let store = app.host.store()?;
+    let started = Instant::now();
     app.output.print_err(format_args!("downloading Kubernetes {version} from {mirror}"));
     build::with_spinner(app, |show| {
         release::fetch(&store, &version, &mirror, &mut |progress| match progress {
@@ -91,12 +72,40 @@ pub fn ensure(app: &App, name: &ImageName) -> Result<()> {
         app.output.print_err(format_args!("building image {name}; this happens once and takes minutes"));
         let mut request = BuildRequest::builtin(name.as_str(), app.host.exe.with_file_name("stead-node"));
         request.stead = Some(app.host.exe.clone());
-        let outcome = build::with_bar(app, &store, &request).context(format!("cannot build image {name}"))?;
+        let outcome =
+            build_image(app, &store, name, &request).context(format!("cannot build image {name}"))?;
         outcome.warnings.iter().for_each(|text| app.output.print_err(format_args!("warning: {text}")));
     }
     let (verb, seconds) = (if is_pulled { "pulled" } else { "built" }, started.elapsed().as_secs_f64());
     app.output.print_err(format_args!("image {name} {verb} ({seconds:.1} s)"));
     Ok(())
+}
+
+/// Builds a Kubernetes image from upstream's releases if they can be downloaded, and any other image from its recipe. A
+/// wrong checksum is an error, because compiling would hide it.
+fn build_image(app: &App, store: &Store, name: &ImageName, request: &BuildRequest) -> Result<BuildOutcome> {
+    if let Some(recipe) = builtin_recipe(name.as_str()).filter(|it| it.system.engine.has_control_planes()) {
+        let downloaded = Prebuilt::find(store, &recipe, &mirror(app)?).and_then(|prebuilt| {
+            build::with_bar(app, store, &BuildRequest { prebuilt: Some(prebuilt), ..request.clone() })
+        });
+        match downloaded {
+            Err(error @ (ImageError::Download { .. } | ImageError::Pull { .. })) => {
+                app.output.print_err(format_args!(
+                    "warning: {}\ncompiling {name} from source instead, which takes up to twenty CPU-minutes",
+                    stead_os::chain(&error)
+                ))
+            }
+            other => return Ok(other?),
+        }
+    }
+    Ok(build::with_bar(app, store, request)?)
+}
+
+fn mirror(app: &App) -> Result<Mirror> {
+    let variable = ("STEAD_KUBERNETES_MIRROR", app.context.kubernetes_mirror.as_deref());
+    let configured =
+        setting(app, variable, ("kubernetes_mirror", |config| config.kubernetes_mirror), str::parse)?;
+    Ok(configured.unwrap_or_default())
 }
 
 /// Returns false if the registry cannot supply the image. Corrupt data and a wrong image are errors, because building

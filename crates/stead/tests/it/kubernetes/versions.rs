@@ -18,6 +18,7 @@ use stead_testkit::{
     parts::Parts,
     skip::{Skip, skip},
     stead_test,
+    upstream::Upstream,
 };
 
 /// `STEAD_TEST_KUBERNETES` overrides this directory.
@@ -94,6 +95,41 @@ fn versions(w: &World, cluster: &str) -> Vec<String> {
     let kubelets =
         kubectl(w, cluster, &["get", "nodes", "-o=jsonpath={.items[*].status.nodeInfo.kubeletVersion}"]);
     api["gitVersion"].as_str().into_iter().chain(kubelets.split_whitespace()).map(str::to_owned).collect()
+}
+
+#[stead_test(engine, programs("curl", "docker-registry", "zstd"), uses(Kubernetes), long)]
+fn a_missing_image_is_downloaded_and_compiled_only_if_that_fails() {
+    let (w, c) = (world(), "t-download");
+    let shown = serde_json::from_str(&w.stead(&["image", "show", IMAGE, "--json"]).stdout).unwrap();
+    let upstream = Upstream::start(w.command(&[]).get_program().as_ref(), &shown);
+    let create = || {
+        let _ = fs::remove_file(w.state.join("images/images").join(IMAGE));
+        let mut command =
+            w.command(&["create", c, "--engine", "kubernetes", "--nodes", "2", "--no-internet"]);
+        decode_output(upstream.configure(&mut command).output().unwrap())
+    };
+    let is_compiled = || w.exec(c, "node1", &["ls", "/usr/bin"]).contains("kube-control-plane");
+    expect(create(), 0, "is up");
+    assert!(!is_compiled());
+    w.ok(&["wait", c]);
+    w.down(c);
+    w.ok(&[
+        "up",
+        &w.file(
+            c,
+            &format!("name: {c}\nimage: {IMAGE}\nnodes: 1\n{DATA}\nkubernetes: {{bootstrap: kubeadm}}\n"),
+        ),
+    ]);
+    w.down(c);
+
+    let releases = upstream.mirror().join("github.com/etcd-io/etcd/releases/download");
+    let checksums = fs::read_dir(releases).unwrap().next().unwrap().unwrap().path().join("SHA256SUMS");
+    fs::write(&checksums, "0".repeat(64)).unwrap();
+    expect(create(), 2, "checksum mismatch");
+    fs::remove_file(&checksums).unwrap();
+    expect(create(), 0, "SHA256SUMS\ncompiling kubernetes-node from source");
+    assert!(is_compiled());
+    w.down(c);
 }
 
 #[stead_test(engine, programs("curl"), uses(Kubernetes), long)]

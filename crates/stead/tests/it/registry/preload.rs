@@ -45,6 +45,39 @@ fn every_form_of_an_image_is_preloaded_alike() {
     assert!(missing.is_bad_input() && missing.to_string().contains("not found"), "{missing}");
 }
 
+#[stead_test(files, programs("docker-registry", "skopeo", "mksquashfs"))]
+fn skopeo_enforces_a_policy_and_reads_schema_1() {
+    let fixture = Fixture::new();
+    let registry = Registry::start(fixture.0.path(), "", "compatibility: {schema1: {enabled: true}}");
+    let host = format!("localhost:{}", registry.port);
+    fixture.write(
+        ".config/containers/registries.conf",
+        format!("[[registry]]\nlocation = '{host}'\ninsecure = true\n"),
+    );
+    fixture.ok(&["image", "export", "box", "-o", "layout/"]);
+    let layout = format!("oci:{}", fixture.path("layout").display());
+    fixture.write("root.tar", [0; 1024]);
+    let recipe = |format: &str| {
+        let image = format!("{host}/box:{format}");
+        skopeo(&[
+            "copy",
+            "--dest-tls-verify=false",
+            "--format",
+            format,
+            &layout,
+            &format!("docker://{image}"),
+        ]);
+        fixture.write(
+            "node.yaml",
+            format!("name: node\nbase: {{tar: root.tar}}\nimages: [{{registry: '{image}'}}]\n"),
+        );
+        ["image", "build", "node.yaml"]
+    };
+    fixture.ok(&recipe("v2s1"));
+    fixture.write(".config/containers/policy.json", r#"{"default": [{"type": "reject"}]}"#);
+    fixture.fails(&recipe("oci"), "rejected by policy");
+}
+
 /// Replaces the layout's image with an index that has two manifests for this host.
 fn list_twice(fixture: &Fixture) {
     let path = |digest: &str| format!("layout/blobs/{}", digest.replace(':', "/"));

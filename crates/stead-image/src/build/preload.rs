@@ -1,0 +1,92 @@
+//! Pulls a container image that nodes preload.
+//!
+//! Stead's own client enforces no signature policy and reads no legacy formats. Release 0.2.0 pulled with skopeo, which
+//! does both, so those pulls are still left to skopeo on a host that has it.
+
+use crate::{
+    error::{ImageError, Result},
+    store::steps::Steps,
+    tools::SKOPEO,
+    transfer::{Cause, Event, pull_layout},
+};
+use serde_json::Value;
+use std::{env, fs, path::Path};
+use stead_model::{Architecture, Failure, oci::Reference};
+use stead_os::command::find;
+
+/// Replaces the hints that name options of `stead image pull`.
+const TLS_HINT: &str = "put the registry's ca.crt, or client.cert and client.key, in ~/.config/containers/certs.d/HOST[:PORT]/; \
+                        for plain HTTP, mark the registry as `insecure` in registries.conf";
+
+/// Pulls into the new OCI layout `layout`. Warnings are reported under the name `step`.
+pub(super) fn pull(
+    steps: &Steps<'_>,
+    step: &str,
+    reference: &Reference,
+    architecture: Architecture,
+    layout: &Path,
+) -> Result<()> {
+    let has_skopeo = find(SKOPEO.name).is_some();
+    let with_skopeo = || skopeo(steps, reference, architecture, layout);
+    if has_skopeo && host_policy().is_some_and(|policy| is_restrictive(&policy)) {
+        return with_skopeo();
+    }
+    let mut progress = |event| {
+        if let Event::Warning(text) = event {
+            steps.note(step, &text);
+        }
+    };
+    let Err(error) =
+        pull_layout(steps.store, reference, architecture, layout, steps.canceller, &mut progress)
+    else {
+        return Ok(());
+    };
+    if has_skopeo && !matches!(error.cause(), Cause::Unreachable | Cause::Denied) && with_skopeo().is_ok() {
+        return Ok(());
+    }
+    Err(ImageError::Pull {
+        reference: reference.to_string(),
+        detail: stead_os::chain(&error),
+        hint: error.hint().map(|hint| if hint.contains("`--") { TLS_HINT.to_owned() } else { hint }),
+        is_bad_input: error.is_bad_input(),
+    })
+}
+
+fn skopeo(steps: &Steps<'_>, reference: &Reference, architecture: Architecture, layout: &Path) -> Result<()> {
+    // skopeo rejects a reference with both a tag and a digest, so use the digest.
+    let name = reference.names().pop().unwrap_or_default();
+    let copy = SKOPEO
+        .program()
+        .args(["--override-os", "linux", "--override-arch", architecture.name(), "copy", "--quiet"])
+        .args([format!("docker://{name}"), format!("oci:{}", layout.display())])
+        .env("TMPDIR", layout.parent().unwrap_or(layout));
+    let (status, stderr) = steps.canceller.run(&copy, |_| Ok(()), |_| ())?;
+    if status.success() {
+        return Ok(());
+    }
+    let stderr = String::from_utf8_lossy(&stderr);
+    let message = stderr.rsplit("msg=").next().unwrap_or_default().trim();
+    Err(ImageError::Pull {
+        reference: reference.to_string(),
+        detail: format!("skopeo: {message}"),
+        hint: None,
+        is_bad_input: ["manifest unknown", "name unknown", "StatusCode: 404"]
+            .iter()
+            .any(|it| message.contains(it)),
+    })
+}
+
+/// Reads containers-policy.json(5).
+fn host_policy() -> Option<Vec<u8>> {
+    let own = env::var_os("HOME")
+        .and_then(|home| fs::read(Path::new(&home).join(".config/containers/policy.json")).ok());
+    own.or_else(|| fs::read("/etc/containers/policy.json").ok())
+}
+
+/// Returns whether a policy may refuse any image from a registry.
+fn is_restrictive(policy: &[u8]) -> bool {
+    let Ok(policy) = serde_json::from_slice::<Value>(policy) else { return true };
+    let scopes = policy["transports"]["docker"].as_object().into_iter().flat_map(|scopes| scopes.values());
+    let mut requirements = scopes.chain([&policy["default"]]).filter_map(Value::as_array).flatten();
+    requirements.any(|requirement| requirement["type"] != "insecureAcceptAnything")
+}
