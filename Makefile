@@ -84,7 +84,7 @@ conformance: build ## Kubernetes' own end-to-end tests on a cluster of three nod
 	@tools/conformance.sh
 
 bench: BUILD_FLAGS := --tests
-bench: $(if $(filter ci placement,$(ONLY)),,deps) build ## the table of docs/reference/benchmarks.md, and target/bench.json (root); ONLY=name for one row
+bench: $(if $(filter placement,$(ONLY)),,deps) build ## the table of docs/reference/benchmarks.md, and target/bench.json (root); ONLY=name,name
 	@"$(XTASK)" bench $(if $(ONLY),--only $(ONLY))
 
 fuzz: ## each fuzz target for FUZZ_SECONDS (30) seconds, on nightly

@@ -27,7 +27,7 @@ if [ "$run" != quick ] && ! is_root; then
   exit 2
 fi
 
-# Whether an earlier run left compiled crates and images, for `make bench ONLY=ci`.
+# Whether an earlier run left compiled crates and images.
 state=cold
 [ -n "$(find "${CARGO_TARGET_DIR:-target}" -name 'libtokio-*.rlib' -print -quit 2>/dev/null)" ] && [ -e "$STEAD_TEST_STORE/images/incus-node" ] && state=warm
 
@@ -109,7 +109,6 @@ finish() {
     printf '%-12s %8d\n' "$name" "$seconds"
   done <"$logs/steps"
   printf '%-12s %8d\n' "all, $state" $((SECONDS - began))
-  echo "all-$state $((SECONDS - began)) 0" >>"$logs/steps"
   for file in "$logs/counts" "$logs/notes"; do
     [ -e "$file" ] || continue
     [ "$file" = "$logs/counts" ] && read -r passed failed skipped <"$file"

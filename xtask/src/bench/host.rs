@@ -1,7 +1,7 @@
 //! Reads the resource usage of the whole host. This includes the kernel's share, so the host must be otherwise idle.
 
 use anyhow::{Context, Result};
-use std::fs;
+use std::{fs, thread::sleep, time::Duration};
 
 /// Returns the host's CPU time since boot in milliseconds, excluding idle and iowait. /proc/stat counts in hundredths
 /// of a second (proc_stat(5)).
@@ -10,6 +10,13 @@ pub fn busy_ms() -> Result<f64> {
     let line = stat.lines().next().unwrap_or_default();
     let ticks: Vec<f64> = line.split_whitespace().skip(1).take(8).filter_map(|n| n.parse().ok()).collect();
     Ok(ticks.iter().enumerate().filter(|(i, _)| ![3, 4].contains(i)).map(|(_, t)| t * 10.0).sum())
+}
+
+/// Returns whether less than half a core is busy for one second.
+pub fn is_idle() -> Result<bool> {
+    let before = busy_ms()?;
+    sleep(Duration::from_secs(1));
+    Ok(busy_ms()? - before < 500.0)
 }
 
 pub fn available_mib() -> Result<f64> {

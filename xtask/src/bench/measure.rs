@@ -6,7 +6,7 @@ use std::{
     time::Instant,
 };
 
-/// Runs a command and returns its stdout. If it fails, the error includes the last 15 lines of its stderr.
+/// Runs a command and returns its stdout. If it fails, the error includes the last lines of its stderr.
 pub fn output(command: &mut Command) -> Result<String> {
     let program = command.get_program().to_string_lossy().into_owned();
     let args: Vec<_> = command.get_args().map(|a| a.to_string_lossy().into_owned()).collect();

@@ -1,17 +1,22 @@
 //! Runs the benchmarks, prints a table and writes `target/bench.json`.
 //!
-//! Most results are compared with a floor: a baseline without Stead that is measured in the same run. The benchmarks
+//! Each result is compared with a baseline that is measured in the same run. The benchmarks
 //! themselves are in [`rows`].
 
+mod chart;
+mod cpio;
 mod host;
 pub mod measure;
+mod needs;
+mod qemu;
 mod row;
 mod rows;
 mod stead;
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result, bail, ensure};
 use clap::Args;
-use row::{Row, Skip};
+use needs::Need::{self, Memory, Programs, Root};
+use row::Row;
 use std::{
     path::{Path, PathBuf},
     process::ExitCode,
@@ -19,9 +24,9 @@ use std::{
 
 #[derive(Debug, Args)]
 pub struct Options {
-    /// Run only this benchmark (see --list).
-    #[arg(long)]
-    only: Option<String>,
+    /// Run only these benchmarks, separated by commas (see --list).
+    #[arg(long, value_delimiter = ',')]
+    only: Vec<String>,
     /// Number of runs for short benchmarks; the median is reported. Long benchmarks run half as often.
     #[arg(long, default_value_t = 5)]
     runs: usize,
@@ -50,6 +55,15 @@ impl Bench {
         self.runs.div_ceil(2)
     }
 
+    /// Writes a result into `target`, which does not exist if Cargo's target directory is elsewhere.
+    fn write(&self, name: &str, text: &str) -> Result<()> {
+        let file = self.root.join("target").join(name);
+        std::fs::create_dir_all(self.root.join("target"))?;
+        std::fs::write(&file, text).with_context(|| format!("cannot write {}", file.display()))?;
+        eprintln!("bench: wrote {}", file.display());
+        Ok(())
+    }
+
     fn recipe(&self, image: &str) -> PathBuf {
         self.root.join(format!("images/{image}.yaml"))
     }
@@ -59,134 +73,163 @@ impl Bench {
 struct Benchmark {
     name: &'static str,
     description: &'static str,
+    needs: &'static [Need],
+    /// The other tool that is the baseline, for the chart.
+    peer: Option<&'static str>,
     run: fn(&Bench) -> Result<Vec<Row>>,
 }
 
+const QEMU: &str = if cfg!(target_arch = "aarch64") { "qemu-system-aarch64" } else { "qemu-system-x86_64" };
+
 const BENCHMARKS: &[Benchmark] = &[
     Benchmark {
-        name: "warm-up",
-        description: "up of three namespace nodes with Incus, with cached images",
-        run: rows::warm_up::run,
-    },
-    Benchmark {
         name: "first-cluster",
-        description: "an installed package and an empty store to three Incus nodes, by pulling and by building",
+        description: "an installed package and an empty store to three Incus nodes, from a registry",
+        needs: &[Root, Programs(&["docker-registry", "mmdebstrap", "dpkg-deb", "curl"])],
+        peer: None,
         run: rows::first_cluster::run,
     },
     Benchmark {
-        name: "joins",
-        description: "up of 1, 3, 6 and 12 namespace nodes with Incus",
-        run: rows::joins::run,
+        name: "cold-build",
+        description: "image build into an empty store",
+        needs: &[Root, Programs(&["mmdebstrap", "mksquashfs"])],
+        peer: None,
+        run: rows::cold_build::run,
+    },
+    Benchmark {
+        name: "first-kubernetes",
+        description: "an empty store to three Kubernetes nodes, from a local mirror",
+        needs: &[Root, Programs(&["docker-registry", "mmdebstrap", "unsquashfs", "curl", "zstd"]), Memory(4)],
+        peer: None,
+        run: rows::first_kubernetes::run,
+    },
+    Benchmark {
+        name: "warm-up",
+        description: "up of three Incus nodes",
+        needs: &[Root, Programs(&["curl", "jq"])],
+        peer: None,
+        run: rows::warm_up::run,
     },
     Benchmark {
         name: "kubernetes",
-        description: "up of Kubernetes on 3 and 21 namespace nodes; adding a node, rebooting, idle usage",
+        description: "up of three Kubernetes nodes",
+        needs: &[Root, Programs(&["curl", "jq"]), Memory(4)],
+        peer: None,
         run: rows::kubernetes::run,
     },
     Benchmark {
         name: "peer",
-        description: "three Kubernetes nodes against kind: start, idle usage, loading an image, teardown",
+        description: "three Kubernetes nodes, against kind",
+        needs: &[Root, Programs(&["kind"]), Memory(4)],
+        peer: Some("kind"),
         run: rows::peer::run,
+    },
+    Benchmark {
+        name: "thousand",
+        description: "CPU time per node in clusters of 100 and 1,000",
+        needs: &[Root, Memory(4)],
+        peer: None,
+        run: rows::thousand::run,
     },
     Benchmark {
         name: "snapshots",
         description: "the reset of Kubernetes and Incus clusters, and a copy that is prepared during a test",
+        needs: &[Root, Programs(&["helm"]), Memory(4)],
+        peer: None,
         run: rows::snapshots::run,
     },
     Benchmark {
         name: "memory",
         description: "the reset of Incus VMs to a snapshot with memory",
+        needs: &[Root, Programs(&[QEMU]), Memory(8)],
+        peer: None,
         run: rows::memory::run,
     },
-    Benchmark { name: "rebuild", description: "image build when nothing changed", run: rows::rebuild::run },
     Benchmark {
         name: "overlay",
-        description: "time from an overlay change until all nodes are healthy",
+        description: "from an overlay change until three Incus nodes are healthy",
+        needs: &[Root, Programs(&["curl", "jq"])],
+        peer: None,
         run: rows::overlay::run,
     },
     Benchmark {
-        name: "cold-build",
-        description: "image build into an empty store",
-        run: rows::cold_build::run,
-    },
-    Benchmark { name: "qemu-boot", description: "qemu power-on to agent ready", run: rows::qemu_boot::run },
-    Benchmark {
-        name: "forks",
-        description: "forks of a boot snapshot compared with cold boots",
-        run: rows::forks::run,
+        name: "turn-around",
+        description: "the same for plain nodes, against xcluster's method",
+        needs: &[Root, Programs(&["qemu-system-x86_64", "xorriso", "unsquashfs", "busybox", "xz"])],
+        peer: Some("xcluster"),
+        run: rows::turn_around::run,
     },
     Benchmark {
-        name: "firecracker",
-        description: "a command in Firecracker, against Firecracker alone (needs KVM)",
-        run: rows::firecracker::run,
+        name: "moves",
+        description: "downtime of a container during a move",
+        needs: &[Root, Programs(&["ping"])],
+        peer: None,
+        run: rows::moves::run,
     },
-    Benchmark { name: "moves", description: "downtime of a container during a move", run: rows::moves::run },
     Benchmark {
         name: "placement",
-        description: "a plan for 1000 members and 20000 instances; comparison with baselines",
+        description: "plans for thousands of members",
+        needs: &[],
+        peer: None,
         run: rows::placement::run,
-    },
-    Benchmark { name: "ci", description: "the last `make test`, by step", run: rows::ci::run },
-    Benchmark {
-        name: "thousand",
-        description: "1000 base namespace nodes: up, status, down",
-        run: rows::thousand::run,
-    },
-    Benchmark {
-        name: "lab",
-        description: "500 namespace nodes behind 20 routers: up, link faults",
-        run: rows::lab::run,
-    },
-    Benchmark {
-        name: "turn-around",
-        description: "time to apply an overlay change, compared with xcluster's method",
-        run: rows::turn_around::run,
     },
 ];
 
-/// Runs the selected benchmarks. The exit code is 1 if any benchmark fails or misses its goal.
+/// Returns the selected benchmarks that can run here, and reports the others. It is an error to name one of those.
+fn select(only: &[String]) -> Result<Vec<&'static Benchmark>> {
+    if let Some(name) = only.iter().find(|name| !BENCHMARKS.iter().any(|b| b.name == *name)) {
+        bail!("unknown benchmark {name:?}; run with --list to see the names");
+    }
+    let mut selected = Vec::new();
+    for b in BENCHMARKS.iter().filter(|b| only.is_empty() || only.iter().any(|name| name == b.name)) {
+        match b.needs.iter().find_map(|need| need.unmet().transpose()).transpose()? {
+            Some(reason) if only.is_empty() => eprintln!("SKIP {}: {reason}", b.name),
+            Some(reason) => bail!("{} {reason}", b.name),
+            None => selected.push(b),
+        }
+    }
+    Ok(selected)
+}
+
+/// Runs the selected benchmarks. The exit code is 1 if any benchmark fails or exceeds a limit.
 pub fn run(options: &Options) -> Result<ExitCode> {
     if options.list {
         for b in BENCHMARKS {
-            println!("{:<12} {}", b.name, b.description);
+            println!("{:<17} {}", b.name, b.description);
         }
         return Ok(ExitCode::SUCCESS);
     }
-    let selected: Vec<&Benchmark> =
-        BENCHMARKS.iter().filter(|b| options.only.as_ref().is_none_or(|name| name == b.name)).collect();
-    ensure!(!selected.is_empty(), "unknown benchmark; run with --list to see the names");
     ensure!(options.runs > 0, "--runs must be at least 1");
+    let selected = select(&options.only)?;
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("..").canonicalize()?;
     let stead = std::path::absolute(&options.stead)?;
-    // The `placement` and `ci` benchmarks do not need the binary: `placement` runs in xtask, and `ci` reads recorded
-    // timings.
-    ensure!(
-        stead.exists() || selected.iter().all(|b| ["placement", "ci"].contains(&b.name)),
-        "{} not found; run `make build` first",
-        stead.display()
-    );
+    ensure!(stead.exists(), "{} not found; run `make build` first", stead.display());
+    if !host::is_idle()? {
+        eprintln!("bench: warning: the host is busy, which distorts the results");
+    }
     let bench = Bench { root, stead, runs: options.runs };
 
-    let (mut rows, mut failed) = (Vec::new(), false);
+    let mut rows = Vec::new();
+    let mut against_peers = Vec::new();
+    let mut has_failed = false;
     for b in selected {
         eprintln!("bench: {}: {}", b.name, b.description);
         match (b.run)(&bench) {
-            Ok(measured) => rows.extend(measured),
-            Err(error) => match error.downcast_ref::<Skip>() {
-                Some(Skip(reason)) => eprintln!("SKIP {}: {reason}", b.name),
-                None => {
-                    failed = true;
-                    eprintln!("bench: {} failed: {error:#}", b.name);
-                }
-            },
+            Ok(measured) => {
+                eprint!("{}", row::table(&measured));
+                against_peers.extend(measured.iter().filter_map(|row| Some((b.peer?, row.clone()))));
+                rows.extend(measured);
+            }
+            Err(error) => {
+                has_failed = true;
+                eprintln!("bench: {} failed: {error:#}", b.name);
+            }
         }
     }
-    print!("{}", row::table(&rows));
-    let file = bench.root.join("target/bench.json");
-    let json = serde_json::to_string_pretty(&rows)?;
-    // The directory does not exist if Cargo's target directory is elsewhere.
-    std::fs::create_dir_all(bench.root.join("target"))?;
-    std::fs::write(&file, json + "\n").with_context(|| format!("cannot write {}", file.display()))?;
-    eprintln!("bench: wrote {} rows to {}", rows.len(), file.display());
-    Ok(if failed || rows.iter().any(|r| !r.holds) { ExitCode::FAILURE } else { ExitCode::SUCCESS })
+    print!("\n{}", row::table(&rows));
+    bench.write("bench.json", &(serde_json::to_string_pretty(&rows)? + "\n"))?;
+    if !against_peers.is_empty() {
+        bench.write("bench.svg", &chart::svg(&against_peers))?;
+    }
+    Ok(if has_failed || rows.iter().any(|r| !r.holds) { ExitCode::FAILURE } else { ExitCode::SUCCESS })
 }

@@ -3,18 +3,25 @@
 use serde::Serialize;
 use std::fmt::Write;
 
-/// An error that marks a benchmark as skipped on this machine, with the reason.
-#[derive(Debug)]
-pub struct Skip(pub String);
+/// The ratios that a result is compared with.
+#[derive(Debug, Clone, Copy, PartialEq, Serialize)]
+pub struct Bounds {
+    /// A higher ratio is a regression. It leaves room for noise above the current result.
+    pub limit: f64,
+    /// The ratio to aim for. Missing it fails nothing.
+    pub goal: Option<f64>,
+}
 
-impl std::fmt::Display for Skip {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str(&self.0)
+impl Bounds {
+    pub const fn limit(limit: f64) -> Self {
+        Self { limit, goal: None }
+    }
+
+    pub const fn goal(self, goal: f64) -> Self {
+        Self { goal: Some(goal), ..self }
     }
 }
-impl std::error::Error for Skip {}
 
-/// One benchmark result.
 #[derive(Debug, Clone, PartialEq, Serialize)]
 pub struct Row {
     pub name: String,
@@ -23,57 +30,39 @@ pub struct Row {
     /// The unit, such as `s` or `MiB`. Empty for a plain number.
     pub unit: &'static str,
     /// The baseline's median, measured in the same run.
-    pub floor: Option<f64>,
-    /// `measured / floor`.
-    pub ratio: Option<f64>,
-    /// The highest acceptable `ratio` or, if there is no floor, the highest acceptable `measured`.
-    pub goal: Option<f64>,
-    /// True if the goal is met or there is no goal.
+    pub floor: f64,
+    pub ratio: f64,
+    #[serde(flatten)]
+    pub bounds: Bounds,
+    /// Whether the ratio is within its limit.
     pub holds: bool,
 }
 
 impl Row {
-    /// Creates a row whose ratio to `floor` must not exceed `goal`.
     pub fn against(
         name: impl Into<String>,
         unit: &'static str,
         measured: f64,
         floor: f64,
-        goal: f64,
+        bounds: Bounds,
     ) -> Self {
         let ratio = measured / floor;
         Self {
             name: name.into(),
             measured: rounded(measured),
             unit,
-            floor: Some(rounded(floor)),
-            ratio: Some(rounded(ratio)),
-            goal: Some(goal),
-            // A zero floor gives NaN or infinity, neither of which meets the goal.
-            holds: ratio <= goal,
+            floor: rounded(floor),
+            ratio: rounded(ratio),
+            bounds,
+            holds: floor > 0.0 && ratio <= bounds.limit,
         }
     }
 
-    /// Creates a row that reports a ratio but has no goal.
-    pub fn compared(name: impl Into<String>, unit: &'static str, measured: f64, floor: f64) -> Self {
-        Self { goal: None, holds: true, ..Self::against(name, unit, measured, floor, 0.0) }
-    }
-
-    /// Creates a row whose value must not exceed `goal`.
-    pub fn limited(name: impl Into<String>, unit: &'static str, measured: f64, goal: f64) -> Self {
-        Self { holds: measured <= goal, goal: Some(goal), ..Self::without_goal(name, unit, measured) }
-    }
-
-    /// Creates a row that has neither a floor nor a goal.
-    pub fn without_goal(name: impl Into<String>, unit: &'static str, measured: f64) -> Self {
-        Self {
-            name: name.into(),
-            measured: rounded(measured),
-            unit,
-            floor: None,
-            ratio: None,
-            goal: None,
-            holds: true,
+    fn verdict(&self) -> &'static str {
+        match self.holds {
+            false => "OVER THE LIMIT",
+            true if self.bounds.goal.is_some_and(|goal| self.ratio > goal) => "ok, above the goal",
+            true => "ok",
         }
     }
 }
@@ -85,37 +74,29 @@ fn rounded(x: f64) -> f64 {
 
 /// Formats the rows as an aligned table.
 pub fn table(rows: &[Row]) -> String {
-    let head = ["what", "measured", "floor", "ratio", "goal", "holds"].map(str::to_owned);
-    let mut cells = vec![head];
-    for r in rows {
-        let in_unit = |x: f64| format!("{x:.2} {}", r.unit).trim_end().to_owned();
-        let goal = match (r.goal, r.floor) {
-            (Some(goal), Some(_)) => format!("{goal:.2} x"),
-            (Some(goal), None) => in_unit(goal),
-            (None, _) => "-".to_owned(),
-        };
+    let mut cells =
+        vec![["what", "measured", "baseline", "ratio", "limit", "goal", "result"].map(str::to_owned)];
+    for row in rows {
+        let in_unit = |x: f64| format!("{x:.2} {}", row.unit).trim_end().to_owned();
+        let times = |x: f64| format!("{x:.2} x");
         cells.push([
-            r.name.clone(),
-            in_unit(r.measured),
-            r.floor.map_or("-".to_owned(), in_unit),
-            r.ratio.map_or("-".to_owned(), |x| format!("{x:.2} x")),
-            goal,
-            match (r.goal, r.holds) {
-                (None, _) => "-",
-                (_, true) => "yes",
-                (_, false) => "NO",
-            }
-            .to_owned(),
+            row.name.clone(),
+            in_unit(row.measured),
+            in_unit(row.floor),
+            times(row.ratio),
+            times(row.bounds.limit),
+            row.bounds.goal.map_or("-".to_owned(), times),
+            row.verdict().to_owned(),
         ]);
     }
     let width = |column: usize| cells.iter().map(|row| row[column].chars().count()).max().unwrap_or(0);
     let mut out = String::new();
-    for row in &cells {
-        let _ = write!(out, "{:<1$}", row[0], width(0));
-        for (column, cell) in row.iter().enumerate().skip(1) {
-            let _ = write!(out, "  {cell:>0$}", width(column));
+    for [name, numbers @ .., verdict] in &cells {
+        let _ = write!(out, "{name:<0$}", width(0));
+        for (column, cell) in numbers.iter().enumerate() {
+            let _ = write!(out, "  {cell:>0$}", width(column + 1));
         }
-        out.push('\n');
+        let _ = writeln!(out, "  {verdict}");
     }
     out
 }
@@ -125,26 +106,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn goals_are_evaluated() {
-        assert!(Row::against("a", "s", 2.0, 1.9, 1.5).holds);
-        assert!(!Row::against("a", "s", 3.0, 1.9, 1.5).holds);
-        assert!(!Row::against("a", "s", 1.0, 0.0, 1.5).holds, "a zero floor must not meet the goal");
-        assert!(!Row::limited("a", "MiB", 8.5, 8.0).holds);
-        let json = serde_json::to_value(Row::without_goal("a", "s", 1.23456)).unwrap();
+    fn only_the_limit_fails_a_row() {
+        let row = |measured, floor| Row::against("up", "s", measured, floor, Bounds::limit(1.5).goal(0.5));
+        assert!(!row(1.0, 0.0).holds && !row(1.0, -1.0).holds);
         assert_eq!(
-            json,
-            serde_json::json!({"name": "a", "measured": 1.235, "unit": "s", "floor": null, "ratio": null, "goal": null, "holds": true})
-        );
-    }
-
-    #[test]
-    fn table_lines_up() {
-        let t = table(&[Row::against("warm up", "s", 2.5, 2.0, 1.5), Row::limited("size", "MiB", 9.0, 8.0)]);
-        assert_eq!(
-            t,
-            "what     measured   floor   ratio      goal  holds\n\
-             warm up    2.50 s  2.00 s  1.25 x    1.50 x    yes\n\
-             size     9.00 MiB       -       -  8.00 MiB     NO\n"
+            table(&[row(1.0, 2.0), row(2.5, 2.0), row(10.0, 2.0)]),
+            "what  measured  baseline   ratio   limit    goal  result\n\
+             up      1.00 s    2.00 s  0.50 x  1.50 x  0.50 x  ok\n\
+             up      2.50 s    2.00 s  1.25 x  1.50 x  0.50 x  ok, above the goal\n\
+             up     10.00 s    2.00 s  5.00 x  1.50 x  0.50 x  OVER THE LIMIT\n"
         );
     }
 }

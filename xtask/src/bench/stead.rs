@@ -3,7 +3,6 @@
 use super::{
     Bench,
     measure::{output, seconds},
-    row::Skip,
 };
 use anyhow::{Context, Result, ensure};
 use serde_json::Value;
@@ -34,11 +33,15 @@ impl Bench {
         output(self.stead(["image", "build"]).arg(self.recipe(name))).map(drop)
     }
 
+    /// Returns the parsed output of `stead image show --json`.
+    pub fn show(&self, image: &str) -> Result<Value> {
+        let text = output(&mut self.stead(["image", "show", image, "--json"]))?;
+        serde_json::from_str(&text).context("stead image show --json printed invalid JSON")
+    }
+
     /// Returns the names and paths of an image's artifacts, such as `vmlinux` and `layer base`.
     pub fn artifacts(&self, image: &str) -> Result<Vec<(String, PathBuf)>> {
-        let text = output(&mut self.stead(["image", "show", image, "--json"]))?;
-        let shown: Value =
-            serde_json::from_str(&text).context("stead image show --json printed invalid JSON")?;
+        let shown = self.show(image)?;
         let paths = shown["paths"].as_object().context("stead image show --json lists no paths")?;
         Ok(paths
             .iter()
@@ -48,9 +51,7 @@ impl Bench {
 
     /// Returns the paths of an image's root filesystem layers, lowest first.
     pub fn layers(&self, image: &str) -> Result<Vec<PathBuf>> {
-        let text = output(&mut self.stead(["image", "show", image, "--json"]))?;
-        let shown: Value =
-            serde_json::from_str(&text).context("stead image show --json printed invalid JSON")?;
+        let shown = self.show(image)?;
         let layers = shown["manifest"]["layers"].as_array().context("the manifest has no layers")?;
         layers
             .iter()
@@ -63,9 +64,7 @@ impl Bench {
     }
 
     /// Writes a cluster file without starting the cluster, and takes down any leftover cluster with the same name.
-    /// Skips the benchmark if it is not running as root.
     pub fn cluster(&self, name: &'static str, file: &str) -> Result<Cluster<'_>> {
-        needs_root()?;
         let dir = tempfile::tempdir().context("cannot create a temporary directory")?;
         fs::write(dir.path().join("cluster.yaml"), format!("name: {name}\n{file}"))
             .context("cannot write the cluster file")?;
@@ -73,24 +72,6 @@ impl Bench {
         cluster.down()?;
         Ok(cluster)
     }
-}
-
-/// Returns a [`Skip`] error unless the process is running as root.
-pub fn needs_root() -> Result<()> {
-    let status = fs::read_to_string("/proc/self/status").context("cannot read /proc/self/status")?;
-    let root = status
-        .lines()
-        .any(|l| l.strip_prefix("Uid:").is_some_and(|r| r.split_whitespace().nth(1) == Some("0")));
-    ensure!(root, Skip("needs root".to_owned()));
-    Ok(())
-}
-
-/// Returns a [`Skip`] error unless `program` is in PATH.
-pub fn needs_program(program: &str) -> Result<()> {
-    let path = std::env::var_os("PATH").unwrap_or_default();
-    let found = std::env::split_paths(&path).any(|dir| dir.join(program).exists());
-    ensure!(found, Skip(format!("{program} is not on the PATH")));
-    Ok(())
 }
 
 impl Cluster<'_> {

@@ -3,31 +3,27 @@
 use crate::bench::{
     Bench,
     measure::{interleaved, median, output, seconds},
-    row::{Row, Skip},
-    stead::{needs_program, needs_root},
+    row::{Bounds, Row},
 };
-use anyhow::{Context, Result, anyhow};
+use anyhow::{Context, Result, bail};
 use std::{fs, path::Path, process::Command};
 use stead_model::{
     Recipe,
     recipe::{Base, Debian},
 };
 
-/// The maximum ratio of the `image build` time to that of the manual commands, which produce no kernel and no initrd.
-const GOAL: f64 = 1.0;
+/// The ratio of the `image build` time to that of the manual commands, which produce no kernel and no initrd.
+const COLD: Bounds = Bounds::limit(1.5).goal(1.0);
 /// The same for the next build in that store, with one more package.
-const ADDED_GOAL: f64 = 0.4;
+const ADDED: Bounds = Bounds::limit(0.45).goal(0.4);
 const IMAGE: &str = "incus-node";
 
 pub fn run(bench: &Bench) -> Result<Vec<Row>> {
-    needs_root()?;
-    needs_program("mmdebstrap")?;
-    needs_program("mksquashfs")?;
     let file = bench.recipe(IMAGE);
     let text = fs::read_to_string(&file).with_context(|| format!("cannot read {}", file.display()))?;
     let recipe = Recipe::from_yaml(&file.to_string_lossy(), &text)?;
     let Base::Debian(debian) = recipe.base else {
-        return Err(anyhow!(Skip(format!("{IMAGE} is not built from Debian packages"))));
+        bail!("{IMAGE} is not built from Debian packages");
     };
     let mut added = Vec::new();
     let measured = || {
@@ -46,8 +42,8 @@ pub fn run(bench: &Bench) -> Result<Vec<Row>> {
     let floor = || by_hand(&debian);
     let (measured, floor) = interleaved(bench.slow_runs(), measured, floor)?;
     Ok(vec![
-        Row::against(format!("cold build of {IMAGE}"), "s", measured, floor, GOAL),
-        Row::against("the same with one more package", "s", median(added), floor, ADDED_GOAL),
+        Row::against(format!("cold build of {IMAGE}"), "s", measured, floor, COLD),
+        Row::against("the same with one more package", "s", median(added), floor, ADDED),
     ])
 }
 

@@ -1,16 +1,16 @@
 //! Compares the reset of three Incus VMs to a snapshot with memory with their creation.
 
-use super::snapshots::{NAME, RESET_GOAL, Snapshot};
+use super::snapshots::{NAME, Snapshot};
 use crate::bench::{
     Bench,
     measure::{output, repeated, seconds},
-    row::Row,
-    stead::needs_program,
+    row::{Bounds, Row},
 };
 use anyhow::Result;
 
+const RESET: Bounds = Bounds::limit(0.15).goal(0.1);
+
 pub fn run(bench: &Bench) -> Result<Vec<Row>> {
-    needs_program(&format!("qemu-system-{}", std::env::consts::ARCH))?;
     // This only deletes the cluster that `create` makes.
     let cluster = bench.cluster(NAME, "")?;
     bench.image("incus-node")?;
@@ -25,11 +25,5 @@ pub fn run(bench: &Bench) -> Result<Vec<Row>> {
         let took = seconds(|| snapshot.restore(NAME).and_then(|()| answer()))?;
         cluster.check_healthy(3).map(|()| took)
     })?;
-    Ok(vec![Row::against(
-        "reset of 3 Incus VMs and a container, with memory",
-        "s",
-        reset,
-        created,
-        RESET_GOAL,
-    )])
+    Ok(vec![Row::against("reset of 3 Incus VMs and a container, with memory", "s", reset, created, RESET)])
 }

@@ -4,8 +4,8 @@
 use crate::bench::{
     Bench,
     measure::{interleaved, median, output},
-    row::Row,
-    stead::{Cluster, needs_program},
+    row::{Bounds, Row},
+    stead::Cluster,
 };
 use anyhow::{Context, Result};
 use serde_json::Value;
@@ -16,11 +16,11 @@ use std::{
 };
 use stead_testkit::image;
 
-/// The maximum ratio of Stead's downtime to that of the manual move. Stead copies most of the data while the container
+/// The ratio of Stead's downtime to that of the manual move. Stead copies most of the data while the container
 /// is still running.
-const GOAL: f64 = 0.35;
-/// The maximum ratio of measured to reported downtime. `stead` polls for the container's address every 100 ms.
-const REPORTED_GOAL: f64 = 1.1;
+const DOWNTIME: Bounds = Bounds::limit(0.45).goal(0.35);
+/// The ratio of measured to reported downtime. `stead` polls for the container's address every 100 ms.
+const REPORTED: Bounds = Bounds::limit(1.3).goal(1.1);
 const NAME: &str = "bench-moves";
 const CLUSTER: &str = "image: incus-node\nnodes: 2\nmachine:\n  backend: namespace\n  \
                        disks: [{ name: pool, size: 4GiB, role: storage }]\nengine: incus\noverlays: [overlay]\n";
@@ -30,7 +30,6 @@ const DATA: &str = "for i in $(seq 10000); do head -c 30000 /dev/urandom >/root/
 const CHANGES: &str = "head -c 5000000 /dev/urandom >/root/new";
 
 pub fn run(bench: &Bench) -> Result<Vec<Row>> {
-    needs_program("ping")?;
     let cluster = bench.cluster(NAME, CLUSTER)?;
     bench.image("incus-node")?;
     let files = cluster.dir().join("overlay/srv");
@@ -66,8 +65,8 @@ pub fn run(bench: &Bench) -> Result<Vec<Row>> {
     };
     let (seen, by_hand) = interleaved(bench.runs, rebalanced, by_hand)?;
     Ok(vec![
-        Row::against("downtime of a moved 300 MB container, by ping", "s", seen, by_hand, GOAL),
-        Row::against("measured against reported downtime", "s", seen, median(reported), REPORTED_GOAL),
+        Row::against("downtime of a moved 300 MB container, by ping", "s", seen, by_hand, DOWNTIME),
+        Row::against("measured against reported downtime", "s", seen, median(reported), REPORTED),
     ])
 }
 

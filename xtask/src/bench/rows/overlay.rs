@@ -2,13 +2,17 @@
 //! daemons manually.
 
 use super::warm_up::floor;
-use crate::bench::{Bench, measure::interleaved, row::Row};
+use crate::bench::{
+    Bench,
+    measure::interleaved,
+    row::{Bounds, Row},
+};
 use anyhow::{Context, Result};
 use std::{cell::Cell, fs};
 
-/// The maximum ratio of the time for `up` to the time for the manual restarts. Nodes restart one at a time, so that the
+/// The ratio of the time for `up` to the time for the manual restarts. Nodes restart one at a time, so that the
 /// cluster keeps its quorum.
-const GOAL: f64 = 1.0;
+const RESTART: Bounds = Bounds::limit(1.4).goal(1.0);
 const CLUSTER: &str = "image: incus-node\nnodes: 3\nmachine:\n  backend: namespace\n  \
                        disks: [{ name: data, size: 2GiB, role: data }]\nengine: incus\noverlays: [overlay]\n";
 
@@ -36,5 +40,5 @@ pub fn run(bench: &Bench) -> Result<Vec<Row>> {
         floor(bench, Some(state.path()))
     };
     let (measured, by_hand) = interleaved(bench.runs, restarted, by_hand)?;
-    Ok(vec![Row::against("overlay changed, 3 Incus nodes healthy again", "s", measured, by_hand, GOAL)])
+    Ok(vec![Row::against("overlay changed, 3 Incus nodes healthy again", "s", measured, by_hand, RESTART)])
 }

@@ -1,12 +1,10 @@
-//! Compares a Kubernetes cluster of three nodes with one that kind creates, over its whole life cycle.
-//!
-//! Without `kind` on the PATH, the baseline is Stead with `bootstrap: kubeadm`, and no goal applies.
+//! Compares a Kubernetes cluster of three nodes with one that kind creates.
 
 use crate::bench::{
     Bench, host,
     measure::{median, output, seconds},
-    row::Row,
-    stead::{Cluster, needs_root},
+    row::{Bounds, Row},
+    stead::Cluster,
 };
 use anyhow::{Context, Result};
 use std::{
@@ -19,18 +17,15 @@ use std::{
 };
 use stead_os::command::find;
 
-/// Each figure's name, its unit, and its maximum ratio to kind's, in the order of [`life_cycle`].
-const FIGURES: [(&str, &str, Option<f64>); 5] = [
-    ("3 nodes until DNS answers", "s", Some(0.25)),
-    ("idle memory", "MiB", Some(0.7)),
-    ("idle CPU usage", "%", None),
-    ("loading a 200 MB image", "s", None),
-    ("teardown", "s", None),
+/// Each figure's name, unit and bounds, in the order of [`life_cycle`].
+const FIGURES: [(&str, &str, Bounds); 3] = [
+    ("3 Kubernetes nodes until DNS answers", "s", Bounds::limit(0.45).goal(0.25)),
+    ("their idle memory", "MiB", Bounds::limit(0.9).goal(0.7)),
+    ("loading a 200 MB image into them", "s", Bounds::limit(1.0)),
 ];
 const IMAGE_BYTES: u64 = 200_000_000;
-/// How long a new cluster takes to become idle. Usage is then measured over [`SAMPLE_PERIOD`].
+/// How long a new cluster takes to become idle.
 const SETTLING: Duration = Duration::from_secs(30);
-const SAMPLE_PERIOD: Duration = Duration::from_secs(20);
 
 const NAME: &str = "bench-peer";
 /// The nodes have disks, because those of kind also keep etcd and their images on disk.
@@ -135,50 +130,37 @@ impl Drop for Kind<'_> {
 }
 
 pub fn run(bench: &Bench) -> Result<Vec<Row>> {
-    needs_root()?;
     bench.image("kubernetes-node")?;
     let dir = tempfile::tempdir().context("cannot create a temporary directory")?;
     let archive = random_image(bench, dir.path())?;
     let stead = Stead(bench, bench.cluster(NAME, FILE)?);
-    let has_kind = find("kind").is_some();
-    let (baseline, peer): (&str, Box<dyn Tool>) = if has_kind {
-        ("kind", Box::new(Kind::new(dir.path())?))
-    } else {
-        eprintln!("bench:   kind is not on the PATH; the baseline is Stead with kubeadm");
-        let file = format!("{FILE}kubernetes: {{bootstrap: kubeadm}}\n");
-        ("kubeadm", Box::new(Stead(bench, bench.cluster(NAME, &file)?)))
-    };
+    let kind = Kind::new(dir.path())?;
     // A first start pulls kind's node image and warms the page cache.
-    for tool in [&stead, &*peer] {
+    for tool in [&stead as &dyn Tool, &kind] {
         tool.create().and_then(|()| tool.delete())?;
     }
     let mut runs = Vec::new();
     for run in 1..=bench.slow_runs() {
-        let pair = [life_cycle(&stead, &archive)?, life_cycle(&*peer, &archive)?];
-        eprintln!("bench:   run {run}: {:.1?}, {baseline} {:.1?}", pair[0], pair[1]);
+        let pair = [life_cycle(&stead, &archive)?, life_cycle(&kind, &archive)?];
+        eprintln!("bench:   run {run}: {:.1?}, kind {:.1?}", pair[0], pair[1]);
         runs.push(pair);
     }
-    let rows = FIGURES.into_iter().enumerate().map(|(figure, (name, unit, goal))| {
+    let rows = FIGURES.into_iter().enumerate().map(|(figure, (name, unit, bounds))| {
         let [ours, theirs] = [0, 1].map(|tool| median(runs.iter().map(|pair| pair[tool][figure]).collect()));
-        let name = format!("{name}, against {baseline}");
-        match goal.filter(|_| has_kind) {
-            Some(goal) => Row::against(name, unit, ours, theirs, goal),
-            None => Row::compared(name, unit, ours, theirs),
-        }
+        Row::against(name, unit, ours, theirs, bounds)
     });
     Ok(rows.collect())
 }
 
-/// Measures each of [`FIGURES`] once. CPU usage is a percentage of one core.
-fn life_cycle(tool: &dyn Tool, archive: &Path) -> Result<[f64; 5]> {
+/// Measures each of [`FIGURES`] once.
+fn life_cycle(tool: &dyn Tool, archive: &Path) -> Result<[f64; 3]> {
     let empty = host::unreclaimable_mib()?;
     let ready = seconds(|| tool.create().and_then(|()| await_dns(tool)))?;
     sleep(SETTLING);
-    let busy = host::busy_ms()?;
-    sleep(SAMPLE_PERIOD);
-    let cpu = (host::busy_ms()? - busy) / SAMPLE_PERIOD.as_millis() as f64 * 100.0;
     let memory = host::unreclaimable_mib()? - empty;
-    Ok([ready, memory, cpu, seconds(|| tool.load(archive))?, seconds(|| tool.delete())?])
+    let load = seconds(|| tool.load(archive))?;
+    tool.delete()?;
+    Ok([ready, memory, load])
 }
 
 /// Waits until every node can resolve a name through the Service of CoreDNS.

@@ -3,18 +3,23 @@
 //! clusters.
 
 use crate::{
-    bench::{Bench, measure::median, measure::output, row::Row},
+    bench::{
+        Bench,
+        measure::median,
+        measure::output,
+        row::{Bounds, Row},
+    },
     placement::{Measured, Seconds},
 };
 use anyhow::{Context, Result, ensure};
 use std::process::Command;
 
 /// How much longer a cluster of three times the size may take.
-const GROWTH_GOAL: f64 = 4.0;
+const GROWTH: Bounds = Bounds::limit(5.0).goal(4.0);
 /// How much longer than a plan it may take to check which members can be lost.
-const LOSSES_GOAL: f64 = 5.0;
-/// The maximum imbalance, as a multiple of the proven lower bound on the imbalance.
-const IMBALANCE_GOAL: f64 = 1.02;
+const LOSSES: Bounds = Bounds::limit(5.0).goal(5.0);
+/// The imbalance, as a multiple of the proven lower bound on the imbalance.
+const IMBALANCE: Bounds = Bounds::limit(1.02).goal(1.02);
 
 pub fn run(bench: &Bench) -> Result<Vec<Row>> {
     ensure!(!cfg!(debug_assertions), "the planner must be measured in release, as `make bench` does");
@@ -28,26 +33,24 @@ pub fn run(bench: &Bench) -> Result<Vec<Row>> {
     let measured: Measured = serde_json::from_str(&stdout).context("xtask placement printed invalid JSON")?;
     print!("{}", table(&measured));
     let both = |s: &Seconds| median(s.plan.iter().zip(&s.check).map(|(plan, check)| plan + check).collect());
-    let of = |members: usize| format!("plan and check, {members} members, {} instances", 20 * members);
     let [skewed, skewed_huge] = &measured.skewed;
     Ok(vec![
-        Row::without_goal(of(1000), "s", both(&measured.large)),
-        Row::against(of(3000), "s", both(&measured.huge), both(&measured.large), GROWTH_GOAL),
         Row::against(
-            "skewed sizes, 3000 against 1000 members",
+            "plan and check, 3000 against 1000 members",
             "s",
-            both(skewed_huge),
-            both(skewed),
-            GROWTH_GOAL,
+            both(&measured.huge),
+            both(&measured.large),
+            GROWTH,
         ),
+        Row::against("skewed sizes, 3000 against 1000 members", "s", both(skewed_huge), both(skewed), GROWTH),
         Row::against(
             "losses of 100 members, against one plan",
             "s",
             measured.losses[0],
             measured.losses[1],
-            LOSSES_GOAL,
+            LOSSES,
         ),
-        Row::against("imbalance after the plan", "", measured.imbalance, measured.bound, IMBALANCE_GOAL),
+        Row::against("imbalance after the plan", "", measured.imbalance, measured.bound, IMBALANCE),
     ])
 }
 

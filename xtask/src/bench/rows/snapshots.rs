@@ -4,8 +4,8 @@ use crate::bench::{
     Bench,
     host::{busy_ms, unreclaimable_mib},
     measure::{interleaved, output, seconds},
-    row::Row,
-    stead::{Cluster, needs_program, needs_root},
+    row::{Bounds, Row},
+    stead::Cluster,
 };
 use anyhow::{Result, ensure};
 use std::{
@@ -15,10 +15,14 @@ use std::{
     time::{Duration, Instant},
 };
 
-/// The maximum ratio of a reset with memory or with a prepared copy to a start from nothing.
-pub(super) const RESET_GOAL: f64 = 0.1;
+/// The ratio of a reset with a prepared copy to a start from nothing.
+const PREPARED: Bounds = Bounds::limit(0.1).goal(0.1);
 /// The same for a reset that boots the nodes.
-const BOOT_GOAL: f64 = 0.5;
+const KUBERNETES_RESET: Bounds = Bounds::limit(1.1).goal(0.5);
+const INCUS_RESET: Bounds = Bounds::limit(1.8).goal(0.5);
+/// The host's usage during a test with a copy, against that during a test and the reset that follows it.
+const COPY_CPU: Bounds = Bounds::limit(1.5);
+const COPY_MEMORY: Bounds = Bounds::limit(2.8);
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(120);
 /// How long the test takes during which a copy is prepared. It uses no CPU itself.
 const TEST: Duration = Duration::from_secs(15);
@@ -48,14 +52,13 @@ impl Drop for Snapshot<'_> {
 }
 
 pub fn run(bench: &Bench) -> Result<Vec<Row>> {
-    needs_root()?;
-    needs_program("helm")?;
     let (snapshot, reset, new) =
         compare(bench, KUBERNETES, &|| install_chart(bench), &|| wait_for_hello(bench, NAME))?;
-    let mut rows = vec![Row::against("reset of 3 Kubernetes nodes and a chart", "s", reset, new, BOOT_GOAL)];
+    let mut rows =
+        vec![Row::against("reset of 3 Kubernetes nodes and a chart", "s", reset, new, KUBERNETES_RESET)];
     rows.extend(prepared(bench, snapshot, new)?);
     let (_, reset, new) = compare(bench, ("incus-node", 12), &|| Ok(()), &|| Ok(()))?;
-    rows.push(Row::against("reset of 12 Incus nodes", "s", reset, new, BOOT_GOAL));
+    rows.push(Row::against("reset of 12 Incus nodes", "s", reset, new, INCUS_RESET));
     Ok(rows)
 }
 
@@ -100,22 +103,26 @@ fn compare<'a>(
 fn prepared(bench: &Bench, snapshot: Snapshot<'_>, new: f64) -> Result<[Row; 3]> {
     let _clusters = [cluster(bench, NAME, KUBERNETES)?, cluster(bench, COPY, KUBERNETES)?];
     let restore = |name| snapshot.restore(name).and_then(|()| wait_for_hello(bench, name));
+    let empty = unreclaimable_mib()?;
     restore(NAME)?;
     let test = |meanwhile: &dyn Fn() -> Result<()>| {
         let busy = busy_ms()?;
         let end = Instant::now() + TEST;
         meanwhile()?;
         thread::sleep(end.saturating_duration_since(Instant::now()));
-        anyhow::Ok((end, (busy_ms()? - busy) / 1000.0, unreclaimable_mib()?))
+        anyhow::Ok((end, (busy_ms()? - busy) / 1000.0, unreclaimable_mib()? - empty))
     };
-    let (_, cpu_alone, memory_alone) = test(&|| Ok(()))?;
+    let before = busy_ms()?;
+    let (_, _, memory_alone) = test(&|| Ok(()))?;
+    restore(NAME)?;
+    let cpu_alone = (busy_ms()? - before) / 1000.0;
     restore(COPY)?;
     let (end, cpu, memory) = test(&|| restore(COPY))?;
     wait_for_hello(bench, COPY)?;
     Ok([
-        Row::against("the same, prepared during the test", "s", end.elapsed().as_secs_f64(), new, RESET_GOAL),
-        Row::without_goal("CPU time of that copy during the test", "s", cpu - cpu_alone),
-        Row::without_goal("memory of that copy", "MiB", memory - memory_alone),
+        Row::against("the same, prepared during the test", "s", end.elapsed().as_secs_f64(), new, PREPARED),
+        Row::against("CPU time per test with that copy", "s", cpu, cpu_alone, COPY_CPU),
+        Row::against("memory with that copy", "MiB", memory, memory_alone, COPY_MEMORY),
     ])
 }
 

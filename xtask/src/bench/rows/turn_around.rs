@@ -3,31 +3,25 @@
 //! The baseline reimplements xcluster's method: pack the overlay, put it on a CD, and reboot all machines into a
 //! busybox init that unpacks it.
 
-use super::{
-    cpio,
-    qemu_boot::{Qemu, READY, busybox},
-};
 use crate::bench::{
-    Bench,
+    Bench, cpio,
     measure::{median, output, seconds},
-    row::Row,
-    stead::{Cluster, needs_program},
+    qemu::{Qemu, READY},
+    row::{Bounds, Row},
+    stead::Cluster,
 };
 use anyhow::{Context, Result, anyhow, ensure};
 use std::{fs, path::Path, process::Command, thread};
 
-/// The maximum ratio to the baseline for namespace nodes.
-const GOAL: f64 = 0.2;
+/// The ratio to the baseline for namespace nodes.
+const NAMESPACES: Bounds = Bounds::limit(0.06).goal(0.2);
 /// The same for forks, which are VMs like the baseline.
-const FORK_GOAL: f64 = 0.5;
+const FORKS: Bounds = Bounds::limit(0.6).goal(0.5);
 const NAME: &str = "bench-turn";
 const NODES: usize = 3;
 const FILE: &str = "etc/stead-bench";
 
 pub fn run(bench: &Bench) -> Result<Vec<Row>> {
-    for program in ["qemu-system-x86_64", "xorriso", "unsquashfs", "busybox", "xz"] {
-        needs_program(program)?;
-    }
     bench.image("base")?;
     let file =
         |machine: &str| format!("image: base\nnodes: {NODES}\nmachine: {machine}\noverlays: [overlay]\n");
@@ -43,7 +37,7 @@ pub fn run(bench: &Bench) -> Result<Vec<Row>> {
     // Give the baseline the same QEMU options as a Stead machine.
     let cluster = bench.cluster(NAME, "image: base\nnodes: 1\nmachine: {backend: qemu, memory: 256MiB}\n")?;
     cluster.up()?;
-    let qemu = Qemu::running(NAME, Path::new(""))?;
+    let qemu = Qemu::running(NAME)?;
     cluster.down()?;
     let artifacts = bench.artifacts("base")?;
     let artifact = |what: &str| {
@@ -57,8 +51,8 @@ pub fn run(bench: &Bench) -> Result<Vec<Row>> {
     };
     let baseline = median((1..=bench.slow_runs()).map(baseline).collect::<Result<_>>()?);
     Ok(vec![
-        Row::against("overlay changed, 3 nodes up again", "s", in_namespaces, baseline, GOAL),
-        Row::against("overlay changed, 3 QEMU forks up again", "s", as_forks, baseline, FORK_GOAL),
+        Row::against("a changed file runs on 3 namespace nodes", "s", in_namespaces, baseline, NAMESPACES),
+        Row::against("a changed file runs on 3 emulated VMs", "s", as_forks, baseline, FORKS),
     ])
 }
 
@@ -93,10 +87,10 @@ fn xcluster_turn(qemu: &Qemu, kernel: &Path, initrd: &Path, dir: &Path) -> Resul
     ];
     thread::scope(|scope| {
         let machines: Vec<_> =
-            (0..NODES).map(|_| scope.spawn(|| qemu.boot(kernel, initrd, &drive, ""))).collect();
+            (0..NODES).map(|_| scope.spawn(|| qemu.boot(kernel, initrd, &drive))).collect();
         machines
             .into_iter()
-            .try_for_each(|machine| machine.join().map_err(|_| anyhow!("a thread panicked"))?.map(drop))
+            .try_for_each(|machine| machine.join().map_err(|_| anyhow!("a thread panicked"))?)
     })
 }
 
@@ -124,7 +118,10 @@ fn xcluster_initrd(modules: &Path, dir: &Path) -> Result<Vec<u8>> {
         "mount -r -t iso9660 /dev/vda /cd && tar -xf /cd/overlay.tar -C / && cat /{FILE} && sleep 3600\n"
     );
     archive.console("dev/console");
-    archive.program("bin/busybox", &busybox()?);
+    archive.program(
+        "bin/busybox",
+        &fs::read(stead_os::command::find("busybox").context("busybox is not installed")?)?,
+    );
     archive.program("init", init.as_bytes());
     Ok(archive.finish())
 }

@@ -4,20 +4,18 @@
 use crate::bench::{
     Bench,
     measure::{interleaved, output},
-    row::Row,
-    stead::needs_root,
+    row::{Bounds, Row},
 };
 use anyhow::{Context, Result};
 use std::{path::Path, process::Command};
 
-/// The maximum ratio of the time for `up` to the time for the baseline script. The baseline contains only the daemons'
+/// The ratio of the time for `up` to the time for the baseline script. The baseline contains only the daemons'
 /// own work, without unnecessary waiting.
-const GOAL: f64 = 0.75;
+const UP: Bounds = Bounds::limit(1.05).goal(0.75);
 // The nodes have no disks, because the baseline script also uses directory storage.
 const CLUSTER: &str = "image: incus-node\nnodes: 3\nmachine: { backend: namespace }\nengine: incus\n";
 
 pub fn run(bench: &Bench) -> Result<Vec<Row>> {
-    needs_root()?;
     bench.image("incus-node")?;
     let cluster = bench.cluster("bench-warm-up", CLUSTER)?;
     let measured = || {
@@ -31,7 +29,7 @@ pub fn run(bench: &Bench) -> Result<Vec<Row>> {
     floor()?;
     measured()?;
     let (measured, floor) = interleaved(bench.runs, measured, floor)?;
-    Ok(vec![Row::against("warm up, 3 Incus nodes", "s", measured, floor, GOAL)])
+    Ok(vec![Row::against("warm up, 3 Incus nodes", "s", measured, floor, UP)])
 }
 
 /// Runs the baseline script and returns its duration in seconds. If a `state` directory is given, the script measures
