@@ -138,9 +138,9 @@ pub(crate) trait LiveControl: Sync {
 
 /// The steps of [`Saving`](super::memory::Saving).
 pub(crate) trait MemoryControl: Sync {
-    fn hold<'a>(&self, vm: &'a Machine) -> Applied<'a>;
+    fn pause<'a>(&self, vm: &'a Machine) -> Applied<'a>;
     fn save<'a>(&self, vm: &'a Machine, to: &'a Path) -> Applied<'a>;
-    fn release<'a>(&self, vm: &'a Machine) -> Applied<'a>;
+    fn resume<'a>(&self, vm: &'a Machine) -> Applied<'a>;
     fn finish(&self, saved: &Path) -> io::Result<Option<String>>;
 }
 

@@ -30,7 +30,7 @@ impl Saving {
     }
 
     pub async fn pause(&self) -> Result<(), MachineError> {
-        self.control.hold(&self.machine).await
+        self.control.pause(&self.machine).await
     }
 
     /// Writes the state of the paused machine to a directory on the same filesystem, and flushes its disks.
@@ -39,7 +39,7 @@ impl Saving {
     }
 
     pub async fn resume(&self) -> Result<(), MachineError> {
-        self.control.release(&self.machine).await
+        self.control.resume(&self.machine).await
     }
 
     /// Completes the saved files, which blocks. Returns the reason if machines will not be able to share the memory.

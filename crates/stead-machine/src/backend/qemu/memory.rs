@@ -21,7 +21,7 @@ use stead_os::PathContext;
 const BUFFER_BYTES: usize = 1 << 20;
 
 impl MemoryControl for Qemu {
-    fn hold<'a>(&self, vm: &'a Machine) -> Applied<'a> {
+    fn pause<'a>(&self, vm: &'a Machine) -> Applied<'a> {
         Box::pin(async { live::pause_for_saving(&connect(vm, TIMEOUT).await?, vm).await })
     }
 
@@ -35,7 +35,7 @@ impl MemoryControl for Qemu {
         })
     }
 
-    fn release<'a>(&self, vm: &'a Machine) -> Applied<'a> {
+    fn resume<'a>(&self, vm: &'a Machine) -> Applied<'a> {
         Box::pin(async { live::resume_after_saving(&connect(vm, TIMEOUT).await?, vm).await })
     }
 
