@@ -5,6 +5,7 @@ use crate::Experiment;
 use std::{collections::BTreeSet, time::Duration};
 use stead_cluster::{
     Cluster, ClusterError, Events, Host, Layout,
+    error::{MemoryProblem, RequestError, SnapshotProblem},
     snapshot::{self, Contents, Existing, Keys, Restoration, SnapshotName},
     up,
 };
@@ -23,6 +24,12 @@ pub(crate) struct Clusters<'a> {
 
 fn explain(error: ClusterError) -> String {
     error.hint().map_or_else(|| chain(&error), |hint| format!("{}\nhint: {hint}", chain(&error)))
+}
+
+/// Returns whether a snapshot was refused only because of the cluster's backend or mounts, which needs no warning.
+fn file_rules_out_memory(error: &RequestError) -> bool {
+    let RequestError::Snapshot { problem, .. } = error else { return false };
+    matches!(problem, SnapshotProblem::Memory(MemoryProblem::Backend(..) | MemoryProblem::Mounts(_)))
 }
 
 impl Clusters<'_> {
@@ -82,11 +89,12 @@ impl Clusters<'_> {
             let take = async |contents| {
                 Box::pin(snapshot::capture(&cluster, snapshot, contents, events)).await?.snapshot
             };
-            // The backend, an older image or a lack of space can rule out the memory.
             match take(Contents::DisksAndMemory).await {
-                Err(_) => take(Contents::Disks).await,
-                taken => taken,
+                Err(ClusterError::Request(e)) if file_rules_out_memory(&e) => {}
+                Err(e) => journal.step(&format!("warning: taking a snapshot without memory: {}", chain(&e))),
+                taken => return taken,
             }
+            take(Contents::Disks).await
         });
         captured.await.map(drop).map_err(explain)
     }
