@@ -110,6 +110,15 @@ pub enum ClusterError {
         #[source]
         source: Box<dyn std::error::Error + Send + Sync>,
     },
+    /// A running machine failed during a snapshot with memory, for example because it lost power.
+    #[error("cannot {action} machine {node}")]
+    SavingMemory {
+        action: &'static str,
+        cluster: ClusterName,
+        node: NodeName,
+        #[source]
+        source: Box<stead_machine::MachineError>,
+    },
     #[error("cannot place the nodes on the remote")]
     Placement(#[source] Box<dyn std::error::Error + Send + Sync>),
     #[error("cannot create certificates for cluster {cluster}")]
@@ -336,6 +345,9 @@ impl Failure for ClusterError {
                  up CLUSTER --dry-run`".into(),
             ),
             Self::Machine { .. } => Some("run `stead doctor` to check this host's requirements".into()),
+            Self::SavingMemory { cluster, node, .. } => Some(format!(
+                "no snapshot was taken; check with `stead status {cluster}` that {node} is still running"
+            )),
             Self::Image(source) => source.hint(),
             Self::Agent(source) => source.hint(),
             Self::Engine { source, .. } => source.hint(),

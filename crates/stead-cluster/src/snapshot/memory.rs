@@ -5,10 +5,7 @@ use super::{Snapshot, copy};
 use crate::{
     ClusterError, Events, Layout, Record,
     access::remote,
-    apply::{
-        machines::machine_error,
-        memory::{self, BOOTED_AS, Booted},
-    },
+    apply::memory::{self, BOOTED_AS, Booted},
     blocking::blocking,
     error::MemoryProblem,
     faults,
@@ -23,7 +20,7 @@ use std::{
 use stead_agent::Client;
 use stead_files::state;
 use stead_machine::{
-    StoredMachine,
+    MachineError, StoredMachine,
     backend::memory::{Saving, is_supported},
 };
 use stead_model::{NodeName, faults::Fault, format::Plain};
@@ -96,7 +93,7 @@ pub(super) async fn save(
         let _ = remote::run(&agent, &["sync"], "").await;
         state::private_dir(&dir(&staged, name))?;
         state::write_json(&dir(&staged, name).join(Booted::FILE), &booted)?;
-        let saving = Saving::begin(booted.machine.to_machine()).map_err(machine_error("pause", name))?;
+        let saving = Saving::begin(booted.machine.to_machine()).map_err(failed("pause", &booted))?;
         Ok::<_, ClusterError>(Node { booted, agent, saving })
     };
     let nodes = try_join_all(booted.into_iter().map(prepare)).await?;
@@ -115,11 +112,11 @@ pub(super) async fn save(
     .await?;
     // The agents accept only the CA that they have in memory.
     copy::if_present(&layout.dir(), &staged, "pki")?;
-    for Node { agent, saving, .. } in nodes {
-        let name = agent.node();
+    for Node { booted, saving, .. } in nodes {
+        let name = &booted.machine.name;
         let saved = dir(&staged, name);
         let finished = blocking("write a node's memory", move || saving.finish(&saved)).await?;
-        if let Some(reason) = finished.map_err(machine_error("save the memory of", name))? {
+        if let Some(reason) = finished.map_err(failed("save the memory of", &booted))? {
             events.warning(format!("copies of {name} will not share their memory: {reason}"));
         }
     }
@@ -127,15 +124,23 @@ pub(super) async fn save(
     Ok(())
 }
 
+fn failed(action: &'static str, node: &Booted) -> impl FnOnce(MachineError) -> ClusterError {
+    move |source| ClusterError::SavingMemory {
+        action,
+        cluster: node.machine.cluster.clone(),
+        node: node.machine.name.clone(),
+        source: Box::new(source),
+    }
+}
+
 /// Waits for all nodes, and returns the first error.
 async fn on_all(
     nodes: &[Node],
     action: &'static str,
-    act: impl AsyncFn(&Node) -> Result<(), stead_machine::MachineError>,
+    act: impl AsyncFn(&Node) -> Result<(), MachineError>,
 ) -> Result<(), ClusterError> {
-    let results = join_all(
-        nodes.iter().map(async |node| act(node).await.map_err(machine_error(action, node.agent.node()))),
-    );
+    let results =
+        join_all(nodes.iter().map(async |node| act(node).await.map_err(failed(action, &node.booted))));
     results.await.into_iter().collect()
 }
 
