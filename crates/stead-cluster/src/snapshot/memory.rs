@@ -150,11 +150,12 @@ pub(super) fn restore(source: &Path, snapshot: &Snapshot, staged: &Path) -> Resu
         let from = source.join(saved);
         let Some((name, node)) = saved.file_name().zip(saved.ancestors().nth(2)) else { continue };
         fs::hard_link(&from, staged.join(node).join(name)).map_err(ClusterError::file("link", &from))?;
-        if name == Booted::FILE
-            && let Some(Booted { spec, .. }) = state::read_json(&from)?
-        {
-            state::write_json(&staged.join(BOOTED_AS), &Plain(spec.cluster))?;
-        }
+    }
+    // All nodes have booted in the same cluster.
+    if let Some(file) = snapshot.memory.keys().find(|file| file.ends_with(Booted::FILE))
+        && let Some(Booted { spec, .. }) = state::read_json(&source.join(file))?
+    {
+        state::write_json(&staged.join(BOOTED_AS), &Plain(spec.cluster))?;
     }
     copy::if_present(source, staged, "pki")
 }
