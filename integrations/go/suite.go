@@ -27,7 +27,7 @@ var unsafeInFileName = regexp.MustCompile(`[^A-Za-z0-9_.-]+`)
 type Option int
 
 const (
-	// Memory includes the nodes' memory in the snapshot. It needs the qemu backend.
+	// Memory includes the nodes' memory in the snapshot. It needs the qemu or firecracker backend.
 	Memory Option = iota + 1
 	// PrepareNext resets a second cluster while a test runs. The tests alternate between two copies of the snapshot.
 	PrepareNext

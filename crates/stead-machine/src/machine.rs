@@ -251,6 +251,14 @@ impl Machine {
         self.bridge_ports().next().map(|(port, _)| port.netns.as_str())
     }
 
+    /// Returns what a user must do to discard a saved `state` that cannot be loaded.
+    pub(crate) fn how_to_discard(&self, state: &Path) -> String {
+        match self.cluster {
+            Some(_) => "run `stead up`".to_owned(),
+            None => format!("delete {}", state.display()),
+        }
+    }
+
     /// Returns the error for a setting that the machine's backend does not support.
     pub(crate) fn unsupported(&self, reason: impl Into<String>) -> MachineError {
         MachineError::Spec { name: self.name.clone(), backend: self.backend, reason: reason.into() }

@@ -220,7 +220,7 @@ pub enum SnapshotProblem {
 /// Why the memory of a cluster cannot be saved.
 #[derive(Debug, thiserror::Error)]
 pub enum MemoryProblem {
-    #[error("{0} uses the {1} backend; omit --memory, or use `backend: qemu`")]
+    #[error("{0} uses the {1} backend; omit --memory, or use the qemu or firecracker backend")]
     Backend(NodeName, Backend),
     #[error("{0} has `mounts`; omit --memory")]
     Mounts(NodeName),

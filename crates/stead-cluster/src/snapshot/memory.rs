@@ -21,7 +21,7 @@ use stead_agent::Client;
 use stead_files::state;
 use stead_machine::{
     MachineError, StoredMachine,
-    backend::memory::{Saving, is_supported},
+    backend::memory::{Saving, is_supported, link_path},
 };
 use stead_model::{NodeName, faults::Fault, format::Plain};
 
@@ -149,7 +149,9 @@ pub(super) fn restore(source: &Path, snapshot: &Snapshot, staged: &Path) -> Resu
     for saved in snapshot.memory.keys() {
         let from = source.join(saved);
         let Some((name, node)) = saved.file_name().zip(saved.ancestors().nth(2)) else { continue };
-        fs::hard_link(&from, staged.join(node).join(name)).map_err(ClusterError::file("link", &from))?;
+        let to = staged.join(node).join(link_path(Path::new(name)));
+        state::private_dir(to.parent().unwrap_or(staged))?;
+        fs::hard_link(&from, to).map_err(ClusterError::file("link", &from))?;
     }
     // All nodes have booted in the same cluster.
     if let Some(file) = snapshot.memory.keys().find(|file| file.ends_with(Booted::FILE))

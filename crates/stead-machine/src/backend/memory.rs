@@ -14,6 +14,12 @@ pub fn is_supported(backend: Backend) -> bool {
     driver(backend).memory().is_some()
 }
 
+/// Returns where a machine expects the saved file with this name, relative to its directory.
+pub fn link_path(name: &Path) -> &Path {
+    let files = super::ALL.iter().flat_map(|backend| super::suspended_files(*backend));
+    files.map(Path::new).find(|path| path.ends_with(name)).unwrap_or(name)
+}
+
 /// The right to pause a machine. Its supervisor resumes the machine once this is dropped, or the process has died.
 pub struct Saving {
     machine: Machine,

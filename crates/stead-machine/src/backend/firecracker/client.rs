@@ -6,7 +6,7 @@ use super::{
 };
 use http_body_util::Full;
 use hyper::header;
-use serde::Deserialize;
+use serde::{Deserialize, de::DeserializeOwned};
 use std::{fs, io, path::Path, time::Duration};
 use stead_http::client::Connection;
 use stead_os::unix_stream;
@@ -17,7 +17,7 @@ use tokio::time::{Instant, timeout};
 const TIMEOUT: Duration = Duration::from_secs(30);
 /// The timeout for creating a snapshot, which writes all of the guest's memory to disk.
 const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(900);
-/// The response size limit in bytes. A response contains at most a short error message.
+/// The response size limit in bytes. The largest response is a machine's configuration.
 const MAX_RESPONSE: usize = 64 << 10;
 
 /// The body of an error response.
@@ -28,14 +28,32 @@ struct Fault {
 
 /// Sends requests in order and stops at the first failure. `until` is the deadline for Firecracker to open its socket.
 pub(super) async fn send(socket: &Path, until: Instant, requests: &[Request]) -> Result<(), ApiError> {
-    let stream = unix_stream::connect(socket, until).await.map_err(ApiError::Connection)?;
-    let mut connection = Connection::open("firecracker", stream).await.map_err(ApiError::other)?;
+    let mut connection = connect(socket, until).await?;
     for request in requests {
         let limit = if request.path() == CREATE_SNAPSHOT { SNAPSHOT_TIMEOUT } else { TIMEOUT };
         let sent = timeout(limit, send_one(&mut connection, request)).await;
         sent.map_err(|_| ApiError::Connection(io::ErrorKind::TimedOut.into()))??;
     }
     Ok(())
+}
+
+/// Reads a resource of a running Firecracker.
+pub(super) async fn get<T: DeserializeOwned>(socket: &Path, path: &str) -> Result<T, ApiError> {
+    let mut connection = connect(socket, Instant::now()).await?;
+    let message = hyper::Request::get(path).header(header::HOST, "localhost");
+    let message = message.body(Full::default()).map_err(ApiError::other)?;
+    let answer = timeout(TIMEOUT, connection.fetch(message, MAX_RESPONSE)).await.map_err(ApiError::other)?;
+    let (status, text) = answer.map_err(ApiError::Connection)?;
+    let parsed = match status.is_success() {
+        true => serde_json::from_slice(&text).map_err(io::Error::from),
+        false => Err(io::Error::other(error_message(status.as_str(), &text))),
+    };
+    parsed.map_err(|source| ApiError::Unreadable { path: path.to_owned(), source })
+}
+
+async fn connect(socket: &Path, until: Instant) -> Result<Connection, ApiError> {
+    let stream = unix_stream::connect(socket, until).await.map_err(ApiError::Connection)?;
+    Connection::open("firecracker", stream).await.map_err(ApiError::other)
 }
 
 async fn send_one(connection: &mut Connection, request: &Request) -> Result<(), ApiError> {

@@ -1,7 +1,7 @@
 //! Failures of the Firecracker process and its API.
 
 use crate::MachineError;
-use std::{io, path::PathBuf};
+use std::io;
 use stead_os::{CommandError, chain};
 
 /// A failed API request.
@@ -9,7 +9,7 @@ use stead_os::{CommandError, chain};
 pub(super) enum ApiError {
     #[error("cannot reach the API socket")]
     Connection(#[source] io::Error),
-    /// The file with the request body cannot be read.
+    /// The file with the request body, or a resource of the API, cannot be read.
     #[error("cannot read {path}")]
     Unreadable {
         path: String,
@@ -37,8 +37,12 @@ impl ApiError {
 pub(super) enum FirecrackerError {
     #[error("firecracker")]
     Api(#[source] ApiError),
-    #[error("cannot resume the machine: {}; use the version of Firecracker that suspended it, or delete {} to boot from scratch", chain(.cause.as_ref()), .snapshot.display())]
-    Restore { cause: Box<Self>, snapshot: PathBuf },
+    #[error("cannot resume the machine: {}; use the version of Firecracker that saved it, or {remedy} to boot from scratch", chain(.cause.as_ref()))]
+    Restore { cause: Box<Self>, remedy: String },
+    #[error(
+        "an earlier release of Stead started it, so its copies would write to its disks; restart it with `stead stop` and `stead start`"
+    )]
+    AbsoluteDrivePaths,
     /// A template exited, timed out or entered rescue mode before it was ready.
     #[error("the machine did not reach the snapshot point: {console}; {log}")]
     TemplateNotReady { console: String, log: String },

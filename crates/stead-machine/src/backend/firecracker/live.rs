@@ -20,7 +20,7 @@ use stead_os::{PathContext, chain, note, poll::Poller};
 use stead_supervisor::{files, files::Durability};
 use tokio::time::{Instant, sleep};
 
-/// The marker file that exists while a suspend may have paused the machine.
+/// The marker file that exists while a suspend or a cluster snapshot may have paused the machine.
 pub(super) const SUSPENDING: &str = "run/suspending";
 /// The sizes in bytes that the guest was last told for its drives. Firecracker's API does not report them.
 const DRIVE_SIZES: &str = "run/drive-sizes.json";
@@ -48,11 +48,11 @@ impl LiveControl for Firecracker {
     ) -> LocalBoxFuture<'a, Result<(), MachineError>> {
         Box::pin(async {
             let now = drive_sizes(vm)?;
-            // A supervisor of an earlier release did not record the sizes.
+            // A supervisor of an earlier release did not record the sizes. A cluster's disks grow only at a boot.
             let known = files::read_json(&vm.dir.join(DRIVE_SIZES)).map(|Plain::<Vec<u64>>(sizes)| sizes);
             let is_resized = |at: &usize| match &known {
                 Some(known) => known.get(*at) != now.get(*at),
-                None => !vm.drives[*at].is_async,
+                None => vm.cluster.is_none() && !vm.drives[*at].is_async,
             };
             let resized: Vec<usize> = changed.drives.iter().copied().filter(is_resized).collect();
             send(&vm.dir, &api::adjust(vm, changed, &resized)?).await?;
@@ -118,7 +118,7 @@ fn write_drive_sizes(vm: &Machine, sizes: Vec<u64>) -> Result<(), MachineError> 
 }
 
 /// Resumes the machine and deletes its incomplete snapshot.
-async fn undo_suspend(dir: &Path) -> Result<(), MachineError> {
+pub(super) async fn undo_suspend(dir: &Path) -> Result<(), MachineError> {
     send(dir, &[Request::resume()]).await?;
     for file in [NEW_SNAPSHOT, MEMORY, SUSPENDING] {
         let _ = fs::remove_file(dir.join(file));
@@ -138,7 +138,9 @@ pub(super) async fn abandoned_suspend(dir: &Path) {
             return note("the suspend command was killed after saving the state; completing the suspend");
         }
         match undo_suspend(dir).await {
-            Ok(()) => note("the suspend command was killed before saving the state; resumed the machine"),
+            Ok(()) => {
+                note("a suspend or snapshot command was killed before saving the state; resumed the machine")
+            }
             Err(e) => note(chain(&e)),
         }
     }

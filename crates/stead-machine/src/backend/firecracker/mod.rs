@@ -10,6 +10,7 @@ mod error;
 mod faults;
 mod jail;
 mod live;
+mod memory;
 mod network;
 mod process;
 mod running;
@@ -19,7 +20,7 @@ mod version;
 mod vsock;
 
 use super::{
-    driver::{Driver, LaunchPlan, LiveControl, Prepared, Profile},
+    driver::{Driver, LaunchPlan, LiveControl, MemoryControl, Prepared, Profile},
     templates,
 };
 use crate::{
@@ -164,6 +165,10 @@ impl Driver for Firecracker {
     }
 
     fn live(&self) -> Option<&dyn LiveControl> {
+        Some(self)
+    }
+
+    fn memory(&self) -> Option<&dyn MemoryControl> {
         Some(self)
     }
 
@@ -313,7 +318,9 @@ impl PreparedVm {
         let vm = &self.vm;
         // The node does not read its spec drive again, but Firecracker opens it.
         vm.node.iter().try_for_each(|node| node.write_drive(&vm.dir, None))?;
-        let mut advances_clock = self.version >= Version::CLOCK && cfg!(target_arch = "x86_64");
+        // Advancing kvm-clock also advances the monotonic clock, which would expire the timeouts between a cluster's nodes.
+        let mut advances_clock =
+            vm.cluster.is_none() && self.version >= Version::CLOCK && cfg!(target_arch = "x86_64");
         let mut running = loop {
             let requests = api::restore(vm, self.version, advances_clock)?;
             let mut running = self.start(true).await?;
@@ -326,8 +333,8 @@ impl PreparedVm {
                     advances_clock = false;
                 }
                 Err(cause) => {
-                    let (cause, snapshot) = (Box::new(cause), vm.dir.join(SNAPSHOT));
-                    return Err(FirecrackerError::Restore { cause, snapshot }.into());
+                    let remedy = vm.how_to_discard(&vm.dir.join(SNAPSHOT));
+                    return Err(FirecrackerError::Restore { cause: Box::new(cause), remedy }.into());
                 }
             }
             // Let the aborted tasks release their ports.

@@ -327,10 +327,7 @@ impl PreparedVm {
             qmp.execute(&Cont {}, TIMEOUT).await?;
             Ok::<_, TemplateError>(qmp)
         };
-        let remedy = match vm.cluster {
-            Some(_) => "run `stead up`".to_owned(),
-            None => format!("delete {}", path.display()),
-        };
+        let remedy = vm.how_to_discard(&path);
         let qmp = process
             .await_restore(&vm.dir, restore)
             .await

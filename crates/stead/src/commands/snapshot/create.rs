@@ -24,7 +24,8 @@ pub struct Create {
     cluster: ClusterName,
     /// Name of the new snapshot.
     snapshot: SnapshotName,
-    /// Include the nodes' memory, so that a restore resumes their programs instead of booting. Needs the qemu backend.
+    /// Include the nodes' memory, so that a restore resumes their programs instead of booting. Needs the qemu or
+    /// firecracker backend.
     #[arg(long, conflicts_with = "no_restart")]
     memory: bool,
     /// Leave the cluster stopped.

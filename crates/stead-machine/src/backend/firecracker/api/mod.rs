@@ -166,10 +166,11 @@ fn visible_path(vm: &Machine, file: &Path, name: &str) -> PathBuf {
     }
 }
 
-/// Returns the symbolic links through which Firecracker opens the drives, as (relative path, target). Only machines
-/// that share a snapshot have them, because a snapshot records the paths of its drives.
+/// Returns the symbolic links through which Firecracker opens the drives, as (relative path, target). A snapshot
+/// records the paths of its drives, so forks and cluster nodes, whose snapshots other machines load, have these links.
 pub(super) fn drive_links(vm: &Machine) -> impl Iterator<Item = (PathBuf, &Path)> {
-    let drives = vm.drives.iter().enumerate().filter(|_| vm.templates.is_some());
+    let has_links = vm.extras.jail.is_none() && (vm.templates.is_some() || vm.cluster.is_some());
+    let drives = vm.drives.iter().enumerate().filter(move |_| has_links);
     drives.map(|(at, drive)| (Path::new(RUN).join(format!("drive{at}")), drive.path.as_path()))
 }
 
@@ -417,9 +418,14 @@ pub(super) fn adjust(
 
 /// Returns the requests that pause a machine and write its snapshot.
 pub(super) fn suspend() -> [Request; 2] {
+    [Request::pause(), save()]
+}
+
+/// Returns the request that flushes the disks of a paused machine and writes its snapshot.
+pub(super) fn save() -> Request {
     let files =
         SnapshotCreateParams { snapshot_type: "Full", snapshot_path: NEW_SNAPSHOT, mem_file_path: MEMORY };
-    [Request::pause(), Request::put(CREATE_SNAPSHOT, files)]
+    Request::put(CREATE_SNAPSHOT, files)
 }
 
 /// Returns the requests that pause a template and write its snapshot. The first `Diff` snapshot after a boot is

@@ -20,7 +20,7 @@ fn rate(burst: u64) -> Option<Rate> {
 
 /// Returns a machine that uses every feature.
 fn full() -> Machine {
-    let mut vm = Machine { node: None, arguments: String::new(), ..node() };
+    let mut vm = Machine { cluster: None, node: None, arguments: String::new(), ..node() };
     vm.drives = vec![Drive {
         path: "/d".into(),
         limits: Limits { bytes: rate(7), ops: rate(0) },
@@ -76,10 +76,10 @@ fn node_boot_requests() {
     /boot-source {"kernel_image_path":"/store/vmlinux","initrd_path":"/store/initrd","boot_args":"console=ttyS0 reboot=k panic=-1 i8042.noaux i8042.nomux i8042.dumbkbd stead.drives=layer0,layer1,spec,data stead.vsock=clock quiet"}
     /machine-config {"vcpu_count":2,"mem_size_mib":1536}
     /entropy {}
-    /drives/drive0 {"drive_id":"drive0","path_on_host":"/store/a","is_root_device":false,"is_read_only":true,"cache_type":"Unsafe"}
-    /drives/drive1 {"drive_id":"drive1","path_on_host":"/store/b, \"c\"","is_root_device":false,"is_read_only":true,"cache_type":"Unsafe"}
-    /drives/drive2 {"drive_id":"drive2","path_on_host":"/s/demo/node1/spec.tar","is_root_device":false,"is_read_only":true,"cache_type":"Unsafe"}
-    /drives/drive3 {"drive_id":"drive3","path_on_host":"/s/demo/node1/data.img","is_root_device":false,"is_read_only":false,"cache_type":"Writeback"}
+    /drives/drive0 {"drive_id":"drive0","path_on_host":"run/drive0","is_root_device":false,"is_read_only":true,"cache_type":"Unsafe"}
+    /drives/drive1 {"drive_id":"drive1","path_on_host":"run/drive1","is_root_device":false,"is_read_only":true,"cache_type":"Unsafe"}
+    /drives/drive2 {"drive_id":"drive2","path_on_host":"run/drive2","is_root_device":false,"is_read_only":true,"cache_type":"Unsafe"}
+    /drives/drive3 {"drive_id":"drive3","path_on_host":"run/drive3","is_root_device":false,"is_read_only":false,"cache_type":"Writeback"}
     /network-interfaces/eth0 {"iface_id":"eth0","host_dev_name":"tca12f31b8c0","guest_mac":"02:00:00:00:00:01","mtu":1500}
     /vsock {"guest_cid":3,"uds_path":"run/vsock.sock"}
     "#);
