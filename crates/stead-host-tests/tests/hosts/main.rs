@@ -9,5 +9,6 @@ mod firecracker;
 mod firewall;
 mod kvm;
 mod pods;
+mod snapshot_memory;
 mod systemd;
 mod virtual_machines;
