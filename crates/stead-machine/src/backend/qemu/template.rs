@@ -38,7 +38,7 @@ use stead_os::{
 };
 use stead_supervisor::child::SupervisedChild;
 use tokio::{
-    io::{AsyncWriteExt, copy},
+    io::{AsyncWriteExt, BufReader, copy_buf},
     net::{UnixListener, UnixStream},
     time::{sleep, timeout},
 };
@@ -47,6 +47,8 @@ use tokio::{
 pub(super) const TIMEOUT: Duration = Duration::from_secs(30);
 /// The interval for polling a migration.
 const POLL_INTERVAL: Duration = Duration::from_millis(2);
+/// The buffer for saving a state. Each write goes through another thread, so small ones prolong the pause.
+const BUFFER_BYTES: usize = 1 << 20;
 /// Top layers up to this size, in bytes, are left out of a template. They are typically overlays with scripts and
 /// settings. Layers are padded to 4 KiB, so most edits keep their size, and then the template remains valid.
 const SMALL_LAYER: u64 = 1 << 20;
@@ -288,8 +290,8 @@ pub(super) async fn save(qmp: &Qmp, dir: &Path, name: &str) -> Result<(), Templa
     let options = File::options().write(true).create(true).truncate(true).mode(0o600).open(&path);
     let mut state = tokio::fs::File::from_std(options.at("write", &path)?);
     let write = async {
-        let (mut from, _) = listener.accept().await?;
-        copy(&mut from, &mut state).await?;
+        let (from, _) = listener.accept().await?;
+        copy_buf(&mut BufReader::with_capacity(BUFFER_BYTES, from), &mut state).await?;
         state.flush().await
     };
     let write = async { Ok(write.await.at("write", &path)?) };
