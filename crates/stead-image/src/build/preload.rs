@@ -31,9 +31,11 @@ pub(super) fn pull(
     if has_skopeo && host_policy().is_some_and(|policy| is_restrictive(&policy)) {
         return with_skopeo();
     }
+    let mut warnings = Vec::new();
     let mut progress = |event| {
         if let Event::Warning(text) = event {
             steps.note(step, &text);
+            warnings.push(text);
         }
     };
     let Err(error) =
@@ -44,9 +46,10 @@ pub(super) fn pull(
     if has_skopeo && !matches!(error.cause(), Cause::Unreachable | Cause::Denied) && with_skopeo().is_ok() {
         return Ok(());
     }
+    warnings.insert(0, stead_os::chain(&error));
     Err(ImageError::Pull {
         reference: reference.to_string(),
-        detail: stead_os::chain(&error),
+        detail: warnings.join("\n  "),
         hint: error.hint().map(|hint| if hint.contains("`--") { TLS_HINT.to_owned() } else { hint }),
         is_bad_input: error.is_bad_input(),
     })

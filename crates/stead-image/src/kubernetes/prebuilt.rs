@@ -183,6 +183,28 @@ mod tests {
         }
     }
 
+    /// Upstream's binary has this file capability, and cannot be executed without it.
+    #[test]
+    fn coredns_keeps_the_capability_of_its_upstream_image() {
+        assert!(
+            builtin::file("manifests/10-coredns.json").unwrap().contains(r#""add": ["NET_BIND_SERVICE"]"#)
+        );
+    }
+
+    #[test]
+    fn the_guide_lists_what_a_mirror_needs() {
+        let guide = include_str!("../../../../docs/guides/kubernetes-versions.md")
+            .replace("amd64", Architecture::HOST.name());
+        for (source, _) in
+            downloads(&builtin_recipe("kubernetes-node").unwrap(), &"file:///m".parse().unwrap())
+        {
+            let url = source.url.unwrap();
+            let (dir, file) = url["file:///m/".len()..].rsplit_once('/').unwrap();
+            assert!(guide.contains(dir) && guide.contains(file), "{url}");
+        }
+        assert!(IMAGES.iter().all(|(_, upstream, _)| guide.contains(upstream)));
+    }
+
     #[test]
     fn upstream_images_have_the_versions_of_their_recipes() {
         for (file, upstream, name) in IMAGES {

@@ -121,15 +121,21 @@ pub(super) fn checksum(canceller: &Canceller, scratch: &Scratch, url: &str, name
     let file = scratch.path("checksum");
     download::save(canceller, &download::from_mirror(url), url, MAX_CHECKSUM_BYTES, &file, |_| ())?;
     let text = fs::read(&file).at("read", &file)?;
-    find_digest(&String::from_utf8_lossy(&text), name).ok_or_else(|| ImageError::Download {
+    // A checksum file that is named after one file need not repeat that name.
+    let listed = (!url.contains(&format!("/{name}."))).then_some(name);
+    find_digest(&String::from_utf8_lossy(&text), listed).ok_or_else(|| ImageError::Download {
         url: url.to_owned(),
-        detail: "the file does not contain a SHA-256 checksum".to_owned(),
+        detail: format!("the file does not contain a SHA-256 checksum for {name}"),
         missing: false,
     })
 }
 
-fn find_digest(checksums: &str, name: &str) -> Option<Digest> {
-    let line = checksums.lines().find(|line| line.trim_end().ends_with(name)).unwrap_or(checksums);
+/// Returns the digest of the file `listed`, or without a name the first digest.
+fn find_digest(checksums: &str, listed: Option<&str>) -> Option<Digest> {
+    let mut lines = checksums.trim_start_matches('\u{feff}').trim().lines();
+    let line = lines.find(|line| {
+        listed.is_none_or(|name| line.trim_end().rsplit([' ', '*', '/']).next() == Some(name))
+    })?;
     format!("sha256:{}", line.split_whitespace().next()?.to_ascii_lowercase()).parse().ok()
 }
 
@@ -140,9 +146,10 @@ mod tests {
     #[test]
     fn a_digest_stands_alone_or_before_its_file() {
         let [a, b] = ["a", "b"].map(|digit| digit.repeat(64));
-        for text in [b.clone(), format!("{b}  -\n"), format!("{a}  x.zip\r\n{b}  ./x.tar.gz\r\n")] {
-            assert_eq!(find_digest(&text, "x.tar.gz").unwrap().hex(), b);
-        }
-        assert_eq!(find_digest("<html>", "x.tar.gz"), None);
+        let list = format!("{a}  old-x.tgz\r\n{b}  ./x.tgz\r\n");
+        assert_eq!(find_digest(&list, Some("x.tgz")).unwrap().hex(), b);
+        assert_eq!(find_digest(&list, Some("y.tgz")), None);
+        assert_eq!(find_digest(&format!("\u{feff}{a}  -\n"), None).unwrap().hex(), a);
+        assert_eq!(find_digest("<html>", None), None);
     }
 }

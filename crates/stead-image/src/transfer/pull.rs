@@ -131,14 +131,17 @@ fn locate(
         let image = resolve::resolve(&origin, root, architecture, &mut remote)?;
         Ok((remote.registry, image))
     };
+    let mut missing = Vec::new();
     for mirror in &mirrors {
         match at(mirror) {
             Ok(found) => return Ok(found),
-            Err(TransferError::NotFound { .. }) => {}
+            Err(error @ TransferError::NotFound { .. }) => missing.push(error),
             Err(error) => events.warn(format!("skipping a mirror: {}", stead_os::chain(&error))),
         }
     }
+    // A mirror need not have every image, so that matters only if the registry fails too.
     at(&primary)
+        .inspect_err(|_| missing.iter().for_each(|error| events.warn(format!("skipping a mirror: {error}"))))
 }
 
 struct Remote<'a> {

@@ -18,12 +18,15 @@ fn rules(spec: &HostNetworkSpec) -> Vec<String> {
     let mut rules = Vec::new();
     for (net, bridge) in spec.bridges.iter().enumerate().filter(|(_, bridge)| bridge.hosts.len() >= MIN_HOSTS)
     {
-        if rules.is_empty() {
-            rules.push(format!("{JOINS_SOLICITED_NODE} drop"));
-        }
+        // Not every kernel can match the name of a bridge.
+        let nodes = Vec::from_iter(bridge.hosts.iter().map(|host| host.mac.to_string())).join(", ");
+        rules.push(format!("ether saddr {{ {nodes} }} ether type ip6 {JOINS_SOLICITED_NODE} drop"));
         for own in bridge.addresses.iter().map(|own| own.addr()).filter(|own| own.is_ipv4()) {
             let request = format!("arp operation request arp daddr ip {own} arp saddr ip != {own}");
-            rules.push(format!("{request} ether daddr set {}", host_mac(net)));
+            rules.push(format!(
+                "ether saddr {{ {nodes} }} ether type arp {request} ether daddr set {}",
+                host_mac(net)
+            ));
         }
     }
     rules

@@ -111,6 +111,8 @@ impl Run for Test {
             if preflight::is_prepared(app, &experiment.cluster.spec) {
                 preflight::join_session(app, &experiment.cluster.spec)?;
                 app.block_on(async { Ok(experiment.check_cluster(&app.host).await?) })?;
+            } else {
+                app.output.print_err("note: the cluster file is only partly checked, because the store lacks an image or release that it names");
             }
             return self.print_schedules(app, &experiment, &seeds);
         }

@@ -13,7 +13,7 @@ use super::{Incus, STATUS_TIMEOUT, daemon};
 use crate::sys::blocking::blocking;
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
-use std::{collections::BTreeSet, fs, sync::atomic::Ordering, time::Duration};
+use std::{collections::BTreeSet, ffi::OsStr, fs, sync::atomic::Ordering, time::Duration};
 use stead_incus::{Error, requests};
 use stead_model::agent::EngineState;
 use tokio::time::{sleep, timeout};
@@ -24,7 +24,7 @@ const LOOKUP_TIMEOUT: Duration = Duration::from_secs(15);
 /// How many consecutive checks must agree. A single one could span an election.
 const CONFIRMATIONS: u32 = 2;
 const LOOP_POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// A daemon with this many connections to its own API is in a loop. A healthy one has a few, for its database.
+/// A daemon with this many connections to its own API may be in a loop. A healthy one has a few, for its database.
 const LOOP_CONNECTIONS: usize = 48;
 /// Role 0 is a voter.
 const NON_VOTERS: &str = "SELECT address FROM raft_nodes WHERE role != 0";
@@ -49,16 +49,21 @@ impl Incus {
     }
 
     async fn correct_new_voter(&self) {
+        let mut before = BTreeSet::new();
         loop {
             sleep(LOOP_POLL_INTERVAL).await;
             let socket = self.socket.clone();
             let port = self.spec.address.port();
-            let is_looping = move || daemon::listener(&socket).is_ok_and(|pid| calls_itself(pid, port));
+            let list =
+                move || daemon::listener(&socket).map(|pid| own_connections(pid, port)).unwrap_or_default();
             // Each connection has two sockets on this node.
-            if tcp_sockets() >= 2 * LOOP_CONNECTIONS && blocking(is_looping).await {
+            let now =
+                if tcp_sockets() >= 2 * LOOP_CONNECTIONS { blocking(list).await } else { BTreeSet::new() };
+            if is_loop(&before, &now) {
                 // A clean shutdown would also look for the leader.
                 self.restart_daemon(Signal::KILL);
             }
+            before = now;
         }
     }
 
@@ -99,15 +104,23 @@ fn both_families(table: &str) -> String {
         .concat()
 }
 
-/// Returns whether a process has opened at least [`LOOP_CONNECTIONS`] to `port` on its own node. Blocks on I/O.
-fn calls_itself(pid: Pid, port: u16) -> bool {
+/// Requests in the loop time out after two seconds and are replaced. Those of parallel copies stay open.
+fn is_loop(before: &BTreeSet<String>, now: &BTreeSet<String>) -> bool {
+    let replaced = before.difference(now).count().min(now.difference(before).count());
+    before.len().min(now.len()) >= LOOP_CONNECTIONS && replaced >= LOOP_CONNECTIONS / 4
+}
+
+/// Returns the sockets with which a process has connected to `port` on its own node. Blocks on I/O.
+fn own_connections(pid: Pid, port: u16) -> BTreeSet<String> {
     let files = fs::read_dir(format!("/proc/{pid}/fd")).into_iter().flatten().flatten();
     let own: BTreeSet<_> =
         files.filter_map(|file| fs::read_link(file.path()).ok()).map(|it| it.into_os_string()).collect();
     let tables = both_families("tcp");
     let sockets = tables.lines().filter_map(|line| local_client(line, port));
-    sockets.filter(|inode| own.contains(std::ffi::OsStr::new(&format!("socket:[{inode}]")))).count()
-        >= LOOP_CONNECTIONS
+    sockets
+        .map(|inode| format!("socket:[{inode}]"))
+        .filter(|socket| own.contains(OsStr::new(socket)))
+        .collect()
 }
 
 /// Returns the inode in a line of `/proc/net/tcp`, if its socket is connected to `port` at its own address.

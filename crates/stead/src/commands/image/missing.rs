@@ -85,18 +85,29 @@ pub fn ensure(app: &App, name: &ImageName) -> Result<()> {
 /// wrong checksum is an error, because compiling would hide it.
 fn build_image(app: &App, store: &Store, name: &ImageName, request: &BuildRequest) -> Result<BuildOutcome> {
     if let Some(recipe) = builtin_recipe(name.as_str()).filter(|it| it.system.engine.has_control_planes()) {
-        let downloaded = Prebuilt::find(store, &recipe, &mirror(app)?).and_then(|prebuilt| {
-            build::with_bar(app, store, &BuildRequest { prebuilt: Some(prebuilt), ..request.clone() })
-        });
-        match downloaded {
-            Err(error @ (ImageError::Download { .. } | ImageError::Pull { .. })) => {
-                app.output.print_err(format_args!(
-                    "warning: {}\ncompiling {name} from source instead, which takes up to twenty CPU-minutes",
-                    stead_os::chain(&error)
-                ))
+        let reason = match Prebuilt::find(store, &recipe, &mirror(app)?) {
+            Err(error) => error,
+            Ok(prebuilt) => {
+                let request = BuildRequest { prebuilt: Some(prebuilt), ..request.clone() };
+                let download = || build::with_bar(app, store, &request);
+                // The server has just responded, so a broken transfer is worth repeating. Finished files are kept.
+                let is_transient = |e: &ImageError| matches!(e, ImageError::Download { missing: false, .. });
+                match download().or_else(|error| if is_transient(&error) { download() } else { Err(error) }) {
+                    Err(error @ (ImageError::Download { .. } | ImageError::Pull { .. })) => error,
+                    Err(error @ (ImageError::Input { .. } | ImageError::Archive { .. })) => {
+                        let hint =
+                            format!("check the mirror, or compile the image with `stead image build {name}`");
+                        return Err(Error::bad_input_hint(stead_os::chain(&error), hint));
+                    }
+                    other => return Ok(other?),
+                }
             }
-            other => return Ok(other?),
-        }
+        };
+        app.output.print_err(format_args!(
+            "warning: {}\ncompiling {name} from source instead, which takes up to twenty CPU-minutes; to \
+             download it, press Ctrl-C, fix the cause and rerun",
+            stead_os::chain(&reason)
+        ));
     }
     Ok(build::with_bar(app, store, request)?)
 }

@@ -370,3 +370,25 @@ fn machines_whose_files_were_deleted_are_stopped() {
     assert!(!status.contains("supervisor is not running"), "{status}");
     w.down("t-gone");
 }
+
+#[stead_test(host, programs("nft"))]
+fn a_booting_node_does_not_flood_a_large_network() {
+    let w = World::new(&["base"]);
+    let c = "t-flood";
+    w.ok(&[
+        "up",
+        &w.file(c, &format!("name: {c}\nimage: base\nnodes: 64\nmachine: {{backend: namespace}}\n")),
+    ]);
+    let received = || -> u32 {
+        w.exec(c, "node1", &["cat", "/sys/class/net/eth0/statistics/rx_packets"]).trim().parse().unwrap()
+    };
+    let before = received();
+    w.ok(&["scale", c, "128"]);
+    // Stead's own requests take a few dozen frames. Flooding would add at least three for each new node.
+    let frames = received() - before;
+    assert!(frames < 128, "{frames} frames");
+    for address in ["10.88.0.2", "fd88::2"] {
+        w.exec(c, "node128", &["ping", "-c", "1", "-w", "20", address]);
+    }
+    w.down(c);
+}

@@ -124,7 +124,7 @@ fn a_missing_image_is_downloaded_and_compiled_only_if_that_fails() {
 
     let releases = upstream.mirror().join("github.com/etcd-io/etcd/releases/download");
     let checksums = fs::read_dir(releases).unwrap().next().unwrap().unwrap().path().join("SHA256SUMS");
-    fs::write(&checksums, "0".repeat(64)).unwrap();
+    fs::write(&checksums, "0".repeat(64) + &fs::read_to_string(&checksums).unwrap()[64..]).unwrap();
     expect(create(), 2, "checksum mismatch");
     fs::remove_file(&checksums).unwrap();
     expect(create(), 0, "SHA256SUMS\ncompiling kubernetes-node from source");
