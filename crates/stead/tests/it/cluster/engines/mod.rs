@@ -446,7 +446,7 @@ fn check_stale_role(cluster: &str, engine: &str, client: &str) {
         w.stead(&["logs", cluster, "node1"]).stdout.contains("its database role was stale")
     });
     w.ok(&["up", cluster]);
-    assert_online(&w, cluster, client, 4);
+    assert_online(&w, cluster, engine, 4);
     w.down(cluster);
 }
 
