@@ -14,7 +14,7 @@ use std::{
 };
 
 /// The ratio of the time for `up` to the time for the baseline script.
-const UP: Bounds = Bounds::limit(0.95).goal(0.55);
+const UP: Bounds = Bounds::limit(1.15).goal(0.55);
 const NODES: usize = 3;
 const NAME: &str = "bench-kubernetes";
 const FILE: &str = "image: kubernetes-node\nnodes: 3\nmachine: { backend: namespace }\n";

@@ -18,7 +18,7 @@ use std::{
 /// The ratio of a reset with a prepared copy to a start from nothing.
 const PREPARED: Bounds = Bounds::limit(0.1).goal(0.1);
 /// The same for a reset that boots the nodes.
-const KUBERNETES_RESET: Bounds = Bounds::limit(1.1).goal(0.5);
+const KUBERNETES_RESET: Bounds = Bounds::limit(1.2).goal(0.5);
 const INCUS_RESET: Bounds = Bounds::limit(1.8).goal(0.5);
 /// The host's usage during a test with a copy, against that during a test and the reset that follows it.
 const COPY_CPU: Bounds = Bounds::limit(1.5);

@@ -9,7 +9,7 @@ use crate::bench::{
 use anyhow::Result;
 use std::{thread::sleep, time::Duration};
 
-const GROWTH: Bounds = Bounds::limit(1.6).goal(1.15);
+const GROWTH: Bounds = Bounds::limit(1.4).goal(1.15);
 /// How long the kernel takes to free a node's network namespace, which it does in the background.
 const CLEANUP: Duration = Duration::from_millis(15);
 

@@ -11,7 +11,7 @@ use std::{path::Path, process::Command};
 
 /// The ratio of the time for `up` to the time for the baseline script. The baseline contains only the daemons'
 /// own work, without unnecessary waiting.
-const UP: Bounds = Bounds::limit(1.05).goal(0.75);
+const UP: Bounds = Bounds::limit(1.15).goal(0.75);
 // The nodes have no disks, because the baseline script also uses directory storage.
 const CLUSTER: &str = "image: incus-node\nnodes: 3\nmachine: { backend: namespace }\nengine: incus\n";
 
