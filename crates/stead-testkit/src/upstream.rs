@@ -1,4 +1,4 @@
-//! A local stand-in for the servers from which Stead downloads Kubernetes. It has upstream's layout, and the programs
+//! A local fake of the servers from which Stead downloads Kubernetes. It has upstream's layout, and the programs
 //! and container images of a compiled `kubernetes-node`.
 
 use crate::{root::succeed, wait::eventually};

@@ -16,7 +16,7 @@ use std::{
 };
 use stead_testkit::image;
 
-/// The ratio of Stead's downtime to that of the manual move. Stead copies most of the data while the container
+/// The ratio of the downtime in a rebalance to that of the manual move. Stead copies most of the data while the container
 /// is still running.
 const DOWNTIME: Bounds = Bounds::limit(0.45).goal(0.35);
 /// The ratio of measured to reported downtime. `stead` polls for the container's address every 100 ms.
