@@ -10,6 +10,7 @@
 //!
 //! | modules | job |
 //! |---|---|
+//! | `acquire` | choose between pulling, downloading and compiling a built-in image |
 //! | `build`, `boot_media` | plan and run a recipe; write a disk, an ISO or network boot files |
 //! | `transfer` | push, pull, save and import the images of a store |
 //! | `kernel`, `kubernetes`, `overlay` | kernels, their configuration and the initrd; Kubernetes binaries; overlays and their scripts |
@@ -19,6 +20,7 @@
 //! | `error`, `digest`, `tools` | errors, hashes and external programs |
 //! | `builtin` | the built-in recipes and their files |
 
+pub mod acquire;
 pub mod archive;
 pub mod boot_media;
 pub mod build;

@@ -52,6 +52,7 @@ pub(super) fn pull(
         detail: warnings.join("\n  "),
         hint: error.hint().map(|hint| if hint.contains("`--") { TLS_HINT.to_owned() } else { hint }),
         is_bad_input: error.is_bad_input(),
+        is_corrupt: error.cause() == Cause::Corrupt,
     })
 }
 
@@ -73,6 +74,7 @@ fn skopeo(steps: &Steps<'_>, reference: &Reference, architecture: Architecture, 
         reference: reference.to_string(),
         detail: format!("skopeo: {message}"),
         hint: None,
+        is_corrupt: message.contains("Digest did not match"),
         is_bad_input: ["manifest unknown", "name unknown", "StatusCode: 404"]
             .iter()
             .any(|it| message.contains(it)),

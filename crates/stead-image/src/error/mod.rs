@@ -108,7 +108,7 @@ pub enum ImageError {
     },
     /// The registry client's error for a container image of a recipe or a cluster file.
     #[error("cannot pull {reference}: {detail}")]
-    Pull { reference: String, detail: String, hint: Option<String>, is_bad_input: bool },
+    Pull { reference: String, detail: String, hint: Option<String>, is_bad_input: bool, is_corrupt: bool },
     /// A file of a Kubernetes release is unavailable, or is not what it should be.
     #[error("cannot download {url}: {detail}")]
     KubernetesRelease {

@@ -31,3 +31,10 @@ pub enum TarError {
     #[error("cannot write the archive's entries")]
     Write(#[source] io::Error),
 }
+
+impl TarError {
+    /// Classifies a failure to copy an entry to a file. An error without an errno comes from a malformed archive.
+    pub(crate) fn of_copy(error: io::Error) -> Self {
+        if error.raw_os_error().is_some() { Self::Write(error) } else { Self::Read(error) }
+    }
+}

@@ -271,7 +271,7 @@ fn open_package(reader: impl Read, modules: &Path) -> Result<PackageContents, Ta
                     fs::create_dir_all(target.parent().unwrap_or(modules))?;
                     io::copy(data, &mut fs::File::create_new(&target)?).map(drop)
                 };
-                write().map_err(TarError::Write)?;
+                write().map_err(TarError::of_copy)?;
             }
             Ok(())
         },

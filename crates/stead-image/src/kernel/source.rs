@@ -265,7 +265,7 @@ fn extract_source(deb: &Path, name: &str, scratch: &Scratch) -> Result<PathBuf> 
         if entry.name().starts_with("usr/src/linux-source-") && entry.name().ends_with(".tar.xz") {
             found = true;
             let copied = File::create(&target).and_then(|mut file| io::copy(data, &mut file));
-            copied.map_err(TarError::Write)?;
+            copied.map_err(TarError::of_copy)?;
         }
         Ok(())
     });

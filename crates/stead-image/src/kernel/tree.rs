@@ -74,7 +74,7 @@ pub(super) fn extract(tarball: &Path, source: &str, to: &Path) -> Result<PathBuf
             }
         };
         // Errors without an errno come from a truncated or corrupt archive.
-        write().map_err(|e| if e.raw_os_error().is_some() { TarError::Write(e) } else { TarError::Read(e) })
+        write().map_err(TarError::of_copy)
     })
     .map_err(failed)?;
     let entries = fs::read_dir(to).and_then(Iterator::collect::<io::Result<Vec<_>>>).at("list", to)?;

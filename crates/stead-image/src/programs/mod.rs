@@ -311,7 +311,7 @@ fn unpack(archive: &Path, url: &str, members: &[String], scratch: &Scratch) -> R
             }
             let to = scratch.path(&format!("member-{n}"));
             let mut copy = || io::copy(data, &mut File::create(&to)?);
-            copy().map_err(TarError::Write)?;
+            copy().map_err(TarError::of_copy)?;
             found[n] = Some(to);
         }
         Ok(())

@@ -251,18 +251,14 @@ pub async fn dry_run(
             progress::show(app, async |events| cluster::dry_run(&cluster, request, events).await).await?,
         );
     }
-    let sources = fetch.iter().map(|image| missing::reference(app, image)).collect::<Result<Vec<_>>>()?;
+    let sources = fetch.iter().map(|image| missing::sources(app, image)).collect::<Result<Vec<_>>>()?;
     if json {
         app.output.json(&DryRun { plan, fetch, launch, topology })?;
         return Ok(Exit::SUCCESS);
     }
     let mut text = topology.map(|topology| topology.to_string()).unwrap_or_default();
     for (image, source) in fetch.iter().zip(sources) {
-        let pull = source.map(|reference| format!("pulled from {reference}, or else ")).unwrap_or_default();
-        text += &format!(
-            "image {image} is not in the store and would be {pull}built
-"
-        );
+        text += &format!("image {image} is not in the store and would be {source}\n");
     }
     text += &plan.map_or_else(
         || {

@@ -1,5 +1,5 @@
-//! Gets a built-in image that is in no store: from the configured registry if possible, otherwise from its recipe.
-//! Also downloads the Kubernetes release that a cluster needs.
+//! Gets a built-in image that is in no store, or the Kubernetes release that a cluster needs. This module reads the
+//! settings and shows progress, and [`acquire`] makes the choices.
 
 use super::{build, pull};
 use crate::{
@@ -10,9 +10,10 @@ use crate::{
 };
 use std::time::Instant;
 use stead_image::{
-    BuildOutcome, BuildRequest, ImageError, Progress, Store, builtin, builtin_recipe,
-    kubernetes::{prebuilt::Prebuilt, release},
-    transfer::Cause,
+    BuildOutcome, BuildRequest, ImageError, Progress, Store,
+    acquire::{self, Attempt, Sources},
+    builtin,
+    kubernetes::release,
 };
 use stead_model::{
     ClusterSpec, ImageName, ParseError, SpecError, config::Config, oci::Reference,
@@ -63,53 +64,52 @@ pub fn ensure(app: &App, name: &ImageName) -> Result<()> {
             _ => Ok(()),
         };
     }
-    let (store, started) = (app.host.store()?, Instant::now());
-    let is_pulled = match reference(app, name)? {
-        Some(reference) => try_pull(app, &store, &reference, name)?,
-        None => false,
-    };
-    if !is_pulled {
+    let store = app.host.store()?;
+    let started = Instant::now();
+    let sources = sources(app, name)?;
+    let verb = if try_pull(app, &store, name, &sources)? {
+        "pulled"
+    } else {
         app.output.print_err(format_args!("building image {name}; this happens once and takes minutes"));
-        let mut request = BuildRequest::builtin(name.as_str(), app.host.exe.with_file_name("stead-node"));
-        request.stead = Some(app.host.exe.clone());
         let outcome =
-            build_image(app, &store, name, &request).context(format!("cannot build image {name}"))?;
+            build_image(app, &store, name, &sources).context(format!("cannot build image {name}"))?;
         outcome.warnings.iter().for_each(|text| app.output.print_err(format_args!("warning: {text}")));
-    }
-    let (verb, seconds) = (if is_pulled { "pulled" } else { "built" }, started.elapsed().as_secs_f64());
-    app.output.print_err(format_args!("image {name} {verb} ({seconds:.1} s)"));
+        "built"
+    };
+    app.output.print_err(format_args!("image {name} {verb} ({:.1} s)", started.elapsed().as_secs_f64()));
     Ok(())
 }
 
-/// Builds a Kubernetes image from upstream's releases if they can be downloaded, and any other image from its recipe. A
-/// wrong checksum is an error, because compiling would hide it.
-fn build_image(app: &App, store: &Store, name: &ImageName, request: &BuildRequest) -> Result<BuildOutcome> {
-    if let Some(recipe) = builtin_recipe(name.as_str()).filter(|it| it.system.engine.has_control_planes()) {
-        let reason = match Prebuilt::find(store, &recipe, &mirror(app)?) {
-            Err(error) => error,
-            Ok(prebuilt) => {
-                let request = BuildRequest { prebuilt: Some(prebuilt), ..request.clone() };
-                let download = || build::with_bar(app, store, &request);
-                // The server has just responded, so a broken transfer is worth repeating. Finished files are kept.
-                let is_transient = |e: &ImageError| matches!(e, ImageError::Download { missing: false, .. });
-                match download().or_else(|error| if is_transient(&error) { download() } else { Err(error) }) {
-                    Err(error @ (ImageError::Download { .. } | ImageError::Pull { .. })) => error,
-                    Err(error @ (ImageError::Input { .. } | ImageError::Archive { .. })) => {
-                        let hint =
-                            format!("check the mirror, or compile the image with `stead image build {name}`");
-                        return Err(Error::bad_input_hint(stead_os::chain(&error), hint));
-                    }
-                    other => return Ok(other?),
-                }
-            }
-        };
+/// Returns where [`ensure`] would get the image. An invalid mirror is only a warning, because compiling needs none.
+pub fn sources(app: &App, name: &ImageName) -> Result<Sources> {
+    let warn = |error: &Error| {
         app.output.print_err(format_args!(
-            "warning: {}\ncompiling {name} from source instead, which takes up to twenty CPU-minutes; to \
-             download it, press Ctrl-C, fix the cause and rerun",
-            stead_os::chain(&reason)
+            "warning: {}; {name} is compiled instead of downloaded",
+            error.message()
         ));
+    };
+    Ok(Sources::new(name, reference(app, name)?, || mirror(app).inspect_err(warn).ok()))
+}
+
+fn build_image(app: &App, store: &Store, name: &ImageName, sources: &Sources) -> Result<BuildOutcome> {
+    let mut request = BuildRequest::builtin(name.as_str(), app.host.exe.with_file_name("stead-node"));
+    request.stead = Some(app.host.exe.clone());
+    let build = |request: &BuildRequest| build::with_bar(app, store, request);
+    let Some(releases) = &sources.releases else { return Ok(build(&request)?) };
+    match acquire::build_from_releases(store, releases, &request, build)? {
+        Attempt::Done(outcome) => Ok(outcome),
+        Attempt::Corrupt(reason) => {
+            let hint = format!("check the mirror, or compile the image with `stead image build {name}`");
+            Err(Error::bad_input_hint(reason, hint))
+        }
+        Attempt::Unavailable(reason) => {
+            app.output.print_err(format_args!(
+                "warning: {reason}\ncompiling {name} from source instead, which takes up to twenty CPU-minutes; \
+                 to download it, press Ctrl-C, fix the cause and rerun"
+            ));
+            Ok(build(&request)?)
+        }
     }
-    Ok(build::with_bar(app, store, request)?)
 }
 
 fn mirror(app: &App) -> Result<Mirror> {
@@ -119,31 +119,21 @@ fn mirror(app: &App) -> Result<Mirror> {
     Ok(configured.unwrap_or_default())
 }
 
-/// Returns false if the registry cannot supply the image. Corrupt data and a wrong image are errors, because building
-/// would hide them.
-fn try_pull(app: &App, store: &Store, reference: &Reference, name: &ImageName) -> Result<bool> {
-    let fail = |reason: String| {
-        let hint =
-            "fix the registry, or set STEAD_IMAGE_REGISTRY to an empty value to build the image instead";
-        Err(Error::failed_hint(format!("cannot pull image {name}: {reason}"), hint))
-    };
-    match pull::with_progress(app, store, reference, Some(name)) {
-        Ok(_) => {}
-        Err(error) if error.cause() == Cause::Corrupt => return fail(stead_os::chain(&error)),
-        Err(error) => {
-            app.output
-                .print_err(format_args!("warning: cannot pull image {name}: {}", stead_os::chain(&error)));
-            return Ok(false);
+/// Returns false if no registry can supply the image.
+fn try_pull(app: &App, store: &Store, name: &ImageName, sources: &Sources) -> Result<bool> {
+    let Some(reference) = &sources.registry else { return Ok(false) };
+    let pulled = pull::with_progress(app, store, reference, Some(name));
+    match acquire::check_pull(store, reference, name, pulled)? {
+        Attempt::Done(()) => Ok(true),
+        Attempt::Unavailable(reason) => {
+            app.output.print_err(format_args!("warning: cannot pull image {name}: {reason}"));
+            Ok(false)
         }
+        Attempt::Corrupt(reason) => Err(Error::failed_hint(
+            format!("cannot pull image {name}: {reason}"),
+            "fix the registry, or set STEAD_IMAGE_REGISTRY to an empty value to build the image instead",
+        )),
     }
-    let (_, found) = store.manifest(name)?;
-    if builtin_recipe(name.as_str())
-        .is_some_and(|it| (it.kind, it.system.engine) != (found.kind, found.engine))
-    {
-        store.remove(name)?;
-        return fail(format!("{reference} is the image {}, which has another kind or engine", found.name));
-    }
-    Ok(true)
 }
 
 /// Returns the image's reference in the configured registry, or `None` if pulling is not configured.

@@ -130,6 +130,11 @@ fn a_missing_image_is_downloaded_and_compiled_only_if_that_fails() {
     expect(create(), 0, "SHA256SUMS\ncompiling kubernetes-node from source");
     assert!(is_compiled());
     w.down(c);
+
+    fs::remove_file(w.state.join("images/images").join(IMAGE)).unwrap();
+    let file = w.file(c, &format!("name: {c}\nimage: {IMAGE}\nnodes: 1\n"));
+    expect(up(&w, "not a URL", &[&file]), 0, "is compiled instead of downloaded");
+    w.down(c);
 }
 
 #[stead_test(engine, programs("curl"), uses(Kubernetes), long)]
