@@ -21,6 +21,7 @@ pub mod process_state;
 #[cfg(feature = "qmp")]
 pub mod qmp;
 pub mod route;
+pub mod tcp_table;
 pub mod unix_listener;
 #[cfg(feature = "qmp")]
 pub mod unix_stream;

@@ -11,10 +11,9 @@ use std::{
 };
 use stead_agent::Client;
 use stead_model::{agent::NodeStatus, engine::ENGINE_PORT};
+use stead_os::tcp_table;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
-/// The state of an established connection in `/proc/net/tcp`.
-const ESTABLISHED: &str = "01";
 
 /// The local and the remote end of a TCP connection.
 type Connection = (SocketAddr, SocketAddr);
@@ -58,26 +57,7 @@ fn forgotten(
 }
 
 fn parse(tables: &str) -> BTreeSet<Connection> {
-    let connection = |line: &str| match line.split_whitespace().collect::<Vec<_>>()[..] {
-        [_, local, remote, ESTABLISHED, ..] => Some((parse_end(local)?, parse_end(remote)?)),
-        _ => None,
-    };
-    tables.lines().filter_map(connection).collect()
-}
-
-/// Parses `ADDRESS:PORT`. The kernel prints the address as 32-bit words in its byte order, which is little-endian on
-/// every architecture that nodes run on.
-fn parse_end(text: &str) -> Option<SocketAddr> {
-    let (address, port) = text.split_once(':')?;
-    let mut bytes = Vec::new();
-    for start in (0..address.len()).step_by(8) {
-        bytes.extend(u32::from_str_radix(address.get(start..start + 8)?, 16).ok()?.to_le_bytes());
-    }
-    let address = match <[u8; 4]>::try_from(&bytes[..]) {
-        Ok(v4) => IpAddr::from(v4),
-        Err(_) => IpAddr::from(<[u8; 16]>::try_from(bytes).ok()?).to_canonical(),
-    };
-    Some(SocketAddr::new(address, u16::from_str_radix(port, 16).ok()?))
+    tcp_table::parse(tables).filter(|it| it.is_established).map(|it| (it.local, it.remote)).collect()
 }
 
 #[cfg(test)]
@@ -89,14 +69,15 @@ mod tests {
         // From 10.88.0.2: two to the peer's engine, one to its agent, one to another member, and one that is closing.
         let own = parse(
             "sl local_address rem_address st
-             0: 0200580A:9001 0300580A:20FB 01 0:0
-             1: 0200580A:9002 0300580A:20FB 01 0:0
-             2: 0200580A:9003 0300580A:1F90 01 0:0
-             3: 0200580A:9004 0400580A:20FB 01 0:0
-             4: 0200580A:9005 0300580A:20FB 06 0:0",
+             0: 0200580A:9001 0300580A:20FB 01 0:0 0:0 0 0 0 7
+             1: 0200580A:9002 0300580A:20FB 01 0:0 0:0 0 0 0 7
+             2: 0200580A:9003 0300580A:1F90 01 0:0 0:0 0 0 0 7
+             3: 0200580A:9004 0400580A:20FB 01 0:0 0:0 0 0 0 7
+             4: 0200580A:9005 0300580A:20FB 06 0:0 0:0 0 0 0 7",
         );
-        let theirs =
-            parse("0: 0000000000000000FFFF00000300580A:20FB 0000000000000000FFFF00000200580A:9001 01 0:0");
+        let theirs = parse(
+            "0: 0000000000000000FFFF00000300580A:20FB 0000000000000000FFFF00000200580A:9001 01 0:0 0:0 0 0 0 7",
+        );
         let found = forgotten(&own, &theirs, &["10.88.0.3".parse().unwrap()]);
         assert_eq!(found, [("10.88.0.2:36866".parse().unwrap(), "10.88.0.3:8443".parse().unwrap())].into());
     }

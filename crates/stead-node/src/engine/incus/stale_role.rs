@@ -116,16 +116,9 @@ fn own_connections(pid: Pid, port: u16) -> BTreeSet<String> {
     let own: BTreeSet<_> =
         files.filter_map(|file| fs::read_link(file.path()).ok()).map(|it| it.into_os_string()).collect();
     let tables = both_families("tcp");
-    let sockets = tables.lines().filter_map(|line| local_client(line, port));
-    sockets
-        .map(|inode| format!("socket:[{inode}]"))
+    stead_os::tcp_table::parse(&tables)
+        .filter(|socket| socket.remote == (socket.local.ip(), port).into())
+        .map(|socket| format!("socket:[{}]", socket.inode))
         .filter(|socket| own.contains(OsStr::new(socket)))
         .collect()
-}
-
-/// Returns the inode in a line of `/proc/net/tcp`, if its socket is connected to `port` at its own address.
-fn local_client(line: &str, port: u16) -> Option<&str> {
-    let fields: Vec<&str> = line.split_whitespace().collect();
-    let (own, _) = fields.get(1)?.split_once(':')?;
-    fields.get(9).copied().filter(|_| fields[2] == format!("{own}:{port:04X}"))
 }
