@@ -41,7 +41,8 @@ pub fn replace_all(all: &BTreeMap<&Path, (&[u8], u32)>) -> Result<(), (PathBuf, 
             .into_iter()
             .map(|thread| thread.join().unwrap_or_else(|panic| resume_unwind(panic)))
             .collect::<Result<_, _>>()
-    })?;
+    })
+    .inspect_err(|_| all.keys().for_each(|path| drop(fs::remove_file(temporary_name(path)))))?;
     for (temporary, path) in staged.iter().zip(all.keys()) {
         fs::rename(temporary, path).map_err(|e| failed(path, e))?;
     }
@@ -54,13 +55,14 @@ fn directory(path: &Path) -> &Path {
     path.parent().unwrap_or(Path::new("/"))
 }
 
+fn temporary_name(path: &Path) -> PathBuf {
+    path.with_added_extension("new")
+}
+
 /// Writes and syncs a temporary file next to `path`, and returns its name.
 fn stage(path: &Path, write: impl FnOnce(&mut File) -> io::Result<()>) -> io::Result<PathBuf> {
-    let dir = directory(path);
-    DirBuilder::new().recursive(true).mode(0o755).create(dir)?;
-    let mut name = path.file_name().unwrap_or_default().to_owned();
-    name.push(".new");
-    let temporary = dir.join(name);
+    DirBuilder::new().recursive(true).mode(0o755).create(directory(path))?;
+    let temporary = temporary_name(path);
     // A temporary file left by a power loss may have different permissions.
     stead_os::ignore_missing(fs::remove_file(&temporary))?;
     let mut file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(&temporary)?;
@@ -101,6 +103,7 @@ mod tests {
         let both = [&*key, &*below_a_file].map(|path| (path, (&b"new"[..], 0o600)));
         assert_eq!(replace_all(&both.into()).unwrap_err().0, below_a_file);
         assert_eq!(fs::read(&key).unwrap(), b"old");
+        assert!(!temporary_name(&key).exists());
         assert_eq!(key.metadata().unwrap().permissions().mode() & 0o777, 0o640);
     }
 
