@@ -157,3 +157,42 @@ fn incus_members_resume_online_with_their_instances() {
     assert_eq!(sh(&w, "t-memi-a", identity), before);
     w.down("t-memi-a");
 }
+
+#[stead_test(vm, programs("qemu-system-x86_64"), alone, long)]
+fn kubernetes_resumes_with_its_pods() {
+    let w = World::new(&["kubernetes-node"]);
+    w.ok(&[
+        "create",
+        "t-memk",
+        "--engine",
+        "kubernetes",
+        "--backend",
+        "qemu",
+        "--nodes",
+        "1",
+        "--no-internet",
+    ]);
+    let run = |cluster, script: &str| w.exec(cluster, "node1", &["sh", "-ec", script]);
+    run(
+        "t-memk",
+        "kubectl create deployment web --image localhost/toolbox:1; kubectl expose deployment web --port 8080",
+    );
+    w.ok(&["wait", "t-memk", "--timeout", "10m"]);
+    // A restarted container would lose this file.
+    run("t-memk", "kubectl exec deploy/web -- sh -c 'echo saved >/tmp/note'");
+    w.ok(&["snapshot", "create", "t-memk", "warm", "--memory"]);
+    w.down("t-memk");
+    // The node's lease expires after 40 seconds, and the controllers' leases earlier.
+    std::thread::sleep(Duration::from_secs(55));
+    println!("{}", w.ok(&["create", "t-memk-a", "--from-snapshot", "warm"]));
+    let answer =
+        run("t-memk-a", "kubectl exec deploy/web -- sh -ec 'cat /tmp/note; wget -qO- -T60 http://web:8080'");
+    assert!(answer.starts_with("saved\n") && answer.contains("web-"), "{answer}");
+    // The controllers, the scheduler and the kubelet still act.
+    run(
+        "t-memk-a",
+        "kubectl scale deployment web --replicas 2; kubectl rollout status deployment web --timeout 10m",
+    );
+    assert_eq!(run("t-memk-a", "kubectl get events --field-selector reason=NodeNotReady --output name"), "");
+    w.down("t-memk-a");
+}
