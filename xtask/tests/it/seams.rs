@@ -11,7 +11,7 @@ use stead_model::EngineFacts;
 
 /// The files that may name an engine, relative to crates/.
 const ENGINES: [&str; 3] =
-    ["stead-incus/src/dialect.rs", "stead-model/src/engine.rs", "stead-node/src/engine/mod.rs"];
+    ["stead-incus/src/dialect.rs", "stead-model/src/engines/engine.rs", "stead-node/src/engine/mod.rs"];
 /// The directory whose files may name a backend, relative to crates/.
 const BACKENDS: &str = "stead-machine/src/backend/";
 

@@ -10,7 +10,7 @@ use crate::{
     KeyError,
     cluster::topology::Topology,
     preseed,
-    sizes::{Bytes, Memory},
+    values::sizes::{Bytes, Memory},
 };
 use ipnet::{IpNet, Ipv4Net, Ipv6Net};
 use std::{collections::BTreeMap, net::IpAddr};

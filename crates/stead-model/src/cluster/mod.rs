@@ -27,9 +27,9 @@ use crate::{
     preseed,
     pressure::Pressure,
     recipe::{OverlaySource, Scalar, Service},
-    sizes::{Bytes, Memory},
     text,
     text::SpecError,
+    values::sizes::{Bytes, Memory},
 };
 use ipnet::{Ipv4Net, Ipv6Net};
 use schemars::JsonSchema;

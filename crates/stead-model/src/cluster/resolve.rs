@@ -8,7 +8,7 @@ use super::{
 use crate::{
     names::{ImageName, MacAddress, NodeName},
     recipe::{OverlaySource, SystemSpec},
-    sizes::Memory,
+    values::sizes::Memory,
 };
 use ipnet::{IpNet, Ipv4Net, Ipv6Net};
 use serde::{Deserialize, Serialize};

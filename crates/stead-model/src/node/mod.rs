@@ -18,9 +18,9 @@ use crate::{
     names::{ClusterName, MacAddress, NodeName},
     pressure::Pressure,
     recipe::SystemSpec,
-    sizes::Bytes,
     text,
     text::SpecError,
+    values::sizes::Bytes,
 };
 use ipnet::IpNet;
 use schemars::JsonSchema;

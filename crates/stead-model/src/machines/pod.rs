@@ -9,9 +9,9 @@ use crate::{
     names::{ClusterName, ImageName},
     preseed,
     pressure::Pressure,
-    sizes::{Bytes, Memory},
     text,
     text::SpecError,
+    values::sizes::{Bytes, Memory},
 };
 use ipnet::Ipv4Net;
 use schemars::JsonSchema;

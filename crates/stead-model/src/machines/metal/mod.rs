@@ -6,11 +6,10 @@ pub mod check;
 pub mod cmdline;
 
 use crate::{
-    ParseError,
-    digest::Digest,
-    format,
+    ParseError, format,
     format::{Format, FormatError, Stored},
     names::{ImageName, MacAddress},
+    values::digest::Digest,
 };
 use ipnet::{IpNet, Ipv4Net};
 use serde::{Deserialize, Serialize};

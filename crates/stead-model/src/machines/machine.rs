@@ -8,9 +8,9 @@ use crate::{
     names::{ImageName, MacAddress, NodeName},
     oci::OciBase,
     rate_limit::{Limits, Rate, RateUnit},
-    sizes::{Bytes, Memory},
     text,
     text::{MAX_ENTRIES, SpecError},
+    values::sizes::{Bytes, Memory},
 };
 use ipnet::Ipv4Net;
 use schemars::JsonSchema;
@@ -320,7 +320,7 @@ macro_rules! string_value {
         }
         impl<'de> Deserialize<'de> for $ty {
             fn deserialize<D: serde::Deserializer<'de>>(d: D) -> Result<Self, D::Error> {
-                crate::sizes::text_or_number(d, $description)?.parse().map_err(serde::de::Error::custom)
+                crate::values::sizes::text_or_number(d, $description)?.parse().map_err(serde::de::Error::custom)
             }
         }
         impl JsonSchema for $ty {

@@ -5,7 +5,7 @@
 use crate::{
     KeyError,
     engine::EngineKind,
-    sizes::{Bytes, Memory},
+    values::sizes::{Bytes, Memory},
 };
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};

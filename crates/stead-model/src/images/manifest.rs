@@ -1,13 +1,13 @@
 //! The image manifest, which lists the artifacts that a build added to the store.
 
-pub use crate::digest::Digest;
+pub use crate::values::digest::Digest;
 
 use crate::{
     engine::EngineKind,
     format::{Format, Stored},
     names::ImageName,
     recipe::RecipeKind,
-    sizes::Bytes,
+    values::sizes::Bytes,
 };
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};

@@ -1,0 +1,10 @@
+//! The engines, and their own settings and documents.
+
+pub mod container_runtime;
+pub mod engine;
+pub mod instance;
+pub mod kubeadm;
+pub mod kubernetes;
+pub mod preseed;
+pub mod pressure;
+pub mod sysctl;

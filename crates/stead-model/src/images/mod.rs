@@ -1,0 +1,11 @@
+//! Recipes, their sources, and what a build records about an image.
+
+pub mod drivers;
+pub mod go;
+pub mod kernel_source;
+pub mod linuxkit;
+pub mod manifest;
+pub mod oci;
+pub mod programs;
+pub mod recipe;
+pub(crate) mod recipe_file;
