@@ -22,6 +22,7 @@ pub mod netlink;
 pub mod netns;
 mod nftables;
 pub mod passt;
+pub mod port;
 pub mod private_taps;
 pub mod relay;
 pub mod session;

@@ -11,7 +11,7 @@ use std::{
     fs::File,
     io,
     io::Write,
-    net::{IpAddr, Ipv4Addr, Ipv6Addr, TcpListener, UdpSocket},
+    net::{IpAddr, Ipv4Addr, Ipv6Addr},
     os::{
         fd::AsRawFd,
         unix::net::{UnixListener, UnixStream},
@@ -38,8 +38,6 @@ const PROGRAM: &str = "passt";
 const OLDEST_RELIABLE: u32 = 20_250_503;
 /// passt is normally ready within milliseconds. The margin is for overloaded hosts.
 const TIMEOUT: Duration = Duration::from_secs(10);
-/// How long the previous boot's passt may take to release its ports.
-const PORT_RELEASE_TIMEOUT: Duration = Duration::from_secs(1);
 /// The delay before restarting passt. If passt exited because its machine stopped, the restart is cancelled during this
 /// delay.
 const RESTART_DELAY: Duration = Duration::from_secs(1);
@@ -229,26 +227,13 @@ fn filters(pid: &str) -> u32 {
 
 /// Checks that the ports to publish are free, because passt and QEMU give no useful error if they are not.
 pub async fn check_ports_free(publish: &[PublishArg]) -> Result<(), PasstError> {
-    for one in publish {
-        is_free(one).await.map_err(|source| PasstError::Publish { port: *one, source })?;
+    // A test socket on `::` would be dual-stack and also claim the IPv4 port.
+    for one in publish.iter().filter(|one| one.listen.ip() != IpAddr::from(Ipv6Addr::UNSPECIFIED)) {
+        crate::port::probe(one.listen, one.udp)
+            .await
+            .map_err(|source| PasstError::Publish { port: *one, source })?;
     }
     Ok(())
-}
-
-async fn is_free(port: &PublishArg) -> io::Result<()> {
-    // A test socket on `::` would be dual-stack and also claim the IPv4 port.
-    if port.listen.ip() == IpAddr::from(Ipv6Addr::UNSPECIFIED) {
-        return Ok(());
-    }
-    let bind = || async {
-        match port.udp {
-            true => UdpSocket::bind(port.listen).map(drop),
-            false => TcpListener::bind(port.listen).map(drop),
-        }
-    };
-    Poller::new(PORT_RELEASE_TIMEOUT, POLL_INTERVAL)
-        .retry(bind, |e| e.kind() == io::ErrorKind::AddrInUse)
-        .await
 }
 
 impl Drop for Passt {

@@ -6,13 +6,14 @@ use stead_files::state;
 use stead_image::{Store, Stores};
 use stead_model::Digest;
 
-/// The paths on this host that standalone machines need.
+/// Where standalone machines keep their files. The caller supplies the parts that they share with clusters.
 #[derive(Debug, Clone)]
 pub struct Host {
-    /// The state directory, such as `/var/lib/stead`.
-    pub state_dir: PathBuf,
-    /// The directory that holds this user's machines. For root it equals `state_dir`.
+    /// The directory that holds this user's machines.
     pub user_dir: PathBuf,
+    pub stores: Stores,
+    /// The directory of boot snapshots.
+    pub templates: PathBuf,
     /// The `stead` binary, used to start supervisors.
     pub exe: PathBuf,
 }
@@ -20,15 +21,6 @@ pub struct Host {
 impl Host {
     pub(crate) fn machines(&self) -> PathBuf {
         self.user_dir.join("machines")
-    }
-
-    /// Returns the directory of boot snapshots, which is shared with this user's clusters.
-    pub(crate) fn templates(&self) -> PathBuf {
-        self.user_dir.join("templates")
-    }
-
-    pub fn stores(&self) -> Stores {
-        Stores::new(&self.state_dir, &self.user_dir)
     }
 
     /// Opens the store for images built from containers. Only the store's owner can read it, because the container
@@ -43,8 +35,8 @@ impl Host {
     pub(crate) fn store_containing(&self, image: &Digest) -> Result<Store> {
         let containers =
             self.user_dir.join("containers").exists().then(|| self.container_store()).transpose()?;
-        let own = self.stores().own()?;
-        let stores = [containers, Some(own.clone()), self.stores().shared()?];
+        let own = self.stores.own()?;
+        let stores = [containers, Some(own.clone()), self.stores.shared()?];
         Ok(stores.into_iter().flatten().find(|store| store.blob(image).exists()).unwrap_or(own))
     }
 }

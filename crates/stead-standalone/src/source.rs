@@ -74,7 +74,7 @@ impl BootSource {
         let image = file
             .image
             .as_ref()
-            .map(|image| Ok::<_, StandaloneError>(host.stores().of(image)?.native_manifest(image)?.0));
+            .map(|image| Ok::<_, StandaloneError>(host.stores.of(image)?.native_manifest(image)?.0));
         Ok(Self { image: image.transpose()?, program })
     }
 }
@@ -175,7 +175,7 @@ fn prepare(
     let file = store.dir().join(format!("{name}.yaml"));
     state::write(&file, recipe.to_string().as_bytes())?;
     let mut request = BuildRequest::new(file, host.exe.with_file_name("stead-node"));
-    request.kernels = Some(host.stores().of(&kernel)?.dir().to_owned());
+    request.kernels = Some(host.stores.of(&kernel)?.dir().to_owned());
     let built = stead_image::build(&store, &request, progress)?;
     // Remove the name, because the machine refers to the image by digest. Ignore errors, because a concurrent run may
     // already have removed the name.
@@ -192,7 +192,7 @@ fn prepare(
 
 /// Picks the image that supplies the kernel.
 fn kernel_image(host: &Host) -> Result<ImageName> {
-    let images = host.stores().readable()?;
+    let images = host.stores.readable()?;
     let has_kernel = |image: &&stead_image::ImageSummary| {
         image.manifest.architecture == architecture()
             && image.manifest.boot.as_ref().is_some_and(|boot| boot.vmlinux.is_some())

@@ -6,10 +6,11 @@ use crate::{
     archive::contents,
     error::{RequestError, SnapshotProblem},
 };
-use std::{fs, io, net::TcpListener, path::Path};
+use std::{fs, io, path::Path};
 use stead_agent::pki::ClusterCa;
 use stead_files::state;
 use stead_image::store::artifacts;
+use stead_network::port;
 
 /// Checks that a snapshot has its disks, files and images, and returns its cluster record.
 pub(super) fn read_intact(host: &Host, snapshot: &Snapshot) -> Result<Record, ClusterError> {
@@ -43,11 +44,11 @@ pub(super) fn read_intact(host: &Host, snapshot: &Snapshot) -> Result<Record, Cl
 }
 
 /// Fails if another program listens on a port that `record` publishes. The cluster's current ports are its own.
-pub(super) fn ports_are_free(layout: &Layout, record: &Record) -> Result<(), RequestError> {
+pub(super) async fn ports_are_free(layout: &Layout, record: &Record) -> Result<(), RequestError> {
     let current = Record::load(layout).ok().flatten().map(|current| current.spec.publish).unwrap_or_default();
     for (n, address) in record.spec.publish.iter().map(|publish| publish.listen).enumerate() {
         if current.iter().all(|own| own.listen.port() != address.port())
-            && TcpListener::bind(address).is_err_and(|e| e.kind() == io::ErrorKind::AddrInUse)
+            && port::probe(address, false).await.is_err_and(|e| e.kind() == io::ErrorKind::AddrInUse)
         {
             let reason = format!("the snapshot publishes {address}, which is in use");
             return Err(RequestError::Key { key: format!("publish[{n}]"), reason });

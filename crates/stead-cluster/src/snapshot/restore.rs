@@ -104,7 +104,7 @@ impl Restoration {
                 .check()
                 .map_err(|stead_model::KeyError { key, reason }| RequestError::Key { key, reason })?;
             host_access::check_mounts(host, &record)?;
-            checks::ports_are_free(layout, &record)?;
+            checks::ports_are_free(layout, &record).await?;
             copy::check_space(&source, snapshot.size_bytes)?;
             record
         };

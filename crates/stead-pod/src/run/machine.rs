@@ -57,7 +57,7 @@ pub(super) fn image(
     host: &Host,
     requested: Option<&ImageName>,
 ) -> Result<(ImageName, &'static EngineFacts), PodError> {
-    let images = host.stores().readable().map_err(StandaloneError::from)?;
+    let images = host.stores.readable().map_err(StandaloneError::from)?;
     let mut found = images
         .iter()
         .filter(|image| image.manifest.boot.is_some() && requested.is_none_or(|name| *name == image.name))

@@ -43,7 +43,7 @@ impl Detached {
         let lock = new.lock()?;
         new.check_name_available()?;
         if let Some(image) = record.origin.image.as_ref().filter(|_| record.file.container.is_none()) {
-            host.stores().own_copy(image)?;
+            host.stores.own_copy(image)?;
         }
         let machine = new.resolve(host, facts, record, None)?;
         if record.attended && !backend::has_management_nic(machine.spec.backend) {

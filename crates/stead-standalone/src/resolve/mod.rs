@@ -173,7 +173,7 @@ impl ResolvedMachine {
             stop_timeout_s: file.grace.unwrap_or(GRACE_SECONDS),
             templates: backend::forks(backend, file.fork)
                 .map_err(StandaloneError::SnapshotsUnsupported)?
-                .then(|| host.templates()),
+                .then(|| host.templates.clone()),
         };
         let mut node = boot.node.map(|(spec, _)| spec);
         if let Some((member, node)) = params.member.zip(node.as_mut()) {
