@@ -37,8 +37,6 @@ pub const AGENT_PORT: u16 = 8484;
 pub const SYSTEM_SPEC_PATH: &str = "/usr/lib/stead/system.json";
 /// The filesystem label of a disk with role `data`.
 pub const DATA_LABEL: &str = "stead-data";
-/// The filesystem label of a disk with role `storage`.
-pub const STORAGE_LABEL: &str = "stead-pool";
 
 /// The configuration that a node boots with.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]

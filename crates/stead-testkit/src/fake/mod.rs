@@ -291,12 +291,6 @@ impl Fake {
             i.usage = usage;
         }
     }
-    /// Sets a member's architecture.
-    pub fn set_architecture(&self, member: &str, architecture: &str) {
-        if let Some(m) = self.shared.lock().world.members.get_mut(member) {
-            m.architecture = architecture.into();
-        }
-    }
     /// Adds a warning.
     pub fn warn(&self, kind: &str, severity: &str, message: &str) {
         let mut inner = self.shared.lock();
