@@ -269,7 +269,7 @@ impl Member {
         let mut health = etcd_repair::Health::default();
         let restarts = || self.handle.service(components::API_SERVER).map_or(0, |s| s.restarts);
         let before = restarts();
-        while let Err(e) = api.get("/readyz").await {
+        while let Err(e) = api.get_text("/readyz").await {
             self.check_etcd(&mut health)?;
             if restarts().saturating_sub(before) >= etcd_repair::MAX_RESTARTS {
                 let (cluster, node) = (self.handle.spec().cluster.clone(), self.node.clone());
@@ -355,7 +355,7 @@ impl Member {
         self.start_settings_tasks(seen.clone());
         let api = viewer.clone();
         self.spawn_task(async move {
-            api.list_and_watch("/api/v1/nodes", "", |items| drop(nodes.send(items.all.clone()))).await
+            api.list_and_watch("/api/v1/nodes", "", |items| drop(nodes.send(items.to_vec()))).await
         });
         if self.spec.control_plane {
             let (me, lists) = (Arc::clone(self), seen.clone());

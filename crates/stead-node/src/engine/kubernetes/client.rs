@@ -1,12 +1,14 @@
 //! A small JSON-over-HTTPS client for the Kubernetes API and etcd's gRPC gateway.
 //!
-//! It handles connections, timeouts and errors, and leaves paths and documents to the caller. A full client library
-//! would be larger than the rest of `stead-node`.
+//! It handles connections, timeouts and errors, and decodes responses into the caller's types. The caller provides paths
+//! and request bodies. A full client library would be larger than the rest of `stead-node`.
 
+use super::objects::{List, Object, decode};
 use bytes::Bytes;
 use http_body_util::{BodyExt, Full};
 use hyper::{Method, Request, Response, body::Incoming, header};
 use rustls_pki_types::ServerName;
+use serde::{Deserialize, de::DeserializeOwned};
 use serde_json::Value;
 use std::{
     io,
@@ -70,6 +72,13 @@ impl ApiError {
     }
 }
 
+/// The body of an error response. etcd's gateway may use `error`.
+#[derive(Default, Deserialize)]
+struct ErrorBody {
+    message: Option<String>,
+    error: Option<String>,
+}
+
 /// The type of a patch request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Patch {
@@ -102,43 +111,50 @@ impl ApiClient {
         Self { address, credentials, idle: Arc::default() }
     }
 
-    /// Reads a resource or a list.
-    pub async fn get(&self, path: &str) -> Result<Value, ApiError> {
-        self.call(Method::GET, path, None, "").await
+    /// Reads a resource.
+    pub async fn get<T: DeserializeOwned + Default>(&self, path: &str) -> Result<T, ApiError> {
+        Ok(decode(&self.call(Method::GET, path, None, "").await?))
+    }
+
+    /// Reads the items of a collection.
+    pub async fn list<T: DeserializeOwned + Default>(&self, path: &str) -> Result<Vec<T>, ApiError> {
+        Ok(self.get::<List<T>>(path).await?.items)
     }
 
     /// Reads plain text, such as a pod's log.
     pub async fn get_text(&self, path: &str) -> Result<String, ApiError> {
-        let response = self.get(path).await?;
+        let response: Value = self.get(path).await?;
         Ok(response.as_str().map_or_else(|| response.to_string(), str::to_owned))
     }
 
-    /// Creates a resource or invokes an action.
-    pub async fn post(&self, path: &str, document: &Value) -> Result<Value, ApiError> {
-        self.call(Method::POST, path, Some(document), "application/json").await
+    /// Creates a resource or invokes an action. Use `()` to ignore the response.
+    pub async fn post<T: DeserializeOwned + Default>(
+        &self,
+        path: &str,
+        document: &Value,
+    ) -> Result<T, ApiError> {
+        Ok(decode(&self.call(Method::POST, path, Some(document), "application/json").await?))
     }
 
     /// Replaces a resource.
-    pub async fn put(&self, path: &str, document: &Value) -> Result<Value, ApiError> {
-        self.call(Method::PUT, path, Some(document), "application/json").await
+    pub async fn put(&self, path: &str, document: &Value) -> Result<(), ApiError> {
+        self.call(Method::PUT, path, Some(document), "application/json").await.map(drop)
     }
 
     /// Patches a resource. [`Patch::Apply`] creates it if it is missing.
-    pub async fn patch(&self, path: &str, patch: Patch, document: &Value) -> Result<Value, ApiError> {
-        match patch {
-            Patch::Merge => {
-                self.call(Method::PATCH, path, Some(document), "application/merge-patch+json").await
-            }
+    pub async fn patch(&self, path: &str, patch: Patch, document: &Value) -> Result<(), ApiError> {
+        let (path, media) = match patch {
+            Patch::Merge => (path.to_owned(), "application/merge-patch+json"),
             Patch::Apply => {
-                let path = format!("{path}?fieldManager={FIELD_MANAGER}&force=true");
-                self.call(Method::PATCH, &path, Some(document), "application/apply-patch+yaml").await
+                (format!("{path}?fieldManager={FIELD_MANAGER}&force=true"), "application/apply-patch+yaml")
             }
-        }
+        };
+        self.call(Method::PATCH, &path, Some(document), media).await.map(drop)
     }
 
     /// Deletes a resource.
-    pub async fn delete(&self, path: &str) -> Result<Value, ApiError> {
-        self.call(Method::DELETE, path, None, "").await
+    pub async fn delete(&self, path: &str) -> Result<(), ApiError> {
+        self.call(Method::DELETE, path, None, "").await.map(drop)
     }
 
     async fn call(
@@ -237,7 +253,8 @@ impl ApiClient {
         if code.is_success() {
             return Ok(document);
         }
-        let reported = document["message"].as_str().or(document["error"].as_str()).map(str::to_owned);
+        let body: ErrorBody = decode(&document);
+        let reported = body.message.or(body.error);
         let message =
             reported.unwrap_or_else(|| String::from_utf8_lossy(&text).trim().chars().take(300).collect());
         let (method, path) = (method.clone(), path.to_owned());
@@ -246,10 +263,17 @@ impl ApiClient {
 
     /// Lists and watches a collection forever, retrying on errors. Calls `on_change` with all items initially and after
     /// each change. `selector` is a query such as `fieldSelector=…`, or empty.
-    pub async fn list_and_watch(&self, list: &str, selector: &str, mut on_change: impl FnMut(&Items) + Send) {
+    pub async fn list_and_watch<T: DeserializeOwned + Default>(
+        &self,
+        list: &str,
+        selector: &str,
+        mut on_change: impl FnMut(&[T]) + Send,
+    ) {
+        let path = if selector.is_empty() { list.to_owned() } else { format!("{list}?{selector}") };
         loop {
-            if let Ok(mut items) = self.list(list, selector).await {
-                on_change(&items);
+            let listed = self.call(Method::GET, &path, None, "").await.map(|list| Items::new(&list));
+            if let Ok(mut items) = listed {
+                on_change(&items.all);
                 // Returns when the server closes the watch or the resource version has expired.
                 let _ = self.watch(list, selector, &mut items, &mut on_change).await;
             }
@@ -257,23 +281,12 @@ impl ApiClient {
         }
     }
 
-    async fn list(&self, list: &str, selector: &str) -> Result<Items, ApiError> {
-        let path = if selector.is_empty() { list.to_owned() } else { format!("{list}?{selector}") };
-        let mut response = self.get(&path).await?;
-        let version = response["metadata"]["resourceVersion"].as_str().unwrap_or_default().to_owned();
-        let all = match response["items"].take() {
-            Value::Array(items) => items,
-            _ => Vec::new(),
-        };
-        Ok(Items { version, all })
-    }
-
-    async fn watch(
+    async fn watch<T: DeserializeOwned + Default>(
         &self,
         list: &str,
         selector: &str,
-        items: &mut Items,
-        on_change: &mut (impl FnMut(&Items) + Send),
+        items: &mut Items<T>,
+        on_change: &mut (impl FnMut(&[T]) + Send),
     ) -> Result<(), ApiError> {
         let and = if selector.is_empty() { "" } else { "&" };
         let version = &items.version;
@@ -304,43 +317,59 @@ impl ApiClient {
                 return Ok(());
             }
             if changed {
-                on_change(items);
+                on_change(&items.all);
             }
         }
         Ok(())
     }
 }
 
-/// The current contents of a watched collection.
-#[derive(Debug, Clone, Default)]
-pub struct Items {
-    version: String,
-    pub all: Vec<Value>,
+#[derive(Deserialize)]
+struct WatchEvent {
+    #[serde(rename = "type")]
+    kind: String,
+    #[serde(default)]
+    object: Value,
 }
 
-impl Items {
+/// The current contents of a watched collection.
+struct Items<T> {
+    version: String,
+    all: Vec<T>,
+    /// The UID of each item in `all`.
+    uids: Vec<String>,
+}
+
+impl<T: DeserializeOwned + Default> Items<T> {
+    fn new(list: &Value) -> Self {
+        let List::<Object> { metadata, items } = decode(list);
+        Self {
+            version: metadata.resource_version,
+            all: decode::<List<T>>(list).items,
+            uids: items.into_iter().map(|item| item.metadata.uid).collect(),
+        }
+    }
+
     /// Applies a watch event. Returns whether the items changed, or `None` if the watch must be restarted.
     fn apply_event(&mut self, line: &[u8]) -> Option<bool> {
-        let mut event: Value = serde_json::from_slice(line).ok()?;
-        let object = event["object"].take();
-        let uid = object["metadata"]["uid"].as_str().map(str::to_owned);
-        let is_same = |item: &Value| item["metadata"]["uid"].as_str() == uid.as_deref();
-        match event["type"].as_str()? {
-            "BOOKMARK" => Some(false),
-            "DELETED" => {
-                self.all.retain(|item| !is_same(item));
-                Some(true)
+        let WatchEvent { kind, object } = serde_json::from_slice(line).ok()?;
+        let uid = decode::<Object>(&object).metadata.uid;
+        match (kind.as_str(), self.uids.iter().position(|known| *known == uid)) {
+            ("BOOKMARK", _) => return Some(false),
+            ("DELETED", None) => {}
+            ("DELETED", Some(at)) => {
+                self.all.remove(at);
+                self.uids.remove(at);
             }
-            "ADDED" | "MODIFIED" => {
-                match self.all.iter_mut().find(|item| is_same(item)) {
-                    Some(item) => *item = object,
-                    None => self.all.push(object),
-                }
-                Some(true)
+            ("ADDED" | "MODIFIED", Some(at)) => self.all[at] = decode(&object),
+            ("ADDED" | "MODIFIED", None) => {
+                self.all.push(decode(&object));
+                self.uids.push(uid);
             }
             // An ERROR event, usually because the resource version has expired.
-            _ => None,
+            _ => return None,
         }
+        Some(true)
     }
 }
 
@@ -350,17 +379,19 @@ mod tests {
 
     #[test]
     fn items_track_watch_events() {
-        let mut items = Items::default();
+        let list = r#"{"metadata":{"resourceVersion":"7"},"items":[{"metadata":{"uid":"a"},"n":1}]}"#;
+        let mut items = Items::<Value>::new(&list.parse().unwrap());
+        assert_eq!(items.version, "7");
         let event = |kind: &str, uid: &str, n: u32| {
             format!(r#"{{"type":"{kind}","object":{{"metadata":{{"uid":"{uid}"}},"n":{n}}}}}"#)
         };
         for (kind, uid, n, changed, now) in [
-            ("ADDED", "a", 1, Some(true), "1"),
             ("ADDED", "b", 2, Some(true), "12"),
             ("MODIFIED", "a", 3, Some(true), "32"),
             ("BOOKMARK", "c", 4, Some(false), "32"),
             ("DELETED", "a", 3, Some(true), "2"),
-            ("ERROR", "", 0, None, "2"),
+            ("MODIFIED", "b", 5, Some(true), "5"),
+            ("ERROR", "", 0, None, "5"),
         ] {
             assert_eq!(items.apply_event(event(kind, uid, n).as_bytes()), changed, "{kind} {uid}");
             assert_eq!(items.all.iter().map(|i| i["n"].to_string()).collect::<String>(), now, "{kind} {uid}");

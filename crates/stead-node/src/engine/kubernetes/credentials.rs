@@ -5,6 +5,7 @@
 use super::{
     components::{ConfigFile, Context, LOCAL_API_PORT, kubeconfig},
     join_token::NodeIdentity,
+    objects::Kubeconfig,
     paths,
     pki::{ClusterKeys, Pair, PkiError, Secret, Subject},
 };
@@ -181,15 +182,18 @@ pub fn proxy_config() -> ConfigFile {
 }
 
 /// Extracts the administrator's certificate and key from a kubeconfig that embeds them, as kubeadm's does.
-pub fn admin_from_kubeconfig(config: &Value) -> Vec<ConfigFile> {
+pub fn admin_from_kubeconfig(config: &Kubeconfig) -> Vec<ConfigFile> {
     use base64::{Engine as _, engine::general_purpose::STANDARD};
-    let user = &config["users"][0]["user"];
-    let content = |key: &str| {
-        let decoded = STANDARD.decode(user[key].as_str().unwrap_or_default()).unwrap_or_default();
+    let user = config.users.first().cloned().unwrap_or_default().user;
+    let content = |data: &str| {
+        let decoded = STANDARD.decode(data).unwrap_or_default();
         String::from_utf8_lossy(&decoded).into_owned()
     };
-    pair("admin", &Pair { certificate: content("client-certificate-data"), key: content("client-key-data") })
-        .into()
+    pair(
+        "admin",
+        &Pair { certificate: content(&user.client_certificate_data), key: content(&user.client_key_data) },
+    )
+    .into()
 }
 
 /// Returns the path of the certificate and key that came with the join token.

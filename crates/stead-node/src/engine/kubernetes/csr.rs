@@ -3,7 +3,11 @@
 //! The controller manager signs approved requests. It also approves the requests for the kubelets' client certificates,
 //! so they are not handled here.
 
-use super::{credentials::PROXY_USER, pki, pki::PkiError};
+use super::{
+    credentials::PROXY_USER,
+    objects::{CertificateSigningRequest, Node},
+    pki::{self, PkiError},
+};
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use serde_json::{Value, json};
 use std::{collections::BTreeSet, net::IpAddr};
@@ -30,16 +34,15 @@ pub enum Verdict {
 }
 
 /// Decides on a CSR, given the cluster's Nodes.
-pub fn review(request: &Value, nodes: &[Value]) -> Verdict {
-    let spec = &request["spec"];
-    let decided = request["status"]["conditions"].as_array().is_some_and(|c| !c.is_empty());
-    let user = spec["username"].as_str().unwrap_or_default();
-    let signer = spec["signerName"].as_str().unwrap_or_default();
+pub fn review(request: &CertificateSigningRequest, nodes: &[Node]) -> Verdict {
+    let decided = !request.status.conditions.is_empty();
+    let user = request.spec.username.as_str();
+    let signer = request.spec.signer_name.as_str();
     let Some(node) = user.strip_prefix("system:node:").filter(|_| !decided) else { return Verdict::Skip };
     if signer != CLIENT_SIGNER && signer != SERVING_SIGNER {
         return Verdict::Skip;
     }
-    match parse_csr(spec["request"].as_str().unwrap_or_default()) {
+    match parse_csr(&request.spec.request) {
         None => Verdict::Deny("the certificate signing request is malformed".into()),
         Some(subject) if signer == CLIENT_SIGNER => {
             if subject.name == PROXY_USER && subject.groups.is_empty() {
@@ -49,12 +52,9 @@ pub fn review(request: &Value, nodes: &[Value]) -> Verdict {
             }
         }
         Some(subject) => {
-            let known = nodes.iter().find(|n| n["metadata"]["name"] == node);
-            let own: BTreeSet<&str> = known
-                .into_iter()
-                .flat_map(|n| n["status"]["addresses"].as_array().into_iter().flatten())
-                .filter_map(|a| a["address"].as_str())
-                .collect();
+            let known = nodes.iter().find(|n| n.metadata.name == node);
+            let own: BTreeSet<&str> =
+                known.into_iter().flat_map(|n| &n.status.addresses).map(|a| a.address.as_str()).collect();
             let unknown = subject.names.iter().find(|name| !own.contains(name.as_str()));
             match unknown {
                 _ if known.is_none() => Verdict::Skip,
@@ -135,6 +135,7 @@ pub fn proxy_csr(node: &NodeName) -> Result<(String, Value), PkiError> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::engine::kubernetes::objects::decode;
     use rcgen::{CertificateParams, DistinguishedName, DnType, KeyPair, PKCS_ECDSA_P256_SHA256};
 
     fn request(user: &str, signer: &str, name: &str, group: Option<&str>, names: &[&str]) -> Value {
@@ -152,13 +153,13 @@ mod tests {
 
     #[test]
     fn nodes_only_get_their_own_certificates() {
-        let nodes = [json!({
+        let nodes = [decode(&json!({
             "metadata": { "name": "n1" },
             "status": { "addresses": [{ "address": "10.0.0.1" }, { "address": "n1" }, { "address": "fd00::1" }] },
-        })];
+        }))];
         let (me, nodes_group) = ("system:node:n1", Some("system:nodes"));
         let verdict = |user, signer, name, group, names: &[&str]| {
-            review(&request(user, signer, name, group, names), &nodes)
+            review(&decode(&request(user, signer, name, group, names)), &nodes)
         };
         assert_eq!(
             verdict(me, SERVING_SIGNER, me, nodes_group, &["n1", "10.0.0.1", "fd00::1"]),
@@ -188,9 +189,9 @@ mod tests {
         );
         let mut done = request(me, CLIENT_SIGNER, PROXY_USER, None, &[]);
         done["status"]["conditions"] = json!([{ "type": "Approved" }]);
-        assert_eq!(review(&done, &nodes), Verdict::Skip);
+        assert_eq!(review(&decode(&done), &nodes), Verdict::Skip);
         done["status"] = Value::Null;
         done["spec"]["request"] = "AAAA".into();
-        assert!(matches!(review(&done, &nodes), Verdict::Deny(_)));
+        assert!(matches!(review(&decode(&done), &nodes), Verdict::Deny(_)));
     }
 }

@@ -7,12 +7,14 @@
 use super::{
     Member, RETRY_INTERVAL,
     client::{ApiClient, ApiError, Patch},
+    objects::{ConfigMap, Deployment},
 };
-use serde_json::{Value, json};
+use serde_json::json;
 use tokio::{sync::watch, time::sleep};
 
 const DEPLOYMENTS: &str = "/apis/apps/v1/namespaces/kube-system/deployments";
 const CONFIG_MAP: &str = "/api/v1/namespaces/kube-system/configmaps/coredns";
+const COREFILE: &str = "Corefile";
 
 /// Returns the Corefile with its server blocks on port 53, or `None` if it needs no change.
 fn moved(corefile: &str) -> Option<String> {
@@ -27,18 +29,18 @@ fn moved(corefile: &str) -> Option<String> {
     (has(":1053") && !has(".:53")).then(|| corefile.split_inclusive('\n').map(line).collect())
 }
 
-fn uses_port_53(deployment: &Value) -> bool {
-    let ports = deployment["spec"]["template"]["spec"]["containers"][0]["ports"].as_array();
-    ports.into_iter().flatten().any(|port| port["containerPort"] == 53)
+fn uses_port_53(deployment: &Deployment) -> bool {
+    let container = deployment.spec.template.spec.containers.first();
+    container.is_some_and(|first| first.ports.iter().any(|port| port.container_port == 53))
 }
 
 async fn move_corefile(api: &ApiClient) -> Result<(), ApiError> {
-    let current = api.get(CONFIG_MAP).await?;
-    let Some(corefile) = current["data"]["Corefile"].as_str().and_then(moved) else { return Ok(()) };
+    let current: ConfigMap = api.get(CONFIG_MAP).await?;
+    let Some(corefile) = current.data.get(COREFILE).and_then(|text| moved(text)) else { return Ok(()) };
     // The resource version makes the patch fail if the ConfigMap has changed since it was read.
-    let version = &current["metadata"]["resourceVersion"];
-    let change = json!({ "metadata": { "resourceVersion": version }, "data": { "Corefile": corefile } });
-    api.patch(CONFIG_MAP, Patch::Merge, &change).await.map(drop)
+    let version = &current.metadata.resource_version;
+    let change = json!({ "metadata": { "resourceVersion": version }, "data": { COREFILE: corefile } });
+    api.patch(CONFIG_MAP, Patch::Merge, &change).await
 }
 
 impl Member {
@@ -47,7 +49,7 @@ impl Member {
         let api = &self.administrator;
         let (found, mut seen) = watch::channel(false);
         let follow = api.list_and_watch(DEPLOYMENTS, "fieldSelector=metadata.name%3Dcoredns", |items| {
-            found.send_replace(items.all.iter().any(uses_port_53));
+            found.send_replace(items.iter().any(uses_port_53));
         });
         tokio::select! {
             () = follow => {}
@@ -62,6 +64,16 @@ impl Member {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::engine::kubernetes::objects::decode;
+
+    #[test]
+    fn the_port_is_read_from_the_deployment() {
+        let uses = |port: u16| {
+            let pod = json!({ "spec": { "containers": [{ "ports": [{ "containerPort": port }] }] } });
+            uses_port_53(&decode(&json!({ "spec": { "template": pod } })))
+        };
+        assert!(uses(53) && !uses(1053));
+    }
 
     #[test]
     fn only_server_blocks_move() {

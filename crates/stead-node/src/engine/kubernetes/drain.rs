@@ -1,6 +1,9 @@
 //! Drains a node like `kubectl drain`: cordons it, then evicts its pods while respecting PodDisruptionBudgets.
 
-use super::client::{ApiClient, ApiError, Patch};
+use super::{
+    client::{ApiClient, ApiError, Patch},
+    objects::{Lease, LeaseSpec, NodeSelectorTerm, PersistentVolume, Pod},
+};
 use serde_json::{Value, json};
 use std::{collections::BTreeSet, time::Duration};
 use stead_model::NodeName;
@@ -55,78 +58,70 @@ pub async fn set_schedulable(api: &ApiClient, node: &NodeName, allowed: bool) ->
     let change = json!({ "spec": { "unschedulable": if allowed { Value::Null } else { true.into() } } });
     match api.patch(&node_path(node), Patch::Merge, &change).await {
         Err(e) if e.is_not_found() => Ok(()),
-        done => done.map(drop),
+        done => done,
     }
+}
+
+/// Lists the pods that are scheduled to a node.
+pub async fn pods_on(api: &ApiClient, node: &NodeName) -> Result<Vec<Pod>, ApiError> {
+    api.list(&format!("/api/v1/pods?fieldSelector=spec.nodeName={node}")).await
 }
 
 /// Lists what would be lost if a node were removed: PersistentVolumeClaims whose volume exists only on that node, and
 /// pods without a controller.
 pub async fn node_local_data(api: &ApiClient, node: &NodeName) -> Result<Vec<String>, ApiError> {
-    let volumes = api.get("/api/v1/persistentvolumes").await?;
-    let pods = api.get(&format!("/api/v1/pods?fieldSelector=spec.nodeName={node}")).await?;
-    let items = |list: &Value| list["items"].as_array().cloned().unwrap_or_default();
-    Ok(lost_with(node, &items(&volumes), &items(&pods)))
+    let volumes = api.list("/api/v1/persistentvolumes").await?;
+    let pods = pods_on(api, node).await?;
+    Ok(lost_with(node, &volumes, &pods))
 }
 
-fn lost_with(node: &NodeName, volumes: &[Value], pods: &[Value]) -> Vec<String> {
-    let name = |of: &Value| {
-        let text = |key: &str| of[key].as_str().unwrap_or_default().to_owned();
-        format!("{}/{}", text("namespace"), text("name"))
-    };
+fn lost_with(node: &NodeName, volumes: &[PersistentVolume], pods: &[Pod]) -> Vec<String> {
     // Selector terms are ORed and their conditions ANDed. A volume is node-local if every term has a condition that
     // matches only this node.
-    let is_local = |volume: &&Value| {
-        let only = |c: &Value| c["operator"] == "In" && c["values"] == json!([node]);
-        let only_here = |term: &Value| {
-            let lists = ["matchExpressions", "matchFields"].map(|list| term[list].as_array());
-            lists.into_iter().flatten().flatten().any(only)
-        };
-        let terms = volume["spec"]["nodeAffinity"]["required"]["nodeSelectorTerms"].as_array();
-        volume["spec"]["claimRef"].is_object()
-            && terms.is_some_and(|all| !all.is_empty() && all.iter().all(only_here))
+    let only_here = |term: &NodeSelectorTerm| {
+        let mut conditions = term.match_expressions.iter().chain(&term.match_fields);
+        conditions.any(|c| c.operator == "In" && c.values == [node.as_str()])
     };
-    // A host path has no affinity, and its data is wherever its pods run. ReadWriteMany declares that all nodes share it.
-    let mounted: BTreeSet<(Option<&str>, Option<&str>)> = pods
+    let mounted: BTreeSet<(&String, &String)> = pods
         .iter()
         .flat_map(|pod| {
-            let own = pod["spec"]["volumes"].as_array().into_iter().flatten();
-            own.map(|v| {
-                (pod["metadata"]["namespace"].as_str(), v["persistentVolumeClaim"]["claimName"].as_str())
-            })
+            let claims = pod.spec.volumes.iter().filter_map(|v| v.persistent_volume_claim.as_ref());
+            claims.map(|claim| (&pod.metadata.namespace, &claim.claim_name))
         })
         .collect();
-    let is_used_here = |spec: &Value| {
-        let claim = &spec["claimRef"];
-        let mut modes = spec["accessModes"].as_array().into_iter().flatten();
-        spec["hostPath"].is_object()
-            && !modes.any(|mode| mode == "ReadWriteMany" || mode == "ReadOnlyMany")
-            && mounted.contains(&(claim["namespace"].as_str(), claim["name"].as_str()))
-    };
-    let claims = volumes
-        .iter()
-        .filter(|v| is_local(v) || is_used_here(&v["spec"]))
-        .map(|v| format!("volume of {}", name(&v["spec"]["claimRef"])));
+    let claims = volumes.iter().filter_map(|PersistentVolume { spec }| {
+        let claim = spec.claim_ref.as_ref()?;
+        let terms = &spec.node_affinity.required.node_selector_terms;
+        let is_local = !terms.is_empty() && terms.iter().all(only_here);
+        // A host path has no affinity, and its data is wherever its pods run. ReadWriteMany declares that all nodes
+        // share it.
+        let is_used_here = spec.host_path.is_some()
+            && !spec.access_modes.iter().any(|mode| mode == "ReadWriteMany" || mode == "ReadOnlyMany")
+            && mounted.contains(&(&claim.namespace, &claim.name));
+        (is_local || is_used_here).then(|| format!("volume of {}/{}", claim.namespace, claim.name))
+    });
     let unmanaged = pods.iter().filter(|pod| should_evict(pod, false) && !should_evict(pod, true));
-    claims.chain(unmanaged.map(|pod| format!("pod {}", name(&pod["metadata"])))).collect()
+    claims
+        .chain(unmanaged.map(|pod| format!("pod {}/{}", pod.metadata.namespace, pod.metadata.name)))
+        .collect()
 }
 
 /// Returns whether a pod must be evicted. DaemonSet pods, static pods and finished pods stay. A pod without a
 /// controller would not be recreated, so it also stays if the node `comes_back`.
-fn should_evict(pod: &Value, comes_back: bool) -> bool {
-    let owners = pod["metadata"]["ownerReferences"].as_array();
-    if comes_back && owners.is_none_or(Vec::is_empty) {
+fn should_evict(pod: &Pod, comes_back: bool) -> bool {
+    let owners = &pod.metadata.owner_references;
+    if comes_back && owners.is_empty() {
         return false;
     }
-    let of_daemon = owners.is_some_and(|o| o.iter().any(|o| o["kind"] == "DaemonSet"));
-    let mirror = pod["metadata"]["annotations"]["kubernetes.io/config.mirror"].is_string();
-    let finished = matches!(pod["status"]["phase"].as_str(), Some("Succeeded" | "Failed"));
+    let of_daemon = owners.iter().any(|owner| owner.kind == "DaemonSet");
+    let mirror = pod.metadata.annotations.contains_key("kubernetes.io/config.mirror");
+    let finished = matches!(pod.status.phase.as_str(), "Succeeded" | "Failed");
     !of_daemon && !mirror && !finished
 }
 
 /// Returns whether a drain evicts this pod and thereby deletes an `emptyDir` volume.
-pub fn deletes_empty_dir(pod: &Value) -> bool {
-    let mut volumes = pod["spec"]["volumes"].as_array().into_iter().flatten();
-    should_evict(pod, true) && volumes.any(|volume| volume["emptyDir"].is_object())
+pub fn deletes_empty_dir(pod: &Pod) -> bool {
+    should_evict(pod, true) && pod.spec.volumes.iter().any(|volume| volume.empty_dir.is_some())
 }
 
 /// Returns whether a rejected eviction can succeed later or become unnecessary. That is the case while a disruption
@@ -143,9 +138,9 @@ struct Deadline {
 }
 
 impl Deadline {
-    fn extend_for(&mut self, pod: &Value, now: Instant) {
-        if let Some(grace) = pod["metadata"]["deletionGracePeriodSeconds"].as_u64()
-            && self.terminating.insert(pod["metadata"]["uid"].to_string())
+    fn extend_for(&mut self, pod: &Pod, now: Instant) {
+        if let Some(grace) = pod.metadata.deletion_grace_period_seconds
+            && self.terminating.insert(pod.metadata.uid.clone())
         {
             self.at = self.at.max(now + Duration::from_secs(grace).min(MAX_GRACE_PERIOD) + self.timeout);
         }
@@ -153,17 +148,13 @@ impl Deadline {
 }
 
 /// Requests a pod's eviction. Fails with status 429 while a disruption budget forbids it.
-pub async fn evict(api: &ApiClient, pod: &Value) -> Result<Value, ApiError> {
-    let (namespace, name) = (&pod["metadata"]["namespace"], &pod["metadata"]["name"]);
+pub async fn evict(api: &ApiClient, pod: &Pod) -> Result<(), ApiError> {
+    let namespace = &pod.metadata.namespace;
+    let name = &pod.metadata.name;
     let eviction = json!({
         "apiVersion": "policy/v1", "kind": "Eviction", "metadata": { "namespace": namespace, "name": name },
     });
-    let path = format!(
-        "/api/v1/namespaces/{}/pods/{}/eviction",
-        namespace.as_str().unwrap_or_default(),
-        name.as_str().unwrap_or_default()
-    );
-    api.post(&path, &eviction).await
+    api.post(&format!("/api/v1/namespaces/{namespace}/pods/{name}/eviction"), &eviction).await
 }
 
 /// Waits until a controller manager holds and renews the leader lease, or until a timeout.
@@ -172,17 +163,16 @@ pub async fn evict(api: &ApiClient, pod: &Value) -> Result<Value, ApiError> {
 /// routing to evicted pods.
 pub async fn await_controllers(api: &ApiClient) {
     let poller = Poller::new(LEADER_TIMEOUT, POLL_INTERVAL);
-    let mut seen: Option<Value> = None;
+    let mut before = LeaseSpec::default();
     let mut since = Instant::now();
     loop {
-        if let Ok(mut lease) = api.get(CONTROLLER_LEASE).await {
-            let now = lease["spec"].take();
-            let before = seen.replace(now.clone()).unwrap_or_default();
-            if before["holderIdentity"] != now["holderIdentity"] {
+        if let Ok(Lease { spec: now, .. }) = api.get(CONTROLLER_LEASE).await {
+            if before.holder_identity != now.holder_identity {
                 since = Instant::now();
-            } else if before["renewTime"] != now["renewTime"] && since.elapsed() > LEADER_SETTLE_TIME {
+            } else if before.renew_time != now.renew_time && since.elapsed() > LEADER_SETTLE_TIME {
                 return;
             }
+            before = now;
         }
         if !poller.wait().await {
             return;
@@ -202,18 +192,16 @@ pub async fn drain(
     set_schedulable(api, node, false).await.map_err(failed)?;
     let began = Instant::now();
     let mut deadline = Deadline { at: began + timeout, timeout, terminating: BTreeSet::new() };
-    let list = format!("/api/v1/pods?fieldSelector=spec.nodeName={node}");
     loop {
-        let found = api.get(&list).await.map_err(failed)?;
-        let pods: Vec<&Value> =
-            found["items"].as_array().into_iter().flatten().filter(|p| should_evict(p, comes_back)).collect();
+        let mut pods = pods_on(api, node).await.map_err(failed)?;
+        pods.retain(|pod| should_evict(pod, comes_back));
         if pods.is_empty() {
             return Ok(());
         }
         let mut reason = None;
-        for pod in pods.iter().filter(|p| p["metadata"]["deletionTimestamp"].is_null()) {
+        for pod in pods.iter().filter(|p| p.metadata.deletion_timestamp.is_none()) {
             match evict(api, pod).await {
-                Ok(_) => {}
+                Ok(()) => {}
                 Err(e) if e.is_not_found() => {}
                 Err(ApiError::Status { code, message, .. }) if is_postponed(code, &message) => {
                     reason = Some(message)
@@ -223,7 +211,7 @@ pub async fn drain(
         }
         pods.iter().for_each(|pod| deadline.extend_for(pod, Instant::now()));
         if Instant::now() > deadline.at {
-            let names = pods.iter().filter_map(|p| p["metadata"]["name"].as_str());
+            let names = pods.iter().map(|pod| pod.metadata.name.as_str());
             let pods = names.take(5).collect::<Vec<_>>().join(", ");
             return Err(DrainError::Timeout { node: node.clone(), timeout: began.elapsed(), pods, reason });
         }
@@ -234,6 +222,7 @@ pub async fn drain(
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::engine::kubernetes::objects::decode;
 
     #[test]
     fn node_local_volumes_and_unmanaged_pods_are_listed() {
@@ -253,7 +242,8 @@ mod tests {
         let pod = |name: &str, owners: Value| json!({ "metadata": { "namespace": "a", "name": name, "ownerReferences": owners } });
         let volumes = [volume("here", "node3"), volume("there", "node2"), shared, either];
         let pods = [pod("lone", Value::Null), pod("replica", json!([{ "kind": "ReplicaSet" }]))];
-        let lost = lost_with(&NodeName::new("node3").unwrap(), &volumes, &pods);
+        let node = NodeName::new("node3").unwrap();
+        let lost = lost_with(&node, &volumes.each_ref().map(decode), &pods.each_ref().map(decode));
         assert_eq!(lost, ["volume of default/here", "pod a/lone"]);
 
         let host_path = |claim: &str, mode: &str| json!({ "spec": { "claimRef": { "namespace": "a", "name": claim }, "hostPath": {}, "accessModes": [mode] } });
@@ -263,17 +253,20 @@ mod tests {
             .iter()
             .map(|claim| json!({ "persistentVolumeClaim": { "claimName": claim } }))
             .collect();
-        let volumes = volumes.map(|(claim, mode)| host_path(claim, mode));
-        assert_eq!(lost_with(&NodeName::new("node3").unwrap(), &volumes, &[user]), ["volume of a/db"]);
+        let volumes = volumes.map(|(claim, mode)| decode(&host_path(claim, mode)));
+        assert_eq!(lost_with(&node, &volumes, &[decode(&user)]), ["volume of a/db"]);
+        assert!(!deletes_empty_dir(&decode(&user)));
+        user["spec"]["volumes"] = json!([{ "emptyDir": {} }]);
+        assert!(deletes_empty_dir(&decode(&user)));
     }
 
     #[test]
     fn a_drain_waits_for_grace_periods_and_terminating_namespaces() {
         let (start, s) = (Instant::now(), Duration::from_secs);
         let mut deadline = Deadline { at: start + s(120), timeout: s(120), terminating: BTreeSet::new() };
-        deadline.extend_for(&json!({ "metadata": { "uid": "running" } }), start + s(100));
+        deadline.extend_for(&decode(&json!({ "metadata": { "uid": "running" } })), start + s(100));
         assert_eq!(deadline.at, start + s(120));
-        let slow = json!({ "metadata": { "uid": "slow", "deletionGracePeriodSeconds": 690 } });
+        let slow = decode(&json!({ "metadata": { "uid": "slow", "deletionGracePeriodSeconds": 690 } }));
         deadline.extend_for(&slow, start + s(1));
         deadline.extend_for(&slow, start + s(500));
         assert_eq!(deadline.at, start + s(811));
@@ -286,6 +279,7 @@ mod tests {
 
     #[test]
     fn daemonset_static_and_finished_pods_are_not_evicted() {
+        let should_evict = |pod: &Value, comes_back| should_evict(&decode(pod), comes_back);
         let pod = |owner: &str, phase: &str| json!({ "metadata": { "ownerReferences": [{ "kind": owner }] }, "status": { "phase": phase } });
         let unmanaged = json!({ "status": { "phase": "Pending" } });
         assert!(should_evict(&pod("ReplicaSet", "Running"), true) && should_evict(&unmanaged, false));

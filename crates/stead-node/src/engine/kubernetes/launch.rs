@@ -71,7 +71,7 @@ impl Member {
     /// Uploads the kubeadm configuration to the cluster once the API server is ready.
     async fn upload_kubeadm_config(&self) {
         let began = Instant::now();
-        while self.administrator.get("/readyz").await.is_err() {
+        while self.administrator.get_text("/readyz").await.is_err() {
             sleep(backoff(FAST_POLL_INTERVAL, began.elapsed())).await;
         }
         let upload = ["init", "phase", "upload-config", "all", "--config", paths::KUBEADM_INIT];

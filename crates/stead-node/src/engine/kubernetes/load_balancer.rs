@@ -3,6 +3,7 @@
 //! Each Service of type LoadBalancer gets an address from a pool. One node holds each address, and another takes over
 //! if it fails. Every node computes the same [`plan`] from the same watched lists, so no coordination is needed.
 
+use super::objects::{EndpointSlice, Node, ObjectMeta, Service};
 use ipnet::IpNet;
 use serde_json::{Value, json};
 use std::{
@@ -15,6 +16,8 @@ use stead_model::NodeName;
 /// because a Node becomes Ready before it can forward. Nodes that Stead does not manage never get this annotation.
 pub const SERVES: &str = "stead/serves";
 const CONTROL_PLANE: &str = "node-role.kubernetes.io/control-plane";
+/// The label that names an EndpointSlice's Service.
+const SERVICE_NAME: &str = "kubernetes.io/service-name";
 
 /// The load balancer work for one node.
 #[derive(Debug, Clone, PartialEq, Default)]
@@ -40,25 +43,24 @@ pub struct Ranges {
 
 /// Computes this node's plan. The EndpointSlices in `slices` are only needed if a Service [is local](is_local).
 pub fn plan(
-    services: &[Value],
-    nodes: &[Value],
-    slices: &[Value],
+    services: &[Service],
+    nodes: &[Node],
+    slices: &[EndpointSlice],
     own: &NodeName,
     ranges: &Ranges,
 ) -> LoadBalancerPlan {
     let Ranges { pool, network, machines } = ranges;
     // Exclude the addresses of nodes and other machines. Otherwise any user who can create a Service could hijack the
     // address of a node or the host.
-    let of_nodes = nodes.iter().flat_map(|n| n["status"]["addresses"].as_array().into_iter().flatten());
+    let of_nodes = nodes.iter().flat_map(|n| &n.status.addresses);
     let machines: BTreeSet<IpAddr> =
-        of_nodes.filter_map(|a| parsed(&a["address"])).chain(machines.iter().copied()).collect();
+        of_nodes.filter_map(|a| a.address.parse().ok()).chain(machines.iter().copied()).collect();
     // A cordoned node is about to stop, so move its addresses away if another node can take them.
-    let cordoned = |n: &Value| n["spec"]["unschedulable"] == true;
-    let serves = |n: &&Value| is_ready(n) && n["metadata"]["annotations"][SERVES] == "true";
+    let serves = |n: &&Node| n.is_ready() && n.metadata.annotations.get(SERVES).is_some_and(|v| v == "true");
     let mut ready: Vec<&str> =
-        nodes.iter().filter(serves).filter(|n| !cordoned(n)).filter_map(name).collect();
+        nodes.iter().filter(serves).filter(|n| !n.spec.unschedulable).map(name).collect();
     if ready.is_empty() {
-        ready = nodes.iter().filter(serves).filter_map(name).collect();
+        ready = nodes.iter().filter(serves).map(name).collect();
     }
     let assigns = is_leader(nodes, own);
     let mut taken: BTreeMap<IpAddr, usize> = BTreeMap::new();
@@ -70,8 +72,8 @@ pub fn plan(
     let mut addresses: BTreeMap<IpAddr, BTreeSet<&str>> = BTreeMap::new();
     for (i, service) in services.iter().enumerate() {
         let preferred = if is_local(service) { nodes_with_pods(service, slices) } else { BTreeSet::new() };
-        let external = service["spec"]["externalIPs"].as_array().into_iter().flatten();
-        let external = external.filter_map(parsed).filter(|a| is_in(network, a) && !machines.contains(a));
+        let external = service.spec.external_ips.iter().filter_map(|a| a.parse::<IpAddr>().ok());
+        let external = external.filter(|a| is_in(network, a) && !machines.contains(a));
         addresses.extend(external.map(|a| (a, preferred.clone())));
         // Without a pool, the addresses belong to another load balancer, such as MetalLB.
         if pool.is_empty() || !is_managed(service) {
@@ -79,10 +81,10 @@ pub fn plan(
         }
         let has = ingress(service);
         let mut desired: Vec<IpAddr> = has.iter().copied().filter(|a| taken.get(a) == Some(&i)).collect();
-        let requested = parsed(&service["spec"]["loadBalancerIP"]);
+        let requested = service.spec.load_balancer_ip.parse::<IpAddr>().ok();
         let granted = requested.filter(|a| is_in(pool, a) && !taken.contains_key(a));
         desired.retain(|current| granted.is_none_or(|new| new.is_ipv4() != current.is_ipv4()));
-        for family in service["spec"]["ipFamilies"].as_array().into_iter().flatten() {
+        for family in &service.spec.ip_families {
             let v4 = family == "IPv4";
             if desired.iter().any(|a| a.is_ipv4() == v4) {
                 continue;
@@ -96,8 +98,8 @@ pub fn plan(
         }
         addresses.extend(desired.iter().filter(|a| has.contains(a)).map(|a| (*a, preferred.clone())));
         if assigns && desired != has {
-            let text = |key: &str| service["metadata"][key].as_str().unwrap_or_default().to_owned();
-            let path = format!("/api/v1/namespaces/{}/services/{}/status", text("namespace"), text("name"));
+            let ObjectMeta { namespace, name, .. } = &service.metadata;
+            let path = format!("/api/v1/namespaces/{namespace}/services/{name}/status");
             let ingress: Vec<Value> = desired.iter().map(|a| json!({ "ip": a })).collect();
             plan.assignments.push((path, json!({ "status": { "loadBalancer": { "ingress": ingress } } })));
             plan.events.extend(requested.filter(|a| !desired.contains(a)).map(|a| refusal(service, a, pool)));
@@ -115,9 +117,8 @@ pub fn plan(
 }
 
 /// Returns the Event that says why a Service does not get the address that it requests.
-fn refusal(service: &Value, address: IpAddr, pool: &[IpNet]) -> (String, Value) {
-    let [name, namespace, uid] =
-        ["name", "namespace", "uid"].map(|key| service["metadata"][key].as_str().unwrap_or_default());
+fn refusal(service: &Service, address: IpAddr, pool: &[IpNet]) -> (String, Value) {
+    let ObjectMeta { name, namespace, uid, .. } = &service.metadata;
     let reason = match is_in(pool, &address) {
         true => "belongs to another Service, or to an IP family that this Service lacks",
         false => "is outside kubernetes.load_balancer_cidrs",
@@ -132,51 +133,38 @@ fn refusal(service: &Value, address: IpAddr, pool: &[IpNet]) -> (String, Value) 
 
 /// Returns whether a Service preserves client addresses. Traffic for such a Service is forwarded only by nodes that run
 /// one of its pods.
-pub fn is_local(service: &Value) -> bool {
-    service["spec"]["externalTrafficPolicy"] == "Local"
+pub fn is_local(service: &Service) -> bool {
+    service.spec.external_traffic_policy == "Local"
 }
 
 /// Returns the nodes that have a ready pod of a Service.
-fn nodes_with_pods<'a>(service: &Value, slices: &'a [Value]) -> BTreeSet<&'a str> {
-    let (own, namespace) = (&service["metadata"]["name"], &service["metadata"]["namespace"]);
-    let slices = slices.iter().filter(|s| {
-        s["metadata"]["labels"]["kubernetes.io/service-name"] == *own
-            && s["metadata"]["namespace"] == *namespace
+fn nodes_with_pods<'a>(service: &Service, slices: &'a [EndpointSlice]) -> BTreeSet<&'a str> {
+    let slices = slices.iter().filter(|slice| {
+        slice.metadata.labels.get(SERVICE_NAME) == Some(&service.metadata.name)
+            && slice.metadata.namespace == service.metadata.namespace
     });
-    let endpoints = slices.flat_map(|s| s["endpoints"].as_array().into_iter().flatten());
-    endpoints.filter(|e| e["conditions"]["ready"] != false).filter_map(|e| e["nodeName"].as_str()).collect()
+    let endpoints = slices.flat_map(|slice| &slice.endpoints);
+    endpoints.filter(|e| e.conditions.ready != Some(false)).filter_map(|e| e.node_name.as_deref()).collect()
 }
 
-fn name(node: &Value) -> Option<&str> {
-    node["metadata"]["name"].as_str()
+fn name(node: &Node) -> &str {
+    &node.metadata.name
 }
 
 /// Returns whether this node is the leader, which performs the cluster-wide tasks. The leader is the ready control
 /// plane node whose name sorts first.
-pub fn is_leader(nodes: &[Value], own: &NodeName) -> bool {
-    let eligible =
-        nodes.iter().filter(|n| is_ready(n) && n["metadata"]["labels"].get(CONTROL_PLANE).is_some());
-    eligible.filter_map(name).min() == Some(own.as_str())
-}
-
-/// Returns whether a Node or pod has the Ready condition.
-pub fn is_ready(resource: &Value) -> bool {
-    let conditions = resource["status"]["conditions"].as_array();
-    conditions.is_some_and(|all| all.iter().any(|c| c["type"] == "Ready" && c["status"] == "True"))
+pub fn is_leader(nodes: &[Node], own: &NodeName) -> bool {
+    let eligible = nodes.iter().filter(|n| n.is_ready() && n.metadata.labels.contains_key(CONTROL_PLANE));
+    eligible.map(name).min() == Some(own.as_str())
 }
 
 /// Returns whether a Service is a LoadBalancer without a `loadBalancerClass`.
-fn is_managed(service: &Value) -> bool {
-    service["spec"]["type"] == "LoadBalancer" && service["spec"]["loadBalancerClass"].is_null()
+fn is_managed(service: &Service) -> bool {
+    service.spec.kind == "LoadBalancer" && service.spec.load_balancer_class.is_none()
 }
 
-fn parsed(address: &Value) -> Option<IpAddr> {
-    address.as_str()?.parse().ok()
-}
-
-fn ingress(service: &Value) -> Vec<IpAddr> {
-    let all = service["status"]["loadBalancer"]["ingress"].as_array();
-    all.into_iter().flatten().filter_map(|i| parsed(&i["ip"])).collect()
+fn ingress(service: &Service) -> Vec<IpAddr> {
+    service.status.load_balancer.ingress.iter().filter_map(|ingress| ingress.ip.parse().ok()).collect()
 }
 
 fn is_in(ranges: &[IpNet], address: &IpAddr) -> bool {
@@ -199,6 +187,7 @@ fn rank(node: &str, address: &IpAddr) -> u64 {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::engine::kubernetes::objects::decode;
 
     fn node(name: &str, ready: &str, control_plane: bool) -> Value {
         let labels = if control_plane { json!({ CONTROL_PLANE: "" }) } else { json!({}) };
@@ -229,7 +218,10 @@ mod tests {
             network: ["10.88.0.0/24", "fd88::/64"].map(|p| p.parse().unwrap()).into(),
             machines: ["10.88.0.1".parse().unwrap()].into(),
         };
-        plan(services, nodes, slices, &NodeName::new(own).unwrap(), &ranges)
+        let services = Vec::from_iter(services.iter().map(decode));
+        let nodes = Vec::from_iter(nodes.iter().map(decode));
+        let slices = Vec::from_iter(slices.iter().map(decode));
+        plan(&services, &nodes, &slices, &NodeName::new(own).unwrap(), &ranges)
     }
 
     #[test]
@@ -239,7 +231,7 @@ mod tests {
             let mut services = [service("a", &["IPv4"], &["10.88.0.241"]), service("b", &["IPv4"], has)];
             services[1]["spec"]["loadBalancerIP"] = requested.into();
             let plan = plan_for(&services, &nodes, "node1");
-            let first = plan.assignments.first().map(|(_, patch)| ingress(patch)[0].to_string());
+            let first = plan.assignments.first().map(|(_, patch)| ingress(&decode(patch))[0].to_string());
             (first.unwrap_or_default(), plan.events.len())
         };
         assert_eq!(assigned(&["10.88.0.242"], "10.88.0.245"), ("10.88.0.245".to_owned(), 0));
@@ -251,7 +243,8 @@ mod tests {
 
     #[test]
     fn without_a_pool_addresses_from_elsewhere_stay() {
-        let (services, nodes) = ([service("a", &["IPv4"], &["10.88.0.100"])], [node("node1", "True", true)]);
+        let services = [decode(&service("a", &["IPv4"], &["10.88.0.100"]))];
+        let nodes = [decode(&node("node1", "True", true))];
         let own = NodeName::new("node1").unwrap();
         assert_eq!(plan(&services, &nodes, &[], &own, &Ranges::default()), LoadBalancerPlan::default());
     }

@@ -4,6 +4,7 @@
 use super::{
     client::{ApiClient, ApiError, Patch},
     components::Context,
+    objects::{List, Object, decode},
     paths,
 };
 use serde_json::{Value, json};
@@ -48,12 +49,16 @@ pub enum ManifestError {
 
 /// Returns a resource's API path, or `None` if it has no name or its kind is not in [`KINDS`].
 pub fn path(resource: &Value) -> Option<String> {
-    let (version, kind) = (resource["apiVersion"].as_str()?, resource["kind"].as_str()?);
+    let Object { api_version: version, kind, metadata } = decode(resource);
     let (_, collection, in_namespace) = KINDS.iter().find(|(known, ..)| *known == kind)?;
-    let name = resource["metadata"]["name"].as_str()?;
+    let name = metadata.name;
+    if version.is_empty() || name.is_empty() {
+        return None;
+    }
     let root = if version.contains('/') { format!("/apis/{version}") } else { format!("/api/{version}") };
     let space = match in_namespace {
-        true => format!("/namespaces/{}", resource["metadata"]["namespace"].as_str().unwrap_or("default")),
+        true if metadata.namespace.is_empty() => "/namespaces/default".to_owned(),
+        true => format!("/namespaces/{}", metadata.namespace),
         false => String::new(),
     };
     Some(format!("{root}{space}/{collection}/{name}"))
@@ -94,7 +99,7 @@ pub fn administrator(user: &str) -> Value {
 /// Applies one resource with server-side apply.
 pub async fn apply(api: &ApiClient, resource: &Value) -> Result<(), ManifestError> {
     let path = path(resource).unwrap_or_default();
-    api.patch(&path, Patch::Apply, resource).await.map(drop).map_err(|e| ManifestError::Apply(path, e))
+    api.patch(&path, Patch::Apply, resource).await.map_err(|e| ManifestError::Apply(path, e))
 }
 
 /// Returns the values of the `@NAME@` placeholders in an image's manifests.
@@ -128,12 +133,13 @@ pub fn read(context: &Context<'_>) -> Result<Vec<Value>, ManifestError> {
         let text = values.iter().fold(text, |text, (name, value)| text.replace(name, value));
         let document: Value =
             serde_json::from_str(&text).map_err(|e| ManifestError::Content(file.clone(), e.to_string()))?;
-        let resources = match document["kind"].as_str() {
-            Some("List") => document["items"].as_array().cloned().unwrap_or_default(),
+        let resources = match decode::<Object>(&document).kind.as_str() {
+            "List" => decode::<List<Value>>(&document).items,
             _ => vec![document],
         };
         if let Some(unknown) = resources.iter().find(|r| path(r).is_none()) {
-            let reason = format!("kind {} is not supported in an image's manifests", unknown["kind"]);
+            let kind = decode::<Object>(unknown).kind;
+            let reason = format!("kind {kind:?} is not supported in an image's manifests");
             return Err(ManifestError::Content(file, reason));
         }
         all.extend(resources);

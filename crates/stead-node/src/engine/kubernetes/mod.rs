@@ -40,6 +40,7 @@ mod membership;
 mod network_policy;
 mod node_facts;
 mod node_setup;
+mod objects;
 mod overlay_files;
 mod paths;
 mod pki;
@@ -375,15 +376,16 @@ impl Engine for Kubernetes {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use objects::{Node, decode};
     use requests::{NodeReadError, engine_state, pod_status};
-    use serde_json::{Value, json};
+    use serde_json::json;
     use stead_model::kubernetes::PodNetwork;
 
-    fn node(ready: &str, unschedulable: bool) -> Result<Value, NodeReadError> {
-        Ok(json!({
+    fn node(ready: &str, unschedulable: bool) -> Result<Node, NodeReadError> {
+        Ok(decode(&json!({
             "spec": { "unschedulable": unschedulable },
             "status": { "conditions": [{ "type": "Ready", "status": ready, "message": "NetworkPluginNotReady" }] },
-        }))
+        })))
     }
 
     #[test]
@@ -411,7 +413,7 @@ mod tests {
             "status": { "phase": "Pending", "podIPs": [{ "ip": "10.244.0.2" }],
                 "containerStatuses": [{ "state": { "waiting": { "reason": "ErrImagePull" } } }] },
         });
-        let pod = pod_status(&status);
+        let pod = pod_status(&decode(&status));
         assert_eq!((pod.name.as_str(), pod.state.as_str()), ("kube-system/dns", "ErrImagePull"));
         assert_eq!(pod.addresses, ["10.244.0.2"]);
     }

@@ -2,13 +2,12 @@
 
 use super::{
     IMPORT_TIMEOUT, Member, POLL_INTERVAL, components, host_ports, host_setup, node_facts::Minor,
-    overlay_files::OverlayFiles, paths, resources,
+    objects::Node, overlay_files::OverlayFiles, paths, resources,
 };
 use crate::{
     chain,
     sys::{blocking::blocking, command::output, files},
 };
-use serde_json::Value;
 use std::{
     fs,
     path::Path,
@@ -104,7 +103,7 @@ impl Member {
     }
 
     /// Starts the tasks that apply the user's settings while the node is a member. `nodes` follows the cluster's Nodes.
-    pub(super) fn start_settings_tasks(self: &Arc<Self>, nodes: watch::Receiver<Vec<Value>>) {
+    pub(super) fn start_settings_tasks(self: &Arc<Self>, nodes: watch::Receiver<Vec<Node>>) {
         for component in [Component::Kubelet, Component::Proxy] {
             let me = Arc::clone(self);
             self.spawn_task(async move { me.report_unknown_settings(component).await });

@@ -4,9 +4,10 @@
 //! [`plan`] computes the desired state from the cluster's Nodes, and [`PodNetworkState`] applies the differences.
 
 use super::{
-    components,
-    components::{ConfigFile, Context},
-    host_setup, paths,
+    components::{self, ConfigFile, Context},
+    host_setup,
+    objects::Node,
+    paths,
 };
 use crate::{
     chain,
@@ -15,7 +16,6 @@ use crate::{
     sys::{command::run, files, reaper::Reaper},
 };
 use ipnet::IpNet;
-use serde_json::Value;
 use std::{collections::BTreeSet, fmt::Write as _, fs, io, net::IpAddr, path::Path, time::Duration};
 use stead_model::{
     NodeName,
@@ -70,14 +70,13 @@ impl PodNetworkPlan {
 }
 
 /// Computes the plan from the cluster's Nodes.
-pub fn plan(nodes: &[Value], own: &NodeName) -> PodNetworkPlan {
+pub fn plan(nodes: &[Node], own: &NodeName) -> PodNetworkPlan {
     let mut plan = PodNetworkPlan::default();
     for node in nodes {
-        let ranges = list(&node["spec"]["podCIDRs"], |v| v.as_str()?.parse::<IpNet>().ok());
-        let addresses = list(&node["status"]["addresses"], |a| {
-            (a["type"] == "InternalIP").then(|| a["address"].as_str()?.parse::<IpAddr>().ok())?
-        });
-        if node["metadata"]["name"] == own.as_str() {
+        let ranges: Vec<IpNet> = node.spec.pod_cidrs.iter().filter_map(|range| range.parse().ok()).collect();
+        let internal = node.status.addresses.iter().filter(|a| a.kind == "InternalIP");
+        let addresses: Vec<IpAddr> = internal.filter_map(|a| a.address.parse().ok()).collect();
+        if node.metadata.name == own.as_str() {
             plan.own = ranges;
         } else {
             let gateway =
@@ -87,10 +86,6 @@ pub fn plan(nodes: &[Value], own: &NodeName) -> PodNetworkPlan {
         plan.nodes.extend(addresses);
     }
     plan
-}
-
-fn list<T>(value: &Value, read: impl Fn(&Value) -> Option<T>) -> Vec<T> {
-    value.as_array().into_iter().flatten().filter_map(read).collect()
 }
 
 /// Returns the ruleset that masquerades pod traffic to destinations other than pods and nodes. Such destinations have
@@ -217,7 +212,8 @@ pub fn describe(error: &PodNetworkError) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use serde_json::json;
+    use crate::engine::kubernetes::objects::decode;
+    use serde_json::{Value, json};
     use std::process::Command;
     use stead_testkit::{
         skip::{Skip, skip},
@@ -252,10 +248,10 @@ mod tests {
 
     #[test]
     fn a_node_routes_to_every_other() {
-        let mut nodes = vec![node("node1", 1), node("node2", 2), node("node3", 3)];
+        let mut nodes = [node("node1", 1), node("node2", 2), node("node3", 3)];
         // node3 has just registered and has no pod CIDR yet.
         nodes[2]["spec"] = json!({});
-        let mut plan = plan(&nodes, &NodeName::new("node1").unwrap());
+        let mut plan = plan(&nodes.each_ref().map(decode), &NodeName::new("node1").unwrap());
         assert_eq!(
             plan.own.iter().map(ToString::to_string).collect::<Vec<_>>(),
             ["10.244.1.0/24", "fd99:244:0:1::/64"]

@@ -3,10 +3,13 @@
 //! The DNS query goes to the address of the DNS Service, so one answer proves that this node's Service rules, the pod
 //! network and CoreDNS all work. The host decides which results are acceptable for a cluster.
 
-use super::{Member, components, drain, load_balancer, now, requests};
+use super::{
+    Member, components, drain, now,
+    objects::{Deployment, Event, Node, Pod},
+    requests,
+};
 use crate::chain;
 use futures_util::{FutureExt as _, future::select_ok};
-use serde_json::Value;
 use std::{
     io,
     net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr},
@@ -88,19 +91,19 @@ impl Member {
 
     async fn check_node(&self) -> Result<(), Unready> {
         let pending = |reason: String| unready(ReadinessCheck::Node, reason);
-        let node = self.viewer.get(&drain::node_path(&self.node)).await.map_err(|e| pending(chain(&e)))?;
-        let ready = requests::ready_condition(&node).unwrap_or(&Value::Null);
+        let node: Node =
+            self.viewer.get(&drain::node_path(&self.node)).await.map_err(|e| pending(chain(&e)))?;
+        let ready = node.ready_condition().cloned().unwrap_or_default();
         // After a reboot or a restore, the Node has the status that an earlier kubelet reported.
         let kubelet_since_ms = self.handle.service(components::KUBELET).map_or(0, |kubelet| kubelet.since_ms);
         let ran_ms = self.handle.uptime_ms().saturating_sub(kubelet_since_ms);
         let started = (now() - Duration::from_millis(ran_ms)).unix_timestamp();
-        let heartbeat =
-            ready["lastHeartbeatTime"].as_str().and_then(|t| OffsetDateTime::parse(t, &Rfc3339).ok());
+        let heartbeat = OffsetDateTime::parse(&ready.last_heartbeat_time, &Rfc3339).ok();
         if ran_ms < STATUS_CURRENT_MS && heartbeat.is_none_or(|at| at.unix_timestamp() < started) {
             return Err(pending("the kubelet has not reported its status yet".into()));
         }
-        let message = ready["message"].as_str().unwrap_or_default();
-        match ready["status"] == "True" {
+        let message = ready.message.as_deref().unwrap_or_default();
+        match ready.status == "True" {
             true => Ok(()),
             false if requests::lacks_network_plugin(message) && self.spec.pod_network == PodNetwork::None => {
                 Err(unready(ReadinessCheck::NetworkPlugin, requests::NO_NETWORK_PLUGIN))
@@ -136,26 +139,23 @@ impl Member {
 
     /// Returns the message of a DNS pod's latest warning, such as a failure of the network plugin. Warnings are normal
     /// while the node is young.
-    async fn latest_warning(&self, pod: Option<&Value>) -> Option<String> {
-        let uid = pod.filter(|_| self.handle.uptime_ms() >= YOUNG_MS)?["metadata"]["uid"].as_str()?;
+    async fn latest_warning(&self, pod: Option<&Pod>) -> Option<String> {
+        let uid = &pod.filter(|_| self.handle.uptime_ms() >= YOUNG_MS)?.metadata.uid;
         let path = format!(
             "/api/v1/namespaces/kube-system/events?fieldSelector=type%3DWarning,involvedObject.uid%3D{uid}"
         );
-        let events = self.admin().ok()?.get(&path).await.ok()?;
-        let latest =
-            events["items"].as_array()?.iter().max_by_key(|event| event["lastTimestamp"].as_str())?;
-        latest["message"].as_str().map(str::to_owned)
+        let events: Vec<Event> = self.admin().ok()?.list(&path).await.ok()?;
+        events.iter().max_by_key(|event| &event.last_timestamp)?.message.clone()
     }
 
     /// Explains why no DNS pod is ready. Returns `None` on a worker, and if one is ready.
     async fn diagnose_dns(&self) -> Option<Unready> {
         let api = self.admin().ok()?;
-        let pods = api.get(DNS_PODS).await.ok()?;
-        let pods = pods["items"].as_array()?;
-        if pods.iter().any(load_balancer::is_ready) {
+        let pods: Vec<Pod> = api.list(DNS_PODS).await.ok()?;
+        if pods.iter().any(Pod::is_ready) {
             return None;
         }
-        if api.get(DNS_DEPLOYMENT).await.ok()?["spec"]["replicas"] == 0 {
+        if api.get::<Deployment>(DNS_DEPLOYMENT).await.ok()?.spec.replicas == Some(0) {
             return Some(unready(ReadinessCheck::DnsDisabled, "the Deployment coredns has no replicas"));
         }
         let problems: Option<Vec<String>> = pods.iter().map(pod_problem).collect();
@@ -167,15 +167,13 @@ impl Member {
                 format!("no DNS pod is ready{}", warning.unwrap_or_default()),
             ));
         };
-        let name = pod["metadata"]["name"].as_str()?;
-        if pod["spec"]["nodeName"].is_null() {
+        let name = &pod.metadata.name;
+        if pod.spec.node_name.is_empty() {
             // The control plane taints nodes that are starting, and removes these taints by itself.
-            let nodes = api.get("/api/v1/nodes").await.ok()?;
-            let taints =
-                nodes["items"].as_array()?.iter().filter_map(|n| n["spec"]["taints"].as_array()).flatten();
+            let nodes: Vec<Node> = api.list("/api/v1/nodes").await.ok()?;
             let starting = ["not-ready", "unreachable", "network-unavailable"]
                 .map(|t| format!("node.kubernetes.io/{t}"));
-            if taints.into_iter().any(|taint| starting.iter().any(|key| taint["key"] == *key)) {
+            if nodes.iter().flat_map(|node| &node.spec.taints).any(|taint| starting.contains(&taint.key)) {
                 return Some(unready(ReadinessCheck::Dns, format!("DNS pod {name} {problem}")));
             }
         } else if let Ok(log) =
@@ -188,30 +186,25 @@ impl Member {
 }
 
 /// Returns why a pod cannot start, or `None` if it may just need more time.
-fn pod_problem(pod: &Value) -> Option<String> {
-    let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
-    let mut conditions = pod["status"]["conditions"].as_array().into_iter().flatten();
-    if let Some(condition) = conditions.find(|c| c["reason"] == "Unschedulable") {
-        return Some(format!("cannot be scheduled: {}", text(&condition["message"])));
+fn pod_problem(pod: &Pod) -> Option<String> {
+    if let Some(condition) = pod.status.conditions.iter().find(|c| c.reason == "Unschedulable") {
+        return Some(format!("cannot be scheduled: {}", condition.message.as_deref().unwrap_or_default()));
     }
-    let container = &pod["status"]["containerStatuses"][0];
-    let (state, waiting) = (&container["state"], &container["state"]["waiting"]);
-    match waiting["reason"].as_str() {
+    let container = pod.status.container_statuses.first()?;
+    let waiting = container.state.waiting.as_ref();
+    match container.state.waiting_reason() {
         Some("ErrImagePull" | "ImagePullBackOff" | "ErrImageNeverPull" | "InvalidImageName") => {
-            Some(format!("cannot pull the image {}", text(&container["image"])))
+            Some(format!("cannot pull the image {}", container.image))
         }
         Some("CreateContainerConfigError" | "CreateContainerError") => {
-            Some(format!("cannot start: {}", text(&waiting["message"])))
+            Some(format!("cannot start: {}", waiting?.message))
         }
         // A container that was lost in a reboot has exit code 255, and one that was stopped has 0.
         _ => {
-            let ended = if waiting.is_object() {
-                &container["lastState"]["terminated"]
-            } else {
-                &state["terminated"]
-            };
-            let code = ended["exitCode"].as_i64().filter(|code| ![0, 255].contains(code))?;
-            (container["restartCount"].as_u64() > Some(0)).then(|| format!("keeps crashing (exit {code})"))
+            let ended = if waiting.is_some() { &container.last_state } else { &container.state };
+            let code = ended.terminated.as_ref()?.exit_code;
+            let has_crashed = ![0, 255].contains(&code) && container.restart_count > 0;
+            has_crashed.then(|| format!("keeps crashing (exit {code})"))
         }
     }
 }
@@ -245,11 +238,14 @@ async fn query(server: SocketAddr) -> io::Result<()> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use serde_json::json;
+    use crate::engine::kubernetes::objects::decode;
+    use serde_json::{Value, json};
 
     #[test]
     fn only_pods_that_cannot_start_have_a_problem() {
-        let of = |container: Value| pod_problem(&json!({ "status": { "containerStatuses": [container] } }));
+        let of = |container: Value| {
+            pod_problem(&decode(&json!({ "status": { "containerStatuses": [container] } })))
+        };
         let after_exit = |code: i32, state: Value| {
             of(
                 json!({ "restartCount": 1, "state": state, "lastState": { "terminated": { "exitCode": code } } }),

@@ -1,18 +1,19 @@
 //! Reports a member's status and handles agent requests: join tokens, node removal and client access.
 
 use super::{
-    DRAIN_TIMEOUT, Member, STATUS_TIMEOUT, STOP_TIMEOUT, access, api_targets, components, credentials,
-    credentials::PROXY_USER,
+    DRAIN_TIMEOUT, Member, STATUS_TIMEOUT, STOP_TIMEOUT, access, api_targets, components,
+    credentials::{self, PROXY_USER},
     drain,
     error::{KubernetesError, api as failed},
     etcd,
     join_token::{ControlPlaneJoin, JoinToken},
     manifests,
     membership::Membership,
-    now, pki,
+    now,
+    objects::{ClusterRoleBinding, Node, ObjectMeta, Pod, decode},
+    pki,
 };
 use crate::{chain, sys::blocking::blocking};
-use serde_json::Value;
 use std::{net::SocketAddr, sync::PoisonError, time::Duration};
 use stead_model::{
     NodeName,
@@ -45,15 +46,14 @@ impl Member {
         }
         let api = &self.viewer;
         let path = drain::node_path(&self.node);
-        let fetched = match timeout(STATUS_TIMEOUT, api.get(&path)).await {
+        let fetched = match timeout(STATUS_TIMEOUT, api.get::<Node>(&path)).await {
             Ok(Ok(node)) => Ok(node),
             Ok(Err(e)) if e.is_not_found() => Err(NodeReadError::NotFound(chain(&e))),
             Ok(Err(e)) => Err(NodeReadError::Unavailable(chain(&e))),
             Err(_) => Err(NodeReadError::Unavailable("timed out waiting for the API server".to_owned())),
         };
         // The API server that responds may belong to a node with another version.
-        let kubelet =
-            fetched.as_ref().ok().and_then(|node| node["status"]["nodeInfo"]["kubeletVersion"].as_str());
+        let kubelet = fetched.as_ref().ok().map(|node| &node.status.node_info.kubelet_version);
         if let Some(version) = kubelet.filter(|version| !version.is_empty()) {
             self.state.lock().unwrap_or_else(PoisonError::into_inner).version = Some(version.to_owned());
         }
@@ -147,15 +147,9 @@ impl Member {
         }
         if request.force {
             // The machine is gone, so no kubelet will confirm that its pods have terminated.
-            let list = format!("/api/v1/pods?fieldSelector=spec.nodeName={node}");
-            let pods = api.get(&list).await.map_err(failed("list the pods of a node"))?;
-            for pod in pods["items"].as_array().into_iter().flatten() {
-                let text = |key: &str| pod["metadata"][key].as_str().unwrap_or_default().to_owned();
-                let path = format!(
-                    "/api/v1/namespaces/{}/pods/{}?gracePeriodSeconds=0",
-                    text("namespace"),
-                    text("name")
-                );
+            for pod in drain::pods_on(&api, node).await.map_err(failed("list the pods of a node"))? {
+                let ObjectMeta { namespace, name, .. } = pod.metadata;
+                let path = format!("/api/v1/namespaces/{namespace}/pods/{name}?gracePeriodSeconds=0");
                 let _ = api.delete(&path).await;
             }
         } else {
@@ -185,8 +179,8 @@ impl Member {
     }
 
     pub(super) async fn pods(&self) -> Result<Vec<InstanceStatus>, KubernetesError> {
-        let found = self.admin()?.get("/api/v1/pods").await.map_err(failed("list pods"))?;
-        Ok(found["items"].as_array().into_iter().flatten().map(pod_status).collect())
+        let pods = self.admin()?.list("/api/v1/pods").await.map_err(failed("list pods"))?;
+        Ok(pods.iter().map(pod_status).collect())
     }
 
     pub(super) async fn grant_access(&self, request: &AccessRequest) -> Result<Access, KubernetesError> {
@@ -198,7 +192,9 @@ impl Member {
         // existing users still have access, and need the kubeconfig to debug it.
         let is_missing =
             match timeout(BINDING_TIMEOUT, api.get(&manifests::path(&binding).unwrap_or_default())).await {
-                Ok(Ok(found)) => found["subjects"] != binding["subjects"],
+                Ok(Ok(ClusterRoleBinding { subjects })) => {
+                    subjects != decode::<ClusterRoleBinding>(&binding).subjects
+                }
                 Ok(Err(e)) => e.is_not_found(),
                 Err(_) => false,
             };
@@ -218,7 +214,7 @@ pub(super) enum NodeReadError {
 
 /// Derives the engine state from the Node object, or from the error reading it.
 pub(super) fn engine_state(
-    fetched: Result<Value, NodeReadError>,
+    fetched: Result<Node, NodeReadError>,
     last: EngineState,
     control_plane: bool,
     pod_network: PodNetwork,
@@ -236,15 +232,13 @@ pub(super) fn engine_state(
             return (if formed { EngineState::Offline } else { EngineState::Forming }, Some(reason));
         }
     };
-    let ready = ready_condition(&node).unwrap_or(&Value::Null);
-    let reason =
-        ready["message"].as_str().unwrap_or("the kubelet has not reported its status yet").to_owned();
+    let ready = node.ready_condition().cloned().unwrap_or_default();
+    let reason = ready.message.unwrap_or_else(|| "the kubelet has not reported its status yet".to_owned());
     // The user installs the plugin once the cluster is up, so joins and restarts must not wait for it.
     let awaits_plugin =
-        pod_network == PodNetwork::None && ready["status"] == "False" && lacks_network_plugin(&reason);
-    if ready["status"] == "True" || awaits_plugin {
-        let state =
-            if node["spec"]["unschedulable"] == true { EngineState::Evacuated } else { EngineState::Online };
+        pod_network == PodNetwork::None && ready.status == "False" && lacks_network_plugin(&reason);
+    if ready.status == "True" || awaits_plugin {
+        let state = if node.spec.unschedulable { EngineState::Evacuated } else { EngineState::Online };
         return (state, awaits_plugin.then(|| NO_NETWORK_PLUGIN.to_owned()));
     }
     let state = match (formed, control_plane) {
@@ -255,31 +249,23 @@ pub(super) fn engine_state(
     (state, Some(reason))
 }
 
-pub(super) fn ready_condition(node: &Value) -> Option<&Value> {
-    node["status"]["conditions"].as_array()?.iter().find(|condition| condition["type"] == "Ready")
-}
-
 /// Returns whether the message of a Ready condition says that the runtime has no CNI configuration.
 pub(super) fn lacks_network_plugin(message: &str) -> bool {
     message.contains("NetworkPluginNotReady")
 }
 
 /// Summarises a pod. Its state is its phase, or the reason why a container is not running.
-pub(super) fn pod_status(pod: &Value) -> InstanceStatus {
-    let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
-    let statuses = ["initContainerStatuses", "containerStatuses"];
-    let containers = statuses.iter().flat_map(|s| pod["status"][s].as_array().into_iter().flatten());
-    let reason = containers.filter_map(|c| c["state"]["waiting"]["reason"].as_str()).next();
-    let ending = pod["metadata"]["deletionTimestamp"].is_string().then_some("Terminating");
-    let conditions = pod["status"]["conditions"].as_array().into_iter().flatten();
-    let unready = conditions.into_iter().any(|c| c["type"] == "Ready" && c["status"] == "False");
-    let unready = (unready && pod["status"]["phase"] == "Running").then_some("NotReady");
-    let addresses = pod["status"]["podIPs"].as_array();
+pub(super) fn pod_status(pod: &Pod) -> InstanceStatus {
+    let Pod { metadata, spec, status } = pod;
+    let mut containers = status.init_container_statuses.iter().chain(&status.container_statuses);
+    let reason = containers.find_map(|container| container.state.waiting_reason());
+    let ending = metadata.deletion_timestamp.is_some().then_some("Terminating");
+    let unready = (pod.has_ready_status("False") && status.phase == "Running").then_some("NotReady");
     InstanceStatus {
-        name: format!("{}/{}", text(&pod["metadata"]["namespace"]), text(&pod["metadata"]["name"])),
-        node: text(&pod["spec"]["nodeName"]),
-        state: ending.or(reason).or(unready).map_or_else(|| text(&pod["status"]["phase"]), str::to_owned),
-        addresses: addresses.into_iter().flatten().map(|a| text(&a["ip"])).collect(),
+        name: format!("{}/{}", metadata.namespace, metadata.name),
+        node: spec.node_name.clone(),
+        state: ending.or(reason).or(unready).unwrap_or(&status.phase).to_owned(),
+        addresses: status.pod_ips.iter().map(|address| address.ip.clone()).collect(),
         empty_dir: drain::deletes_empty_dir(pod),
     }
 }

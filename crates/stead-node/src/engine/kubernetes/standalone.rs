@@ -12,7 +12,9 @@ use super::{
     client::ApiClient,
     components, credentials,
     error::{KubernetesError, api as failed},
-    kubeadm, paths,
+    kubeadm,
+    objects::{ConfigMap, Kubeconfig, decode},
+    paths,
 };
 use crate::{
     chain,
@@ -20,6 +22,7 @@ use crate::{
     init::services::Supervisor,
     sys::{blocking::blocking, command::output},
 };
+use serde::Deserialize;
 use serde_json::{Value, json};
 use std::{
     fs, io,
@@ -163,18 +166,36 @@ struct ClusterSettings {
     own_proxy: bool,
 }
 
+#[derive(Default, Deserialize)]
+struct ClusterConfiguration {
+    networking: Networking,
+    proxy: Proxy,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct Networking {
+    /// One CIDR for each family, separated by commas.
+    pod_subnet: String,
+}
+
+#[derive(Default, Deserialize)]
+struct Proxy {
+    disabled: bool,
+}
+
 /// Extracts the settings from kubeadm's stored `ClusterConfiguration`.
 fn cluster_settings(cluster: &Value) -> ClusterSettings {
-    let pods = cluster["networking"]["podSubnet"].as_str().unwrap_or_default();
+    let ClusterConfiguration { networking, proxy } = decode(cluster);
     ClusterSettings {
-        pods: pods.split(',').filter_map(|range| range.trim().parse().ok()).collect(),
-        own_proxy: cluster["proxy"]["disabled"] == true,
+        pods: networking.pod_subnet.split(',').filter_map(|range| range.trim().parse().ok()).collect(),
+        own_proxy: proxy.disabled,
     }
 }
 
 /// Returns the server address from a kubeconfig, or `None` if it is not an IP address.
-fn server(config: &Value) -> Option<SocketAddr> {
-    let address = config["clusters"][0]["cluster"]["server"].as_str()?.strip_prefix("https://")?;
+fn server(config: &Kubeconfig) -> Option<SocketAddr> {
+    let address = config.clusters.first()?.cluster.server.strip_prefix("https://")?;
     let address = address.trim_end_matches('/');
     address.parse().ok().or_else(|| Some(SocketAddr::new(address.parse().ok()?, API_PORT)))
 }
@@ -324,14 +345,14 @@ impl Member {
     }
 
     /// Reads a kubeconfig that kubeadm wrote.
-    async fn kubeconfig(&self, name: &str) -> Result<Value, KubernetesError> {
+    async fn kubeconfig(&self, name: &str) -> Result<Kubeconfig, KubernetesError> {
         let path = format!("{}/{name}", paths::ETC);
         let view = Program::new("kubectl")
             .args(["config", "view", "--raw", "--output=json"])
             .env("KUBECONFIG", path);
         let read = output(&view, IMPORT_TIMEOUT, self.handle.reaper()).await;
         let read = read.map_err(|source| KubernetesError::Program { action: "read a kubeconfig", source })?;
-        Ok(serde_json::from_str(&read).unwrap_or_default())
+        Ok(decode(&serde_json::from_str(&read).unwrap_or_default()))
     }
 
     /// Writes the kubeadm patches. When running kubeadm manually, pass their directory with `--patches`.
@@ -368,8 +389,8 @@ impl Member {
         self.control_planes.send_replace(vec![server]);
         let api = ApiClient::new(server, credentials::kubelet);
         let stored = api.get("/api/v1/namespaces/kube-system/configmaps/kubeadm-config").await;
-        let stored = stored.map_err(failed("read the kubeadm configuration"))?;
-        let stored = stored["data"]["ClusterConfiguration"].as_str().unwrap_or_default();
+        let stored: ConfigMap = stored.map_err(failed("read the kubeadm configuration"))?;
+        let stored = stored.data.get("ClusterConfiguration").map_or("", String::as_str);
         let learned = cluster_settings(self.read_yaml(stored).await?.first().unwrap_or(&Value::Null));
         if !learned.own_proxy {
             return Ok(());
@@ -448,7 +469,8 @@ mod tests {
         }));
         assert_eq!((learned.pods.len(), learned.own_proxy), (2, true));
         assert_eq!(cluster_settings(&Value::Null), ClusterSettings::default());
-        let server = |address: &str| server(&json!({ "clusters": [{ "cluster": { "server": address } }] }));
+        let server =
+            |address: &str| server(&decode(&json!({ "clusters": [{ "cluster": { "server": address } }] })));
         assert_eq!(server("https://10.0.0.2:6443"), Some("10.0.0.2:6443".parse().unwrap()));
         assert_eq!(server("https://[fd88::2]:6443/"), Some("[fd88::2]:6443".parse().unwrap()));
         assert_eq!(server("https://k8s.example.org:6443"), None);

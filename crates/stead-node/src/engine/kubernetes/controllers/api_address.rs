@@ -9,6 +9,7 @@ use crate::{
     engine::kubernetes::{
         Member,
         client::{ApiClient, ApiError},
+        objects::Lease,
         warnings::Warnings,
     },
     init::network::netlink::{Netlink, NetworkError},
@@ -33,37 +34,36 @@ const ANNOUNCEMENTS: u32 = 3;
 
 /// The last version of the Lease that this node saw, and when it first saw that version.
 #[derive(Debug, Default)]
-struct Election(Option<(Value, Instant)>);
+struct Election(Option<(String, Instant)>);
 
 impl Election {
     /// Returns whether `node` may write itself into the Lease.
-    fn may_take(&mut self, lease: &Value, node: &str, now: Instant) -> bool {
-        let version = &lease["metadata"]["resourceVersion"];
+    fn may_take(&mut self, lease: &Lease, node: &str, now: Instant) -> bool {
+        let version = &lease.metadata.resource_version;
         self.0.take_if(|(seen, _)| seen != version);
         let (_, since) = self.0.get_or_insert_with(|| (version.clone(), now));
-        let holder = lease["spec"]["holderIdentity"].as_str().unwrap_or_default();
+        let holder = &lease.spec.holder_identity;
         holder.is_empty() || holder == node || now.duration_since(*since) >= LEASE_DURATION
     }
 
     /// Takes or renews the Lease if that is allowed, and returns whether `node` holds it.
     async fn run_round(&mut self, api: &ApiClient, node: &str) -> Result<bool, ApiError> {
         let path = format!("{LEASES}/{NAME}");
-        match api.get(&path).await {
-            Err(e) if e.is_not_found() => api.post(LEASES, &held_by(node, &Value::Null)).await?,
+        match api.get::<Lease>(&path).await {
+            Err(e) if e.is_not_found() => api.post::<()>(LEASES, &held_by(node, None)).await?,
             Ok(lease) if self.may_take(&lease, node, Instant::now()) => {
-                api.put(&path, &held_by(node, &lease)).await?
+                api.put(&path, &held_by(node, Some(&lease.metadata.resource_version))).await?
             }
             other => return other.map(|_| false),
-        };
+        }
         Ok(true)
     }
 }
 
-/// Returns the successor of a Lease. The API server refuses it if `old` is no longer current.
-fn held_by(node: &str, old: &Value) -> Value {
+/// Returns the successor of a Lease. The API server refuses it if `version` is no longer current.
+fn held_by(node: &str, version: Option<&str>) -> Value {
     // The API server ignores an update that changes nothing, so each one differs in this annotation.
-    let version = &old["metadata"]["resourceVersion"];
-    let annotations = json!({ "stead/previous-version": version.as_str().unwrap_or_default() });
+    let annotations = json!({ "stead/previous-version": version.unwrap_or_default() });
     json!({
         "apiVersion": "coordination.k8s.io/v1", "kind": "Lease",
         "metadata": { "name": NAME, "resourceVersion": version, "annotations": annotations },
@@ -127,9 +127,9 @@ impl Member {
         let netlink = Netlink::open().ok()?;
         netlink.remove_address(self.first_link(&netlink).await.ok()?.index, IpNet::from(address)).await;
         let path = format!("{LEASES}/{NAME}");
-        let lease = api.get(&path).await.ok()?;
-        if lease["spec"]["holderIdentity"] == self.node.as_str() {
-            api.put(&path, &held_by("", &lease)).await.ok()?;
+        let lease: Lease = api.get(&path).await.ok()?;
+        if lease.spec.holder_identity == self.node.as_str() {
+            api.put(&path, &held_by("", Some(&lease.metadata.resource_version))).await.ok()?;
         }
         Some(())
     }
@@ -138,12 +138,11 @@ impl Member {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::engine::kubernetes::objects::decode;
 
     #[test]
     fn a_lease_is_taken_only_if_it_is_free_or_has_not_changed_for_its_duration() {
-        let lease = |holder: &str, version: &str| {
-            held_by(holder, &json!({ "metadata": { "resourceVersion": version } }))
-        };
+        let lease = |holder: &str, version: &str| decode::<Lease>(&held_by(holder, Some(version)));
         let (mut election, start) = (Election::default(), Instant::now());
         let mut may_take = |holder, version, second| {
             election.may_take(&lease(holder, version), "me", start + Duration::from_secs(second))

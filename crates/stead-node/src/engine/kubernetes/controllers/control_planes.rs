@@ -2,9 +2,10 @@
 
 use crate::engine::kubernetes::{
     FAST_POLL_INTERVAL, Member, api_targets,
-    client::{ApiClient, Items, Patch},
+    client::{ApiClient, Patch},
     components, drain,
     membership::{Membership, Phase},
+    objects::EndpointSlice,
 };
 use serde_json::json;
 use std::net::SocketAddr;
@@ -60,13 +61,12 @@ impl Member {
 }
 
 /// Returns the API server addresses in the EndpointSlices of the `kubernetes` Service.
-fn control_planes(slices: &Items) -> Vec<SocketAddr> {
+fn control_planes(slices: &[EndpointSlice]) -> Vec<SocketAddr> {
     let mut all: Vec<SocketAddr> = Vec::new();
-    for slice in &slices.all {
-        let port = slice["ports"][0]["port"].as_u64().and_then(|p| u16::try_from(p).ok()).unwrap_or(API_PORT);
-        let endpoints = slice["endpoints"].as_array().into_iter().flatten();
-        let addresses = endpoints.flat_map(|e| e["addresses"].as_array().into_iter().flatten());
-        all.extend(addresses.filter_map(|a| Some(SocketAddr::new(a.as_str()?.parse().ok()?, port))));
+    for slice in slices {
+        let port = slice.ports.first().and_then(|first| first.port).unwrap_or(API_PORT);
+        let addresses = slice.endpoints.iter().flat_map(|endpoint| &endpoint.addresses);
+        all.extend(addresses.filter_map(|a| Some(SocketAddr::new(a.parse().ok()?, port))));
     }
     all.sort();
     all.dedup();

@@ -4,6 +4,7 @@ use crate::engine::kubernetes::{
     Member,
     client::{ApiClient, ApiError},
     csr,
+    objects::{CertificateSigningRequest, Node, decode},
     warnings::Warnings,
 };
 use serde_json::Value;
@@ -13,7 +14,7 @@ impl Member {
     /// Approves the nodes' requests for kubelet serving certificates and kube-proxy certificates.
     pub async fn run_csr_approver(&self, api: ApiClient) {
         let (requests, mut seen) = watch::channel(Vec::new());
-        let follow = api.list_and_watch(csr::REQUESTS, "", |items| drop(requests.send(items.all.clone())));
+        let follow = api.list_and_watch(csr::REQUESTS, "", |items| drop(requests.send(items.to_vec())));
         let review = async {
             let mut warnings = Warnings::new(&self.handle);
             while seen.changed().await.is_ok() {
@@ -25,26 +26,23 @@ impl Member {
     }
 }
 
-async fn review_requests(api: &ApiClient, requests: Vec<Value>) -> Result<(), ApiError> {
-    let open = |r: &Value| r["status"]["conditions"].as_array().is_none_or(Vec::is_empty);
-    let open: Vec<Value> = requests.into_iter().filter(open).collect();
+/// Takes the requests as JSON, because an approval sends the whole object back.
+async fn review_requests(api: &ApiClient, documents: Vec<Value>) -> Result<(), ApiError> {
+    let mut open: Vec<(CertificateSigningRequest, Value)> =
+        documents.into_iter().map(|document| (decode(&document), document)).collect();
+    open.retain(|(request, _)| request.status.conditions.is_empty());
     if open.is_empty() {
         return Ok(());
     }
-    let nodes = api.get("/api/v1/nodes").await?;
-    let nodes = nodes["items"].as_array().cloned().unwrap_or_default();
-    for request in open {
-        let path = format!(
-            "{}/{}/approval",
-            csr::REQUESTS,
-            request["metadata"]["name"].as_str().unwrap_or_default()
-        );
+    let nodes: Vec<Node> = api.list("/api/v1/nodes").await?;
+    for (request, document) in open {
+        let path = format!("{}/{}/approval", csr::REQUESTS, request.metadata.name);
         let verdict = csr::review(&request, &nodes);
-        if let Some(decided) = csr::with_verdict(request, &verdict) {
+        if let Some(decided) = csr::with_verdict(document, &verdict) {
             match api.put(&path, &decided).await {
                 // Another control plane has already handled the request.
                 Err(e) if matches!(e.code(), Some(404 | 409)) => {}
-                done => drop(done?),
+                done => done?,
             }
         }
     }

@@ -1,8 +1,10 @@
 //! Spreads the cluster DNS replicas across nodes. They all start on the first node, before any other has joined, and
 //! the scheduler never rebalances them.
 
-use crate::engine::kubernetes::{Member, drain, load_balancer};
-use serde_json::Value;
+use crate::engine::kubernetes::{
+    Member, drain, load_balancer,
+    objects::{Node, Pod, Taint},
+};
 use std::{collections::BTreeSet, time::Duration};
 use tokio::{sync::watch, time::sleep};
 
@@ -16,7 +18,7 @@ const TOLERATED: &str = "node-role.kubernetes.io/control-plane";
 impl Member {
     /// Evicts one DNS replica if all replicas are on the same node and another node could run one. Only the control
     /// plane node that is the leader does this.
-    pub async fn spread_dns(&self, mut nodes: watch::Receiver<Vec<Value>>) {
+    pub async fn spread_dns(&self, mut nodes: watch::Receiver<Vec<Node>>) {
         while nodes.changed().await.is_ok() {
             sleep(SETTLE_TIME).await;
             let nodes = nodes.borrow_and_update().clone();
@@ -25,9 +27,8 @@ impl Member {
             }
             let Ok(api) = self.admin() else { return };
             loop {
-                let pods = api.get(REPLICAS).await.unwrap_or_default();
-                let pods = pods["items"].as_array().map_or(&[][..], Vec::as_slice);
-                match next(pods, &nodes) {
+                let pods: Vec<Pod> = api.list(REPLICAS).await.unwrap_or_default();
+                match next(&pods, &nodes) {
                     Next::Stay => break,
                     Next::Wait => sleep(SETTLE_TIME).await,
                     // If a disruption budget rejects the eviction, respect it.
@@ -48,22 +49,19 @@ enum Next<'a> {
     /// Some replicas are not ready yet.
     Wait,
     /// Evict this replica.
-    Move(&'a Value),
+    Move(&'a Pod),
 }
 
-fn next<'a>(pods: &'a [Value], nodes: &[Value]) -> Next<'a> {
-    let hosts: BTreeSet<Option<&str>> = pods.iter().map(|p| p["spec"]["nodeName"].as_str()).collect();
-    let free = |node: &&Value| {
-        let blocks = |taint: &Value| taint["key"] != TOLERATED && taint["effect"] != "PreferNoSchedule";
-        let taints = node["spec"]["taints"].as_array();
-        load_balancer::is_ready(node)
-            && !taints.is_some_and(|all| all.iter().any(blocks))
-            && !hosts.contains(&node["metadata"]["name"].as_str())
+fn next<'a>(pods: &'a [Pod], nodes: &[Node]) -> Next<'a> {
+    let hosts: BTreeSet<&String> = pods.iter().map(|pod| &pod.spec.node_name).collect();
+    let blocks = |taint: &Taint| taint.key != TOLERATED && taint.effect != "PreferNoSchedule";
+    let free = |node: &Node| {
+        node.is_ready() && !node.spec.taints.iter().any(blocks) && !hosts.contains(&node.metadata.name)
     };
-    if pods.len() < 2 || hosts.len() > 1 || !nodes.iter().any(|n| free(&n)) {
+    if pods.len() < 2 || hosts.len() > 1 || !nodes.iter().any(free) {
         return Next::Stay;
     }
-    match pods.iter().all(load_balancer::is_ready) {
+    match pods.iter().all(Pod::is_ready) {
         true => Next::Move(&pods[0]),
         false => Next::Wait,
     }
@@ -72,7 +70,8 @@ fn next<'a>(pods: &'a [Value], nodes: &[Value]) -> Next<'a> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use serde_json::json;
+    use crate::engine::kubernetes::objects::decode;
+    use serde_json::{Value, json};
 
     fn ready(name: &str, spec: Value) -> Value {
         let conditions = json!([{ "type": "Ready", "status": "True" }]);
@@ -81,10 +80,10 @@ mod tests {
 
     #[test]
     fn replicas_are_spread_once_another_node_is_available() {
-        let on = |node: &str| ready("dns", json!({ "nodeName": node }));
+        let on = |node: &str| decode::<Pod>(&ready("dns", json!({ "nodeName": node })));
         let together = [on("a"), on("a")];
-        let one = ready("a", json!({}));
-        let with = |taints: Value| [one.clone(), ready("b", json!({ "taints": taints }))];
+        let one: Node = decode(&ready("a", json!({})));
+        let with = |taints: Value| [one.clone(), decode(&ready("b", json!({ "taints": taints })))];
         let free = with(json!([{ "key": TOLERATED, "effect": "NoSchedule" }]));
         assert_eq!(next(&together, &free), Next::Move(&together[0]));
         assert_eq!(next(&together, &free[..1]), Next::Stay);
@@ -92,7 +91,7 @@ mod tests {
         assert_eq!(next(&[on("a"), on("b")], &free), Next::Stay);
         assert_eq!(next(&together[..1], &free), Next::Stay);
         let mut starting = together.clone();
-        starting[1]["status"] = json!({});
+        starting[1].status.conditions.clear();
         assert_eq!(next(&starting, &free), Next::Wait);
     }
 }

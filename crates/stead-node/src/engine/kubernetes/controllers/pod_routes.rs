@@ -1,13 +1,12 @@
 //! Applies the pod network plan whenever the cluster's Nodes change.
 
-use crate::engine::kubernetes::{Member, RETRY_INTERVAL, pod_network, warnings::Warnings};
-use serde_json::Value;
+use crate::engine::kubernetes::{Member, RETRY_INTERVAL, objects::Node, pod_network, warnings::Warnings};
 use stead_model::kubernetes::PodNetwork;
 use tokio::{sync::watch, time::timeout};
 
 impl Member {
     /// Keeps the pod network in sync with the cluster's Nodes.
-    pub async fn sync_pod_network(&self, mut nodes: watch::Receiver<Vec<Value>>) {
+    pub async fn sync_pod_network(&self, mut nodes: watch::Receiver<Vec<Node>>) {
         let link = self.handle.spec().network.interfaces.first().map(|i| i.name.clone()).unwrap_or_default();
         let mut network = pod_network::PodNetworkState::default();
         let mut warnings = Warnings::new(&self.handle);

@@ -4,7 +4,7 @@ use super::kubelet_client;
 use crate::{
     engine::kubernetes::{
         KubernetesError, Member, READY_TIMEOUT, RETRY_INTERVAL, credentials, csr, error::api as failed, now,
-        pki, warnings::Warnings,
+        objects::CertificateSigningRequest, pki, warnings::Warnings,
     },
     sys::blocking::blocking,
 };
@@ -58,12 +58,14 @@ impl Member {
     pub async fn renew_proxy(&self) -> Result<(), KubernetesError> {
         let api = kubelet_client();
         let (key, request) = csr::proxy_csr(&self.node)?;
-        let created = api.post(csr::REQUESTS, &request).await.map_err(failed("request a certificate"))?;
-        let path = format!("{}/{}", csr::REQUESTS, created["metadata"]["name"].as_str().unwrap_or_default());
+        let created: CertificateSigningRequest =
+            api.post(csr::REQUESTS, &request).await.map_err(failed("request a certificate"))?;
+        let path = format!("{}/{}", csr::REQUESTS, created.metadata.name);
         let poller = Poller::new(READY_TIMEOUT, RETRY_INTERVAL);
         loop {
-            let seen = api.get(&path).await.map_err(failed("read the certificate signing request"))?;
-            if let Some(certificate) = seen["status"]["certificate"].as_str() {
+            let seen: CertificateSigningRequest =
+                api.get(&path).await.map_err(failed("read the certificate signing request"))?;
+            if let Some(certificate) = seen.status.certificate {
                 use base64::{Engine as _, engine::general_purpose::STANDARD};
                 let pem = STANDARD.decode(certificate).unwrap_or_default();
                 let pair = pki::Pair { certificate: String::from_utf8_lossy(&pem).into_owned(), key };

@@ -8,6 +8,7 @@ use crate::{
         FAST_POLL_INTERVAL, Member, READY_TIMEOUT, STATUS_TIMEOUT,
         client::{ApiClient, ApiError, Patch},
         components, drain, host_ports, load_balancer,
+        objects::{Node, Service, decode},
         warnings::Warnings,
     },
     init::network::{
@@ -19,9 +20,10 @@ use crate::{
 use http_body_util::Full;
 use hyper::{Request, header};
 use ipnet::IpNet;
+use serde::{Deserialize, de::IgnoredAny};
 use serde_json::{Value, json};
 use std::{
-    collections::BTreeSet,
+    collections::{BTreeMap, BTreeSet},
     net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr},
     time::{Duration, Instant},
 };
@@ -46,17 +48,16 @@ const HANDOVER_TIMEOUT: Duration = Duration::from_secs(1);
 impl Member {
     /// Keeps this node's share of the load balancer addresses configured on its interface. On the leader, also assigns
     /// addresses to Services.
-    pub async fn run_load_balancer(&self, api: ApiClient, mut nodes: watch::Receiver<Vec<Value>>) {
+    pub async fn run_load_balancer(&self, api: ApiClient, mut nodes: watch::Receiver<Vec<Node>>) {
         let (services, mut seen) = watch::channel(Vec::new());
-        let follow =
-            api.list_and_watch("/api/v1/services", "", |items| drop(services.send(items.all.clone())));
+        let follow = api.list_and_watch("/api/v1/services", "", |items| drop(services.send(items.to_vec())));
         // EndpointSlices are numerous, so only watch them once a Service needs them.
         let (slices, mut pods) = watch::channel(Vec::new());
         let mut local = seen.clone();
         let follow_pods = async {
-            let _ = local.wait_for(|all: &Vec<Value>| all.iter().any(load_balancer::is_local)).await;
+            let _ = local.wait_for(|all: &Vec<Service>| all.iter().any(load_balancer::is_local)).await;
             let list = "/apis/discovery.k8s.io/v1/endpointslices";
-            api.list_and_watch(list, "", |items| drop(slices.send(items.all.clone()))).await;
+            api.list_and_watch(list, "", |items| drop(slices.send(items.to_vec()))).await;
         };
         let ranges = self.ranges();
         let mut can_forward = self.can_forward.subscribe();
@@ -93,7 +94,7 @@ impl Member {
                     }
                     for (path, event) in &plan.events {
                         // An Event is only informative.
-                        let _ = admin.post(path, event).await;
+                        let _ = admin.post::<()>(path, event).await;
                     }
                 }
                 let describe = |e| format!("kubernetes: cannot update the load balancer addresses: {e}");
@@ -134,7 +135,7 @@ impl Member {
             let has_rules = || async {
                 let health = proxy_health().await;
                 let family = |range: &IpNet| if range.addr().is_ipv4() { "IPv4" } else { "IPv6" };
-                self.spec.service_cidrs.iter().all(|range| health[family(range)].is_object())
+                self.spec.service_cidrs.iter().all(|range| health.status.contains_key(family(range)))
             };
             let poller = Poller::with_backoff(READY_TIMEOUT, FAST_POLL_INTERVAL);
             while !has_rules().await && poller.wait().await {}
@@ -162,7 +163,7 @@ impl Member {
 
     async fn set_serves_annotation(&self, api: &ApiClient, serves: bool) -> Result<(), ApiError> {
         let change = json!({ "metadata": { "annotations": { load_balancer::SERVES: serves.to_string() } } });
-        api.patch(&drain::node_path(&self.node), Patch::Merge, &change).await.map(drop)
+        api.patch(&drain::node_path(&self.node), Patch::Merge, &change).await
     }
 
     /// Adds and removes load balancer addresses on the first interface so that `own` matches `desired`.
@@ -202,9 +203,14 @@ impl Member {
     }
 }
 
-/// Returns kube-proxy's health report by address family. The report has an `IPv4` or `IPv6` entry once kube-proxy has
-/// written the rules for that family.
-async fn proxy_health() -> Value {
+#[derive(Default, Deserialize)]
+struct ProxyHealth {
+    /// Has an `IPv4` or `IPv6` entry once kube-proxy has written the rules for that family.
+    status: BTreeMap<String, IgnoredAny>,
+}
+
+/// Returns kube-proxy's health report, which is empty if kube-proxy does not respond.
+async fn proxy_health() -> ProxyHealth {
     let fetch = async {
         let address = SocketAddr::from((Ipv4Addr::LOCALHOST, components::PROXY_HEALTH_PORT));
         let request =
@@ -214,6 +220,5 @@ async fn proxy_health() -> Value {
         let (_, body) = connection.fetch(request, MAX_HEALTH).await.ok()?;
         serde_json::from_slice::<Value>(&body).ok()
     };
-    let health = timeout(STATUS_TIMEOUT, fetch).await.ok().flatten().unwrap_or_default();
-    health["status"].clone()
+    decode(&timeout(STATUS_TIMEOUT, fetch).await.ok().flatten().unwrap_or_default())
 }

@@ -158,7 +158,7 @@ impl Member {
     /// Records a crash, unless the component needs the API server and that is not ready.
     async fn record_crash(&self, component: &str, crash: Crash, limit: u32) {
         if [components::CONTROLLER_MANAGER, components::SCHEDULER].contains(&component)
-            && !matches!(timeout(STATUS_TIMEOUT, self.administrator.get("/readyz")).await, Ok(Ok(_)))
+            && !matches!(timeout(STATUS_TIMEOUT, self.administrator.get_text("/readyz")).await, Ok(Ok(_)))
         {
             self.crashes().series.remove(component);
             return;

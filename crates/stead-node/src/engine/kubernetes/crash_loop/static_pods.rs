@@ -5,9 +5,14 @@
 
 use super::{Activity, Crash, log};
 use crate::{
-    engine::kubernetes::{Member, READY_TIMEOUT, components, now, paths},
+    engine::kubernetes::{
+        Member, READY_TIMEOUT, components, now,
+        objects::{Labels, decode},
+        paths,
+    },
     sys::{blocking::blocking, command::output},
 };
+use serde::Deserialize;
 use serde_json::Value;
 use std::{
     collections::BTreeSet,
@@ -35,24 +40,45 @@ struct Container {
     log: PathBuf,
 }
 
+/// The CRI's `ListContainersResponse`, as JSON.
+#[derive(Default, Deserialize)]
+struct Listing {
+    containers: Vec<ListedContainer>,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct ListedContainer {
+    id: String,
+    metadata: ContainerMetadata,
+    state: String,
+    /// Unix time, in nanoseconds.
+    created_at: String,
+    labels: Labels,
+}
+
+#[derive(Default, Deserialize)]
+struct ContainerMetadata {
+    name: String,
+    attempt: u32,
+}
+
 /// Parses the output of `crictl ps --output=json`. Returns the containers of static pods, oldest first.
 fn containers(list: &Value, node: &str) -> Vec<Container> {
-    let parse = |container: &Value| {
-        let label = |key: &str| container["labels"][format!("io.kubernetes.pod.{key}")].as_str();
-        let component = container["metadata"]["name"].as_str()?;
-        let pod = label("name").filter(|pod| *pod == format!("{component}-{node}"))?;
-        let attempt = container["metadata"]["attempt"].as_u64().unwrap_or(0);
+    let parse = |container: &ListedContainer| {
+        let label = |key: &str| container.labels.get(&format!("io.kubernetes.pod.{key}"));
+        let ContainerMetadata { name: component, attempt } = &container.metadata;
+        let pod = label("name").filter(|pod| **pod == format!("{component}-{node}"))?;
         Some(Container {
-            created_ms: container["createdAt"].as_str()?.parse::<u64>().ok()? / 1_000_000,
-            id: container["id"].as_str()?.to_owned(),
-            component: component.to_owned(),
-            exited: container["state"] == "CONTAINER_EXITED",
+            created_ms: container.created_at.parse::<u64>().ok()? / 1_000_000,
+            id: container.id.clone(),
+            component: component.clone(),
+            exited: container.state == "CONTAINER_EXITED",
             log: format!("/var/log/pods/kube-system_{pod}_{}/{component}/{attempt}.log", label("uid")?)
                 .into(),
         })
     };
-    let mut all: Vec<Container> =
-        list["containers"].as_array().into_iter().flatten().filter_map(parse).collect();
+    let mut all: Vec<Container> = decode::<Listing>(list).containers.iter().filter_map(parse).collect();
     all.sort_by_key(|container| container.created_ms);
     all
 }

@@ -15,11 +15,12 @@ use super::{
     Member, RETRY_INTERVAL,
     client::{ApiClient, Patch},
     credentials::PROXY_USER,
+    objects::{Node, Object},
     pod_network::{self, PodNetworkError},
 };
 use crate::{chain, sys::blocking::blocking};
 use objects::{Namespace, Pod, Policy};
-use serde_json::{Value, json};
+use serde_json::json;
 use std::{path::Path, time::Duration};
 use tokio::{
     sync::watch,
@@ -64,19 +65,17 @@ impl Member {
     }
 
     /// Keeps the node's rules in sync with the cluster's NetworkPolicies.
-    pub(super) async fn enforce_network_policies(&self, mut nodes: watch::Receiver<Vec<Value>>) {
+    pub(super) async fn enforce_network_policies(&self, mut nodes: watch::Receiver<Vec<Node>>) {
         let (state, seen) = watch::channel(Watched::default());
         let api = &self.viewer;
         let policies = api.list_and_watch("/apis/networking.k8s.io/v1/networkpolicies", "", |items| {
-            state.send_if_modified(|s| update(&mut s.policies, items.all.iter().map(Policy::new).collect()));
+            state.send_if_modified(|s| update(&mut s.policies, items.iter().map(Policy::new).collect()));
         });
         let pods = api.list_and_watch("/api/v1/pods", RUNNING, |items| {
-            state.send_if_modified(|s| update(&mut s.pods, items.all.iter().filter_map(Pod::new).collect()));
+            state.send_if_modified(|s| update(&mut s.pods, items.iter().filter_map(Pod::new).collect()));
         });
         let namespaces = api.list_and_watch("/api/v1/namespaces", "", |items| {
-            state.send_if_modified(|s| {
-                update(&mut s.namespaces, items.all.iter().map(Namespace::new).collect())
-            });
+            state.send_if_modified(|s| update(&mut s.namespaces, items.iter().map(Namespace::new).collect()));
         });
         let ranges = async {
             loop {
@@ -146,7 +145,7 @@ async fn set_access(api: &ApiClient, granted: bool) -> bool {
     let [role, binding] =
         ["clusterroles", "clusterrolebindings"].map(|kind| format!("/apis/{group}/v1/{kind}/{ROLE}"));
     if !granted {
-        return match api.get(&binding).await {
+        return match api.get::<Object>(&binding).await {
             Ok(_) => api.delete(&binding).await.is_ok(),
             Err(e) => e.is_not_found(),
         };

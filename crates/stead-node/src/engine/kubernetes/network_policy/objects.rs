@@ -2,31 +2,16 @@
 //!
 //! Names and semantics follow `k8s.io/api/networking/v1`. Anything that cannot be understood allows nothing.
 
+use crate::engine::kubernetes::objects::{
+    self, ContainerPort, IntOrString, LabelSelector, Labels, NetworkPolicy, NetworkPolicyPeer,
+    NetworkPolicyPort, Object,
+};
 use ipnet::IpNet;
-use serde_json::Value;
-use std::{collections::BTreeMap, net::IpAddr};
-
-pub type Labels = BTreeMap<String, String>;
-
-fn text(value: &Value) -> String {
-    value.as_str().unwrap_or_default().to_owned()
-}
-
-fn items(value: &Value) -> impl Iterator<Item = &Value> {
-    value.as_array().into_iter().flatten()
-}
-
-fn labels(value: &Value) -> Labels {
-    value.as_object().into_iter().flatten().map(|(key, value)| (key.clone(), text(value))).collect()
-}
-
-fn port_number(value: &Value) -> Option<u16> {
-    value.as_u64()?.try_into().ok()
-}
+use std::net::IpAddr;
 
 /// Returns the nftables name of a protocol.
-fn protocol(value: &Value) -> Option<&'static str> {
-    match value.as_str() {
+fn protocol(name: Option<&str>) -> Option<&'static str> {
+    match name {
         None | Some("TCP") => Some("tcp"),
         Some("UDP") => Some("udp"),
         Some("SCTP") => Some("sctp"),
@@ -41,8 +26,8 @@ pub struct Namespace {
 }
 
 impl Namespace {
-    pub fn new(object: &Value) -> Self {
-        Self { name: text(&object["metadata"]["name"]), labels: labels(&object["metadata"]["labels"]) }
+    pub fn new(object: &Object) -> Self {
+        Self { name: object.metadata.name.clone(), labels: object.metadata.labels.clone() }
     }
 }
 
@@ -60,25 +45,19 @@ pub struct Pod {
 
 impl Pod {
     /// Returns `None` for a pod on the host network. Policies treat its traffic as that of its node.
-    pub fn new(object: &Value) -> Option<Self> {
-        let (metadata, spec) = (&object["metadata"], &object["spec"]);
-        let containers = items(&spec["containers"]).chain(items(&spec["initContainers"]));
-        let port = |port: &Value| {
-            Some((
-                port["name"].as_str()?.to_owned(),
-                protocol(&port["protocol"])?,
-                port_number(&port["containerPort"])?,
-            ))
+    pub fn new(object: &objects::Pod) -> Option<Self> {
+        let objects::Pod { metadata, spec, status } = object;
+        let containers = spec.containers.iter().chain(&spec.init_containers);
+        let port = |port: &ContainerPort| {
+            Some((port.name.clone()?, protocol(port.protocol.as_deref())?, port.container_port))
         };
-        (spec["hostNetwork"] != true).then(|| Self {
-            namespace: text(&metadata["namespace"]),
-            name: text(&metadata["name"]),
-            node: text(&spec["nodeName"]),
-            labels: labels(&metadata["labels"]),
-            addresses: items(&object["status"]["podIPs"])
-                .filter_map(|ip| ip["ip"].as_str()?.parse().ok())
-                .collect(),
-            ports: containers.flat_map(|container| items(&container["ports"])).filter_map(port).collect(),
+        (!spec.host_network).then(|| Self {
+            namespace: metadata.namespace.clone(),
+            name: metadata.name.clone(),
+            node: spec.node_name.clone(),
+            labels: metadata.labels.clone(),
+            addresses: status.pod_ips.iter().filter_map(|address| address.ip.parse().ok()).collect(),
+            ports: containers.flat_map(|container| &container.ports).filter_map(port).collect(),
         })
     }
 }
@@ -88,12 +67,10 @@ impl Pod {
 pub struct Selector(Vec<(String, String, Vec<String>)>);
 
 impl Selector {
-    fn new(object: &Value) -> Self {
-        let equal = labels(&object["matchLabels"])
-            .into_iter()
-            .map(|(key, value)| (key, "In".to_owned(), vec![value]));
-        let expressions = items(&object["matchExpressions"])
-            .map(|e| (text(&e["key"]), text(&e["operator"]), items(&e["values"]).map(text).collect()));
+    fn new(object: &LabelSelector) -> Self {
+        let LabelSelector { match_labels, match_expressions } = object.clone();
+        let equal = match_labels.into_iter().map(|(key, value)| (key, "In".to_owned(), vec![value]));
+        let expressions = match_expressions.into_iter().map(|e| (e.key, e.operator, e.values));
         Self(equal.chain(expressions).collect())
     }
 
@@ -126,19 +103,19 @@ pub enum Peer {
 }
 
 impl Peer {
-    fn new(object: &Value) -> Option<Self> {
-        let range = |value: &Value| Some(value.as_str()?.parse::<IpNet>().ok()?.trunc());
-        let [block, namespaces, pods] = ["ipBlock", "namespaceSelector", "podSelector"]
-            .map(|key| object.get(key).filter(|v| !v.is_null()));
-        if let Some(block) = block {
-            let except = items(&block["except"]).map(range).collect::<Option<_>>()?;
-            return Some(Self::Block { cidr: range(&block["cidr"])?, except });
+    fn new(object: &NetworkPolicyPeer) -> Option<Self> {
+        let range = |text: &String| Some(text.parse::<IpNet>().ok()?.trunc());
+        if let Some(block) = &object.ip_block {
+            let except = block.except.iter().map(range).collect::<Option<_>>()?;
+            return Some(Self::Block { cidr: range(&block.cidr)?, except });
         }
+        let namespaces = object.namespace_selector.as_ref();
+        let pods = object.pod_selector.as_ref();
         // A peer of a kind that a later Kubernetes version adds must not select the whole namespace.
         namespaces.or(pods)?;
         Some(Self::Pods {
             namespaces: namespaces.map(Selector::new),
-            pods: Selector::new(&object["podSelector"]),
+            pods: pods.map_or(Selector(Vec::new()), Selector::new),
         })
     }
 }
@@ -153,15 +130,15 @@ pub enum Port {
 }
 
 impl Port {
-    fn new(object: &Value) -> Option<Self> {
-        let protocol = protocol(&object["protocol"])?;
-        Some(match &object["port"] {
-            Value::Null => Self::Range(protocol, 0, u16::MAX),
-            Value::String(name) => Self::Named(protocol, name.clone()),
-            number => {
-                let first = port_number(number)?;
-                Self::Range(protocol, first, port_number(&object["endPort"]).unwrap_or(first).max(first))
+    fn new(object: &NetworkPolicyPort) -> Option<Self> {
+        let protocol = protocol(object.protocol.as_deref())?;
+        Some(match &object.port {
+            None => Self::Range(protocol, 0, u16::MAX),
+            Some(IntOrString::Name(name)) => Self::Named(protocol, name.clone()),
+            &Some(IntOrString::Number(first)) => {
+                Self::Range(protocol, first, object.end_port.unwrap_or(first).max(first))
             }
+            Some(IntOrString::Invalid(_)) => return None,
         })
     }
 }
@@ -171,6 +148,15 @@ impl Port {
 pub struct Rule {
     pub peers: Option<Vec<Peer>>,
     pub ports: Option<Vec<Port>>,
+}
+
+impl Rule {
+    fn new(peers: &[NetworkPolicyPeer], ports: &[NetworkPolicyPort]) -> Self {
+        Self {
+            peers: (!peers.is_empty()).then(|| peers.iter().filter_map(Peer::new).collect()),
+            ports: (!ports.is_empty()).then(|| ports.iter().filter_map(Port::new).collect()),
+        }
+    }
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -185,26 +171,17 @@ pub struct Policy {
 
 impl Policy {
     /// Reads a policy from the API server, which always fills in `policyTypes`.
-    pub fn new(object: &Value) -> Self {
-        fn listed<T>(list: &Value, read: fn(&Value) -> Option<T>) -> Option<Vec<T>> {
-            items(list).next().map(|_| items(list).filter_map(read).collect())
-        }
-        let spec = &object["spec"];
-        let rules = |policy_type: &str, key: &str, peers: &str| {
-            let rule = |rule: &Value| Rule {
-                peers: listed(&rule[peers], Peer::new),
-                ports: listed(&rule["ports"], Port::new),
-            };
-            items(&spec["policyTypes"])
-                .any(|t| t == policy_type)
-                .then(|| items(&spec[key]).map(rule).collect())
-        };
+    pub fn new(object: &NetworkPolicy) -> Self {
+        let NetworkPolicy { metadata, spec } = object;
+        let isolates = |direction: &str| spec.policy_types.iter().any(|listed| listed == direction);
+        let ingress = spec.ingress.iter().map(|rule| Rule::new(&rule.from, &rule.ports));
+        let egress = spec.egress.iter().map(|rule| Rule::new(&rule.to, &rule.ports));
         Self {
-            namespace: text(&object["metadata"]["namespace"]),
-            name: text(&object["metadata"]["name"]),
-            pods: Selector::new(&spec["podSelector"]),
-            ingress: rules("Ingress", "ingress", "from"),
-            egress: rules("Egress", "egress", "to"),
+            namespace: metadata.namespace.clone(),
+            name: metadata.name.clone(),
+            pods: Selector::new(&spec.pod_selector),
+            ingress: isolates("Ingress").then(|| ingress.collect()),
+            egress: isolates("Egress").then(|| egress.collect()),
         }
     }
 }
@@ -212,27 +189,29 @@ impl Policy {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::engine::kubernetes::objects::decode;
     use serde_json::json;
 
     #[test]
     fn selectors_follow_kubernetes_semantics() {
-        let labels = labels(&json!({ "app": "web" }));
+        let labels: Labels = decode(&json!({ "app": "web" }));
         let matches = |key: &str, operator: &str| {
             let expression = json!({ "key": key, "operator": operator, "values": ["web", "db"] });
-            Selector::new(&json!({ "matchExpressions": [expression] })).matches(&labels)
+            Selector::new(&decode(&json!({ "matchExpressions": [expression] }))).matches(&labels)
         };
         let operators = ["In", "NotIn", "Exists", "DoesNotExist", "Near"];
         assert_eq!(operators.map(|operator| matches("app", operator)), [true, false, true, false, false]);
         assert_eq!(operators.map(|operator| matches("tier", operator)), [false, true, false, true, false]);
-        assert!(Selector::new(&json!({})).matches(&labels));
+        assert!(Selector::new(&decode(&json!({}))).matches(&labels));
     }
 
     #[test]
     fn what_cannot_be_read_allows_nothing() {
         let from = json!([{ "future": {} }, { "ipBlock": { "cidr": "10.0.0.0/8", "except": ["bad"] } }]);
-        let rules = json!([{ "from": from, "ports": [{ "protocol": "QUIC" }] }, { "from": [] }]);
-        let policy =
-            Policy::new(&json!({ "spec": { "policyTypes": ["Ingress"], "ingress": rules, "egress": [{}] } }));
+        let ports = json!([{ "protocol": "QUIC" }, { "port": 70000 }, { "port": {} }]);
+        let rules = json!([{ "from": from, "ports": ports }, { "from": [], "ports": null }]);
+        let spec = json!({ "policyTypes": ["Ingress"], "ingress": rules, "egress": [{}] });
+        let policy = Policy::new(&decode(&json!({ "spec": spec })));
         let expected = [Rule { peers: Some(vec![]), ports: Some(vec![]) }, Rule { peers: None, ports: None }];
         assert_eq!(policy.ingress.unwrap(), expected);
         assert_eq!(policy.egress, None);

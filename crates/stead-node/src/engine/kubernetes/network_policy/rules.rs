@@ -223,6 +223,7 @@ fn port_matches(port: &Port, of: &str, destinations: &[&Pod]) -> Vec<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::engine::kubernetes::objects::decode;
     use serde_json::{Value, json};
     use std::process::Command;
     use stead_testkit::{
@@ -236,11 +237,11 @@ mod tests {
 
     fn rules(specs: &[Value]) -> String {
         let pod = |namespace: &str, app: &str, node: u32, n: u32, port: u16| {
-            Pod::new(&json!({
+            Pod::new(&decode(&json!({
                 "metadata": { "namespace": namespace, "name": format!("{app}{n}"), "labels": { "app": app } },
                 "spec": { "nodeName": format!("node{node}"), "containers": [{ "ports": [{ "name": "http", "containerPort": port }] }] },
                 "status": { "podIPs": [{ "ip": format!("10.244.{node}.{n}") }, { "ip": format!("fd00:{node}::{n}") }] },
-            }))
+            })))
         };
         let pods = [
             pod("a", "web", 1, 2, 80),
@@ -248,10 +249,11 @@ mod tests {
             pod("a", "db", 1, 4, 81),
             pod("b", "web", 2, 5, 82),
         ];
-        let namespaces = ["a", "b"]
-            .map(|name| Namespace::new(&json!({ "metadata": { "name": name, "labels": { "team": name } } })));
+        let namespaces = ["a", "b"].map(|name| {
+            Namespace::new(&decode(&json!({ "metadata": { "name": name, "labels": { "team": name } } })))
+        });
         let policy = |spec: &Value| {
-            Policy::new(&json!({ "metadata": { "namespace": "a", "name": "p" }, "spec": spec }))
+            Policy::new(&decode(&json!({ "metadata": { "namespace": "a", "name": "p" }, "spec": spec })))
         };
         let policies: Vec<Policy> = specs.iter().map(policy).collect();
         Cluster { policies: &policies, pods: &pods.map(Option::unwrap), namespaces: &namespaces }

@@ -4,8 +4,9 @@
 //! from the pod's first packet, and a `postStart` hook that needs the network would wait forever.
 
 use super::objects::Pod;
+use crate::engine::kubernetes::objects::decode;
 use ipnet::IpNet;
-use serde_json::Value;
+use serde::Deserialize;
 use std::{collections::BTreeMap, fs, net::IpAddr, path::Path, time::SystemTime};
 
 /// libcni's cache, with one file for each interface of each sandbox.
@@ -13,6 +14,26 @@ pub const RESULTS: &str = "/var/lib/cni/results";
 
 /// The namespace and name of the pod that has each address.
 pub type Owners = BTreeMap<IpAddr, (String, String)>;
+
+/// A file in [`RESULTS`].
+#[derive(Default, Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct CachedInfo {
+    /// Pairs of name and value.
+    cni_args: Vec<Vec<String>>,
+    result: CniResult,
+}
+
+#[derive(Default, Deserialize)]
+struct CniResult {
+    ips: Vec<IpConfig>,
+}
+
+#[derive(Default, Deserialize)]
+struct IpConfig {
+    /// With its prefix length.
+    address: String,
+}
 
 /// Returns a value that changes whenever a result is added, completed or removed. It reads only the directory and its
 /// inodes, which the kernel has cached.
@@ -29,17 +50,16 @@ pub fn read(results: &Path) -> Owners {
     files.sort_by_cached_key(|entry| entry.metadata().and_then(|m| m.modified()).ok());
     let documents =
         files.iter().filter_map(|entry| serde_json::from_slice(&fs::read(entry.path()).ok()?).ok());
-    documents.filter_map(|document| owners(&document)).flatten().collect()
+    documents.filter_map(|document| owners(&decode(&document))).flatten().collect()
 }
 
-fn owners(document: &Value) -> Option<Owners> {
+fn owners(cached: &CachedInfo) -> Option<Owners> {
     let argument = |name: &str| {
-        let pair = document["cniArgs"].as_array()?.iter().find(|pair| pair[0] == name)?;
-        pair[1].as_str().map(str::to_owned)
+        let pair = cached.cni_args.iter().find(|pair| pair.first().is_some_and(|key| key == name))?;
+        pair.get(1).cloned()
     };
     let pod = (argument("K8S_POD_NAMESPACE")?, argument("K8S_POD_NAME")?);
-    let addresses = document["result"]["ips"].as_array()?.iter();
-    let addresses = addresses.filter_map(|ip| Some(ip["address"].as_str()?.parse::<IpNet>().ok()?.addr()));
+    let addresses = cached.result.ips.iter().filter_map(|ip| Some(ip.address.parse::<IpNet>().ok()?.addr()));
     Some(addresses.filter(|address| !address.is_loopback()).map(|address| (address, pod.clone())).collect())
 }
 
@@ -79,7 +99,7 @@ mod tests {
         let pods = [("new", ""), ("stale", "10.244.0.5"), ("other", "10.244.0.6")].map(|(name, ip)| {
             let metadata = json!({ "namespace": "a", "name": name });
             let pod = json!({ "metadata": metadata, "spec": { "nodeName": "n" }, "status": { "podIPs": [{ "ip": ip }] } });
-            Pod::new(&pod).unwrap()
+            Pod::new(&decode(&pod)).unwrap()
         });
         let pods = with_local_addresses(&pods, "n", &read(dir.path()));
         let addresses: Vec<_> = pods.iter().map(|pod| &pod.addresses).collect();

@@ -10,6 +10,7 @@ use crate::{
         Member,
         client::{ApiClient, ApiError, FIELD_MANAGER, Patch},
         manifests,
+        objects::{Object, decode},
     },
 };
 use serde_json::{Map, Value};
@@ -29,9 +30,8 @@ impl Member {
         };
         let mut changed = false;
         for resource in resources {
-            let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
-            let subject =
-                format!("built-in {} {}", text(&resource["kind"]), text(&resource["metadata"]["name"]));
+            let Object { kind, metadata, .. } = decode(&resource);
+            let subject = format!("built-in {kind} {}", metadata.name);
             match apply(api, resource).await {
                 Ok(applied) => changed |= applied,
                 Err(e) => {
@@ -44,8 +44,8 @@ impl Member {
             }
         }
         if self.spec.registry.is_none()
-            && let Ok(hosting) = api.get(manifests::HOSTING).await
-            && hosting["metadata"]["annotations"][APPLIED].is_string()
+            && let Ok(hosting) = api.get::<Object>(manifests::HOSTING).await
+            && hosting.metadata.annotations.contains_key(APPLIED)
         {
             changed |= api.delete(manifests::HOSTING).await.is_ok();
         }
@@ -57,7 +57,7 @@ impl Member {
 async fn apply(api: &ApiClient, resource: Value) -> Result<bool, ApiError> {
     let path = manifests::path(&resource).unwrap_or_default();
     let live = match api.get(&path).await {
-        Err(e) if e.is_not_found() => Value::Null,
+        Err(e) if e.is_not_found() => Object::default(),
         live => live?,
     };
     let Some(update) = update(resource, &live) else { return Ok(false) };
@@ -65,14 +65,13 @@ async fn apply(api: &ApiClient, resource: Value) -> Result<bool, ApiError> {
 }
 
 /// Returns the configuration to apply, or `None` if `live` already has this version.
-fn update(mut desired: Value, live: &Value) -> Option<Value> {
+fn update(mut desired: Value, live: &Object) -> Option<Value> {
     let version = digest(&desired.to_string());
-    if live["metadata"]["annotations"][APPLIED] == version {
+    if live.metadata.annotations.get(APPLIED) == Some(&version) {
         return None;
     }
-    let entries = live["metadata"]["managedFields"].as_array().into_iter().flatten();
-    for entry in entries.filter(|entry| entry["manager"] != FIELD_MANAGER) {
-        remove_fields(&mut desired, &entry["fieldsV1"]);
+    for entry in live.metadata.managed_fields.iter().filter(|entry| entry.manager != FIELD_MANAGER) {
+        remove_fields(&mut desired, &entry.fields_v1);
     }
     desired["metadata"]["annotations"][APPLIED] = version.into();
     Some(desired)
@@ -122,9 +121,9 @@ mod tests {
             { "manager": "kubectl", "subresource": "scale", "fieldsV1": { "f:spec": { "f:replicas": {} } } },
             { "manager": "kubectl-edit", "fieldsV1": in_container(json!({ ".": {}, "f:name": {}, "f:args": {} })) },
         ] } });
-        let applied = update(desired.clone(), &live).unwrap();
+        let applied = update(desired.clone(), &decode(&live)).unwrap();
         assert_eq!(applied["spec"], json!({ "containers": [{ "name": "dns", "image": "new" }] }));
-        assert_eq!(update(desired.clone(), &applied), None, "the same version is applied only once");
-        assert_eq!(update(desired.clone(), &Value::Null).unwrap()["spec"], desired["spec"]);
+        assert_eq!(update(desired.clone(), &decode(&applied)), None, "the same version is applied only once");
+        assert_eq!(update(desired.clone(), &Object::default()).unwrap()["spec"], desired["spec"]);
     }
 }

@@ -12,6 +12,7 @@ use super::{
     Member, RETRY_INTERVAL,
     client::{ApiClient, ApiError, Patch},
     error::KubernetesError,
+    objects::ConfigMap,
     warnings::Warnings,
 };
 use crate::{chain, handle::Handle};
@@ -59,11 +60,11 @@ impl Record {
 
     async fn load(api: &ApiClient) -> Result<Self, ReconcileFailure> {
         let subject = format!("ConfigMap kube-system/{RECORD_NAME}");
-        let stored = match api.get(&Self::path()).await {
+        let stored: ConfigMap = match api.get(&Self::path()).await {
             Err(e) if e.is_not_found() => return Ok(Self::default()),
             stored => stored.map_err(|e| api_failure(&subject, &e))?,
         };
-        let Some(text) = stored["data"][RECORD_KEY].as_str() else { return Ok(Self::default()) };
+        let Some(text) = stored.data.get(RECORD_KEY) else { return Ok(Self::default()) };
         stead_model::format::decode(text).map_err(|e| ReconcileFailure {
             subject,
             error: chain(&e),
@@ -82,7 +83,7 @@ impl Record {
             "apiVersion": "v1", "kind": "ConfigMap", "metadata": { "name": RECORD_NAME, "namespace": "kube-system" },
             "data": { RECORD_KEY: text.to_string() },
         });
-        api.patch(&Self::path(), Patch::Apply, &object).await.map(drop).map_err(|e| api_failure(&subject, &e))
+        api.patch(&Self::path(), Patch::Apply, &object).await.map_err(|e| api_failure(&subject, &e))
     }
 }
 

@@ -7,6 +7,7 @@ use super::api_failure;
 use crate::engine::kubernetes::{
     client::{ApiClient, Patch},
     drain,
+    objects::{self, Node},
 };
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
@@ -45,12 +46,12 @@ pub async fn apply(
         }
         let (path, subject) = (drain::node_path(name), format!("the labels and taints of {name}"));
         let update = async {
-            let node = api.get(&path).await?;
+            let node: Node = api.get(&path).await?;
             if let Some(change) = change(&node, applied.get(name), settings) {
                 api.patch(&path, Patch::Merge, &change).await?;
                 report.applied.push(subject.clone());
             }
-            Ok(node["metadata"]["uid"].as_str().unwrap_or_default().to_owned())
+            Ok(node.metadata.uid)
         };
         match update.await {
             Ok(uid) => drop(applied.insert(name.clone(), Applied { uid, settings: settings.clone() })),
@@ -60,40 +61,43 @@ pub async fn apply(
 }
 
 /// Returns the merge patch for a Node, or `None` if it needs no change.
-fn change(node: &Value, last: Option<&Applied>, desired: &NodeSettings) -> Option<Value> {
+fn change(node: &Node, last: Option<&Applied>, desired: &NodeSettings) -> Option<Value> {
     let none = NodeSettings::default();
     let before = last.map_or(&none, |last| &last.settings);
-    let current = &node["metadata"]["labels"];
     let dropped =
         before.labels.keys().filter(|key| !desired.labels.contains_key(*key) && *key != CONTROL_PLANE);
     let labels: Map<String, Value> = dropped
         .map(|key| (key.clone(), Value::Null))
         .chain(desired.labels.iter().map(|(key, value)| (key.clone(), value.as_str().into())))
-        .filter(|(key, value)| current[key] != *value)
+        .filter(|(key, value)| node.metadata.labels.get(key).map(String::as_str) != value.as_str())
         .collect();
 
-    let occupies =
-        |live: &Value, taint: &Taint| live["key"] == taint.key && live["effect"] == taint.effect.to_string();
-    let is = |live: &Value, taint: &Taint| {
-        occupies(live, taint) && live["value"].as_str().unwrap_or_default() == taint.value
+    let occupies = |live: &objects::Taint, taint: &Taint| {
+        live.key == taint.key && live.effect == taint.effect.to_string()
     };
-    let is_same_node = last.is_some_and(|last| node["metadata"]["uid"] == last.uid);
-    let current = node["spec"]["taints"].as_array().cloned().unwrap_or_default();
-    let mut taints = current.clone();
+    let is = |live: &objects::Taint, taint: &Taint| {
+        occupies(live, taint) && live.value.as_deref().unwrap_or_default() == taint.value
+    };
+    let is_same_node = last.is_some_and(|last| node.metadata.uid == last.uid);
+    let mut taints = node.spec.taints.clone();
     taints.retain(|live| !before.taints.iter().any(|old| is(live, old) && !desired.taints.contains(old)));
     for taint in desired.taints.iter().filter(|taint| !(is_same_node && before.taints.contains(taint))) {
         if !taints.iter().any(|live| is(live, taint)) {
             taints.retain(|live| !occupies(live, taint));
-            taints
-                .push(json!({ "key": taint.key, "value": taint.value, "effect": taint.effect.to_string() }));
+            taints.push(objects::Taint {
+                key: taint.key.clone(),
+                value: Some(taint.value.clone()),
+                effect: taint.effect.to_string(),
+                other: Map::new(),
+            });
         }
     }
 
-    if taints == current {
+    if taints == node.spec.taints {
         return (!labels.is_empty()).then(|| json!({ "metadata": { "labels": labels } }));
     }
     // The patch replaces the entire list, so it must fail if a controller has changed the list meanwhile.
-    let version = &node["metadata"]["resourceVersion"];
+    let version = &node.metadata.resource_version;
     Some(
         json!({ "metadata": { "labels": labels, "resourceVersion": version }, "spec": { "taints": taints } }),
     )
@@ -102,6 +106,7 @@ fn change(node: &Value, last: Option<&Applied>, desired: &NodeSettings) -> Optio
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::engine::kubernetes::objects::decode;
 
     fn settings(labels: Value, taints: Value) -> NodeSettings {
         serde_json::from_value(json!({ "labels": labels, "taints": taints })).unwrap()
@@ -110,10 +115,11 @@ mod tests {
     #[test]
     fn only_what_the_file_has_set_is_replaced() {
         let taint = |key: &str, value: &str| json!({ "key": key, "value": value, "effect": "NoSchedule" });
-        let node = json!({
+        let manual = json!({ "key": "manual", "effect": "Future", "timeAdded": "2026-01-01T00:00:00Z" });
+        let node = decode(&json!({
             "metadata": { "uid": "u", "resourceVersion": "7", "labels": { "old": "1", "zone": "a", "manual": "1" } },
-            "spec": { "taints": [taint("gpu", "1"), taint("manual", "")] },
-        });
+            "spec": { "taints": [taint("gpu", "1"), manual] },
+        }));
         let before =
             settings(json!({ "old": "1", "zone": "a" }), json!(["gpu=1:NoSchedule", "lifted:NoSchedule"]));
         let last = Applied { uid: "u".into(), settings: before.clone() };
@@ -125,7 +131,7 @@ mod tests {
             patch["metadata"],
             json!({ "labels": { "old": null, "zone": "b" }, "resourceVersion": "7" })
         );
-        assert_eq!(patch["spec"]["taints"], json!([taint("manual", ""), taint("gpu", "2")]));
+        assert_eq!(patch["spec"]["taints"], json!([manual, taint("gpu", "2")]));
 
         let replaced = Applied { uid: "other".into(), ..last };
         assert_eq!(

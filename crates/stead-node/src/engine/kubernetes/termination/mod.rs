@@ -45,7 +45,7 @@ impl Member {
         let selector = format!("fieldSelector=spec.nodeName%3D{}", self.node);
         let api = kubelet_client();
         api.list_and_watch("/api/v1/pods", &selector, |pods| {
-            self.pod_orders.send_replace(pods.all.iter().map(plan::order).collect());
+            self.pod_orders.send_replace(pods.iter().map(plan::order).collect());
         })
         .await;
     }

@@ -1,6 +1,9 @@
 //! Decides how each pod is stopped, from the annotations of its containers and the last known pod specs.
 
-use crate::engine::kubernetes::cri::Container;
+use crate::engine::kubernetes::{
+    cri::Container,
+    objects::{ContainerPort, Pod, decode},
+};
 use serde::Deserialize;
 use serde_json::Value;
 use std::{collections::BTreeMap, time::Duration};
@@ -22,14 +25,13 @@ pub struct Order {
 }
 
 /// Returns the name and the order of a Pod object.
-pub fn order(pod: &Value) -> (PodName, Order) {
-    let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
-    let init = pod["spec"]["initContainers"].as_array().into_iter().flatten();
+pub fn order(pod: &Pod) -> (PodName, Order) {
+    let init = pod.spec.init_containers.iter();
     let order = Order {
-        is_critical: pod["spec"]["priority"].as_i64().unwrap_or(0) >= CRITICAL_PRIORITY,
-        sidecars: init.filter(|c| c["restartPolicy"] == "Always").map(|c| text(&c["name"])).collect(),
+        is_critical: pod.spec.priority >= CRITICAL_PRIORITY,
+        sidecars: init.filter(|c| c.restart_policy == "Always").map(|c| c.name.clone()).collect(),
     };
-    ((text(&pod["metadata"]["namespace"]), text(&pod["metadata"]["name"])), order)
+    ((pod.metadata.namespace.clone(), pod.metadata.name.clone()), order)
 }
 
 /// A `LifecycleHandler`.
@@ -84,10 +86,12 @@ fn annotation<T: serde::de::DeserializeOwned>(container: &Container, key: &str) 
 
 fn pre_stop(container: &Container) -> Option<Hook> {
     let mut hook = annotation(container, "container.preStopHandler")?;
-    if let Hook::HttpGet(get) = &mut hook {
-        let ports: Vec<Value> = annotation(container, "container.ports").unwrap_or_default();
-        if let Some(named) = ports.iter().find(|port| port["name"] == get.port) {
-            get.port = named["containerPort"].clone();
+    if let Hook::HttpGet(get) = &mut hook
+        && let Some(name) = get.port.as_str()
+    {
+        let ports: Vec<ContainerPort> = decode(&annotation(container, "container.ports").unwrap_or_default());
+        if let Some(named) = ports.iter().find(|port| port.name.as_deref() == Some(name)) {
+            get.port = named.container_port.into();
         }
     }
     Some(hook)
@@ -147,7 +151,7 @@ mod tests {
             "spec": { "priority": CRITICAL_PRIORITY, "initContainers": [sidecar("first"), { "name": "init" }, sidecar("second")] },
         });
         let containers = ["first", "second", "main"].map(|name| container("a", name, &[]));
-        let pods = plan(&containers, &BTreeMap::from([order(&pod)]));
+        let pods = plan(&containers, &BTreeMap::from([order(&decode(&pod))]));
         assert!(pods[0].is_critical);
         assert_eq!(Vec::from_iter(pods[0].containers.iter().map(|c| c.rank)), [2, 1, 0]);
     }
