@@ -22,7 +22,7 @@ pub mod sys;
 /// The parsers of DHCP replies and CRI messages, exported for fuzzing.
 pub mod parsers {
     pub use crate::{
-        engine::kubernetes::cri::protobuf::Message as CriMessage,
+        engine::kubernetes::runtime::cri::protobuf::Message as CriMessage,
         init::network::dhcp::message::{Lease, Request, decode_reply},
     };
 }

@@ -3,7 +3,7 @@
 //! Everything here is a plain value, with the user's overrides from the node spec merged over Stead's defaults. Other
 //! modules write the files and start the services.
 
-use super::{node_facts::NodeFacts, paths};
+use super::{certificates::pki, network::host_ports, paths, setup::node_facts::NodeFacts};
 use crate::subcommands::shims;
 use serde_json::{Value, json};
 use std::{
@@ -284,7 +284,7 @@ impl Context<'_> {
             ("cluster-name", self.cluster.to_string()),
             ("cluster-signing-cert-file", format!("{pki}/ca.crt")),
             ("cluster-signing-key-file", format!("{pki}/ca.key")),
-            ("cluster-signing-duration", format!("{}h", super::pki::LEAF_VALIDITY.whole_hours())),
+            ("cluster-signing-duration", format!("{}h", pki::LEAF_VALIDITY.whole_hours())),
             ("controllers", "*,bootstrapsigner,tokencleaner".into()),
             ("root-ca-file", format!("{pki}/ca.crt")),
             ("service-account-private-key-file", format!("{pki}/sa.key")),
@@ -492,7 +492,7 @@ impl Context<'_> {
         }
         let ports =
             json!({ "type": "portmap", "backend": "nftables", "capabilities": { "portMappings": true } });
-        let ports = super::host_ports::exclude_services(ports, self.spec, self.facts.portmap_has_nftables());
+        let ports = host_ports::exclude_services(ports, self.spec, self.facts.portmap_has_nftables());
         let document = json!({ "cniVersion": "1.0.0", "name": "stead", "plugins": [link, ports] });
         Some((paths::CNI.into(), format!("{document:#}\n")))
     }
@@ -662,7 +662,7 @@ mod tests {
 
     #[test]
     fn kubelet_configuration_fits_the_version_and_its_gates() {
-        use super::super::node_facts::Minor;
+        use crate::engine::kubernetes::setup::node_facts::Minor;
         let gate = "KubeletEnsureSecretPulledImages";
         for (minor, kubelet, verifies, knows_cgroup_key) in [
             (30, json!({}), false, false),
@@ -704,7 +704,10 @@ mod tests {
 
     #[test]
     fn overlays_cannot_replace_generated_files() {
-        use super::super::{credentials, now, pki::ClusterKeys};
+        use crate::engine::kubernetes::{
+            certificates::{credentials, pki::ClusterKeys},
+            now,
+        };
         with(json!({}), |c| {
             let keys = ClusterKeys::create([7; 32], now()).unwrap();
             let identity = credentials::identity(&keys, c.node, &c.spec.addresses, now()).unwrap();

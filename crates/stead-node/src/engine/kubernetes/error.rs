@@ -1,7 +1,10 @@
 //! Errors of the Kubernetes engine.
 
 use super::{
-    client::ApiError, drain::DrainError, join_token::JoinTokenError, manifests::ManifestError, pki::PkiError,
+    api::{client::ApiError, drain::DrainError},
+    certificates::pki::PkiError,
+    lifecycle::join_token::JoinTokenError,
+    reconcile::manifests::ManifestError,
 };
 use std::{io, path::PathBuf, time::Duration};
 use stead_model::{ClusterName, NodeName};

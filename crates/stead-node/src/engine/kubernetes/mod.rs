@@ -6,54 +6,25 @@
 //! Forming ---------------> Serving -------------> Online <--> Offline, Evacuated (cordoned)
 //! Waiting (for a token) --> Forming --------------^
 //! ```
-//! [`bootstrap`] sequences these steps, and [`controllers`] runs the background tasks of a member.
-//! [`reconcile`] applies add-ons and manifests, and [`crash_loop`] and [`readiness`] report what does not work. [`components`]
-//! defines arguments and configuration, and [`pki`] and [`credentials`] the certificates. A node that was interrupted
-//! while forming or joining starts over; an established member resumes its role. [`termination`] stops the pods before
-//! the node shuts down.
+//! [`setup`] prepares the machine, [`lifecycle`] sequences these steps, and [`controllers`] runs the background tasks of
+//! a member. [`reconcile`] applies add-ons and manifests, and [`health`] reports what does not work. [`components`]
+//! defines arguments and configuration, and [`certificates`] the keys and kubeconfigs. A node that was interrupted while
+//! forming or joining starts over; an established member resumes its role.
 
-mod access;
-mod api_balancer;
-mod backup;
-mod bootstrap;
-mod client;
+mod api;
+mod certificates;
 mod components;
 mod controllers;
-mod crash_loop;
-mod credentials;
-pub(crate) mod cri;
-mod csr;
-mod dns_port;
-mod drain;
+mod database;
 mod error;
-mod etcd;
-mod etcd_repair;
-mod host_ports;
-mod host_setup;
-mod image_import;
-mod join_token;
-mod kubeadm;
-mod launch;
-mod load_balancer;
-mod manifests;
-mod membership;
-mod network_policy;
-mod node_facts;
-mod node_setup;
-mod objects;
-mod overlay_files;
+mod health;
+mod lifecycle;
+mod network;
 mod paths;
-mod pki;
-mod pod_network;
-mod readiness;
 mod reconcile;
 mod requests;
-mod resources;
-mod runtime;
-mod standalone;
-mod termination;
-mod unknown_settings;
-mod warnings;
+pub(crate) mod runtime;
+mod setup;
 
 use super::{Engine, EngineError, EngineFuture};
 use crate::{
@@ -61,12 +32,18 @@ use crate::{
     init::services::Supervisor,
     sys::{blocking::blocking, files},
 };
-use client::ApiClient;
+use api::{client::ApiClient, drain};
+use certificates::credentials;
 use components::Context;
 pub use error::KubernetesError;
 use error::api as failed;
-use membership::{Membership, MembershipFile};
-pub use standalone::serve as serve_standalone;
+use health::crash_loop;
+pub use lifecycle::standalone::serve as serve_standalone;
+use lifecycle::{
+    membership::{Membership, MembershipFile},
+    termination,
+};
+use setup::{host_setup, node_facts};
 use std::{
     collections::BTreeMap,
     net::{Ipv4Addr, SocketAddr},
@@ -376,7 +353,7 @@ impl Engine for Kubernetes {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use objects::{Node, decode};
+    use api::objects::{Node, decode};
     use requests::{NodeReadError, engine_state, pod_status};
     use serde_json::json;
     use stead_model::kubernetes::PodNetwork;

@@ -1,17 +1,26 @@
 //! Reports a member's status and handles agent requests: join tokens, node removal and client access.
 
 use super::{
-    DRAIN_TIMEOUT, Member, STATUS_TIMEOUT, STOP_TIMEOUT, access, api_targets, components,
-    credentials::{self, PROXY_USER},
-    drain,
+    DRAIN_TIMEOUT, Member, STATUS_TIMEOUT, STOP_TIMEOUT,
+    api::{
+        drain,
+        objects::{ClusterRoleBinding, Node, ObjectMeta, Pod, decode},
+    },
+    api_targets,
+    certificates::{
+        access,
+        credentials::{self, PROXY_USER},
+        pki,
+    },
+    components,
+    database::etcd,
     error::{KubernetesError, api as failed},
-    etcd,
-    join_token::{ControlPlaneJoin, JoinToken},
-    manifests,
-    membership::Membership,
+    lifecycle::{
+        join_token::{ControlPlaneJoin, JoinToken},
+        membership::Membership,
+    },
     now,
-    objects::{ClusterRoleBinding, Node, ObjectMeta, Pod, decode},
-    pki,
+    reconcile::manifests,
 };
 use crate::{chain, sys::blocking::blocking};
 use std::{net::SocketAddr, sync::PoisonError, time::Duration};

@@ -8,9 +8,11 @@ use crate::{
     chain,
     engine::kubernetes::{
         Member,
-        client::{ApiClient, ApiError},
-        objects::Lease,
-        warnings::Warnings,
+        api::{
+            client::{ApiClient, ApiError},
+            objects::Lease,
+        },
+        health::warnings::Warnings,
     },
     init::network::netlink::{Netlink, NetworkError},
 };
@@ -138,7 +140,7 @@ impl Member {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::engine::kubernetes::objects::decode;
+    use crate::engine::kubernetes::api::objects::decode;
 
     #[test]
     fn a_lease_is_taken_only_if_it_is_free_or_has_not_changed_for_its_duration() {

@@ -1,11 +1,14 @@
 //! Tracks the cluster's API servers, and labels this node if it is a control plane.
 
 use crate::engine::kubernetes::{
-    FAST_POLL_INTERVAL, Member, api_targets,
-    client::{ApiClient, Patch},
-    components, drain,
-    membership::{Membership, Phase},
-    objects::EndpointSlice,
+    FAST_POLL_INTERVAL, Member,
+    api::{
+        client::{ApiClient, Patch},
+        drain,
+        objects::EndpointSlice,
+    },
+    api_targets, components,
+    lifecycle::membership::{Membership, Phase},
 };
 use serde_json::json;
 use std::net::SocketAddr;

@@ -2,10 +2,12 @@
 
 use crate::engine::kubernetes::{
     Member,
-    client::{ApiClient, ApiError},
-    csr,
-    objects::{CertificateSigningRequest, Node, decode},
-    warnings::Warnings,
+    api::{
+        client::{ApiClient, ApiError},
+        objects::{CertificateSigningRequest, Node, decode},
+    },
+    certificates::csr,
+    health::warnings::Warnings,
 };
 use serde_json::Value;
 use tokio::sync::watch;

@@ -2,8 +2,12 @@
 //! the scheduler never rebalances them.
 
 use crate::engine::kubernetes::{
-    Member, drain, load_balancer,
-    objects::{Node, Pod, Taint},
+    Member,
+    api::{
+        drain,
+        objects::{Node, Pod, Taint},
+    },
+    network::load_balancer,
 };
 use std::{collections::BTreeSet, time::Duration};
 use tokio::{sync::watch, time::sleep};
@@ -70,7 +74,7 @@ fn next<'a>(pods: &'a [Pod], nodes: &[Node]) -> Next<'a> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::engine::kubernetes::objects::decode;
+    use crate::engine::kubernetes::api::objects::decode;
     use serde_json::{Value, json};
 
     fn ready(name: &str, spec: Value) -> Value {

@@ -8,7 +8,7 @@ mod pod_routes;
 mod renewal;
 mod service_addresses;
 
-use super::{Member, client::ApiClient, components::LOCAL_API_PORT, credentials};
+use super::{Member, api::client::ApiClient, certificates::credentials, components::LOCAL_API_PORT};
 use ipnet::IpNet;
 use std::net::Ipv4Addr;
 

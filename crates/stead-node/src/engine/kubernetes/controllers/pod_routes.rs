@@ -1,6 +1,8 @@
 //! Applies the pod network plan whenever the cluster's Nodes change.
 
-use crate::engine::kubernetes::{Member, RETRY_INTERVAL, objects::Node, pod_network, warnings::Warnings};
+use crate::engine::kubernetes::{
+    Member, RETRY_INTERVAL, api::objects::Node, health::warnings::Warnings, network::pod_network,
+};
 use stead_model::kubernetes::PodNetwork;
 use tokio::{sync::watch, time::timeout};
 

@@ -3,8 +3,12 @@
 use super::kubelet_client;
 use crate::{
     engine::kubernetes::{
-        KubernetesError, Member, READY_TIMEOUT, RETRY_INTERVAL, credentials, csr, error::api as failed, now,
-        objects::CertificateSigningRequest, pki, warnings::Warnings,
+        KubernetesError, Member, READY_TIMEOUT, RETRY_INTERVAL,
+        api::objects::CertificateSigningRequest,
+        certificates::{credentials, csr, pki},
+        error::api as failed,
+        health::warnings::Warnings,
+        now,
     },
     sys::blocking::blocking,
 };

@@ -6,10 +6,14 @@ use crate::{
     chain,
     engine::kubernetes::{
         FAST_POLL_INTERVAL, Member, READY_TIMEOUT, STATUS_TIMEOUT,
-        client::{ApiClient, ApiError, Patch},
-        components, drain, host_ports, load_balancer,
-        objects::{Node, Service, decode},
-        warnings::Warnings,
+        api::{
+            client::{ApiClient, ApiError, Patch},
+            drain,
+            objects::{Node, Service, decode},
+        },
+        components,
+        health::warnings::Warnings,
+        network::{host_ports, load_balancer},
     },
     init::network::{
         Link, announcement,

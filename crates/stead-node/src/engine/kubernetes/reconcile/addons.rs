@@ -3,14 +3,15 @@
 //! An object is applied if it is missing or if the image's version of it has changed. Fields that another field manager
 //! owns are left out.
 
-use super::{api_failure, digest};
+use super::{api_failure, digest, manifests};
 use crate::{
     chain,
     engine::kubernetes::{
         Member,
-        client::{ApiClient, ApiError, FIELD_MANAGER, Patch},
-        manifests,
-        objects::{Object, decode},
+        api::{
+            client::{ApiClient, ApiError, FIELD_MANAGER, Patch},
+            objects::{Object, decode},
+        },
     },
 };
 use serde_json::{Map, Value};

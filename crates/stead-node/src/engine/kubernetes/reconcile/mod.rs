@@ -6,14 +6,17 @@
 
 mod addons;
 mod documents;
+pub mod manifests;
 mod nodes;
 
 use super::{
     Member, RETRY_INTERVAL,
-    client::{ApiClient, ApiError, Patch},
+    api::{
+        client::{ApiClient, ApiError, Patch},
+        objects::ConfigMap,
+    },
     error::KubernetesError,
-    objects::ConfigMap,
-    warnings::Warnings,
+    health::warnings::Warnings,
 };
 use crate::{chain, handle::Handle};
 use serde::{Deserialize, Serialize};

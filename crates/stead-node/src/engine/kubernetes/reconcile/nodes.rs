@@ -4,7 +4,7 @@
 //! kubectl is the usual way to open a node for pods. Labels and taints from other sources are never removed.
 
 use super::api_failure;
-use crate::engine::kubernetes::{
+use crate::engine::kubernetes::api::{
     client::{ApiClient, Patch},
     drain,
     objects::{self, Node},
@@ -106,7 +106,7 @@ fn change(node: &Node, last: Option<&Applied>, desired: &NodeSettings) -> Option
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::engine::kubernetes::objects::decode;
+    use crate::engine::kubernetes::api::objects::decode;
 
     fn settings(labels: Value, taints: Value) -> NodeSettings {
         serde_json::from_value(json!({ "labels": labels, "taints": taints })).unwrap()

@@ -4,8 +4,8 @@
 //! Stead writes drop-in files, which a user's drop-ins with later names override. The recipe sets the storage, which
 //! CRI-O shares with podman.
 
-use super::{MARKER, PAUSE, Settings, quoted};
-use crate::engine::kubernetes::{components::ConfigFile, image_import};
+use super::{MARKER, PAUSE, Settings, image_import, quoted};
+use crate::engine::kubernetes::components::ConfigFile;
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use serde_json::{Map, Value, json};
 use std::{fmt::Write as _, fs};

@@ -4,7 +4,9 @@
 //! never overwritten.
 
 mod containerd;
+pub mod cri;
 mod crio;
+mod image_import;
 
 use super::{Member, POLL_INTERVAL, STOP_TIMEOUT, components::ConfigFile, error::KubernetesError};
 use crate::{chain, subcommands::shims, sys::blocking::blocking};

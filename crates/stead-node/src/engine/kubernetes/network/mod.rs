@@ -1,0 +1,8 @@
+//! Networking for pods, Services and the API server.
+
+pub mod api_balancer;
+mod dns_port;
+pub mod host_ports;
+pub mod load_balancer;
+mod network_policy;
+pub mod pod_network;
