@@ -40,13 +40,12 @@ conmon_cgroup = "pod"
 default_runtime = "runc"
 apparmor_profile = "unconfined"
 
+# Without runtime_path, CRI-O searches PATH, which starts with Stead's shims on a namespace node.
 [crio.runtime.runtimes.runc]
-runtime_path = "/usr/sbin/runc"
 monitor_path = "/usr/bin/conmon"
 monitor_cgroup = "pod"
 
 [crio.runtime.runtimes.crun]
-runtime_path = "/usr/bin/crun"
 monitor_path = "/usr/bin/conmon"
 monitor_cgroup = "pod"
 
