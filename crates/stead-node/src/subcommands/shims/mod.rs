@@ -1,8 +1,9 @@
-//! Programs that the kubelet and containerd run in place of the image's own on a namespace node.
+//! Programs that the kubelet and the container runtime run in place of the image's own on a namespace node.
 //!
 //! Each shim is a link to this binary in [`DIRECTORY`]. It handles the few invocations that would otherwise fail or
 //! change the host, and passes all others to the real program.
 
+mod crio;
 mod losetup;
 mod oci_runtime;
 
@@ -44,7 +45,7 @@ pub fn run() -> Option<ExitCode> {
     let arguments: Vec<OsString> = arguments.collect();
     let is_handled = match name {
         LOSETUP => losetup::handle(&arguments),
-        _ => oci_runtime::add_hook(&arguments).map(|()| false),
+        _ => oci_runtime::edit_bundle(&arguments).map(|()| false),
     };
     let error = match is_handled {
         Ok(true) => return Some(ExitCode::SUCCESS),

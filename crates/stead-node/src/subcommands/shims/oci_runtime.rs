@@ -3,6 +3,7 @@
 //! Each container mounts its own /proc, which lacks the node's protections, and runc refuses mounts below it. This shim
 //! therefore adds a `createContainer` hook (OCI runtime specification, config.md) that repeats them.
 
+use super::crio;
 use crate::init::boot::protect_container;
 use serde_json::{Value, json};
 use std::{ffi::OsString, fs, io, path::Path, process::ExitCode};
@@ -11,13 +12,17 @@ use stead_model::node::NODE_PROGRAM;
 /// The subcommand that the hook runs.
 pub const HOOK: &str = "protect-container";
 
-/// Adds the hook to the bundle's configuration if the arguments create a container that needs it.
-pub fn add_hook(arguments: &[OsString]) -> io::Result<()> {
+/// If the arguments create a container, adds the hook and applies [`crio::Restrictions`] where they are needed.
+pub fn edit_bundle(arguments: &[OsString]) -> io::Result<()> {
     let mut from_bundle =
         arguments.iter().skip_while(|word| *word != "create").skip_while(|word| *word != "--bundle");
     let Some(bundle) = from_bundle.nth(1).map(Path::new) else { return Ok(()) };
     let path = bundle.join("config.json");
-    let config = serde_json::from_slice(&fs::read(&path)?)?;
+    let mut config: Value = serde_json::from_slice(&fs::read(&path)?)?;
+    if config["annotations"][crio::CONTAINER_TYPE].is_string() {
+        crio::Restrictions::detect()?.apply(&mut config);
+        fs::write(&path, config.to_string())?;
+    }
     with_hook(config, bundle).map_or(Ok(()), |config| fs::write(path, config.to_string()))
 }
 
@@ -26,7 +31,8 @@ fn with_hook(mut config: Value, bundle: &Path) -> Option<Value> {
     let list = |key: &str| config["linux"][key].as_array().into_iter().flatten();
     let is_confined = list("readonlyPaths").any(|path| path == "/proc/sys")
         || list("namespaces").any(|namespace| namespace["type"] == "user")
-        || config["annotations"]["io.kubernetes.cri.container-type"] == "sandbox";
+        || config["annotations"]["io.kubernetes.cri.container-type"] == "sandbox"
+        || config["annotations"][crio::CONTAINER_TYPE] == "sandbox";
     if is_confined {
         return None;
     }
