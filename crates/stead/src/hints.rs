@@ -69,10 +69,6 @@ impl Hints {
         })
     }
 
-    pub fn complete_html<'t>(&self, page: &'t str) -> Cow<'t, str> {
-        self.complete_with(page, |options| maud::html! { (options) }.into_string())
-    }
-
     fn complete_with<'t>(&self, text: &'t str, escape: impl Fn(&str) -> String) -> Cow<'t, str> {
         let Some(invocation) = self.0.as_ref().filter(|_| text.contains("`stead ")) else {
             return text.into();
@@ -236,12 +232,11 @@ mod tests {
     }
 
     #[test]
-    fn json_and_html_stay_valid() {
+    fn json_stays_valid() {
         let hints = of(r#"stead fleet health --socket /a"<b"#);
         let hint = "run `stead fleet health`";
         let json = serde_json::json!({ "hint": hint }).to_string();
         let read: serde_json::Value = serde_json::from_str(&hints.complete(&json)).unwrap();
         assert_eq!(read["hint"], r#"run `stead fleet health --socket '/a"<b'`"#);
-        assert_eq!(hints.complete_html(hint), "run `stead fleet health --socket '/a&quot;&lt;b'`");
     }
 }

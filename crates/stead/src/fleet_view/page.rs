@@ -1,6 +1,7 @@
 //! Renders a cluster overview as a self-contained HTML page, without scripts or external resources.
 
 use super::{balance, copies, quorum, ratio, share_text, shares};
+use crate::hints::Hints;
 use maud::{DOCTYPE, Markup, PreEscaped, html};
 use std::collections::BTreeMap;
 use stead_fleet::health::{
@@ -11,7 +12,7 @@ use stead_placement::{load::Load, loss::Loss};
 
 const STYLE: &str = include_str!("page.css");
 
-pub fn text(overview: &Overview) -> String {
+pub fn text(overview: &Overview, hints: &Hints) -> String {
     let health = &overview.health;
     let mut domains: BTreeMap<Option<&str>, Vec<&MemberView>> = BTreeMap::new();
     for member in &overview.members {
@@ -35,7 +36,7 @@ pub fn text(overview: &Overview) -> String {
                     }
                 }
                 @if !health.problems.is_empty() {
-                    ul.problems { @for problem in &health.problems { li class=(class(problem.level)) { (problem.sentence()) br; small { "Next: " (problem.next) } } } }
+                    ul.problems { @for problem in &health.problems { li class=(class(problem.level)) { (problem.sentence()) br; small { "Next: " (advice(&problem.next, hints)) } } } }
                 }
                 @for check in &health.inspection.not_checked { p { "Not checked: " (check) } }
                 main {
@@ -46,17 +47,54 @@ pub fn text(overview: &Overview) -> String {
                         }
                     }
                 }
-                @if let Some(plan) = &overview.plan {
-                    p.loss {
-                        "The bars show what the instances' limits commit, not what is in use. A member can be lost if the "
-                        "others have a quorum and room for its instances, but its local data is lost with it."
-                    }
-                    (moves(plan))
-                }
+                (legend(overview))
+                @if let Some(plan) = &overview.plan { (moves(plan, hints)) }
             }
         }
     };
     page.into_string()
+}
+
+/// Renders Stead's own advice, with its commands completed and shown as code. Names and the engine's messages must not
+/// pass through here, because their backticks are not markup.
+fn advice(text: &str, hints: &Hints) -> Markup {
+    let Some((before, quoted, after)) = split_at_command(text) else { return html! { (text) } };
+    let command = hints.complete(quoted);
+    html! { (before) code { (&command[1..command.len() - 1]) } (advice(after, hints)) }
+}
+
+/// Splits a text around its first command, which keeps its backticks. A backtick within a word is part of a name.
+fn split_at_command(text: &str) -> Option<(&str, &str, &str)> {
+    let mut backticks = text.match_indices('`').map(|(at, _)| at);
+    let start = backticks.find(|at| *at == 0 || text[..*at].ends_with([' ', '(']))?;
+    let ends_word = |end: &usize| *end == text.len() || text[*end..].starts_with([' ', ',', ';', '.', ')']);
+    let end = backticks.map(|at| at + 1).find(ends_word)?;
+    Some((&text[..start], &text[start..end], &text[end..]))
+}
+
+/// Explains the colours and borders. Without a plan, the page has no bars or instances.
+fn legend(overview: &Overview) -> Markup {
+    let swatches = |entries: [(&str, &str); 3]| {
+        html! { dd { @for (class, meaning) in entries { span.key { span class={ "swatch " (class) } {} (meaning) } } } }
+    };
+    html! {
+        dl.legend aria-label="Legend" {
+            dt { "Health" }
+            (swatches([("well", "healthy"), ("warning", "warning or unknown"), ("critical", "critical")]))
+            @if overview.plan.is_some() {
+                dt { "Bars" }
+                (swatches([("now", "now"), ("planned", "after the planned moves"), ("over", "over capacity")]))
+                dt { "Instances" }
+                dd { ul.instances { li.runs { "running" } li { "stopped" } li.runs.vm { "virtual machine" } li.runs.goes { "planned move → target" } } }
+            }
+        }
+        @if overview.plan.is_some() {
+            p.loss {
+                "The bars show what the instances' limits commit, not what is in use. A member can be lost if the "
+                "others have a quorum and room for its instances, but its local data is lost with it."
+            }
+        }
+    }
 }
 
 fn class(level: Level) -> &'static str {
@@ -117,11 +155,11 @@ fn chip(instance: &InstanceView) -> Markup {
     }
 }
 
-fn moves(plan: &PlanView) -> Markup {
+fn moves(plan: &PlanView, hints: &Hints) -> Markup {
     html! {
         section.plan {
             h2 { "Balance" }
-            p { (balance(plan)) }
+            p { (advice(&balance(plan), hints)) }
             @if !plan.moves.is_empty() {
                 table {
                     tr { th { "Instance" } th { "From" } th { "To" } th { "Copies" } th { "Imbalance" } th { "Why" } }
@@ -154,9 +192,45 @@ mod tests {
         document.title = [document.documentElement.scrollWidth <= innerWidth, all.length, bad.map(e => e.outerHTML)].join('|');
         </script>";
 
+    #[test]
+    fn commands_are_code_with_the_options_of_the_running_command() {
+        let arguments = ["stead", "fleet", "status", "--socket", "/a` <b"].map(std::ffi::OsString::from);
+        let page = text(&example(), &Hints::new(&arguments, None, crate::command));
+        assert!(page.contains("run <code>stead fleet rebalance --socket '/a` &lt;b'</code>"), "{page}");
+        assert_eq!(page.matches('`').count(), 1, "{page}");
+    }
+
+    #[test]
+    fn names_and_messages_stay_text() {
+        let mut overview = example();
+        overview.name = "`lab` <i>".into();
+        overview.health.problems[0].text = "reports `<script>`".into();
+        overview.health.problems[0].next = "run `start a`b<u>`, or `stop` for a`b `c".into();
+        let page = text(&overview, &Hints::default());
+        for expected in [
+            "<h1>`lab` &lt;i&gt;",
+            "node4 reports `&lt;script&gt;`",
+            "run <code>start a`b&lt;u&gt;</code>, or <code>stop</code> for a`b `c",
+        ] {
+            assert!(page.contains(expected), "{expected} in {page}");
+        }
+    }
+
+    #[test]
+    fn the_legend_explains_every_colour_of_the_style_sheet() {
+        let page = text(&example(), &Hints::default());
+        let selectors = STYLE.split('}').filter_map(|rule| rule.split_once(" { background: var("));
+        let classes = selectors.filter(|(_, colour)| !colour.starts_with("--faint"));
+        let classes = Vec::from_iter(classes.filter_map(|(selector, _)| selector.rsplit('.').next()));
+        assert!(classes.len() >= 6, "{classes:?}");
+        for class in classes {
+            assert!(page.contains(&format!("\"swatch {class}\"")), "{class} is not in the legend");
+        }
+    }
+
     #[stead_test(files)]
     fn a_browser_shows_all_of_it() {
-        let text = text(&example());
+        let text = text(&example(), &Hints::default());
         assert!(
             !text.contains("<b>") && !text.contains("http"),
             "names must be escaped and no external resource may be loaded"

@@ -54,13 +54,9 @@ impl Run for Status {
         match &self.html {
             Some(file) => {
                 let path = app.context.absolute(file);
-                let html = page::text(&overview);
-                stead_files::write(
-                    &path,
-                    app.output.hints().complete_html(&html).as_bytes(),
-                    Durability::Durable,
-                )
-                .context(format!("cannot write {}", file.display()))?;
+                let html = page::text(&overview, app.output.hints());
+                stead_files::write(&path, html.as_bytes(), Durability::Durable)
+                    .context(format!("cannot write {}", file.display()))?;
             }
             None if self.how.json => app.output.json(&overview)?,
             None => app.output.print(text(&overview))?,
