@@ -24,8 +24,8 @@ use std::collections::BTreeSet;
 use stead_machine::{MachinePhase, supervise};
 use stead_model::{ClusterName, EngineKind, NodeName, faults::Fault};
 
-/// Brings nodes to a power state in parallel. Returns once they have stopped, or once their services are running and
-/// the other members can reach them.
+/// Brings nodes to a power state in parallel, or reboots them one after another. Returns once they have stopped, or
+/// once their services are running and the other members can reach them.
 ///
 /// A power cut is a fault, so it does not wait for the cluster's lock. The start after it and a reboot do.
 ///

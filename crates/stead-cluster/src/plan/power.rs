@@ -58,6 +58,7 @@ pub(super) fn plan(goal: &PowerGoal, desired: &Desired, observed: &Observed) -> 
     }
 
     let mut booted: Vec<StepId> = Vec::new();
+    let mut last_reboot = None;
     for (name, seen, mode) in nodes {
         let node = || name.clone();
         let stop = mode.map(|mode| Action::Stop { node: node(), mode, reasons: Vec::new() });
@@ -71,8 +72,11 @@ pub(super) fn plan(goal: &PowerGoal, desired: &Desired, observed: &Observed) -> 
             }
             (Power::Off | Power::Kill, _) => {}
             (Power::Reboot(options), None) => {
-                let reboot = plan.push(Action::Reboot { node: node(), options: options.clone() }, &[]);
-                booted.extend((!options.no_wait).then_some(reboot));
+                // Nodes reboot one after another, which keeps the quorum and stops a bad image at the first node.
+                let reboot = plan
+                    .push(Action::Reboot { node: node(), options: options.clone() }, last_reboot.as_slice());
+                last_reboot = (!options.no_wait).then_some(reboot);
+                booted.extend(last_reboot);
             }
             (Power::On, None) if seen.running.is_some() => {
                 plan.push(Action::AwaitAgent { node: node() }, &[]);

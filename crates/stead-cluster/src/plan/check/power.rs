@@ -73,6 +73,15 @@ pub(super) fn check(
     if let Some(step) = of_node.values().flatten().next() {
         return Err(Flaw::Unrequested { step: step.id });
     }
+    let mut previous = None;
+    for step in &plan.steps {
+        if let Reboot { node, options } = &step.action
+            && !options.no_wait
+            && previous.replace(step.id).is_some_and(|previous| !order.before(previous, step.id))
+        {
+            return Err(Flaw::WrongPower { node: node.clone() });
+        }
+    }
 
     let mut expected = Vec::new();
     if members.len() >= observed.members.len().clamp(1, 2) {
