@@ -49,12 +49,33 @@ macro_rules! subcommands {
 
         impl $crate::cli::Run for Subcommand {
             fn run(self, app: &$crate::cli::App) -> $crate::error::Result<$crate::cli::Exit> {
-                match self { $(Self::$subcommand(subcommand) => subcommand.0.run(app),)+ }
+                match self { $(Self::$subcommand(subcommand) => $crate::cli::Run::run(subcommand.0, app),)+ }
             }
         }
     };
 }
 pub(crate) use subcommands;
+
+/// Declares a command that only dispatches to its subcommands. Its doc comment is the help text.
+macro_rules! command_group {
+    ($(#[$($help:tt)*])* $group:ident { $($rows:tt)+ }) => {
+        #[derive(Debug, clap::Args)]
+        $(#[$($help)*])*
+        pub struct $group {
+            #[command(subcommand)]
+            subcommand: Subcommand,
+        }
+
+        $crate::cli::subcommands! { $($rows)+ }
+
+        impl $crate::cli::Run for $group {
+            fn run(self, app: &$crate::cli::App) -> $crate::error::Result<$crate::cli::Exit> {
+                $crate::cli::Run::run(self.subcommand, app)
+            }
+        }
+    };
+}
+pub(crate) use command_group;
 
 /// The environment that a command runs in.
 #[derive(Debug)]

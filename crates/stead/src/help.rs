@@ -5,22 +5,26 @@ use std::fmt::Write;
 
 /// The first command of each group, and the group's heading. A group contains all commands up to the start of the next
 /// group, in the order in which the subcommands are declared.
-const GROUPS: [(&str, &str); 8] = [
+const GROUPS: [(&str, &str); 7] = [
     ("create", "Getting started"),
     ("init", "Manage clusters"),
-    ("exec", "Access nodes"),
-    ("image", "Build images"),
+    ("exec", "Work with nodes"),
     ("test", "Inject faults and inspect networks"),
-    ("machine", "Run nodes in other ways"),
+    ("image", "Build images and run them without a cluster"),
     ("fleet", "Operate existing Incus and LXD clusters"),
-    ("support-bundle", "Tools"),
+    ("tool", "Other"),
 ];
 
 /// Adds a help template that lists the subcommands in groups. `command` is the top-level command, and clap must already
 /// have built it.
 pub fn with_groups(command: Command) -> Command {
     let (header, literal) = (*command.get_styles().get_header(), *command.get_styles().get_literal());
-    let visible = || command.get_subcommands().filter(|subcommand| !subcommand.is_hide_set());
+    // The options already list `--help`.
+    let visible = || {
+        command
+            .get_subcommands()
+            .filter(|subcommand| !subcommand.is_hide_set() && subcommand.get_name() != "help")
+    };
     let width = visible().map(|subcommand| subcommand.get_name().len()).max().unwrap_or_default();
     let mut template = StyledStr::from("{about-with-newline}\n{usage-heading} {usage}\n");
     for subcommand in visible() {

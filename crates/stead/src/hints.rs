@@ -4,6 +4,7 @@
 //! like. [`crate::Output`] passes all text through [`Hints::complete`], which adds the options of the running command
 //! that the recommended command also accepts.
 
+use crate::syntax::aliases;
 use clap::{ArgMatches, Command, parser::ValueSource};
 use std::{
     borrow::Cow,
@@ -19,10 +20,10 @@ const TARGET: [&str; 3] = ["remote", "cluster", "socket"];
 const SCOPE: [&str; 5] = ["project", "shell", "policy", "objective", "max-moves"];
 /// Clusters and remotes are looked up by name in this directory, so every command keeps it.
 const STATE_DIR: &str = "state-dir";
-/// The commands in which [`TARGET`] and [`SCOPE`] have this meaning.
-const FLEET_COMMANDS: [&str; 2] = ["fleet", "provision"];
+/// The group in which [`TARGET`] and [`SCOPE`] have this meaning.
+const FLEET: &str = "fleet";
 /// Commands whose output is a generated file, or that have no state directory.
-const WITHOUT_HINTS: [&str; 5] = ["completions", "init", "man", "one", "schema"];
+const WITHOUT_HINTS: [&str; 3] = ["init", "one", "tool"];
 /// An upgrade's plan quotes the user's own commands with these words after them.
 const AFTER_USER_COMMAND: [&str; 2] = ["` locally", "` on the member"];
 /// The text after one of these is not an option of `stead`.
@@ -96,7 +97,7 @@ impl Hints {
 impl Invocation {
     fn parse(&self) -> Parsed {
         let grammar = (self.grammar)();
-        let matches = grammar.clone().try_get_matches_from(&self.arguments);
+        let matches = grammar.clone().ignore_errors(true).try_get_matches_from(&self.arguments);
         let options = matches.map(|matches| self.options(&grammar, &matches)).unwrap_or_default();
         Parsed { grammar, options }
     }
@@ -125,7 +126,9 @@ impl Invocation {
 impl Parsed {
     /// Returns the options to append to `line`, each with a leading space.
     fn missing_from(&self, line: &str) -> String {
-        let words: Vec<&str> = line.split(' ').skip(1).collect();
+        // A node or supervisor of an earlier release recommends commands by their old names.
+        let group = line.split(' ').nth(1).and_then(aliases::group_of);
+        let words: Vec<&str> = group.into_iter().chain(line.split(' ').skip(1)).collect();
         let Some(top) = words.first().and_then(|word| self.grammar.find_subcommand(word)) else {
             return String::new();
         };
@@ -159,7 +162,7 @@ impl Parsed {
 
 /// Returns the options that hints carry from and to a top-level command.
 fn kept_by(command: &str) -> Vec<&'static str> {
-    if FLEET_COMMANDS.contains(&command) {
+    if command == FLEET {
         TARGET.into_iter().chain(SCOPE).chain([STATE_DIR]).collect()
     } else if WITHOUT_HINTS.contains(&command) {
         Vec::new()
@@ -193,9 +196,13 @@ mod tests {
             added("fleet health --cluster demo"),
             "run `stead … --shell 'ssh {member}' --policy p.yaml --state-dir /srv` now"
         );
-        for command in
-            ["fleet forget lab", "fleet health --remote lab", "fleet health --cluster demo2", "up demo"]
-        {
+        for command in [
+            "fleet forget lab",
+            "fleet health --remote lab",
+            "fleet health --cluster demo2",
+            "up demo",
+            "reboot demo node1",
+        ] {
             assert_eq!(added(command), "run `stead … --state-dir /srv` now", "{command}");
         }
         assert_eq!(hints.complete("`stead exec a b -- ls`"), "`stead exec a b --state-dir /srv -- ls`");
@@ -209,7 +216,9 @@ mod tests {
             complete("stead fleet channel rollback a/b --project shop --remote lab --state-dir /usual"),
             "`stead fleet channel status --remote lab --project shop`, `stead ls`"
         );
-        for line in ["stead fleet channel status", "stead schema policy --state-dir /srv", "stead unknown"] {
+        for line in
+            ["stead fleet channel status", "stead tool schema policy --state-dir /srv", "stead unknown"]
+        {
             assert_eq!(complete(line), "`stead fleet channel status`, `stead ls`", "{line}");
         }
     }

@@ -3,6 +3,7 @@
 //! A command with a structured result declares the flag itself. [`WithJson`] adds it to the others, whose text
 //! is then printed as one JSON string.
 
+use crate::syntax;
 use clap::{Arg, ArgAction, ArgMatches, Args, Command, FromArgMatches};
 use std::ffi::OsString;
 
@@ -13,20 +14,20 @@ const ADDED: &str = "json_text";
 
 /// The commands whose standard output is another program's, or has no end. It is never wrapped.
 const STREAMS: [&str; 14] = [
-    "capture",
-    "console",
     "exec",
     "logs",
     "machine console",
     "machine exec",
     "machine logs",
     "machine run",
+    "net capture",
+    "net switch run",
+    "node console",
     "one run",
     "pod console",
     "pod run",
     "pod shell",
     "shell",
-    "switch run",
 ];
 
 /// What `--json` does for one command line.
@@ -40,14 +41,10 @@ pub enum JsonMode {
 }
 
 impl JsonMode {
-    pub fn of(mut matches: &ArgMatches) -> Self {
-        let mut words = Vec::new();
-        while let Some((name, inner)) = matches.subcommand() {
-            words.push(name);
-            matches = inner;
-        }
+    pub fn of(matches: &ArgMatches) -> Self {
+        let (name, matches) = syntax::selected(matches);
         let is_set = |id| matches.try_get_one::<bool>(id).ok().flatten().is_some_and(|json| *json);
-        if is_set(ADDED) && !STREAMS.contains(&words.join(" ").as_str()) {
+        if is_set(ADDED) && !STREAMS.contains(&name.as_str()) {
             Self::Wrapped
         } else if is_set(ADDED) || is_set(OWN) {
             Self::Own
@@ -57,13 +54,14 @@ impl JsonMode {
     }
 }
 
-/// The arguments of a command, and `--json` if they lack it. A global flag would clash with those that commands declare.
+/// The arguments of a command, with `--json` and `--cluster` where they lack them. Global flags would clash with those
+/// that commands declare.
 #[derive(Debug)]
 pub struct WithJson<T>(pub T);
 
 impl<T: Args> Args for WithJson<T> {
     fn augment_args(command: Command) -> Command {
-        let command = T::augment_args(command);
+        let command = syntax::with_cluster_option(T::augment_args(command));
         if command.has_subcommands() || command.get_arguments().any(|flag| flag.get_id() == OWN) {
             return command;
         }

@@ -20,14 +20,18 @@ mod lab_view;
 mod logging;
 mod logout_note;
 mod member_shell;
+mod naming;
+mod node_lines;
 mod output;
 mod progress;
 mod ssh_link;
+mod syntax;
 mod systemd_unit;
 pub mod version;
 
 pub use context::{Context, Terminals};
 pub use output::{Captured, Output};
+pub use syntax::aliases::expand_aliases;
 
 use error::report;
 use std::{ffi::OsString, path::PathBuf, process::ExitCode};
@@ -48,9 +52,9 @@ pub fn main() -> ExitCode {
     })
 }
 
-/// Returns the clap definition of all commands and flags.
+/// Returns the clap definition of all commands and flags. Pass a command line through [`expand_aliases`] first.
 pub fn command() -> clap::Command {
-    commands::default_cluster::document(<commands::Cli as clap::CommandFactory>::command())
+    naming::default_cluster::document(<commands::Cli as clap::CommandFactory>::command())
 }
 
 /// Runs a command line and returns its exit code. The first argument is the program name.
@@ -64,8 +68,9 @@ pub fn run(arguments: impl IntoIterator<Item = OsString>, context: Context, outp
     if stead_provision::link::is_invoked_as_link(&called) {
         return ssh_link::run(&called, &arguments[1..], context, output);
     }
-    let hints = hints::Hints::new(&arguments, context.state_dir.clone(), command);
-    commands::run(&arguments, context, output.with_hints(hints))
+    let state_dir = context.state_dir.clone();
+    let hints = |arguments: &[OsString]| hints::Hints::new(arguments, state_dir.clone(), command);
+    commands::run(&expand_aliases(&arguments), context, output, hints)
 }
 
 #[cfg(test)]

@@ -3,7 +3,7 @@
 use crate::{
     Context, Output,
     cli::{App, Exit, host},
-    commands::{exec, provision::InstanceConnection},
+    commands::{exec, fleet::provision::InstanceConnection},
     error::{Error, Result, ResultExt, report},
 };
 use std::{ffi::OsString, io::Write, path::Path};

@@ -3,6 +3,7 @@
 use crate::{
     cli::{App, Exit, Run},
     error::Result,
+    naming::default_cluster,
     progress,
 };
 use clap::Args;
@@ -13,7 +14,7 @@ use stead_model::ClusterName;
 /// Stop a cluster and delete all of its data.
 #[derive(Debug, Args)]
 pub struct Down {
-    /// Cluster name [default: the only cluster]
+    /// Cluster name or cluster file [default: the only cluster]
     cluster: Option<ClusterName>,
     /// Shut the nodes down cleanly and keep their disks, so that `up` can restart the cluster.
     #[arg(long)]
@@ -39,7 +40,7 @@ impl Run for Down {
             Some(cluster) => cluster.clone(),
             None if self.all => return self.all(app),
             None if self.if_exists && app.host.all_clusters()?.is_empty() => return Ok(Exit::SUCCESS),
-            None => super::default_cluster::only(&app.host)?,
+            None => default_cluster::only(&app.host)?,
         };
         let began = Instant::now();
         let mode = match (self.keep_disks, self.until_boot) {

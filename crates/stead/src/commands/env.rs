@@ -13,7 +13,7 @@ use stead_model::ClusterName;
 /// Example: eval "$(stead env demo)"
 #[derive(Debug, Args)]
 pub struct Env {
-    /// Cluster name.
+    /// Cluster name or cluster file.
     cluster: ClusterName,
     /// Print commands that unset the variables instead.
     #[arg(long)]

@@ -3,7 +3,9 @@
 
 use crate::{
     cli::{App, Exit, Run},
-    error::{Result, ResultExt},
+    error::{Error, Result, ResultExt},
+    naming::NodeList,
+    node_lines::NodeLines,
     output::Stream,
 };
 use clap::Args;
@@ -35,26 +37,28 @@ use tokio::{
 const BROKEN_PIPE: i32 = 141;
 /// The exit code to use if the connection closes before the node has sent one.
 const NO_EXIT_CODE: i32 = 255;
-/// Maximum number of nodes that `--all` runs on concurrently.
+/// Maximum number of nodes that a command runs on concurrently.
 const MAX_CONCURRENT: usize = 50;
 
-/// Run a command on a node and return its exit code
+/// Run a command on nodes and return its exit code
 ///
-/// With `--all`, output lines are prefixed with the node name, and the first failing node sets the exit code.
+/// On several nodes, the command runs in parallel and without stdin. Output lines are prefixed with the
+/// node name, and the first failing node sets the exit code.
 ///
 /// Examples:
 ///   stead exec demo node1 -- incus list
+///   stead exec demo node1,node2 -- uptime
 ///   stead exec demo --all -- uname -r
 ///   stead exec node1 -- id
 #[derive(Debug, Args)]
 #[command(verbatim_doc_comment)]
 #[command(override_usage = "stead exec [OPTIONS] [CLUSTER] <NODE|--all> [--] <COMMAND>...")]
 pub struct Exec {
-    /// Cluster name.
+    /// Cluster name or cluster file.
     cluster: ClusterName,
-    /// Node name.
+    /// Node names, separated by commas.
     // With `--all`, this is the first word of the command.
-    node: String,
+    node: NodeList,
     /// Run the command on all nodes in parallel, without stdin.
     #[arg(long, conflicts_with = "tty")]
     all: bool,
@@ -102,14 +106,22 @@ pub async fn capture_stdout(agent: &Client, command: &[&str]) -> Result<Vec<u8>>
 impl Run for Exec {
     fn run(self, app: &App) -> Result<Exit> {
         if self.all {
-            let command = [vec![self.node], self.command].concat();
-            let request = ExecRequest { tty: None, ..self.how.request(app, command) };
-            return app.block_on(on_all(app, &self.cluster, &request));
+            let command = [vec![self.node.into_text()], self.command].concat();
+            let nodes = Record::require(&app.host.any_layout(&self.cluster))?.spec.node_names();
+            return app.block_on(on_all(app, &self.cluster, &nodes, self.how.request(app, command)));
         }
-        let agent = remote::connect(&app.host, &self.cluster, &self.node)?;
-        if let Some(fault) = stead_cluster::faults::cutting_off(&app.host.layout(&self.cluster), &self.node) {
-            app.output
-                .print_err(format_args!("warning: {} is cut off by an injected fault ({fault})", self.node));
+        let nodes = self.node.resolve(&app.host, &self.cluster)?;
+        let [node] = &nodes[..] else {
+            if self.how.tty {
+                return Err(Error::bad_input("--tty requires a single node"));
+            }
+            return app.block_on(on_all(app, &self.cluster, &nodes, self.how.request(app, self.command)));
+        };
+        let agent = remote::connect(&app.host, &self.cluster, node.as_str())?;
+        if let Some(fault) =
+            stead_cluster::faults::cutting_off(&app.host.layout(&self.cluster), node.as_str())
+        {
+            app.output.print_err(format_args!("warning: {node} is cut off by an injected fault ({fault})"));
         }
         run_to_exit(app, &agent, &self.how.request(app, self.command))
     }
@@ -135,15 +147,15 @@ impl ExecOptions {
     }
 }
 
-/// Runs a command on every node of a cluster.
-async fn on_all(app: &App, cluster: &ClusterName, request: &ExecRequest) -> Result<Exit> {
+/// Runs a command on several nodes, without a terminal.
+async fn on_all(app: &App, cluster: &ClusterName, nodes: &[NodeName], request: ExecRequest) -> Result<Exit> {
     stead_os::process_state::raise_open_file_limit();
-    let nodes = Record::require(&app.host.any_layout(cluster))?.spec.node_names();
-    let width = nodes.iter().map(|node| node.as_str().len()).max().unwrap_or(0);
+    let request = &ExecRequest { tty: None, ..request };
     let runs = nodes.iter().map(|node| async move {
-        let ended = on_one(app, cluster, node, width, request).await;
+        let lines = NodeLines::prefixed(node, nodes);
+        let ended = on_one(app, cluster, node, &lines, request).await;
         ended.unwrap_or_else(|e| {
-            app.output.print_err(format_args!("{node:width$}  error: {}", e.message()));
+            app.output.print_err(format_args!("{}error: {}", lines.prefix(), e.message()));
             NO_EXIT_CODE
         })
     });
@@ -157,39 +169,32 @@ async fn on_one(
     app: &App,
     cluster: &ClusterName,
     node: &NodeName,
-    width: usize,
+    lines: &NodeLines,
     request: &ExecRequest,
 ) -> Result<i32> {
     let agent = remote::connect(&app.host, cluster, node.as_str())?;
     let (mut input, mut events) = agent.exec(request).await?.split();
     // This fails harmlessly if the command has already exited.
     let _ = input.close_stdin().await;
-    let mut partial = [Vec::new(), Vec::new()];
-    let print = |to: &mut Stream, line: &[u8]| {
-        let line = [format!("{node:width$}  ").as_bytes(), line, b"\n"].concat();
-        to.write_all(&line).and_then(|()| to.flush())
-    };
-    let mut streams = [app.output.out(), app.output.err()];
+    let print = |to: &mut Stream, bytes: Vec<u8>| to.write_all(&bytes).and_then(|()| to.flush());
+    let mut streams = [app.output.out(), app.output.err()].map(|stream| (stream, lines.clone()));
     let code = loop {
         let (which, bytes) = match events.next().await? {
             Some(Event::Stdout(bytes)) => (0, bytes),
             Some(Event::Stderr(bytes)) => (1, bytes),
             Some(Event::Exit(exit)) => {
                 if let Some(reason) = exit.error {
-                    app.output.print_err(format_args!("{node:width$}  {reason}"));
+                    app.output.print_err(format_args!("{}{reason}", lines.prefix()));
                 }
                 break exit.code;
             }
             None => break NO_EXIT_CODE,
         };
-        partial[which].extend_from_slice(&bytes);
-        while let Some(end) = partial[which].iter().position(|byte| *byte == b'\n') {
-            let line: Vec<u8> = partial[which].drain(..=end).collect();
-            print(&mut streams[which], &line[..end])?;
-        }
+        let (stream, lines) = &mut streams[which];
+        print(stream, lines.push(&bytes))?;
     };
-    for (stream, rest) in streams.iter_mut().zip(partial).filter(|(_, rest)| !rest.is_empty()) {
-        print(stream, &rest)?;
+    for (mut stream, lines) in streams {
+        print(&mut stream, lines.finish())?;
     }
     Ok(code)
 }

@@ -3,6 +3,7 @@
 use crate::{
     cli::{App, Exit, Run},
     error::Result,
+    naming::NodeList,
     output, progress,
 };
 use clap::Args;
@@ -22,15 +23,15 @@ use stead_model::{
 /// The options are the keys of `faults` in a cluster file. A fault lasts until `stead heal`, unless you give --for.
 ///
 /// Examples:
-///   stead fault dev --node node1 --power-cut --for 30s
-///   stead fault dev --node node2 --service etcd --pause
-///   stead fault dev --node node2 --disk data --iops 20
+///   stead fault dev node1 --power-cut --for 30s
+///   stead fault dev node2 --service etcd --pause
+///   stead fault dev node2 --disk data --iops 20
 ///   stead fault dev --link node1:lan --delay 20ms --loss 1%
 ///   stead fault dev --partition node1,node2 --partition node2,node3
 #[derive(Debug, Args)]
 #[command(verbatim_doc_comment)]
 pub struct Fault {
-    /// Cluster name.
+    /// Cluster name or cluster file.
     cluster: ClusterName,
     /// Print JSON.
     #[arg(long)]
@@ -54,13 +55,16 @@ pub struct Fault {
 /// The target of a fault, other than a partition.
 #[derive(Debug, Args)]
 pub struct Target {
-    /// Nodes or roles, separated by commas.
-    #[arg(long, value_delimiter = ',')]
-    node: Vec<String>,
-    /// A service of --node, such as etcd.
+    /// Node or role names, separated by commas or spaces.
+    #[arg(value_name = "NODE", help_heading = None, conflicts_with_all = ["node", "partition", "pod", "instance", "link"])]
+    nodes: Vec<NodeList>,
+    /// The same as the NODE argument.
+    #[arg(long)]
+    node: Vec<NodeList>,
+    /// A service of the nodes, such as etcd.
     #[arg(long, value_name = "NAME")]
     service: Option<String>,
-    /// A disk of --node.
+    /// A disk of the nodes.
     #[arg(long, value_name = "NAME")]
     disk: Option<String>,
     /// A Kubernetes pod.
@@ -173,7 +177,8 @@ pub fn parse_group(text: &str) -> std::result::Result<Group, NameError> {
 impl Target {
     /// Returns a rule that has only this target.
     pub fn rule(self) -> FaultRule {
-        let Self { node, service, disk, pod, instance, link } = self;
+        let Self { nodes, node, service, disk, pod, instance, link } = self;
+        let node = nodes.iter().chain(&node).flat_map(NodeList::names).collect();
         FaultRule { node, service, disk, pod, instance, link, ..FaultRule::default() }
     }
 }

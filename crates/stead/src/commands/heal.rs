@@ -16,7 +16,7 @@ use stead_model::{ClusterName, cluster::FaultRule};
 /// remain.
 #[derive(Debug, Args)]
 pub struct Heal {
-    /// Cluster name.
+    /// Cluster name or cluster file.
     cluster: ClusterName,
     /// Print JSON.
     #[arg(long)]

@@ -3,23 +3,26 @@
 use crate::{
     cli::{App, Exit, Run},
     error::{Error, Result},
+    naming::NodeList,
+    node_lines::NodeLines,
 };
 use clap::Args;
+use futures_util::future::try_join_all;
 use stead_agent::Client;
 use stead_cluster::{access::remote, state::previous_logs};
-use stead_model::ClusterName;
+use stead_model::{ClusterName, NodeName};
 
-/// Show the log of a node or one of its services.
+/// Show the logs of nodes, or of one of their services.
 ///
 /// Each line starts with a timestamp, followed by `+` and the milliseconds since boot.
 ///
-/// To export the logs of all nodes, services and pods, use `stead support-bundle`.
+/// To export the logs of all nodes, services and pods, use `stead cluster support-bundle`.
 #[derive(Debug, Args)]
 pub struct Logs {
-    /// Cluster name.
+    /// Cluster name or cluster file.
     cluster: ClusterName,
-    /// Node name.
-    node: String,
+    /// Node names, separated by commas. With several nodes, each line starts with the node name.
+    node: NodeList,
     #[command(flatten)]
     part: Part,
     /// Show the log as it was at the node's last power cut. The node need not be running.
@@ -46,11 +49,35 @@ pub struct Part {
 
 impl Run for Logs {
     fn run(self, app: &App) -> Result<Exit> {
-        if !self.previous {
-            return self.part.show(app, &remote::connect(&app.host, &self.cluster, &self.node)?);
+        let nodes = &self.node.resolve(&app.host, &self.cluster)?;
+        if self.previous {
+            nodes
+                .iter()
+                .try_for_each(|node| self.print_previous(app, node, NodeLines::among(node, nodes)))?;
+            return Ok(Exit::SUCCESS);
         }
-        let node = remote::require_node(&app.host, &self.cluster, &self.node)?;
-        let logs = previous_logs::of_services(&app.host.any_layout(&self.cluster), &node);
+        let agents = nodes.iter().map(|node| remote::connect(&app.host, &self.cluster, node.as_str()));
+        let agents = agents.collect::<Result<Vec<_>, _>>()?;
+        let logs = nodes
+            .iter()
+            .zip(&agents)
+            .map(|(node, agent)| self.part.print(app, agent, NodeLines::among(node, nodes)));
+        app.block_on(async {
+            if self.part.follow {
+                try_join_all(logs).await?;
+            } else {
+                for log in logs {
+                    log.await?;
+                }
+            }
+            Ok(Exit::SUCCESS)
+        })
+    }
+}
+
+impl Logs {
+    fn print_previous(&self, app: &App, node: &NodeName, mut output: NodeLines) -> Result<()> {
+        let logs = previous_logs::of_services(&app.host.any_layout(&self.cluster), node);
         let Some(log) = logs.get(&self.part.service) else {
             let hint = match logs.is_empty() {
                 true => "logs are saved when Stead cuts the power of a node that still responds".to_owned(),
@@ -65,31 +92,33 @@ impl Run for Logs {
         };
         let lines: Vec<&str> = log.split_inclusive('\n').collect();
         let skipped = if self.part.all { 0 } else { lines.len().saturating_sub(self.part.tail as usize) };
-        app.output.print_raw(lines[skipped..].concat())?;
-        Ok(Exit::SUCCESS)
+        app.output.print_raw(output.push(lines[skipped..].concat().as_bytes()))?;
+        app.output.print_raw(output.finish())
     }
 }
 
 impl Part {
     /// Prints the selected log lines.
     pub fn show(&self, app: &App, agent: &Client) -> Result<Exit> {
-        app.block_on(async {
-            let tail = (!self.all).then_some(u64::from(self.tail));
-            let mut chunks = agent.logs(Some(&self.service), tail, self.follow).await?;
-            loop {
-                match chunks.next_chunk().await {
-                    Ok(Some(bytes)) => app.output.print_raw(&bytes)?,
-                    Ok(None) => break,
-                    // With --follow, the stream normally ends when the node becomes unreachable, so this is not an
-                    // error.
-                    Err(e) if self.follow && e.is_unreachable() => {
-                        app.output.print_err(format!("node {} has stopped or is rebooting", agent.node()));
-                        break;
-                    }
-                    Err(e) => return Err(e.into()),
+        app.block_on(self.print(app, agent, NodeLines::default())).map(|()| Exit::SUCCESS)
+    }
+
+    async fn print(&self, app: &App, agent: &Client, mut lines: NodeLines) -> Result<()> {
+        let tail = (!self.all).then_some(u64::from(self.tail));
+        let mut chunks = agent.logs(Some(&self.service), tail, self.follow).await?;
+        loop {
+            match chunks.next_chunk().await {
+                Ok(Some(bytes)) => app.output.print_raw(lines.push(&bytes))?,
+                Ok(None) => break,
+                // With --follow, the stream normally ends when the node becomes unreachable, so this is not an
+                // error.
+                Err(e) if self.follow && e.is_unreachable() => {
+                    app.output.print_err(format!("node {} has stopped or is rebooting", agent.node()));
+                    break;
                 }
+                Err(e) => return Err(e.into()),
             }
-            Ok(Exit::SUCCESS)
-        })
+        }
+        app.output.print_raw(lines.finish())
     }
 }

@@ -3,63 +3,46 @@
 //! Each command has its own file, which defines its arguments, calls the library that does the work, and renders the
 //! result.
 
-pub mod capture;
+pub mod cluster;
 pub mod cluster_options;
-pub mod completions;
-pub mod console;
-pub mod cp;
 pub mod create;
-pub mod default_cluster;
 pub mod doctor;
 pub mod down;
 pub mod env;
 pub mod exec;
 pub mod fault;
 pub mod fleet;
-pub mod graph;
 pub mod heal;
 pub mod image;
 pub mod init;
-pub mod inventory;
-pub mod kernel;
-pub mod kubeconfig;
 pub mod kubernetes;
 pub mod logs;
 pub mod ls;
 pub mod machine;
-pub mod man;
 pub mod net;
 pub mod network;
+pub mod node;
 pub mod one;
 pub mod pod;
 pub mod preflight;
-pub mod provision;
-pub mod reboot;
-pub mod reset;
-pub mod save;
-pub mod scale;
-pub mod schema;
-pub mod serve;
 pub mod session;
 pub mod shell;
 pub mod snapshot;
-pub mod start;
 pub mod status;
-pub mod stop;
-pub mod support_bundle;
-pub mod switch;
 pub mod test;
-pub mod token;
+pub mod tool;
 pub mod up;
-pub mod wait;
 
 use crate::{
     Context, Output, Terminals,
     cli::{App, Run, host, subcommands},
     error,
     error::Result,
+    hints::Hints,
     input::{read_spec, read_text},
     json_flag::{self, JsonMode, WithJson},
+    naming::{self, default_cluster},
+    syntax::{self, advice},
 };
 use clap::{CommandFactory, FromArgMatches, Parser, ValueHint, error::ErrorKind};
 use std::{
@@ -84,80 +67,57 @@ subcommands! {
     Doctor(doctor::Doctor),
     Init(init::Init),
     Up(up::Up),
-    Wait(wait::Wait),
     Ls(ls::Ls),
-    Scale(scale::Scale),
-    Stop(stop::Stop),
-    Start(start::Start),
-    Reboot(reboot::Reboot),
-    Reset(reset::Reset),
     Snapshot(snapshot::Snapshot),
-    Save(save::Save),
+    Cluster(cluster::Cluster),
     Kubernetes(kubernetes::Kubernetes),
     Exec(exec::Exec),
     Logs(logs::Logs),
-    Cp(cp::Cp),
-    Console(console::Console),
-    Kubeconfig(kubeconfig::Kubeconfig),
-    Token(token::Token),
-    Inventory(inventory::Inventory),
-    Image(image::Image),
-    Kernel(kernel::Kernel),
+    Node(node::Node),
     Test(test::Test),
     Fault(Box<fault::Fault>),
     Heal(heal::Heal),
-    Graph(graph::Graph),
     Net(net::Net),
-    Capture(capture::Capture),
+    Image(image::Image),
     Machine(machine::Machine),
-    Switch(switch::Switch),
     Pod(pod::Pod),
-    Serve(serve::Serve),
     Fleet(fleet::Fleet),
-    Provision(Box<provision::Provision>),
     One(one::One),
-    SupportBundle(support_bundle::SupportBundle),
-    Schema(schema::Schema),
-    Completions(completions::Completions),
-    Man(man::Man),
+    Tool(tool::Tool),
     Network(network::Network),
     Session(session::Session),
 }
 
-impl Subcommand {
-    /// Returns whether the command may access cluster nodes. For such a command, a non-root user first joins a rootless
-    /// session: a user namespace in which the user can create networks.
-    fn needs_session(&self) -> bool {
-        !matches!(
-            self,
-            // These four join the session themselves, after getting their images.
-            Self::Up(_)
-                | Self::Test(_)
-                | Self::Create(_)
-                | Self::Image(_)
-                | Self::Ls(_)
-                | Self::Console(_)
-                | Self::Machine(_)
-                | Self::One(_)
-                | Self::Doctor(_)
-                | Self::Kernel(_)
-                | Self::Init(_)
-                | Self::Schema(_)
-                | Self::Completions(_)
-                | Self::Man(_)
-                | Self::Network(_)
-                | Self::Session(_)
-                | Self::Switch(_)
-                | Self::Pod(_)
-                | Self::Serve(_)
-        )
-    }
-}
+/// The commands and groups that do not start by joining a non-root user's rootless session: the user namespace in
+/// which that user's clusters run.
+const WITHOUT_SESSION: [&str; 16] = [
+    // These four join it themselves, after getting their images.
+    "create",
+    "image",
+    "test",
+    "up",
+    // These never connect to a cluster's nodes.
+    "cluster serve",
+    "doctor",
+    "init",
+    "ls",
+    "machine",
+    "net switch",
+    "network",
+    "node console",
+    "one",
+    "pod",
+    "session",
+    "tool",
+];
 
 /// Build small immutable Linux nodes and run clusters of them.
 ///
 /// Start with `stead create`, which creates a three-node Incus cluster. It can also create LXD and Kubernetes clusters.
-/// When only one cluster exists, you can omit its name from all commands.
+///
+/// Select a cluster by its name or its cluster file: with --cluster, or as the first argument where a command's usage
+/// shows CLUSTER. You can omit the only cluster, except in `stead fleet`, which defaults to this host's own Incus or
+/// LXD. Separate several nodes with commas.
 #[derive(Debug, Parser)]
 #[command(name = "stead", version = crate::version::TEXT, propagate_version = true, max_term_width = 110)]
 pub struct Cli {
@@ -171,27 +131,35 @@ pub struct Cli {
     subcommand: Subcommand,
 }
 
-/// Parses the arguments, runs the command and returns its exit code.
-pub fn run(arguments: &[OsString], context: Context, output: Output) -> u8 {
+/// Parses the arguments, runs the command and returns its exit code. `hints` returns the hints for a command line.
+pub fn run(
+    arguments: &[OsString],
+    context: Context,
+    output: Output,
+    hints: impl Fn(&[OsString]) -> Hints,
+) -> u8 {
     let command = || match context.columns {
         Some(columns) => Cli::command().term_width(columns),
         None => Cli::command(),
     };
-    let host_of = |matches: &clap::ArgMatches| select_host(matches.get_one("state_dir"), &context);
-    let completed = match default_cluster::complete(arguments, command, host_of) {
-        Ok(completed) => completed,
-        Err(e) => return error::report(&e, &output, json_flag::is_among(arguments)),
+    let arguments = &match naming::normalise(arguments, command, &context, |dir| select_host(dir, &context)) {
+        Ok(normal) => normal,
+        Err(e) => {
+            return error::report(&e, &output.with_hints(hints(arguments)), json_flag::is_among(arguments));
+        }
     };
-    let arguments = completed.as_deref().unwrap_or(arguments);
+    let output = output.with_hints(hints(arguments));
     let matches = command().try_get_matches_from(arguments).or_else(|_| {
         // Help and suggestions need the full command tree, so build it only now.
-        crate::help::with_groups(default_cluster::document(command())).try_get_matches_from(arguments)
+        let mut root = crate::help::with_groups(default_cluster::document(command()));
+        root.try_get_matches_from_mut(arguments).map_err(|error| advice::add_to(error, &root, arguments))
     });
     let parsed = matches.and_then(|mut m| {
         let mode = JsonMode::of(&m);
-        Cli::from_arg_matches_mut(&mut m).map(|cli| (cli, mode))
+        let (name, _) = syntax::selected(&m);
+        Cli::from_arg_matches_mut(&mut m).map(|cli| (cli, name, mode))
     });
-    let (mut cli, mode) = match parsed {
+    let (mut cli, name, mode) = match parsed {
         Ok(parsed) => parsed,
         Err(error) => return usage(&error, arguments, context.terminals, &output),
     };
@@ -207,7 +175,7 @@ pub fn run(arguments: &[OsString], context: Context, output: Output) -> u8 {
     }
     let host = select_host(cli.state_dir.as_ref(), &context);
     let app = App { host, context, output, audit: std::sync::OnceLock::new() };
-    if cli.subcommand.needs_session()
+    if !WITHOUT_SESSION.iter().any(|words| syntax::starts_with_words(&name, words))
         && let Err(e) = app.join_session_of_clusters()
     {
         return error::report(&e, &app.output, json);
@@ -283,9 +251,22 @@ mod tests {
     }
 
     #[test]
+    fn commands_without_a_session_exist() {
+        let root = crate::command();
+        for words in WITHOUT_SESSION {
+            assert!(
+                words.split(' ').try_fold(&root, |at, word| at.find_subcommand(word)).is_some(),
+                "{words}"
+            );
+        }
+    }
+
+    #[test]
     fn number_errors_are_reworded() {
         let refused = |count: &str| {
-            let error = Cli::command().try_get_matches_from(["stead", "scale", "demo", count]).unwrap_err();
+            let error = Cli::command()
+                .try_get_matches_from(["stead", "cluster", "scale", "demo", count])
+                .unwrap_err();
             reword_number_errors(&error.render().to_string()).lines().next().unwrap_or_default().to_owned()
         };
         for (count, message) in [

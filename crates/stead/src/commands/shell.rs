@@ -16,7 +16,7 @@ pub const LOGIN_SHELL: [&str; 3] =
 /// Open a shell on a node.
 #[derive(Debug, Args)]
 pub struct Shell {
-    /// Cluster name.
+    /// Cluster name or cluster file.
     cluster: ClusterName,
     /// Node name [default: the first node]
     node: Option<String>,

@@ -19,7 +19,7 @@ use stead_model::{
 /// Show a cluster's nodes, engine, instances and injected faults.
 #[derive(Debug, Args)]
 pub struct Status {
-    /// Cluster name.
+    /// Cluster name or cluster file.
     cluster: ClusterName,
     /// Print JSON.
     #[arg(long)]

@@ -1,10 +1,12 @@
-//! `stead up`, and the code that it shares with `stead create` and `stead scale`.
+//! `stead up`, and the code that it shares with `stead create` and `stead cluster scale`.
 
-use super::{default_cluster, image::missing, preflight, status};
+use super::{image::missing, preflight, status};
 use crate::{
     cli::{App, Exit, Run},
     error::{Error, Result, ResultExt},
-    logout_note, progress, systemd_unit,
+    logout_note,
+    naming::default_cluster,
+    progress, systemd_unit,
 };
 use clap::{Args, ValueHint};
 use serde::Serialize;
@@ -29,16 +31,16 @@ pub const INTERRUPTED: Exit = Exit(FailureKind::Interrupted.exit_code());
 #[derive(Debug, Args)]
 pub struct Up {
     /// A cluster file, `-` for stdin, or the name of an existing cluster [default: the only cluster]
-    #[arg(value_name = "FILE|CLUSTER", value_hint = ValueHint::FilePath)]
+    #[arg(id = "cluster", value_name = "FILE|CLUSTER", value_hint = ValueHint::FilePath)]
     file: Option<PathBuf>,
     /// Use this name instead of the one in the cluster file, to run several clusters from one file.
-    #[arg(long, value_name = "NAME", requires = "file", conflicts_with = "all")]
+    #[arg(long, value_name = "NAME", requires = "cluster", conflicts_with = "all")]
     name: Option<ClusterName>,
-    /// Start a cluster from a file written by `stead save`. Only use files that you trust.
-    #[arg(long, value_name = "FILE", value_hint = ValueHint::FilePath, conflicts_with_all = ["file", "all", "dry_run"])]
+    /// Start a cluster from a file written by `stead cluster save`. Only use files that you trust.
+    #[arg(long, value_name = "FILE", value_hint = ValueHint::FilePath, conflicts_with_all = ["cluster", "all", "dry_run"])]
     from: Option<PathBuf>,
     /// Start all clusters, except bare-metal ones and those stopped with `stead down CLUSTER --keep-disks`.
-    #[arg(long, conflicts_with_all = ["file", "json"])]
+    #[arg(long, conflicts_with_all = ["cluster", "json"])]
     all: bool,
     /// Print a systemd unit that runs `up --all` at boot, and exit. Requires --all.
     #[arg(long, requires = "all")]

@@ -10,6 +10,7 @@ mod frontend;
 mod health;
 mod place;
 mod plan;
+pub mod provision;
 mod rebalance;
 mod recover;
 mod remotes;
@@ -83,6 +84,7 @@ subcommands! {
     Channel(channel::Channel),
     Repair(repair::Repair),
     Place(place::Place),
+    Provision(Box<provision::Provision>),
     Scriptlet(scriptlet::Scriptlet),
     Frontend(frontend::Frontend),
     Snapshot(snapshot::Snapshot),
@@ -94,10 +96,6 @@ impl Run for Fleet {
     }
 }
 
-pub use place::LaunchArgs;
-pub use rebalance::print_events;
-pub use session::clock;
-
 /// Selects the cluster.
 #[derive(Debug, Clone, Args, Serialize, Deserialize)]
 #[group(multiple = false)]
@@ -107,8 +105,8 @@ pub struct Target {
     #[arg(long, value_name = "NAME")]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub remote: Option<RemoteName>,
-    /// A cluster that `stead up` started on this host.
-    #[arg(long, value_name = "NAME")]
+    /// The name or cluster file of a cluster that Stead runs.
+    #[arg(long)]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub cluster: Option<ClusterName>,
     /// The unix socket of a cluster member [default: the socket of this host's Incus or LXD]
@@ -120,7 +118,7 @@ pub struct Target {
 /// Selects the placement policy.
 #[derive(Debug, Args)]
 pub struct PolicyFile {
-    /// The placement policy (YAML); see `stead schema policy`.
+    /// The placement policy (YAML); see `stead tool schema policy`.
     #[arg(long, value_name = "FILE", value_hint = ValueHint::FilePath)]
     policy: Option<PathBuf>,
 }

@@ -41,8 +41,8 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 pub struct Upgrade {
     #[command(flatten)]
     moving: MoveArgs,
-    /// A member to upgrade. May be repeated [default: all]
-    #[arg(long, value_name = "NAME")]
+    /// The members to upgrade, separated by commas. May be repeated [default: all]
+    #[arg(long, value_name = "NAME", value_delimiter = ',')]
     member: Vec<String>,
     /// A shell command to run on each member. It must be idempotent, because it is repeated after an interruption.
     /// It must not install another release of the engine.

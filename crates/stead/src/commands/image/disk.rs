@@ -21,7 +21,7 @@ use stead_os::gpt::SectorSize;
 ///
 /// Attach the image to a VM, or copy it to a disk with `dd bs=4M conv=fsync of=/dev/…`, which overwrites that disk. On
 /// first boot, the node uses the remaining disk space for data if that space is blank. Install later images with `stead
-/// reboot --image`.
+/// node reboot --image`.
 #[derive(Debug, Args)]
 pub struct Disk {
     #[command(flatten)]
@@ -75,7 +75,7 @@ impl Common {
         if spec.agent.is_none() {
             app.output.print_err(
                 "the node spec has no agent configuration, so Stead cannot connect to the node; `stead \
-                 serve` generates specs that have one",
+                 cluster serve` generates specs that have one",
             );
         }
         Ok(Some(tar))

@@ -20,7 +20,7 @@ use stead_model::{ClusterName, oci::Reference};
 /// `stead image export`. To add an archive from `stead image save` to the store, use `stead image import`.
 #[derive(Debug, Args)]
 pub struct Load {
-    /// Name of the cluster.
+    /// Cluster name or cluster file.
     cluster: ClusterName,
     /// Images to load: an archive, `-` for an archive on stdin, or the name of an image in Docker or podman. An
     /// existing file takes precedence over an image.

@@ -8,6 +8,7 @@ mod gc;
 mod import;
 mod import_linuxkit;
 mod iso;
+mod kernel;
 mod load;
 mod ls;
 pub mod missing;
@@ -22,45 +23,35 @@ mod show;
 mod transfer;
 
 use crate::{
-    cli::{App, Exit, Run, subcommands},
+    cli::{App, command_group},
     error::{Error, Result},
     output,
 };
-use clap::Args;
 use std::path::PathBuf;
 use stead_image::store;
 use stead_model::{ImageName, Manifest};
 
-/// Build and manage images.
-#[derive(Debug, Args)]
-pub struct Image {
-    #[command(subcommand)]
-    subcommand: Subcommand,
-}
-
-subcommands! {
-    Build(build::Build),
-    Recipes(recipes::Recipes),
-    Ls(ls::Ls),
-    Show(show::Show),
-    Rm(rm::Rm),
-    Gc(gc::Gc),
-    Load(load::Load),
-    Export(export::Export),
-    Push(push::Push),
-    Pull(pull::Pull),
-    Save(save::Save),
-    Import(import::Import),
-    Disk(disk::Disk),
-    Iso(iso::Iso),
-    Pxe(pxe::Pxe),
-    Rootfs(rootfs::Rootfs),
-    ImportLinuxkit(import_linuxkit::ImportLinuxkit),
-}
-
-impl Run for Image {
-    fn run(self, app: &App) -> Result<Exit> {
-        self.subcommand.run(app)
+command_group! {
+    /// Build and manage images and kernels.
+    Image {
+        Build(build::Build),
+        Recipes(recipes::Recipes),
+        Ls(ls::Ls),
+        Show(show::Show),
+        Rm(rm::Rm),
+        Gc(gc::Gc),
+        Load(load::Load),
+        Export(export::Export),
+        Push(push::Push),
+        Pull(pull::Pull),
+        Save(save::Save),
+        Import(import::Import),
+        Disk(disk::Disk),
+        Iso(iso::Iso),
+        Pxe(pxe::Pxe),
+        Rootfs(rootfs::Rootfs),
+        ImportLinuxkit(import_linuxkit::ImportLinuxkit),
+        Kernel(kernel::Kernel),
     }
 }
 

@@ -11,7 +11,7 @@ use stead_image::boot_media::pxe;
 /// Write network boot files for iPXE: a script, a kernel and an initrd.
 ///
 /// Serve the directory with any web server and have machines load `boot.ipxe`. A spec passed with --spec is embedded in
-/// the initrd, where anyone who can reach the server can read it. Use `stead serve` to give each machine its own spec
+/// the initrd, where anyone who can reach the server can read it. Use `stead cluster serve` to give each machine its own spec
 /// privately.
 #[derive(Debug, Args)]
 pub struct Pxe {
@@ -26,7 +26,7 @@ impl Run for Pxe {
         pxe::write(&self.common.image(app)?, &options, &to)?;
         app.output.print(format!("{}/boot.ipxe\n", typed.display()))?;
         if options.spec.is_none() {
-            note_missing_spec(app, ", or boot the machine with `stead serve`");
+            note_missing_spec(app, ", or boot the machine with `stead cluster serve`");
         }
         Ok(Exit::SUCCESS)
     }

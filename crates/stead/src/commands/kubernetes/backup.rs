@@ -14,7 +14,7 @@ use stead_model::ClusterName;
 /// The file gives access to every Secret in the cluster. It does not include volumes or container images.
 #[derive(Debug, Args)]
 pub struct Backup {
-    /// Cluster name.
+    /// Cluster name or cluster file.
     cluster: ClusterName,
     /// The backup file to create.
     #[arg(value_hint = ValueHint::FilePath)]

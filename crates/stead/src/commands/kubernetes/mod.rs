@@ -1,28 +1,18 @@
 //! `stead kubernetes`: commands that only apply to Kubernetes clusters.
 
 mod backup;
+mod kubeconfig;
 mod restore;
+mod token;
 
-use crate::{
-    cli::{App, Exit, Run, subcommands},
-    error::Result,
-};
-use clap::Args;
+use crate::cli::command_group;
 
-/// Back up and restore a Kubernetes cluster.
-#[derive(Debug, Args)]
-pub struct Kubernetes {
-    #[command(subcommand)]
-    subcommand: Subcommand,
-}
-
-subcommands! {
-    Backup(backup::Backup),
-    Restore(restore::Restore),
-}
-
-impl Run for Kubernetes {
-    fn run(self, app: &App) -> Result<Exit> {
-        self.subcommand.run(app)
+command_group! {
+    /// Get a Kubernetes cluster's kubeconfig or join token, back it up, or restore it.
+    Kubernetes {
+        Kubeconfig(kubeconfig::Kubeconfig),
+        Token(token::Token),
+        Backup(backup::Backup),
+        Restore(restore::Restore),
     }
 }

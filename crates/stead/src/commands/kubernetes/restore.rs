@@ -17,7 +17,7 @@ use stead_model::ClusterName;
 /// backup, and the other nodes then rejoin.
 #[derive(Debug, Args)]
 pub struct Restore {
-    /// Cluster name.
+    /// Cluster name or cluster file.
     cluster: ClusterName,
     /// A file written by `stead kubernetes backup`.
     #[arg(value_hint = ValueHint::FilePath)]

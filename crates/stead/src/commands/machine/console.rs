@@ -3,8 +3,8 @@
 use crate::{
     cli::{App, Exit, Run},
     commands::{
-        console::Part,
         exec::{RawMode, is_interactive, terminal_size},
+        node::console::Part,
     },
     error::{Error, Result},
 };

@@ -2,10 +2,7 @@
 
 use crate::{
     cli::{App, Exit, Run},
-    commands::{
-        cp,
-        cp::{Node, RemoteSyntax},
-    },
+    commands::node::cp::{self, Node, RemoteSyntax},
     error::Result,
 };
 use clap::Args;

@@ -25,51 +25,40 @@ mod supervise;
 mod suspend;
 
 use crate::{
-    cli::{App, Exit, Run, subcommands},
+    cli::{App, command_group},
     error::Result,
 };
-use clap::Args;
 use stead_model::NodeName;
 use stead_standalone::{Detached, StandaloneError};
 
-/// Run and manage standalone machines, without a cluster.
-#[derive(Debug, Args)]
-pub struct Machine {
-    #[command(subcommand)]
-    subcommand: Subcommand,
-}
-
-subcommands! {
-    Run(Box<run::Start>),
-    Ls(ls::Ls),
-    Start(start::Start),
-    Fork(fork::Fork),
-    Stop(stop::Stop),
-    Suspend(suspend::Suspend),
-    Rm(rm::Rm),
-    Exec(exec::Exec),
-    Cp(cp::Cp),
-    Console(console::Console),
-    Logs(logs::Logs),
-    Inspect(inspect::Inspect),
-    Stats(stats::Stats),
-    Adjust(adjust::Adjust),
-    Attach(attach::Attach),
-    Detach(detach::Detach),
-    Screenshot(screenshot::Screenshot),
-    BootReport(boot_report::BootReport),
-    SshConfig(ssh_config::SshConfig),
-    ImportConfig(import_config::ImportConfig),
-    Supervise(supervise::Supervise),
-    SshServer(ssh_server::SshServer),
+command_group! {
+    /// Run and manage standalone machines, without a cluster.
+    Machine {
+        Run(Box<run::Start>),
+        Ls(ls::Ls),
+        Start(start::Start),
+        Fork(fork::Fork),
+        Stop(stop::Stop),
+        Suspend(suspend::Suspend),
+        Rm(rm::Rm),
+        Exec(exec::Exec),
+        Cp(cp::Cp),
+        Console(console::Console),
+        Logs(logs::Logs),
+        Inspect(inspect::Inspect),
+        Stats(stats::Stats),
+        Adjust(adjust::Adjust),
+        Attach(attach::Attach),
+        Detach(detach::Detach),
+        Screenshot(screenshot::Screenshot),
+        BootReport(boot_report::BootReport),
+        SshConfig(ssh_config::SshConfig),
+        ImportConfig(import_config::ImportConfig),
+        Supervise(supervise::Supervise),
+        SshServer(ssh_server::SshServer),
+    }
 }
 
 fn find(app: &App, name: &NodeName) -> Result<Detached, StandaloneError> {
     Detached::find(&app.standalone_host(), name)
-}
-
-impl Run for Machine {
-    fn run(self, app: &App) -> Result<Exit> {
-        self.subcommand.run(app)
-    }
 }

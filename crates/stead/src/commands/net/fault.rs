@@ -20,7 +20,7 @@ use stead_model::ClusterName;
 #[derive(Debug, Args)]
 #[command(override_usage = "stead net fault [OPTIONS] [CLUSTER] <LINK> <FAULTS>")]
 pub struct Fault {
-    /// Cluster name.
+    /// Cluster name or cluster file.
     cluster: ClusterName,
     /// Link name, `NODE:INTERFACE` or `NODE:NETWORK`.
     link: String,

@@ -13,7 +13,7 @@ use stead_model::{ClusterName, cluster::FaultRule};
 /// End the faults of one link, or those of all links and all partitions. `stead heal` also ends those of nodes.
 #[derive(Debug, Args)]
 pub struct Heal {
-    /// Cluster name.
+    /// Cluster name or cluster file.
     cluster: ClusterName,
     /// The link to heal [default: all].
     link: Option<String>,

@@ -1,46 +1,41 @@
-//! `stead net`: commands for the links between a cluster's nodes, and for the host's firewall.
+//! `stead net`: commands for the links between a cluster's nodes, the host's firewall, and standalone switches.
 
+mod capture;
 mod fault;
 mod firewall;
+mod graph;
 mod heal;
 mod partition;
 mod play;
 mod status;
+mod switch;
 mod trace;
 
 use crate::{
-    cli::{App, Exit, Run, subcommands},
+    cli::{App, Exit, command_group},
     error::{Error, Result},
     output,
 };
-use clap::Args;
 use stead_cluster::lab::Lab;
 use stead_model::ClusterName;
 use stead_network::faults::{WireState, WiresState};
 
-/// Trace packets, show traffic, inject faults, and open the host's firewall.
-///
-/// Refer to a link by its name in the cluster file (`r1-r2`), or by a node and its interface or network (`node1:eth1`,
-/// `node1:lan`).
-#[derive(Debug, Args)]
-pub struct Net {
-    #[command(subcommand)]
-    subcommand: Subcommand,
-}
-
-subcommands! {
-    Trace(trace::Trace),
-    Status(status::Status),
-    Fault(fault::Fault),
-    Partition(partition::Partition),
-    Heal(heal::Heal),
-    Play(play::Play),
-    Firewall(firewall::Firewall),
-}
-
-impl Run for Net {
-    fn run(self, app: &App) -> Result<Exit> {
-        self.subcommand.run(app)
+command_group! {
+    /// Draw topologies, capture and trace packets, and manage links, firewalls and switches.
+    ///
+    /// Refer to a link by its name in the cluster file (`r1-r2`), or by a node and its interface or network (`node1:eth1`,
+    /// `node1:lan`).
+    Net {
+        Graph(graph::Graph),
+        Capture(capture::Capture),
+        Trace(trace::Trace),
+        Status(status::Status),
+        Fault(fault::Fault),
+        Partition(partition::Partition),
+        Heal(heal::Heal),
+        Play(play::Play),
+        Firewall(firewall::Firewall),
+        Switch(switch::Switch),
     }
 }
 

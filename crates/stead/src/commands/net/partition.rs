@@ -20,7 +20,7 @@ use stead_model::{ClusterName, cluster::FaultRule};
 /// Example: stead net partition dev node1,node2 node3
 #[derive(Debug, Args)]
 pub struct Partition {
-    /// Cluster name.
+    /// Cluster name or cluster file.
     cluster: ClusterName,
     /// Node or role names, separated by commas.
     #[arg(value_name = "GROUP", required = true, value_parser = parse_group)]

@@ -13,7 +13,7 @@ use stead_model::ClusterName;
 /// Replay the cluster file's fault timeline. `stead up` also plays it whenever it changes the cluster.
 #[derive(Debug, Args)]
 pub struct Play {
-    /// Cluster name.
+    /// Cluster name or cluster file.
     cluster: ClusterName,
     /// Print JSON.
     #[arg(long)]

@@ -15,7 +15,7 @@ use stead_network::faults::WiresState;
 /// Show the traffic and faults on a cluster's links, and its partitions.
 #[derive(Debug, Args)]
 pub struct Status {
-    /// Cluster name.
+    /// Cluster name or cluster file.
     cluster: ClusterName,
     /// Print JSON.
     #[arg(long)]

@@ -17,7 +17,7 @@ use stead_model::{ClusterName, faults::parse_time};
 /// Example: stead net trace diamond node1 tester1 --connections 16
 #[derive(Debug, Args)]
 pub struct Trace {
-    /// Cluster name.
+    /// Cluster name or cluster file.
     cluster: ClusterName,
     /// Source node.
     from: String,

@@ -22,7 +22,7 @@ pub struct Authority {
     #[arg(long, value_name = "NAME", conflicts_with = "dir")]
     secret: Option<String>,
     /// Name of the cluster.
-    #[arg(long, default_value = "stead")]
+    #[arg(long, value_name = "NAME", default_value = "stead")]
     cluster: ClusterName,
 }
 

@@ -2,7 +2,7 @@
 
 use crate::{
     cli::{App, Exit, Run},
-    commands::console::Part,
+    commands::node::console::Part,
     error::Result,
 };
 use clap::Args;

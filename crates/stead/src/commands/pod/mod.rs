@@ -8,30 +8,25 @@ mod token;
 mod wait;
 
 use crate::{
-    cli::{App, Exit, Run, subcommands},
+    cli::{App, command_group},
     error::{Error, Result},
 };
-use clap::Args;
 use stead_model::NodeName;
 use stead_standalone::Detached;
 
-/// Run an Incus or LXD cluster member in a container.
-///
-/// `run` is the entrypoint of the image built by `stead image build pod`. The other subcommands are used
-/// inside such a pod, for example `kubectl exec stead-0 -- stead pod shell incus list`.
-#[derive(Debug, Args)]
-pub struct Pod {
-    #[command(subcommand)]
-    subcommand: Subcommand,
-}
-
-subcommands! {
-    Run(run::Start),
-    Wait(wait::Wait),
-    Shell(shell::Shell),
-    Console(console::Console),
-    Token(token::Token),
-    Authority(authority::Authority),
+command_group! {
+    /// Run an Incus or LXD cluster member in a container.
+    ///
+    /// `run` is the entrypoint of the image built by `stead image build pod`. The other subcommands are used
+    /// inside such a pod, for example `kubectl exec stead-0 -- stead pod shell incus list`.
+    Pod {
+        Run(run::Start),
+        Wait(wait::Wait),
+        Shell(shell::Shell),
+        Console(console::Console),
+        Token(token::Token),
+        Authority(authority::Authority),
+    }
 }
 
 /// Finds the current pod's node, which is named after the host name.
@@ -44,10 +39,4 @@ fn node(app: &App) -> Result<Detached> {
             "run this command inside a Stead pod: `kubectl exec -it stead-0 -- stead pod …`".to_owned(),
         )
     })
-}
-
-impl Run for Pod {
-    fn run(self, app: &App) -> Result<Exit> {
-        self.subcommand.run(app)
-    }
 }

@@ -20,7 +20,7 @@ use stead_pod::{Pod, init, plan::Plan};
 
 /// Run an Incus or LXD cluster member in this pod until SIGTERM.
 ///
-/// Settings missing from the pod file are chosen automatically; `stead schema pod` lists the keys. The node's console
+/// Settings missing from the pod file are chosen automatically; `stead tool schema pod` lists the keys. The node's console
 /// is printed to standard output. The engine listens on port 8443. Port 8080 serves /startupz, /livez, /readyz,
 /// /quorumz and /metrics.
 #[derive(Debug, Args)]

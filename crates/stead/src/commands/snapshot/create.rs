@@ -20,7 +20,7 @@ use stead_model::ClusterName;
 /// A running cluster is shut down cleanly, copied, and started again. With --memory, it is only paused.
 #[derive(Debug, Args)]
 pub struct Create {
-    /// Cluster name.
+    /// Cluster name or cluster file.
     cluster: ClusterName,
     /// Name of the new snapshot.
     snapshot: SnapshotName,

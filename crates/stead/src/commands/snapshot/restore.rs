@@ -22,7 +22,7 @@ use stead_model::ClusterName;
 /// cluster. If it does not exist, it is created.
 #[derive(Debug, Args)]
 pub struct Restore {
-    /// Cluster name.
+    /// Cluster name or cluster file.
     cluster: ClusterName,
     /// Name of the snapshot.
     snapshot: SnapshotName,

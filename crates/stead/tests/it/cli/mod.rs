@@ -2,7 +2,9 @@
 
 mod fleet;
 mod input;
+mod naming;
 mod runtime;
+mod tree;
 
 use serde_json::Value;
 use std::{
@@ -12,6 +14,7 @@ use std::{
 };
 use stead::{Context, Output, Terminals};
 
+#[derive(Debug, PartialEq)]
 struct CommandOutput {
     code: u8,
     stdout: String,
@@ -58,6 +61,16 @@ impl Sandbox {
         };
         let layout = stead_cluster::Layout::new(&self.path("state"), &name.parse().unwrap());
         record.save(&layout).unwrap();
+    }
+
+    fn line(&self, line: &str) -> CommandOutput {
+        self.run(&Vec::from_iter(line.split(' ')))
+    }
+
+    #[track_caller]
+    fn refuses(&self, line: &str, message: &str) {
+        let output = self.line(line);
+        assert!(output.code == 2 && output.stderr.contains(message), "{line}: {output:?}");
     }
 
     fn run(&self, args: &[&str]) -> CommandOutput {

@@ -4,4 +4,5 @@ mod disks;
 pub mod engines;
 pub mod interruption;
 pub mod lifecycle;
+mod naming;
 mod sequences;

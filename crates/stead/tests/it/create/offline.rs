@@ -47,9 +47,13 @@ fn invalid_options_are_named() {
 fn help_and_man_pages_show_that_the_name_is_optional() {
     let dir = tempfile::tempdir().unwrap();
     assert!(stead(dir.path(), "--help").stdout.contains("Getting started:\n  create "));
-    assert!(stead(dir.path(), "scale --help").stdout.contains("stead scale [OPTIONS] [CLUSTER] <COUNT>"));
-    assert_eq!(stead(dir.path(), "man man").code, 0);
-    let page = fs::read_to_string(dir.path().join("man/stead-scale.1")).unwrap();
+    assert!(
+        stead(dir.path(), "cluster scale --help")
+            .stdout
+            .contains("stead cluster scale [OPTIONS] [CLUSTER] <COUNT>")
+    );
+    assert_eq!(stead(dir.path(), "tool man man").code, 0);
+    let page = fs::read_to_string(dir.path().join("man/stead-cluster-scale.1")).unwrap();
     assert!(page.contains(r"[\fICLUSTER\fR]"), "{page}");
 }
 

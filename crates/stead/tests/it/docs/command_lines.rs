@@ -39,6 +39,9 @@ impl Parser {
 
     /// Checks the arguments of `stead`, which may omit an optional cluster name.
     fn check(&mut self, arguments: &[String]) -> Result<(), String> {
+        let typed = Vec::from_iter(["stead".into()].into_iter().chain(arguments.iter().map(Into::into)));
+        let expanded = stead::expand_aliases(&typed).into_iter().skip(1);
+        let arguments = &Vec::from_iter(expanded.map(|word| word.into_string().unwrap()));
         self.parse(arguments).or_else(|error| match self.with_cluster_name(arguments) {
             Some(completed) => self.parse(&completed).map_err(|_| error),
             None => Err(error),
@@ -64,7 +67,12 @@ impl Parser {
         let words = || ["stead"].into_iter().chain(arguments.iter().map(String::as_str));
         let mut result = self.strict.try_get_matches_from_mut(words().filter(|word| !is_ellipsis(word)));
         let rejected = result.as_ref().err().and_then(|error| error.get(ContextKind::InvalidValue));
-        if rejected.is_some_and(|value| is_placeholder(&value.to_string())) {
+        let argument = result.as_ref().err().and_then(|error| error.get(ContextKind::InvalidArg));
+        let is_cluster = argument.is_some_and(|argument| argument.to_string().contains("CLUSTER"));
+        if rejected
+            .map(ToString::to_string)
+            .is_some_and(|value| is_placeholder(&value) || (is_cluster && value.ends_with(".yaml")))
+        {
             result = self.lenient.try_get_matches_from_mut(words().filter(|word| !is_ellipsis(word)));
         }
         let Err(error) = result else { return Ok(()) };
@@ -132,6 +140,10 @@ fn wrong_command_lines_are_found() {
         ("stead fleet rebalance --parallel N", true),
         ("stead fleet rebalance --parallel many", false),
         ("stead fleet rebalance --parallel N --fast", false),
+        ("stead down lab.yaml", true),
+        ("stead create lab.yaml", false),
+        ("stead exec --cluster dev node1 id", true),
+        ("stead cluster scale 4", true),
         ("stead scale 4", true),
         ("stead scale dev 4 5", false),
         ("stead fleet evacuate …", true),

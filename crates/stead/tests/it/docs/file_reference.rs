@@ -1,4 +1,4 @@
-//! Generates docs/reference/files/ from the output of `stead schema`: an index, and a page for each input file.
+//! Generates docs/reference/files/ from the output of `stead tool schema`: an index, and a page for each input file.
 //!
 //! A page has one table for each kind of mapping. The table is named after the shortest path of keys that leads to it.
 
@@ -11,7 +11,7 @@ use serde_json::Value;
 use std::process::Command;
 use stead_testkit::binaries;
 
-/// The argument of `stead schema`, the page's title, and the command that reads the file.
+/// The argument of `stead tool schema`, the page's title, and the command that reads the file.
 const FILES: [(&str, &str, &str); 8] = [
     ("cluster", "Cluster file", "[`stead up`](../cli/up.md)"),
     ("scenario", "Scenario", "[`stead test`](../cli/test.md)"),
@@ -24,7 +24,11 @@ const FILES: [(&str, &str, &str); 8] = [
         "Configuration file",
         "[`stead create`](../cli/create.md), `stead up` and `stead machine run`",
     ),
-    ("node", "Node spec", "[`stead serve`](../cli/serve.md), and each node when it boots"),
+    (
+        "node",
+        "Node spec",
+        "[`stead cluster serve`](../cli/cluster.md#stead-cluster-serve), and each node when it boots",
+    ),
 ];
 
 /// Formats that only Stead writes.
@@ -36,7 +40,7 @@ These pages list every key of each input file.
 For completion and validation in an editor, save a file's JSON Schema:
 
 ```sh
-stead schema cluster >cluster.schema.json
+stead tool schema cluster >cluster.schema.json
 ```
 
 Editors that use the YAML language server find the schema through a comment at the top of the file:
@@ -48,7 +52,7 @@ Editors that use the YAML language server find the schema through a comment at t
 
 fn schema(format: &str) -> Value {
     let output = Command::new(binaries::stead()).args(["schema", format]).output().unwrap();
-    serde_json::from_slice(&output.stdout).unwrap_or_else(|e| panic!("stead schema {format}: {e}"))
+    serde_json::from_slice(&output.stdout).unwrap_or_else(|e| panic!("stead tool schema {format}: {e}"))
 }
 
 fn list<'s>(schema: &'s Value, key: &str) -> impl Iterator<Item = &'s Value> + use<'s> {
@@ -220,7 +224,7 @@ fn file_reference_is_current() {
     for (format, title, reader) in FILES {
         let schema = schema(format);
         let page = format!(
-            "# {title}\n{}\nIt is read by {reader}. `stead schema {format}` prints its JSON Schema. \
+            "# {title}\n{}\nIt is read by {reader}. `stead tool schema {format}` prints its JSON Schema. \
              See also the [other files](README.md).\n{}",
             paragraph(&schema),
             Renderer::new(&schema).tables()
@@ -229,7 +233,7 @@ fn file_reference_is_current() {
         index.push([
             format!("[{title}]({format}.md)"),
             reader.to_owned(),
-            format!("`stead schema {format}`"),
+            format!("`stead tool schema {format}`"),
         ]);
     }
     let index = table(["File", "Read by", "JSON Schema"], &index);
@@ -254,7 +258,14 @@ fn every_key_has_a_description() {
 fn every_input_format_has_a_page() {
     let mut root = stead::command();
     root.build();
-    let argument = root.find_subcommand("schema").unwrap().get_positionals().next().unwrap();
+    let argument = root
+        .find_subcommand("tool")
+        .unwrap()
+        .find_subcommand("schema")
+        .unwrap()
+        .get_positionals()
+        .next()
+        .unwrap();
     let mut formats = argument.get_possible_values();
     assert!(formats.len() >= FILES.len());
     formats.retain(|format| !FILES.iter().any(|(name, ..)| *name == format.get_name()));

@@ -19,7 +19,13 @@ fn defined(command: &clap::Command, words: &str, all: &mut BTreeSet<String>) {
     }
     for subcommand in command.get_subcommands() {
         for name in subcommand.get_all_aliases().chain([subcommand.get_name()]) {
-            defined(subcommand, &format!("{words} {name}"), all);
+            let path = format!("{words} {name}");
+            defined(subcommand, &path, all);
+            if words != "stead"
+                && stead::expand_aliases(&["stead".into(), name.into()]).join(" ".as_ref()) == *path
+            {
+                defined(subcommand, &format!("stead {name}"), all);
+            }
         }
     }
 }

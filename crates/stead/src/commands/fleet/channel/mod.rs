@@ -9,7 +9,7 @@ mod sync;
 
 use super::{Target, print_result, remotes};
 use crate::{
-    cli::{App, Exit, Run, subcommands},
+    cli::{App, Exit, command_group},
     error::Result,
 };
 use clap::Args;
@@ -21,28 +21,18 @@ use stead_fleet::{
 use stead_incus::Client;
 use stead_model::RemoteName;
 
-/// Manage image channels: aliases such as alpine/stable that stay on the version you choose.
-///
-/// `incus launch alpine/stable` and Terraform use a channel like any other image alias. Each channel's version history
-/// is stored in the cluster.
-#[derive(Debug, Args)]
-pub struct Channel {
-    #[command(subcommand)]
-    subcommand: Subcommand,
-}
-
-subcommands! {
-    Set(set::Set),
-    Promote(promote::Promote),
-    Rollback(rollback::Rollback),
-    Status(status::Status),
-    Rebuild(rebuild::Rebuild),
-    Sync(sync::Sync),
-}
-
-impl Run for Channel {
-    fn run(self, app: &App) -> Result<Exit> {
-        self.subcommand.run(app)
+command_group! {
+    /// Manage image channels: aliases such as alpine/stable that stay on the version you choose.
+    ///
+    /// `incus launch alpine/stable` and Terraform use a channel like any other image alias. Each channel's version history
+    /// is stored in the cluster.
+    Channel {
+        Set(set::Set),
+        Promote(promote::Promote),
+        Rollback(rollback::Rollback),
+        Status(status::Status),
+        Rebuild(rebuild::Rebuild),
+        Sync(sync::Sync),
     }
 }
 

@@ -6,7 +6,7 @@ mod status;
 
 use super::Target;
 use crate::{
-    cli::{App, Exit, Run, subcommands},
+    cli::{App, command_group},
     error::Result,
     member_shell::ShellArgument,
     output,
@@ -19,26 +19,16 @@ use stead_fleet::{
 };
 use stead_incus::Client;
 
-/// Manage the kernel parameters and modules that instances require on every member.
-///
-/// Instances and profiles declare requirements in their configuration. `user.stead.sysctl.vm.max_map_count=262144` sets
-/// a minimum, a value such as `=10` requires an exact match, and `user.stead.module.br_netfilter=true` requires a
-/// module.
-#[derive(Debug, Args)]
-pub struct Sysctl {
-    #[command(subcommand)]
-    subcommand: Subcommand,
-}
-
-subcommands! {
-    Plan(plan::Plan),
-    Apply(apply::Apply),
-    Status(status::Status),
-}
-
-impl Run for Sysctl {
-    fn run(self, app: &App) -> Result<Exit> {
-        self.subcommand.run(app)
+command_group! {
+    /// Manage the kernel parameters and modules that instances require on every member.
+    ///
+    /// Instances and profiles declare requirements in their configuration. `user.stead.sysctl.vm.max_map_count=262144` sets
+    /// a minimum, a value such as `=10` requires an exact match, and `user.stead.module.br_netfilter=true` requires a
+    /// module.
+    Sysctl {
+        Plan(plan::Plan),
+        Apply(apply::Apply),
+        Status(status::Status),
     }
 }
 

@@ -4,27 +4,16 @@ mod allow;
 mod revoke;
 
 use crate::{
-    cli::{App, Exit, Run, subcommands},
+    cli::{App, command_group},
     error::{Error, Result},
 };
-use clap::Args;
 use stead_network::{firewall, firewall::ChangeSet};
 
-/// Let clusters with NAT through the host's firewall, or undo that.
-#[derive(Debug, Args)]
-pub struct Firewall {
-    #[command(subcommand)]
-    subcommand: Subcommand,
-}
-
-subcommands! {
-    Allow(allow::Allow),
-    Revoke(revoke::Revoke),
-}
-
-impl Run for Firewall {
-    fn run(self, app: &App) -> Result<Exit> {
-        self.subcommand.run(app)
+command_group! {
+    /// Let clusters with NAT through the host's firewall, or undo that.
+    Firewall {
+        Allow(allow::Allow),
+        Revoke(revoke::Revoke),
     }
 }
 

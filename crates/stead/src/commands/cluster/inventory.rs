@@ -1,0 +1,160 @@
+//! `stead cluster inventory`: prints clusters as an Ansible dynamic inventory.
+
+use crate::{
+    cli::{App, Exit, Run},
+    error::Result,
+};
+use clap::Args;
+use serde_json::{Map, Value, json};
+use std::{collections::BTreeMap, path::Path};
+use stead_cluster::{
+    status,
+    status::{ClusterStatus, KubernetesRole},
+};
+use stead_incus::Dialect;
+use stead_model::ClusterName;
+use stead_provision::{
+    inventory::{group, host_name, literal},
+    link,
+};
+
+/// The group that contains all Incus and LXD instances.
+const INSTANCES: &str = "instances";
+
+/// Print an Ansible dynamic inventory of nodes and Incus or LXD instances.
+///
+/// Ansible needs an executable: put `exec stead cluster inventory "$@"` in a script and pass that script with `-i`. Hosts are
+/// named NODE.CLUSTER and INSTANCE.CLUSTER. The inventory has one group per cluster and one per engine, as well as the
+/// groups control_plane, worker, nodes and instances.
+#[derive(Debug, Args)]
+pub struct Inventory {
+    /// Include only this cluster. A bare-metal cluster is included only if it is named.
+    cluster: Option<ClusterName>,
+    /// Print all hosts and groups (the default).
+    #[arg(long, conflicts_with = "host")]
+    list: bool,
+    /// Print the variables of one host.
+    #[arg(long, value_name = "NAME")]
+    host: Option<String>,
+}
+
+impl Run for Inventory {
+    fn run(self, app: &App) -> Result<Exit> {
+        let clusters = match self.cluster {
+            Some(cluster) => vec![cluster],
+            None => app.host.clusters()?,
+        };
+        let ssh = link::ensure(&app.host.user_dir, &app.host.exe)?;
+        let mut all = Hosts::default();
+        for cluster in &clusters {
+            all.add(&app.block_on(async { Ok(status::status(&app.host, cluster).await?) })?, &ssh);
+        }
+        match self.host {
+            None => app.output.json(&all.document())?,
+            Some(host) => app.output.json(all.variables.get(&host).unwrap_or(&json!({})))?,
+        }
+        Ok(Exit::SUCCESS)
+    }
+}
+
+/// The hosts of an inventory, with their variables and groups.
+#[derive(Debug, Default)]
+struct Hosts {
+    variables: BTreeMap<String, Value>,
+    groups: BTreeMap<String, Vec<String>>,
+}
+
+impl Hosts {
+    fn add(&mut self, status: &ClusterStatus, ssh: &Path) {
+        let cluster = &status.cluster;
+        let engine = status.nodes.first().map(|node| node.engine.kind).unwrap_or_default();
+        for node in &status.nodes {
+            let part = node.engine.part.map(|part| match part {
+                KubernetesRole::ControlPlane => "control_plane",
+                KubernetesRole::Worker => "worker",
+            });
+            let name = format!("{}.{cluster}", node.name);
+            let more = json!({ "stead_node": node.name, "stead_addresses": node.addresses });
+            self.put(name, cluster, ssh, more, ["nodes"].into_iter().chain(part));
+        }
+        let nodes = self.groups.get(&group(cluster.as_str())).cloned().unwrap_or_default();
+        self.groups.entry(group(&engine.to_string())).or_default().extend(nodes);
+        // Kubernetes pods are not listed, because changes made in them do not persist.
+        if Dialect::of(engine).is_none() {
+            return;
+        }
+        for instance in &status.instances {
+            let name = format!("{}.{cluster}", host_name(&instance.name.replace('/', ".")));
+            if self.variables.contains_key(&name) {
+                continue;
+            }
+            let more = json!({
+                "stead_node": instance.node, "stead_instance": instance.name, "stead_state": instance.state,
+                "stead_addresses": instance.addresses,
+            });
+            self.put(name, cluster, ssh, more, [INSTANCES]);
+        }
+    }
+
+    fn put<'a>(
+        &mut self,
+        name: String,
+        cluster: &ClusterName,
+        ssh: &Path,
+        more: Value,
+        groups: impl IntoIterator<Item = &'a str>,
+    ) {
+        let mut variables = json!({
+            "ansible_connection": "ssh",
+            "ansible_ssh_executable": ssh,
+            // Pipe files through Stead's ssh emulator, because there is no SFTP server.
+            "ansible_ssh_transfer_method": "piped",
+            "stead_cluster": cluster,
+        });
+        if let (Value::Object(all), Value::Object(more)) = (&mut variables, more) {
+            all.extend(more);
+        }
+        self.variables.insert(name.clone(), literal(variables));
+        for group in groups.into_iter().map(str::to_owned).chain([group(cluster.as_str())]) {
+            self.groups.entry(group).or_default().push(name.clone());
+        }
+    }
+
+    fn document(&self) -> Value {
+        let groups = self.groups.iter().map(|(name, hosts)| (name.clone(), json!({ "hosts": hosts })));
+        let mut all: Map<String, Value> = groups.collect();
+        all.insert("_meta".into(), json!({ "hostvars": self.variables }));
+        Value::Object(all)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::{fs, os::unix::fs::PermissionsExt, process::Command};
+    use stead_testkit::{
+        skip::{Skip, skip},
+        stead_test,
+    };
+
+    #[stead_test(files)]
+    fn ansible_does_not_evaluate_names() {
+        let Some(ansible) = stead_os::command::find_preferring_user_path("ansible") else {
+            skip(Skip::MissingProgram("ansible".into()));
+        };
+        let mut hosts = Hosts::default();
+        let more = json!({ "stead_instance": "{{7*7}}/e1" });
+        hosts.put(host_name("{{7*7}}.e1"), &"c".parse().unwrap(), Path::new("/{{8*8}}"), more, [INSTANCES]);
+        let dir = tempfile::tempdir().unwrap();
+        fs::write(dir.path().join("inventory.json"), hosts.document().to_string()).unwrap();
+        let script = dir.path().join("inventory");
+        fs::write(&script, "#!/bin/sh\nexec cat \"$0.json\"\n").unwrap();
+        fs::set_permissions(&script, fs::Permissions::from_mode(0o755)).unwrap();
+        let message = "msg={{stead_instance}},{{ansible_ssh_executable}},{{inventory_hostname}}";
+        let mut run = Command::new(ansible);
+        run.arg("-i").arg(script).args([INSTANCES, "-m", "debug", "-a", message]);
+        let output = run.env("HOME", dir.path()).env("LC_ALL", "C.UTF-8").output().unwrap();
+        let text = String::from_utf8_lossy(&output.stdout);
+        assert!(text.contains("{{7*7}}/e1,/{{8*8}},_7b_7b7_2a7_7d_7d.e1"), "{output:?}");
+    }
+}

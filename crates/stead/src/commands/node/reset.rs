@@ -1,0 +1,28 @@
+//! `stead node reset`.
+
+use super::stop::Nodes;
+use crate::{
+    cli::{App, Exit, Run},
+    error::Result,
+};
+use clap::Args;
+use stead_cluster::plan::Power;
+
+/// Hard-reset nodes: cut their power and start them again, even if they are hung.
+///
+/// Disks are kept, without their unsynced writes. A node without a disk loses its instances, which the command lists before the reset. Run `stead up`
+/// to rejoin such a node to the cluster.
+#[derive(Debug, Args)]
+pub struct Reset {
+    #[command(flatten)]
+    nodes: Nodes,
+    /// Print the plan and the data that it loses, without applying it.
+    #[arg(long)]
+    dry_run: bool,
+}
+
+impl Run for Reset {
+    fn run(self, app: &App) -> Result<Exit> {
+        self.nodes.switch(app, Power::Reset, self.dry_run)
+    }
+}

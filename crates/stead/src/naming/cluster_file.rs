@@ -1,0 +1,75 @@
+//! Finds the cluster that a cluster file stands for.
+//!
+//! The file's `name` is not enough: many files use `dev`, and `up --name` overrides it. The cluster's record must
+//! therefore agree with the file.
+
+use crate::{
+    Context,
+    error::{Error, Result, ResultExt},
+    syntax::has_file_extension,
+};
+use std::path::Path;
+use stead_cluster::{Host, Record};
+use stead_files::input;
+use stead_model::{ClusterName, ClusterSpec, text::MAX_TEXT_BYTES};
+
+/// Returns whether a word refers to a file. A valid cluster name never does, because it has no dot or slash.
+pub(super) fn is_file(context: &Context, word: &Path) -> bool {
+    has_file_extension(word)
+        || (word.to_string_lossy().contains(['.', '/']) && context.absolute(word).is_file())
+}
+
+/// Returns the name in a cluster file. The cluster need not exist.
+///
+/// # Errors
+/// Fails if the cluster was brought up from another directory. For a destructive command, also fails if it was created
+/// or restored without a file, or has other settings.
+pub fn resolve(context: &Context, host: &Host, file: &Path, is_destructive: bool) -> Result<ClusterName> {
+    let shown = file.display().to_string();
+    let path = context.absolute(file);
+    let directory = path.parent().unwrap_or(&path);
+    let text = input::read(&path, MAX_TEXT_BYTES as u64).and_then(input::decode);
+    let mut spec = ClusterSpec::from_yaml(&shown, &text.input_context(format!("cannot read {shown}"))?)?;
+    if let Some(home) = context.tilde(directory) {
+        home.cluster(&mut spec);
+    }
+    let name = spec.name.clone();
+    let layout = host.any_layout(&name);
+    let refuse = |reason: &str| {
+        Err(Error::bad_input_hint(
+            format!("{shown} names cluster {name}, but that cluster {reason}"),
+            format!(
+                "check it with `stead status {name}`; if it is the right cluster, give its name instead of the file"
+            ),
+        ))
+    };
+    let Ok(Some(record)) = Record::load(&layout) else {
+        return if is_destructive && layout.dir().exists() {
+            refuse("has no readable record")
+        } else {
+            Ok(name)
+        };
+    };
+    if record.base_dir.canonicalize().ok() != Some(directory.canonicalize()?) {
+        // `stead create` records the root directory, and a restore the cluster's own.
+        if record.base_dir != Path::new("/") && !record.base_dir.starts_with(layout.dir()) {
+            return refuse(&format!("was brought up from a file in {}", record.base_dir.display()));
+        }
+        if is_destructive {
+            return refuse("was not last brought up from this file");
+        }
+    }
+    if is_destructive && !has_settings(spec, &record.spec) { refuse("has other settings") } else { Ok(name) }
+}
+
+/// Compares a file with a record, apart from what `cluster scale` changes and what `up` adapts to the host.
+fn has_settings(mut file: ClusterSpec, recorded: &ClusterSpec) -> bool {
+    file.nodes = recorded.nodes.clone();
+    for (network, adapted) in file.networks.iter_mut().zip(&recorded.networks) {
+        network.mtu = network.mtu.or(adapted.mtu);
+    }
+    if file != *recorded {
+        let _ = file.remove_ipv6();
+    }
+    file == *recorded
+}

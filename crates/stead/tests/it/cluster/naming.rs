@@ -1,0 +1,83 @@
+//! Runs commands on several nodes of a cluster that is selected by its file.
+
+use crate::common::World;
+use serde_json::{Value, json};
+use std::{collections::BTreeSet, fs};
+use stead_testkit::{parts::Parts, stead_test};
+
+const CLUSTER: &str = "t-naming";
+const SETTINGS: &str = "image: base
+nodes: 3
+machine:
+  backend: namespace
+  disks: [{ name: data, size: 256MiB, role: data }]
+";
+
+#[stead_test(host)]
+fn commands_take_a_cluster_file_and_several_nodes() {
+    let w = World::new(&["base"]);
+    let file = w.file(CLUSTER, &format!("name: {CLUSTER}\n{SETTINGS}"));
+    let run = |line: &str| {
+        w.ok(&Vec::from_iter(line.split(' ').map(|word| if word == "FILE" { &file } else { word })))
+    };
+    let prefixes = |line: &str| {
+        let output = run(line);
+        Vec::from_iter(BTreeSet::from_iter(output.lines().filter_map(|line| line.split(' ').next())))
+            .join(",")
+    };
+    let boots = || {
+        let status = w.status(&file);
+        [0, 1, 2].map(|node| status["nodes"][node]["agent"]["boot_id"].clone())
+    };
+    run("up --cluster FILE");
+    let mut parts = Parts::new();
+    parts.run("output is prefixed for several nodes only", || {
+        for line in ["exec FILE node1,node3 uname", "logs FILE node1,node3", "node console FILE node1,node3"]
+        {
+            assert_eq!(prefixes(line), "node1,node3", "{line}");
+        }
+        assert_eq!(run("exec --cluster FILE node2 uname -n"), "node2\n");
+    });
+    parts.run("a node's command keeps its own --cluster", || {
+        assert_eq!(run("exec node1 echo --cluster a.yaml"), "--cluster a.yaml\n");
+        assert_eq!(run("exec FILE --all echo --cluster a.yaml").matches("  --cluster a.yaml\n").count(), 3);
+    });
+    parts.run("files are copied to and from the listed nodes", || {
+        run("node cp --cluster FILE FILE node1,node2:/tmp/copy");
+        assert_eq!(prefixes("exec FILE --all -- find /tmp -name copy"), "node1,node2");
+        let back = w.state.join("back");
+        w.ok(&["node", "cp", "node1,node2:/tmp/copy", back.to_str().unwrap()]);
+        for node in ["node1", "node2"] {
+            assert_eq!(fs::read(back.join(node).join("copy")).unwrap(), fs::read(&file).unwrap());
+        }
+    });
+    parts.run("the listed nodes reboot one after another", || {
+        let plan: Value =
+            serde_json::from_str(&run("node reboot FILE node1,node3 --dry-run --json")).unwrap();
+        assert_eq!(plan["steps"][1]["after"], json!([plan["steps"][0]["id"]]));
+        let before = boots();
+        run("node reboot FILE node1 node3");
+        let after = boots();
+        assert_eq!([0, 1, 2].map(|node| after[node] == before[node]), [false, true, false]);
+    });
+    parts.run("the listed nodes stop, start, fail and heal", || {
+        run("node stop FILE node1,node2");
+        assert_eq!(boots().map(|boot| boot.is_null()), [true, true, false]);
+        run("node start node1,node2");
+        run("fault FILE node2,node3 --power-cut");
+        run("heal node2");
+        assert_eq!(boots().map(|boot| boot.is_null()), [false, false, true]);
+        run("heal FILE");
+    });
+    parts.run("the file deletes a restored cluster only after it has been applied", || {
+        run("cluster scale FILE 2");
+        run("snapshot create FILE two");
+        run("snapshot restore FILE two");
+        assert_eq!(w.stead(&["down", &file]).code, 2);
+        run("cluster wait FILE");
+        run("up FILE");
+        run("down FILE");
+        w.assert_nothing_left(CLUSTER);
+    });
+    parts.end();
+}
