@@ -1,4 +1,4 @@
-# Bare-metal machines for `stead serve examples/metal.yaml` to boot over the network. Each is identified by the MAC address of its
+# Bare-metal machines for `stead cluster serve examples/metal.yaml` to boot over the network. Each is identified by the MAC address of its
 # boot interface. The network's first address is the nodes' gateway and DNS server; see docs/guides/bare-metal.md.
 name: rack
 image: metal

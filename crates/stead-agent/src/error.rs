@@ -125,7 +125,7 @@ impl Failure for ClientError {
         match self {
             Self::Status { body, .. } => body.hint.clone(),
             Self::TooLong { .. } => {
-                Some("pass large data on standard input, or copy it to the node with `stead cp` first".into())
+                Some("pass large data on standard input, or copy it to the node with `stead node cp` first".into())
             }
             Self::Unsupported { .. } => Some(
                 "rebuild the node's image with `stead image build RECIPE`, then run `stead up CLUSTER` to restart the node with it"

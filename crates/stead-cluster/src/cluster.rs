@@ -60,7 +60,7 @@ impl Cluster {
         Ok(Self { host: host.clone(), layout, is_bare_metal, lock: None })
     }
 
-    /// Takes the lock. Waits for reboots, and on bare metal also for other commands, because `stead serve` holds the
+    /// Takes the lock. Waits for reboots, and on bare metal also for other commands, because `stead cluster serve` holds the
     /// lock whenever a node joins.
     ///
     /// # Errors

@@ -56,7 +56,7 @@ pub enum ClusterError {
     Unhealthy(Box<Unhealthy>),
     #[error(transparent)]
     Serve(Box<ServeError>),
-    #[error("another `stead serve` is already serving these machines")]
+    #[error("another `stead cluster serve` is already serving these machines")]
     AlreadyServed,
     #[error("cannot stop the machines of cluster {cluster}: processes {} are still running", .pids.join(", "))]
     StillRunning { cluster: ClusterName, pids: Vec<String> },
@@ -331,8 +331,8 @@ impl Failure for ClusterError {
             Self::NotUp(reason) => Some(format!("run `stead up {}` to start it", reason.cluster())),
             Self::Node { tail, .. } if tail.is_empty() => Some("run `stead up CLUSTER` to resume".into()),
             Self::Node { cluster, node, .. } => Some(format!(
-                "check `stead logs {cluster} {node}` and `stead console {cluster} {node}`, then run `stead \
-                 up {cluster}` to resume. If the node is in rescue mode, fix the cause and run `stead reset {cluster} \
+                "check `stead logs {cluster} {node}` and `stead node console {cluster} {node}`, then run `stead \
+                 up {cluster}` to resume. If the node is in rescue mode, fix the cause and run `stead node reset {cluster} \
                  {node}` first"
             )),
             Self::InvalidPlan { cluster, .. } => Some(format!(

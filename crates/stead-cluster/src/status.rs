@@ -188,7 +188,7 @@ pub async fn status_with_agents(
             true => format!("{name} is no longer in the cluster file, but is still a member; run `stead up {cluster}` to remove it"),
             false => format!(
                 "the removal of {name} has not finished; rerun the command to resume it, or keep the node with \
-                 `stead scale {cluster} {}`",
+                 `stead cluster scale {cluster} {}`",
                 all.len() + 1
             ),
         });

@@ -95,7 +95,7 @@ pub enum Refusal {
     InvalidTicket,
     #[error(
         "this spec has already been delivered, but the machine did not find it on its data disk; check \
-         that disk. If the disk was replaced, run `stead serve --reissue MAC` to deliver the spec again and \
+         that disk. If the disk was replaced, run `stead cluster serve --reissue MAC` to deliver the spec again and \
          let the machine format a blank disk"
     )]
     AlreadyDelivered,

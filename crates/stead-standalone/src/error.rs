@@ -50,7 +50,7 @@ pub enum StandaloneError {
     VsockInUse(PathBuf),
     #[error("vsock {0}: parent directory does not exist")]
     VsockNoDirectory(PathBuf),
-    #[error("no switch is running at {0}; start one with `stead switch run {0}`")]
+    #[error("no switch is running at {0}; start one with `stead net switch run {0}`")]
     NoSwitch(PathBuf),
     #[error(
         "tap device {0} not found; create it with `ip tuntap add {0} mode tap user $USER`, or use the `user` NIC"

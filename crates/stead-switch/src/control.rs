@@ -119,7 +119,7 @@ pub fn handle_request(
         // Reject the request now. Otherwise QEMU would wait forever for a vhost-user back-end.
         Ok(Request::Plug { transport: Transport::VhostUser, .. }) if switch.is_full() => Err(Refusal {
             message: "the switch has no free port".to_owned(),
-            hint: Some("restart the switch with a larger `stead switch run --size`".to_owned()),
+            hint: Some("restart the switch with a larger `stead net switch run --size`".to_owned()),
         }),
         Ok(Request::Plug { socket, transport }) => match plug(&socket, transport) {
             Ok(()) => Ok(Response::Plugged {}),
@@ -137,7 +137,7 @@ fn find_port(switch: &Switch, port: &str) -> Result<usize, Refusal> {
     switch.find(port).map_err(|several| match several[..] {
         [] => Refusal {
             message: format!("the switch has no port or machine {port:?}"),
-            hint: Some("list the ports and machines with `stead switch status SOCKET`".to_owned()),
+            hint: Some("list the ports and machines with `stead net switch status SOCKET`".to_owned()),
         },
         _ => {
             let numbers: Vec<String> = several.iter().map(|index| (index + 1).to_string()).collect();

@@ -67,7 +67,7 @@ impl Failure for SwitchError {
     fn hint(&self) -> Option<String> {
         match self {
             Self::AlreadyRunning(path) => Some(format!(
-                "connect machines with `--nic switch:{0}`, or list them with `stead switch status {0}`",
+                "connect machines with `--nic switch:{0}`, or list them with `stead net switch status {0}`",
                 path.display()
             )),
             Self::PathExists(_) => Some("choose a path that does not exist".to_owned()),
@@ -76,7 +76,7 @@ impl Failure for SwitchError {
                     .to_owned(),
             ),
             Self::NotRunning(path, _) => {
-                Some(format!("start one with `stead switch run {}`", path.display()))
+                Some(format!("start one with `stead net switch run {}`", path.display()))
             }
             Self::Refused(refusal) => refusal.hint.clone(),
             Self::Bind(_) | Self::InvalidResponse(..) | Self::Run(_) => None,

@@ -22,13 +22,13 @@ const MAX_RECORD_BYTES: u64 = 64 << 20;
 const MAX_HEADER_BYTES: u64 = 64 << 20;
 /// Assumed disk space overhead per entry.
 const BLOCK_BYTES: u64 = 4096;
-/// The top-level entries that `stead save` writes.
+/// The top-level entries that `stead cluster save` writes.
 const TOP_LEVEL: [&str; 7] = ["cluster.json", "pki", "nodes", "backup.tar", super::FILES, "images", "blobs"];
 
 /// Why an archive was rejected.
 #[derive(Debug, thiserror::Error)]
 pub enum ScanError {
-    #[error("the file is not a zstd-compressed tar archive, which is what `stead save` writes")]
+    #[error("the file is not a zstd-compressed tar archive, which is what `stead cluster save` writes")]
     Format,
     #[error("the archive is truncated or corrupt: {0}")]
     Corrupt(io::Error),

@@ -57,7 +57,7 @@ impl Damage {
             _ => None,
         };
         let Some(file) = &self.file else {
-            let reboot = format!("run `stead reboot {cluster} {node}`");
+            let reboot = format!("run `stead node reboot {cluster} {node}`");
             let device = format!("/dev/disk/by-serial/{}", disk.serial);
             return repair.map_or(reboot.clone(), |repair| {
                 format!(
@@ -68,7 +68,7 @@ impl Damage {
         };
         let file = file.to_string_lossy();
         let file = shlex::try_quote(&file).unwrap_or_default();
-        let stop = self.is_running.then(|| format!("`stead stop {cluster} {node}`"));
+        let stop = self.is_running.then(|| format!("`stead node stop {cluster} {node}`"));
         let commands = stop.into_iter().chain(repair.map(|repair| format!("`{repair} {file}`")));
         let commands: Vec<String> = commands.chain([format!("`stead up {cluster}`")]).collect();
         let caution = repair
@@ -194,6 +194,6 @@ mod tests {
         assert!(
             advice("ext4", vec![]).contains("stead exec demo node1 -- e2fsck -fy /dev/disk/by-serial/data")
         );
-        assert_eq!(advice("btrfs", vec![]), "run `stead reboot demo node1`");
+        assert_eq!(advice("btrfs", vec![]), "run `stead node reboot demo node1`");
     }
 }

@@ -113,11 +113,11 @@ pub enum RequestError {
     #[error("{0}")]
     MetalRoute(String),
     #[error(
-        "{0} boots over the network, so it cannot be restarted without a server; start `stead serve FILE` first"
+        "{0} boots over the network, so it cannot be restarted without a server; start `stead cluster serve FILE` first"
     )]
     MetalNotServed(NodeName),
     #[error(
-        "cannot apply the change, because {node} {reason}; start `stead serve FILE` to generate the new spec, and \
+        "cannot apply the change, because {node} {reason}; start `stead cluster serve FILE` to generate the new spec, and \
          write the machine's boot medium again"
     )]
     MetalBootMedium { node: NodeName, reason: &'static str },

@@ -78,7 +78,9 @@ impl Failure for RebootError {
     fn hint(&self) -> Option<String> {
         match self {
             Self::Exited { .. } => Some("start it with `stead up CLUSTER`".into()),
-            Self::TimedOut { cluster, node, .. } => Some(format!("check `stead console {cluster} {node}`")),
+            Self::TimedOut { cluster, node, .. } => {
+                Some(format!("check `stead node console {cluster} {node}`"))
+            }
             Self::InTrial(_) => Some(
                 "wait until the node is healthy; `stead logs` shows when the image is marked good".into(),
             ),

@@ -1,4 +1,4 @@
-//! The unattended part of `stead serve`: reports nodes that fail, and applies the plans that only add members.
+//! The unattended part of `stead cluster serve`: reports nodes that fail, and applies the plans that only add members.
 //!
 //! Nobody confirms these plans, so they never restart a machine, replace a member or initialise a second cluster.
 

@@ -2,10 +2,10 @@
 //! [`crate::Layout`] under `metal` in the state directory.
 //!
 //! Stead cannot create these machines or power them on. To start a node, `up` *publishes* its configuration in the state
-//! directory, waits until `stead serve` has loaded it, and reboots the node through its agent. The server labels each
+//! directory, waits until `stead cluster serve` has loaded it, and reboots the node through its agent. The server labels each
 //! boot on the kernel command line, so the node itself reports what it runs.
 //!
-//! `stead serve` also applies the plans that only add members, so that a rack forms a cluster without `up`.
+//! `stead cluster serve` also applies the plans that only add members, so that a rack forms a cluster without `up`.
 
 mod boot;
 mod joins;

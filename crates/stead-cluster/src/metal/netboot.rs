@@ -1,4 +1,4 @@
-//! `stead serve`: connects the netboot server of `stead-metal` to a cluster or a directory of node specs.
+//! `stead cluster serve`: connects the netboot server of `stead-metal` to a cluster or a directory of node specs.
 
 use super::{
     joins,
@@ -269,7 +269,7 @@ async fn reload(
             served.check(&machines(host, &new.configs, &mut OpenImages::new()).await?)?;
             new.publish()
         }
-        _ => refuse("name", "this is another cluster; restart `stead serve`"),
+        _ => refuse("name", "this is another cluster; restart `stead cluster serve`"),
     }
 }
 

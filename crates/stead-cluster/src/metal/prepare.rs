@@ -146,7 +146,7 @@ impl Prepared {
     pub(super) fn check_addresses(&self) -> Result<(), ClusterError> {
         let Some((node, ..)) = self.changed_addresses()?.into_iter().next() else { return Ok(()) };
         let reason = format!(
-            "the address of {node} would change; keep it with `addresses`, or restart `stead serve` to change it"
+            "the address of {node} would change; keep it with `addresses`, or restart `stead cluster serve` to change it"
         );
         Err(RequestError::Key { key: "nodes".to_owned(), reason }.into())
     }

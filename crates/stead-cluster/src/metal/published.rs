@@ -1,4 +1,4 @@
-//! What each machine boots next. Commands write these files under the cluster's lock, and `stead serve` follows them.
+//! What each machine boots next. Commands write these files under the cluster's lock, and `stead cluster serve` follows them.
 //!
 //! ```text
 //! nodes/<node>/boot.json          the MAC address, the image and the kernel arguments
@@ -187,7 +187,7 @@ pub(super) async fn await_served(
             return Ok(());
         }
         if !poller.wait().await {
-            let reason = "it was not rebooted, because `stead serve` has not loaded its configuration; check the \
+            let reason = "it was not rebooted, because `stead cluster serve` has not loaded its configuration; check the \
                           server's output, or restart it";
             return Err(ClusterError::Program { node: config.spec.name.clone(), reason: reason.to_owned() });
         }

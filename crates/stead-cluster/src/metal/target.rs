@@ -210,7 +210,7 @@ impl Target for MetalCluster {
             let server = if is_served {
                 ""
             } else {
-                ", and start `stead serve` unless they boot from their own disks"
+                ", and start `stead cluster serve` unless they boot from their own disks"
             };
             events.warning(format!("waiting for {}; power the machines on{server}", silent.join(", ")));
         }

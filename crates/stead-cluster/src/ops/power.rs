@@ -1,4 +1,4 @@
-//! `stead stop`, `start`, `reset` and `reboot`: changes the power state of nodes, which keep the configuration that they
+//! `stead node stop`, `start`, `reset` and `reboot`: changes the power state of nodes, which keep the configuration that they
 //! last started with.
 
 use crate::{

@@ -1,4 +1,4 @@
-//! `stead up` and `stead scale`: prepare the request, then observe, plan, verify and apply.
+//! `stead up` and `stead cluster scale`: prepare the request, then observe, plan, verify and apply.
 
 use super::{
     down::{self, DownMode},

@@ -46,7 +46,7 @@ pub(crate) fn missing(machine: &NodeMachine, spec: &NodeSpec) -> Option<MachineD
 /// Returns the warning for a running member that does not have its automatic disk yet.
 pub(crate) fn warning(cluster: &ClusterName, node: &NodeName, engine: EngineKind) -> String {
     format!(
-        "{node} keeps its {engine} state in memory; run `stead reboot {cluster} {node}` to move it to a disk"
+        "{node} keeps its {engine} state in memory; run `stead node reboot {cluster} {node}` to move it to a disk"
     )
 }
 

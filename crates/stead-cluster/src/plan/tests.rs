@@ -159,7 +159,7 @@ fn in_memory_state_is_saved_at_the_next_restart_but_does_not_cause_one() {
     let observed = with_state_in_memory(&["node1"]);
     insta::assert_snapshot!(verified(&incus(&format!("nodes: 1\n{POOL}"), 7), &observed), @r"
     cluster demo: nothing to do
-      warning: node1 keeps its incus state in memory; run `stead reboot demo node1` to move it to a disk
+      warning: node1 keeps its incus state in memory; run `stead node reboot demo node1` to move it to a disk
     ");
     insta::assert_snapshot!(verified(&incus(&format!("nodes: 1\n{POOL}"), 8), &observed), @r"
     cluster demo:

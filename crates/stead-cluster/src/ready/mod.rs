@@ -1,4 +1,4 @@
-//! `stead wait`: waits until a cluster's nodes and workloads are ready. It takes no lock and repairs nothing.
+//! `stead cluster wait`: waits until a cluster's nodes and workloads are ready. It takes no lock and repairs nothing.
 
 mod kubernetes;
 

@@ -59,7 +59,7 @@ pub enum Backend {
     Firecracker,
     /// A system container on a remote Incus or LXD cluster that trusts this host.
     Incus,
-    /// A physical machine that boots from `stead serve` or from its own disk.
+    /// A physical machine that boots from `stead cluster serve` or from its own disk.
     Metal,
 }
 impl Backend {
@@ -290,7 +290,7 @@ pub struct NodeEntry {
     /// Static IP addresses on the first network. They replace the automatically assigned ones.
     #[serde(default)]
     pub addresses: Vec<IpAddr>,
-    /// The MAC address on the first network. Set this to identify a bare-metal machine for `stead serve`.
+    /// The MAC address on the first network. Set this to identify a bare-metal machine for `stead cluster serve`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub mac: Option<MacAddress>,
     /// The MAC addresses on further networks, keyed by network name. On bare metal, they identify the interfaces.

@@ -62,7 +62,7 @@ impl Template {
         let mut text = format!(
             "\
 # A Stead cluster file. Apply it with `stead up FILE`, or preview the changes with `stead up FILE --dry-run`.
-# `stead schema cluster` prints a JSON Schema with all keys.
+# `stead tool schema cluster` prints a JSON Schema with all keys.
 name: {name}
 # The image that the nodes boot. `stead image ls` lists the images on this host.
 image: {image}

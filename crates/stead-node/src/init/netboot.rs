@@ -1,4 +1,4 @@
-//! Fetches the node spec of a netbooted bare-metal machine from `stead serve` and stores it on the data disk.
+//! Fetches the node spec of a netbooted bare-metal machine from `stead cluster serve` and stores it on the data disk.
 //!
 //! The kernel and initrd arrive over plain HTTP, which anyone on the network can read. The spec contains keys, so it is
 //! fetched over TLS with a one-time token. docs/guides/bare-metal.md describes the threat model.

@@ -1,4 +1,4 @@
-# A scenario for `stead test`. `stead schema scenario` prints every key.
+# A scenario for `stead test`. `stead tool schema scenario` prints every key.
 
 # The cluster to break. `stead init` writes such a file. Each run gets a new copy, and deletes it afterwards.
 cluster: cluster.yaml

@@ -1,4 +1,4 @@
-//! Renders a topology as an SVG picture and as a live page with traffic and faults. `stead graph` supplies the data.
+//! Renders a topology as an SVG picture and as a live page with traffic and faults. `stead net graph` supplies the data.
 
 pub mod page;
 pub mod picture;

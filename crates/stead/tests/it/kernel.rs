@@ -27,7 +27,7 @@ use stead_testkit::{
 
 /// Tools required to configure a kernel.
 const TOOLS: &[&str] = &["make", "gcc", "flex", "bison", "bc"];
-/// Each shipped kernel configuration, and the purposes that it must support, as accepted by `stead kernel check --for`.
+/// Each shipped kernel configuration, and the purposes that it must support, as accepted by `stead image kernel check --for`.
 const PURPOSES: [(&str, &str); 2] = [
     ("minimal", "node,qemu,firecracker"),
     ("full", "node,qemu,firecracker,incus,lxd,kubernetes,proxy-nftables,proxy-iptables,proxy-ipvs"),
@@ -49,7 +49,7 @@ fn config(w: &World, parts: &[&str], more: &[&str]) -> CommandOutput {
     w.stead(&[&["kernel", "config", "--config", &parts.join(",")], more].concat())
 }
 
-/// `stead kernel config` fails if Kconfig rejects any option in the fragments.
+/// `stead image kernel config` fails if Kconfig rejects any option in the fragments.
 #[stead_test(host)]
 fn shipped_configurations_meet_their_requirements() {
     let w = prepared();

@@ -1,4 +1,4 @@
-//! Tests `stead provision` by following the README of examples/ha-registry.
+//! Tests `stead fleet provision` by following the README of examples/ha-registry.
 //!
 //! Two registries share a virtual IP address, and a client continuously pushes to and pulls from that address.
 //! Meanwhile the registries are rebalanced, members are rebooted, and one member loses power.
@@ -94,7 +94,7 @@ fn registry_outlives_its_hosts() {
     f.w.down(f.name);
 }
 
-/// Runs `stead provision` as in the example's README, with `more` as the final arguments.
+/// Runs `stead fleet provision` as in the example's README, with `more` as the final arguments.
 fn provision(f: &Fleet, name: &str, more: &[&str]) -> CommandOutput {
     let started = Instant::now();
     let script = example("bootstrap.sh");

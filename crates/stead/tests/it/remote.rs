@@ -148,7 +148,7 @@ fn nodes_are_instances(f: &Fleet, away: &'static str, network: u8) {
         let refused = |text: &str, expected: &str| {
             let output = w.stead(&["up", &w.file("other", text)]);
             assert!(output.code != 0 && output.stderr.contains(expected), "{output:?}");
-            assert!(!output.stderr.contains("stead console"), "{output:?}");
+            assert!(!output.stderr.contains("stead node console"), "{output:?}");
             w.ok(&["down", away, "--if-exists"]);
         };
         refused(&text.replace("home", "nowhere"), "remote nowhere not found");

@@ -1,4 +1,4 @@
-//! Tests `stead switch` as a process, with real machines.
+//! Tests `stead net switch` as a process, with real machines.
 
 use crate::common::{CommandOutput, World, decode_output};
 use rustix::process::{Pid, Signal, kill_process};

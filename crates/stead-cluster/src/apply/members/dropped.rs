@@ -35,7 +35,7 @@ pub(crate) async fn reset(
         {
             let reason = format!(
                 "it was removed from the {} cluster, and cannot join again: {}. If its disks have nothing that you need, \
-                 finish its removal with `stead scale`, which deletes them",
+                 finish its removal with `stead cluster scale`, which deletes them",
                 engine.kind,
                 chain(&e)
             );

@@ -104,7 +104,7 @@ pub(super) fn keep_larger(layout: &Layout, desired: &mut Desired, events: &Event
             {
                 // An older release started the node without enlarging the disk.
                 events.warning(format!(
-                    "disk {name} of {node} still has {current}; `stead stop {cluster} {node}` and `stead up {cluster}` enlarge it to {}",
+                    "disk {name} of {node} still has {current}; `stead node stop {cluster} {node}` and `stead up {cluster}` enlarge it to {}",
                     disk.size
                 ));
             }

@@ -40,7 +40,7 @@ pub(super) enum FirecrackerError {
     #[error("cannot resume the machine: {}; use the version of Firecracker that saved it, or {remedy} to boot from scratch", chain(.cause.as_ref()))]
     Restore { cause: Box<Self>, remedy: String },
     #[error(
-        "an earlier release of Stead started it, so its copies would write to its disks; restart it with `stead stop` and `stead start`"
+        "an earlier release of Stead started it, so its copies would write to its disks; restart it with `stead node stop` and `stead node start`"
     )]
     AbsoluteDrivePaths,
     /// A template exited, timed out or entered rescue mode before it was ready.

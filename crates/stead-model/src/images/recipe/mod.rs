@@ -287,7 +287,7 @@ pub struct Kernel {
     #[serde(default)]
     pub image: Option<ImageName>,
     /// Build the kernel from source with this configuration: `minimal`, `full` or configuration fragment
-    /// files, as for `stead kernel build`.
+    /// files, as for `stead image kernel build`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub build: Option<KernelConfig>,
     /// The source for `build`: the path of a source tree or tarball, or the `url` and `sha256` of a tarball. The default

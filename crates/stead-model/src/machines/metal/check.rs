@@ -28,7 +28,7 @@ struct RawNetwork {
 }
 
 impl ClusterSpec {
-    /// Returns whether the file selects `backend: metal`. `stead serve` also accepts a file that names no backend.
+    /// Returns whether the file selects `backend: metal`. `stead cluster serve` also accepts a file that names no backend.
     pub fn is_bare_metal(&self) -> bool {
         self.machine.backend.is_some_and(BackendChoice::is_bare_metal)
     }

@@ -1,4 +1,4 @@
-//! Formats shared by the bare-metal disk builder, the boot loader, the node and `stead serve`.
+//! Formats shared by the bare-metal disk builder, the boot loader, the node and `stead cluster serve`.
 //!
 //! `docs/reference/bare-metal.md` describes the disk layout. This module contains only values and pure functions.
 

@@ -64,7 +64,7 @@ pub(crate) enum BootError {
     NoLease,
     #[error(
         "this machine has no node spec: build its disk or boot medium with --spec, write a tar archive containing \
-         node.json to partition {}, attach a NoCloud or config drive, or boot it from `stead serve`",
+         node.json to partition {}, attach a NoCloud or config drive, or boot it from `stead cluster serve`",
         Partition::Spec.label()
     )]
     NoSpec,

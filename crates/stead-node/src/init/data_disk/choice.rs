@@ -121,7 +121,7 @@ pub enum Refusal {
     Ambiguous(Box<Disk>, Box<Disk>),
     #[error(
         "this node's data disk is missing, so the blank disk {0} was not formatted: reattach the data disk, or wait longer with the \
-         kernel argument stead.disk_wait=SECONDS. To start with empty state instead, boot once with `stead serve --reissue MAC` or \
+         kernel argument stead.disk_wait=SECONDS. To start with empty state instead, boot once with `stead cluster serve --reissue MAC` or \
          with the kernel argument stead.state=new"
     )]
     Missing(Disk),

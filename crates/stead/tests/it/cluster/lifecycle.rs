@@ -117,7 +117,7 @@ fn node_commands_reach_the_nodes() {
     w.down("t-reach");
 }
 
-/// Checks that `stead cp` interprets its arguments like cp(1), in both directions.
+/// Checks that `stead node cp` interprets its arguments like cp(1), in both directions.
 fn copies_as_cp_does(w: &World) {
     let here = w.state.join("cp");
     let local = |name: &str| here.join(name).to_str().unwrap().to_owned();

@@ -396,7 +396,7 @@ fn plug_together(one: &str, other: &str) {
 }
 
 /// Covers the three uses of kubeadm: `bootstrap: kubeadm`, trigger files on machines without an engine, and `stead
-/// token`.
+/// kubernetes token`.
 #[stead_test(engine, uses(Kubernetes), long)]
 fn clusters_by_kubeadm() {
     let w = World::new(&[IMAGE]);

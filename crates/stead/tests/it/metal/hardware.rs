@@ -131,7 +131,7 @@ fn a_nic_that_appears_late_is_configured() {
 /// QEMU options that make UEFI use its own network stack, which needs a source of random numbers.
 const NO_BOOT_ROM: [&str; 4] = ["-global", "virtio-net-pci.romfile=", "-device", "virtio-rng-pci"];
 
-/// Starts `stead serve` next to the network's DHCP server, which has no boot options.
+/// Starts `stead cluster serve` next to the network's DHCP server, which has no boot options.
 fn serve_with_proxy_dhcp(w: &World, lan: &Lan) -> Server {
     let has_dhcp =
         || in_netns(lan.name, "grep").args(["-q", ":0043 ", "/proc/net/udp"]).status().unwrap().success();

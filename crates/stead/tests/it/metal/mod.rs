@@ -106,7 +106,7 @@ fn start(disk: &File, part: Partition) -> u64 {
     partition.unwrap().first * table.sector_size.bytes()
 }
 
-/// Writes an image with a corrupt top layer to slot B and marks it for a trial boot, as `stead reboot --image` would.
+/// Writes an image with a corrupt top layer to slot B and marks it for a trial boot, as `stead node reboot --image` would.
 fn try_a_broken_image(disk: &File) {
     let (a, b) = (start(disk, Partition::A), start(disk, Partition::B));
     // A squashfs superblock stores the filesystem size at offset 40.
@@ -165,7 +165,7 @@ fn a_disk_boots_and_falls_back_from_a_broken_image() {
     );
 }
 
-/// A running `stead serve`, killed on drop.
+/// A running `stead cluster serve`, killed on drop.
 pub struct Server {
     child: Child,
     port: u16,
@@ -251,7 +251,7 @@ fn a_machine_gets_image_and_spec_over_the_network() {
     ];
     let server = Server::start(&w, w.command(&serve));
     assert!(server.get("/machine/52-54-00-00-00-02").contains("unknown machine"));
-    assert!(w.stead(&serve).stderr.contains("another `stead serve`"));
+    assert!(w.stead(&serve).stderr.contains("another `stead cluster serve`"));
     // One client opens as many connections as the server's total limit. The per-client limit keeps the server available
     // to others.
     let idle: Vec<TcpStream> = (0..512).map(|_| server.connect(Ipv4Addr::new(127, 0, 0, 2))).collect();
@@ -373,7 +373,7 @@ fn a_refused_server_changes_nothing() {
     let spec = w.state.join("metal/clusters/t-refused/nodes/one/spec/node.json");
     let before = fs::read(&spec).unwrap();
     let second = serve(&rack("networks: [{name: lan, ipv4: 10.98.0.0/24}]"), &[]);
-    assert!(second.stderr.contains("another `stead serve`"), "{second:?}");
+    assert!(second.stderr.contains("another `stead cluster serve`"), "{second:?}");
     assert!(fs::read(&spec).unwrap() == before, "the second server replaced the node's spec");
 
     // For an existing bare-metal cluster, an unsupported key causes only a warning.
@@ -449,7 +449,7 @@ fn nodes_are_not_dialled_through_the_default_route() {
     assert!(dials(&exec, ""));
 }
 
-/// An isolated network with a DHCP server that points machines at `stead serve`.
+/// An isolated network with a DHCP server that points machines at `stead cluster serve`.
 struct Lan {
     name: &'static str,
     dhcp: Child,

@@ -138,7 +138,10 @@ fn an_incus_rack_forms_by_itself_and_is_updated_and_scaled() {
     // Without a server, a rebooted machine would not come back.
     drop(server);
     let refused = stead(&w, &rack.lan, &["up", &rack.write("incus-node", 2)]);
-    assert!(refused.code == 2 && refused.stderr.contains("start `stead serve FILE` first"), "{refused:?}");
+    assert!(
+        refused.code == 2 && refused.stderr.contains("start `stead cluster serve FILE` first"),
+        "{refused:?}"
+    );
     rack.ok(&["scale", "t-rack", "1"]);
     assert_eq!(rack.sh(1, "incus cluster list -f csv -c n").trim(), "n1");
     rack.machines.borrow_mut().get_mut(&2).unwrap().wait_for_reboot();
