@@ -22,8 +22,8 @@ pub(crate) struct LocalCluster {
     pub(crate) steps: MemberSteps,
     pub(crate) downloads: Downloads,
     pki: Pki,
-    /// Why the backend was chosen.
-    backend_reason: String,
+    /// Why the backend was chosen, unless every node names its own.
+    backend_reason: Option<String>,
 }
 
 impl LocalCluster {
@@ -59,7 +59,8 @@ impl Target for LocalCluster {
             state::write_json(&node.machine.spec_dir.join("node.json"), &spec)?;
         }
         if !started.is_empty() {
-            events.step(format!("nodes ({} to start; {})", started.len(), self.backend_reason));
+            let reason = self.backend_reason.as_ref().map(|text| format!("; {text}")).unwrap_or_default();
+            events.step(format!("nodes ({} to start{reason})", started.len()));
         }
         Ok(())
     }

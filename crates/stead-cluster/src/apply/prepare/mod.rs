@@ -51,8 +51,8 @@ pub(crate) struct Prepared {
     pub(crate) desired: Desired,
     pub(crate) pki: Pki,
     pub(crate) downloads: Downloads,
-    /// Why the backend was chosen.
-    pub(crate) backend_reason: String,
+    /// Why the backend was chosen, unless every node names its own.
+    pub(crate) backend_reason: Option<String>,
 }
 
 impl Prepared {
@@ -189,7 +189,16 @@ pub(crate) async fn prepare(
     kubernetes::check_ipvs(&desired).await?;
     disks::keep_larger(&layout, &mut desired, events);
     state_disk::add(&mut desired);
-    Ok(Prepared { layout, record, desired, pki, downloads, backend_reason: choice.reason })
+    let is_chosen =
+        record.spec.resolve().iter().any(|node| node.backend == stead_model::cluster::BackendChoice::Auto);
+    Ok(Prepared {
+        layout,
+        record,
+        desired,
+        pki,
+        downloads,
+        backend_reason: is_chosen.then_some(choice.reason),
+    })
 }
 
 /// Fails if namespace nodes use bonds or VLANs and the host kernel does not support them.
