@@ -9,6 +9,8 @@ use stead_model::Digest;
 /// Where standalone machines keep their files. The caller supplies the parts that they share with clusters.
 #[derive(Debug, Clone)]
 pub struct Host {
+    /// The state directory, such as `/var/lib/stead`.
+    pub state_dir: PathBuf,
     /// The directory that holds this user's machines.
     pub user_dir: PathBuf,
     pub stores: Stores,

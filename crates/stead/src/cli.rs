@@ -90,8 +90,14 @@ pub struct App {
 impl App {
     /// Returns the host paths for standalone machines. They are the same as the paths for this user's clusters.
     pub fn standalone_host(&self) -> stead_standalone::Host {
-        let Host { user_dir, exe, .. } = self.host.clone();
-        stead_standalone::Host { user_dir, stores: self.host.stores(), templates: self.host.templates(), exe }
+        let Host { state_dir, user_dir, exe, .. } = self.host.clone();
+        stead_standalone::Host {
+            state_dir,
+            user_dir,
+            stores: self.host.stores(),
+            templates: self.host.templates(),
+            exe,
+        }
     }
 
     /// Joins the rootless session of a non-root user, and starts the session if necessary. Does nothing for root, or if
