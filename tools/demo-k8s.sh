@@ -83,8 +83,8 @@ cat <<END
 Next
   eval "\$($stead env $cluster)"         kubectl, helm and others, on this cluster
   kubectl get pods -A -o wide
-  $stead kubernetes kubeconfig $cluster --merge     the same, permanently, in ~/.kube/config
-  $stead cluster scale $cluster 5                two workers more
+  $stead kubernetes kubeconfig $cluster --merge   the same, permanently, in ~/.kube/config
+  $stead cluster scale $cluster 5        two workers more
   $stead image load $cluster app.tar     what \`docker save\` wrote, on all nodes
   make demo-k8s-down                     take it all down
 

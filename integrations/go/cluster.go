@@ -117,7 +117,7 @@ func (c *Cluster) Heal(ctx context.Context, options ...string) error {
 	return c.Stead(ctx, nil, "heal", options...)
 }
 
-// Wait waits until the nodes and workloads are ready, given the options of `stead wait`.
+// Wait waits until the nodes and workloads are ready, given the options of `stead cluster wait`.
 func (c *Cluster) Wait(ctx context.Context, options ...string) error {
 	return c.Stead(ctx, nil, "wait", options...)
 }

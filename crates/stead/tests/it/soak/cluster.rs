@@ -29,7 +29,7 @@ const RECOVERY_ROUNDS: u32 = 3;
 /// Parts of the refusals that have exit code 1, because the same command can succeed later.
 const REFUSALS: [&str; 4] = ["cannot remove node", "would lose", "is not offline", "is not up"];
 /// The commands that are run if a message recommends them. They delete nothing that a workload uses.
-const HARMLESS: [&str; 6] = ["up", "start", "heal", "fleet repair", "fleet restore ", "fleet rebalance"];
+const HARMLESS: [&str; 6] = ["up", "node start", "heal", "fleet repair", "fleet restore ", "fleet rebalance"];
 
 pub struct Cluster<'a> {
     w: &'a World,
