@@ -5,6 +5,7 @@ mod cloud;
 mod hardware;
 mod operation;
 mod racks;
+mod slow_clock;
 
 use crate::common::{World, decode_output};
 use serde_json::Value;
@@ -85,6 +86,7 @@ impl Drop for Machine {
             println!("--- {}\n{}", self.console.display(), self.text());
         }
         let _ = self.child.kill();
+        slow_clock::clean_up(self.child.id());
         let _ = self.child.wait();
     }
 }
@@ -453,6 +455,7 @@ fn nodes_are_not_dialled_through_the_default_route() {
 struct Lan {
     name: &'static str,
     dhcp: Child,
+    clock: Option<slow_clock::SlowClock>,
 }
 
 impl Lan {
@@ -478,7 +481,7 @@ impl Lan {
             "--leasefile-ro",
         ]);
         dhcp.args(["--interface=lan", "--dhcp-range=10.99.0.100,10.99.0.150"]).args(options);
-        Self { name, dhcp: dhcp.spawn().unwrap() }
+        Self { name, clock: None, dhcp: dhcp.spawn().unwrap() }
     }
 
     /// Boots a machine on this network with the given disk.
@@ -493,7 +496,8 @@ impl Lan {
         let _ = command("ip", &["-n", self.name, "link", "del", &tap]).output();
         run("ip", &["-n", self.name, "tuntap", "add", &tap, "mode", "tap"]);
         run("ip", &["-n", self.name, "link", "set", &tap, "master", "lan", "up"]);
-        let mut qemu = in_netns(self.name, QEMU);
+        let mut qemu = in_netns(self.name, "env");
+        qemu.args(self.clock.iter().flat_map(slow_clock::SlowClock::variables)).arg(QEMU);
         qemu.args(["-netdev", &format!("tap,id=n,ifname={tap},script=no,downscript=no")]);
         qemu.args(["-device", &format!("virtio-net-pci,netdev=n,mac=52:54:00:00:00:0{n}")]);
         Machine::boot(w, &tap, qemu, devices)

@@ -3,6 +3,7 @@
 use super::{
     KERNEL_ARGUMENTS, Lan, Machine, QEMU, Server, in_netns,
     operation::{json, stead},
+    slow_clock::SlowClock,
     stead_in_netns,
 };
 use crate::common::{World, decode_output};
@@ -17,7 +18,6 @@ use std::{
 };
 use stead_testkit::{
     host::run,
-    skip::{Skip, skip},
     stead_test,
     wait::{EMULATED, within},
 };
@@ -43,6 +43,12 @@ impl<'a> Rack<'a> {
             memory_mib,
             cpus: "1",
         }
+    }
+
+    /// Slows the machines' clocks. Otherwise an idle control plane occupies a whole host CPU.
+    fn slowed(mut self) -> Self {
+        self.lan.clock = Some(SlowClock::start());
+        self
     }
 
     fn write(&self, image: &str, nodes: u32) -> String {
@@ -112,9 +118,10 @@ impl<'a> Rack<'a> {
 #[stead_test(vm, programs(QEMU, "ip", "dnsmasq"), alone, long)]
 fn an_incus_rack_forms_by_itself_and_is_updated_and_scaled() {
     let w = World::new(&["incus-node"]);
+    w.ok(&["image", "build", "incus-metal"]);
     let rack = Rack::new(&w, "t-rack", "2048", "");
-    let next = rack.build_next("incus-node");
-    let server = rack.serve(&rack.write("incus-node", 2));
+    let next = rack.build_next("incus-metal");
+    let server = rack.serve(&rack.write("incus-metal", 2));
     (1..=2).for_each(|n| rack.power_on(n));
     rack.await_online(2);
     assert!(rack.ok(&["up", "t-rack"]).contains("nothing to do"));
@@ -137,7 +144,7 @@ fn an_incus_rack_forms_by_itself_and_is_updated_and_scaled() {
 
     // Without a server, a rebooted machine would not come back.
     drop(server);
-    let refused = stead(&w, &rack.lan, &["up", &rack.write("incus-node", 2)]);
+    let refused = stead(&w, &rack.lan, &["up", &rack.write("incus-metal", 2)]);
     assert!(
         refused.code == 2 && refused.stderr.contains("start `stead cluster serve FILE` first"),
         "{refused:?}"
@@ -252,13 +259,6 @@ fn a_worker_joins_and_returns_after_a_power_cut() {
     await_worker();
 }
 
-/// Skips a test on a small host. An emulated control plane needs a whole host CPU even when it is idle.
-fn require_four_cpus() {
-    if std::thread::available_parallelism().unwrap().get() < 4 {
-        skip(Skip::Other("needs a host CPU for each of its four emulated CPUs".into()));
-    }
-}
-
 /// Timeouts for emulated control planes.
 const SLOW_COMPONENTS: &str = "
   components:
@@ -268,10 +268,9 @@ const SLOW_COMPONENTS: &str = "
 
 #[stead_test(vm, programs(QEMU, "ip", "dnsmasq", "curl"), alone, long)]
 fn a_kubernetes_rack_survives_a_failure_an_update_and_a_power_cut() {
-    require_four_cpus();
     let w = World::new(&["kubernetes-node"]);
     let settings = format!("kubernetes:\n  control_planes: 3\n  api_address: 10.99.0.50{SLOW_COMPONENTS}");
-    let rack = Rack::new(&w, "t-krack", "2560", &settings);
+    let rack = Rack::new(&w, "t-krack", "2560", &settings).slowed();
     let next = rack.build_next("kubernetes-node");
     let file = rack.write("kubernetes-node", 3);
     let server = rack.serve(&file);
@@ -318,7 +317,6 @@ fn a_kubernetes_rack_survives_a_failure_an_update_and_a_power_cut() {
 /// Forms a cluster with nothing but SSH, as on a distribution that has no agent.
 #[stead_test(vm, programs(QEMU, "ip", "dnsmasq", "ssh", "ssh-keygen"), alone, long)]
 fn netbooted_machines_run_kubeadm_from_two_files_written_over_ssh() {
-    require_four_cpus();
     let w = World::new(&["kubernetes-node"]);
     w.ok(&["image", "build", "kubernetes-metal"]);
     let key = w.state.join("key").display().to_string();
@@ -326,7 +324,7 @@ fn netbooted_machines_run_kubeadm_from_two_files_written_over_ssh() {
     let public = fs::read_to_string(format!("{key}.pub")).unwrap();
     let rack = Rack::new(&w, "t-ssh", "3072", &format!("engine: none\nssh_authorized_keys: [{public:?}]"));
     // kubeadm refuses a control plane with one CPU.
-    let rack = Rack { cpus: "2", ..rack };
+    let rack = Rack { cpus: "2", ..rack }.slowed();
     let _server = rack.serve(&rack.write("kubernetes-metal", 2));
     (1..=2).for_each(|n| rack.power_on(n));
     let ssh = |n: u32, script: &str| {

@@ -1,0 +1,46 @@
+//! Slows the clocks of emulated machines with libfaketime. They then see faster CPUs, so that their timeouts hold and
+//! their periodic work does not occupy the host.
+
+use std::{env::consts::ARCH, fs, path::Path, time::Instant};
+use stead_testkit::skip::{Skip, skip};
+
+/// How many real seconds a second of the machines takes.
+const SLOWDOWN: f64 = 3.0;
+/// A netbooted node whose clock is behind takes the server's time, and would then disagree with the other nodes. It
+/// keeps a clock that is less than 30 minutes fast.
+const HEAD_START_S: f64 = 28.0 * 60.0;
+
+/// One time for all machines of a rack, whenever they are powered on.
+pub(super) struct SlowClock {
+    library: String,
+    began: Instant,
+}
+
+impl SlowClock {
+    pub(super) fn start() -> Self {
+        let library = format!("/usr/lib/{ARCH}-linux-gnu/faketime/libfaketimeMT.so.1");
+        if !Path::new(&library).exists() {
+            skip(Skip::Other("needs the package libfaketime".into()));
+        }
+        Self { library, began: Instant::now() }
+    }
+
+    /// Returns the variables for an emulator that starts now, as arguments of `env`.
+    pub(super) fn variables(&self) -> [String; 4] {
+        let rate = 1.0 / SLOWDOWN;
+        let offset = HEAD_START_S - self.began.elapsed().as_secs_f64() * (1.0 - rate);
+        [
+            format!("LD_PRELOAD={}", self.library),
+            format!("FAKETIME={offset:+.0} x{rate}"),
+            "FAKETIME_CACHE_DURATION=100000".to_owned(),
+            "NO_FAKE_STAT=1".to_owned(),
+        ]
+    }
+}
+
+/// Removes the files that libfaketime leaves behind when its process is killed.
+pub(super) fn clean_up(pid: u32) {
+    for name in ["faketime_shm", "sem.faketime_sem"] {
+        let _ = fs::remove_file(format!("/dev/shm/{name}_{pid}"));
+    }
+}
