@@ -22,8 +22,8 @@ pub(super) fn is_file(context: &Context, word: &Path) -> bool {
 /// Returns the name in a cluster file. The cluster need not exist.
 ///
 /// # Errors
-/// Fails if the cluster was brought up from another directory. For a destructive command, also fails if it was created
-/// or restored without a file, or has other settings.
+/// Fails if the cluster was brought up from another directory, or if the file may belong to another cluster.
+/// For a destructive command, also fails if it was created or restored without a file, or has other settings.
 pub fn resolve(context: &Context, host: &Host, file: &Path, is_destructive: bool) -> Result<ClusterName> {
     let shown = file.display().to_string();
     let path = context.absolute(file);
@@ -59,7 +59,23 @@ pub fn resolve(context: &Context, host: &Host, file: &Path, is_destructive: bool
             return refuse("was not last brought up from this file");
         }
     }
-    if is_destructive && !has_settings(spec, &record.spec) { refuse("has other settings") } else { Ok(name) }
+    let is_same = has_settings(spec.clone(), &record.spec);
+    if !(is_same && spec.nodes == record.spec.nodes)
+        && let Some(other) = renamed_cluster(host, &spec, &directory.canonicalize()?)?
+    {
+        return refuse(&format!("differs from the file, which also fits cluster {other}"));
+    }
+    if is_destructive && !is_same { refuse("has other settings") } else { Ok(name) }
+}
+
+/// Returns another cluster that `up --name` may have created from a file in this canonical directory.
+fn renamed_cluster(host: &Host, file: &ClusterSpec, directory: &Path) -> Result<Option<ClusterName>> {
+    let fits = |record: Record| {
+        record.base_dir.canonicalize().is_ok_and(|path| path == directory)
+            && has_settings(ClusterSpec { name: record.spec.name.clone(), ..file.clone() }, &record.spec)
+    };
+    let mut others = host.all_clusters()?.into_iter().filter(|name| *name != file.name);
+    Ok(others.find(|name| Record::load(&host.any_layout(name)).ok().flatten().is_some_and(fits)))
 }
 
 /// Compares a file with a record, apart from what `cluster scale` changes and what `up` adapts to the host.

@@ -138,7 +138,7 @@ impl Next {
     fn has_form(self, word: &str) -> bool {
         match self {
             Self::Nothing | Self::Snapshot => false,
-            Self::Link => word.contains(':'),
+            Self::Link => word.contains([':', ',']),
             Self::Node | Self::Group => word.contains(','),
             Self::Count => !word.is_empty() && word.bytes().all(|b| b.is_ascii_digit()),
             Self::File => word.contains(['.', '/']),

@@ -14,7 +14,7 @@ const STOP: &str =
 
 /// Commands of kind, Lima, containerlab, kubectl and talosctl that Stead lacks. The first match applies. A tip that
 /// names a destructive command says what it destroys.
-const FAMILIAR: [(&[&str], &str); 17] = [
+const FAMILIAR: [(&[&str], &str); 20] = [
     (
         &[
             "delete",
@@ -61,6 +61,12 @@ const FAMILIAR: [(&[&str], &str); 17] = [
         &["node exec", "node shell", "node ssh"],
         "`stead shell` opens a shell on a node, and `stead exec` runs a command",
     ),
+    (
+        &["node add", "node create", "node delete", "node remove", "node rm"],
+        "`stead cluster scale` adds nodes, or deletes them with their data",
+    ),
+    (&["validate"], "`stead up FILE --dry-run` checks a cluster file"),
+    (&["edit"], "edit the cluster file, and apply it with `stead up FILE`"),
     (&["node logs"], "`stead logs` shows the logs of nodes"),
     (&["copy", "scp"], "`stead node cp` copies files between this host and nodes"),
     (&["load"], "`stead image load` loads container images into a Kubernetes cluster"),
@@ -69,10 +75,23 @@ const FAMILIAR: [(&[&str], &str); 17] = [
 ];
 
 /// Commands that take other arguments in those tools, and the error that this causes.
-const DIFFERENT: [(&str, ErrorKind, &str); 3] = [
+const DIFFERENT: [(&str, ErrorKind, &str); 4] = [
+    ("node reboot", ErrorKind::MissingRequiredArgument, STOP),
     ("create cluster", ErrorKind::UnknownArgument, CREATE),
     ("node start", ErrorKind::MissingRequiredArgument, START),
     ("node stop", ErrorKind::MissingRequiredArgument, STOP),
+];
+
+/// Options of those tools that these commands lack.
+const OPTIONS: [(&[&str], &[&str], &str); 4] = [
+    (&["create", "up"], &["--config", "--name", "--topo", "-t"], CREATE),
+    (
+        &["down", "env", "exec", "net graph", "status"],
+        &["--config", "--name", "--topo", "-t"],
+        "give the cluster's name or file as the first argument",
+    ),
+    (&["node start"], &["--all"], START),
+    (&["node reboot", "node stop"], &["--all"], STOP),
 ];
 
 /// Replaces clap's suggestions, which include hidden and destructive commands. `root` must be built.
@@ -90,14 +109,22 @@ pub fn add_to(mut error: Error, root: &Command, arguments: &[OsString]) -> Error
             Some(CREATE)
         }
         kind => {
-            DIFFERENT.iter().find(|(words, cause, _)| *cause == kind && is_typed(words)).map(|(.., tip)| *tip)
+            let unknown = error.get(ContextKind::InvalidArg).map(ToString::to_string).unwrap_or_default();
+            let option = OPTIONS.iter().find(|(commands, options, _)| {
+                commands.iter().any(is_typed) && options.contains(&unknown.as_str())
+            });
+            let command = DIFFERENT.iter().find(|(words, cause, _)| *cause == kind && is_typed(words));
+            option.map(|(.., tip)| *tip).or(command.map(|(.., tip)| *tip))
         }
     };
     if error.remove(ContextKind::SuggestedSubcommand).is_some() {
         error.remove(ContextKind::Suggested);
     }
     if let Some(tip) = tip {
-        error.remove(ContextKind::SuggestedArg);
+        // The usage line repeats the suggested option, which may be a destructive one.
+        if error.remove(ContextKind::SuggestedArg).is_some() {
+            error.remove(ContextKind::Usage);
+        }
         error.insert(ContextKind::Suggested, ContextValue::StyledStrs(vec![tip.into()]));
     } else if error.kind() == ErrorKind::InvalidSubcommand
         && let Some(word) = error.get(ContextKind::InvalidSubcommand)

@@ -51,7 +51,10 @@ impl<'a> Line<'a> {
     /// Records one argument, and returns its number of words.
     fn read(&mut self, arguments: &'a [OsString], at: usize) -> Option<usize> {
         let command = self.command;
-        let next = command.get_positionals().nth(self.positionals.len());
+        // `--cluster` takes the place of the first positional argument.
+        let has_cluster = self.options.iter().any(|option| option.name == super::CLUSTER)
+            && super::cluster_positional(command).is_some();
+        let next = command.get_positionals().nth(self.positionals.len() + usize::from(has_cluster));
         let is_trailing = next.is_some_and(Arg::is_trailing_var_arg_set);
         match arguments.get(at)?.as_bytes() {
             [b'-', b'-', text @ ..] => {

@@ -100,6 +100,9 @@ impl Run for Cp {
         {
             return Err(Error::bad_input("all sources on several nodes must list the same nodes"));
         }
+        if matches!(place(&self.destination, &CLUSTER_SYNTAX)?, Place::Node(_)) {
+            return Err(between_nodes());
+        }
         if self.destination == "-" {
             return Err(Error::bad_input_hint(
                 "cannot copy from several nodes to standard output",
@@ -135,7 +138,12 @@ fn select(app: &App, cluster: &str, nodes: &str) -> Result<Vec<NodeName>> {
         return Ok(Record::require(&app.host.any_layout(&cluster))?.spec.node_names());
     }
     let Ok(list) = nodes.parse::<NodeList>();
-    list.resolve(&app.host, &cluster)
+    let nodes = list.resolve(&app.host, &cluster)?;
+    // A stopped node fails the command before any node has the files.
+    for node in &nodes {
+        remote::connect(&app.host, &cluster, node.as_str())?;
+    }
+    Ok(nodes)
 }
 
 /// The syntax for the remote side of a copy.
@@ -159,10 +167,7 @@ pub fn copy(app: &App, sources: &[String], destination: &str, places: &RemoteSyn
     match place(destination, places)? {
         Place::Node(to) => {
             if sources.iter().any(|s| matches!(s, Place::Node(_))) {
-                return Err(Error::bad_input_hint(
-                    "cannot copy from one node to another",
-                    "copy to this host first, or pipe one `stead node cp … -` into another",
-                ));
+                return Err(between_nodes());
             }
             app.block_on_detached(to_node(app, &sources, &to))?;
         }
@@ -182,6 +187,13 @@ pub fn copy(app: &App, sources: &[String], destination: &str, places: &RemoteSyn
         }
     }
     Ok(Exit::SUCCESS)
+}
+
+fn between_nodes() -> Error {
+    Error::bad_input_hint(
+        "cannot copy from one node to another",
+        "copy to this host first, or pipe one `stead node cp … -` into another",
+    )
 }
 
 /// A cluster node or a standalone machine.

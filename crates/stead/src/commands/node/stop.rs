@@ -48,7 +48,8 @@ impl Run for Stop {
 
 impl Nodes {
     pub fn names(&self) -> Vec<String> {
-        self.node.iter().flat_map(NodeList::names).collect()
+        let mut seen = std::collections::BTreeSet::new();
+        self.node.iter().flat_map(NodeList::names).filter(|name| seen.insert(name.clone())).collect()
     }
 
     pub fn switch(&self, app: &App, power: Power, dry_run: bool) -> Result<Exit> {

@@ -41,6 +41,7 @@ fn commands_take_a_cluster_file_and_several_nodes() {
     parts.run("a node's command keeps its own --cluster", || {
         assert_eq!(run("exec node1 echo --cluster a.yaml"), "--cluster a.yaml\n");
         assert_eq!(run("exec FILE --all echo --cluster a.yaml").matches("  --cluster a.yaml\n").count(), 3);
+        assert_eq!(run("exec --cluster FILE --all echo --cluster a").matches("  --cluster a\n").count(), 3);
     });
     parts.run("files are copied to and from the listed nodes", || {
         run("node cp --cluster FILE FILE node1,node2:/tmp/copy");
@@ -63,11 +64,26 @@ fn commands_take_a_cluster_file_and_several_nodes() {
     parts.run("the listed nodes stop, start, fail and heal", || {
         run("node stop FILE node1,node2");
         assert_eq!(boots().map(|boot| boot.is_null()), [true, true, false]);
+        assert_eq!(w.stead(&["node", "cp", &file, "node3,node1:/tmp/half"]).code, 1);
+        run("exec node3 test ! -e /tmp/half");
         run("node start node1,node2");
         run("fault FILE node2,node3 --power-cut");
         run("heal node2");
         assert_eq!(boots().map(|boot| boot.is_null()), [false, false, true]);
         run("heal FILE");
+    });
+    parts.run("a file that was brought up under another name does not select this cluster", || {
+        let small = w.file("small", &fs::read_to_string(&file).unwrap().replace("nodes: 3", "nodes: 1"));
+        w.ok(&["up", &small, "--name", "t-naming-b"]);
+        for line in [&["down", &small][..], &["exec", &small, "node1", "true"]] {
+            let refused = w.stead(line);
+            assert!(
+                refused.code == 2 && refused.stderr.contains("also fits cluster t-naming-b"),
+                "{refused:?}"
+            );
+        }
+        run("exec FILE node3 true");
+        w.down("t-naming-b");
     });
     parts.run("the file deletes a restored cluster only after it has been applied", || {
         run("cluster scale FILE 2");
