@@ -11,6 +11,8 @@ use std::{fs, io, path::Path};
 pub const CONTAINER_TYPE: &str = "io.kubernetes.cri-o.ContainerType";
 
 pub struct Restrictions {
+    /// CRI-O gives a privileged container all capabilities, but a namespace node lacks at least CAP_SYS_TIME.
+    capabilities: CapabilitySet,
     /// The inherited OOM score adjustment, if the node lacks CAP_SYS_RESOURCE to lower it.
     min_oom_score: Option<i64>,
     /// On cgroup v1, CRI-O sets huge page limits if /proc/cgroups lists hugetlb, even if it is not mounted.
@@ -19,10 +21,12 @@ pub struct Restrictions {
 
 impl Restrictions {
     pub fn detect() -> io::Result<Self> {
-        let can_lower = capabilities(None)?.effective.contains(CapabilitySet::SYS_RESOURCE);
+        let capabilities = capabilities(None)?.effective;
+        let can_lower = capabilities.contains(CapabilitySet::SYS_RESOURCE);
         let score =
             fs::read_to_string("/proc/self/oom_score_adj")?.trim().parse().map_err(io::Error::other)?;
         Ok(Self {
+            capabilities,
             min_oom_score: (!can_lower).then_some(score),
             lacks_hugetlb: is_v1_without_hugetlb(Path::new(cgroups::ROOT)),
         })
@@ -30,10 +34,8 @@ impl Restrictions {
 
     /// Edits a bundle's `config.json`.
     pub fn apply(&self, config: &mut Value) {
-        if let Some(min) = self.min_oom_score
-            && let Some(score) = config.pointer_mut("/process/oomScoreAdj")
-        {
-            *score = score.as_i64().unwrap_or(min).max(min).into();
+        if let Some(process) = config.get_mut("process") {
+            self.apply_to_process(process);
         }
         if self.lacks_hugetlb
             && let Some(Value::Object(resources)) = config.pointer_mut("/linux/resources")
@@ -41,6 +43,24 @@ impl Restrictions {
             resources.remove("hugepageLimits");
         }
     }
+
+    /// Edits the `process` of a bundle or of an exec.
+    pub fn apply_to_process(&self, process: &mut Value) {
+        if let Some(min) = self.min_oom_score
+            && let Some(score) = process.get_mut("oomScoreAdj")
+        {
+            *score = score.as_i64().unwrap_or(min).max(min).into();
+        }
+        if let Some(Value::Object(sets)) = process.get_mut("capabilities") {
+            for set in sets.values_mut().filter_map(Value::as_array_mut) {
+                set.retain(|name| parse_capability(name).is_none_or(|one| self.capabilities.contains(one)));
+            }
+        }
+    }
+}
+
+fn parse_capability(name: &Value) -> Option<CapabilitySet> {
+    CapabilitySet::from_name(name.as_str()?.strip_prefix("CAP_")?)
 }
 
 fn is_v1_without_hugetlb(root: &Path) -> bool {
@@ -52,10 +72,22 @@ mod tests {
     use super::*;
     use serde_json::json;
 
+    const NONE: Restrictions =
+        Restrictions { capabilities: CapabilitySet::all(), min_oom_score: None, lacks_hugetlb: false };
+
     fn container(score: i64) -> Value {
         let resources =
             json!({ "cpu": { "shares": 2 }, "hugepageLimits": [{ "pageSize": "2MB", "limit": 0 }] });
         json!({ "process": { "oomScoreAdj": score }, "linux": { "resources": resources } })
+    }
+
+    #[test]
+    fn only_capabilities_that_the_node_lacks_are_removed() {
+        let config =
+            |set: &[&str]| json!({ "process": { "capabilities": { "bounding": set, "permitted": set } } });
+        let mut edited = config(&["CAP_CHOWN", "CAP_SYS_TIME", "CAP_UNKNOWN"]);
+        Restrictions { capabilities: !CapabilitySet::SYS_TIME, ..NONE }.apply(&mut edited);
+        assert_eq!(edited, config(&["CAP_CHOWN", "CAP_UNKNOWN"]));
     }
 
     #[test]
@@ -64,7 +96,7 @@ mod tests {
             [(Some(0), -997, 0), (Some(0), 1000, 1000), (None, -997, -997)]
         {
             let mut config = container(requested);
-            Restrictions { min_oom_score, lacks_hugetlb: false }.apply(&mut config);
+            Restrictions { min_oom_score, ..NONE }.apply(&mut config);
             assert_eq!(config, container(expected));
         }
     }
@@ -77,8 +109,7 @@ mod tests {
             let root = tempfile::tempdir().unwrap();
             crate::sys::files::replace(&root.path().join(file), b"").unwrap();
             let mut config = container(0);
-            Restrictions { min_oom_score: None, lacks_hugetlb: is_v1_without_hugetlb(root.path()) }
-                .apply(&mut config);
+            Restrictions { lacks_hugetlb: is_v1_without_hugetlb(root.path()), ..NONE }.apply(&mut config);
             let resources = &config["linux"]["resources"];
             assert_eq!(resources["hugepageLimits"].is_array(), is_kept, "{file}");
             assert_eq!(resources["cpu"]["shares"], 2);

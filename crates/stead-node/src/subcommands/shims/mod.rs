@@ -45,7 +45,7 @@ pub fn run() -> Option<ExitCode> {
     let arguments: Vec<OsString> = arguments.collect();
     let is_handled = match name {
         LOSETUP => losetup::handle(&arguments),
-        _ => oci_runtime::edit_bundle(&arguments).map(|()| false),
+        _ => oci_runtime::edit_inputs(&arguments).map(|()| false),
     };
     let error = match is_handled {
         Ok(true) => return Some(ExitCode::SUCCESS),

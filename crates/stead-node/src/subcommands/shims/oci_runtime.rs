@@ -12,11 +12,26 @@ use stead_model::node::NODE_PROGRAM;
 /// The subcommand that the hook runs.
 pub const HOOK: &str = "protect-container";
 
-/// If the arguments create a container, adds the hook and applies [`crio::Restrictions`] where they are needed.
-pub fn edit_bundle(arguments: &[OsString]) -> io::Result<()> {
-    let mut from_bundle =
-        arguments.iter().skip_while(|word| *word != "create").skip_while(|word| *word != "--bundle");
-    let Some(bundle) = from_bundle.nth(1).map(Path::new) else { return Ok(()) };
+/// Edits the file that describes the new container or process, if the arguments start one.
+pub fn edit_inputs(arguments: &[OsString]) -> io::Result<()> {
+    let path_after = |command: &str, option: &str| {
+        let from_command = arguments.iter().skip_while(|word| *word != command);
+        from_command.skip_while(|word| *word != option).nth(1).map(Path::new)
+    };
+    path_after("create", "--bundle").map_or(Ok(()), edit_bundle)?;
+    path_after("exec", "--process").map_or(Ok(()), edit_process)
+}
+
+/// CRI-O repeats the container's unedited settings for each exec.
+fn edit_process(path: &Path) -> io::Result<()> {
+    let original: Value = serde_json::from_slice(&fs::read(path)?)?;
+    let mut process = original.clone();
+    crio::Restrictions::detect()?.apply_to_process(&mut process);
+    if process == original { Ok(()) } else { fs::write(path, process.to_string()) }
+}
+
+/// Adds the hook and applies [`crio::Restrictions`] where they are needed.
+fn edit_bundle(bundle: &Path) -> io::Result<()> {
     let path = bundle.join("config.json");
     let mut config: Value = serde_json::from_slice(&fs::read(&path)?)?;
     if config["annotations"][crio::CONTAINER_TYPE].is_string() {
