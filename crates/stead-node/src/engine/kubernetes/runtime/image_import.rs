@@ -140,8 +140,15 @@ impl Member {
     /// Imports an archive for CRI-O, whose configuration pins the images by name.
     async fn import_with_podman(&self, archive: PathBuf) -> Result<(), KubernetesError> {
         let load = Program::new("podman").args(["load", "--quiet", "--input"]).arg(archive);
-        let result = run(&load, IMPORT_TIMEOUT, self.handle.reaper()).await;
-        result.map_err(|source| KubernetesError::Program { action: "import a container image", source })
+        // podman does not sync layers. A power cut would leave their files empty, and no later import repairs that.
+        // The storage is on the same filesystem as the kubelet's directory.
+        let sync = Program::new("sync").args(["--file-system", paths::KUBELET]);
+        for program in [load, sync] {
+            let result = run(&program, IMPORT_TIMEOUT, self.handle.reaper()).await;
+            result
+                .map_err(|source| KubernetesError::Program { action: "import a container image", source })?;
+        }
+        Ok(())
     }
 
     async fn import_one(&self, archive: PathBuf) -> Result<(), KubernetesError> {
