@@ -30,10 +30,8 @@ pub const BRIDGE: &str = "cni0";
 pub const ETCD_PORTS: (u16, u16) = (2379, 2380);
 /// Port of etcd's metrics and health endpoints, which kubeadm serves without TLS on the loopback address.
 const ETCD_METRICS_PORT: u16 = 2381;
-/// Service names, in shutdown order.
-pub const ALL: [&str; 8] =
-    [REGISTRY, PROXY, KUBELET, SCHEDULER, CONTROLLER_MANAGER, API_SERVER, ETCD, RUNTIME];
-pub const RUNTIME: &str = "containerd";
+/// Service names without the container runtime, in shutdown order.
+pub const ALL: [&str; 7] = [REGISTRY, PROXY, KUBELET, SCHEDULER, CONTROLLER_MANAGER, API_SERVER, ETCD];
 pub const ETCD: &str = "etcd";
 pub const API_SERVER: &str = "kube-apiserver";
 pub const CONTROLLER_MANAGER: &str = "kube-controller-manager";

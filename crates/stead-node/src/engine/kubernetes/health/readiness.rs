@@ -69,7 +69,8 @@ impl Member {
         if let Some(found) = self.crash_loop() {
             return Err(found.to_string());
         }
-        for service in components::ALL.into_iter().filter_map(|name| self.handle.service(name)) {
+        let names = components::ALL.into_iter().chain([self.spec.runtime.kind.name()]);
+        for service in names.filter_map(|name| self.handle.service(name)) {
             let ran_ms = self.handle.uptime_ms().saturating_sub(service.since_ms);
             if service.state != ServiceState::Ready || ran_ms < STARTED_MS {
                 let exit = service.last_exit.map(|exit| format!(" (last exit: {exit})")).unwrap_or_default();

@@ -447,15 +447,13 @@ impl Member {
         }
     }
 
-    /// Stops the controllers and every component except containerd.
+    /// Stops the controllers and every component except the container runtime.
     pub async fn stop_all(&self) {
         for task in self.tasks.lock().unwrap_or_else(PoisonError::into_inner).drain(..) {
             task.abort();
         }
         if let Some(services) = self.services.get() {
-            let names: Vec<&str> =
-                components::ALL.into_iter().filter(|n| *n != components::RUNTIME).collect();
-            services.stop_some(&names, std::time::Instant::now() + STOP_TIMEOUT).await;
+            services.stop_some(&components::ALL, std::time::Instant::now() + STOP_TIMEOUT).await;
         }
         self.stop_static_pods().await;
     }
