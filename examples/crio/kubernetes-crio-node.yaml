@@ -22,6 +22,8 @@ files:
       driver = "overlay"
       graphroot = "/var/lib/kubernetes/containers"
       runroot = "/run/containers/storage"
+  # Debian's aliases would send short names such as `fedora` to other registries than Docker Hub.
+  - {path: /etc/containers/registries.conf.d/shortnames.conf, contents: ""}
   # Nodes have no systemd.
   - path: /etc/containers/containers.conf.d/10-stead.conf
     contents: |
