@@ -1,6 +1,7 @@
 //! Tests of real Kubernetes clusters on namespace nodes, driven by kubectl with the kubeconfig from `stead`.
 
 pub mod client;
+mod crio;
 mod faults;
 mod health;
 mod node;

@@ -1,7 +1,7 @@
 //! Tests how real nodes get container images: from mirrors and private registries, through a proxy and the cache, and
 //! from `stead image load`.
 
-mod servers;
+pub mod servers;
 
 use crate::common::{CommandOutput, World, decode_output, eventually};
 use serde_json::Value;
@@ -14,17 +14,15 @@ use std::{
 use stead_testkit::{parts::Parts, root::succeed, stead_test};
 
 const IMAGE: &str = "kubernetes-node";
-/// Built from examples/crio/kubernetes-crio-node.yaml.
-const CRIO_IMAGE: &str = "kubernetes-crio-node";
 const CONTAINERD: &str = "/run/containerd/containerd.sock";
 
 /// A node and its CRI socket.
 #[derive(Clone, Copy)]
-struct Node<'a> {
-    w: &'a World,
-    cluster: &'a str,
-    name: &'a str,
-    socket: &'a str,
+pub struct Node<'a> {
+    pub w: &'a World,
+    pub cluster: &'a str,
+    pub name: &'a str,
+    pub socket: &'a str,
 }
 
 impl Node<'_> {
@@ -35,13 +33,13 @@ impl Node<'_> {
 
     /// Pulls an image as the kubelet does, and returns the runtime's description of it.
     #[track_caller]
-    fn pull(&self, image: &str) -> String {
+    pub fn pull(&self, image: &str) -> String {
         let pulled = self.crictl(&["pull", image]);
         assert_eq!(pulled.code, 0, "{image}: {}", pulled.stderr);
         self.crictl(&["inspecti", image]).stdout
     }
 
-    fn is_pinned(&self, image: &str) -> Option<bool> {
+    pub fn is_pinned(&self, image: &str) -> Option<bool> {
         serde_json::from_str::<Value>(&self.crictl(&["inspecti", image]).stdout).ok()?["status"]["pinned"]
             .as_bool()
     }
@@ -57,7 +55,7 @@ fn first_node<'a>(w: &'a World, cluster: &'a str) -> Node<'a> {
 
 /// Runs `stead` with only this proxy and the login in the state directory.
 #[track_caller]
-fn with_proxy(w: &World, proxy: &str, args: &[&str]) -> CommandOutput {
+pub fn with_proxy(w: &World, proxy: &str, args: &[&str]) -> CommandOutput {
     let mut command = w.command(args);
     for name in ["http_proxy", "https_proxy", "no_proxy", "HTTP_PROXY", "NO_PROXY"] {
         command.env_remove(name);
@@ -69,7 +67,7 @@ fn with_proxy(w: &World, proxy: &str, args: &[&str]) -> CommandOutput {
 }
 
 /// Writes the file of a cluster without NAT that uses all servers. `kubernetes` and `more` are further keys.
-fn cluster_file(w: &World, servers: &Servers, name: &str, kubernetes: &str, more: &str) -> String {
+pub fn cluster_file(w: &World, servers: &Servers, name: &str, kubernetes: &str, more: &str) -> String {
     let registries = format!(
         "{{docker.io: {{mirrors: ['http://localhost:{}']}}, {PRIVATE}: {{ca: ca.crt, credentials: host}}}}",
         servers.plain.port
@@ -82,7 +80,7 @@ fn nodes(image: &str, count: u32) -> String {
     format!("image: {image}\nnodes: {count}\nmachine: {{backend: namespace}}\n")
 }
 
-fn check_pulls(parts: &mut Parts, servers: &Servers, node: Node<'_>) {
+pub fn check_pulls(parts: &mut Parts, servers: &Servers, node: Node<'_>) {
     parts.run("a mirror on the host's loopback address serves Docker Hub's names", || {
         let digest = servers.publish("library/mirrored");
         assert!(node.pull("mirrored:1").contains(&digest));
@@ -105,7 +103,7 @@ fn archive(w: &World, servers: &Servers, name: &str) -> std::path::PathBuf {
     w.state.join(format!("{name}.tar"))
 }
 
-fn load_from_pipe(node: Node<'_>, servers: &Servers) {
+pub fn load_from_pipe(node: Node<'_>, servers: &Servers) {
     // A compressed archive is imported differently from a plain one.
     let mut gzip = Command::new("gzip")
         .arg("-c")
@@ -319,27 +317,4 @@ fn incus_and_lxd_download_through_the_proxy() {
         assert!(!requests.iter().any(|target| target.ends_with(":8443")), "{image}: {requests:?}");
         w.down("t-proxy");
     }
-}
-
-#[stead_test(engine, programs("docker-registry", "openssl"), uses(Kubernetes), long)]
-fn crio_runs_pods_and_pulls_images() {
-    let w = World::new(&[CRIO_IMAGE]);
-    let servers = Servers::start(&w.state);
-    let file = cluster_file(&w, &servers, "t-kcrio", "runtime: crio", &nodes(CRIO_IMAGE, 2));
-    with_proxy(&w, &servers.proxy.url(), &["up", &file]);
-    let node = Node { socket: "/run/crio/crio.sock", ..first_node(&w, "t-kcrio") };
-    let mut parts = Parts::new();
-    parts.run("pods run on CRI-O", || {
-        let kube = super::Kube::new(&w, "t-kcrio");
-        assert_eq!(kube.ok(&["get", "nodes", "-o", "wide"]).matches("cri-o://").count(), 2);
-        kube.ok(&["apply", "-f", &super::example("hello.yaml")]);
-        kube.ok(&["rollout", "status", "deployment/hello", "--timeout=120s"]);
-    });
-    check_pulls(&mut parts, &servers, node);
-    parts.run("an image is loaded from a pipe", || {
-        load_from_pipe(node, &servers);
-        assert_eq!(node.crictl(&["inspecti", "localhost/piped:1"]).code, 0);
-    });
-    w.down("t-kcrio");
-    parts.end();
 }
