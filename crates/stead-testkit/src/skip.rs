@@ -42,7 +42,7 @@ impl Skip {
             Self::MissingProgram(program) if program == "firecracker" => {
                 Some("neither Debian nor conda-forge packages Firecracker")
             }
-            Self::MissingImage(image) if image == "kubernetes-crio-node" => {
+            Self::MissingProgram(program) if program.ends_with("/crio") => {
                 Some("neither Debian nor conda-forge packages CRI-O")
             }
             _ => None,

@@ -57,8 +57,9 @@ impl Runtime {
                 &["ctr", "--namespace=k8s.io", "images", "import", "--local", "-"]
             }
             Self::Containerd => &["ctr", "--namespace=k8s.io", "images", "import", "-"],
-            // CRI-O has no import command, but it shares its storage with podman.
-            Self::Crio => &["podman", "load", "--quiet"],
+            // CRI-O has no import command, but it shares its storage with podman. podman does not sync layers, so a
+            // power cut would leave their files empty.
+            Self::Crio => &["sh", "-c", "podman load --quiet && sync --file-system /var/lib/kubelet"],
         };
         words.iter().map(|word| (*word).to_owned()).collect()
     }

@@ -87,12 +87,17 @@ fn check_volume(kube: &Kube, starts: usize) {
 }
 
 /// Loads a renamed copy of the toolbox from a Docker archive, and runs it on the other node.
-fn run_loaded_image(w: &World, kube: &Kube) {
-    let save = "podman tag localhost/toolbox:1 docker.io/library/app:1; podman save -o /tmp/app.tar app:1";
-    w.exec(CLUSTER, "node1", &["sh", "-ec", save]);
+/// Creates an image on node1 with a command that takes its name last, and loads it into all nodes.
+fn load_from_node1(w: &World, create: &str, name: &str) {
+    let save = format!("{create} {name}; podman save {name} >/tmp/app.tar");
+    w.exec(CLUSTER, "node1", &["sh", "-ec", &save]);
     let archive = w.state.join("app.tar").display().to_string();
     w.ok(&["cp", &format!("{CLUSTER}/node1:/tmp/app.tar"), &archive]);
     w.ok(&["image", "load", CLUSTER, &archive]);
+}
+
+fn run_loaded_image(w: &World, kube: &Kube) {
+    load_from_node1(w, "podman tag localhost/toolbox:1", "docker.io/library/app:1");
     let placement = r#"--overrides={"spec": {"nodeName": "node2"}}"#;
     kube.ok(&["run", "app", "--image=app:1", "--image-pull-policy=Never", placement]);
     wait_for_pod(kube, "app");
@@ -140,8 +145,17 @@ fn crio_runs_pods_and_pulls_images() {
         check_dns(&kube);
         assert_loaded();
     });
-    parts.run("a loaded image runs again after a power cut", || {
+    parts.run("loaded images survive a power cut, even the newest", || {
+        load_from_node1(
+            &w,
+            "echo kept >/tmp/mark; tar -cf /tmp/mark.tar -C /tmp mark; podman import /tmp/mark.tar",
+            "localhost/new:1",
+        );
         w.ok(&["reset", CLUSTER, "node2"]);
+        assert_eq!(
+            w.exec(CLUSTER, "node2", &["sh", "-ec", "cat $(podman image mount localhost/new:1)/mark"]),
+            "kept\n"
+        );
         within(TIMEOUT, "the pod runs", || kube.run(&["exec", "app", "--", "hostname"]).code == 0);
     });
     parts.run("the host's sysctls are unchanged", || assert_eq!(host_parameters(), before));
