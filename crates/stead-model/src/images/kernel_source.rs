@@ -78,7 +78,7 @@ impl KernelDownload {
 
 #[cfg(test)]
 mod tests {
-    use crate::{Recipe, images::recipe_file::RecipeFile};
+    use crate::{Recipe, recipe_file::RecipeFile};
 
     fn recipe(kernel: &str) -> Result<Recipe, String> {
         let yaml = format!("name: r\nbase: {{tar: b}}\nkernel: {kernel}\n");

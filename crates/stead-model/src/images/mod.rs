@@ -8,4 +8,3 @@ pub mod manifest;
 pub mod oci;
 pub mod programs;
 pub mod recipe;
-pub(crate) mod recipe_file;

@@ -1,7 +1,6 @@
-//! Standalone machines, pods and bare metal, and what a machine shares with its host.
+//! Standalone machines, pods and bare metal.
 
 pub mod apparmor;
 pub mod machine;
 pub mod metal;
-pub mod mounts;
 pub mod pod;

@@ -4,6 +4,7 @@ pub(crate) mod architecture;
 pub(crate) mod digest;
 pub mod http_proxy;
 pub(crate) mod http_url;
+pub mod mounts;
 pub mod names;
 pub mod rate_limit;
 pub(crate) mod sizes;

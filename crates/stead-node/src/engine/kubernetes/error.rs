@@ -2,9 +2,8 @@
 
 use super::{
     api::{client::ApiError, drain::DrainError},
-    certificates::pki::PkiError,
-    lifecycle::join_token::JoinTokenError,
-    reconcile::manifests::ManifestError,
+    certificates::{join_token::JoinTokenError, pki::PkiError},
+    config::manifests::ManifestError,
 };
 use std::{io, path::PathBuf, time::Duration};
 use stead_model::{ClusterName, NodeName};

@@ -7,13 +7,13 @@
 //! Waiting (for a token) --> Forming --------------^
 //! ```
 //! [`setup`] prepares the machine, [`lifecycle`] sequences these steps, and [`controllers`] runs the background tasks of
-//! a member. [`reconcile`] applies add-ons and manifests, and [`health`] reports what does not work. [`components`]
-//! defines arguments and configuration, and [`certificates`] the keys and kubeconfigs. A node that was interrupted while
+//! a member. [`reconcile`] applies add-ons and manifests, and [`health`] reports what does not work. [`config`]
+//! defines arguments and configuration, and [`certificates`] the keys and join tokens. A node that was interrupted while
 //! forming or joining starts over; an established member resumes its role.
 
 mod api;
 mod certificates;
-mod components;
+mod config;
 mod controllers;
 mod database;
 mod error;
@@ -33,17 +33,18 @@ use crate::{
     sys::{blocking::blocking, files},
 };
 use api::{client::ApiClient, drain};
-use certificates::credentials;
-use components::Context;
+use config::{
+    components::{self, Context},
+    credentials,
+    membership::{Membership, MembershipFile},
+    node_facts,
+};
 pub use error::KubernetesError;
 use error::api as failed;
 use health::crash_loop;
 pub use lifecycle::standalone::serve as serve_standalone;
-use lifecycle::{
-    membership::{Membership, MembershipFile},
-    termination,
-};
-use setup::{host_setup, node_facts};
+use lifecycle::termination;
+use setup::host_setup;
 use std::{
     collections::BTreeMap,
     net::{Ipv4Addr, SocketAddr},

@@ -9,18 +9,18 @@ use super::{
     api_targets,
     certificates::{
         access,
-        credentials::{self, PROXY_USER},
+        join_token::{ControlPlaneJoin, JoinToken},
         pki,
     },
-    components,
-    database::etcd,
-    error::{KubernetesError, api as failed},
-    lifecycle::{
-        join_token::{ControlPlaneJoin, JoinToken},
+    config::{
+        components,
+        credentials::{self, PROXY_USER},
+        manifests,
         membership::Membership,
     },
+    database::etcd,
+    error::{KubernetesError, api as failed},
     now,
-    reconcile::manifests,
 };
 use crate::{chain, sys::blocking::blocking};
 use std::{net::SocketAddr, sync::PoisonError, time::Duration};

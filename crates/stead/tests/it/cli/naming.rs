@@ -68,6 +68,8 @@ fn a_file_never_deletes_a_cluster_that_came_from_elsewhere() {
     assert_eq!(deleted("other"), "cluster other would be deleted\n");
     assert_eq!(deleted("./other"), "cluster demo would be deleted\n");
     sandbox.cluster("demo", 3);
+    sandbox.refuses("down lab.yaml", "also fits cluster other");
+    fs::remove_dir_all(sandbox.path("state/clusters/other")).unwrap();
     assert_eq!(deleted("lab.yaml"), "cluster demo would be deleted\n", "scaling keeps the file valid");
 
     fs::write(sandbox.path("copy.yaml"), DEMO).unwrap();

@@ -1,6 +1,5 @@
-//! The cluster's keys, certificates and kubeconfigs.
+//! The cluster's keys, certificates and join tokens.
 
 pub mod access;
-pub mod credentials;
-pub mod csr;
+pub mod join_token;
 pub mod pki;

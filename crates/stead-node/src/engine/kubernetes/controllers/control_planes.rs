@@ -7,8 +7,11 @@ use crate::engine::kubernetes::{
         drain,
         objects::EndpointSlice,
     },
-    api_targets, components,
-    lifecycle::membership::{Membership, Phase},
+    api_targets,
+    config::{
+        components,
+        membership::{Membership, Phase},
+    },
 };
 use serde_json::json;
 use std::net::SocketAddr;

@@ -1,12 +1,12 @@
 //! Approves or denies the nodes' certificate signing requests. The `csr` module makes the decisions.
 
+use super::csr;
 use crate::engine::kubernetes::{
     Member,
     api::{
         client::{ApiClient, ApiError},
         objects::{CertificateSigningRequest, Node, decode},
     },
-    certificates::csr,
     health::warnings::Warnings,
 };
 use serde_json::Value;

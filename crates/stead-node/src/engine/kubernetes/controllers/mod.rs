@@ -2,13 +2,18 @@
 
 mod api_address;
 mod control_planes;
+mod csr;
 mod csr_approver;
 mod dns_spread;
 mod pod_routes;
 mod renewal;
 mod service_addresses;
 
-use super::{Member, api::client::ApiClient, certificates::credentials, components::LOCAL_API_PORT};
+use super::{
+    Member,
+    api::client::ApiClient,
+    config::{components::LOCAL_API_PORT, credentials},
+};
 use ipnet::IpNet;
 use std::net::Ipv4Addr;
 

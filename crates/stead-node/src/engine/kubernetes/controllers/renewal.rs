@@ -1,14 +1,10 @@
 //! Renews the certificates that the kubelet does not rotate itself.
 
-use super::kubelet_client;
+use super::{csr, kubelet_client};
 use crate::{
     engine::kubernetes::{
-        KubernetesError, Member, READY_TIMEOUT, RETRY_INTERVAL,
-        api::objects::CertificateSigningRequest,
-        certificates::{credentials, csr, pki},
-        error::api as failed,
-        health::warnings::Warnings,
-        now,
+        KubernetesError, Member, READY_TIMEOUT, RETRY_INTERVAL, api::objects::CertificateSigningRequest,
+        certificates::pki, config::credentials, error::api as failed, health::warnings::Warnings, now,
     },
     sys::blocking::blocking,
 };

@@ -11,9 +11,9 @@ use crate::{
             drain,
             objects::{Node, Service, decode},
         },
-        components,
+        config::{components, host_ports},
         health::warnings::Warnings,
-        network::{host_ports, load_balancer},
+        network::load_balancer,
     },
     init::network::{
         Link, announcement,

@@ -11,10 +11,13 @@
 use crate::{
     engine::kubernetes::{
         API_TIMEOUT, Member,
-        certificates::{credentials, pki},
-        components::{self, ETCD_PORTS},
+        certificates::pki,
+        config::{
+            components::{self, ETCD_PORTS},
+            credentials,
+            membership::{Membership, Phase},
+        },
         error::KubernetesError,
-        lifecycle::membership::{Membership, Phase},
         now, paths,
     },
     sys::{blocking::blocking, command::run, files},

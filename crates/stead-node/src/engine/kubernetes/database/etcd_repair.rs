@@ -9,15 +9,13 @@ use super::{backup, etcd};
 use crate::{
     engine::kubernetes::{
         Member, STOP_TIMEOUT,
-        certificates::{credentials, pki},
-        components,
-        error::{KubernetesError, api as failed},
-        etcd_client,
-        lifecycle::{
+        certificates::{
             join_token::{ControlPlaneJoin, JoinToken},
-            membership::Membership,
+            pki,
         },
-        now, paths,
+        config::{components, credentials, membership::Membership},
+        error::{KubernetesError, api as failed},
+        etcd_client, now, paths,
     },
     sys::blocking::blocking,
 };

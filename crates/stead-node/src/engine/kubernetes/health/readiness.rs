@@ -11,7 +11,8 @@ use crate::{
             drain,
             objects::{Deployment, Event, Node, Pod},
         },
-        components, now, requests,
+        config::components,
+        now, requests,
     },
 };
 use futures_util::{FutureExt as _, future::select_ok};

@@ -4,7 +4,7 @@
 //! them, and the node reads the verdict from the component's log.
 
 use crate::{
-    engine::kubernetes::{Member, components},
+    engine::kubernetes::{Member, config::components},
     sys::blocking::blocking,
 };
 use serde_json::Value;

@@ -1,17 +1,16 @@
 //! Makes a node a cluster member: by forming a new cluster, by joining with a token, or by resuming after a reboot.
 
-use super::{
-    join_token::JoinToken,
-    kubeadm,
-    membership::{Membership, Phase},
-};
+use super::kubeadm;
 use crate::{
     chain,
     engine::kubernetes::{
         API_TIMEOUT, FAST_POLL_INTERVAL, Member, POLL_INTERVAL, READY_TIMEOUT, RETRY_INTERVAL, STOP_TIMEOUT,
         api_targets,
-        certificates::{credentials, pki},
-        components,
+        certificates::{join_token::JoinToken, pki},
+        config::{
+            components, credentials,
+            membership::{Membership, Phase},
+        },
         database::{etcd, etcd_repair},
         error::KubernetesError,
         etcd_client,

@@ -7,7 +7,7 @@
 use crate::{
     engine::kubernetes::{
         FAST_POLL_INTERVAL, IMPORT_TIMEOUT, Member,
-        components::{self, ConfigFile, Context, ETCD_PORTS, LOCAL_API_PORT},
+        config::components::{self, ConfigFile, Context, ETCD_PORTS, LOCAL_API_PORT},
         error::KubernetesError,
         paths,
     },

@@ -8,7 +8,7 @@ use crate::{
     chain,
     engine::kubernetes::{
         FAST_POLL_INTERVAL, Member, STOP_TIMEOUT, api_targets,
-        components::{ConfigFile, Context, KUBELET},
+        config::components::{ConfigFile, Context, KUBELET},
         error::KubernetesError,
         paths,
     },

@@ -7,7 +7,7 @@ use crate::{
     chain,
     engine::kubernetes::{
         api::objects::Node,
-        components::{self, ConfigFile, Context},
+        config::components::{self, ConfigFile, Context},
         paths,
         setup::host_setup,
     },

@@ -3,7 +3,7 @@
 //! An object is applied if it is missing or if the image's version of it has changed. Fields that another field manager
 //! owns are left out.
 
-use super::{api_failure, digest, manifests};
+use super::{api_failure, digest};
 use crate::{
     chain,
     engine::kubernetes::{
@@ -12,6 +12,7 @@ use crate::{
             client::{ApiClient, ApiError, FIELD_MANAGER, Patch},
             objects::{Object, decode},
         },
+        config::manifests,
     },
 };
 use serde_json::{Map, Value};

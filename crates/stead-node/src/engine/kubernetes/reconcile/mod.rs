@@ -6,7 +6,6 @@
 
 mod addons;
 mod documents;
-pub mod manifests;
 mod nodes;
 
 use super::{

@@ -4,7 +4,7 @@
 //! and /etc/containerd/conf.d/*.toml. Registries are configured in `certs.d` (see containerd's documentation of `hosts.toml`).
 
 use super::{MARKER, PAUSE, Settings, quoted};
-use crate::engine::kubernetes::{components::ConfigFile, paths};
+use crate::engine::kubernetes::{config::components::ConfigFile, paths};
 use std::{
     fmt::Write as _,
     fs,

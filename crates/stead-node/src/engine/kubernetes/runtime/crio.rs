@@ -5,7 +5,7 @@
 //! CRI-O shares with podman.
 
 use super::{MARKER, PAUSE, Settings, image_import, quoted};
-use crate::engine::kubernetes::components::ConfigFile;
+use crate::engine::kubernetes::config::components::ConfigFile;
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use serde_json::{Map, Value, json};
 use std::{fmt::Write as _, fs};

@@ -8,7 +8,7 @@ pub mod cri;
 mod crio;
 mod image_import;
 
-use super::{Member, POLL_INTERVAL, STOP_TIMEOUT, components::ConfigFile, error::KubernetesError};
+use super::{Member, POLL_INTERVAL, STOP_TIMEOUT, config::components::ConfigFile, error::KubernetesError};
 use crate::{chain, subcommands::shims, sys::blocking::blocking};
 use std::{collections::BTreeMap, fs, sync::Arc, time::Instant};
 use stead_model::{

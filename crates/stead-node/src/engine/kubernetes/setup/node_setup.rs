@@ -1,10 +1,13 @@
 //! Prepares a node before any component starts, and starts the background tasks that apply the user's settings.
 
-use super::{host_setup, node_facts::Minor, overlay_files::OverlayFiles, resources};
+use super::{host_setup, overlay_files::OverlayFiles, resources};
 use crate::{
     chain,
     engine::kubernetes::{
-        IMPORT_TIMEOUT, Member, POLL_INTERVAL, api::objects::Node, components, network::host_ports, paths,
+        IMPORT_TIMEOUT, Member, POLL_INTERVAL,
+        api::objects::Node,
+        config::{components, host_ports, node_facts::Minor},
+        paths,
     },
     sys::{blocking::blocking, command::output, files},
 };

@@ -8,7 +8,9 @@ mod static_pods;
 
 use crate::{
     engine::kubernetes::{
-        Member, STATUS_TIMEOUT, components, database::etcd_repair, lifecycle::membership::Phase,
+        Member, STATUS_TIMEOUT,
+        config::{components, membership::Phase},
+        database::etcd_repair,
     },
     init::services::ServiceExit,
     sys::blocking::blocking,

@@ -8,7 +8,8 @@ use crate::{
     engine::kubernetes::{
         Member, READY_TIMEOUT,
         api::objects::{Labels, decode},
-        components, now, paths,
+        config::components,
+        now, paths,
     },
     sys::{blocking::blocking, command::output},
 };

@@ -15,7 +15,8 @@ pub use plan::{Order, PodName};
 use crate::{
     chain,
     engine::kubernetes::{
-        Member, STOP_TIMEOUT, api::client::Patch, components, controllers::kubelet_client, runtime::cri::Cri,
+        Member, STOP_TIMEOUT, api::client::Patch, config::components, controllers::kubelet_client,
+        runtime::cri::Cri,
     },
 };
 use futures_util::future::join_all;

@@ -20,7 +20,7 @@ use crate::{
             client::{ApiClient, Patch},
             objects::{Node, Object},
         },
-        certificates::credentials::PROXY_USER,
+        config::credentials::PROXY_USER,
     },
     sys::blocking::blocking,
 };

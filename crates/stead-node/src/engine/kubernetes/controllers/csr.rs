@@ -3,11 +3,11 @@
 //! The controller manager signs approved requests. It also approves the requests for the kubelets' client certificates,
 //! so they are not handled here.
 
-use super::{
-    credentials::PROXY_USER,
-    pki::{self, PkiError},
+use crate::engine::kubernetes::{
+    api::objects::{CertificateSigningRequest, Node},
+    certificates::pki::{self, PkiError},
+    config::credentials::PROXY_USER,
 };
-use crate::engine::kubernetes::api::objects::{CertificateSigningRequest, Node};
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use serde_json::{Value, json};
 use std::{collections::BTreeSet, net::IpAddr};

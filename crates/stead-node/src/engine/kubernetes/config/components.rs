@@ -3,8 +3,11 @@
 //! Everything here is a plain value, with the user's overrides from the node spec merged over Stead's defaults. Other
 //! modules write the files and start the services.
 
-use super::{certificates::pki, network::host_ports, paths, setup::node_facts::NodeFacts};
-use crate::subcommands::shims;
+use super::{host_ports, node_facts::NodeFacts};
+use crate::{
+    engine::kubernetes::{certificates::pki, paths},
+    subcommands::shims,
+};
 use serde_json::{Value, json};
 use std::{
     collections::BTreeMap,

@@ -3,7 +3,7 @@
 //! A control plane issues the node's certificates along with the token, so the node can join without waiting for a CSR.
 //! The kubelet rotates its own certificates afterwards.
 
-use crate::engine::kubernetes::certificates::pki::{ClusterKeys, Pair};
+use super::pki::{ClusterKeys, Pair};
 use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD};
 use serde::{Deserialize, Serialize};
 use std::net::SocketAddr;

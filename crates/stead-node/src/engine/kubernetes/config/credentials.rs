@@ -2,12 +2,14 @@
 //!
 //! Most functions return file contents as values, which [`write`] then installs.
 
-use super::pki::{ClusterKeys, Pair, PkiError, Secret, Subject};
+use super::components::{ConfigFile, Context, LOCAL_API_PORT, kubeconfig};
 use crate::{
     engine::kubernetes::{
         api::objects::Kubeconfig,
-        components::{ConfigFile, Context, LOCAL_API_PORT, kubeconfig},
-        lifecycle::join_token::NodeIdentity,
+        certificates::{
+            join_token::NodeIdentity,
+            pki::{ClusterKeys, Pair, PkiError, Secret, Subject},
+        },
         paths,
     },
     sys::files,

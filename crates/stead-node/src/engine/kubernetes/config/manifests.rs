@@ -1,12 +1,12 @@
 //! Builds a cluster's built-in resources: RBAC for certificate renewal, and the manifests bundled in the image.
 //! `reconcile` keeps them applied.
 
+use super::components::Context;
 use crate::engine::kubernetes::{
     api::{
         client::{ApiClient, ApiError, Patch},
         objects::{List, Object, decode},
     },
-    components::Context,
     paths,
 };
 use serde_json::{Value, json};
