@@ -44,6 +44,15 @@ impl Journal {
     pub fn has_entries(directory: &Path) -> bool {
         directory.join(FILE).try_exists().unwrap_or(true)
     }
+    /// Lists the mount points in the journal in `directory`, or none if it cannot be read. The VM's lock is not needed.
+    pub(crate) fn mount_points(directory: &Path) -> Vec<PathBuf> {
+        let text = fs::read_to_string(directory.join(FILE)).unwrap_or_default();
+        let mount_point = |entry: Entry| match entry.undo {
+            Undo::Unmount { at } => Some(at),
+            _ => None,
+        };
+        parse(&text).unwrap_or_default().into_iter().filter_map(mount_point).collect()
+    }
     /// Opens the journal in `directory`, creating the directory if needed. A truncated last line is discarded.
     ///
     /// # Errors

@@ -16,6 +16,12 @@ pub fn parse_mac_address(text: &str) -> Result<String, IdError> {
     device::mac(text.to_owned())
 }
 
+/// Returns the seconds between complete status reports, from the configuration that a probe receives.
+pub(crate) fn sync_period_s(configuration: &str) -> Option<u64> {
+    let document = xml::parse(configuration).ok()?;
+    xml::Element(Some(document.root_element())).child("PROBES_PERIOD").number("SYNC_STATE_VM").ok()?
+}
+
 use crate::ids::IdError;
 
 #[derive(Debug, thiserror::Error)]

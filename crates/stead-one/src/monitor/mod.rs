@@ -1,16 +1,21 @@
 //! Reports instance and host metrics to OpenNebula, through `poll` (5.8 and 5.10) or probes (5.12 and later).
 //!
 //! All instances are listed with a single request. Their usage is read from the kernel ([`counters`]), with a second
-//! request to the engine as the fallback. CPU usage is computed from the difference between two readings, so each run
+//! request to the engine as the fallback. Rates are computed from the difference between two readings, so each run
 //! saves its reading in a file for the next run. A run takes two readings only if there is no usable saved reading.
 //!
 //! A stopped instance is reported as powered off only once its disks are unmounted, because OpenNebula then copies or
 //! moves them. Unmounting them is left to [`crate::scripts`].
 
+mod changes;
 mod counters;
+mod disk_io;
 mod host;
 mod rate;
 mod report;
+mod saved;
+
+pub(crate) use changes::due_states;
 
 use crate::{
     context::Context,
@@ -148,22 +153,17 @@ pub(crate) async fn poll_all(context: &Context, rc: &Lxdrc, templates: bool) -> 
 /// Returns a report, including CPU usage, for each local instance.
 async fn usage(engine: &Engine, context: &Context) -> Result<Vec<InstanceReport>, EngineError> {
     let file: PathBuf = context.run.join("readings.json");
-    let before = Readings::load(&file);
-    let listing = measure(engine, context).await?;
-    let now = Readings::from_instances(&listing.instances);
-    let (earlier, listing, now) = match before.filter(|b| b.is_baseline_for(&now)) {
-        Some(before) => (before, listing, now),
-        None => {
-            tokio::time::sleep(FIRST_INTERVAL).await;
-            let listing = measure(engine, context).await?;
-            let again = Readings::from_instances(&listing.instances);
-            (now, listing, again)
-        }
-    };
-    let reports = listing.reports(Some((&earlier, &now)));
-    // Ignore write errors. The next call just has to take two readings.
-    let _ = now.save(&file);
-    Ok(reports)
+    let mut before: Readings = saved::load(&file);
+    let mut listing = measure(engine, context).await?;
+    let mut now = before.read_next(context, &listing.instances);
+    if !before.is_baseline_for(&now) {
+        tokio::time::sleep(FIRST_INTERVAL).await;
+        listing = measure(engine, context).await?;
+        before = now;
+        now = before.read_next(context, &listing.instances);
+    }
+    saved::save(&file, &now);
+    Ok(listing.reports(Some((&before, &now))))
 }
 
 /// Lists the local instances, with usage counters for the running ones.
@@ -198,7 +198,7 @@ async fn list_local(engine: &Engine, context: &Context, detail: Detail) -> Resul
 }
 
 impl Listing {
-    /// Builds the report for each instance. CPU usage is computed from the two `readings`, if given.
+    /// Builds the report for each instance. Rates are computed from the two `readings`, if given.
     fn reports(&self, readings: Option<(&Readings, &Readings)>) -> Vec<InstanceReport> {
         let reports = self.instances.iter().map(|instance| {
             let mut reports = InstanceReport::from_instance(instance);
@@ -214,8 +214,10 @@ impl Listing {
             if self.unreleased.contains(&reports.name) {
                 reports.state = State::Unknown;
             }
-            reports.cpu_percent =
-                readings.and_then(|(before, now)| rate::percent(before, now, &instance.name));
+            if let Some((before, now)) = readings {
+                reports.cpu_percent = rate::percent(before, now, &instance.name);
+                reports.io = rate::io_attributes(before, now, &instance.name);
+            }
             reports
         });
         reports.collect()

@@ -10,6 +10,9 @@ use base64::Engine as _;
 use std::{collections::BTreeSet, fmt::Write as _};
 use stead_incus::types::{Config, Instance};
 
+/// Marks a status report as complete.
+pub(super) const SYNC_HEADER: &str = "SYNC_STATE=yes\nMISSING_STATE=POWEROFF\n";
+
 /// An instance's state, in OpenNebula's terms.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum State {
@@ -71,6 +74,8 @@ pub struct InstanceReport {
     pub sent: u64,
     /// CPU usage as a percentage of one core.
     pub cpu_percent: Option<f64>,
+    /// Disk totals and I/O rates, by attribute.
+    pub io: Vec<(String, u64)>,
     pub architecture: String,
     /// The expanded configuration, including settings from profiles.
     pub config: Config,
@@ -87,17 +92,15 @@ impl InstanceReport {
         };
         let vm = name.as_ref().and_then(InstanceName::vm).or_else(by_document);
         let state = instance.state.as_ref();
-        let sum = |pick: fn(&stead_incus::types::Traffic) -> i64| {
-            let interfaces = state.iter().flat_map(|s| &s.network).filter(|(n, _)| n.as_str() != "lo");
-            interfaces.map(|(_, n)| u64::try_from(pick(&n.counters)).unwrap_or(0)).sum()
-        };
+        let (received, sent) = traffic(instance);
         Self {
             vm,
             state: State::from_status(&instance.status),
             visibility: Visibility::from_config(&instance.config),
             memory_kib: state.map_or(0, |s| u64::try_from(s.memory.usage).unwrap_or(0) / 1024),
-            received: sum(|t| t.bytes_received),
-            sent: sum(|t| t.bytes_sent),
+            received,
+            sent,
+            io: Vec::new(),
             cpu_percent: None,
             architecture: instance.architecture.clone(),
             config: instance.expanded_config.clone(),
@@ -114,6 +117,15 @@ impl InstanceReport {
     fn cpu(&self) -> String {
         format!("{:.2}", self.cpu_percent.unwrap_or(0.0))
     }
+}
+
+/// Returns the bytes received and sent on all interfaces except loopback.
+pub(super) fn traffic(instance: &Instance) -> (u64, u64) {
+    let sum = |pick: fn(&stead_incus::types::Traffic) -> i64| {
+        let interfaces = instance.state.iter().flat_map(|s| &s.network).filter(|(n, _)| n.as_str() != "lo");
+        interfaces.map(|(_, n)| u64::try_from(pick(&n.counters)).unwrap_or(0)).sum::<u64>()
+    };
+    (sum(|t| t.bytes_received), sum(|t| t.bytes_sent))
 }
 
 /// Strips quotes, backslashes and control characters, so that the text is safe inside a quoted value.
@@ -171,7 +183,7 @@ pub fn status(reports: &[InstanceReport], busy: &BTreeSet<String>) -> String {
     let mut out = String::new();
     let runs = |name: &String| reports.iter().any(|s| s.name == *name && s.is_active());
     if !reports.iter().any(|s| s.visibility == Visibility::Busy) && busy.iter().all(runs) {
-        out.push_str("SYNC_STATE=yes\nMISSING_STATE=POWEROFF\n");
+        out.push_str(SYNC_HEADER);
     }
     for s in reports.iter().filter(|s| s.visibility == Visibility::Visible) {
         let (id, name, state) = (s.id(), quoted(&s.name), s.state.name());
@@ -184,13 +196,16 @@ pub fn status(reports: &[InstanceReport], busy: &BTreeSet<String>) -> String {
 pub(super) fn monitor_lines(reports: &[InstanceReport]) -> String {
     let mut out = String::new();
     for s in reports.iter().filter(|s| s.state == State::Running && s.visibility == Visibility::Visible) {
-        let monitor = format!(
+        let mut monitor = format!(
             "MEMORY=\"{}\"\nNETRX=\"{}\"\nNETTX=\"{}\"\nCPU=\"{}\"\n",
             s.memory_kib,
             s.received,
             s.sent,
             s.cpu()
         );
+        for (key, value) in &s.io {
+            let _ = writeln!(monitor, "{key}=\"{value}\"");
+        }
         let _ = writeln!(
             out,
             "VM = [ ID={}, DEPLOY_ID={}, MONITOR=\"{}\" ]",

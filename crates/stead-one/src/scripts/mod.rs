@@ -38,7 +38,7 @@ use call::{Call, Job};
 use std::{
     fmt,
     fmt::Write as _,
-    io::{Read, Write},
+    io::{IsTerminal as _, Read, Write},
     pin::Pin,
     time::Duration,
 };
@@ -388,7 +388,7 @@ pub fn run_named(
     stderr: impl Write,
 ) -> ScriptStatus {
     if let Some(probe) = Probe::find(name) {
-        return run_probe(probe, probe.name(), context, stdout, stderr);
+        return run_probe(probe, context, stdin, stdout, stderr);
     }
     match Script::find(name) {
         Some(script) => run(script, arguments, context, stdin, stdout, stderr),
@@ -405,18 +405,27 @@ fn block_on<T, E: Into<ScriptError>>(work: impl Future<Output = Result<T, E>>) -
     runtime.map_err(ScriptError::Runtime)?.block_on(work).map_err(Into::into)
 }
 
-/// Runs a probe. OpenNebula sends its own configuration on stdin, which is ignored.
+/// Runs the status probe. Without OpenNebula's monitoring configuration on stdin, it reports every instance.
+fn report_states(context: &Context, rc: &lxdrc::Lxdrc, stdin: impl Read, log: &mut Log<'_>) -> ScriptResult {
+    let configuration = if std::io::stdin().is_terminal() { None } else { payload::read(stdin).ok() };
+    let report = block_on(poweroff::release_and_report(context, rc, log))?;
+    Ok(match configuration.as_deref().and_then(document::sync_period_s) {
+        Some(period_s) => monitor::due_states(context, &report, period_s),
+        None => report,
+    })
+}
+
 fn run_probe(
     probe: Probe,
-    name: &'static str,
     context: &Context,
+    stdin: impl Read,
     mut stdout: impl Write,
     stderr: impl Write,
 ) -> ScriptStatus {
-    let mut log = Log::new(name, stderr);
+    let mut log = Log::new(probe.name(), stderr);
     let result = lxdrc::load(&context.lxdrc()).map_err(ScriptError::from).and_then(|(rc, _)| match probe {
         Probe::Cleanup => block_on(cleanup::remove_terminated(context, &rc, &mut log)).map(no_output),
-        Probe::Status => block_on(poweroff::release_and_report(context, &rc, &mut log)),
+        Probe::Status => report_states(context, &rc, stdin, &mut log),
         _ => block_on(monitor::probe(probe, context, &rc)),
     });
     match result {

@@ -82,7 +82,7 @@ async fn five_hundred_instances_need_one_request() {
         let values = base64::engine::general_purpose::STANDARD.decode(packed).unwrap();
         let values = String::from_utf8(values).unwrap();
         assert!(values.starts_with("MEMORY=\"7168\"\n"), "{values}");
-        let cpu: f64 = values.split("CPU=\"").nth(1).unwrap().trim_end_matches("\"\n").parse().unwrap();
+        let cpu: f64 = values.split("CPU=\"").nth(1).unwrap().split('"').next().unwrap().parse().unwrap();
         // The instance used 200 ms of CPU time over at least 200 ms.
         assert!((1.0..=101.0).contains(&cpu), "{cpu}");
         let before = fake.requests().len();
