@@ -3,7 +3,7 @@
 //!
 //! The caller fills in a [`Context`]. This module does not read environment variables.
 
-use crate::{driver, driver::Driver};
+use crate::{driver, driver::Driver, log::FailureFormat};
 use std::{fs, path::PathBuf};
 
 /// The environment in which a driver script runs.
@@ -47,9 +47,13 @@ impl Context {
         self.driver() == Driver::Lxd
             && self.release().is_none_or(|release| ((5, 10)..=(6, 8)).contains(&release))
     }
-    /// Returns true if OpenNebula may look for a failure message between markers, as it does up to 6.0.
-    pub fn needs_error_markers(&self) -> bool {
-        self.release().is_none_or(|release| release < (6, 2))
+    /// Returns the format for this release of OpenNebula. An unknown release gets the markers, which all releases show.
+    pub fn failure_format(&self) -> FailureFormat {
+        match self.release() {
+            Some((7.., _)) => FailureFormat::PlainLine,
+            Some((6, 2..)) => FailureFormat::LogLine,
+            _ => FailureFormat::Markers,
+        }
     }
     /// Returns OpenNebula's major and minor version, from `VERSION` in the remotes directory.
     fn release(&self) -> Option<(u32, u32)> {

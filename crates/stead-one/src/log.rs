@@ -1,8 +1,7 @@
 //! Writes a script's log lines and failure message to stderr in the format that OpenNebula parses.
 //!
 //! Lines of the form `INFO: <script>: …`, `ERROR: <script>: …` and `DEBUG: <script>: …` are copied to the VM's log.
-//! OpenNebula 6.2 and later report all of stderr as the failure message, but 5.8 to 6.0 report only the text between
-//! two markers.
+//! The failure message becomes the VM's ERROR attribute, and its [format](FailureFormat) depends on the release.
 
 use std::{fmt::Display, io::Write};
 
@@ -31,11 +30,21 @@ impl ScriptStatus {
     }
 }
 
+/// The part of stderr that OpenNebula takes as the failure message.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum FailureFormat {
+    /// 5.8 to 6.0: the text between two markers.
+    Markers,
+    /// 6.2 to 6.10: everything, including the log lines.
+    LogLine,
+    /// 7.0 and later: everything except the log lines (`get_info_from_execution` in DriverExecHelper.rb).
+    PlainLine,
+}
+
 pub struct Log<'a> {
     script: &'static str,
     writer: Box<dyn Write + 'a>,
-    /// Whether a failure is repeated between the markers.
-    pub markers: bool,
+    pub failure_format: FailureFormat,
 }
 
 impl std::fmt::Debug for Log<'_> {
@@ -47,7 +56,7 @@ impl std::fmt::Debug for Log<'_> {
 impl<'a> Log<'a> {
     /// Creates a log that prefixes each line with `script`. The writer is stderr, except in tests.
     pub fn new(script: &'static str, writer: impl Write + 'a) -> Self {
-        Self { script, writer: Box::new(writer), markers: true }
+        Self { script, writer: Box::new(writer), failure_format: FailureFormat::Markers }
     }
     pub fn info(&mut self, text: impl Display) {
         self.line("INFO", &text.to_string());
@@ -63,9 +72,15 @@ impl<'a> Log<'a> {
     pub fn failure(&mut self, error: &(dyn std::error::Error + 'static)) {
         let text = stead_os::chain(error);
         self.line("ERROR", &text);
-        if self.markers {
-            let _ = writeln!(self.writer, "{ERROR_BEGIN_MARKER}\n{}\n{ERROR_END_MARKER}", one_line(&text));
-        }
+        let text = one_line(&text);
+        let _ = match self.failure_format {
+            FailureFormat::Markers => {
+                writeln!(self.writer, "{ERROR_BEGIN_MARKER}\n{text}\n{ERROR_END_MARKER}")
+            }
+            FailureFormat::LogLine => Ok(()),
+            // OpenNebula appends the exit code without a separator, and keeps only the start of a long message.
+            FailureFormat::PlainLine => writeln!(self.writer, "{text}."),
+        };
         let _ = self.writer.flush();
     }
 

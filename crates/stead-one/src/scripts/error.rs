@@ -85,7 +85,7 @@ pub enum ScriptError {
     #[error("migration failed on host {host}: {reason}")]
     PeerFailed { host: String, reason: String },
     /// The destination failed its pre-migration check.
-    #[error("host {host} is not ready for the migration, so the VM is still running on this host: {reason}")]
+    #[error("cannot migrate to {host}: {reason}; the VM is still running on this host")]
     NotReady { host: String, reason: String },
     #[error(
         "instance {name} is {status} on cluster member {member}: stop it on that member before deploying \
@@ -136,6 +136,8 @@ pub enum ScriptError {
     UnsafePath(String),
     #[error("bridge {0} not found on this host")]
     NoBridge(String),
+    #[error("live migration needs a shared system datastore, but {} is missing; migrate without --live", .0.display())]
+    NotShared(PathBuf),
     /// The `release` script ran on the wrong host. `actual` is `None` if this host is not clustered.
     #[error(
         "expected to reach cluster member {expected:.80}, but this host is {}",

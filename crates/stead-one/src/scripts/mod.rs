@@ -450,7 +450,7 @@ pub fn run(
     stderr: impl Write,
 ) -> ScriptStatus {
     let mut log = Log::new(script.name, stderr);
-    log.markers = context.needs_error_markers();
+    log.failure_format = context.failure_format();
     match execute(script, arguments, context, stdin, &mut log) {
         Ok(output) => {
             if !output.is_empty() && writeln!(stdout, "{output}").and_then(|()| stdout.flush()).is_err() {

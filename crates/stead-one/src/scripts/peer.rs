@@ -162,6 +162,10 @@ impl Job<'_, '_> {
 
     /// Runs the checks that would otherwise fail during `restore`, after the VM has already been stopped.
     async fn ready(&mut self, vm: &Vm, document: &str) -> Result<(), ScriptError> {
+        let directory = self.paths.vm_dir(vm.id, vm.datastore)?;
+        if !directory.exists() {
+            return Err(ScriptError::NotShared(directory));
+        }
         self.check_deployable(vm, document).await?;
         let missing = |bridge: &&String| !self.context.sys.join("class/net").join(bridge).exists();
         match vm.nics.iter().filter_map(|n| n.bridge.as_ref()).find(missing) {

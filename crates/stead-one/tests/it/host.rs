@@ -131,7 +131,7 @@ impl Host {
                 assert!(
                     failed
                         && stderr.contains("ERROR MESSAGE --8<------\n")
-                            == self.context.needs_error_markers(),
+                            == (self.context.failure_format() == stead_one::log::FailureFormat::Markers),
                     "the script failed without an error message: {case}"
                 );
                 assert_eq!(stdout, "", "{case}");
