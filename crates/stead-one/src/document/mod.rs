@@ -16,6 +16,13 @@ pub fn parse_mac_address(text: &str) -> Result<String, IdError> {
     device::mac(text.to_owned())
 }
 
+/// Returns the engine's names for the snapshots that a `<VM>` document lists.
+pub(crate) fn snapshot_names(vm: &str) -> Result<Vec<String>, DocumentError> {
+    let document = xml::parse(vm)?;
+    let template = xml::Element(Some(document.root_element())).child("TEMPLATE");
+    Ok(template.children("SNAPSHOT").filter_map(|snapshot| snapshot.text("HYPERVISOR_ID")).collect())
+}
+
 /// Returns the seconds between complete status reports, from the configuration that a probe receives.
 pub(crate) fn sync_period_s(configuration: &str) -> Option<u64> {
     let document = xml::parse(configuration).ok()?;

@@ -162,6 +162,8 @@ impl Job<'_, '_> {
             && stored_document(&instance, &self.name)?.is_some()
             // A visible instance was not saved. Its guest powered itself off, and the VM has since run elsewhere.
             && Visibility::from_config(&instance.config) != Visibility::Visible
+            // With another document, the instance is from an earlier save. Its devices and process state are stale.
+            && instance.config.get(DOCUMENT_KEY) == Some(&checkpoint.document)
         {
             // The instance was kept because it has process state or snapshots. Stop marking it as saved before mounting
             // the disks.
@@ -172,7 +174,6 @@ impl Job<'_, '_> {
             config.extend(mount.map(|mount| (DATASTORE_KEY.to_owned(), mount.display().to_string())));
             let started = async {
                 mapped?;
-                self.engine.patch(&self.name, &config).await?;
                 Ok::<_, ScriptError>(self.engine.set_state(&self.name, StateAction::Start).await?)
             };
             if let Err(error) = started.await {
@@ -180,8 +181,13 @@ impl Job<'_, '_> {
                 self.engine.set_visibility(&self.name, Visibility::Saved).await?;
                 return Err(error);
             }
+            // Replace the document only now, so that it still matches the checkpoint after a failed start.
+            self.engine.patch(&self.name, &config).await?;
             self.after_start(&vm)?;
             self.engine.set_visibility(&self.name, Visibility::Visible).await?;
+            if let Err(error) = self.delete_unlisted_snapshots(&document).await {
+                self.log.error(stead_os::chain(&error));
+            }
             return Ok(());
         }
         if checkpoint.stateful {

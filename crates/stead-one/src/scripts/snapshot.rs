@@ -5,10 +5,11 @@
 //! detached.
 //!
 //! Snapshots belong to the instance. They survive reboots, but are deleted when the VM is powered off. OpenNebula
-//! deletes its record of them at the same time (KEEP_SNAPSHOTS = "no").
+//! deletes its record of them at the same time (KEEP_SNAPSHOTS = "no"), and also when it saves the VM.
 
 use super::{Job, ParseResult, ScriptArgs, ScriptError, local_action, no_output};
 use crate::{
+    document::snapshot_names,
     engine::{EngineError, PROJECT, stored_document},
     ids::{SnapshotId, SnapshotName},
     instance::{STATUS_KEY, Visibility},
@@ -97,6 +98,20 @@ impl Job<'_, '_> {
             .await;
         restored.map_err(EngineError::from)?;
         changed?;
+        Ok(())
+    }
+
+    /// Deletes the driver's snapshots that `document` no longer lists. OpenNebula cannot delete them, and reuses their
+    /// IDs.
+    pub(super) async fn delete_unlisted_snapshots(&mut self, document: &str) -> Result<(), ScriptError> {
+        let listed = snapshot_names(document)?;
+        let snapshots = self.engine.client.snapshots(PROJECT, self.name.as_str()).await;
+        let unlisted =
+            snapshots.map_err(EngineError::from)?.into_iter().filter(|s| !listed.contains(&s.name));
+        for snapshot in unlisted.filter_map(|s| s.name.parse::<SnapshotName>().ok()) {
+            self.log.info(format_args!("deleting snapshot {snapshot}, which OpenNebula no longer lists"));
+            self.snapshot_delete(&snapshot).await?;
+        }
         Ok(())
     }
 

@@ -234,7 +234,9 @@ impl TestVm<'_> {
         let status = probe(host, "vm/status/stead-vm-status.sh");
         assert!(status.contains("SYNC_STATE=yes") && !status.contains("one-7"), "{status}");
         host.assert_clean();
-        host.call_ok("restore", &[CHECKPOINT, "host", "one-7", "7", "host"], Some(running));
+        let snapshot = "<SNAPSHOT><HYPERVISOR_ID>snap-0</HYPERVISOR_ID></SNAPSHOT></TEMPLATE>";
+        let with_snapshot = running.replace("</TEMPLATE>", snapshot);
+        host.call_ok("restore", &[CHECKPOINT, "host", "one-7", "7", "host"], Some(&with_snapshot));
         host.inside("one-7", "echo later >/state");
         host.call_ok("snapshot_revert", &["one-7", "snap-0", "7", "host"], None);
         assert_eq!(host.inside("one-7", "cat /state"), "before\n");
