@@ -13,9 +13,22 @@ use stead_testkit::{
     stead_test,
 };
 
+pub fn require_vnc_client() {
+    let perl = Command::new("perl").args(["-MNet::VNC", "-e", "1"]).output();
+    if !perl.is_ok_and(|o| o.status.success()) {
+        skip(Skip::MissingProgram("libnet-vnc-perl".into()));
+    }
+}
+
 /// Types `keys` (`\r` is Enter), captures the screen with Perl's Net::VNC, and converts it to text by matching each
 /// cell against the font.
-fn screenshot(cluster: &str, port: u16, password: &str, keys: &str, wait_s: u32) -> Result<String, String> {
+pub fn screenshot(
+    cluster: &str,
+    port: u16,
+    password: &str,
+    keys: &str,
+    wait_s: u32,
+) -> Result<String, String> {
     // Each cell has two colours. Its top-left pixel is always background, because no glyph reaches that corner.
     let script = r#"
         my ($port, $password, $keys, $wait) = @ARGV;
@@ -104,10 +117,7 @@ fn messages(parts: &[&[u8]]) -> Vec<u8> {
 
 #[stead_test(engine, uses(OneDatastores), long)]
 fn a_console_for_a_stock_vnc_client() {
-    let perl = Command::new("perl").args(["-MNet::VNC", "-e", "1"]).output();
-    if !perl.is_ok_and(|o| o.status.success()) {
-        skip(Skip::MissingProgram("libnet-vnc-perl".into()));
-    }
+    require_vnc_client();
     with_host("one-vnc", "incus", "6.6.0", |host| {
         host.run(
             &["sh", "-c", "cat >/var/tmp/one/etc/vmm/incus/lxdrc"],

@@ -14,24 +14,28 @@ pub const PACKAGES: [&str; 8] =
 /// A script that starts a Ceph cluster on a node. It takes the node's address as its argument.
 const CEPH: &str = include_str!("ceph.sh");
 
-/// Builds the node image from the shipped recipe plus `packages`, and returns its name. Skips the test if the Debian
-/// mirror is unreachable.
+/// Builds the node image from the shipped recipe plus `packages`, and returns its name.
 pub fn build(w: &World, name: &str, driver: &str, packages: &[&str]) -> String {
     let base = format!("{driver}-node");
-    let shown: serde_json::Value = serde_json::from_str(&w.ok(&["image", "show", &base, "--json"])).unwrap();
-    let program = shown["paths"]["stead-node"].as_str().unwrap();
     let shipped = Path::new(env!("CARGO_MANIFEST_DIR")).join(format!("../../images/{base}.yaml"));
     let image = format!("{name}-{driver}-node");
     let packages: String = packages.iter().map(|p| format!("      - {p}\n")).collect();
     let recipe = fs::read_to_string(shipped).unwrap();
     let recipe = recipe.replacen(&format!("name: {base}\n"), &format!("name: {image}\n"), 1);
     let recipe = recipe.replacen("    packages:\n", &format!("    packages:\n{packages}"), 1);
-    let built = w.stead(&["image", "build", &w.file(&image, &recipe), "--stead-node", program]);
+    build_recipe(w, &base, &w.file(&image, &recipe));
+    image
+}
+
+/// Builds a recipe file with the `stead-node` of the image `base`. Skips the test if the Debian mirror is unreachable.
+pub fn build_recipe(w: &World, base: &str, file: &str) {
+    let shown: serde_json::Value = serde_json::from_str(&w.ok(&["image", "show", base, "--json"])).unwrap();
+    let program = shown["paths"]["stead-node"].as_str().unwrap();
+    let built = w.stead(&["image", "build", file, "--stead-node", program]);
     if built.code == 1 && built.stderr.contains("cannot reach the Debian mirror") {
         skip(Skip::Unreachable("the Debian mirror".into()));
     }
     assert!(built.code == 0, "{}\n{}", built.stdout, built.stderr);
-    image
 }
 
 /// The OpenNebula host runs in a VM because it needs its own kernel's nbd devices. Ceph runs in a namespace node

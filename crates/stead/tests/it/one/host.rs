@@ -190,12 +190,7 @@ impl Host<'_> {
         self.ok(&["mkdir", "-p", &directory]);
         self.ok(&["cp", "/var/lib/one/image", &format!("{directory}/disk.0")]);
     }
-    pub fn install(&self, image: &Path, version: &str) {
-        self.ok(&[
-            "sh",
-            "-c",
-            "mkdir -p /var/lib/one/datastores/0 /var/lib/one/datastores/1 /var/tmp/one /usr/local/bin",
-        ]);
+    pub fn enable_block_devices(&self) {
         // QEMU nodes need these modules to be loaded. Namespace nodes have no devtmpfs, so their device nodes must be
         // created.
         self.run(&["modprobe", "--all", "loop", "squashfs", "dm_mod", "isofs"], "");
@@ -204,6 +199,14 @@ impl Host<'_> {
             "-c",
             "for i in $(seq 0 255); do [ -e /dev/loop$i ] || mknod /dev/loop$i b 7 $i; done",
         ]);
+    }
+    pub fn install(&self, image: &Path, version: &str) {
+        self.ok(&[
+            "sh",
+            "-c",
+            "mkdir -p /var/lib/one/datastores/0 /var/lib/one/datastores/1 /var/tmp/one /usr/local/bin",
+        ]);
+        self.enable_block_devices();
         let program = self.world.state.join("stead");
         if !program.exists() {
             fs::copy(binaries::stead(), &program).unwrap();

@@ -2,6 +2,7 @@
 
 mod console;
 pub mod disks;
+mod frontend;
 mod host;
 mod lifecycle;
 mod members;
