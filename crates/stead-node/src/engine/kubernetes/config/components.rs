@@ -663,7 +663,7 @@ mod tests {
 
     #[test]
     fn kubelet_configuration_fits_the_version_and_its_gates() {
-        use crate::engine::kubernetes::setup::node_facts::Minor;
+        use crate::engine::kubernetes::config::node_facts::Minor;
         let gate = "KubeletEnsureSecretPulledImages";
         for (minor, kubelet, verifies, knows_cgroup_key) in [
             (30, json!({}), false, false),
@@ -705,10 +705,7 @@ mod tests {
 
     #[test]
     fn overlays_cannot_replace_generated_files() {
-        use crate::engine::kubernetes::{
-            certificates::{credentials, pki::ClusterKeys},
-            now,
-        };
+        use crate::engine::kubernetes::{certificates::pki::ClusterKeys, config::credentials, now};
         with(json!({}), |c| {
             let keys = ClusterKeys::create([7; 32], now()).unwrap();
             let identity = credentials::identity(&keys, c.node, &c.spec.addresses, now()).unwrap();
