@@ -177,7 +177,7 @@ fn kubernetes_resumes_with_its_pods() {
         "t-memk",
         "kubectl create deployment web --image localhost/toolbox:1; kubectl expose deployment web --port 8080",
     );
-    w.ok(&["wait", "t-memk", "--timeout", "10m"]);
+    w.ok(&["wait", "t-memk", "--timeout", "10min"]);
     // A restarted container would lose this file.
     run("t-memk", "kubectl exec deploy/web -- sh -c 'echo saved >/tmp/note'");
     w.ok(&["snapshot", "create", "t-memk", "warm", "--memory"]);
