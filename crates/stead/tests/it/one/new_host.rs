@@ -55,9 +55,10 @@ fn a_new_host_runs_a_debian_disk() {
             );
             assert_eq!(host.inside("one-7", "stat -c '%U %a' /usr/bin/passwd"), "root 4755\n");
 
-            // OpenNebula 6.2 and later show all of stderr, so markers would be noise.
+            // OpenNebula 7 logs the first line, and shows only the second as the VM's error.
             let failed = host.call("snapshot_revert", &["one-7", "snap-9", "7", "host"], None);
-            assert_eq!(failed.stderr, "ERROR: snapshot_revert: instance one-7 has no snapshot snap-9\n");
+            let reason = "instance one-7 has no snapshot snap-9";
+            assert_eq!(failed.stderr, format!("ERROR: snapshot_revert: {reason}\n{reason}.\n"));
             host.call_ok("cancel", &["one-7", "host", "7", "host"], None);
             host.assert_clean();
         },
