@@ -415,7 +415,7 @@ mod tests {
         assert!(matches!(plan(&emulated, &with_devices()), Err(PodError::BackendConflict { .. })));
     }
 
-    /// Keep these numbers in sync with docs/guides/pods.md and the chart.
+    /// Keep these numbers in sync with docs/reference/pods.md and the chart.
     #[test]
     fn lan_capacity_matches_the_docs() {
         for (prefix, capacity) in [(24, 7), (22, 31), (20, 127), (19, 255), (18, 511), (16, 511), (8, 511)] {

@@ -192,17 +192,17 @@ mod tests {
     }
 
     #[test]
-    fn the_guide_lists_what_a_mirror_needs() {
-        let guide = include_str!("../../../../docs/guides/kubernetes-versions.md")
+    fn the_reference_lists_what_a_mirror_needs() {
+        let page = include_str!("../../../../docs/reference/kubernetes.md")
             .replace("amd64", Architecture::HOST.name());
         for (source, _) in
             downloads(&builtin_recipe("kubernetes-node").unwrap(), &"file:///m".parse().unwrap())
         {
             let url = source.url.unwrap();
             let (dir, file) = url["file:///m/".len()..].rsplit_once('/').unwrap();
-            assert!(guide.contains(dir) && guide.contains(file), "{url}");
+            assert!(page.contains(dir) && page.contains(file), "{url}");
         }
-        assert!(IMAGES.iter().all(|(_, upstream, _)| guide.contains(upstream)));
+        assert!(IMAGES.iter().all(|(_, upstream, _)| page.contains(upstream)));
     }
 
     #[test]

@@ -19,7 +19,7 @@ const FAILURES: [(&str, &str, &str); 5] = [
     ("cable", "fault --link cable --no-carrier", "heal"),
 ];
 
-/// The differences that docs/guides/faults.md describes, with the observations in namespaces and in QEMU.
+/// The differences that docs/reference/faults.md describes, with the observations in namespaces and in QEMU.
 const DOCUMENTED: [(&str, &str, &str); 1] =
     [("pause: uptime", "includes the failure", "excludes the failure")];
 
