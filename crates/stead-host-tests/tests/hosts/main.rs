@@ -5,6 +5,7 @@ mod chart;
 mod confinement;
 mod doctor;
 mod engines;
+mod faults;
 mod firecracker;
 mod firewall;
 mod kvm;
