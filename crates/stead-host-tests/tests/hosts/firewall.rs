@@ -6,6 +6,9 @@ use stead_testkit::{parts::Parts, stead_test};
 /// Succeeds in a guest that resolves the server's name and receives its greeting.
 const FETCH: &str = "bash -c 'grep -q hello </dev/tcp/www.example.test/80'";
 const ALLOW: &str = "stead net firewall allow";
+/// Docker rewrites its rules in the background after firewalld has reloaded. This prints each change to them.
+const AWAIT_STABLE_RULES: &str = "iptables -S >old; SECONDS=0
+    while ((SECONDS < 10)); do iptables -S >new; diff old new || SECONDS=0; mv new old; done";
 /// A ruleset like those in guides for servers.
 const NFTABLES_CONF: &str = "flush ruleset
 table inet filter {
@@ -122,10 +125,10 @@ fn egress_works_next_to_other_firewalls() {
     });
     parts.run("firewalld_with_docker", || {
         root.run("echo 0 >/proc/sys/net/ipv4/ip_forward; systemctl start docker");
-        root.run(ALLOW);
-        assert_open(root);
-        root.run("firewall-cmd --reload");
-        assert_open(root);
+        for reload in [ALLOW, "firewall-cmd --reload"] {
+            root.run(&format!("{reload}\n{AWAIT_STABLE_RULES}"));
+            assert_open(root);
+        }
     });
     parts.run("node_was_not_restarted", || assert_eq!(boot_id(), first_boot));
     parts.end();
