@@ -2,9 +2,13 @@
 
 use crate::{
     ClusterError, Events, Host, Record,
-    access::client_env::{engine_client, engine_error},
+    access::{
+        client_env::{engine_client, engine_error},
+        pools, remote,
+    },
     error::RequestError,
 };
+use futures_util::future::join_all;
 use std::time::Duration;
 use stead_incus::{Client, Error, requests::instances::NewInstance};
 use stead_model::{ClusterName, Failure, FailureKind, ImageName};
@@ -78,7 +82,8 @@ pub async fn launch(
         let started = retry_while_busy(async || start(&client, image, name).await).await;
         started.map_err(engine_error(cluster, "start an instance"))?;
     }
-    let nodes = Record::require(&host.layout(cluster))?.spec.resolve();
+    let record = Record::require(&host.layout(cluster))?;
+    let nodes = record.spec.resolve();
     let in_vms = nodes.iter().any(|node| node.has_kernel(stead_machine::doctor::vm_backend()));
     let timeout = if in_vms { VM_ADDRESS_TIMEOUT } else { ADDRESS_TIMEOUT };
     for name in names {
@@ -95,6 +100,13 @@ pub async fn launch(
                 console,
             });
         }
+    }
+    // The engine has also copied the image to members without an instance.
+    let syncs = nodes.iter().filter(|node| node.is_member).map(async |node| {
+        pools::sync(&remote::connect(host, cluster, node.name.as_str())?, record.engine).await
+    });
+    for error in join_all(syncs).await.into_iter().filter_map(Result::err) {
+        events.warning(format!("a power cut can damage the new instances: {}", stead_os::chain(&error)));
     }
     Ok(())
 }

@@ -11,6 +11,7 @@ mod half_open;
 pub(crate) mod heartbeat;
 pub mod kubeconfig;
 pub(crate) mod node_dialer;
+pub(crate) mod pools;
 pub(crate) mod quorum;
 pub mod remote;
 pub mod token;

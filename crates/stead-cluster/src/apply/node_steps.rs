@@ -12,7 +12,7 @@ use super::{
 };
 use crate::{
     Cluster, ClusterError, Events, Plan,
-    access::{bare_metal, dial::HostDialer, forwarding, node_dialer::NodeDialer, remote},
+    access::{bare_metal, dial::HostDialer, forwarding, node_dialer::NodeDialer, pools, remote},
     blocking::blocking,
     error::NotUp,
     plan::{
@@ -43,9 +43,6 @@ use tokio::sync::Mutex;
 
 /// How long an agent may take to report its status.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(5);
-
-/// How long a member may take to write its cached data.
-const SYNC_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// A cluster's machines and agents, for the duration of one command.
 pub(crate) struct NodeSteps {
@@ -235,14 +232,8 @@ impl NodeSteps {
             .iter()
             .filter(|want| want.spec.engine.is_some() && state_disk::has_pools(self.desired.engine));
         let agents = self.agents_of(&Vec::from_iter(members.map(|want| want.machine.name.clone()))).await;
-        let Some(facts) = self.desired.engine.facts() else { return };
-        // On a namespace node, a plain `sync` would wait for all disks of the host.
-        let sync = ["sh", "-c", "sync -f $0 $0/storage-pools/*", facts.directory];
         // A member that does not respond has received nothing.
-        join_all(
-            agents.iter().map(|agent| tokio::time::timeout(SYNC_TIMEOUT, remote::run(agent, &sync, ""))),
-        )
-        .await;
+        join_all(agents.iter().map(|agent| pools::sync(agent, self.desired.engine))).await;
     }
 
     async fn await_peers(&self, nodes: &[NodeName]) {

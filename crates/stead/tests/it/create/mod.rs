@@ -39,6 +39,17 @@ fn clusters_without_a_file() {
     assert!(output.contains("  stead down  "), "{output}");
     assert_eq!(instance_states(&w, "t-create"), ["web Running"]);
 
+    parts.run("the image and the container survive an immediate power cut", || {
+        let script =
+            "cd /var/lib/incus; find images containers/web/rootfs/usr/bin -type f | sort | xargs -r cksum";
+        let sums = || ["node1", "node2"].map(|node| w.exec("t-create", node, &["sh", "-c", script]));
+        let before = sums();
+        assert!(before.concat().contains("images/") && before.concat().contains("bin/bash"), "{before:?}");
+        w.ok(&words("fault t-create node1,node2 --power-cut"));
+        w.ok(&words("heal t-create"));
+        assert_eq!(sums(), before);
+        w.ok(&create);
+    });
     parts.run("a rerun changes nothing, and other settings are refused", || {
         let again: Value = serde_json::from_str(&w.ok(&[&create[..], &["--json"]].concat())).unwrap();
         // A cluster that has just been formed may still be settling.
