@@ -42,7 +42,14 @@ impl Layout {
     }
     /// Returns the names of the clusters under `state_dir`, sorted.
     pub fn list(state_dir: &Path) -> Result<Vec<ClusterName>, ClusterError> {
-        Self::list_with_prefix(state_dir, "")
+        let mut names = Self::list_with_prefix(state_dir, "")?;
+        names.retain(|name| !Self::new(state_dir, name).has_only_client());
+        Ok(names)
+    }
+    /// A client that still has the variables of `stead env` recreates its directory after the cluster is deleted.
+    fn has_only_client(&self) -> bool {
+        fs::read_dir(self.dir())
+            .is_ok_and(|entries| entries.flatten().map(|entry| entry.path()).eq([self.client()]))
     }
     /// Returns the names that have a lock file, sorted. They include clusters that a killed command had begun to assemble.
     pub fn list_locks(state_dir: &Path) -> Result<Vec<ClusterName>, ClusterError> {
@@ -149,5 +156,19 @@ impl Layout {
             entries.flatten().filter_map(|e| NodeName::new(e.file_name().to_str()?).ok()).collect();
         names.sort();
         Ok(names)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_directory_of_a_client_is_not_a_cluster() {
+        let state = tempfile::tempdir().unwrap();
+        for dir in ["deleted/client", "damaged/client", "damaged/nodes"] {
+            fs::create_dir_all(state.path().join("clusters").join(dir)).unwrap();
+        }
+        assert_eq!(Layout::list(state.path()).unwrap(), [ClusterName::new("damaged").unwrap()]);
     }
 }
