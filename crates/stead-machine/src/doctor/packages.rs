@@ -6,6 +6,8 @@ use std::{collections::BTreeSet, fs};
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum PackageManager {
     Apt,
+    /// apt on Debian 12, where virtiofsd is part of QEMU.
+    AptBookworm,
     Dnf,
 }
 
@@ -31,6 +33,7 @@ impl PackageManager {
         let values =
             text.lines().filter_map(|l| l.strip_prefix("ID=").or_else(|| l.strip_prefix("ID_LIKE=")));
         values.flat_map(|value| value.split([' ', '"', '\''])).find_map(|id| match id {
+            "debian" if text.contains("CODENAME=bookworm") => Some(Self::AptBookworm),
             "debian" | "ubuntu" => Some(Self::Apt),
             "fedora" | "rhel" | "centos" => Some(Self::Dnf),
             _ => None,
@@ -39,8 +42,12 @@ impl PackageManager {
 
     /// Translates the name of a Debian package.
     fn package(self, debian: &'static str) -> &'static str {
-        let renamed = FEDORA_NAMES.iter().find(|(name, _)| self == Self::Dnf && *name == debian);
-        renamed.map_or(debian, |(_, fedora)| fedora)
+        let renamed: &[(&str, &str)] = match self {
+            Self::Apt => &[],
+            Self::AptBookworm => &[("virtiofsd", "qemu-system-common")],
+            Self::Dnf => &FEDORA_NAMES,
+        };
+        renamed.iter().find(|(name, _)| *name == debian).map_or(debian, |(_, own)| own)
     }
 }
 
@@ -55,7 +62,9 @@ pub(super) fn install_command(
     let names = Vec::from_iter(names).join(" ");
     let sudo = if is_root { "" } else { "sudo " };
     match manager {
-        Some(PackageManager::Apt) => format!("{sudo}apt-get install --no-install-recommends {names}"),
+        Some(PackageManager::Apt | PackageManager::AptBookworm) => {
+            format!("{sudo}apt-get install --no-install-recommends {names}")
+        }
         Some(PackageManager::Dnf) => format!("{sudo}dnf install {names}"),
         None => format!("install your distribution's equivalents of these Debian packages: {names}"),
     }
@@ -82,5 +91,13 @@ mod tests {
         assert_eq!(command("VERSION_ID=42\nID=fedora\n", false), "sudo dnf install dnsmasq passt xz");
         assert!(command("ID=\"rocky\"\nID_LIKE=\"rhel centos\"\n", true).starts_with("dnf install "));
         assert!(command("ID=arch\n", true).ends_with("Debian packages: dnsmasq-base passt xz-utils"));
+    }
+
+    #[test]
+    fn virtiofsd_has_a_package_only_after_debian_12() {
+        for (suite, package) in [("bookworm", "qemu-system-common"), ("trixie", "virtiofsd")] {
+            let manager = PackageManager::from_os_release(&format!("VERSION_CODENAME={suite}\nID=debian\n"));
+            assert!(install_command(manager, true, ["virtiofsd"]).ends_with(package));
+        }
     }
 }
