@@ -224,7 +224,7 @@ impl Run for Fault {
 pub fn show(app: &App, faults: &[ListedFault], json: bool) -> Result<Exit> {
     match faults {
         _ if json => app.output.json(&serde_json::json!({ "faults": faults }))?,
-        [] => app.output.print("no faults\n")?,
+        [] => app.output.print("no faults remain\n")?,
         _ => app.output.print(table(faults))?,
     }
     Ok(Exit::SUCCESS)

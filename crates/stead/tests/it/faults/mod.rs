@@ -100,7 +100,7 @@ impl<'a> Lab<'a> {
 
     #[track_caller]
     fn heal(self) {
-        assert_eq!(self.ok("heal"), "no faults\n");
+        assert_eq!(self.ok("heal"), "no faults remain\n");
         assert_eq!(self.faults(), [""; 0]);
     }
 
