@@ -146,7 +146,7 @@ fn an_incus_rack_forms_by_itself_and_is_updated_and_scaled() {
     drop(server);
     let refused = stead(&w, &rack.lan, &["up", &rack.write("incus-metal", 2)]);
     assert!(
-        refused.code == 2 && refused.stderr.contains("start `stead cluster serve FILE` first"),
+        refused.code == 2 && refused.stderr.contains("start `stead cluster serve FILE --state-dir "),
         "{refused:?}"
     );
     rack.ok(&["scale", "t-rack", "1"]);
