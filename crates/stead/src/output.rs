@@ -141,6 +141,11 @@ impl Output {
     /// Prints text on stdout. Control characters are escaped, because the text may contain untrusted names. Here and
     /// on stderr, recommended commands get this command's target (see [`Hints`]).
     pub(crate) fn print(&self, text: impl AsRef<str>) -> Result<()> {
+        ignore_broken_pipe(self.print_update(text))
+    }
+
+    /// Like [`Self::print`], for a command that prints until its reader has closed the stream.
+    pub(crate) fn print_update(&self, text: impl AsRef<str>) -> Result<()> {
         self.print_raw(printable(&self.hints.complete(text.as_ref())))
     }
 
@@ -222,6 +227,12 @@ pub fn size(bytes: u64) -> String {
     }
 }
 
+/// Lets a command go on after its reader has left, as in `| head -1`. It would otherwise exit with 0 before its work is
+/// done, or despite a negative result.
+pub(crate) fn ignore_broken_pipe(printed: Result<()>) -> Result<()> {
+    printed.or_else(|e| if matches!(e, Error::BrokenPipe) { Ok(()) } else { Err(e) })
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -256,7 +267,7 @@ mod tests {
     }
 
     #[test]
-    fn broken_pipe_exits_silently() {
+    fn a_broken_pipe_ends_only_streams_and_does_so_silently() {
         struct Gone;
         impl Write for Gone {
             fn write(&mut self, _: &[u8]) -> io::Result<usize> {
@@ -268,7 +279,9 @@ mod tests {
         }
         let (captured, read) = Output::captured();
         let output = Output { out: Stream::to(Gone), ..captured };
-        let error = output.print("text").unwrap_err();
+        output.print("result").unwrap();
+        output.json(&[1]).unwrap();
+        let error = output.print_update("text").unwrap_err();
         assert_eq!(crate::error::report(&error, &output, false), 0);
         assert_eq!(read.stderr(), "");
     }

@@ -35,6 +35,8 @@ use tokio::{
 
 /// 128 + SIGPIPE: the reader of our stdout has exited.
 const BROKEN_PIPE: i32 = 141;
+/// The exit code of a command that does not exist.
+const NOT_FOUND: u8 = 127;
 /// The exit code to use if the connection closes before the node has sent one.
 const NO_EXIT_CODE: i32 = 255;
 /// Maximum number of nodes that a command runs on concurrently.
@@ -105,6 +107,20 @@ pub async fn capture_stdout(agent: &Client, command: &[&str]) -> Result<Vec<u8>>
 
 impl Run for Exec {
     fn run(self, app: &App) -> Result<Exit> {
+        let program = if self.all { self.node.names().next() } else { self.command.first().cloned() };
+        let node = program.and_then(|word| remote::require_node(&app.host, &self.cluster, &word).ok());
+        let exit = self.on_nodes(app)?;
+        if let Some(node) = node.filter(|_| exit.0 == NOT_FOUND) {
+            app.output.print_err(format_args!(
+                "hint: {node} was taken as the command; either separate nodes with commas, or give --all"
+            ));
+        }
+        Ok(exit)
+    }
+}
+
+impl Exec {
+    fn on_nodes(self, app: &App) -> Result<Exit> {
         if self.all {
             let command = [vec![self.node.into_text()], self.command].concat();
             let nodes = Record::require(&app.host.any_layout(&self.cluster))?.spec.node_names();
@@ -176,7 +192,6 @@ async fn on_one(
     let (mut input, mut events) = agent.exec(request).await?.split();
     // This fails harmlessly if the command has already exited.
     let _ = input.close_stdin().await;
-    let print = |to: &mut Stream, bytes: Vec<u8>| to.write_all(&bytes).and_then(|()| to.flush());
     let mut streams = [app.output.out(), app.output.err()].map(|stream| (stream, lines.clone()));
     let code = loop {
         let (which, bytes) = match events.next().await? {
@@ -191,12 +206,22 @@ async fn on_one(
             None => break NO_EXIT_CODE,
         };
         let (stream, lines) = &mut streams[which];
-        print(stream, lines.push(&bytes))?;
+        if !print(stream, &lines.push(&bytes))? {
+            return Ok(BROKEN_PIPE);
+        }
     };
     for (mut stream, lines) in streams {
-        print(&mut stream, lines.finish())?;
+        print(&mut stream, &lines.finish())?;
     }
     Ok(code)
+}
+
+/// Prints a command's output, and returns whether the stream still has a reader.
+fn print(to: &mut Stream, bytes: &[u8]) -> Result<bool> {
+    match to.write_all(bytes).and_then(|()| to.flush()) {
+        Err(e) if e.kind() == io::ErrorKind::BrokenPipe => Ok(false),
+        written => written.map(|()| true).context("cannot write the command's output"),
+    }
 }
 
 /// Builds the request for an interactive command, with a terminal if this process has one.
@@ -269,7 +294,6 @@ pub async fn session(app: &App, agent: &Client, request: &ExecRequest) -> Result
     let _raw = if tty && app.context.terminals.stdin { Some(RawMode::enter()?) } else { None };
     let (give_up, mut given_up) = mpsc::channel(1);
     let forwarder = tokio::spawn(forward_input(input, tty, give_up));
-    let write = |mut to: Stream, bytes: &[u8]| to.write_all(bytes).and_then(|()| to.flush());
     let code = loop {
         let event = tokio::select! {
             event = events.next() => event,
@@ -278,14 +302,12 @@ pub async fn session(app: &App, agent: &Client, request: &ExecRequest) -> Result
         match event.context("lost the connection to the node")? {
             Some(Event::Stdout(bytes)) => {
                 // Dropping the session kills the remote command.
-                match write(app.output.out(), &bytes) {
-                    Ok(()) => {}
-                    Err(e) if e.kind() == io::ErrorKind::BrokenPipe => break BROKEN_PIPE,
-                    Err(e) => return Err(e).context("cannot write the command's output"),
+                if !print(&mut app.output.out(), &bytes)? {
+                    break BROKEN_PIPE;
                 }
             }
             Some(Event::Stderr(bytes)) => {
-                let _ = write(app.output.err(), &bytes);
+                let _ = print(&mut app.output.err(), &bytes);
             }
             Some(Event::Exit(exit)) => {
                 if let Some(reason) = exit.error {
@@ -355,9 +377,15 @@ async fn forward_input(mut input: ExecInput, tty: bool, give_up: mpsc::Sender<u8
             });
         }
     }
+    let mut is_within_line = false;
     while let Some(message) = inputs.recv().await {
         let sent = match message {
-            Input::Data(bytes) => input.stdin(bytes).await,
+            Input::Data(bytes) => {
+                is_within_line = !bytes.ends_with(b"\n");
+                input.stdin(bytes).await
+            }
+            // On a terminal, the first Ctrl-D only delivers the unfinished line.
+            Input::End if tty && is_within_line => input.close_stdin().await.and(input.close_stdin().await),
             Input::End => input.close_stdin().await,
             Input::Resize => input.resize(terminal_size()).await,
             Input::Signal(number) => input.signal(number).await,

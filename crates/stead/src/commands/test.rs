@@ -226,9 +226,7 @@ impl Test {
     }
 
     fn finish(&self, app: &App, report: &Report) -> Result<Exit> {
-        let printed = if self.json { app.output.json(report) } else { app.output.print(report.to_string()) };
-        // A closed pipe must not turn a failure into a success.
-        printed.or_else(|e| if matches!(e, Error::BrokenPipe) { Ok(()) } else { Err(e) })?;
+        app.output.result(self.json, report, report.to_string())?;
         Ok(match report.verdict {
             _ if report.is_interrupted => up::INTERRUPTED,
             Verdict::Passed => Exit::SUCCESS,

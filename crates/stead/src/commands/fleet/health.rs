@@ -65,16 +65,15 @@ impl Run for Health {
 
 impl Health {
     fn show(&self, app: &App, health: &Found) -> Result<()> {
-        match (self.json, self.metrics, self.watch) {
-            (true, _, None) => app.output.json(health),
+        let text = match (self.json, self.metrics, self.watch) {
+            (true, _, None) => return app.output.json(health),
             // One JSON object per line.
-            (true, _, Some(_)) => app.output.print(serde_json::to_string(health)? + "\n"),
-            (_, true, _) => app.output.print(metrics::text(health, Zoned::now().timestamp())),
-            (_, _, None) => app.output.print(table(health)),
-            (_, _, Some(_)) => {
-                app.output.print(format!("{}\n{}\n", Zoned::now().strftime("%F %T"), table(health)))
-            }
-        }
+            (true, _, Some(_)) => serde_json::to_string(health)? + "\n",
+            (_, true, _) => metrics::text(health, Zoned::now().timestamp()),
+            (_, _, None) => table(health),
+            (_, _, Some(_)) => format!("{}\n{}\n", Zoned::now().strftime("%F %T"), table(health)),
+        };
+        if self.watch.is_some() { app.output.print_update(text) } else { app.output.print(text) }
     }
 }
 
