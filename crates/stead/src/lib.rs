@@ -23,6 +23,7 @@ mod member_shell;
 mod naming;
 mod node_lines;
 mod output;
+mod output_file;
 mod progress;
 mod ssh_link;
 mod syntax;

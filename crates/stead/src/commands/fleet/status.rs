@@ -5,11 +5,11 @@ use crate::{
     cli::{App, Exit, Run},
     error::{Error, Result, ResultExt},
     fleet_view::{page, screen, text},
+    output_file,
 };
 use clap::{Args, ValueHint};
 use jiff::Timestamp;
 use std::{path::PathBuf, time::Duration};
-use stead_files::Durability;
 use stead_fleet::health::overview::Overview;
 use stead_placement::Policy;
 
@@ -53,9 +53,8 @@ impl Run for Status {
             app.block_on(load_overview(app, &self.how, &policy, &|message| app.output.print_err(message)))?;
         match &self.html {
             Some(file) => {
-                let path = app.context.absolute(file);
                 let html = page::text(&overview, app.output.hints());
-                stead_files::write(&path, html.as_bytes(), Durability::Durable)
+                output_file::write(app, file, &html, 0o600)
                     .context(format!("cannot write {}", file.display()))?;
             }
             None if self.how.json => app.output.json(&overview)?,

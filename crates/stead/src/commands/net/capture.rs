@@ -4,6 +4,7 @@ use crate::{
     cli::{App, Exit, Run},
     error::{Error, Result, ResultExt},
     output::Stream,
+    output_file,
     progress::interrupted,
 };
 use clap::{Args, ValueHint};
@@ -64,10 +65,8 @@ impl Run for Capture {
         let mut out = if to_stdout {
             Out::Stream(app.output.out())
         } else {
-            let path = app.context.absolute(&self.write);
-            Out::File(BufWriter::new(
-                File::create(&path).input_context(format!("cannot write {}", self.write.display()))?,
-            ))
+            let file = output_file::path(app, &self.write).and_then(|path| Ok(File::create(path)?));
+            Out::File(BufWriter::new(file.input_context(format!("cannot write {}", self.write.display()))?))
         };
         let stop = Arc::new(eventfd(0, EventfdFlags::CLOEXEC).map_err(io::Error::from)?);
         let names: Vec<&str> = wires.iter().map(|wire| wire.name.as_str()).collect();

@@ -5,6 +5,7 @@ use crate::{
     error::{Error, Result, ResultExt},
     lab_view::{page, page::LabState, picture::Picture, serve::Server},
     naming::cluster_file,
+    output_file,
     progress::interrupted,
 };
 use clap::{Args, ValueHint};
@@ -14,7 +15,6 @@ use std::{
     time::{Duration, Instant},
 };
 use stead_cluster::{lab, lab::Lab};
-use stead_files::Durability;
 use stead_machine::supervise;
 use stead_model::{ClusterName, Topology};
 use tokio::sync::watch;
@@ -83,8 +83,7 @@ impl Run for Graph {
                     self.cluster
                 )));
             }
-            let svg = picture.svg().into_string();
-            stead_files::write(&path, svg.as_bytes(), Durability::Volatile)
+            output_file::write(app, file, &picture.svg().into_string(), 0o644)
                 .input_context(format!("cannot write {}", file.display()))?;
         }
         if let Some((port, (lab, name))) = self.serve.zip(lab.zip(name)) {
