@@ -11,15 +11,21 @@ command -v cargo-fuzz >/dev/null || need "cargo-fuzz is missing; run \`cargo ins
 command -v c++ >/dev/null || need "libFuzzer needs a C++ compiler; run \`apt-get install g++\`"
 
 triple=$(rustc -vV | sed -n 's/^host: //p')
+# The parsers have no unsafe code, so AddressSanitizer would only slow them down.
+options=(--features libfuzzer --target "$triple" --sanitizer none --codegen-units 16)
+cargo +nightly fuzz build "${options[@]}"
+
 mkdir -p target
+failed=()
 for source in fuzz_targets/*.rs; do
   target=$(basename "$source" .rs)
   mkdir -p "corpus/$target"
   log=target/$target.log
   echo "fuzz: $target, $seconds s"
-  cargo +nightly fuzz run --features libfuzzer --target "$triple" "$target" "corpus/$target" "seeds/$target" -- \
+  cargo +nightly fuzz run "${options[@]}" "$target" "corpus/$target" "seeds/$target" -- \
     -max_total_time="$seconds" -timeout=10 -rss_limit_mb=2048 >"$log" 2>&1 ||
-    { cat "$log" >&2; need "$target failed; the input is in fuzz/artifacts/$target/"; }
+    { tail -n 100 "$log" >&2; failed+=("$target"); }
   sed -n 's/^Done \([0-9]* runs\) .*/fuzz:   \1/p' "$log"
 done
+[ ${#failed[@]} = 0 ] || need "failed: ${failed[*]}; see fuzz/artifacts/TARGET/ and fuzz/target/TARGET.log"
 echo "fuzz: every target passed"
