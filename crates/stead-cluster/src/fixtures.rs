@@ -78,6 +78,7 @@ pub(crate) fn try_desired_state(yaml: &str, layer: u8, engine: EngineKind) -> Re
         restoring: None,
         stopped: false,
         machine_resources: false,
+        original_dir: None,
         spec,
     };
     let mut wanted = desired(&Inputs {

@@ -7,7 +7,7 @@ use std::{
     time::Duration,
 };
 use stead_files::state;
-use stead_model::{Digest, ImageName};
+use stead_model::{ClusterSpec, Digest, ImageName};
 use stead_os::Program;
 
 /// Timeout for tar and cp. Disks can be very large.
@@ -91,11 +91,17 @@ pub(crate) fn copy_files(from: &Path, named: &[PathBuf], to: &Path) -> Result<()
     command("copy files from", from, &copy.directory(from).timeout(COPY_TIMEOUT))
 }
 
+/// Makes the paths absolute that a restored cluster still shares with the directory of its file.
+pub fn resolve_shared_paths(spec: &mut ClusterSpec, directory: &Path) {
+    for path in spec.shared_paths_mut() {
+        *path = directory.join(&*path).to_string_lossy().into_owned();
+    }
+}
+
 /// Makes a record use the copies of its files in the cluster's directory.
 pub(crate) fn relocate(record: &mut Record, layout: &Layout) {
-    for path in record.spec.shared_paths_mut() {
-        *path = record.base_dir.join(&*path).to_string_lossy().into_owned();
-    }
+    resolve_shared_paths(&mut record.spec, &record.base_dir);
+    record.original_dir.get_or_insert_with(|| record.base_dir.clone());
     record.base_dir = layout.dir().join(FILES);
     record.stopped = false;
 }

@@ -12,6 +12,8 @@ pub(crate) mod contents;
 pub(crate) mod files;
 mod scan;
 
+pub use contents::resolve_shared_paths;
+
 use crate::{
     Cluster, ClusterError, Host, Layout, Record,
     blocking::blocking,

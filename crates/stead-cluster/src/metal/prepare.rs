@@ -68,6 +68,7 @@ pub(super) async fn prepare(
     let old = Record::load(&layout)?;
     let record = Record {
         schema: 1,
+        original_dir: None,
         machine_resources: machine_resources(old.as_ref(), engine, &store, [&manifest])?,
         members: old.as_ref().map(|old| old.members.clone()).unwrap_or_default(),
         leaving: old.as_ref().map(|old| old.leaving.clone()).unwrap_or_default(),

@@ -53,6 +53,7 @@ fn rack(
         restoring: None,
         stopped: false,
         machine_resources: false,
+        original_dir: None,
     };
     let configs = configs(engine);
     let mut observed = Observed { members: record.members.clone(), ..Observed::default() };

@@ -23,6 +23,9 @@ pub struct Record {
     pub spec: ClusterSpec,
     /// The directory that relative paths in `spec` are resolved against.
     pub base_dir: PathBuf,
+    /// The directory of the cluster file, if a restore has made `base_dir` a copy of it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub original_dir: Option<PathBuf>,
     /// The manifest digest of the image that the cluster was last brought up with.
     pub image: Digest,
     /// The engine, resolved from the spec and the image.

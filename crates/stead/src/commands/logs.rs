@@ -3,11 +3,11 @@
 use crate::{
     cli::{App, Exit, Run},
     error::{Error, Result},
-    naming::NodeList,
+    naming::{NodeList, report_failures},
     node_lines::NodeLines,
 };
 use clap::Args;
-use futures_util::future::try_join_all;
+use futures_util::{StreamExt as _, future::try_join_all, stream};
 use stead_agent::Client;
 use stead_cluster::{access::remote, state::previous_logs};
 use stead_model::{ClusterName, NodeName};
@@ -50,25 +50,16 @@ pub struct Part {
 impl Run for Logs {
     fn run(self, app: &App) -> Result<Exit> {
         let nodes = &self.node.resolve(&app.host, &self.cluster)?;
-        if self.previous {
-            nodes
-                .iter()
-                .try_for_each(|node| self.print_previous(app, node, NodeLines::among(node, nodes)))?;
-            return Ok(Exit::SUCCESS);
-        }
-        let agents = nodes.iter().map(|node| remote::connect(&app.host, &self.cluster, node.as_str()));
-        let agents = agents.collect::<Result<Vec<_>, _>>()?;
-        let logs = nodes
-            .iter()
-            .zip(&agents)
-            .map(|(node, agent)| self.part.print(app, agent, NodeLines::among(node, nodes)));
+        let connect = |node: &NodeName| remote::connect(&app.host, &self.cluster, node.as_str());
+        let print = async |node: &NodeName| match self.previous {
+            true => self.print_previous(app, node, NodeLines::among(node, nodes)),
+            false => self.part.print(app, &connect(node)?, NodeLines::among(node, nodes)).await,
+        };
         app.block_on(async {
             if self.part.follow {
-                try_join_all(logs).await?;
+                try_join_all(nodes.iter().map(&print)).await?;
             } else {
-                for log in logs {
-                    log.await?;
-                }
+                report_failures(app, stream::iter(nodes).then(&print).collect::<Vec<_>>().await)?;
             }
             Ok(Exit::SUCCESS)
         })

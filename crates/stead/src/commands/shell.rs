@@ -3,10 +3,10 @@
 use super::exec;
 use crate::{
     cli::{App, Exit, Run},
-    error::Result,
+    error::{Error, Result},
 };
 use clap::Args;
-use stead_cluster::{Record, access::remote};
+use stead_cluster::{ClusterError, Record, access::remote};
 use stead_model::ClusterName;
 
 /// Starts bash if the image has it, and sh otherwise.
@@ -24,7 +24,19 @@ pub struct Shell {
 
 impl Run for Shell {
     fn run(self, app: &App) -> Result<Exit> {
-        let record = Record::require(&app.host.any_layout(&self.cluster))?;
+        let is_node =
+            |cluster: &ClusterName| remote::require_node(&app.host, cluster, self.cluster.as_str()).is_ok();
+        let record = Record::require(&app.host.any_layout(&self.cluster));
+        // In `stead ssh node1 uptime`, the node has the cluster's place.
+        let has_command =
+            matches!(record, Err(ClusterError::NoCluster(_))) && app.host.all_clusters()?.iter().any(is_node);
+        if has_command || self.node.as_ref().is_some_and(|node| node.contains(',')) {
+            return Err(Error::bad_input_hint(
+                "a shell takes one node and no command",
+                "to run a command on nodes, use `stead exec`",
+            ));
+        }
+        let record = record?;
         let first = record.spec.node_names().first().map(ToString::to_string).unwrap_or_default();
         let request = exec::interactive_request(app, LOGIN_SHELL.map(str::to_owned).to_vec());
         let agent = remote::connect(&app.host, &self.cluster, self.node.as_deref().unwrap_or(&first))?;

@@ -5,7 +5,7 @@ use crate::{
     cli::{App, Exit, Run},
     error::{Error, Result, ResultExt},
     logout_note,
-    naming::default_cluster,
+    naming::{default_cluster, takeover::Takeover},
     progress, systemd_unit,
 };
 use clap::{Args, ValueHint};
@@ -108,7 +108,8 @@ impl Up {
     /// Applies a cluster file. An error about one of its keys gets the file's name and the line.
     fn apply_file(&self, app: &App, file: &Path) -> Result<Exit> {
         let (request, name, text) = read_request(app, file, self.name.as_ref())?;
-        self.apply(app, request).map_err(|e| {
+        let is_implicit = self.name.is_none() && file != "-";
+        self.apply(app, request, is_implicit).map_err(|e| {
             match e.source_as::<ClusterError>().and_then(ClusterError::key) {
                 Some((key, reason)) => SpecError::for_key(&name, &text, key, reason).into(),
                 None => e,
@@ -116,12 +117,23 @@ impl Up {
         })
     }
 
-    fn apply(&self, app: &App, request: UpRequest) -> Result<Exit> {
+    /// `is_implicit` is whether only the name in a file selects the cluster.
+    fn apply(&self, app: &App, request: UpRequest, is_implicit: bool) -> Result<Exit> {
+        let takeover = Takeover::find(app, &request).filter(|_| is_implicit);
+        if let Some(takeover) = &takeover {
+            app.output.print_err(format_args!("warning: {takeover}"));
+        }
         if self.dry_run {
             return self.print_plan(app, request);
         }
         preflight::prepare(app, &request.spec, &[])?;
-        app.block_on(async { up(app, &lock(app, &request.spec).await?, request, self.json).await })
+        app.block_on(async {
+            let cluster = lock(app, &request.spec).await?;
+            if let Some(takeover) = takeover {
+                takeover.refuse_loss(app, &cluster, &request).await?;
+            }
+            up(app, &cluster, request, self.json).await
+        })
     }
 
     /// Starts or repairs a cluster with the settings that it last had.

@@ -9,7 +9,7 @@ use crate::{
     syntax::has_file_extension,
 };
 use std::path::Path;
-use stead_cluster::{Host, Record};
+use stead_cluster::{Host, Layout, Record, archive};
 use stead_files::input;
 use stead_model::{ClusterName, ClusterSpec, text::MAX_TEXT_BYTES};
 
@@ -23,7 +23,7 @@ pub(super) fn is_file(context: &Context, word: &Path) -> bool {
 ///
 /// # Errors
 /// Fails if the cluster was brought up from another directory, or if the file may belong to another cluster.
-/// For a destructive command, also fails if it was created or restored without a file, or has other settings.
+/// For a destructive command, also fails if it was created without a file, or has other settings.
 pub fn resolve(context: &Context, host: &Host, file: &Path, is_destructive: bool) -> Result<ClusterName> {
     let shown = file.display().to_string();
     let path = context.absolute(file);
@@ -50,36 +50,52 @@ pub fn resolve(context: &Context, host: &Host, file: &Path, is_destructive: bool
             Ok(name)
         };
     };
-    if record.base_dir.canonicalize().ok() != Some(directory.canonicalize()?) {
-        // `stead create` records the root directory, and a restore the cluster's own.
-        if record.base_dir != Path::new("/") && !record.base_dir.starts_with(layout.dir()) {
-            return refuse(&format!("was brought up from a file in {}", record.base_dir.display()));
+    match file_directory(&record, &layout) {
+        recorded if is_same_directory(recorded.unwrap_or(&record.base_dir), directory) => {}
+        // A saved cluster may come from another host, whose directories mean nothing here.
+        Some(recorded) if record.original_dir.is_none() => {
+            return refuse(&format!("was brought up from a file in {}", recorded.display()));
         }
-        if is_destructive {
-            return refuse("was not last brought up from this file");
-        }
+        _ if is_destructive => return refuse("was not last brought up from this file"),
+        _ => {}
     }
-    let is_same = has_settings(spec.clone(), &record.spec);
+    let is_same = has_settings(spec.clone(), &record);
     if !(is_same && spec.nodes == record.spec.nodes)
-        && let Some(other) = renamed_cluster(host, &spec, &directory.canonicalize()?)?
+        && let Some(other) = renamed_cluster(host, &spec, directory)?
     {
         return refuse(&format!("differs from the file, which also fits cluster {other}"));
     }
     if is_destructive && !is_same { refuse("has other settings") } else { Ok(name) }
 }
 
-/// Returns another cluster that `up --name` may have created from a file in this canonical directory.
+/// Returns the directory of the file that a cluster was last brought up from.
+pub(super) fn file_directory<'a>(record: &'a Record, layout: &Layout) -> Option<&'a Path> {
+    let directory = record.original_dir.as_ref().unwrap_or(&record.base_dir);
+    // `stead create` records the root directory, and a restore by an earlier release only the cluster's own.
+    (directory != "/" && !directory.starts_with(layout.dir())).then_some(directory)
+}
+
+pub(super) fn is_same_directory(a: &Path, b: &Path) -> bool {
+    a.canonicalize().is_ok_and(|a| b.canonicalize().is_ok_and(|b| a == b))
+}
+
+/// Returns another cluster that `up --name` may have created from a file in this directory.
 fn renamed_cluster(host: &Host, file: &ClusterSpec, directory: &Path) -> Result<Option<ClusterName>> {
     let fits = |record: Record| {
-        record.base_dir.canonicalize().is_ok_and(|path| path == directory)
-            && has_settings(ClusterSpec { name: record.spec.name.clone(), ..file.clone() }, &record.spec)
+        is_same_directory(&record.base_dir, directory)
+            && has_settings(ClusterSpec { name: record.spec.name.clone(), ..file.clone() }, &record)
     };
     let mut others = host.all_clusters()?.into_iter().filter(|name| *name != file.name);
     Ok(others.find(|name| Record::load(&host.any_layout(name)).ok().flatten().is_some_and(fits)))
 }
 
-/// Compares a file with a record, apart from what `cluster scale` changes and what `up` adapts to the host.
-fn has_settings(mut file: ClusterSpec, recorded: &ClusterSpec) -> bool {
+/// Compares a file with a record, apart from what `cluster scale` changes, what `up` adapts to the host, and the paths
+/// that a restore makes absolute.
+pub(super) fn has_settings(mut file: ClusterSpec, record: &Record) -> bool {
+    let recorded = &record.spec;
+    if let Some(directory) = &record.original_dir {
+        archive::resolve_shared_paths(&mut file, directory);
+    }
     file.nodes = recorded.nodes.clone();
     for (network, adapted) in file.networks.iter_mut().zip(&recorded.networks) {
         network.mtu = network.mtu.or(adapted.mtu);

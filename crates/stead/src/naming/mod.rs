@@ -7,8 +7,9 @@
 pub mod cluster_file;
 pub mod default_cluster;
 mod node_list;
+pub mod takeover;
 
-pub use node_list::NodeList;
+pub use node_list::{NodeList, report_failures};
 
 use crate::{
     Context,

@@ -1,6 +1,9 @@
-//! The argument that selects nodes.
+//! The argument that selects nodes, and the failures of a command on them.
 
-use crate::error::Result;
+use crate::{
+    cli::App,
+    error::{Error, Result},
+};
 use std::str::FromStr;
 use stead_cluster::{Host, access::remote};
 use stead_model::{ClusterName, NodeName};
@@ -31,6 +34,11 @@ impl NodeList {
     pub fn resolve(&self, host: &Host, cluster: &ClusterName) -> Result<Vec<NodeName>> {
         let mut nodes = Vec::new();
         for name in self.names() {
+            if name.is_empty() {
+                return Err(Error::bad_input(
+                    "a node name is empty; separate nodes with commas and no spaces",
+                ));
+            }
             let node = remote::require_node(host, cluster, &name)?;
             if !nodes.contains(&node) {
                 nodes.push(node);
@@ -38,4 +46,20 @@ impl NodeList {
         }
         Ok(nodes)
     }
+}
+
+/// Takes the result of every node, so that one failure does not hide the other nodes. Prints all errors but the last,
+/// which is returned.
+pub fn report_failures(app: &App, results: impl IntoIterator<Item = Result<()>>) -> Result<()> {
+    let mut last: Option<Error> = None;
+    for error in results.into_iter().filter_map(Result::err) {
+        if matches!(error, Error::BrokenPipe) {
+            return Err(last.unwrap_or(error));
+        }
+        if let Some(earlier) = last.as_ref().map(Error::message).filter(|text| *text != error.message()) {
+            app.output.print_err(format_args!("error: {earlier}"));
+        }
+        last = Some(error);
+    }
+    last.map_or(Ok(()), Err)
 }

@@ -133,6 +133,7 @@ pub(crate) async fn prepare(
     let record = Record {
         schema: 1,
         machine_resources: kubernetes::machine_resources(old.as_ref(), engine, &store, all_images)?,
+        original_dir: old.as_ref().filter(|r| r.base_dir == base_dir).and_then(|r| r.original_dir.clone()),
         members: old.as_ref().map(|r| r.members.clone()).unwrap_or_default(),
         leaving: old.map(|r| r.leaving).unwrap_or_default(),
         restoring: None,

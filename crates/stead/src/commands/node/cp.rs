@@ -6,7 +6,7 @@
 use crate::{
     cli::{App, Exit, Run},
     error::{Error, Result, ResultExt},
-    naming::{NodeList, default_cluster},
+    naming::{NodeList, default_cluster, report_failures},
 };
 use clap::Args;
 use std::{
@@ -87,10 +87,15 @@ impl Run for Cp {
             if self.source.iter().any(|source| source == "-") {
                 return Err(Error::bad_input("cannot copy standard input to several nodes"));
             }
-            for node in select(app, cluster, nodes)? {
-                copy(app, &self.source, &format!("{cluster}/{node}:{path}"), &CLUSTER_SYNTAX)?;
+            let nodes = select(app, cluster, nodes)?;
+            // A stopped node fails the command before any node has the files.
+            for node in &nodes {
+                remote::connect(&app.host, &cluster.parse()?, node.as_str())?;
             }
-            return Ok(Exit::SUCCESS);
+            let copies = nodes.iter().map(|node| {
+                copy(app, &self.source, &format!("{cluster}/{node}:{path}"), &CLUSTER_SYNTAX).map(drop)
+            });
+            return report_failures(app, copies).map(|()| Exit::SUCCESS);
         }
         let Some((cluster, nodes, _)) = self.source.iter().find_map(|source| split_several_nodes(source))
         else {
@@ -113,7 +118,7 @@ impl Run for Cp {
                 "name one node, or copy to a directory",
             ));
         }
-        for node in select(app, cluster, nodes)? {
+        let copies = select(app, cluster, nodes)?.into_iter().map(|node| {
             let own = |source: &String| match split_several_nodes(source) {
                 Some((cluster, _, path)) => format!("{cluster}/{node}:{path}"),
                 None => source.clone(),
@@ -122,9 +127,9 @@ impl Run for Cp {
             let into = Path::new(&self.destination).join(node.as_str());
             let shown = format!("cannot create {}", into.display());
             fs::create_dir_all(app.context.absolute(&into)).input_context(shown)?;
-            copy(app, &sources, &format!("{}/", into.display()), &CLUSTER_SYNTAX)?;
-        }
-        Ok(Exit::SUCCESS)
+            copy(app, &sources, &format!("{}/", into.display()), &CLUSTER_SYNTAX).map(drop)
+        });
+        report_failures(app, copies).map(|()| Exit::SUCCESS)
     }
 }
 
@@ -142,12 +147,7 @@ fn select(app: &App, cluster: &str, nodes: &str) -> Result<Vec<NodeName>> {
         return Ok(Record::require(&app.host.any_layout(&cluster))?.spec.node_names());
     }
     let Ok(list) = nodes.parse::<NodeList>();
-    let nodes = list.resolve(&app.host, &cluster)?;
-    // A stopped node fails the command before any node has the files.
-    for node in &nodes {
-        remote::connect(&app.host, &cluster, node.as_str())?;
-    }
-    Ok(nodes)
+    list.resolve(&app.host, &cluster)
 }
 
 /// The syntax for the remote side of a copy.

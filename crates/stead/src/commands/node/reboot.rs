@@ -29,7 +29,7 @@ pub struct Reboot {
     /// Reboot all the nodes at once, and do not wait for them to come back.
     #[arg(long, conflicts_with = "image")]
     no_wait: bool,
-    /// Print the plan and the data that it loses, without applying it.
+    /// Print the plan and the instances and volumes that it loses, without applying it.
     #[arg(long)]
     dry_run: bool,
 }

@@ -16,7 +16,7 @@ use stead_cluster::plan::Power;
 pub struct Reset {
     #[command(flatten)]
     nodes: Nodes,
-    /// Print the plan and the data that it loses, without applying it.
+    /// Print the plan and the instances and volumes that it loses, without applying it.
     #[arg(long)]
     dry_run: bool,
 }

@@ -22,7 +22,7 @@ pub struct Stop {
     /// changes the cluster.
     #[arg(long)]
     kill: bool,
-    /// Print the plan and the data that it loses, without applying it.
+    /// Print the plan and the instances and volumes that it loses, without applying it.
     #[arg(long)]
     dry_run: bool,
 }

@@ -1,7 +1,7 @@
 //! Tests of the ways to select a cluster and its nodes.
 
 use super::Sandbox;
-use std::fs;
+use std::{fs, os::unix::fs::symlink};
 use stead_cluster::{Layout, Record};
 
 const DEMO: &str = "name: demo\nimage: base\nnodes: 2\n";
@@ -53,6 +53,9 @@ fn an_unclear_selection_is_refused() {
         ("node cp --cluster demo lab.yaml other/node1:/tmp", "cannot be used with"),
         ("node cp demo/node1,node2:/a demo/:/b .", "the same nodes"),
         ("exec -t demo node1,node2 true", "a single node"),
+        ("exec demo node1, node2 true", "a node name is empty"),
+        ("ssh node1 uptime", "one node and no command"),
+        ("shell demo node1,node2", "one node and no command"),
         // The only file is the command's own.
         ("cluster save lab.yaml", "several clusters exist"),
     ] {
@@ -100,4 +103,16 @@ fn a_local_directory_is_not_read_as_a_list_of_nodes() {
     sandbox.refuses("cp a,b:/f .", "node a not found");
     fs::create_dir(sandbox.path("cwd/a,b:")).unwrap();
     sandbox.refuses("cp a,b:/f .", "either the source or the destination must be on a node");
+}
+
+#[test]
+fn a_picture_replaces_neither_a_cluster_file_nor_a_symlink() {
+    let sandbox = two_clusters();
+    sandbox.refuses("net graph demo --svg lab.yaml", "refusing to overwrite");
+    assert_eq!(fs::read_to_string(sandbox.path("cwd/lab.yaml")).unwrap(), DEMO);
+    symlink("real.svg", sandbox.path("cwd/link.svg")).unwrap();
+    assert_eq!(sandbox.line("net graph lab.yaml --svg link.svg").code, 0);
+    let picture = fs::read_to_string(sandbox.path("cwd/real.svg")).unwrap();
+    assert!(picture.starts_with("<svg"));
+    assert_eq!(sandbox.line("net graph lab.yaml --svg -").stdout, picture);
 }

@@ -2,7 +2,7 @@
 
 use crate::common::World;
 use serde_json::{Value, json};
-use std::{collections::BTreeSet, fs};
+use std::{collections::BTreeSet, fs, io::Write, process::Stdio};
 use stead_testkit::{parts::Parts, stead_test};
 
 const CLUSTER: &str = "t-naming";
@@ -16,7 +16,17 @@ machine:
 #[stead_test(host)]
 fn commands_take_a_cluster_file_and_several_nodes() {
     let w = World::new(&["base"]);
-    let file = w.file(CLUSTER, &format!("name: {CLUSTER}\n{SETTINGS}"));
+    let project = tempfile::tempdir().unwrap();
+    fs::create_dir(project.path().join("shared")).unwrap();
+    let write = |name: &str, text: &str| {
+        let path = project.path().join(name);
+        fs::write(&path, text).unwrap();
+        path.display().to_string()
+    };
+    let file = write(
+        "lab.yaml",
+        &format!("name: {CLUSTER}\n{SETTINGS}mounts: [{{source: shared, target: /mnt}}]\n"),
+    );
     let run = |line: &str| {
         w.ok(&Vec::from_iter(line.split(' ').map(|word| if word == "FILE" { &file } else { word })))
     };
@@ -37,6 +47,19 @@ fn commands_take_a_cluster_file_and_several_nodes() {
             assert_eq!(prefixes(line), "node1,node3", "{line}");
         }
         assert_eq!(run("exec --cluster FILE node2 uname -n"), "node2\n");
+    });
+    parts.run("exec ends with its input or its reader", || {
+        let spawn = |line: &str| {
+            let mut command = w.command(&Vec::from_iter(line.split(' ')));
+            command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap()
+        };
+        let mut endless = spawn("exec node1,node2 yes");
+        drop(endless.stdout.take());
+        assert_eq!(endless.wait().unwrap().code(), Some(141));
+        let mut reader = spawn("exec -t node1 -- timeout --foreground 60 cat");
+        reader.stdin.take().unwrap().write_all(b"no newline").unwrap();
+        assert!(reader.wait().unwrap().success());
+        assert!(w.stead(&["exec", "node1", "node2", "--", "true"]).stderr.contains("with commas"));
     });
     parts.run("a node's command keeps its own --cluster", || {
         assert_eq!(run("exec node1 echo --cluster a.yaml"), "--cluster a.yaml\n");
@@ -66,6 +89,12 @@ fn commands_take_a_cluster_file_and_several_nodes() {
         assert_eq!(boots().map(|boot| boot.is_null()), [true, true, false]);
         assert_eq!(w.stead(&["node", "cp", &file, "node3,node1:/tmp/half"]).code, 1);
         run("exec node3 test ! -e /tmp/half");
+        let logs = w.stead(&["logs", "node1,node2,node3"]);
+        assert!(logs.code == 1 && logs.stdout.starts_with("node3"), "{logs:?}");
+        assert_eq!(logs.stderr.matches("error: ").count(), 2);
+        let some = w.state.join("some");
+        assert_eq!(w.stead(&["node", "cp", ":/etc/passwd", some.to_str().unwrap()]).code, 1);
+        assert!(some.join("node3/passwd").exists());
         run("node start node1,node2");
         run("fault FILE node2,node3 --power-cut");
         run("heal node2");
@@ -73,7 +102,7 @@ fn commands_take_a_cluster_file_and_several_nodes() {
         run("heal FILE");
     });
     parts.run("a file that was brought up under another name does not select this cluster", || {
-        let small = w.file("small", &fs::read_to_string(&file).unwrap().replace("nodes: 3", "nodes: 1"));
+        let small = write("small.yaml", &fs::read_to_string(&file).unwrap().replace("nodes: 3", "nodes: 1"));
         w.ok(&["up", &small, "--name", "t-naming-b"]);
         for line in [&["down", &small][..], &["exec", &small, "node1", "true"]] {
             let refused = w.stead(line);
@@ -85,13 +114,24 @@ fn commands_take_a_cluster_file_and_several_nodes() {
         run("exec FILE node3 true");
         w.down("t-naming-b");
     });
-    parts.run("the file deletes a restored cluster only after it has been applied", || {
+    parts.run("another project's file deletes no disk", || {
+        let other =
+            &w.file("other", &format!("name: {CLUSTER}\n{}", SETTINGS.replace("nodes: 3", "nodes: 2")));
+        let before = boots();
+        let refused = w.stead(&["up", other]);
+        assert!(refused.code == 2 && refused.stderr.contains("delete on node3: disk data"), "{refused:?}");
+        assert_eq!(boots(), before);
+        w.ok(&["up", other, "--name", CLUSTER]);
+        let back = w.stead(&["up", &file]);
+        assert!(back.code == 0 && back.stderr.contains("was brought up from a file in"), "{back:?}");
+    });
+    parts.run("the file still selects a restored cluster", || {
         run("cluster scale FILE 2");
         run("snapshot create FILE two");
         run("snapshot restore FILE two");
-        assert_eq!(w.stead(&["down", &file]).code, 2);
-        run("cluster wait FILE");
-        run("up FILE");
+        run("snapshot create FILE again");
+        run("snapshot restore FILE again");
+        run("up t-naming");
         run("down FILE");
         w.assert_nothing_left(CLUSTER);
     });
