@@ -76,7 +76,7 @@ fn an_edited_overlay_keeps_the_boot_snapshot() {
     w.down("t-edit");
 }
 
-#[stead_test(vm, programs(QEMU, "incus"), long)]
+#[stead_test(vm, programs(QEMU, "incus"), alone, long)]
 fn forks_form_a_cluster() {
     let w = World::new(&["incus-node"]);
     let file = "name: t-twins\nimage: incus-node\nnodes: 3\n\
