@@ -227,7 +227,7 @@ pub fn size(bytes: u64) -> String {
     }
 }
 
-/// Lets a command go on after its reader has left, as in `| head -1`. It would otherwise exit with 0 before its work is
+/// Lets a command continue after its reader has left, as in `| head -1`. It would otherwise exit with 0 before its work is
 /// done, or despite a negative result.
 pub(crate) fn ignore_broken_pipe(printed: Result<()>) -> Result<()> {
     printed.or_else(|e| if matches!(e, Error::BrokenPipe) { Ok(()) } else { Err(e) })
