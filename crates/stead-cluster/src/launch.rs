@@ -176,10 +176,11 @@ async fn start(client: &Client, image: &ImageName, name: &str) -> Result<(), Err
         }
         Err(e) => return Err(e),
     };
-    match client.start_instance(PROJECT, name, is_stateful).await {
-        // After a restart, the engine starts the instances that were running.
-        Err(e) if e.is_already_in_state() => Ok(()),
-        other => other,
+    let Err(error) = client.start_instance(PROJECT, name, is_stateful).await else { return Ok(()) };
+    // After a restart, the engine starts the instances that were running, and may have been first.
+    match client.instance(PROJECT, name).await {
+        Ok(found) if !is_stopped(&found.value.status) => Ok(()),
+        _ => Err(error),
     }
 }
 
@@ -199,5 +200,33 @@ async fn retry_while_busy<T>(attempt: impl AsyncFn() -> Result<T, Error>) -> Res
             }
             other => return other,
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use stead_incus::Dialect;
+    use stead_testkit::fake::{Fake, Fault, Usage};
+
+    #[tokio::test]
+    async fn a_start_fails_only_if_the_instance_stays_stopped() {
+        let fake = Fake::cluster(Dialect::Incus, 1).start();
+        let (client, image) = (fake.client(), "debian-12".parse().unwrap());
+        fake.put_instance(
+            PROJECT,
+            "node1",
+            &NewInstance::from_image("web", "debian-12"),
+            false,
+            Usage::default(),
+        );
+
+        fake.inject(Fault::Fail { operation: "web".into(), message: "no space left".into() }, 1);
+        let error = start(&client, &image, "web").await.unwrap_err();
+        assert!(error.to_string().contains("no space left"), "{error}");
+
+        fake.inject(Fault::Drop { request: "PUT /1.0/instances/web/state".into(), after_acting: true }, 1);
+        start(&client, &image, "web").await.unwrap();
+        assert_eq!(client.instance(PROJECT, "web").await.unwrap().value.status, "Running");
     }
 }
