@@ -108,9 +108,11 @@ pub async fn capture_stdout(agent: &Client, command: &[&str]) -> Result<Vec<u8>>
 impl Run for Exec {
     fn run(self, app: &App) -> Result<Exit> {
         let program = if self.all { self.node.names().next() } else { self.command.first().cloned() };
-        let node = program.and_then(|word| remote::require_node(&app.host, &self.cluster, &word).ok());
+        let cluster = self.cluster.clone();
         let exit = self.on_nodes(app)?;
-        if let Some(node) = node.filter(|_| exit.0 == NOT_FOUND) {
+        if exit.0 == NOT_FOUND
+            && let Some(node) = program.and_then(|word| remote::require_node(&app.host, &cluster, &word).ok())
+        {
             app.output.print_err(format_args!(
                 "hint: {node} was taken as the command; either separate nodes with commas, or give --all"
             ));

@@ -119,8 +119,8 @@ impl Up {
 
     /// `is_implicit` is whether only the name in a file selects the cluster.
     fn apply(&self, app: &App, request: UpRequest, is_implicit: bool) -> Result<Exit> {
-        let takeover = Takeover::find(app, &request).filter(|_| is_implicit);
-        if let Some(takeover) = &takeover {
+        let takeover = |request: &UpRequest| Takeover::find(app, request).filter(|_| is_implicit);
+        if let Some(takeover) = takeover(&request) {
             app.output.print_err(format_args!("warning: {takeover}"));
         }
         if self.dry_run {
@@ -129,7 +129,8 @@ impl Up {
         preflight::prepare(app, &request.spec, &[])?;
         app.block_on(async {
             let cluster = lock(app, &request.spec).await?;
-            if let Some(takeover) = takeover {
+            // Another command may have created the cluster before this one got the lock.
+            if let Some(takeover) = takeover(&request) {
                 takeover.refuse_loss(app, &cluster, &request).await?;
             }
             up(app, &cluster, request, self.json).await
@@ -204,11 +205,11 @@ pub fn read_request(
     }
     let (name, text) = super::read_text(app, file)?;
     let mut spec = crate::input::cluster_file(app, &name, &text)?;
-    if let Some(cluster) = cluster {
+    if let Some(cluster) = cluster.filter(|cluster| **cluster != spec.name) {
         spec.name = cluster.clone();
         spec.check().map_err(|e| SpecError::for_key(&name, &text, &e.key, e.reason))?;
         if app.host.targets_bare_metal(&spec) {
-            return Err(Error::bad_input("--name is not supported on bare metal"));
+            return Err(Error::bad_input("--name cannot rename a bare-metal cluster"));
         }
     }
     if app.host.targets_bare_metal(&spec) {

@@ -82,7 +82,7 @@ pub(super) fn is_same_directory(a: &Path, b: &Path) -> bool {
 /// Returns another cluster that `up --name` may have created from a file in this directory.
 fn renamed_cluster(host: &Host, file: &ClusterSpec, directory: &Path) -> Result<Option<ClusterName>> {
     let fits = |record: Record| {
-        is_same_directory(&record.base_dir, directory)
+        is_same_directory(record.original_dir.as_ref().unwrap_or(&record.base_dir), directory)
             && has_settings(ClusterSpec { name: record.spec.name.clone(), ..file.clone() }, &record)
     };
     let mut others = host.all_clusters()?.into_iter().filter(|name| *name != file.name);

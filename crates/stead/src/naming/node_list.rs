@@ -30,15 +30,19 @@ impl NodeList {
         self.0.split(',').map(str::to_owned)
     }
 
+    /// Fails if a name is empty, as in `node1, node2`.
+    pub fn check(&self) -> Result<()> {
+        if self.names().any(|name| name.is_empty()) {
+            return Err(Error::bad_input("a node name is empty; separate nodes with commas and no spaces"));
+        }
+        Ok(())
+    }
+
     /// Returns each node once, in the given order. Fails if the cluster lacks any of them.
     pub fn resolve(&self, host: &Host, cluster: &ClusterName) -> Result<Vec<NodeName>> {
+        self.check()?;
         let mut nodes = Vec::new();
         for name in self.names() {
-            if name.is_empty() {
-                return Err(Error::bad_input(
-                    "a node name is empty; separate nodes with commas and no spaces",
-                ));
-            }
             let node = remote::require_node(host, cluster, &name)?;
             if !nodes.contains(&node) {
                 nodes.push(node);

@@ -45,7 +45,7 @@ impl Takeover {
         Err(Error::bad_input_hint(
             format!("this file is from another directory than the cluster's, and would delete {deletions}"),
             format!(
-                "create a second cluster with `--name NEW`, or change this one with `--name {}`",
+                "give the file another `name` to create a second cluster, or change this one with `--name {}`",
                 self.cluster
             ),
         ))
@@ -54,6 +54,10 @@ impl Takeover {
 
 impl fmt::Display for Takeover {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "cluster {} was brought up from a file in {}", self.cluster, self.directory.display())
+        write!(f, "cluster {} was brought up from a file in {}", self.cluster, self.directory.display())?;
+        if !self.is_copy {
+            f.write_str("; without --name, a plan that deletes data is refused")?;
+        }
+        Ok(())
     }
 }

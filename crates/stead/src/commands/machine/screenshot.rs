@@ -3,6 +3,7 @@
 use crate::{
     cli::{App, Exit, Run},
     error::{Error, Result},
+    output_file,
 };
 use clap::{Args, ValueHint};
 use std::{fs, path::PathBuf};
@@ -23,7 +24,7 @@ impl Run for Screenshot {
         let machine = super::find(app, &self.name)?;
         let picture = app.block_on(async { Ok(machine.screenshot().await?) })?;
         let file = self.file.unwrap_or_else(|| format!("{}.png", self.name).into());
-        let path = app.context.absolute(&file);
+        let path = output_file::path(app, &file)?;
         fs::write(&path, picture)
             .map_err(|e| Error::failed(format!("cannot write {}: {e}", path.display())))?;
         app.output.print(format!("{}\n", file.display()))?;

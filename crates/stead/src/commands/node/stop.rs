@@ -67,7 +67,8 @@ impl Nodes {
         dry_run: bool,
         text: impl FnOnce(f64) -> String,
     ) -> Result<Exit> {
-        let Self { cluster, json, .. } = self;
+        let Self { cluster, json, node } = self;
+        node.iter().try_for_each(NodeList::check)?;
         let names = &self.names();
         let began = Instant::now();
         app.block_on(async {

@@ -54,6 +54,7 @@ fn an_unclear_selection_is_refused() {
         ("node cp demo/node1,node2:/a demo/:/b .", "the same nodes"),
         ("exec -t demo node1,node2 true", "a single node"),
         ("exec demo node1, node2 true", "a node name is empty"),
+        ("node stop demo node1, node2", "a node name is empty"),
         ("ssh node1 uptime", "one node and no command"),
         ("shell demo node1,node2", "one node and no command"),
         // The only file is the command's own.

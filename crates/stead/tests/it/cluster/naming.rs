@@ -118,6 +118,8 @@ fn commands_take_a_cluster_file_and_several_nodes() {
         let other =
             &w.file("other", &format!("name: {CLUSTER}\n{}", SETTINGS.replace("nodes: 3", "nodes: 2")));
         let before = boots();
+        let plan = w.stead(&["up", "--dry-run", other]);
+        assert!(plan.code == 0 && plan.stderr.contains("a plan that deletes data is refused"), "{plan:?}");
         let refused = w.stead(&["up", other]);
         assert!(refused.code == 2 && refused.stderr.contains("delete on node3: disk data"), "{refused:?}");
         assert_eq!(boots(), before);

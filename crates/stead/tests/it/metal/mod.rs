@@ -378,8 +378,11 @@ fn a_refused_server_changes_nothing() {
     assert!(second.stderr.contains("another `stead cluster serve`"), "{second:?}");
     assert!(fs::read(&spec).unwrap() == before, "the second server replaced the node's spec");
 
-    // For an existing bare-metal cluster, an unsupported key causes only a warning.
     drop(server);
+    let plan = |name: &str| w.stead(&["up", "--dry-run", &rack(""), "--name", name]).stderr;
+    assert!(plan("t-other").contains("cannot rename") && !plan("t-refused").contains("cannot rename"));
+
+    // For an existing bare-metal cluster, an unsupported key causes only a warning.
     let file = rack("machine: {cpus: 2, kernel_arguments: [quiet], disks: [{name: WD-1, size: 1GiB}]}");
     drop(Server::start(&w, w.command(&["serve", &file, "--listen", "127.0.0.1:0"])));
 
