@@ -506,6 +506,7 @@ fn schemas_completions_and_man_pages_are_generated() {
     for shell in ["bash", "zsh", "fish"] {
         let text = stead(&["completions", shell]).stdout;
         assert!(text.contains("rebalance") && text.contains("if-exists"), "{shell}");
+        assert!(!text.contains("ssh-server"), "{shell}");
     }
     let sandbox = Sandbox::new();
     assert_eq!(sandbox.run(&["man", "pages/here"]).code, 0);
