@@ -379,7 +379,8 @@ fn a_refused_server_changes_nothing() {
     assert!(fs::read(&spec).unwrap() == before, "the second server replaced the node's spec");
 
     drop(server);
-    let plan = |name: &str| w.stead(&["up", "--dry-run", &rack(""), "--name", name]).stderr;
+    let plan =
+        |name: &str| w.stead(&["up", "--dry-run", &rack("machine: {backend: metal}"), "--name", name]).stderr;
     assert!(plan("t-other").contains("cannot rename") && !plan("t-refused").contains("cannot rename"));
 
     // For an existing bare-metal cluster, an unsupported key causes only a warning.

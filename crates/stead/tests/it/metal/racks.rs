@@ -216,7 +216,7 @@ impl Api {
 #[stead_test(vm, programs(QEMU, "ip", "dnsmasq", "curl"), alone, long)]
 fn a_single_control_plane_is_updated_and_restored() {
     let w = World::new(&["kubernetes-node"]);
-    let rack = Rack::new(&w, "t-single", "2560", "");
+    let rack = Rack::new(&w, "t-single", "2560", "").slowed();
     let next = rack.build_next("kubernetes-node");
     let _server = rack.serve(&rack.write("kubernetes-node", 1));
     rack.power_on(1);
@@ -236,7 +236,7 @@ fn a_single_control_plane_is_updated_and_restored() {
 #[stead_test(vm, programs(QEMU, "ip", "dnsmasq", "curl"), alone, long)]
 fn a_worker_joins_and_returns_after_a_power_cut() {
     let w = World::new(&["kubernetes-node"]);
-    let rack = Rack::new(&w, "t-worker", "2560", &format!("kubernetes:{SLOW_COMPONENTS}"));
+    let rack = Rack::new(&w, "t-worker", "2560", &format!("kubernetes:{SLOW_COMPONENTS}")).slowed();
     let file = rack.write("kubernetes-node", 2);
     let _server = rack.serve(&file);
     (1..=2).for_each(|n| rack.power_on(n));
