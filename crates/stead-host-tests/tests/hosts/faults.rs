@@ -37,6 +37,8 @@ fn inject_faults(host: &Host, login: Login, backend: &str) {
         node.wait(&format!("(($({ROUNDS}) > 2 * {slow}))"));
     });
     parts.run("a slow disk", || {
+        // With Firecracker, zeroing the inode tables takes thousands of operations.
+        node.wait("! grep -qsx ext4lazyinit /proc/*/comm");
         fault("node2 --disk data --iops 5");
         let slow = number(WRITE_TIME);
         heal();
