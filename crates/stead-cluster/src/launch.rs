@@ -176,8 +176,12 @@ async fn start(client: &Client, image: &ImageName, name: &str) -> Result<(), Err
         }
         Err(e) => return Err(e),
     };
+    start_existing(client, name, is_stateful).await
+}
+
+/// Also succeeds if the engine was first: after a restart, it starts the instances that were running.
+async fn start_existing(client: &Client, name: &str, is_stateful: bool) -> Result<(), Error> {
     let Err(error) = client.start_instance(PROJECT, name, is_stateful).await else { return Ok(()) };
-    // After a restart, the engine starts the instances that were running, and may have been first.
     match client.instance(PROJECT, name).await {
         Ok(found) if !is_stopped(&found.value.status) => Ok(()),
         _ => Err(error),
@@ -212,7 +216,7 @@ mod tests {
     #[tokio::test]
     async fn a_start_fails_only_if_the_instance_stays_stopped() {
         let fake = Fake::cluster(Dialect::Incus, 1).start();
-        let (client, image) = (fake.client(), "debian-12".parse().unwrap());
+        let client = fake.client();
         fake.put_instance(
             PROJECT,
             "node1",
@@ -222,11 +226,11 @@ mod tests {
         );
 
         fake.inject(Fault::Fail { operation: "web".into(), message: "no space left".into() }, 1);
-        let error = start(&client, &image, "web").await.unwrap_err();
+        let error = start_existing(&client, "web", false).await.unwrap_err();
         assert!(error.to_string().contains("no space left"), "{error}");
 
-        fake.inject(Fault::Drop { request: "PUT /1.0/instances/web/state".into(), after_acting: true }, 1);
-        start(&client, &image, "web").await.unwrap();
-        assert_eq!(client.instance(PROJECT, "web").await.unwrap().value.status, "Running");
+        fake.set_status(PROJECT, "web", "Running");
+        assert!(client.start_instance(PROJECT, "web", false).await.is_err());
+        start_existing(&client, "web", false).await.unwrap();
     }
 }
