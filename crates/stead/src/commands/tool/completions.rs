@@ -17,23 +17,26 @@ pub struct Completions {
 
 impl Run for Completions {
     fn run(self, app: &App) -> Result<Exit> {
+        // The copy borrows its names, which clap requires to be static.
+        let command = Box::leak(Box::new(Cli::command()));
+        command.build();
         let mut text = Vec::new();
-        clap_complete::generate(
-            self.shell,
-            &mut without_hidden(Box::leak(Box::new(Cli::command()))),
-            "stead",
-            &mut text,
-        );
+        clap_complete::generate(self.shell, &mut without_hidden(command), "stead", &mut text);
         app.output.print_raw(text)?;
         Ok(Exit::SUCCESS)
     }
 }
 
-/// Copies what completion needs of a command. The generators would also offer internal subcommands.
+/// Copies what completion needs of a built command. The generators would also offer internal subcommands.
 fn without_hidden(command: &'static Command) -> Command {
     let mut copy = Command::new(command.get_name())
         .about(command.get_about().cloned().unwrap_or_default())
         .visible_aliases(command.get_visible_aliases())
+        .disable_help_flag(true)
+        .disable_help_subcommand(true)
+        .disable_version_flag(true)
+        .allow_missing_positional(command.is_allow_missing_positional_set())
+        .subcommand_negates_reqs(command.is_subcommand_negates_reqs_set())
         .args(command.get_arguments())
         .groups(command.get_groups().cloned())
         .subcommands(command.get_subcommands().filter(|sub| !sub.is_hide_set()).map(without_hidden));
