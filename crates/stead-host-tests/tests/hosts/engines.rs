@@ -1,4 +1,4 @@
-//! Kubernetes in namespace nodes on cgroup v2, and with KVM. `confinement` runs Incus and LXD in the same way.
+//! Kubernetes in namespace nodes on cgroup v2. `confinement` runs Incus and LXD in the same way.
 
 use stead_host_tests::{Guest, Host};
 use stead_testkit::{parts::Parts, stead_test};
@@ -69,21 +69,4 @@ fn kubernetes_runs_a_pod_with_limits() {
     });
     root.run(r#"stead down kube; bash "$SHARE/leftovers.sh""#);
     parts.end();
-}
-
-#[stead_test(hosts)]
-fn kubernetes_runs_in_a_vm_and_returns_from_a_snapshot() {
-    let host = Host::fresh();
-    let root = host.root();
-    let node = Guest::node(root, "kube", "node1");
-    let service_answers = || node.wait("kubectl exec server -- wget -qO- -T10 http://web:81 | grep server");
-    root.write("workload.yaml", WORKLOAD);
-    root.run("stead create kube --engine kubernetes --nodes 1 --backend qemu --cpus 1 --no-internet");
-    // Pods are refused until the default service account exists.
-    root.wait(&format!("{} <workload.yaml", node.command("kubectl apply -f -")));
-    service_answers();
-    root.run("stead snapshot create kube first --no-restart; stead down kube");
-    root.run("stead snapshot restore kube first");
-    service_answers();
-    root.run("stead down kube");
 }

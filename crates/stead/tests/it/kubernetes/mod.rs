@@ -9,6 +9,7 @@ mod outages;
 mod pods;
 mod registries;
 mod settings;
+mod snapshot;
 mod versions;
 
 use crate::common::{World, eventually};
