@@ -29,17 +29,18 @@ impl Run for Completions {
 
 /// Copies what completion needs of a built command. The generators would also offer internal subcommands.
 fn without_hidden(command: &'static Command) -> Command {
+    // clap generates `help` again, from the remaining subcommands.
+    let is_copied = |sub: &&Command| !sub.is_hide_set() && sub.get_name() != "help";
     let mut copy = Command::new(command.get_name())
         .about(command.get_about().cloned().unwrap_or_default())
         .visible_aliases(command.get_visible_aliases())
         .disable_help_flag(true)
-        .disable_help_subcommand(true)
         .disable_version_flag(true)
         .allow_missing_positional(command.is_allow_missing_positional_set())
         .subcommand_negates_reqs(command.is_subcommand_negates_reqs_set())
         .args(command.get_arguments())
         .groups(command.get_groups().cloned())
-        .subcommands(command.get_subcommands().filter(|sub| !sub.is_hide_set()).map(without_hidden));
+        .subcommands(command.get_subcommands().filter(is_copied).map(without_hidden));
     if let Some(version) = command.get_version() {
         copy = copy.version(version);
     }
