@@ -176,16 +176,7 @@ async fn start(client: &Client, image: &ImageName, name: &str) -> Result<(), Err
         }
         Err(e) => return Err(e),
     };
-    start_existing(client, name, is_stateful).await
-}
-
-/// Also succeeds if the engine was first: after a restart, it starts the instances that were running.
-async fn start_existing(client: &Client, name: &str, is_stateful: bool) -> Result<(), Error> {
-    let Err(error) = client.start_instance(PROJECT, name, is_stateful).await else { return Ok(()) };
-    match client.instance(PROJECT, name).await {
-        Ok(found) if !is_stopped(&found.value.status) => Ok(()),
-        _ => Err(error),
-    }
+    stead_fleet::instance::start(client, PROJECT, name, is_stateful).await
 }
 
 fn exists<T>(found: Result<T, Error>) -> Result<bool, Error> {
@@ -204,33 +195,5 @@ async fn retry_while_busy<T>(attempt: impl AsyncFn() -> Result<T, Error>) -> Res
             }
             other => return other,
         }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use stead_incus::Dialect;
-    use stead_testkit::fake::{Fake, Fault, Usage};
-
-    #[tokio::test]
-    async fn a_start_fails_only_if_the_instance_stays_stopped() {
-        let fake = Fake::cluster(Dialect::Incus, 1).start();
-        let client = fake.client();
-        fake.put_instance(
-            PROJECT,
-            "node1",
-            &NewInstance::from_image("web", "debian-12"),
-            false,
-            Usage::default(),
-        );
-
-        fake.inject(Fault::Fail { operation: "web".into(), message: "no space left".into() }, 1);
-        let error = start_existing(&client, "web", false).await.unwrap_err();
-        assert!(error.to_string().contains("no space left"), "{error}");
-
-        fake.set_status(PROJECT, "web", "Running");
-        assert!(client.start_instance(PROJECT, "web", false).await.is_err());
-        start_existing(&client, "web", false).await.unwrap();
     }
 }

@@ -4,9 +4,11 @@
 pub(crate) mod operations;
 pub(crate) mod own;
 pub mod power;
+mod start;
 pub(crate) mod temporary;
 pub(crate) mod units;
 
+pub use start::start;
 pub use temporary::name_of_original;
 
 use stead_incus::types::{Config, Devices, Instance};

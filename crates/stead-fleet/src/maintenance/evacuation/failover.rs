@@ -373,8 +373,7 @@ async fn relocate(client: &Client, relocation: &Relocation) -> Result<(), stead_
     }
     let moved = client.instance(project, name).await?.value;
     let is_wanted = relocation.start && !power::is_running(&moved);
-    let started =
-        if is_wanted { client.start_instance(project, name, false).await.map(drop) } else { Ok(()) };
+    let started = if is_wanted { crate::instance::start(client, project, name, false).await } else { Ok(()) };
     if let Some(group) =
         relocation.cluster_group.as_ref().filter(|_| !moved.config.contains_key(CLUSTER_GROUP))
     {

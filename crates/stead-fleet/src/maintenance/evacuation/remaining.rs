@@ -164,10 +164,7 @@ pub(super) async fn start_recorded(
     let mut failed = Vec::new();
     for instance in &stopped {
         let id = id_of(instance);
-        // A daemon that has just restarted also starts instances, and may have been first.
-        if let Err(e) = client.start_instance(&id.project, &id.name, instance.stateful).await
-            && !client.instance(&id.project, &id.name).await.is_ok_and(|now| now.value.status == "Running")
-        {
+        if let Err(e) = crate::instance::start(client, &id.project, &id.name, instance.stateful).await {
             failed.push((id, format!("it failed to start: {}", chain(&e))));
         }
     }
