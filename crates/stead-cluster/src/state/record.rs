@@ -4,7 +4,7 @@ use crate::{ClusterError, Layout, error::RequestError};
 use serde::{Deserialize, Serialize};
 use std::{
     collections::{BTreeMap, BTreeSet},
-    path::PathBuf,
+    path::{Path, PathBuf},
 };
 use stead_files::state;
 use stead_model::{
@@ -62,6 +62,10 @@ impl Record {
     /// Reads the record, or fails with [`ClusterError::NoCluster`].
     pub fn require(layout: &Layout) -> Result<Self, ClusterError> {
         Self::load(layout)?.ok_or_else(|| ClusterError::NoCluster(layout.cluster().clone()))
+    }
+    /// Returns what `base_dir` was before any restore.
+    pub fn source_dir(&self) -> &Path {
+        self.original_dir.as_ref().unwrap_or(&self.base_dir)
     }
     /// Returns members that were removed from the spec but still have a directory.
     pub fn remaining(&self, layout: &Layout) -> Vec<NodeName> {

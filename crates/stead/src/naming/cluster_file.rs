@@ -70,7 +70,7 @@ pub fn resolve(context: &Context, host: &Host, file: &Path, is_destructive: bool
 
 /// Returns the directory of the file that a cluster was last brought up from.
 pub(super) fn file_directory<'a>(record: &'a Record, layout: &Layout) -> Option<&'a Path> {
-    let directory = record.original_dir.as_ref().unwrap_or(&record.base_dir);
+    let directory = record.source_dir();
     // `stead create` records the root directory, and a restore by an earlier release only the cluster's own.
     (directory != "/" && !directory.starts_with(layout.dir())).then_some(directory)
 }
@@ -82,7 +82,7 @@ pub(super) fn is_same_directory(a: &Path, b: &Path) -> bool {
 /// Returns another cluster that `up --name` may have created from a file in this directory.
 fn renamed_cluster(host: &Host, file: &ClusterSpec, directory: &Path) -> Result<Option<ClusterName>> {
     let fits = |record: Record| {
-        is_same_directory(record.original_dir.as_ref().unwrap_or(&record.base_dir), directory)
+        is_same_directory(record.source_dir(), directory)
             && has_settings(ClusterSpec { name: record.spec.name.clone(), ..file.clone() }, &record)
     };
     let mut others = host.all_clusters()?.into_iter().filter(|name| *name != file.name);
