@@ -1,7 +1,7 @@
-//! Keeps clusters with NAT away from the host's firewall and from its network.
+//! Network namespaces, which keep tests away from the host's firewall and from its network.
 
 use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
-use std::{fs, os::fd::AsFd};
+use std::{fs, os::fd::AsFd, path::Path};
 use stead_testkit::host::run;
 
 /// The default gateway after [`isolate`]. Nothing has this address.
@@ -22,4 +22,13 @@ pub fn isolate(name: &str) {
     ip("address add 192.0.2.2/24 dev uplink");
     ip(&format!("neighbour add {GATEWAY} lladdr 02:00:00:00:00:01 dev uplink"));
     ip(&format!("route add default via {GATEWAY}"));
+}
+
+/// Creates a named network namespace. It replaces one that an interrupted test left, unless that has processes.
+pub fn add_namespace(name: &str) {
+    if Path::new("/run/netns").join(name).exists() {
+        assert_eq!(run("ip", &["netns", "pids", name]).trim(), "", "the network namespace {name} is in use");
+        run("ip", &["netns", "del", name]);
+    }
+    run("ip", &["netns", "add", name]);
 }

@@ -7,7 +7,7 @@ mod operation;
 mod racks;
 mod slow_clock;
 
-use crate::common::{World, decode_output};
+use crate::common::{World, decode_output, network::add_namespace};
 use serde_json::Value;
 use std::{
     fs,
@@ -401,7 +401,7 @@ fn a_refused_server_changes_nothing() {
 #[stead_test(host, programs("ip"))]
 fn nodes_are_not_dialled_through_the_default_route() {
     let w = World::new(&["base"]);
-    ip("netns add t-route");
+    add_namespace("t-route");
     let host = Host("t-route");
     for words in [
         "link set lo up",
@@ -471,7 +471,7 @@ impl Lan {
 
     /// Like [`Lan::new`], but starts the DHCP server with the given options.
     fn with(name: &'static str, options: &[&str]) -> Self {
-        ip(&format!("netns add {name}"));
+        add_namespace(name);
         ip(&format!("-n {name} link set lo up"));
         ip(&format!("-n {name} link add lan type bridge"));
         ip(&format!("-n {name} addr add 10.99.0.1/24 dev lan"));
@@ -641,7 +641,7 @@ struct Host(&'static str);
 
 impl Host {
     fn on(lan: &Lan, name: &'static str, address: &str) -> Self {
-        ip(&format!("netns add {name}"));
+        add_namespace(name);
         ip(&format!("-n {} link add host type veth peer name eth0 netns {name}", lan.name));
         ip(&format!("-n {} link set host master lan up", lan.name));
         ip(&format!("-n {name} addr add {address} dev eth0"));
