@@ -61,6 +61,11 @@ pub type DialFuture<'a> = Pin<Box<dyn Future<Output = io::Result<TcpStream>> + S
 pub trait Dial: Send + Sync {
     /// Connects to `address`. The caller applies the timeout.
     fn dial(&self, address: SocketAddr) -> DialFuture<'_>;
+
+    /// How much longer than a direct connection this one may take to carry its first byte.
+    fn setup_time(&self) -> Duration {
+        Duration::ZERO
+    }
 }
 
 /// Connects from the current network namespace.
@@ -201,6 +206,15 @@ impl Client {
     }
     pub fn node(&self) -> &NodeName {
         &self.inner.node
+    }
+
+    /// Returns `None` if a request takes longer than `limit` plus the [setup time](Dial::setup_time) of a connection.
+    pub async fn within<T>(&self, limit: Duration, request: impl Future<Output = T>) -> Option<T> {
+        let mut request = pin!(request);
+        match timeout(limit, &mut request).await {
+            Ok(response) => Some(response),
+            Err(_) => timeout(self.inner.dialer.setup_time(), request).await.ok(),
+        }
     }
 
     /// Returns the node's status as the agent last observed it.

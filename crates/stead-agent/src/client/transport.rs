@@ -139,9 +139,9 @@ impl Client {
                 .map_err(|error| self.transport_error(operation, error))?;
             Connection::open(node, stream).await.map_err(|error| self.transport_error(operation, error))
         };
-        timeout(self.timeouts.connect, handshake)
+        self.within(self.timeouts.connect, Box::pin(handshake))
             .await
-            .map_err(|_| self.unreachable(operation, io::ErrorKind::TimedOut.into()))?
+            .ok_or_else(|| self.unreachable(operation, io::ErrorKind::TimedOut.into()))?
     }
 
     /// Sends a request and decodes the JSON response.

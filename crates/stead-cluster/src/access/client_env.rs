@@ -260,15 +260,15 @@ pub(crate) async fn api_node(
                 continue;
             }
         };
-        match tokio::time::timeout(AGENT_TIMEOUT, agent.status()).await {
-            Ok(Ok(status)) if status.engine.as_ref().is_some_and(|engine| is_serving(engine.state)) => {
+        match agent.within(AGENT_TIMEOUT, agent.status()).await {
+            Some(Ok(status)) if status.engine.as_ref().is_some_and(|engine| is_serving(engine.state)) => {
                 // A cached status can be seconds old, and a daemon that waits for an upgrade never responds.
                 if record.engine.has_control_planes() || is_serving_now(&agent).await {
                     return Ok((node, agent));
                 }
                 answers.push((node, agent));
             }
-            Ok(Ok(_)) => answers.push((node, agent)),
+            Some(Ok(_)) => answers.push((node, agent)),
             _ => silent = silent.or(Some((node, agent))),
         }
     }

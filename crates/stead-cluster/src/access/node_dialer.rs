@@ -1,7 +1,7 @@
 //! Connects to the agents of a local cluster, around the faults that Stead has injected into their links.
 
 use super::dial::NetnsDialer;
-use crate::{Layout, blocking::blocking, state::faults::stopping_fault};
+use crate::{Layout, Record, blocking::blocking, state::faults::stopping_fault};
 use std::{
     fs::File,
     io,
@@ -18,6 +18,9 @@ use tokio::net::TcpStream;
 /// How long the bypass has before the link itself is tried too. A node without IPv6 is reachable only over its link.
 const HEAD_START: Duration = Duration::from_millis(300);
 const LOOPBACK_TIMEOUT: Duration = Duration::from_secs(1);
+/// How long a remote may take to start the command that carries a connection. An attempt that is abandoned still runs
+/// there, so early retries would overload a remote that is already slow.
+const TUNNEL_SETUP_TIME: Duration = Duration::from_secs(20);
 
 #[derive(Debug)]
 pub(crate) struct NodeDialer {
@@ -107,5 +110,12 @@ impl NodeDialer {
 impl Dial for NodeDialer {
     fn dial(&self, address: SocketAddr) -> DialFuture<'_> {
         Box::pin(self.connect(address))
+    }
+
+    fn setup_time(&self) -> Duration {
+        match Record::load(&self.layout) {
+            Ok(Some(record)) if record.spec.machine.remote.is_some() => TUNNEL_SETUP_TIME,
+            _ => Duration::ZERO,
+        }
     }
 }

@@ -275,7 +275,7 @@ impl MemberSteps {
         {
             // After a failure, the first command that needs access asks again.
             let request = client_env::access_request(&cluster.layout, operator, first.agent);
-            let _ = tokio::time::timeout(TRUST_TIMEOUT, agent.access(&request)).await;
+            let _ = agent.within(TRUST_TIMEOUT, agent.access(&request)).await;
         }
     }
 

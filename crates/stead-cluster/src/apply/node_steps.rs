@@ -238,7 +238,7 @@ impl NodeSteps {
 
     async fn await_peers(&self, nodes: &[NodeName]) {
         let members = self.agents_of(nodes).await.into_iter().map(|agent| async move {
-            let status = tokio::time::timeout(STATUS_TIMEOUT, agent.status()).await.ok()?.ok()?;
+            let status = agent.within(STATUS_TIMEOUT, agent.status()).await?.ok()?;
             let is_member =
                 !matches!(health::engine_state(&status)?, EngineState::Waiting | EngineState::Failed);
             is_member.then_some((agent, status))

@@ -95,13 +95,13 @@ pub(crate) fn recorded_members(layout: &Layout) -> BTreeSet<NodeName> {
 /// Stores the status of each node whose agent responds in time.
 pub(crate) async fn query_agents(nodes: &mut BTreeMap<NodeName, ObservedNode>, agents: &Agents) {
     // Each timeout starts when its query is sent.
-    let results = agents.values().map(|agent| tokio::time::timeout(STATUS_TIMEOUT, agent.status()));
+    let results = agents.values().map(|agent| agent.within(STATUS_TIMEOUT, agent.status()));
     let results: Vec<_> = stream::iter(results).buffered(MAX_CONCURRENT_QUERIES).collect().await;
     for (name, result) in agents.keys().zip(results) {
         let Some(node) = nodes.get_mut(name) else { continue };
         match result {
-            Ok(Ok(status)) => node.status = Some(status),
-            Ok(Err(e)) if e.is_version_mismatch() => {
+            Some(Ok(status)) => node.status = Some(status),
+            Some(Err(e)) if e.is_version_mismatch() => {
                 node.other_version = Some(format!("{e}: {}", e.hint().unwrap_or_default()));
             }
             _ => {}

@@ -116,7 +116,7 @@ pub(crate) fn of_node(layout: &Layout, name: &NodeName, node: &ObservedNode) -> 
 async fn observe_local(layout: &Layout, name: NodeName) -> (NodeName, ObservedNode) {
     let mut node = ObservedNode::from_files(layout, &name);
     if let Some(agent) = remote::running_agent(layout, &name) {
-        node.status = tokio::time::timeout(AGENT_TIMEOUT, agent.status()).await.ok().and_then(Result::ok);
+        node.status = agent.within(AGENT_TIMEOUT, agent.status()).await.and_then(Result::ok);
     }
     (name, node)
 }

@@ -19,7 +19,7 @@ use std::{
     time::{Duration, Instant},
 };
 use stead_agent::{
-    Client, ClientError, Dial, DirectDialer, Identity,
+    Client, ClientError, Dial, DirectDialer, Identity, Timeouts,
     client::DialFuture,
     pki::{ClusterCa, OffsetDateTime},
 };
@@ -126,6 +126,34 @@ impl Dial for CountingDialer {
         self.0.fetch_add(1, std::sync::atomic::Ordering::Relaxed);
         DirectDialer.dial(address)
     }
+}
+
+/// A slow connection, with the setup time that it announces.
+struct Tunnel(Duration);
+impl Dial for Tunnel {
+    fn dial(&self, address: SocketAddr) -> DialFuture<'_> {
+        Box::pin(async move {
+            tokio::time::sleep(Duration::from_millis(500)).await;
+            DirectDialer.dial(address).await
+        })
+    }
+
+    fn setup_time(&self) -> Duration {
+        self.0
+    }
+}
+
+#[tokio::test]
+async fn setup_time_extends_the_connect_timeout() {
+    let node = node().await;
+    let identity = node.ca.issue_client("test", OffsetDateTime::now_utc()).unwrap();
+    let timeouts = Timeouts { connect: Duration::from_millis(1), ..Timeouts::default() };
+    let status = async |setup_time| {
+        let client = Client::new(&identity, &name("n1"), node.address, Arc::new(Tunnel(setup_time))).unwrap();
+        client.with_timeouts(timeouts).status().await
+    };
+    assert!(status(Duration::ZERO).await.unwrap_err().is_unreachable());
+    status(Duration::from_secs(60)).await.unwrap();
 }
 
 #[tokio::test]
