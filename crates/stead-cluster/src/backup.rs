@@ -72,15 +72,19 @@ pub async fn restore(cluster: &Cluster, file: &Path, events: &Events) -> Result<
     let mut from = File::open(file).await.map_err(ClusterError::file("read", file))?;
     agent.put_files(backup_file::ENGINE_DIR, &mut from).await?;
     // Until all other nodes have been reset, the nodes may belong to two different clusters.
-    record.restoring = Some(file.to_owned());
+    let unfinished = record.restoring.replace(file.to_owned());
     record.save(layout)?;
     let begin = ResetRequest { from_backup: true, new_keys: false };
-    if let Err(e) = agent.reset(&begin).await {
+    if let Err(e) = backup_file::with_copy_timeout(&agent).reset(&begin).await {
         // The node validates the backup before it changes anything, so after an error it may still be running as
-        // before.
-        if agent.engine().await.is_ok_and(|e| matches!(e.state, EngineState::Online | EngineState::Evacuated))
+        // before. Without a response, it may instead be online with the restored database.
+        if !e.is_unreachable()
+            && agent
+                .engine()
+                .await
+                .is_ok_and(|e| matches!(e.state, EngineState::Online | EngineState::Evacuated))
         {
-            record.restoring = None;
+            record.restoring = unfinished;
             record.save(layout)?;
         }
         return Err(e.into());

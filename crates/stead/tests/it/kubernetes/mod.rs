@@ -8,6 +8,7 @@ mod node;
 mod outages;
 mod pods;
 mod registries;
+mod restore;
 mod settings;
 mod snapshot;
 mod versions;
@@ -255,6 +256,7 @@ fn a_control_plane_and_two_workers() {
         assert!(again.code == 2 && again.stderr.contains("already exists"), "{again:?}");
         kube.ok(&["delete", "configmap", "kept"]);
         kube.ok(&["create", "configmap", "later", "--from-literal=a=b"]);
+        restore::interrupt_and_retry_with_a_damaged_backup(&w, "t-kube", file);
         let restored = w.ok(&["kubernetes", "restore", "t-kube", file]);
         assert!(restored.starts_with("cluster t-kube is restored"), "{restored}");
         // The restored node status is stale, so a kubelet may briefly count as dead.
