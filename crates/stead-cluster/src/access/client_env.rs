@@ -27,7 +27,6 @@ use stead_model::{
     agent::{
         Access, AccessFile, AccessRequest, CLIENT_CERTIFICATE, CLIENT_KEY, EngineState, TrustTokenRequest,
     },
-    cluster::Kubernetes,
     text,
 };
 use stead_network::HostNetworkSpec;
@@ -245,9 +244,10 @@ pub(crate) async fn api_node(
     cluster: &ClusterName,
     record: &Record,
 ) -> Result<(NodeName, stead_agent::Client), ClusterError> {
-    let mut nodes = record.spec.node_names();
-    if record.engine.has_control_planes() {
-        nodes.truncate(record.spec.kubernetes.as_ref().map_or(1, Kubernetes::control_planes) as usize);
+    let mut nodes = record.api_nodes();
+    if nodes.is_empty() {
+        // Any agent can report that there is no engine.
+        nodes = record.spec.node_names();
     }
     let is_only = nodes.len() == 1;
     let (mut answers, mut silent, mut stopped) = (Vec::new(), None, None);

@@ -9,6 +9,7 @@ use std::{
 use stead_files::state;
 use stead_model::{
     ClusterSpec, Digest, EngineKind, NodeName,
+    cluster::Kubernetes,
     cluster::Nodes,
     format::{Format, Stored},
 };
@@ -66,6 +67,15 @@ impl Record {
     /// Returns what `base_dir` was before any restore.
     pub fn source_dir(&self) -> &Path {
         self.original_dir.as_ref().unwrap_or(&self.base_dir)
+    }
+    /// Returns the nodes that serve the engine's API. That excludes routers, testers and Kubernetes workers.
+    pub(crate) fn api_nodes(&self) -> Vec<NodeName> {
+        let members = self.spec.resolve().into_iter().filter(|node| node.is_member);
+        let mut nodes = Vec::from_iter(members.map(|node| node.name));
+        if self.engine.has_control_planes() {
+            nodes.truncate(self.spec.kubernetes.as_ref().map_or(1, Kubernetes::control_planes) as usize);
+        }
+        nodes
     }
     /// Returns members that were removed from the spec but still have a directory.
     pub fn remaining(&self, layout: &Layout) -> Vec<NodeName> {
@@ -138,5 +148,16 @@ mod tests {
             "image: new, nodes: [{name: a, machine: {cpus: 3}}, {name: b}, {name: c}], kubernetes: {control_planes: 3}",
         );
         assert_eq!(new.with_nodes_of(&stored).spec, expected.spec);
+    }
+
+    #[test]
+    fn only_members_serve_the_api() {
+        let mut record = record(
+            "image: i, nodes: [{name: nas, role: nas}, {name: a}, {name: b}], roles: {nas: {engine: false}}",
+        );
+        let names = |record: &Record| Vec::from_iter(record.api_nodes().iter().map(ToString::to_string));
+        assert_eq!(names(&record), ["a"]);
+        record.engine = EngineKind::Incus;
+        assert_eq!(names(&record), ["a", "b"]);
     }
 }

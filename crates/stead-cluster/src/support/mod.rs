@@ -19,7 +19,7 @@ use futures_util::{StreamExt as _, stream};
 use node::limited;
 use serde_json::Value;
 use std::{collections::BTreeSet, fs, io, path::Path, time::Duration};
-use stead_model::{ClusterName, NodeName, cluster::Kubernetes};
+use stead_model::{ClusterName, NodeName};
 use stead_os::Program;
 use tokio::time::Instant;
 
@@ -149,9 +149,8 @@ fn add_settings(bundle: &mut Bundle, host: &Host, record: &Record) {
 
 /// Registers the values of all Secrets, because pods may log them, and adds the tables of `kubectl get`.
 async fn collect_kubernetes(bundle: &mut Bundle, host: &Host, record: &Record, deadline: Instant) {
-    let count = record.spec.kubernetes.as_ref().map_or(1, Kubernetes::control_planes);
     let mut reason = String::new();
-    for node in record.spec.node_names().iter().take(count as usize) {
+    for node in &record.api_nodes() {
         let get = async |what: &str, format: &str, limit| {
             let agent = remote::connect(host, &record.spec.name, node.as_str()).map_err(|e| chain(&e))?;
             node::run(
