@@ -234,9 +234,12 @@ fn check_rootless_engine(name: &str, image: &str, nodes: u32, script: &str) {
     let file = w.file(name, &format!("name: {name}\nimage: {image}\nnodes: {nodes}\nmachine: {machine}\n"));
     let up = stead(&["up", &file]);
     assert!(up.code == 0, "{up:?}");
-    let status: Value = serde_json::from_str(&stead(&["status", name, "--json"]).stdout).unwrap();
-    let node = &status["nodes"][0];
-    assert!(node["backend"] == "qemu" && node["engine"]["state"] == "online", "{node}");
+    // A busy emulated engine misses some health checks.
+    wait::within(wait::EMULATED, "the engine is online", || {
+        let status: Value = serde_json::from_str(&stead(&["status", name, "--json"]).stdout).unwrap();
+        assert_eq!(status["nodes"][0]["backend"], "qemu");
+        status["nodes"][0]["engine"]["state"] == "online"
+    });
     wait::within(wait::EMULATED, "the engine answers its client", || {
         stead(&["exec", "-T", name, "node1", "--", "sh", "-c", script]).code == 0
     });
