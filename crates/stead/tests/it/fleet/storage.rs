@@ -25,21 +25,23 @@ base: {debian: {packages: [ceph-common, ceph-mgr, ceph-mon, ceph-osd, ovn-centra
 kernel: null
 ";
 
+/// A busy emulated member misses heartbeats. With `norandmaps`, QEMU 7.2 starts programs much faster.
 const CLUSTER: &str = "
 name: t-storage
 image: incus-zfs
 nodes: [{name: node1}, {name: node2}, {name: node3}, {name: central, role: central, addresses: [10.73.0.250]}]
-roles: {central: {engine: false, image: t-central, machine: {backend: namespace}}}
+roles: {central: {engine: false, image: t-central, machine: {backend: namespace, kernel_arguments: []}}}
 networks: [{name: lan, ipv4: 10.73.0.0/24}]
 machine:
   backend: qemu
   cpus: 1
+  kernel_arguments: [norandmaps]
   memory: 1536MiB
   persistent_root: true
   disks: [{name: data, size: 2GiB, role: data}, {name: zfs, size: 2GiB}, {name: lvm, size: 4GiB}]
 engine:
   kind: incus
-  preseed: {config: {cluster.offline_threshold: 60}}
+  preseed: {config: {cluster.offline_threshold: 90}}
 ";
 
 const START_OVN: &str = "/usr/share/ovn/scripts/ovn-ctl start_northd --db-nb-create-insecure-remote=yes --db-sb-create-insecure-remote=yes";
@@ -63,6 +65,16 @@ impl Fleet {
     fn incus(&self, arguments: &str) {
         let output = self.stock(&arguments.split(' ').collect::<Vec<_>>()).unwrap();
         assert_eq!(output.code, 0, "incus {arguments}: {output:?}");
+    }
+
+    /// Stead moves nothing from or to a member that has missed its heartbeats.
+    #[track_caller]
+    fn wait_for_heartbeats(&self) {
+        within(TIMEOUT, "all members are online", || {
+            std::thread::sleep(Duration::from_secs(2));
+            let members = self.runtime.block_on(self.client.members());
+            members.is_ok_and(|members| members.iter().all(|member| member.status == "Online"))
+        });
     }
 
     #[track_caller]
@@ -143,10 +155,12 @@ fn instances_move_on_zfs_lvm_and_ceph_with_ovn() {
         f.run_fleet(&["restore", "node1"]);
     }
     parts.run("evacuate and restore", || {
+        f.wait_for_heartbeats();
         let plan = f.fleet_succeeds(&["evacuate", "node1", "--dry-run", "--json"]);
         let plan: serde_json::Value = serde_json::from_str(&plan).unwrap();
         let copies_nothing = super::moves(&plan).iter().filter(|m| m["size_mib"] == 0);
         assert_eq!(copies_nothing.map(|m| &m["instance"]["name"]).collect::<Vec<_>>(), ["ceph"], "{plan}");
+        f.wait_for_heartbeats();
         f.fleet_succeeds(&["evacuate", "node1"]);
         assert!(!f.places(&POOLS).contains(&"node1".to_owned()));
         f.assert_serving(&POOLS);
@@ -154,6 +168,7 @@ fn instances_move_on_zfs_lvm_and_ceph_with_ovn() {
         assert_eq!(f.places(&POOLS), ["node1"; 3]);
     });
     parts.run("rebalance", || {
+        f.wait_for_heartbeats();
         f.fleet_succeeds(&["rebalance"]);
         let mut places = f.places(&POOLS);
         places.sort();
