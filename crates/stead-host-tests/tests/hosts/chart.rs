@@ -27,6 +27,7 @@ spec:
       image: localhost/toolbox:1
       command:
         - /plugin
+        - --domain=devic.es
         - '--device={"name": "kvm", "groups": [{"count": 10, "paths": [{"path": "/dev/kvm"}]}]}'
         - '--device={"name": "tun", "groups": [{"count": 10, "paths": [{"path": "/dev/net/tun"}]}]}'
       securityContext: { privileged: true }
@@ -65,12 +66,13 @@ fn a_device_plugin_gives_members_kvm() {
     root.write("kube.yaml", CLUSTER);
     root.write("plugin.yaml", PLUGIN);
     root.run("cp $(command -v generic-device-plugin) .; stead up kube.yaml");
-    root.run(&format!("{apply} <plugin.yaml; stead image load kube $SHARE/pod.tar"));
+    root.run(&format!("{apply} <plugin.yaml"));
+    node.wait("kubectl get node node1 -o jsonpath={.status.allocatable} | grep devic.es/kvm");
+    root.run("stead image load kube $SHARE/pod.tar");
     fs::remove_file(host.shared("pod.tar")).unwrap();
     let secret =
         "cd /tmp; tar -x; kubectl create secret tls lab-authority --cert ca/tls.crt --key ca/tls.key";
     root.run(&format!("stead pod authority ca; tar -c ca | {}", node.command(secret)));
-    node.wait("kubectl get node node1 -o jsonpath={.status.allocatable} | grep devic.es/kvm");
 
     // Returns the log of the pod that starts last.
     let deploy = |standard: &str, pod: &str| {
