@@ -75,7 +75,7 @@ pub async fn restore(cluster: &Cluster, file: &Path, events: &Events) -> Result<
     let unfinished = record.restoring.replace(file.to_owned());
     record.save(layout)?;
     let begin = ResetRequest { from_backup: true, new_keys: false };
-    if let Err(e) = backup_file::with_copy_timeout(&agent).reset(&begin).await {
+    if let Err(e) = agent.reset(&begin).await {
         // The node validates the backup before it changes anything, so after an error it may still be running as
         // before. Without a response, it may instead be online with the restored database.
         if !e.is_unreachable()

@@ -271,10 +271,10 @@ pub async fn status_with_agents(
             n.agent.as_ref().and_then(|s| s.engine.as_ref()).is_some_and(|e| e.state == EngineState::Online)
         });
     if let Some(agent) = online.and_then(|n| agents.get(&n.name)) {
-        match tokio::time::timeout(LIST_TIMEOUT, agent.instances()).await {
-            Ok(Ok(list)) => instances = list,
-            Ok(Err(e)) => warnings.push(format!("instances: {}", crate::error::chain(&e))),
-            Err(_) => warnings.push("instances: the engine did not respond within 5 s".to_owned()),
+        match agent.within(LIST_TIMEOUT, agent.instances()).await {
+            Some(Ok(list)) => instances = list,
+            Some(Err(e)) => warnings.push(format!("instances: {}", crate::error::chain(&e))),
+            None => warnings.push("instances: the engine did not respond in time".to_owned()),
         }
     }
     let published = observed.network.as_ref().map(published).unwrap_or_default();

@@ -78,6 +78,9 @@ impl Dial for DirectDialer {
     }
 }
 
+/// Longer than a node allows itself: 10 minutes to copy the database, and 5 to start its API server.
+const BACKUP_TIMEOUT: Duration = Duration::from_secs(20 * 60);
+
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Timeouts {
     /// Timeout for the TCP connection and the TLS handshake.
@@ -448,11 +451,12 @@ impl Client {
     }
     /// Makes the engine write a cluster backup to [`stead_model::agent::BACKUP`] in the engine's state directory.
     pub async fn back_up(&self) -> Result<(), ClientError> {
-        self.post_empty("create a backup", "/v1/engine/backup", &(), self.timeouts.engine).await
+        self.post_empty("create a backup", "/v1/engine/backup", &(), BACKUP_TIMEOUT).await
     }
     /// Resets the node's cluster membership, or recreates its cluster from a backup.
     pub async fn reset(&self, request: &ResetRequest) -> Result<(), ClientError> {
-        self.post_empty("reset the engine", "/v1/engine/reset", request, self.timeouts.engine).await
+        let limit = if request.from_backup { BACKUP_TIMEOUT } else { self.timeouts.engine };
+        self.post_empty("reset the engine", "/v1/engine/reset", request, limit).await
     }
     /// Stops the node's workloads until its next boot. Call this on every node before shutting any of them down.
     pub async fn stop_workloads(&self) -> Result<(), ClientError> {

@@ -5,9 +5,8 @@ use std::{
     collections::BTreeMap,
     fs, io,
     path::{Path, PathBuf},
-    time::Duration,
 };
-use stead_agent::{Client, Timeouts};
+use stead_agent::Client;
 use stead_model::{EngineFacts, agent::BACKUP};
 use tokio::fs::OpenOptions;
 
@@ -16,14 +15,6 @@ pub(crate) const ENGINE_DIR: &str = EngineFacts::KUBERNETES.directory;
 
 /// The files that a complete backup contains.
 const BACKUP_PARTS: [&str; 2] = ["keys.json", "snapshot.db"];
-
-/// Longer than a node allows itself: 10 minutes to copy the database, and 5 to start its API server.
-const COPY_TIMEOUT: Duration = Duration::from_secs(20 * 60);
-
-/// Returns a client that waits long enough for a backup or a restore.
-pub(crate) fn with_copy_timeout(agent: &Client) -> Client {
-    agent.with_timeouts(Timeouts { engine: COPY_TIMEOUT, ..Timeouts::default() })
-}
 
 /// Saves a backup in the cluster's state directory, replacing the previous one. Returns its path.
 pub(crate) async fn save_automatic(layout: &Layout, agent: &Client) -> Result<PathBuf, ClusterError> {
@@ -38,7 +29,7 @@ pub(crate) async fn fetch(layout: &Layout, agent: &Client, file: &Path) -> Resul
     let path = lock.clone();
     let guard = blocking("wait for another backup", move || stead_files::Lock::wait(&path)).await?;
     let _guard = guard.map_err(ClusterError::file("lock", lock))?;
-    with_copy_timeout(agent).back_up().await?;
+    agent.back_up().await?;
     let mut part = file.as_os_str().to_owned();
     part.push(".part");
     let PartialFile(part) = &PartialFile(part.into());

@@ -9,7 +9,7 @@ use crate::{
     error::{ClientConfigError, NotUp, RequestError},
     state::identities,
 };
-use futures_util::future::select_all;
+use futures_util::{TryFutureExt as _, future::select_ok};
 use serde::Serialize;
 use serde_json::Value;
 use std::{
@@ -275,8 +275,10 @@ pub(crate) async fn api_node(
     if answers.len() > 1 && !record.engine.has_control_planes() {
         // After an election, all members count as offline until their next heartbeat. Avoid the former leader if its
         // daemon hangs.
-        let asked = select_all(answers.iter().map(|(_, agent)| Box::pin(agent.engine())));
-        if let Ok(fastest) = tokio::time::timeout(AGENT_TIMEOUT, async { asked.await.1 }).await {
+        let asked =
+            answers.iter().enumerate().map(|(at, (_, agent))| Box::pin(agent.engine().map_ok(move |_| at)));
+        let fastest = select_ok(asked).map_ok(|(at, _)| at);
+        if let Ok(Ok(fastest)) = tokio::time::timeout(AGENT_TIMEOUT, fastest).await {
             answers.swap(0, fastest);
         }
     }

@@ -2,10 +2,7 @@
 
 use crate::{
     ClusterError, Host, Record,
-    access::{
-        backup_file::{ENGINE_DIR, with_copy_timeout},
-        client_env, remote,
-    },
+    access::{backup_file::ENGINE_DIR, client_env, remote},
     backup,
 };
 use std::time::Duration;
@@ -34,7 +31,6 @@ pub(super) async fn install_keys(host: &Host, record: &mut Record) -> Result<(),
     let layout = host.layout(&record.spec.name);
     let (first, agent) = client_env::api_node(host, layout.cluster(), record).await?;
     let others = backup::other_members(host, record, &first).await?;
-    let agent = with_copy_timeout(&agent);
     agent.back_up().await?;
     agent.reset(&ResetRequest { from_backup: true, new_keys: true }).await?;
     backup::reset_others(&layout, record, first, &others).await?;
