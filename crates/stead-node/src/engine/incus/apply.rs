@@ -17,7 +17,7 @@ use std::{
         atomic::{AtomicBool, Ordering},
     },
     thread,
-    time::Duration,
+    time::{Duration, Instant},
 };
 use stead_incus::{
     Client, Error, JoinToken, Request,
@@ -26,12 +26,12 @@ use stead_incus::{
     tls,
     types::Server,
 };
-use stead_os::poll::Poller;
+use stead_os::poll::{Poller, backoff};
 
 /// Timeout for a TLS handshake with a member, which normally takes milliseconds.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(3);
-/// Poll interval for detecting a new filesystem on the storage disk. It is short because mkfs takes only tens of
-/// milliseconds. The engine looks for the by-uuid link immediately after mkfs, and then only every 500 ms.
+/// Initial interval for detecting a new filesystem on the storage disk. It is short because mkfs takes only tens of
+/// milliseconds. The engine looks for the by-uuid link immediately after mkfs, and then every 500 ms for 10 s.
 const LINK_POLL: Duration = Duration::from_millis(3);
 
 /// Observing the engine or applying a step failed.
@@ -221,12 +221,13 @@ pub async fn link_when_formatted(device: &Path, dev: &Path) -> std::convert::Inf
     let _when_dropped = SetOnDrop(Arc::clone(&cancelled));
     let (device, dev) = (device.to_owned(), dev.to_owned());
     blocking(move || {
+        let start = Instant::now();
         while !cancelled.load(Ordering::Relaxed) {
             if let Some(uuid) = disk::btrfs_uuid(&device) {
                 // Keep polling, because a wiped pool is reformatted with a new UUID.
                 let _ = disk::link_by_uuid(&uuid, &device, &dev);
             }
-            thread::sleep(LINK_POLL);
+            thread::sleep(backoff(LINK_POLL, start.elapsed()));
         }
     })
     .await;

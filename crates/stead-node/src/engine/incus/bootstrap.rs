@@ -16,7 +16,7 @@ use stead_model::{
     agent::{EngineState, EventKind},
     node::EngineRole,
 };
-use stead_os::poll::Poller;
+use stead_os::poll::{Poller, backoff};
 use tokio::time::{Instant, sleep, timeout};
 
 /// A partially initialised engine that makes no progress for this long is reset, and the timeout doubles for the next
@@ -213,7 +213,7 @@ impl Incus {
             // slowing it down further.
             let pause =
                 if start.elapsed() < FAST_POLL_PERIOD { FAST_POLL_INTERVAL } else { FAST_POLL_INTERVAL * 10 };
-            sleep(pause).await;
+            sleep(backoff(pause, start.elapsed())).await;
         }
     }
 
@@ -361,7 +361,7 @@ impl Incus {
 
     /// Waits until the API responds, and returns the server's description.
     pub(super) async fn await_api(&self, limit: Duration) -> Result<Server, IncusError> {
-        let poller = Poller::new(limit, FAST_POLL_INTERVAL);
+        let poller = Poller::with_backoff(limit, FAST_POLL_INTERVAL);
         loop {
             let source = match self.get_server().await {
                 Ok(server) => {
@@ -381,9 +381,10 @@ impl Incus {
     }
 
     pub(super) async fn await_online(&self, limit: Duration) -> Result<(), IncusError> {
+        let start = Instant::now();
         let wait = async {
             while !self.own_member().await.is_ok_and(|m| is_online(&m)) {
-                sleep(FAST_POLL_INTERVAL).await;
+                sleep(backoff(FAST_POLL_INTERVAL, start.elapsed())).await;
             }
         };
         timeout(limit, wait)

@@ -12,15 +12,15 @@ use std::{
     time::Duration,
 };
 use stead_model::EngineFacts;
-use stead_os::poll::Poller;
-use tokio::time::{sleep, timeout};
+use stead_os::poll::{Poller, backoff};
+use tokio::time::{Instant, sleep, timeout};
 
 /// How long to wait for a killed process. It exits within milliseconds unless it is stuck in the kernel on a dead disk.
 const EXIT_TIMEOUT: Duration = Duration::from_secs(10);
 /// The daemon is in a crash loop if it exits this many times without its API ever responding.
 const MAX_CRASHES: usize = 3;
-/// The interval for polling the daemon's processes. It is far below the supervisor's shortest restart delay, so that
-/// no restart is missed.
+/// The initial interval for polling the daemon's processes. It is far below the supervisor's shortest restart delay, so
+/// that a crash loop is noticed early.
 const POLL_INTERVAL: Duration = Duration::from_millis(25);
 
 /// Returns the file name of a process's executable, or `None` if the process is exiting or inaccessible.
@@ -101,9 +101,9 @@ async fn await_crashes(directory: &Path, times: usize) {
         let directory = directory.to_owned();
         blocking(move || running(&directory))
     };
-    let mut exits = ExitCounter::default();
+    let (mut exits, start) = (ExitCounter::default(), Instant::now());
     while exits.observe(scan().await) < times {
-        sleep(POLL_INTERVAL).await;
+        sleep(backoff(POLL_INTERVAL, start.elapsed())).await;
     }
 }
 

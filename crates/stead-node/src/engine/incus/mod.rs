@@ -230,7 +230,7 @@ impl Incus {
                 EngineState::Offline if start.elapsed() < REJOIN_PERIOD => {
                     (took * POLL_BACKOFF_FACTOR).clamp(REJOIN_POLL_INTERVAL, POLL_INTERVAL)
                 }
-                EngineState::Online => POLL_INTERVAL.max(took * POLL_BACKOFF_FACTOR),
+                EngineState::Online | EngineState::Waiting => POLL_INTERVAL.max(took * POLL_BACKOFF_FACTOR),
                 _ => POLL_INTERVAL,
             };
             sleep(pause).await;
