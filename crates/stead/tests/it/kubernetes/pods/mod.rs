@@ -33,6 +33,7 @@ storage: {size: 2Gi}
 const EMULATE: &str = "
 replicas: 3
 mode: emulate
+cpus: 1
 memory: 1GiB
 resources: {requests: {cpu: 100m, memory: 1Gi}, limits: {memory: 1600Mi}}
 data: {size: 2Gi}
