@@ -7,6 +7,8 @@ die() { echo "with-binfmt: $1" >&2; exit "${2:-1}"; }
 
 readonly handlers=/proc/sys/fs/binfmt_misc rule=/usr/lib/binfmt.d/qemu-aarch64.conf
 [ $# -gt 0 ] || die "usage: tools/with-binfmt.sh COMMAND [ARGUMENT...]" 2
+# QEMU's default CPU has pointer authentication, which is slow to emulate.
+export QEMU_CPU=${QEMU_CPU:-cortex-a72}
 if [ "$(uname -m)" = aarch64 ] || grep -qsx enabled "$handlers/qemu-aarch64"; then exec "$@"; fi
 [ -e "$rule" ] || die "$rule not found; run \`tools/deps.sh arm64\`"
 [ "$(id -u)" = 0 ] || die "no binfmt_misc handler for arm64 is registered, and a private one requires root"

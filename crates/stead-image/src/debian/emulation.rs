@@ -1,4 +1,4 @@
-//! Checks that this host can run the maintainer scripts of another architecture's packages.
+//! Checks and configures the emulator for the maintainer scripts of another architecture's packages.
 //!
 //! They run through binfmt_misc and QEMU's user-mode emulator. A container does not show the host's handlers, so the
 //! check runs a program.
@@ -9,13 +9,15 @@ use crate::{
 };
 use rustix::io::Errno;
 use std::{
-    fs, io,
+    env, fs, io,
     os::unix::fs::PermissionsExt,
     process::{Command, Stdio},
 };
 use stead_model::Architecture;
+use stead_os::command::Program;
 
 const HANDLERS: &str = "/proc/sys/fs/binfmt_misc";
+const CPU_VARIABLE: &str = "QEMU_CPU";
 
 /// Fails if programs for `architecture` cannot run in a chroot.
 pub(crate) fn check(architecture: Architecture, scratch: &Scratch) -> Result<()> {
@@ -37,6 +39,16 @@ pub(crate) fn check(architecture: Architecture, scratch: &Scratch) -> Result<()>
             unavailable("the emulator is registered without the F flag, so it does not work in a chroot")
         }
         _ => Ok(()),
+    }
+}
+
+/// Selects an arm64 CPU without pointer authentication, unless the user has chosen one. Debian's programs authenticate
+/// most function returns, which QEMU's default CPU emulates very slowly.
+pub(super) fn select_cpu(program: Program, architecture: Architecture) -> Program {
+    if architecture == Architecture::Arm64 && env::var_os(CPU_VARIABLE).is_none() {
+        program.env(CPU_VARIABLE, "cortex-a72")
+    } else {
+        program
     }
 }
 

@@ -119,7 +119,8 @@ pub fn bootstrap(debian: &Debian, architecture: Architecture, tmp: &Path) -> Res
 pub(crate) fn prepare(debian: &Debian, architecture: Architecture, tmp: &Path) -> Result<Program> {
     let keys = tmp.join("keys");
     keyring::write(&keys)?;
-    Ok(proxy::apply(bootstrap(debian, architecture, tmp)?.arg("--keyring").arg(keys)))
+    let run = bootstrap(debian, architecture, tmp)?.arg("--keyring").arg(keys);
+    Ok(proxy::apply(emulation::select_cpu(run, architecture)))
 }
 
 /// Returns the mirror arguments for mmdebstrap.
