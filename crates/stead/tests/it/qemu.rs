@@ -230,7 +230,9 @@ pub fn rootless(w: &World) -> impl Fn(&[&str]) -> CommandOutput {
 fn check_rootless_engine(name: &str, image: &str, nodes: u32, script: &str) {
     let w = World::new(&[image]);
     let stead = rootless(&w);
-    let machine = "{cpus: 2, memory: 2GiB, disks: [{name: data, size: 8GiB, role: data}]}";
+    // With random addresses, QEMU 7 translates each program again whenever it starts.
+    let machine = "{cpus: 1, memory: 2GiB, kernel_arguments: [norandmaps], \
+                   disks: [{name: data, size: 8GiB, role: data}]}";
     let file = w.file(name, &format!("name: {name}\nimage: {image}\nnodes: {nodes}\nmachine: {machine}\n"));
     let up = stead(&["up", &file]);
     assert!(up.code == 0, "{up:?}");
