@@ -112,6 +112,11 @@ mod tests {
     use crate::fixtures::{DATA, desired_state};
 
     #[test]
+    fn saved_nodes_of_releases_open() {
+        stead_testkit::released::assert_opens::<Booted>("saved-node.");
+    }
+
+    #[test]
     fn only_a_node_with_the_same_devices_and_spec_resumes() {
         let node = desired_state(&format!("nodes: 1\n{DATA}"), 1, EngineKind::Incus).nodes.remove(0);
         let booted = Booted { machine: node.machine.clone(), spec: node.boot_spec(true) };

@@ -220,3 +220,13 @@ pub(crate) fn precedence(layout: &Layout) -> PathBuf {
 pub(crate) fn take_precedence(layout: &Layout) -> Option<Lock> {
     layout.faults().exists().then(|| Lock::take(&precedence(layout), PRECEDENCE_TIMEOUT).ok()?)?
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn fault_lists_of_releases_open() {
+        stead_testkit::released::assert_opens::<FaultList>("cluster-faults.");
+    }
+}

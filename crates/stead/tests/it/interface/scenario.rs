@@ -12,7 +12,8 @@ use std::{
 use stead_testkit::released::{Recording, assert_only_grows};
 
 /// Keys whose content depends on the host, the distribution's packages or timing.
-const VARYING: &[&str] = &["packages", "warnings", "findings", "notes", "problems", "hint"];
+const VARYING: &[&str] =
+    &["packages", "warnings", "findings", "notes", "problems", "hint", "inodes_used_percent"];
 
 fn add_paths(path: &str, value: &Value, all: &mut BTreeSet<String>) {
     let kind = match value {
@@ -25,7 +26,9 @@ fn add_paths(path: &str, value: &Value, all: &mut BTreeSet<String>) {
             "array"
         }
         Value::Object(object) => {
-            for (key, value) in object.iter().filter(|(key, _)| !VARYING.contains(&key.as_str())) {
+            // A test report depends only on its scenario.
+            let is_stable = |key: &str| path.starts_with("test ") || !VARYING.contains(&key);
+            for (key, value) in object.iter().filter(|(key, _)| is_stable(key)) {
                 add_paths(&format!("{path}.{key}"), value, all);
             }
             "object"
@@ -70,10 +73,11 @@ impl Scenario {
         said.stdout
     }
 
-    /// Collects the keys of all JSON that a command prints. If a release does not have the command, no keys are
-    /// collected.
+    /// Collects the keys of all JSON that a command prints.
+    #[track_caller]
     pub fn json(&mut self, words: &str) {
         let said = self.run(words);
+        assert!(said.stdout.starts_with(['{', '[']), "stead {words} printed no JSON");
         let command = words.replace(&format!(" --cluster {}", self.cluster), "").replace(" --json", "");
         for value in serde_json::Deserializer::from_str(&said.stdout).into_iter().map_while(Result::ok) {
             add_paths(&format!("{command}: "), &value, &mut self.paths);

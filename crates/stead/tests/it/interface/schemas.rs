@@ -46,7 +46,8 @@ fn add_schema(name: &str, json: &[u8], all: &mut BTreeSet<String>) {
 #[test]
 fn keys_of_input_files_and_chart_values_only_grow() {
     let mut all = BTreeSet::new();
-    for format in ["recipe", "cluster", "machine", "pod", "node", "manifest"] {
+    for format in ["recipe", "cluster", "machine", "pod", "scenario", "policy", "config", "node", "manifest"]
+    {
         add_schema(format, &super::stead().args(["schema", format]).output().unwrap().stdout, &mut all);
     }
     let chart = fs::read(super::checkout().join("charts/stead/values.schema.json")).unwrap_or_default();

@@ -3,6 +3,7 @@
 //!
 //! Formats with private types are tested next to those types, using the same fixtures.
 
+use super::faults;
 use crate::common::{CommandOutput, decode_output};
 use serde_json::Value;
 use std::{
@@ -70,6 +71,22 @@ fn snapshots_can_be_planned() {
         let state = tempfile::tempdir().unwrap();
         let said = run(state.path(), &["fleet", "plan", "--snapshot", path.to_str().unwrap(), "--json"]);
         assert_eq!(said.code, 0, "{}", said.stderr);
+    }
+}
+
+#[test]
+fn histories_can_be_checked() {
+    let state = tempfile::tempdir().unwrap();
+    let scenario = state.path().join("test.yaml");
+    fs::write(&scenario, faults::TEST).unwrap();
+    fs::write(state.path().join("cluster.yaml"), format!("name: lab\n{}", faults::CLUSTER)).unwrap();
+    for (path, _) in fixtures("history.") {
+        let arguments = ["test", scenario.to_str().unwrap(), "--check", path.to_str().unwrap(), "--json"];
+        let said = run(state.path(), &arguments);
+        let report: Value = serde_json::from_str(&said.stdout).expect(&said.stderr);
+        let findings = report["runs"][0]["findings"].as_array().unwrap();
+        let verdicts: Vec<&Value> = findings.iter().map(|finding| &finding["verdict"]).collect();
+        assert_eq!(verdicts, ["failed", "passed"], "{}", path.display());
     }
 }
 
