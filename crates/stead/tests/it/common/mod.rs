@@ -3,6 +3,7 @@
 
 pub mod faults;
 pub mod network;
+pub mod slow_clock;
 
 use serde_json::Value;
 use std::{

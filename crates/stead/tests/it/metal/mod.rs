@@ -5,9 +5,8 @@ mod cloud;
 mod hardware;
 mod operation;
 mod racks;
-mod slow_clock;
 
-use crate::common::{World, decode_output, network::add_namespace};
+use crate::common::{World, decode_output, network::add_namespace, slow_clock};
 use serde_json::Value;
 use std::{
     fs,

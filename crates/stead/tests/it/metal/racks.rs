@@ -3,10 +3,9 @@
 use super::{
     KERNEL_ARGUMENTS, Lan, Machine, QEMU, Server, in_netns,
     operation::{json, stead},
-    slow_clock::SlowClock,
     stead_in_netns,
 };
-use crate::common::{World, decode_output};
+use crate::common::{World, decode_output, slow_clock::SlowClock};
 use serde_json::Value;
 use std::{
     cell::RefCell,

@@ -10,14 +10,14 @@ const SLOWDOWN: f64 = 3.0;
 /// keeps a clock that is less than 30 minutes fast.
 const HEAD_START_S: f64 = 28.0 * 60.0;
 
-/// One time for all machines of a rack, whenever they are powered on.
-pub(super) struct SlowClock {
+/// One time for all machines of a test, whenever they are powered on.
+pub struct SlowClock {
     library: String,
     began: Instant,
 }
 
 impl SlowClock {
-    pub(super) fn start() -> Self {
+    pub fn start() -> Self {
         let library = format!("/usr/lib/{ARCH}-linux-gnu/faketime/libfaketimeMT.so.1");
         if !Path::new(&library).exists() {
             skip(Skip::Other("needs the package libfaketime".into()));
@@ -26,7 +26,7 @@ impl SlowClock {
     }
 
     /// Returns the variables for an emulator that starts now, as arguments of `env`.
-    pub(super) fn variables(&self) -> [String; 4] {
+    pub fn variables(&self) -> [String; 4] {
         let rate = 1.0 / SLOWDOWN;
         let offset = HEAD_START_S - self.began.elapsed().as_secs_f64() * (1.0 - rate);
         [
@@ -39,7 +39,7 @@ impl SlowClock {
 }
 
 /// Removes the files that libfaketime leaves behind when its process is killed.
-pub(super) fn clean_up(pid: u32) {
+pub fn clean_up(pid: u32) {
     for name in ["faketime_shm", "sem.faketime_sem"] {
         let _ = fs::remove_file(format!("/dev/shm/{name}_{pid}"));
     }
