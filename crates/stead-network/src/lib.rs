@@ -26,7 +26,6 @@ pub mod port;
 pub mod private_taps;
 pub mod relay;
 pub mod session;
-pub mod tap;
 pub mod trials;
 mod uplink_log;
 
@@ -37,3 +36,4 @@ pub use cluster::{
     inspect, observe, pcapng, refuse_newer, run, up,
 };
 pub use netlink::{Drivers, LinkError, drivers};
+pub use stead_os::tap;

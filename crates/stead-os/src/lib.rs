@@ -22,6 +22,7 @@ pub mod process_state;
 #[cfg(feature = "qmp")]
 pub mod qmp;
 pub mod route;
+pub mod tap;
 pub mod tcp_table;
 pub mod unix_listener;
 #[cfg(feature = "qmp")]

@@ -22,6 +22,7 @@ pub mod control;
 mod error;
 pub mod fault;
 pub mod frame;
+pub mod netem;
 pub mod offload;
 mod outbox;
 mod peer;

@@ -20,7 +20,7 @@ const ALLOWED: &[(&str, &[&str])] = &[
     ("image", &[]),
     ("switch", &[]),
     ("placement", &[]),
-    ("node", &["agent", "incus"]),
+    ("node", &["agent", "incus", "switch"]),
     ("one", &["incus"]),
     ("fleet", &["incus", "placement"]),
     ("metal", &["agent", "image"]),

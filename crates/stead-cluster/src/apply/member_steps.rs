@@ -3,7 +3,7 @@
 
 use crate::{
     ClusterError, Events, Plan, Record,
-    access::{backup_file, client_env, forwarding, heartbeat},
+    access::{backup_file, client_env, containers, forwarding, heartbeat},
     apply::{
         execute::StepError,
         kubernetes, members,
@@ -224,6 +224,12 @@ impl MemberSteps {
                     deletes: &self.deletes,
                     may_replace: !self.protected.contains(node),
                 };
+                let engine = self.nodes.desired(node)?.spec.engine.as_ref();
+                if let Some(kubernetes) = engine.and_then(|engine| engine.kubernetes.as_ref()) {
+                    // Before the join, so that no pod is scheduled to a node without its image.
+                    let NodeSteps { cluster, events, .. } = &self.nodes;
+                    containers::load_kept(&cluster.layout, &agent, kubernetes.runtime.kind, events).await;
+                }
                 let status = members::join(&watch, through, options, &self.nodes.events).await?;
                 self.record_member(node, &status).await?;
             }

@@ -109,7 +109,7 @@ fn write(
         .existing_nodes()?
         .into_iter()
         .flat_map(|node| ["spec", "disks"].map(|dir| Path::new("nodes").join(node.as_str()).join(dir)));
-    let more = of_nodes.chain([PathBuf::from("backup.tar")]);
+    let more = of_nodes.chain(["backup.tar", Layout::LOADED_IMAGES].map(PathBuf::from));
     let tar = tar("write", file)?
         .args(["--create", "--sparse", "--file"])
         .arg(part.path())
@@ -206,7 +206,10 @@ fn read(host: &Host, file: &Path) -> Result<Cluster, ClusterError> {
     // Remove the images, which are now in the host's store.
     for entry in fs::read_dir(scratch.path()).map_err(ClusterError::file("read", scratch.path()))?.flatten() {
         let name = entry.file_name();
-        if !["cluster.json", "pki", "nodes", "backup.tar", FILES].iter().any(|known| name == **known) {
+        if !["cluster.json", "pki", "nodes", "backup.tar", Layout::LOADED_IMAGES, FILES]
+            .iter()
+            .any(|known| name == **known)
+        {
             let path = entry.path();
             let removed = if path.is_dir() { fs::remove_dir_all(&path) } else { fs::remove_file(&path) };
             removed.map_err(ClusterError::file("remove", &path))?;
@@ -229,7 +232,9 @@ fn find_unexpected(top: &Path, dir: &Path) -> io::Result<Option<PathBuf>> {
         let parts: Vec<&str> = path.iter().map(|part| part.to_str().unwrap_or_default()).collect();
         let is_packed = match parts[..] {
             [FILES] if kind.is_dir() => continue,
-            ["cluster.json" | "backup.tar"] | ["pki" | "images" | "blobs", ..] => true,
+            ["cluster.json" | "backup.tar"] | ["pki" | "images" | "blobs" | Layout::LOADED_IMAGES, ..] => {
+                true
+            }
             ["nodes"] | ["nodes", _] | ["nodes", _, "spec" | "disks", ..] => true,
             _ => false,
         };

@@ -1,6 +1,6 @@
 //! Checks a saved cluster's archive against size and content limits before anything is unpacked.
 
-use crate::Record;
+use crate::{Layout, Record};
 use std::{
     cell::Cell,
     fs::File,
@@ -23,7 +23,8 @@ const MAX_HEADER_BYTES: u64 = 64 << 20;
 /// Assumed disk space overhead per entry.
 const BLOCK_BYTES: u64 = 4096;
 /// The top-level entries that `stead cluster save` writes.
-const TOP_LEVEL: [&str; 7] = ["cluster.json", "pki", "nodes", "backup.tar", super::FILES, "images", "blobs"];
+const TOP_LEVEL: [&str; 8] =
+    ["cluster.json", "pki", "nodes", "backup.tar", Layout::LOADED_IMAGES, super::FILES, "images", "blobs"];
 
 /// Why an archive was rejected.
 #[derive(Debug, thiserror::Error)]

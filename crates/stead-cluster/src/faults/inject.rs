@@ -12,15 +12,15 @@ use crate::{
     },
 };
 use futures_util::future::join_all;
-use std::time::Duration;
+use std::{net::IpAddr, time::Duration};
 use stead_machine::{
     StoredMachine,
     backend::faults::{self, Brake, Setting},
 };
 use stead_model::{
     NodeName,
-    agent::{FaultOutcome, FaultRequest},
-    faults::Fault,
+    agent::{FaultOutcome, FaultRequest, PodRule, TrafficEffect},
+    faults::{Fault, PodEffect, Process},
 };
 use tokio::time::{sleep, timeout};
 
@@ -59,6 +59,8 @@ fn means(entry: &Entry, on: bool) -> Option<Means<'_>> {
             process if on => FaultRequest::Restart { process, hold },
             process => FaultRequest::Release { process },
         }),
+        // `perform` adds the rules of an injection, because they depend on the pods' current addresses.
+        Fault::PodTraffic { pod, effect } => Means::Agent(pod_request(pod, effect, Vec::new())),
         Fault::Damage { file, damage, .. } if on => {
             Means::Agent(FaultRequest::Damage { file: file.clone(), damage: *damage })
         }
@@ -81,6 +83,46 @@ fn means(entry: &Entry, on: bool) -> Option<Means<'_>> {
 
 pub(super) fn needs_agent(entry: &Entry) -> bool {
     matches!(means(entry, true), Some(Means::Agent(_)))
+}
+
+/// Faults that set the same property of a pod get the same name, so that one replaces the other on the node.
+fn pod_request(pod: &Process, effect: &PodEffect, rules: Vec<PodRule>) -> FaultRequest {
+    let name = match effect {
+        PodEffect::Impair(_) => format!("{pod}: impaired"),
+        PodEffect::DropApiServer | PodEffect::DropPeer(_) => format!("{pod}: {effect}"),
+    };
+    FaultRequest::PodTraffic { name, rules }
+}
+
+async fn pod_rules(layout: &Layout, pod: &Process, effect: &PodEffect) -> Result<Vec<PodRule>, ClusterError> {
+    let rule = |pod: &Process, effect| PodRule { pod: pod.clone(), effect };
+    Ok(match effect {
+        PodEffect::Impair(faults) => vec![rule(pod, TrafficEffect::Impair(*faults))],
+        PodEffect::DropApiServer => vec![rule(pod, TrafficEffect::DropApiServer)],
+        // A pod that calls its peer through a Service never sees the peer's address, so both pods must drop.
+        PodEffect::DropPeer(peer) => vec![
+            rule(pod, TrafficEffect::DropAddresses(pod_addresses(layout, peer).await?)),
+            rule(peer, TrafficEffect::DropAddresses(pod_addresses(layout, pod).await?)),
+        ],
+    })
+}
+
+/// Asks the nodes and not the API server, which may be down.
+async fn pod_addresses(layout: &Layout, pod: &Process) -> Result<Vec<IpAddr>, ClusterError> {
+    let mut nodes = layout.existing_nodes()?;
+    nodes.retain(|node| {
+        remote::running_agent(layout, node).is_some() && stopping_fault(layout, node).is_none()
+    });
+    let question = FaultRequest::PodAddresses { pod: pod.clone() };
+    let mut error = FaultProblem::NotRunning(pod.to_string()).into();
+    for answer in join_all(nodes.iter().map(|node| request(layout, node, &question, None))).await {
+        match answer {
+            Ok(outcome) if outcome.found => return Ok(outcome.addresses),
+            Ok(_) => {}
+            Err(failure) => error = failure,
+        }
+    }
+    Err(error)
 }
 
 /// Sends a request to a node's agent. With a gate, it connects first, and sends the request when the gate opens.
@@ -146,6 +188,12 @@ pub(super) async fn perform(
 ) -> Result<Vec<NodeName>, ClusterError> {
     let fault = &step.entry.fault;
     let Some(means) = means(&step.entry, step.injects()) else { return Ok(Vec::new()) };
+    let means = match fault {
+        Fault::PodTraffic { pod, effect } if step.injects() => {
+            Means::Agent(pod_request(pod, effect, pod_rules(layout, pod, effect).await?))
+        }
+        _ => means,
+    };
     let known: Vec<NodeName> =
         step.entry.applied.iter().flat_map(|applied| applied.boots.keys().cloned()).collect();
     let nodes = match fault.node() {

@@ -161,6 +161,7 @@ fn copy_disks(Cluster { layout, .. }: &Cluster, files: &Files) -> Result<(), Clu
     files.write(&staged)?;
     copy::nodes(&layout.dir(), &staged, &layout.existing_nodes()?)?;
     copy::if_present(&layout.dir(), &staged, BOOTED_AS)?;
+    copy::if_present(&layout.dir(), &staged, Layout::LOADED_IMAGES)?;
     copy::if_present(&layout.dir(), &staged, leases::FILE)
 }
 

@@ -41,6 +41,20 @@ pub(super) fn if_present(from: &Path, to: &Path, name: &str) -> Result<(), Clust
     copy().map_err(ClusterError::file("copy", &from))
 }
 
+/// Like [`if_present`], for a flat directory of files that never change. They are linked where the filesystem allows it.
+pub(super) fn links_if_present(from: &Path, to: &Path, name: &str) -> Result<(), ClusterError> {
+    let source = from.join(name);
+    let target = to.join(name);
+    for file in fs::read_dir(&source).into_iter().flatten().flatten() {
+        let copy = target.join(file.file_name());
+        let link = || fs::hard_link(file.path(), &copy).or_else(|_| tree(&file.path(), &copy));
+        stead_files::private_dir(&target)
+            .and_then(|()| link())
+            .map_err(ClusterError::file("copy", file.path()))?;
+    }
+    Ok(())
+}
+
 fn tree(from: &Path, to: &Path) -> io::Result<()> {
     let kind = fs::metadata(from)?.file_type();
     if kind.is_dir() {

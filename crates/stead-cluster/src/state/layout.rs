@@ -11,6 +11,7 @@
 //!   nodes/<node>/   machine: machine.json, lock, state.json, console.log, spec/node.json, disks/*.raw, previous-logs/
 //!   client/         configuration for the engine's standard client
 //!   backup.tar      the backup saved before a rolling restart of the control planes
+//!   loaded-images/  the archives of `stead image load`
 //!   snapshot.json   the snapshot that the cluster was created from
 //!   keys-rotating   an empty file that is renamed to keys-rotated once the engine no longer has a snapshot's keys
 //! ```
@@ -34,6 +35,7 @@ pub struct Layout {
 }
 
 impl Layout {
+    pub(crate) const LOADED_IMAGES: &str = "loaded-images";
     pub(crate) const KEYS_ROTATING: &str = "keys-rotating";
     pub(crate) const KEYS_ROTATED: &str = "keys-rotated";
 
@@ -139,6 +141,9 @@ impl Layout {
     /// Returns the configuration directory for the engine's standard client.
     pub fn client(&self) -> PathBuf {
         self.dir().join("client")
+    }
+    pub(crate) fn loaded_images(&self) -> PathBuf {
+        self.dir().join(Self::LOADED_IMAGES)
     }
     /// Returns the most recent backup that a plan saved.
     pub fn backup(&self) -> PathBuf {

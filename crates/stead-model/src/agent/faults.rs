@@ -1,7 +1,7 @@
 //! The faults that a node injects into itself. Except for damage to a file, each request is idempotent, and lasts at
 //! most until the node reboots.
 
-use crate::faults::{CrashPoint, Damage, FilePattern, Moment, Process, Reaction};
+use crate::faults::{CrashPoint, Damage, FilePattern, Moment, Process, Reaction, WireFaults};
 use serde::{Deserialize, Serialize};
 use std::net::IpAddr;
 
@@ -41,6 +41,15 @@ pub enum FaultRequest {
     Silence {
         neighbours: Vec<IpAddr>,
     },
+    /// Reports the addresses of a pod.
+    PodAddresses {
+        pod: Process,
+    },
+    /// Sets the rules that have this name, on those of their pods that this node has. An empty list removes them.
+    PodTraffic {
+        name: String,
+        rules: Vec<PodRule>,
+    },
     /// Writes a random part of the unsynced pages to the disks, as the kernel may at any time.
     WriteBack {
         percent: f64,
@@ -72,6 +81,21 @@ pub enum FaultRequest {
     Survey,
 }
 
+/// What happens to the traffic of one pod.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub struct PodRule {
+    pub pod: Process,
+    pub effect: TrafficEffect,
+}
+
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum TrafficEffect {
+    Impair(WireFaults),
+    DropApiServer,
+    DropAddresses(Vec<IpAddr>),
+}
+
 /// The response to `POST /v1/fault`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FaultOutcome {
@@ -83,6 +107,9 @@ pub struct FaultOutcome {
     /// For [`FaultRequest::Survey`]: each crash point, and how often it was passed.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub crash_points: Vec<(CrashPoint, u64)>,
+    /// For [`FaultRequest::PodAddresses`].
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub addresses: Vec<IpAddr>,
 }
 
 /// The moment of a trigger has come.

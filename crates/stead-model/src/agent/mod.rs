@@ -35,7 +35,7 @@ pub mod exits;
 mod faults;
 mod kubernetes;
 
-pub use faults::{FaultOutcome, FaultRequest, Fired};
+pub use faults::{FaultOutcome, FaultRequest, Fired, PodRule, TrafficEffect};
 pub use kubernetes::{
     CrashLoop, FailureCause, NodeSettings, Readiness, ReadinessCheck, ReconcileFailure, ReconcileReport,
     ReconcileRequest, Unready,

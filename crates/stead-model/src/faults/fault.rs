@@ -81,7 +81,12 @@ pub enum Fault {
         node: NodeName,
         process: Process,
     },
-    /// Changes one of the matching files for good.
+    /// Impairs or drops the traffic of a pod, which is searched on all nodes.
+    PodTraffic {
+        pod: Process,
+        effect: PodEffect,
+    },
+    /// Changes one of the matching files permanently.
     Damage {
         node: NodeName,
         file: FilePattern,
@@ -102,6 +107,16 @@ pub enum Damage {
     FlipBits(u32),
     /// Removes this much from the end.
     Truncate(Bytes),
+}
+
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum PodEffect {
+    /// Affects all the pod's traffic. `from` applies to the packets that the pod sends.
+    Impair(WireFaults),
+    DropApiServer,
+    /// Drops the traffic with another pod.
+    DropPeer(Process),
 }
 
 /// A link's faults in each direction.
@@ -177,7 +192,7 @@ impl Fault {
     /// Returns the node that the fault names. For a link, this is the node at its first end.
     pub fn node(&self) -> Option<&NodeName> {
         match self {
-            Self::Partition { .. } => None,
+            Self::Partition { .. } | Self::PodTraffic { .. } => None,
             Self::KillProcess { node, .. } | Self::PauseProcess { node, .. } => node.as_ref(),
             Self::Link { node, .. }
             | Self::Filter { node, .. }
@@ -218,6 +233,7 @@ impl Fault {
             Self::KillProcess { process, .. }
             | Self::PauseProcess { process, .. }
             | Self::RestartProcess { process, .. }
+            | Self::PodTraffic { pod: process, .. }
             | Self::Triggered { process, .. } => Some(process),
             _ => None,
         }
@@ -243,7 +259,12 @@ impl Fault {
     /// Returns whether two faults set the same property of the same target, so that only one can be in effect.
     pub fn is_same_setting(&self, other: &Self) -> bool {
         match self {
-            Self::Filter { .. } | Self::Damage { .. } | Self::Triggered { .. } => self == other,
+            Self::PodTraffic { pod, effect: PodEffect::Impair(_) } => {
+                matches!(other, Self::PodTraffic { pod: other_pod, effect: PodEffect::Impair(_) } if other_pod == pod)
+            }
+            Self::Filter { .. } | Self::PodTraffic { .. } | Self::Damage { .. } | Self::Triggered { .. } => {
+                self == other
+            }
             _ if self.is_outage() => other.is_outage() && self.node() == other.node(),
             _ => {
                 std::mem::discriminant(self) == std::mem::discriminant(other)
@@ -270,6 +291,7 @@ impl Fault {
         let direction = |one_way: bool| if one_way { "one-way " } else { "" };
         match self {
             Self::Link { faults, .. } => faults.to_string(),
+            Self::PodTraffic { effect, .. } => effect.to_string(),
             Self::Filter { port, peer, one_way, .. } => {
                 let port = port.map(|port| format!(" of port {port}")).unwrap_or_default();
                 let peer = peer.as_ref().map(|peer| format!(" for peer {peer}")).unwrap_or_default();
@@ -324,6 +346,17 @@ impl fmt::Display for WireFaults {
             (true, _) => write!(f, "to the node: {}", self.to),
             (_, true) => write!(f, "from the node: {}", self.from),
             _ => write!(f, "from the node: {}; to the node: {}", self.from, self.to),
+        }
+    }
+}
+
+impl fmt::Display for PodEffect {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Impair(faults) if faults.from == faults.to => faults.from.fmt(f),
+            Self::Impair(faults) => write!(f, "from the pod: {}", faults.from),
+            Self::DropApiServer => f.write_str("cut off from the API server"),
+            Self::DropPeer(peer) => write!(f, "cut off from {peer}"),
         }
     }
 }

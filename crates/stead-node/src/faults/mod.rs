@@ -1,6 +1,7 @@
-//! Injects the faults that only the node itself can: those of its processes, its clock and its files. The host
+//! Injects the faults that only the node itself can: those of its processes, its pods' traffic, its clock and its files. The host
 //! decides when they start and end. Only damage to a file outlasts a reboot.
 
+mod pod_traffic;
 mod processes;
 mod reactions;
 mod storage;
@@ -14,6 +15,7 @@ use crate::{
     },
     sys::blocking::blocking,
 };
+use pod_traffic::{PodTraffic, TrafficError};
 use rustix::process::Signal;
 use std::{collections::BTreeMap, io, net::IpAddr, path::Path, sync::Arc, time::Duration};
 use stead_model::{
@@ -46,6 +48,8 @@ pub enum FaultError {
     Clock(#[source] rustix::io::Errno),
     #[error(transparent)]
     Network(#[from] NetworkError),
+    #[error("cannot change the traffic of {0}")]
+    Traffic(Process, #[source] TrafficError),
 }
 
 /// The node's active faults. Clones share them.
@@ -63,6 +67,7 @@ struct Active {
     /// Each task keeps its disk full.
     full: BTreeMap<String, Task>,
     silenced: Vec<Neighbour>,
+    pod_traffic: PodTraffic,
     /// The service of each trap that keeps it dead after a kill.
     killing_traps: BTreeMap<u64, String>,
 }
@@ -156,6 +161,15 @@ impl Faults {
                 handle.event(EventKind::Clock, format!("fault: the clock's offset is {}", Offset(offset_us)));
             }
             FaultRequest::Silence { neighbours } => self.silence(&mut active.silenced, &neighbours).await?,
+            FaultRequest::PodAddresses { pod } => {
+                let addresses = pod_traffic::addresses(&handle, &pod).await;
+                let addresses = addresses.map_err(|e| FaultError::Traffic(pod, e))?;
+                return Ok(FaultOutcome { found: !addresses.is_empty(), addresses, ..found });
+            }
+            FaultRequest::PodTraffic { name, rules } => {
+                let has_pod = active.pod_traffic.set(&handle, &name, rules).await?;
+                return Ok(FaultOutcome { found: has_pod, ..found });
+            }
             FaultRequest::WriteBack { percent } => {
                 let write = move || storage::write_back(&Storage::observe(&handle.spec().root), percent);
                 blocking(write).await.map_err(FaultError::Storage)?;

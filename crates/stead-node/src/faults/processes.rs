@@ -27,6 +27,11 @@ pub(super) async fn exists(handle: &Handle, process: &Process) -> bool {
     }
 }
 
+/// Returns the processes of a pod. Blocks on I/O.
+pub(super) fn of_pod(name: &str) -> Vec<Pid> {
+    cgroups_named(&pod_cgroup_names(name)).iter().flat_map(|dir| processes_below(dir)).collect()
+}
+
 /// Sends a signal to all processes of the target. Returns whether there were any.
 pub(super) async fn signal(handle: &Handle, process: &Process, signal: Signal) -> bool {
     // This reads no files, and starting a thread would delay it behind the faults that start with it.
@@ -60,7 +65,7 @@ fn find(handle: &Handle, process: &Process, signal: Signal) -> Vec<Pid> {
             main.map(|main| if signal == Signal::KILL { vec![main] } else { family_of(main) })
                 .unwrap_or_default()
         }
-        Process::Pod(name) => in_cgroups(&pod_cgroup_names(name)),
+        Process::Pod(name) => of_pod(name),
         Process::Instance(name) => {
             let name = name.replace('/', "_");
             let mut pids = in_cgroups(&[format!("lxc.payload.{name}")]);

@@ -20,7 +20,7 @@ use stead_model::{
         Backend, ResolvedNode,
         fault_rule::{Action, LinkEffect, LinkName, Rule},
     },
-    faults::Watch,
+    faults::{PodEffect, Process, Watch},
     recipe::Service,
 };
 
@@ -40,8 +40,15 @@ pub struct Experiment {
     pub(crate) survey: OnceLock<Survey>,
 }
 
-/// The nodes that each name of `targets` stands for at one moment.
-pub(crate) type Located = BTreeMap<NodeName, Vec<NodeName>>;
+/// What each name of `targets` stands for at one moment.
+pub(crate) type Located = BTreeMap<NodeName, Location>;
+
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(crate) struct Location {
+    pub nodes: Vec<NodeName>,
+    /// Empty unless the target selects pods.
+    pub pods: Vec<Process>,
+}
 
 impl Experiment {
     /// # Errors
@@ -219,6 +226,7 @@ impl Experiment {
                     Action::Partition { groups, .. } => groups.iter().flatten().collect(),
                     _ => action.nodes().iter().collect(),
                 };
+                used.extend(self.pod_targets_of(action));
                 used.extend(trigger.as_ref().and_then(|trigger| trigger.node.as_ref()));
                 used
             }
@@ -226,23 +234,78 @@ impl Experiment {
         self.scenario.targets.keys().filter(|name| used.contains(name)).collect()
     }
 
+    /// Returns the targets that an action has in place of pods.
+    pub(crate) fn pod_targets_of(&self, action: &Action) -> Vec<&NodeName> {
+        let pods = match action {
+            Action::PodTraffic { pod, effect: PodEffect::DropPeer(peer) } => vec![pod, peer],
+            Action::PodTraffic { pod, .. } | Action::Process { process: pod, .. } => vec![pod],
+            _ => Vec::new(),
+        };
+        pods.into_iter().filter_map(|pod| self.pod_target(pod)).collect()
+    }
+
+    fn pod_target(&self, pod: &Process) -> Option<&NodeName> {
+        let Process::Pod(name) = pod else { return None };
+        // A rule gives every name without a namespace the default one.
+        let name: NodeName = name.strip_prefix("default/")?.parse().ok()?;
+        let (name, target) = self.scenario.targets.get_key_value(&name)?;
+        target.selects_pods().then_some(name)
+    }
+
+    fn pods_named(&self, pod: &Process, located: &Located) -> Vec<Process> {
+        let location = self.pod_target(pod).and_then(|name| located.get(name));
+        location.map_or_else(|| vec![pod.clone()], |location| location.pods.clone())
+    }
+
+    /// Returns a fault for each pod, or for each pair of a pod and a peer. A pod on both sides counts only as `pod`.
+    fn expand_pods(&self, pod: &Process, effect: &PodEffect, located: &Located) -> Vec<Action> {
+        let pods = self.pods_named(pod, located);
+        let effects = match effect {
+            PodEffect::DropPeer(peer) => {
+                let peers = self.pods_named(peer, located).into_iter().filter(|peer| !pods.contains(peer));
+                peers.map(PodEffect::DropPeer).collect()
+            }
+            PodEffect::Impair(_) | PodEffect::DropApiServer => vec![effect.clone()],
+        };
+        let mut actions = Vec::new();
+        for pod in &pods {
+            actions.extend(
+                effects.iter().map(|effect| Action::PodTraffic { pod: pod.clone(), effect: effect.clone() }),
+            );
+        }
+        actions
+    }
+
     /// Returns the nodes that the names of nodes, roles and targets stand for.
     pub(crate) fn nodes_named(&self, names: &[NodeName], located: &Located) -> Vec<NodeName> {
-        let lookup = |name| located.get(name).cloned().unwrap_or_else(|| self.select(name));
+        let lookup =
+            |name| located.get(name).map_or_else(|| self.select(name), |location| location.nodes.clone());
         let mut nodes: Vec<NodeName> = names.iter().flat_map(lookup).collect();
         nodes.sort();
         nodes.dedup();
         nodes
     }
 
-    /// Returns the rules that result from replacing the names of targets with nodes.
+    /// Returns the rules that result from replacing the names of targets with nodes and pods.
     pub(crate) fn expand(&self, rule: &Rule, located: &Located) -> Vec<Rule> {
-        let lookup = |name: &NodeName| located.get(name).cloned().unwrap_or_else(|| vec![name.clone()]);
+        let lookup = |name: &NodeName| {
+            located.get(name).map_or_else(|| vec![name.clone()], |location| location.nodes.clone())
+        };
         let mut rule = rule.clone();
         if let Some(trigger) = &mut rule.trigger {
             trigger.node = trigger.node.as_ref().and_then(|name| lookup(name).into_iter().next());
         }
         match &mut rule.action {
+            Action::Process { process: pod @ Process::Pod(_), effect, .. } => {
+                let effect = *effect;
+                let pods = self.pods_named(pod, located).into_iter();
+                let actions = pods.map(|process| Action::Process { nodes: Vec::new(), process, effect });
+                return actions.map(|action| Rule { action, ..rule.clone() }).collect();
+            }
+            Action::PodTraffic { pod, effect } => {
+                let actions = self.expand_pods(pod, effect, located);
+                return actions.into_iter().map(|action| Rule { action, ..rule.clone() }).collect();
+            }
             Action::Nodes { nodes, .. }
             | Action::Disk { nodes, .. }
             | Action::File { nodes, .. }
@@ -316,7 +379,8 @@ mod tests {
             "workload: [{run: x, node: tester1}]\ntargets: {leader: {run: y}}\n\
              faults: [{partition: [[leader]]}, {link: 'leader:lan', down: true, peer: node3}, {node: leader, pause: true}]",
         );
-        let located = [("leader".parse().unwrap(), names("node1 node2"))].into();
+        let leader = super::Location { nodes: names("node1 node2"), pods: Vec::new() };
+        let located = [("leader".parse().unwrap(), leader)].into();
         let targets = Targets::new(&found.cluster.spec, &found.topology);
         let mut faults = Vec::new();
         for rule in found.scenario.faults.iter().map(|rule| rule.typed().unwrap()) {

@@ -10,7 +10,7 @@ pub use random::{Keep, Kind, Random, RandomCommand};
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
-use std::{collections::BTreeMap, path::PathBuf, time::Duration};
+use std::{collections::BTreeMap, num::NonZeroUsize, path::PathBuf, time::Duration};
 use stead_model::{
     NodeName, SpecError,
     cluster::FaultRule,
@@ -108,7 +108,9 @@ pub struct Workload {
     pub checks: Checks,
 }
 
-/// Nodes that are looked up whenever a fault starts. Set exactly one of `run`, `pod` and `zone`.
+/// Nodes or pods that are looked up whenever a fault starts. Set exactly one of `run`, `pod`, `zone`, `labels`, `owner` and
+/// `lease`. The last three select running pods: in a fault's `pod` and `peer_pod`, the target stands for those pods, and
+/// elsewhere for their nodes.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct Target {
@@ -124,6 +126,22 @@ pub struct Target {
     /// The nodes whose label `topology.kubernetes.io/zone` has this value in the cluster file.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub zone: Option<String>,
+    /// The pods that match this label selector, such as `app=db,role!=backup`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub labels: Option<String>,
+    /// The pods that this object owns, directly or not. Give its kind and its name, such as `Deployment/web`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub owner: Option<String>,
+    /// The pod that holds the Lease with this name. The holder's identity must be the pod's name, which may be followed
+    /// by `_` and any text.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub lease: Option<String>,
+    /// The namespace for `labels`, `owner` and `lease`. Defaults to `default`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub namespace: Option<String>,
+    /// For `labels` and `owner`: take at most this many of the pods, chosen by the seed. Defaults to all.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub count: Option<NonZeroUsize>,
 }
 
 impl Scenario {
@@ -197,6 +215,10 @@ impl Workload {
 }
 
 impl Target {
+    pub(crate) fn selects_pods(&self) -> bool {
+        self.labels.is_some() || self.owner.is_some() || self.lease.is_some()
+    }
+
     pub fn command(&self) -> Option<Command> {
         Some(Command { run: self.run.clone()?, node: self.node.clone() })
     }

@@ -31,6 +31,9 @@ pub struct Random {
     /// The service for the kinds that need one. Without an engine, it defaults to all services.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub service: Option<String>,
+    /// The targets for the kinds that hit pods. They must select pods.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub pods: Vec<NodeName>,
     /// The commands of the kind `command`, such as a compaction. Stead also learns the crash points that they reach.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub commands: Vec<RandomCommand>,
@@ -105,6 +108,16 @@ pub enum Kind {
     BitFlip,
     /// Kill a service, and truncate a file that it writes by up to 4 KiB. A run damages only one node.
     Truncate,
+    /// Kill the pods of one of `pods`, once.
+    PodKill,
+    /// Pause the pods of one of `pods`.
+    PodPause,
+    /// Drop all traffic of the pods of one of `pods`.
+    PodPartition,
+    /// Separate the pods of one of `pods` from the API server.
+    ApiPartition,
+    /// Delay the traffic of the pods of one of `pods` by 50 to 500 ms.
+    PodDelay,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
@@ -132,6 +145,7 @@ impl Random {
             harsh: false,
             exhaustive: false,
             service: None,
+            pods: Vec::new(),
             commands: Vec::new(),
             image: None,
         }
@@ -151,6 +165,10 @@ impl Random {
 
     /// Returns how many of `nodes` may have a fault at once.
     pub(crate) fn may_fail(&self, nodes: usize) -> usize {
+        // These kinds harm no node, and come one at a time.
+        if self.keep.is_none() && self.kinds.iter().all(|kind| kind.hits_pods()) {
+            return nodes.min(1);
+        }
         let default = if self.is_harsh() || self.exhaustive { Keep::None } else { Keep::Majority };
         match self.keep.unwrap_or(default) {
             Keep::Majority => nodes.saturating_sub(1) / 2,
@@ -181,6 +199,13 @@ impl Kind {
 
     pub(crate) fn waits_for_call(self) -> bool {
         matches!(self, Self::CrashPoint | Self::SlowCall | Self::FailedCall | Self::FailedWrite)
+    }
+
+    pub(crate) fn hits_pods(self) -> bool {
+        matches!(
+            self,
+            Self::PodKill | Self::PodPause | Self::PodPartition | Self::ApiPartition | Self::PodDelay
+        )
     }
 
     pub(crate) fn damages(self) -> bool {

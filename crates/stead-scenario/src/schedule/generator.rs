@@ -2,7 +2,7 @@
 
 use std::ops::RangeInclusive;
 
-pub(super) struct Generator(pub u64);
+pub(crate) struct Generator(pub u64);
 
 impl Generator {
     pub fn next(&mut self) -> u64 {

@@ -35,6 +35,14 @@ const MIX: [(Kind, usize); 17] = [
     (Kind::FullDisk, 1),
     (Kind::DiskErrors, 1),
 ];
+/// The kinds that the mix has in addition, if `pods` is set.
+const POD_MIX: [(Kind, usize); 5] = [
+    (Kind::PodKill, 3),
+    (Kind::ApiPartition, 3),
+    (Kind::PodPause, 2),
+    (Kind::PodPartition, 2),
+    (Kind::PodDelay, 1),
+];
 /// How often a kind that is listed beside the mix is drawn.
 const LISTED_WEIGHT: usize = 3;
 /// The shortest fault. Some kinds divide it between two rules.
@@ -117,7 +125,7 @@ fn available_kinds(experiment: &Experiment, random: &Random, nodes: &[NodeName])
     let uses_disks = experiment.survey.get().is_none_or(|survey| !survey.points.is_empty());
     let candidates = if nodes.is_empty() { experiment.members() } else { nodes.to_vec() };
     let is_possible = |(kind, _): &(Kind, usize)| {
-        let suits = |node| experiment.check_kind(*kind, node, &Located::new()).is_ok();
+        let suits = |node| experiment.check_kind(*kind, node, &Located::default()).is_ok();
         match kind {
             Kind::PowerCut => true,
             Kind::Command => !random.commands.is_empty(),
@@ -126,7 +134,9 @@ fn available_kinds(experiment: &Experiment, random: &Random, nodes: &[NodeName])
             _ => candidates.iter().all(suits),
         }
     };
-    let mix = MIX.into_iter().filter(|_| random.kinds.contains(&Kind::Mix)).filter(is_possible);
+    let of_pods = POD_MIX.into_iter().filter(|_| !random.pods.is_empty());
+    let mix =
+        MIX.into_iter().filter(is_possible).chain(of_pods).filter(|_| random.kinds.contains(&Kind::Mix));
     mix.chain(listed).flat_map(|(kind, weight)| std::iter::repeat_n(kind, weight)).collect()
 }
 

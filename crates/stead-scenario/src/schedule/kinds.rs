@@ -128,10 +128,7 @@ impl Choice<'_> {
             Kind::Kill => FaultRule { kill: true, ..self.service(generator)? },
             Kind::Restart => FaultRule { restart: true, ..self.service(generator)? },
             Kind::Delay => {
-                return Some(self.links(FaultRule {
-                    delay: Some(Time((1 + number % 10) * 50_000)),
-                    ..FaultRule::default()
-                }));
+                return Some(self.links(FaultRule { delay: Some(self.delay()), ..FaultRule::default() }));
             }
             Kind::Loss => {
                 return Some(self.links(FaultRule {
@@ -161,6 +158,14 @@ impl Choice<'_> {
             }
             Kind::CrashPoint | Kind::SlowCall | Kind::FailedCall => return self.at_call(kind, generator),
             Kind::FailedWrite => return self.failed_write(generator),
+            // A pod that is kept dead would only lengthen the kubelet's backoff.
+            Kind::PodKill => {
+                return Some(vec![window.starting(FaultRule { kill: true, ..self.pods(generator)? })]);
+            }
+            Kind::PodPause => FaultRule { pause: true, ..self.pods(generator)? },
+            Kind::PodPartition => FaultRule { down: true, ..self.pods(generator)? },
+            Kind::ApiPartition => FaultRule { down: true, api_server: true, ..self.pods(generator)? },
+            Kind::PodDelay => FaultRule { delay: Some(self.delay()), ..self.pods(generator)? },
             Kind::BitFlip | Kind::Truncate => return self.damage(kind, generator),
         };
         Some(vec![window.lasting(rule)])
@@ -168,6 +173,16 @@ impl Choice<'_> {
 
     fn nodes(&self) -> FaultRule {
         FaultRule { node: self.victims.iter().map(ToString::to_string).collect(), ..FaultRule::default() }
+    }
+
+    fn pods(&self, generator: &mut Generator) -> Option<FaultRule> {
+        let targets = &self.experiment.scenario.random.as_ref()?.pods;
+        let target = generator.pick_by_name(targets, ToString::to_string)?;
+        Some(FaultRule { pod: Some(target.to_string()), ..FaultRule::default() })
+    }
+
+    fn delay(&self) -> Time {
+        Time((1 + self.number % 10) * 50_000)
     }
 
     fn has_target(&self) -> bool {

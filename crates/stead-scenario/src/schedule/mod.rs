@@ -1,7 +1,7 @@
 //! The faults of one run, and when each starts and ends.
 
 mod exhaustive;
-mod generator;
+pub(crate) mod generator;
 mod harsh;
 mod kinds;
 mod random;

@@ -52,7 +52,7 @@ pub struct Fault {
     node: NodeFaults,
     #[command(flatten, next_help_heading = "Disks and files")]
     disk: DiskFaults,
-    #[command(flatten, next_help_heading = "Links")]
+    #[command(flatten, next_help_heading = "Traffic of links and pods")]
     link: LinkFaults,
 }
 
@@ -211,10 +211,16 @@ struct LinkFaults {
     /// Limit --down to the traffic with this node.
     #[arg(long, value_name = "NODE")]
     peer: Option<NodeName>,
+    /// Limit a pod's --down to the traffic with this other pod.
+    #[arg(long, value_name = "[NAMESPACE/]NAME")]
+    peer_pod: Option<String>,
+    /// Limit a pod's --down to the traffic with the API server.
+    #[arg(long)]
+    api_server: bool,
     /// Remove the carrier, like unplugging the cable.
     #[arg(long)]
     no_carrier: bool,
-    /// Affect only the frames sent by the link's node, or by the partition's first group.
+    /// Affect only the frames sent by the link's node, by the pod, or by the partition's first group.
     #[arg(long)]
     one_way: bool,
 }
@@ -287,6 +293,8 @@ impl Run for Fault {
             down: link.down,
             port: link.port,
             peer: link.peer,
+            peer_pod: link.peer_pod,
+            api_server: link.api_server,
             no_carrier: link.no_carrier,
             one_way: link.one_way,
             ..target.rule()

@@ -2,18 +2,23 @@
 //! boot are handled by `stead-image`, which builds them into a layer.
 
 mod contents;
+mod kept;
 mod source;
 
 pub use contents::Image;
 pub use source::{Archive, ContainerEngine, SourceError};
 
-use crate::{ClusterError, Events, Host, Record, access::remote};
+use crate::{ClusterError, Events, Host, Layout, Record, access::remote, blocking::blocking, error::chain};
 use futures_util::future::join_all;
-use std::os::unix::fs::FileExt as _;
+use std::{os::unix::fs::FileExt as _, time::Duration};
 use stead_agent::{Client, Event};
-use stead_model::{ClusterName, NodeName, agent::ExecRequest};
+use stead_model::{ClusterName, NodeName, agent::ExecRequest, container_runtime::Runtime};
+use stead_os::poll::Poller;
 
 const CHUNK_BYTES: usize = 256 << 10;
+/// How long an import into a new node is retried, because its container runtime may still be starting.
+const RUNTIME_TIMEOUT: Duration = Duration::from_secs(30);
+const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Fails unless the cluster exists and runs Kubernetes. Call it before the slow work of creating an [`Archive`].
 pub fn check_cluster(host: &Host, cluster: &ClusterName) -> Result<Record, ClusterError> {
@@ -22,7 +27,8 @@ pub fn check_cluster(host: &Host, cluster: &ClusterName) -> Result<Record, Clust
     Ok(record)
 }
 
-/// Imports container image archives into all nodes of a running Kubernetes cluster, in parallel.
+/// Imports container image archives into all nodes of a running Kubernetes cluster, in parallel, and keeps them for the
+/// nodes that join later.
 pub async fn load(
     host: &Host,
     cluster: &ClusterName,
@@ -36,19 +42,59 @@ pub async fn load(
     let loads = nodes.iter().map(|node| async {
         let agent = remote::connect(host, cluster, node.as_str())?;
         for archive in archives {
-            run(&agent, runtime.import_command(archive.is_plain()), archive, archive.size, events).await?;
-            for image in &archive.images {
-                let names: Vec<&String> = [&image.name].into_iter().chain(&image.by_digest).collect();
-                for command in runtime.naming_commands(&image.imported_as, &names) {
-                    run(&agent, command, archive, 0, events).await?;
-                }
-            }
+            import(&agent, runtime, archive, events).await?;
         }
         events.node(node, "running", format!("{} imported", archives.len()));
         Ok(())
     });
     ClusterError::all(join_all(loads).await.into_iter().filter_map(Result::err).collect())?;
+    for archive in archives {
+        let layout = host.any_layout(cluster);
+        let file = archive.file.try_clone().map_err(ClusterError::file("read", &archive.label))?;
+        blocking("keep the image", move || kept::add(&layout, &file)).await??;
+    }
     Ok(nodes)
+}
+
+/// Gives a node that is about to join the images that were loaded earlier. It can join without them, so a failure is
+/// only a warning.
+pub(crate) async fn load_kept(layout: &Layout, agent: &Client, runtime: Runtime, events: &Events) {
+    let poller = Poller::new(RUNTIME_TIMEOUT, RETRY_INTERVAL);
+    for path in kept::list(layout).into_values() {
+        let spool = layout.dir();
+        let loaded = async {
+            let opened = blocking("read the image", move || Archive::from_path(&path, &spool)).await;
+            let archive = opened.map_err(|e| chain(&e))?.map_err(|e| chain(&e))?;
+            loop {
+                match import(agent, runtime, &archive, events).await {
+                    Err(_) if poller.wait().await => {}
+                    result => return result.map_err(|e| chain(&e)),
+                }
+            }
+        };
+        if let Err(reason) = loaded.await {
+            events.warning(format!(
+                "{} lacks a loaded image; repeat `stead image load`: {reason}",
+                agent.node()
+            ));
+        }
+    }
+}
+
+async fn import(
+    agent: &Client,
+    runtime: Runtime,
+    archive: &Archive,
+    events: &Events,
+) -> Result<(), ClusterError> {
+    run(agent, runtime.import_command(archive.is_plain()), archive, archive.size, events).await?;
+    for image in &archive.images {
+        let names: Vec<&String> = [&image.name].into_iter().chain(&image.by_digest).collect();
+        for command in runtime.naming_commands(&image.imported_as, &names) {
+            run(agent, command, archive, 0, events).await?;
+        }
+    }
+    Ok(())
 }
 
 /// Runs one command of an archive's import, with the first `size` bytes of the archive as its input.

@@ -39,7 +39,7 @@ pub struct FaultRule {
     /// Target: the service of `node` with this name, such as `etcd`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub service: Option<String>,
-    /// Target: a Kubernetes pod, as `NAME` or `NAMESPACE/NAME`.
+    /// Target: a Kubernetes pod, as `NAME` or `NAMESPACE/NAME`. In a scenario, also a target that selects pods.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub pod: Option<String>,
     /// Target: an Incus or LXD instance, as `NAME` or `PROJECT/NAME`.
@@ -63,31 +63,31 @@ pub struct FaultRule {
     /// Scenarios only: if no other fault is active, first wait until the system works.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub after_recovery: bool,
-    /// Affect only the frames sent by the link's first node, or by the partition's first group.
+    /// Affect only the frames sent by the link's first node, by the pod, or by the partition's first group.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub one_way: bool,
-    /// Link: the delay added to each frame.
+    /// Link or pod: the delay added to each frame.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub delay: Option<Time>,
-    /// Link: the maximum random variation of the delay, in either direction.
+    /// Link or pod: the maximum random variation of the delay, in either direction.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub jitter: Option<Time>,
-    /// Link: the percentage of frames to drop.
+    /// Link or pod: the percentage of frames to drop.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub loss: Option<Share>,
-    /// Link: the percentage of frames in which one bit is flipped.
+    /// Link or pod: the percentage of frames in which one bit is flipped.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub corrupt: Option<Share>,
-    /// Link: the percentage of frames to duplicate.
+    /// Link or pod: the percentage of frames to duplicate.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub duplicate: Option<Share>,
-    /// Link: the percentage of frames to deliver out of order.
+    /// Link or pod: the percentage of frames to deliver out of order.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub reorder: Option<Share>,
-    /// Link: the bandwidth limit, in bits per second.
+    /// Link or pod: the bandwidth limit, in bits per second.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub rate: Option<Bitrate>,
-    /// Link: drop all frames.
+    /// Link or pod: drop all frames.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub down: bool,
     /// Link: limit `down` to TCP and UDP traffic from or to this port.
@@ -96,6 +96,12 @@ pub struct FaultRule {
     /// Link: limit `down` to the traffic with this node.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub peer: Option<NodeName>,
+    /// Pod: limit `down` to the traffic with this other pod, which is given like `pod`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub peer_pod: Option<String>,
+    /// Pod: limit `down` to the traffic with the API server.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub api_server: bool,
     /// Link: remove the carrier, like unplugging the cable. Requires the `namespace` or `qemu` backend.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub no_carrier: bool,

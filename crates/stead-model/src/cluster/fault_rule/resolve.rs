@@ -79,6 +79,10 @@ impl<'a> Targets<'a> {
                     .filter_map(|node| of_process(node, process.clone(), *effect, rule))
                     .collect()
             }
+            Action::PodTraffic { pod, effect } => {
+                self.check_engine(pod)?;
+                vec![Fault::PodTraffic { pod: pod.clone(), effect: effect.clone() }]
+            }
         };
         let faults = match &rule.trigger {
             Some(trigger) => {

@@ -42,6 +42,9 @@ fn rules_become_faults() {
             "service other on node1: at log line \"up\": [node1: power cut]",
         ),
         ("{pod: db-0, pause: true}", "pod default/db-0: paused"),
+        ("{pod: db-0, delay: 20ms, one_way: true}", "pod default/db-0: from the pod: delay 20ms"),
+        ("{pod: db-0, down: true, api_server: true}", "pod default/db-0: cut off from the API server"),
+        ("{pod: a/b, down: true, peer_pod: c}", "pod a/b: cut off from pod default/c"),
         ("{instance: default/web, kill: true}", "instance web: killed"),
     ] {
         let spec = parse(rule, &format!("machine: {{{DISKS}}}\nwatch: {{calls: [db]}}")).unwrap();
@@ -93,6 +96,10 @@ fn invalid_rules_are_refused_with_their_line() {
         ("{node: node1, file: x, flip_bits: 1, for: 1s}", "", "does not end"),
         ("{node: node1, file: a/b, truncate: 1KiB}", "", "absolute"),
         ("{node: node1, file: x, flip_bits: 1}", remote, "directories"),
+        ("{pod: x, api_server: true}", "", "`api_server` requires `down`"),
+        ("{pod: x, down: true, peer_pod: default/x}", "", "cannot be its own peer"),
+        ("{pod: x, delay: 1s, kill: true}", "", "`kill` cannot be combined"),
+        ("{pod: x, delay: 0s}", "", "has no fault"),
         ("{pod: x, restart: true}", "", "`restart` does not apply to a pod"),
         ("{node: node1, service: db, hold: 1s, when: {log: x}}", "", "requires a call"),
         ("{node: node1, service: db, fail_write: true, when: {call: write}}", "", "the call `sync`"),

@@ -6,7 +6,7 @@
 use super::{CallEffect, FaultRule, Trigger, fail};
 use crate::{
     KeyError,
-    faults::{Damage, Faults, FilePattern, Process, Time, Timing, WireFaults},
+    faults::{Damage, Faults, FilePattern, PodEffect, Process, Time, Timing, WireFaults},
     names::NodeName,
     node::AGENT_PORT,
 };
@@ -58,6 +58,10 @@ pub enum Action {
         nodes: Vec<NodeName>,
         process: Process,
         effect: ProcessEffect,
+    },
+    PodTraffic {
+        pod: Process,
+        effect: PodEffect,
     },
 }
 
@@ -141,6 +145,10 @@ impl FaultRule {
                 let (key, damage) = damage(keys)?;
                 (key, Action::File { nodes, file, damage })
             }
+            Target::Process(_, pod @ Process::Pod(_)) if concerns_traffic(&keys) => {
+                let (key, effect) = pod_effect(keys, &pod)?;
+                (key, Action::PodTraffic { pod, effect })
+            }
             Target::Process(nodes, process) => {
                 let (key, effect) = process_effect(keys, kind, self.hold.is_some())?;
                 (key, Action::Process { nodes, process, effect })
@@ -157,7 +165,7 @@ impl Action {
     /// Returns the names of the nodes or roles in `node`.
     pub fn nodes(&self) -> &[NodeName] {
         match self {
-            Self::Link { .. } | Self::Partition { .. } => &[],
+            Self::Link { .. } | Self::Partition { .. } | Self::PodTraffic { .. } => &[],
             Self::Nodes { nodes, .. }
             | Self::Disk { nodes, .. }
             | Self::File { nodes, .. }
@@ -227,7 +235,7 @@ impl Target {
                 Ok(Self::File(nodes.clone(), file.try_into().or_else(|e| fail::<FilePattern>("file", e))?))
             }),
             keys.service.take().map(|name| service(name).map(process)),
-            keys.pod.take().map(|name| pod(name).map(process)),
+            keys.pod.take().map(|name| pod("pod", name).map(process)),
             keys.instance.take().map(|name| instance(&name).map(process)),
         ];
         let mut targets = targets.into_iter().flatten().collect::<Result<Vec<Self>, KeyError>>()?;
@@ -313,8 +321,8 @@ fn service(name: String) -> Result<Process, KeyError> {
     Ok(Process::Service(name))
 }
 
-fn pod(name: String) -> Result<Process, KeyError> {
-    check_name("pod", &name, 2)?;
+fn pod(key: &str, name: String) -> Result<Process, KeyError> {
+    check_name(key, &name, 2)?;
     Ok(Process::Pod(if name.contains('/') { name } else { format!("default/{name}") }))
 }
 
@@ -387,10 +395,9 @@ fn only<Effect: Copy>(
     }
 }
 
-/// The effects of a link can be combined.
-fn link_effect(mut keys: FaultRule, link: &LinkName) -> Result<(&'static str, LinkEffect), KeyError> {
-    let set = [
-        ("no_carrier", keys.no_carrier),
+/// Returns the keys that impair traffic, and whether each is set.
+fn impairment_keys(keys: &FaultRule) -> [(&'static str, bool); 8] {
+    [
         ("down", keys.down),
         ("delay", keys.delay.is_some()),
         ("jitter", keys.jitter.is_some()),
@@ -399,7 +406,53 @@ fn link_effect(mut keys: FaultRule, link: &LinkName) -> Result<(&'static str, Li
         ("duplicate", keys.duplicate.is_some()),
         ("reorder", keys.reorder.is_some()),
         ("rate", keys.rate.is_some()),
-    ];
+    ]
+}
+
+fn concerns_traffic(keys: &FaultRule) -> bool {
+    keys.api_server || keys.peer_pod.is_some() || impairment_keys(keys).iter().any(|(_, is_set)| *is_set)
+}
+
+fn pod_effect(mut keys: FaultRule, target: &Process) -> Result<(&'static str, PodEffect), KeyError> {
+    let set = impairment_keys(&keys);
+    let from = take_impairments(&mut keys);
+    let one_way = take(&mut keys.one_way);
+    let api_server = take(&mut keys.api_server);
+    let peer = keys.peer_pod.take().map(|name| pod("peer_pod", name)).transpose()?;
+    if let Some(key) = first_key(&keys) {
+        return fail(&key, format!("`{key}` cannot be combined with a fault of a pod's traffic"));
+    }
+
+    let (key, effect) = match (peer, api_server) {
+        (Some(_), true) => {
+            return fail("api_server", "`peer_pod` and `api_server` are two faults; give each separately");
+        }
+        (Some(peer), false) if peer == *target => {
+            return fail("peer_pod", format!("{peer} cannot be its own peer"));
+        }
+        (Some(peer), false) => ("peer_pod", PodEffect::DropPeer(peer)),
+        (None, true) => ("api_server", PodEffect::DropApiServer),
+        (None, false) => {
+            let from = from.changed(&Default::default()).or_else(|e| fail("", e.to_string()))?;
+            let to = if one_way { Faults::default() } else { from };
+            return match set.into_iter().find(|(_, is_set)| *is_set && !from.is_none()) {
+                Some((key, _)) => Ok((key, PodEffect::Impair(WireFaults { from, to, no_carrier: false }))),
+                None => no_fault(&target.to_string(), &set.map(|(key, _)| key)),
+            };
+        }
+    };
+    if one_way || from != (Faults { down: true, ..Faults::default() }) {
+        return fail(
+            key,
+            format!("`{key}` requires `down`, and cannot be combined with another effect or `one_way`"),
+        );
+    }
+    Ok((key, effect))
+}
+
+/// The effects of a link can be combined.
+fn link_effect(mut keys: FaultRule, link: &LinkName) -> Result<(&'static str, LinkEffect), KeyError> {
+    let set = [&[("no_carrier", keys.no_carrier)], &impairment_keys(&keys)[..]].concat();
     let from = take_impairments(&mut keys);
     let no_carrier = take(&mut keys.no_carrier);
     let one_way = take(&mut keys.one_way);
@@ -409,8 +462,8 @@ fn link_effect(mut keys: FaultRule, link: &LinkName) -> Result<(&'static str, Li
 
     let from = from.changed(&Default::default()).or_else(|e| fail("", e.to_string()))?;
     let faults = WireFaults { from, to: if one_way { Faults::default() } else { from }, no_carrier };
-    let Some((key, _)) = set.into_iter().find(|(_, is_set)| *is_set && !faults.is_none()) else {
-        return no_fault(&link.to_string(), &set.map(|(key, _)| key));
+    let Some((key, _)) = set.iter().copied().find(|(_, is_set)| *is_set && !faults.is_none()) else {
+        return no_fault(&link.to_string(), &Vec::from_iter(set.iter().map(|(key, _)| *key)));
     };
     if no_carrier && one_way {
         return fail("one_way", "a carrier is always lost in both directions");

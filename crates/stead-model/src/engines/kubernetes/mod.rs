@@ -90,6 +90,13 @@ pub struct KubernetesSpec {
 }
 
 impl KubernetesSpec {
+    /// Returns the addresses that the Service `kubernetes` can have: the first one of each service CIDR.
+    pub fn api_service_addresses(&self) -> Vec<IpAddr> {
+        // For IPv6, the hosts include the network's own address.
+        let first = |range: &IpNet| range.hosts().find(|address| *address != range.network());
+        self.service_cidrs.iter().filter_map(first).collect()
+    }
+
     /// Returns a setting that needs [`NodeRevision::KUBERNETES_OPTIONS`](crate::node::NodeRevision), if there is one.
     pub(crate) fn newer_setting(&self) -> Option<&'static str> {
         let arguments = self.components.get(&Component::Apiserver).map(|options| &options.arguments);

@@ -8,7 +8,7 @@
 //! The impairment is the qdisc or thread that applies the faults. `_b…` is a helper bridge for that one device. The
 //! node's own interface is never changed.
 
-use super::{schedule::Wire, userspace, userspace::UserspaceNetem};
+use super::schedule::Wire;
 use crate::{
     LinkError, netlink,
     netlink::{Links, VethPeer},
@@ -21,7 +21,8 @@ use stead_model::{
     MacAddress,
     faults::{Faults, WireFaults},
 };
-use stead_os::{CommandError, Program};
+use stead_os::{CommandError, Program, tap};
+use stead_switch::netem::UserspaceNetem;
 
 /// The first character of helper link names. Network names start with a letter, so they cannot collide with helper link
 /// names.
@@ -187,7 +188,9 @@ pub(super) fn prepare(
             set_qdiscs(ns, wire, by, &faults)?;
         }
         ImpairmentBackend::Userspace => {
-            let [node, network] = netns::inside(ns, || userspace::taps([&near, &far])).map_err(failed)?;
+            let open = |name: &str| netns::inside(ns, || tap::open_plain(name)).map_err(failed);
+            let node = open(&near)?;
+            let network = open(&far)?;
             netlink::with(Some(ns), async |links: Links| links.attach(&near, &bridge, wire.mtu).await)?;
             thread = Some(UserspaceNetem::start(node, network, faults).map_err(failed)?);
         }

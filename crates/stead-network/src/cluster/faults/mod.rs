@@ -12,7 +12,6 @@ mod filter;
 mod impairment;
 mod netdev;
 mod schedule;
-mod userspace;
 
 pub use bypass::bypass;
 pub(super) use controller::FaultController;

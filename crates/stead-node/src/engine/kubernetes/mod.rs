@@ -119,6 +119,8 @@ struct Member {
     imported: watch::Sender<bool>,
     /// Whether this node can forward Service traffic.
     can_forward: watch::Sender<bool>,
+    /// Whether pods may start, because they can reach the API server.
+    admits_pods: watch::Sender<bool>,
     /// Background tasks that run while the node is a member.
     tasks: Arc<Mutex<Vec<AbortHandle>>>,
     crashes: Arc<Mutex<crash_loop::Crashes>>,
@@ -184,6 +186,7 @@ impl Kubernetes {
             control_planes: watch::Sender::default(),
             imported: watch::Sender::new(false),
             can_forward: watch::Sender::new(false),
+            admits_pods: watch::Sender::new(false),
             tasks: Arc::default(),
             crashes: Arc::default(),
             refusal: Arc::default(),

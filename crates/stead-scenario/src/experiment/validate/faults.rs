@@ -4,7 +4,7 @@ use super::{Checked, MAX_ENTRIES, MAX_TIME, check_script, check_time, require};
 use crate::{
     Experiment,
     experiment::{Located, Step, end_us, occurrences},
-    file::{Kind, Random},
+    file::{Kind, Random, Target},
 };
 use stead_model::{
     KeyError, NodeName,
@@ -189,6 +189,21 @@ fn check_random_keys(experiment: &Experiment, random: &Random) -> Checked {
         "random.commands",
         "the kind `command` requires `commands`",
     )?;
+    let hits_pods = random.kinds.iter().any(|kind| kind.hits_pods());
+    require(!hits_pods || !random.pods.is_empty(), "random.pods", "the kinds that hit pods require `pods`")?;
+    require(
+        hits_pods || has(Kind::Mix) || random.pods.is_empty(),
+        "random.pods",
+        "no kind in `kinds` hits pods",
+    )?;
+    for name in &random.pods {
+        let selects_pods = experiment.scenario.targets.get(name).is_some_and(Target::selects_pods);
+        require(
+            selects_pods,
+            "random.pods",
+            format!("{name} is not a target that selects pods with `labels`, `owner` or `lease`"),
+        )?;
+    }
     let uses_commands = has(Kind::Command) || random.needs_crash_points();
     require(uses_commands || random.commands.is_empty(), "random.commands", "add the kind `command`")?;
     require(

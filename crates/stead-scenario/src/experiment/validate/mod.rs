@@ -2,16 +2,22 @@
 
 mod faults;
 
-use super::{Experiment, Located};
+use super::{Experiment, Located, Location};
 use crate::{
     checks::{self, Topic},
-    file::{Checks, Command, Workload},
+    file::{Checks, Command, Target, Workload},
 };
 use faults::{check_faults, check_random};
-use stead_model::{KeyError, cluster::FaultRule, faults::Time, recipe::Readiness};
+use stead_model::{
+    KeyError,
+    cluster::FaultRule,
+    faults::{Process, Time},
+    recipe::Readiness,
+};
 
 /// The most entries of each list, and the most faults of one run.
 const MAX_ENTRIES: usize = 1024;
+const MAX_SELECTOR_BYTES: usize = 1024;
 const MAX_TIME: Time = Time(24 * 3_600_000_000);
 
 type Checked = Result<(), KeyError>;
@@ -167,8 +173,14 @@ fn check_targets(experiment: &Experiment) -> Result<Located, KeyError> {
     for (at, (name, target)) in experiment.scenario.targets.iter().enumerate() {
         let key = format!("targets.{name}");
         require(experiment.select(name).is_empty(), &key, "a node or role already has this name")?;
-        let sources = [&target.run, &target.pod, &target.zone].into_iter().flatten().count();
-        require(sources == 1, &key, "set exactly one of `run`, `pod` and `zone`")?;
+        let sources = [&target.run, &target.pod, &target.zone, &target.labels, &target.owner, &target.lease];
+        let has_one_source = sources.into_iter().flatten().count() == 1;
+        require(
+            has_one_source,
+            &key,
+            "set exactly one of `run`, `pod`, `zone`, `labels`, `owner` and `lease`",
+        )?;
+        check_pod_selection(experiment, &key, target)?;
         match target.command() {
             Some(command) => check_command(experiment, &key, &command)?,
             None => require(target.node.is_none(), format!("{key}.node"), "requires `run`")?,
@@ -188,9 +200,59 @@ fn check_targets(experiment: &Experiment) -> Result<Located, KeyError> {
             &key,
             "no node is in this zone; outside Kubernetes, give each zone a role",
         )?;
-        located.insert(name.clone(), nodes);
+        let pods = Vec::from_iter(target.selects_pods().then(|| Process::Pod(format!("default/{name}"))));
+        located.insert(name.clone(), Location { nodes, pods });
     }
     Ok(located)
+}
+
+fn check_pod_selection(experiment: &Experiment, key: &str, target: &Target) -> Checked {
+    let selects_several = target.labels.is_some() || target.owner.is_some();
+    require(
+        selects_several || target.count.is_none(),
+        format!("{key}.count"),
+        "requires `labels` or `owner`",
+    )?;
+    if !target.selects_pods() {
+        return require(
+            target.namespace.is_none(),
+            format!("{key}.namespace"),
+            "requires `labels`, `owner` or `lease`",
+        );
+    }
+    let may_have_pods =
+        experiment.cluster.spec.engine_kind().is_none_or(|engine| engine.has_control_planes());
+    require(may_have_pods, key, "pods require Kubernetes")?;
+
+    // These values become words of a shell command.
+    let consists_of = |text: &str, punctuation: &str| {
+        let is_allowed = |c: char| c.is_ascii_alphanumeric() || punctuation.contains(c);
+        (1..=MAX_SELECTOR_BYTES).contains(&text.trim().len()) && text.chars().all(is_allowed)
+    };
+    let is_name = |text: &str| consists_of(text, "-.");
+    let is_owner =
+        |text: &str| text.split_once('/').is_some_and(|(kind, name)| is_name(kind) && is_name(name));
+    let is_selector = |text: &str| consists_of(text, "-_./=!,() ");
+    require(
+        target.labels.as_deref().is_none_or(is_selector),
+        format!("{key}.labels"),
+        "expected a label selector, such as `app=db`",
+    )?;
+    require(
+        target.owner.as_deref().is_none_or(is_owner),
+        format!("{key}.owner"),
+        "expected KIND/NAME, such as `Deployment/web`",
+    )?;
+    require(
+        target.lease.as_deref().is_none_or(is_name),
+        format!("{key}.lease"),
+        "expected a Lease's name; its namespace goes in `namespace`",
+    )?;
+    require(
+        target.namespace.as_deref().is_none_or(is_name),
+        format!("{key}.namespace"),
+        "expected a namespace's name",
+    )
 }
 
 #[cfg(test)]
@@ -228,6 +290,11 @@ mod tests {
             ("targets: {node: {run: x}}", "targets.node", "already"),
             ("targets: {east: {zone: a}}", "targets.east", "no node"),
             ("targets: {db: {pod: a}}", "targets.db.pod", "Kubernetes"),
+            ("targets: {db: {lease: a}}", "targets.db", "Kubernetes"),
+            ("targets: {db: {lease: a, count: 1}}", "targets.db.count", "`labels` or `owner`"),
+            ("targets: {db: {run: a, namespace: b}}", "targets.db.namespace", "requires"),
+            ("random: {kinds: [api-partition]}", "random.pods", "require"),
+            ("random: {kinds: [pod-kill], pods: [node1]}", "random.pods", "selects pods"),
             ("faults: [{node: leader, pause: true}]", "faults[0].node", "leader"),
             (
                 "duration: 5s\nfaults: [{node: node1, pause: true, at: 4s, for: 2s}]",

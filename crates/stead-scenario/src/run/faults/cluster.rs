@@ -12,7 +12,7 @@ use stead_cluster::{
 use stead_model::{
     Failure, NodeName,
     cluster::fault_rule::{Action, NodeEffect, Rule},
-    faults::{Fault, Reaction},
+    faults::{Fault, Process, Reaction},
 };
 use stead_os::chain;
 
@@ -95,7 +95,9 @@ impl Runner<'_> {
         });
         let lacks_file =
             error.is_bad_input() && rules.iter().all(|rule| matches!(rule.action, Action::File { .. }));
-        if may_be_off || lacks_file {
+        // The API server reports a pod as running for a while after its node or its processes have died.
+        let lacks_pod = error.is_bad_input() && rules.iter().all(|rule| hits_pod(&rule.action));
+        if may_be_off || lacks_file || lacks_pod {
             indexes.iter().for_each(|index| self.context.miss(*index, &chain(error)));
         } else {
             self.context.not_applied(&Vec::from_iter(indexes.iter().copied()), &chain(error));
@@ -193,6 +195,10 @@ impl Runner<'_> {
     }
 }
 
+fn hits_pod(action: &Action) -> bool {
+    matches!(action, Action::PodTraffic { .. } | Action::Process { process: Process::Pod(_), .. })
+}
+
 /// Returns the nodes or roles whose services must have started for a rule. A plain power cut may also hit a boot.
 fn running_nodes(rule: &Rule) -> impl Iterator<Item = &NodeName> {
     let is_outage = matches!(
@@ -214,11 +220,14 @@ fn effect_of(fault: &Fault) -> Fault {
     }
 }
 
-/// Describes faults with one effect, such as `node1, node2: power cut`.
+/// Describes faults, such as `node1, node2: power cut`.
 fn summary(faults: &[ListedFault]) -> String {
     match faults {
         [] => String::new(),
         [only] if only.fault.node().is_none() && only.fault.is_in_network() => only.effect.clone(),
+        [first, ..] if faults.iter().any(|listed| listed.effect != first.effect) => {
+            Vec::from_iter(faults.iter().map(|listed| listed.fault.to_string())).join("; ")
+        }
         [first, ..] => {
             format!(
                 "{}: {}",

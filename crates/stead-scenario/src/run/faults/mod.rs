@@ -7,7 +7,10 @@ mod cluster;
 mod commands;
 mod image;
 
-use super::{Journal, POLL_INTERVAL, Shell, recovery, targets};
+use super::{
+    Journal, POLL_INTERVAL, Shell, recovery,
+    targets::{self, Search},
+};
 use crate::{
     checks::counted,
     experiment::{Located, Step},
@@ -30,6 +33,9 @@ use tokio::{
     sync::{mpsc, oneshot},
     time::Instant,
 };
+
+/// How long pods are looked for while another fault is active.
+const IMPAIRED_LOOKUP: Duration = Duration::from_secs(3);
 
 /// What a schedule leaves behind.
 pub(super) struct Course {
@@ -134,6 +140,14 @@ impl Runner<'_> {
         recovery::await_working(shell, journal, self.last_change_us).await
     }
 
+    fn search(&self, index: usize) -> Search {
+        let Context { shell, journal, .. } = self.context;
+        // An active fault may be the reason why the pods or the API server are missing, and cannot end during the wait.
+        let pod_timeout =
+            if self.active.is_empty() { shell.experiment.scenario.timeout() } else { IMPAIRED_LOOKUP };
+        Search { seed: journal.history().seed.rotate_left(32) ^ index as u64, pod_timeout }
+    }
+
     /// Starts the entries with these indexes together.
     async fn start(&mut self, indexes: &[usize]) {
         let Context { shell, schedule, journal } = self.context;
@@ -141,21 +155,32 @@ impl Runner<'_> {
         let mut located = Located::new();
         let mut steps = Vec::new();
         for &index in indexes {
-            let step = async {
-                let step = Step::of(&schedule.faults[index]).map_err(|error| error.reason)?;
-                targets::locate_for(shell, &step, &mut located, journal).await.map(|()| step)
+            let step = match Step::of(&schedule.faults[index]) {
+                Ok(step) => step,
+                Err(error) => {
+                    self.context.not_applied(&[index], &error.reason);
+                    continue;
+                }
             };
-            match step.await {
-                Ok(step) => steps.push((index, step)),
-                Err(reason) => self.context.not_applied(&[index], &reason),
+            match targets::locate_for(shell, &step, self.search(index), &mut located, journal).await {
+                Ok(()) => steps.push((index, step)),
+                Err(error) if error.selects_pods && !self.active.is_empty() => {
+                    self.context.miss(index, &error.to_string())
+                }
+                Err(error) => self.context.not_applied(&[index], &error.to_string()),
             }
         }
         let mut rules = Vec::new();
         let mut commands = Vec::new();
         for (index, step) in steps {
             match step {
-                Step::Fault(rule) => rules
-                    .extend(shell.experiment.expand(&rule, &located).into_iter().map(|rule| (index, rule))),
+                Step::Fault(rule) => {
+                    let expanded = shell.experiment.expand(&rule, &located);
+                    if expanded.is_empty() {
+                        self.context.miss(index, "`peer_pod` has no pod outside `pod`");
+                    }
+                    rules.extend(expanded.into_iter().map(|rule| (index, rule)));
+                }
                 Step::Command(command) => commands.push((index, command)),
                 Step::Image { nodes, image } => {
                     self.start_image(index, shell.experiment.nodes_named(&nodes, &located), &image).await

@@ -34,7 +34,7 @@ use stead_model::{
 use stead_os::poll::{Poller, backoff};
 use tokio::{
     sync::watch,
-    time::{Instant, sleep},
+    time::{Instant, sleep, timeout},
 };
 
 /// Attempts to add or remove the firewall rule that blocks API clients.
@@ -232,8 +232,40 @@ impl Member {
                 return Ok(());
             }
         }
-        self.write_files(pod_network::previous_cni_file(&self.context(true)).into_iter().collect()).await?;
-        self.start_node().await
+        if blocking(has_static_pods).await {
+            // They may include the API server. The other pods wait for the CNI file.
+            return self.start_node().await;
+        }
+        self.start_node_services().await?;
+        let me = Arc::clone(self);
+        self.spawn_task(async move {
+            let mut warnings = Warnings::new(&me.handle);
+            loop {
+                let started = me.start_kubelet_with_network().await;
+                if started.is_ok() {
+                    return;
+                }
+                warnings.report(&started);
+                sleep(RETRY_INTERVAL).await;
+            }
+        });
+        Ok(())
+    }
+
+    /// Starts the kubelet of a returning member once its pods may start. A kubelet that started earlier would report
+    /// NotReady, and check the network again only after ten seconds.
+    async fn start_kubelet_with_network(&self) -> Result<(), KubernetesError> {
+        let context = self.context(true);
+        let mut admits_pods = self.admits_pods.subscribe();
+        // kube-proxy waits for the Node, which only the kubelet can register again.
+        while !*admits_pods.borrow_and_update() && !self.is_deleted() {
+            let _ = timeout(POLL_INTERVAL, admits_pods.changed()).await;
+        }
+        if *admits_pods.borrow() {
+            self.write_files(pod_network::previous_cni_file(&context).into_iter().collect()).await?;
+        }
+        let _ = self.imported.subscribe().wait_for(|done| *done).await;
+        self.start_kubelet(&context).await
     }
 
     /// Starts a control plane and returns once its API server is ready. `joins` is the join token if other control
@@ -338,8 +370,15 @@ impl Member {
         }
     }
 
-    /// Starts the kubelet, kube-proxy, the registry if this node hosts it, and the node's controllers.
+    /// Starts the kubelet together with the node's other services.
     pub async fn start_node(self: &Arc<Self>) -> Result<(), KubernetesError> {
+        let _ = self.imported.subscribe().wait_for(|done| *done).await;
+        self.start_node_services().await?;
+        self.start_kubelet(&self.context(true)).await
+    }
+
+    /// Starts kube-proxy, the registry if this node hosts it, and the node's controllers.
+    async fn start_node_services(self: &Arc<Self>) -> Result<(), KubernetesError> {
         let context = self.context(true);
         if let Some((service, files)) =
             self.handle.spec().agent.as_ref().and_then(|identity| context.registry(identity))
@@ -348,7 +387,6 @@ impl Member {
             self.add_services(vec![service]);
         }
         self.write_files(vec![context.proxy_file()]).await?;
-        let _ = self.imported.subscribe().wait_for(|done| *done).await;
         self.add_services(context.proxy().into_iter().collect());
         self.start_node_controllers();
         let me = Arc::clone(self);
@@ -357,11 +395,14 @@ impl Member {
             let me = Arc::clone(self);
             self.spawn_task(async move { me.label_node().await });
         }
-        self.start_kubelet(&context).await
+        Ok(())
     }
 
     /// Starts the controllers that run on every member.
     pub fn start_node_controllers(self: &Arc<Self>) {
+        self.admits_pods.send_replace(false);
+        let me = Arc::clone(self);
+        self.spawn_task(async move { me.watch_api_service().await });
         let viewer = self.viewer.clone();
         let (nodes, seen) = watch::channel(Vec::new());
         self.start_settings_tasks(seen.clone());
@@ -480,6 +521,11 @@ impl Member {
         self.restore_overlay_files().await;
         self.save_membership(Membership::default()).await
     }
+}
+
+/// Blocks on I/O.
+fn has_static_pods() -> bool {
+    fs::read_dir(paths::STATIC_PODS).is_ok_and(|mut entries| entries.next().is_some())
 }
 
 /// Deletes a directory's contents.

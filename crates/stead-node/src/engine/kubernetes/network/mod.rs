@@ -1,6 +1,7 @@
 //! Networking for pods, Services and the API server.
 
 pub mod api_balancer;
+mod api_service;
 mod dns_port;
 pub mod load_balancer;
 mod network_policy;

@@ -50,6 +50,8 @@ pub struct PodNetworkPlan {
     pub routes: BTreeSet<(IpNet, Option<IpAddr>)>,
     /// The addresses of all nodes. Traffic to them is not masqueraded, because they have routes to the pods.
     pub nodes: BTreeSet<IpAddr>,
+    /// Whether to write the CNI file, without which the kubelet starts only pods that use the node's network.
+    pub admits_pods: bool,
 }
 
 impl PodNetworkPlan {
@@ -126,7 +128,8 @@ impl PodNetworkState {
         if *desired == self.applied {
             return Ok(());
         }
-        if desired.own != self.applied.own
+        if desired.admits_pods
+            && (desired.own != self.applied.own || !self.applied.admits_pods)
             && !desired.own.is_empty()
             && let Some((path, text)) = context.pod_network_file(&desired.own, host_setup::has_br_netfilter())
         {

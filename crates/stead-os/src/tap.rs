@@ -1,6 +1,7 @@
 //! Creates tap devices.
 #![allow(unsafe_code)]
 
+use crate::poll::Poller;
 use rustix::{
     fs::{Mode, OFlags},
     ioctl::{IntegerSetter, Opcode, Updater, ioctl},
@@ -11,7 +12,6 @@ use std::{
     os::fd::{AsFd, OwnedFd},
     time::Duration,
 };
-use stead_os::poll::Poller;
 use tokio::io::unix::AsyncFd;
 
 const TUNSETIFF: Opcode = 0x4004_54CA;
@@ -31,7 +31,7 @@ struct TapRequest {
 const _: () = assert!(size_of::<TapRequest>() == 40);
 
 /// Registers a descriptor that is not a socket with the current runtime.
-pub(crate) fn register(fd: OwnedFd) -> io::Result<AsyncFd<File>> {
+pub fn register(fd: OwnedFd) -> io::Result<AsyncFd<File>> {
     // SAFETY: a `File` owns its descriptor and closes it only on drop.
     Ok(unsafe { AsyncFd::register(File::from(fd)) }?)
 }

@@ -1,7 +1,11 @@
 //! A userspace replacement for netem. It forwards frames between two taps and applies faults with the same code as
-//! Stead's userspace switch.
+//! the switch.
 
-use crate::tap;
+use crate::{
+    fault::Random,
+    frame::MAX_FRAME_BYTES,
+    switch::{Direction, Machine, Switch},
+};
 use rustix::{
     event::{EventfdFlags, PollFd, PollFlags, Timespec, eventfd, poll},
     fs::{OFlags, fcntl_setfl},
@@ -20,11 +24,6 @@ use std::{
     time::{Duration, Instant},
 };
 use stead_model::faults::WireFaults;
-use stead_switch::{
-    fault::Random,
-    frame::MAX_FRAME_BYTES,
-    switch::{Direction, Machine, Switch},
-};
 
 /// The maximum number of frames read from one tap before switching to the other.
 const BATCH_SIZE: usize = 64;
@@ -35,14 +34,14 @@ const NETWORK: usize = 1;
 
 /// A thread that forwards frames. It stops when this value is dropped.
 #[derive(Debug)]
-pub(super) struct UserspaceNetem {
+pub struct UserspaceNetem {
     updates: Sender<WireFaults>,
     wakeup: Arc<OwnedFd>,
 }
 
 impl UserspaceNetem {
     /// Starts forwarding between the node-side and network-side taps. Their frames must have complete checksums.
-    pub(super) fn start(node: OwnedFd, network: OwnedFd, faults: WireFaults) -> io::Result<Self> {
+    pub fn start(node: OwnedFd, network: OwnedFd, faults: WireFaults) -> io::Result<Self> {
         for tap in [&node, &network] {
             fcntl_setfl(tap, OFlags::RDWR | OFlags::NONBLOCK)?;
         }
@@ -60,7 +59,7 @@ impl UserspaceNetem {
         Ok(netem)
     }
 
-    pub(super) fn change(&self, faults: WireFaults) {
+    pub fn change(&self, faults: WireFaults) {
         // If the thread has failed, the supervisor notices the missing taps and starts a new one.
         let _ = self.updates.send(faults);
         self.wake();
@@ -157,12 +156,6 @@ fn change(switch: &mut Switch, faults: WireFaults, now: Duration) {
         // The command that injected the faults has validated them.
         let _ = switch.change_faults(NODE, &[direction], &faults.into(), now);
     }
-}
-
-/// Opens both taps in the calling thread's network namespace.
-pub(super) fn taps(names: [&str; 2]) -> io::Result<[OwnedFd; 2]> {
-    let [node, network] = names;
-    Ok([tap::open_plain(node)?, tap::open_plain(network)?])
 }
 
 #[cfg(test)]

@@ -1,0 +1,154 @@
+//! Drops or impairs the traffic of pods. Everything happens inside a pod's network namespace, so it works with any
+//! network plugin, and disappears with the pod.
+//!
+//! ```text
+//! pod's sockets ── stead-pod ══ userspace netem ══ stead-net ── eth0 ── node
+//! ```
+//! nftables drops packets at `eth0`, and redirects the others through the two taps while there is an impairment. The
+//! kernel's netem would need a module that many hosts lack.
+
+mod ruleset;
+mod sandbox;
+
+use super::{FaultError, Task};
+use crate::{chain, handle::Handle};
+use sandbox::Sandbox;
+use std::{collections::BTreeMap, io, net::IpAddr, sync::Arc, time::Duration};
+use stead_model::{
+    agent::{EventKind, PodRule, TrafficEffect},
+    faults::Process,
+};
+use stead_os::CommandError;
+use tokio::{sync::Mutex, time::sleep};
+
+/// How often to check whether a pod has a new network namespace, as it does after a kill.
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+
+#[derive(Debug, thiserror::Error)]
+pub enum TrafficError {
+    #[error("it uses its node's network; use a fault of the node's link instead")]
+    HostNetwork,
+    #[error("cannot create taps in its network namespace")]
+    Taps(#[source] io::Error),
+    #[error("cannot read its interface")]
+    Interface(#[source] serde_json::Error),
+    #[error(transparent)]
+    Command(#[from] CommandError),
+}
+
+/// The pods of this node whose traffic has faults.
+#[derive(Debug, Default)]
+pub(super) struct PodTraffic(BTreeMap<Process, WatchedPod>);
+
+#[derive(Debug)]
+struct WatchedPod {
+    state: Arc<Mutex<PodState>>,
+    _follower: Task,
+}
+
+#[derive(Debug, Default)]
+struct PodState {
+    /// By the name of their fault.
+    effects: BTreeMap<String, TrafficEffect>,
+    /// The namespace in which the effects are applied.
+    sandbox: Option<Sandbox>,
+}
+
+impl PodTraffic {
+    /// Replaces the rules with this name, and returns whether this node has one of their pods.
+    pub(super) async fn set(
+        &mut self,
+        handle: &Handle,
+        name: &str,
+        rules: Vec<PodRule>,
+    ) -> Result<bool, FaultError> {
+        let mut ended: Vec<Process> = self.0.keys().cloned().collect();
+        let mut has_pod = false;
+        for PodRule { pod, effect } in rules {
+            let failed = |error| FaultError::Traffic(pod.clone(), error);
+            ended.retain(|other| *other != pod);
+            if !self.0.contains_key(&pod) && Sandbox::find(&pod).await.map_err(failed)?.is_none() {
+                continue;
+            }
+            has_pod = true;
+            let watched = self.0.entry(pod.clone()).or_insert_with(|| WatchedPod::new(handle, &pod));
+            let mut state = watched.state.lock().await;
+            state.effects.insert(name.to_owned(), effect);
+            state.apply(handle, &pod).await.map_err(failed)?;
+            handle.event(EventKind::Engine, format!("fault: {name}"));
+        }
+        for pod in ended {
+            self.remove(handle, &pod, name).await.map_err(|error| FaultError::Traffic(pod, error))?;
+        }
+        Ok(has_pod)
+    }
+
+    async fn remove(&mut self, handle: &Handle, pod: &Process, name: &str) -> Result<(), TrafficError> {
+        let Some(shared) = self.0.get(pod).map(|watched| Arc::clone(&watched.state)) else { return Ok(()) };
+        let mut state = shared.lock().await;
+        let Some(effect) = state.effects.remove(name) else { return Ok(()) };
+        if let Err(error) = state.apply(handle, pod).await {
+            // The host repeats the request, which must then try again.
+            state.effects.insert(name.to_owned(), effect);
+            return Err(error);
+        }
+        handle.event(EventKind::Engine, format!("fault ended: {name}"));
+        if state.effects.is_empty() {
+            self.0.remove(pod);
+        }
+        Ok(())
+    }
+}
+
+impl WatchedPod {
+    fn new(handle: &Handle, pod: &Process) -> Self {
+        let state = Arc::default();
+        let follower = Task::spawn(follow(handle.clone(), pod.clone(), Arc::clone(&state)));
+        Self { state, _follower: follower }
+    }
+}
+
+impl PodState {
+    fn has_sandbox(&self) -> bool {
+        self.sandbox.as_ref().is_some_and(Sandbox::is_alive)
+    }
+
+    /// Does nothing while the pod has no processes.
+    async fn apply(&mut self, handle: &Handle, pod: &Process) -> Result<(), TrafficError> {
+        if !self.has_sandbox() {
+            let found = Sandbox::find(pod).await?;
+            match (&mut self.sandbox, found) {
+                (Some(old), Some(new)) if old.is_same(&new) => old.follow_process_of(&new),
+                (_, found) => self.sandbox = found,
+            }
+        }
+        let Some(sandbox) = &mut self.sandbox else { return Ok(()) };
+        let effects: Vec<&TrafficEffect> = self.effects.values().collect();
+        sandbox.apply(handle, &effects).await
+    }
+}
+
+/// Applies the effects to each new network namespace of the pod.
+async fn follow(handle: Handle, pod: Process, state: Arc<Mutex<PodState>>) {
+    let mut last_error = None;
+    loop {
+        sleep(POLL_INTERVAL).await;
+        let mut state = state.lock().await;
+        if state.has_sandbox() && last_error.is_none() {
+            continue;
+        }
+        let error = state.apply(&handle, &pod).await.err().map(|error| chain(&error));
+        if let Some(reason) = error.as_ref().filter(|_| error != last_error) {
+            handle.event(EventKind::Engine, format!("fault: cannot change the traffic of {pod}: {reason}"));
+        }
+        last_error = error;
+    }
+}
+
+/// Returns nothing if the pod does not run on this node.
+pub(super) async fn addresses(handle: &Handle, pod: &Process) -> Result<Vec<IpAddr>, TrafficError> {
+    match Sandbox::find(pod).await? {
+        Some(sandbox) => sandbox.addresses(handle).await,
+        None => Ok(Vec::new()),
+    }
+}

@@ -1,0 +1,85 @@
+//! Converts the faults of a pod's traffic into an nftables script. Has no side effects.
+
+use std::net::IpAddr;
+use stead_model::{agent::TrafficEffect, faults::WireFaults, kubernetes::API_PORT};
+
+/// The interface that every network plugin gives a pod.
+pub(super) const INTERFACE: &str = "eth0";
+/// The tap that takes the packets which the pod sends, and delivers those for the pod.
+pub(super) const POD_TAP: &str = "stead-pod";
+pub(super) const NETWORK_TAP: &str = "stead-net";
+/// Marks the outgoing packets that have passed the impairment.
+const IMPAIRED: u32 = 0x0057_ead0;
+
+/// Returns the sum of all impairments.
+pub(super) fn impairment(effects: &[&TrafficEffect]) -> Option<WireFaults> {
+    let impairments = effects.iter().filter_map(|effect| match effect {
+        TrafficEffect::Impair(faults) => Some(*faults),
+        TrafficEffect::DropApiServer | TrafficEffect::DropAddresses(_) => None,
+    });
+    impairments.reduce(|sum, faults| sum.with(&faults))
+}
+
+/// Returns a script that replaces the previous one. `api_service` has the addresses of the Service `kubernetes`.
+pub(super) fn script(effects: &[&TrafficEffect], api_service: &[IpAddr]) -> String {
+    let mut text = "table netdev stead-faults\ndelete table netdev stead-faults\n".to_owned();
+    if effects.is_empty() {
+        return text;
+    }
+    let mut incoming = drops(effects, api_service, "saddr", "sport");
+    let mut outgoing =
+        format!("meta mark {IMPAIRED:#x} accept\n") + &drops(effects, api_service, "daddr", "dport");
+    text += "table netdev stead-faults {\n";
+    if impairment(effects).is_some() {
+        // The kernel ignores a neighbour's answer that arrives on another interface.
+        let neighbours =
+            "meta protocol arp accept\nicmpv6 type { nd-neighbor-solicit, nd-neighbor-advert } accept\n";
+        incoming += &format!("{neighbours}fwd to \"{NETWORK_TAP}\"\n");
+        outgoing += &format!("{neighbours}fwd to \"{POD_TAP}\"\n");
+        let send = format!("meta mark set {IMPAIRED:#x} fwd to \"{INTERFACE}\"\n");
+        text += &chain("impaired", "ingress", NETWORK_TAP, &send);
+    }
+    text += &chain("incoming", "ingress", INTERFACE, &incoming);
+    text += &chain("outgoing", "egress", INTERFACE, &outgoing);
+    text + "}\n"
+}
+
+fn chain(name: &str, hook: &str, device: &str, rules: &str) -> String {
+    format!("chain {name} {{\ntype filter hook {hook} device \"{device}\" priority 0;\n{rules}}}\n")
+}
+
+/// Returns the rules of one direction. `address` and `port` are the header fields of the remote end.
+fn drops(effects: &[&TrafficEffect], api_service: &[IpAddr], address: &str, port: &str) -> String {
+    let drop_peer = |peer: &IpAddr| {
+        let family = if peer.is_ipv4() { "ip" } else { "ip6" };
+        format!("{family} {address} {peer} drop\n")
+    };
+    let mut rules = String::new();
+    for effect in effects {
+        match effect {
+            TrafficEffect::Impair(_) => {}
+            TrafficEffect::DropAddresses(peers) => rules.extend(peers.iter().map(drop_peer)),
+            TrafficEffect::DropApiServer => {
+                rules.extend(api_service.iter().map(drop_peer));
+                // Some network plugins replace a Service's address before the packet leaves the pod.
+                rules += &format!("tcp {port} {API_PORT} drop\n");
+            }
+        }
+    }
+    rules
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn drops_need_no_taps_and_cover_both_directions() {
+        let peers = TrafficEffect::DropAddresses(vec!["fd00::7".parse().unwrap()]);
+        let text = script(&[&peers, &TrafficEffect::DropApiServer], &["10.96.0.1".parse().unwrap()]);
+        for rule in ["ip6 saddr fd00::7", "ip6 daddr fd00::7", "ip daddr 10.96.0.1", "tcp sport 6443"] {
+            assert!(text.contains(&format!("{rule} drop")), "{text}");
+        }
+        assert!(!text.contains("fwd") && !script(&[], &[]).contains("chain"));
+    }
+}
