@@ -5,20 +5,29 @@ import (
 	"os"
 	"os/exec"
 	"path/filepath"
+	"slices"
 	"strings"
 	"sync"
 )
 
-// usesSudo reports whether stead must be run through sudo.
-func usesSudo() (bool, error) {
-	switch setting := os.Getenv("STEAD_SUDO"); setting {
+// ownVariables are read by this package, and not by stead.
+var ownVariables = []string{"STEAD_SUDO", "STEAD_KEEP_FAILED"}
+
+func booleanVariable(name string) (bool, error) {
+	switch setting := os.Getenv(name); setting {
 	case "", "0", "false":
 		return false, nil
 	case "1", "true":
-		return os.Geteuid() != 0, nil
+		return true, nil
 	default:
-		return false, fmt.Errorf("STEAD_SUDO must be true or false, not %q", setting)
+		return false, fmt.Errorf("%s must be `true` or `false`, in lowercase, not %q", name, setting)
 	}
+}
+
+// usesSudo reports whether stead must be run through sudo.
+func usesSudo() (bool, error) {
+	wanted, err := booleanVariable("STEAD_SUDO")
+	return wanted && os.Geteuid() != 0, err
 }
 
 // sudoArguments returns the arguments with which sudo runs a program. sudo has its own PATH, and drops the other
@@ -27,7 +36,7 @@ func sudoArguments(program string, arguments []string) []string {
 	words := []string{"--non-interactive"}
 	var names []string
 	for _, variable := range os.Environ() {
-		if name, _, _ := strings.Cut(variable, "="); strings.HasPrefix(name, "STEAD_") && name != "STEAD_SUDO" {
+		if name, _, _ := strings.Cut(variable, "="); strings.HasPrefix(name, "STEAD_") && !slices.Contains(ownVariables, name) {
 			names = append(names, name)
 		}
 	}

@@ -40,6 +40,13 @@ type Suite struct {
 	options []Option
 	// copies are the clusters of [PrepareNext]. The next test gets the first.
 	copies [2]*Cluster
+	// current is the cluster that tests get without [PrepareNext].
+	current *Cluster
+	// spare takes the place of a kept cluster.
+	spare *Cluster
+	// kept, unless it is nil, is the cluster of the first failure. It runs until the suite starts again.
+	kept        *Cluster
+	keepsFailed bool
 	// prepared, unless it is nil, receives the result of that cluster's reset.
 	prepared chan error
 	// inUse is held from a reset until the end of its test.
@@ -55,13 +62,19 @@ func Start(ctx context.Context, file string, setup func(*Cluster) error, options
 	if err != nil {
 		return nil, err
 	}
-	suite := &Suite{options: options}
+	keeps, err := booleanVariable("STEAD_KEEP_FAILED")
+	if err != nil {
+		return nil, err
+	}
+	suite := &Suite{options: options, keepsFailed: keeps}
 	if err := suite.claimName(file); err != nil {
 		return nil, err
 	}
 	suite.copies = [2]*Cluster{{Name: suite.cluster.Name + "a"}, {Name: suite.cluster.Name + "b"}}
+	suite.current = &suite.cluster
+	suite.spare = &Cluster{Name: suite.cluster.Name + "c"}
 	if err := suite.prepare(ctx, file, setup); err != nil {
-		return nil, errors.Join(err, errors.New(suite.cluster.reportBundle("setup")), suite.Close())
+		return nil, errors.Join(err, errors.New(suite.reportFailure(&suite.cluster, "setup")), suite.Close())
 	}
 	return suite, nil
 }
@@ -127,7 +140,7 @@ func (s *Suite) prepareNext() {
 // take returns the cluster for a test, even if its reset has failed.
 func (s *Suite) take(ctx context.Context) (*Cluster, error) {
 	if s.prepared == nil {
-		return &s.cluster, s.restore(ctx, &s.cluster)
+		return s.current, s.restore(ctx, s.current)
 	}
 	defer s.prepareNext()
 	return s.copies[0], <-s.prepared
@@ -150,7 +163,7 @@ func (s *Suite) Reset(t testing.TB) *Cluster {
 		defer s.inUse.Unlock()
 		defer s.user.Store(nil)
 		if t.Failed() {
-			t.Log(cluster.reportBundle(name))
+			t.Log(s.reportFailure(cluster, name))
 		}
 	})
 	if err != nil {
@@ -159,7 +172,25 @@ func (s *Suite) Reset(t testing.TB) *Cluster {
 	return cluster
 }
 
-// Close deletes the cluster and its snapshot.
+// reportFailure writes a support bundle, keeps the cluster if that is wanted, and returns lines for the log.
+func (s *Suite) reportFailure(cluster *Cluster, title string) string {
+	report := cluster.reportBundle(title)
+	if s.kept != nil || !s.keepsFailed {
+		return report
+	}
+	if _, err := cluster.Command(context.Background(), "status", cluster.Name); err != nil {
+		return report
+	}
+	s.kept = cluster
+	for _, place := range []**Cluster{&s.current, &s.copies[0], &s.copies[1]} {
+		if *place == cluster {
+			*place = s.spare
+		}
+	}
+	return fmt.Sprintf("%s\nkept cluster %s; delete it with `stead down %[2]s`", report, cluster.Name)
+}
+
+// Close deletes the snapshot, and all clusters except one that STEAD_KEEP_FAILED=true has kept.
 func (s *Suite) Close() error {
 	return errors.Join(s.remove(context.Background()), s.claim.Close())
 }
@@ -169,7 +200,13 @@ func (s *Suite) remove(ctx context.Context) error {
 		<-s.prepared
 		s.prepared = nil
 	}
-	if err := errors.Join(s.cluster.Delete(ctx), s.copies[0].Delete(ctx), s.copies[1].Delete(ctx)); err != nil {
+	var failures []error
+	for _, cluster := range []*Cluster{&s.cluster, s.copies[0], s.copies[1], s.spare} {
+		if cluster != s.kept {
+			failures = append(failures, cluster.Delete(ctx))
+		}
+	}
+	if err := errors.Join(failures...); err != nil {
 		return err
 	}
 	type snapshot struct{ Name string }

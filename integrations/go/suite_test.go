@@ -42,6 +42,11 @@ func check(t *testing.T, err error) {
 	}
 }
 
+func TestThatFails(t *testing.T) {
+	_, err := suite.Reset(t).Exec(t.Context(), "node1", "sh", "-c", "echo failed >/root/state; false")
+	check(t, err)
+}
+
 func TestEachTestStartsFromTheSetUp(t *testing.T) {
 	for _, name := range []string{"first", "second"} {
 		t.Run(name, func(t *testing.T) {
@@ -78,10 +83,5 @@ func TestClientFiles(t *testing.T) {
 		t.Skip("the cluster has no engine")
 	}
 	_, err := suite.Reset(t).Run(t.Context(), "sh", "-c", `grep "PRIVATE KEY" "$INCUS_CONF/client.key"`)
-	check(t, err)
-}
-
-func TestThatFails(t *testing.T) {
-	_, err := suite.Reset(t).Exec(t.Context(), "node1", "false")
 	check(t, err)
 }

@@ -18,6 +18,9 @@ from typing import Any
 
 import pytest
 
+# Stead itself does not read these.
+_OWN_VARIABLES = ("STEAD_SUDO", "STEAD_KEEP_FAILED")
+
 
 class SteadError(Exception):
     """A command has failed. The message has its standard error."""
@@ -30,11 +33,15 @@ def _run(command: list[str], environment: dict[str, str] | None = None) -> str:
     return result.stdout
 
 
-def _uses_sudo() -> bool:
-    setting = os.environ.get("STEAD_SUDO", "")
+def _boolean_variable(name: str) -> bool:
+    setting = os.environ.get(name, "")
     if setting not in ("", "0", "false", "1", "true"):
-        raise SteadError(f"STEAD_SUDO must be true or false, not {setting!r}")
-    return setting in ("1", "true") and os.geteuid() != 0
+        raise SteadError(f"{name} must be `true` or `false`, in lowercase, not {setting!r}")
+    return setting in ("1", "true")
+
+
+def _uses_sudo() -> bool:
+    return _boolean_variable("STEAD_SUDO") and os.geteuid() != 0
 
 
 def _stead(*arguments: str) -> str:
@@ -44,7 +51,7 @@ def _stead(*arguments: str) -> str:
         if shutil.which("sudo") is None:
             raise SteadError("STEAD_SUDO is set, but sudo is not installed")
         # sudo has its own PATH, and drops the other variables unless it is asked to keep them.
-        names = sorted(name for name in os.environ if name.startswith("STEAD_") and name != "STEAD_SUDO")
+        names = sorted(name for name in os.environ if name.startswith("STEAD_") and name not in _OWN_VARIABLES)
         preserve = [f"--preserve-env={','.join(names)}"] if names else []
         command = ["sudo", "--non-interactive", *preserve, "--", shutil.which(command[0]) or command[0]]
     return _run([*command, *arguments])
@@ -102,9 +109,13 @@ class Cluster:
 class _Suite:
     """A cluster and a snapshot with the same name. With `prepares_next`, tests alternate between two copies."""
 
-    def __init__(self, name: str, prepares_next: bool) -> None:
+    def __init__(self, name: str, prepares_next: bool, keeps_failed: bool) -> None:
         self.original = Cluster(name)
         self._copies = [Cluster(f"{name}a"), Cluster(f"{name}b")]
+        self._current = self.original
+        self._spare = Cluster(f"{name}c")
+        self._kept: Cluster | None = None
+        self._keeps_failed = keeps_failed
         self._prepares_next = prepares_next
         self._background = ThreadPoolExecutor(1)
         self._next: Future[Cluster] | None = None
@@ -117,7 +128,7 @@ class _Suite:
     def take(self) -> Cluster:
         """Returns a cluster for a test. The previous test must have ended."""
         if not self._prepares_next:
-            return self._reset(self.original)
+            return self._reset(self._current)
         if self._next is None:
             self.original._delete()
         prepared, self._next = self._next, None
@@ -128,13 +139,28 @@ class _Suite:
 
     def upcoming(self) -> Cluster:
         """Returns the cluster that `take` returns next, or fails to reset."""
-        return self._copies[0] if self._prepares_next else self.original
+        return self._copies[0] if self._prepares_next else self._current
+
+    def keep(self, cluster: Cluster) -> list[str]:
+        """Takes the first failed cluster out of use, if that is wanted. Returns lines for the report."""
+        if self._kept or not self._keeps_failed:
+            return []
+        try:
+            cluster.stead("status")
+        except SteadError:
+            return []
+        self._kept = cluster
+        self._copies = [self._spare if copy is cluster else copy for copy in self._copies]
+        if self._current is cluster:
+            self._current = self._spare
+        return [f"kept cluster {cluster.name}; delete it with `stead down {cluster.name}`"]
 
     def remove(self) -> None:
         if self._next:
             self._next.exception()
-        for cluster in [self.original, *self._copies]:
-            cluster._delete()
+        for cluster in [self.original, *self._copies, self._spare]:
+            if cluster is not self._kept:
+                cluster._delete()
         snapshots = json.loads(_stead("snapshot", "ls", "--json"))
         if any(one["name"] == self.original.name for one in snapshots):
             self.original.stead("snapshot rm")
@@ -147,6 +173,7 @@ class Hooks:
 
 
 _CLUSTER = pytest.StashKey[Cluster]()
+_SUITE = pytest.StashKey[_Suite]()
 
 
 def pytest_addhooks(pluginmanager: pytest.PytestPluginManager) -> None:
@@ -194,7 +221,9 @@ def _save_bundle(config: pytest.Config, cluster: Cluster, title: str) -> str:
 def _stead_session(request: pytest.FixtureRequest) -> Iterator[_Suite]:
     file = request.config.rootpath / str(request.config.getini("stead_cluster"))
     with _claim_name(file) as name:
-        suite = _Suite(name, bool(request.config.getini("stead_prepare_next")))
+        prepares_next = bool(request.config.getini("stead_prepare_next"))
+        suite = _Suite(name, prepares_next, _boolean_variable("STEAD_KEEP_FAILED"))
+        request.config.stash[_SUITE] = suite
         cluster = suite.original
         suite.remove()
         try:
@@ -205,7 +234,7 @@ def _stead_session(request: pytest.FixtureRequest) -> Iterator[_Suite]:
                 option = "--memory" if request.config.getini("stead_memory") else "--no-restart"
                 cluster.stead("snapshot create", name, option)
             except Exception:
-                print(_save_bundle(request.config, cluster, "setup"))
+                print(_save_bundle(request.config, cluster, "setup"), *suite.keep(cluster), sep="\n")
                 raise
             yield suite
         finally:
@@ -223,4 +252,6 @@ def stead(request: pytest.FixtureRequest, _stead_session: _Suite) -> Cluster:
 def pytest_runtest_makereport(item: pytest.Item) -> Generator[None, Any, None]:
     report = (yield).get_result()
     if report.failed and _CLUSTER in item.stash:
-        report.sections.append(("stead", _save_bundle(item.config, item.stash[_CLUSTER], item.nodeid)))
+        cluster = item.stash[_CLUSTER]
+        lines = [_save_bundle(item.config, cluster, item.nodeid), *item.config.stash[_SUITE].keep(cluster)]
+        report.sections.append(("stead", "\n".join(lines)))

@@ -18,4 +18,7 @@ onboot:
   - { name: configure, command: [/usr/local/bin/configure] }
 services:
   - { name: valkey, command: [valkey-server, /data/valkey.conf] }
-  - { name: sentinel, command: [valkey-sentinel, /data/sentinel.conf] }
+  - name: sentinel
+    command: [valkey-sentinel, /data/sentinel.conf]
+    # Sentinels need ten seconds to learn of each other and of the replicas, and cannot fail over before that.
+    ready: { command: [sh, -c, "valkey-cli -p 26379 info sentinel | grep -q 'slaves=2,sentinels=3'"] }

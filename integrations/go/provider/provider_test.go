@@ -12,6 +12,7 @@ import (
 	"sigs.k8s.io/e2e-framework/pkg/envconf"
 	"sigs.k8s.io/e2e-framework/pkg/envfuncs"
 	"sigs.k8s.io/e2e-framework/pkg/features"
+	"sigs.k8s.io/e2e-framework/support"
 
 	"stead/integrations/go/provider"
 )
@@ -48,4 +49,39 @@ func TestTheFrameworkReachesTheClusterAfterAFault(t *testing.T) {
 		return ctx
 	}
 	environment.Test(t, features.New("nodes").Assess("are listed", assess).Feature())
+}
+
+func TestNodeOperations(t *testing.T) {
+	assess := func(ctx context.Context, t *testing.T, config *envconf.Config) context.Context {
+		perform := func(operation support.NodeOperation, node *support.Node) error {
+			_, err := envfuncs.PerformNodeOperation(name, operation, node)(ctx, config)
+			return err
+		}
+		added := &support.Node{Cluster: name}
+		for _, step := range []struct {
+			operation support.NodeOperation
+			last      string
+		}{
+			{support.AddNode, "node3 worker running"},
+			{support.StopNode, "node3 worker stopped"},
+			{support.StartNode, "node3 worker running"},
+			{support.RemoveNode, "node2 worker running"},
+		} {
+			if err := perform(step.operation, added); err != nil {
+				t.Fatal(err)
+			}
+			nodes, err := cluster.ListNode(ctx)
+			if err != nil {
+				t.Fatal(err)
+			}
+			if last := nodes[len(nodes)-1]; last.Name+" "+last.Role+" "+last.State != step.last {
+				t.Fatal(step, nodes)
+			}
+		}
+		if err := perform(support.RemoveNode, &support.Node{Cluster: name, Name: "node1"}); err == nil {
+			t.Fatal("another node than the last one was removed")
+		}
+		return ctx
+	}
+	environment.Test(t, features.New("nodes").Assess("come and go", assess).Feature())
 }

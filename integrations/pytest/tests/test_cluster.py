@@ -7,6 +7,10 @@ import pytest
 from pytest_stead import SteadError
 
 
+def test_that_fails(stead):
+    stead.exec("node1", "sh", "-c", "echo failed >/root/state; false")
+
+
 @pytest.mark.parametrize("attempt", [1, 2])
 def test_each_test_starts_from_the_set_up(stead, attempt):
     assert stead.exec("node1", "cat", "/root/state") == "installed\n"
@@ -29,7 +33,3 @@ def test_a_node_returns_after_a_power_cut(stead):
 @pytest.mark.skipif("HAS_ENGINE" not in os.environ, reason="the cluster has no engine")
 def test_client_files(stead):
     assert "PRIVATE KEY" in stead.run("sh", "-c", 'cat "$INCUS_CONF/client.key"')
-
-
-def test_that_fails(stead):
-    stead.exec("node1", "false")

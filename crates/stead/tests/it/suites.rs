@@ -29,11 +29,21 @@ services:
       while ($c = $s->accept) { print $c "hello"; close $c }']
 "#;
 
+const KEEP_FAILED: &str = "STEAD_KEEP_FAILED";
+/// The values of `prepare_next` and of [`KEEP_FAILED`].
+const SETTINGS: [(&str, &str); 3] = [("false", "false"), ("false", "true"), ("true", "true")];
+
 /// Runs a suite in the state directory.
 fn run_suite(w: &World, command: &mut Command) -> CommandOutput {
     command.current_dir(&w.state).env("STEAD", binaries::stead()).env("STEAD_STATE_DIR", &w.state);
     let output = decode_output(command.stdin(Stdio::null()).output().unwrap());
     println!("{}{}", output.stdout, output.stderr);
+    if command.get_envs().any(|variable| variable == (KEEP_FAILED.as_ref(), Some("true".as_ref()))) {
+        let (_, rest) = output.stdout.split_once("kept cluster ").expect("a cluster is kept");
+        let (kept, _) = rest.split_once(';').unwrap();
+        assert_eq!(w.ok(&["exec", kept, "node1", "--", "cat", "/root/state"]), "failed\n");
+        w.ok(&["down", kept]);
+    }
     assert_eq!([w.ok(&["ls", "--json"]).trim(), w.ok(&["snapshot", "ls", "--json"]).trim()], ["[]"; 2]);
     output
 }
@@ -62,12 +72,12 @@ fn the_pytest_plugin_resets_its_cluster_for_each_test() {
     let w = World::new(&["base"]);
     w.file("cluster", CLUSTER);
     let plugin = checkout().join("integrations/pytest");
-    for prepares_next in [false, true] {
+    for (prepares_next, keeps) in SETTINGS {
         let mut pytest = Command::new("pytest-3");
         pytest
             .args(["-p", "pytest_stead", "-p", "no:cacheprovider", "--rootdir", "."])
             .arg(plugin.join("tests"));
-        pytest.arg(format!("--override-ini=stead_prepare_next={prepares_next}"));
+        pytest.arg(format!("--override-ini=stead_prepare_next={prepares_next}")).env(KEEP_FAILED, keeps);
         let output = run_suite(&w, pytest.env("PYTHONPATH", &plugin).env("PYTHONDONTWRITEBYTECODE", "1"));
         assert!(output.code == 1 && output.stdout.contains("= 1 failed, 3 passed, 1 skipped in"));
         assert_one_bundle(&w, "test_that_fails", &output);
@@ -79,8 +89,11 @@ fn the_go_package_resets_its_cluster_for_each_test() {
     let w = World::new(&["base"]);
     w.file("cluster", CLUSTER);
     let binary = compile_go_tests(&w.state, ".");
-    for prepares_next in ["false", "true"] {
-        let output = run_suite(&w, Command::new(&binary).arg("-test.v").env("PREPARE_NEXT", prepares_next));
+    for (prepares_next, keeps) in SETTINGS {
+        let output = run_suite(
+            &w,
+            Command::new(&binary).arg("-test.v").env("PREPARE_NEXT", prepares_next).env(KEEP_FAILED, keeps),
+        );
         assert_eq!(["--- PASS", "--- FAIL"].map(|line| output.stdout.matches(line).count()), [4, 1]);
         assert_one_bundle(&w, "TestThatFails", &output);
     }

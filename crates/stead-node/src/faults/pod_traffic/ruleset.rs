@@ -11,6 +11,19 @@ pub(super) const NETWORK_TAP: &str = "stead-net";
 /// Marks the outgoing packets that have passed the impairment.
 const IMPAIRED: u32 = 0x0057_ead0;
 
+/// The words of nftables for the packets of one direction.
+struct Direction {
+    /// The header fields of the remote end.
+    address: &'static str,
+    port: &'static str,
+    discard: &'static str,
+}
+
+const INCOMING: Direction = Direction { address: "saddr", port: "sport", discard: "drop" };
+/// With `drop`, the sender would get an error, which a partition never causes. The loopback interface silently ignores
+/// a frame for another MAC address.
+const OUTGOING: Direction = Direction { address: "daddr", port: "dport", discard: "fwd to lo" };
+
 /// Returns the sum of all impairments.
 pub(super) fn impairment(effects: &[&TrafficEffect]) -> Option<WireFaults> {
     let impairments = effects.iter().filter_map(|effect| match effect {
@@ -26,9 +39,8 @@ pub(super) fn script(effects: &[&TrafficEffect], api_service: &[IpAddr]) -> Stri
     if effects.is_empty() {
         return text;
     }
-    let mut incoming = drops(effects, api_service, "saddr", "sport");
-    let mut outgoing =
-        format!("meta mark {IMPAIRED:#x} accept\n") + &drops(effects, api_service, "daddr", "dport");
+    let mut incoming = drops(effects, api_service, &INCOMING);
+    let mut outgoing = format!("meta mark {IMPAIRED:#x} accept\n") + &drops(effects, api_service, &OUTGOING);
     text += "table netdev stead-faults {\n";
     if impairment(effects).is_some() {
         // The kernel ignores a neighbour's answer that arrives on another interface.
@@ -48,11 +60,11 @@ fn chain(name: &str, hook: &str, device: &str, rules: &str) -> String {
     format!("chain {name} {{\ntype filter hook {hook} device \"{device}\" priority 0;\n{rules}}}\n")
 }
 
-/// Returns the rules of one direction. `address` and `port` are the header fields of the remote end.
-fn drops(effects: &[&TrafficEffect], api_service: &[IpAddr], address: &str, port: &str) -> String {
+fn drops(effects: &[&TrafficEffect], api_service: &[IpAddr], direction: &Direction) -> String {
+    let Direction { address, port, discard } = direction;
     let drop_peer = |peer: &IpAddr| {
         let family = if peer.is_ipv4() { "ip" } else { "ip6" };
-        format!("{family} {address} {peer} drop\n")
+        format!("{family} {address} {peer} {discard}\n")
     };
     let mut rules = String::new();
     for effect in effects {
@@ -62,7 +74,7 @@ fn drops(effects: &[&TrafficEffect], api_service: &[IpAddr], address: &str, port
             TrafficEffect::DropApiServer => {
                 rules.extend(api_service.iter().map(drop_peer));
                 // Some network plugins replace a Service's address before the packet leaves the pod.
-                rules += &format!("tcp {port} {API_PORT} drop\n");
+                rules += &format!("tcp {port} {API_PORT} {discard}\n");
             }
         }
     }
@@ -78,8 +90,8 @@ mod tests {
         let peers = TrafficEffect::DropAddresses(vec!["fd00::7".parse().unwrap()]);
         let text = script(&[&peers, &TrafficEffect::DropApiServer], &["10.96.0.1".parse().unwrap()]);
         for rule in ["ip6 saddr fd00::7", "ip6 daddr fd00::7", "ip daddr 10.96.0.1", "tcp sport 6443"] {
-            assert!(text.contains(&format!("{rule} drop")), "{text}");
+            assert!(text.contains(&format!("\n{rule} ")), "{text}");
         }
-        assert!(!text.contains("fwd") && !script(&[], &[]).contains("chain"));
+        assert!(!text.contains(POD_TAP) && !script(&[], &[]).contains("chain"));
     }
 }

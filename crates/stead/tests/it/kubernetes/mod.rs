@@ -5,6 +5,7 @@ mod crio;
 mod faults;
 mod health;
 mod node;
+mod operators;
 mod outages;
 mod pods;
 mod registries;

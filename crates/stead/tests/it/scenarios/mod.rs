@@ -331,6 +331,46 @@ fn a_stateful_set_survives_faults_of_its_pods_and_nodes() {
     assert_eq!((failed, found["runs"][0]["faults"].as_array().unwrap().len()), (0, 3), "{found:#}");
 }
 
+#[stead_test(engine, programs("python3", "go"), uses(Kubernetes), long)]
+fn a_controller_loses_writes_only_if_it_works_without_its_lease() {
+    let w = World::new(&["kubernetes-node"]);
+    let options = ["--seeds", "4", "--jobs", "2", "--no-shrink", "--set"];
+    let run = |setting| run_example(&w, "controller/test.yaml", &[&options[..], &[setting]].concat());
+    let (failed, found) = run("on_lost_lease=continue");
+    assert!(failed >= 3 && found.to_string().contains("cut off from the API server"), "{found:#}");
+    let (failed, found) = run("on_lost_lease=exit");
+    assert_eq!(failed, 0, "{found:#}");
+}
+
+#[stead_test(engine, uses(Kubernetes), long)]
+fn targets_select_pods_by_label_and_by_owner() {
+    let bench = Bench { w: World::new(&["kubernetes-node"]) };
+    bench.w.file("cluster", "name: targets\nimage: kubernetes-node\nnodes: 2\nmachine: {backend: namespace}");
+    let text = "
+workload: [{tcp: 'node1:10250'}]
+targets:
+  dns: {labels: 'k8s-app in (kube-dns)', namespace: kube-system}
+  first: {owner: Deployment/coredns, namespace: kube-system, count: 1}
+faults:
+  - {at: 1s, for: 2s, pod: dns, pause: true}
+  - {at: 4s, for: 1s, pod: first, down: true, peer_pod: dns}
+  - {at: 6s, for: 1s, node: first, cpu: 50%}
+checks: {recovers_within: 1min}";
+    let report = bench.test(text, &[], 0);
+    let described = |index: usize| report["runs"][0]["faults"][index]["description"].as_str().unwrap();
+    let pods = |index: usize| described(index).matches("pod kube-system/coredns-").count();
+    assert!(pods(0) == 2 && described(0).ends_with(": paused"), "{report:#}");
+    assert!(pods(1) == 2 && described(1).contains(": cut off from pod"), "{report:#}");
+    assert!(described(2).starts_with("node") && !described(2).contains(','), "{report:#}");
+}
+
+#[test]
+fn the_controllers_example_has_at_most_twenty_lines() {
+    let lines =
+        |name| fs::read_to_string(format!("{EXAMPLES}/controller/{name}.yaml")).unwrap().lines().count();
+    assert!(lines("test") + lines("cluster") <= 20);
+}
+
 #[test]
 fn the_examples_are_short_and_valid() {
     let scenarios = ["etcd/kubernetes", "etcd/safe", "etcd/unsafe", "nats/safe", "nats/unsafe"];

@@ -239,6 +239,9 @@ impl Member {
         self.start_node_services().await?;
         let me = Arc::clone(self);
         self.spawn_task(async move {
+            // After failed requests, kube-proxy would wait for up to 30 s.
+            me.await_api_server().await;
+            me.add_services(me.context(true).proxy().into_iter().collect());
             let mut warnings = Warnings::new(&me.handle);
             loop {
                 let started = me.start_kubelet_with_network().await;
@@ -370,14 +373,16 @@ impl Member {
         }
     }
 
-    /// Starts the kubelet together with the node's other services.
+    /// Starts the kubelet and kube-proxy together with the node's other services.
     pub async fn start_node(self: &Arc<Self>) -> Result<(), KubernetesError> {
         let _ = self.imported.subscribe().wait_for(|done| *done).await;
         self.start_node_services().await?;
-        self.start_kubelet(&self.context(true)).await
+        let context = self.context(true);
+        self.add_services(context.proxy().into_iter().collect());
+        self.start_kubelet(&context).await
     }
 
-    /// Starts kube-proxy, the registry if this node hosts it, and the node's controllers.
+    /// Starts the node's controllers, and the registry if this node hosts it.
     async fn start_node_services(self: &Arc<Self>) -> Result<(), KubernetesError> {
         let context = self.context(true);
         if let Some((service, files)) =
@@ -387,7 +392,6 @@ impl Member {
             self.add_services(vec![service]);
         }
         self.write_files(vec![context.proxy_file()]).await?;
-        self.add_services(context.proxy().into_iter().collect());
         self.start_node_controllers();
         let me = Arc::clone(self);
         self.spawn_task(async move { me.track_pods().await });

@@ -3,7 +3,7 @@
 //! After a boot, the kubelet would otherwise be faster than kube-proxy, and than the API server that must add itself to
 //! the Service again. Operators exit if their first request fails, and then wait out the kubelet's backoff.
 
-use crate::engine::kubernetes::{FAST_POLL_INTERVAL, Member, READY_TIMEOUT, health::warnings::Warnings};
+use crate::engine::kubernetes::{FAST_POLL_INTERVAL, Member, health::warnings::Warnings};
 use serde_json::Value;
 use std::{net::SocketAddr, time::Duration};
 use stead_model::kubernetes::ProxyMode;
@@ -15,6 +15,8 @@ use tokio::{
 
 const SERVICE: &str = "/api/v1/namespaces/default/services?fieldSelector=metadata.name%3Dkubernetes";
 const PORT: u16 = 443;
+/// Longer than the API servers take to remove one that has lost its power from the Service.
+const SERVICE_TIMEOUT: Duration = Duration::from_secs(30);
 /// A connection that precedes kube-proxy's rules never succeeds, so give up on it early.
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(200);
 /// Each connection goes to a random API server, and the Service may still list some that are off.
@@ -28,14 +30,9 @@ impl Member {
             self.admits_pods.send_replace(true);
             return;
         }
+        let address = self.await_api_server().await;
         let began = Instant::now();
-        let address = loop {
-            match self.api_service_address().await {
-                Some(address) => break address,
-                None => sleep(backoff(FAST_POLL_INTERVAL, began.elapsed())).await,
-            }
-        };
-        let poller = Poller::with_backoff(READY_TIMEOUT / 4, FAST_POLL_INTERVAL);
+        let poller = Poller::with_backoff(SERVICE_TIMEOUT, FAST_POLL_INTERVAL);
         let mut warnings = Warnings::new(&self.handle);
         while !self.can_connect(address).await {
             if !poller.wait().await {
@@ -47,6 +44,17 @@ impl Member {
             }
         }
         self.admits_pods.send_replace(true);
+    }
+
+    /// Waits until an API server answers this node, and returns the address of its Service.
+    pub async fn await_api_server(&self) -> SocketAddr {
+        let began = Instant::now();
+        loop {
+            match self.api_service_address().await {
+                Some(address) => return address,
+                None => sleep(backoff(FAST_POLL_INTERVAL, began.elapsed())).await,
+            }
+        }
     }
 
     /// The node's credentials may list Services, but not get one.

@@ -1,0 +1,119 @@
+//! Tests what the tests of an operator rely on: faults of pods' traffic, clean starts after a reset, and loaded images.
+
+use super::client::Kube;
+use crate::common::{World, eventually};
+use std::collections::BTreeMap;
+use stead_testkit::{parts::Parts, stead_test};
+
+const CLUSTER: &str = "t-operators";
+const REACH_API: &str = "nc -w 3 $KUBERNETES_SERVICE_HOST 443 -e /usr/bin/id";
+const LOADED: &str = "
+name: loaded
+kind: container
+base: {debian: {suite: trixie, essential: false, packages: [busybox-static]}}
+container: {names: ['localhost/loaded:1'], command: [/usr/bin/busybox, sleep, '1000']}";
+
+fn run_pod(kube: &Kube, name: &str, image: &str, node: &str) {
+    let overrides = format!(r#"{{"spec": {{"nodeName": "{node}", "terminationGracePeriodSeconds": 0}}}}"#);
+    kube.ok(&["run", name, "--image", image, "--image-pull-policy", "Never", "--overrides", &overrides]);
+    kube.ok(&["wait", "--for", "condition=Ready", "--timeout", "2m", "pod", name]);
+}
+
+fn restarts(kube: &Kube) -> BTreeMap<String, u64> {
+    let pods = kube.json(&["get", "pods", "--all-namespaces"]);
+    let of_pod = |pod: &serde_json::Value| {
+        (
+            pod["metadata"]["name"].to_string(),
+            pod["status"]["containerStatuses"][0]["restartCount"].as_u64().unwrap(),
+        )
+    };
+    pods["items"].as_array().unwrap().iter().map(of_pod).collect()
+}
+
+#[stead_test(engine, uses(Kubernetes), long)]
+fn pods_have_faults_and_return_after_resets_and_losses() {
+    let w = World::new(&["kubernetes-node"]);
+    w.ok(&[
+        "create",
+        CLUSTER,
+        "--engine",
+        "kubernetes",
+        "--nodes",
+        "3",
+        "--no-internet",
+        "--disk-size",
+        "4GiB",
+    ]);
+    let kube = Kube::new(&w, CLUSTER);
+    let fault =
+        |options: &str| w.ok(&Vec::from_iter(["fault", CLUSTER].into_iter().chain(options.split(' '))));
+    let heal = || w.ok(&["heal", CLUSTER]);
+    let in_pod = |pod: &str, script: &str| kube.run(&["exec", pod, "--", "sh", "-c", script]);
+    let works = |pod: &str, script: &str| in_pod(pod, script).code == 0;
+    for (pod, node) in [("a", "node1"), ("b", "node2"), ("c", "node2")] {
+        run_pod(&kube, pod, "localhost/toolbox:1", node);
+    }
+    kube.ok(&["expose", "pod", "b", "--port", "80", "--target-port", "8080"]);
+    let reach_service = "wget -T 3 -q -O - b";
+    eventually("the Service", || works("a", reach_service));
+    let addresses = kube.ok(&["get", "pod", "b", "--output", "jsonpath={.status.podIPs[*].ip}"]);
+    let pings = Vec::from_iter(addresses.split(' ').map(|address| format!("ping -c 1 -W 3 {address}")));
+    let round_trip_ms = |ping: &str| -> Option<f64> {
+        in_pod("a", ping).stdout.split_once("time=")?.1.split(' ').next()?.parse().ok()
+    };
+    let mut parts = Parts::new();
+
+    parts.run("a pod is cut off from one peer, also through its Service", || {
+        fault("--pod a --down --peer-pod b");
+        for ping in &pings {
+            let lost = in_pod("a", ping);
+            assert!(lost.stdout.contains("100% packet loss"), "{lost:?}");
+        }
+        assert!(!works("a", reach_service) && works("a", REACH_API) && works("c", reach_service));
+        heal();
+        assert!(works("a", reach_service));
+    });
+    parts.run("a delay and a cut from the API server add up, and outlast a kill", || {
+        fault("--pod a --delay 200ms");
+        fault("--pod a --down --api-server");
+        assert!(pings.iter().all(|ping| round_trip_ms(ping) >= Some(400.0)));
+        assert!(!works("a", REACH_API) && works("c", REACH_API));
+        fault("--pod a --kill");
+        eventually("the delay of the new sandbox", || round_trip_ms(&pings[0]) >= Some(400.0));
+        assert!(!works("a", REACH_API));
+        heal();
+        assert!(works("a", REACH_API) && !in_pod("a", "ip link").stdout.contains("stead-"));
+    });
+    parts.run("a missing peer is refused, and leaves no fault", || {
+        assert_eq!(w.stead(&["fault", CLUSTER, "--pod", "a", "--down", "--peer-pod", "none"]).code, 2);
+        assert!(!w.ok(&["status", CLUSTER, "--json"]).contains("pod-traffic"));
+    });
+    kube.ok(&["delete", "pods", "--all"]);
+
+    let archive = w.state.join("loaded.tar").display().to_string();
+    w.ok(&["image", "build", &w.file("loaded", LOADED)]);
+    w.ok(&["image", "export", "loaded", "--output", &archive]);
+    w.ok(&["image", "load", CLUSTER, &archive]);
+    std::fs::remove_file(archive).unwrap();
+    let operator = format!("{REACH_API} || exit 1; exec host-name serve");
+    let create = ["create", "deployment", "operator", "--replicas", "3", "--image", "localhost/toolbox:1"];
+    kube.ok(&[&create[..], &["--", "sh", "-c", &operator]].concat());
+    w.ok(&["wait", CLUSTER]);
+    let before = restarts(&kube);
+    w.ok(&["snapshot", "create", CLUSTER, "installed", "--no-restart"]);
+
+    parts.run("after a reset, no pod starts before it can reach the API server", || {
+        for _ in 0..2 {
+            w.ok(&["snapshot", "restore", CLUSTER, "installed"]);
+            w.ok(&["wait", CLUSTER]);
+            let after = restarts(&kube);
+            assert!(before.iter().all(|(pod, count)| after[pod] == count + 1), "{before:?} {after:?}");
+        }
+    });
+    parts.run("the replacement of a lost node has the images that were loaded before the snapshot", || {
+        fault("node3 --lose");
+        heal();
+        run_pod(&kube, "loaded", "localhost/loaded:1", "node3");
+    });
+    parts.end();
+}
