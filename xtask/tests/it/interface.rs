@@ -1,13 +1,13 @@
 //! Checks that no released agent route or public library item is removed. See `releases/README.md`.
 
+#[path = "../../../crates/stead/tests/it/interface/lists.rs"]
+mod lists;
 mod public_items;
 
+use lists::assert_only_grows;
 use std::{collections::BTreeSet, fs, path::PathBuf};
 use stead_node::api::{RouteError, route};
-use stead_testkit::{
-    released,
-    released::{Recording, assert_only_grows},
-};
+use stead_testkit::{released, released::Recording};
 
 fn checkout() -> PathBuf {
     Recording::requested().map_or_else(released::checkout, |release| release.checkout)
@@ -25,7 +25,7 @@ fn agent_routes_only_grow() {
             let (method, path) = line.split_once(' ').unwrap();
             matches!(route(method, path), Ok(_) | Err(RouteError::Query { .. }))
         };
-        released::recorded("routes").into_iter().map(|(_, line)| line).filter(is_served).collect()
+        lists::recorded("routes").into_iter().map(|released| released.entry).filter(is_served).collect()
     };
     assert_only_grows("routes", &routes);
 }

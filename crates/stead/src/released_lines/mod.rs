@@ -1,11 +1,14 @@
 //! Property tests: a command line that a recorded release accepted still means the same.
 //!
-//! The lines are generated from `releases/*/flags.txt` with a fixed seed, and are resolved like a user's, but not run. That
+//! The lines are generated from `releases/flags.txt` with a fixed seed, and are resolved like a user's, but not run. That
 //! record has no positional arguments and no rules between flags. `exec` and `up` have a model of those, and the lines of
 //! other commands are compared only if the current rules accept them.
 
 mod exec;
 mod flags;
+#[allow(dead_code, reason = "these tests only read a list")]
+#[path = "../../tests/it/interface/lists.rs"]
+mod lists;
 mod up;
 
 use crate::{Context, cli, commands::Cli, expand_aliases, naming};
@@ -13,7 +16,7 @@ use clap::{ArgMatches, CommandFactory, error::ErrorKind};
 use std::{collections::BTreeMap, ffi::OsString};
 use stead_cluster::{Host, Record};
 use stead_model::ClusterSpec;
-use stead_testkit::{random::Random, released};
+use stead_testkit::random::Random;
 
 /// The only cluster. Its nodes are node1 and node2.
 const CLUSTER: &str = "dev";
@@ -43,8 +46,8 @@ impl ReleasedCommand {
 
 fn released_commands() -> Vec<ReleasedCommand> {
     let mut commands = BTreeMap::<(String, String), Vec<Flag>>::new();
-    for (commit, line) in released::recorded("flags") {
-        let Some(line) = line.strip_prefix("stead ").filter(|line| !line.starts_with('-')) else { continue };
+    for lists::Released { commit, entry } in lists::recorded("flags") {
+        let Some(line) = entry.strip_prefix("stead ").filter(|line| !line.starts_with('-')) else { continue };
         let flag_start = line.find(" -").unwrap_or(line.len());
         let flags = commands.entry((commit, line[..flag_start].to_owned())).or_default();
         let flag = line[flag_start..].trim_start();

@@ -1,8 +1,9 @@
 //! Checks that no released command or flag disappears. Each line is `COMMAND`, `COMMAND --FLAG`, or `COMMAND --FLAG=`
 //! for a flag that takes a value.
 
+use super::lists::assert_only_grows;
 use std::collections::BTreeSet;
-use stead_testkit::released::{Recording, assert_only_grows};
+use stead_testkit::released::Recording;
 
 /// Collects commands and flags from the clap definition, including hidden aliases.
 fn defined(command: &clap::Command, words: &str, all: &mut BTreeSet<String>) {

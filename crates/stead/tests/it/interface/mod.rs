@@ -3,6 +3,7 @@
 
 mod faults;
 mod flags;
+mod lists;
 mod output;
 mod scenario;
 mod schemas;
@@ -20,4 +21,14 @@ fn stead() -> Command {
 /// Returns the source tree that [`stead`] was built from.
 fn checkout() -> PathBuf {
     Recording::requested().map_or_else(released::checkout, |release| release.checkout)
+}
+
+#[test]
+fn a_recording_changes_only_the_entries_of_its_release() {
+    let mut list = lists::List::parse("[old]\ndropped\nkept\n");
+    list.record("new", &["kept".to_owned(), "mistake".to_owned()].into());
+    list.record("new", &["added".to_owned(), "kept".to_owned()].into());
+    let text = "[new]\nadded\n\n[new old]\nkept\n\n[old]\ndropped\n";
+    assert_eq!(list.to_string(), text);
+    assert_eq!(lists::List::parse(text).to_string(), text);
 }

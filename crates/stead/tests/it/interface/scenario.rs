@@ -2,6 +2,7 @@
 //!
 //! When a release is being recorded, a scenario also saves its state files as fixtures.
 
+use super::lists::assert_only_grows;
 use crate::common::{CommandOutput, World, decode_output};
 use serde_json::Value;
 use std::{
@@ -9,7 +10,7 @@ use std::{
     fs,
     process::{Command, Stdio},
 };
-use stead_testkit::released::{Recording, assert_only_grows};
+use stead_testkit::released::Recording;
 
 /// Keys whose content depends on the host, the distribution's packages or timing.
 const VARYING: &[&str] =

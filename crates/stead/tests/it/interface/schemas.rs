@@ -1,8 +1,8 @@
 //! Checks that no released key disappears from the input files, the chart's values or `user.stead.*`.
 
+use super::lists::assert_only_grows;
 use serde_json::Value;
 use std::{collections::BTreeSet, fs, path::Path};
-use stead_testkit::released::assert_only_grows;
 
 /// Adds a line for each key (`PATH`), each optional key (`PATH optional`) and each enum value (`PATH = VALUE`). `open`
 /// holds the schema references that are currently being followed, which prevents endless recursion on recursive types.
