@@ -1,9 +1,13 @@
 //! The types that every command uses: its environment, its exit code, and the trait that runs it.
 
 use crate::{
-    Context, Output, error,
+    Context, Output,
+    catalogue::{Entry, Operand},
+    error,
     error::{Error, Result},
+    json_flag::WithJson,
 };
+use clap::Args;
 use std::sync::OnceLock;
 use std::{
     future::Future,
@@ -14,14 +18,52 @@ use stead_fleet::audit::AuditLog;
 use stead_network::session;
 
 /// A command, implemented by the struct that holds its arguments.
+///
+/// The first three properties have no default, because a wrong guess would silently remove a safeguard.
 pub trait Run: Sized {
+    /// Whether the command deletes data or interrupts workloads. Such a command is never suggested for a typo, and
+    /// accepts a cluster file only if the file matches the cluster.
+    const IS_DESTRUCTIVE: bool;
+    /// Whether standard output is another program's, or has no end. `--json` never wraps such output.
+    const STREAMS: bool;
+    /// Whether a non-root user's rootless session is joined before the command runs. That user's clusters run in the
+    /// session's user namespace, and their nodes are unreachable from outside it.
+    const NEEDS_SESSION: bool;
+    /// What follows a required cluster argument. It decides whether a user has omitted the cluster.
+    const AFTER_CLUSTER: Operand = Operand::Nothing;
+    /// Whether a release had this subcommand at the top level. Scripts and stored command lines still use it there.
+    const WAS_TOP_LEVEL: bool = false;
+    /// The commands of a group. They declare their own properties, and inherit none from the group.
+    const SUBCOMMANDS: &'static [Entry] = &[];
+
     fn run(self, app: &App) -> Result<Exit>;
 }
 
 /// Lets commands with many arguments be boxed, to keep the command enum small.
 impl<T: Run> Run for Box<T> {
+    const IS_DESTRUCTIVE: bool = T::IS_DESTRUCTIVE;
+    const STREAMS: bool = T::STREAMS;
+    const NEEDS_SESSION: bool = T::NEEDS_SESSION;
+    const AFTER_CLUSTER: Operand = T::AFTER_CLUSTER;
+    const WAS_TOP_LEVEL: bool = T::WAS_TOP_LEVEL;
+    const SUBCOMMANDS: &'static [Entry] = T::SUBCOMMANDS;
+
     fn run(self, app: &App) -> Result<Exit> {
         (*self).run(app)
+    }
+}
+
+/// Returns the catalogue entry of the command that an enum variant holds.
+pub const fn entry<T: Run + Args>(variant: &'static str) -> Entry {
+    Entry {
+        variant,
+        define: WithJson::<T>::augment_args,
+        is_destructive: T::IS_DESTRUCTIVE,
+        streams: T::STREAMS,
+        needs_session: T::NEEDS_SESSION,
+        after_cluster: T::AFTER_CLUSTER,
+        was_top_level: T::WAS_TOP_LEVEL,
+        subcommands: T::SUBCOMMANDS,
     }
 }
 
@@ -39,7 +81,8 @@ impl Exit {
     }
 }
 
-/// Declares a subcommand enum and its dispatch. Each variant holds a type that implements clap's `Args` and [`Run`].
+/// Declares a subcommand enum, its catalogue entries and its dispatch. Each variant holds a type that implements clap's
+/// `Args` and [`Run`].
 macro_rules! subcommands {
     ($($subcommand:ident($arguments:ty)),+ $(,)?) => {
         #[derive(Debug, clap::Subcommand)]
@@ -47,7 +90,10 @@ macro_rules! subcommands {
         #[command(defer = true)]
         pub enum Subcommand { $($subcommand($crate::json_flag::WithJson<$arguments>),)+ }
 
-        impl $crate::cli::Run for Subcommand {
+        impl Subcommand {
+            pub const ENTRIES: &'static [$crate::catalogue::Entry] =
+                &[$($crate::cli::entry::<$arguments>(stringify!($subcommand)),)+];
+
             fn run(self, app: &$crate::cli::App) -> $crate::error::Result<$crate::cli::Exit> {
                 match self { $(Self::$subcommand(subcommand) => $crate::cli::Run::run(subcommand.0, app),)+ }
             }
@@ -56,9 +102,10 @@ macro_rules! subcommands {
 }
 pub(crate) use subcommands;
 
-/// Declares a command that only dispatches to its subcommands. Its doc comment is the help text.
+/// Declares a command that only dispatches to its subcommands. Its doc comment is the help text. The optional
+/// properties of [`Run`] may follow the subcommands.
 macro_rules! command_group {
-    ($(#[$($help:tt)*])* $group:ident { $($rows:tt)+ }) => {
+    ($(#[$($help:tt)*])* $group:ident { $($rows:tt)+ } $($property:item)*) => {
         #[derive(Debug, clap::Args)]
         $(#[$($help)*])*
         pub struct $group {
@@ -69,8 +116,14 @@ macro_rules! command_group {
         $crate::cli::subcommands! { $($rows)+ }
 
         impl $crate::cli::Run for $group {
+            const IS_DESTRUCTIVE: bool = false;
+            const STREAMS: bool = false;
+            const NEEDS_SESSION: bool = false;
+            const SUBCOMMANDS: &'static [$crate::catalogue::Entry] = Subcommand::ENTRIES;
+            $($property)*
+
             fn run(self, app: &$crate::cli::App) -> $crate::error::Result<$crate::cli::Exit> {
-                $crate::cli::Run::run(self.subcommand, app)
+                self.subcommand.run(app)
             }
         }
     };

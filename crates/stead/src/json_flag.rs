@@ -12,24 +12,6 @@ const OWN: &str = "json";
 /// The clap ID of the flag that [`WithJson`] adds.
 const ADDED: &str = "json_text";
 
-/// The commands whose standard output is another program's, or has no end. It is never wrapped.
-const STREAMS: [&str; 14] = [
-    "exec",
-    "logs",
-    "machine console",
-    "machine exec",
-    "machine logs",
-    "machine run",
-    "net capture",
-    "net switch run",
-    "node console",
-    "one run",
-    "pod console",
-    "pod run",
-    "pod shell",
-    "shell",
-];
-
 /// What `--json` does for one command line.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum JsonMode {
@@ -41,10 +23,10 @@ pub enum JsonMode {
 }
 
 impl JsonMode {
-    pub fn of(matches: &ArgMatches) -> Self {
-        let (name, matches) = syntax::selected(matches);
+    /// `matches` has the arguments of the innermost command. The output of a command that `streams` is never wrapped.
+    pub fn of(matches: &ArgMatches, streams: bool) -> Self {
         let is_set = |id| matches.try_get_one::<bool>(id).ok().flatten().is_some_and(|json| *json);
-        if is_set(ADDED) && !STREAMS.contains(&name.as_str()) {
+        if is_set(ADDED) && !streams {
             Self::Wrapped
         } else if is_set(ADDED) || is_set(OWN) {
             Self::Own
@@ -110,7 +92,9 @@ mod tests {
             ("exec dev node1 tool --json", JsonMode::Off),
         ] {
             let matches = crate::command().try_get_matches_from(format!("stead {line}").split(' ')).unwrap();
-            assert_eq!(JsonMode::of(&matches), mode, "{line}");
+            let selected = syntax::selected(&matches);
+            let streams = crate::commands::entry_of(&selected).streams;
+            assert_eq!(JsonMode::of(selected.matches, streams), mode, "{line}");
         }
     }
 
@@ -125,18 +109,6 @@ mod tests {
             );
             let has_flag = command.get_arguments().any(|flag| flag.get_long() == Some("json"));
             assert!(has_flag || command.has_subcommands(), "{:?}", command.get_bin_name());
-        }
-    }
-
-    #[test]
-    fn every_stream_is_a_command() {
-        let mut all = crate::command();
-        all.build();
-        for words in STREAMS {
-            assert!(
-                words.split(' ').try_fold(&all, |at, word| at.find_subcommand(word)).is_some(),
-                "{words}"
-            );
         }
     }
 }

@@ -5,6 +5,7 @@
 //! command's exit code. The environment, streams and working directory are passed in as values, so that tests can run
 //! commands in-process.
 
+mod catalogue;
 mod cli;
 mod commands;
 mod compose_file;
@@ -34,7 +35,6 @@ pub mod version;
 
 pub use context::{Context, Terminals};
 pub use output::{Captured, Output};
-pub use syntax::aliases::expand_aliases;
 
 use error::report;
 use std::{ffi::OsString, path::PathBuf, process::ExitCode};
@@ -60,6 +60,11 @@ pub fn command() -> clap::Command {
     naming::default_cluster::document(<commands::Cli as clap::CommandFactory>::command())
 }
 
+/// Replaces a hidden alias with the name that the help shows. The first argument is the program name.
+pub fn expand_aliases(arguments: &[OsString]) -> Vec<OsString> {
+    syntax::aliases::expand(commands::Subcommand::ENTRIES, arguments)
+}
+
 /// Runs a command line and returns its exit code. The first argument is the program name.
 pub fn run(arguments: impl IntoIterator<Item = OsString>, context: Context, output: Output) -> u8 {
     let arguments: Vec<OsString> = arguments.into_iter().collect();
@@ -72,7 +77,9 @@ pub fn run(arguments: impl IntoIterator<Item = OsString>, context: Context, outp
         return ssh_link::run(&called, &arguments[1..], context, output);
     }
     let state_dir = context.state_dir.clone();
-    let hints = |arguments: &[OsString]| hints::Hints::new(arguments, state_dir.clone(), command);
+    let hints = |arguments: &[OsString]| {
+        hints::Hints::new(arguments, state_dir.clone(), command, commands::Subcommand::ENTRIES)
+    };
     commands::run(&expand_aliases(&arguments), context, output, hints)
 }
 

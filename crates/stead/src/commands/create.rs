@@ -79,6 +79,11 @@ struct Created<'a> {
 }
 
 impl Run for Create {
+    const IS_DESTRUCTIVE: bool = false;
+    const STREAMS: bool = false;
+    // The command joins the session itself, once it has its images.
+    const NEEDS_SESSION: bool = false;
+
     fn run(self, app: &App) -> Result<Exit> {
         let cluster = &self.name;
         if let Some(snapshot) = &self.from_snapshot {

@@ -93,6 +93,10 @@ pub fn render(checks: &[Check]) -> String {
 }
 
 impl Run for Doctor {
+    const IS_DESTRUCTIVE: bool = false;
+    const STREAMS: bool = false;
+    const NEEDS_SESSION: bool = false;
+
     fn run(self, app: &App) -> Result<Exit> {
         // Programs that were written before tasks existed look for any check by name.
         let checks = checks(app, self.task.unwrap_or(Task::Create), self.json && self.task.is_none())?;

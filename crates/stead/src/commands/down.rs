@@ -35,6 +35,10 @@ pub struct Down {
 }
 
 impl Run for Down {
+    const IS_DESTRUCTIVE: bool = true;
+    const STREAMS: bool = false;
+    const NEEDS_SESSION: bool = true;
+
     fn run(self, app: &App) -> Result<Exit> {
         let cluster = match &self.cluster {
             Some(cluster) => cluster.clone(),

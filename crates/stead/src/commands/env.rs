@@ -35,6 +35,10 @@ pub struct Env {
 }
 
 impl Run for Env {
+    const IS_DESTRUCTIVE: bool = false;
+    const STREAMS: bool = false;
+    const NEEDS_SESSION: bool = true;
+
     fn run(self, app: &App) -> Result<Exit> {
         let host = &app.host;
         if self.unset {

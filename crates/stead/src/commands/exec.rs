@@ -2,6 +2,7 @@
 //! and exit code.
 
 use crate::{
+    catalogue::Operand,
     cli::{App, Exit, Run},
     error::{Error, Result, ResultExt},
     naming::NodeList,
@@ -107,6 +108,11 @@ pub async fn capture_stdout(agent: &Client, command: &[&str]) -> Result<Vec<u8>>
 }
 
 impl Run for Exec {
+    const IS_DESTRUCTIVE: bool = false;
+    const STREAMS: bool = true;
+    const NEEDS_SESSION: bool = true;
+    const AFTER_CLUSTER: Operand = Operand::Node;
+
     fn run(self, app: &App) -> Result<Exit> {
         let program = if self.all { self.node.names().next() } else { self.command.first().cloned() };
         let cluster = self.cluster.clone();

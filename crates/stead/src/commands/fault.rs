@@ -1,6 +1,7 @@
 //! `stead fault`, and the options and output that it shares with `stead heal` and `stead status`.
 
 use crate::{
+    catalogue::Operand,
     cli::{App, Exit, Run},
     error::Result,
     naming::NodeList,
@@ -242,6 +243,11 @@ impl Target {
 }
 
 impl Run for Fault {
+    const IS_DESTRUCTIVE: bool = true;
+    const STREAMS: bool = false;
+    const NEEDS_SESSION: bool = true;
+    const AFTER_CLUSTER: Operand = Operand::Group;
+
     fn run(self, app: &App) -> Result<Exit> {
         let Self { cluster, json, target, partition, time, moment, node, disk, link } = self;
         let when = When {

@@ -2,6 +2,7 @@
 
 use super::fault::{Target, show};
 use crate::{
+    catalogue::Operand,
     cli::{App, Exit, Run},
     error::Result,
     progress,
@@ -29,6 +30,11 @@ pub struct Heal {
 }
 
 impl Run for Heal {
+    const IS_DESTRUCTIVE: bool = false;
+    const STREAMS: bool = false;
+    const NEEDS_SESSION: bool = true;
+    const AFTER_CLUSTER: Operand = Operand::Group;
+
     fn run(self, app: &App) -> Result<Exit> {
         let rule = FaultRule { partition: self.partition.then(Vec::new), ..self.target.rule() };
         let selection = if rule == FaultRule::default() { Selection::All } else { Selection::Target(&rule) };

@@ -51,6 +51,10 @@ pub struct Init {
 }
 
 impl Run for Init {
+    const IS_DESTRUCTIVE: bool = false;
+    const STREAMS: bool = false;
+    const NEEDS_SESSION: bool = false;
+
     fn run(mut self, app: &App) -> Result<Exit> {
         // `stead create` takes the cluster's name in this position, and `stead up NAME` would read a file with that name.
         let named = self.file.to_str().and_then(|word| word.parse::<ClusterName>().ok());

@@ -1,6 +1,7 @@
 //! `stead logs`.
 
 use crate::{
+    catalogue::Operand,
     cli::{App, Exit, Run},
     error::{Error, Result},
     naming::{NodeList, report_failures},
@@ -48,6 +49,11 @@ pub struct Part {
 }
 
 impl Run for Logs {
+    const IS_DESTRUCTIVE: bool = false;
+    const STREAMS: bool = true;
+    const NEEDS_SESSION: bool = true;
+    const AFTER_CLUSTER: Operand = Operand::Node;
+
     fn run(self, app: &App) -> Result<Exit> {
         let nodes = &self.node.resolve(&app.host, &self.cluster)?;
         let connect = |node: &NodeName| remote::connect(&app.host, &self.cluster, node.as_str());

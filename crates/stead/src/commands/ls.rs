@@ -18,6 +18,10 @@ pub struct Ls {
 }
 
 impl Run for Ls {
+    const IS_DESTRUCTIVE: bool = false;
+    const STREAMS: bool = false;
+    const NEEDS_SESSION: bool = false;
+
     fn run(self, app: &App) -> Result<Exit> {
         let mut rows = Vec::new();
         let mut list = Vec::new();

@@ -36,16 +36,17 @@ pub mod up;
 
 use crate::{
     Context, Output, Terminals,
-    cli::{App, Run, host, subcommands},
+    catalogue::{self, Entry},
+    cli::{App, host, subcommands},
     error,
     error::Result,
     hints::Hints,
     input::{read_spec, read_text},
     json_flag::{self, JsonMode, WithJson},
-    naming::{self, default_cluster},
-    syntax::{self, advice},
+    naming::{Parsed, Resolver, default_cluster},
+    syntax::{self, Selected, advice},
 };
-use clap::{CommandFactory, FromArgMatches, Parser, ValueHint, error::ErrorKind};
+use clap::{Command, CommandFactory, FromArgMatches, Parser, ValueHint, error::ErrorKind};
 use std::{
     ffi::OsString,
     path::{Path, PathBuf},
@@ -89,29 +90,6 @@ subcommands! {
     Session(session::Session),
 }
 
-/// The commands and groups that do not start by joining a non-root user's rootless session: the user namespace in
-/// which that user's clusters run.
-const WITHOUT_SESSION: [&str; 16] = [
-    // These four join it themselves, after getting their images.
-    "create",
-    "image",
-    "test",
-    "up",
-    // These never connect to a cluster's nodes.
-    "cluster serve",
-    "doctor",
-    "init",
-    "ls",
-    "machine",
-    "net switch",
-    "network",
-    "node console",
-    "one",
-    "pod",
-    "session",
-    "tool",
-];
-
 /// Run, break, test and operate Incus, LXD and Kubernetes clusters.
 ///
 /// One small, immutable node image runs in namespaces, VMs and pods, and on bare metal.
@@ -145,26 +123,32 @@ pub fn run(
         Some(columns) => Cli::command().term_width(columns),
         None => Cli::command(),
     };
-    let arguments = &match naming::normalise(arguments, command, &context, |dir| select_host(dir, &context)) {
-        Ok(normal) => normal,
+    let resolver = Resolver {
+        context: &context,
+        entries: Subcommand::ENTRIES,
+        definition: &command,
+        host_of: &|state_dir| select_host(state_dir, &context),
+    };
+    let Parsed { arguments, matches } = match resolver.parse(arguments) {
+        Ok(parsed) => parsed,
         Err(e) => {
             return error::report(&e, &output.with_hints(hints(arguments)), json_flag::is_among(arguments));
         }
     };
-    let output = output.with_hints(hints(arguments));
-    let matches = command().try_get_matches_from(arguments).or_else(|_| {
-        // Help and suggestions need the full command tree, so build it only now.
-        let mut root = crate::help::with_groups(default_cluster::document(command()));
-        root.try_get_matches_from_mut(arguments).map_err(|error| advice::add_to(error, &root, arguments))
-    });
-    let parsed = matches.and_then(|mut m| {
-        let mode = JsonMode::of(&m);
-        let (name, _) = syntax::selected(&m);
-        Cli::from_arg_matches_mut(&mut m).map(|cli| (cli, name, mode))
-    });
-    let (mut cli, name, mode) = match parsed {
-        Ok(parsed) => parsed,
-        Err(error) => return usage(&error, arguments, context.terminals, &output),
+    let output = output.with_hints(hints(&arguments));
+    let mut matches = match matches {
+        Ok(matches) => matches,
+        Err(error) => {
+            let error = explain(error, command(), &arguments);
+            return usage(&error, &arguments, context.terminals, &output);
+        }
+    };
+    let selected = syntax::selected(&matches);
+    let entry = entry_of(&selected);
+    let mode = JsonMode::of(selected.matches, entry.streams);
+    let mut cli = match Cli::from_arg_matches_mut(&mut matches) {
+        Ok(cli) => cli,
+        Err(error) => return usage(&error, &arguments, context.terminals, &output),
     };
     let json = mode != JsonMode::Off;
     let output = if mode == JsonMode::Wrapped { output.wrapping_text() } else { output };
@@ -176,9 +160,9 @@ pub fn run(
     if let Err(e) = crate::logging::init(cli.verbose, context.log_filter.as_deref(), &output) {
         return error::report(&e, &output, json);
     }
-    let host = select_host(cli.state_dir.as_ref(), &context);
+    let host = select_host(cli.state_dir.as_deref(), &context);
     let app = App { host, context, output, audit: std::sync::OnceLock::new() };
-    if !WITHOUT_SESSION.iter().any(|words| syntax::starts_with_words(&name, words))
+    if entry.needs_session
         && let Err(e) = app.join_session_of_clusters()
     {
         return error::report(&e, &app.output, json);
@@ -191,16 +175,32 @@ pub fn run(
     }
 }
 
+/// Returns the properties of a parsed command.
+pub fn entry_of(selected: &Selected<'_>) -> &'static Entry {
+    let mut path = catalogue::path(Subcommand::ENTRIES, selected.names.iter().copied());
+    path.pop().expect("clap accepts only the top-level commands of the catalogue")
+}
+
+/// Returns the help page or the usage error that a user should see for a line that did not parse.
+///
+/// Both need the full command tree. Building it takes longer than most commands run, so it is built only now, and the
+/// line is parsed again.
+fn explain(error: clap::Error, definition: Command, arguments: &[OsString]) -> clap::Error {
+    let mut root = crate::help::with_groups(default_cluster::document(definition));
+    let error = root.try_get_matches_from_mut(arguments).err().unwrap_or(error);
+    advice::add_to(error, &root, Subcommand::ENTRIES, arguments)
+}
+
 /// Returns the host paths for the value of `--state-dir`.
-fn select_host(state_dir: Option<&PathBuf>, context: &Context) -> Host {
-    let state_dir = state_dir.or(context.state_dir.as_ref());
-    let state_dir = context.absolute(state_dir.map_or(STATE_DIR.as_ref(), PathBuf::as_path));
-    let own = match &context.home {
+fn select_host(state_dir: Option<&Path>, context: &Context) -> Host {
+    let state_dir = state_dir.or(context.state_dir.as_deref());
+    let state_dir = context.absolute(state_dir.unwrap_or(STATE_DIR.as_ref()));
+    let user_dir = match &context.home {
         // A non-root user cannot write to the default state directory, so store their state in their home directory.
         Some(home) if !context.is_root && state_dir == Path::new(STATE_DIR) => home.join(STATE_AT_HOME),
         _ => state_dir.clone(),
     };
-    host(state_dir, &own, context)
+    host(state_dir, &user_dir, context)
 }
 
 /// Prints the parser's output: help and version on stdout, errors on stderr.
@@ -253,15 +253,50 @@ mod tests {
         Cli::command().debug_assert();
     }
 
-    #[test]
-    fn commands_without_a_session_exist() {
-        let root = crate::command();
-        for words in WITHOUT_SESSION {
-            assert!(
-                words.split(' ').try_fold(&root, |at, word| at.find_subcommand(word)).is_some(),
-                "{words}"
-            );
+    /// Calls `check` with every command and group, and its entry.
+    fn visit(parent: &Command, entries: &'static [Entry], check: &impl Fn(&Command, &Entry)) {
+        for command in parent.get_subcommands().filter(|command| command.get_name() != "help") {
+            let name = format!("{} {}", parent.get_name(), command.get_name());
+            // These internal commands have the properties of their groups.
+            if name == "one console" || name == "network run" {
+                continue;
+            }
+            let entry = catalogue::find(entries, command.get_name());
+            let entry = entry.unwrap_or_else(|| panic!("`{name}` has no entry"));
+            check(command, entry);
+            visit(command, entry.subcommands, check);
         }
+    }
+
+    fn for_each_command(check: impl Fn(&Command, &Entry)) {
+        let mut root = Cli::command();
+        root.build();
+        visit(&root, Subcommand::ENTRIES, &check);
+    }
+
+    #[test]
+    fn every_command_declares_what_follows_a_required_cluster() {
+        for_each_command(|command, entry| {
+            let requires_cluster =
+                syntax::cluster_positional(command).is_some_and(clap::Arg::is_required_set);
+            let has_operand = requires_cluster && command.get_positionals().count() > 1;
+            let is_declared = entry.after_cluster != catalogue::Operand::Nothing;
+            assert_eq!(is_declared, has_operand, "AFTER_CLUSTER of {:?}", command.get_bin_name());
+        });
+    }
+
+    /// `syntax::line` would take the second value of an option for the cluster.
+    #[test]
+    fn options_next_to_a_cluster_argument_take_at_most_one_value() {
+        for_each_command(|command, _| {
+            if syntax::cluster_positional(command).is_none() {
+                return;
+            }
+            for option in command.get_opts() {
+                let max_values = option.get_num_args().unwrap().max_values();
+                assert!(max_values <= 1, "{option} of {:?}", command.get_bin_name());
+            }
+        });
     }
 
     #[test]

@@ -27,6 +27,10 @@ enum NetworkCommand {
 }
 
 impl Run for Network {
+    const IS_DESTRUCTIVE: bool = false;
+    const STREAMS: bool = false;
+    const NEEDS_SESSION: bool = false;
+
     fn run(self, app: &App) -> Result<Exit> {
         let NetworkCommand::Run { file } = self.subcommand;
         stead_os::process_state::reset();

@@ -2,7 +2,8 @@
 
 use crate::{
     Context, Output,
-    cli::{App, Exit, Run},
+    catalogue::Entry,
+    cli::{App, Exit, Run, entry},
     error::{Error, Result, ResultExt, report},
     json_flag::WithJson,
     output,
@@ -141,10 +142,21 @@ pub fn run_as(
 }
 
 impl Run for One {
+    const IS_DESTRUCTIVE: bool = false;
+    const STREAMS: bool = false;
+    const NEEDS_SESSION: bool = false;
+    // `subcommands!` cannot declare the shorthand for scripts. That and the console have the properties above.
+    const SUBCOMMANDS: &'static [Entry] = &[
+        entry::<Install>("Install"),
+        entry::<Uninstall>("Uninstall"),
+        entry::<Check>("Check"),
+        entry::<Call>("Run"),
+    ];
+
     fn run(self, app: &App) -> Result<Exit> {
         let context = &app.context;
         match self.subcommand {
-            OneCommand::Run(WithJson(call)) => run_script(context, &app.output, call),
+            OneCommand::Run(WithJson(call)) => call.run(app),
             OneCommand::Named(words) => {
                 let mut words = words.into_iter();
                 let name = words.next().unwrap_or_default().to_string_lossy().into_owned();
@@ -155,55 +167,86 @@ impl Run for One {
                     ));
                 }
                 let call = Call { script: None, ssh_agent: None, name, arguments: words.collect() };
-                run_script(context, &app.output, call)
+                call.run(app)
             }
             OneCommand::Console { directory } => {
                 console::serve(&context.absolute(&directory)).context("cannot run the console")?;
                 Ok(Exit::SUCCESS)
             }
-            OneCommand::Install(WithJson(args)) => {
-                let remotes = remotes(context, &args.remotes)?;
-                let program = args.program.unwrap_or_else(|| context.exe.clone());
-                if program
-                    .to_str()
-                    .is_none_or(|path| path.starts_with('-') || path.contains(char::is_control))
-                {
-                    return Err(Error::bad_input(format!(
-                        "invalid --program {program:?}: the path must be UTF-8, must not contain control \
-                         characters, and must not start with a dash"
-                    )));
-                }
-                let found = match args.old {
-                    true => install::inspect_with_layout(&remotes, install::Layout::Flat),
-                    false => install::inspect(&remotes)?,
-                };
-                found
-                    .warnings
-                    .iter()
-                    .for_each(|warning| app.output.print_err(format_args!("warning: {warning}")));
-                let steps = install::plan(&program, &found);
-                let changed = install::install(&remotes, &steps)?;
-                let lines = changed.iter().map(|change| match change {
-                    Change::Installed(path) => format!("installed {}\n", path.display()),
-                    Change::BackedUp { from, to } => {
-                        format!("backed up {} to {}\n", from.display(), to.display())
-                    }
-                });
-                print_changes(app, lines.collect(), "the driver is already installed and up to date")
-            }
-            OneCommand::Uninstall(WithJson(args)) => {
-                if args.old || args.program.is_some() {
-                    app.output.print_err(
-                        "warning: --old and --program are deprecated and ignored; all installed driver \
-                         files are removed",
-                    );
-                }
-                let removed = install::uninstall(&remotes(context, &args.remotes)?)?;
-                let lines = removed.iter().map(|path| format!("removed {}\n", path.display()));
-                print_changes(app, lines.collect(), "the driver is not installed")
-            }
-            OneCommand::Check(args) => check_host(app, &args),
+            OneCommand::Install(WithJson(install)) => install.run(app),
+            OneCommand::Uninstall(WithJson(uninstall)) => uninstall.run(app),
+            OneCommand::Check(check) => check.run(app),
         }
+    }
+}
+
+impl Run for Install {
+    const IS_DESTRUCTIVE: bool = false;
+    const STREAMS: bool = false;
+    const NEEDS_SESSION: bool = false;
+
+    fn run(self, app: &App) -> Result<Exit> {
+        let context = &app.context;
+        let remotes = remotes(context, &self.remotes)?;
+        let program = self.program.unwrap_or_else(|| context.exe.clone());
+        if program.to_str().is_none_or(|path| path.starts_with('-') || path.contains(char::is_control)) {
+            return Err(Error::bad_input(format!(
+                "invalid --program {program:?}: the path must be UTF-8, must not contain control \
+                         characters, and must not start with a dash"
+            )));
+        }
+        let found = match self.old {
+            true => install::inspect_with_layout(&remotes, install::Layout::Flat),
+            false => install::inspect(&remotes)?,
+        };
+        found.warnings.iter().for_each(|warning| app.output.print_err(format_args!("warning: {warning}")));
+        let steps = install::plan(&program, &found);
+        let changed = install::install(&remotes, &steps)?;
+        let lines = changed.iter().map(|change| match change {
+            Change::Installed(path) => format!("installed {}\n", path.display()),
+            Change::BackedUp { from, to } => {
+                format!("backed up {} to {}\n", from.display(), to.display())
+            }
+        });
+        print_changes(app, lines.collect(), "the driver is already installed and up to date")
+    }
+}
+
+impl Run for Uninstall {
+    const IS_DESTRUCTIVE: bool = true;
+    const STREAMS: bool = false;
+    const NEEDS_SESSION: bool = false;
+
+    fn run(self, app: &App) -> Result<Exit> {
+        if self.old || self.program.is_some() {
+            app.output.print_err(
+                "warning: --old and --program are deprecated and ignored; all installed driver \
+                         files are removed",
+            );
+        }
+        let removed = install::uninstall(&remotes(&app.context, &self.remotes)?)?;
+        let lines = removed.iter().map(|path| format!("removed {}\n", path.display()));
+        print_changes(app, lines.collect(), "the driver is not installed")
+    }
+}
+
+impl Run for Check {
+    const IS_DESTRUCTIVE: bool = false;
+    const STREAMS: bool = false;
+    const NEEDS_SESSION: bool = false;
+
+    fn run(self, app: &App) -> Result<Exit> {
+        check_host(app, &self)
+    }
+}
+
+impl Run for Call {
+    const IS_DESTRUCTIVE: bool = false;
+    const STREAMS: bool = true;
+    const NEEDS_SESSION: bool = false;
+
+    fn run(self, app: &App) -> Result<Exit> {
+        run_script(&app.context, &app.output, self)
     }
 }
 

@@ -17,6 +17,10 @@ pub struct Session {
 }
 
 impl Run for Session {
+    const IS_DESTRUCTIVE: bool = false;
+    const STREAMS: bool = false;
+    const NEEDS_SESSION: bool = false;
+
     fn run(self, app: &App) -> Result<Exit> {
         let directory = app.context.absolute(&self.directory);
         session::hold(&directory).context(

@@ -2,6 +2,7 @@
 
 use super::exec;
 use crate::{
+    catalogue::Operand,
     cli::{App, Exit, Run},
     error::{Error, Result},
 };
@@ -23,6 +24,11 @@ pub struct Shell {
 }
 
 impl Run for Shell {
+    const IS_DESTRUCTIVE: bool = false;
+    const STREAMS: bool = true;
+    const NEEDS_SESSION: bool = true;
+    const AFTER_CLUSTER: Operand = Operand::Node;
+
     fn run(self, app: &App) -> Result<Exit> {
         let is_node =
             |cluster: &ClusterName| remote::require_node(&app.host, cluster, self.cluster.as_str()).is_ok();

@@ -30,6 +30,10 @@ pub struct Status {
 }
 
 impl Run for Status {
+    const IS_DESTRUCTIVE: bool = false;
+    const STREAMS: bool = false;
+    const NEEDS_SESSION: bool = true;
+
     fn run(self, app: &App) -> Result<Exit> {
         let status = app.block_on(async { Ok(status::status(&app.host, &self.cluster).await?) })?;
         if self.json {

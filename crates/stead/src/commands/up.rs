@@ -78,6 +78,11 @@ struct DryRun<'a> {
 }
 
 impl Run for Up {
+    const IS_DESTRUCTIVE: bool = false;
+    const STREAMS: bool = false;
+    // The command joins the session itself, once it has its images.
+    const NEEDS_SESSION: bool = false;
+
     fn run(self, app: &App) -> Result<Exit> {
         if self.unit {
             return self.print_unit(app);

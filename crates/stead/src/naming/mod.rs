@@ -1,8 +1,11 @@
 //! Gives all commands one way to name a cluster and its nodes.
 //!
 //! A user selects a cluster by its name or its file, with `--cluster` or as the first argument, or omits the only
-//! cluster. [`normalise`] rewrites each of these forms, so a command declares only a [`ClusterName`]. Commands that act
-//! on nodes declare a [`NodeList`].
+//! cluster. [`Resolver`] turns each of these forms into the name, so a command declares only a [`ClusterName`].
+//! Commands that act on nodes declare a [`NodeList`].
+//!
+//! The cluster is resolved first, and clap then parses the line once. [`crate::syntax::line`] explains that order. A
+//! line is parsed again only after clap has rejected it.
 
 pub mod cluster_file;
 pub mod default_cluster;
@@ -13,80 +16,119 @@ pub use node_list::{NodeList, report_failures};
 
 use crate::{
     Context,
+    catalogue::{Entry, Operand},
     error::{Error, Result},
     syntax::{
         self, CLUSTER,
         line::{Line, LongOption},
-        program,
     },
 };
-use clap::{Arg, Command};
+use clap::{Arg, ArgMatches, Command};
 use std::{
     any::TypeId,
     ffi::{OsStr, OsString},
     os::unix::ffi::OsStrExt,
-    path::{Path, PathBuf},
+    path::Path,
 };
 use stead_cluster::Host;
 use stead_model::ClusterName;
 
-/// Returns the command line with the cluster's name where the command declares it. `host_of` returns the host for a
-/// value of `--state-dir`.
-pub fn normalise(
-    arguments: &[OsString],
-    command: impl Fn() -> Command,
-    context: &Context,
-    host_of: impl Fn(Option<&PathBuf>) -> Host,
-) -> Result<Vec<OsString>> {
-    let mut root = command();
-    // This builds only the selected command. Errors are reported when the result is parsed.
-    let _ = root.try_get_matches_from_mut(arguments);
-    let mut separated = arguments.to_vec();
-    program::separate_name(&root, &mut separated);
-    let arguments = &separated[..];
-    let line = Line::scan(&root, arguments);
-    let host = host_of(state_dir(&line, arguments).as_ref());
-    let is_destructive = syntax::is_destructive(line.command.get_name());
-    let is_file = |word: &OsStr| cluster_file::is_file(context, Path::new(word));
-    let name_in = |file: &OsStr| cluster_file::resolve(context, &host, Path::new(file), is_destructive);
-    let mut normal = arguments.to_vec();
+/// Parses command lines, and resolves the cluster that they select.
+pub struct Resolver<'a> {
+    pub context: &'a Context,
+    pub entries: &'static [Entry],
+    /// Returns the clap definition of the top-level command.
+    pub definition: &'a dyn Fn() -> Command,
+    /// Returns the host for a value of `--state-dir`.
+    pub host_of: &'a dyn Fn(Option<&Path>) -> Host,
+}
 
-    let Some(positional) = syntax::cluster_positional(line.command) else {
-        for option in line.options.iter().rev().filter(|option| selects_cluster(option.definition)) {
-            if let Some(file) = option.value.filter(|value| is_file(value)) {
-                normal.splice(option.range.clone(), [format!("--{}={}", option.name, name_in(file)?).into()]);
+/// A command line with the cluster's name where the command declares it, and clap's result for that line.
+#[derive(Debug)]
+pub struct Parsed {
+    pub arguments: Vec<OsString>,
+    pub matches: Result<ArgMatches, clap::Error>,
+}
+
+impl Resolver<'_> {
+    /// Fails if the cluster cannot be determined. Usage errors and requests for help are in [`Parsed::matches`].
+    pub fn parse(&self, arguments: &[OsString]) -> Result<Parsed> {
+        let Some(syntax::Located { entry, start }) = syntax::locate(self.entries, arguments) else {
+            return Ok(self.parse_arguments(arguments.to_vec()));
+        };
+        let command = self.definition_of(entry);
+        let mut line = Line::split(&command, arguments, start);
+        let host = self.host(&line);
+        // `up` and `net graph` take a file as it is, because they read it themselves.
+        let name_in_file = |argument: &Arg, word: &OsStr| -> Result<Option<String>> {
+            let file = Path::new(word);
+            if !selects_cluster(argument) || !cluster_file::is_file(self.context, file) {
+                return Ok(None);
             }
+            Ok(Some(cluster_file::resolve(self.context, &host, file, entry.is_destructive)?.to_string()))
+        };
+
+        // The command declares an option for its cluster, or has no cluster.
+        let Some(positional) = syntax::cluster_positional(&command) else {
+            line.replace_values(|option| match &option.value {
+                Some(value) => name_in_file(option.definition, value),
+                None => Ok(None),
+            })?;
+            return Ok(self.parse_line(&line));
+        };
+
+        // `--cluster` stands for the first operand.
+        if let Some(option) = line.take_option(CLUSTER) {
+            let cluster = cluster_value(option)?;
+            line = line.with_cluster(&cluster);
+            if line.has_option(CLUSTER) {
+                return Err(Error::bad_input("--cluster can be given only once"));
+            }
+            if let Some(name) = name_in_file(positional, &cluster)? {
+                line.replace_first_operand(&name);
+            }
+            return Ok(self.parse_line(&line));
         }
-        return Ok(normal);
-    };
-    // `up` and `net graph` read the file themselves.
-    let needs_name = |word: &OsStr| selects_cluster(positional) && is_file(word);
-    if let Some((option, value)) = cluster_option(&line)? {
-        normal.drain(option.range.clone());
-        normal.insert(
-            line.start,
-            if needs_name(value) { name_in(value)?.as_str().into() } else { value.into() },
-        );
-    } else if let Some(&at) = line.positionals.first()
-        && needs_name(&arguments[at])
-        && !default_cluster::is_own_argument(arguments, &line.positionals)
-    {
-        normal[at] = name_in(&arguments[at])?.as_str().into();
-    } else if let Some(completed) =
-        default_cluster::complete(arguments, command, |matches| host_of(matches.get_one("state_dir")))?
-    {
-        normal = completed;
+
+        // The first operand is a cluster file.
+        if let Some(word) = possible_cluster_file(&line, entry.after_cluster)
+            && let Some(name) = name_in_file(positional, word)?
+        {
+            line.replace_first_operand(&name);
+            return Ok(self.parse_line(&line));
+        }
+
+        // The first operand is the cluster's name, or the cluster is omitted.
+        if positional.is_required_set() {
+            default_cluster::parse(self, &line, entry.after_cluster)
+        } else {
+            Ok(self.parse_line(&line))
+        }
     }
 
-    // The program's name may be known only now that the cluster is.
-    program::separate_name(&root, &mut normal);
-    program::separate_arguments(&root, &mut normal);
-    // In `exec dev node1 --cluster other`, the option is the start of the node's command.
-    let options = Line::scan(&root, &normal).options;
-    if let Some(at) = options.iter().find(|option| option.name == CLUSTER).map(|option| option.range.start) {
-        normal.insert(at, "--".into());
+    /// Defines a single command, with the options that it inherits. Building the whole tree takes longer than most
+    /// commands run.
+    fn definition_of(&self, entry: &Entry) -> Command {
+        let root = (self.definition)();
+        let command = Command::new(entry.variant).version(crate::version::TEXT);
+        let mut command = (entry.define)(command).args(root.get_arguments());
+        // This adds `--help` and `--version`.
+        command.build();
+        command
     }
-    Ok(normal)
+
+    fn host(&self, line: &Line<'_>) -> Host {
+        (self.host_of)(line.state_dir())
+    }
+
+    fn parse_line(&self, line: &Line<'_>) -> Parsed {
+        self.parse_arguments(line.to_arguments())
+    }
+
+    fn parse_arguments(&self, arguments: Vec<OsString>) -> Parsed {
+        let matches = (self.definition)().try_get_matches_from(&arguments);
+        Parsed { arguments, matches }
+    }
 }
 
 /// Returns whether an argument refers to an existing cluster. The name for a new one is shown as NAME.
@@ -95,28 +137,17 @@ fn selects_cluster(argument: &Arg) -> bool {
         && argument.get_value_names().is_some_and(|names| names == ["CLUSTER"])
 }
 
-/// Returns `--cluster` and its value, which cannot be mistaken for an option.
-fn cluster_option<'a>(line: &'a Line<'a>) -> Result<Option<(&'a LongOption<'a>, &'a OsStr)>> {
-    let mut all = line.options.iter().filter(|option| option.name == CLUSTER && !option.is_trailing);
-    let Some(option) = all.next() else { return Ok(None) };
-    if all.next().is_some() {
-        return Err(Error::bad_input("--cluster can be given only once"));
-    }
-    match option.value.filter(|value| !matches!(value.as_bytes(), [] | [b'-', ..])) {
-        Some(value) => Ok(Some((option, value))),
-        None => Err(Error::bad_input("--cluster requires a cluster name or a cluster file")),
-    }
+/// Returns the value of `--cluster`. It becomes an operand, so it must not look like an option.
+fn cluster_value(option: LongOption<'_>) -> Result<OsString> {
+    let value = option.value.filter(|value| !matches!(value.as_bytes(), [] | [b'-', ..]));
+    value.ok_or_else(|| Error::bad_input("--cluster requires a cluster name or a cluster file"))
 }
 
-/// Returns the value of `--state-dir`. As in clap, the last one applies.
-fn state_dir(line: &Line<'_>, arguments: &[OsString]) -> Option<PathBuf> {
-    let after =
-        line.options.iter().rfind(|option| option.name == "state-dir").and_then(|option| option.value);
-    let before = arguments[..line.start.min(arguments.len())].windows(2).rev().find_map(|pair| {
-        match pair[0].as_bytes() {
-            b"--state-dir" => Some(pair[1].as_os_str()),
-            word => word.strip_prefix(b"--state-dir=").map(OsStr::from_bytes),
-        }
-    });
-    after.or(before).map(PathBuf::from)
+/// Returns the first operand, unless it is the command's own file or snapshot, as in `image load a.tar b.tar`.
+fn possible_cluster_file<'a>(line: &'a Line<'_>, after_cluster: Operand) -> Option<&'a OsStr> {
+    let mut operands = line.operands_before_separator();
+    let first = operands.next()?;
+    let is_ambiguous = matches!(after_cluster, Operand::File | Operand::Snapshot);
+    let precedes_operand = syntax::has_file_extension(first.as_ref()) && operands.next().is_some();
+    (!is_ambiguous || precedes_operand).then_some(first)
 }

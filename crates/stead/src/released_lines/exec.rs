@@ -43,13 +43,13 @@ struct Meaning {
 
 impl Meaning {
     fn of(matches: &ArgMatches) -> Self {
-        let (_, exec) = syntax::selected(matches);
+        let exec = syntax::selected(matches).matches;
         let mut program = [values(exec, "node"), values(exec, "command")].concat();
         let nodes = (!exec.get_flag("all")).then(|| program.remove(0));
         Self {
             cluster: values(exec, "cluster").concat(),
             nodes,
-            is_json: JsonMode::of(matches) != JsonMode::Off,
+            is_json: JsonMode::of(exec, true) != JsonMode::Off,
             no_tty: exec.get_flag("no_tty"),
             environment: values(exec, "environment"),
             program,

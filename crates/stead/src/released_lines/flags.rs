@@ -119,7 +119,8 @@ fn released_lines_keep_their_command_and_values() {
                     continue;
                 }
             };
-            let (name, matches) = syntax::selected(&matches);
+            let syntax::Selected { names, matches } = syntax::selected(&matches);
+            let name = names.join(" ");
             assert!(name.ends_with(command.get_name()), "release {}: {line} selects {name}", release.commit);
             let given = command.get_arguments().filter_map(|argument| {
                 let id = argument.get_id().as_str();

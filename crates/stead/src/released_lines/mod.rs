@@ -11,7 +11,11 @@ mod flags;
 mod lists;
 mod up;
 
-use crate::{Context, cli, commands::Cli, expand_aliases, naming};
+use crate::{
+    Context, cli,
+    commands::{Cli, Subcommand},
+    expand_aliases, naming,
+};
 use clap::{ArgMatches, CommandFactory, error::ErrorKind};
 use std::{collections::BTreeMap, ffi::OsString};
 use stead_cluster::{Host, Record};
@@ -101,11 +105,15 @@ impl Resolver {
     /// `line` has no program name, and single spaces between its words.
     fn resolve(&self, line: &str) -> Result<ArgMatches, Refusal> {
         let typed = Vec::from_iter(format!("stead {line}").split(' ').map(OsString::from));
-        let normal =
-            naming::normalise(&expand_aliases(&typed), Cli::command, &self.context, |_| self.host.clone());
-        let normal = normal.map_err(|e| Refusal { kind: None, message: e.message() })?;
-        let parsed = Cli::command().try_get_matches_from(normal);
-        parsed.map_err(|e| Refusal { kind: Some(e.kind()), message: e.to_string() })
+        let resolver = naming::Resolver {
+            context: &self.context,
+            entries: Subcommand::ENTRIES,
+            definition: &Cli::command,
+            host_of: &|_| self.host.clone(),
+        };
+        let parsed = resolver.parse(&expand_aliases(&typed));
+        let parsed = parsed.map_err(|e| Refusal { kind: None, message: e.message() })?;
+        parsed.matches.map_err(|e| Refusal { kind: Some(e.kind()), message: e.to_string() })
     }
 }
 

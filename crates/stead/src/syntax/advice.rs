@@ -1,6 +1,7 @@
 //! Adds tips to usage errors: the counterpart of another tool's command, or the command that a typo resembles.
 
-use super::{aliases, command_words, is_destructive, line::Line, starts_with_words};
+use super::{aliases, command_words};
+use crate::catalogue::{self, Entry};
 use clap::{
     Command, Error,
     error::{ContextKind, ContextValue, ErrorKind},
@@ -95,10 +96,10 @@ const OPTIONS: [(&[&str], &[&str], &str); 4] = [
 ];
 
 /// Replaces clap's suggestions, which include hidden and destructive commands. `root` must be built.
-pub fn add_to(mut error: Error, root: &Command, arguments: &[OsString]) -> Error {
-    let typed =
-        Vec::from_iter(command_words(arguments).map(|(_, word)| word).skip_while(|word| *word == "help"))
-            .join(" ");
+pub fn add_to(mut error: Error, root: &Command, entries: &'static [Entry], arguments: &[OsString]) -> Error {
+    let words = command_words(arguments).map(|word| word.text);
+    let words = Vec::from_iter(words.skip_while(|word| *word == "help"));
+    let typed = words.join(" ");
     let is_typed = |words: &&str| starts_with_words(&typed, words);
     let value = error.get(ContextKind::InvalidValue).map(ToString::to_string).unwrap_or_default();
     let tip = match error.kind() {
@@ -128,26 +129,49 @@ pub fn add_to(mut error: Error, root: &Command, arguments: &[OsString]) -> Error
         error.insert(ContextKind::Suggested, ContextValue::StyledStrs(vec![tip.into()]));
     } else if error.kind() == ErrorKind::InvalidSubcommand
         && let Some(word) = error.get(ContextKind::InvalidSubcommand)
-        && let Some(name) = most_similar(&Line::scan(root, arguments), &word.to_string())
+        && let Some(name) = most_similar(root, entries, &words, &word.to_string())
     {
         error.insert(ContextKind::SuggestedSubcommand, ContextValue::String(name));
     }
     error
 }
 
-/// Returns the visible subcommand that is most similar to a word. If that one is destructive, nothing is suggested,
-/// because the second best would mislead.
-fn most_similar(line: &Line<'_>, word: &str) -> Option<String> {
-    let is_top_level = line.start == 1;
-    let visible = line.command.get_subcommands().filter(|command| !command.is_hide_set()).cloned();
-    let moved = aliases::moved().filter(|_| is_top_level).map(|(_, name)| Command::new(name));
-    // clap exposes its measure of similarity only through its errors, which list the best match last.
-    let candidates = Command::new("stead").disable_help_subcommand(true).subcommands(visible.chain(moved));
-    let error = candidates.try_get_matches_from(["stead", word]).err()?;
+/// Returns whether `words` starts with the whole words of `prefix`.
+fn starts_with_words(words: &str, prefix: &str) -> bool {
+    words.strip_prefix(prefix).is_some_and(|rest| rest.is_empty() || rest.starts_with(' '))
+}
+
+/// Returns the visible subcommand that is most similar to a typo among `words`. If that command is destructive, nothing
+/// is suggested, because the second best would mislead.
+fn most_similar(root: &Command, entries: &'static [Entry], words: &[&str], typo: &str) -> Option<String> {
+    let path = catalogue::path(entries, words.iter().copied().filter(|word| *word != "help"));
+    let parent = path.iter().try_fold(root, |command, entry| command.find_subcommand(entry.name()))?;
+    let visible = parent.get_subcommands().filter(|command| !command.is_hide_set());
+    let mut candidates = Vec::from_iter(visible.map(|command| command.get_name().to_owned()));
+    if path.is_empty() {
+        candidates.extend(aliases::moved(entries).map(Entry::name));
+    }
+    let name = closest(candidates, typo)?;
+
+    let new_group = aliases::group_of(entries, &name).filter(|_| path.is_empty());
+    let siblings = new_group.or(path.last().copied()).map_or(entries, |group| group.subcommands);
+    if catalogue::find(siblings, &name).is_some_and(|entry| entry.is_destructive) {
+        return None;
+    }
+    match new_group {
+        Some(group) => Some(format!("{} {name}", group.name())),
+        None => Some(name),
+    }
+}
+
+/// clap exposes its measure of similarity only through its errors, which list the best match last.
+fn closest(candidates: Vec<String>, typo: &str) -> Option<String> {
+    // clap takes only static names. The process exits after this error.
+    let commands = candidates.into_iter().map(|name| Command::new(&*name.leak()));
+    let parser = Command::new("stead").disable_help_subcommand(true).subcommands(commands);
+    let error = parser.try_get_matches_from(["stead", typo]).err()?;
     let ContextValue::Strings(names) = error.get(ContextKind::SuggestedSubcommand)? else { return None };
-    let name = names.last().filter(|name| !is_destructive(name))?;
-    let group = aliases::group_of(name).filter(|_| is_top_level);
-    Some(group.map_or_else(|| name.clone(), |group| format!("{group} {name}")))
+    names.last().cloned()
 }
 
 #[cfg(test)]

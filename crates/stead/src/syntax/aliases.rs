@@ -4,18 +4,8 @@
 //! shell completions.
 
 use super::command_words;
+use crate::catalogue::{self, Entry};
 use std::ffi::OsString;
-
-/// Each group's subcommands that earlier releases had at the top level. Scripts and stored command lines use them there.
-const MOVED: [(&str, &[&str]); 7] = [
-    ("cluster", &["inventory", "save", "scale", "serve", "support-bundle", "wait"]),
-    ("fleet", &["provision"]),
-    ("image", &["kernel"]),
-    ("kubernetes", &["kubeconfig", "token"]),
-    ("net", &["capture", "graph", "switch"]),
-    ("node", &["console", "cp", "reboot", "reset", "start", "stop"]),
-    ("tool", &["completions", "man", "schema"]),
-];
 
 /// Words of other tools, and the replacement for the last word. Only commands that change nothing have a synonym.
 const SYNONYMS: [(&[&str], &str); 6] = [
@@ -27,31 +17,35 @@ const SYNONYMS: [(&[&str], &str); 6] = [
     (&["snapshot", "list"], "ls"),
 ];
 
-/// Returns the group and the name of each subcommand that also works at the top level.
-pub fn moved() -> impl Iterator<Item = (&'static str, &'static str)> {
-    MOVED.into_iter().flat_map(|(group, names)| names.iter().map(move |name| (group, *name)))
+/// Returns the subcommands that also work at the top level.
+pub fn moved(entries: &'static [Entry]) -> impl Iterator<Item = &'static Entry> {
+    entries.iter().flat_map(|group| group.subcommands).filter(|entry| entry.was_top_level)
 }
 
-pub fn group_of(word: &str) -> Option<&'static str> {
-    moved().find(|(_, name)| *name == word).map(|(group, _)| group)
+/// Returns the group into which a top-level command has moved.
+pub fn group_of(entries: &'static [Entry], name: &str) -> Option<&'static Entry> {
+    entries
+        .iter()
+        .find(|group| catalogue::find(group.subcommands, name).is_some_and(|entry| entry.was_top_level))
 }
 
 /// Replaces a hidden alias with the name that the help shows. The first argument is the program name.
-pub fn expand_aliases(arguments: &[OsString]) -> Vec<OsString> {
-    let (indices, words): (Vec<usize>, Vec<&str>) =
-        command_words(arguments).skip_while(|(_, word)| *word == "help").take(2).unzip();
+pub fn expand(entries: &'static [Entry], arguments: &[OsString]) -> Vec<OsString> {
+    let typed = Vec::from_iter(command_words(arguments).skip_while(|word| word.text == "help").take(2));
+    let words = Vec::from_iter(typed.iter().map(|word| word.text));
     let mut expanded = arguments.to_vec();
-    if let Some(group) = words.first().and_then(|word| group_of(word)) {
-        expanded.insert(indices[0], group.into());
-    } else if let Some((typed, name)) = SYNONYMS.iter().find(|(typed, _)| words.starts_with(typed)) {
-        expanded[indices[typed.len() - 1]] = name.into();
+    if let Some(group) = words.first().and_then(|word| group_of(entries, word)) {
+        expanded.insert(typed[0].index, group.name().into());
+    } else if let Some((synonym, name)) = SYNONYMS.iter().find(|(synonym, _)| words.starts_with(synonym)) {
+        expanded[typed[synonym.len() - 1].index] = name.into();
     }
     expanded
 }
 
 #[cfg(test)]
 mod tests {
-    use super::*;
+    use crate::expand_aliases;
+    use std::ffi::OsString;
 
     #[test]
     fn only_the_command_is_replaced() {

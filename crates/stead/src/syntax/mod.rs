@@ -5,75 +5,67 @@
 pub mod advice;
 pub mod aliases;
 pub mod line;
-pub mod program;
 
+use crate::catalogue::{self, Entry};
 use clap::{Arg, ArgMatches, Command, ValueHint};
 use std::{ffi::OsString, path::Path};
 
 /// The clap ID of the argument that selects a cluster, and the name of the option that does so.
 pub const CLUSTER: &str = "cluster";
 
-/// The names of the commands, in any group, that delete data or interrupt workloads. None is suggested for a typo, and
-/// each accepts a cluster file only if it matches the cluster.
-const DESTRUCTIVE: [&str; 24] = [
-    "detach",
-    "down",
-    "evacuate",
-    "failover",
-    "fault",
-    "forget",
-    "gc",
-    "partition",
-    "play",
-    "rebalance",
-    "reboot",
-    "rebuild",
-    "recover",
-    "repair",
-    "reset",
-    "restore",
-    "restore-database",
-    "revoke",
-    "rm",
-    "scale",
-    "stop",
-    "uninstall",
-    "upgrade",
-    "upgrade-engine",
-];
-
-pub fn is_destructive(name: &str) -> bool {
-    DESTRUCTIVE.contains(&name)
+/// A word that may name a command.
+#[derive(Debug)]
+struct CommandWord<'a> {
+    /// The word's position in the command line.
+    index: usize,
+    text: &'a str,
 }
 
-/// Returns the words that may name a command, with their indices. Only the global options can precede these words.
-pub fn command_words(arguments: &[OsString]) -> impl Iterator<Item = (usize, &str)> {
+/// Returns the words that may name a command. Only the global options can precede these words.
+fn command_words(arguments: &[OsString]) -> impl Iterator<Item = CommandWord<'_>> {
     let mut rest = arguments.iter().enumerate().skip(1);
     std::iter::from_fn(move || {
         loop {
-            let (at, argument) = rest.next()?;
+            let (index, argument) = rest.next()?;
             match argument.as_encoded_bytes() {
                 b"--state-dir" => drop(rest.next()),
                 [b'-', ..] => {}
-                _ => return Some((at, argument.to_str()?)),
+                _ => return Some(CommandWord { index, text: argument.to_str()? }),
             }
         }
     })
 }
 
-/// Returns the full name of the parsed command, such as `node stop`, and its arguments.
-pub fn selected(mut matches: &ArgMatches) -> (String, &ArgMatches) {
-    let mut words = Vec::new();
-    while let Some((name, inner)) = matches.subcommand() {
-        words.push(name);
-        matches = inner;
-    }
-    (words.join(" "), matches)
+/// The innermost command or group that a line names.
+#[derive(Debug)]
+pub struct Located {
+    pub entry: &'static Entry,
+    /// The index that follows the command's name.
+    pub start: usize,
 }
 
-/// Returns whether `words` starts with the whole words of `prefix`.
-pub fn starts_with_words(words: &str, prefix: &str) -> bool {
-    words.strip_prefix(prefix).is_some_and(|rest| rest.is_empty() || rest.starts_with(' '))
+pub fn locate(entries: &'static [Entry], arguments: &[OsString]) -> Option<Located> {
+    let path = catalogue::path(entries, command_words(arguments).map(|word| word.text));
+    let (entry, name) = path.into_iter().zip(command_words(arguments)).last()?;
+    Some(Located { entry, start: name.index + 1 })
+}
+
+/// The command that clap has parsed.
+#[derive(Debug)]
+pub struct Selected<'a> {
+    /// Such as `node` and `stop`.
+    pub names: Vec<&'a str>,
+    /// The arguments of the innermost command.
+    pub matches: &'a ArgMatches,
+}
+
+pub fn selected(mut matches: &ArgMatches) -> Selected<'_> {
+    let mut names = Vec::new();
+    while let Some((name, inner)) = matches.subcommand() {
+        names.push(name);
+        matches = inner;
+    }
+    Selected { names, matches }
 }
 
 pub fn cluster_positional(command: &Command) -> Option<&Arg> {

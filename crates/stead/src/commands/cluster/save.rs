@@ -1,6 +1,7 @@
 //! `stead cluster save`.
 
 use crate::{
+    catalogue::Operand,
     cli::{App, Exit, Run},
     commands::up,
     error::Result,
@@ -27,6 +28,12 @@ pub struct Save {
 }
 
 impl Run for Save {
+    const IS_DESTRUCTIVE: bool = false;
+    const STREAMS: bool = false;
+    const NEEDS_SESSION: bool = true;
+    const AFTER_CLUSTER: Operand = Operand::File;
+    const WAS_TOP_LEVEL: bool = true;
+
     fn run(self, app: &App) -> Result<Exit> {
         let file = app.context.absolute(&self.file);
         let bytes =

@@ -1,6 +1,7 @@
 //! `stead cluster scale`.
 
 use crate::{
+    catalogue::Operand,
     cli::{App, Exit, Run},
     commands::{preflight, up},
     error::{Error, Result},
@@ -33,6 +34,12 @@ pub struct Scale {
 }
 
 impl Run for Scale {
+    const IS_DESTRUCTIVE: bool = true;
+    const STREAMS: bool = false;
+    const NEEDS_SESSION: bool = true;
+    const AFTER_CLUSTER: Operand = Operand::Count;
+    const WAS_TOP_LEVEL: bool = true;
+
     fn run(self, app: &App) -> Result<Exit> {
         app.block_on(async {
             let role = self.role.as_ref();

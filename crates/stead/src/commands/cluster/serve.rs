@@ -84,6 +84,11 @@ pub struct Serve {
 }
 
 impl Run for Serve {
+    const IS_DESTRUCTIVE: bool = false;
+    const STREAMS: bool = false;
+    const NEEDS_SESSION: bool = false;
+    const WAS_TOP_LEVEL: bool = true;
+
     fn run(self, app: &App) -> Result<Exit> {
         let loaded = version(&app.context.absolute(&self.what));
         cmdline::check(&self.cmdline)?;

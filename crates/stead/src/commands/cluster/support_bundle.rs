@@ -35,6 +35,11 @@ pub struct SupportBundle {
 }
 
 impl Run for SupportBundle {
+    const IS_DESTRUCTIVE: bool = false;
+    const STREAMS: bool = false;
+    const NEEDS_SESSION: bool = true;
+    const WAS_TOP_LEVEL: bool = true;
+
     fn run(self, app: &App) -> Result<Exit> {
         let cluster = match self.cluster {
             Some(name) if app.host.any_layout(&name).dir().exists() => Some(name),

@@ -51,6 +51,10 @@ pub struct Backup {
 }
 
 impl Run for Backup {
+    const IS_DESTRUCTIVE: bool = false;
+    const STREAMS: bool = false;
+    const NEEDS_SESSION: bool = true;
+
     fn run(self, app: &App) -> Result<Exit> {
         app.block_on(async {
             let client = self.target.client(app).await?;

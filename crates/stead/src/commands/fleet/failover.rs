@@ -59,6 +59,10 @@ fn non_blank(command: &str) -> Result<String, &'static str> {
 }
 
 impl Run for Failover {
+    const IS_DESTRUCTIVE: bool = true;
+    const STREAMS: bool = false;
+    const NEEDS_SESSION: bool = true;
+
     fn run(self, app: &App) -> Result<Exit> {
         let member = MemberName(self.member.clone());
         app.block_on(async {

@@ -15,6 +15,10 @@ pub struct Forget {
 }
 
 impl Run for Forget {
+    const IS_DESTRUCTIVE: bool = true;
+    const STREAMS: bool = false;
+    const NEEDS_SESSION: bool = true;
+
     fn run(self, app: &App) -> Result<Exit> {
         let (remotes, name) = (super::remotes(app), &self.name);
         let remote = remotes.get(name)?;

@@ -61,6 +61,10 @@ fn check_interface(app: &App, name: &str) -> Result<()> {
 }
 
 impl Run for Frontend {
+    const IS_DESTRUCTIVE: bool = false;
+    const STREAMS: bool = false;
+    const NEEDS_SESSION: bool = true;
+
     fn run(self, app: &App) -> Result<Exit> {
         let is_keepalived = matches!(self.program, Program::Keepalived);
         for (option, is_ignored, owner) in [

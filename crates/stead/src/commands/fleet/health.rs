@@ -43,6 +43,10 @@ pub struct Health {
 }
 
 impl Run for Health {
+    const IS_DESTRUCTIVE: bool = false;
+    const STREAMS: bool = false;
+    const NEEDS_SESSION: bool = true;
+
     fn run(self, app: &App) -> Result<Exit> {
         let policy = self.policy.read(app)?;
         app.block_on(async {

@@ -27,6 +27,7 @@ mod upgrade;
 mod upgrade_engine;
 
 use crate::{
+    catalogue::Entry,
     cli::{App, Exit, Run, subcommands},
     error::{Error, Result},
     member_shell::ShellArgument,
@@ -91,6 +92,11 @@ subcommands! {
 }
 
 impl Run for Fleet {
+    const IS_DESTRUCTIVE: bool = false;
+    const STREAMS: bool = false;
+    const NEEDS_SESSION: bool = false;
+    const SUBCOMMANDS: &'static [Entry] = Subcommand::ENTRIES;
+
     fn run(self, app: &App) -> Result<Exit> {
         audit::end(app, self.subcommand.run(app))
     }

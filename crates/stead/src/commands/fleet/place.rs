@@ -99,6 +99,10 @@ impl LaunchArgs {
 }
 
 impl Run for Place {
+    const IS_DESTRUCTIVE: bool = false;
+    const STREAMS: bool = false;
+    const NEEDS_SESSION: bool = true;
+
     fn run(self, app: &App) -> Result<Exit> {
         app.block_on(place(app, self))
     }

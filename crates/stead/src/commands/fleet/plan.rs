@@ -118,6 +118,10 @@ impl PlanArgs {
 }
 
 impl Run for Plan {
+    const IS_DESTRUCTIVE: bool = false;
+    const STREAMS: bool = false;
+    const NEEDS_SESSION: bool = true;
+
     fn run(self, app: &App) -> Result<Exit> {
         let Self { how, snapshot } = self;
         let policy = how.policy(app)?;

@@ -105,6 +105,11 @@ impl Stored for InstanceConnection {
 }
 
 impl Run for Provision {
+    const IS_DESTRUCTIVE: bool = false;
+    const STREAMS: bool = false;
+    const NEEDS_SESSION: bool = true;
+    const WAS_TOP_LEVEL: bool = true;
+
     fn run(self, app: &App) -> Result<Exit> {
         // Validate all inputs before changing anything.
         let key = self.ssh_key.as_deref().map(|file| Key::read(app, file)).transpose()?;

@@ -59,6 +59,10 @@ pub struct Rebalance {
 }
 
 impl Run for Rebalance {
+    const IS_DESTRUCTIVE: bool = true;
+    const STREAMS: bool = false;
+    const NEEDS_SESSION: bool = true;
+
     fn run(self, app: &App) -> Result<Exit> {
         app.block_on(rebalance(app, self))
     }

@@ -23,6 +23,10 @@ pub struct Remotes {
 }
 
 impl Run for Remotes {
+    const IS_DESTRUCTIVE: bool = false;
+    const STREAMS: bool = false;
+    const NEEDS_SESSION: bool = true;
+
     fn run(self, app: &App) -> Result<Exit> {
         let remotes = super::remotes(app);
         let (mut rows, mut list) = (Vec::new(), Vec::new());

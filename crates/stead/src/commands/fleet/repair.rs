@@ -51,6 +51,10 @@ pub struct Repair {
 }
 
 impl Run for Repair {
+    const IS_DESTRUCTIVE: bool = true;
+    const STREAMS: bool = false;
+    const NEEDS_SESSION: bool = true;
+
     fn run(self, app: &App) -> Result<Exit> {
         app.block_on(run(app, self))
     }

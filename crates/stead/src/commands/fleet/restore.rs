@@ -31,6 +31,10 @@ pub struct Restore {
 }
 
 impl Run for Restore {
+    const IS_DESTRUCTIVE: bool = true;
+    const STREAMS: bool = false;
+    const NEEDS_SESSION: bool = true;
+
     fn run(self, app: &App) -> Result<Exit> {
         let member = MemberName(self.member);
         app.block_on(async {

@@ -56,6 +56,10 @@ pub struct RestoreDatabase {
 }
 
 impl Run for RestoreDatabase {
+    const IS_DESTRUCTIVE: bool = true;
+    const STREAMS: bool = false;
+    const NEEDS_SESSION: bool = true;
+
     fn run(self, app: &App) -> Result<Exit> {
         app.block_on(run(app, self))
     }

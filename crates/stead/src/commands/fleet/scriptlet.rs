@@ -28,6 +28,10 @@ pub struct Scriptlet {
 }
 
 impl Run for Scriptlet {
+    const IS_DESTRUCTIVE: bool = false;
+    const STREAMS: bool = false;
+    const NEEDS_SESSION: bool = true;
+
     fn run(self, app: &App) -> Result<Exit> {
         if self.remove && self.policy.policy.is_some() {
             app.output.print_err("warning: --policy has no effect with --remove");

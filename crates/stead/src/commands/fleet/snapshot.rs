@@ -23,6 +23,10 @@ pub struct Snapshot {
 }
 
 impl Run for Snapshot {
+    const IS_DESTRUCTIVE: bool = false;
+    const STREAMS: bool = false;
+    const NEEDS_SESSION: bool = true;
+
     fn run(self, app: &App) -> Result<Exit> {
         app.block_on(async {
             let client = self.target.client(app).await?;

@@ -33,6 +33,10 @@ pub struct Status {
 }
 
 impl Run for Status {
+    const IS_DESTRUCTIVE: bool = false;
+    const STREAMS: bool = false;
+    const NEEDS_SESSION: bool = true;
+
     fn run(self, app: &App) -> Result<Exit> {
         let policy = self.how.policy(app)?;
         if let Some(pause_s) = self.watch {

@@ -46,6 +46,10 @@ fn parse_fingerprint(text: &str) -> Result<String, &'static str> {
 }
 
 impl Run for Trust {
+    const IS_DESTRUCTIVE: bool = false;
+    const STREAMS: bool = false;
+    const NEEDS_SESSION: bool = true;
+
     fn run(self, app: &App) -> Result<Exit> {
         let remotes = super::remotes(app);
         if let Some(fingerprint) = &self.fingerprint {

@@ -96,6 +96,10 @@ pub struct Upgrade {
 }
 
 impl Run for Upgrade {
+    const IS_DESTRUCTIVE: bool = true;
+    const STREAMS: bool = false;
+    const NEEDS_SESSION: bool = true;
+
     fn run(self, app: &App) -> Result<Exit> {
         app.block_on(upgrade(app, self))
     }

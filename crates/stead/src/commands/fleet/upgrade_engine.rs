@@ -86,6 +86,10 @@ pub struct UpgradeEngine {
 }
 
 impl Run for UpgradeEngine {
+    const IS_DESTRUCTIVE: bool = true;
+    const STREAMS: bool = false;
+    const NEEDS_SESSION: bool = true;
+
     fn run(self, app: &App) -> Result<Exit> {
         app.block_on(upgrade(app, self))
     }

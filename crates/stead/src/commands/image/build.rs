@@ -65,6 +65,10 @@ impl Build {
 }
 
 impl Run for Build {
+    const IS_DESTRUCTIVE: bool = false;
+    const STREAMS: bool = false;
+    const NEEDS_SESSION: bool = false;
+
     fn run(self, app: &App) -> Result<Exit> {
         let started = Instant::now();
         let architecture = self.arch.unwrap_or(Architecture::HOST);

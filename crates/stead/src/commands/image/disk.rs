@@ -108,6 +108,10 @@ pub fn note_missing_spec(app: &App, or_else: &str) {
 }
 
 impl Run for Disk {
+    const IS_DESTRUCTIVE: bool = false;
+    const STREAMS: bool = false;
+    const NEEDS_SESSION: bool = false;
+
     fn run(self, app: &App) -> Result<Exit> {
         let store = self.common.store(app)?;
         let (typed, to) = self.common.output(app, if self.qcow2 { ".qcow2" } else { ".raw" });

@@ -24,6 +24,10 @@ pub struct Export {
 }
 
 impl Run for Export {
+    const IS_DESTRUCTIVE: bool = false;
+    const STREAMS: bool = false;
+    const NEEDS_SESSION: bool = false;
+
     fn run(self, app: &App) -> Result<Exit> {
         let (archive, size) = super::archive(app, &self.name)?;
         let typed = self.output.unwrap_or_else(|| format!("{}.tar", self.name).into());

@@ -32,6 +32,10 @@ pub struct Gc {
 }
 
 impl Run for Gc {
+    const IS_DESTRUCTIVE: bool = true;
+    const STREAMS: bool = false;
+    const NEEDS_SESSION: bool = false;
+
     fn run(self, app: &App) -> Result<Exit> {
         let keep = in_use(app).context("cannot determine which images are in use")?;
         let store = app.host.store()?;

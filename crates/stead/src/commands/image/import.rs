@@ -28,6 +28,10 @@ pub struct Import {
 }
 
 impl Run for Import {
+    const IS_DESTRUCTIVE: bool = false;
+    const STREAMS: bool = false;
+    const NEEDS_SESSION: bool = false;
+
     fn run(self, app: &App) -> Result<Exit> {
         let (origin, archive): (String, Box<dyn Read>) = if self.file.as_os_str() == "-" {
             if app.context.terminals.stdin {

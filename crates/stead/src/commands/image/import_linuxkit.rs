@@ -24,6 +24,10 @@ pub struct ImportLinuxkit {
 }
 
 impl Run for ImportLinuxkit {
+    const IS_DESTRUCTIVE: bool = false;
+    const STREAMS: bool = false;
+    const NEEDS_SESSION: bool = false;
+
     fn run(self, app: &App) -> Result<Exit> {
         let (file, text) = read_text(app, &self.file)?;
         let name = match self.name {

@@ -22,6 +22,10 @@ pub struct Iso {
 }
 
 impl Run for Iso {
+    const IS_DESTRUCTIVE: bool = false;
+    const STREAMS: bool = false;
+    const NEEDS_SESSION: bool = false;
+
     fn run(self, app: &App) -> Result<Exit> {
         let (typed, to) = self.common.output(app, ".iso");
         let options = iso::Options {

@@ -1,6 +1,7 @@
 //! `stead image load`.
 
 use crate::{
+    catalogue::Operand,
     cli::{App, Exit, Run},
     error::{Error, Result},
     progress,
@@ -41,6 +42,12 @@ enum Engine {
 }
 
 impl Run for Load {
+    const IS_DESTRUCTIVE: bool = false;
+    const STREAMS: bool = false;
+    // The command joins the session itself, once it has its images.
+    const NEEDS_SESSION: bool = false;
+    const AFTER_CLUSTER: Operand = Operand::File;
+
     fn run(self, app: &App) -> Result<Exit> {
         if self.archives.iter().filter(|argument| argument.as_os_str() == "-").count() > 1 {
             return Err(Error::bad_input("`-` can be given only once"));

@@ -19,6 +19,10 @@ pub struct Ls {
 }
 
 impl Run for Ls {
+    const IS_DESTRUCTIVE: bool = false;
+    const STREAMS: bool = false;
+    const NEEDS_SESSION: bool = false;
+
     fn run(self, app: &App) -> Result<Exit> {
         let (mut list, mut all_intact) = (Vec::new(), true);
         for (name, summary) in app.host.stores().summaries()? {

@@ -31,6 +31,10 @@ pub struct Pull {
 }
 
 impl Run for Pull {
+    const IS_DESTRUCTIVE: bool = false;
+    const STREAMS: bool = false;
+    const NEEDS_SESSION: bool = false;
+
     fn run(self, app: &App) -> Result<Exit> {
         let (access, store) = (self.registry.access(app)?, app.host.store()?);
         let received = pull(app, &store, &self.reference, self.name.as_ref(), &access, self.json)?;

@@ -46,6 +46,10 @@ enum Source {
 }
 
 impl Run for Push {
+    const IS_DESTRUCTIVE: bool = false;
+    const STREAMS: bool = false;
+    const NEEDS_SESSION: bool = false;
+
     fn run(self, app: &App) -> Result<Exit> {
         if self.multi_arch && self.to.digest.is_some() {
             return Err(Error::bad_input("--multi-arch requires a tag, not a digest"));

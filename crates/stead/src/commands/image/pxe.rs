@@ -20,6 +20,10 @@ pub struct Pxe {
 }
 
 impl Run for Pxe {
+    const IS_DESTRUCTIVE: bool = false;
+    const STREAMS: bool = false;
+    const NEEDS_SESSION: bool = false;
+
     fn run(self, app: &App) -> Result<Exit> {
         let (typed, to) = self.common.output(app, ".pxe");
         let options = pxe::Options { spec: self.common.spec(app)?, arguments: self.common.arguments(app)? };

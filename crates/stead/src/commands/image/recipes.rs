@@ -22,6 +22,10 @@ pub struct Recipes {
 }
 
 impl Run for Recipes {
+    const IS_DESTRUCTIVE: bool = false;
+    const STREAMS: bool = false;
+    const NEEDS_SESSION: bool = false;
+
     fn run(self, app: &App) -> Result<Exit> {
         match &self.name {
             None => list(app, self.json)?,

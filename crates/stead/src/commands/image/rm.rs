@@ -21,6 +21,10 @@ pub struct Rm {
 }
 
 impl Run for Rm {
+    const IS_DESTRUCTIVE: bool = true;
+    const STREAMS: bool = false;
+    const NEEDS_SESSION: bool = false;
+
     fn run(self, app: &App) -> Result<Exit> {
         let store = app.host.store()?;
         // Check all names first, so that a mistyped one removes nothing.

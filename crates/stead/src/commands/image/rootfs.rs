@@ -27,6 +27,10 @@ pub struct Rootfs {
 }
 
 impl Run for Rootfs {
+    const IS_DESTRUCTIVE: bool = false;
+    const STREAMS: bool = false;
+    const NEEDS_SESSION: bool = false;
+
     fn run(self, app: &App) -> Result<Exit> {
         let store = app.host.stores().of(&self.name)?;
         let Some(image) = store.manifest(&self.name)?.1.instance else {

@@ -28,6 +28,10 @@ pub struct Save {
 }
 
 impl Run for Save {
+    const IS_DESTRUCTIVE: bool = false;
+    const STREAMS: bool = false;
+    const NEEDS_SESSION: bool = false;
+
     fn run(self, app: &App) -> Result<Exit> {
         let (store, name) = (app.host.stores().of(&self.name)?, &self.name);
         let typed = self.output.unwrap_or_else(|| format!("{name}.tar").into());

@@ -20,6 +20,10 @@ pub struct Show {
 }
 
 impl Run for Show {
+    const IS_DESTRUCTIVE: bool = false;
+    const STREAMS: bool = false;
+    const NEEDS_SESSION: bool = false;
+
     fn run(self, app: &App) -> Result<Exit> {
         let store = app.host.stores().of(&self.name)?;
         let (digest, manifest) = store.manifest(&self.name)?;

@@ -1,6 +1,7 @@
 //! `stead kubernetes backup`.
 
 use crate::{
+    catalogue::Operand,
     cli::{App, Exit, Run},
     error::Result,
 };
@@ -22,6 +23,11 @@ pub struct Backup {
 }
 
 impl Run for Backup {
+    const IS_DESTRUCTIVE: bool = false;
+    const STREAMS: bool = false;
+    const NEEDS_SESSION: bool = true;
+    const AFTER_CLUSTER: Operand = Operand::File;
+
     fn run(self, app: &App) -> Result<Exit> {
         let file = app.context.absolute(&self.file);
         let bytes = app.block_on(async { Ok(backup::save(&app.host, &self.cluster, &file).await?) })?;

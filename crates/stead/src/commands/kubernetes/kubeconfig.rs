@@ -26,6 +26,11 @@ pub struct Kubeconfig {
 }
 
 impl Run for Kubeconfig {
+    const IS_DESTRUCTIVE: bool = false;
+    const STREAMS: bool = false;
+    const NEEDS_SESSION: bool = true;
+    const WAS_TOP_LEVEL: bool = true;
+
     fn run(self, app: &App) -> Result<Exit> {
         let file = match &self.merge {
             None => None,

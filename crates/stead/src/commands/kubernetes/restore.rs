@@ -1,6 +1,7 @@
 //! `stead kubernetes restore`.
 
 use crate::{
+    catalogue::Operand,
     cli::{App, Exit, Run},
     commands::up,
     error::{Error, Result},
@@ -31,6 +32,11 @@ pub struct Restore {
 }
 
 impl Run for Restore {
+    const IS_DESTRUCTIVE: bool = true;
+    const STREAMS: bool = false;
+    const NEEDS_SESSION: bool = true;
+    const AFTER_CLUSTER: Operand = Operand::File;
+
     fn run(self, app: &App) -> Result<Exit> {
         let file = app.context.absolute(&self.file);
         app.block_on(async {

@@ -40,6 +40,10 @@ struct LimitArgs {
 }
 
 impl Run for Adjust {
+    const IS_DESTRUCTIVE: bool = false;
+    const STREAMS: bool = false;
+    const NEEDS_SESSION: bool = false;
+
     fn run(self, app: &App) -> Result<Exit> {
         let machine = super::find(app, &self.name)?;
         let absolute = |disk: DiskArg| DiskArg { path: app.context.absolute(&disk.path), ..disk };

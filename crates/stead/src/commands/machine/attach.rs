@@ -59,6 +59,10 @@ pub fn expand_nic(app: &App, mut nic: NicArg) -> NicArg {
 }
 
 impl Run for Attach {
+    const IS_DESTRUCTIVE: bool = false;
+    const STREAMS: bool = false;
+    const NEEDS_SESSION: bool = false;
+
     fn run(self, app: &App) -> Result<Exit> {
         let machine = super::find(app, &self.name)?;
         let devices = self.devices.resolve(app);

@@ -29,6 +29,10 @@ pub struct BootReport {
 }
 
 impl Run for BootReport {
+    const IS_DESTRUCTIVE: bool = false;
+    const STREAMS: bool = false;
+    const NEEDS_SESSION: bool = false;
+
     fn run(self, app: &App) -> Result<Exit> {
         let machine = super::find(app, &self.name)?;
         let steps = app.block_on(async { Ok(machine.boot_steps().await?) })?;

@@ -44,6 +44,10 @@ pub struct Console {
 }
 
 impl Run for Console {
+    const IS_DESTRUCTIVE: bool = false;
+    const STREAMS: bool = true;
+    const NEEDS_SESSION: bool = false;
+
     fn run(self, app: &App) -> Result<Exit> {
         let machine = super::find(app, &self.name)?;
         let path = console::path(machine.dir());

@@ -20,6 +20,10 @@ pub struct Cp {
 }
 
 impl Run for Cp {
+    const IS_DESTRUCTIVE: bool = false;
+    const STREAMS: bool = false;
+    const NEEDS_SESSION: bool = false;
+
     fn run(self, app: &App) -> Result<Exit> {
         let find = |text: &str| match text.parse::<NodeName>() {
             Ok(name) => Ok(Some(Node::Machine(super::find(app, &name)?))),

@@ -25,6 +25,10 @@ pub struct Detach {
 }
 
 impl Run for Detach {
+    const IS_DESTRUCTIVE: bool = true;
+    const STREAMS: bool = false;
+    const NEEDS_SESSION: bool = false;
+
     fn run(self, app: &App) -> Result<Exit> {
         let machine = super::find(app, &self.name)?;
         let devices = self.devices.resolve(app);

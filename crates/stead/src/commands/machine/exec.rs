@@ -20,6 +20,10 @@ pub struct Exec {
 }
 
 impl Run for Exec {
+    const IS_DESTRUCTIVE: bool = false;
+    const STREAMS: bool = true;
+    const NEEDS_SESSION: bool = false;
+
     fn run(self, app: &App) -> Result<Exit> {
         let agent = super::find(app, &self.name)?.agent()?;
         exec::run_to_exit(app, &agent, &self.command.request(app))

@@ -27,6 +27,10 @@ pub struct Fork {
 }
 
 impl Run for Fork {
+    const IS_DESTRUCTIVE: bool = false;
+    const STREAMS: bool = false;
+    const NEEDS_SESSION: bool = false;
+
     fn run(self, app: &App) -> Result<Exit> {
         let source = super::find(app, &self.name)?;
         let host = app.standalone_host();

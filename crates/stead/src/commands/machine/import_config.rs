@@ -21,6 +21,10 @@ pub struct ImportConfig {
 }
 
 impl Run for ImportConfig {
+    const IS_DESTRUCTIVE: bool = false;
+    const STREAMS: bool = false;
+    const NEEDS_SESSION: bool = false;
+
     fn run(self, app: &App) -> Result<Exit> {
         let (name, text) = read_text(app, &self.file)?;
         let Imported { file, unsupported } = firecracker_config::import(&name, &text)?;

@@ -31,6 +31,10 @@ struct MachineDetails<'a> {
 }
 
 impl Run for Inspect {
+    const IS_DESTRUCTIVE: bool = false;
+    const STREAMS: bool = false;
+    const NEEDS_SESSION: bool = false;
+
     fn run(self, app: &App) -> Result<Exit> {
         let machine = super::find(app, &self.name)?;
         let node = match machine.agent() {

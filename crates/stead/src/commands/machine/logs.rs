@@ -22,6 +22,10 @@ pub struct Logs {
 }
 
 impl Run for Logs {
+    const IS_DESTRUCTIVE: bool = false;
+    const STREAMS: bool = true;
+    const NEEDS_SESSION: bool = false;
+
     fn run(self, app: &App) -> Result<Exit> {
         let (machine, name) = (super::find(app, &self.name)?, &self.name);
         let agent = machine.agent().map_err(|e| match e {

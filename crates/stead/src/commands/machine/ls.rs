@@ -21,6 +21,10 @@ pub struct Ls {
 }
 
 impl Run for Ls {
+    const IS_DESTRUCTIVE: bool = false;
+    const STREAMS: bool = false;
+    const NEEDS_SESSION: bool = false;
+
     fn run(self, app: &App) -> Result<Exit> {
         let mut all = Vec::new();
         for machine in Detached::list(&app.standalone_host())? {

@@ -23,6 +23,10 @@ pub struct Rm {
 }
 
 impl Run for Rm {
+    const IS_DESTRUCTIVE: bool = true;
+    const STREAMS: bool = false;
+    const NEEDS_SESSION: bool = false;
+
     fn run(self, app: &App) -> Result<Exit> {
         if self.dry_run {
             for name in &self.names {

@@ -195,6 +195,10 @@ struct DryRun<'a> {
 }
 
 impl Run for Start {
+    const IS_DESTRUCTIVE: bool = false;
+    const STREAMS: bool = true;
+    const NEEDS_SESSION: bool = false;
+
     fn run(self, app: &App) -> Result<Exit> {
         let console = self.console.clone();
         let (dry_run, detach) = (self.dry_run, self.detach);

@@ -20,6 +20,10 @@ pub struct Screenshot {
 }
 
 impl Run for Screenshot {
+    const IS_DESTRUCTIVE: bool = false;
+    const STREAMS: bool = false;
+    const NEEDS_SESSION: bool = false;
+
     fn run(self, app: &App) -> Result<Exit> {
         let machine = super::find(app, &self.name)?;
         let picture = app.block_on(async { Ok(machine.screenshot().await?) })?;

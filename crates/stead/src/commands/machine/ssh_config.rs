@@ -26,6 +26,10 @@ pub struct SshConfig {
 }
 
 impl Run for SshConfig {
+    const IS_DESTRUCTIVE: bool = false;
+    const STREAMS: bool = false;
+    const NEEDS_SESSION: bool = false;
+
     fn run(self, app: &App) -> Result<Exit> {
         let machine = super::find(app, &self.name)?;
         let summary = machine.summary()?;

@@ -17,6 +17,10 @@ pub struct SshServer {
 }
 
 impl Run for SshServer {
+    const IS_DESTRUCTIVE: bool = false;
+    const STREAMS: bool = false;
+    const NEEDS_SESSION: bool = false;
+
     fn run(self, app: &App) -> Result<Exit> {
         let machine = super::find(app, &self.name)?;
         let request = machine.ssh_server_request()?;

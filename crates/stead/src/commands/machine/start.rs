@@ -19,6 +19,10 @@ pub struct Start {
 }
 
 impl Run for Start {
+    const IS_DESTRUCTIVE: bool = false;
+    const STREAMS: bool = false;
+    const NEEDS_SESSION: bool = false;
+
     fn run(self, app: &App) -> Result<Exit> {
         let machines: Vec<Detached> =
             self.names.iter().map(|name| super::find(app, name)).collect::<Result<_, _>>()?;

@@ -20,6 +20,10 @@ pub struct Stats {
 }
 
 impl Run for Stats {
+    const IS_DESTRUCTIVE: bool = false;
+    const STREAMS: bool = false;
+    const NEEDS_SESSION: bool = false;
+
     fn run(self, app: &App) -> Result<Exit> {
         let machines: Vec<Detached> = match self.names.is_empty() {
             true => Detached::list(&app.standalone_host())?,

@@ -20,6 +20,10 @@ pub struct Stop {
 }
 
 impl Run for Stop {
+    const IS_DESTRUCTIVE: bool = true;
+    const STREAMS: bool = false;
+    const NEEDS_SESSION: bool = false;
+
     fn run(self, app: &App) -> Result<Exit> {
         Detached::for_each(&app.standalone_host(), &self.names, |machine| {
             if let Some(reason) = machine.stop(self.kill)? {

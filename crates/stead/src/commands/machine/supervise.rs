@@ -24,6 +24,10 @@ pub struct Supervise {
 }
 
 impl Run for Supervise {
+    const IS_DESTRUCTIVE: bool = false;
+    const STREAMS: bool = false;
+    const NEEDS_SESSION: bool = false;
+
     fn run(self, app: &App) -> Result<Exit> {
         stead_os::process_state::reset();
         stead_os::process_state::raise_open_file_limit();

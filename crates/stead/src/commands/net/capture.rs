@@ -1,6 +1,7 @@
 //! `stead net capture`.
 
 use crate::{
+    catalogue::Operand,
     cli::{App, Exit, Run},
     error::{Error, Result, ResultExt},
     output::Stream,
@@ -45,6 +46,12 @@ pub struct Capture {
 }
 
 impl Run for Capture {
+    const IS_DESTRUCTIVE: bool = false;
+    const STREAMS: bool = true;
+    const NEEDS_SESSION: bool = true;
+    const AFTER_CLUSTER: Operand = Operand::Link;
+    const WAS_TOP_LEVEL: bool = true;
+
     fn run(self, app: &App) -> Result<Exit> {
         let lab = Lab::open(&app.host, &self.cluster)?;
         let mut wires = vec![lab.wire(&self.words[0])?];

@@ -2,6 +2,7 @@
 
 use super::{show, show_partitions};
 use crate::{
+    catalogue::Operand,
     cli::{App, Exit, Run},
     error::Result,
     fault_args::FaultArgs,
@@ -39,6 +40,11 @@ pub struct Fault {
 }
 
 impl Run for Fault {
+    const IS_DESTRUCTIVE: bool = true;
+    const STREAMS: bool = false;
+    const NEEDS_SESSION: bool = true;
+    const AFTER_CLUSTER: Operand = Operand::Link;
+
     fn run(self, app: &App) -> Result<Exit> {
         let change = self.faults.change();
         let is_up = change.down == Some(false);

@@ -49,6 +49,11 @@ pub struct Graph {
 }
 
 impl Run for Graph {
+    const IS_DESTRUCTIVE: bool = false;
+    const STREAMS: bool = false;
+    const NEEDS_SESSION: bool = true;
+    const WAS_TOP_LEVEL: bool = true;
+
     fn run(self, app: &App) -> Result<Exit> {
         // Cluster names cannot contain a dot or a slash.
         let is_file = self.cluster == "-" || self.cluster.contains(['.', '/']);

@@ -2,6 +2,7 @@
 
 use super::{show, show_partitions};
 use crate::{
+    catalogue::Operand,
     cli::{App, Exit, Run},
     error::Result,
     progress,
@@ -23,6 +24,11 @@ pub struct Heal {
 }
 
 impl Run for Heal {
+    const IS_DESTRUCTIVE: bool = false;
+    const STREAMS: bool = false;
+    const NEEDS_SESSION: bool = true;
+    const AFTER_CLUSTER: Operand = Operand::Link;
+
     fn run(self, app: &App) -> Result<Exit> {
         let rule = FaultRule { link: self.link, ..FaultRule::default() };
         let selection = match &rule.link {

@@ -2,6 +2,7 @@
 
 use super::show_partitions;
 use crate::{
+    catalogue::Operand,
     cli::{App, Exit, Run},
     commands::fault::{Group, parse_group},
     error::Result,
@@ -31,6 +32,11 @@ pub struct Partition {
 }
 
 impl Run for Partition {
+    const IS_DESTRUCTIVE: bool = true;
+    const STREAMS: bool = false;
+    const NEEDS_SESSION: bool = true;
+    const AFTER_CLUSTER: Operand = Operand::Group;
+
     fn run(self, app: &App) -> Result<Exit> {
         let groups = self.groups.into_iter().map(|group| group.0).collect();
         let rule = FaultRule { partition: Some(groups), ..FaultRule::default() };

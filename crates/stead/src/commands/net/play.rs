@@ -21,6 +21,10 @@ pub struct Play {
 }
 
 impl Run for Play {
+    const IS_DESTRUCTIVE: bool = true;
+    const STREAMS: bool = false;
+    const NEEDS_SESSION: bool = true;
+
     fn run(self, app: &App) -> Result<Exit> {
         let state = app.block_on(progress::show(app, async |events| {
             Ok(fault::play(&app.host, &self.cluster, events).await?)

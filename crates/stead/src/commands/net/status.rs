@@ -23,6 +23,10 @@ pub struct Status {
 }
 
 impl Run for Status {
+    const IS_DESTRUCTIVE: bool = false;
+    const STREAMS: bool = false;
+    const NEEDS_SESSION: bool = true;
+
     fn run(self, app: &App) -> Result<Exit> {
         let lab = Lab::open(&app.host, &self.cluster)?;
         lab.require_up()?;

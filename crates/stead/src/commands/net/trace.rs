@@ -1,6 +1,7 @@
 //! `stead net trace`.
 
 use crate::{
+    catalogue::Operand,
     cli::{App, Exit, Run},
     error::Result,
 };
@@ -35,6 +36,11 @@ pub struct Trace {
 }
 
 impl Run for Trace {
+    const IS_DESTRUCTIVE: bool = false;
+    const STREAMS: bool = false;
+    const NEEDS_SESSION: bool = true;
+    const AFTER_CLUSTER: Operand = Operand::Node;
+
     fn run(self, app: &App) -> Result<Exit> {
         let wait = Duration::from_micros(self.wait);
         let paths = app.block_on(async {

@@ -1,6 +1,7 @@
 //! `stead node console`. The console is logged to a file on this host, so it is available even if the node is unreachable.
 
 use crate::{
+    catalogue::Operand,
     cli::{App, Exit, Run},
     error::Result,
     naming::NodeList,
@@ -47,6 +48,12 @@ pub struct Part {
 }
 
 impl Run for Console {
+    const IS_DESTRUCTIVE: bool = false;
+    const STREAMS: bool = true;
+    const NEEDS_SESSION: bool = false;
+    const AFTER_CLUSTER: Operand = Operand::Node;
+    const WAS_TOP_LEVEL: bool = true;
+
     fn run(self, app: &App) -> Result<Exit> {
         let nodes = self.node.resolve(&app.host, &self.cluster)?;
         if app.host.is_bare_metal(&self.cluster)? {

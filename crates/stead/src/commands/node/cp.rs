@@ -81,6 +81,11 @@ impl Cp {
 }
 
 impl Run for Cp {
+    const IS_DESTRUCTIVE: bool = false;
+    const STREAMS: bool = false;
+    const NEEDS_SESSION: bool = true;
+    const WAS_TOP_LEVEL: bool = true;
+
     fn run(mut self, app: &App) -> Result<Exit> {
         self.add_cluster_name(app)?;
         if let Some((cluster, nodes, path)) = split_several_nodes(&self.destination) {

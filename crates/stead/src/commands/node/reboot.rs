@@ -2,6 +2,7 @@
 
 use super::stop::Nodes;
 use crate::{
+    catalogue::Operand,
     cli::{App, Exit, Run},
     error::Result,
 };
@@ -35,6 +36,12 @@ pub struct Reboot {
 }
 
 impl Run for Reboot {
+    const IS_DESTRUCTIVE: bool = true;
+    const STREAMS: bool = false;
+    const NEEDS_SESSION: bool = true;
+    const AFTER_CLUSTER: Operand = Operand::Node;
+    const WAS_TOP_LEVEL: bool = true;
+
     fn run(self, app: &App) -> Result<Exit> {
         let Self { nodes, deadline, image, no_wait, dry_run } = self;
         let power = Power::Reboot(RebootOptions { deadline_s: deadline, image, no_wait });

@@ -2,6 +2,7 @@
 
 use super::stop::Nodes;
 use crate::{
+    catalogue::Operand,
     cli::{App, Exit, Run},
     error::Result,
 };
@@ -22,6 +23,12 @@ pub struct Reset {
 }
 
 impl Run for Reset {
+    const IS_DESTRUCTIVE: bool = true;
+    const STREAMS: bool = false;
+    const NEEDS_SESSION: bool = true;
+    const AFTER_CLUSTER: Operand = Operand::Node;
+    const WAS_TOP_LEVEL: bool = true;
+
     fn run(self, app: &App) -> Result<Exit> {
         self.nodes.switch(app, Power::Reset, self.dry_run)
     }

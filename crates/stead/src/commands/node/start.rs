@@ -2,6 +2,7 @@
 
 use super::stop::Nodes;
 use crate::{
+    catalogue::Operand,
     cli::{App, Exit, Run},
     error::Result,
 };
@@ -19,6 +20,12 @@ pub struct Start {
 }
 
 impl Run for Start {
+    const IS_DESTRUCTIVE: bool = false;
+    const STREAMS: bool = false;
+    const NEEDS_SESSION: bool = true;
+    const AFTER_CLUSTER: Operand = Operand::Node;
+    const WAS_TOP_LEVEL: bool = true;
+
     fn run(self, app: &App) -> Result<Exit> {
         self.nodes.switch(app, Power::On, false)
     }

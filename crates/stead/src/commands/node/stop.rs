@@ -1,6 +1,7 @@
 //! `stead node stop`, and the code it shares with `start`, `reset` and `reboot`.
 
 use crate::{
+    catalogue::Operand,
     cli::{App, Exit, Run},
     error::Result,
     naming::NodeList,
@@ -41,6 +42,12 @@ pub struct Nodes {
 }
 
 impl Run for Stop {
+    const IS_DESTRUCTIVE: bool = true;
+    const STREAMS: bool = false;
+    const NEEDS_SESSION: bool = true;
+    const AFTER_CLUSTER: Operand = Operand::Node;
+    const WAS_TOP_LEVEL: bool = true;
+
     fn run(self, app: &App) -> Result<Exit> {
         self.nodes.switch(app, if self.kill { Power::Kill } else { Power::Off }, self.dry_run)
     }

@@ -27,6 +27,10 @@ pub struct Authority {
 }
 
 impl Run for Authority {
+    const IS_DESTRUCTIVE: bool = false;
+    const STREAMS: bool = false;
+    const NEEDS_SESSION: bool = false;
+
     fn run(self, app: &App) -> Result<Exit> {
         let (location, is_new) = match (&self.dir, &self.secret) {
             (Some(dir), _) => {

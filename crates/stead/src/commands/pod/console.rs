@@ -20,6 +20,10 @@ pub struct Console {
 }
 
 impl Run for Console {
+    const IS_DESTRUCTIVE: bool = false;
+    const STREAMS: bool = true;
+    const NEEDS_SESSION: bool = false;
+
     fn run(self, app: &App) -> Result<Exit> {
         self.part.show(app, &console::path(super::node(app)?.dir()))
     }

@@ -45,6 +45,10 @@ struct DryRun<'a> {
 }
 
 impl Run for Start {
+    const IS_DESTRUCTIVE: bool = false;
+    const STREAMS: bool = true;
+    const NEEDS_SESSION: bool = false;
+
     fn run(self, app: &App) -> Result<Exit> {
         let file = self.file.or_else(|| Some(Path::new(POD_FILE).to_owned()).filter(|file| file.exists()));
         let mut file = match file {

@@ -18,6 +18,10 @@ pub struct Shell {
 }
 
 impl Run for Shell {
+    const IS_DESTRUCTIVE: bool = false;
+    const STREAMS: bool = true;
+    const NEEDS_SESSION: bool = false;
+
     fn run(self, app: &App) -> Result<Exit> {
         let command =
             if self.command.is_empty() { LOGIN_SHELL.map(str::to_owned).to_vec() } else { self.command };

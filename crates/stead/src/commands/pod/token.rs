@@ -17,6 +17,10 @@ pub struct Token {
 }
 
 impl Run for Token {
+    const IS_DESTRUCTIVE: bool = false;
+    const STREAMS: bool = false;
+    const NEEDS_SESSION: bool = false;
+
     fn run(self, app: &App) -> Result<Exit> {
         let agent = super::node(app)?.agent()?;
         let name = self.client.as_str();

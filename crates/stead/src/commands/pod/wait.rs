@@ -25,6 +25,10 @@ pub struct Wait {
 }
 
 impl Run for Wait {
+    const IS_DESTRUCTIVE: bool = false;
+    const STREAMS: bool = false;
+    const NEEDS_SESSION: bool = false;
+
     fn run(self, app: &App) -> Result<Exit> {
         app.block_on(async {
             let poller = Poller::new(Duration::from_secs(self.timeout.into()), POLL_INTERVAL);

@@ -1,6 +1,7 @@
 //! `stead snapshot create`.
 
 use crate::{
+    catalogue::Operand,
     cli::{App, Exit, Run},
     commands::up,
     error::{Error, Result},
@@ -37,6 +38,11 @@ pub struct Create {
 }
 
 impl Run for Create {
+    const IS_DESTRUCTIVE: bool = false;
+    const STREAMS: bool = false;
+    const NEEDS_SESSION: bool = true;
+    const AFTER_CLUSTER: Operand = Operand::Snapshot;
+
     fn run(self, app: &App) -> Result<Exit> {
         let Self { cluster, snapshot: name, .. } = &self;
         let contents = if self.memory { Contents::DisksAndMemory } else { Contents::Disks };

@@ -17,6 +17,10 @@ pub struct Ls {
 }
 
 impl Run for Ls {
+    const IS_DESTRUCTIVE: bool = false;
+    const STREAMS: bool = false;
+    const NEEDS_SESSION: bool = true;
+
     fn run(self, app: &App) -> Result<Exit> {
         let mut snapshots = Vec::new();
         for name in snapshot::names(&app.host)? {

@@ -1,6 +1,7 @@
 //! `stead snapshot restore`, and the code that it shares with `stead create --from-snapshot`.
 
 use crate::{
+    catalogue::Operand,
     cli::{App, Exit, Run},
     commands::up,
     error::{Error, Result},
@@ -39,6 +40,11 @@ pub struct Restore {
 }
 
 impl Run for Restore {
+    const IS_DESTRUCTIVE: bool = true;
+    const STREAMS: bool = false;
+    const NEEDS_SESSION: bool = true;
+    const AFTER_CLUSTER: Operand = Operand::Snapshot;
+
     fn run(self, app: &App) -> Result<Exit> {
         app.block_on(async {
             if self.dry_run {

@@ -18,6 +18,10 @@ pub struct Rm {
 }
 
 impl Run for Rm {
+    const IS_DESTRUCTIVE: bool = true;
+    const STREAMS: bool = false;
+    const NEEDS_SESSION: bool = true;
+
     fn run(self, app: &App) -> Result<Exit> {
         if self.dry_run {
             let about = match snapshot::describe(&app.host, &self.snapshot) {

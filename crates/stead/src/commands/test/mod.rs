@@ -108,6 +108,11 @@ impl FromStr for Shard {
 }
 
 impl Run for Test {
+    const IS_DESTRUCTIVE: bool = false;
+    const STREAMS: bool = false;
+    // The command joins the session itself, once it has its images.
+    const NEEDS_SESSION: bool = false;
+
     fn run(self, app: &App) -> Result<Exit> {
         let file = TestFile::read(app, &self.file, &self.set)?;
         if let Some(path) = &self.check {

@@ -18,6 +18,11 @@ pub struct Man {
 }
 
 impl Run for Man {
+    const IS_DESTRUCTIVE: bool = false;
+    const STREAMS: bool = false;
+    const NEEDS_SESSION: bool = false;
+    const WAS_TOP_LEVEL: bool = true;
+
     fn run(self, app: &App) -> Result<Exit> {
         let (dir, name) = (app.context.absolute(&self.dir), self.dir.display());
         fs::create_dir_all(&dir).input_context(format!("cannot create directory {name}"))?;

@@ -91,7 +91,7 @@ fn a_typo_never_suggests_a_hidden_or_destructive_command() {
             suggested.push(path);
         }
     }
-    assert_eq!(suggested, [""; 0], "add these to DESTRUCTIVE");
+    assert_eq!(suggested, [""; 0], "set IS_DESTRUCTIVE for these");
     for typo in ["dwon", "rest", "help dwon", "image rmm"] {
         assert_eq!(tips(typo), "", "{typo}");
     }

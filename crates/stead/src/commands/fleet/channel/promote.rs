@@ -22,6 +22,10 @@ pub struct Promote {
 }
 
 impl Run for Promote {
+    const IS_DESTRUCTIVE: bool = false;
+    const STREAMS: bool = false;
+    const NEEDS_SESSION: bool = true;
+
     fn run(self, app: &App) -> Result<Exit> {
         app.block_on(async {
             let client = self.place.client(app).await?;

@@ -50,6 +50,10 @@ pub struct Rebuild {
 }
 
 impl Run for Rebuild {
+    const IS_DESTRUCTIVE: bool = true;
+    const STREAMS: bool = false;
+    const NEEDS_SESSION: bool = true;
+
     fn run(self, app: &App) -> Result<Exit> {
         app.block_on(async {
             let client = self.place.client(app).await?;

@@ -20,6 +20,10 @@ pub struct Rollback {
 }
 
 impl Run for Rollback {
+    const IS_DESTRUCTIVE: bool = false;
+    const STREAMS: bool = false;
+    const NEEDS_SESSION: bool = true;
+
     fn run(self, app: &App) -> Result<Exit> {
         app.block_on(async {
             let client = self.place.client(app).await?;

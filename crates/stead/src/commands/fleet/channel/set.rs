@@ -65,6 +65,10 @@ impl<'a> Source<'a> {
 }
 
 impl Run for Set {
+    const IS_DESTRUCTIVE: bool = false;
+    const STREAMS: bool = false;
+    const NEEDS_SESSION: bool = true;
+
     fn run(self, app: &App) -> Result<Exit> {
         if self.vm && (self.from.is_some() || !self.image.contains(':') || self.image.starts_with("store:")) {
             crate::input::warn_no_effect(app, "--vm", "it applies only to an image from an image server");

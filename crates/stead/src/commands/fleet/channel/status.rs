@@ -26,6 +26,10 @@ pub struct Status {
 }
 
 impl Run for Status {
+    const IS_DESTRUCTIVE: bool = false;
+    const STREAMS: bool = false;
+    const NEEDS_SESSION: bool = true;
+
     fn run(self, app: &App) -> Result<Exit> {
         app.block_on(async {
             let client = self.place.client(app).await?;

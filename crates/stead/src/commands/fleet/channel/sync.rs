@@ -29,6 +29,10 @@ pub struct Sync {
 }
 
 impl Run for Sync {
+    const IS_DESTRUCTIVE: bool = false;
+    const STREAMS: bool = false;
+    const NEEDS_SESSION: bool = true;
+
     fn run(self, app: &App) -> Result<Exit> {
         app.block_on(async {
             let client = self.place.client(app).await?;

@@ -19,6 +19,10 @@ pub struct Plan {
 }
 
 impl Run for Plan {
+    const IS_DESTRUCTIVE: bool = false;
+    const STREAMS: bool = false;
+    const NEEDS_SESSION: bool = true;
+
     fn run(self, app: &App) -> Result<Exit> {
         app.block_on(async {
             let (_, _, plan) = self.members.plan(app).await?;

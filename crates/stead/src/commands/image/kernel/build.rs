@@ -35,6 +35,10 @@ pub struct Build {
 }
 
 impl Run for Build {
+    const IS_DESTRUCTIVE: bool = false;
+    const STREAMS: bool = false;
+    const NEEDS_SESSION: bool = false;
+
     fn run(self, app: &App) -> Result<Exit> {
         let started = Instant::now();
         let request = build::KernelRequest { jobs: self.jobs, ..self.kernel.request(app)? };

@@ -56,6 +56,10 @@ impl ValueEnum for PurposeArg {
 }
 
 impl Run for Check {
+    const IS_DESTRUCTIVE: bool = false;
+    const STREAMS: bool = false;
+    const NEEDS_SESSION: bool = false;
+
     fn run(self, app: &App) -> Result<Exit> {
         let config = match &self.kernel {
             Some(name) => self.sources.read(app, name)?,

@@ -33,6 +33,10 @@ pub struct Config {
 }
 
 impl Run for Config {
+    const IS_DESTRUCTIVE: bool = false;
+    const STREAMS: bool = false;
+    const NEEDS_SESSION: bool = false;
+
     fn run(self, app: &App) -> Result<Exit> {
         let mut request = self.kernel.request(app)?;
         let file = self.edit.as_ref().map(|file| app.context.absolute(file));

@@ -25,6 +25,10 @@ pub struct Diff {
 }
 
 impl Run for Diff {
+    const IS_DESTRUCTIVE: bool = false;
+    const STREAMS: bool = false;
+    const NEEDS_SESSION: bool = false;
+
     fn run(self, app: &App) -> Result<Exit> {
         let one = self.sources.read(app, &self.one)?;
         let other = self.sources.read(app, &self.other)?;

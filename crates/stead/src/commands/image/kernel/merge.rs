@@ -19,6 +19,10 @@ pub struct Merge {
 }
 
 impl Run for Merge {
+    const IS_DESTRUCTIVE: bool = false;
+    const STREAMS: bool = false;
+    const NEEDS_SESSION: bool = false;
+
     fn run(self, app: &App) -> Result<Exit> {
         let mut merged = stead_image::kernel::config::Config::default();
         for part in &self.parts {

@@ -25,6 +25,10 @@ pub struct Allow {
 }
 
 impl Run for Allow {
+    const IS_DESTRUCTIVE: bool = false;
+    const STREAMS: bool = false;
+    const NEEDS_SESSION: bool = true;
+
     fn run(self, app: &App) -> Result<Exit> {
         let firewall = observe(app)?;
         let sets = firewall.allow();

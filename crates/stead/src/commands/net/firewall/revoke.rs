@@ -19,6 +19,10 @@ pub struct Revoke {
 }
 
 impl Run for Revoke {
+    const IS_DESTRUCTIVE: bool = true;
+    const STREAMS: bool = false;
+    const NEEDS_SESSION: bool = true;
+
     fn run(self, app: &App) -> Result<Exit> {
         let sets = observe(app)?.revoke();
         apply(app, &sets, self.dry_run, self.json)?;

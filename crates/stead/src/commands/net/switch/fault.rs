@@ -34,6 +34,10 @@ pub struct Fault {
 }
 
 impl Run for Fault {
+    const IS_DESTRUCTIVE: bool = true;
+    const STREAMS: bool = false;
+    const NEEDS_SESSION: bool = false;
+
     fn run(self, app: &App) -> Result<Exit> {
         let directions = [(self.from, Direction::From), (self.to, Direction::To)];
         let directions = directions

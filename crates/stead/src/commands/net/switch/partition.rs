@@ -28,6 +28,10 @@ pub struct Partition {
 }
 
 impl Run for Partition {
+    const IS_DESTRUCTIVE: bool = true;
+    const STREAMS: bool = false;
+    const NEEDS_SESSION: bool = false;
+
     fn run(self, app: &App) -> Result<Exit> {
         let groups = self.groups.iter().map(|group| group.split(',').map(str::to_owned).collect()).collect();
         let status = control::partition(&app.context.absolute(&self.socket), groups)?;

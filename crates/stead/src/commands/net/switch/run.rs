@@ -35,6 +35,10 @@ pub struct Start {
 }
 
 impl Run for Start {
+    const IS_DESTRUCTIVE: bool = false;
+    const STREAMS: bool = true;
+    const NEEDS_SESSION: bool = false;
+
     fn run(self, app: &App) -> Result<Exit> {
         // Each vhost-user port uses up to eleven file descriptors.
         stead_os::process_state::raise_open_file_limit();

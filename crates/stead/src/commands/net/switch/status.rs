@@ -28,6 +28,10 @@ pub struct Status {
 }
 
 impl Run for Status {
+    const IS_DESTRUCTIVE: bool = false;
+    const STREAMS: bool = false;
+    const NEEDS_SESSION: bool = false;
+
     fn run(self, app: &App) -> Result<Exit> {
         let status = control::status(&app.context.absolute(&self.socket))?;
         if self.json {
