@@ -1,19 +1,26 @@
 //! Property tests: a command line that a recorded release accepted still means the same.
 //!
-//! The lines are generated from `releases/*/flags.txt` with a fixed seed, and are resolved like a user's, but not run. That
+//! The lines are generated from `releases/flags.txt` with a fixed seed, and are resolved like a user's, but not run. That
 //! record has no positional arguments and no rules between flags. `exec` and `up` have a model of those, and the lines of
 //! other commands are compared only if the current rules accept them.
 
 mod exec;
 mod flags;
+#[allow(dead_code, reason = "these tests only read a list")]
+#[path = "../../tests/it/interface/lists.rs"]
+mod lists;
 mod up;
 
-use crate::{Context, cli, commands::Cli, expand_aliases, naming};
+use crate::{
+    Context, cli,
+    commands::{Cli, Subcommand},
+    expand_aliases, naming,
+};
 use clap::{ArgMatches, CommandFactory, error::ErrorKind};
 use std::{collections::BTreeMap, ffi::OsString};
 use stead_cluster::{Host, Record};
 use stead_model::ClusterSpec;
-use stead_testkit::{random::Random, released};
+use stead_testkit::random::Random;
 
 /// The only cluster. Its nodes are node1 and node2.
 const CLUSTER: &str = "dev";
@@ -43,8 +50,8 @@ impl ReleasedCommand {
 
 fn released_commands() -> Vec<ReleasedCommand> {
     let mut commands = BTreeMap::<(String, String), Vec<Flag>>::new();
-    for (commit, line) in released::recorded("flags") {
-        let Some(line) = line.strip_prefix("stead ").filter(|line| !line.starts_with('-')) else { continue };
+    for lists::Released { commit, entry } in lists::recorded("flags") {
+        let Some(line) = entry.strip_prefix("stead ").filter(|line| !line.starts_with('-')) else { continue };
         let flag_start = line.find(" -").unwrap_or(line.len());
         let flags = commands.entry((commit, line[..flag_start].to_owned())).or_default();
         let flag = line[flag_start..].trim_start();
@@ -98,11 +105,15 @@ impl Resolver {
     /// `line` has no program name, and single spaces between its words.
     fn resolve(&self, line: &str) -> Result<ArgMatches, Refusal> {
         let typed = Vec::from_iter(format!("stead {line}").split(' ').map(OsString::from));
-        let normal =
-            naming::normalise(&expand_aliases(&typed), Cli::command, &self.context, |_| self.host.clone());
-        let normal = normal.map_err(|e| Refusal { kind: None, message: e.message() })?;
-        let parsed = Cli::command().try_get_matches_from(normal);
-        parsed.map_err(|e| Refusal { kind: Some(e.kind()), message: e.to_string() })
+        let resolver = naming::Resolver {
+            context: &self.context,
+            entries: Subcommand::ENTRIES,
+            definition: &Cli::command,
+            host_of: &|_| self.host.clone(),
+        };
+        let parsed = resolver.parse(&expand_aliases(&typed));
+        let parsed = parsed.map_err(|e| Refusal { kind: None, message: e.message() })?;
+        parsed.matches.map_err(|e| Refusal { kind: Some(e.kind()), message: e.to_string() })
     }
 }
 
