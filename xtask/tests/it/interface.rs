@@ -1,12 +1,10 @@
 //! Checks that no released agent route or public library item is removed. See `releases/README.md`.
 
-#[path = "../../../crates/stead/tests/it/interface/lists.rs"]
-mod lists;
 mod public_items;
 
-use lists::assert_only_grows;
 use std::{collections::BTreeSet, fs, path::PathBuf};
 use stead_node::api::{RouteError, route};
+use stead_testkit::released::lists::{self, assert_only_grows};
 use stead_testkit::{released, released::Recording};
 
 fn checkout() -> PathBuf {

@@ -6,9 +6,6 @@
 
 mod exec;
 mod flags;
-#[allow(dead_code, reason = "these tests only read a list")]
-#[path = "../../tests/it/interface/lists.rs"]
-mod lists;
 mod up;
 
 use crate::{
@@ -21,6 +18,7 @@ use std::{collections::BTreeMap, ffi::OsString};
 use stead_cluster::{Host, Record};
 use stead_model::ClusterSpec;
 use stead_testkit::random::Random;
+use stead_testkit::released::lists;
 
 /// The only cluster. Its nodes are node1 and node2.
 const CLUSTER: &str = "dev";

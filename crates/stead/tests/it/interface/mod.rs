@@ -3,14 +3,16 @@
 
 mod faults;
 mod flags;
-mod lists;
 mod output;
 mod scenario;
 mod schemas;
 mod stored;
 
 use std::{path::PathBuf, process::Command};
-use stead_testkit::{binaries, released, released::Recording};
+use stead_testkit::{
+    binaries, released,
+    released::{Recording, lists},
+};
 
 /// Returns the `stead` under test: this checkout's, or that of the release being recorded.
 fn stead() -> Command {

@@ -1,13 +1,11 @@
 //! Reads and extends the cumulative lists of released interfaces. `releases/README.md` describes their format.
-//!
-//! `stead::released_lines` and the interface tests of `xtask` also include this file.
 
+use super::{Recording, checkout};
 use std::{
     collections::{BTreeMap, BTreeSet},
     env, fmt, fs, io,
     path::PathBuf,
 };
-use stead_testkit::released::{Recording, checkout};
 
 type Commits = BTreeSet<String>;
 

@@ -1,11 +1,12 @@
-//! The interfaces and stored documents of earlier releases, as recorded in `releases/<commit>/`.
+//! The interfaces and stored documents of earlier releases, as recorded in `releases/`.
 //!
 //! A list (`<name>.txt`) has one line per item that other programs may rely on, such as a flag. A fixture
-//! (`state/<name>`) is a document that the release wrote. `releases/README.md` explains how to record a release.
+//! (`<commit>/state/<name>`) is a document that a release wrote. `releases/README.md` explains how to record a release.
+
+pub mod lists;
 
 use serde_json::Value;
 use std::{
-    collections::BTreeSet,
     env, fs,
     path::{Path, PathBuf},
 };
@@ -57,43 +58,6 @@ impl Recording {
         fs::create_dir_all(path.parent().expect("a directory")).expect("releases/ is writable");
         fs::write(path, content).expect("releases/ is writable");
     }
-}
-
-/// Returns the lines of `list` from all releases, each paired with the commit of its release. Lines that also appear in
-/// the release's `<list>.replaced` file are omitted.
-pub fn recorded(list: &str) -> Vec<(String, String)> {
-    let mut all = Vec::new();
-    for (commit, directory) in releases() {
-        let read =
-            |suffix: &str| fs::read_to_string(directory.join(format!("{list}.{suffix}"))).unwrap_or_default();
-        let (lines, replaced) = (read("txt"), read("replaced"));
-        let kept = lines.lines().filter(|line| !replaced.lines().any(|other| other == *line));
-        all.extend(kept.map(|line| (commit.clone(), line.to_owned())));
-    }
-    assert!(!all.is_empty(), "no release has the list {list}");
-    all
-}
-
-/// Asserts that `now` contains every line that any release recorded in `list`. While a release is being recorded,
-/// writes `now` as that release's list instead.
-#[track_caller]
-pub fn assert_only_grows(list: &str, now: &BTreeSet<String>) {
-    if let Some(recording) = Recording::requested() {
-        if !now.is_empty() {
-            recording.write(
-                &format!("{list}.txt"),
-                &now.iter().map(|line| format!("{line}\n")).collect::<String>(),
-            );
-        }
-        return;
-    }
-    let lost = recorded(list).into_iter().filter(|(_, line)| !now.contains(line));
-    let lost: Vec<String> = lost.map(|(commit, line)| format!("{commit}: {line}")).collect();
-    assert!(
-        lost.is_empty(),
-        "released {list} were removed; restore them, as aliases if necessary:\n{}",
-        lost.join("\n")
-    );
 }
 
 /// Returns the path and content of every fixture whose name starts with `prefix`, from all releases.
