@@ -8,7 +8,7 @@ use crate::{
     file::Checks,
     history::{Assertion, AssertionKind},
 };
-use std::collections::BTreeMap;
+use std::collections::BTreeSet;
 use stead_model::text::one_line;
 
 struct Assertions;
@@ -32,11 +32,7 @@ impl Check for Assertions {
         let Some((services, log)) = recorded else {
             return Judgement::inconclusive("the recorded run did not collect assertions");
         };
-        let describe = |assertion: &Assertion| {
-            let violation = assertion.violation.as_ref()?;
-            Some(format!("\n{:?} is violated\n{QUOTE}{}", assertion.id, one_line(violation)))
-        };
-        let violations: Vec<String> = log.assertions.iter().filter_map(describe).collect();
+        let violations: Vec<String> = log.assertions.iter().filter_map(describe_violation).collect();
         if !violations.is_empty() {
             let shown = violations[..violations.len().min(MAX_EVIDENCE)].concat();
             // The SDKs record no times.
@@ -62,16 +58,26 @@ impl Check for Assertions {
     }
 }
 
+fn describe_violation(assertion: &Assertion) -> Option<String> {
+    let violation = assertion.violation.as_ref()?;
+    Some(format!("\n{:?} is violated\n{QUOTE}{}", assertion.id, one_line(violation)))
+}
+
 /// Describes the required assertions that no run has satisfied, given those of all runs.
 pub(crate) fn unsatisfied<'a>(assertions: impl IntoIterator<Item = &'a Assertion>) -> Option<String> {
-    let mut is_reached: BTreeMap<&str, bool> = BTreeMap::new();
+    let mut required = BTreeSet::new();
+    let mut reached = BTreeSet::new();
     for assertion in assertions.into_iter().filter(|assertion| assertion.is_required) {
-        *is_reached.entry(&assertion.id).or_default() |=
-            assertion.is_satisfied || assertion.violation.is_some();
+        required.insert(&assertion.id);
+        // A violation is reported by its own run.
+        if assertion.is_satisfied || assertion.violation.is_some() {
+            reached.insert(&assertion.id);
+        }
     }
-    is_reached.retain(|_, is_reached| !*is_reached);
-    let names: Vec<String> = is_reached.keys().take(MAX_EVIDENCE).map(|id| format!("\n{id:?}")).collect();
-    (!names.is_empty()).then(|| {
-        format!("no seed satisfied {}, such as:{}", counted(is_reached.len(), "assertion"), names.concat())
-    })
+    let unreached: Vec<_> = required.difference(&reached).collect();
+    if unreached.is_empty() {
+        return None;
+    }
+    let names: String = unreached.iter().take(MAX_EVIDENCE).map(|id| format!("\n{id:?}")).collect();
+    Some(format!("no seed satisfied {}, such as:{names}", counted(unreached.len(), "assertion")))
 }

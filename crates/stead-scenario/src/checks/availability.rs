@@ -58,14 +58,31 @@ struct Kind<'a> {
     timeout_us: u64,
 }
 
+/// An operation that ended with an error, or is hanging.
+struct Setback<'a> {
+    time_us: u64,
+    operation: &'a Operation,
+}
+
+/// Returns the longest latency of the operations that were answered before `before_us`.
+fn longest_latency_us(operations: &[&Operation], before_us: u64) -> u64 {
+    let mut longest_us = 0;
+    for operation in operations {
+        if let Some(answer_us) = operation.answered_us()
+            && answer_us < before_us
+        {
+            longest_us = longest_us.max(answer_us - operation.start_us);
+        }
+    }
+    longest_us
+}
+
 impl<'a> Kind<'a> {
     fn all(history: &'a History, workload: usize, until_us: u64) -> impl Iterator<Item = Self> {
         let faults_us = history.faults.first().map_or(u64::MAX, |fault| fault.start_us).min(until_us);
         kinds(history, workload, until_us).into_values().map(move |operations| {
-            let latency_us = |operation: &&Operation| {
-                Some(operation.answered_us().filter(|time| *time < faults_us)? - operation.start_us)
-            };
-            let usual_us = operations.iter().filter_map(latency_us).max().unwrap_or(0);
+            // A kind that is slow even without faults gets more time.
+            let usual_us = longest_latency_us(&operations, faults_us);
             Self { operations, until_us, timeout_us: STEADY_US.max(2 * usual_us) }
         })
     }
@@ -77,19 +94,24 @@ impl<'a> Kind<'a> {
             .filter(|time| *time < self.until_us)
     }
 
-    /// Returns the last operation that ended with an error or is still hanging, and the time of that.
-    fn last_setback(&self) -> Option<(u64, &'a Operation)> {
-        let time_us = |operation: &Operation| match operation.end_us.filter(|time| *time < self.until_us) {
-            Some(_) => operation.error_us(),
-            None => (operation.start_us + self.timeout_us < self.until_us).then_some(self.until_us),
-        };
-        let setbacks = self.operations.iter().filter_map(|operation| Some((time_us(operation)?, *operation)));
-        setbacks.max_by_key(|(time, _)| *time)
+    /// Returns the latest setback. A hanging operation is one at `until_us`.
+    fn last_setback(&self) -> Option<Setback<'a>> {
+        let setbacks = self.operations.iter().filter_map(|operation| self.setback(operation));
+        setbacks.max_by_key(|setback| setback.time_us)
+    }
+
+    fn setback(&self, operation: &'a Operation) -> Option<Setback<'a>> {
+        let has_ended = operation.end_us.is_some_and(|end_us| end_us < self.until_us);
+        if has_ended {
+            return Some(Setback { time_us: operation.error_us()?, operation });
+        }
+        let is_hanging = operation.start_us + self.timeout_us < self.until_us;
+        is_hanging.then_some(Setback { time_us: self.until_us, operation })
     }
 
     /// Returns why the history cannot show whether this kind has recovered.
     fn doubt(&self, healed_us: u64) -> Option<&'static str> {
-        let (setback_us, _) = self.last_setback()?;
+        let setback_us = self.last_setback()?.time_us;
         match self.answers().max() {
             None => Some("never succeeded"),
             Some(answer_us) if answer_us <= setback_us && setback_us < healed_us => {
@@ -101,12 +123,15 @@ impl<'a> Kind<'a> {
 
     /// Returns the time of the last answer that was slow, or that a fault may have delayed.
     fn last_late_answer_us(&self, healed_us: u64) -> Option<u64> {
-        let late_us = |operation: &&Operation| {
-            let end_us = operation.answered_us().filter(|time| *time < self.until_us)?;
-            (operation.start_us < healed_us || end_us - operation.start_us > self.timeout_us)
-                .then_some(end_us)
-        };
-        self.operations.iter().filter_map(late_us).max()
+        let mut last_us = None;
+        for operation in &self.operations {
+            let Some(answer_us) = operation.answered_us() else { continue };
+            let is_slow = answer_us - operation.start_us > self.timeout_us;
+            if answer_us < self.until_us && (is_slow || operation.start_us < healed_us) {
+                last_us = last_us.max(Some(answer_us));
+            }
+        }
+        last_us
     }
 }
 
@@ -119,18 +144,16 @@ pub fn recovery(history: &History, workload: usize, until_us: u64) -> Recovery<'
         return Recovery::Pending(None);
     };
     for kind in Kind::all(history, workload, until_us).filter(|kind| kind.doubt(healed_us).is_none()) {
-        if let Some((setback_us, operation)) = kind.last_setback() {
-            let Some(next_us) = kind.answers().filter(|time| *time > setback_us).min() else {
-                return Recovery::Pending(Some(operation));
+        if let Some(setback) = kind.last_setback() {
+            let Some(next_us) = kind.answers().filter(|time| *time > setback.time_us).min() else {
+                return Recovery::Pending(Some(setback.operation));
             };
             since_us = since_us.max(next_us);
         }
         since_us = since_us.max(kind.last_late_answer_us(healed_us).unwrap_or(0));
     }
-    match answers.max() >= Some(since_us + STEADY_US) {
-        true => Recovery::After(since_us - healed_us),
-        false => Recovery::Pending(None),
-    }
+    let is_steady = answers.max().is_some_and(|last_us| last_us >= since_us + STEADY_US);
+    if is_steady { Recovery::After(since_us - healed_us) } else { Recovery::Pending(None) }
 }
 
 /// Describes a kind of operation whose recovery the history neither shows nor refutes.
@@ -146,7 +169,7 @@ pub(super) fn failing_nodes(history: &History, workload: usize) -> impl Iterator
     let mut last: BTreeMap<&str, &Operation> = BTreeMap::new();
     for operation in history.operations_of(workload) {
         let has_ended = operation.end_us.is_some_and(|end_us| end_us < history.stopped_us);
-        if let Some(node) = operation.node.as_deref().filter(|_| has_ended) {
+        if has_ended && let Some(node) = &operation.node {
             last.insert(node, operation);
         }
     }
@@ -159,9 +182,8 @@ pub(super) fn errors(
     workload: usize,
     times: Range<u64>,
 ) -> impl DoubleEndedIterator<Item = &Operation> {
-    let is_within =
-        move |operation: &&Operation| operation.error_us().is_some_and(|time| times.contains(&time));
-    history.operations_of(workload).filter(is_within)
+    let operations = history.operations_of(workload);
+    operations.filter(move |operation| operation.error_us().is_some_and(|time| times.contains(&time)))
 }
 
 /// Returns an objection if most lines of a workload arrived in blocks. Their times then say little about the system.
@@ -173,16 +195,20 @@ pub(super) fn buffered_output(history: &History, workload: usize) -> Option<Judg
     let mut previous_us = 0;
     let mut in_blocks = 0;
     for block in times.chunk_by(|earlier, later| later - earlier < BLOCK_GAP_US) {
-        let (first_us, last_us) = (block[0], block[block.len() - 1]);
-        if block.len() >= BLOCK_LINES && first_us - previous_us > (last_us - first_us) * BLOCK_PAUSE_FACTOR {
+        let first_us = block[0];
+        let last_us = block[block.len() - 1];
+        let follows_pause = first_us - previous_us > (last_us - first_us) * BLOCK_PAUSE_FACTOR;
+        if block.len() >= BLOCK_LINES && follows_pause {
             in_blocks += block.len();
         }
         previous_us = last_us;
     }
-    (in_blocks * 4 > times.len() * 3).then(|| {
-        let name = &history.workloads[workload];
-        Judgement::inconclusive(format!(
-            "the lines of {name} arrived in blocks, so its outages cannot be measured; flush the output after each line"
-        ))
-    })
+    let is_buffered = in_blocks * 4 > times.len() * 3;
+    if !is_buffered {
+        return None;
+    }
+    let name = &history.workloads[workload];
+    Some(Judgement::inconclusive(format!(
+        "the lines of {name} arrived in blocks, so its outages cannot be measured; flush the output after each line"
+    )))
 }

@@ -41,6 +41,17 @@ pub(super) fn configure(checks: &Checks) -> Option<Box<dyn Check>> {
     Some(Box::new(Exits { fails_on: checks.fail_on_exit }))
 }
 
+impl Exits {
+    fn is_failure(&self, history: &History, exit: &Exit) -> bool {
+        match self.fails_on {
+            None => crash(exit).is_some() && !gives_up_after_error(history, exit),
+            Some(FailOnExit::Crash) => crash(exit).is_some(),
+            Some(FailOnExit::Any) => true,
+            Some(FailOnExit::Never) => false,
+        }
+    }
+}
+
 impl Check for Exits {
     fn name(&self) -> &'static str {
         "fail_on_exit"
@@ -59,21 +70,12 @@ impl Check for Exits {
             return Judgement::inconclusive("the history has no record of the services");
         };
         let exits: Vec<&Exit> = unexplained(history).collect();
-        let is_failure = |exit: &Exit| match self.fails_on {
-            None => crash(exit).is_some() && !gives_up_after_error(history, exit),
-            Some(FailOnExit::Crash) => crash(exit).is_some(),
-            Some(FailOnExit::Any) => true,
-            Some(FailOnExit::Never) => false,
-        };
         let headline = format!("{} that no fault caused", counted(exits.len(), "exit"));
-        let summary = headline + &describe(history, &exits, is_failure);
-        if let Some(first) = exits.iter().find(|exit| is_failure(exit)) {
+        let summary = headline + &describe(history, &exits, |exit| self.is_failure(history, exit));
+        if let Some(first) = exits.iter().find(|exit| self.is_failure(history, exit)) {
             return Judgement::failed(summary, first.time_us);
         }
-        // A panic ends with an exit code other than 0.
-        let may_be_panic =
-            |exit: &&&Exit| exit.lacks_output && exit.signal().is_none() && exit.status != "exit 0";
-        if let Some(Exit { service, node, .. }) = exits.iter().find(may_be_panic).copied()
+        if let Some(Exit { service, node, .. }) = exits.iter().find(|exit| may_hide_panic(exit))
             && self.fails_on != Some(FailOnExit::Never)
         {
             let doubt = format!("the log of {service} on {node} is too long to show whether it panicked");
@@ -101,34 +103,42 @@ pub(crate) fn unexplained(history: &History) -> impl Iterator<Item = &Exit> {
 /// Returns whether a program has aborted or panicked after a fault gave it an I/O error or a damaged file. Many do that on
 /// purpose.
 fn gives_up_after_error(history: &History, exit: &Exit) -> bool {
-    let fails_io = |part: &Fault| {
-        let is_error = match part {
-            Fault::Triggered { reaction, .. } => matches!(reaction, Reaction::Fail(_) | Reaction::FailWrite),
-            _ => matches!(part, Fault::FullDisk { .. } | Fault::FailingDisk { .. }),
-        };
-        is_error && part.node().is_some_and(|node| node.as_str() == exit.node)
-    };
-    let is_recent = |fault: &&InjectedFault| {
-        fault.start_us <= exit.time_us + CLOCK_TOLERANCE_US && exit.time_us <= fault.end_us + LATE_ERROR_US
-    };
-    let has_error = history.faults.iter().filter(is_recent).any(|fault| fault.parts.iter().any(fails_io));
-    let is_damaged =
-        history.damaged_us(&exit.node).is_some_and(|time| time <= exit.time_us + CLOCK_TOLERANCE_US);
     // A failing disk turns an access to a mapped file into a bus error.
     let is_deliberate = exit.panic.is_some() || matches!(exit.signal(), Some(SIGABRT | SIGBUS));
+    let recent = history.faults.iter().filter(|fault| is_during(fault, exit, LATE_ERROR_US));
+    let has_error = recent.flat_map(|fault| &fault.parts).any(|part| fails_io(part, &exit.node));
+    let is_damaged =
+        history.damaged_us(&exit.node).is_some_and(|time| time <= exit.time_us + CLOCK_TOLERANCE_US);
     is_deliberate && (has_error || is_damaged)
+}
+
+/// A panic ends with an exit code other than 0, and only the output distinguishes it from an ordinary error.
+fn may_hide_panic(exit: &Exit) -> bool {
+    exit.lacks_output && exit.signal().is_none() && exit.status != "exit 0"
+}
+
+fn fails_io(part: &Fault, node: &str) -> bool {
+    let is_error = match part {
+        Fault::Triggered { reaction, .. } => matches!(reaction, Reaction::Fail(_) | Reaction::FailWrite),
+        _ => matches!(part, Fault::FullDisk { .. } | Fault::FailingDisk { .. }),
+    };
+    is_error && part.node().is_some_and(|faulty| faulty.as_str() == node)
+}
+
+/// Returns whether an exit happened during a fault, or at most `grace_us` after its end.
+fn is_during(fault: &InjectedFault, exit: &Exit, grace_us: u64) -> bool {
+    fault.start_us <= exit.time_us + CLOCK_TOLERANCE_US && exit.time_us <= fault.end_us + grace_us
 }
 
 /// `all` has the exits of the run, sorted by time.
 fn causes(fault: &InjectedFault, exit: &Exit, all: &[Exit]) -> bool {
-    let is_until = |end_us: u64| {
-        fault.start_us <= exit.time_us + CLOCK_TOLERANCE_US && exit.time_us <= end_us + CLOCK_TOLERANCE_US
-    };
     let mut on_node =
         fault.parts.iter().filter(|part| part.node().is_none_or(|node| node.as_str() == exit.node));
     on_node.any(|part| match part {
         Fault::KillProcess { process, .. } => {
-            exit.is_of(process) && exit.signal() == Some(SIGKILL) && is_until(fault.end_us)
+            exit.is_of(process)
+                && exit.signal() == Some(SIGKILL)
+                && is_during(fault, exit, CLOCK_TOLERANCE_US)
         }
         Fault::RestartProcess { process, .. } => {
             // A graceful stop can take longer than its fault, and ends with the service's first exit.
@@ -145,7 +155,11 @@ fn causes(fault: &InjectedFault, exit: &Exit, all: &[Exit]) -> bool {
 /// Returns the kind of crash, if the exit is one.
 pub(crate) fn crash(exit: &Exit) -> Option<&'static str> {
     let by_signal = CRASH_SIGNALS.iter().find(|(signal, _)| exit.signal() == Some(*signal));
-    by_signal.map(|(_, name)| *name).or(exit.panic.is_some().then_some("a panic"))
+    match by_signal {
+        Some((_, name)) => Some(name),
+        None if exit.panic.is_some() => Some("a panic"),
+        None => None,
+    }
 }
 
 /// Returns a line for each group of equal exits, followed by the last log lines of the first one. Failures come first.
@@ -158,21 +172,36 @@ fn describe(history: &History, exits: &[&Exit], is_failure: impl Fn(&Exit) -> bo
     groups.sort_by_key(|group| (!is_failure(group[0]), group[0].time_us));
     let mut text = String::new();
     for group in groups.iter().take(MAX_GROUPS) {
-        let Exit { node, service, time_us, status, panic, lines, .. } = group[0];
-        let cause = crash(group[0]).map_or_else(|| status.clone(), |kind| format!("{kind} ({status})"));
-        text += &format!("\n{service} on {node} ended with {cause} at {:.1} s", history.seconds(*time_us));
-        if crash(group[0]).is_some() && gives_up_after_error(history, group[0]) {
-            text += ", after a fault of its storage";
-        }
-        if group.len() > 1 {
-            text += &format!(", and {}", counted(group.len() - 1, "more time"));
-        }
-        for line in panic.iter().filter(|panic| !lines.contains(panic)).chain(lines) {
-            text += &format!("\n{QUOTE}{line}");
-        }
+        text += &describe_group(history, group);
     }
     if groups.len() > MAX_GROUPS {
         text += "\nthe history has the other exits";
+    }
+    text
+}
+
+fn describe_group(history: &History, group: &[&Exit]) -> String {
+    let first = group[0];
+    let Exit { node, service, time_us, status, panic, lines, .. } = first;
+    let cause = match crash(first) {
+        Some(kind) => format!("{kind} ({status})"),
+        None => status.clone(),
+    };
+    let mut text = format!("\n{service} on {node} ended with {cause} at {:.1} s", history.seconds(*time_us));
+    if crash(first).is_some() && gives_up_after_error(history, first) {
+        text += ", after a fault of its storage";
+    }
+    if group.len() > 1 {
+        text += &format!(", and {}", counted(group.len() - 1, "more time"));
+    }
+    // A stack trace can push the panic's message out of the last lines.
+    if let Some(panic) = panic
+        && !lines.contains(panic)
+    {
+        text += &format!("\n{QUOTE}{panic}");
+    }
+    for line in lines {
+        text += &format!("\n{QUOTE}{line}");
     }
     text
 }

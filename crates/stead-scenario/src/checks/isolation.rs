@@ -55,12 +55,7 @@ impl Check for IsolationCheck {
         if let Some(failure) = phantom(&transactions, &names) {
             return failure;
         }
-        let model = match self.level {
-            Isolation::ReadCommitted => "read-committed",
-            Isolation::SnapshotIsolation => "snapshot-isolation",
-            Isolation::Serializable => "serializable",
-            Isolation::StrictSerializable => "strict-serializable",
-        };
+        let model = model_name(self.level);
         let options =
             Opts { models: vec![model.to_owned()], timeout: subject.scenario.timeout(), ..Opts::default() };
         let report = adya::check(
@@ -68,40 +63,51 @@ impl Check for IsolationCheck {
             Workload::ListAppend,
             &options,
         );
-        let anomalies = || report.anomalies.values().flatten();
-        let committed = transactions.iter().filter(|transaction| transaction.is_committed());
-        if report.valid != Valid::False
-            && let Some(failure) = missing_append(&transactions)
-        {
+        let mut anomalies = report.anomalies.values().flatten();
+        if report.valid == Valid::False {
+            let forbidden = adya::model::prohibited_by(&[model]);
+            let violations: Vec<&Anomaly> =
+                anomalies.filter(|anomaly| forbidden.contains(&anomaly.kind)).collect();
+            return match clearest(&violations) {
+                Some(anomaly) => explain(subject.history, &transactions, anomaly, violations.len()),
+                None => {
+                    Judgement::failed(format!("the transactions are not {model}"), subject.history.stopped_us)
+                }
+            };
+        }
+        if let Some(failure) = missing_append(&transactions) {
             return failure;
         }
-        match report.valid {
-            Valid::False => {
-                let forbidden = adya::model::prohibited_by(&[model]);
-                // A short cycle is the easiest to follow.
-                let found = anomalies().filter(|anomaly| forbidden.contains(&anomaly.kind));
-                let clearest = found.clone().min_by_key(|anomaly| {
-                    (anomaly.kind.ends_with("exists"), anomaly.ops.is_empty(), anomaly.ops.len())
-                });
-                let failure =
-                    clearest.map(|anomaly| explain(subject.history, &transactions, anomaly, found.count()));
-                failure.unwrap_or_else(|| {
-                    Judgement::failed(format!("the transactions are not {model}"), subject.history.stopped_us)
-                })
-            }
-            _ if !committed.clone().any(Transaction::reads_from_another) => {
-                Judgement::inconclusive("no committed `txn` read an element of another one")
-            }
-            // Transactions without any dependency are no proof.
-            Valid::Unknown => {
-                Judgement::inconclusive(anomalies().next().map_or("", |anomaly| &anomaly.explanation))
-            }
-            Valid::True => Judgement::passed(format!(
-                "{} show no anomaly that {model} forbids",
-                counted(committed.count(), "committed transaction")
-            )),
+
+        // Transactions without any dependency are no proof.
+        let committed = transactions.iter().filter(|transaction| transaction.is_committed());
+        if !committed.clone().any(Transaction::reads_from_another) {
+            return Judgement::inconclusive("no committed `txn` read an element of another one");
         }
+        if report.valid == Valid::Unknown {
+            return Judgement::inconclusive(anomalies.next().map_or("", |anomaly| &anomaly.explanation));
+        }
+        let committed = counted(committed.count(), "committed transaction");
+        Judgement::passed(format!("{committed} show no anomaly that {model} forbids"))
     }
+}
+
+/// Returns `adya`'s name for a level.
+fn model_name(level: Isolation) -> &'static str {
+    match level {
+        Isolation::ReadCommitted => "read-committed",
+        Isolation::SnapshotIsolation => "snapshot-isolation",
+        Isolation::Serializable => "serializable",
+        Isolation::StrictSerializable => "strict-serializable",
+    }
+}
+
+/// Prefers an anomaly that names its transactions, and among those a short cycle, which is the easiest to follow.
+fn clearest<'a>(anomalies: &[&'a Anomaly]) -> Option<&'a Anomaly> {
+    anomalies.iter().copied().min_by_key(|anomaly| {
+        let lacks_example = anomaly.kind.ends_with("exists");
+        (lacks_example, anomaly.ops.is_empty(), anomaly.ops.len())
+    })
 }
 
 impl Transaction<'_> {
@@ -118,8 +124,8 @@ impl Transaction<'_> {
     }
 
     fn reads_from_another(&self) -> bool {
-        let own: HashSet<(Id, Id)> = self.appends().collect();
-        self.elements_read().any(|read| !own.contains(&read))
+        let appended: HashSet<(Id, Id)> = self.appends().collect();
+        self.elements_read().any(|read| !appended.contains(&read))
     }
 
     fn elements_read(&self) -> impl Iterator<Item = (Id, Id)> {
@@ -166,21 +172,28 @@ fn transactions<'a>(
 }
 
 fn parse_step(step: &Value, outcome: Outcome, names: &mut Interner) -> Option<Mop> {
-    let mut id = |value: &Value| {
-        let text = value.as_str().map(|text| Scalar::Str(text.to_owned()));
-        Some(names.intern(text.or(value.as_i64().map(Scalar::Int))?))
-    };
     let [f, key, value] = step.as_array()?.as_slice() else { return None };
-    let key = id(key)?;
+    let key = intern(key, names)?;
     match (f.as_str()?, value) {
-        ("append", element) => Some(Mop::Append { key, value: id(element)? }),
+        ("append", element) => Some(Mop::Append { key, value: intern(element, names)? }),
+        // Only a committed transaction has results.
         ("r", _) if outcome != Outcome::Ok => Some(Mop::Read { key, value: ReadValue::Nil }),
         ("r", Value::Null) => Some(Mop::Read { key, value: ReadValue::List(Vec::new()) }),
         ("r", Value::Array(elements)) => {
-            Some(Mop::Read { key, value: ReadValue::List(elements.iter().map(id).collect::<Option<_>>()?) })
+            let list = elements.iter().map(|element| intern(element, names)).collect::<Option<_>>()?;
+            Some(Mop::Read { key, value: ReadValue::List(list) })
         }
         _ => None,
     }
+}
+
+/// Returns `None` unless the value is a string or an integer.
+fn intern(value: &Value, names: &mut Interner) -> Option<Id> {
+    let scalar = match value {
+        Value::String(text) => Scalar::Str(text.clone()),
+        _ => Scalar::Int(value.as_i64()?),
+    };
+    Some(names.intern(scalar))
 }
 
 /// Finds an element that was read before any transaction had started to append it. `adya` does not look for that.
@@ -191,9 +204,9 @@ fn phantom(transactions: &[Transaction<'_>], names: &Interner) -> Option<Judgeme
     let started_us: HashMap<(Id, Id), u64> = appends.collect();
     transactions.iter().find_map(|transaction| {
         let reader = transaction.operation;
-        let is_phantom =
-            |read: &(Id, Id)| started_us.get(read).is_none_or(|start_us| Some(*start_us) > reader.end_us);
-        let (key, element) = transaction.elements_read().find(is_phantom)?;
+        let (key, element) = transaction
+            .elements_read()
+            .find(|read| started_us.get(read).is_none_or(|start_us| Some(*start_us) > reader.end_us))?;
         let summary = format!(
             "a transaction read {} in key {}, which nothing had appended",
             names.get(element),
@@ -206,39 +219,67 @@ fn phantom(transactions: &[Transaction<'_>], names: &Interner) -> Option<Judgeme
 /// Finds a list that lacks an earlier append of its reader, or has only the later appends of another transaction. `adya`
 /// allows both at `read-committed`.
 fn missing_append(transactions: &[Transaction<'_>]) -> Option<Judgement> {
-    // For each key and element, the element that the same transaction appended to that key before it.
-    let mut predecessors: HashMap<(Id, Id), Id> = HashMap::new();
-    for transaction in transactions {
-        let mut latest: HashMap<Id, Id> = HashMap::new();
-        for (key, element) in transaction.appends() {
-            predecessors.extend(latest.insert(key, element).map(|previous| ((key, element), previous)));
-        }
-    }
-    let is_torn = |key: Id, list: &[Id]| {
-        let previous = [None].into_iter().chain(list.iter().map(Some));
-        list.iter().zip(previous).any(|(element, previous)| {
-            predecessors.get(&(key, *element)).is_some_and(|expected| Some(expected) != previous)
-        })
-    };
+    let predecessors = Predecessors::of(transactions);
     transactions.iter().find_map(|Transaction { operation, steps }| {
-        let mut latest: HashMap<Id, Id> = HashMap::new();
-        let summary = steps.iter().find_map(|step| match step {
-            Mop::Append { key, value } => {
-                latest.insert(*key, *value);
-                None
-            }
-            Mop::Read { key, value: ReadValue::List(list) } => {
-                if latest.get(key).is_some_and(|own| list.last() != Some(own)) {
-                    return Some("internal: a transaction read a list that does not end with its own append");
-                }
-                is_torn(*key, list).then_some(
-                    "a transaction read only some of the appends that one transaction made to a key",
-                )
-            }
-            Mop::Read { .. } | Mop::Write { .. } => None,
-        })?;
+        let summary = incomplete_read(steps, &predecessors)?;
         Some(Judgement::failed(summary, operation.start_us).blaming(operation, []))
     })
+}
+
+/// Describes the first read of one transaction that lacks an append.
+fn incomplete_read(steps: &[Mop], predecessors: &Predecessors) -> Option<&'static str> {
+    let mut last_appends: HashMap<Id, Id> = HashMap::new();
+    for step in steps {
+        match step {
+            Mop::Append { key, value } => {
+                last_appends.insert(*key, *value);
+            }
+            Mop::Read { key, value: ReadValue::List(list) } => {
+                if last_appends.get(key).is_some_and(|element| list.last() != Some(element)) {
+                    return Some("internal: a transaction read a list that does not end with its own append");
+                }
+                if predecessors.is_torn(*key, list) {
+                    return Some(
+                        "a transaction read only some of the appends that one transaction made to a key",
+                    );
+                }
+            }
+            Mop::Read { .. } | Mop::Write { .. } => {}
+        }
+    }
+    None
+}
+
+/// For each key and element, the element that the same transaction appended to that key before it.
+struct Predecessors(HashMap<(Id, Id), Id>);
+
+impl Predecessors {
+    fn of(transactions: &[Transaction<'_>]) -> Self {
+        let mut predecessors = HashMap::new();
+        for transaction in transactions {
+            let mut last_appends: HashMap<Id, Id> = HashMap::new();
+            for (key, element) in transaction.appends() {
+                if let Some(previous) = last_appends.insert(key, element) {
+                    predecessors.insert((key, element), previous);
+                }
+            }
+        }
+        Self(predecessors)
+    }
+
+    /// Returns whether an element of the list does not directly follow its predecessor.
+    fn is_torn(&self, key: Id, list: &[Id]) -> bool {
+        let mut previous = None;
+        for &element in list {
+            if let Some(&expected) = self.0.get(&(key, element))
+                && previous != Some(expected)
+            {
+                return true;
+            }
+            previous = Some(element);
+        }
+        false
+    }
 }
 
 /// Returns the starts and ends in their order. Each transaction has its own process, because no level is about sessions.
@@ -280,15 +321,7 @@ fn explain(
     let mut summary = match anomaly.detail["steps"].as_array() {
         None => format!("{}: {}", anomaly.kind, excerpt(&anomaly.explanation, MAX_REASON_BYTES)),
         Some(steps) => {
-            let describe = |step: &Value| {
-                let (from, to) = (&step["from"], &step["to"]);
-                let reason = match step["rel"].as_str() {
-                    Some("realtime") => "it ended before the other started",
-                    _ => step["why"].as_str().unwrap_or_default(),
-                };
-                format!("\nT{from} comes before T{to}, because {}", excerpt(reason, MAX_REASON_BYTES))
-            };
-            let lines: String = steps.iter().take(MAX_STEPS).map(describe).collect();
+            let lines: String = steps.iter().take(MAX_STEPS).map(describe_dependency).collect();
             format!("{}: {} form a cycle{lines}", anomaly.kind, counted(steps.len(), "transaction"))
         }
     };
@@ -305,4 +338,14 @@ fn explain(
     let moment_us =
         involved.iter().map(|(_, operation)| operation.start_us).max().unwrap_or(history.stopped_us);
     Judgement::failed(summary, moment_us).showing(involved.into_iter().map(|(_, operation)| operation))
+}
+
+/// Describes one step of a cycle, from the JSON in which `adya` reports it.
+fn describe_dependency(step: &Value) -> String {
+    let reason = match step["rel"].as_str() {
+        Some("realtime") => "it ended before the other started",
+        _ => step["why"].as_str().unwrap_or_default(),
+    };
+    let reason = excerpt(reason, MAX_REASON_BYTES);
+    format!("\nT{} comes before T{}, because {reason}", step["from"], step["to"])
 }

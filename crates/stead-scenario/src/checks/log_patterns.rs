@@ -45,10 +45,11 @@ impl Check for LogPatterns {
             );
             return Judgement::failed(summary, *time_us);
         }
-        let is_searched =
-            |pattern: &String| services.searches.iter().any(|search| search.pattern == *pattern);
-        if let Some(pattern) = self.patterns.iter().find(|pattern| !is_searched(pattern)) {
-            return Judgement::inconclusive(format!("the recorded run did not search for `{pattern}`"));
+        for pattern in &self.patterns {
+            // A saved history can be judged with another scenario than the one that recorded it.
+            if !services.searches.iter().any(|search| search.pattern == *pattern) {
+                return Judgement::inconclusive(format!("the recorded run did not search for `{pattern}`"));
+            }
         }
         match services.unwatched.iter().chain(&services.partial_logs).next() {
             Some(reason) => Judgement::inconclusive(format!("not all lines were searched: {reason}")),

@@ -10,7 +10,10 @@ use crate::{
     history::{History, InjectedFault, Operation, Outcome, shown},
 };
 use serde_json::Value;
-use std::{collections::HashSet, mem::discriminant};
+use std::{
+    collections::HashSet,
+    mem::{Discriminant, discriminant},
+};
 use stead_model::faults::Fault;
 
 struct NoLostWrites;
@@ -44,11 +47,7 @@ impl Check for NoLostWrites {
         if let Some(failure) = report(history, &losses, total) {
             return failure;
         }
-        let inconsistency = |key: &Key<'_>| match key.shape {
-            Shape::Register => disagreement(history, key),
-            Shape::Set => vanished_element(key),
-        };
-        if let Some(failure) = keys.judged.iter().find_map(inconsistency) {
+        if let Some(failure) = keys.judged.iter().find_map(|key| inconsistency(history, key)) {
             return failure;
         }
         if let Some(objection) = keys.objection() {
@@ -91,6 +90,14 @@ fn is_final(history: &History, read: &Operation) -> bool {
     read.is_read() && !read.may_lag && read.start_us >= history.stopped_us
 }
 
+/// Finds reads that contradict each other, although no acknowledged change is missing from them.
+fn inconsistency(history: &History, key: &Key<'_>) -> Option<Judgement> {
+    match key.shape {
+        Shape::Register => disagreement(history, key),
+        Shape::Set => vanished_element(key),
+    }
+}
+
 /// Finds two final reads of a register that differ, although no change can have taken effect between them.
 fn disagreement(history: &History, key: &Key<'_>) -> Option<Judgement> {
     let settled_us = key.acknowledged().filter_map(|change| change.end_us).max();
@@ -99,8 +106,10 @@ fn disagreement(history: &History, key: &Key<'_>) -> Option<Judgement> {
         .filter(|change| change.outcome == Outcome::Info)
         .filter_map(Operation::written)
         .collect();
-    let is_settled = |read: &&Operation| Some(read.start_us) > settled_us && !in_doubt.contains(&read.value);
-    let mut reads = key.reads().filter(|read| is_final(history, read)).filter(is_settled);
+    let final_reads = key.reads().filter(|read| is_final(history, read));
+    // A change with an unknown outcome may take effect between any two reads.
+    let mut reads =
+        final_reads.filter(|read| Some(read.start_us) > settled_us && !in_doubt.contains(&read.value));
     let first = reads.next()?;
     let other = reads.find(|read| read.value != first.value)?;
     let summary = format!("the final reads disagree: {} and {}", first.call(), other.call());
@@ -115,14 +124,18 @@ fn vanished_element(key: &Key<'_>) -> Option<Judgement> {
     by_end.sort_by_key(|read| read.end_us);
     let mut by_end = by_end.into_iter().peekable();
     // Each element with the first read that has found it, in that order.
-    let mut found: Vec<(&Value, &Operation)> = Vec::new();
+    let mut sightings: Vec<(&Value, &Operation)> = Vec::new();
     let mut known: HashSet<&Value> = HashSet::new();
     for read in reads {
         while let Some(earlier) = by_end.next_if(|earlier| earlier.end_us < Some(read.start_us)) {
-            found.extend(elements(earlier).iter().filter(|new| known.insert(new)).map(|new| (new, earlier)));
+            for element in elements(earlier) {
+                if known.insert(element) {
+                    sightings.push((element, earlier));
+                }
+            }
         }
-        let own: HashSet<&Value> = elements(read).iter().collect();
-        if let Some((element, earlier)) = found.iter().find(|(element, _)| !own.contains(element)) {
+        let present: HashSet<&Value> = elements(read).iter().collect();
+        if let Some((element, earlier)) = sightings.iter().find(|(element, _)| !present.contains(element)) {
             let summary =
                 format!("a read lacks the element {}, which an earlier read has found", shown(element));
             return Some(Judgement::failed(summary, read.start_us).blaming(read, [*earlier]));
@@ -132,11 +145,13 @@ fn vanished_element(key: &Key<'_>) -> Option<Judgement> {
 }
 
 fn report(history: &History, losses: &[Loss<'_>], total: usize) -> Option<Judgement> {
-    let (first, last) = (losses.first()?, losses.last()?);
+    let first = losses.first()?;
+    let last = losses.last()?;
+    let verb = if losses.len() == 1 { "is" } else { "are" };
     let mut summary = format!(
-        "{} of {} lost, written from {:.1} s to {:.1} s",
+        "{} of {} {verb} lost, written from {:.1} s to {:.1} s",
         losses.len(),
-        counted(total, "acknowledged write") + if losses.len() == 1 { " is" } else { " are" },
+        counted(total, "acknowledged write"),
         history.seconds(first.change.start_us),
         history.seconds(last.change.start_us)
     );
@@ -176,17 +191,17 @@ fn overwritten_unread(key: &Key<'_>) -> usize {
 /// Returns a fault that erases memory, if no fault of its kind has a write that was seen to survive it. A store without a
 /// disk would otherwise pass whenever the workload overwrites its keys first.
 fn untested_fault<'a>(history: &'a History, keys: &Keys<'_>) -> Option<&'a InjectedFault> {
-    let kind_of = |fault: &InjectedFault| {
-        let erases_memory = |part: &&Fault| part.is_outage() || matches!(part, Fault::KillProcess { .. });
-        fault.parts.first().filter(erases_memory).map(discriminant)
-    };
     let spans: Vec<Survival> = keys.judged.iter().flat_map(survivals).collect();
-    let is_survived = |fault: &InjectedFault| {
-        spans.iter().any(|span| span.written_us < fault.in_effect_us() && fault.in_effect_us() < span.read_us)
-    };
-    let tested: Vec<_> =
-        history.faults.iter().filter(|fault| is_survived(fault)).filter_map(kind_of).collect();
-    history.faults.iter().find(|fault| kind_of(fault).is_some_and(|kind| !tested.contains(&kind)))
+    let survived = history.faults.iter().filter(|fault| spans.iter().any(|span| span.covers(fault)));
+    let tested: Vec<_> = survived.filter_map(erasing_kind).collect();
+    history.faults.iter().find(|fault| erasing_kind(fault).is_some_and(|kind| !tested.contains(&kind)))
+}
+
+/// Returns the kind of a fault, if it erases memory.
+fn erasing_kind(fault: &InjectedFault) -> Option<Discriminant<Fault>> {
+    let part = fault.parts.first()?;
+    let erases_memory = part.is_outage() || matches!(part, Fault::KillProcess { .. });
+    erases_memory.then(|| discriminant(part))
 }
 
 /// A time during which the system demonstrably kept a value.
@@ -197,20 +212,32 @@ struct Survival {
     read_us: u64,
 }
 
+impl Survival {
+    /// `changes` are those that may have stored the value that `read` found, sorted by their start.
+    fn of(changes: &[&Operation], read: &Operation) -> Option<Self> {
+        let started = changes.iter().take_while(|change| Some(change.start_us) <= read.end_us);
+        let written_us = started.map(|change| change.acknowledged_us().unwrap_or(u64::MAX)).max()?;
+        Some(Self { written_us, read_us: read.start_us })
+    }
+
+    fn covers(&self, fault: &InjectedFault) -> bool {
+        self.written_us < fault.in_effect_us() && fault.in_effect_us() < self.read_us
+    }
+}
+
+/// Returns the longest survival that each read shows.
 fn survivals(key: &Key<'_>) -> Vec<Survival> {
     let sources = key.sources();
-    let survival = |read: &Operation, value| {
-        let changes = sources.get(value)?.iter().take_while(|change| Some(change.start_us) <= read.end_us);
-        let written_us = changes.map(|change| change.acknowledged_us().unwrap_or(u64::MAX)).max()?;
-        Some(Survival { written_us, read_us: read.start_us })
-    };
-    let of_read = |read| match key.shape {
-        // An empty store also returns null.
-        Shape::Register => survival(read, Some(&read.value).filter(|value| !value.is_null())?),
-        Shape::Set => {
-            let elements = elements(read).iter();
-            elements.filter_map(|element| survival(read, element)).min_by_key(|span| span.written_us)
-        }
-    };
-    key.reads().filter_map(of_read).collect()
+    let mut survivals = Vec::new();
+    for read in key.reads() {
+        let values = match key.shape {
+            // An empty store also returns null.
+            Shape::Register if read.value.is_null() => continue,
+            Shape::Register => std::slice::from_ref(&read.value),
+            Shape::Set => elements(read),
+        };
+        let spans = values.iter().filter_map(|value| Survival::of(sources.get(value)?, read));
+        survivals.extend(spans.min_by_key(|span| span.written_us));
+    }
+    survivals
 }

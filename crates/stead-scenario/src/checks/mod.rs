@@ -93,7 +93,9 @@ pub fn judge(scenario: &Scenario, history: &History) -> Vec<Finding> {
     }
     // A system need not survive a node that has forgotten everything.
     if !history.lost_disks.is_empty() {
-        findings.iter_mut().for_each(|finding| finding.verdict = finding.verdict.min(Verdict::Inconclusive));
+        for finding in &mut findings {
+            finding.verdict = finding.verdict.min(Verdict::Inconclusive);
+        }
     }
     findings
 }
@@ -105,25 +107,29 @@ pub(crate) fn irreversible_failure(scenario: &Scenario, history: &History) -> Op
 }
 
 fn run_checks(scenario: &Scenario, history: &History, is_selected: fn(&dyn Check) -> bool) -> Vec<Finding> {
-    let selected =
-        |checks: &Checks| Vec::from_iter(configured(checks).filter(|check| is_selected(check.as_ref())));
     let mut findings = Vec::new();
-    for check in selected(&scenario.checks) {
+    for check in configured(&scenario.checks).filter(|check| is_selected(check.as_ref())) {
         // A history without them is from an earlier release or an interrupted run.
         let lacks_services = check.topic() == Topic::Services && history.services.is_none();
         if lacks_services && !check.is_requested() {
             continue;
         }
-        let applies = |index: &usize| check.topic() != Topic::Data || !scenario.is_probe(*index);
-        let workloads = (0..history.workloads.len()).filter(applies).collect();
+        let mut workloads: Vec<usize> = (0..history.workloads.len()).collect();
+        if check.topic() == Topic::Data {
+            workloads.retain(|index| !scenario.is_probe(*index));
+        }
         let judgement = check.judge(&Subject { scenario, history, workloads });
         findings.push(judgement.of(check.name()));
     }
     for (index, workload) in scenario.workload.iter().enumerate() {
-        for check in selected(&workload.checks).into_iter().filter(|check| check.topic() != Topic::Services) {
-            let judgement = match index < history.workloads.len() {
-                true => check.judge(&Subject { scenario, history, workloads: vec![index] }),
-                false => Judgement::inconclusive("the history does not have this workload"),
+        for check in configured(&workload.checks) {
+            if check.topic() == Topic::Services || !is_selected(check.as_ref()) {
+                continue;
+            }
+            let judgement = if index < history.workloads.len() {
+                check.judge(&Subject { scenario, history, workloads: vec![index] })
+            } else {
+                Judgement::inconclusive("the history does not have this workload")
             };
             findings.push(judgement.of(&format!("workload[{index}].{}", check.name())));
         }

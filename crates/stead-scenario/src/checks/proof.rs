@@ -12,9 +12,9 @@ const FAULTS_PER_HIT: usize = 5;
 pub(super) fn objections(history: &History) -> Vec<Finding> {
     let mut reasons = history.problems.clone();
     if history.start_us.is_some() {
-        let lost_disk =
-            |node| format!("a fault damaged a filesystem of {node}, which then booted without it");
-        reasons.extend(history.lost_disks.iter().map(lost_disk));
+        for node in &history.lost_disks {
+            reasons.push(format!("a fault damaged a filesystem of {node}, which then booted without it"));
+        }
         reasons.extend(silent_workloads(history));
         reasons.extend(too_few_hits(history));
     } else if reasons.is_empty() {
@@ -25,10 +25,14 @@ pub(super) fn objections(history: &History) -> Vec<Finding> {
 
 fn silent_workloads(history: &History) -> Vec<String> {
     let since_us = history.healed_us.max(history.start_us.unwrap_or_default());
-    let is_proof = |operation: &Operation| operation.start_us >= since_us && operation.outcome == Outcome::Ok;
-    let workloads = history.workloads.iter().enumerate();
-    let silent = workloads.filter(|(index, _)| !history.operations_of(*index).any(is_proof));
-    silent.map(|(_, name)| format!("{name} had no successful operation after the faults ended")).collect()
+    let mut reasons = Vec::new();
+    for (index, name) in history.workloads.iter().enumerate() {
+        let mut later = history.operations_of(index).filter(|operation| operation.start_us >= since_us);
+        if !later.any(|operation| operation.outcome == Outcome::Ok) {
+            reasons.push(format!("{name} had no successful operation after the faults ended"));
+        }
+    }
+    reasons
 }
 
 fn too_few_hits(history: &History) -> Option<String> {
@@ -37,32 +41,49 @@ fn too_few_hits(history: &History) -> Option<String> {
         return Some("none of the faults occurred".to_owned());
     }
     let hits = hits(history).into_iter().filter(|is_hit| *is_hit).count();
-    (hits * FAULTS_PER_HIT < faults).then(|| {
-        format!("only {hits} of {faults} faults hit a working system; leave it more time between the faults")
-    })
+    if hits * FAULTS_PER_HIT >= faults {
+        return None;
+    }
+    Some(format!(
+        "only {hits} of {faults} faults hit a working system; leave it more time between the faults"
+    ))
 }
 
 /// Returns for each fault whether the system was working when it began.
 pub(crate) fn hits(history: &History) -> Vec<bool> {
-    let sorted = |time: fn(&Operation) -> Option<u64>| {
+    let answers = Times::of(history, Operation::answered_us);
+    let errors = Times::of(history, Operation::error_us);
+    history.faults.iter().map(|fault| is_hit(history, fault, &answers, &errors)).collect()
+}
+
+fn is_hit(history: &History, fault: &InjectedFault, answers: &Times, errors: &Times) -> bool {
+    let Some(answer_us) = answers.last_until(fault.start_us) else { return false };
+
+    // An old answer still counts if the client has only paused since, without an error or a hanging operation.
+    let next = history.operations.partition_point(|operation| operation.start_us <= answer_us);
+    let is_hanging =
+        history.operations.get(next).is_some_and(|next| next.start_us + STEADY_US < fault.start_us);
+    let is_idle = errors.last_until(fault.start_us) < Some(answer_us) && !is_hanging;
+    let is_current = answer_us + STEADY_US >= fault.start_us || is_idle;
+
+    // An answer from before the previous fault says nothing about the system after it.
+    let others = history.faults.iter().map(InjectedFault::in_effect_us);
+    let previous_us = others.filter(|time| time + SIMULTANEOUS_US < fault.start_us).max();
+    is_current && previous_us < Some(answer_us)
+}
+
+/// Times of operations, in ascending order.
+struct Times(Vec<u64>);
+
+impl Times {
+    fn of(history: &History, time: fn(&Operation) -> Option<u64>) -> Self {
         let mut times: Vec<u64> = history.operations.iter().filter_map(time).collect();
         times.sort_unstable();
-        times
-    };
-    let answers = sorted(Operation::answered_us);
-    let errors = sorted(Operation::error_us);
-    let is_hit = |fault: &InjectedFault| {
-        let latest =
-            |times: &[u64]| times[..times.partition_point(|time| *time <= fault.start_us)].last().copied();
-        let Some(answer_us) = latest(&answers) else { return false };
-        let later =
-            &history.operations[history.operations.partition_point(|own| own.start_us <= answer_us)..];
-        let is_hanging = later.first().is_some_and(|next| next.start_us + STEADY_US < fault.start_us);
-        let is_idle = latest(&errors) < Some(answer_us) && !is_hanging;
-        let is_current = answer_us + STEADY_US >= fault.start_us || is_idle;
-        let others = history.faults.iter().map(InjectedFault::in_effect_us);
-        let previous_us = others.filter(|time| time + SIMULTANEOUS_US < fault.start_us).max();
-        is_current && previous_us < Some(answer_us)
-    };
-    history.faults.iter().map(is_hit).collect()
+        Self(times)
+    }
+
+    fn last_until(&self, until_us: u64) -> Option<u64> {
+        let count = self.0.partition_point(|time| *time <= until_us);
+        self.0[..count].last().copied()
+    }
 }

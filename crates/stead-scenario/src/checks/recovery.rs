@@ -79,10 +79,10 @@ impl Check for RecoversWithin {
 fn unconfirmed_nodes(history: &History, workloads: &[usize]) -> String {
     let nodes = workloads.iter().flat_map(|workload| availability::failing_nodes(history, *workload));
     let names: BTreeSet<String> = nodes.map(|node| shown(&node.into())).collect();
-    match names.is_empty() {
-        true => String::new(),
-        false => format!("; not seen to recover: {}", Vec::from_iter(names).join(", ")),
+    if names.is_empty() {
+        return String::new();
     }
+    format!("; not seen to recover: {}", Vec::from_iter(names).join(", "))
 }
 
 impl RecoversWithin {

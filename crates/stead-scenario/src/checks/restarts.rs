@@ -29,13 +29,16 @@ impl Check for Restarts {
         if services.stuck.is_empty() {
             return Judgement::passed("no service failed to start again");
         }
-        let describe = |Stuck { node, service, reason }: &Stuck| match service {
-            Some(service) => format!("{service} on {node} did not start again: {reason}"),
-            None => format!("{node} booted, but did not become ready: {reason}"),
-        };
         let lines: Vec<String> = services.stuck.iter().map(describe).collect();
         Judgement::failed(lines.join("\n"), history.healed_us)
             .unless_disturbed(history)
             .unless_slow_to_start(history, history.healed_us..history.stopped_us)
+    }
+}
+
+fn describe(Stuck { node, service, reason }: &Stuck) -> String {
+    match service {
+        Some(service) => format!("{service} on {node} did not start again: {reason}"),
+        None => format!("{node} booted, but did not become ready: {reason}"),
     }
 }

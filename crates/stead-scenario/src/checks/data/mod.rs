@@ -66,6 +66,7 @@ impl<'a> Keys<'a> {
         }
         let mut all: Vec<Vec<&Operation>> = by_key.into_values().collect();
         all.retain(|operations| operations.iter().any(|operation| workloads.contains(&operation.workload)));
+        // A hash map has no fixed order, and the same history must always give the same report.
         all.sort_by_key(|operations| (operations[0].start_us, operations[0].process));
         let mut keys = Self::default();
         for operations in all {
@@ -90,19 +91,10 @@ impl<'a> Keys<'a> {
     pub fn phantom(&self, history: &History) -> Option<Judgement> {
         let phantoms = self.judged.iter().filter_map(|key| Some((key, key.phantom()?)));
         let (key, Phantom { read, value }) = phantoms.min_by_key(|(_, phantom)| phantom.read.end_us)?;
-        let has_value = |operation: &&Operation| match operation.action() {
-            Action::Write(own) | Action::Add(own) | Action::Cas { new: own, .. } => own == value,
-            Action::Read(_) | Action::MalformedCas | Action::Other => false,
-        };
-        let attempts: Vec<&Operation> = key.operations.iter().copied().filter(has_value).collect();
+        let mut attempts = key.operations.clone();
+        attempts.retain(|operation| tries_to_store(operation, value));
         let moment_us = read.end_us.unwrap_or(read.start_us);
-        let earlier = attempts.iter().filter(|attempt| attempt.start_us <= moment_us);
-        let cause = match earlier.map(|attempt| attempt.written().is_some()).max() {
-            None if attempts.is_empty() => "which nothing had written",
-            None => "before any write of it had started",
-            Some(false) => "whose write had failed",
-            Some(true) => "more often than it was added",
-        };
+        let cause = phantom_cause(&attempts, moment_us);
         let summary =
             format!("a {} at {:.1} s found {}, {cause}", read.f, history.seconds(moment_us), shown(value));
         Some(Judgement::failed(summary, moment_us).blaming(read, attempts))
@@ -141,16 +133,12 @@ impl<'a> Key<'a> {
 
     fn phantom(&self) -> Option<Phantom<'a>> {
         let sources = self.sources();
-        let count = |value: &Value, read: &Operation| {
-            let all = sources.get(value).map_or(&[][..], Vec::as_slice);
-            all.partition_point(|source| Some(source.start_us) <= read.end_us)
-        };
         let phantoms = self.observations().filter_map(|read| {
             let value = match self.shape {
-                Shape::Register => {
-                    read.observed().filter(|value| !value.is_null() && count(value, read) == 0)
-                }
-                Shape::Set => set::surplus(read, |element| count(element, read)),
+                Shape::Register => read
+                    .observed()
+                    .filter(|value| !value.is_null() && possible_sources(&sources, value, read) == 0),
+                Shape::Set => set::surplus(read, |element| possible_sources(&sources, element, read)),
             };
             Some(Phantom { read, value: value? })
         });
@@ -160,11 +148,41 @@ impl<'a> Key<'a> {
     /// Returns the changes that may have stored each value, sorted by their start.
     pub fn sources(&self) -> HashMap<&'a Value, Vec<&'a Operation>> {
         let mut sources: HashMap<&Value, Vec<&Operation>> = HashMap::new();
-        for (value, change) in self.changes().filter_map(|change| Some((change.written()?, change))) {
-            sources.entry(value).or_default().push(change);
+        for change in self.changes() {
+            if let Some(value) = change.written() {
+                sources.entry(value).or_default().push(change);
+            }
         }
         sources
     }
+}
+
+/// Unlike [`Operation::written`], this includes operations that have failed.
+fn tries_to_store(operation: &Operation, value: &Value) -> bool {
+    match operation.action() {
+        Action::Write(new) | Action::Add(new) | Action::Cas { new, .. } => new == value,
+        Action::Read(_) | Action::MalformedCas | Action::Other => false,
+    }
+}
+
+/// Explains why none of the `attempts` to store a value accounts for a read of it at `moment_us`.
+fn phantom_cause(attempts: &[&Operation], moment_us: u64) -> &'static str {
+    let earlier: Vec<_> = attempts.iter().filter(|attempt| attempt.start_us <= moment_us).collect();
+    if attempts.is_empty() {
+        "which nothing had written"
+    } else if earlier.is_empty() {
+        "before any write of it had started"
+    } else if earlier.iter().all(|attempt| attempt.written().is_none()) {
+        "whose write had failed"
+    } else {
+        "more often than it was added"
+    }
+}
+
+/// Counts the changes that may have stored `value` by the end of `read`.
+fn possible_sources(sources: &HashMap<&Value, Vec<&Operation>>, value: &Value, read: &Operation) -> usize {
+    let Some(changes) = sources.get(value) else { return 0 };
+    changes.partition_point(|change| Some(change.start_us) <= read.end_us)
 }
 
 fn unknown(operation: &Operation) -> String {

@@ -15,40 +15,59 @@ struct Source {
     stored_by_us: u64,
 }
 
+/// A read, and the age of the value that it returned.
+#[derive(Clone, Copy)]
+struct DatedRead<'a> {
+    read: &'a Operation,
+    stored_by: StoredBy,
+}
+
+impl DatedRead<'_> {
+    /// Returns whether the value is certainly older than a change.
+    fn predates(self, change: &Operation) -> bool {
+        self.stored_by < Some(change.start_us)
+    }
+}
+
 /// `reads` must be sorted by their start.
 pub(super) fn losses<'a>(key: &Key<'a>, reads: &[&'a Operation]) -> Vec<Loss<'a>> {
     let sources = sources(key, reads);
-    let stored_by = |read: &Operation| -> StoredBy {
-        let all = sources.get(read.observed()?)?;
-        let started = all.partition_point(|source| Some(source.start_us) <= read.end_us);
-        all[..started].last().map(|source| source.stored_by_us)
-    };
+    let dated: Vec<DatedRead<'a>> =
+        reads.iter().map(|read| DatedRead { read, stored_by: stored_by(&sources, read) }).collect();
+
     // For each read, the one with the oldest value among it and all later ones.
-    let mut oldest: Vec<(StoredBy, &Operation)> = reads.iter().map(|read| (stored_by(read), *read)).collect();
+    let mut oldest = dated.clone();
     for index in (1..oldest.len()).rev() {
-        if oldest[index].0 < oldest[index - 1].0 {
+        if oldest[index].stored_by < oldest[index - 1].stored_by {
             oldest[index - 1] = oldest[index];
         }
     }
-    let loss = |change: &'a Operation| {
+
+    let mut losses = Vec::new();
+    for change in key.acknowledged() {
         let first_later = reads.partition_point(|read| Some(read.start_us) <= change.end_us);
-        let (stored_by, read) = *oldest.get(first_later)?;
-        (stored_by < Some(change.start_us)).then_some(Loss { change, read })
-    };
-    let mut losses: Vec<Loss<'a>> = key.acknowledged().filter_map(loss).collect();
-    // A report shows the first loss, and its first wrong read is closest to the cause.
-    if let Some(Loss { change, read }) = losses.first_mut() {
-        let is_wrong = |read: &&&Operation| {
-            Some(read.start_us) > change.end_us && stored_by(read) < Some(change.start_us)
+        let Some(mut wrong) = oldest.get(first_later).filter(|oldest| oldest.predates(change)) else {
+            continue;
         };
-        *read = reads.iter().find(is_wrong).copied().unwrap_or(read);
+        // A report shows the first loss, and its first wrong read is closest to the cause.
+        if losses.is_empty() {
+            wrong = dated[first_later..].iter().find(|read| read.predates(change)).unwrap_or(wrong);
+        }
+        losses.push(Loss { change, read: wrong.read });
     }
     losses
 }
 
+fn stored_by(sources: &HashMap<&Value, Vec<Source>>, read: &Operation) -> StoredBy {
+    let changes = sources.get(read.observed()?)?;
+    let started = changes.partition_point(|source| Some(source.start_us) <= read.end_us);
+    changes[..started].last().map(|source| source.stored_by_us)
+}
+
 fn sources<'a>(key: &Key<'a>, reads: &[&'a Operation]) -> HashMap<&'a Value, Vec<Source>> {
     let mut first_seen_us: HashMap<&Value, u64> = HashMap::new();
-    for (value, read) in reads.iter().filter_map(|read| Some((read.observed()?, read))) {
+    for read in reads {
+        let Some(value) = read.observed() else { continue };
         let end_us = read.end_us.unwrap_or(u64::MAX);
         first_seen_us.entry(value).and_modify(|time| *time = end_us.min(*time)).or_insert(end_us);
     }
@@ -56,11 +75,14 @@ fn sources<'a>(key: &Key<'a>, reads: &[&'a Operation]) -> HashMap<&'a Value, Vec
     for (value, changes) in key.sources() {
         // A read of a value that only one change stores shows that this change has taken effect.
         let is_unique = changes.len() == 1 && !value.is_null();
-        let seen_us = first_seen_us.get(value).copied().filter(|_| is_unique);
+        let seen_us = match first_seen_us.get(value) {
+            Some(seen_us) if is_unique => *seen_us,
+            _ => u64::MAX,
+        };
         let mut stored_by_us = 0;
         let mut sources = Vec::new();
         for change in changes {
-            let end_us = change.acknowledged_us().into_iter().chain(seen_us).min().unwrap_or(u64::MAX);
+            let end_us = change.acknowledged_us().unwrap_or(u64::MAX).min(seen_us);
             stored_by_us = stored_by_us.max(end_us);
             sources.push(Source { start_us: change.start_us, stored_by_us });
         }

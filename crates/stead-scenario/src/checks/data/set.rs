@@ -32,12 +32,20 @@ pub(super) fn losses<'a>(key: &Key<'a>, reads: &[&'a Operation]) -> Vec<Loss<'a>
             }
         }
     }
-    let loss = |change: &'a Operation| {
+    let mut losses = Vec::new();
+    for change in key.acknowledged() {
         let first_later = reads.partition_point(|read| Some(read.start_us) <= change.end_us);
         let indexes = readers.get(&change.value).map_or(&[][..], Vec::as_slice);
-        let later = &indexes[indexes.partition_point(|index| *index < first_later)..];
-        let unbroken = (first_later..).zip(later).take_while(|(expected, index)| expected == *index).count();
-        Some(Loss { change, read: reads.get(first_later + unbroken)? })
-    };
-    key.acknowledged().filter_map(loss).collect()
+        if let Some(read) = reads.get(first_missing(indexes, first_later)) {
+            losses.push(Loss { change, read });
+        }
+    }
+    losses
+}
+
+/// Returns the least number from `start` on that the ascending `indexes` lack.
+fn first_missing(indexes: &[usize], start: usize) -> usize {
+    let later = &indexes[indexes.partition_point(|index| *index < start)..];
+    let consecutive = (start..).zip(later).take_while(|(expected, index)| expected == *index);
+    start + consecutive.count()
 }

@@ -64,29 +64,41 @@ impl<'a> Log<'a> {
             return Some(failure(summary, witness, [at_offset.witness]));
         }
         let of_value = *self.by_value.entry(value).or_insert(claim);
-        (of_value.offset != offset).then(|| {
+        if of_value.offset != offset {
             let summary =
                 format!("duplicate: {} is at both offset {} and {offset}", shown(value), of_value.offset);
-            failure(summary, witness, [of_value.witness])
-        })
+            return Some(failure(summary, witness, [of_value.witness]));
+        }
+        None
     }
+}
+
+/// Where a consumer is in the log.
+struct Position<'a> {
+    /// The least offset that it may get next.
+    next: i64,
+    /// The poll that has moved it there.
+    poll: &'a Operation,
 }
 
 /// Finds a consumer that goes back, or passes over a message.
 fn broken_sequence(topic: &Topic<'_>, log: &Log<'_>) -> Option<Judgement> {
-    // The least offset that each process may get next, and the poll that has set it.
-    let mut positions: HashMap<u64, (i64, &Operation)> = HashMap::new();
+    let mut positions: HashMap<u64, Position<'_>> = HashMap::new();
     for poll in &topic.polls {
         let operation = poll.operation;
         match (operation.outcome, number(operation, "from")) {
-            (Outcome::Ok, Some(from)) => drop(positions.insert(operation.process, (from, operation))),
-            (Outcome::Info, _) | (Outcome::Fail, Some(_)) => drop(positions.remove(&operation.process)),
+            (Outcome::Ok, Some(from)) => {
+                positions.insert(operation.process, Position { next: from, poll: operation });
+            }
+            // The consumer may or may not have moved, so its position is unknown.
+            (Outcome::Info, _) | (Outcome::Fail, Some(_)) => {
+                positions.remove(&operation.process);
+            }
             (Outcome::Ok | Outcome::Fail, None) => {}
         }
         for offset in poll.messages.iter().filter_map(|message| message.offset) {
-            let Some((next, previous)) =
-                positions.insert(operation.process, (offset.saturating_add(1), operation))
-            else {
+            let after = Position { next: offset.saturating_add(1), poll: operation };
+            let Some(Position { next, poll: previous }) = positions.insert(operation.process, after) else {
                 continue;
             };
             if offset < next {
@@ -128,29 +140,33 @@ fn overtaking_send(topic: &Topic<'_>, log: &Log<'_>) -> Option<Judgement> {
 
 /// Finds a final poll with `from` that lacks a message which was acknowledged or delivered before it.
 fn loss_at_end(topic: &Topic<'_>, log: &Log<'_>) -> Option<Judgement> {
-    topic.polls.iter().filter(|poll| topic.is_final(poll.operation)).find_map(|poll| {
-        let from = number(poll.operation, "from")?;
+    for poll in topic.polls.iter().filter(|poll| topic.is_final(poll.operation)) {
+        let Some(from) = number(poll.operation, "from") else { continue };
         let returned: HashSet<&Value> = poll.messages.iter().map(|message| message.value).collect();
-        let is_earlier = |operation: &Operation| {
-            operation.outcome == Outcome::Ok && operation.end_us < Some(poll.operation.start_us)
-        };
-        let is_expected = |send: &&Operation| match log.by_value.get(&send.value) {
-            Some(claim) => claim.offset >= from && (is_earlier(send) || is_earlier(claim.witness)),
-            None => from <= 0 && is_earlier(send),
-        };
-        let lost: Vec<&Operation> = topic
-            .sends
-            .iter()
-            .copied()
-            .filter(is_expected)
-            .filter(|send| !returned.contains(&send.value))
-            .collect();
-        let first = *lost.first()?;
+        let mut lost = topic.sends.clone();
+        lost.retain(|send| must_return(log, poll.operation, from, send) && !returned.contains(&send.value));
+        let Some(&first) = lost.first() else { continue };
         let summary = format!(
             "lost: a final poll lacks {}, such as {}",
             counted(lost.len(), "message"),
             shown(&first.value)
         );
-        Some(failure(summary, poll.operation, [first]))
-    })
+        return Some(failure(summary, poll.operation, [first]));
+    }
+    None
+}
+
+/// Returns whether a poll that reads from offset `from` to the end must return the message of `send`.
+fn must_return(log: &Log<'_>, poll: &Operation, from: i64, send: &Operation) -> bool {
+    match log.by_value.get(&send.value) {
+        Some(claim) => {
+            claim.offset >= from && (succeeded_before(send, poll) || succeeded_before(claim.witness, poll))
+        }
+        // Its offset is unknown, so only a poll of the whole log must have it.
+        None => from <= 0 && succeeded_before(send, poll),
+    }
+}
+
+fn succeeded_before(operation: &Operation, later: &Operation) -> bool {
+    operation.outcome == Outcome::Ok && operation.end_us < Some(later.start_us)
 }

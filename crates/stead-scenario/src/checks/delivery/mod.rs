@@ -52,7 +52,9 @@ impl Check for DeliveryCheck {
 
     fn judge(&self, subject: &Subject<'_>) -> Judgement {
         let mut objection = None;
-        let (mut acknowledged, mut undelivered, mut read_at_end) = (0, 0, 0);
+        let mut acknowledged = 0;
+        let mut undelivered = 0;
+        let mut read_at_end = 0;
         for operations in operations_by_key(subject) {
             let topic = match Topic::new(subject.history, &operations, self.guarantee) {
                 Ok(topic) => topic,
@@ -95,20 +97,34 @@ fn operations_by_key<'a>(Subject { scenario, history, workloads }: &Subject<'a>)
     for operation in history.operations.iter().filter(|operation| !scenario.is_probe(operation.workload)) {
         by_key.entry(&operation.key).or_default().push(operation);
     }
-    let is_judged = |operation: &&Operation| {
-        workloads.contains(&operation.workload) && ["send", "poll"].contains(&operation.f.as_str())
-    };
-    let mut keys: Vec<Vec<&Operation>> =
-        by_key.into_values().filter(|operations| operations.iter().any(is_judged)).collect();
+    let mut keys: Vec<Vec<&Operation>> = by_key.into_values().collect();
+    keys.retain(|operations| {
+        operations
+            .iter()
+            .any(|operation| workloads.contains(&operation.workload) && is_send_or_poll(operation))
+    });
+    // A hash map has no fixed order, and the same history must always give the same report.
     keys.sort_by_key(|operations| (operations[0].start_us, operations[0].process));
     keys
+}
+
+fn is_send_or_poll(operation: &Operation) -> bool {
+    matches!(operation.f.as_str(), "send" | "poll")
 }
 
 /// Returns a whole number, also if it is written as `7.0`.
 /// Returns `None` for an offset that is too large to have a successor.
 fn whole(value: &Value) -> Option<i64> {
-    let rounded = || value.as_f64().filter(|number| number.fract() == 0.0).map(|number| number as i64);
-    value.as_i64().or_else(rounded).filter(|offset| *offset < i64::MAX)
+    let number = match value.as_i64() {
+        Some(integer) => integer,
+        None => value.as_f64().filter(|float| float.fract() == 0.0)? as i64,
+    };
+    (number < i64::MAX).then_some(number)
+}
+
+fn has_invalid_offset(operation: &Operation) -> bool {
+    let mut offsets = ["offset", "from"].into_iter().filter_map(|name| operation.extra.get(name));
+    offsets.any(|offset| !offset.is_null() && whole(offset).is_none())
 }
 
 impl<'a> Topic<'a> {
@@ -116,15 +132,13 @@ impl<'a> Topic<'a> {
     fn new(history: &'a History, operations: &[&'a Operation], guarantee: Delivery) -> Result<Self, String> {
         let mut topic = Self { history, sends: Vec::new(), polls: Vec::new(), send_of: HashMap::new() };
         for &operation in operations {
-            let key = || shown(&operation.key);
             if operation.workload != operations[0].workload {
-                return Err(format!("two workloads use the key {}; use the threads of one program", key()));
+                return Err(format!(
+                    "two workloads use the key {}; use the threads of one program",
+                    shown(&operation.key)
+                ));
             }
-            if ["offset", "from"]
-                .iter()
-                .filter_map(|name| operation.extra.get(*name))
-                .any(|number| !number.is_null() && whole(number).is_none())
-            {
+            if has_invalid_offset(operation) {
                 return Err(format!("`offset` and `from` must be whole numbers: {operation}"));
             }
             match operation.f.as_str() {
@@ -133,7 +147,9 @@ impl<'a> Topic<'a> {
                 }
                 "send" => topic.sends.push(operation),
                 "poll" => topic.polls.push(Poll::new(operation, guarantee)?),
-                other => return Err(format!("key {} has both messages and `{other}`", key())),
+                other => {
+                    return Err(format!("key {} has both messages and `{other}`", shown(&operation.key)));
+                }
             }
         }
         Ok(topic)
@@ -181,22 +197,27 @@ impl<'a> Poll<'a> {
         if operation.outcome != Outcome::Ok || operation.value.is_null() {
             return Ok(Self { operation, messages: Vec::new() });
         }
-        let message = |entry: &'a Value| match (guarantee, entry.as_array().map(Vec::as_slice)) {
-            (Delivery::Ordered, Some([offset, value])) => {
-                Some(Message { value, offset: Some(whole(offset)?) })
-            }
-            (Delivery::Ordered, _) => None,
-            (Delivery::ExactlyOnce | Delivery::AtLeastOnce, _) => {
-                Some(Message { value: entry, offset: None })
-            }
+        let entries = operation.value.as_array();
+        let messages = entries
+            .and_then(|entries| entries.iter().map(|entry| Message::parse(entry, guarantee)).collect());
+        let Some(messages) = messages else {
+            let expected =
+                if guarantee == Delivery::Ordered { "[OFFSET, MESSAGE] pairs" } else { "messages" };
+            return Err(format!("a `poll` must return a list of {expected}: {operation}"));
         };
-        let messages = operation.value.as_array().and_then(|entries| entries.iter().map(message).collect());
-        let expected = if guarantee == Delivery::Ordered { "[OFFSET, MESSAGE] pairs" } else { "messages" };
-        Ok(Self {
-            operation,
-            messages: messages
-                .ok_or_else(|| format!("a `poll` must return a list of {expected}: {operation}"))?,
-        })
+        Ok(Self { operation, messages })
+    }
+}
+
+impl<'a> Message<'a> {
+    fn parse(entry: &'a Value, guarantee: Delivery) -> Option<Self> {
+        match guarantee {
+            Delivery::Ordered => {
+                let [offset, value] = entry.as_array()?.as_slice() else { return None };
+                Some(Self { value, offset: Some(whole(offset)?) })
+            }
+            Delivery::ExactlyOnce | Delivery::AtLeastOnce => Some(Self { value: entry, offset: None }),
+        }
     }
 }
 

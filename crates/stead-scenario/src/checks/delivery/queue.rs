@@ -1,6 +1,6 @@
 //! Finds the messages that a queue has repeated or lost. A poll takes its messages out of the queue.
 
-use super::{Poll, Topic, failure};
+use super::{Topic, failure};
 use crate::{
     checks::{
         counted,
@@ -20,12 +20,16 @@ pub(super) fn repetition(topic: &Topic<'_>) -> Option<Judgement> {
 
 /// A message is lost if the queue was empty after it, and no poll can have taken it.
 pub(super) fn loss(topic: &Topic<'_>) -> Option<Judgement> {
-    let is_empty_at_end = |poll: &&Poll<'_>| topic.is_final(poll.operation) && poll.messages.is_empty();
-    let empty = topic.polls.iter().rfind(is_empty_at_end)?.operation;
-    let doubtful = topic.polls.iter().map(|poll| poll.operation).filter(|poll| poll.outcome == Outcome::Info);
-    let has_doubtful_poll = doubtful.into_iter().any(|poll| Some(poll.start_us) <= empty.end_us);
+    let empty =
+        topic.polls.iter().rfind(|poll| topic.is_final(poll.operation) && poll.messages.is_empty())?;
+    let empty = empty.operation;
+    // A poll with an unknown outcome may have taken any message.
+    let mut polls = topic.polls.iter().map(|poll| poll.operation);
+    if polls.any(|poll| poll.outcome == Outcome::Info && Some(poll.start_us) <= empty.end_us) {
+        return None;
+    }
     let mut lost = topic.undelivered(|_| true);
-    lost.retain(|send| send.end_us < Some(empty.start_us) && !has_doubtful_poll);
+    lost.retain(|send| send.end_us < Some(empty.start_us));
     let first = shown(&lost.first()?.value);
     let summary = format!(
         "lost: the queue is empty, but never delivered {}, such as {first}",

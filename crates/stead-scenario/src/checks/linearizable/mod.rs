@@ -128,18 +128,22 @@ fn search_registers<'k, 'a>(keys: &'k Keys<'a>, deadline: Instant) -> Result<usi
     Ok(waiting.len() + too_large)
 }
 
+/// Returns whether a key proves anything. Reads of an empty key are linearizable even in a system that stores nothing.
+fn has_data(key: &Key<'_>) -> bool {
+    let has_change = key.acknowledged().next().is_some();
+    let mut current_reads = key.reads().filter(|read| !read.may_lag);
+    has_change
+        && current_reads.any(|read| match key.shape {
+            Shape::Register => !read.value.is_null(),
+            Shape::Set => !elements(read).is_empty(),
+        })
+}
+
 fn summarise(keys: &Keys<'_>) -> Judgement {
     let reads = keys.judged.iter().flat_map(Key::reads);
     let lagging = reads.clone().filter(|read| read.may_lag).count();
     let current = reads.clone().count() - lagging;
     let changes = keys.judged.iter().flat_map(Key::acknowledged).count();
-    let has_data = |key: &Key<'_>| {
-        let is_empty = |read: &Operation| match key.shape {
-            Shape::Register => read.value.is_null(),
-            Shape::Set => elements(read).is_empty(),
-        };
-        key.acknowledged().next().is_some() && key.reads().any(|read| !read.may_lag && !is_empty(read))
-    };
     if !keys.judged.iter().any(has_data) {
         return Judgement::inconclusive(
             "no key has both a successful write and a read without `may_lag` that found data",
@@ -170,7 +174,8 @@ impl Violation<'_, '_> {
         earlier.retain(|operation| operation.start_us <= moment_us);
         let source = earlier.iter().copied().rfind(|operation| operation.written() == Some(seen));
         earlier.retain(|operation| {
-            operation.is_answered() || operation.outcome == Outcome::Info && !operation.is_read()
+            let may_have_written = operation.outcome == Outcome::Info && !operation.is_read();
+            operation.is_answered() || may_have_written
         });
         earlier.sort_by_key(|operation| Reverse(operation.end_us.unwrap_or(operation.start_us)));
         let latest_change = earlier.iter().copied().find(|operation| {

@@ -47,6 +47,20 @@ enum Choice {
     Optional(usize),
 }
 
+/// The states in which a blocked candidate would be possible.
+enum Wanted {
+    /// A refused `cas` needs any state but the current one.
+    AnyOther,
+    States(Vec<State>),
+}
+
+struct Useful {
+    /// Indexes of [`Problem::optional`].
+    entries: Vec<u32>,
+    /// The number of comparisons that finding them took, which counts against the budget.
+    effort: usize,
+}
+
 /// The required operations that have not taken effect, as a linked list in the order of their start.
 struct Waiting {
     next: Vec<usize>,
@@ -117,8 +131,9 @@ impl Search<'_> {
     }
 
     fn possible_read(&self) -> Option<usize> {
-        let is_possible = |step: Step| step.only_observes() && step.apply(self.state).is_some();
-        self.candidates(None).find(|(_, step)| is_possible(*step)).map(|(index, _)| index)
+        let mut reads = self.candidates(None).filter(|(_, step)| step.only_observes());
+        let (index, _) = reads.find(|(_, step)| step.apply(self.state).is_some())?;
+        Some(index)
     }
 
     /// Returns the next choice at the current position: first the required operations, and then the optional ones.
@@ -141,52 +156,72 @@ impl Search<'_> {
     /// Returns the optional entries that are possible now, and that lead to a state in which a blocked candidate is
     /// possible, directly or through other optional changes.
     fn useful_optional(&mut self) -> Vec<u32> {
-        let problem = self.problem;
-        let due_us = problem.required[self.due].end_us;
-        let is_available = |entry: &u32| {
-            let starts_us = &problem.optional[*entry as usize].starts_us;
-            starts_us.get(self.visited.in_use(*entry)).is_some_and(|start_us| *start_us <= due_us)
+        let Useful { entries, effort } = match self.wanted() {
+            Wanted::AnyOther => self.leading_elsewhere(),
+            Wanted::States(states) => self.leading_to(states),
         };
-        let mut wanted: Vec<State> = Vec::new();
-        let mut wants_any_other = false;
+        // Examining an entry costs much less than a move.
+        self.steps += effort as u64 / 8;
+        entries
+    }
+
+    fn wanted(&self) -> Wanted {
+        let mut states = Vec::new();
         for (_, step) in self.candidates(None) {
             match step {
                 Step::Read(value) | Step::Cas { old: value, .. } => {
-                    if value != self.state && !wanted.contains(&value) {
-                        wanted.push(value);
+                    if value != self.state && !states.contains(&value) {
+                        states.push(value);
                     }
                 }
-                Step::ReadOther(_) => wants_any_other = true,
+                Step::ReadOther(_) => return Wanted::AnyOther,
                 Step::Write(_) => {}
             }
         }
-        let mut useful = Vec::new();
-        let mut effort = 0;
-        if wants_any_other {
-            let changes = |entry: &u32| {
-                problem.optional[*entry as usize].step.apply(self.state).is_some_and(|new| new != self.state)
-            };
-            useful.extend((0..problem.optional.len() as u32).filter(is_available).filter(changes));
-            effort = problem.optional.len();
-        } else {
-            let mut next = 0;
-            while let Some(&state) = wanted.get(next) {
-                next += 1;
-                for entry in problem.leading_to[state as usize].iter().filter(|entry| is_available(entry)) {
-                    effort += wanted.len();
-                    match problem.optional[*entry as usize].step {
-                        Step::Cas { old, .. } if old != self.state => {
-                            if !wanted.contains(&old) {
-                                wanted.push(old);
-                            }
+        Wanted::States(states)
+    }
+
+    fn leading_elsewhere(&self) -> Useful {
+        let count = self.problem.optional.len();
+        let entries =
+            (0..count as u32).filter(|entry| self.is_available(*entry) && self.changes_state(*entry));
+        Useful { entries: entries.collect(), effort: count }
+    }
+
+    /// Searches backwards from the wanted states. A `cas` that is not possible now makes its old value wanted too.
+    fn leading_to(&self, mut wanted: Vec<State>) -> Useful {
+        let mut useful = Useful { entries: Vec::new(), effort: 0 };
+        let mut next = 0;
+        while let Some(&state) = wanted.get(next) {
+            next += 1;
+            for &entry in &self.problem.leading_to[state as usize] {
+                if !self.is_available(entry) {
+                    continue;
+                }
+                useful.effort += wanted.len();
+                match self.problem.optional[entry as usize].step {
+                    Step::Cas { old, .. } if old != self.state => {
+                        if !wanted.contains(&old) {
+                            wanted.push(old);
                         }
-                        _ => useful.push(*entry),
                     }
+                    _ => useful.entries.push(entry),
                 }
             }
         }
-        self.steps += effort as u64 / 8;
         useful
+    }
+
+    /// Returns whether an optional entry has an unused change that starts early enough to be next.
+    fn is_available(&self, entry: u32) -> bool {
+        let due_us = self.problem.required[self.due].end_us;
+        let starts_us = &self.problem.optional[entry as usize].starts_us;
+        starts_us.get(self.visited.in_use(entry)).is_some_and(|start_us| *start_us <= due_us)
+    }
+
+    fn changes_state(&self, entry: u32) -> bool {
+        let step = self.problem.optional[entry as usize].step;
+        step.apply(self.state).is_some_and(|new| new != self.state)
     }
 
     fn make(&mut self, choice: Choice) -> Result<(), Full> {

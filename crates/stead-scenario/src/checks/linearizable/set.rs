@@ -13,7 +13,6 @@ use std::collections::HashSet;
 /// larger reads have too, and so on. An earlier time never rules out an order that a later one allows.
 pub(super) fn impossible_read<'a>(key: &Key<'a>) -> Option<&'a Operation> {
     let current = key.reads().filter(|read| !read.may_lag);
-    let distinct = |read: &'a Operation| elements(read).iter().collect::<HashSet<&Value>>();
     let mut reads: Vec<(usize, &Operation)> = current.map(|read| (distinct(read).len(), read)).collect();
     reads.sort_by_key(|(size, _)| *size);
     let adds = key.sources();
@@ -24,7 +23,7 @@ pub(super) fn impossible_read<'a>(key: &Key<'a>) -> Option<&'a Operation> {
     let mut acknowledged: Vec<&Operation> = key.acknowledged().collect();
     acknowledged.sort_by_key(|add| add.end_us);
     let mut acknowledged = acknowledged.into_iter().peekable();
-    for group in reads.chunk_by(|one, other| one.0 == other.0) {
+    for group in reads.chunk_by(|(size, _), (next_size, _)| size == next_size) {
         let (_, first) = group[0];
         let now_present = distinct(first);
         if !present.is_subset(&now_present) {
@@ -48,4 +47,8 @@ pub(super) fn impossible_read<'a>(key: &Key<'a>) -> Option<&'a Operation> {
         }
     }
     None
+}
+
+fn distinct(read: &Operation) -> HashSet<&Value> {
+    elements(read).iter().collect()
 }
