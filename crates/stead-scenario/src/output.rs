@@ -80,26 +80,16 @@ impl OutputDir {
     }
 
     fn remove_runs(&self, is_selected: impl Fn(&str) -> bool) -> Result<(), ScenarioError> {
-        let remove = || {
-            for entry in fs::read_dir(&self.path)? {
-                let entry = entry?;
-                if entry.file_type()?.is_dir() && is_selected(&entry.file_name().to_string_lossy()) {
-                    remove_files(&entry.path(), RUN_FILES)?;
-                    // It stays if the user has added a file.
-                    let _ = fs::remove_dir(entry.path());
-                }
-            }
-            Ok(())
-        };
-        remove().map_err(|source| self.failed(source))
+        remove_run_directories(&self.path, is_selected).map_err(|source| self.failed(source))
     }
 
     pub(crate) fn move_run(&self, from: RunDir, to: RunDir) -> Result<(), ScenarioError> {
-        let rename =
-            |name| stead_os::ignore_missing(fs::rename(self.file(from, name), self.file(to, name))).map(drop);
-        let moved =
-            fs::create_dir_all(self.file(to, "")).and_then(|()| RUN_FILES.into_iter().try_for_each(rename));
-        moved.map_err(|source| self.failed(source))
+        fs::create_dir_all(self.file(to, "")).map_err(|source| self.failed(source))?;
+        for name in RUN_FILES {
+            let renamed = fs::rename(self.file(from, name), self.file(to, name));
+            stead_os::ignore_missing(renamed).map_err(|source| self.failed(source))?;
+        }
+        Ok(())
     }
 
     fn failed(&self, source: io::Error) -> ScenarioError {
@@ -131,14 +121,7 @@ impl OutputDir {
 
     pub(crate) fn write(&self, name: impl AsRef<Path>, text: &str) -> Result<(), ScenarioError> {
         let path = self.path.join(name);
-        let write = || {
-            fs::create_dir_all(path.parent().unwrap_or(&self.path))?;
-            // A history is written twice, and a kill during the second time must not destroy the first.
-            let partial = path.with_extension("partial");
-            fs::write(&partial, text)?;
-            fs::rename(&partial, &path)
-        };
-        write().map_err(|source| ScenarioError::Write { path: path.clone(), source })
+        replace_file(&path, text).map_err(|source| ScenarioError::Write { path, source })
     }
 
     pub fn page(&self) -> PathBuf {
@@ -147,7 +130,8 @@ impl OutputDir {
 
     /// Writes the report of a test that could not start.
     pub fn replace_results(&self, report: &Report) -> Result<(), ScenarioError> {
-        self.clear().and_then(|()| self.write_report(report))
+        self.clear()?;
+        self.write_report(report)
     }
 
     pub(crate) fn write_report(&self, report: &Report) -> Result<(), ScenarioError> {
@@ -160,16 +144,39 @@ impl OutputDir {
     pub(crate) fn route_to(&self, directory: &Path) -> PathBuf {
         let to = directory.canonicalize().unwrap_or_else(|_| directory.to_owned());
         let shared =
-            self.path.components().zip(to.components()).take_while(|(own, other)| own == other).count();
+            self.path.components().zip(to.components()).take_while(|(left, right)| left == right).count();
         let up = self.path.components().skip(shared).map(|_| Component::ParentDir);
         up.chain(to.components().skip(shared)).collect()
     }
 }
 
 fn remove_files(directory: &Path, names: [&str; 4]) -> io::Result<()> {
-    names
-        .iter()
-        .try_for_each(|name| stead_os::ignore_missing(fs::remove_file(directory.join(name))).map(drop))
+    for name in names {
+        stead_os::ignore_missing(fs::remove_file(directory.join(name)))?;
+    }
+    Ok(())
+}
+
+fn remove_run_directories(parent: &Path, is_selected: impl Fn(&str) -> bool) -> io::Result<()> {
+    for entry in fs::read_dir(parent)? {
+        let entry = entry?;
+        if entry.file_type()?.is_dir() && is_selected(&entry.file_name().to_string_lossy()) {
+            remove_files(&entry.path(), RUN_FILES)?;
+            // It stays if the user has added a file.
+            let _ = fs::remove_dir(entry.path());
+        }
+    }
+    Ok(())
+}
+
+/// Writes atomically. A history is written twice, and a kill during the second time must not destroy the first.
+fn replace_file(path: &Path, text: &str) -> io::Result<()> {
+    if let Some(directory) = path.parent() {
+        fs::create_dir_all(directory)?;
+    }
+    let partial = path.with_extension("partial");
+    fs::write(&partial, text)?;
+    fs::rename(&partial, path)
 }
 
 #[cfg(test)]

@@ -6,6 +6,8 @@ use stead_model::{cluster::FaultRule, faults::Time};
 /// How many of the faults near the failure are tried alone, before the schedule is searched.
 const MAX_SUSPECTS: usize = 3;
 const SHORTEST_US: u64 = 1_000_000;
+/// A shortened duration is a multiple of this, so that it is easy to read.
+const ROUNDING_US: u64 = 100_000;
 /// The longest time without a fault in a smaller schedule.
 const MAX_IDLE_US: u64 = 5_000_000;
 
@@ -65,13 +67,13 @@ impl<T: Trials> Search<'_, T> {
         let mut chunk = self.best.faults.len().div_ceil(2);
         while chunk > 0 {
             let faults = &self.best.faults;
-            let without =
-                |start: usize| [&faults[..start], faults.get(start + chunk..).unwrap_or_default()].concat();
-            let candidates = (0..faults.len()).step_by(chunk).rev().map(without).collect();
-            chunk = match self.improve(candidates) {
-                true => chunk.min(self.best.faults.len().div_ceil(2)),
-                false => chunk / 2,
-            };
+            let starts = (0..faults.len()).step_by(chunk).rev();
+            let candidates = starts.map(|start| without_chunk(faults, start, chunk)).collect();
+            if self.improve(candidates) {
+                chunk = chunk.min(self.best.faults.len().div_ceil(2));
+            } else {
+                chunk /= 2;
+            }
         }
     }
 
@@ -79,8 +81,8 @@ impl<T: Trials> Search<'_, T> {
         for index in 0..self.best.faults.len() {
             loop {
                 let faults = &self.best.faults;
-                let replace = |rule| [&faults[..index], &[rule], &faults[index + 1..]].concat();
-                let candidates = weaken(&faults[index]).into_iter().map(replace).collect();
+                let weaker = weaken(&faults[index]);
+                let candidates = weaker.into_iter().map(|rule| with_replaced(faults, index, rule)).collect();
                 if !self.improve(candidates) {
                     break;
                 }
@@ -104,12 +106,13 @@ impl<T: Trials> Search<'_, T> {
             let all: Vec<&Schedule> =
                 candidates.iter().flat_map(|candidate| std::iter::repeat_n(candidate, runs)).collect();
             let results = self.trials.run(&all)?;
-            return candidates.get(results.chunks(runs).position(|failures| !failures.contains(&false))?);
+            let index = results.chunks(runs).position(all_failed)?;
+            return candidates.get(index);
         }
         for batch in candidates.chunks(self.trials.at_once()) {
             let results = self.trials.run(&batch.iter().collect::<Vec<_>>())?;
             for (candidate, has_failed) in batch.iter().zip(results) {
-                if has_failed && !self.trials.run(&[candidate; REPETITIONS])?.contains(&false) {
+                if has_failed && all_failed(&self.trials.run(&[candidate; REPETITIONS])?) {
                     return Some(candidate);
                 }
             }
@@ -118,44 +121,64 @@ impl<T: Trials> Search<'_, T> {
     }
 }
 
+fn all_failed(results: &[bool]) -> bool {
+    results.iter().all(|has_failed| *has_failed)
+}
+
+fn without_chunk(faults: &[FaultRule], start: usize, length: usize) -> Vec<FaultRule> {
+    let end = faults.len().min(start + length);
+    [&faults[..start], &faults[end..]].concat()
+}
+
+fn with_replaced(faults: &[FaultRule], index: usize, rule: FaultRule) -> Vec<FaultRule> {
+    let mut faults = faults.to_vec();
+    faults[index] = rule;
+    faults
+}
+
+/// Returns the rule without each of its nodes in turn. Of partitions, only one that isolates a single group is reduced.
 fn with_fewer_nodes(rule: &FaultRule) -> Vec<FaultRule> {
     let count = match rule.partition.as_deref() {
         Some([group]) => group.len(),
         _ => rule.node.len(),
     };
-    let without = |at: usize| {
-        let mut rule = rule.clone();
-        match rule.partition.as_deref_mut() {
-            Some([group]) => drop(group.remove(at)),
-            _ => drop(rule.node.remove(at)),
-        }
-        rule
-    };
-    (0..count).filter(|_| count > 1).map(without).collect()
+    if count <= 1 {
+        return Vec::new();
+    }
+    (0..count).map(|index| without_node(rule, index)).collect()
 }
 
+fn without_node(rule: &FaultRule, index: usize) -> FaultRule {
+    let mut rule = rule.clone();
+    if let Some([group]) = rule.partition.as_deref_mut() {
+        group.remove(index);
+    } else {
+        rule.node.remove(index);
+    }
+    rule
+}
+
+/// Returns the rule with half its duration, unless it is short already.
 fn shorter(rule: &FaultRule) -> Vec<FaultRule> {
-    let half = rule
-        .lasts
-        .filter(|lasts| lasts.0 > SHORTEST_US)
-        .map(|lasts| (lasts.0 / 200_000 * 100_000).max(SHORTEST_US));
-    Vec::from_iter(half.map(|half| FaultRule { lasts: Some(Time(half)), ..rule.clone() }))
+    let Some(lasts) = rule.lasts.filter(|lasts| lasts.0 > SHORTEST_US) else { return Vec::new() };
+    let half_us = lasts.0 / 2 / ROUNDING_US * ROUNDING_US;
+    vec![FaultRule { lasts: Some(Time(half_us.max(SHORTEST_US))), ..rule.clone() }]
 }
 
 /// Moves faults forward into the time that removed ones have left. Their order and overlaps stay.
 fn compact(mut faults: Vec<FaultRule>, longest: Time) -> Schedule {
-    let (mut busy_until, mut saved) = (0, 0);
+    let mut busy_until_us = 0;
+    let mut saved_us = 0;
     for rule in &mut faults {
-        saved += (rule.at.0 - saved).saturating_sub(busy_until + MAX_IDLE_US);
-        rule.at.0 -= saved;
+        let latest_start_us = busy_until_us + MAX_IDLE_US;
+        saved_us += (rule.at.0 - saved_us).saturating_sub(latest_start_us);
+        rule.at.0 -= saved_us;
         // A single event has no duration, but must be before the end.
-        busy_until =
-            busy_until.max(if rule.lasts.is_some() { end_us(rule) } else { rule.at.0 + SHORTEST_US });
+        let rule_end_us = if rule.lasts.is_some() { end_us(rule) } else { rule.at.0 + SHORTEST_US };
+        busy_until_us = busy_until_us.max(rule_end_us);
     }
-    Schedule {
-        duration: Time(if faults.is_empty() { MAX_IDLE_US } else { busy_until }.min(longest.0)),
-        faults,
-    }
+    let duration_us = if faults.is_empty() { MAX_IDLE_US } else { busy_until_us };
+    Schedule { duration: Time(duration_us.min(longest.0)), faults }
 }
 
 #[cfg(test)]

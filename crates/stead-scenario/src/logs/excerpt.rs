@@ -15,6 +15,8 @@ const WINDOW_US: i64 = 10_000_000;
 const MIN_LINES: usize = 5;
 /// A service that keeps restarting shows only this many of its first events, and of its last ones.
 const EVENTS_AT_EACH_END: usize = 4;
+/// The end of a run that has no recorded end. It follows all lines, and gets no mark.
+const UNKNOWN_END_US: i64 = i64::MAX;
 
 /// The rows of each node.
 pub(crate) type Excerpts = BTreeMap<String, Vec<Row>>;
@@ -37,37 +39,51 @@ struct Moment<'a> {
     service: Option<&'a str>,
 }
 
+impl<'a> Moment<'a> {
+    fn new(time_us: u64, text: String, service: Option<&'a str>) -> Self {
+        Self { time_us: time_us as i64, text, service }
+    }
+
+    fn concerns(&self, line: &Line) -> bool {
+        self.service.is_none_or(|service| line.source == service)
+    }
+
+    fn mark(&self) -> Row {
+        Row::Mark { time_us: self.time_us, text: self.text.clone() }
+    }
+}
+
 impl Logs {
     pub fn excerpts(&self, history: &History, findings: &[Finding]) -> Excerpts {
-        let of_node = |(node, lines): (&String, &Vec<Line>)| {
-            (node.clone(), rows(lines, &moments(history, findings, node)))
-        };
-        self.nodes.iter().map(of_node).collect()
+        let mut excerpts = Excerpts::new();
+        for (node, lines) in &self.nodes {
+            let moments = moments(history, findings, node);
+            excerpts.insert(node.clone(), rows(lines, &moments));
+        }
+        excerpts
     }
 
     /// Returns the last lines of each node.
     pub fn ends(&self) -> Excerpts {
-        let end = |lines: &[Line]| {
+        let mut excerpts = Excerpts::new();
+        for (node, lines) in &self.nodes {
             let skipped = lines.len().saturating_sub(LINES_AROUND_FINDING);
-            lines[skipped..].iter().cloned().map(Row::Line).collect()
-        };
-        self.nodes.iter().map(|(node, lines)| (node.clone(), end(lines))).collect()
+            excerpts.insert(node.clone(), lines[skipped..].iter().cloned().map(Row::Line).collect());
+        }
+        excerpts
     }
 }
 
 fn moments<'a>(history: &'a History, findings: &[Finding], node: &str) -> Vec<Moment<'a>> {
-    let moment = |time_us: u64, text: String, service| Moment { time_us: time_us as i64, text, service };
     let mut moments = Vec::new();
     for finding in findings {
-        moments.extend(
-            finding
-                .moment_us
-                .map(|time| moment(time, format!("{} {}", finding.check, finding.verdict), None)),
-        );
+        if let Some(time_us) = finding.moment_us {
+            moments.push(Moment::new(time_us, format!("{} {}", finding.check, finding.verdict), None));
+        }
     }
     if moments.is_empty() {
-        let end_us = if history.stopped_us > 0 { history.stopped_us } else { i64::MAX as u64 };
-        moments.push(moment(end_us, "the end of the run".to_owned(), None));
+        let end_us = if history.stopped_us > 0 { history.stopped_us } else { UNKNOWN_END_US as u64 };
+        moments.push(Moment::new(end_us, "the end of the run".to_owned(), None));
     }
 
     let mut events: BTreeMap<&str, Vec<Moment<'a>>> = BTreeMap::new();
@@ -75,11 +91,15 @@ fn moments<'a>(history: &'a History, findings: &[Finding], node: &str) -> Vec<Mo
         history.services.iter().flat_map(|services| &services.starts).filter(|start| start.node == node)
     {
         let text = format!("{} started", start.service);
-        events.entry(&start.service).or_default().push(moment(start.time_us, text, Some(&start.service)));
+        events.entry(&start.service).or_default().push(Moment::new(
+            start.time_us,
+            text,
+            Some(&start.service),
+        ));
     }
     for exit in exits::unexplained(history).filter(|exit| exit.node == node) {
         let text = format!("{} ended with {}", exit.service, exit.status);
-        events.entry(&exit.service).or_default().push(moment(exit.time_us, text, Some(&exit.service)));
+        events.entry(&exit.service).or_default().push(Moment::new(exit.time_us, text, Some(&exit.service)));
     }
     for mut events in events.into_values() {
         events.sort_by_key(|event| event.time_us);
@@ -95,20 +115,26 @@ fn moments<'a>(history: &'a History, findings: &[Finding], node: &str) -> Vec<Mo
 /// Returns the indexes of the lines to show for one moment.
 fn window(lines: &[Line], moment: &Moment<'_>) -> Vec<usize> {
     let count = if moment.service.is_some() { LINES_AROUND_EVENT } else { LINES_AROUND_FINDING };
-    let is_relevant = |index: &usize| moment.service.is_none_or(|service| lines[*index].source == service);
     let split = lines.partition_point(|line| line.time_us < moment.time_us);
-    let is_recent = |(rank, index): &(usize, usize)| {
-        *rank < MIN_LINES || moment.time_us == i64::MAX || lines[*index].time_us + WINDOW_US >= moment.time_us
-    };
-    let before = (0..split).rev().filter(is_relevant).take(count).enumerate().take_while(is_recent);
-    let after = (split..lines.len()).filter(is_relevant).take(count);
-    before.map(|(_, index)| index).chain(after).collect()
+    let before = (0..split).rev().filter(|index| moment.concerns(&lines[*index]));
+    let after = (split..lines.len()).filter(|index| moment.concerns(&lines[*index]));
+
+    let mut shown = Vec::new();
+    for index in before.take(count) {
+        let is_recent =
+            moment.time_us == UNKNOWN_END_US || lines[index].time_us + WINDOW_US >= moment.time_us;
+        if shown.len() >= MIN_LINES && !is_recent {
+            break;
+        }
+        shown.push(index);
+    }
+    shown.extend(after.take(count));
+    shown
 }
 
 fn rows(lines: &[Line], moments: &[Moment<'_>]) -> Vec<Row> {
     let shown: BTreeSet<usize> = moments.iter().flat_map(|moment| window(lines, moment)).collect();
-    let mark = |moment: &Moment<'_>| Row::Mark { time_us: moment.time_us, text: moment.text.clone() };
-    let mut moments = moments.iter().filter(|moment| moment.time_us < i64::MAX).peekable();
+    let mut moments = moments.iter().filter(|moment| moment.time_us < UNKNOWN_END_US).peekable();
     let mut rows = Vec::new();
     let mut expected = 0;
     for index in shown {
@@ -116,12 +142,12 @@ fn rows(lines: &[Line], moments: &[Moment<'_>]) -> Vec<Row> {
             rows.push(Row::Gap(index - expected));
         }
         while let Some(moment) = moments.next_if(|moment| moment.time_us <= lines[index].time_us) {
-            rows.push(mark(moment));
+            rows.push(moment.mark());
         }
         rows.push(Row::Line(lines[index].clone()));
         expected = index + 1;
     }
-    rows.extend(moments.map(mark));
+    rows.extend(moments.map(Moment::mark));
     rows
 }
 

@@ -59,10 +59,11 @@ impl Logs {
         for (name, text) in files {
             let Some((node, source)) = origin(name) else { continue };
             let lines = parse_file(history, node, &source, text);
-            let is_full = text.starts_with(OMISSION)
-                || lines.len() >= FULL_LINES
-                || name.contains("/before-") && text.len() >= FULL_BYTES_BEFORE_POWER_CUT;
-            if let Some(first) = lines.first().filter(|first| is_full && first.time_us > 0) {
+            // A gap that ends before the run does no harm.
+            if let Some(first) = lines.first()
+                && first.time_us > 0
+                && is_full(name, text, &lines)
+            {
                 let gap_end_us = logs.truncated.entry((node.to_owned(), source)).or_default();
                 *gap_end_us = first.time_us.max(*gap_end_us);
             }
@@ -76,6 +77,14 @@ impl Logs {
         }
         logs
     }
+}
+
+/// Returns whether a file has reached a size limit, and so may lack its start.
+fn is_full(name: &str, text: &str, lines: &[Line]) -> bool {
+    let is_from_power_cut = name.contains("/before-");
+    text.starts_with(OMISSION)
+        || lines.len() >= FULL_LINES
+        || (is_from_power_cut && text.len() >= FULL_BYTES_BEFORE_POWER_CUT)
 }
 
 /// Returns the node, and the service or pod, whose log a file of a support bundle is.
@@ -109,12 +118,15 @@ fn parse_file(history: &History, node: &str, source: &str, text: &str) -> Vec<Li
         } else if let [_stream, _flag, rest] = rest.splitn(3, ' ').collect::<Vec<_>>()[..] {
             text = rest;
         }
+        // A node copies the last output of a pod or an instance into its own log.
         let (source, text) = match ExitLine::parse(text).filter(|_| source == services::NODE_LOG) {
             Some(ExitLine::Printed { process, text }) => (process.to_string(), text),
             Some(ExitLine::Exited { .. }) | None => (source.to_owned(), text.to_owned()),
         };
-        let sequence =
-            lines.last().filter(|last| last.time_us == time_us).map_or(0, |last| last.sequence + 1);
+        let sequence = match lines.last() {
+            Some(last) if last.time_us == time_us => last.sequence + 1,
+            _ => 0,
+        };
         lines.push(Line { time_us, source, sequence, text });
     }
     lines
@@ -128,20 +140,24 @@ struct Clock {
 }
 
 impl Clock {
-    fn of(history: &History, node: &str) -> Self {
-        let offset = |part: &Fault| match part {
-            Fault::Clock { node: own, offset_us } if own.as_str() == node => Some(*offset_us),
-            _ => None,
-        };
-        let parts = history.faults.iter().flat_map(|fault| &fault.parts);
-        Self { offsets_us: parts.filter_map(offset).collect(), boot_us: None }
+    fn of(history: &History, name: &str) -> Self {
+        let mut offsets_us = Vec::new();
+        for part in history.faults.iter().flat_map(|fault| &fault.parts) {
+            if let Fault::Clock { node, offset_us } = part
+                && node.as_str() == name
+            {
+                offsets_us.push(*offset_us);
+            }
+        }
+        Self { offsets_us, boot_us: None }
     }
 
     fn correct(&mut self, time_us: i64, uptime_us: i64) -> i64 {
+        // A fault shifts the clock but not the uptime, so the apparent time of the boot jumps by its offset.
         let boot_us = time_us - uptime_us;
         let jump_us = boot_us - self.boot_us.unwrap_or(boot_us);
-        let is_shift = |offset_us: &i64| jump_us.abs_diff(*offset_us) < CLOCK_JUMP_TOLERANCE_US as u64;
-        if self.offsets_us.iter().any(is_shift) {
+        let mut distances_us = self.offsets_us.iter().map(|offset_us| jump_us.abs_diff(*offset_us));
+        if distances_us.any(|distance_us| distance_us < CLOCK_JUMP_TOLERANCE_US as u64) {
             return time_us - jump_us;
         }
         self.boot_us = Some(boot_us);

@@ -43,10 +43,8 @@ impl Logs {
         }
         for fault in &history.faults {
             for node in fault.parts.iter().filter(|part| part.is_outage()).filter_map(|part| part.node()) {
-                if !self
-                    .files
-                    .contains(&format!("nodes/{node}/before-fault-{}/stead/{NODE_LOG}.log", fault.index))
-                {
+                let saved_log = format!("nodes/{node}/before-fault-{}/stead/{NODE_LOG}.log", fault.index);
+                if !self.files.contains(&saved_log) {
                     services.unwatched.push(format!("{node} lost its logs in a power cut"));
                 }
             }
@@ -60,10 +58,12 @@ impl Logs {
 
     /// Returns why the exits of pods or instances on a member of the engine are not known, although it has a log.
     pub fn lacks_container_exits(&self, node: &str) -> Option<String> {
-        let mut own = self.nodes.get(node)?.iter().filter(|line| line.source == NODE_LOG).peekable();
-        own.peek()?;
-        let reason = "does not record the exits of pods or instances; rebuild its image";
-        (!own.any(|line| line.text == RECORDING)).then(|| format!("{node} {reason}"))
+        let mut node_log = self.nodes.get(node)?.iter().filter(|line| line.source == NODE_LOG).peekable();
+        let has_log = node_log.peek().is_some();
+        if !has_log || node_log.any(|line| line.text == RECORDING) {
+            return None;
+        }
+        Some(format!("{node} does not record the exits of pods or instances; rebuild its image"))
     }
 
     /// `redact` removes the secrets from the line that is kept.
@@ -87,15 +87,17 @@ fn add_events(services: &mut Services, node: &str, lines: &[Line]) {
     let mut counts: HashMap<(String, String), usize> = HashMap::new();
     for line in lines.iter().filter(|line| line.source == NODE_LOG) {
         let Some(Event { name, time_us, status, may_panic }) = Event::parse(line) else { continue };
-        let began_us = since_us.insert(name.clone(), time_us + i64::from(status.is_some()));
+        // A line with the same time as an exit belongs to the program that has exited.
+        let next_since_us = if status.is_some() { time_us + 1 } else { time_us };
+        let began_us = since_us.insert(name.clone(), next_since_us);
+        // An event from before the workload's start has a negative time, and is not part of the run.
         let Ok(run_time_us) = u64::try_from(time_us) else { continue };
         let Some(status) = status else {
             services.starts.push(Start { node: node.to_owned(), service: name, time_us: run_time_us });
             continue;
         };
         let output = output_of(lines, &name, began_us.unwrap_or(i64::MIN), time_us + LATE_OUTPUT_US);
-        let recent = output.clone().take_while(|own| own.time_us + PANIC_WINDOW_US >= time_us);
-        let panic = recent.filter(|own| may_panic && is_panic(&own.text)).last().map(Line::shown);
+        let panic = if may_panic { first_panic(output.clone(), time_us) } else { None };
         let count = counts.entry((name.clone(), status.clone())).or_default();
         *count += 1;
         let kept = if *count <= DETAILED_EXITS { LAST_LINES } else { 0 };
@@ -112,6 +114,12 @@ fn add_events(services: &mut Services, node: &str, lines: &[Line]) {
             lacks_output: false,
         });
     }
+}
+
+/// Returns the earliest panic shortly before an exit. `output` has the latest line first.
+fn first_panic<'a>(output: impl Iterator<Item = &'a Line>, exit_us: i64) -> Option<String> {
+    let recent = output.take_while(|line| line.time_us + PANIC_WINDOW_US >= exit_us);
+    recent.filter(|line| is_panic(&line.text)).last().map(Line::shown)
 }
 
 /// A start or an exit in a node's own log.
