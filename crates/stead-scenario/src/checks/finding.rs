@@ -128,10 +128,10 @@ impl Judgement {
     /// Like [`Self::unless_overloaded`], but load does not explain a service that exits at each start.
     pub fn unless_slow_to_start(self, history: &History, times: Range<u64>) -> Self {
         let mut stuck = history.services.iter().flat_map(|services| &services.stuck);
-        match stuck.any(|stuck| stuck.reason.starts_with(Stuck::EXITED)) {
-            true => self,
-            false => self.unless_overloaded(history, times),
+        if stuck.any(Stuck::has_exited) {
+            return self;
         }
+        self.unless_overloaded(history, times)
     }
 
     pub fn of(self, check: &str) -> Finding {

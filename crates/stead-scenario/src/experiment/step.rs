@@ -42,7 +42,10 @@ impl Step {
         if keys.undo.is_some() {
             return invalid("undo", "`undo` requires `run`");
         }
-        let Some(image) = keys.image.take() else { return keys.typed().map(Box::new).map(Self::Fault) };
+        let Some(image) = keys.image.take() else {
+            let typed = keys.typed()?;
+            return Ok(Self::Fault(Box::new(typed)));
+        };
         if keys.node.is_empty() {
             return invalid("image", "`image` requires `node`");
         }
@@ -62,12 +65,15 @@ impl Step {
 /// Returns the rule's nodes, and refuses all other keys except its times.
 fn take_nodes(mut keys: FaultRule, effect: &str) -> Result<Vec<NodeName>, KeyError> {
     let names = take(&mut keys.node);
-    let (lasts, every) = (keys.lasts.take(), keys.every.take());
+    let lasts = keys.lasts.take();
+    let every = keys.every.take();
     if every.is_some_and(|every| every <= lasts.unwrap_or_default()) {
         return invalid("every", "the period must be longer than the duration");
     }
+    // A rule serialises only the keys that are set, so this also covers keys that are added later.
     let rest = serde_json::json!(keys);
-    if let Some(key) = rest.as_object().into_iter().flatten().map(|(key, _)| key).find(|key| *key != "at") {
+    let mut other_keys = rest.as_object().into_iter().flat_map(|object| object.keys());
+    if let Some(key) = other_keys.find(|key| *key != "at") {
         return invalid(key, format!("`{key}` cannot be combined with `{effect}`"));
     }
     names.iter().map(|name| name.parse().or_else(|e| invalid("node", format!("{e}")))).collect()
@@ -78,11 +84,16 @@ pub(crate) fn occurrences(rules: &[FaultRule], duration: Time) -> Vec<FaultRule>
     let mut faults = Vec::new();
     for rule in rules {
         let is_momentary = Step::of(rule).is_ok_and(|step| step.may_be_momentary());
-        let rest = (!is_momentary).then(|| Time(duration.0 - rule.at.0));
-        let once = FaultRule { every: None, lasts: rule.lasts.or(rest), ..rule.clone() };
-        let starts = std::iter::successors(Some(rule.at.0), |at| at.checked_add(rule.every?.0));
-        let repeated = starts.map(|at| FaultRule { at: Time(at), ..once.clone() });
-        faults.extend(repeated.take_while(|rule| rule.at < duration && end_us(rule) <= duration.0));
+        let mut occurrence = FaultRule { every: None, ..rule.clone() };
+        if !is_momentary {
+            let until_end = Time(duration.0 - rule.at.0);
+            occurrence.lasts = rule.lasts.or(Some(until_end));
+        }
+        while occurrence.at < duration && end_us(&occurrence) <= duration.0 {
+            faults.push(occurrence.clone());
+            let Some(every) = rule.every else { break };
+            occurrence.at = Time(occurrence.at.0.saturating_add(every.0));
+        }
     }
     faults
 }

@@ -48,7 +48,7 @@ pub enum Cause {
 impl KnownPoint {
     /// Returns whether the call makes the disk write.
     pub(crate) fn flushes(&self) -> bool {
-        (self.point.call, self.point.after) == (Call::Sync, Previous::Write)
+        self.point.call == Call::Sync && self.point.after == Previous::Write
     }
 }
 
@@ -59,6 +59,10 @@ impl Cause {
 }
 
 impl Survey {
+    pub fn has_service(&self, node: &NodeName, service: &str) -> bool {
+        self.services.get(node).is_some_and(|services| services.iter().any(|name| name == service))
+    }
+
     /// A point keeps its first cause, because the workload also runs during the others.
     pub fn add(&mut self, point: CrashPoint, cause: Cause, count: u64) {
         match self.points.iter_mut().find(|known| known.point == point) {

@@ -81,33 +81,50 @@ impl AssertionLog {
     }
 
     fn add(&mut self, source: &str, report: Report, redact: impl Fn(&str) -> String) {
-        let Report { id, assert_type: kind, hit, must_hit, condition, location, details } = report;
-        let id = excerpt(&id, MAX_TEXT_BYTES);
-        let index = self.assertions.iter().position(|known| known.id == id && known.kind == kind);
-        if index.is_none() {
-            if self.assertions.len() == MAX_ASSERTIONS {
-                return self.add_gap(format!("a run has at most {MAX_ASSERTIONS} assertions"));
-            }
-            self.assertions.push(Assertion {
-                id,
-                kind,
-                is_required: must_hit,
-                is_satisfied: false,
-                violation: None,
-            });
+        let Some(assertion) = self.entry(&report) else {
+            return self.add_gap(format!("a run has at most {MAX_ASSERTIONS} assertions"));
+        };
+        if !report.hit {
+            return;
         }
-        let index = index.unwrap_or(self.assertions.len() - 1);
-        let assertion = &mut self.assertions[index];
-        let holds = if kind == AssertionKind::Reachability { must_hit } else { condition };
-        assertion.is_satisfied |= hit && holds;
-        if hit && !holds && kind != AssertionKind::Sometimes && assertion.violation.is_none() {
-            let place = location["file"]
-                .as_str()
-                .filter(|file| !file.is_empty())
-                .map(|file| format!(", at {file}:{}", location["begin_line"]))
-                .unwrap_or_default();
-            assertion.violation =
-                Some(excerpt(&redact(&format!("in {source}{place}, with {details}")), MAX_TEXT_BYTES));
+        if report.holds() {
+            assertion.is_satisfied = true;
+        } else if assertion.kind != AssertionKind::Sometimes && assertion.violation.is_none() {
+            let violation = format!("in {source}{}, with {}", report.place(), report.details);
+            assertion.violation = Some(excerpt(&redact(&violation), MAX_TEXT_BYTES));
+        }
+    }
+
+    /// Returns the assertion that a report is about, and adds it if it is new. Returns `None` if the log is full.
+    fn entry(&mut self, report: &Report) -> Option<&mut Assertion> {
+        let id = excerpt(&report.id, MAX_TEXT_BYTES);
+        let kind = report.assert_type;
+        if let Some(index) = self.assertions.iter().position(|known| known.id == id && known.kind == kind) {
+            return self.assertions.get_mut(index);
+        }
+        if self.assertions.len() == MAX_ASSERTIONS {
+            return None;
+        }
+        let is_required = report.must_hit;
+        self.assertions.push(Assertion { id, kind, is_required, is_satisfied: false, violation: None });
+        self.assertions.last_mut()
+    }
+}
+
+impl Report {
+    fn holds(&self) -> bool {
+        match self.assert_type {
+            // Being reached satisfies `reachable`, and violates `unreachable`.
+            AssertionKind::Reachability => self.must_hit,
+            AssertionKind::Always | AssertionKind::Sometimes => self.condition,
+        }
+    }
+
+    /// Returns a text such as `, at main.go:12`, or an empty one.
+    fn place(&self) -> String {
+        match self.location["file"].as_str() {
+            None | Some("") => String::new(),
+            Some(file) => format!(", at {file}:{}", self.location["begin_line"]),
         }
     }
 }

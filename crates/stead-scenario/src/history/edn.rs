@@ -4,60 +4,91 @@ use super::{History, Operation, Outcome};
 use serde_json::Value;
 use std::collections::HashMap;
 
+struct Event {
+    time_us: u64,
+    /// The entries of the EDN map, except `:index` and `:time`.
+    entries: String,
+}
+
+/// Gives the processes of all workloads numbers from one series.
+#[derive(Default)]
+struct Processes {
+    /// By the workload and its own number for the process.
+    numbers: HashMap<(usize, u64), u64>,
+    next: u64,
+}
+
+impl Processes {
+    fn number(&mut self, operation: &Operation) -> u64 {
+        let client = (operation.workload, operation.process);
+        let number = *self.numbers.entry(client).or_insert(self.next);
+        if number == self.next {
+            self.next += 1;
+        }
+        // In Jepsen, a process ends with an operation whose outcome is unknown.
+        if operation.outcome == Outcome::Info {
+            self.numbers.remove(&client);
+        }
+        number
+    }
+}
+
 impl History {
     /// Returns one EDN map for each event. The value of an operation with a key is `[key value]`.
     pub fn to_edn(&self) -> String {
-        let mut events: Vec<(u64, String)> = Vec::new();
-        let (mut processes, mut count) = (HashMap::new(), 0);
+        let mut events = Vec::new();
+        let mut processes = Processes::default();
         for operation in &self.operations {
-            let own = (operation.workload, operation.process);
-            let process = *processes.entry(own).or_insert_with(|| {
-                count += 1;
-                count - 1
-            });
-            // In Jepsen, a process ends with an operation whose outcome is unknown.
-            if operation.outcome == Outcome::Info {
-                processes.remove(&own);
-            }
-            let event = |kind: &str, value: &Value| {
-                format!(
-                    ":process {process}, :type :{kind}, :f :{}, :value {}",
-                    operation.f,
-                    argument(operation, value)
-                )
-            };
+            let process = processes.number(operation);
             let invoked = if operation.is_read() { &Value::Null } else { &operation.value };
-            events.push((operation.start_us, event("invoke", invoked)));
-            events
-                .extend(operation.end_us.map(|end| (end, event(operation.outcome.name(), &operation.value))));
+            events.push(Event {
+                time_us: operation.start_us,
+                entries: entries(process, "invoke", operation, invoked),
+            });
+            if let Some(time_us) = operation.end_us {
+                let entries = entries(process, operation.outcome.name(), operation, &operation.value);
+                events.push(Event { time_us, entries });
+            }
         }
         for fault in &self.faults {
             let description = Value::from(fault.description.as_str());
-            for (time, f) in [(fault.start_us, "start"), (fault.end_us, "stop")] {
-                events.push((time, format!(":process :nemesis, :type :info, :f :{f}, :value {description}")));
+            for (time_us, f) in [(fault.start_us, "start"), (fault.end_us, "stop")] {
+                let entries = format!(":process :nemesis, :type :info, :f :{f}, :value {description}");
+                events.push(Event { time_us, entries });
             }
         }
-        events.sort_by_key(|(time, _)| *time);
-        let line = |(index, (time, rest)): (usize, &(u64, String))| {
-            format!("{{:index {index}, :time {}, {rest}}}\n", time * 1000)
-        };
-        events.iter().enumerate().map(line).collect()
+        events.sort_by_key(|event| event.time_us);
+
+        let mut text = String::new();
+        for (index, Event { time_us, entries }) in events.iter().enumerate() {
+            let time_ns = time_us * 1000;
+            text += &format!("{{:index {index}, :time {time_ns}, {entries}}}\n");
+        }
+        text
     }
+}
+
+fn entries(process: u64, kind: &str, operation: &Operation, value: &Value) -> String {
+    format!(":process {process}, :type :{kind}, :f :{}, :value {}", operation.f, argument(operation, value))
 }
 
 fn argument(operation: &Operation, value: &Value) -> String {
     match value {
-        // Elle's transactions are lists such as `[:append 1 2]`.
-        Value::Array(steps) if operation.f == "txn" => {
-            vector(steps.iter().map(|step| match step.as_array().map(Vec::as_slice) {
-                Some([Value::String(f), rest @ ..]) if ["r", "w", "append"].contains(&f.as_str()) => {
-                    vector([format!(":{f}")].into_iter().chain(rest.iter().map(edn)))
-                }
-                _ => edn(step),
-            }))
-        }
+        Value::Array(steps) if operation.f == "txn" => vector(steps.iter().map(transaction_step)),
         _ if operation.key.is_null() => edn(value),
         _ => vector([edn(&operation.key), edn(value)]),
+    }
+}
+
+/// Elle's steps start with a keyword, as in `[:append 1 2]`.
+fn transaction_step(step: &Value) -> String {
+    match step.as_array().map(Vec::as_slice) {
+        Some([Value::String(f), arguments @ ..]) if ["r", "w", "append"].contains(&f.as_str()) => {
+            let mut items = vec![format!(":{f}")];
+            items.extend(arguments.iter().map(edn));
+            vector(items)
+        }
+        _ => edn(step),
     }
 }
 

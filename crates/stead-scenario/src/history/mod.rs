@@ -1,30 +1,30 @@
 //! What happened in one run: the workload's operations, the faults, and the exits of services. The checks need nothing else.
 //!
-//! A stored history is JSON lines: [`History`] without its operations, and then each [`Operation`].
+//! `recorder` builds a history from the workloads' lines, `stored` has its file format, and `edn` exports it for Jepsen.
 
 mod assertions;
 mod edn;
 mod operation;
 mod recorder;
 mod services;
+mod stored;
 
 pub use assertions::{Assertion, AssertionKind, AssertionLog};
 pub(crate) use operation::shown;
 pub use operation::{Action, Operation, Outcome};
+pub(crate) use recorder::RecordError;
 pub use recorder::{Line, MAX_LINE_BYTES, Recorder};
+pub(crate) use services::StuckCause;
 pub use services::{Exit, LogMatch, LogSearch, Services, Start, Stuck};
 
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
-use serde_json::Value;
 use std::ops::Range;
-use stead_model::{SpecError, faults::Fault};
+use stead_model::faults::Fault;
 
 const SCHEMA: u32 = 1;
 /// The size limit for a stored history. A recorder stays below it.
 pub const MAX_BYTES: u64 = 512 << 20;
-/// A stored time is less than this, about 35 years, so that sums of times cannot overflow.
-const MAX_TIME_US: u64 = 1 << 50;
 
 /// All times are in microseconds since `began`.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
@@ -87,6 +87,10 @@ impl InjectedFault {
     pub fn in_effect_us(&self) -> u64 {
         self.applied_us.unwrap_or(self.start_us)
     }
+
+    fn damages(&self, name: &str) -> bool {
+        self.parts.iter().any(|part| matches!(part, Fault::Damage { node, .. } if node.as_str() == name))
+    }
 }
 
 impl History {
@@ -120,6 +124,12 @@ impl History {
         self.operations.iter().filter(move |operation| operation.workload == workload)
     }
 
+    /// Returns the operations of all workloads that started at or after a time.
+    pub(crate) fn started_since(&self, since_us: u64) -> &[Operation] {
+        let first = self.operations.partition_point(|operation| operation.start_us < since_us);
+        &self.operations[first..]
+    }
+
     /// Returns whether a problem of the run, such as a fault that did not end, may have made a correct system unavailable.
     pub fn is_disturbed(&self) -> bool {
         self.problems.len() > self.late_problems
@@ -127,76 +137,22 @@ impl History {
 
     /// Returns whether the host was overloaded for at least a third of these times.
     pub fn is_overloaded(&self, times: &Range<u64>) -> bool {
-        let shared_us = |overload: &Range<u64>| {
-            overload.end.min(times.end).saturating_sub(overload.start.max(times.start))
-        };
-        let overloaded_us = self.overloads.iter().map(shared_us).fold(0, u64::saturating_add);
+        let overlaps_us = self.overloads.iter().map(|overload| overlap_us(overload, times));
+        let overloaded_us = overlaps_us.fold(0, u64::saturating_add);
         overloaded_us > 0 && overloaded_us.saturating_mul(3) >= times.end - times.start
     }
 
     /// Returns when a fault first damaged a file of a node.
     pub fn damaged_us(&self, node: &str) -> Option<u64> {
-        let damages = |part: &Fault| matches!(part, Fault::Damage { node: own, .. } if own.as_str() == node);
-        self.faults.iter().filter(|fault| fault.parts.iter().any(damages)).map(|fault| fault.start_us).min()
+        let damaging = self.faults.iter().filter(|fault| fault.damages(node));
+        damaging.map(|fault| fault.start_us).min()
     }
+}
 
-    pub fn to_lines(&self) -> String {
-        let mut header = serde_json::json!(self);
-        // The count shows that a file is complete.
-        header["operations"] = self.operations.len().into();
-        let operations = self.operations.iter().map(|one| serde_json::to_string(one).unwrap_or_default());
-        [header.to_string()].into_iter().chain(operations).map(|line| line + "\n").collect()
-    }
-
-    /// Parses the result of [`Self::to_lines`]. `file` is its name in errors.
-    pub fn from_lines(file: &str, text: &str) -> Result<Self, SpecError> {
-        let invalid = |line: u64, message: String| SpecError {
-            file: file.to_owned(),
-            line: Some(line),
-            column: None,
-            key: None,
-            message,
-            suggestion: None,
-        };
-        let mut lines = (1..).zip(text.lines()).filter(|(_, line)| !line.trim().is_empty());
-        let (number, first) = lines.next().unwrap_or((1, ""));
-        let not_a_history =
-            |e: serde_json::Error| invalid(number, format!("not a history of `stead test`: {e}"));
-        let mut header: serde_json::Map<String, Value> =
-            serde_json::from_str(first).map_err(not_a_history)?;
-        if header.get("schema").and_then(Value::as_u64).is_some_and(|schema| schema != u64::from(SCHEMA)) {
-            return Err(invalid(number, "written by a newer Stead: upgrade Stead".to_owned()));
-        }
-        let count = header.remove("operations").unwrap_or_default();
-        let mut history: Self = serde_json::from_value(header.into()).map_err(not_a_history)?;
-        let of_faults =
-            history.faults.iter().flat_map(|fault| [fault.start_us, fault.in_effect_us(), fault.end_us]);
-        let of_services = history.services.iter().flat_map(Services::times);
-        let of_run = [history.start_us.unwrap_or_default(), history.healed_us, history.stopped_us];
-        if of_faults.chain(of_services).chain(of_run).any(|time| time >= MAX_TIME_US) {
-            return Err(invalid(number, "a time is out of range".to_owned()));
-        }
-        for (number, line) in lines {
-            let mut operation: Operation = serde_json::from_str(line)
-                .map_err(|e| invalid(number, e.to_string().replace(" at line 1 column ", " at column ")))?;
-            let ends_in_order = match operation.end_us {
-                Some(end) => (operation.start_us..MAX_TIME_US).contains(&end),
-                None => operation.outcome == Outcome::Info && operation.start_us < MAX_TIME_US,
-            };
-            if !ends_in_order || operation.workload >= history.workloads.len() {
-                return Err(invalid(number, "the operation's times or workload are out of range".to_owned()));
-            }
-            operation.normalise();
-            history.operations.push(operation);
-        }
-        if count != history.operations.len() {
-            let found = history.operations.len();
-            return Err(invalid(number, format!("the file should have {count} operations, but has {found}")));
-        }
-        history.operations.sort_by_key(|operation| operation.start_us);
-        history.faults.sort_by_key(|fault| fault.start_us);
-        Ok(history)
-    }
+fn overlap_us(left: &Range<u64>, right: &Range<u64>) -> u64 {
+    let start_us = left.start.max(right.start);
+    let end_us = left.end.min(right.end);
+    end_us.saturating_sub(start_us)
 }
 
 #[cfg(test)]

@@ -125,9 +125,11 @@ impl Operation {
 
     /// Returns whether the system answered. A `cas` that found another value is an answer too, and so is an abort.
     pub fn is_answered(&self) -> bool {
-        let is_aborted =
-            || self.outcome == Outcome::Fail && self.extra.get("aborted") == Some(&Value::Bool(true));
-        self.outcome == Outcome::Ok || self.is_refused_cas() || is_aborted()
+        self.outcome == Outcome::Ok || self.is_refused_cas() || self.is_aborted()
+    }
+
+    fn is_aborted(&self) -> bool {
+        self.outcome == Outcome::Fail && self.extra.get("aborted") == Some(&Value::Bool(true))
     }
 
     pub fn answered_us(&self) -> Option<u64> {
@@ -150,7 +152,9 @@ impl Operation {
         if !self.key.is_null() {
             words.push(shown(&self.key));
         }
-        if !self.value.is_null() || self.is_read() && self.outcome == Outcome::Ok {
+        // Null is a result too.
+        let has_result = self.is_read() && self.outcome == Outcome::Ok;
+        if has_result || !self.value.is_null() {
             words.push(shown(&self.value));
         }
         words.join(" ")

@@ -24,6 +24,29 @@ pub enum Line {
     Output,
 }
 
+/// Why a workload's line cannot be recorded. In the messages, "it" is the workload or its line.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum RecordError {
+    #[error("it prints UTF-16 instead of UTF-8")]
+    Utf16,
+    #[error(transparent)]
+    Json(#[from] serde_json::Error),
+    #[error("`type` must be `invoke`, `ok`, `fail` or `info`")]
+    UnknownType,
+    #[error("it has the key `{key}` but not `{known}`")]
+    MisspeltKey { key: String, known: &'static str },
+    #[error("a run has at most {MAX_OPERATIONS} operations and {} MiB", MAX_RECORDED_BYTES >> 20)]
+    TooLarge,
+    #[error("`invoke` needs `f`, a word such as \"read\"")]
+    InvalidF,
+    #[error("process {0} has not ended its last operation; give each thread its own number")]
+    StillPending(u64),
+    #[error("process {0} has invoked nothing")]
+    NotInvoked(u64),
+    #[error("`f` or `key` differs from that of the process's `invoke`")]
+    Mismatch,
+}
+
 #[derive(Debug, Deserialize)]
 struct Event {
     #[serde(default)]
@@ -61,29 +84,29 @@ impl Recorder {
         self.last_us
     }
 
-    /// Records a line that arrived at `now_us`.
+    /// Records a line that arrived at `now_us`. The error is a message for the user.
     pub fn record_line(&mut self, workload: usize, now_us: u64, text: &[u8]) -> Result<Line, String> {
+        self.record(workload, now_us, text).map_err(|error| error.to_string())
+    }
+
+    /// Like [`Self::record_line`], with a typed error.
+    pub(crate) fn record(&mut self, workload: usize, now_us: u64, text: &[u8]) -> Result<Line, RecordError> {
         let Some(mut object) = parse_object(text)? else { return Ok(Line::Output) };
         let outcome = match object.remove("type").as_ref().and_then(Value::as_str) {
             Some("invoke") => None,
             Some("ok") => Some(Outcome::Ok),
             Some("fail") => Some(Outcome::Fail),
             Some("info") => Some(Outcome::Info),
-            _ if object.contains_key("f") => {
-                return Err("`type` must be `invoke`, `ok`, `fail` or `info`".to_owned());
-            }
+            _ if object.contains_key("f") => return Err(RecordError::UnknownType),
             _ => return Ok(Line::Output),
         };
         check_spelling(&object)?;
-        let mut event: Event = serde_json::from_value(object.into()).map_err(|e| e.to_string())?;
+        let mut event: Event = serde_json::from_value(object.into())?;
         normalise(&mut event.key);
         normalise(&mut event.value);
         self.bytes += text.len();
         if self.bytes > MAX_RECORDED_BYTES || self.history.operations.len() >= MAX_OPERATIONS {
-            return Err(format!(
-                "a run has at most {MAX_OPERATIONS} operations and {} MiB",
-                MAX_RECORDED_BYTES >> 20
-            ));
+            return Err(RecordError::TooLarge);
         }
         self.tick(now_us);
         match outcome {
@@ -93,14 +116,12 @@ impl Recorder {
         Ok(Line::Event)
     }
 
-    fn start(&mut self, workload: usize, event: Event) -> Result<(), String> {
+    fn start(&mut self, workload: usize, event: Event) -> Result<(), RecordError> {
         let Event { process, f, key, value, node, may_lag, extra, error: _ } = event;
-        let f = f.filter(|f| is_word(f)).ok_or("`invoke` needs `f`, a word such as \"read\"")?;
+        let f = f.filter(|f| is_word(f)).ok_or(RecordError::InvalidF)?;
         let operations = &mut self.history.operations;
         if self.pending.insert((workload, process), operations.len()).is_some() {
-            return Err(format!(
-                "process {process} has not ended its last operation; give each thread its own number"
-            ));
+            return Err(RecordError::StillPending(process));
         }
         operations.push(Operation {
             workload,
@@ -119,14 +140,14 @@ impl Recorder {
         Ok(())
     }
 
-    fn end(&mut self, workload: usize, outcome: Outcome, event: Event) -> Result<(), String> {
+    fn end(&mut self, workload: usize, outcome: Outcome, event: Event) -> Result<(), RecordError> {
         let index = self.pending.remove(&(workload, event.process));
         let operation = index.and_then(|index| self.history.operations.get_mut(index));
-        let operation = operation.ok_or_else(|| format!("process {} has invoked nothing", event.process))?;
+        let operation = operation.ok_or(RecordError::NotInvoked(event.process))?;
         let has_other_f = event.f.is_some_and(|f| f != operation.f);
         let has_other_key = !event.key.is_null() && event.key != operation.key;
         if has_other_f || has_other_key {
-            return Err("`f` or `key` differs from that of the process's `invoke`".to_owned());
+            return Err(RecordError::Mismatch);
         }
         // What was written is known from the start, and what was read only now.
         let has_result = match operation.action() {
@@ -148,30 +169,32 @@ impl Recorder {
 }
 
 /// Returns `None` if the line does not start like a JSON object.
-fn parse_object(text: &[u8]) -> Result<Option<Map<String, Value>>, String> {
+fn parse_object(text: &[u8]) -> Result<Option<Map<String, Value>>, RecordError> {
     if text.starts_with(b"\xff\xfe") || text.starts_with(b"\xfe\xff") || text.starts_with(b"{\0") {
-        return Err("it prints UTF-16 instead of UTF-8".to_owned());
+        return Err(RecordError::Utf16);
     }
     let text = text.strip_prefix(BYTE_ORDER_MARK).unwrap_or(text).trim_ascii_start();
     if !text.starts_with(b"{") {
         return Ok(None);
     }
-    serde_json::from_slice(text).map_err(|e| e.to_string())
+    Ok(serde_json::from_slice(text)?)
 }
 
 /// Refuses a key such as `val` in a line without `value`. As an extra key, it would make a correct system look wrong.
-fn check_spelling(object: &Map<String, Value>) -> Result<(), String> {
-    let resembles = |key: &str, known: &str| {
-        let key = key.to_ascii_lowercase().replace('-', "_");
-        let is_shortened = key.len() >= 3 && known.starts_with(&key);
-        is_shortened || key.strip_suffix('s') == Some(known)
-    };
+fn check_spelling(object: &Map<String, Value>) -> Result<(), RecordError> {
     for known in OPTIONAL_KEYS.into_iter().filter(|known| !object.contains_key(*known)) {
         if let Some(key) = object.keys().find(|key| resembles(key, known)) {
-            return Err(format!("it has the key `{key}` but not `{known}`"));
+            return Err(RecordError::MisspeltKey { key: key.clone(), known });
         }
     }
     Ok(())
+}
+
+fn resembles(key: &str, known: &str) -> bool {
+    let key = key.to_ascii_lowercase().replace('-', "_");
+    let is_shortened = key.len() >= 3 && known.starts_with(&key);
+    let is_plural = key.strip_suffix('s') == Some(known);
+    is_shortened || is_plural
 }
 
 fn is_word(text: &str) -> bool {

@@ -2,6 +2,7 @@
 
 use super::AssertionLog;
 use serde::{Deserialize, Serialize};
+use std::fmt;
 use stead_model::faults::Process;
 
 /// Times are those of the history, by the nodes' clocks.
@@ -86,7 +87,7 @@ impl Services {
         let starts = self.starts.iter().map(|start| start.time_us);
         let exits = self.exits.iter().map(|exit| exit.time_us);
         let matches = self.searches.iter().filter_map(|search| search.first.as_ref());
-        starts.chain(exits).chain(matches.map(|found| found.time_us))
+        starts.chain(exits).chain(matches.map(|log_match| log_match.time_us))
     }
 }
 
@@ -108,7 +109,36 @@ impl Exit {
     }
 }
 
+/// Why a service does not count as running. Its text is the [`Stuck::reason`].
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) enum StuckCause {
+    Waiting,
+    NotReady,
+    Exited { status: String },
+}
+
+impl StuckCause {
+    /// Part of the stored format: a history has only the text of a cause, and can be judged again later.
+    const EXITED_PREFIX: &str = "it last ended with";
+}
+
+impl fmt::Display for StuckCause {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Waiting => f.write_str("it is waiting for another service"),
+            Self::NotReady => f.write_str("it does not become ready"),
+            Self::Exited { status } => write!(f, "{} {status}", Self::EXITED_PREFIX),
+        }
+    }
+}
+
 impl Stuck {
-    /// The start of the reason for a service that exits, as opposed to one that is slow.
-    pub(crate) const EXITED: &str = "it last ended with";
+    pub(crate) fn of_service(node: &str, service: &str, cause: &StuckCause) -> Self {
+        Self { node: node.to_owned(), service: Some(service.to_owned()), reason: cause.to_string() }
+    }
+
+    /// Returns whether the cause is [`StuckCause::Exited`], as opposed to a slow start.
+    pub(crate) fn has_exited(&self) -> bool {
+        self.reason.starts_with(StuckCause::EXITED_PREFIX)
+    }
 }

@@ -2,14 +2,14 @@
 
 use super::{Journal, Shell};
 use crate::Experiment;
-use std::{collections::BTreeSet, time::Duration};
+use std::{collections::BTreeSet, io, time::Duration};
 use stead_cluster::{
     Cluster, ClusterError, Events, Host, Layout,
     error::{MemoryProblem, RequestError, SnapshotProblem},
     snapshot::{self, Contents, Existing, Keys, Restoration, SnapshotName},
     up,
 };
-use stead_model::{ClusterName, Failure};
+use stead_model::{ClusterName, Failure, names::NameError};
 use stead_os::{chain, poll::Poller};
 
 /// How long the work of an interrupted step may keep a cluster's lock.
@@ -22,8 +22,41 @@ pub(crate) struct Clusters<'a> {
     pub prefix: String,
 }
 
-fn explain(error: ClusterError) -> String {
-    error.hint().map_or_else(|| chain(&error), |hint| format!("{}\nhint: {hint}", chain(&error)))
+/// Why a test's cluster or snapshot could not be created or removed. Each message is complete, with its causes and its
+/// hint, because it goes into the report.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum LifecycleError {
+    #[error("{}", with_hint(.0))]
+    Cluster(#[from] ClusterError),
+    /// The error's hint is left out, because it is about a cluster that is about to be deleted.
+    #[error("{}\nhint: the report has the nodes' logs, and --keep keeps the cluster", chain(.0))]
+    Start(ClusterError),
+    #[error("{}", chain(.0))]
+    Shell(ClusterError),
+    #[error("{command}: {reason}")]
+    SetupCommand { command: String, reason: String },
+    #[error("cannot enter the cluster's network: {0}")]
+    Network(io::Error),
+    #[error("cannot remove cluster {name}: {}", chain(&**error))]
+    Remove { name: ClusterName, error: Box<ClusterError> },
+    #[error(transparent)]
+    Name(#[from] NameError),
+    #[error("{0}")]
+    Runtime(io::Error),
+    #[error("{}", one_per_line(.0))]
+    Several(Vec<LifecycleError>),
+}
+
+fn with_hint(error: &ClusterError) -> String {
+    match error.hint() {
+        Some(hint) => format!("{}\nhint: {hint}", chain(error)),
+        None => chain(error),
+    }
+}
+
+fn one_per_line(errors: &[LifecycleError]) -> String {
+    let lines: Vec<String> = errors.iter().map(ToString::to_string).collect();
+    lines.join("\n")
 }
 
 /// Returns whether a snapshot was refused only because of the cluster's backend or mounts, which needs no warning.
@@ -33,18 +66,18 @@ fn file_rules_out_memory(error: &RequestError) -> bool {
 }
 
 impl Clusters<'_> {
-    pub fn name(&self, suffix: &str) -> Result<ClusterName, String> {
-        ClusterName::new(format!("{}-{suffix}", self.prefix)).map_err(|e| e.to_string())
+    pub fn name(&self, suffix: &str) -> Result<ClusterName, NameError> {
+        ClusterName::new(format!("{}-{suffix}", self.prefix))
     }
 
     /// Returns the snapshot from which runs start. Without set-up steps, a new cluster is as fast as a copy. A cluster on
     /// a remote cannot be captured, so each of its runs repeats the steps.
     pub fn snapshot(&self) -> Option<SnapshotName> {
         let Experiment { scenario, cluster, .. } = self.experiment;
-        self.prefix
-            .parse()
-            .ok()
-            .filter(|_| !scenario.setup.is_empty() && cluster.spec.machine.remote.is_none())
+        if scenario.setup.is_empty() || cluster.spec.machine.remote.is_some() {
+            return None;
+        }
+        self.prefix.parse().ok()
     }
 
     async fn lock(&self, name: &ClusterName) -> Result<Cluster, ClusterError> {
@@ -58,19 +91,22 @@ impl Clusters<'_> {
     }
 
     /// Creates a cluster from the cluster file, and runs the set-up steps.
-    async fn create(&self, name: &ClusterName, journal: &Journal<'_>) -> Result<(), String> {
-        let (request, _) = self.experiment.request(name);
+    async fn create(&self, name: &ClusterName, journal: &Journal<'_>) -> Result<(), LifecycleError> {
+        let request = self.experiment.request(name);
         journal.step(&format!("creating cluster {name}"));
         let created =
             journal.with_warnings(async |events| up::up(&self.lock(name).await?, request, events).await);
-        created.await.map_err(|error| self.explain_start(error))?;
+        created.await.map_err(|error| self.start_error(error))?;
         for command in &self.experiment.scenario.setup {
             journal.step(&format!("running {}", command.run));
-            let shell = Shell::new(self.host, self.experiment, name, 0).await?;
-            shell
-                .run(command, journal)
-                .await
-                .map_err(|failure| format!("{}: {}", command.run, failure.reason))?;
+            let shell =
+                Shell::new(self.host, self.experiment, name, 0).await.map_err(LifecycleError::Shell)?;
+            if let Err(failure) = shell.run(command, journal).await {
+                return Err(LifecycleError::SetupCommand {
+                    command: command.run.clone(),
+                    reason: failure.reason,
+                });
+            }
         }
         Ok(())
     }
@@ -81,7 +117,7 @@ impl Clusters<'_> {
         name: &ClusterName,
         snapshot: &SnapshotName,
         journal: &Journal<'_>,
-    ) -> Result<(), String> {
+    ) -> Result<(), LifecycleError> {
         self.create(name, journal).await?;
         journal.step("taking a snapshot");
         let captured = journal.with_warnings(async |events| {
@@ -96,11 +132,12 @@ impl Clusters<'_> {
             }
             take(Contents::Disks).await
         });
-        captured.await.map(drop).map_err(explain)
+        captured.await?;
+        Ok(())
     }
 
     /// Starts the cluster of one run.
-    pub async fn start(&self, name: &ClusterName, journal: &Journal<'_>) -> Result<(), String> {
+    pub async fn start(&self, name: &ClusterName, journal: &Journal<'_>) -> Result<(), LifecycleError> {
         let Some(snapshot) = self.snapshot() else { return self.create(name, journal).await };
         journal.step(&format!("creating cluster {name} from the snapshot"));
         let started = journal.with_warnings(async |events| {
@@ -108,39 +145,44 @@ impl Clusters<'_> {
             Restoration::plan(&cluster, &snapshot, Existing::Keep, Keys::Shared).await?.apply(events).await?;
             up::resume(&cluster, events).await
         });
-        started.await.map(drop).map_err(|error| self.explain_start(error))
+        started.await.map_err(|error| self.start_error(error))?;
+        Ok(())
     }
 
-    pub async fn remove(&self, name: &ClusterName) -> Result<(), String> {
+    pub async fn remove(&self, name: &ClusterName) -> Result<(), LifecycleError> {
         let removed = async { Box::pin(up::roll_back(&self.lock(name).await?, &Events::none())).await };
-        removed.await.map_err(|e| format!("cannot remove cluster {name}: {}", chain(&e)))
+        removed.await.map_err(|error| LifecycleError::Remove { name: name.clone(), error: Box::new(error) })
     }
 
     /// Removes all clusters of this test except `kept`. Continues after errors.
-    pub async fn remove_all(&self, kept: Option<&ClusterName>) -> Result<(), String> {
-        let (own, mut errors) = (format!("{}-", self.prefix), Vec::new());
-        let mut all = BTreeSet::from_iter(self.host.clusters().map_err(explain)?);
-        all.extend(Layout::list_locks(&self.host.user_dir).map_err(explain)?);
-        for name in all.iter().filter(|name| name.as_str().starts_with(&own) && Some(*name) != kept) {
-            errors.extend(self.remove(name).await.err());
+    pub async fn remove_all(&self, kept: Option<&ClusterName>) -> Result<(), LifecycleError> {
+        let mut names = BTreeSet::from_iter(self.host.clusters()?);
+        // A killed test can leave a lock without a cluster.
+        names.extend(Layout::list_locks(&self.host.user_dir)?);
+
+        let prefix = format!("{}-", self.prefix);
+        names.retain(|name| name.as_str().starts_with(&prefix) && Some(name) != kept);
+
+        let mut errors = Vec::new();
+        for name in &names {
+            if let Err(error) = self.remove(name).await {
+                errors.push(error);
+            }
         }
-        if errors.is_empty() { Ok(()) } else { Err(errors.join("\n")) }
+        if errors.is_empty() { Ok(()) } else { Err(LifecycleError::Several(errors)) }
     }
 
-    pub fn remove_snapshot(&self) -> Result<(), String> {
-        let names = snapshot::names(self.host).map_err(explain)?;
-        let own = names.iter().find(|name| name.as_str() == self.prefix);
-        own.map_or(Ok(()), |name| snapshot::remove(self.host, name).map_err(explain))
+    pub fn remove_snapshot(&self) -> Result<(), LifecycleError> {
+        let names = snapshot::names(self.host)?;
+        if let Some(name) = names.iter().find(|name| name.as_str() == self.prefix) {
+            snapshot::remove(self.host, name)?;
+        }
+        Ok(())
     }
 
-    /// Like [`explain`], but without advice about a cluster that is about to be deleted.
-    fn explain_start(&self, error: ClusterError) -> String {
-        match error.hint().filter(|hint| hint.contains(&self.prefix)) {
-            Some(_) => format!(
-                "{}\nhint: the report has the nodes' logs, and --keep keeps the cluster",
-                chain(&error)
-            ),
-            None => explain(error),
-        }
+    /// A hint is only text, so the cluster's name in it is the only sign that it needs the cluster.
+    fn start_error(&self, error: ClusterError) -> LifecycleError {
+        let hint_names_cluster = error.hint().is_some_and(|hint| hint.contains(&self.prefix));
+        if hint_names_cluster { LifecycleError::Start(error) } else { LifecycleError::Cluster(error) }
     }
 }

@@ -1,38 +1,43 @@
 //! Runs a scenario's commands, on this host or on a node.
 
-use super::{Journal, process::Process};
+use super::{
+    Journal,
+    process::{Process, ProcessError},
+    tail::Tail,
+};
 use crate::{Experiment, file::Command};
 use std::{
     cell::Cell,
     collections::BTreeMap,
-    fs, io,
+    ffi::OsString,
+    fmt, fs, io,
     net::SocketAddr,
     os::fd::{AsFd, OwnedFd},
     path::{Path, PathBuf},
 };
 use stead_agent::Event;
 use stead_cluster::{
-    Host, Record,
+    ClusterError, Host, Record,
     access::{client_env::client_env, remote},
 };
 use stead_http::{
     proxy::{self, OnFailure},
     server::accept_loop,
 };
-use stead_model::{ClusterName, agent::ExecRequest, faults::Watch, text::excerpt};
+use stead_model::{ClusterName, agent::ExecRequest, faults::Watch};
 use stead_network::netns;
-use stead_os::chain;
 use tokio::{
     net::{TcpListener, TcpStream},
     task::JoinSet,
     time::timeout,
 };
 
-/// How much of the end of a command's output is kept for errors and targets.
-const MAX_KEPT_BYTES: usize = 64 << 10;
-const MAX_QUOTED_BYTES: usize = 1000;
 const MAX_API_CONNECTIONS: usize = 1024;
 const PROXY_VARIABLES: [&str; 3] = ["http_proxy", "https_proxy", "all_proxy"];
+/// The exit codes with which a shell reports a program that is not executable or is missing.
+const NOT_RUN_CODES: [i32; 2] = [126, 127];
+/// A command that starts with one of these words cannot follow `exec`.
+const SHELL_WORDS: [&str; 9] = ["!", ".", ":", "cd", "command", "eval", "exec", "exit", "type"];
 
 /// The environment of the commands for one cluster.
 pub(crate) struct Shell<'a> {
@@ -61,37 +66,40 @@ pub(crate) struct CommandFailure {
     pub reason: String,
 }
 
+/// The ends of a command's output.
+#[derive(Default)]
+struct Output {
+    stdout: Tail,
+    /// Standard output and standard error, in the order of their arrival.
+    combined: Tail,
+}
+
+impl Output {
+    fn failure(&self, has_run: bool, reason: impl fmt::Display) -> CommandFailure {
+        CommandFailure { has_run, reason: format!("{reason}{}", self.combined.quote()) }
+    }
+}
+
 impl<'a> Shell<'a> {
     pub async fn new(
         host: &'a Host,
         experiment: &'a Experiment,
         cluster: &ClusterName,
         seed: u64,
-    ) -> Result<Self, String> {
-        let (mut client_variables, mut api) = (BTreeMap::new(), None);
-        if !Record::require(&host.layout(cluster)).map_err(|e| chain(&e))?.engine.is_none() {
-            let client = client_env(host, cluster).await.map_err(|e| chain(&e))?;
+    ) -> Result<Self, ClusterError> {
+        let record = Record::require(&host.layout(cluster))?;
+        let mut client_variables = BTreeMap::new();
+        let mut api = None;
+        if !record.engine.is_none() {
+            let client = client_env(host, cluster).await?;
             api = client.url.trim_start_matches("https://").parse().ok();
             client_variables = client.environment;
         }
-        let members = experiment.members();
-        let addressed = members
-            .iter()
-            .filter_map(|name| Some((name.to_string(), experiment.address_of(name)?.to_string())));
-        let (nodes, addresses): (Vec<String>, Vec<String>) = addressed.unzip();
-        let variables = [
-            ("STEAD_CLUSTER", cluster.to_string()),
-            ("STEAD_SEED", seed.to_string()),
-            ("STEAD_NODES", nodes.join(" ")),
-            ("STEAD_ADDRESSES", addresses.join(" ")),
-        ];
-        let variables = variables.map(|(name, value)| (name.to_owned(), value)).into();
-        let cluster = cluster.clone();
         Ok(Self {
             host,
             experiment,
-            cluster,
-            variables,
+            cluster: cluster.clone(),
+            variables: common_variables(experiment, cluster, seed),
             client_variables,
             history: None,
             started: Cell::new(0),
@@ -113,7 +121,9 @@ impl<'a> Shell<'a> {
     /// Returns a new file in `directory` for a command's assertions, if the scenario checks them.
     fn assertions_file(&self, directory: &Path) -> Option<PathBuf> {
         self.experiment.scenario.checks.assertions?;
-        Some(directory.join(format!("command.{}.log", self.started.replace(self.started.get() + 1))))
+        let number = self.started.get();
+        self.started.set(number + 1);
+        Some(directory.join(format!("command.{number}.log")))
     }
 
     pub fn netns(&self) -> String {
@@ -137,10 +147,10 @@ impl<'a> Shell<'a> {
         Ok(())
     }
 
-    pub async fn start(&self, command: &Command) -> Result<Process, String> {
+    pub async fn start(&self, command: &Command) -> Result<Process, ProcessError> {
         let mut script = script(&command.run);
         let Some(node) = &command.node else {
-            return self.start_here(&script).map_err(|e| format!("cannot start the command: {e}"));
+            return self.start_here(&script).map_err(ProcessError::Spawn);
         };
         let mut environment = self.experiment.container_environment(node);
         environment.extend(self.variables.clone());
@@ -149,8 +159,8 @@ impl<'a> Shell<'a> {
             environment.insert(Watch::ASSERTIONS_VARIABLE.to_owned(), file.display().to_string());
         }
         let request = ExecRequest { environment, ..ExecRequest::new(["sh", "-c", &script]) };
-        let agent = remote::connect(self.host, &self.cluster, node.as_str()).map_err(|e| chain(&e))?;
-        let mut session = agent.exec(&request).await.map_err(|e| chain(&e))?;
+        let agent = remote::connect(self.host, &self.cluster, node.as_str())?;
+        let mut session = agent.exec(&request).await?;
         // A command that has already exited may have closed the connection.
         let _ = session.input().close_stdin().await;
         Ok(Process::OnNode(Box::new(session)))
@@ -158,8 +168,6 @@ impl<'a> Shell<'a> {
 
     fn start_here(&self, script: &str) -> io::Result<Process> {
         let mut command = Process::shell(script);
-        let path = std::env::var_os("PATH").unwrap_or_default();
-        let directories = std::env::split_paths(&path).chain(self.host.exe.parent().map(Into::into));
         command.current_dir(&self.experiment.directory);
         command
             .envs(&self.variables)
@@ -170,13 +178,15 @@ impl<'a> Shell<'a> {
             fs::create_dir_all(self.assertions_directory())?;
             command.env(Watch::ASSERTIONS_VARIABLE, file);
         }
-        command.env("PATH", std::env::join_paths(directories).unwrap_or(path));
+        command.env("PATH", self.search_path());
         let child = match &self.network {
             None => command.spawn()?,
             Some(network) => {
+                // The host's proxy is not reachable from the cluster's network.
                 for name in PROXY_VARIABLES {
                     command.env_remove(name).env_remove(name.to_uppercase());
                 }
+                // The closure runs on another thread, which needs this runtime to register the child.
                 let runtime = tokio::runtime::Handle::current();
                 netns::inside(network.as_fd(), || {
                     let _context = runtime.enter();
@@ -187,75 +197,76 @@ impl<'a> Shell<'a> {
         Ok(Process::here(child))
     }
 
+    /// Returns `PATH` with Stead's directory at the end, so that a command can call `stead`.
+    fn search_path(&self) -> OsString {
+        let path = std::env::var_os("PATH").unwrap_or_default();
+        let stead_directory = self.host.exe.parent().map(PathBuf::from);
+        let directories = std::env::split_paths(&path).chain(stead_directory);
+        std::env::join_paths(directories).unwrap_or(path)
+    }
+
     /// Runs a command to its end, and returns the end of its standard output.
     pub async fn run(&self, command: &Command, journal: &Journal<'_>) -> Result<String, CommandFailure> {
         let limit = self.experiment.scenario.timeout();
-        let (mut stdout, mut both) = (Tail::default(), Tail::default());
+        let mut output = Output::default();
         journal.output(format!("$ {}\n", command.run).as_bytes());
-        let complete = async {
-            let mut process = self.start(command).await?;
-            loop {
-                let event = process.next().await?;
-                if let Event::Stdout(data) = &event {
-                    stdout.push(data);
-                }
-                match event {
-                    Event::Stdout(data) | Event::Stderr(data) => {
-                        journal.output(&data);
-                        both.push(&data);
-                    }
-                    Event::Exit(exit) => return Ok(exit.code),
-                }
-            }
+        let Ok(result) = timeout(limit, self.run_to_exit(command, journal, &mut output)).await else {
+            return Err(output.failure(true, format!("not done after {} s", limit.as_secs())));
         };
-        let (has_run, reason) = match timeout(limit, complete).await {
-            Ok(Ok(0)) => return Ok(String::from_utf8_lossy(&stdout.0).into_owned()),
-            // The shell reports a missing or non-executable program with 126 and 127.
-            Ok(Ok(code)) => (![126, 127].contains(&code), format!("exit code {code}")),
-            Ok(Err(reason)) => (false, reason),
-            Err(_) => (true, format!("not done after {} s", limit.as_secs())),
-        };
-        Err(CommandFailure { has_run, reason: both.explain(reason) })
+        let code = result.map_err(|error| output.failure(false, error))?;
+        if code != 0 {
+            let has_run = !NOT_RUN_CODES.contains(&code);
+            return Err(output.failure(has_run, format!("exit code {code}")));
+        }
+        Ok(output.stdout.text().into_owned())
     }
+
+    /// Returns the exit code. The caller owns `output`, so that it survives a timeout.
+    async fn run_to_exit(
+        &self,
+        command: &Command,
+        journal: &Journal<'_>,
+        output: &mut Output,
+    ) -> Result<i32, ProcessError> {
+        let mut process = self.start(command).await?;
+        loop {
+            let data = match process.next().await? {
+                Event::Stdout(data) => {
+                    output.stdout.push(&data);
+                    data
+                }
+                Event::Stderr(data) => data,
+                Event::Exit(exit) => return Ok(exit.code),
+            };
+            journal.output(&data);
+            output.combined.push(&data);
+        }
+    }
+}
+
+/// Returns the variables that commands get both on this host and on nodes.
+fn common_variables(experiment: &Experiment, cluster: &ClusterName, seed: u64) -> BTreeMap<String, String> {
+    let mut nodes = Vec::new();
+    let mut addresses = Vec::new();
+    for node in experiment.members() {
+        if let Some(address) = experiment.address_of(&node) {
+            nodes.push(node.to_string());
+            addresses.push(address.to_string());
+        }
+    }
+    BTreeMap::from([
+        ("STEAD_CLUSTER".to_owned(), cluster.to_string()),
+        ("STEAD_SEED".to_owned(), seed.to_string()),
+        ("STEAD_NODES".to_owned(), nodes.join(" ")),
+        ("STEAD_ADDRESSES".to_owned(), addresses.join(" ")),
+    ])
 }
 
 /// Lets a simple command replace the shell, which SIGTERM would end at once.
 fn script(command: &str) -> String {
     let command = command.trim();
     let is_simple = !command.contains(['\n', ';', '&', '|', '(', '`', '{']);
-    let is_program = command.split_whitespace().next().is_some_and(|word| {
-        !word.contains('=')
-            && !["!", ".", ":", "cd", "command", "eval", "exec", "exit", "type"].contains(&word)
-    });
+    let first_word = command.split_whitespace().next();
+    let is_program = first_word.is_some_and(|word| !word.contains('=') && !SHELL_WORDS.contains(&word));
     if is_simple && is_program { format!("exec {command}") } else { command.to_owned() }
-}
-
-/// The end of a command's output.
-#[derive(Default)]
-pub(super) struct Tail(Vec<u8>);
-
-impl Tail {
-    pub fn push(&mut self, bytes: &[u8]) {
-        self.0.extend(bytes);
-        self.0.drain(..self.0.len().saturating_sub(MAX_KEPT_BYTES));
-    }
-
-    /// Appends the last lines to `reason`.
-    pub fn explain(&self, reason: String) -> String {
-        let text = String::from_utf8_lossy(&self.0);
-        let lines = Vec::from_iter(text.trim().lines().rev().take(5));
-        let quoted = excerpt(&Vec::from_iter(lines.into_iter().rev()).join("\n"), MAX_QUOTED_BYTES);
-        if quoted.is_empty() { reason } else { format!("{reason}: {quoted}") }
-    }
-}
-
-impl io::Write for Tail {
-    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        self.push(bytes);
-        Ok(bytes.len())
-    }
-
-    fn flush(&mut self) -> io::Result<()> {
-        Ok(())
-    }
 }

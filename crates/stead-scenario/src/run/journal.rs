@@ -1,6 +1,6 @@
 //! Collects everything about one run while it happens: its history, the output of its commands, and its progress.
 
-use crate::history::{History, Line, Recorder};
+use crate::history::{History, Line, RecordError, Recorder};
 use jiff::Timestamp;
 use std::{
     cell::{Cell, Ref, RefCell},
@@ -63,8 +63,8 @@ impl<'a> Journal<'a> {
         change(&mut recorder.history, now_us)
     }
 
-    pub fn record(&self, workload: usize, line: &[u8]) -> Result<Line, String> {
-        self.recorder.borrow_mut().record_line(workload, self.now_us(), line)
+    pub fn record(&self, workload: usize, line: &[u8]) -> Result<Line, RecordError> {
+        self.recorder.borrow_mut().record(workload, self.now_us(), line)
     }
 
     /// Records why the run cannot pass.
@@ -86,8 +86,10 @@ impl<'a> Journal<'a> {
     fn add_problem(&self, text: String, is_late: bool) {
         self.output(format!("stead: {text}\n").as_bytes());
         self.mark(|history, _| {
+            let has_room = history.problems.len() < MAX_PROBLEMS;
             // Even a full list must show that the run was disturbed.
-            if history.problems.len() < MAX_PROBLEMS || !is_late && !history.is_disturbed() {
+            let is_first_disturbance = !is_late && !history.is_disturbed();
+            if has_room || is_first_disturbance {
                 history.problems.push(text);
                 history.late_problems += usize::from(is_late);
             }

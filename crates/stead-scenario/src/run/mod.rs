@@ -12,11 +12,13 @@ mod probe;
 mod process;
 mod recovery;
 mod survey;
+mod tail;
 mod targets;
 mod workload;
 
 pub(crate) use command::Shell;
 pub(crate) use journal::Journal;
+pub(crate) use survey::SurveyError;
 
 use crate::{
     experiment::Survey,
@@ -36,39 +38,48 @@ const MAX_SETTLING: Duration = Duration::from_secs(10);
 
 /// Fills the journal's history. Returns what did not start again after the faults.
 pub(crate) async fn record(shell: &Shell<'_>, schedule: &Schedule, journal: &Journal<'_>) -> Vec<Stuck> {
-    let course = async {
-        let baseline = Baseline::observe(shell).await;
-        journal.mark(|history, now_us| history.start_us = Some(now_us));
-        let course = tokio::select! {
-            course = Box::pin(faults::follow(shell, schedule, journal)) => course,
-            never = early_failure::watch(shell, journal) => match never {},
-        };
-        journal.mark(|history, now_us| history.healed_us = course.abandoned_us.unwrap_or(now_us));
-        journal.step("waiting for the system to recover");
-        let stuck = recovery::await_end(shell, &baseline, &course.restarted, journal).await;
-        let lost_disks = nodes::without_disks(shell, &course.restarted).await;
-        journal.mark(|history, _| history.lost_disks = lost_disks);
-        let has_failed = !stuck.is_empty() || shell.experiment.scenario.checks.recovers_within.is_some();
-        if has_failed && is_silent_since_faults(&journal.history()) {
-            journal.set_system_dead();
-        }
-        stuck
-    };
+    let course = disturb_and_recover(shell, schedule, journal);
     beside_workloads(shell, journal, course).await.unwrap_or_default()
 }
 
-/// Returns the reason if the system did not work.
+async fn disturb_and_recover(shell: &Shell<'_>, schedule: &Schedule, journal: &Journal<'_>) -> Vec<Stuck> {
+    let baseline = Baseline::observe(shell).await;
+
+    journal.mark(|history, now_us| history.start_us = Some(now_us));
+    let course = tokio::select! {
+        course = Box::pin(faults::follow(shell, schedule, journal)) => course,
+        never = early_failure::watch(shell, journal) => match never {},
+    };
+    journal.mark(|history, now_us| history.healed_us = course.abandoned_us.unwrap_or(now_us));
+
+    journal.step("waiting for the system to recover");
+    let stuck = recovery::await_end(shell, &baseline, &course.restarted, journal).await;
+    let lost_disks = nodes::without_disks(shell, &course.restarted).await;
+    journal.mark(|history, _| history.lost_disks = lost_disks);
+
+    // Silence is a failure only if a service is stuck or a check requires recovery.
+    let is_silence_a_failure =
+        !stuck.is_empty() || shell.experiment.scenario.checks.recovers_within.is_some();
+    if is_silence_a_failure && is_silent_since_faults(&journal.history()) {
+        journal.set_system_dead();
+    }
+    stuck
+}
+
+/// Runs the workloads without a schedule, to learn what random faults can choose from.
 pub(crate) async fn survey(
     shell: &Shell<'_>,
     random: &Random,
     journal: &Journal<'_>,
-) -> Result<Survey, String> {
+) -> Result<Survey, SurveyError> {
     let course = async {
         journal.mark(|history, now_us| history.start_us = Some(now_us));
         survey::survey(shell, random, journal).await
     };
-    let surveyed = beside_workloads(shell, journal, course).await;
-    surveyed.unwrap_or_else(|| Err(journal.history().problems.join("; ")))
+    match beside_workloads(shell, journal, course).await {
+        Some(result) => result,
+        None => Err(SurveyError::Problems(journal.history().problems.clone())),
+    }
 }
 
 /// Starts the workloads, runs `course` once each has an answer, and stops them. Returns `None` if one gets no answer.
@@ -85,17 +96,17 @@ async fn beside_workloads<T>(
     let course = async {
         let is_ready =
             await_first_answers(journal, scenario.timeout()).await && await_readiness(shell, journal).await;
-        let result = match is_ready {
-            true => Some(course.await),
-            false => {
-                journal.mark(|history, now_us| history.stopped_us = now_us);
-                None
-            }
+        let result = if is_ready {
+            Some(course.await)
+        } else {
+            journal.mark(|history, now_us| history.stopped_us = now_us);
+            None
         };
         stop.send_replace(true);
         result
     };
-    tokio::join!(join_all(workloads), course).1
+    let (_, result) = tokio::join!(join_all(workloads), course);
+    result
 }
 
 async fn await_first_answers(journal: &Journal<'_>, limit: Duration) -> bool {
@@ -122,7 +133,11 @@ async fn await_readiness(shell: &Shell<'_>, journal: &Journal<'_>) -> bool {
         }
     }
     let poller = Poller::new(MAX_SETTLING, POLL_INTERVAL);
-    while !journal.has_lost_workload() && has_waiting_client(&journal.history()) && poller.wait().await {}
+    while !journal.has_lost_workload() && has_waiting_client(&journal.history()) {
+        if !poller.wait().await {
+            break;
+        }
+    }
     !journal.has_lost_workload()
 }
 
@@ -136,16 +151,14 @@ fn has_waiting_client(history: &History) -> bool {
 }
 
 fn is_silent_since_faults(history: &History) -> bool {
-    history
-        .operations
-        .iter()
-        .all(|operation| operation.answered_us().is_none_or(|time| time < history.healed_us))
+    let mut answers_us = history.operations.iter().filter_map(Operation::answered_us);
+    answers_us.all(|time_us| time_us < history.healed_us)
 }
 
 /// Describes a workload that has had no answer yet.
 fn silent_workload(history: &History, waited: Duration) -> Option<String> {
-    let is_silent = |index: &usize| !history.operations_of(*index).any(Operation::is_answered);
-    let index = (0..history.workloads.len()).find(is_silent)?;
+    let index = (0..history.workloads.len())
+        .find(|index| !history.operations_of(*index).any(Operation::is_answered))?;
     let detail = match history.operations_of(index).rfind(|operation| operation.end_us.is_some()) {
         Some(last) => format!("the last was {last}"),
         None => "it printed no result in that time, or does not flush each line".to_owned(),

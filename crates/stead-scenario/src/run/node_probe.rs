@@ -1,8 +1,11 @@
 //! The probe of a node: its services' readiness commands, and connections to its ports.
 
-use super::{Journal, Shell, command::Tail};
-use crate::file::Workload;
-use serde_json::{Value, json};
+use super::{
+    Shell,
+    probe::{ProbeError, ProbeLog, within},
+    tail::Tail,
+};
+use crate::{file::Workload, history::RecordError};
 use std::{collections::BTreeSet, net::SocketAddr, time::Duration};
 use stead_cluster::access::{dial::NetnsDialer, remote};
 use stead_model::{
@@ -11,10 +14,9 @@ use stead_model::{
     faults::Time,
     recipe::{Readiness, Service},
 };
-use stead_os::chain;
 use tokio::{
     sync::watch,
-    time::{Instant, sleep, timeout},
+    time::{Instant, sleep},
 };
 
 const MIN_PAUSE: Duration = Duration::from_millis(200);
@@ -29,40 +31,45 @@ struct Probe<'a> {
     shell: &'a Shell<'a>,
     workload: &'a Workload,
     node: &'a NodeName,
-    /// The readiness commands, each with the name of its service.
-    commands: Vec<(String, ExecRequest)>,
+    health_checks: Vec<HealthCheck>,
     /// The ports that have accepted a connection. Compose files often publish some that the service does not use.
     open_ports: BTreeSet<u16>,
+}
+
+/// A service's readiness command.
+struct HealthCheck {
+    service: String,
+    request: ExecRequest,
+}
+
+impl HealthCheck {
+    fn of(service: Service) -> Option<Self> {
+        let Some(Readiness::Command(command)) = service.ready else { return None };
+        let request = ExecRequest { environment: service.environment, ..ExecRequest::new(command) };
+        Some(Self { service: service.name, request })
+    }
 }
 
 pub(super) async fn run(
     shell: &Shell<'_>,
     workload: &Workload,
     node: &NodeName,
-    journal: &Journal<'_>,
-    record: impl Fn(Value) -> Result<(), String>,
+    log: ProbeLog<'_>,
     stop: watch::Receiver<bool>,
-) -> Result<(), String> {
-    let request = |service: Service| match service.ready {
-        Some(Readiness::Command(command)) => {
-            let request = ExecRequest { environment: service.environment, ..ExecRequest::new(command) };
-            Some((service.name, request))
-        }
-        _ => None,
-    };
-    let commands = shell.experiment.services_of(node).into_iter().filter_map(request).collect();
-    let mut probe = Probe { shell, workload, node, commands, open_ports: BTreeSet::new() };
+) -> Result<(), RecordError> {
+    let services = shell.experiment.services_of(node);
+    let health_checks = services.into_iter().filter_map(HealthCheck::of).collect();
+    let mut probe = Probe { shell, workload, node, health_checks, open_ports: BTreeSet::new() };
     while !*stop.borrow() {
         let began = Instant::now();
-        record(json!({ "type": "invoke", "f": "probe" }))?;
-        record(match probe.check().await {
-            Ok(()) => json!({ "type": "ok" }),
-            Err(error) => json!({ "type": "fail", "error": error }),
-        })?;
-        sleep((began.elapsed() * PAUSE_FACTOR).clamp(MIN_PAUSE, MAX_PAUSE)).await;
+        log.invoke("probe")?;
+        let result = probe.check().await;
+        log.complete(result)?;
+        let pause = began.elapsed() * PAUSE_FACTOR;
+        sleep(pause.clamp(MIN_PAUSE, MAX_PAUSE)).await;
     }
     for port in workload.ports.iter().filter(|port| !probe.open_ports.contains(port)) {
-        journal.step(&format!(
+        log.journal.step(&format!(
             "warning: port {port} of {node} never accepted a connection, so it was not checked"
         ));
     }
@@ -70,58 +77,63 @@ pub(super) async fn run(
 }
 
 impl Probe<'_> {
-    async fn check(&mut self) -> Result<(), String> {
+    async fn check(&mut self) -> Result<(), ProbeError> {
         let mut last_error = None;
         for &port in &self.workload.ports {
             match self.connect(port).await {
-                Ok(()) => drop(self.open_ports.insert(port)),
+                Ok(()) => {
+                    self.open_ports.insert(port);
+                }
                 Err(error) if self.open_ports.contains(&port) => return Err(error),
                 Err(error) => last_error = Some(error),
             }
         }
         // Without a health check, at least one port must have accepted a connection.
-        if let Some(error) = last_error.filter(|_| self.open_ports.is_empty() && self.commands.is_empty()) {
+        if let Some(error) = last_error
+            && self.open_ports.is_empty()
+            && self.health_checks.is_empty()
+        {
             return Err(error);
         }
-        for (service, command) in &self.commands {
-            let limit = self.workload.timeout.unwrap_or(COMMAND_TIMEOUT);
-            within(limit, self.execute(service, command))
-                .await
-                .map_err(|reason| format!("health check: {reason}"))?;
+        let limit = self.workload.timeout.unwrap_or(COMMAND_TIMEOUT);
+        for health_check in &self.health_checks {
+            let result = within(limit, self.execute(health_check)).await;
+            result.map_err(|error| ProbeError::HealthCheck(Box::new(error)))?;
         }
         Ok(())
     }
 
-    async fn connect(&self, port: u16) -> Result<(), String> {
-        let address = self.shell.experiment.address_of(self.node).ok_or("the node has no address")?;
+    async fn connect(&self, port: u16) -> Result<(), ProbeError> {
+        let address = self.shell.experiment.address_of(self.node).ok_or(ProbeError::NoAddress)?;
         let dialer = NetnsDialer::new(self.shell.netns());
         let connect = async {
-            dialer.connect_once(SocketAddr::new(address, port)).await.map(drop).map_err(|e| chain(&e))
+            dialer.connect_once(SocketAddr::new(address, port)).await?;
+            Ok(())
         };
-        let limit = self.workload.timeout.filter(|_| self.commands.is_empty()).unwrap_or(CONNECT_TIMEOUT);
-        within(limit, connect).await.map_err(|reason| format!("port {port}: {reason}"))
+        // If the node has health checks, the workload's timeout applies to them instead.
+        let limit = match self.workload.timeout {
+            Some(limit) if self.health_checks.is_empty() => limit,
+            _ => CONNECT_TIMEOUT,
+        };
+        within(limit, connect).await.map_err(|error| ProbeError::Port(port, Box::new(error)))
     }
 
-    async fn execute(&self, service: &str, command: &ExecRequest) -> Result<(), String> {
-        let agent = remote::connect(self.shell.host, &self.shell.cluster, self.node.as_str())
-            .map_err(|e| chain(&e))?;
-        let session = agent.exec(command).await.map_err(|e| chain(&e))?;
+    async fn execute(&self, HealthCheck { service, request }: &HealthCheck) -> Result<(), ProbeError> {
+        let agent = remote::connect(self.shell.host, &self.shell.cluster, self.node.as_str())?;
+        let session = agent.exec(request).await?;
         let mut printed = Tail::default();
-        let output = session.output_to(&[], &mut printed).await.map_err(|e| chain(&e))?;
+        let output = session.output_to(&[], &mut printed).await?;
         printed.push(output.stderr.as_bytes());
         if output.code != 0 {
-            return Err(printed.explain(format!("exit code {}", output.code)));
+            return Err(ProbeError::Exit { code: output.code, output: printed.quote() });
         }
-        // The command can succeed without its service, for example if it only looks for a file.
-        let status = agent.status().await.map_err(|e| chain(&e))?;
-        match status.services.iter().any(|other| other.name == service && other.pid.is_some()) {
-            true => Ok(()),
-            false => Err(format!("{service} is not running")),
-        }
-    }
-}
 
-async fn within(limit: Time, request: impl Future<Output = Result<(), String>>) -> Result<(), String> {
-    let result = timeout(Duration::from_micros(limit.0), request).await;
-    result.unwrap_or_else(|_| Err(format!("no answer within {limit}")))
+        // The command can succeed without its service, for example if it only looks for a file.
+        let status = agent.status().await?;
+        let is_running = status.services.iter().any(|other| other.name == *service && other.pid.is_some());
+        if !is_running {
+            return Err(ProbeError::NotRunning(service.clone()));
+        }
+        Ok(())
+    }
 }

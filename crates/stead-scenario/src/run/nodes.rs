@@ -1,7 +1,10 @@
 //! Asks the nodes whether the services that ran before the faults run again.
 
 use super::{POLL_INTERVAL, Shell};
-use crate::{checks::availability::STEADY_US, history::Stuck};
+use crate::{
+    checks::availability::STEADY_US,
+    history::{Stuck, StuckCause},
+};
 use futures_util::future::join_all;
 use std::{collections::BTreeMap, time::Duration};
 use stead_cluster::access::remote;
@@ -25,13 +28,15 @@ pub(super) struct Unsettled {
 
 impl Baseline {
     pub async fn observe(shell: &Shell<'_>) -> Self {
-        let nodes = shell.experiment.topology.nodes.iter().map(|node| node.name.as_str());
-        let observe = async |node: &str| {
-            let services = status(shell, node).await.into_iter().flat_map(|status| status.services);
+        let nodes = all_nodes(shell);
+        let statuses = statuses(shell, &nodes).await;
+        let mut baseline = BTreeMap::new();
+        for (node, status) in nodes.into_iter().zip(statuses) {
+            let services = status.into_iter().flat_map(|status| status.services);
             let ready = services.filter(|service| service.state == ServiceState::Ready);
-            (node.to_owned(), ready.map(|service| service.name).collect())
-        };
-        Self(join_all(nodes.map(observe)).await.into_iter().collect())
+            baseline.insert(node, ready.map(|service| service.name).collect());
+        }
+        Self(baseline)
     }
 
     pub async fn compare(&self, shell: &Shell<'_>) -> Unsettled {
@@ -43,12 +48,8 @@ impl Baseline {
                 continue;
             };
             for service in status.services.iter().filter(|service| expected.contains(&service.name)) {
-                if let Some(reason) = trouble(service, status.uptime_ms) {
-                    unsettled.stuck.push(Stuck {
-                        node: node.clone(),
-                        service: Some(service.name.clone()),
-                        reason,
-                    });
+                if let Some(cause) = stuck_cause(service, status.uptime_ms) {
+                    unsettled.stuck.push(Stuck::of_service(node, &service.name, &cause));
                 }
             }
         }
@@ -64,47 +65,52 @@ impl Unsettled {
 
 /// Returns the nodes that have refused to mount a damaged filesystem at their boot.
 pub(super) async fn without_disks(shell: &Shell<'_>, nodes: &[String]) -> Vec<String> {
-    let ask = async |node: &String| {
-        let status = status(shell, node).await?;
+    let mut diskless = Vec::new();
+    for (node, status) in nodes.iter().zip(statuses(shell, nodes).await) {
+        let Some(status) = status else { continue };
         let has_refused =
             status.rescue.is_some() || status.disks.iter().any(|disk| disk.outcome == DiskOutcome::Refused);
-        (has_refused && !status.damaged_disks.is_empty()).then(|| node.clone())
-    };
-    join_all(nodes.iter().map(ask)).await.into_iter().flatten().collect()
+        if has_refused && !status.damaged_disks.is_empty() {
+            diskless.push(node.clone());
+        }
+    }
+    diskless
 }
 
 /// Names a service that is still starting. One that has exited before is left to the checks.
 pub(super) async fn unready_service(shell: &Shell<'_>) -> Option<String> {
-    let find = async |node: &str| {
-        let mut services = status(shell, node).await?.services.into_iter();
-        let is_starting = |state| matches!(state, ServiceState::Waiting | ServiceState::Starting);
-        let service = services.find(|service| is_starting(service.state) && service.restarts == 0)?;
-        Some(format!("{} on {node}", service.name))
-    };
-    let nodes = shell.experiment.topology.nodes.iter().map(|node| node.name.as_str());
-    join_all(nodes.map(find)).await.into_iter().flatten().next()
+    let nodes = all_nodes(shell);
+    for (node, status) in nodes.iter().zip(statuses(shell, &nodes).await) {
+        let Some(status) = status else { continue };
+        if let Some(service) = status.services.iter().find(|service| is_in_first_start(service)) {
+            return Some(format!("{} on {node}", service.name));
+        }
+    }
+    None
+}
+
+fn is_in_first_start(service: &ServiceStatus) -> bool {
+    matches!(service.state, ServiceState::Waiting | ServiceState::Starting) && service.restarts == 0
 }
 
 /// Returns the nodes whose agents answer, but whose engines are not ready.
 pub(super) async fn unready_engines(shell: &Shell<'_>, nodes: &[String]) -> Vec<Stuck> {
-    let ask = async |node: &String| {
-        let agent = remote::connect(shell.host, &shell.cluster, node).ok()?;
-        let readiness = agent.within(STATUS_TIMEOUT, agent.readiness()).await?.ok()?;
-        Some(Stuck { node: node.clone(), service: None, reason: readiness.unready?.reason })
-    };
-    join_all(nodes.iter().map(ask)).await.into_iter().flatten().collect()
+    let answers = join_all(nodes.iter().map(|node| unready_engine(shell, node))).await;
+    answers.into_iter().flatten().collect()
+}
+
+async fn unready_engine(shell: &Shell<'_>, node: &str) -> Option<Stuck> {
+    let agent = remote::connect(shell.host, &shell.cluster, node).ok()?;
+    let readiness = agent.within(STATUS_TIMEOUT, agent.readiness()).await?.ok()?;
+    let reason = readiness.unready?.reason;
+    Some(Stuck { node: node.to_owned(), service: None, reason })
 }
 
 /// Waits until a node that is booting has started its services. Returns at once if it is off or paused.
 pub(super) async fn await_services(shell: &Shell<'_>, node: &NodeName) {
     let poller = Poller::new(shell.experiment.scenario.timeout(), POLL_INTERVAL);
-    let has_started = |status: NodeStatus| match status.phase {
-        NodePhase::Booting => false,
-        NodePhase::Starting => status.services.iter().any(|service| service.state != ServiceState::Waiting),
-        _ => true,
-    };
     while remote::connect(shell.host, &shell.cluster, node.as_str()).is_ok() {
-        if status(shell, node.as_str()).await.is_some_and(has_started) || !poller.wait().await {
+        if status(shell, node.as_str()).await.is_some_and(has_started_services) || !poller.wait().await {
             return;
         }
     }
@@ -113,10 +119,28 @@ pub(super) async fn await_services(shell: &Shell<'_>, node: &NodeName) {
 /// Returns whether all these nodes answer, and a service on one of them has exited instead of becoming ready.
 pub(super) async fn has_failing_service(shell: &Shell<'_>, nodes: &[NodeName]) -> bool {
     let statuses = join_all(nodes.iter().map(|node| status(shell, node.as_str()))).await;
-    let is_failing =
-        |service: &ServiceStatus| service.state != ServiceState::Done && service.last_exit.is_some();
-    statuses.iter().all(Option::is_some)
-        && statuses.iter().flatten().flat_map(|status| &status.services).any(is_failing)
+    if statuses.iter().any(Option::is_none) {
+        return false;
+    }
+    let mut services = statuses.iter().flatten().flat_map(|status| &status.services);
+    services.any(|service| service.state != ServiceState::Done && service.last_exit.is_some())
+}
+
+fn has_started_services(status: NodeStatus) -> bool {
+    match status.phase {
+        NodePhase::Booting => false,
+        NodePhase::Starting => status.services.iter().any(|service| service.state != ServiceState::Waiting),
+        _ => true,
+    }
+}
+
+fn all_nodes(shell: &Shell<'_>) -> Vec<String> {
+    shell.experiment.topology.nodes.iter().map(|node| node.name.to_string()).collect()
+}
+
+/// Asks the nodes concurrently, so that their timeouts do not add up.
+async fn statuses(shell: &Shell<'_>, nodes: &[String]) -> Vec<Option<NodeStatus>> {
+    join_all(nodes.iter().map(|node| status(shell, node))).await
 }
 
 pub(super) async fn status(shell: &Shell<'_>, node: &str) -> Option<NodeStatus> {
@@ -125,7 +149,7 @@ pub(super) async fn status(shell: &Shell<'_>, node: &str) -> Option<NodeStatus> 
 }
 
 /// Returns why a service does not count as running.
-fn trouble(service: &ServiceStatus, uptime_ms: u64) -> Option<String> {
+fn stuck_cause(service: &ServiceStatus, uptime_ms: u64) -> Option<StuckCause> {
     let last_exit = service.last_exit.as_deref();
     // A service without a readiness check is ready as soon as it starts, even if it is about to fail.
     let is_steady = uptime_ms.saturating_sub(service.since_ms) >= STEADY_US / 1000;
@@ -136,10 +160,10 @@ fn trouble(service: &ServiceStatus, uptime_ms: u64) -> Option<String> {
         (ServiceState::Ready | ServiceState::Backoff, Some("exit 0")) => None,
         // It was killed, and its restart policy keeps it down.
         (ServiceState::Failed, Some("signal 9")) => None,
-        (ServiceState::Waiting, _) => Some("it is waiting for another service".to_owned()),
-        (ServiceState::Starting, _) | (_, None) => Some("it does not become ready".to_owned()),
+        (ServiceState::Waiting, _) => Some(StuckCause::Waiting),
+        (ServiceState::Starting, _) | (_, None) => Some(StuckCause::NotReady),
         (ServiceState::Ready | ServiceState::Backoff | ServiceState::Failed, Some(status)) => {
-            Some(format!("{} {status}", Stuck::EXITED))
+            Some(StuckCause::Exited { status: status.to_owned() })
         }
     }
 }

@@ -1,9 +1,11 @@
 //! A running command, on this host or on a node.
 
 use rustix::process::{Pid, Signal, kill_process_group};
-use std::{os::unix::process::ExitStatusExt, process::Stdio, time::Duration};
-use stead_agent::{Event, ExecSession};
+use std::{io, os::unix::process::ExitStatusExt, process::Stdio, time::Duration};
+use stead_agent::{ClientError, Event, ExecSession};
+use stead_cluster::ClusterError;
 use stead_model::agent::ExecExit;
+use stead_os::chain;
 use tokio::{
     io::{AsyncRead, AsyncReadExt},
     process::{Child, ChildStdin, Command},
@@ -17,11 +19,31 @@ const WATCHDOG: &str = r#"exec 3<&0 </dev/null
 ( (trap '' TERM; read -r _ <&3; kill -KILL 0) >/dev/null 2>&1 & )
 exec sh -c "$0" 3<&-"#;
 
+/// Why a command did not start, or why its result is unknown.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum ProcessError {
+    #[error("cannot start the command: {0}")]
+    Spawn(io::Error),
+    #[error("{}", chain(.0))]
+    Cluster(#[from] ClusterError),
+    #[error("{}", chain(.0))]
+    Agent(#[from] ClientError),
+    #[error("{0}")]
+    Wait(io::Error),
+    #[error("it has exited")]
+    Exited,
+}
+
+/// Sends a pipe's data as events, until the pipe or the channel closes.
 async fn copy(pipe: Option<impl AsyncRead + Unpin>, sender: mpsc::Sender<Event>, wrap: fn(Vec<u8>) -> Event) {
-    let (Some(mut pipe), mut buffer) = (pipe, vec![0; 64 << 10]) else { return };
-    while let Ok(length @ 1..) = pipe.read(&mut buffer).await
-        && sender.send(wrap(buffer[..length].to_vec())).await.is_ok()
-    {}
+    let Some(mut pipe) = pipe else { return };
+    let mut buffer = vec![0; 64 << 10];
+    while let Ok(length @ 1..) = pipe.read(&mut buffer).await {
+        let event = wrap(buffer[..length].to_vec());
+        if sender.send(event).await.is_err() {
+            return;
+        }
+    }
 }
 
 /// A process group, which is killed when this is dropped.
@@ -33,7 +55,10 @@ pub(crate) struct Group {
 
 impl Group {
     fn signal(&self, signal: Signal) {
-        let _ = self.leader.map(|pid| kill_process_group(pid, signal));
+        if let Some(leader) = self.leader {
+            // The group may have ended already.
+            let _ = kill_process_group(leader, signal);
+        }
     }
 }
 
@@ -70,14 +95,12 @@ impl Process {
     }
 
     /// Returns more output, or the exit code. Cancel-safe.
-    pub async fn next(&mut self) -> Result<Event, String> {
+    pub async fn next(&mut self) -> Result<Event, ProcessError> {
         match self {
-            Self::OnNode(session) => session
-                .output()
-                .next()
-                .await
-                .map_err(|e| e.to_string())?
-                .ok_or_else(|| "it has exited".to_owned()),
+            Self::OnNode(session) => {
+                let event = session.output().next().await.map_err(ProcessError::Wait)?;
+                event.ok_or(ProcessError::Exited)
+            }
             Self::Here { child, output, is_stopping, .. } => {
                 let drained = async {
                     // After SIGTERM, a program may outlive the shell that started it.
@@ -91,7 +114,8 @@ impl Process {
                     event = output.recv() => if let Some(event) = event { return Ok(event) },
                     () = drained => {}
                 }
-                let status = child.wait().await.map_err(|e| e.to_string())?;
+                let status = child.wait().await.map_err(ProcessError::Wait)?;
+                // A signal is reported as a shell reports it.
                 let code = status.code().unwrap_or_else(|| 128 + status.signal().unwrap_or_default());
                 Ok(Event::Exit(ExecExit { code, error: None }))
             }

@@ -7,7 +7,7 @@ use super::{
 use crate::{
     Scenario,
     checks::availability::{self, STEADY_US},
-    history::{History, Stuck},
+    history::{History, Operation, Stuck},
 };
 use stead_cluster::{ClusterError, plan::Power, power};
 use stead_os::chain;
@@ -25,30 +25,33 @@ const QUIET_US: u64 = 500_000;
 /// longer for the errors to stop. Returns false if the time to recover has passed without such answers.
 pub(super) async fn await_working(shell: &Shell<'_>, journal: &Journal<'_>, since_us: u64) -> bool {
     let due_us = since_us + recovery_limit_us(&shell.experiment.scenario) + MARGIN_US;
-    let mut answered_us = None;
+    let mut first_answered_us = None;
     while !journal.has_lost_workload() {
         let now_us = journal.now_us();
-        let (has_answers, is_quiet) = {
-            let history = journal.history();
-            let recent = &history.operations
-                [history.operations.partition_point(|operation| operation.start_us < since_us)..];
-            let is_answered = |workload| {
-                recent.iter().any(|operation| operation.workload == workload && operation.is_answered())
-            };
-            let is_quiet = recent
-                .iter()
-                .all(|operation| operation.error_us().is_none_or(|time| time + QUIET_US < now_us));
-            ((0..history.workloads.len()).all(is_answered), is_quiet)
-        };
-        if has_answers && (is_quiet || now_us > *answered_us.get_or_insert(now_us) + STEADY_US) {
-            break;
-        }
-        if !has_answers && now_us > due_us {
+        if all_have_answers(&journal.history(), since_us) {
+            // Some systems always have a few errors, so the wait for silence has a limit.
+            let answered_us = *first_answered_us.get_or_insert(now_us);
+            if is_quiet(&journal.history(), since_us, now_us) || now_us > answered_us + STEADY_US {
+                break;
+            }
+        } else if now_us > due_us {
             return false;
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     }
     true
+}
+
+fn all_have_answers(history: &History, since_us: u64) -> bool {
+    let recent = history.started_since(since_us);
+    (0..history.workloads.len()).all(|workload| {
+        recent.iter().any(|operation| operation.workload == workload && operation.is_answered())
+    })
+}
+
+fn is_quiet(history: &History, since_us: u64, now_us: u64) -> bool {
+    let mut errors_us = history.started_since(since_us).iter().filter_map(Operation::error_us);
+    errors_us.all(|error_us| error_us + QUIET_US < now_us)
 }
 
 /// Sets the history's `stopped_us`, and returns what has not started again. `restarted` has the nodes that lost their power.
@@ -118,20 +121,14 @@ async fn await_steady_state(
     let services_due_us = workloads_due_us.max(journal.now_us() + MIN_SERVICES_US);
     // The workloads must also see what a node does to the system when it returns.
     let earliest_us = journal.now_us() + if has_booted { STEADY_US } else { 0 };
-    let may_stop = |history: &History, now_us: u64| {
-        let has_recovered = |workload| {
-            availability::recovery(history, workload, now_us).time_us().is_some()
-                && availability::doubt(history, workload, now_us).is_none()
-        };
-        now_us >= earliest_us
-            && (now_us >= workloads_due_us || (0..history.workloads.len()).all(has_recovered))
-    };
+    let window = StopWindow { earliest_us, due_us: workloads_due_us };
     while !journal.has_lost_workload() {
-        if journal.mark(|history, now_us| may_stop(history, now_us)) {
+        if journal.mark(|history, now_us| window.may_stop(history, now_us)) {
             let unsettled = baseline.compare(shell).await;
+            // Asking the nodes took time, in which a workload may have had another error.
             let has_stopped = journal.mark(|history, now_us| {
                 let is_over =
-                    (unsettled.is_empty() || now_us >= services_due_us) && may_stop(history, now_us);
+                    (unsettled.is_empty() || now_us >= services_due_us) && window.may_stop(history, now_us);
                 if is_over {
                     history.stopped_us = now_us;
                 }
@@ -147,10 +144,34 @@ async fn await_steady_state(
     Unsettled::default()
 }
 
+/// The times between which the workloads may be stopped.
+struct StopWindow {
+    earliest_us: u64,
+    /// From this time on, they are stopped even if they have not recovered.
+    due_us: u64,
+}
+
+impl StopWindow {
+    fn may_stop(&self, history: &History, now_us: u64) -> bool {
+        if now_us < self.earliest_us {
+            return false;
+        }
+        now_us >= self.due_us
+            || (0..history.workloads.len()).all(|workload| has_recovered(history, workload, now_us))
+    }
+}
+
+fn has_recovered(history: &History, workload: usize, now_us: u64) -> bool {
+    availability::recovery(history, workload, now_us).time_us().is_some()
+        && availability::doubt(history, workload, now_us).is_none()
+}
+
+/// Returns the longest time that any workload has to recover.
 fn recovery_limit_us(scenario: &Scenario) -> u64 {
-    let limits = scenario.workload.iter().map(|workload| {
-        let limits = [workload.checks.recovers_within, scenario.checks.recovers_within];
-        limits.into_iter().flatten().map(|limit| limit.0).max().unwrap_or(DEFAULT_RECOVERY_US)
+    let scenario_us = scenario.checks.recovers_within.map(|limit| limit.0);
+    let limits_us = scenario.workload.iter().map(|workload| {
+        let workload_us = workload.checks.recovers_within.map(|limit| limit.0);
+        workload_us.max(scenario_us).unwrap_or(DEFAULT_RECOVERY_US)
     });
-    limits.max().unwrap_or(DEFAULT_RECOVERY_US)
+    limits_us.max().unwrap_or(DEFAULT_RECOVERY_US)
 }

@@ -1,87 +1,156 @@
 //! Learns a system's services and crash points from one run. The workload runs alone, then beside each
 //! of the random commands, and then through a graceful restart and a kill of the services.
 
-use super::{Journal, Shell, faults, nodes};
+use super::{Journal, Shell, clusters::LifecycleError, faults, nodes};
 use crate::{
     experiment::{Cause, DOWNTIME, Survey, end_us},
-    file::Random,
+    file::{Kind, Random},
     schedule::Schedule,
 };
 use std::{collections::BTreeMap, time::Duration};
-use stead_cluster::fault;
-use stead_model::{NodeName, agent::ServiceState, cluster::FaultRule, faults::Time};
+use stead_cluster::{ClusterError, fault};
+use stead_model::{
+    NodeName,
+    agent::{NodeStatus, ServiceState},
+    cluster::FaultRule,
+    faults::Time,
+};
 use stead_os::chain;
 
 /// How long the workload runs alone.
 const WORKLOAD_TIME: Duration = Duration::from_secs(4);
 /// How long a system may continue a command's or a start's work in the background.
 const AFTERMATH: Time = Time(2_000_000);
+/// The first release of Linux that can fail a single write.
 const FAILED_WRITE_KERNEL: [u32; 2] = [6, 5];
+
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum SurveyError {
+    #[error(transparent)]
+    Lifecycle(#[from] LifecycleError),
+    #[error("{}", chain(.0))]
+    Cluster(#[from] ClusterError),
+    /// Problems that the run has recorded in its history.
+    #[error("{}", .0.join("; "))]
+    Problems(Vec<String>),
+    #[error("{0} does not answer")]
+    SilentNode(NodeName),
+    #[error("no node runs the service {0}")]
+    MissingService(String),
+    #[error("a command failed although the system had no fault: {0}")]
+    CommandFailed(String),
+    #[error("the system did not work again after a command, a graceful restart or a kill")]
+    NotRecovered,
+    #[error("the kind {} is not possible: {reason}", serde_json::json!(kind))]
+    ImpossibleKind { kind: Kind, reason: String },
+}
 
 /// Call this once the workloads have their first answers.
 pub(super) async fn survey(
     shell: &Shell<'_>,
     random: &Random,
     journal: &Journal<'_>,
-) -> Result<Survey, String> {
-    let experiment = shell.experiment;
-    let (mut nodes, targets) = experiment.candidates();
-    if !targets.is_empty() {
-        nodes = experiment.members();
-    }
-    let mut survey = Survey::default();
+) -> Result<Survey, SurveyError> {
+    let candidates = shell.experiment.candidates();
+    // A target may be any member.
+    let mut nodes = if candidates.targets.is_empty() { candidates.nodes } else { shell.experiment.members() };
     if random.needs_crash_points() {
-        // The calls of the first start cannot be reached again.
+        // The calls of the first start cannot be reached again, so they are discarded.
         collect(shell, &nodes, Cause::Restart, &mut Survey::default()).await?;
         tokio::time::sleep(WORKLOAD_TIME).await;
     }
-    for node in &nodes {
-        let status = nodes::status(shell, node.as_str()).await.ok_or(format!("{node} does not answer"))?;
-        let is_chosen = |name: &String| {
-            random.service.as_ref().map_or(status.engine.is_none(), |service| service == name)
-        };
-        let running = status.services.iter().filter(|service| service.state != ServiceState::Done);
-        survey
-            .services
-            .insert(node.clone(), running.map(|service| service.name.clone()).filter(is_chosen).collect());
-        if !status.services.is_empty()
-            && status.services.iter().all(|service| service.state == ServiceState::Done)
-        {
-            survey.jobs.push(node.clone());
-        }
-        let version = Vec::from_iter(status.kernel.split('.').map_while(|part| part.parse::<u32>().ok()));
-        survey.has_old_kernel |= version[..] < FAILED_WRITE_KERNEL[..];
-        survey.backends.insert(
-            node.clone(),
-            fault::backend_of(shell.host, &shell.cluster, node).map_err(|e| chain(&e))?,
-        );
-    }
-    if let Some(service) = random.service.as_ref().filter(|_| survey.services.values().all(Vec::is_empty)) {
-        return Err(format!("no node runs the service {service}"));
-    }
+
+    let mut survey = inspect_nodes(shell, random, &nodes).await?;
     nodes.retain(|node| !survey.services[node].is_empty());
+    if let Some(service) = &random.service
+        && nodes.is_empty()
+    {
+        return Err(SurveyError::MissingService(service.clone()));
+    }
     if !random.needs_crash_points() || nodes.is_empty() {
         return Ok(survey);
     }
 
     collect(shell, &nodes, Cause::Workload, &mut survey).await?;
+    survey_commands(shell, random, &nodes, journal, &mut survey).await?;
+    survey_starts(shell, &nodes, journal, &mut survey).await?;
+    survey.points.sort_by(|left, right| left.point.cmp(&right.point));
+    Ok(survey)
+}
 
-    for (index, command) in random.commands.iter().enumerate() {
-        let node =
-            command.node.iter().map(|name| experiment.select(name).first().unwrap_or(name).to_string());
-        let rule = FaultRule {
-            run: Some(command.run.clone()),
-            undo: command.undo.clone(),
-            node: node.collect(),
-            ..FaultRule::default()
+/// Returns a survey without crash points.
+async fn inspect_nodes(
+    shell: &Shell<'_>,
+    random: &Random,
+    nodes: &[NodeName],
+) -> Result<Survey, SurveyError> {
+    let mut survey = Survey::default();
+    for node in nodes {
+        let Some(status) = nodes::status(shell, node.as_str()).await else {
+            return Err(SurveyError::SilentNode(node.clone()));
         };
+        survey.services.insert(node.clone(), eligible_services(&status, random));
+        if is_finished_job(&status) {
+            survey.jobs.push(node.clone());
+        }
+        survey.has_old_kernel |= !can_fail_writes(&status.kernel);
+        let backend = fault::backend_of(shell.host, &shell.cluster, node)?;
+        survey.backends.insert(node.clone(), backend);
+    }
+    Ok(survey)
+}
+
+/// Returns the services that may get faults. On a node with an engine, the scenario must name one.
+fn eligible_services(status: &NodeStatus, random: &Random) -> Vec<String> {
+    let running = status.services.iter().filter(|service| service.state != ServiceState::Done);
+    let eligible = running.filter(|service| match &random.service {
+        Some(name) => service.name == *name,
+        None => status.engine.is_none(),
+    });
+    eligible.map(|service| service.name.clone()).collect()
+}
+
+fn is_finished_job(status: &NodeStatus) -> bool {
+    !status.services.is_empty() && status.services.iter().all(|service| service.state == ServiceState::Done)
+}
+
+fn can_fail_writes(kernel: &str) -> bool {
+    let version: Vec<u32> = kernel.split('.').map_while(|part| part.parse().ok()).collect();
+    version[..] >= FAILED_WRITE_KERNEL[..]
+}
+
+/// Adds the crash points that each of the random commands reaches.
+async fn survey_commands(
+    shell: &Shell<'_>,
+    random: &Random,
+    nodes: &[NodeName],
+    journal: &Journal<'_>,
+    survey: &mut Survey,
+) -> Result<(), SurveyError> {
+    for (index, command) in random.commands.iter().enumerate() {
+        let mut rule =
+            FaultRule { run: Some(command.run.clone()), undo: command.undo.clone(), ..FaultRule::default() };
+        if let Some(name) = &command.node {
+            // One node of a role is enough. A target selects no node yet, and keeps its name.
+            let selected = shell.experiment.select(name);
+            rule.node.push(selected.first().unwrap_or(name).to_string());
+        }
         perform(shell, vec![rule], journal).await?;
         if let Some(missed) = journal.history().missed.first() {
-            return Err(format!("a command failed although the system had no fault: {missed}"));
+            return Err(SurveyError::CommandFailed(missed.clone()));
         }
-        collect(shell, &nodes, Cause::Command(index), &mut survey).await?;
+        collect(shell, nodes, Cause::Command(index), survey).await?;
     }
+    Ok(())
+}
 
+/// Adds the crash points of a graceful restart, and those of the start after a kill.
+async fn survey_starts(
+    shell: &Shell<'_>,
+    nodes: &[NodeName],
+    journal: &Journal<'_>,
+    survey: &mut Survey,
+) -> Result<(), SurveyError> {
     // One node for each set of services is enough, and the others keep the system running.
     let examples: BTreeMap<Vec<String>, &NodeName> =
         nodes.iter().map(|node| (survey.services[node].clone(), node)).collect();
@@ -89,42 +158,47 @@ pub(super) async fn survey(
     let kill = FaultRule { kill: true, lasts: Some(DOWNTIME), ..FaultRule::default() };
     for (cause, effect) in [(Cause::Restart, restart), (Cause::Crash, kill)] {
         for (services, node) in &examples {
-            let rule = |service: &String| FaultRule {
+            let rules = services.iter().map(|service| FaultRule {
                 node: vec![node.to_string()],
                 service: Some(service.clone()),
                 ..effect.clone()
-            };
-            perform(shell, services.iter().map(rule).collect(), journal).await?;
+            });
+            perform(shell, rules.collect(), journal).await?;
         }
-        collect(shell, &nodes, cause, &mut survey).await?;
+        collect(shell, nodes, cause, survey).await?;
     }
-    survey.points.sort_by(|one, other| one.point.cmp(&other.point));
-    Ok(survey)
+    Ok(())
 }
 
 /// Performs rules, and waits until the system works again.
-async fn perform(shell: &Shell<'_>, faults: Vec<FaultRule>, journal: &Journal<'_>) -> Result<(), String> {
+async fn perform(
+    shell: &Shell<'_>,
+    faults: Vec<FaultRule>,
+    journal: &Journal<'_>,
+) -> Result<(), SurveyError> {
     let duration = Time(faults.iter().map(end_us).max().unwrap_or_default() + AFTERMATH.0);
     Box::pin(faults::follow(shell, &Schedule { duration, faults }, journal)).await;
     let is_working = super::recovery::await_working(shell, journal, journal.now_us()).await;
-    match journal.history().problems.first() {
-        Some(problem) => Err(problem.clone()),
-        None if is_working => Ok(()),
-        None => Err("the system did not work again after a command, a graceful restart or a kill".to_owned()),
+    if let Some(problem) = journal.history().problems.first() {
+        return Err(SurveyError::Problems(vec![problem.clone()]));
     }
+    if !is_working {
+        return Err(SurveyError::NotRecovered);
+    }
+    Ok(())
 }
 
+/// Takes the crash points that the nodes have passed since the last call, and attributes them to `cause`.
 async fn collect(
     shell: &Shell<'_>,
     nodes: &[NodeName],
     cause: Cause,
     survey: &mut Survey,
-) -> Result<(), String> {
+) -> Result<(), SurveyError> {
     for node in nodes {
-        for (point, count) in
-            fault::take_crash_points(shell.host, &shell.cluster, node).await.map_err(|e| chain(&e))?
-        {
-            if survey.services.get(node).is_some_and(|services| services.contains(&point.service)) {
+        let points = fault::take_crash_points(shell.host, &shell.cluster, node).await?;
+        for (point, count) in points {
+            if survey.has_service(node, &point.service) {
                 survey.add(point, cause, count);
             }
         }

@@ -1,13 +1,14 @@
 //! Runs one workload until the run ends, and records its operations.
 
 use super::{
-    Journal,
-    command::{Shell, Tail},
-    node_probe, probe,
+    Journal, Shell, node_probe,
+    probe::{self, ProbeLog},
+    process::ProcessError,
+    tail::{Quote, Tail},
 };
 use crate::{
     file::Command,
-    history::{Line, MAX_LINE_BYTES},
+    history::{Line, MAX_LINE_BYTES, RecordError},
 };
 use std::{future::pending, pin::pin, time::Duration};
 use stead_agent::Event;
@@ -19,20 +20,52 @@ const TERMINATED: i32 = 128 + 15;
 const MAX_QUOTED_BYTES: usize = 200;
 const DEAD_SYSTEM_TIMEOUT: Duration = Duration::from_secs(10);
 
+/// Why a workload ended before the run did, or did not end properly.
+#[derive(Debug, thiserror::Error)]
+enum WorkloadError {
+    #[error("it is neither a probe nor a program")]
+    Undefined,
+    #[error(transparent)]
+    Process(#[from] ProcessError),
+    #[error(transparent)]
+    Record(#[from] RecordError),
+    #[error("{error}, in the line {line}")]
+    InvalidLine { error: RecordError, line: String },
+    #[error("it printed a line of more than {} MiB", MAX_LINE_BYTES >> 20)]
+    LineTooLong,
+    #[error("it exited with code {code} before the end of the run{output}")]
+    EarlyExit { code: i32, output: Quote },
+    #[error("it exited with code {code}{output}")]
+    Failed { code: i32, output: Quote },
+    #[error("it did not exit within {} s of SIGTERM{output}", limit.as_secs())]
+    Overdue { limit: Duration, output: Quote },
+}
+
 pub(super) async fn run(shell: &Shell<'_>, index: usize, journal: &Journal<'_>, stop: watch::Receiver<bool>) {
-    let workload = &shell.experiment.scenario.workload[index];
-    let record = |line: serde_json::Value| journal.record(index, line.to_string().as_bytes()).map(drop);
-    let result = match (workload.command(), shell.experiment.endpoint(workload), &workload.probe) {
-        (Some(command), ..) => run_program(shell, &command, index, journal, stop).await,
-        (_, Some(Ok(endpoint)), _) => {
-            probe::run(shell.netns(), &endpoint, workload.timeout, record, stop).await
-        }
-        (.., Some(node)) => node_probe::run(shell, workload, node, journal, record, stop).await,
-        _ => Err("it is neither a probe nor a program".to_owned()),
-    };
-    if let Err(reason) = result {
-        journal.lose_workload(format!("workload {}: {reason}", workload.name()));
+    if let Err(error) = try_run(shell, index, journal, stop).await {
+        let name = shell.experiment.scenario.workload[index].name();
+        journal.lose_workload(format!("workload {name}: {error}"));
     }
+}
+
+async fn try_run(
+    shell: &Shell<'_>,
+    index: usize,
+    journal: &Journal<'_>,
+    stop: watch::Receiver<bool>,
+) -> Result<(), WorkloadError> {
+    let workload = &shell.experiment.scenario.workload[index];
+    let log = ProbeLog { journal, workload: index };
+    if let Some(command) = workload.command() {
+        run_program(shell, &command, index, journal, stop).await?;
+    } else if let Ok(Some(endpoint)) = shell.experiment.endpoint(workload) {
+        probe::run(shell.netns(), &endpoint, workload.timeout, log, stop).await?;
+    } else if let Some(node) = &workload.probe {
+        node_probe::run(shell, workload, node, log, stop).await?;
+    } else {
+        return Err(WorkloadError::Undefined);
+    }
+    Ok(())
 }
 
 async fn run_program(
@@ -41,21 +74,12 @@ async fn run_program(
     index: usize,
     journal: &Journal<'_>,
     mut stop: watch::Receiver<bool>,
-) -> Result<(), String> {
+) -> Result<(), WorkloadError> {
     let mut process = shell.start(command).await?;
-    let (mut line, mut others, mut is_stopping) = (Vec::new(), Tail::default(), false);
-    let mut own_stop = stop.clone();
-    let mut overdue = pin!(async move {
-        if own_stop.changed().await.is_err() {
-            pending::<()>().await;
-        }
-        // Final reads would only wait for a system that is known to be dead.
-        let timeout = shell.experiment.scenario.timeout();
-        let limit = if journal.is_system_dead() { timeout.min(DEAD_SYSTEM_TIMEOUT) } else { timeout };
-        tokio::time::sleep(limit).await;
-        limit
-    });
-    loop {
+    let mut output = ProgramOutput { journal, workload: index, line: Vec::new(), other: Tail::default() };
+    let mut is_stopping = false;
+    let mut overdue = pin!(await_exit_timeout(shell, journal, stop.clone()));
+    let code = loop {
         let event = tokio::select! {
             event = process.next() => event?,
             _ = stop.changed(), if !is_stopping => {
@@ -63,54 +87,83 @@ async fn run_program(
                 process.terminate().await;
                 continue;
             }
-            limit = &mut overdue => {
-                return Err(others.explain(format!("it did not exit within {} s of SIGTERM", limit.as_secs())));
-            }
-        };
-        let mut keep = |text: &[u8]| {
-            journal.output(text);
-            others.push(text);
+            limit = &mut overdue => return Err(WorkloadError::Overdue { limit, output: output.other.quote() }),
         };
         match event {
-            Event::Stderr(data) => keep(&data),
-            Event::Stdout(data) => {
-                for part in data.split_inclusive(|byte| *byte == b'\n') {
-                    line.extend(part);
-                    if line.len() > MAX_LINE_BYTES {
-                        return Err(format!("it printed a line of more than {} MiB", MAX_LINE_BYTES >> 20));
-                    }
-                    if part.ends_with(b"\n") {
-                        record(&std::mem::take(&mut line), index, journal, &mut keep)?;
-                    }
-                }
-            }
-            Event::Exit(exit) if !is_stopping => {
-                return Err(
-                    others.explain(format!("it exited with code {} before the end of the run", exit.code))
-                );
-            }
-            // A line that SIGTERM has cut short leaves its operation's outcome unknown.
-            Event::Exit(exit) if exit.code == TERMINATED => return Ok(()),
-            Event::Exit(exit) if exit.code == 0 => return record(&line, index, journal, &mut keep),
-            Event::Exit(exit) => return Err(others.explain(format!("it exited with code {}", exit.code))),
+            Event::Stdout(data) => output.add_stdout(&data)?,
+            Event::Stderr(data) => output.add_other(&data),
+            Event::Exit(exit) => break exit.code,
         }
+    };
+    if !is_stopping {
+        return Err(WorkloadError::EarlyExit { code, output: output.other.quote() });
+    }
+    match code {
+        // The last line may lack its newline.
+        0 => output.end_line(),
+        // A line that SIGTERM has cut short leaves its operation's outcome unknown.
+        TERMINATED => Ok(()),
+        _ => Err(WorkloadError::Failed { code, output: output.other.quote() }),
     }
 }
 
-/// Records a line that is about an operation, and passes any other to `keep`.
-fn record(
-    line: &[u8],
-    index: usize,
+/// Waits for the stop signal, and then for the time that a program has to exit. Returns that time.
+async fn await_exit_timeout(
+    shell: &Shell<'_>,
     journal: &Journal<'_>,
-    keep: &mut impl FnMut(&[u8]),
-) -> Result<(), String> {
-    match journal.record(index, line) {
-        Ok(Line::Event) => {}
-        Ok(Line::Output) => keep(line),
-        Err(reason) => {
-            let quoted = excerpt(String::from_utf8_lossy(line).trim(), MAX_QUOTED_BYTES);
-            return Err(format!("{reason}, in the line {quoted}"));
-        }
+    mut stop: watch::Receiver<bool>,
+) -> Duration {
+    if stop.changed().await.is_err() {
+        pending::<()>().await;
     }
-    Ok(())
+    let mut limit = shell.experiment.scenario.timeout();
+    // Final reads would only wait for a system that is known to be dead.
+    if journal.is_system_dead() {
+        limit = limit.min(DEAD_SYSTEM_TIMEOUT);
+    }
+    tokio::time::sleep(limit).await;
+    limit
+}
+
+/// Separates a program's operations from its other output.
+struct ProgramOutput<'a> {
+    journal: &'a Journal<'a>,
+    workload: usize,
+    /// The incomplete last line of standard output.
+    line: Vec<u8>,
+    /// The output that is not about operations. Errors quote it.
+    other: Tail,
+}
+
+impl ProgramOutput<'_> {
+    fn add_stdout(&mut self, data: &[u8]) -> Result<(), WorkloadError> {
+        for part in data.split_inclusive(|byte| *byte == b'\n') {
+            self.line.extend(part);
+            if self.line.len() > MAX_LINE_BYTES {
+                return Err(WorkloadError::LineTooLong);
+            }
+            if part.ends_with(b"\n") {
+                self.end_line()?;
+            }
+        }
+        Ok(())
+    }
+
+    fn end_line(&mut self) -> Result<(), WorkloadError> {
+        let line = std::mem::take(&mut self.line);
+        match self.journal.record(self.workload, &line) {
+            Ok(Line::Event) => {}
+            Ok(Line::Output) => self.add_other(&line),
+            Err(error) => {
+                let line = excerpt(String::from_utf8_lossy(&line).trim(), MAX_QUOTED_BYTES);
+                return Err(WorkloadError::InvalidLine { error, line });
+            }
+        }
+        Ok(())
+    }
+
+    fn add_other(&mut self, data: &[u8]) {
+        self.journal.output(data);
+        self.other.push(data);
+    }
 }

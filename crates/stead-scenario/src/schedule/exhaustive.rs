@@ -5,7 +5,11 @@ use super::{
     generator::Generator,
     kinds::{Choice, DOWNTIME_TICKS, Window},
 };
-use crate::{Experiment, experiment::Cause, file::Random};
+use crate::{
+    Experiment,
+    experiment::{Candidates, Cause},
+    file::Random,
+};
 use stead_model::cluster::FaultRule;
 
 /// The time between two crashes, in addition to the system's recovery.
@@ -13,7 +17,7 @@ const REST_TICKS: u64 = 3;
 
 pub(super) fn choose(experiment: &Experiment, random: &Random, seed: u64) -> Vec<FaultRule> {
     let Some(survey) = experiment.survey.get() else { return Vec::new() };
-    let (nodes, targets) = experiment.candidates();
+    let Candidates { nodes, targets } = experiment.candidates();
     let mut generator = Generator(seed);
     let wait = random.longest(experiment.scenario.duration()).0 / TICK_US;
     let mut window = Window { start: REST_TICKS, length: wait };
@@ -21,13 +25,12 @@ pub(super) fn choose(experiment: &Experiment, random: &Random, seed: u64) -> Vec
     for known in &survey.points {
         window.length = if known.cause == Cause::Crash { DOWNTIME_TICKS + wait } else { wait };
         let service = &known.point.service;
-        let with_service =
-            nodes.iter().filter(|node| survey.services.get(*node).is_some_and(|own| own.contains(service)));
+        let with_service = nodes.iter().filter(|node| survey.has_service(node, service));
+        let victims = with_service.chain(&targets);
         let kill = FaultRule { service: Some(service.clone()), kill: true, ..FaultRule::default() };
-        for effect in [kill, FaultRule { power_cut: true, ..FaultRule::default() }] {
-            let Some(victim) =
-                generator.pick_by_name(with_service.clone().chain(&targets), ToString::to_string)
-            else {
+        let power_cut = FaultRule { power_cut: true, ..FaultRule::default() };
+        for effect in [kill, power_cut] {
+            let Some(victim) = generator.pick_by_name(victims.clone(), ToString::to_string) else {
                 continue;
             };
             let choice = Choice {

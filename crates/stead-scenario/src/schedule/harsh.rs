@@ -10,9 +10,10 @@ use super::{
 };
 use crate::{
     Experiment,
-    experiment::Located,
+    experiment::{Candidates, Located},
     file::{Kind, Random},
 };
+use std::collections::BTreeSet;
 use stead_model::{NodeName, cluster::FaultRule};
 
 /// The kinds of the mix, and how often each is drawn.
@@ -72,6 +73,15 @@ const SHAPES: [Shape; 8] = [
     Shape::Burst,
 ];
 
+/// How many nodes a fault goes to.
+#[derive(Debug, Clone, Copy)]
+enum Spread {
+    /// Usually one, and sometimes more.
+    Few,
+    /// As many as may fail.
+    Widest,
+}
+
 /// A fault of the current episode.
 struct Placed {
     kind: Kind,
@@ -92,12 +102,15 @@ struct Planner<'a> {
 }
 
 pub(super) fn choose(experiment: &Experiment, random: &Random, seed: u64) -> Vec<FaultRule> {
-    let (nodes, targets) = experiment.candidates();
+    let Candidates { nodes, targets } = experiment.candidates();
     let duration = experiment.scenario.duration();
     let mut generator = Generator(seed);
     let available = available_kinds(experiment, random, &nodes);
-    let kinds = (0..generator.within(2..=6)).map(|_| generator.pick(&available)).collect();
-    let (limit, longest) = (random.may_fail(nodes.len()), random.longest(duration).0 / TICK_US);
+    // Each seed has only a few kinds, so that they recur and combine.
+    let kind_count = generator.within(2..=6);
+    let kinds = (0..kind_count).map(|_| generator.pick(&available)).collect();
+    let limit = random.may_fail(nodes.len());
+    let longest = random.longest(duration).0 / TICK_US;
     let mut planner = Planner { experiment, generator, kinds, nodes, targets, limit, longest };
 
     let mut faults = Vec::new();
@@ -120,24 +133,47 @@ pub(super) fn choose(experiment: &Experiment, random: &Random, seed: u64) -> Vec
 
 /// Returns each kind as often as it should be drawn. The result is never empty, because every node can lose its power.
 fn available_kinds(experiment: &Experiment, random: &Random, nodes: &[NodeName]) -> Vec<Kind> {
-    let listed = random.kinds.iter().filter(|kind| **kind != Kind::Mix).map(|kind| (*kind, LISTED_WEIGHT));
-    // A disk that no service writes to may not even be mounted.
-    let uses_disks = experiment.survey.get().is_none_or(|survey| !survey.points.is_empty());
-    let candidates = if nodes.is_empty() { experiment.members() } else { nodes.to_vec() };
-    let is_possible = |(kind, _): &(Kind, usize)| {
-        let suits = |node| experiment.check_kind(*kind, node, &Located::default()).is_ok();
-        match kind {
-            Kind::PowerCut => true,
-            Kind::Command => !random.commands.is_empty(),
-            Kind::SlowDisk | Kind::FullDisk | Kind::DiskErrors => uses_disks && candidates.iter().all(suits),
-            _ if kind.needs_service() => candidates.iter().any(suits),
-            _ => candidates.iter().all(suits),
+    let mut weights = Vec::new();
+    if random.kinds.contains(&Kind::Mix) {
+        // With only targets, any member can become a victim.
+        let victims = if nodes.is_empty() { experiment.members() } else { nodes.to_vec() };
+        weights.extend(MIX.into_iter().filter(|(kind, _)| is_possible(experiment, random, *kind, &victims)));
+        if !random.pods.is_empty() {
+            weights.extend(POD_MIX);
         }
-    };
-    let of_pods = POD_MIX.into_iter().filter(|_| !random.pods.is_empty());
-    let mix =
-        MIX.into_iter().filter(is_possible).chain(of_pods).filter(|_| random.kinds.contains(&Kind::Mix));
-    mix.chain(listed).flat_map(|(kind, weight)| std::iter::repeat_n(kind, weight)).collect()
+    }
+    let listed = random.kinds.iter().filter(|kind| **kind != Kind::Mix);
+    weights.extend(listed.map(|kind| (*kind, LISTED_WEIGHT)));
+    weights.into_iter().flat_map(|(kind, weight)| std::iter::repeat_n(kind, weight)).collect()
+}
+
+/// Returns whether the mix can have this kind, given the nodes that may become its victims.
+fn is_possible(experiment: &Experiment, random: &Random, kind: Kind, nodes: &[NodeName]) -> bool {
+    let mut verdicts = nodes.iter().map(|node| experiment.check_kind(kind, node, &Located::default()));
+    match kind {
+        Kind::PowerCut => true,
+        Kind::Command => !random.commands.is_empty(),
+        Kind::SlowDisk | Kind::FullDisk | Kind::DiskErrors => {
+            // A disk that no service writes to may not even be mounted.
+            let uses_disks = experiment.survey.get().is_none_or(|survey| !survey.points.is_empty());
+            uses_disks && verdicts.all(|verdict| verdict.is_ok())
+        }
+        _ if kind.needs_service() => verdicts.any(|verdict| verdict.is_ok()),
+        _ => verdicts.all(|verdict| verdict.is_ok()),
+    }
+}
+
+impl Placed {
+    fn overlaps(&self, window: Window) -> bool {
+        self.window.start <= window.end() && window.start <= self.window.end()
+    }
+
+    /// Returns whether a victim cannot have a fault of this kind at the same time. A node that is off, paused or behind
+    /// a lossy link may not get its second fault. A partition, which is a kind that needs other nodes, hinders nothing.
+    fn hinders(&self, kind: Kind) -> bool {
+        let involves_partition = self.kind.others_needed() > 0 || kind.others_needed() > 0;
+        !involves_partition && self.kind != Kind::Command
+    }
 }
 
 impl Planner<'_> {
@@ -145,16 +181,17 @@ impl Planner<'_> {
         let kind = self.generator.pick(&self.kinds);
         let mut window = Window { start, length: self.length(kind) };
         // A target may be any node, so nothing can overlap its fault.
-        if let Some(target) = self.targets.get(self.generator.index(self.targets.len() + self.nodes.len())) {
+        let index = self.generator.index(self.targets.len() + self.nodes.len());
+        if let Some(target) = self.targets.get(index) {
             return vec![Placed { kind, victims: vec![target.clone()], window }];
         }
         let shape = if kind.is_alone() { Shape::Single } else { self.generator.pick(&SHAPES) };
         let mut episode = Vec::new();
         match shape {
-            Shape::Single => self.place(&mut episode, kind, window, false),
-            Shape::Everywhere => self.place(&mut episode, kind, window, true),
+            Shape::Single => self.place(&mut episode, kind, window, Spread::Few),
+            Shape::Everywhere => self.place(&mut episode, kind, window, Spread::Widest),
             Shape::Overlap | Shape::DuringRecovery => {
-                self.place(&mut episode, kind, window, false);
+                self.place(&mut episode, kind, window, Spread::Few);
                 for _ in 0..self.generator.within(1..=2) {
                     let start = match shape {
                         Shape::Overlap => window.start + self.generator.within(1..=window.length),
@@ -163,7 +200,7 @@ impl Planner<'_> {
                     let next = self.generator.pick(&self.kinds);
                     window = Window { start, length: self.length(next) };
                     if !next.is_alone() {
-                        self.place(&mut episode, next, window, false);
+                        self.place(&mut episode, next, window, Spread::Few);
                     }
                 }
             }
@@ -172,7 +209,7 @@ impl Planner<'_> {
                     let takes_time = kind.waits_for_call() || kind == Kind::Command;
                     let shortest = if takes_time { 10 } else { MIN_TICKS };
                     window.length = self.generator.within(shortest..=shortest + 6).min(self.longest);
-                    self.place(&mut episode, kind, window, false);
+                    self.place(&mut episode, kind, window, Spread::Few);
                     window.start = window.end() + self.generator.within(1..=10);
                 }
             }
@@ -192,38 +229,32 @@ impl Planner<'_> {
             (_, 1 | 2) => longest / 10..=longest / 2,
             _ => longest / 2..=longest,
         };
-        self.generator.within(range).max(if kind.waits_for_call() { 4 * MIN_TICKS } else { MIN_TICKS })
+        let shortest = if kind.waits_for_call() { 4 * MIN_TICKS } else { MIN_TICKS };
+        self.generator.within(range).max(shortest)
     }
 
     /// Adds a fault, unless no node can have it at that time.
-    fn place(&mut self, episode: &mut Vec<Placed>, kind: Kind, window: Window, is_everywhere: bool) {
-        let overlapping: Vec<&Placed> = episode
-            .iter()
-            .filter(|other| other.window.start <= window.end() && window.start <= other.window.end())
-            .collect();
-        let is_faulty = |node: &NodeName| overlapping.iter().any(|other| other.victims.contains(node));
-        // A node that is off, paused or behind a lossy link may not get its second fault. A partition hinders nothing.
-        let is_busy = |node: &NodeName| {
-            let hinders = |other: &&&Placed| other.kind.others_needed() == 0 && other.kind != Kind::Command;
-            kind.others_needed() == 0
-                && overlapping.iter().filter(hinders).any(|other| other.victims.contains(node))
-        };
-        let mut free: Vec<&NodeName> = self.nodes.iter().filter(|node| !is_busy(node)).collect();
-        let mut room = self.limit.saturating_sub(self.nodes.iter().filter(|node| is_faulty(node)).count());
-        let most = match kind {
-            _ if kind.is_alone() || kind.damages() => 1,
-            _ => self.nodes.len().saturating_sub(kind.others_needed()).max(1),
-        };
-        let wanted = match is_everywhere {
-            true => most,
-            false if self.generator.one_in(3) => 1 + self.generator.index(most),
-            false => 1,
-        };
+    fn place(&mut self, episode: &mut Vec<Placed>, kind: Kind, window: Window, spread: Spread) {
+        let mut faulty = BTreeSet::new();
+        let mut busy = BTreeSet::new();
+        for other in episode.iter().filter(|other| other.overlaps(window)) {
+            faulty.extend(&other.victims);
+            if other.hinders(kind) {
+                busy.extend(&other.victims);
+            }
+        }
+
+        let wanted = self.victim_count(kind, spread);
+        let mut free: Vec<&NodeName> = self.nodes.iter().filter(|node| !busy.contains(node)).collect();
+        let mut room = self.limit.saturating_sub(faulty.len());
         let mut victims = Vec::new();
         while victims.len() < wanted && !free.is_empty() {
             let node = free.swap_remove(self.generator.index(free.len()));
-            if is_faulty(node) || room > 0 {
-                room -= usize::from(!is_faulty(node));
+            // A node that already has a fault does not count against the limit again.
+            if faulty.contains(node) {
+                victims.push(node.clone());
+            } else if room > 0 {
+                room -= 1;
                 victims.push(node.clone());
             }
         }
@@ -233,9 +264,23 @@ impl Planner<'_> {
         }
     }
 
+    fn victim_count(&mut self, kind: Kind, spread: Spread) -> usize {
+        let most = if kind.is_alone() || kind.damages() {
+            1
+        } else {
+            self.nodes.len().saturating_sub(kind.others_needed()).max(1)
+        };
+        match spread {
+            Spread::Widest => most,
+            Spread::Few if self.generator.one_in(3) => 1 + self.generator.index(most),
+            Spread::Few => 1,
+        }
+    }
+
     fn rules(&mut self, Placed { kind, victims, window }: &Placed) -> Vec<FaultRule> {
-        Choice { experiment: self.experiment, victims, window: *window, number: self.generator.next() }
-            .rules(*kind)
+        let number = self.generator.next();
+        let choice = Choice { experiment: self.experiment, victims, window: *window, number };
+        choice.rules(*kind)
     }
 }
 

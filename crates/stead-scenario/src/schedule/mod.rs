@@ -8,7 +8,7 @@ mod random;
 
 use crate::{
     Experiment, Scenario,
-    experiment::{end_us, occurrences},
+    experiment::{Candidates, end_us, occurrences},
 };
 use serde::Serialize;
 use serde_json::Value;
@@ -38,10 +38,16 @@ pub(crate) struct Changes {
 
 impl Scenario {
     pub fn duration(&self) -> Time {
-        let end = |rule: &FaultRule| rule.at.0.saturating_add(rule.lasts.map_or(TAIL_US, |lasts| lasts.0));
-        let scripted = self.faults.iter().map(end).max().unwrap_or(TAIL_US);
+        if let Some(duration) = self.duration {
+            return duration;
+        }
+        let ends_us = self.faults.iter().map(|rule| {
+            let lasts_us = rule.lasts.map_or(TAIL_US, |lasts| lasts.0);
+            rule.at.0.saturating_add(lasts_us)
+        });
+        let scripted_us = ends_us.max().unwrap_or(TAIL_US);
         let is_open = self.random.is_some() || self.faults.iter().any(|rule| rule.every.is_some());
-        self.duration.unwrap_or(Time(if is_open { scripted.max(OPEN_DURATION.0) } else { scripted }))
+        Time(if is_open { scripted_us.max(OPEN_DURATION.0) } else { scripted_us })
     }
 }
 
@@ -49,13 +55,15 @@ impl Schedule {
     /// The same scenario, nodes and seed always give the same schedule.
     pub fn new(experiment: &Experiment, seed: u64) -> Self {
         let random = choose_random(experiment, seed);
-        let mut duration = experiment.scenario.duration();
-        if experiment.scenario.random.as_ref().is_some_and(|random| random.exhaustive) && !random.is_empty() {
-            let visited_us = random.iter().map(end_us).max().unwrap_or_default();
-            duration =
-                Time(visited_us.max(if experiment.scenario.faults.is_empty() { 0 } else { duration.0 }));
+        let scenario = &experiment.scenario;
+        let mut duration = scenario.duration();
+        // An exhaustive schedule takes as long as its points need.
+        let is_exhaustive = scenario.random.as_ref().is_some_and(|random| random.exhaustive);
+        if is_exhaustive && let Some(visited_us) = random.iter().map(end_us).max() {
+            let scripted_us = if scenario.faults.is_empty() { 0 } else { duration.0 };
+            duration = Time(visited_us.max(scripted_us));
         }
-        let mut faults = occurrences(&experiment.scenario.faults, duration);
+        let mut faults = occurrences(&scenario.faults, duration);
         faults.extend(random);
         faults.sort_by_key(|rule| rule.at.0);
         Self { duration, faults }
@@ -80,20 +88,18 @@ impl Schedule {
     /// interrupt it.
     pub(crate) fn leads_to_trigger(&self, index: usize) -> bool {
         let rule = &self.faults[index];
-        let is_waiting =
-            |other: &FaultRule| other.when.is_some() && (other.at.0..end_us(other)).contains(&rule.at.0);
-        rule.when.is_none()
-            && (rule.run.is_some() || rule.restart || rule.kill)
-            && self.faults.iter().any(is_waiting)
+        let can_lead = rule.when.is_none() && (rule.run.is_some() || rule.restart || rule.kill);
+        let mut triggered = self.faults.iter().filter(|other| other.when.is_some());
+        can_lead && triggered.any(|other| (other.at.0..end_us(other)).contains(&rule.at.0))
     }
 
     /// Returns what happens at each time, in microseconds. The last entry is the end of the schedule.
     pub(crate) fn changes(&self) -> BTreeMap<u64, Changes> {
         let mut changes = BTreeMap::from([(self.duration.0, Changes::default())]);
-        for (at, rule) in self.faults.iter().enumerate() {
-            changes.entry(rule.at.0).or_default().starts.push(at);
+        for (index, rule) in self.faults.iter().enumerate() {
+            changes.entry(rule.at.0).or_default().starts.push(index);
             if rule.lasts.is_some() {
-                changes.entry(end_us(rule)).or_default().ends.push(at);
+                changes.entry(end_us(rule)).or_default().ends.push(index);
             }
         }
         changes
@@ -107,21 +113,35 @@ fn choose_random(experiment: &Experiment, seed: u64) -> Vec<FaultRule> {
         Some(random) if random.is_harsh() => harsh::choose(experiment, random, seed),
         Some(random) => random::choose(experiment, random, seed),
     };
-    // Damage does not end, and no system survives it on all its replicas.
-    let mut damaged = None;
-    for rule in faults.iter_mut().filter(|rule| rule.file.is_some()) {
-        let node = damaged.get_or_insert_with(|| rule.node[0].clone());
-        rule.node.retain(|own| own == node);
-    }
-    // A node is upgraded once, so a second choice of it goes to the next node that still has the old image.
-    let (nodes, targets) = experiment.candidates();
-    let mut old: Vec<String> = nodes.iter().chain(&targets).map(ToString::to_string).collect();
-    for rule in faults.iter_mut().filter(|rule| rule.image.is_some()) {
-        let index = old.iter().position(|node| rule.node.contains(node)).unwrap_or(0);
-        rule.node = Vec::from_iter((index < old.len()).then(|| old.remove(index)));
-    }
-    faults.retain(|rule| rule.file.is_none() && rule.image.is_none() || !rule.node.is_empty());
+    damage_one_node(&mut faults);
+    upgrade_each_node_once(&mut faults, experiment.candidates());
     faults
+}
+
+/// Keeps only the damage of the first damaged node. Damage does not end, and no system survives it on all its replicas.
+fn damage_one_node(faults: &mut Vec<FaultRule>) {
+    let Some(first) = faults.iter().find(|rule| rule.file.is_some()) else { return };
+    let damaged = first.node[0].clone();
+    for rule in faults.iter_mut().filter(|rule| rule.file.is_some()) {
+        rule.node.retain(|node| *node == damaged);
+    }
+    faults.retain(|rule| rule.file.is_none() || !rule.node.is_empty());
+}
+
+/// Moves a second upgrade of a node to the next node that still has the old image, or drops it if there is none.
+fn upgrade_each_node_once(faults: &mut Vec<FaultRule>, Candidates { nodes, targets }: Candidates) {
+    let mut old: Vec<String> = nodes.iter().chain(&targets).map(ToString::to_string).collect();
+    faults.retain_mut(|rule| {
+        if rule.image.is_none() {
+            return true;
+        }
+        if old.is_empty() {
+            return false;
+        }
+        let index = old.iter().position(|node| rule.node.contains(node)).unwrap_or(0);
+        rule.node = vec![old.remove(index)];
+        true
+    });
 }
 
 /// Formats a rule without its times, in the words of a scenario file.
@@ -133,11 +153,6 @@ pub(crate) fn describe(rule: &FaultRule) -> String {
 
 /// Formats a value as YAML on one line, with quotes only where they are needed.
 fn flow_style(value: &Value) -> String {
-    let is_plain = |text: &str| {
-        text.starts_with(|c: char| c.is_ascii_alphanumeric() || "+-".contains(c))
-            && text.parse::<f64>().is_err()
-            && text.chars().all(|c| c.is_ascii_alphanumeric() || "+-_./:%".contains(c))
-    };
     match value {
         Value::String(text) if is_plain(text) => text.clone(),
         Value::Array(items) => format!("[{}]", Vec::from_iter(items.iter().map(flow_style)).join(", ")),
@@ -147,6 +162,13 @@ fn flow_style(value: &Value) -> String {
         }
         scalar => scalar.to_string(),
     }
+}
+
+/// Returns whether YAML reads a text as the same string without quotes.
+fn is_plain(text: &str) -> bool {
+    text.starts_with(|c: char| c.is_ascii_alphanumeric() || "+-".contains(c))
+        && text.parse::<f64>().is_err()
+        && text.chars().all(|c| c.is_ascii_alphanumeric() || "+-_./:%".contains(c))
 }
 
 #[cfg(test)]

@@ -7,49 +7,89 @@ use super::{
     generator::Generator,
     kinds::{Choice, Window},
 };
-use crate::{Experiment, file::Random};
-use stead_model::cluster::FaultRule;
+use crate::{
+    Experiment,
+    experiment::Candidates,
+    file::{Kind, Random},
+};
+use stead_model::{NodeName, cluster::FaultRule};
+
+/// Tracks which nodes may have a fault. All times are in ticks.
+struct Rota {
+    nodes: Vec<NodeName>,
+    /// When each node may have its next fault.
+    rested_at: Vec<u64>,
+    /// How many nodes may have a fault, or rest from one, at once.
+    limit: usize,
+}
 
 pub(super) fn choose(experiment: &Experiment, random: &Random, seed: u64) -> Vec<FaultRule> {
-    let (nodes, targets) = experiment.candidates();
+    let Candidates { nodes, targets } = experiment.candidates();
     let duration = experiment.scenario.duration();
-    let [longest, duration] = [random.longest(duration), duration].map(|time| time.0 / TICK_US);
-    let (limit, rest) = (random.may_fail(nodes.len()), longest / 2);
+    let end = duration.0 / TICK_US;
+    let longest = random.longest(duration).0 / TICK_US;
+    let rest = longest / 2;
+    let mut rota = Rota { rested_at: vec![0; nodes.len()], limit: random.may_fail(nodes.len()), nodes };
+
     let mut generator = Generator(seed);
     let mut faults = Vec::new();
-    // When each node may have its next fault.
-    let mut rested_at = vec![0; nodes.len()];
     let mut now = generator.within(longest / 5..=longest / 2);
     loop {
-        let kind = random.kinds[generator.index(random.kinds.len())];
-        let lasts = generator.within(longest / 2..=longest);
-        let target = targets.get(generator.index(targets.len() + nodes.len()));
-        let mut rests = rested_at.clone();
-        rests.sort_unstable();
+        let kind = generator.pick(&random.kinds);
+        let length = generator.within(longest / 2..=longest);
+        // An index beyond the targets means that the fault goes to nodes.
+        let target = targets.get(generator.index(targets.len() + rota.nodes.len()));
+
         // A target may be any node, and a replacement needs all others. Other faults wait until one more node may fail.
         let is_alone = target.is_some() || kind.is_alone();
-        let awaited = if is_alone { rests.last() } else { rests.get(nodes.len() - limit) };
-        now = now.max(awaited.copied().unwrap_or_default());
-        if now + lasts > duration {
+        let earliest = if is_alone { rota.all_rested_at() } else { rota.has_room_at() };
+        now = now.max(earliest);
+        let window = Window { start: now, length };
+        if window.end() > end {
             return faults;
         }
-        let mut victims = Vec::from_iter(target.cloned());
-        if target.is_none() {
-            let mut free = Vec::from_iter((0..nodes.len()).filter(|at| rested_at[*at] <= now));
-            let mut most = limit - (nodes.len() - free.len());
-            if kind.others_needed() > 0 {
-                most = most.min(nodes.len().saturating_sub(kind.others_needed())).max(1);
-            }
-            for _ in 0..=generator.index(most) {
-                let at = free.swap_remove(generator.index(free.len()));
-                rested_at[at] = now + lasts + rest;
-                victims.push(nodes[at].clone());
-            }
-            victims.sort();
+
+        let victims = match target {
+            Some(target) => vec![target.clone()],
+            None => rota.take_victims(&mut generator, kind, now, window.end() + rest),
+        };
+        let choice = Choice { experiment, victims: &victims, window, number: generator.next() };
+        faults.extend(choice.rules(kind));
+        now += if is_alone { length + rest } else { generator.within(longest / 2..=longest * 2) };
+    }
+}
+
+impl Rota {
+    fn all_rested_at(&self) -> u64 {
+        self.rested_at.iter().copied().max().unwrap_or(0)
+    }
+
+    /// Returns the time from which fewer than `limit` nodes are unavailable.
+    fn has_room_at(&self) -> u64 {
+        let mut times = self.rested_at.clone();
+        times.sort_unstable();
+        times.get(self.nodes.len() - self.limit).copied().unwrap_or(0)
+    }
+
+    /// Chooses at least one rested node, and makes the chosen ones unavailable until `until`.
+    fn take_victims(&mut self, generator: &mut Generator, kind: Kind, now: u64, until: u64) -> Vec<NodeName> {
+        let total = self.nodes.len();
+        let mut rested: Vec<usize> = (0..total).filter(|index| self.rested_at[*index] <= now).collect();
+        let unavailable = total - rested.len();
+        let mut most = self.limit - unavailable;
+        if kind.others_needed() > 0 {
+            most = most.min(total.saturating_sub(kind.others_needed())).max(1);
         }
-        let window = Window { start: now, length: lasts };
-        faults.extend(Choice { experiment, victims: &victims, window, number: generator.next() }.rules(kind));
-        now += if is_alone { lasts + rest } else { generator.within(longest / 2..=longest * 2) };
+        let count = 1 + generator.index(most);
+
+        let mut victims = Vec::new();
+        for _ in 0..count {
+            let index = rested.swap_remove(generator.index(rested.len()));
+            self.rested_at[index] = until;
+            victims.push(self.nodes[index].clone());
+        }
+        victims.sort();
+        victims
     }
 }
 

@@ -15,8 +15,10 @@ pub(super) fn gather(bundle: &Bundle, host_directory: Option<&Path>) -> Assertio
     let mut counts: BTreeMap<&str, usize> = BTreeMap::new();
     for (name, text) in bundle.unredacted_files() {
         let Some((directory, file)) = name.split_once("/assertions/") else { continue };
+        // The name is `nodes/NODE/…/assertions/PROGRAM.NUMBER.log`.
         let node = directory.split('/').nth(1).unwrap_or(directory);
-        let source = format!("{} on {node}", file.rsplitn(3, '.').last().unwrap_or(file));
+        let program = file.rsplitn(3, '.').last().unwrap_or(file);
+        let source = format!("{program} on {node}");
         if directory.contains("/before-") && text.len() >= FULL_BYTES {
             log.add_gap(format!("the file of {source} is too long"));
         }
@@ -30,9 +32,17 @@ pub(super) fn gather(bundle: &Bundle, host_directory: Option<&Path>) -> Assertio
     if let Some(missing) = bundle.missing().iter().find(|missing| missing.item.contains("/assertions/")) {
         log.add_gap(format!("{} could not be read", missing.item));
     }
-    for entry in
-        host_directory.and_then(|directory| fs::read_dir(directory).ok()).into_iter().flatten().flatten()
-    {
+    if let Some(directory) = host_directory {
+        add_host_files(&mut log, directory, bundle);
+    }
+    log
+}
+
+/// `bundle` is needed only to remove secrets.
+fn add_host_files(log: &mut AssertionLog, directory: &Path, bundle: &Bundle) {
+    // The directory exists only if a command has run on this host.
+    let Ok(entries) = fs::read_dir(directory) else { return };
+    for entry in entries.flatten() {
         // Opening a FIFO would block.
         if !entry.path().is_file() {
             log.add_gap("a command on this host has replaced its file of assertions".to_owned());
@@ -44,5 +54,4 @@ pub(super) fn gather(bundle: &Bundle, host_directory: Option<&Path>) -> Assertio
         }
         log.add_file("a command on this host", &text, |text| bundle.redact(text));
     }
-    log
 }

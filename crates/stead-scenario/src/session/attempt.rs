@@ -4,12 +4,15 @@ use super::{Session, assertions, jobs::Permit};
 use crate::{
     Scenario, ScenarioError,
     checks::{self, Finding, Verdict},
-    file::Workload,
+    file::{Command, Workload},
     history::{History, LogSearch, Services},
     logs::Logs,
     output::{self, RunDir},
     report::RunReport,
-    run::{self, Journal, Shell, clusters::Clusters},
+    run::{
+        self, Journal, Shell,
+        clusters::{Clusters, LifecycleError},
+    },
     schedule::Schedule,
 };
 use std::{sync::atomic::Ordering, time::Instant};
@@ -66,7 +69,10 @@ impl Session<'_> {
     ) -> Result<Attempt, ScenarioError> {
         let began = Instant::now();
         let number = self.cluster_count.fetch_add(1, Ordering::Relaxed) + 1;
-        let name = self.clusters.name(&number.to_string()).map_err(ScenarioError::Runtime)?;
+        let name = self
+            .clusters
+            .name(&number.to_string())
+            .map_err(|error| ScenarioError::Runtime(error.to_string()))?;
         let directory = match purpose {
             Purpose::Seed => RunDir::Seed(seed),
             Purpose::Trial => RunDir::Trial(number),
@@ -95,11 +101,14 @@ impl Session<'_> {
 
     /// Returns whether a run has no verdict, and the host's overload since `began` may be the reason.
     fn is_spoiled(&self, report: &RunReport, began: Instant) -> bool {
-        let overloaded_us: u64 =
-            self.jobs.overloads_since(began).iter().map(|times| times.end - times.start).sum();
+        if report.verdict != Verdict::Inconclusive {
+            return false;
+        }
+        let overloads = self.jobs.overloads_since(began);
+        let overloaded_us: u64 = overloads.iter().map(|times| times.end - times.start).sum();
+        // The same share as in `History::is_overloaded`, but including the cluster's start.
         let was_overloaded = u128::from(overloaded_us) * 3 >= began.elapsed().as_micros();
-        report.verdict == Verdict::Inconclusive
-            && (was_overloaded || report.findings.iter().any(Finding::blames_host))
+        was_overloaded || report.findings.iter().any(Finding::blames_host)
     }
 
     async fn test_cluster(
@@ -158,18 +167,26 @@ impl Session<'_> {
 
     /// Returns `None`, and records the problem, if the cluster does not start.
     pub(super) async fn start_cluster(&self, name: &ClusterName, journal: &Journal<'_>) -> Option<Shell<'_>> {
+        match self.try_start_cluster(name, journal).await {
+            Ok(shell) => Some(shell),
+            Err(error) => {
+                journal.problem(format!("the cluster did not start: {error}"));
+                None
+            }
+        }
+    }
+
+    async fn try_start_cluster(
+        &self,
+        name: &ClusterName,
+        journal: &Journal<'_>,
+    ) -> Result<Shell<'_>, LifecycleError> {
         let Clusters { host, experiment, .. } = self.clusters;
         let seed = journal.history().seed;
-        let started = async {
-            self.clusters.start(name, journal).await?;
-            let mut shell = Shell::new(host, experiment, name, seed).await?;
-            shell.enter_network().map_err(|e| format!("cannot enter the cluster's network: {e}"))?;
-            Ok::<_, String>(shell)
-        };
-        started
-            .await
-            .inspect_err(|reason| journal.problem(format!("the cluster did not start: {reason}")))
-            .ok()
+        self.clusters.start(name, journal).await?;
+        let mut shell = Shell::new(host, experiment, name, seed).await.map_err(LifecycleError::Shell)?;
+        shell.enter_network().map_err(LifecycleError::Network)?;
+        Ok(shell)
     }
 
     pub(super) async fn collect_logs(&self, name: &ClusterName, journal: &Journal<'_>) -> Bundle {
@@ -186,16 +203,16 @@ impl Session<'_> {
         let mut services = logs.services(history, nodes);
         let record = Record::load(&self.clusters.host.layout(name)).ok().flatten();
         if record.is_some_and(|record| !record.engine.is_none()) {
-            let members = experiment.members();
-            services
-                .unwatched
-                .extend(members.iter().filter_map(|node| logs.lacks_container_exits(node.as_str())));
+            for node in experiment.members() {
+                services.unwatched.extend(logs.lacks_container_exits(node.as_str()));
+            }
         }
         services
     }
 
     fn save(&self, directory: RunDir, history: &History, journal: &Journal<'_>) -> Result<(), ScenarioError> {
         self.output.write_run(directory, output::HISTORY, &history.to_lines())?;
+        // The second save only adds the services, which these files do not have.
         if history.services.is_none() {
             self.output.write_run(directory, output::EDN, &history.to_edn())?;
             self.save_output(directory, journal)?;
@@ -229,27 +246,33 @@ fn search_logs(scenario: &Scenario, history: &History, bundle: &Bundle) -> Vec<L
 async fn run_commands(shell: &Shell<'_>, history: &History, journal: &Journal<'_>) -> Vec<Finding> {
     let mut findings = Vec::new();
     for command in &shell.experiment.scenario.checks.commands {
-        if journal.is_system_dead() {
-            findings.push(Finding::new(
-                &command.run,
-                Verdict::Inconclusive,
-                "not run, because the system is down",
-            ));
-            continue;
-        }
-        let (verdict, summary) = match shell.run(command, journal).await {
-            Ok(_) => (Verdict::Passed, "the command succeeded".to_owned()),
-            Err(failure) if failure.has_run && !history.is_disturbed() => (Verdict::Failed, failure.reason),
-            Err(failure) => (Verdict::Inconclusive, failure.reason),
-        };
-        findings.push(Finding::new(&command.run, verdict, summary));
+        findings.push(run_command(shell, command, history, journal).await);
     }
     findings
 }
 
+async fn run_command(
+    shell: &Shell<'_>,
+    command: &Command,
+    history: &History,
+    journal: &Journal<'_>,
+) -> Finding {
+    let check = &command.run;
+    if journal.is_system_dead() {
+        return Finding::new(check, Verdict::Inconclusive, "not run, because the system is down");
+    }
+    let Err(failure) = shell.run(command, journal).await else {
+        return Finding::new(check, Verdict::Passed, "the command succeeded");
+    };
+    let blames_system = failure.has_run && !history.is_disturbed();
+    let verdict = if blames_system { Verdict::Failed } else { Verdict::Inconclusive };
+    Finding::new(check, verdict, failure.reason)
+}
+
 /// Judges on another thread, because the search for a linearization must not delay Ctrl-C.
 async fn judge(scenario: &Scenario, history: &History) -> Vec<Finding> {
-    let (scenario, history) = (scenario.clone(), history.clone());
+    let scenario = scenario.clone();
+    let history = history.clone();
     let judged = tokio::task::spawn_blocking(move || checks::judge(&scenario, &history)).await;
     judged.unwrap_or_else(|error| vec![Finding::new("run", Verdict::Inconclusive, error.to_string())])
 }

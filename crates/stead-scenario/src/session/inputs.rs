@@ -50,12 +50,17 @@ impl Inputs {
         let mut roots = named_paths(directory, &scenario.setup);
         let mut skipped = BTreeSet::from([scenario_file.to_owned()]);
         if stage == Stage::Survey {
-            let workloads =
-                Vec::from_iter(scenario.workload.iter().map(|it| (it.name(), &it.run, &it.node, &it.ports)));
+            let workloads = Vec::from_iter(
+                scenario
+                    .workload
+                    .iter()
+                    .map(|workload| (workload.name(), &workload.run, &workload.node, &workload.ports)),
+            );
             inputs.add_value("`workload`", &workloads);
             inputs.add_value("`random`", &(&scenario.random, &scenario.targets));
             roots.extend(named_paths(directory, &of_runs));
         } else {
+            // The programs of the runs do not affect the set-up, unless it names them too.
             of_runs.extend_from_slice(&scenario.checks.commands);
             let clients = named_paths(directory, &of_runs).into_iter();
             skipped.extend(clients.filter(|path| path.is_file() && !roots.contains(path)));
@@ -108,10 +113,13 @@ fn stamp(metadata: &fs::Metadata) -> String {
 
 /// Returns the existing paths that the commands on this host name, also as in `--values=FILE`.
 fn named_paths(directory: &Path, commands: &[Command]) -> BTreeSet<PathBuf> {
-    let is_separator = |char: char| char.is_whitespace() || "\"'=<>;&|(),".contains(char);
     let on_host = commands.iter().filter(|command| command.node.is_none());
     let words = on_host.flat_map(|command| command.run.split(is_separator)).filter(|word| !word.is_empty());
     let paths = words.filter_map(|word| directory.join(word).canonicalize().ok());
     // A directory such as /tmp or /dev is where a command works, and not what it reads.
-    paths.filter(|path| path.is_file() || path.is_dir() && path.components().count() > 2).collect()
+    paths.filter(|path| path.is_file() || (path.is_dir() && path.components().count() > 2)).collect()
+}
+
+fn is_separator(character: char) -> bool {
+    character.is_whitespace() || "\"'=<>;&|(),".contains(character)
 }

@@ -62,6 +62,19 @@ struct Policy {
     overloaded_windows: u32,
 }
 
+impl State {
+    /// Returns the count of changes, unless a cluster is still starting.
+    fn settled_changes(&self) -> Option<u64> {
+        (self.starting == 0).then_some(self.changes)
+    }
+
+    fn is_full(&self, spare: bool) -> bool {
+        // A repeated run must be able to have the host to itself.
+        let clusters_per_job = if spare && !self.policy.has_backed_off { 2 } else { 1 };
+        self.running >= self.policy.limit * clusters_per_job
+    }
+}
+
 impl Policy {
     fn new(fixed: Option<usize>, reserved_memory: u64, initial_memory: u64) -> Self {
         Self {
@@ -128,17 +141,14 @@ impl Jobs {
     /// Measures one window, which blocks for about a second.
     pub fn measure(&self) {
         let began = Instant::now();
-        let (changes, starting) = {
-            let state = self.state();
-            (state.changes, state.starting)
-        };
+        let changes_before = self.state().settled_changes();
         let window = load::measure();
         let mut state = self.state();
         if window.is_overloaded {
             state.overloads.push(began..Instant::now());
         }
         let running = state.running;
-        let is_steady = starting == 0 && state.changes == changes;
+        let is_steady = changes_before == Some(state.changes);
         state.policy.observe(window, running, is_steady);
         self.changed.notify_all();
     }
@@ -149,13 +159,10 @@ impl Jobs {
 
     /// Waits until another run may start. With `spare`, each job has a second cluster that waits for its turn.
     pub fn admit(&self, spare: bool) -> Permit<'_> {
-        let is_full = |state: &mut State| {
-            // A repeated run must be able to have the host to itself.
-            let clusters_per_job = if spare && !state.policy.has_backed_off { 2 } else { 1 };
-            state.running >= state.policy.limit * clusters_per_job
-        };
-        let mut state =
-            self.changed.wait_while(self.state(), is_full).unwrap_or_else(PoisonError::into_inner);
+        let mut state = self
+            .changed
+            .wait_while(self.state(), |state| state.is_full(spare))
+            .unwrap_or_else(PoisonError::into_inner);
         state.running += 1;
         state.starting += 1;
         state.changes += 1;

@@ -41,13 +41,7 @@ impl Session<'_> {
     ) -> Option<T> {
         let path = self.output.path.join(stage.file());
         let stored: Stored<T> = serde_json::from_slice(&fs::read(&path).ok()?).ok()?;
-        let reason = match self.inputs(stage) {
-            _ if self.options.is_fresh => Some("of --fresh".to_owned()),
-            None => Some("the scenario's directory has too many files to compare".to_owned()),
-            Some(_) if !exists(&stored.result) => Some("its snapshot is gone".to_owned()),
-            Some(inputs) => inputs.change_since(&stored.inputs),
-        };
-        let Some(reason) = reason else {
+        let Some(reason) = self.reason_to_repeat(stage, &stored, exists) else {
             (self.progress)(&format!(
                 "{}: unchanged, so its result is reused; --fresh repeats it",
                 stage.name()
@@ -57,6 +51,24 @@ impl Session<'_> {
         (self.progress)(&format!("{}: repeating it, because {reason}", stage.name()));
         let _ = fs::remove_file(path);
         None
+    }
+
+    fn reason_to_repeat<T>(
+        &self,
+        stage: Stage,
+        stored: &Stored<T>,
+        exists: impl FnOnce(&T) -> bool,
+    ) -> Option<String> {
+        if self.options.is_fresh {
+            return Some("of --fresh".to_owned());
+        }
+        let Some(inputs) = self.inputs(stage) else {
+            return Some("the scenario's directory has too many files to compare".to_owned());
+        };
+        if !exists(&stored.result) {
+            return Some("its snapshot is gone".to_owned());
+        }
+        inputs.change_since(&stored.inputs)
     }
 
     /// Returns whether the result has been stored. The inputs are observed now, because a stage may itself write files.

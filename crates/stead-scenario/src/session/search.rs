@@ -3,7 +3,7 @@
 use super::{Purpose, Session, attempt::Attempt};
 use crate::{
     Scenario, ScenarioError,
-    checks::{Finding, Verdict},
+    checks::Verdict,
     output::{self, RunDir},
     report::{RunReport, Smallest},
     schedule::Schedule,
@@ -23,10 +23,13 @@ pub(super) fn most_typical(runs: &[RunReport]) -> Option<&RunReport> {
 }
 
 /// Returns whether some check has failed in both runs.
-fn fails_alike(one: &RunReport, other: &RunReport) -> bool {
-    let is_failed = |found: &&Finding| found.verdict == Verdict::Failed;
-    let mut own = one.findings.iter().filter(is_failed);
-    own.any(|own| other.findings.iter().filter(is_failed).any(|found| found.check == own.check))
+fn fails_alike(run: &RunReport, other: &RunReport) -> bool {
+    failed_checks(run).any(|check| failed_checks(other).any(|other_check| other_check == check))
+}
+
+fn failed_checks(run: &RunReport) -> impl Iterator<Item = &str> {
+    let failures = run.findings.iter().filter(|finding| finding.verdict == Verdict::Failed);
+    failures.map(|finding| finding.check.as_str())
 }
 
 /// Runs the candidates of one search on real clusters.
@@ -47,17 +50,30 @@ impl Trials for ClusterTrials<'_> {
             return None;
         }
         self.count += schedules.len();
-        let (session, failed) = (self.session, self.failed);
+        match self.run_all(schedules) {
+            Ok(recurrences) => Some(recurrences),
+            Err(error) => {
+                self.error = Some(error);
+                None
+            }
+        }
+    }
+}
+
+impl ClusterTrials<'_> {
+    /// Returns whether the failure recurred in each schedule.
+    fn run_all(&self, schedules: &[&Schedule]) -> Result<Vec<bool>, ScenarioError> {
+        let Self { session, failed, .. } = *self;
         let results = session.in_parallel(schedules, |schedule, permit| {
-            let has_recurred =
-                fails_alike(failed, &session.execute(schedule, failed.seed, Purpose::Trial, permit)?.report);
+            let attempt = session.execute(schedule, failed.seed, Purpose::Trial, permit)?;
+            let has_recurred = fails_alike(failed, &attempt.report);
             let outcome = if has_recurred { "fails" } else { "does not fail" };
             (session.progress)(&format!("shrinking: {}: {outcome}", schedule.summary()));
             Ok(has_recurred)
         });
-        let results: Result<Vec<bool>, ScenarioError> = results.into_iter().collect();
-        let results = results.and_then(|results| session.output.remove_trials().map(|()| results));
-        results.map_err(|error| self.error = Some(error)).ok()
+        let recurrences = results.into_iter().collect::<Result<_, ScenarioError>>()?;
+        session.output.remove_trials()?;
+        Ok(recurrences)
     }
 }
 
@@ -73,7 +89,8 @@ impl Session<'_> {
         let faults_before = original.faults.len();
         (self.progress)(&format!("shrinking the faults of seed {seed}; Ctrl-C keeps the results so far"));
         let mut trials = ClusterTrials { session: self, failed, count: 0, error: None };
-        let finalists = shrink::finalists(shrink::shrink(original, &failed.suspects(), &mut trials));
+        let steps = shrink::shrink(original, &failed.suspects(), &mut trials);
+        let finalists = shrink::finalists(steps);
         let smallest = result.insert(Smallest {
             seed,
             file: self.output.path.join(output::SMALLEST),
@@ -85,7 +102,10 @@ impl Session<'_> {
             run: None,
         });
         self.write_smallest(smallest)?;
-        trials.error.map_or(Ok(()), Err)?;
+        // The file is written first, so that an interrupted search keeps its result.
+        if let Some(error) = trials.error {
+            return Err(error);
+        }
 
         for schedule in finalists {
             let failures = self.confirm(&schedule, failed)?;
@@ -135,7 +155,7 @@ impl Session<'_> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::history::History;
+    use crate::{checks::Finding, history::History};
 
     #[test]
     fn the_most_common_failure_is_shrunk() {

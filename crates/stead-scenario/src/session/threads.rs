@@ -6,6 +6,7 @@ use super::{
 };
 use crate::ScenarioError;
 use std::{
+    io,
     sync::{
         Arc,
         atomic::{AtomicUsize, Ordering},
@@ -27,20 +28,31 @@ impl Session<'_> {
                 // Taking the item only after the permit keeps the items in order.
                 let permit = self.jobs.admit(self.options.prepares_next);
                 let index = next.fetch_add(1, Ordering::Relaxed);
-                results.extend(items.get(index).map(|item| (index, work(item, permit))));
+                if let Some(item) = items.get(index) {
+                    results.push((index, work(item, permit)));
+                }
             }
             results
         };
         let clusters_per_job = if self.options.prepares_next { 2 } else { 1 };
         let workers = (self.options.jobs.unwrap_or(MAX_JOBS) * clusters_per_job).min(items.len());
         let mut results: Vec<(usize, T)> = thread::scope(|scope| {
-            let start = |_| thread::Builder::new().stack_size(STACK_BYTES).spawn_scoped(scope, worker).ok();
-            let threads = Vec::from_iter((1..workers).filter_map(start));
-            let own = worker();
-            let others = threads
-                .into_iter()
-                .flat_map(|thread| thread.join().unwrap_or_else(|e| std::panic::resume_unwind(e)));
-            own.into_iter().chain(others).collect()
+            // This thread is a worker too, so the work gets done even if no other one can be started.
+            let mut threads = Vec::new();
+            for _ in 1..workers {
+                if let Ok(thread) = thread::Builder::new().stack_size(STACK_BYTES).spawn_scoped(scope, worker)
+                {
+                    threads.push(thread);
+                }
+            }
+            let mut results = worker();
+            for thread in threads {
+                match thread.join() {
+                    Ok(more) => results.extend(more),
+                    Err(panic) => std::panic::resume_unwind(panic),
+                }
+            }
+            results
         });
         results.sort_by_key(|(index, _)| *index);
         results.into_iter().map(|(_, result)| result).collect()
@@ -62,13 +74,13 @@ impl Session<'_> {
     pub(super) fn unless_interrupted<T>(&self, work: impl Future<Output = T>) -> Result<T, ScenarioError> {
         let mut interrupted = self.interrupted.clone();
         let finished = block_on(async {
-            Ok(tokio::select! {
+            tokio::select! {
                 biased;
-                Ok(_) = interrupted.wait_for(|is_set| *is_set) => None,
-                result = Box::pin(work) => Some(result),
-            })
+                Ok(_) = interrupted.wait_for(|is_set| *is_set) => Err(ScenarioError::Interrupted),
+                result = Box::pin(work) => Ok(result),
+            }
         });
-        finished.map_err(ScenarioError::Runtime)?.ok_or(ScenarioError::Interrupted)
+        finished.map_err(|error| ScenarioError::Runtime(error.to_string()))?
     }
 }
 
@@ -76,10 +88,9 @@ impl Session<'_> {
 pub const STACK_BYTES: usize = 8 << 20;
 
 /// Does not wait for blocking tasks that `work` has abandoned. Those that change a cluster hold its lock.
-pub(super) fn block_on<T>(work: impl Future<Output = Result<T, String>>) -> Result<T, String> {
-    let runtime =
-        tokio::runtime::Builder::new_current_thread().enable_all().build().map_err(|e| e.to_string())?;
+pub(super) fn block_on<T>(work: impl Future<Output = T>) -> io::Result<T> {
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let result = runtime.block_on(work);
     runtime.shutdown_background();
-    result
+    Ok(result)
 }

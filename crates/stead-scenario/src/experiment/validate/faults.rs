@@ -3,7 +3,7 @@
 use super::{Checked, MAX_ENTRIES, MAX_TIME, check_script, check_time, require};
 use crate::{
     Experiment,
-    experiment::{Located, Step, end_us, occurrences},
+    experiment::{Candidates, Located, Step, end_us, occurrences},
     file::{Kind, Random, Target},
 };
 use stead_model::{
@@ -22,7 +22,9 @@ impl Experiment {
             Step::Fault(typed) => self.check_fault(typed, located, !self.targets_of(&step).is_empty()),
             Step::Command(command) => {
                 check_script("run", &command.run)?;
-                command.undo.iter().try_for_each(|undo| check_script("undo", undo))?;
+                if let Some(undo) = &command.undo {
+                    check_script("undo", undo)?;
+                }
                 let can_repeat = rule.every.is_none() || rule.lasts.is_some() || command.undo.is_none();
                 require(can_repeat, "every", "with `undo`, `every` requires `for`")?;
                 self.check_names("node", &command.nodes, located)
@@ -50,39 +52,49 @@ impl Experiment {
         }
         let mut rules = self.expand(rule, located);
         // Which node a target is, and so whether it is its own peer, is only known later.
-        for expanded in rules.iter_mut().filter(|_| has_targets) {
-            if let Action::Link { link, effect: LinkEffect::Filter { peer, .. } } = &mut expanded.action {
+        for expanded in &mut rules {
+            if has_targets
+                && let Action::Link { link, effect: LinkEffect::Filter { peer, .. } } = &mut expanded.action
+            {
                 peer.take_if(|peer| link.node() == Some(peer));
             }
         }
-        rules.iter().try_for_each(|rule| targets.resolve(rule).map(drop))
+        for rule in &rules {
+            targets.resolve(rule)?;
+        }
+        Ok(())
     }
 
     fn check_restartable(&self, names: &[NodeName]) -> Checked {
-        names.iter().flat_map(|name| self.select(name)).try_for_each(|node| {
+        let clients = self.clients();
+        for node in names.iter().flat_map(|name| self.select(name)) {
             let reason = format!("{node} runs a workload, which would not survive the node's restart");
-            require(!self.clients().contains(&node), "node", reason)
-        })
+            require(!clients.contains(&node), "node", reason)?;
+        }
+        Ok(())
     }
 
     fn check_names(&self, key: &str, names: &[NodeName], located: &Located) -> Checked {
-        names.iter().try_for_each(|name| {
+        for name in names {
             let exists = located.contains_key(name) || !self.select(name).is_empty();
-            require(exists, key, format!("no node, role or target has the name {name}"))
-        })
+            require(exists, key, format!("no node, role or target has the name {name}"))?;
+        }
+        Ok(())
     }
 }
 
 pub(super) fn check_faults(experiment: &Experiment, located: &Located) -> Checked {
-    let (duration, mut count) = (experiment.scenario.duration(), 0);
-    for (at, rule) in experiment.scenario.faults.iter().enumerate() {
-        let key = format!("faults[{at}]");
+    let duration = experiment.scenario.duration();
+    let mut count = 0;
+    for (index, rule) in experiment.scenario.faults.iter().enumerate() {
+        let key = format!("faults[{index}]");
         experiment.check_rule(rule, located).map_err(|error| KeyError {
             key: format!("{key}.{}", error.key).trim_end_matches('.').to_owned(),
             ..error
         })?;
         check_time(&format!("{key}.for"), rule.lasts)?;
         require(rule.at < MAX_TIME, format!("{key}.at"), "must be less than 24h")?;
+        // A single event has no duration, but must be before the end.
         let end = rule.at.0 + rule.lasts.map_or(1, |lasts| lasts.0);
         require(
             end <= duration.0,
@@ -103,26 +115,26 @@ pub(super) fn check_faults(experiment: &Experiment, located: &Located) -> Checke
 fn check_image_changes(experiment: &Experiment) -> Checked {
     const REASON: &str = "a change of `image` must not overlap another fault";
     let scenario = &experiment.scenario;
-    let has_change = |rules: &[FaultRule]| rules.iter().any(|rule| rule.image.is_some());
     if let Some(random) = &scenario.random {
-        let may_overlap =
-            has_change(&scenario.faults) || random.image.is_some() && !scenario.faults.is_empty();
+        let has_scripted_change = scenario.faults.iter().any(|rule| rule.image.is_some());
+        let may_overlap = has_scripted_change || (random.image.is_some() && !scenario.faults.is_empty());
         return require(!may_overlap, "faults", format!("{REASON}, so use either `faults` or `random`"));
     }
     let faults = occurrences(&scenario.faults, scenario.duration());
     for change in faults.iter().filter(|rule| rule.image.is_some()) {
-        let overlaps = |other: &FaultRule| {
-            [change.at.0, end_us(change)].iter().any(|time| (other.at.0..end_us(other)).contains(time))
-        };
-        let other = faults.iter().find(|other| other.image.is_none() && overlaps(other));
-        let start = other.map(|other| other.at).unwrap_or_default();
-        require(
-            other.is_none(),
-            "faults",
-            format!("{REASON}, as the one at {} does with that at {start}", change.at),
-        )?;
+        let mut others = faults.iter().filter(|other| other.image.is_none());
+        if let Some(other) = others.find(|other| is_active_at_restart(other, change)) {
+            let reason = format!("{REASON}, as the one at {} does with that at {}", change.at, other.at);
+            return Err(KeyError { key: "faults".to_owned(), reason });
+        }
     }
     Ok(())
+}
+
+/// Nodes restart at the start and at the end of a change. Other faults may happen in between.
+fn is_active_at_restart(fault: &FaultRule, change: &FaultRule) -> bool {
+    let active = fault.at.0..end_us(fault);
+    active.contains(&change.at.0) || active.contains(&end_us(change))
 }
 
 pub(super) fn check_random(experiment: &Experiment, random: &Random, located: &Located) -> Checked {
@@ -141,21 +153,16 @@ pub(super) fn check_random(experiment: &Experiment, random: &Random, located: &L
     for (index, command) in random.commands.iter().enumerate() {
         let key = format!("random.commands[{index}]");
         check_script(&format!("{key}.run"), &command.run)?;
-        command.undo.iter().try_for_each(|undo| check_script(&format!("{key}.undo"), undo))?;
+        if let Some(undo) = &command.undo {
+            check_script(&format!("{key}.undo"), undo)?;
+        }
         experiment.check_names(&format!("{key}.node"), command.node.as_slice(), located)?;
     }
 
-    let (nodes, targets) = experiment.candidates();
-    let can_fail = random.may_fail(nodes.len()) > 0 || nodes.is_empty() && !targets.is_empty();
+    let Candidates { nodes, targets } = experiment.candidates();
+    let can_fail = random.may_fail(nodes.len()) > 0 || (nodes.is_empty() && !targets.is_empty());
     require(can_fail, "random.keep", format!("none of the {} nodes could fail; lower `keep`", nodes.len()))?;
-    // Of the mix, only a power cut is certain to be possible, and its service must have a valid name.
-    let checked = random.kinds.iter().flat_map(|kind| match kind {
-        Kind::Mix => {
-            [Kind::PowerCut].into_iter().chain(random.service.as_ref().map(|_| Kind::Kill)).collect()
-        }
-        kind => vec![*kind],
-    });
-    for kind in checked {
+    for kind in required_kinds(random) {
         for name in nodes.iter().chain(&targets) {
             experiment.check_kind(kind, name, located).map_err(|error| KeyError {
                 key: format!("random.{}", if error.key.ends_with("service") { "service" } else { "kinds" }),
@@ -164,6 +171,23 @@ pub(super) fn check_random(experiment: &Experiment, random: &Random, located: &L
         }
     }
     Ok(())
+}
+
+/// Returns the kinds that every candidate must be able to have.
+fn required_kinds(random: &Random) -> Vec<Kind> {
+    let mut kinds = Vec::new();
+    for &kind in &random.kinds {
+        if kind != Kind::Mix {
+            kinds.push(kind);
+            continue;
+        }
+        // Of the mix, only a power cut is certain to be possible, and its service must have a valid name.
+        kinds.push(Kind::PowerCut);
+        if random.service.is_some() {
+            kinds.push(Kind::Kill);
+        }
+    }
+    kinds
 }
 
 /// Refuses the keys that lack their kind, and the kinds that lack their key.

@@ -27,7 +27,8 @@ fn require(holds: bool, key: impl Into<String>, reason: impl Into<String>) -> Ch
 }
 
 pub(super) fn validate(experiment: &Experiment) -> Checked {
-    let (scenario, spec) = (&experiment.scenario, &experiment.cluster.spec);
+    let scenario = &experiment.scenario;
+    let spec = &experiment.cluster.spec;
     require(!spec.is_bare_metal(), "cluster", "bare metal has no faults")?;
     require(spec.faults.is_empty(), "cluster", "the cluster file has `faults`; move them to this file")?;
     let lengths = [
@@ -44,15 +45,17 @@ pub(super) fn validate(experiment: &Experiment) -> Checked {
     check_time("duration", scenario.duration)?;
     check_time("timeout", scenario.timeout)?;
     for (list, commands) in [("setup", &scenario.setup), ("checks.commands", &scenario.checks.commands)] {
-        for (at, command) in commands.iter().enumerate() {
-            check_command(experiment, &format!("{list}[{at}]"), command)?;
+        for (index, command) in commands.iter().enumerate() {
+            check_command(experiment, &format!("{list}[{index}]"), command)?;
         }
     }
     check_setup(experiment)?;
     check_workloads(experiment)?;
     let located = check_targets(experiment)?;
     check_faults(experiment, &located)?;
-    scenario.random.iter().try_for_each(|random| check_random(experiment, random, &located))?;
+    if let Some(random) = &scenario.random {
+        check_random(experiment, random, &located)?;
+    }
     let has_checks =
         !scenario.checks.is_empty() || scenario.workload.iter().any(|workload| !workload.checks.is_empty());
     require(has_checks, "checks", "set at least one check, such as `recovers_within`")?;
@@ -65,20 +68,20 @@ fn check_checks(key: &str, checks: &Checks, has_program: bool) -> Checked {
     check_time(&format!("{key}.recovers_within"), checks.recovers_within)?;
     for (index, pattern) in checks.log_patterns().enumerate() {
         let key = format!("{key}.fail_on_log[{index}]");
-        match pattern {
-            Ok(pattern) => require(!pattern.is_match(""), key, "the pattern matches an empty line")?,
-            // The last line has the reason, and the others draw the position.
-            Err(error) => require(
-                false,
-                key,
-                error.to_string().lines().last().unwrap_or_default().replace("error: ", ""),
-            )?,
-        }
+        let pattern = pattern.map_err(|error| KeyError { key: key.clone(), reason: regex_reason(&error) })?;
+        require(!pattern.is_match(""), key, "the pattern matches an empty line")?;
     }
     for check in checks::configured(checks).filter(|check| check.topic() == Topic::Data) {
         require(has_program, format!("{key}.{}", check.name()), "this check needs a workload with `run`")?;
     }
     Ok(())
+}
+
+/// The last line of the message has the reason, and the others draw the position.
+fn regex_reason(error: &regex::Error) -> String {
+    let message = error.to_string();
+    let last_line = message.lines().last().unwrap_or_default();
+    last_line.replace("error: ", "")
 }
 
 fn check_checks_of_workload(key: &str, checks: &Checks, is_program: bool) -> Checked {
@@ -105,10 +108,9 @@ fn check_script(key: &str, script: &str) -> Checked {
 
 fn check_command(experiment: &Experiment, key: &str, Command { run, node }: &Command) -> Checked {
     check_script(&format!("{key}.run"), run)?;
-    node.iter().try_for_each(|node| {
-        let exists = experiment.topology.node(node.as_str()).is_some();
-        require(exists, format!("{key}.node"), format!("node {node} not found"))
-    })
+    let Some(node) = node else { return Ok(()) };
+    let exists = experiment.topology.node(node.as_str()).is_some();
+    require(exists, format!("{key}.node"), format!("node {node} not found"))
 }
 
 fn check_setup(experiment: &Experiment) -> Checked {
@@ -121,8 +123,8 @@ fn check_setup(experiment: &Experiment) -> Checked {
 fn check_workloads(experiment: &Experiment) -> Checked {
     let workloads = &experiment.scenario.workload;
     require(!workloads.is_empty(), "workload", "add a probe or a program, or nothing observes the faults")?;
-    for (at, workload) in workloads.iter().enumerate() {
-        let key = format!("workload[{at}]");
+    for (index, workload) in workloads.iter().enumerate() {
+        let key = format!("workload[{index}]");
         let sources = [&workload.http, &workload.tcp, &workload.run].into_iter().flatten().count();
         let sources = sources + usize::from(workload.probe.is_some());
         require(sources == 1, &key, "set exactly one of `http`, `tcp`, `probe` and `run`")?;
@@ -140,9 +142,7 @@ fn check_workloads(experiment: &Experiment) -> Checked {
             }
             None => require(workload.node.is_none(), format!("{key}.node"), "a probe runs on this host")?,
         }
-        if let Some(Err(reason)) = experiment.endpoint(workload) {
-            return Err(KeyError { key, reason });
-        }
+        experiment.endpoint(workload).map_err(|reason| KeyError { key, reason })?;
     }
     Ok(())
 }
@@ -169,8 +169,9 @@ fn check_node_probe(experiment: &Experiment, key: &str, workload: &Workload) -> 
 
 /// Returns placeholder nodes for each target, with which the faults are checked.
 fn check_targets(experiment: &Experiment) -> Result<Located, KeyError> {
-    let (members, mut located) = (experiment.members(), Located::new());
-    for (at, (name, target)) in experiment.scenario.targets.iter().enumerate() {
+    let members = experiment.members();
+    let mut located = Located::new();
+    for (index, (name, target)) in experiment.scenario.targets.iter().enumerate() {
         let key = format!("targets.{name}");
         require(experiment.select(name).is_empty(), &key, "a node or role already has this name")?;
         let sources = [&target.run, &target.pod, &target.zone, &target.labels, &target.owner, &target.lease];
@@ -193,14 +194,18 @@ fn check_targets(experiment: &Experiment) -> Result<Located, KeyError> {
         }
         let nodes = match &target.zone {
             Some(zone) => experiment.zone(zone),
-            None => Vec::from_iter(members.iter().cycle().nth(at).cloned()),
+            // Different targets get different nodes, so that a partition between two of them is valid.
+            None => Vec::from_iter(members.iter().cycle().nth(index).cloned()),
         };
         require(
             !nodes.is_empty(),
             &key,
             "no node is in this zone; outside Kubernetes, give each zone a role",
         )?;
-        let pods = Vec::from_iter(target.selects_pods().then(|| Process::Pod(format!("default/{name}"))));
+        let mut pods = Vec::new();
+        if target.selects_pods() {
+            pods.push(Process::Pod(format!("default/{name}")));
+        }
         located.insert(name.clone(), Location { nodes, pods });
     }
     Ok(located)
@@ -225,14 +230,6 @@ fn check_pod_selection(experiment: &Experiment, key: &str, target: &Target) -> C
     require(may_have_pods, key, "pods require Kubernetes")?;
 
     // These values become words of a shell command.
-    let consists_of = |text: &str, punctuation: &str| {
-        let is_allowed = |c: char| c.is_ascii_alphanumeric() || punctuation.contains(c);
-        (1..=MAX_SELECTOR_BYTES).contains(&text.trim().len()) && text.chars().all(is_allowed)
-    };
-    let is_name = |text: &str| consists_of(text, "-.");
-    let is_owner =
-        |text: &str| text.split_once('/').is_some_and(|(kind, name)| is_name(kind) && is_name(name));
-    let is_selector = |text: &str| consists_of(text, "-_./=!,() ");
     require(
         target.labels.as_deref().is_none_or(is_selector),
         format!("{key}.labels"),
@@ -253,6 +250,24 @@ fn check_pod_selection(experiment: &Experiment, key: &str, target: &Target) -> C
         format!("{key}.namespace"),
         "expected a namespace's name",
     )
+}
+
+fn is_name(text: &str) -> bool {
+    consists_of(text, "-.")
+}
+
+fn is_owner(text: &str) -> bool {
+    text.split_once('/').is_some_and(|(kind, name)| is_name(kind) && is_name(name))
+}
+
+fn is_selector(text: &str) -> bool {
+    consists_of(text, "-_./=!,() ")
+}
+
+/// Returns whether a text has only letters, digits and `punctuation`, and is neither blank nor too long.
+fn consists_of(text: &str, punctuation: &str) -> bool {
+    let has_valid_length = (1..=MAX_SELECTOR_BYTES).contains(&text.trim().len());
+    has_valid_length && text.chars().all(|c| c.is_ascii_alphanumeric() || punctuation.contains(c))
 }
 
 #[cfg(test)]
