@@ -44,7 +44,7 @@ pub(super) fn count<'a>(operations: impl Iterator<Item = &'a Operation>) -> Vec<
 }
 
 fn without_long_numbers(text: &str) -> String {
-    let runs = text.as_bytes().chunk_by(|one, other| one.is_ascii_digit() == other.is_ascii_digit());
+    let runs = text.as_bytes().chunk_by(|byte, next| byte.is_ascii_digit() == next.is_ascii_digit());
     let kept = runs.filter(|run| !run[0].is_ascii_digit() || run.len() <= MAX_CODE_DIGITS);
     kept.map(String::from_utf8_lossy).collect()
 }

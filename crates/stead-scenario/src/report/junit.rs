@@ -1,6 +1,6 @@
 //! The report for CI systems: one test suite for each seed, and one test case for each check.
 
-use super::Report;
+use super::{Report, RunReport};
 use crate::checks::Verdict;
 use maud::{Markup, PreEscaped, html};
 use stead_model::text::{one_line, printable};
@@ -13,28 +13,15 @@ fn xml(text: &str) -> String {
 impl Report {
     /// An inconclusive check is an error, so that it does not count as a pass.
     pub fn to_junit(&self) -> String {
-        let case = |suite: &str, name: &str, verdict, summary: &str, details: &str| -> Markup {
-            let (message, details) = (xml(&one_line(summary)), xml(details));
-            html! {
-                testcase classname=(xml(suite)) name=(xml(&one_line(name))) {
-                    @match verdict {
-                        Verdict::Passed => {},
-                        Verdict::Inconclusive => error message=(message) { (details) },
-                        Verdict::Failed => failure message=(message) { (details) },
-                    }
-                }
-            }
-        };
         let document = html! {
             (PreEscaped(r#"<?xml version="1.0" encoding="UTF-8"?>"#)) "\n"
             testsuites name=(xml(&self.scenario)) {
                 @for run in &self.runs {
                     @let suite = format!("{} seed {}", self.scenario, run.seed);
-                    @let count = |verdict| run.findings.iter().filter(|found| found.verdict == verdict).count();
-                    testsuite name=(xml(&suite)) tests=(run.findings.len()) failures=(count(Verdict::Failed))
-                        errors=(count(Verdict::Inconclusive)) time=(run.stopped_us as f64 / 1e6) {
-                        @for found in &run.findings {
-                            (case(&suite, &found.check, found.verdict, &found.summary, &run.finding(found)))
+                    testsuite name=(xml(&suite)) tests=(run.findings.len()) failures=(count(run, Verdict::Failed))
+                        errors=(count(run, Verdict::Inconclusive)) time=(run.stopped_us as f64 / 1e6) {
+                        @for finding in &run.findings {
+                            (case(&suite, &finding.check, finding.verdict, &finding.summary, &run.finding(finding)))
                         }
                         system-out { (xml(&run.details())) }
                     }
@@ -48,6 +35,24 @@ impl Report {
             "\n"
         };
         document.into_string()
+    }
+}
+
+fn count(run: &RunReport, verdict: Verdict) -> usize {
+    run.findings.iter().filter(|finding| finding.verdict == verdict).count()
+}
+
+fn case(suite: &str, name: &str, verdict: Verdict, summary: &str, details: &str) -> Markup {
+    let message = xml(&one_line(summary));
+    let details = xml(details);
+    html! {
+        testcase classname=(xml(suite)) name=(xml(&one_line(name))) {
+            @match verdict {
+                Verdict::Passed => {},
+                Verdict::Inconclusive => error message=(message) { (details) },
+                Verdict::Failed => failure message=(message) { (details) },
+            }
+        }
     }
 }
 

@@ -52,7 +52,8 @@ pub(super) fn draw(finding: &Finding) -> Markup {
                 line.grid x1=(LEFT) x2=(width) y1=(y + LANE_HEIGHT / 2.0) y2=(y + LANE_HEIGHT / 2.0) {}
             }
             @for (index, operation) in operations.iter().enumerate() {
-                @let (Bar { left, right }, y) = (bars[index], top(operation.process));
+                @let Bar { left, right } = bars[index];
+                @let y = top(operation.process);
                 g {
                     title { (one_line(operation)) }
                     rect.bar.culprit[index == culprit].unknown[operation.outcome == Outcome::Info]

@@ -11,7 +11,7 @@ use crate::{
     KnownPoint, Scenario,
     checks::{Finding, Verdict, assertions, availability, counted, exits, proof, seconds},
     file::Assertions,
-    history::{Assertion, History, Outcome},
+    history::{Assertion, History, Operation, Outcome},
     logs::Excerpts,
     schedule::Schedule,
 };
@@ -116,10 +116,9 @@ pub struct Smallest {
 
 impl Report {
     pub fn new(scenario: &str) -> Self {
-        let (scenario, verdict) = (scenario.to_owned(), Verdict::Inconclusive);
         Self {
-            scenario,
-            verdict,
+            scenario: scenario.to_owned(),
+            verdict: Verdict::Inconclusive,
             problems: Vec::new(),
             runs: Vec::new(),
             crash_points: Vec::new(),
@@ -135,11 +134,15 @@ impl Report {
         let faults = self.runs.iter().flat_map(|run| &run.faults);
         let hits = faults.clone().filter(|fault| fault.hit_working_system).count();
         let total = faults.count();
-        let missed = match self.runs.iter().map(|run| run.missed.len()).sum() {
-            0 => String::new(),
-            missed => format!(", and {missed} more did not occur"),
-        };
-        (total > 0).then(|| format!("{hits} of {} hit a working system{missed}", counted(total, "fault")))
+        if total == 0 {
+            return None;
+        }
+        let mut line = format!("{hits} of {} hit a working system", counted(total, "fault"));
+        let missed: usize = self.runs.iter().map(|run| run.missed.len()).sum();
+        if missed > 0 {
+            line += &format!(", and {missed} more did not occur");
+        }
+        Some(line)
     }
 
     /// Adds a problem if the scenario requires all assertions, and no run has satisfied some of them.
@@ -151,78 +154,42 @@ impl Report {
 
     /// Sets the verdict from the runs and the problems.
     pub fn conclude(&mut self) {
-        let of_problems = self.problems.first().map(|_| Verdict::Inconclusive);
-        self.verdict =
-            self.runs.iter().map(|run| run.verdict).chain(of_problems).max().unwrap_or(Verdict::Inconclusive);
+        self.verdict = self.runs.iter().map(|run| run.verdict).max().unwrap_or(Verdict::Inconclusive);
+        if !self.problems.is_empty() {
+            self.verdict = self.verdict.max(Verdict::Inconclusive);
+        }
     }
 
-    /// Returns a line such as `failed: 2 of 10 seeds failed, 8 passed`.
+    /// Returns a line such as `test.yaml failed (10 seeds: 2 failed, 8 passed)`.
     fn headline(&self) -> String {
-        let count = |verdict| {
-            let count = self.runs.iter().filter(|run| run.verdict == verdict).count();
-            (count > 0).then(|| format!("{count} {verdict}"))
-        };
-        let counts = Vec::from_iter(
-            [Verdict::Failed, Verdict::Inconclusive, Verdict::Passed].into_iter().filter_map(count),
-        );
-        match self.runs.len() {
-            0 | 1 => format!("{} {}", self.scenario, self.verdict),
-            seeds => format!("{} {} ({seeds} seeds: {})", self.scenario, self.verdict, counts.join(", ")),
+        let Self { scenario, verdict, runs, .. } = self;
+        if runs.len() <= 1 {
+            return format!("{scenario} {verdict}");
         }
+        let mut counts = Vec::new();
+        for verdict in [Verdict::Failed, Verdict::Inconclusive, Verdict::Passed] {
+            let count = runs.iter().filter(|run| run.verdict == verdict).count();
+            if count > 0 {
+                counts.push(format!("{count} {verdict}"));
+            }
+        }
+        format!("{scenario} {verdict} ({} seeds: {})", runs.len(), counts.join(", "))
     }
 }
 
 impl RunReport {
     pub fn new(history: &History, findings: Vec<Finding>) -> Self {
-        let workload = |(at, name): (usize, &String)| {
-            let count = |outcome| {
-                history.operations.iter().filter(|one| one.workload == at && one.outcome == outcome).count()
-            };
-            let outage = availability::longest_outage(history, at);
-            WorkloadReport {
-                name: name.clone(),
-                ok: count(Outcome::Ok),
-                fail: count(Outcome::Fail),
-                info: count(Outcome::Info),
-                longest_outage_us: outage.end - outage.start,
-                recovery_us: availability::recovery(history, at, history.stopped_us).time_us(),
-                errors: errors::count(history.operations_of(at)),
-            }
-        };
-        let hits = proof::hits(history);
-        let faults = history.faults.iter().enumerate().map(|(at, fault)| {
-            // Faults that overlap share their errors.
-            let next = history.faults[at + 1..].iter().find(|next| next.start_us >= fault.end_us);
-            let until = next.map_or(history.stopped_us, |next| next.start_us);
-            let [from, to] = [fault.start_us, until.max(fault.start_us)]
-                .map(|time| history.operations.partition_point(|one| one.start_us < time));
-            let errors = Vec::from_iter(
-                history.operations[from..to].iter().filter(|one| one.end_us.is_some() && !one.is_answered()),
-            );
-            let span = errors.first().zip(errors.iter().filter_map(|one| one.end_us).max());
-            FaultReport {
-                index: fault.index,
-                description: fault.description.clone(),
-                start_us: fault.start_us,
-                end_us: fault.end_us,
-                operations: to - from,
-                errors: errors.len(),
-                errors_for_us: span.map_or(0, |(first, end)| end - first.start_us),
-                hit_working_system: hits[at],
-            }
-        });
+        let workloads = (0..history.workloads.len()).map(|index| WorkloadReport::new(history, index));
+        let hits = proof::hits(history).into_iter().enumerate();
+        let faults = hits.map(|(position, is_hit)| FaultReport::new(history, position, is_hit));
+        let assertion_log = history.services.as_ref().and_then(|services| services.assertions.as_ref());
         Self {
             seed: history.seed,
-            verdict: findings.iter().map(|found| found.verdict).max().unwrap_or(Verdict::Inconclusive),
-            workloads: history.workloads.iter().enumerate().map(workload).collect(),
+            verdict: findings.iter().map(|finding| finding.verdict).max().unwrap_or(Verdict::Inconclusive),
+            workloads: workloads.collect(),
             faults: faults.collect(),
             missed: history.missed.clone(),
-            assertions: history
-                .services
-                .iter()
-                .flat_map(|services| &services.assertions)
-                .flat_map(|log| log.assertions.clone())
-                .collect(),
+            assertions: assertion_log.map(|log| log.assertions.clone()).unwrap_or_default(),
             start_us: history.start_us.unwrap_or_default(),
             stopped_us: history.stopped_us,
             exits: exits::unexplained(history).count(),
@@ -232,17 +199,21 @@ impl RunReport {
         }
     }
 
+    /// Returns the first finding with the run's verdict.
+    fn decisive_finding(&self) -> Option<&Finding> {
+        self.findings.iter().find(|finding| finding.verdict == self.verdict)
+    }
+
     /// Returns when the first check broke.
     pub(crate) fn moment_us(&self) -> Option<u64> {
-        self.findings.iter().filter_map(|found| found.moment_us).min()
+        self.findings.iter().filter_map(|finding| finding.moment_us).min()
     }
 
     /// Returns the positions of the faults in the schedule, the nearest to the failure first.
     pub(crate) fn suspects(&self) -> Vec<usize> {
-        let moment = self.moment_us().unwrap_or(self.stopped_us);
+        let moment_us = self.moment_us().unwrap_or(self.stopped_us);
         let mut faults = Vec::from_iter(&self.faults);
-        faults
-            .sort_by_key(|fault| fault.start_us.saturating_sub(moment) + moment.saturating_sub(fault.end_us));
+        faults.sort_by_key(|fault| fault.distance_us(moment_us));
         faults.iter().map(|fault| fault.index).collect()
     }
 
@@ -253,6 +224,33 @@ impl RunReport {
 }
 
 impl FaultReport {
+    /// `position` is an index of [`History::faults`].
+    fn new(history: &History, position: usize, hit_working_system: bool) -> Self {
+        let fault = &history.faults[position];
+        // Faults that overlap share their errors.
+        let next = history.faults[position + 1..].iter().find(|next| next.start_us >= fault.end_us);
+        let until_us = next.map_or(history.stopped_us, |next| next.start_us);
+        let operations = history.started_since(fault.start_us);
+        let operations = &operations[..operations.partition_point(|operation| operation.start_us < until_us)];
+        let errors: Vec<&Operation> =
+            operations.iter().filter(|operation| operation.error_us().is_some()).collect();
+        Self {
+            index: fault.index,
+            description: fault.description.clone(),
+            start_us: fault.start_us,
+            end_us: fault.end_us,
+            operations: operations.len(),
+            errors: errors.len(),
+            errors_for_us: span_us(&errors).unwrap_or(0),
+            hit_working_system,
+        }
+    }
+
+    /// Returns 0 for a time during the fault.
+    fn distance_us(&self, time_us: u64) -> u64 {
+        self.start_us.saturating_sub(time_us) + time_us.saturating_sub(self.end_us)
+    }
+
     fn impact(&self) -> String {
         let impact = match self.errors {
             0 => format!("none of {} operations failed", self.operations),
@@ -266,11 +264,36 @@ impl FaultReport {
     }
 }
 
+/// Returns the time from the first start to the last end of operations that are sorted by their start.
+fn span_us(operations: &[&Operation]) -> Option<u64> {
+    let start_us = operations.first()?.start_us;
+    let end_us = operations.iter().filter_map(|operation| operation.end_us).max()?;
+    Some(end_us - start_us)
+}
+
+fn count_outcome(history: &History, workload: usize, outcome: Outcome) -> usize {
+    history.operations_of(workload).filter(|operation| operation.outcome == outcome).count()
+}
+
 impl WorkloadReport {
+    fn new(history: &History, workload: usize) -> Self {
+        let outage = availability::longest_outage(history, workload);
+        Self {
+            name: history.workloads[workload].clone(),
+            ok: count_outcome(history, workload, Outcome::Ok),
+            fail: count_outcome(history, workload, Outcome::Fail),
+            info: count_outcome(history, workload, Outcome::Info),
+            longest_outage_us: outage.end - outage.start,
+            recovery_us: availability::recovery(history, workload, history.stopped_us).time_us(),
+            errors: errors::count(history.operations_of(workload)),
+        }
+    }
+
     fn summary(&self) -> String {
-        let recovery = self
-            .recovery_us
-            .map_or("not recovered".to_owned(), |us| format!("recovered after {}", seconds(us)));
+        let recovery = match self.recovery_us {
+            Some(time_us) => format!("recovered after {}", seconds(time_us)),
+            None => "not recovered".to_owned(),
+        };
         let Self { ok, fail, info, .. } = self;
         format!(
             "{ok} ok, {fail} failed, {info} unknown; longest outage {}; {recovery}",

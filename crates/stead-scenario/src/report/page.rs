@@ -60,12 +60,12 @@ fn overview(runs: &[RunReport], shown: &[&RunReport]) -> Markup {
             @for run in runs {
                 tr {
                     td {
-                        @if shown.iter().any(|own| own.seed == run.seed) { a href={ "#seed-" (run.seed) } { (run.seed) } }
+                        @if shown.iter().any(|other| other.seed == run.seed) { a href={ "#seed-" (run.seed) } { (run.seed) } }
                         @else { (run.seed) }
                     }
                     td.source { (verdict(run.verdict)) }
                     td { (run.faults.len()) }
-                    td { @if let Some(found) = run.findings.iter().find(|found| found.verdict == run.verdict) { (found.headline()) } }
+                    td { @if let Some(finding) = run.decisive_finding() { (finding.headline()) } }
                 }
             }
         }
@@ -93,13 +93,13 @@ fn section(run: &RunReport) -> Markup {
             }
         }
         @for missed in &run.missed { p { "Did not occur: " (one_line(missed)) } }
-        @for own in &run.workloads { (workload(run, own)) }
-        @for found in &run.findings { (finding(run, found)) }
+        @for workload in &run.workloads { (workload_section(run, workload)) }
+        @for finding in &run.findings { (finding_section(run, finding)) }
         (logs("Logs around the findings, exits and restarts", &run.logs, run.start_us))
     }
 }
 
-fn workload(run: &RunReport, workload: &WorkloadReport) -> Markup {
+fn workload_section(run: &RunReport, workload: &WorkloadReport) -> Markup {
     html! {
         p { code { (one_line(&workload.name)) } ": " (workload.summary()) }
         table.lines {
@@ -114,14 +114,14 @@ fn workload(run: &RunReport, workload: &WorkloadReport) -> Markup {
     }
 }
 
-fn finding(run: &RunReport, found: &Finding) -> Markup {
+fn finding_section(run: &RunReport, finding: &Finding) -> Markup {
     html! {
-        h3 { (one_line(&found.check)) ": " (verdict(found.verdict)) }
-        p.summary { (printable(&found.summary)) }
-        (lanes::draw(found))
+        h3 { (one_line(&finding.check)) ": " (verdict(finding.verdict)) }
+        p.summary { (printable(&finding.summary)) }
+        (lanes::draw(finding))
         table.lines {
-            @for (index, operation) in found.operations.iter().enumerate() {
-                tr.mark[found.culprit == Some(index)] {
+            @for (index, operation) in finding.operations.iter().enumerate() {
+                tr.mark[finding.culprit == Some(index)] {
                     td { (run.time(operation.start_us)) }
                     td.source { @if let Some(end_us) = operation.end_us { "to " (run.time(end_us)) } }
                     td { (one_line(operation)) }

@@ -1,6 +1,6 @@
 //! The report for the terminal.
 
-use super::{Report, RunReport, WorkloadReport, seconds};
+use super::{FaultReport, Report, RunReport, WorkloadReport, seconds};
 use crate::checks::{Finding, Verdict, counted};
 use std::fmt;
 use stead_model::text::one_line;
@@ -12,30 +12,30 @@ const MOMENT_US: u64 = 50_000;
 
 impl fmt::Display for Report {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        // Of several runs, only the first with the worst verdict is shown in full.
         let detailed = self.runs.iter().find(|run| run.verdict == self.verdict).map(|run| run.seed);
         for run in &self.runs {
-            if self.runs.len() == 1 || run.verdict != Verdict::Passed && Some(run.seed) == detailed {
-                writeln!(f, "seed {}: {}\n{}", run.seed, run.verdict, run.details())?;
-            } else if let Some(found) = run.findings.iter().find(|found| found.verdict == run.verdict)
-                && run.verdict != Verdict::Passed
-            {
-                writeln!(f, "seed {}: {}: {}", run.seed, run.verdict, found.headline())?;
+            let RunReport { seed, verdict, .. } = run;
+            let has_passed = *verdict == Verdict::Passed;
+            if self.runs.len() == 1 || (!has_passed && Some(*seed) == detailed) {
+                writeln!(f, "seed {seed}: {verdict}\n{}", run.details())?;
+            } else if !has_passed && let Some(finding) = run.decisive_finding() {
+                writeln!(f, "seed {seed}: {verdict}: {}", finding.headline())?;
             } else if run.exits > 0 {
-                writeln!(
-                    f,
-                    "seed {}: {}, with {} that no fault caused",
-                    run.seed,
-                    run.verdict,
-                    counted(run.exits, "exit")
-                )?;
+                let exits = counted(run.exits, "exit");
+                writeln!(f, "seed {seed}: {verdict}, with {exits} that no fault caused")?;
             }
         }
         if let Some(smallest) = &self.smallest {
             writeln!(f, "{}", smallest.summary())?;
-            smallest.schedule.lines().try_for_each(|line| writeln!(f, "  {line}"))?;
+            for line in smallest.schedule.lines() {
+                writeln!(f, "  {line}")?;
+            }
             writeln!(f, "wrote {}\n", smallest.file.display())?;
         }
-        self.problems.iter().try_for_each(|problem| writeln!(f, "{}", indented(problem)))?;
+        for problem in &self.problems {
+            writeln!(f, "{}", indented(problem))?;
+        }
         if let Some(cluster) = &self.kept {
             writeln!(f, "kept cluster {cluster}; remove it with `stead down {cluster}`")?;
         }
@@ -54,39 +54,49 @@ fn indented(text: &str) -> String {
 impl RunReport {
     /// Returns the faults, the workloads and the findings, on indented lines.
     pub(super) fn details(&self) -> String {
-        let faults = self.faults.iter().map(|fault| {
-            let start = self.time(fault.start_us);
-            let lasts = match fault.end_us.saturating_sub(fault.start_us) {
-                ..MOMENT_US => String::new(),
-                lasts_us => format!(" for {}", seconds(lasts_us)),
-            };
-            format!("  {start:>9}  {}{lasts}: {}\n", one_line(&fault.description), fault.impact())
-        });
-        let workloads = self.workloads.iter().filter(|workload| workload.ok > 0);
-        let workloads = workloads.map(|workload| self.workload(workload));
-        let missed = self.missed.iter().map(|missed| format!("  did not occur: {}\n", one_line(missed)));
-        faults
-            .chain(missed)
-            .chain(workloads)
-            .chain(self.findings.iter().map(|found| self.finding(found)))
-            .collect()
+        let mut text = String::new();
+        for fault in &self.faults {
+            text += &self.fault(fault);
+        }
+        for missed in &self.missed {
+            text += &format!("  did not occur: {}\n", one_line(missed));
+        }
+        for workload in self.workloads.iter().filter(|workload| workload.ok > 0) {
+            text += &self.workload(workload);
+        }
+        for finding in &self.findings {
+            text += &self.finding(finding);
+        }
+        text
+    }
+
+    fn fault(&self, fault: &FaultReport) -> String {
+        let start = self.time(fault.start_us);
+        let lasts = match fault.end_us.saturating_sub(fault.start_us) {
+            ..MOMENT_US => String::new(),
+            lasts_us => format!(" for {}", seconds(lasts_us)),
+        };
+        format!("  {start:>9}  {}{lasts}: {}\n", one_line(&fault.description), fault.impact())
     }
 
     fn workload(&self, workload: &WorkloadReport) -> String {
         let mut text = format!("  {}: {}\n", one_line(&workload.name), workload.summary());
-        for error in workload.errors.iter().take(MAX_ERRORS).filter(|_| self.verdict != Verdict::Passed) {
+        if self.verdict == Verdict::Passed {
+            return text;
+        }
+        for error in workload.errors.iter().take(MAX_ERRORS) {
             text +=
                 &format!("    {:>7} x  {}: {}\n", error.count, one_line(&error.f), one_line(&error.error));
         }
         text
     }
 
-    pub(super) fn finding(&self, found: &Finding) -> String {
-        let evidence = found
-            .operations
-            .iter()
-            .map(|one| format!("    {:>9}  {}\n", self.time(one.start_us), one_line(one)));
-        let line = format!("  {} {}: {}\n", one_line(&found.check), found.verdict, indented(&found.summary));
-        [line].into_iter().chain(evidence).collect()
+    pub(super) fn finding(&self, finding: &Finding) -> String {
+        let mut text =
+            format!("  {} {}: {}\n", one_line(&finding.check), finding.verdict, indented(&finding.summary));
+        for operation in &finding.operations {
+            text += &format!("    {:>9}  {}\n", self.time(operation.start_us), one_line(operation));
+        }
+        text
     }
 }

@@ -157,24 +157,35 @@ fn plots(history: &History) -> Vec<Plot<'_>> {
     plots
 }
 
+/// Returns the position of an operation in the plot that ends at `bottom`.
+fn point(operation: &Operation, axis: Axis, bottom: f64) -> (i32, i32) {
+    let end_us = operation.end_us.unwrap_or(axis.end_us);
+    let latency_us = end_us.saturating_sub(operation.start_us).max(1);
+    // The lowest of the decades is 100 µs.
+    let decades = (latency_us as f64 / 100.0).log10();
+    let height = (decades * DECADE_HEIGHT).clamp(0.0, PLOT_HEIGHT);
+    (axis.x(operation.start_us) as i32, (bottom - height) as i32)
+}
+
 impl Plot<'_> {
-    fn draw(&self, findings: &[Finding], axis: Axis, bottom: f64) -> Markup {
-        let point = |operation: &Operation| {
-            let latency_us =
-                operation.end_us.unwrap_or(axis.end_us).saturating_sub(operation.start_us).max(1);
-            let height = ((latency_us as f64 / 100.0).log10() * DECADE_HEIGHT).clamp(0.0, PLOT_HEIGHT);
-            (axis.x(operation.start_us) as i32, (bottom - height) as i32)
-        };
+    /// Returns an SVG path with a dot for each selected operation.
+    fn dots(&self, axis: Axis, bottom: f64, is_selected: fn(&Operation) -> bool) -> String {
         // Operations that would cover each other are drawn once, which limits the size of the drawing.
-        let dots = |is_shown: fn(&Operation) -> bool| {
-            let shown =
-                self.operations.iter().copied().filter(|own| own.start_us >= axis.start_us && is_shown(own));
-            let cells: BTreeSet<(i32, i32)> = shown.map(point).map(|(x, y)| (x / 2 * 2, y / 2 * 2)).collect();
-            cells.iter().fold(String::new(), |mut path, (x, y)| {
-                let _ = write!(path, "M{x} {y}h0");
-                path
-            })
-        };
+        let mut cells = BTreeSet::new();
+        for operation in &self.operations {
+            if operation.start_us >= axis.start_us && is_selected(operation) {
+                let (x, y) = point(operation, axis, bottom);
+                cells.insert((x / 2 * 2, y / 2 * 2));
+            }
+        }
+        let mut path = String::new();
+        for (x, y) in cells {
+            let _ = write!(path, "M{x} {y}h0");
+        }
+        path
+    }
+
+    fn draw(&self, findings: &[Finding], axis: Axis, bottom: f64) -> Markup {
         let evidence = findings.iter().flat_map(|finding| &finding.operations);
         html! {
             text.title x=(LEFT) y=(bottom - PLOT_HEIGHT - 8.0) { (self.title) }
@@ -183,11 +194,11 @@ impl Plot<'_> {
                 line.grid x1=(LEFT) x2=(RIGHT) y1=(y) y2=(y) {}
                 text x=(LEFT - 8.0) y=(y + 4.0) text-anchor="end" { (name) }
             }
-            path.ok d=(dots(Operation::is_answered)) {}
-            path.fail d=(dots(|operation| operation.outcome == Outcome::Fail && !operation.is_answered())) {}
-            path.info d=(dots(|operation| operation.outcome == Outcome::Info)) {}
+            path.ok d=(self.dots(axis, bottom, Operation::is_answered)) {}
+            path.fail d=(self.dots(axis, bottom, |operation| operation.outcome == Outcome::Fail && !operation.is_answered())) {}
+            path.info d=(self.dots(axis, bottom, |operation| operation.outcome == Outcome::Info)) {}
             @for operation in evidence.filter(|operation| self.operations.contains(operation)) {
-                @let (x, y) = point(operation);
+                @let (x, y) = point(operation, axis, bottom);
                 circle.evidence cx=(x) cy=(y) r="5" { title { (one_line(operation)) } }
             }
         }
