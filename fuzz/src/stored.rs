@@ -1,9 +1,10 @@
 //! Targets for kernels, saved clusters and snapshots.
 
 use std::{io::Cursor, path::Component};
-use stead_cluster::{Record, archive::check_entries, snapshot::Snapshot};
+use stead_cluster::Record;
 use stead_image::kernel::bzimage;
 use stead_model::format;
+use stead_operations::{archive::check_entries, snapshot::Snapshot};
 
 /// A kernel that is extracted from a bzImage must have a PVH entry point.
 pub fn kernel_image(data: &[u8]) {

@@ -3,7 +3,7 @@
 use crate::ClusterError;
 
 /// Runs `f` on a blocking thread. If `f` panics, the error names it as `task`.
-pub(crate) async fn blocking<T: Send + 'static>(
+pub async fn blocking<T: Send + 'static>(
     task: &'static str,
     f: impl FnOnce() -> T + Send + 'static,
 ) -> Result<T, ClusterError> {

@@ -47,7 +47,7 @@ impl Failure for Conflict {
 pub fn conflict(host: &Host, spec: &ClusterSpec) -> Result<Option<Conflict>, ClusterError> {
     let (cluster, layout) = (spec.name.clone(), host.layout(&spec.name));
     formats::check_cluster(&layout)?;
-    if host.is_bare_metal(&cluster)? {
+    if !host.site(&cluster)?.controls(crate::Capability::Machines) {
         return Ok(Some(Conflict::BareMetal(cluster)));
     }
     let Some(record) = Record::load(&layout)? else { return Ok(None) };
@@ -81,7 +81,7 @@ pub fn cluster_file(record: &Record) -> Result<String, ClusterError> {
 }
 
 /// Converts a cluster file to a value without the keys that are unset.
-pub(crate) fn to_value(spec: &ClusterSpec) -> Value {
+pub fn to_value(spec: &ClusterSpec) -> Value {
     fn remove_nulls(value: &mut Value) {
         match value {
             Value::Array(items) => items.iter_mut().for_each(remove_nulls),
@@ -104,7 +104,7 @@ pub(crate) fn to_value(spec: &ClusterSpec) -> Value {
 ///
 /// In a preseed, `010` and `"010"` are different values. The serialiser has no quoting option for single values, so
 /// these scalars are replaced by placeholders and inserted afterwards.
-pub(crate) fn to_yaml(mut file: Value) -> Result<String, ClusterError> {
+pub fn to_yaml(mut file: Value) -> Result<String, ClusterError> {
     fn extract(value: &mut Value, prefix: &str, scalars: &mut Vec<String>) {
         let is_ambiguous = |text: &str| matches!(RawScalar::plain(text.to_owned()), RawScalar::Plain(_));
         let written = match RawScalar::deserialize(&*value) {

@@ -1,7 +1,7 @@
 //! Builds desired and observed cluster states for unit tests.
 
 use crate::{
-    ClusterError, Host, Layout, Record,
+    ClusterError, Layout, Record,
     plan::{
         desired::{Desired, Inputs, desired},
         observed::{Observed, ObservedNode},
@@ -102,10 +102,6 @@ pub(crate) fn try_desired_state(yaml: &str, layer: u8, engine: EngineKind) -> Re
     })?;
     crate::plan::state_disk::add(&mut wanted);
     Ok(wanted)
-}
-
-pub(crate) fn host(dir: &Path) -> Host {
-    Host { state_dir: dir.into(), user_dir: dir.into(), exe: "stead".into(), registry: Default::default() }
 }
 
 pub(crate) fn name(node: &str) -> NodeName {

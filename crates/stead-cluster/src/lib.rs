@@ -6,50 +6,42 @@
 //! `down` can clean up.
 //!
 //! Machines and networks are implemented in `stead-machine`, the node's software in `stead-node`, and images in
-//! `stead-image`.
+//! `stead-image`. Faults are in `stead-faults`, and the other operations on a cluster in `stead-operations`.
 
 pub mod access;
-mod apply;
-pub mod archive;
-pub mod backup;
-mod blocking;
+pub mod apply;
+pub mod blocking;
 mod cluster;
 pub mod create;
-mod damage;
+pub mod damage;
 mod domain;
 pub mod downloads;
 pub mod error;
 mod event;
-pub mod faults;
+mod fault_hooks;
 #[cfg(test)]
 mod fixtures;
-pub mod fleet;
-pub mod lab;
-pub mod launch;
-pub mod lost;
 pub mod metal;
 mod ops;
 pub mod plan;
 pub mod preflight;
-pub mod ready;
 #[cfg(test)]
 mod scenarios;
-pub mod snapshot;
+pub mod sites;
 pub mod state;
-pub mod status;
-pub mod support;
 
-pub use cluster::Cluster;
+pub use cluster::{Agents, Capability, Cluster, LockedCluster, Site, WhenBusy};
 pub use error::ClusterError;
 pub use event::{Event, Events};
-pub use ops::{down, fault, power, up};
+pub use fault_hooks::FaultHooks;
+pub use ops::{down, power, up};
 pub use plan::Plan;
 pub use state::{layout::Layout, record::Record};
 
 use std::path::PathBuf;
 use stead_image::{Store, Stores};
 
-/// The paths on this host that cluster operations need.
+/// What the operations on clusters need from this host.
 #[derive(Debug, Clone)]
 pub struct Host {
     /// The state directory, such as `/var/lib/stead`.
@@ -60,6 +52,7 @@ pub struct Host {
     pub exe: PathBuf,
     /// The proxy variables, and the locations of the user's registry logins.
     pub registry: stead_image::transfer::Access,
+    pub faults: &'static dyn FaultHooks,
 }
 
 impl Host {
@@ -91,15 +84,32 @@ impl Host {
     pub(crate) fn metal_layout(&self, cluster: &stead_model::ClusterName) -> Layout {
         Layout::new(&self.metal(), cluster)
     }
-    /// Returns whether `cluster` exists as a bare-metal cluster and not as a local one.
-    pub fn is_bare_metal(&self, cluster: &stead_model::ClusterName) -> Result<bool, ClusterError> {
-        Ok(Record::load(&self.layout(cluster))?.is_none()
-            && Record::load(&self.metal_layout(cluster))?.is_some())
+    pub(crate) fn metal_cluster(&self, name: &stead_model::ClusterName) -> Result<Cluster, ClusterError> {
+        Cluster::at(self, name, &sites::BareMetal)
     }
-    /// Returns whether a cluster file selects bare metal or names an existing bare-metal cluster.
-    pub fn targets_bare_metal(&self, spec: &stead_model::ClusterSpec) -> bool {
+    /// Returns the site that has a record of the cluster. A name that exists at both sites, or at neither, is local.
+    pub fn site(&self, cluster: &stead_model::ClusterName) -> Result<&'static dyn Site, ClusterError> {
+        if Record::load(&self.layout(cluster))?.is_none()
+            && Record::load(&self.metal_layout(cluster))?.is_some()
+        {
+            return Ok(&sites::BareMetal);
+        }
+        Ok(&sites::Local)
+    }
+    /// Like [`Self::site`], but also works if the record is missing or damaged.
+    fn site_of_directory(&self, cluster: &stead_model::ClusterName) -> &'static dyn Site {
+        if !self.layout(cluster).dir().exists() && self.metal_layout(cluster).dir().exists() {
+            return &sites::BareMetal;
+        }
+        &sites::Local
+    }
+    /// Returns the site that a cluster file selects, or else that of the existing cluster with its name.
+    pub fn site_for(&self, spec: &stead_model::ClusterSpec) -> &'static dyn Site {
+        if spec.is_bare_metal() {
+            return &sites::BareMetal;
+        }
         // The caller reports a damaged record when it reads it.
-        spec.is_bare_metal() || self.is_bare_metal(&spec.name).unwrap_or(false)
+        self.site(&spec.name).unwrap_or(&sites::Local)
     }
     /// Returns the names of this user's local and bare-metal clusters, sorted.
     pub fn all_clusters(&self) -> Result<Vec<stead_model::ClusterName>, ClusterError> {
@@ -110,8 +120,7 @@ impl Host {
     }
     /// Returns the layout of a local or bare-metal cluster. A cluster with a damaged record counts as local.
     pub fn any_layout(&self, cluster: &stead_model::ClusterName) -> Layout {
-        let (local, metal) = (self.layout(cluster), self.metal_layout(cluster));
-        if !local.dir().exists() && metal.dir().exists() { metal } else { local }
+        self.site_of_directory(cluster).layout(self, cluster)
     }
     /// Returns the names of this user's clusters, sorted.
     pub fn clusters(&self) -> Result<Vec<stead_model::ClusterName>, ClusterError> {

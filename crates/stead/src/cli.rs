@@ -193,7 +193,13 @@ impl App {
 
 /// Returns the host paths. `own` is the directory for this user's state.
 pub fn host(state_dir: PathBuf, own: &Path, context: &Context) -> Host {
-    Host { state_dir, exe: context.exe.clone(), registry: context.registry.clone(), user_dir: own.to_owned() }
+    Host {
+        state_dir,
+        exe: context.exe.clone(),
+        registry: context.registry.clone(),
+        user_dir: own.to_owned(),
+        faults: &stead_faults::Hooks,
+    }
 }
 
 fn runtime() -> Result<tokio::runtime::Runtime> {

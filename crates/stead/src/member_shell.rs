@@ -2,13 +2,13 @@
 
 use crate::{cli::App, error::Result};
 use clap::Args;
-use stead_cluster::fleet::ShellOptions;
 use stead_fleet::{
     image_sync,
     shell::{Shell, quote},
 };
 use stead_incus::Client;
 use stead_model::ClusterName;
+use stead_operations::fleet::ShellOptions;
 
 /// Shell access to the members.
 #[derive(Debug, Default, Args)]

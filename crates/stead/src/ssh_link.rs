@@ -7,9 +7,10 @@ use crate::{
     error::{Error, Result, ResultExt, report},
 };
 use std::{ffi::OsString, io::Write, path::Path};
-use stead_cluster::{Record, access::remote, status};
+use stead_cluster::{Record, access::remote};
 use stead_incus::{Dialect, ExecChunk, requests::exec::Command};
 use stead_model::agent::ExecRequest;
+use stead_operations::status;
 use stead_provision::{
     emulator,
     emulator::{SshArgs, UNREACHABLE},

@@ -4,22 +4,55 @@
 /// crates/. The first matching row applies, and the last row matches every module.
 const AREAS: [(&[&str], &[&str]); 14] = [
     (&["fleet"], &["stead-fleet/", "stead-placement/", "stead-incus/", "stead/src/commands/fleet/"]),
-    (&["soak"], &["stead-cluster/", "stead-fleet/", "stead-node/", "stead-testkit/src/sequences/"]),
+    (
+        &["soak"],
+        &[
+            "stead-cluster/",
+            "stead-faults/",
+            "stead-operations/",
+            "stead-fleet/",
+            "stead-node/",
+            "stead-testkit/src/sequences/",
+        ],
+    ),
     (&["client"], &["stead-incus/"]),
     (&["one"], &["stead-one/", "stead-incus/"]),
     (&["pod", "chart"], &["stead-pod/", "stead/src/commands/pod/"]),
     (&["provision"], &["stead-provision/", "stead-fleet/"]),
-    (&["scenarios"], &["stead-scenario/", "stead-cluster/"]),
-    (&["kubernetes"], &["stead-cluster/", "stead-node/", "stead-pod/"]),
-    (&["metal"], &["stead-metal/", "stead-cluster/", "stead-node/", "stead-image/"]),
+    (&["scenarios"], &["stead-scenario/", "stead-cluster/", "stead-faults/", "stead-operations/"]),
+    (&["kubernetes"], &["stead-cluster/", "stead-faults/", "stead-operations/", "stead-node/", "stead-pod/"]),
+    (
+        &["metal"],
+        &[
+            "stead-metal/",
+            "stead-cluster/",
+            "stead-faults/",
+            "stead-operations/",
+            "stead-node/",
+            "stead-image/",
+        ],
+    ),
     (&["kernel", "rootless_build"], &["stead-image/", "stead-machine/"]),
     (&["package"], &["stead-image/", "stead/build/", "stead/Cargo.toml"]),
-    (&["labs", "links", "switch"], &["stead-network/", "stead-switch/", "stead-cluster/"]),
+    (
+        &["labs", "links", "switch"],
+        &["stead-network/", "stead-switch/", "stead-cluster/", "stead-faults/", "stead-operations/"],
+    ),
     (
         &["devices", "machine", "qemu", "firecracker", "virtual_machines"],
         &["stead-machine/", "stead-standalone/", "stead-supervisor/", "stead-node/"],
     ),
-    (&[""], &["stead-cluster/", "stead-machine/", "stead-network/", "stead-node/"]),
+    (
+        &[""],
+        &[
+            "stead-cluster/",
+            "stead-faults/",
+            "stead-operations/",
+            "stead-machine/",
+            "stead-network/",
+            "stead-node/",
+        ],
+    ),
 ];
 
 /// The directories outside crates/ that belong to a module's area.

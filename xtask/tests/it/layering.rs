@@ -30,7 +30,12 @@ const ALLOWED: &[(&str, &[&str])] = &[
     ("standalone", &["agent", "image", "machine", "network"]),
     ("pod", &["agent", "image", "machine", "network", "standalone", "switch"]),
     ("cluster", &["agent", "fleet", "image", "incus", "machine", "metal", "network", "placement"]),
-    ("scenario", &["agent", "cluster", "image", "network"]),
+    ("faults", &["cluster", "machine", "network"]),
+    (
+        "operations",
+        &["agent", "cluster", "faults", "fleet", "image", "incus", "machine", "network", "placement"],
+    ),
+    ("scenario", &["agent", "cluster", "faults", "image", "network", "operations"]),
     ("provision", &["fleet", "incus", "placement"]),
     ("test-macros", &[]),
     ("testkit", &["incus", "test-macros"]),

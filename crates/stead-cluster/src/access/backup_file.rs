@@ -12,7 +12,7 @@ use stead_model::{EngineFacts, agent::BACKUP};
 use tokio::fs::File;
 
 /// Kubernetes' state directory on a node.
-pub(crate) const ENGINE_DIR: &str = EngineFacts::KUBERNETES.directory;
+pub const ENGINE_DIR: &str = EngineFacts::KUBERNETES.directory;
 
 /// The files that a complete backup contains.
 const BACKUP_PARTS: [&str; 2] = ["keys.json", "snapshot.db"];
@@ -24,7 +24,7 @@ pub(crate) async fn save_automatic(layout: &Layout, agent: &Client) -> Result<Pa
     Ok(file)
 }
 
-pub(crate) async fn fetch(layout: &Layout, agent: &Client, file: &Path) -> Result<u64, ClusterError> {
+pub async fn fetch(layout: &Layout, agent: &Client, file: &Path) -> Result<u64, ClusterError> {
     // The control plane stores only one backup at a time, so concurrent backups must be serialised.
     let lock = layout.dir().join("backup.lock");
     let path = lock.clone();
@@ -43,7 +43,7 @@ pub(crate) async fn fetch(layout: &Layout, agent: &Client, file: &Path) -> Resul
 }
 
 /// Checks that the file is a complete backup.
-pub(crate) fn check(file: &Path) -> Result<(), ClusterError> {
+pub fn check(file: &Path) -> Result<(), ClusterError> {
     check_content(file, file)
 }
 

@@ -38,7 +38,7 @@ pub(crate) fn api_address(layout: &Layout, node: &NodeName) -> Option<SocketAddr
 }
 
 /// Returns a warning if this host has no suitable route to the nodes.
-pub(crate) fn route_warning<'a>(specs: impl Iterator<Item = &'a NodeSpec>) -> Option<String> {
+pub fn route_warning<'a>(specs: impl Iterator<Item = &'a NodeSpec>) -> Option<String> {
     let error = specs.filter_map(agent_address).find_map(|address| HostDialer::check(address).err())?;
     Some(format!("this host cannot manage the nodes: {}", error.into_io_error_with_hint()))
 }

@@ -32,7 +32,7 @@ use stead_model::{
 use stead_network::HostNetworkSpec;
 
 /// The start of the name under which an engine trusts the operator's certificate.
-pub(crate) const OPERATOR_PREFIX: &str = "stead-operator-";
+pub const OPERATOR_PREFIX: &str = "stead-operator-";
 /// How long to wait for one node's agent before trying the next.
 const AGENT_TIMEOUT: Duration = Duration::from_secs(3);
 
@@ -85,10 +85,7 @@ async fn engine_access(
     if record.engine.is_none() {
         return Err(RequestError::NoEngine(cluster.clone()).into());
     }
-    let published = match host.is_bare_metal(cluster)? {
-        true => None,
-        false => Some(published_address(&layout, record)?),
-    };
+    let published = host.site(cluster)?.published_api(&layout, record)?;
     let netns = member_netns(host, cluster)?;
     let operator = identities::operator(&layout)?;
     let (node, agent) = api_node(host, cluster, record).await?;
@@ -120,7 +117,7 @@ pub(crate) fn access_request(
 }
 
 /// Returns the address at which a local cluster's engine is published on this host.
-fn published_address(layout: &Layout, record: &Record) -> Result<SocketAddr, ClusterError> {
+pub(crate) fn published_address(layout: &Layout, record: &Record) -> Result<SocketAddr, ClusterError> {
     let network: Option<HostNetworkSpec> = state::read_json(&layout.network().join("network.json"))?;
     // A control plane's certificate only covers addresses that are known in advance.
     let port = record.engine.facts().filter(|facts| !facts.control_planes).map(|facts| facts.port);
@@ -131,12 +128,8 @@ fn published_address(layout: &Layout, record: &Record) -> Result<SocketAddr, Clu
 
 /// Returns the network namespace from which the members are reachable, or `None` for this host's own.
 fn member_netns(host: &Host, cluster: &ClusterName) -> Result<Option<String>, ClusterError> {
-    if host.is_bare_metal(cluster)? {
-        return Ok(None);
-    }
-    let network: Option<HostNetworkSpec> =
-        state::read_json(&host.layout(cluster).network().join("network.json"))?;
-    Ok(Some(network.map(|network| network.netns()).unwrap_or_default()))
+    let site = host.site(cluster)?;
+    site.netns(&site.layout(host, cluster))
 }
 
 /// Makes the engine trust the operator's certificate. Protocol 1 agents have no route for this, so with them the
@@ -188,7 +181,7 @@ async fn connect(
     Ok((client, certificate))
 }
 
-pub(crate) fn engine_error(
+pub fn engine_error(
     cluster: &ClusterName,
     action: &'static str,
 ) -> impl FnOnce(stead_incus::Error) -> ClusterError {
@@ -257,7 +250,7 @@ pub async fn probe_members(
 }
 
 /// Picks a node whose engine API is published: the first with a running engine, or else one whose agent responds.
-pub(crate) async fn api_node(
+pub async fn api_node(
     host: &Host,
     cluster: &ClusterName,
     record: &Record,

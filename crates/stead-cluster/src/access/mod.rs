@@ -1,7 +1,7 @@
 //! Connections to a cluster's agents and engine, and client configuration for users.
 
-pub(crate) mod backup_file;
-pub(crate) mod bare_metal;
+pub mod backup_file;
+pub mod bare_metal;
 pub mod client_env;
 pub mod containers;
 pub(crate) mod database;
@@ -11,7 +11,7 @@ mod half_open;
 pub(crate) mod heartbeat;
 pub mod kubeconfig;
 pub(crate) mod node_dialer;
-pub(crate) mod pools;
+pub mod pools;
 pub(crate) mod quorum;
 pub mod remote;
 pub mod token;

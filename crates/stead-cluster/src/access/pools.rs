@@ -11,7 +11,7 @@ use stead_model::EngineKind;
 const TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Syncs the filesystems of the engine's directory and of its pools.
-pub(crate) async fn sync(agent: &Client, engine: EngineKind) -> Result<(), ClusterError> {
+pub async fn sync(agent: &Client, engine: EngineKind) -> Result<(), ClusterError> {
     let Some(facts) = engine.facts() else { return Ok(()) };
     // On a namespace node, a plain `sync` would wait for all disks of the host.
     let command = ["sh", "-c", "sync -f $0 $0/storage-pools/*", facts.directory];

@@ -2,7 +2,7 @@
 
 use crate::{
     ClusterError, Host, Layout, Record,
-    access::{bare_metal, dial::NetnsDialer, node_dialer::NodeDialer},
+    access::{dial::NetnsDialer, node_dialer::NodeDialer},
     error::{FaultProblem, NotUp},
     plan::desired::agent_address,
     state::{faults::stopping_fault, identities},
@@ -21,19 +21,12 @@ use tokio::net::TcpStream;
 /// Fails if the cluster or node does not exist, or the node is not running.
 pub fn connect(host: &Host, cluster: &ClusterName, node: &str) -> Result<Client, ClusterError> {
     let name = require_node(host, cluster, node)?;
-    if host.is_bare_metal(cluster)? {
-        return bare_metal::agent(&host.metal_layout(cluster), &name)?.ok_or_else(|| never_started(&name));
-    }
-    let layout = host.layout(cluster);
-    let agent = agent(&layout, &identities::operator(&layout)?, &name)?;
-    match supervise::observe(&layout.node(&name)) {
-        Some(_) if stopping_fault(&layout, &name).is_none() => Ok(agent),
-        _ => Err(stopped(&layout, &name)),
-    }
+    let site = host.site(cluster)?;
+    site.connect(&site.layout(host, cluster), &name)
 }
 
 /// Returns the error for a node that is not running, which names the fault that has caused this.
-pub(crate) fn stopped(layout: &Layout, node: &NodeName) -> ClusterError {
+pub fn stopped(layout: &Layout, node: &NodeName) -> ClusterError {
     let (fault, cluster, node) = (stopping_fault(layout, node), layout.cluster().clone(), node.clone());
     match fault {
         Some(fault) => {
@@ -45,7 +38,7 @@ pub(crate) fn stopped(layout: &Layout, node: &NodeName) -> ClusterError {
 }
 
 /// Returns a client for a node's agent, using the specs that its machine was last started with.
-pub(crate) fn agent(layout: &Layout, operator: &Identity, node: &NodeName) -> Result<Client, ClusterError> {
+pub fn agent(layout: &Layout, operator: &Identity, node: &NodeName) -> Result<Client, ClusterError> {
     let spec: Option<NodeSpec> = state::read_json(&layout.node_spec_dir(node).join("node.json"))?;
     let address = spec.as_ref().and_then(agent_address).ok_or_else(|| never_started(node))?;
     machine(layout, node)?;
@@ -66,11 +59,11 @@ pub async fn dial(
 }
 
 /// Returns the spec that a node's machine was last started with.
-pub(crate) fn machine(layout: &Layout, node: &NodeName) -> Result<NodeMachine, ClusterError> {
+pub fn machine(layout: &Layout, node: &NodeName) -> Result<NodeMachine, ClusterError> {
     state::read_json(&layout.node(node).join("machine.json"))?.ok_or_else(|| never_started(node))
 }
 
-pub(crate) fn never_started(node: &NodeName) -> ClusterError {
+pub fn never_started(node: &NodeName) -> ClusterError {
     NotUp::NeverStarted(node.clone()).into()
 }
 
@@ -94,11 +87,11 @@ pub(crate) fn command_error(agent: &Client, command: &[&str], reason: &str) -> C
 }
 
 /// The start of a kubectl command on a control plane.
-pub(crate) const KUBECTL: [&str; 3] =
+pub const KUBECTL: [&str; 3] =
     ["kubectl", "--kubeconfig=/etc/kubernetes/admin.conf", "--request-timeout=10s"];
 
 /// Runs a command on a node with the given stdin and returns its stdout. Fails if the exit status is not zero.
-pub(crate) async fn run(agent: &Client, command: &[&str], input: &str) -> Result<String, ClusterError> {
+pub async fn run(agent: &Client, command: &[&str], input: &str) -> Result<String, ClusterError> {
     let session = agent.exec(&ExecRequest::new(command)).await?;
     match session.collect(input.as_bytes()).await {
         Ok(output) if output.code == 0 => Ok(output.stdout),
@@ -108,7 +101,7 @@ pub(crate) async fn run(agent: &Client, command: &[&str], input: &str) -> Result
 }
 
 /// Returns a client for a node's agent, or `None` if the node is not running.
-pub(crate) fn running_agent(layout: &Layout, node: &NodeName) -> Option<Client> {
+pub fn running_agent(layout: &Layout, node: &NodeName) -> Option<Client> {
     supervise::observe(&layout.node(node))?;
     agent(layout, &identities::operator(layout).ok()?, node).ok()
 }

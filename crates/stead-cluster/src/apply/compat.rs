@@ -81,19 +81,20 @@ fn keep_first_defaults(
     }
 }
 
+/// Returns the network if its running supervisor is from an older release.
+pub(crate) fn outdated_network(layout: &Layout) -> Option<stead_network::HostNetworkSpec> {
+    // If the network's spec is damaged or differs from the desired one, the plan recreates the network.
+    let spec = state::read_json(&layout.network().join("network.json")).unwrap_or_default();
+    spec.filter(|spec| stead_network::observe(spec).is_some_and(|state| state.is_outdated()))
+}
+
 /// Replaces a running network supervisor from an older release. Nodes stay connected.
 pub(crate) async fn replace_network_supervisor(
     host: &Host,
     layout: &Layout,
     events: &Events,
 ) -> Result<(), ClusterError> {
-    // If the network's spec is damaged or differs from the desired one, the plan recreates the network.
-    let spec = state::read_json(&layout.network().join("network.json")).unwrap_or_default();
-    let Some(spec) =
-        spec.filter(|spec| stead_network::observe(spec).is_some_and(|state| state.is_outdated()))
-    else {
-        return Ok(());
-    };
+    let Some(spec) = outdated_network(layout) else { return Ok(()) };
     events.step("network (replacing the supervisor from an older Stead release)");
     let exe = host.exe.clone();
     if let Err(e) = blocking("replace the network supervisor", move || stead_network::up(&exe, &spec)).await?

@@ -23,7 +23,7 @@ pub(crate) async fn resolve(host: &Host, record: &Record, desired: &mut Desired)
     }
 }
 
-pub(crate) fn check_mounts(host: &Host, record: &Record) -> Result<(), RequestError> {
+pub fn check_mounts(host: &Host, record: &Record) -> Result<(), RequestError> {
     for (key, source) in record.spec.mount_sources() {
         check_source(host, &record.base_dir.join(source))
             .map_err(|reason| RequestError::Key { key, reason })?;

@@ -25,7 +25,7 @@ const MAX_DEPTH: usize = 128;
 ///
 /// # Errors
 /// Fails if a manifest is unreadable or invalid, or if a directory contains none.
-pub(crate) fn read(spec: &ClusterSpec, base_dir: &Path) -> Result<BTreeMap<String, String>, ClusterError> {
+pub fn read(spec: &ClusterSpec, base_dir: &Path) -> Result<BTreeMap<String, String>, ClusterError> {
     let mut found = BTreeMap::new();
     let mut bytes = 0;
     let paths = spec.kubernetes.iter().flat_map(|k| k.manifest_paths());
@@ -55,7 +55,7 @@ pub(crate) fn read(spec: &ClusterSpec, base_dir: &Path) -> Result<BTreeMap<Strin
 }
 
 /// Returns the manifests in a directory, sorted, or else `path` itself.
-pub(crate) fn list(path: &Path) -> io::Result<Vec<PathBuf>> {
+pub fn list(path: &Path) -> io::Result<Vec<PathBuf>> {
     if !path.is_dir() {
         return Ok(vec![path.to_owned()]);
     }

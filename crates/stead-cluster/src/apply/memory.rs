@@ -5,10 +5,7 @@ use super::machines::machine_error;
 use crate::{
     ClusterError, Events, Layout,
     access::{forwarding, heartbeat},
-    plan::{
-        comparable,
-        desired::{Desired, DesiredNode},
-    },
+    plan::{comparable, desired::DesiredNode},
 };
 use serde::{Deserialize, Serialize};
 use std::time::SystemTime;
@@ -16,18 +13,18 @@ use stead_agent::Client;
 use stead_files::state;
 use stead_machine::{MachinePhase, NodeMachine, StoredMachine, backend, supervise};
 use stead_model::{
-    ClusterName, EngineKind, NodeSpec,
+    ClusterName, EngineKind, NodeName, NodeSpec,
     agent::ResumeRequest,
     format::{Format, Plain, Stored},
 };
 
 /// The file in a copy's directory with the name of the cluster in which its nodes have booted.
-pub(crate) const BOOTED_AS: &str = "booted-as.json";
+pub const BOOTED_AS: &str = "booted-as.json";
 
 /// The configuration of a node whose memory was saved. It is stored beside that memory.
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub(crate) struct Booted {
+pub struct Booted {
     pub machine: NodeMachine,
     pub spec: NodeSpec,
 }
@@ -68,28 +65,35 @@ pub(crate) fn booted_as(layout: &Layout) -> Result<Option<ClusterName>, ClusterE
     Ok(state::read_json(&layout.dir().join(BOOTED_AS))?.map(|Plain(name)| name))
 }
 
-/// Discards the saved memory of the nodes that cannot resume, so that they boot from their disks.
-pub(crate) fn discard_unusable(desired: &Desired, events: &Events) -> Result<(), ClusterError> {
-    for node in desired.nodes.iter().filter(|node| is_saved(&node.machine)) {
-        let NodeMachine { name, dir, .. } = &node.machine;
-        let booted: Option<Booted> = state::read_json(&dir.join(Booted::FILE))?;
-        let reason = if supervise::last_state(dir).is_some_and(|state| state.phase == MachinePhase::Failed) {
-            "its memory could not be loaded"
-        } else if booted.is_some_and(|booted| booted.matches(node)) {
-            continue;
-        } else {
-            "its overlays or settings have changed since the snapshot's nodes started"
-        };
-        events.warning(format!(
-            "{name} boots from its disks as after a power cut, because {reason}; take a new snapshot"
-        ));
-        supervise::discard_suspended_state(dir).map_err(machine_error("start", name))?;
+/// Returns why a node that has saved memory cannot resume from it.
+pub(crate) fn obstacle(node: &DesiredNode) -> Result<Option<&'static str>, ClusterError> {
+    if !is_saved(&node.machine) {
+        return Ok(None);
     }
-    Ok(())
+    let dir = &node.machine.dir;
+    let booted: Option<Booted> = state::read_json(&dir.join(Booted::FILE))?;
+    if supervise::last_state(dir).is_some_and(|state| state.phase == MachinePhase::Failed) {
+        return Ok(Some("its memory could not be loaded"));
+    }
+    let is_unchanged = booted.is_some_and(|booted| booted.matches(node));
+    Ok((!is_unchanged).then_some("its overlays or settings have changed since the snapshot's nodes started"))
+}
+
+/// Makes a node boot from its disks.
+pub(crate) fn discard(
+    layout: &Layout,
+    node: &NodeName,
+    reason: &str,
+    events: &Events,
+) -> Result<(), ClusterError> {
+    events.warning(format!(
+        "{node} boots from its disks as after a power cut, because {reason}; take a new snapshot"
+    ));
+    supervise::discard_suspended_state(&layout.node(node)).map_err(machine_error("start", node))
 }
 
 /// Gives a node the current time and new entropy.
-pub(crate) async fn refresh(agent: &Client) -> Result<(), ClusterError> {
+pub async fn refresh(agent: &Client) -> Result<(), ClusterError> {
     // The handshake takes long, and must not delay the time.
     agent.status().await?;
     let seed = stead_os::random().map_err(machine_error("reseed", agent.node()))?;
@@ -98,7 +102,7 @@ pub(crate) async fn refresh(agent: &Client) -> Result<(), ClusterError> {
 }
 
 /// Like [`refresh`], after a pause. By the new time, the last heartbeat of a member of `engine` may have expired.
-pub(crate) async fn wake(agent: &Client, engine: Option<EngineKind>) -> Result<(), ClusterError> {
+pub async fn wake(agent: &Client, engine: Option<EngineKind>) -> Result<(), ClusterError> {
     refresh(agent).await?;
     if let Some(facts) = engine.filter(|engine| forwarding::applies_to(*engine)).and_then(EngineKind::facts) {
         heartbeat::renew(agent, facts).await;

@@ -2,17 +2,17 @@
 
 pub(crate) mod compat;
 pub(crate) mod execute;
-pub(crate) mod host_access;
-pub(crate) mod kubernetes;
+pub mod host_access;
+pub mod kubernetes;
 pub(crate) mod local;
-pub(crate) mod machines;
-pub(crate) mod manifests;
+pub mod machines;
+pub mod manifests;
 pub(crate) mod member_steps;
 pub(crate) mod members;
-pub(crate) mod memory;
-pub(crate) mod network;
+pub mod memory;
+pub mod network;
 pub(crate) mod node_steps;
-pub(crate) mod observe;
+pub mod observe;
 pub(crate) mod placement;
 pub(crate) mod prepare;
 pub(crate) mod reboot;

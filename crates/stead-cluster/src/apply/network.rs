@@ -35,7 +35,7 @@ pub(crate) async fn inspect(spec: &HostNetworkSpec) -> Findings {
 }
 
 /// Returns the warnings that `status` shows about a running network.
-pub(crate) async fn status_warnings(observed: &Observed) -> Vec<String> {
+pub async fn status_warnings(observed: &Observed) -> Vec<String> {
     let Some(spec) = observed.network.as_ref().filter(|_| observed.network_runs) else { return Vec::new() };
     let Findings { drift, mut warnings } = inspect(spec).await;
     if !drift.is_empty() {

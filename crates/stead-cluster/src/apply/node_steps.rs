@@ -11,8 +11,8 @@ use super::{
     wait::Watch,
 };
 use crate::{
-    Cluster, ClusterError, Events, Plan,
-    access::{bare_metal, dial::HostDialer, forwarding, node_dialer::NodeDialer, pools, remote},
+    Capability, Cluster, ClusterError, Events, Plan,
+    access::{bare_metal, forwarding, pools, remote},
     blocking::blocking,
     error::NotUp,
     plan::{
@@ -25,15 +25,11 @@ use futures_util::future::join_all;
 use std::{
     collections::BTreeMap,
     num::NonZero,
-    sync::{
-        Arc,
-        atomic::{AtomicBool, Ordering},
-    },
+    sync::atomic::{AtomicBool, Ordering},
     thread::available_parallelism,
     time::Duration,
 };
-use stead_agent::{Client, Dial, Identity};
-use stead_files::state;
+use stead_agent::{Client, Identity};
 use stead_machine::supervise;
 use stead_model::{
     NodeName,
@@ -53,6 +49,8 @@ pub(crate) struct NodeSteps {
     pub(crate) operator: Option<Identity>,
     /// Cached clients, with their open connections.
     pub(crate) agents: Mutex<Agents>,
+    /// Whether a stop also removes what a killed supervisor has left.
+    pub(crate) cleans_up: bool,
     starts: StartLimiter,
     /// See [`Plan::members`].
     remote_members: BTreeMap<NodeName, String>,
@@ -71,6 +69,7 @@ impl NodeSteps {
             cluster: cluster.clone(),
             events: events.clone(),
             agents: Mutex::default(),
+            cleans_up: true,
             starts: StartLimiter::new(desired.engine, available_parallelism().map_or(1, NonZero::get)),
             remote_members: BTreeMap::new(),
             has_stopped_workloads: AtomicBool::new(false),
@@ -98,11 +97,9 @@ impl NodeSteps {
             let layout = &self.cluster.layout;
             match &step.action {
                 Action::Stop { node, mode: StopMode::SaveState, .. } => self.begin_saving(node)?,
-                Action::Stop { node, .. } if self.cluster.is_bare_metal => {
-                    bare_metal::mark_stopping(layout, &self.agent(node).await?).await?;
+                Action::Stop { node, .. } => {
+                    self.cluster.site.mark_stopping(layout, node, self.agent(node).await).await?
                 }
-                // Stopping must work even when the disk is full.
-                Action::Stop { node, .. } => drop(supervise::mark_stopping(&layout.node(node))),
                 _ => {}
             }
         }
@@ -134,10 +131,7 @@ impl NodeSteps {
                 bare_metal::spec(&self.cluster.layout, node)?.as_ref().and_then(agent_address).ok_or(e)?
             }
         };
-        let dialer: Arc<dyn Dial> = match self.cluster.is_bare_metal {
-            true => Arc::new(HostDialer),
-            false => Arc::new(NodeDialer::new(&self.cluster.layout)),
-        };
+        let dialer = self.cluster.site.dialer(&self.cluster.layout);
         let agent = match (agents.values().next(), &self.operator) {
             (Some(other), _) => other.for_node(node, address)?,
             (None, Some(operator)) => Client::new(operator, node, address, dialer)?,
@@ -188,7 +182,7 @@ impl NodeSteps {
     }
 
     async fn stop(&self, node: &NodeName, mode: StopMode) -> Result<(), ClusterError> {
-        if self.cluster.is_bare_metal {
+        if !self.cluster.site.controls(Capability::Machines) {
             return machines::power_off(&self.agent(node).await?).await;
         }
         let layout = &self.cluster.layout;
@@ -209,8 +203,7 @@ impl NodeSteps {
                 save_state::resume(layout, node).await?;
             }
         }
-        // Without the lock, another command may already be starting the node again.
-        if may_linger && self.cluster.is_locked() { machines::clean_up(&dir, node).await } else { Ok(()) }
+        if may_linger && self.cleans_up { machines::clean_up(&dir, node).await } else { Ok(()) }
     }
 
     async fn await_node(
@@ -306,13 +299,9 @@ impl NodeSteps {
                 self.agent(node).await?.set_routes(&self.desired(node)?.spec.network.routes).await?
             }
             Action::AwaitPeers { nodes } => self.await_peers(nodes).await,
-            Action::Delete { node } if cluster.is_bare_metal => {
-                state::remove_tree(&cluster.layout.node(node))?;
-                events.node(node, "stopped", "removed; its disks are unchanged");
-            }
             Action::Delete { node } => {
-                machines::delete(&cluster.layout.node(node), node).await?;
-                events.node(node, "stopped", "deleted");
+                let outcome = cluster.site.delete_node(&cluster.layout, node).await?;
+                events.node(node, "stopped", outcome);
             }
             _ => unreachable!("{action:?} concerns the engine's membership"),
         }

@@ -48,8 +48,7 @@ const RELINK_PAUSE: Duration = Duration::from_millis(500);
 const LIST_TIMEOUT: Duration = Duration::from_secs(30);
 const SETTLE_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// Clients for the agents of running nodes. Each keeps its connection open.
-pub type Agents = BTreeMap<NodeName, Client>;
+pub use crate::cluster::Agents;
 
 /// Observes a cluster and returns its state along with the agent clients. Clients in `known` are reused.
 pub async fn observe(
@@ -239,7 +238,7 @@ fn has_data(file: &std::path::Path) -> bool {
 
 impl ObservedNode {
     /// Reads a node's state from its files and lock, without contacting its agent.
-    pub(crate) fn from_files(layout: &Layout, name: &NodeName) -> Self {
+    pub fn from_files(layout: &Layout, name: &NodeName) -> Self {
         let dir = layout.node(name);
         let mut node = Self {
             running: supervise::observe(&dir),

@@ -5,11 +5,10 @@
 mod ext4;
 
 use crate::{
-    Cluster, ClusterError, Events, Layout,
+    Capability, Cluster, ClusterError, Events, Layout,
     access::remote,
     apply::observe::{self, Agents},
     error::Unhealthy,
-    metal,
     plan::{observed::ObservedNode, state_disk},
 };
 use ext4::UnfinishedResize;
@@ -27,11 +26,11 @@ const WARN_AFTER: Duration = Duration::from_secs(3);
 
 /// A damaged disk of a node.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Damage {
+pub struct Damage {
     cluster: ClusterName,
     node: NodeName,
     is_running: bool,
-    pub(crate) disk: DamagedDisk,
+    pub disk: DamagedDisk,
     /// `None` if the disk is not a file on this host.
     file: Option<PathBuf>,
     /// The cause of the damage, if the file shows it.
@@ -46,7 +45,7 @@ impl Damage {
         DamagedDisk { serial: name.to_owned(), ..self.disk.clone() }.to_string()
     }
 
-    pub(crate) fn warning(&self) -> String {
+    pub fn warning(&self) -> String {
         format!("{}: {}; {}", self.node, self.problem(), self.advice())
     }
 
@@ -90,7 +89,7 @@ impl Damage {
 }
 
 /// Returns a node's damaged disks.
-pub(crate) fn of_node(layout: &Layout, name: &NodeName, node: &ObservedNode) -> Vec<Damage> {
+pub fn of_node(layout: &Layout, name: &NodeName, node: &ObservedNode) -> Vec<Damage> {
     let serial = |file: &str| {
         let mut attached = node.machine.iter().flat_map(|machine| &machine.disks);
         match attached.find(|disk| disk.path.ends_with(file)) {
@@ -135,8 +134,8 @@ async fn observe_local(layout: &Layout, name: NodeName) -> (NodeName, ObservedNo
 
 async fn find(cluster: &Cluster) -> Result<Vec<Damage>, ClusterError> {
     let layout = &cluster.layout;
-    let nodes: Vec<(NodeName, ObservedNode)> = if cluster.is_bare_metal {
-        metal::nodes::observe(layout, Agents::new()).await?.0.nodes.into_iter().collect()
+    let nodes: Vec<(NodeName, ObservedNode)> = if !cluster.site.controls(Capability::Disks) {
+        cluster.site.observe(layout, Agents::new()).await?.0.nodes.into_iter().collect()
     } else {
         let mut names = layout.existing_nodes()?;
         names.retain(|name| !observe::disk_files(layout, name).is_empty());
@@ -154,7 +153,7 @@ fn refuse(found: &[Damage]) -> Result<(), ClusterError> {
 }
 
 /// Fails if any disk of the cluster is damaged.
-pub(crate) async fn check(cluster: &Cluster) -> Result<(), ClusterError> {
+pub async fn check(cluster: &Cluster) -> Result<(), ClusterError> {
     refuse(&find(cluster).await?)
 }
 

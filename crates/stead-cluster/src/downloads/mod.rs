@@ -74,7 +74,7 @@ pub fn cache_dir(host: &Host) -> PathBuf {
 }
 
 /// Returns the file of [`Remembered`]. It is in `pki`, which is private and is saved with the cluster.
-pub(crate) fn file(layout: &Layout) -> PathBuf {
+pub fn file(layout: &Layout) -> PathBuf {
     layout.pki().join("downloads.json")
 }
 

@@ -38,7 +38,7 @@ pub enum FaultProblem {
 
 impl FaultProblem {
     /// Returns whether the error shows that the node cannot have the fault at all.
-    pub(crate) fn is_unsupported(error: &ClusterError) -> bool {
+    pub fn is_unsupported(error: &ClusterError) -> bool {
         match error {
             ClusterError::Agent(error) => matches!(**error, ClientError::Unsupported { .. }),
             ClusterError::Fault(problem) => problem.is_bad_input(),

@@ -254,7 +254,7 @@ pub enum FileProblem {
 }
 
 impl FileProblem {
-    pub(crate) fn at(self, path: impl Into<PathBuf>) -> RequestError {
+    pub fn at(self, path: impl Into<PathBuf>) -> RequestError {
         RequestError::File { path: path.into(), problem: self }
     }
 }

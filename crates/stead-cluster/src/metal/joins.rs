@@ -4,7 +4,7 @@
 
 use super::{nodes, prepare::desired, published::NodeConfig};
 use crate::{
-    Cluster, ClusterError, Events, Host, Layout, Plan, Record,
+    ClusterError, Events, Host, Layout, LockedCluster, Plan, Record,
     apply::{
         execute::{Perform, StepError, execute},
         member_steps::MemberSteps,
@@ -22,7 +22,7 @@ use crate::{
         health::{is_online, serves},
         observed::{Observed, ObservedNode},
     },
-    state::{identities, lock::LockMode},
+    state::identities,
 };
 use std::{collections::BTreeMap, convert::Infallible, time::Duration};
 use stead_model::{NodeName, agent::EngineState};
@@ -42,8 +42,7 @@ pub(super) async fn run(host: &Host, layout: &Layout, events: &Events) -> Infall
             let Some(record) = Record::load(layout)? else { return Ok(()) };
             // Plan without the lock first, so that an idle server never holds it.
             if joins(layout, &record, observed)?.is_some()
-                && let mut cluster = Cluster::at(host, layout.cluster(), true)?
-                && cluster.try_lock(LockMode::Exclusive)?
+                && let Some(cluster) = host.metal_cluster(layout.cluster())?.try_lock()?
             {
                 apply(&cluster, events).await?;
             }
@@ -124,7 +123,7 @@ pub(super) fn plan_joins(
 }
 
 /// Observes, plans, verifies and applies.
-async fn apply(cluster: &Cluster, events: &Events) -> Result<(), ClusterError> {
+async fn apply(cluster: &LockedCluster, events: &Events) -> Result<(), ClusterError> {
     let layout = &cluster.layout;
     let (record, (observed, _)) = (Record::require(layout)?, nodes::observe(layout, Agents::new()).await?);
     let Some((plan, desired, observed)) = joins(layout, &record, observed)? else { return Ok(()) };

@@ -7,11 +7,10 @@ use super::{
     published::{Image, NodeConfig},
 };
 use crate::{
-    Cluster, ClusterError, Events, Host, Layout, Record,
+    ClusterError, Events, Host, Layout, Record,
     apply::prepare::UpRequest,
     blocking::blocking,
     error::{RequestError, chain},
-    state::lock::LockMode,
 };
 use std::{
     collections::BTreeMap,
@@ -120,8 +119,7 @@ impl Netboot {
             }
             Source::Cluster(request) => {
                 let (layout, mut images) = (host.metal_layout(&request.spec.name), OpenImages::new());
-                let mut cluster = Cluster::at(host, layout.cluster(), true)?;
-                let configs = if cluster.try_lock(LockMode::Exclusive)? {
+                let configs = if let Some(cluster) = host.metal_cluster(layout.cluster())?.try_lock()? {
                     let prepared = prepare(host, *request, events).await?;
                     if prepared.is_new {
                         // An earlier cluster with the same name may have delivered specs to these machines.
@@ -254,7 +252,7 @@ async fn reload(
             served.replace(read_spec_dir(&path, image)?)
         }
         (Source::Cluster(request), Origin::Cluster(layout, _)) if request.spec.name == *layout.cluster() => {
-            let _locked = Cluster::at(host, layout.cluster(), true)?.lock(events).await?;
+            let _locked = host.metal_cluster(layout.cluster())?.lock(events).await?;
             let new = prepare(host, *request, events).await?;
             new.check_addresses()?;
             // A machine that reboots by chance must not get an image before the others are ready for it.

@@ -3,12 +3,11 @@
 
 use super::power;
 use crate::{
-    Cluster, ClusterError, Events, Layout, Plan, Record,
+    Capability, Cluster, ClusterError, Events, Layout, LockedCluster, Plan, Record,
     access::remote,
     apply::{machines, members::records, observe},
     blocking::blocking,
     error::RequestError,
-    faults,
     plan::{Deletion, DeletionKind, Power, state_disk},
     state::{claim, identities},
 };
@@ -30,13 +29,13 @@ pub enum DownMode {
     UntilBoot,
 }
 
-/// Takes a locked cluster down. Also cleans up a partially created cluster.
+/// Takes a cluster down. Also cleans up a partially created cluster.
 ///
 /// # Errors
 /// [`ClusterError::Several`] lists everything that could not be stopped or removed.
-pub async fn down(cluster: &Cluster, mode: DownMode, events: &Events) -> Result<(), ClusterError> {
+pub async fn down(cluster: &LockedCluster, mode: DownMode, events: &Events) -> Result<(), ClusterError> {
     let layout = &cluster.layout;
-    if cluster.is_bare_metal {
+    if !cluster.site.controls(Capability::Machines) {
         check_mode(cluster, mode)?;
         return power::converge(cluster, layout.existing_nodes()?.into_iter().collect(), Power::Off, events)
             .await;
@@ -63,10 +62,10 @@ pub async fn down(cluster: &Cluster, mode: DownMode, events: &Events) -> Result<
 
 /// Fails if the cluster cannot be taken down in this way.
 pub fn check_mode(cluster: &Cluster, mode: DownMode) -> Result<(), ClusterError> {
-    match cluster.is_bare_metal && mode != DownMode::KeepDisks {
-        true => Err(RequestError::MetalDelete(cluster.name().clone()).into()),
-        false => Ok(()),
+    if mode != DownMode::KeepDisks && !cluster.site.controls(Capability::Machines) {
+        return Err(RequestError::MetalDelete(cluster.name().clone()).into());
     }
+    Ok(())
 }
 
 /// Returns the plan that shuts down all nodes.
@@ -97,8 +96,8 @@ pub async fn deletions(cluster: &Cluster) -> Vec<Deletion> {
 }
 
 /// Stops the machines and removes the network, but leaves the cluster's directory. Returns the machines' locks.
-pub(crate) async fn tear_down(
-    handle: &Cluster,
+pub async fn tear_down(
+    handle: &LockedCluster,
     mode: DownMode,
     events: &Events,
 ) -> Result<Vec<Lock>, ClusterError> {
@@ -110,7 +109,7 @@ pub(crate) async fn tear_down(
         // Record this first, so that `up --all` skips the cluster even if stopping it fails.
         Record { stopped: true, ..record }.save(layout)?;
     }
-    faults::end_for_shutdown(layout, mode != DownMode::Delete, events).await;
+    handle.host.faults.end_for_shutdown(layout, mode != DownMode::Delete, events).await;
     events.step("nodes");
     let nodes = layout.existing_nodes()?;
     let mut errors = Vec::new();
@@ -173,7 +172,7 @@ fn warn_of_forgotten_remote(layout: &Layout, nodes: &[NodeName], events: &Events
 }
 
 /// Kills machines whose state directories were deleted while they were running.
-pub(crate) async fn kill_orphans(layout: &Layout, events: &Events) -> Result<(), ClusterError> {
+pub async fn kill_orphans(layout: &Layout, events: &Events) -> Result<(), ClusterError> {
     let dir = layout.dir();
     let orphans = blocking("find orphaned machines", move || supervise::orphans(&dir)).await?;
     if orphans.is_empty() {

@@ -2,7 +2,7 @@
 //! plan.
 
 pub mod down;
-pub mod fault;
 pub mod power;
-mod refusal;
+pub(crate) mod refusal;
+pub(crate) mod repair;
 pub mod up;

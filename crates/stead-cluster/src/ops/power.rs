@@ -2,16 +2,16 @@
 //! last started with.
 
 use crate::{
-    Cluster, ClusterError, Events, Host, Plan, Record,
+    Capability, Cluster, ClusterError, Events, Host, Layout, LockedCluster, Plan, Record,
     access::remote,
     apply::{
         execute::{self, Perform, StepError, Target},
         machines::save_state,
         node_steps::NodeSteps,
-        observe::{self, Agents},
+        observe,
     },
+    cluster::WhenBusy,
     error::{NotUp, RequestError},
-    faults, metal,
     plan::{
         Action, Power, PowerGoal,
         desired::Desired,
@@ -38,40 +38,49 @@ pub async fn switch(
     mut power: Power,
     events: &Events,
 ) -> Result<(), ClusterError> {
-    let mut cluster = Cluster::inspect(host, name)?;
+    let cluster = Cluster::inspect(host, name)?;
+    let layout = &cluster.layout;
     let nodes = select(&cluster, names, &power)?;
-    match power {
-        Power::Kill | Power::Reset if cluster.try_lock(LockMode::Exclusive)? => {}
-        Power::Kill => {}
-        Power::Reset => {
-            converge(&cluster, nodes, Power::Kill, events).await?;
-            cluster = cluster.lock_as(LockMode::Exclusive, true, events).await?;
-            power = Power::On;
+    let locked = match power {
+        Power::Kill => {
+            let locked = cluster.try_lock()?;
+            host.faults.record_power_cut(layout, &nodes).await;
+            let result = cut(&cluster, locked.as_ref(), nodes, events).await;
+            host.faults.follow_boots(layout).await;
+            return result;
         }
+        Power::Reset => match cluster.try_lock()? {
+            Some(locked) => locked,
+            None => {
+                cut(&cluster, None, nodes, events).await?;
+                power = Power::On;
+                cluster.lock_as(LockMode::Exclusive, WhenBusy::Wait, events).await?
+            }
+        },
         Power::Reboot(_) => {
-            let writes_state = nodes.iter().any(|node| {
-                let seen = ObservedNode::from_files(&cluster.layout, node);
-                seen.is_saving
-                    || seen.machine.zip(seen.spec).is_some_and(|(m, s)| state_disk::missing(&m, &s).is_some())
-            });
+            let writes_state = nodes.iter().any(|node| reboot_writes_state(layout, node));
             let mode = if writes_state { LockMode::Exclusive } else { LockMode::Shared };
-            cluster = cluster.lock_as(mode, true, events).await?;
+            cluster.lock_as(mode, WhenBusy::Wait, events).await?
         }
-        Power::On | Power::Off | Power::Restart => cluster = cluster.lock(events).await?,
-    }
+        Power::On | Power::Off | Power::Restart => cluster.lock(events).await?,
+    };
     // The command that held the lock may have changed the cluster.
     let nodes = select(&cluster, names, &power)?;
-    match power {
-        Power::Kill => faults::record_power_cut(&cluster.layout, &nodes).await,
-        Power::Reset => {}
-        _ => _ = faults::resume(&cluster.layout, |node| nodes.contains(node)).await?,
+    if power != Power::Reset {
+        host.faults.resume(layout, &nodes).await?;
     }
     if power == Power::On {
-        finish_stops(&cluster, events).await?;
+        finish_stops(&locked, events).await?;
     }
-    let switched = converge(&cluster, nodes, power, events).await;
-    faults::follow_boots(&cluster.layout).await;
+    let switched = converge(&locked, nodes, power, events).await;
+    host.faults.follow_boots(layout).await;
     switched
+}
+
+fn reboot_writes_state(layout: &Layout, node: &NodeName) -> bool {
+    let seen = ObservedNode::from_files(layout, node);
+    let config = seen.machine.zip(seen.spec);
+    seen.is_saving || config.is_some_and(|(machine, spec)| state_disk::missing(&machine, &spec).is_some())
 }
 
 /// Returns the plan that [`switch`] would apply.
@@ -83,8 +92,10 @@ pub async fn dry_run(
 ) -> Result<Plan, ClusterError> {
     let cluster = Cluster::inspect(host, name)?;
     let nodes = select(&cluster, names, &power)?;
-    let resumes = !matches!(power, Power::Kill | Power::Reset);
-    let ends_faults = faults::ended_by_resume(&cluster.layout, |node| resumes && nodes.contains(node));
+    let ends_faults = match power {
+        Power::Kill | Power::Reset => Vec::new(),
+        _ => host.faults.halting(&cluster.layout, &nodes),
+    };
     Ok(Plan { ends_faults, ..plan(&cluster, nodes, power).await? })
 }
 
@@ -97,7 +108,9 @@ fn select(cluster: &Cluster, names: &[String], power: &Power) -> Result<BTreeSet
         Power::Reboot(_) => {
             names.iter().try_for_each(|name| remote::connect(host, cluster.name(), name).map(drop))?
         }
-        _ if cluster.is_bare_metal => return Err(RequestError::MetalPower(cluster.name().clone()).into()),
+        _ if !cluster.site.controls(Capability::Machines) => {
+            return Err(RequestError::MetalPower(cluster.name().clone()).into());
+        }
         Power::Off | Power::Kill => {}
         Power::On | Power::Reset | Power::Restart => {
             stead_network::observe(&layout.last_network())
@@ -116,27 +129,44 @@ fn select(cluster: &Cluster, names: &[String], power: &Power) -> Result<BTreeSet
     Ok(nodes)
 }
 
-/// Finishes the shutdowns that an interrupted command began, so that the next plan does not rely on those nodes.
-pub(super) async fn finish_stops(cluster: &Cluster, events: &Events) -> Result<(), ClusterError> {
+/// Returns the nodes whose shutdown an interrupted command has begun.
+pub(super) fn unfinished_stops(cluster: &Cluster) -> Result<BTreeSet<NodeName>, ClusterError> {
     let is_stopping = |node: &NodeName| {
         let phase = supervise::observe(&cluster.layout.node(node)).map(|state| state.phase);
         phase.is_some_and(|phase| !matches!(phase, MachinePhase::Starting | MachinePhase::Running))
             || save_state::pending(&cluster.layout, node).is_some()
     };
-    let nodes: BTreeSet<NodeName> =
-        cluster.layout.existing_nodes()?.into_iter().filter(is_stopping).collect();
+    Ok(cluster.layout.existing_nodes()?.into_iter().filter(is_stopping).collect())
+}
+
+/// Finishes the shutdowns that an interrupted command began, so that the next plan does not rely on those nodes.
+pub async fn finish_stops(cluster: &LockedCluster, events: &Events) -> Result<(), ClusterError> {
+    let nodes = unfinished_stops(cluster)?;
     if nodes.is_empty() { Ok(()) } else { converge(cluster, nodes, Power::Off, events).await }
 }
 
-pub(super) async fn converge(
-    cluster: &Cluster,
+/// Like [`switch`], but leaves the faults alone.
+pub async fn converge(
+    cluster: &LockedCluster,
     nodes: BTreeSet<NodeName>,
     power: Power,
     events: &Events,
 ) -> Result<(), ClusterError> {
-    let mut target = Switch::new(cluster, PowerGoal { nodes, power }, events).await?;
-    let desired = target.nodes.desired.clone();
-    execute::converge(&mut target, &desired, events).await.map(drop)
+    Switch::new(cluster, PowerGoal { nodes, power }, events).await?.apply(events).await
+}
+
+/// Cuts the power of nodes. This is the only change that does not need the cluster's lock, which `locked` has if it was
+/// free.
+pub async fn cut(
+    cluster: &Cluster,
+    locked: Option<&LockedCluster>,
+    nodes: BTreeSet<NodeName>,
+    events: &Events,
+) -> Result<(), ClusterError> {
+    let mut target = Switch::new(cluster, PowerGoal { nodes, power: Power::Kill }, events).await?;
+    // Without the lock, another command may already be starting a node again.
+    target.nodes.cleans_up = locked.is_some();
+    target.apply(events).await
 }
 
 pub(super) async fn plan(
@@ -164,13 +194,15 @@ impl Switch {
         // A cluster with damaged files must still stop.
         let engine = Record::load(layout).ok().flatten().map_or(EngineKind::None, |record| record.engine);
         let operator = identities::operator(layout).ok();
-        let (mut observed, agents) = match cluster.is_bare_metal {
-            true => metal::nodes::observe_for_power(layout, engine, &goal.power).await?,
-            false => observe::from_files(layout, operator.as_ref(), Agents::new())?,
-        };
+        let (mut observed, agents) = cluster.site.observe_for_power(layout, engine, &goal.power).await?;
         let desired = Desired::as_started(layout.last_network(), engine, &observed, goal);
         observe::losses(&mut observed, &agents, &desired).await;
         Ok(Self { nodes: NodeSteps::new(cluster, desired, operator, events), observed })
+    }
+
+    async fn apply(mut self, events: &Events) -> Result<(), ClusterError> {
+        let desired = self.nodes.desired.clone();
+        execute::converge(&mut self, &desired, events).await.map(drop)
     }
 }
 

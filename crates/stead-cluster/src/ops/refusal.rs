@@ -6,7 +6,7 @@ use super::{
     power,
 };
 use crate::{
-    Cluster, ClusterError, Events, Layout, Record, blocking::blocking, faults, plan::Power,
+    Cluster, ClusterError, Events, Layout, LockedCluster, Record, blocking::blocking, plan::Power,
     state::faults::Entry,
 };
 use std::{collections::BTreeSet, fs, path::PathBuf};
@@ -16,7 +16,7 @@ use stead_model::NodeName;
 use stead_network::HostNetworkSpec;
 
 /// The state of a cluster before a plan is applied.
-pub(super) struct Before {
+pub(crate) struct Before {
     stopped: BTreeSet<NodeName>,
     /// The files that the stopped nodes and a stopped network start from, with their contents.
     files: Vec<(PathBuf, Vec<u8>)>,
@@ -52,8 +52,8 @@ impl Before {
         })
     }
 
-    pub async fn restore(self, cluster: &Cluster, events: &Events) -> Result<(), ClusterError> {
-        let Cluster { host, layout, .. } = cluster;
+    pub async fn restore(self, cluster: &LockedCluster, events: &Events) -> Result<(), ClusterError> {
+        let Cluster { host, layout, .. } = &**cluster;
         let current = layout.last_network();
         if stead_network::observe(&current).is_none() {
             return Ok(());
@@ -77,6 +77,6 @@ impl Before {
         for (path, content) in &self.files {
             state::write(path, content)?;
         }
-        faults::reinstate(layout, self.resumed).await
+        host.faults.reinstate(layout, self.resumed).await
     }
 }

@@ -9,11 +9,12 @@ mod deletions;
 pub(crate) mod desired;
 mod goal;
 mod non_members;
-pub(crate) mod observed;
+pub mod observed;
 pub(crate) mod own_binaries;
 mod planner;
 mod power;
-pub(crate) mod state_disk;
+mod repair;
+pub mod state_disk;
 mod steps;
 pub mod summary;
 pub(crate) mod supported_changes;
@@ -25,7 +26,8 @@ mod view;
 pub(crate) use goal::PowerGoal;
 pub use goal::{Power, RebootOptions};
 pub(crate) use planner::plan;
-pub(crate) use stead_machine::node::health;
+pub use repair::Repair;
+pub use stead_machine::node::health;
 pub use steps::{Action, Deletion, DeletionKind, NetworkChange, Step, StepId, StopMode};
 #[cfg(test)]
 pub(crate) use text::text;
@@ -50,6 +52,12 @@ pub struct Plan {
     /// The changes to this host's own links and routes for `kubernetes.host_routes`, as text.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub host_changes: Vec<String>,
+    /// The changes that come before the first step.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub repairs: Vec<Repair>,
+    /// In a dry run, whether the timeline of the cluster file's faults starts after the last step.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub starts_faults: bool,
     /// The pauses and the faults of services that end before the first step, as text.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub ends_faults: Vec<String>,
@@ -72,6 +80,8 @@ impl Plan {
             warnings: Vec::new(),
             deletes: Vec::new(),
             host_changes: Vec::new(),
+            repairs: Vec::new(),
+            starts_faults: false,
             ends_faults: Vec::new(),
             members: BTreeMap::new(),
             summary: Summary::default(),

@@ -86,7 +86,7 @@ pub struct Hardware {
 impl ObservedNode {
     /// Returns whether the node was last started with a data disk. A cluster loaded from an archive has no
     /// `machine.json`. In that case, a node whose only disk is its storage pool is assumed to have no data disk.
-    pub(crate) fn has_data_disk(&self) -> bool {
+    pub fn has_data_disk(&self) -> bool {
         if let Some(hardware) = &self.hardware {
             return !hardware.is_diskless;
         }

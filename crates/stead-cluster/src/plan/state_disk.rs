@@ -30,7 +30,7 @@ pub(crate) fn is_automatic(disk: &MachineDisk) -> bool {
 }
 
 /// Returns the automatic disk if the machine needs one and does not have it yet.
-pub(crate) fn missing(machine: &NodeMachine, spec: &NodeSpec) -> Option<MachineDisk> {
+pub fn missing(machine: &NodeMachine, spec: &NodeSpec) -> Option<MachineDisk> {
     let runs_instances = spec.engine.as_ref().is_some_and(|engine| has_pools(engine.kind));
     if !runs_instances || machine.hosting.is_some() || data_disk(machine).is_some() {
         return None;
@@ -44,7 +44,7 @@ pub(crate) fn missing(machine: &NodeMachine, spec: &NodeSpec) -> Option<MachineD
 }
 
 /// Returns the warning for a running member that does not have its automatic disk yet.
-pub(crate) fn warning(cluster: &ClusterName, node: &NodeName, engine: EngineKind) -> String {
+pub fn warning(cluster: &ClusterName, node: &NodeName, engine: EngineKind) -> String {
     format!(
         "{node} keeps its {engine} state in memory; run `stead node reboot {cluster} {node}` to move it to a disk"
     )

@@ -12,7 +12,7 @@ const MAX_WIDTH: usize = 72;
 
 impl fmt::Display for Plan {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        if self.is_empty() && self.ends_faults.is_empty() {
+        if self.is_empty() && self.repairs.is_empty() && self.ends_faults.is_empty() && !self.starts_faults {
             write!(f, "cluster {}: nothing to do", self.cluster)?;
             let waited: Vec<&str> =
                 self.steps.iter().filter_map(|s| s.action.node().map(NodeName::as_str)).collect();
@@ -22,6 +22,7 @@ impl fmt::Display for Plan {
             }
         } else {
             writeln!(f, "cluster {}:", self.cluster)?;
+            self.repairs.iter().try_for_each(|repair| writeln!(f, "  {repair}"))?;
             self.ends_faults.iter().try_for_each(|fault| writeln!(f, "  end the fault {fault}"))?;
             let texts: Vec<String> = self.steps.iter().map(|s| self.describe(&s.action)).collect();
             let width = texts.iter().map(String::len).filter(|w| *w <= MAX_WIDTH).max().unwrap_or(0);
@@ -34,6 +35,9 @@ impl fmt::Display for Plan {
                     }
                 }
             }
+        }
+        if self.starts_faults {
+            writeln!(f, "  start the timeline of faults")?;
         }
         self.host_changes.iter().try_for_each(|change| writeln!(f, "  this host: {change}"))?;
         Deletion::by_node(&self.deletes).try_for_each(|line| writeln!(f, "  deletes {line}"))?;

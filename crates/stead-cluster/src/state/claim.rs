@@ -19,7 +19,7 @@ use stead_os::resolved;
 const CLAIMS: &str = "/run/stead/clusters";
 
 /// Fails with [`ClusterError::NameTaken`] if a cluster in another state directory has claimed the name.
-pub(crate) fn check(layout: &Layout) -> Result<(), ClusterError> {
+pub fn check(layout: &Layout) -> Result<(), ClusterError> {
     check_in(Path::new(CLAIMS), layout, running_elsewhere(layout))
 }
 

@@ -19,22 +19,22 @@ const PRECEDENCE_TIMEOUT: Duration = Duration::from_millis(20);
 
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub(crate) struct FaultList {
+pub struct FaultList {
     /// The boot of the host to which the times refer.
-    pub(crate) host_boot: Option<String>,
+    pub host_boot: Option<String>,
     /// [`crate::Host::state_dir`], for the supervisor that replaces a lost node.
-    pub(crate) state_dir: Option<PathBuf>,
+    pub state_dir: Option<PathBuf>,
     next_id: u64,
-    pub(crate) entries: Vec<Entry>,
+    pub entries: Vec<Entry>,
     /// The cluster file's faults, if their timeline has been started and not healed.
-    pub(crate) timeline: Vec<FaultRule>,
+    pub timeline: Vec<FaultRule>,
     /// The cluster file's faults when their timeline was last started.
-    pub(crate) played: Vec<FaultRule>,
+    pub played: Vec<FaultRule>,
     /// On a remote, the neighbours that each node has been asked to lose its frames to.
-    pub(crate) silenced: BTreeMap<NodeName, Silenced>,
+    pub silenced: BTreeMap<NodeName, Silenced>,
     /// The latest moments that triggered faults have waited for, by their IDs. They outlast their entries.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
-    pub(crate) firings: BTreeMap<u64, Firing>,
+    pub firings: BTreeMap<u64, Firing>,
 }
 
 impl Stored for FaultList {
@@ -43,43 +43,43 @@ impl Stored for FaultList {
 
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub(crate) struct Entry {
-    pub(crate) id: u64,
-    pub(crate) fault: Fault,
-    pub(crate) timing: Timing,
-    pub(crate) is_from_file: bool,
-    pub(crate) is_healed: bool,
+pub struct Entry {
+    pub id: u64,
+    pub fault: Fault,
+    pub timing: Timing,
+    pub is_from_file: bool,
+    pub is_healed: bool,
     /// The occurrence that was last injected into a node. Faults in the network have none.
-    pub(crate) applied: Option<Applied>,
+    pub applied: Option<Applied>,
     /// The ID of the triggered fault that has added this one. Healing that also heals this.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub(crate) parent: Option<u64>,
+    pub parent: Option<u64>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub(crate) struct Firing {
-    pub(crate) time_us: u64,
+pub struct Firing {
+    pub time_us: u64,
     /// The call and its file, or `a log line`.
-    pub(crate) cause: String,
+    pub cause: String,
     /// False if the fault ended while it was holding the call, or before the host could react.
-    pub(crate) has_reacted: bool,
+    pub has_reacted: bool,
 }
 
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub(crate) struct Applied {
-    pub(crate) start_us: u64,
+pub struct Applied {
+    pub start_us: u64,
     /// The nodes that have the fault, and the boots that received it.
-    pub(crate) boots: BTreeMap<NodeName, Boot>,
-    pub(crate) stage: Stage,
+    pub boots: BTreeMap<NodeName, Boot>,
+    pub stage: Stage,
     /// Why the last attempt to inject or undo the fault failed.
-    pub(crate) error: Option<String>,
+    pub error: Option<String>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-pub(crate) enum Stage {
+pub enum Stage {
     /// The fault may be in effect, wholly or in part.
     Injecting,
     InEffect,
@@ -90,31 +90,31 @@ pub(crate) enum Stage {
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub(crate) struct Silenced {
-    pub(crate) neighbours: Vec<IpAddr>,
+pub struct Silenced {
+    pub neighbours: Vec<IpAddr>,
     /// When the node last confirmed them, or `None` if it has not.
-    pub(crate) confirmed_us: Option<u64>,
+    pub confirmed_us: Option<u64>,
 }
 
 /// Identifies one boot of a node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub(crate) struct Boot {
-    pub(crate) supervisor_pid: i32,
-    pub(crate) number: u32,
+pub struct Boot {
+    pub supervisor_pid: i32,
+    pub number: u32,
 }
 
 /// A node's current or last boot.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Seen {
-    pub(crate) boot: Boot,
+pub struct Seen {
+    pub boot: Boot,
     /// The machine's process, if it is running.
-    pub(crate) pid: Option<i32>,
+    pub pid: Option<i32>,
 }
 
 impl Seen {
     /// Returns `None` if the node has never been started.
-    pub(crate) fn read(layout: &Layout, node: &NodeName) -> Option<Self> {
+    pub fn read(layout: &Layout, node: &NodeName) -> Option<Self> {
         let dir = layout.node(node);
         let running = supervise::observe(&dir);
         let pid = running
@@ -126,14 +126,14 @@ impl Seen {
     }
 }
 
-pub(crate) fn now_us() -> u64 {
+pub fn now_us() -> u64 {
     stead_network::faults::since_boot().as_micros() as u64
 }
 
 impl FaultList {
     /// Returns `None` if there is no list, or if it is damaged. Only the indefinite faults of the network outlast a
     /// reboot of the host.
-    pub(crate) fn read(layout: &Layout) -> Option<Self> {
+    pub fn read(layout: &Layout) -> Option<Self> {
         let mut list: Self = stead_files::read_json(&layout.faults()).ok()??;
         if list.host_boot != supervise::host_boot() {
             list.entries.retain(|entry| entry.fault.is_in_network() && entry.is_standing());
@@ -145,7 +145,7 @@ impl FaultList {
     }
 
     /// Adds a fault and returns its ID.
-    pub(crate) fn add(&mut self, fault: Fault, timing: Timing, is_from_file: bool) -> u64 {
+    pub fn add(&mut self, fault: Fault, timing: Timing, is_from_file: bool) -> u64 {
         let id = self.next_id;
         self.next_id += 1;
         self.entries.push(Entry {
@@ -160,7 +160,7 @@ impl FaultList {
         id
     }
 
-    pub(crate) fn heal(&mut self, selected: impl Fn(&Entry) -> bool) {
+    pub fn heal(&mut self, selected: impl Fn(&Entry) -> bool) {
         let ids: Vec<u64> =
             self.entries.iter().filter(|entry| selected(entry)).map(|entry| entry.id).collect();
         for entry in self.entries.iter_mut().filter(|entry| entry.is_part_of(&ids)) {
@@ -169,7 +169,7 @@ impl FaultList {
     }
 
     /// Ends the current occurrence of these faults. Those that repeat continue with their next one.
-    pub(crate) fn end_occurrences(&mut self, ids: &[u64], now_us: u64) {
+    pub fn end_occurrences(&mut self, ids: &[u64], now_us: u64) {
         for entry in self.entries.iter_mut().filter(|entry| ids.contains(&entry.id)) {
             match entry.timing.last_start(now_us).zip(entry.timing.every_us) {
                 Some((start, every)) => entry.timing.at_us = start.saturating_add(every),
@@ -178,19 +178,19 @@ impl FaultList {
         }
     }
 
-    pub(crate) fn get_mut(&mut self, id: u64) -> Option<&mut Entry> {
+    pub fn get_mut(&mut self, id: u64) -> Option<&mut Entry> {
         self.entries.iter_mut().find(|entry| entry.id == id)
     }
 }
 
 impl Entry {
     /// Returns whether this is one of these faults, or was triggered by one.
-    pub(crate) fn is_part_of(&self, ids: &[u64]) -> bool {
+    pub fn is_part_of(&self, ids: &[u64]) -> bool {
         ids.contains(&self.id) || self.parent.is_some_and(|parent| ids.contains(&parent))
     }
 
     /// Returns whether a command has injected the fault until it is healed.
-    pub(crate) fn is_standing(&self) -> bool {
+    pub fn is_standing(&self) -> bool {
         !self.is_from_file
             && !self.is_healed
             && self.timing.lasts_us.is_none()
@@ -198,18 +198,18 @@ impl Entry {
     }
 
     /// Returns whether the fault takes only a moment, and leaves nothing to undo.
-    pub(crate) fn is_momentary(&self) -> bool {
+    pub fn is_momentary(&self) -> bool {
         self.fault.is_momentary(self.timing.lasts_us.is_some())
     }
 
     /// Returns the start of the occurrence that should be in effect.
-    pub(crate) fn wanted(&self, now_us: u64) -> Option<u64> {
+    pub fn wanted(&self, now_us: u64) -> Option<u64> {
         self.timing.active_since(now_us).filter(|_| !self.is_healed)
     }
 
     /// Returns whether something else has ended the injected occurrence: a start after an outage, or the end of the
     /// boot that had a pause or a fault of a process. All other faults are injected again after a boot.
-    pub(crate) fn has_ended(&self, seen: impl Fn(&NodeName) -> Option<Seen>) -> bool {
+    pub fn has_ended(&self, seen: impl Fn(&NodeName) -> Option<Seen>) -> bool {
         let Some(applied) = &self.applied else { return false };
         let any = |has_ended: fn(Seen, Boot) -> bool| {
             applied.boots.iter().any(|(node, boot)| seen(node).is_none_or(|now| has_ended(now, *boot)))
@@ -230,7 +230,7 @@ impl Entry {
 }
 
 /// Returns the power cut or pause that keeps a node from responding.
-pub(crate) fn stopping_fault(layout: &Layout, node: &NodeName) -> Option<Fault> {
+pub fn stopping_fault(layout: &Layout, node: &NodeName) -> Option<Fault> {
     let stops = |entry: &Entry| {
         // A power cut is recorded before it happens.
         let is_off = || supervise::observe(&layout.node(node)).is_none();
@@ -244,12 +244,12 @@ pub(crate) fn stopping_fault(layout: &Layout, node: &NodeName) -> Option<Fault> 
 
 /// The lock with which a command asks the network's supervisor to interrupt the replacement of a lost node, and so to
 /// release the cluster's lock.
-pub(crate) fn precedence(layout: &Layout) -> PathBuf {
+pub fn precedence(layout: &Layout) -> PathBuf {
     layout.faults().with_extension("precedence.lock")
 }
 
 /// Takes the [`precedence`] lock, unless the cluster has never had a fault or another command has the lock.
-pub(crate) fn take_precedence(layout: &Layout) -> Option<Lock> {
+pub fn take_precedence(layout: &Layout) -> Option<Lock> {
     layout.faults().exists().then(|| Lock::take(&precedence(layout), PRECEDENCE_TIMEOUT).ok()?)?
 }
 

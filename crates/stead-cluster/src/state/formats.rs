@@ -10,7 +10,7 @@ use stead_machine::{MachineState, NodeMachine};
 use stead_model::NodeSpec;
 
 /// Fails if a newer Stead wrote any of the cluster's state files or started one of its supervisors.
-pub(crate) fn check_cluster(layout: &Layout) -> Result<(), ClusterError> {
+pub fn check_cluster(layout: &Layout) -> Result<(), ClusterError> {
     refuse_newer::<Record>(&layout.record())?;
     refuse_newer::<Identity>(&layout.operator())?;
     refuse_newer::<super::faults::FaultList>(&layout.faults())?;

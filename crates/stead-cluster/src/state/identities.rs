@@ -78,7 +78,7 @@ impl Pki {
 }
 
 /// Loads the operator's identity. Fails if the first `up` was interrupted before writing it.
-pub(crate) fn operator(layout: &Layout) -> Result<Identity, ClusterError> {
+pub fn operator(layout: &Layout) -> Result<Identity, ClusterError> {
     state::read_json(&layout.operator())?.ok_or_else(|| NotUp::Incomplete(layout.cluster().clone()).into())
 }
 

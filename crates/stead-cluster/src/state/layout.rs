@@ -35,9 +35,9 @@ pub struct Layout {
 }
 
 impl Layout {
-    pub(crate) const LOADED_IMAGES: &str = "loaded-images";
-    pub(crate) const KEYS_ROTATING: &str = "keys-rotating";
-    pub(crate) const KEYS_ROTATED: &str = "keys-rotated";
+    pub const LOADED_IMAGES: &str = "loaded-images";
+    pub const KEYS_ROTATING: &str = "keys-rotating";
+    pub const KEYS_ROTATED: &str = "keys-rotated";
 
     pub fn new(state_dir: &Path, cluster: &ClusterName) -> Self {
         Self { clusters: state_dir.join("clusters"), cluster: cluster.clone() }
@@ -93,7 +93,7 @@ impl Layout {
     pub fn record(&self) -> PathBuf {
         self.dir().join("cluster.json")
     }
-    pub(crate) fn faults(&self) -> PathBuf {
+    pub fn faults(&self) -> PathBuf {
         self.dir().join("faults.json")
     }
     pub fn pki(&self) -> PathBuf {

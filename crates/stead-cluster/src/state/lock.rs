@@ -20,7 +20,7 @@ pub(crate) fn try_lock(path: &Path) -> Result<Option<Lock>, ClusterError> {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum LockMode {
+pub enum LockMode {
     Exclusive,
     /// For reboots, which write no state and may run at the same time.
     Shared,

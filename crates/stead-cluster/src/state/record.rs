@@ -69,7 +69,7 @@ impl Record {
         self.original_dir.as_ref().unwrap_or(&self.base_dir)
     }
     /// Returns the nodes that serve the engine's API. That excludes routers, testers and Kubernetes workers.
-    pub(crate) fn api_nodes(&self) -> Vec<NodeName> {
+    pub fn api_nodes(&self) -> Vec<NodeName> {
         let members = self.spec.resolve().into_iter().filter(|node| node.is_member);
         let mut nodes = Vec::from_iter(members.map(|node| node.name));
         if self.engine.has_control_planes() {
@@ -107,7 +107,7 @@ impl Record {
         }
     }
     /// Fails unless the cluster runs Kubernetes. `feature` is a plural noun for the error message.
-    pub(crate) fn require_kubernetes(&self, feature: &'static str) -> Result<(), ClusterError> {
+    pub fn require_kubernetes(&self, feature: &'static str) -> Result<(), ClusterError> {
         if self.engine.has_control_planes() {
             return Ok(());
         }

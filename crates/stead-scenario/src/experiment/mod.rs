@@ -15,7 +15,7 @@ pub(crate) use targets::{Located, Location};
 use crate::file::{Endpoint, Scenario, Workload};
 use std::{collections::BTreeMap, net::IpAddr, path::PathBuf, sync::OnceLock};
 use stead_cluster::{
-    Cluster, ClusterError, Events, Host, snapshot,
+    Cluster, ClusterError, Events, Host,
     up::{self, UpRequest},
 };
 use stead_model::{
@@ -24,6 +24,7 @@ use stead_model::{
     faults::Watch,
     recipe::Service,
 };
+use stead_operations::snapshot;
 
 /// The memory of a VM by default.
 const VM_MEMORY: Bytes = Bytes::gib(2);

@@ -4,12 +4,12 @@ use super::{Journal, Shell};
 use crate::Experiment;
 use std::{collections::BTreeSet, io, time::Duration};
 use stead_cluster::{
-    Cluster, ClusterError, Events, Host, Layout,
+    Cluster, ClusterError, Events, Host, Layout, LockedCluster,
     error::{MemoryProblem, RequestError, SnapshotProblem},
-    snapshot::{self, Contents, Existing, Keys, Restoration, SnapshotName},
     up,
 };
 use stead_model::{ClusterName, Failure, names::NameError};
+use stead_operations::snapshot::{self, Contents, Existing, Keys, Restoration, SnapshotName};
 use stead_os::{chain, poll::Poller};
 
 /// How long the work of an interrupted step may keep a cluster's lock.
@@ -80,7 +80,7 @@ impl Clusters<'_> {
         self.prefix.parse().ok()
     }
 
-    async fn lock(&self, name: &ClusterName) -> Result<Cluster, ClusterError> {
+    async fn lock(&self, name: &ClusterName) -> Result<LockedCluster, ClusterError> {
         let poller = Poller::new(LOCK_TIMEOUT, LOCK_POLL_INTERVAL);
         loop {
             match Cluster::inspect(self.host, name)?.lock(&Events::none()).await {
@@ -142,7 +142,10 @@ impl Clusters<'_> {
         journal.step(&format!("creating cluster {name} from the snapshot"));
         let started = journal.with_warnings(async |events| {
             let cluster = self.lock(name).await?;
-            Restoration::plan(&cluster, &snapshot, Existing::Keep, Keys::Shared).await?.apply(events).await?;
+            Restoration::plan(&cluster, &snapshot, Existing::Keep, Keys::Shared)
+                .await?
+                .apply(&cluster, events)
+                .await?;
             up::resume(&cluster, events).await
         });
         started.await.map_err(|error| self.start_error(error))?;

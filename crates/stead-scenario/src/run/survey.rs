@@ -8,7 +8,7 @@ use crate::{
     schedule::Schedule,
 };
 use std::{collections::BTreeMap, time::Duration};
-use stead_cluster::{ClusterError, fault};
+use stead_cluster::ClusterError;
 use stead_model::{
     NodeName,
     agent::{NodeStatus, ServiceState},
@@ -94,7 +94,7 @@ async fn inspect_nodes(
             survey.jobs.push(node.clone());
         }
         survey.has_old_kernel |= !can_fail_writes(&status.kernel);
-        let backend = fault::backend_of(shell.host, &shell.cluster, node)?;
+        let backend = stead_faults::backend_of(shell.host, &shell.cluster, node)?;
         survey.backends.insert(node.clone(), backend);
     }
     Ok(survey)
@@ -196,7 +196,7 @@ async fn collect(
     survey: &mut Survey,
 ) -> Result<(), SurveyError> {
     for node in nodes {
-        let points = fault::take_crash_points(shell.host, &shell.cluster, node).await?;
+        let points = stead_faults::take_crash_points(shell.host, &shell.cluster, node).await?;
         for (point, count) in points {
             if survey.has_service(node, &point.service) {
                 survey.add(point, cause, count);

@@ -2,7 +2,7 @@
 
 use crate::history::AssertionLog;
 use std::{collections::BTreeMap, fs, path::Path};
-use stead_cluster::support::Bundle;
+use stead_operations::support::Bundle;
 
 /// A file of this size may have lost its start, because no more of it is saved at a power cut.
 const FULL_BYTES: usize = 250 << 10;

@@ -16,11 +16,9 @@ use crate::{
     schedule::Schedule,
 };
 use std::{sync::atomic::Ordering, time::Instant};
-use stead_cluster::{
-    Events, Record,
-    support::{self, Bundle},
-};
+use stead_cluster::{Events, Record};
 use stead_model::ClusterName;
+use stead_operations::support::{self, Bundle};
 use stead_os::chain;
 
 /// Why a schedule is run.

@@ -27,8 +27,9 @@ use std::{
     path::PathBuf,
     sync::{Arc, OnceLock, atomic::AtomicUsize},
 };
-use stead_cluster::{Host, snapshot::SnapshotName};
+use stead_cluster::Host;
 use stead_model::{Bytes, ClusterName, cluster::Backend};
+use stead_operations::snapshot::SnapshotName;
 use stead_os::chain;
 use threads::block_on;
 use tokio::sync::{Semaphore, watch};

@@ -13,8 +13,8 @@ use crate::{
     report::Report,
     run::{self, Journal, SurveyError, clusters::LifecycleError},
 };
-use stead_cluster::snapshot::{self, Snapshot, SnapshotName};
 use stead_model::ClusterName;
+use stead_operations::snapshot::{self, Snapshot, SnapshotName};
 
 impl Session<'_> {
     /// Provides the snapshot, if the scenario needs one. After a failure, the report has the nodes' logs.

@@ -16,12 +16,15 @@ use clap::Args;
 use serde::Serialize;
 use std::time::Instant;
 use stead_cluster::{
-    Record, create, launch,
+    Record, create,
     preflight::runs_instances,
-    snapshot::{Existing, SnapshotName},
     up::{UpReport, UpRequest},
 };
 use stead_model::{ClusterName, EngineKind, ImageName};
+use stead_operations::{
+    launch,
+    snapshot::{Existing, SnapshotName},
+};
 
 /// The built-in image of the containers that `--launch` starts.
 const INSTANCE_IMAGE: &str = "debian-12";

@@ -8,6 +8,7 @@ use crate::{
 };
 use clap::Args;
 use std::time::Instant;
+use stead_cluster::Capability;
 use stead_cluster::{Cluster, ClusterError, down, down::DownMode, plan::Deletion};
 use stead_model::ClusterName;
 
@@ -57,7 +58,8 @@ impl Run for Down {
             Err(e) => return Err(e),
             Ok(()) if self.dry_run => {}
             Ok(()) => {
-                let is_restartable = self.keep_disks && !app.host.is_bare_metal(&cluster).unwrap_or(false);
+                let is_restartable = self.keep_disks
+                    && app.host.site(&cluster).map_or(true, |site| site.controls(Capability::Disks));
                 let kept = if is_restartable { "; its disks were kept for the next `stead up`" } else { "" };
                 let seconds = began.elapsed().as_secs_f64();
                 app.output.print(format!("cluster {cluster} is down ({seconds:.1} s){kept}\n"))?;

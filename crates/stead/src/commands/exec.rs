@@ -143,9 +143,7 @@ impl Exec {
             return app.block_on(on_all(app, &self.cluster, &nodes, self.how.request(app, self.command)));
         };
         let agent = remote::connect(&app.host, &self.cluster, node.as_str())?;
-        if let Some(fault) =
-            stead_cluster::faults::cutting_off(&app.host.layout(&self.cluster), node.as_str())
-        {
+        if let Some(fault) = stead_faults::cutting_off(&app.host.layout(&self.cluster), node.as_str()) {
             app.output.print_err(format_args!("warning: {node} is cut off by an injected fault ({fault})"));
         }
         run_to_exit(app, &agent, &self.how.request(app, self.command))

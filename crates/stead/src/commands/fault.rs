@@ -9,10 +9,7 @@ use crate::{
 };
 use clap::Args;
 use serde::de::{DeserializeOwned, IntoDeserializer, value};
-use stead_cluster::{
-    fault,
-    faults::{FaultState, ListedFault},
-};
+use stead_faults::{FaultState, ListedFault};
 use stead_model::{
     Bytes, ClusterName, NodeName,
     cluster::{FaultRule, fault_rule::When},
@@ -305,8 +302,9 @@ impl Run for Fault {
             one_way: link.one_way,
             ..target.rule()
         };
-        let inject =
-            progress::show(app, async |events| Ok(fault::inject(&app.host, &cluster, &rule, events).await?));
+        let inject = progress::show(app, async |events| {
+            Ok(stead_faults::inject(&app.host, &cluster, &rule, events).await?)
+        });
         show(app, &app.block_on(inject)?, json)
     }
 }

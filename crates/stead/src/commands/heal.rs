@@ -8,7 +8,7 @@ use crate::{
     progress,
 };
 use clap::Args;
-use stead_cluster::{fault, fault::Selection, faults};
+use stead_faults::Selection;
 use stead_model::{ClusterName, cluster::FaultRule};
 
 /// End all faults of a cluster, or those of one target
@@ -40,10 +40,10 @@ impl Run for Heal {
         let selection = if rule == FaultRule::default() { Selection::All } else { Selection::Target(&rule) };
         let layout = app.host.layout(&self.cluster);
         app.block_on(progress::show(app, async |events| {
-            fault::heal(&app.host, &self.cluster, selection, events).await?;
-            fault::await_engine(&layout, events).await;
+            stead_faults::heal(&app.host, &self.cluster, selection, events).await?;
+            stead_faults::await_engine(&layout, events).await;
             Ok(())
         }))?;
-        show(app, &faults::list(&layout), self.json)
+        show(app, &stead_faults::list(&layout), self.json)
     }
 }

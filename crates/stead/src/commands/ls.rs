@@ -6,8 +6,9 @@ use crate::{
     output,
 };
 use clap::Args;
-use stead_cluster::{Record, status};
+use stead_cluster::Record;
 use stead_model::format::NewerFormat;
+use stead_operations::status;
 
 /// List the clusters on this host.
 #[derive(Debug, Args)]

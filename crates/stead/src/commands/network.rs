@@ -40,7 +40,7 @@ impl Run for Network {
         let user_dir = spec.dir.ancestors().nth(3).unwrap_or(&spec.dir).to_owned();
         let (host, cluster) =
             (Host { state_dir: user_dir.clone(), user_dir, ..app.host.clone() }, spec.cluster.clone());
-        let background = Box::new(move || stead_cluster::fault::watch(&host, &cluster));
+        let background = Box::new(move || stead_faults::watch(&host, &cluster));
         stead_network::run_with(
             spec,
             Extensions { cache: Some(stead_cluster::downloads::serve_cache), background: Some(background) },

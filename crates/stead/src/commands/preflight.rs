@@ -2,6 +2,7 @@
 
 use super::image::missing::{self, would_fetch};
 use crate::{cli::App, error::Result};
+use stead_cluster::Capability;
 use stead_cluster::preflight;
 use stead_image::{builtin_recipe, kubernetes::containerd};
 use stead_machine::{doctor, doctor::Needs, host::HostFacts};
@@ -52,8 +53,11 @@ pub fn prepare(app: &App, spec: &ClusterSpec, more: &[ImageName]) -> Result<()> 
     let (facts, images, stores) = (facts(app), images_of(spec, more), app.host.stores());
     // `up` reports an unknown image. Do not make the user install packages or wait for other images first.
     if images.iter().all(|image| would_fetch(app, image) || stores.contains(image).unwrap_or(false)) {
-        let needs =
-            if app.host.targets_bare_metal(spec) { Needs::default() } else { preflight::needs(spec, &facts) };
+        let needs = if !app.host.site_for(spec).controls(Capability::Machines) {
+            Needs::default()
+        } else {
+            preflight::needs(spec, &facts)
+        };
         let needs = with_builds(app, needs, &images)?;
         preflight::require(&app.host, facts, &needs)?;
         images.iter().try_for_each(|image| missing::ensure(app, image))?;
@@ -90,5 +94,5 @@ fn warn_of_old_containerd(app: &App, spec: &ClusterSpec) {
 
 /// Joins the rootless session, unless the nodes are on bare metal and reached through this host's own network.
 pub fn join_session(app: &App, spec: &ClusterSpec) -> Result<()> {
-    if app.host.targets_bare_metal(spec) { Ok(()) } else { app.join_session() }
+    if !app.host.site_for(spec).controls(Capability::Machines) { Ok(()) } else { app.join_session() }
 }

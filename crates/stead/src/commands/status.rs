@@ -7,13 +7,13 @@ use crate::{
 };
 use clap::Args;
 use std::fmt::Write;
-use stead_cluster::{
-    status,
-    status::{ClusterStatus, KubernetesRole},
-};
 use stead_model::{
     ClusterName, NodeName,
     agent::{EngineState, NodeStatus, ServiceState},
+};
+use stead_operations::{
+    status,
+    status::{ClusterStatus, KubernetesRole},
 };
 
 /// Show a cluster's nodes, engine, instances and injected faults.

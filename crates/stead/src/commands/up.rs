@@ -12,10 +12,9 @@ use crate::{
 use clap::{Args, ValueHint};
 use serde::Serialize;
 use std::path::{Path, PathBuf};
+use stead_cluster::{Capability, LockedCluster};
 use stead_cluster::{
-    Cluster, ClusterError, Plan, archive,
-    status::{ClusterStatus, NodeLine},
-    up as cluster,
+    Cluster, ClusterError, Plan, up as cluster,
     up::{UpReport, UpRequest},
 };
 use stead_machine::{doctor, doctor::Verdict, host};
@@ -24,6 +23,10 @@ use stead_model::{
     cluster::BackendChoice,
     compose::is_compose_file,
     parameters::{Assignment, Parameters},
+};
+use stead_operations::{
+    archive,
+    status::{ClusterStatus, NodeLine},
 };
 
 pub const INTERRUPTED: Exit = Exit(FailureKind::Interrupted.exit_code());
@@ -250,11 +253,11 @@ pub fn parse_request(
     if let Some(cluster) = cluster.filter(|cluster| **cluster != spec.name) {
         spec.name = cluster.clone();
         spec.check().map_err(|e| SpecError::for_key(name, text, &e.key, e.reason))?;
-        if app.host.targets_bare_metal(&spec) {
+        if !app.host.site_for(&spec).controls(Capability::Machines) {
             return Err(Error::bad_input("--name cannot rename a bare-metal cluster"));
         }
     }
-    if app.host.targets_bare_metal(&spec) {
+    if !app.host.site_for(&spec).controls(Capability::Machines) {
         // A file that was written for local machines must not change physical ones.
         if !spec.is_bare_metal() && spec.machine.backend.is_some_and(|backend| backend != BackendChoice::Auto)
         {
@@ -279,12 +282,12 @@ pub fn parse_request(
 }
 
 /// Locks an existing cluster for the rest of the command.
-pub async fn open(app: &App, name: &ClusterName) -> Result<Cluster> {
+pub async fn open(app: &App, name: &ClusterName) -> Result<LockedCluster> {
     Ok(progress::show(app, async |events| Cluster::open(&app.host, name, events).await).await?)
 }
 
 /// Like [`open`], for a cluster that may not exist yet.
-pub async fn lock(app: &App, spec: &ClusterSpec) -> Result<Cluster> {
+pub async fn lock(app: &App, spec: &ClusterSpec) -> Result<LockedCluster> {
     let cluster = Cluster::for_spec(&app.host, spec)?;
     Ok(progress::show(app, async |events| cluster.lock(events).await).await?)
 }
@@ -333,16 +336,16 @@ pub async fn dry_run(
     Ok(Exit::SUCCESS)
 }
 
-async fn up(app: &App, cluster: &Cluster, request: UpRequest, json: bool) -> Result<Exit> {
+async fn up(app: &App, cluster: &LockedCluster, request: UpRequest, json: bool) -> Result<Exit> {
     match apply(app, cluster, request).await? {
         Some(report) => finish(app, cluster.name(), &report, json).await,
         None => Ok(INTERRUPTED),
     }
 }
 
-/// Brings a locked cluster up. Returns `None` if the user interrupted the creation of a new cluster, which is then
+/// Brings a cluster up. Returns `None` if the user interrupted the creation of a new cluster, which is then
 /// removed.
-pub async fn apply(app: &App, cluster: &Cluster, request: UpRequest) -> Result<Option<UpReport>> {
+pub async fn apply(app: &App, cluster: &LockedCluster, request: UpRequest) -> Result<Option<UpReport>> {
     let is_new = cluster::is_new(cluster)?;
     let (events, display) = progress::start(app);
     let result = tokio::select! {
@@ -406,7 +409,8 @@ pub async fn finish(app: &App, cluster: &ClusterName, report: &UpReport, json: b
 /// Prints the status of a cluster that has just been brought up.
 pub async fn show(app: &App, cluster: &ClusterName, report: &UpReport) -> Result<()> {
     let seconds = report.seconds;
-    let status = stead_cluster::status::status_with_agents(&app.host, cluster, report.agents.clone()).await?;
+    let status =
+        stead_operations::status::status_with_agents(&app.host, cluster, report.agents.clone()).await?;
     app.output.print(status::render(&status, false))?;
     for change in &report.plan.host_changes {
         app.output.print(format!("\nthis host: {change}\n"))?;

@@ -10,12 +10,13 @@ use crate::{
     syntax::has_file_extension,
 };
 use std::path::Path;
-use stead_cluster::{Host, Layout, Record, archive};
+use stead_cluster::{Host, Layout, Record};
 use stead_files::input;
 use stead_model::{
     ClusterName, ClusterSpec, NodeName, cluster::Role, compose::is_compose_file, parameters::Parameters,
     text::MAX_TEXT_BYTES,
 };
+use stead_operations::archive;
 
 /// Returns whether a word refers to a file. A valid cluster name never does, because it has no dot or slash.
 pub(super) fn is_file(context: &Context, word: &Path) -> bool {

@@ -14,8 +14,9 @@ use crate::{
     syntax::{CLUSTER, line::Line},
 };
 use clap::{Arg, Command, error::ErrorKind};
-use stead_cluster::{Host, access::remote, lab::Lab};
+use stead_cluster::{Host, access::remote};
 use stead_model::{ClusterName, text::excerpt};
+use stead_operations::lab::Lab;
 
 /// Takes the place of a cluster name that is not known, so that the rest of the line can be checked.
 const PLACEHOLDER: &str = "cluster";

@@ -45,7 +45,7 @@ impl Member<'_> {
     }
 }
 
-pub(crate) fn is_unsupported(error: &ClientError) -> bool {
+pub fn is_unsupported(error: &ClientError) -> bool {
     matches!(error, ClientError::Status { code: 404, .. } | ClientError::Unsupported { .. })
 }
 

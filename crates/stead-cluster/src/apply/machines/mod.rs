@@ -2,7 +2,7 @@
 //!
 //! This module acts on a machine's supervisor and files. The plan decides when and why that happens.
 
-pub(crate) mod power_cut;
+pub mod power_cut;
 pub(crate) mod save_state;
 
 use crate::{ClusterError, Layout, blocking::blocking, plan::state_disk, state::lock::try_lock};
@@ -116,7 +116,7 @@ pub(crate) async fn kill_all(layout: &Layout, nodes: &[NodeName]) -> Result<Vec<
 
 /// Takes the lock of a stopped machine so that no process can start it. Returns `None` if the machine has no directory,
 /// and fails if it is running.
-pub(crate) fn lock_stopped(dir: &Path, node: &NodeName) -> Result<Option<Lock>, ClusterError> {
+pub fn lock_stopped(dir: &Path, node: &NodeName) -> Result<Option<Lock>, ClusterError> {
     match try_lock(&dir.join("lock")) {
         Ok(Some(lock)) => Ok(Some(lock)),
         Ok(None) => Err(ClusterError::Machine {
@@ -130,7 +130,7 @@ pub(crate) fn lock_stopped(dir: &Path, node: &NodeName) -> Result<Option<Lock>, 
 }
 
 /// Removes the host resources that a killed supervisor left behind. The machine must not be running.
-pub(crate) async fn clean_up(dir: &Path, node: &NodeName) -> Result<(), ClusterError> {
+pub async fn clean_up(dir: &Path, node: &NodeName) -> Result<(), ClusterError> {
     let Some(spec) = stored::read(dir) else {
         return Ok(());
     };

@@ -19,7 +19,7 @@ const LOGS_TIMEOUT: Duration = Duration::from_secs(3);
 const HEADER: &str = "\n==> /var/log/";
 
 /// Does the slow part of a power cut that must precede it. Applying the brakes of several nodes then stops them together.
-pub(crate) async fn arm(layout: &Layout, node: &NodeName) -> Option<Brake> {
+pub async fn arm(layout: &Layout, node: &NodeName) -> Option<Brake> {
     save_logs(layout, node).await;
     let dir = layout.node(node);
     backend::faults::brake_for_power_cut(&stored::read(&dir)?, supervise::observe(&dir)?.machine_pid?)

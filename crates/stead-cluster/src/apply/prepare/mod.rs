@@ -5,6 +5,8 @@ mod disks;
 pub(crate) mod kubernetes;
 mod macs;
 
+pub use crate::cluster::UpRequest;
+
 use crate::{
     ClusterError, Events, Host, Layout, Record,
     apply::{compat, manifests},
@@ -19,10 +21,7 @@ use crate::{
     state::{claim, identities::Pki},
 };
 use futures_util::future::join_all;
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    path::PathBuf,
-};
+use std::collections::{BTreeMap, BTreeSet};
 use stead_files::state;
 use stead_image::Store;
 use stead_machine::supervise;
@@ -34,15 +33,6 @@ use stead_model::{
 /// Default MTU for a network on a remote. Tunnels between members use up to 70 of the usual 1500 bytes. Incus uses the
 /// same default.
 const TUNNELLED_MTU: u16 = 1400;
-
-/// The arguments of `up`.
-#[derive(Debug, Clone)]
-pub struct UpRequest {
-    /// The parsed cluster file.
-    pub spec: ClusterSpec,
-    /// The directory that relative paths in the cluster file are resolved against.
-    pub base_dir: PathBuf,
-}
 
 /// Everything that `up` needs. Preparing it changes nothing except the image store's layer cache.
 pub(crate) struct Prepared {

@@ -3,12 +3,8 @@
 use super::{Active, Context, Runner};
 use crate::run::nodes;
 use std::collections::{BTreeMap, BTreeSet};
-use stead_cluster::{
-    ClusterError,
-    fault::{self, Firing},
-    faults::{FaultState, ListedFault},
-    state::previous_logs,
-};
+use stead_cluster::{ClusterError, state::previous_logs};
+use stead_faults::{FaultState, Firing, ListedFault};
 use stead_model::{
     Failure, NodeName,
     cluster::fault_rule::{Action, NodeEffect, Rule},
@@ -38,7 +34,7 @@ impl Runner<'_> {
 
         let start_us = journal.now_us();
         let injected = journal.with_warnings(async |events| {
-            fault::inject_together(shell.host, &shell.cluster, &rules, events).await
+            stead_faults::inject_together(shell.host, &shell.cluster, &rules, events).await
         });
         let mut by_index: BTreeMap<usize, Vec<ListedFault>> = BTreeMap::new();
         match injected.await {
@@ -126,8 +122,9 @@ impl Runner<'_> {
             }
         }
         let faults: Vec<ListedFault> = ending.values().flatten().cloned().collect();
-        let ended = journal
-            .with_warnings(async |events| fault::end(shell.host, &shell.cluster, &faults, events).await);
+        let ended = journal.with_warnings(async |events| {
+            stead_faults::end(shell.host, &shell.cluster, &faults, events).await
+        });
         if let Err(e) = ended.await {
             journal.problem(format!("a fault did not end ({}): {}", summary(&faults), chain(&e)));
         }
@@ -154,7 +151,7 @@ impl Runner<'_> {
 
     async fn record_firings(&mut self, index: usize, faults: &[ListedFault]) {
         let Context { shell, journal, .. } = self.context;
-        let firings = match fault::stop_waiting(shell.host, &shell.cluster, faults).await {
+        let firings = match stead_faults::stop_waiting(shell.host, &shell.cluster, faults).await {
             Ok(firings) => firings,
             Err(e) => return self.context.not_applied(&[index], &chain(&e)),
         };

@@ -2,8 +2,9 @@
 
 use super::{Active, Context, Runner};
 use crate::run::nodes;
-use stead_cluster::{Events, support, up};
+use stead_cluster::{Events, up};
 use stead_model::{ImageName, NodeName};
+use stead_operations::support;
 use stead_os::chain;
 
 impl Runner<'_> {

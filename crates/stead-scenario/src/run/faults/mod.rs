@@ -23,7 +23,7 @@ use std::{
     ops::Range,
     time::Duration,
 };
-use stead_cluster::faults::ListedFault;
+use stead_faults::ListedFault;
 use stead_model::{
     NodeName,
     cluster::FaultRule,

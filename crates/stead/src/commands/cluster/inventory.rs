@@ -7,12 +7,12 @@ use crate::{
 use clap::Args;
 use serde_json::{Map, Value, json};
 use std::{collections::BTreeMap, path::Path};
-use stead_cluster::{
+use stead_incus::Dialect;
+use stead_model::ClusterName;
+use stead_operations::{
     status,
     status::{ClusterStatus, KubernetesRole},
 };
-use stead_incus::Dialect;
-use stead_model::ClusterName;
 use stead_provision::{
     inventory::{group, host_name, literal},
     link,

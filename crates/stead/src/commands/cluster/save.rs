@@ -9,8 +9,8 @@ use crate::{
 };
 use clap::{Args, ValueHint};
 use std::path::PathBuf;
-use stead_cluster::archive;
 use stead_model::ClusterName;
+use stead_operations::archive;
 
 /// Save a stopped cluster, with its disks and images, to one file.
 ///

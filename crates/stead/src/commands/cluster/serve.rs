@@ -16,6 +16,7 @@ use std::{
     sync::Arc,
     time::{Duration, SystemTime},
 };
+use stead_cluster::Capability;
 use stead_cluster::{
     Event as ClusterEvent, Events,
     metal::{Netboot, NetbootOptions, Source},
@@ -209,7 +210,7 @@ fn source(app: &App, args: &Serve, tolerated: Option<&[SpecError]>) -> Result<(S
         let is_new = tolerated.is_some_and(|old| old.iter().all(|old| old.key != unsupported.key));
         // For an existing bare-metal cluster, print a warning instead of failing. Earlier releases accepted these keys,
         // and the cluster's machines cannot boot without this server.
-        if is_new || !app.host.is_bare_metal(&spec.name)? {
+        if is_new || app.host.site(&spec.name)?.controls(Capability::Machines) {
             return Err(unsupported.clone().into());
         }
         app.output.print_err(format_args!("warning: {unsupported}"));

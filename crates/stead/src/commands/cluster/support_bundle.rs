@@ -10,8 +10,9 @@ use crate::{
 use clap::{Args, ValueHint};
 use rustix::fs::{Access, access};
 use std::{fs, io, path::PathBuf};
-use stead_cluster::{ClusterError, support};
+use stead_cluster::ClusterError;
 use stead_model::ClusterName;
+use stead_operations::support;
 
 /// The number of missing items to print. The archive lists all of them.
 const MAX_SHOWN: usize = 10;

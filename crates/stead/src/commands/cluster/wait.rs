@@ -7,8 +7,8 @@ use crate::{
 };
 use clap::Args;
 use std::time::{Duration, Instant};
-use stead_cluster::ready;
 use stead_model::{ClusterName, faults::Time};
+use stead_operations::ready;
 
 /// Wait until a cluster's nodes and workloads are ready.
 ///

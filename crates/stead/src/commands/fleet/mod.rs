@@ -39,11 +39,7 @@ use std::{
     path::PathBuf,
     sync::atomic::{AtomicBool, Ordering},
 };
-use stead_cluster::{
-    access::client_env,
-    fleet,
-    fleet::{Hosts, Selector},
-};
+use stead_cluster::access::client_env;
 use stead_fleet::{
     health::Health,
     liveness::Evidence,
@@ -53,6 +49,10 @@ use stead_fleet::{
 };
 use stead_incus::Client;
 use stead_model::{ClusterName, RemoteName};
+use stead_operations::{
+    fleet,
+    fleet::{Hosts, Selector},
+};
 use stead_placement::{
     Policy,
     snapshot::{InstanceId, MemberName},

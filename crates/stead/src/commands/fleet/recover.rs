@@ -12,7 +12,6 @@ use std::{
     collections::{BTreeMap, BTreeSet},
     time::Duration,
 };
-use stead_cluster::{fleet::OfflineShell, lost};
 use stead_fleet::audit::Action;
 use stead_fleet::{
     database::{
@@ -23,6 +22,7 @@ use stead_fleet::{
     upgrade::engine::join_names,
 };
 use stead_model::NodeName;
+use stead_operations::fleet::OfflineShell;
 use stead_placement::snapshot::MemberName;
 
 /// Recover a cluster that has permanently lost its quorum.
@@ -108,7 +108,9 @@ async fn run(app: &App, args: Recover) -> Result<Exit> {
     plan.consequences().iter().for_each(|line| app.output.print_err(line));
     if let Some(cluster) = &args.target.cluster {
         let nodes: Vec<NodeName> = lost.iter().filter_map(|m| NodeName::new(&m.0).ok()).collect();
-        for disks in lost::quarantine_disks(&crate::commands::up::open(app, cluster).await?, &nodes).await? {
+        for disks in
+            stead_faults::quarantine_disks(&crate::commands::up::open(app, cluster).await?, &nodes).await?
+        {
             app.output.print_err(format_args!(
                 "the lost node's disks are kept in {} until the cluster is taken down",
                 disks.display()

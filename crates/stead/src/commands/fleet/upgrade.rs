@@ -12,7 +12,6 @@ use crate::{
 };
 use clap::{ArgGroup, Args};
 use std::{cell::Cell, time::Duration};
-use stead_cluster::fleet::check_image;
 use stead_fleet::audit::Action;
 use stead_fleet::{
     lock::LockError,
@@ -23,6 +22,7 @@ use stead_fleet::{
     },
 };
 use stead_model::ImageName;
+use stead_operations::fleet::check_image;
 use stead_placement::snapshot::MemberName;
 
 /// How often to retry when resuming an upgrade while the member being upgraded is down.

@@ -9,7 +9,6 @@ use crate::{
 };
 use clap::{ArgGroup, Args};
 use std::{cell::Cell, collections::BTreeMap, time::Duration};
-use stead_cluster::fleet::{FleetError, check_image, fingerprint_of};
 use stead_fleet::{
     audit::Action,
     lock::LockError,
@@ -23,6 +22,7 @@ use stead_fleet::{
 };
 use stead_incus::Client;
 use stead_model::{ImageName, text::one_line};
+use stead_operations::fleet::{FleetError, check_image, fingerprint_of};
 
 /// If listing the members takes longer than this, the cluster's API is considered blocked.
 const API_TIMEOUT: Duration = Duration::from_secs(10);

@@ -7,8 +7,8 @@ use crate::{
 };
 use clap::{Args, ValueHint};
 use std::path::PathBuf;
-use stead_cluster::backup;
 use stead_model::ClusterName;
+use stead_operations::backup;
 
 /// Back up a cluster's objects and keys to a file.
 ///

@@ -19,9 +19,9 @@ use std::{
     path::PathBuf,
     sync::Arc,
 };
-use stead_cluster::lab::Lab;
 use stead_model::ClusterName;
 use stead_network::capture;
+use stead_operations::lab::Lab;
 use tokio::task::{spawn_blocking, yield_now};
 
 /// Capture packets on a cluster's links as pcapng, until Ctrl-C

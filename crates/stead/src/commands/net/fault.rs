@@ -9,7 +9,6 @@ use crate::{
     progress,
 };
 use clap::Args;
-use stead_cluster::fault;
 use stead_model::ClusterName;
 
 /// Add or remove faults of a link. `stead fault` injects every kind of fault.
@@ -50,11 +49,11 @@ impl Run for Fault {
         let is_up = change.down == Some(false);
         let no_carrier = (self.no_carrier || is_up).then_some(self.no_carrier);
         let state = app.block_on(progress::show(app, async |events| {
-            Ok(fault::change_link(
+            Ok(stead_faults::change_link(
                 &app.host,
                 &self.cluster,
                 &self.link,
-                (self.one_way, change, no_carrier),
+                stead_faults::LinkChange { faults: change, one_way: self.one_way, no_carrier },
                 events,
             )
             .await?)

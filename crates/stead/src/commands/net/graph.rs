@@ -14,9 +14,9 @@ use std::{
     path::{Path, PathBuf},
     time::{Duration, Instant},
 };
-use stead_cluster::{lab, lab::Lab};
 use stead_machine::supervise;
 use stead_model::{ClusterName, Topology};
+use stead_operations::{lab, lab::Lab};
 use tokio::sync::watch;
 
 /// How often the live page is updated.

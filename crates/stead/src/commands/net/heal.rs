@@ -8,7 +8,7 @@ use crate::{
     progress,
 };
 use clap::Args;
-use stead_cluster::{fault, fault::Selection};
+use stead_faults::Selection;
 use stead_model::{ClusterName, cluster::FaultRule};
 
 /// End the faults of one link, or those of all links and all partitions. `stead heal` also ends those of nodes.
@@ -37,7 +37,7 @@ impl Run for Heal {
             None => Selection::Network,
         };
         app.block_on(progress::show(app, async |events| {
-            Ok(fault::heal(&app.host, &self.cluster, selection, events).await?)
+            Ok(stead_faults::heal(&app.host, &self.cluster, selection, events).await?)
         }))?;
         if self.json {
             return super::show_json(app, &self.cluster);

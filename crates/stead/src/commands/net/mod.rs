@@ -16,9 +16,9 @@ use crate::{
     error::{Error, Result},
     output,
 };
-use stead_cluster::lab::Lab;
 use stead_model::ClusterName;
 use stead_network::faults::{WireState, WiresState};
+use stead_operations::lab::Lab;
 
 command_group! {
     /// Draw topologies, capture and trace packets, and manage links, firewalls and switches.
@@ -68,5 +68,5 @@ fn show(app: &App, wires: &[WireState]) -> Result<Exit> {
 
 /// Prints all faults of a cluster, as `stead heal --json` does.
 fn show_json(app: &App, cluster: &ClusterName) -> Result<Exit> {
-    super::fault::show(app, &stead_cluster::faults::list(&app.host.layout(cluster)), true)
+    super::fault::show(app, &stead_faults::list(&app.host.layout(cluster)), true)
 }

@@ -9,7 +9,6 @@ use crate::{
     progress,
 };
 use clap::Args;
-use stead_cluster::fault;
 use stead_model::{ClusterName, cluster::FaultRule};
 
 /// Split the nodes into groups that cannot reach each other, as `stead fault --partition` does.
@@ -41,7 +40,7 @@ impl Run for Partition {
         let groups = self.groups.into_iter().map(|group| group.0).collect();
         let rule = FaultRule { partition: Some(groups), ..FaultRule::default() };
         app.block_on(progress::show(app, async |events| {
-            Ok(fault::inject(&app.host, &self.cluster, &rule, events).await?)
+            Ok(stead_faults::inject(&app.host, &self.cluster, &rule, events).await?)
         }))?;
         if self.json {
             return super::show_json(app, &self.cluster);

@@ -7,7 +7,6 @@ use crate::{
     progress,
 };
 use clap::Args;
-use stead_cluster::fault;
 use stead_model::ClusterName;
 
 /// Replay the cluster file's fault timeline. `stead up` also plays it whenever it changes the cluster.
@@ -27,7 +26,7 @@ impl Run for Play {
 
     fn run(self, app: &App) -> Result<Exit> {
         let state = app.block_on(progress::show(app, async |events| {
-            Ok(fault::play(&app.host, &self.cluster, events).await?)
+            Ok(stead_faults::play(&app.host, &self.cluster, events).await?)
         }))?;
         if self.json {
             return super::show_json(app, &self.cluster);

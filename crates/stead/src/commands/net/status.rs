@@ -8,9 +8,9 @@ use crate::{
 };
 use clap::Args;
 use std::collections::BTreeSet;
-use stead_cluster::{lab, lab::Lab};
 use stead_model::{ClusterName, NodeName, cluster::separation};
 use stead_network::faults::WiresState;
+use stead_operations::{lab, lab::Lab};
 
 /// Show the traffic and faults on a cluster's links, and its partitions.
 #[derive(Debug, Args)]

@@ -7,8 +7,8 @@ use crate::{
 };
 use clap::Args;
 use std::time::Duration;
-use stead_cluster::{lab, lab::TracedPath};
 use stead_model::{ClusterName, faults::parse_time};
+use stead_operations::{lab, lab::TracedPath};
 
 /// Trace a packet from one node to another, and show the return path if it differs.
 ///

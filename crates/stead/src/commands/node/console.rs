@@ -16,6 +16,7 @@ use std::{
     path::Path,
     time::Duration,
 };
+use stead_cluster::Capability;
 use stead_files::state;
 use stead_machine::console;
 use stead_model::ClusterName;
@@ -56,7 +57,7 @@ impl Run for Console {
 
     fn run(self, app: &App) -> Result<Exit> {
         let nodes = self.node.resolve(&app.host, &self.cluster)?;
-        if app.host.is_bare_metal(&self.cluster)? {
+        if !app.host.site(&self.cluster)?.controls(Capability::Machines) {
             let node = &nodes[0];
             return Err(crate::error::Error::bad_input_hint(
                 format!("{node} is a bare-metal node, so this host has no log of its console"),

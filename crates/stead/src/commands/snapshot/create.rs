@@ -9,12 +9,12 @@ use crate::{
     progress,
 };
 use clap::Args;
-use stead_cluster::{
+use stead_cluster::up::recorded_request;
+use stead_model::ClusterName;
+use stead_operations::{
     snapshot,
     snapshot::{Contents, SnapshotName},
-    up::recorded_request,
 };
-use stead_model::ClusterName;
 
 /// Take a snapshot of a cluster's disks, settings and images.
 ///

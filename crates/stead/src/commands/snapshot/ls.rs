@@ -6,7 +6,8 @@ use crate::{
     output,
 };
 use clap::Args;
-use stead_cluster::{error::chain, snapshot, snapshot::Snapshot};
+use stead_cluster::error::chain;
+use stead_operations::{snapshot, snapshot::Snapshot};
 
 /// List the snapshots on this host.
 #[derive(Debug, Args)]

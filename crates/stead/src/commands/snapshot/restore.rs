@@ -10,12 +10,12 @@ use crate::{
 use clap::Args;
 use std::time::Instant;
 use stead_cluster::{
-    Cluster,
+    Cluster, LockedCluster,
     plan::Deletion,
-    snapshot::{Action, Existing, Keys, Restoration, SnapshotName, rotate_keys},
     up::{UpReport, recorded_request},
 };
 use stead_model::ClusterName;
+use stead_operations::snapshot::{Action, Existing, Keys, Restoration, SnapshotName, rotate_keys};
 
 /// Reset a cluster to a snapshot and start it. All later changes are lost.
 ///
@@ -99,7 +99,7 @@ async fn plan(
 }
 
 /// Locks a cluster that may not exist yet.
-pub async fn lock(app: &App, name: &ClusterName) -> Result<Cluster> {
+pub async fn lock(app: &App, name: &ClusterName) -> Result<LockedCluster> {
     let cluster = Cluster::inspect(&app.host, name)?;
     Ok(progress::show(app, async |events| cluster.lock(events).await).await?)
 }
@@ -108,7 +108,7 @@ pub async fn lock(app: &App, name: &ClusterName) -> Result<Cluster> {
 pub async fn start(
     app: &App,
     name: &SnapshotName,
-    locked: &Cluster,
+    locked: &LockedCluster,
     existing: Existing,
     own_keys: bool,
 ) -> Result<Option<UpReport>> {
@@ -126,7 +126,7 @@ pub async fn start(
         for line in Deletion::by_node(&plan.deletions) {
             app.output.print_err(format_args!("replacing {line}"));
         }
-        progress::show(app, async |events| plan.apply(events).await).await?;
+        progress::show(app, async |events| plan.apply(locked, events).await).await?;
         match up::apply(app, locked, recorded_request(locked)?).await? {
             Some(_) if rotates_keys => {
                 let rotated = progress::show(app, async |events| rotate_keys(locked, events).await).await;

@@ -5,7 +5,8 @@ use crate::{
     error::Result,
 };
 use clap::Args;
-use stead_cluster::{ClusterError, snapshot, snapshot::SnapshotName};
+use stead_cluster::ClusterError;
+use stead_operations::{snapshot, snapshot::SnapshotName};
 
 /// Delete a snapshot. Clusters that were made from it are not affected.
 #[derive(Debug, Args)]

@@ -27,7 +27,7 @@ fn state_of_clusters_opens() {
     assert_opens::<stead_network::NetworkState>("network-state.");
     assert_opens::<stead_network::faults::Schedule>("network-faults.");
     assert_opens::<stead_network::faults::WiresState>("network-wires.");
-    assert_opens::<stead_cluster::snapshot::Snapshot>("cluster-snapshot.");
+    assert_opens::<stead_operations::snapshot::Snapshot>("cluster-snapshot.");
     assert_opens::<stead_machine::NodeMachine>("node-machine.");
     assert_opens::<stead_machine::MachineState>("node-state.");
     assert_opens::<stead_model::NodeSpec>("node-spec.");

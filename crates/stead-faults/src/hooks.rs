@@ -1,0 +1,244 @@
+//! Keeps the faults consistent while the life cycle starts, stops and rewires nodes.
+
+use crate::{
+    controller::{Controller, Failure},
+    network,
+    plan::Step,
+    store,
+    timeline::{self, Cause},
+};
+use futures_util::future::LocalBoxFuture;
+use std::collections::BTreeSet;
+use stead_cluster::{
+    Cluster, ClusterError, Events, FaultHooks, Layout, Record,
+    error::{FaultProblem, chain},
+    state::faults::{Applied, Boot, Entry, FaultList, Seen, Stage, now_us},
+};
+use stead_machine::supervise;
+use stead_model::{
+    NodeName, Topology,
+    faults::{Fault, Process, Timing},
+};
+
+/// The value of [`stead_cluster::Host::faults`].
+#[derive(Debug)]
+pub struct Hooks;
+
+impl FaultHooks for Hooks {
+    fn halting(&self, layout: &Layout, nodes: &BTreeSet<NodeName>) -> Vec<String> {
+        halting(layout, nodes).iter().map(|entry| entry.fault.to_string()).collect()
+    }
+
+    fn resume<'a>(
+        &self,
+        layout: &'a Layout,
+        nodes: &'a BTreeSet<NodeName>,
+    ) -> LocalBoxFuture<'a, Result<Vec<Entry>, ClusterError>> {
+        Box::pin(resume(layout, nodes))
+    }
+
+    fn reinstate<'a>(
+        &self,
+        layout: &'a Layout,
+        ended: Vec<Entry>,
+    ) -> LocalBoxFuture<'a, Result<(), ClusterError>> {
+        Box::pin(reinstate(layout, ended))
+    }
+
+    fn adopt<'a>(&self, layout: &'a Layout) -> LocalBoxFuture<'a, Result<(), ClusterError>> {
+        Box::pin(async move {
+            if layout.faults().exists() || store::read(layout).entries.is_empty() {
+                return Ok(());
+            }
+            store::record(layout, |_| ()).await
+        })
+    }
+
+    fn follow_links<'a>(
+        &self,
+        layout: &'a Layout,
+        before: Option<Record>,
+    ) -> LocalBoxFuture<'a, Result<(), ClusterError>> {
+        Box::pin(follow_links(layout, before))
+    }
+
+    fn follow_boots<'a>(&self, layout: &'a Layout) -> LocalBoxFuture<'a, ()> {
+        Box::pin(follow_boots(layout))
+    }
+
+    fn is_timeline_due(&self, layout: &Layout, record: &Record, has_changed: bool) -> bool {
+        let rules = &record.spec.faults;
+        store::read(layout).timeline != *rules || (has_changed && !rules.is_empty())
+    }
+
+    fn start_timeline<'a>(
+        &self,
+        cluster: &'a Cluster,
+        record: &'a Record,
+    ) -> LocalBoxFuture<'a, Result<(), ClusterError>> {
+        Box::pin(async move {
+            match timeline::start(cluster, record, Cause::Change).await?.error {
+                Some(reason) => Err(FaultProblem::Network(reason).into()),
+                None => Ok(()),
+            }
+        })
+    }
+
+    fn record_power_cut<'a>(
+        &self,
+        layout: &'a Layout,
+        nodes: &'a BTreeSet<NodeName>,
+    ) -> LocalBoxFuture<'a, ()> {
+        Box::pin(record_power_cut(layout, nodes))
+    }
+
+    fn end_for_shutdown<'a>(
+        &self,
+        layout: &'a Layout,
+        is_clean: bool,
+        events: &'a Events,
+    ) -> LocalBoxFuture<'a, ()> {
+        Box::pin(async move {
+            // Every fault of a node ends with its machine in any case, so an error is only a warning.
+            for error in Failure::errors_of(end_for_shutdown(layout, is_clean).await) {
+                events.warning(format!("cannot heal a fault before the shutdown: {}", chain(&error)));
+            }
+        })
+    }
+}
+
+/// Returns the current pauses of the nodes, and the faults of their services.
+fn halting(layout: &Layout, nodes: &BTreeSet<NodeName>) -> Vec<Entry> {
+    let mut entries = store::read(layout).entries;
+    entries.retain(|entry| {
+        let fault = &entry.fault;
+        let halts = is_pause(entry) || matches!(fault.process(), Some(Process::Service(_)));
+        let is_selected = fault.node().is_some_and(|node| nodes.contains(node));
+        halts && is_selected && entry.applied.is_some() && !entry.is_momentary()
+    });
+    entries
+}
+
+fn is_pause(entry: &Entry) -> bool {
+    matches!(entry.fault, Fault::Pause { .. })
+}
+
+async fn resume(layout: &Layout, nodes: &BTreeSet<NodeName>) -> Result<Vec<Entry>, ClusterError> {
+    let mut ended = halting(layout, nodes);
+    if ended.is_empty() {
+        return Ok(ended);
+    }
+    let ids: Vec<u64> = ended.iter().map(|entry| entry.id).collect();
+    let controller = Controller::open(layout).await?;
+    store::update(layout, move |list| list.end_occurrences(&ids, now_us())).await?;
+    let mut failures = controller.perform_due(|step| !step.injects()).await?;
+    store::wake_supervisor(layout);
+
+    // A node whose agent is unreachable must still stop, so only a pause that remains is an error.
+    let list = store::read(layout);
+    failures.retain(|failure| {
+        list.entries.iter().any(|entry| is_pause(entry) && failure.ids.contains(&entry.id))
+    });
+    Failure::all(failures)?;
+    // A fault that repeats returns by itself.
+    ended.retain(|entry| entry.timing.every_us.is_none());
+    Ok(ended)
+}
+
+async fn reinstate(layout: &Layout, ended: Vec<Entry>) -> Result<(), ClusterError> {
+    if ended.is_empty() {
+        return Ok(());
+    }
+    let controller = Controller::open(layout).await?;
+    store::update(layout, move |list| {
+        for entry in ended {
+            list.add(entry.fault, entry.timing, entry.is_from_file);
+        }
+    })
+    .await?;
+    let failures = controller.perform_due(|_| true).await?;
+    store::wake_supervisor(layout);
+    Failure::all(failures)
+}
+
+async fn follow_links(layout: &Layout, before: Option<Record>) -> Result<(), ClusterError> {
+    let has_faults = layout.faults().exists() || !store::read(layout).entries.is_empty();
+    // A cable's ends must lose their carrier together even without a fault, so the supervisor needs their devices too.
+    if !has_faults && !has_cables(layout) {
+        return Ok(());
+    }
+    let old = topology_of(before);
+    let new = topology_of(Record::load(layout)?);
+    store::edit(layout, move |list| {
+        if let Some((old, new)) = old.zip(new) {
+            network::follow_renames(&old, &new, list);
+        }
+    })
+    .await?;
+    Ok(())
+}
+
+fn has_cables(layout: &Layout) -> bool {
+    layout.last_network().bridges.iter().any(|bridge| bridge.addresses.is_empty())
+}
+
+fn topology_of(record: Option<Record>) -> Option<Topology> {
+    store::topology(&record?.spec).ok()
+}
+
+async fn follow_boots(layout: &Layout) {
+    let Some(list) = FaultList::read(layout) else { return };
+    if list.entries.iter().any(|entry| is_affected_by_boot(layout, entry))
+        && let Ok(controller) = Controller::open(layout).await
+    {
+        let _ = controller.perform_due(|_| true).await;
+    }
+}
+
+fn is_affected_by_boot(layout: &Layout, entry: &Entry) -> bool {
+    if entry.fault.is_outage() {
+        return entry.has_ended(|node| Seen::read(layout, node));
+    }
+    !entry.fault.is_in_network()
+}
+
+async fn record_power_cut(layout: &Layout, nodes: &BTreeSet<NodeName>) {
+    let running = nodes.iter().filter(|node| supervise::observe(&layout.node(node)).is_some());
+    let boots: Vec<(NodeName, Boot)> =
+        running.filter_map(|node| Some((node.clone(), Seen::read(layout, node)?.boot))).collect();
+    let paths = layout.clone();
+    let recorded = store::record(layout, move |list| {
+        list.entries.retain(|entry| {
+            let is_earlier_cut = entry.is_standing() && entry.fault.is_outage();
+            !(is_earlier_cut && entry.has_ended(|node| Seen::read(&paths, node)))
+        });
+        for (node, boot) in boots {
+            let fault = Fault::PowerCut { node: node.clone(), kept_percent: None };
+            let id = list.add(fault, Timing::default(), false);
+            if let Some(entry) = list.get_mut(id) {
+                let boots = [(node, boot)].into();
+                entry.applied = Some(Applied { start_us: 0, boots, stage: Stage::InEffect, error: None });
+            }
+        }
+    });
+    // A power cut must also work when the disk is full.
+    let _ = recorded.await;
+}
+
+async fn end_for_shutdown(layout: &Layout, is_clean: bool) -> Result<Vec<Failure>, ClusterError> {
+    if store::read(layout).entries.iter().all(|entry| entry.fault.is_in_network()) {
+        return Ok(Vec::new());
+    }
+    store::record(layout, |list| {
+        // Healing an outage would start its node.
+        list.entries.retain(|entry| !entry.fault.is_outage());
+        list.heal(|entry| !entry.fault.is_in_network());
+    })
+    .await?;
+    let controller = Controller::open(layout).await?;
+    controller.perform_due(move |step| is_clean || slows_a_kill(step)).await
+}
+
+fn slows_a_kill(step: &Step) -> bool {
+    matches!(step.entry.fault, Fault::Cpu { .. } | Fault::SlowDisk { .. })
+}

@@ -1,0 +1,269 @@
+//! Translates the faults of links and partitions into the devices that carry them now.
+
+use std::{collections::BTreeMap, net::IpAddr};
+use stead_cluster::{
+    Layout,
+    state::faults::{Entry, FaultList, Stage},
+};
+use stead_machine::{Machine, backend, stored};
+use stead_model::{
+    NodeName, Topology,
+    cluster::separation,
+    faults::{Fault, Faults, Timing, WireFaults},
+};
+use stead_network::faults::{
+    Cable, Filter, Group, Partition, Peer, Schedule, TimedFault, TimedPartition, Wire,
+};
+
+/// Builds a [`Schedule`] from the machines as they were last started.
+struct Builder<'a> {
+    layout: &'a Layout,
+    topology: &'a Topology,
+    machines: BTreeMap<NodeName, Option<Machine>>,
+    schedule: Schedule,
+}
+
+/// Returns the schedule for the network's supervisor. Its timeline starts when the host booted.
+pub(crate) fn schedule(layout: &Layout, topology: &Topology, list: &FaultList, now_us: u64) -> Schedule {
+    let schedule = Schedule { began_us: Some(0), ..Schedule::default() };
+    let mut builder = Builder { layout, topology, machines: BTreeMap::new(), schedule };
+    for network in &topology.networks {
+        builder.add_cable(&network.name);
+    }
+    for entry in list.entries.iter().filter(|entry| !entry.is_healed) {
+        builder.add(entry, now_us);
+    }
+    builder.schedule
+}
+
+impl Builder<'_> {
+    fn machine(&mut self, node: &NodeName) -> Option<&Machine> {
+        self.machines.entry(node.clone()).or_insert_with(|| stored::read(&self.layout.node(node))).as_ref()
+    }
+
+    fn devices(&mut self, node: &NodeName) -> Vec<String> {
+        let Some(machine) = self.machine(node) else { return Vec::new() };
+        (0..).map_while(|nic| backend::device(machine, nic)).collect()
+    }
+
+    fn wire(&mut self, node: &NodeName, network: &str) -> Option<Wire> {
+        let nic = self.topology.node(node.as_str())?.nic_on(network)?;
+        let machine = self.machine(node)?;
+        let device = backend::device(machine, backend::nic_on(machine, network)?)?;
+        Some(Wire { name: format!("{node}:{}", nic.name), device, bridge: network.to_owned(), mtu: nic.mtu })
+    }
+
+    /// Returns the device of a link whose carrier may be removed, and records how to do that.
+    fn with_carrier(&mut self, node: &NodeName, network: &str) -> Option<String> {
+        let machine = self.machine(node).filter(|machine| machine.backend.supports_carrier_loss())?;
+        let nic = backend::nic_on(machine, network)?;
+        let device = backend::device(machine, nic)?;
+        if let Some(vm_nic) = backend::vm_nic(machine, nic) {
+            self.schedule.vm_nics.extend([(device.clone(), vm_nic)]);
+        }
+        Some(device)
+    }
+
+    fn add_cable(&mut self, network: &str) -> Option<()> {
+        let [left, right] = self.topology.cable(network)?;
+        let ends = [self.with_carrier(left, network)?, self.with_carrier(right, network)?];
+        self.schedule.cables.push(Cable { bridge: network.to_owned(), ends });
+        Some(())
+    }
+
+    fn add_timed(&mut self, wire: Wire, faults: WireFaults, Timing { at_us, lasts_us, every_us }: Timing) {
+        self.schedule.timeline.push(TimedFault { wire, faults, at_us, lasts_us, every_us });
+    }
+
+    /// Skips a fault whose node has not been started with its link.
+    fn add(&mut self, entry: &Entry, now_us: u64) -> Option<()> {
+        match &entry.fault {
+            Fault::Link { node, network, faults } => {
+                let wire = self.wire(node, network)?;
+                if faults.no_carrier {
+                    self.with_carrier(node, network)?;
+                }
+                if entry.is_standing() && entry.wanted(now_us).is_some() {
+                    self.schedule.persistent.push((wire, *faults));
+                } else {
+                    self.add_timed(wire, *faults, entry.timing);
+                }
+            }
+            Fault::Filter { node, network, port, peer, one_way } => {
+                let peer = peer.as_ref().map(|peer| Peer {
+                    devices: self.devices(peer),
+                    addresses: addresses(self.topology, peer),
+                });
+                let filter =
+                    Filter { device: self.wire(node, network)?.device, port: *port, peer, one_way: *one_way };
+                self.schedule.filters.push((filter, entry.timing));
+            }
+            Fault::Partition { groups, one_way } => {
+                let group = |nodes: &Vec<NodeName>| Group {
+                    devices: nodes.iter().flat_map(|node| self.devices(node)).collect(),
+                    nodes: nodes.clone(),
+                };
+                let partition = Partition { groups: groups.iter().map(group).collect(), one_way: *one_way };
+                let Timing { at_us, lasts_us, every_us } = entry.timing;
+                self.schedule.timed_partitions.push(TimedPartition { partition, at_us, lasts_us, every_us });
+            }
+            // The host's kernel would still answer for a paused node, whereas a paused VM is silent.
+            Fault::Pause { node }
+                if self.machine(node).is_some_and(|m| !m.backend.has_kernel() && m.hosting().is_none()) =>
+            {
+                let applied = entry
+                    .applied
+                    .as_ref()
+                    .filter(|applied| [Stage::Injecting, Stage::InEffect].contains(&applied.stage))?;
+                let down = Faults { down: true, ..Faults::default() };
+                let timing = Timing { at_us: applied.start_us, every_us: None, ..entry.timing };
+                for nic in &self.topology.node(node.as_str())?.nics {
+                    if let Some(wire) = self.wire(node, &nic.network) {
+                        self.add_timed(wire, WireFaults { from: down, to: down, no_carrier: false }, timing);
+                    }
+                }
+            }
+            _ => {}
+        }
+        Some(())
+    }
+}
+
+fn addresses(topology: &Topology, node: &NodeName) -> Vec<IpAddr> {
+    let nics = topology.node(node.as_str()).into_iter().flat_map(|node| &node.nics);
+    nics.flat_map(|nic| &nic.addresses).map(ipnet::IpNet::addr).collect()
+}
+
+/// Returns the neighbours that each node on a remote must not reach. Their frames do not pass through this host.
+pub(crate) fn silenced(
+    topology: &Topology,
+    list: &FaultList,
+    now_us: u64,
+) -> BTreeMap<NodeName, Vec<IpAddr>> {
+    let mut partitions = Vec::new();
+    let mut paused = Vec::new();
+    for entry in list.entries.iter().filter(|entry| entry.wanted(now_us).is_some()) {
+        match (&entry.fault, entry.applied.as_ref().map(|applied| applied.stage)) {
+            (Fault::Partition { groups, one_way }, _) => partitions.push(separation(groups, *one_way)),
+            (Fault::Pause { node }, Some(Stage::InEffect)) => paused.push(node),
+            _ => {}
+        }
+    }
+    let mut silenced = BTreeMap::new();
+    for from in topology.nodes.iter().map(|node| &node.name) {
+        let peers = topology.nodes.iter().map(|node| &node.name).filter(|to| *to != from);
+        let lost =
+            peers.filter(|to| paused.contains(to) || partitions.iter().any(|separates| separates(from, to)));
+        silenced.insert(from.clone(), lost.flat_map(|to| addresses(topology, to)).collect());
+    }
+    silenced
+}
+
+/// Returns whether every node has confirmed the neighbours that [`silenced`] returned.
+pub(crate) fn is_confirmed(list: &FaultList, wanted: &BTreeMap<NodeName, Vec<IpAddr>>) -> bool {
+    list.silenced
+        .iter()
+        .all(|(node, sent)| sent.confirmed_us.is_some() && wanted.get(node) == Some(&sent.neighbours))
+}
+
+/// Moves the faults of a network that is gone to a new one with the same nodes, which is the same under another name.
+pub(crate) fn follow_renames(old: &Topology, new: &Topology, list: &mut FaultList) {
+    for entry in &mut list.entries {
+        let (Fault::Link { network, .. } | Fault::Filter { network, .. }) = &mut entry.fault else {
+            continue;
+        };
+        if has_network(new, network) {
+            continue;
+        }
+        let members = nodes_on(old, network);
+        let mut added = new.networks.iter().filter(|candidate| !has_network(old, &candidate.name));
+        if let Some(renamed) = added.find(|candidate| nodes_on(new, &candidate.name) == members) {
+            network.clone_from(&renamed.name);
+        }
+    }
+}
+
+fn has_network(topology: &Topology, name: &str) -> bool {
+    topology.networks.iter().any(|network| network.name == name)
+}
+
+fn nodes_on(topology: &Topology, network: &str) -> Vec<NodeName> {
+    let attached = topology.nodes.iter().filter(|node| node.nic_on(network).is_some());
+    attached.map(|node| node.name.clone()).collect()
+}
+
+/// Removes the faults whose node or link is no longer part of the cluster.
+pub(crate) fn forget_missing(topology: &Topology, list: &mut FaultList) {
+    let exists = |node: &NodeName| topology.node(node.as_str()).is_some();
+    list.silenced.retain(|node, _| exists(node));
+    list.entries.retain_mut(|entry| match &mut entry.fault {
+        Fault::Partition { groups, one_way } => {
+            let count = groups.len();
+            groups.iter_mut().for_each(|group| group.retain(exists));
+            groups.retain(|group| !group.is_empty());
+            (groups.len() == count || !*one_way) && topology.partition(groups).is_ok()
+        }
+        Fault::Filter { peer: Some(peer), .. } if !exists(peer) => false,
+        fault => match fault.link() {
+            Some((node, network)) => {
+                topology.node(node.as_str()).is_some_and(|node| node.nic_on(network).is_some())
+            }
+            None => fault.node().is_none_or(exists),
+        },
+    });
+}
+
+/// Converts the schedule of a cluster that has no list, because an earlier release injected its faults.
+pub(crate) fn import(schedule: Schedule) -> FaultList {
+    let mut list = FaultList::default();
+    let link = |wire: &Wire, faults: WireFaults| {
+        let node = wire.name.split(':').next()?.parse().ok()?;
+        Some(Fault::Link { node, network: wire.bridge.clone(), faults })
+    };
+    let partition = |Partition { groups, one_way }: Partition| Fault::Partition {
+        groups: groups.into_iter().map(|group| group.nodes).collect(),
+        one_way,
+    };
+    let standing = schedule.persistent.iter().filter_map(|(wire, faults)| link(wire, *faults));
+    for fault in standing.chain(schedule.partition.map(partition)) {
+        list.add(fault, Timing::default(), false);
+    }
+    let Some(began_us) = schedule.began_us else { return list };
+    let links =
+        schedule.timeline.iter().filter_map(|timed| Some((timed.timing(), link(&timed.wire, timed.faults)?)));
+    let partitions =
+        schedule.timed_partitions.into_iter().map(|timed| (timed.timing(), partition(timed.partition)));
+    for (timing, fault) in links.chain(partitions) {
+        list.add(fault, timing.after(began_us), true);
+    }
+    list
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::time::Duration;
+    use stead_model::format;
+
+    #[test]
+    fn faults_of_earlier_releases_are_imported() {
+        let fixtures = stead_testkit::released::fixtures("network-faults.");
+        assert!(!fixtures.is_empty());
+        for (path, text) in fixtures {
+            let old: Schedule = format::decode(&text).unwrap();
+            let list = import(old.clone());
+            let count = old.persistent.len()
+                + old.timeline.len()
+                + old.timed_partitions.len()
+                + old.partition.iter().count();
+            assert_eq!(list.entries.len(), count, "{}", path.display());
+            for now_us in (0..100).map(|s| old.began_us.unwrap_or(0) + s * 1_000_000) {
+                for (wire, _) in old.wires_at(Duration::from_micros(now_us)) {
+                    let is_own =
+                        |entry: &Entry| entry.fault.link().is_some_and(|(_, network)| network == wire.bridge);
+                    assert!(list.entries.iter().any(|entry| is_own(entry) && entry.wanted(now_us).is_some()));
+                }
+            }
+        }
+    }
+}

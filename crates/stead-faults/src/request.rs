@@ -1,0 +1,28 @@
+//! Sends a fault to a node's agent.
+
+use crate::gate::Gate;
+use std::time::Duration;
+use stead_cluster::{ClusterError, Layout, access::remote, state::identities};
+use stead_model::{
+    NodeName,
+    agent::{FaultOutcome, FaultRequest},
+};
+use tokio::time::timeout;
+
+/// How long a node that does not respond may delay the faults that start together with its own.
+const CONNECT_TIMEOUT: Duration = Duration::from_millis(200);
+
+/// With a gate, it connects first, and sends the request when the gate opens.
+pub(crate) async fn request(
+    layout: &Layout,
+    node: &NodeName,
+    request: &FaultRequest,
+    gate: Option<Gate>,
+) -> Result<FaultOutcome, ClusterError> {
+    let agent = remote::agent(layout, &identities::operator(layout)?, node)?;
+    if let Some(gate) = gate {
+        let _ = timeout(CONNECT_TIMEOUT, agent.status()).await;
+        gate.pass().await;
+    }
+    Ok(agent.fault(request).await?)
+}

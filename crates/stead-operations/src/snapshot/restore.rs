@@ -1,0 +1,264 @@
+//! Creates a cluster from a snapshot, or resets one to it.
+
+use super::{DESCRIPTION, Snapshot, SnapshotName, added_files, checks, copy, leases, memory, refuse, rotate};
+use crate::archive::contents;
+use rustix::fs::RenameFlags;
+use serde::Serialize;
+use std::{
+    fs,
+    fs::File,
+    path::{Path, PathBuf},
+};
+use stead_cluster::{
+    Capability, Cluster, ClusterError, Events, Layout, LockedCluster, Record,
+    apply::{host_access, memory::BOOTED_AS},
+    blocking::blocking,
+    down,
+    down::DownMode,
+    error::{RequestError, SnapshotProblem},
+    plan::Deletion,
+    state::claim,
+};
+use stead_files::state;
+use stead_model::{ClusterName, ClusterSpec, NodeName};
+
+/// What a reset cluster keeps, so that its clients still work.
+const KEPT: [&str; 3] = ["pki", "client", "network/ports.json"];
+
+/// What to do if the cluster exists.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Existing {
+    /// Leave its data alone. It must have been made from the snapshot.
+    Keep,
+    /// Replace its disks and settings. It must be the snapshot's cluster, or have been created from a snapshot of that
+    /// cluster.
+    Reset,
+}
+
+/// Which keys the cluster's engine should have.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Keys {
+    /// Those of the snapshot.
+    Shared,
+    Own,
+}
+
+/// A checked plan for creating a cluster from a snapshot, or for resetting one to it. It keeps other commands from
+/// deleting the snapshot.
+#[derive(Debug)]
+pub struct Restoration {
+    pub action: Action,
+    /// The instances, volumes and disks that a reset replaces.
+    pub deletions: Vec<Deletion>,
+    /// What the user has added to the cluster's `files` directory, which a reset keeps.
+    pub kept_files: Vec<PathBuf>,
+    pub warnings: Vec<String>,
+    /// Whether [`rotate_keys`](super::rotate_keys) must follow the cluster's start.
+    pub rotates_keys: bool,
+    snapshot: Snapshot,
+    /// The cluster's new record.
+    record: Record,
+    _in_use: File,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum Action {
+    Create,
+    Reset,
+    /// The cluster was made from the snapshot, and is only started.
+    Keep,
+}
+
+impl Restoration {
+    /// Checks the snapshot and the cluster, and changes neither.
+    pub async fn plan(
+        handle: &Cluster,
+        name: &SnapshotName,
+        existing: Existing,
+        keys: Keys,
+    ) -> Result<Self, ClusterError> {
+        let Cluster { host, layout, .. } = handle;
+        let cluster = handle.name();
+        let (source, in_use) = (super::dir(host, name), super::open(host, name)?);
+        in_use.lock_shared().map_err(ClusterError::file("lock", &source))?;
+        let snapshot = super::describe(host, name)?;
+        claim::check(layout)?;
+        let action = choose(handle, &snapshot, existing)?;
+        let (mut warnings, mut deletions, mut kept_files) = (Vec::new(), Vec::new(), Vec::new());
+        let record = if action == Action::Keep {
+            warnings.push(format!(
+                "cluster {cluster} already exists and keeps its data; reset it with `stead snapshot restore {cluster} {name}`"
+            ));
+            handle.record()?
+        } else {
+            let mut record = checks::read_intact(host, &snapshot)?;
+            if snapshot.cluster != *cluster {
+                let warn =
+                    |key| format!("{cluster} does not use `{key}`, which would conflict with other copies");
+                warnings.extend(rename(&mut record.spec, cluster).into_iter().map(warn));
+            }
+            record
+                .spec
+                .check()
+                .map_err(|stead_model::KeyError { key, reason }| RequestError::Key { key, reason })?;
+            host_access::check_mounts(host, &record)?;
+            checks::ports_are_free(layout, &record).await?;
+            copy::check_space(&source, snapshot.size_bytes)?;
+            record
+        };
+        if keys == Keys::Own
+            && let Some(reason) = rotate::obstacle(host, &snapshot, &record)?
+        {
+            return Err(refuse(name, SnapshotProblem::CannotRotate(reason)));
+        }
+        match (action, keys, layout.dir().join(Layout::KEYS_ROTATED).exists()) {
+            (Action::Keep, Keys::Own, false) => {
+                return Err(refuse(
+                    name,
+                    SnapshotProblem::NotRotated { cluster: cluster.clone(), snapshot: name.clone() },
+                ));
+            }
+            (Action::Reset, Keys::Shared, true) => {
+                warnings.push(format!(
+                    "{cluster} gets the keys of snapshot {name}; pass --rotate-keys for new ones"
+                ));
+            }
+            _ => {}
+        }
+        let rotates_keys = keys == Keys::Own && action != Action::Keep;
+        if action == Action::Reset {
+            if !snapshot.memory.is_empty()
+                && super::cluster_id(layout).is_some_and(|id| id != snapshot.cluster_id)
+            {
+                warnings.push(format!(
+                    "{cluster} gets the CA of cluster {}, which the nodes of snapshot {name} have in memory",
+                    snapshot.cluster
+                ));
+            }
+            deletions = down::deletions(handle).await;
+            let (current, captured) = (layout.dir().join(contents::FILES), source.join(contents::FILES));
+            kept_files = added_files::find(&current, &captured, &contents::referenced_files(&record)?)
+                .map_err(ClusterError::file("read", &current))?;
+        }
+        Ok(Self { action, deletions, kept_files, warnings, rotates_keys, snapshot, record, _in_use: in_use })
+    }
+
+    /// Puts the contents of the snapshot into the cluster that it was planned for, and leaves it stopped. A new cluster
+    /// gets its own CA when it starts, unless the snapshot has memory.
+    ///
+    /// The old cluster is stopped only when the copy is complete, and is replaced atomically.
+    pub async fn apply(mut self, cluster: &LockedCluster, events: &Events) -> Result<(), ClusterError> {
+        let Cluster { host, layout, .. } = &**cluster;
+        let record = &mut self.record;
+        if self.action == Action::Keep {
+            return Ok(());
+        }
+        contents::name_images(host, record, &self.snapshot.images)?;
+        contents::relocate(record, layout);
+
+        events.step("copy the disks");
+        let source = super::dir(host, &self.snapshot.name);
+        let (staged, locked, copied) = (layout.trash(), cluster.clone(), record.clone());
+        let (snapshot, rotates_keys) = (self.snapshot.clone(), self.rotates_keys);
+        let kept = self.kept_files.clone();
+        let replace = async {
+            // The copy outlives a cancelled future, so it holds the lock too.
+            let copy = move || {
+                let cluster = locked;
+                stage(&source, &snapshot, &cluster.layout, &copied, &kept, rotates_keys)
+            };
+            blocking("copy the snapshot", copy).await??;
+            let mut flags = RenameFlags::NOREPLACE;
+            if self.action == Action::Reset {
+                down::tear_down(cluster, DownMode::Delete, events).await?;
+                down::kill_orphans(layout, events).await?;
+                state::check_unmounted(&layout.dir())?;
+                flags = RenameFlags::EXCHANGE;
+            }
+            copy::rename(&staged, &layout.dir(), flags).map_err(ClusterError::file("create", layout.dir()))
+        };
+        let replaced = replace.await;
+        // This is now the old cluster, or the unused copy after a failure.
+        let removed = if staged.exists() { state::remove_tree(&staged) } else { Ok(()) };
+        replaced?;
+        Ok(removed?)
+    }
+}
+
+fn choose(cluster: &Cluster, snapshot: &Snapshot, existing: Existing) -> Result<Action, ClusterError> {
+    let layout = &cluster.layout;
+    let origin: Option<Snapshot> = state::read_json(&layout.dir().join(DESCRIPTION))?;
+    if origin.as_ref() == Some(snapshot) && existing == Existing::Keep {
+        return Ok(Action::Keep);
+    }
+    let ids = [super::cluster_id(layout), origin.map(|origin| origin.cluster_id)];
+    let may_reset = ids.iter().flatten().any(|id| *id == snapshot.cluster_id);
+    match (cluster.site.controls(Capability::Disks), layout.dir().exists()) {
+        (true, false) => Ok(Action::Create),
+        (true, true) if may_reset && existing == Existing::Reset => Ok(Action::Reset),
+        (true, true) if may_reset => {
+            let (cluster, name) = (layout.cluster().clone(), &snapshot.name);
+            Err(refuse(name, SnapshotProblem::NeedsReset { cluster, snapshot: name.clone() }))
+        }
+        _ => Err(refuse(&snapshot.name, SnapshotProblem::OtherCluster(layout.cluster().clone()))),
+    }
+}
+
+/// Renames a cluster, publishes its ports on free ports of the host, and removes the settings that only one cluster on a
+/// host can have. Returns their keys.
+pub fn rename(spec: &mut ClusterSpec, name: &ClusterName) -> Vec<&'static str> {
+    spec.name = name.clone();
+    for mut publish in std::mem::take(&mut spec.publish) {
+        publish.listen.set_port(0);
+        if !spec.publish.contains(&publish) {
+            spec.publish.push(publish);
+        }
+    }
+    let mut removed = Vec::new();
+    if let Some(kubernetes) = &mut spec.kubernetes {
+        removed.push(("kubernetes.host_routes", std::mem::take(&mut kubernetes.host_routes)));
+        removed.push(("kubernetes.registry", kubernetes.registry.take().is_some()));
+    }
+    removed.into_iter().filter_map(|(key, was_set)| was_set.then_some(key)).collect()
+}
+
+/// Assembles the new directory of a cluster in its trash.
+fn stage(
+    source: &Path,
+    snapshot: &Snapshot,
+    layout: &Layout,
+    record: &Record,
+    kept_files: &[PathBuf],
+    rotates_keys: bool,
+) -> Result<(), ClusterError> {
+    let (staged, dir) = (layout.trash(), source.join("nodes"));
+    let files = contents::referenced_files(record)?;
+    contents::copy_files(&source.join(contents::FILES), &files, &staged.join(contents::FILES))?;
+    contents::copy_files(&layout.dir().join(contents::FILES), kept_files, &staged.join(contents::FILES))?;
+    leases::restore(source, snapshot, &staged)?;
+    let entries = fs::read_dir(&dir).map_err(ClusterError::file("read", &dir))?;
+    let nodes: Vec<NodeName> =
+        entries.flatten().filter_map(|e| e.file_name().to_str()?.parse().ok()).collect();
+    copy::nodes(source, &staged, &nodes)?;
+    copy::links_if_present(source, &staged, Layout::LOADED_IMAGES)?;
+    // A cluster's origin does not change when it is reset.
+    if layout.dir().exists() {
+        copy::if_present(&layout.dir(), &staged, DESCRIPTION)?;
+    } else {
+        state::write_json(&staged.join(DESCRIPTION), snapshot)?;
+    }
+    if !snapshot.memory.is_empty() {
+        memory::restore(source, snapshot, &staged)?;
+    } else if snapshot.cluster == *layout.cluster() {
+        copy::if_present(source, &staged, BOOTED_AS)?;
+    }
+    for name in KEPT.into_iter().filter(|name| !staged.join(name).exists()) {
+        copy::if_present(&layout.dir(), &staged, name)?;
+    }
+    state::write_json(&staged.join("cluster.json"), record)?;
+    if rotates_keys {
+        fs::write(staged.join(Layout::KEYS_ROTATING), "").map_err(ClusterError::file("write", &staged))?;
+    }
+    copy::sync(&staged).map_err(ClusterError::file("sync", &staged))
+}

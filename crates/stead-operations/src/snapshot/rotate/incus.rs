@@ -1,0 +1,66 @@
+//! Replaces the cluster certificate and the members' certificates of Incus or LXD.
+//!
+//! A daemon reads its certificates only when it starts, so the members trust both the old and the new ones until they
+//! have all restarted.
+
+use stead_agent::{Identity, pki::engine_identity};
+use stead_cluster::{
+    ClusterError, Host, Record,
+    access::{
+        client_env::{OPERATOR_PREFIX, engine_client, engine_error},
+        remote,
+    },
+    state::identities,
+};
+use stead_incus::{requests::certificates, tls, types::Certificate};
+use stead_model::ClusterName;
+
+/// Installs the certificates for the next start. Returns the fingerprints to [`revoke`] after it.
+pub(super) async fn install_keys(host: &Host, record: &Record) -> Result<Vec<String>, ClusterError> {
+    let cluster = &record.spec.name;
+    let failed = || engine_error(cluster, "replace the members' certificates");
+    let generate = |name: &str| {
+        engine_identity(name).map_err(|e| ClusterError::Pki { cluster: cluster.clone(), source: Box::new(e) })
+    };
+    let der = |identity: &Identity| tls::certificate_from_pem(&identity.certificate_pem).map_err(failed());
+
+    let client = engine_client(host, cluster).await?;
+    let trusted = client.certificates().await.map_err(failed())?;
+    let (facts, shared) = (client.dialect().facts(), generate(cluster.as_str())?);
+    for node in &record.members {
+        let (agent, own) = (remote::connect(host, cluster, node.as_str())?, generate(node.as_str())?);
+        // The engine finds a member's certificate by the member's name, which a user may have changed.
+        let old = remote::run(&agent, &["cat", &format!("{}/server.crt", facts.directory)], "").await?;
+        let old = tls::fingerprint(&tls::certificate_from_pem(&old).map_err(failed())?);
+        let name =
+            trusted.iter().find(|entry| entry.fingerprint == old).map_or(node.as_str(), |entry| &entry.name);
+        client.send(&certificates::add_member(name, &der(&own)?)).await.map_err(failed())?;
+        for (name, identity) in [("server", &own), ("cluster", &shared)] {
+            for (extension, pem) in [("key", &identity.key_pem), ("crt", &identity.certificate_pem)] {
+                let output = format!("of={}/{name}.{extension}", facts.directory);
+                // Overwriting keeps the file's mode.
+                remote::run(&agent, &["dd", "conv=nocreat,fsync", &output], pem).await?;
+            }
+        }
+    }
+
+    let operator = tls::fingerprint(&der(&identities::operator(&host.layout(cluster))?)?);
+    let is_inherited = |entry: &Certificate| {
+        entry.kind == "server" || entry.name.starts_with(OPERATOR_PREFIX) && entry.fingerprint != operator
+    };
+    Ok(trusted.into_iter().filter(is_inherited).map(|entry| entry.fingerprint).collect())
+}
+
+/// Removes certificates from the trust store.
+pub(super) async fn revoke(
+    host: &Host,
+    cluster: &ClusterName,
+    fingerprints: &[String],
+) -> Result<(), ClusterError> {
+    let client = engine_client(host, cluster).await?;
+    for fingerprint in fingerprints {
+        let removed = client.send(&certificates::delete(fingerprint)).await;
+        removed.map_err(engine_error(cluster, "remove the snapshot's certificates"))?;
+    }
+    Ok(())
+}

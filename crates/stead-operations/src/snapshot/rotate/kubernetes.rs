@@ -1,0 +1,52 @@
+//! Replaces the CAs and the service account key of Kubernetes, by restoring the cluster's own backup with new keys.
+
+use crate::backup;
+use std::time::Duration;
+use stead_cluster::{
+    ClusterError, Host, Record,
+    access::{backup_file::ENGINE_DIR, client_env, remote},
+};
+use stead_model::agent::{BACKUP, ResetRequest};
+use stead_os::poll::Poller;
+
+const RETRY_INTERVAL: Duration = Duration::from_secs(2);
+
+/// Removes what the old keys left in the database. Kubernetes recreates everything but the bootstrap tokens.
+///
+/// The API server only ever adds CAs to `extension-apiserver-authentication`. The copies of `kube-root-ca.crt` would be
+/// updated, but a pod could start before that.
+const CLEAN_UP: &str = r#"
+kubectl --namespace=kube-system delete configmap extension-apiserver-authentication --ignore-not-found --wait=false
+kubectl delete configmaps --all-namespaces --field-selector=metadata.name=kube-root-ca.crt --wait=false
+kubectl --namespace=kube-system delete secrets --field-selector=type=bootstrap.kubernetes.io/token --wait=false
+tokens=$(kubectl get secrets --all-namespaces --field-selector=type=kubernetes.io/service-account-token \
+  --template='{{range .items}}{{if not .immutable}}{{.metadata.namespace}}/{{.metadata.name}} {{end}}{{end}}')
+for token in $tokens; do
+  kubectl --namespace="${token%/*}" patch secret "${token#*/}" --type=merge --patch='{"data": {"token": null}}'
+done
+"#;
+
+/// Restarts one control plane with new keys, and resets the other members so that the next `up` joins them to it.
+pub(super) async fn install_keys(host: &Host, record: &mut Record) -> Result<(), ClusterError> {
+    let layout = host.layout(&record.spec.name);
+    let (first, agent) = client_env::api_node(host, layout.cluster(), record).await?;
+    let others = backup::other_members(host, record, &first).await?;
+    agent.back_up().await?;
+    agent.reset(&ResetRequest { from_backup: true, new_keys: true }).await?;
+    backup::reset_others(&layout, record, first, &others).await?;
+    // Both directories have the snapshot's private keys.
+    let [backup, replaced] = [BACKUP, "replaced"].map(|name| format!("{ENGINE_DIR}/{name}"));
+    remote::run(&agent, &["rm", "-r", &backup, &replaced], "").await.map(drop)
+}
+
+/// Runs [`CLEAN_UP`] at least once, and retries until `timeout`.
+pub(super) async fn clean_up(host: &Host, record: &Record, timeout: Duration) -> Result<(), ClusterError> {
+    let (_, agent) = client_env::api_node(host, &record.spec.name, record).await?;
+    let poller = Poller::new(timeout, RETRY_INTERVAL);
+    loop {
+        let result = remote::run(&agent, &["sh", "-e"], CLEAN_UP).await;
+        if result.is_ok() || !poller.wait().await {
+            return result.map(drop);
+        }
+    }
+}
