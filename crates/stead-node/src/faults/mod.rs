@@ -95,7 +95,8 @@ impl Faults {
 
     pub async fn apply(&self, request: FaultRequest) -> Result<FaultOutcome, FaultError> {
         let found = FaultOutcome { found: true, ..FaultOutcome::default() };
-        let (handle, mut active) = (self.handle.clone(), self.active.lock().await);
+        let handle = self.handle.clone();
+        let mut active = self.active.lock().await;
         match request {
             FaultRequest::Kill { process, hold } => {
                 if !processes::exists(&handle, &process).await {
@@ -141,7 +142,8 @@ impl Faults {
             }
             FaultRequest::Fill { disk, full: true } if active.full.contains_key(&disk) => {}
             FaultRequest::Fill { disk, full: true } => {
-                let (serial, root) = (disk.clone(), handle.spec().root.clone());
+                let serial = disk.clone();
+                let root = handle.spec().root.clone();
                 let filled = blocking(move || fill::fill(&serial, &root)).await;
                 if !filled.map_err(|e| FaultError::Fill(disk.clone(), e))? {
                     return Ok(FaultOutcome::default());
@@ -226,7 +228,9 @@ impl Faults {
             silenced.swap_remove(at);
         }
         for interface in &self.handle.spec().network.interfaces {
-            for address in addresses.iter().filter(|a| interface.addresses.iter().any(|own| own.contains(*a)))
+            for address in addresses
+                .iter()
+                .filter(|address| interface.addresses.iter().any(|network| network.contains(*address)))
             {
                 let neighbour =
                     Neighbour { interface: interface.name.clone(), address: *address, mac: NOWHERE };

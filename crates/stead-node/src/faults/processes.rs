@@ -36,7 +36,8 @@ pub(super) fn of_pod(name: &str) -> Vec<Pid> {
 pub(super) async fn signal(handle: &Handle, process: &Process, signal: Signal) -> bool {
     // This reads no files, and starting a thread would delay it behind the faults that start with it.
     let is_instant = matches!(process, Process::Service(_)) && signal == Signal::KILL;
-    let (handle, process) = (handle.clone(), process.clone());
+    let handle = handle.clone();
+    let process = process.clone();
     let send = move || {
         let mut signalled = BTreeSet::new();
         for _ in 0..MAX_ROUNDS {
@@ -85,8 +86,8 @@ fn family_of(main: Pid) -> Vec<Pid> {
     let mut family = vec![main];
     let mut next = 0;
     while let Some(parent) = family.get(next).map(|pid| pid.as_raw_nonzero().get()) {
-        family
-            .extend(parents.iter().filter(|(pid, own)| *own == parent && *pid != main).map(|(pid, _)| *pid));
+        let children = parents.iter().filter(|(pid, parent_id)| *parent_id == parent && *pid != main);
+        family.extend(children.map(|(pid, _)| *pid));
         next += 1;
     }
     family

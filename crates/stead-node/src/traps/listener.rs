@@ -52,7 +52,8 @@ impl Traps {
     pub fn watch<T: Send>(&self, service: &str, start: impl FnOnce() -> T + Send) -> io::Result<T> {
         self.state().watched.remove(service);
         let (sender, receiver) = mpsc::channel();
-        let (traps, name) = (self.clone(), service.to_owned());
+        let traps = self.clone();
+        let name = service.to_owned();
         thread::Builder::new().name("calls".to_owned()).spawn(move || {
             if let Ok(descriptor) = receiver.recv() {
                 Listener::new(traps, name, descriptor).run();

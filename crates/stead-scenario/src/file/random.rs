@@ -153,10 +153,11 @@ impl Random {
 
     /// Returns the longest duration of a fault in a schedule of this duration.
     pub(crate) fn longest(&self, duration: Time) -> Time {
-        self.lasts.unwrap_or(match self.exhaustive {
-            true => Self::DEFAULT_WAIT_FOR_POINT,
-            false => Time((duration.0 / 3).clamp(Self::MIN_LONGEST.0, Self::DEFAULT_LONGEST.0)),
-        })
+        match self.lasts {
+            Some(lasts) => lasts,
+            None if self.exhaustive => Self::DEFAULT_WAIT_FOR_POINT,
+            None => Time((duration.0 / 3).clamp(Self::MIN_LONGEST.0, Self::DEFAULT_LONGEST.0)),
+        }
     }
 
     pub(crate) fn is_harsh(&self) -> bool {

@@ -319,8 +319,8 @@ pub fn show(app: &App, faults: &[ListedFault], json: bool) -> Result<Exit> {
 }
 
 pub fn table(faults: &[ListedFault]) -> String {
-    let row = |one: &ListedFault| {
-        let state = match (one.state, one.changes_in_s.map(f64::ceil)) {
+    let row = |listed: &ListedFault| {
+        let state = match (listed.state, listed.changes_in_s.map(f64::ceil)) {
             (FaultState::Scheduled, Some(seconds)) => format!("starts in {seconds} s"),
             (FaultState::Scheduled, None) => "waiting for its node".to_owned(),
             (FaultState::Active, Some(seconds)) => format!("ends in {seconds} s"),
@@ -329,12 +329,12 @@ pub fn table(faults: &[ListedFault]) -> String {
             (FaultState::Failed, _) => "failed".to_owned(),
             (FaultState::Done, _) => "done".to_owned(),
         };
-        let error = one.error.as_ref().map(|error| format!(": {error}")).unwrap_or_default();
-        let cause = one
+        let error = listed.error.as_ref().map(|error| format!(": {error}")).unwrap_or_default();
+        let cause = listed
             .triggered_by
             .as_ref()
             .map(|cause| format!("; triggered by {}", stead_model::text::one_line(cause)));
-        vec![one.effect.clone(), one.target.clone(), state + &cause.unwrap_or_default() + &error]
+        vec![listed.effect.clone(), listed.target.clone(), state + &cause.unwrap_or_default() + &error]
     };
     output::table(&["FAULT", "TARGET", "STATE"], &Vec::from_iter(faults.iter().map(row)))
 }

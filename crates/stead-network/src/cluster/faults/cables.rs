@@ -49,10 +49,10 @@ fn spread(
     // The devices of a removed link may already belong to another one.
     for Cable { ends: [left, right], .. } in cables.iter().filter(|cable| links.contains_key(&cable.bridge)) {
         let is_unplugged = devices.contains(left) || devices.contains(right);
-        for (own, other) in [(left, right), (right, left)] {
+        for (end, other) in [(left, right), (right, left)] {
             // A dark end is left up, because only then does it show when its node returns.
-            if is_unplugged || (is_dark(other) && !is_dark(own)) {
-                devices.insert(own.clone());
+            if is_unplugged || (is_dark(other) && !is_dark(end)) {
+                devices.insert(end.clone());
             }
         }
     }

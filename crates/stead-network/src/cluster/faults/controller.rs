@@ -89,7 +89,7 @@ impl FaultController {
         let intent: Vec<WireState> = intended.chain(leaving).collect();
         let reported = self.reported.iter().flat_map(|reported| &reported.wires);
         let known: Vec<&Wire> = reported.map(|reported| &reported.wire).collect();
-        if intent.iter().any(|one| !known.contains(&&one.wire)) {
+        if intent.iter().any(|state| !known.contains(&&state.wire)) {
             self.report(WiresState {
                 revision: schedule.revision,
                 wires: intent,
@@ -120,8 +120,8 @@ impl FaultController {
                 .map(|e| format!("cannot change the partitions and filters: {}", chain(&e))),
         );
         for (device, error) in self.set_carriers(&schedule, unplugged) {
-            match wires.iter_mut().find(|one| one.wire.device == device) {
-                Some(one) => one.error = one.error.take().or(Some(error)),
+            match wires.iter_mut().find(|state| state.wire.device == device) {
+                Some(state) => state.error = state.error.take().or(Some(error)),
                 None => errors.push(format!("{device}: {error}")),
             }
         }
@@ -138,10 +138,11 @@ impl FaultController {
         self.prepare(&schedule, near, settled);
         let wake = near.or(next.map(|next| next.saturating_sub(PREPARATION)));
         let until = wake.map(|wake| wake.saturating_sub(since_boot()));
-        match self.impairments.is_empty() && self.carriers.is_empty() {
-            true => until,
-            false => Some(until.unwrap_or(POLL_INTERVAL).min(POLL_INTERVAL)),
+        if self.impairments.is_empty() && self.carriers.is_empty() {
+            return until;
         }
+        // A machine that restarts gets a new device, which needs its faults again.
+        Some(until.unwrap_or(POLL_INTERVAL).min(POLL_INTERVAL))
     }
 
     /// Starts the prepared faults that are due, as close together as possible. The caller repeats what fails here, and
@@ -167,8 +168,8 @@ impl FaultController {
     fn prepare(&mut self, schedule: &Schedule, time: Option<Duration>, mut settled: WiresState) {
         let mut starting = time.map(|time| schedule.wires_at(time)).unwrap_or_default();
         starting.retain(|wire, _| self.impairments.keys().all(|other| other.device != wire.device));
-        self.prepared.retain(|wire, own| {
-            let is_wanted = starting.get(wire) == Some(&own.faults);
+        self.prepared.retain(|wire, prepared| {
+            let is_wanted = starting.get(wire) == Some(&prepared.faults);
             if !is_wanted && self.impairments.keys().all(|other| other.device != wire.device) {
                 let _ = impairment::restore(self.netns.as_fd(), wire);
             }

@@ -98,12 +98,13 @@ fn two_way(family: &Family, partition: &Partition) -> Vec<String> {
     // Devices that are in the same groups share their rules.
     let mut classes: BTreeMap<BTreeSet<usize>, Vec<&String>> = BTreeMap::new();
     groups_of.into_iter().for_each(|(device, groups)| classes.entry(groups).or_default().push(device));
-    let matches = |(groups, own): (BTreeSet<usize>, Vec<&String>)| {
+    let matches = |(groups, devices): (BTreeSet<usize>, Vec<&String>)| {
         let reachable: BTreeSet<&String> =
             groups.iter().flat_map(|at| &partition.groups[*at].devices).collect();
-        let (own, reachable) = (ports(own), ports(reachable));
+        let members = ports(devices);
+        let reachable = ports(reachable);
         [(Side::In, Side::Out), (Side::Out, Side::In)]
-            .map(|(near, far)| format!("{} {}", family.is(near, &own), family.is_not(far, &reachable)))
+            .map(|(near, far)| format!("{} {}", family.is(near, &members), family.is_not(far, &reachable)))
     };
     classes.into_iter().flat_map(matches).collect()
 }
@@ -118,9 +119,9 @@ fn one_way(family: &Family, partition: &Partition) -> Option<String> {
     Some(format!("{} {to}", family.is(Side::In, &from)))
 }
 
-/// Returns the matches of a filter for the frames whose `own` side is the filter's link.
-fn filtered(family: &Family, filter: &Filter, own: Side) -> Vec<String> {
-    let (other, address) = if own == Side::In { (Side::Out, "daddr") } else { (Side::In, "saddr") };
+/// Returns the matches of a filter for the frames that have the filter's link on this `side`.
+fn filtered(family: &Family, filter: &Filter, side: Side) -> Vec<String> {
+    let (other, address) = if side == Side::In { (Side::Out, "daddr") } else { (Side::In, "saddr") };
     let mut peers = vec![String::new()];
     if let Some(peer) = &filter.peer {
         // The port also matches the peer's pods and instances, and the addresses also match through routers.
@@ -138,7 +139,7 @@ fn filtered(family: &Family, filter: &Filter, own: Side) -> Vec<String> {
     };
     // The near helper has the frames of the other direction.
     let [.., far] = helpers(&filter.device);
-    let link = family.is(own, &[filter.device.clone(), far]);
+    let link = family.is(side, &[filter.device.clone(), far]);
     peers
         .iter()
         .flat_map(|peer| services.iter().map(|service| format!("{link}{peer}{service}")).collect::<Vec<_>>())
@@ -160,7 +161,8 @@ impl Rules {
 
     /// Returns the commands that replace the table in one transaction.
     fn commands(&self) -> String {
-        let (family, table) = (&self.family, self.family.table());
+        let family = &self.family;
+        let table = family.table();
         let mut text = format!("table {table} {{}}\ndelete table {table}\n");
         if self.is_empty() {
             return text;
@@ -172,7 +174,8 @@ impl Rules {
             whole.into_iter().flat_map(|partition| two_way(family, partition)).map(drop).collect();
         forward.extend(PASS_ADDRESS_RESOLUTION.map(str::to_owned));
         forward.extend(partial.into_iter().filter_map(|partition| one_way(family, partition)).map(drop));
-        let (mut input, mut output) = (Vec::new(), Vec::new());
+        let mut input = Vec::new();
+        let mut output = Vec::new();
         for filter in &self.filters {
             let sent = filtered(family, filter, Side::In);
             let received = if filter.one_way { Vec::new() } else { filtered(family, filter, Side::Out) };

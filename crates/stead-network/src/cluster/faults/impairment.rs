@@ -258,8 +258,8 @@ pub(super) fn is_in_effect(
         if by != ImpairmentBackend::Cut && links.find(&far).await?.is_none() {
             return Ok(false);
         }
-        let own = links.find(&bridge).await?.map(|link| link.header.index);
-        Ok(!carries(&links, wire).await? || links.bridge_of(&wire.device).await? == own)
+        let helper = links.find(&bridge).await?.map(|link| link.header.index);
+        Ok(!carries(&links, wire).await? || links.bridge_of(&wire.device).await? == helper)
     })?)
 }
 
@@ -270,8 +270,8 @@ async fn carries(links: &Links, wire: &Wire) -> Result<bool, LinkError> {
         return Ok(links.find(&wire.device).await?.is_some());
     };
     let [helper, ..] = helpers(&wire.device);
-    let own = [links.find(&helper).await?, links.find(&wire.bridge).await?];
-    Ok(own.iter().flatten().any(|link| link.header.index == bridge))
+    let allowed = [links.find(&helper).await?, links.find(&wire.bridge).await?];
+    Ok(allowed.iter().flatten().any(|link| link.header.index == bridge))
 }
 
 /// Returns the helper bridge that applies the faults of a device on this network, if there is one.
@@ -282,7 +282,7 @@ pub(super) async fn helper_of(
 ) -> Result<Option<String>, LinkError> {
     let [helper, ..] = helpers(device);
     let is_foreign =
-        |attribute: &LinkAttribute| matches!(attribute, LinkAttribute::IfAlias(own) if own != network);
+        |attribute: &LinkAttribute| matches!(attribute, LinkAttribute::IfAlias(alias) if alias != network);
     Ok(links.find(&helper).await?.filter(|link| !link.attributes.iter().any(is_foreign)).map(|_| helper))
 }
 

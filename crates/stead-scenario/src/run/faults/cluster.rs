@@ -38,10 +38,11 @@ impl Runner<'_> {
         });
         let mut by_index: BTreeMap<usize, Vec<ListedFault>> = BTreeMap::new();
         match injected.await {
-            Ok(faults) => owners
-                .into_iter()
-                .zip(faults)
-                .for_each(|(index, own)| by_index.entry(index).or_default().extend(own)),
+            Ok(faults) => {
+                for (index, of_rule) in owners.into_iter().zip(faults) {
+                    by_index.entry(index).or_default().extend(of_rule);
+                }
+            }
             Err(error) => return self.refused(&BTreeSet::from_iter(owners), &rules, &needed, &error),
         }
         let applied_us = journal.now_us();

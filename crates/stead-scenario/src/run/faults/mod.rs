@@ -96,7 +96,8 @@ pub(super) async fn follow<'a>(
 impl Runner<'_> {
     async fn follow(mut self) -> Course {
         let Context { schedule, journal, .. } = self.context;
-        let (mut clock_us, mut abandoned_us) = (0, None);
+        let mut clock_us = 0;
+        let mut abandoned_us = None;
         let mut skipped = 0;
         for (time_us, Changes { ends, starts }) in schedule.changes() {
             let due = Instant::now() + Duration::from_micros(time_us - clock_us);
@@ -208,7 +209,7 @@ impl Runner<'_> {
         let mut images = Vec::new();
         for (index, active) in ending {
             match active {
-                Active::Faults(own) => drop(faults.insert(index, own)),
+                Active::Faults(listed) => drop(faults.insert(index, listed)),
                 Active::Image(nodes) => images.push((index, nodes)),
                 Active::Command(_) => {}
             }
