@@ -8,6 +8,7 @@
 //! and joins the pod network.
 
 use super::kubeadm;
+use super::{bootstrap::clear_dir, database_watch::DatabaseWatch};
 use crate::{
     chain,
     engine::kubernetes::{
@@ -256,11 +257,17 @@ pub async fn serve(handle: Handle, services: Supervisor) {
             member.spawn_task(async move { me.join_pod_network().await });
             let me = Arc::clone(&member);
             member.spawn_task(async move { me.track_pods().await });
-            wait_for_reset().await;
+            let database = wait_for_reset().await;
             if let Err(e) = blocking(kubeadm::remove_kubelet_config).await {
                 handle.warn(chain(&KubernetesError::from(e)));
             }
             member.stop_all().await;
+            // The kubelet has restarted etcd in the meantime, and its new, empty database would make `kubeadm init` fail.
+            if database.was_just_deleted()
+                && let Err(source) = blocking(|| clear_dir(Path::new(paths::ETCD))).await
+            {
+                handle.warn(chain(&KubernetesError::File { path: paths::ETCD.into(), source }));
+            }
             handle.event(EventKind::Engine, "kubernetes: kubeadm has reset this machine");
         }
     };
@@ -272,13 +279,16 @@ pub async fn serve(handle: Handle, services: Supervisor) {
 
 /// Returns once `kubeadm reset` has removed the kubelet's configuration or its credentials. It cannot stop the kubelet,
 /// so it may fail to empty the directory of the first.
-async fn wait_for_reset() {
+async fn wait_for_reset() -> DatabaseWatch {
     let credentials = Path::new(paths::ETC).join("kubelet.conf");
     let mut had_credentials = false;
-    while Path::new(paths::KUBELET_CONFIG).exists() {
+    let mut database = DatabaseWatch::new(Path::new(paths::ETCD).join("member"));
+    loop {
         let has_credentials = credentials.exists();
-        if had_credentials && !has_credentials {
-            return;
+        let is_reset = !Path::new(paths::KUBELET_CONFIG).exists() || had_credentials && !has_credentials;
+        database.observe();
+        if is_reset {
+            return database;
         }
         had_credentials = has_credentials;
         sleep(POLL_INTERVAL).await;

@@ -26,7 +26,8 @@ impl Member {
     /// Sets `admits_pods` once the Service works. If it stays broken although the API server answers, pods start anyway,
     /// because one of them may be the network plugin that repairs it.
     pub async fn watch_api_service(&self) {
-        if self.spec.proxy == ProxyMode::None {
+        // A machine that the user has set up with kubeadm does not know the Service range, and may have no route to it.
+        if self.spec.proxy == ProxyMode::None || self.spec.service_cidrs.is_empty() {
             self.admits_pods.send_replace(true);
             return;
         }
