@@ -141,7 +141,7 @@ fn service_warnings(cluster: &ClusterName, s: &NodeStatus) -> Vec<String> {
         };
         Some(format!("{node}: service {}: {}; {advice}", v.name, v.last_exit.as_ref()?))
     };
-    failing.filter_map(warning).collect()
+    failing.filter_map(warning).chain(health::failing_checks(s)).collect()
 }
 
 /// Returns how many of a cluster's machines are running. Agents are contacted only on bare metal.

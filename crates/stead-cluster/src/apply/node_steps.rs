@@ -23,6 +23,7 @@ use crate::{
 };
 use futures_util::future::join_all;
 use std::{
+    cell::Cell,
     collections::BTreeMap,
     num::NonZero,
     sync::atomic::{AtomicBool, Ordering},
@@ -215,6 +216,17 @@ impl NodeSteps {
         let desired = self.desired(node)?;
         let mut watch = Watch::new(&desired.machine, &agent, &self.events);
         watch.is_container = desired.spec.container.is_some();
+        let has_warned = Cell::new(false);
+        let is_ready = |status: &NodeStatus| {
+            // The wait can take minutes, and only its end would say why.
+            if !has_warned.get()
+                && let Some(warning) = health::failing_checks(status).next()
+            {
+                has_warned.set(true);
+                self.events.warning(warning);
+            }
+            is_ready(status)
+        };
         let status = watch.until("its services to start", is_ready).await;
         self.starts.end(node);
         Ok(health::uptime(&status?))

@@ -10,6 +10,8 @@ use stead_model::{
 const CRASH_LOOP_RESTARTS: u32 = 3;
 /// A service without a readiness check has left its crash loop once it has run for this long.
 const RECOVERED_MS: u64 = 5000;
+/// A readiness check normally fails at first, so it is reported only after this long.
+const SLOW_START_MS: u64 = 15_000;
 
 /// Returns the serialised name of an enum value, such as `online`.
 pub fn serde_name<T: Serialize>(value: &T) -> String {
@@ -62,6 +64,19 @@ pub fn crash_loops(s: &NodeStatus) -> impl Iterator<Item = &ServiceStatus> {
     s.services
         .iter()
         .filter(move |x| x.restarts >= CRASH_LOOP_RESTARTS && is_down(x) && !is_component(&x.name))
+}
+
+/// Describes the services whose readiness commands have failed for longer than a normal start takes.
+pub fn failing_checks(s: &NodeStatus) -> impl Iterator<Item = String> {
+    let overdue = s.services.iter().filter(|x| s.uptime_ms >= x.since_ms + SLOW_START_MS);
+    overdue.filter_map(|x| {
+        Some(format!(
+            "{}: service {} is not ready, because its check fails: {}",
+            s.name,
+            x.name,
+            x.check_error.as_ref()?
+        ))
+    })
 }
 
 /// Returns what to do about a service whose program cannot be executed.
@@ -118,7 +133,12 @@ pub(super) fn diagnose(s: &NodeStatus) -> Diagnosis {
     let unready = |x: &&ServiceStatus| !matches!(x.state, ServiceState::Ready | ServiceState::Done);
     let services = s.services.iter().filter(unready).map(|x| {
         let exit = x.last_exit.as_ref().map(|e| format!(" ({e})")).unwrap_or_default();
-        format!("service {} is {}{exit}", x.name, serde_name(&x.state))
+        let check = x
+            .check_error
+            .as_ref()
+            .map(|e| format!(", and its readiness check fails: {e}"))
+            .unwrap_or_default();
+        format!("service {} is {}{exit}{check}", x.name, serde_name(&x.state))
     });
     Diagnosis::Pending(engine.chain(services).collect::<Vec<_>>().join("; "))
 }
@@ -145,6 +165,7 @@ mod tests {
             pid: None,
             restarts: 0,
             last_exit: last_exit.map(str::to_owned),
+            check_error: None,
         };
         NodeStatus {
             name: "node1".parse().unwrap(),

@@ -226,6 +226,9 @@ pub struct ServiceStatus {
     /// Describes the last exit, such as `exit 1`, `signal KILL` or `cannot start: …`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub last_exit: Option<String>,
+    /// While the service is starting: how its readiness command last ended, with the last line of the output.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub check_error: Option<String>,
 }
 
 /// The start of [`ServiceStatus::last_exit`] if the service's program could not be executed.
@@ -678,6 +681,7 @@ mod tests {
             pid: None,
             restarts: 0,
             last_exit: None,
+            check_error: None,
         }
     }
 

@@ -197,6 +197,7 @@ impl Lxcfs {
             pid,
             restarts: self.restarts,
             last_exit: self.last_exit.clone(),
+            check_error: None,
         });
     }
 }

@@ -16,6 +16,10 @@ use std::{
     process::{Command, Stdio},
     time::Duration,
 };
+use stead_model::{
+    agent::CANNOT_START,
+    text::{excerpt, one_line},
+};
 use stead_os::{CommandError, Program, command::PATH};
 use tokio::{io::AsyncReadExt, net::unix::pipe::Receiver};
 
@@ -23,6 +27,9 @@ use tokio::{io::AsyncReadExt, net::unix::pipe::Receiver};
 pub(crate) const KILL_GRACE: Duration = Duration::from_secs(2);
 /// How long to wait for the rest of a failed command's stderr.
 const EOF_GRACE: Duration = Duration::from_secs(2);
+/// The same for a check, which is repeated often.
+const CHECK_EOF_GRACE: Duration = Duration::from_millis(50);
+const MAX_QUOTED_BYTES: usize = 300;
 
 /// Builds a command with the base environment that every process on the node gets.
 pub(crate) fn base_command(argv: &[String], environment: &BTreeMap<String, String>) -> Command {
@@ -85,6 +92,33 @@ pub(crate) async fn output(
     command.stdout(writer).stderr(Stdio::piped());
     let (result, printed) = tokio::join!(wait(program, command, timeout, reaper), read_limited(reader));
     result.map(|()| printed)
+}
+
+/// Runs a user's check. An error says how it ended, and quotes the last line of its output.
+pub(crate) async fn check(mut command: Command, timeout: Duration, reaper: &Reaper) -> Result<(), String> {
+    let mut start = || {
+        let (reader, writer) = io::pipe()?;
+        command.stdout(writer.try_clone()?).stderr(writer);
+        io::Result::Ok((reaper.spawn(&mut command)?, reader))
+    };
+    let (running, reader) = start().map_err(|e| format!("{CANNOT_START}: {e}"))?;
+    drop(command);
+    let mut pipe = receiver(reader);
+    let mut output = Vec::new();
+    let exit = tokio::select! {
+        exit = wait_with_timeout(running, timeout) => exit,
+        never = read_tail(&mut pipe, &mut output).then(|()| pending()) => never,
+    };
+    let ending = match exit {
+        Some(exit) if exit.success() => return Ok(()),
+        Some(exit) => exit.to_string(),
+        None => format!("no result after {} s", timeout.as_secs()),
+    };
+    let _ = tokio::time::timeout(CHECK_EOF_GRACE, read_tail(&mut pipe, &mut output)).await;
+    Err(match String::from_utf8_lossy(&output).trim().lines().next_back() {
+        Some(line) => format!("{ending}: {}", one_line(excerpt(line, MAX_QUOTED_BYTES))),
+        None => ending,
+    })
 }
 
 async fn wait(

@@ -113,8 +113,13 @@ impl Exit {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum StuckCause {
     Waiting,
-    NotReady,
-    Exited { status: String },
+    /// Has the last error of the readiness command, if there is one.
+    NotReady {
+        check_error: Option<String>,
+    },
+    Exited {
+        status: String,
+    },
 }
 
 impl StuckCause {
@@ -126,7 +131,10 @@ impl fmt::Display for StuckCause {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Waiting => f.write_str("it is waiting for another service"),
-            Self::NotReady => f.write_str("it does not become ready"),
+            Self::NotReady { check_error: None } => f.write_str("it does not become ready"),
+            Self::NotReady { check_error: Some(error) } => {
+                write!(f, "it runs, but its readiness check fails: {error}")
+            }
             Self::Exited { status } => write!(f, "{} {status}", Self::EXITED_PREFIX),
         }
     }

@@ -15,6 +15,7 @@ use stead_model::{
 use stead_os::poll::Poller;
 
 const STATUS_TIMEOUT: Duration = Duration::from_secs(10);
+const BOOT_POLL_INTERVAL: Duration = Duration::from_secs(2);
 
 /// The services that were ready on each node before the faults.
 pub(super) struct Baseline(BTreeMap<String, Vec<String>>);
@@ -116,6 +117,13 @@ pub(super) async fn await_services(shell: &Shell<'_>, node: &NodeName) {
     }
 }
 
+/// Waits until all these nodes have booted far enough to start their services, however long that takes.
+pub(super) async fn await_service_starts(shell: &Shell<'_>, nodes: &[String]) {
+    while !statuses(shell, nodes).await.into_iter().all(|status| status.is_some_and(has_started_services)) {
+        tokio::time::sleep(BOOT_POLL_INTERVAL).await;
+    }
+}
+
 /// Returns whether all these nodes answer, and a service on one of them has exited instead of becoming ready.
 pub(super) async fn has_failing_service(shell: &Shell<'_>, nodes: &[NodeName]) -> bool {
     let statuses = join_all(nodes.iter().map(|node| status(shell, node.as_str()))).await;
@@ -161,7 +169,9 @@ fn stuck_cause(service: &ServiceStatus, uptime_ms: u64) -> Option<StuckCause> {
         // It was killed, and its restart policy keeps it down.
         (ServiceState::Failed, Some("signal 9")) => None,
         (ServiceState::Waiting, _) => Some(StuckCause::Waiting),
-        (ServiceState::Starting, _) | (_, None) => Some(StuckCause::NotReady),
+        (ServiceState::Starting, _) | (_, None) => {
+            Some(StuckCause::NotReady { check_error: service.check_error.clone() })
+        }
         (ServiceState::Ready | ServiceState::Backoff | ServiceState::Failed, Some(status)) => {
             Some(StuckCause::Exited { status: status.to_owned() })
         }

@@ -9,6 +9,7 @@ use crate::{
     checks::availability::{self, STEADY_US},
     history::{History, Operation, Stuck},
 };
+use std::time::Duration;
 use stead_cluster::{ClusterError, plan::Power, power};
 use stead_os::chain;
 
@@ -102,11 +103,22 @@ async fn await_boot(shell: &Shell<'_>, nodes: &[String], journal: &Journal<'_>) 
     if nodes.is_empty() {
         return Ok(());
     }
-    journal
-        .with_warnings(async |events| {
-            power::switch(shell.host, &shell.cluster, nodes, Power::On, events).await
-        })
-        .await
+    let ready = journal.with_warnings(async |events| {
+        power::switch(shell.host, &shell.cluster, nodes, Power::On, events).await
+    });
+    // An engine's start is part of the boot, and may take longer than the system under test gets.
+    if shell.experiment.has_engine() {
+        return ready.await;
+    }
+    let has_had_its_time = async {
+        nodes::await_service_starts(shell, nodes).await;
+        tokio::time::sleep(Duration::from_micros(recovery_limit_us(&shell.experiment.scenario))).await;
+    };
+    tokio::select! {
+        result = ready => result,
+        // The nodes have booted. The comparison with the baseline names the services that are not ready.
+        () = has_had_its_time => Ok(()),
+    }
 }
 
 /// Sets `stopped_us` at a moment at which the workloads have recovered, unless their time is over.

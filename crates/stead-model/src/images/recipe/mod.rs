@@ -158,9 +158,12 @@ impl ContainerConfig {
             let full =
                 name.parse::<Reference>().map_err(|reason| KeyError::new("container.names", reason))?;
             if full.digest.is_some() || full.to_string() != *name {
+                let example = Reference { digest: None, ..full };
                 return err(
                     "names",
-                    format!("{name:?} is not a fully qualified image reference; expected registry/name:tag"),
+                    format!(
+                        "{name:?} is not a fully qualified image reference; expected registry/name:tag, such as {example}"
+                    ),
                 );
             }
         }

@@ -97,6 +97,7 @@ async fn status_describes_the_node_and_reuses_the_connection() {
         pid: Some(7),
         restarts: 0,
         last_exit: None,
+        check_error: None,
     });
     let status = node.client.status().await.unwrap();
     assert_eq!(

@@ -287,6 +287,7 @@ impl Supervisor {
                     pid: None,
                     restarts: 0,
                     last_exit: None,
+                    check_error: None,
                 },
                 dependencies: service.after.iter().filter_map(|name| entries.progress_of(name)).collect(),
                 service,
@@ -534,7 +535,7 @@ impl Task {
                 exit = &mut running.exit => return self.on_exit(exit.ok(), &group),
                 deadline = stop_requested(&mut self.stop) => return RunOutcome::Stopping(Some(running), group, deadline),
                 () = self.shared.handle.restart_requested(&self.service.name) => return self.restart(running, &group).await,
-                () = ready::wait(readiness, &self.service.environment, self.shared.handle.reaper()) => {}
+                () = ready::wait(&self.service, readiness, &self.shared.handle) => {}
             }
         }
         if self.service.ready.is_some() {

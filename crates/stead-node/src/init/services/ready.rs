@@ -1,16 +1,15 @@
 //! Readiness checks for services.
 
-use crate::sys::{
-    command::{base_command, wait_with_timeout},
-    reaper::Reaper,
+use crate::{
+    handle::Handle,
+    sys::command::{base_command, check},
 };
 use std::{
-    collections::BTreeMap,
     net::{Ipv4Addr, Ipv6Addr},
     path::Path,
     time::{Duration, Instant},
 };
-use stead_model::recipe::Readiness;
+use stead_model::recipe::{Readiness, Service};
 use stead_os::poll::backoff;
 use tokio::net::{TcpStream, UnixStream};
 
@@ -21,17 +20,17 @@ const COMMAND_POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Timeout for a check command. When it expires, the command is killed and the service counts as not ready.
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Resolves once the service is ready. The caller drops the future if the service exits. A command gets `environment`.
-pub async fn wait(readiness: &Readiness, environment: &BTreeMap<String, String>, reaper: &Reaper) {
+/// Resolves once the service is ready. The caller drops the future if the service exits.
+pub async fn wait(service: &Service, readiness: &Readiness, handle: &Handle) {
     let began = Instant::now();
-    while !is_ready(readiness, environment, reaper).await {
+    while !is_ready(service, readiness, handle).await {
         let pause =
             if matches!(readiness, Readiness::Command(_)) { COMMAND_POLL_INTERVAL } else { POLL_INTERVAL };
         tokio::time::sleep(backoff(pause, began.elapsed()).min(COMMAND_POLL_INTERVAL)).await;
     }
 }
 
-async fn is_ready(readiness: &Readiness, environment: &BTreeMap<String, String>, reaper: &Reaper) -> bool {
+async fn is_ready(service: &Service, readiness: &Readiness, handle: &Handle) -> bool {
     match readiness {
         Readiness::UnixSocket(path) => UnixStream::connect(path).await.is_ok(),
         Readiness::TcpPort(port) => {
@@ -40,9 +39,15 @@ async fn is_ready(readiness: &Readiness, environment: &BTreeMap<String, String>,
         }
         Readiness::Exit => std::future::pending().await,
         Readiness::Path(path) => Path::new(path).exists(),
-        Readiness::Command(command) => match reaper.spawn(&mut base_command(command, environment)) {
-            Ok(running) => wait_with_timeout(running, COMMAND_TIMEOUT).await.is_some_and(|e| e.success()),
-            Err(_) => false,
-        },
+        Readiness::Command(command) => {
+            let command = base_command(command, &service.environment);
+            let Err(reason) = check(command, COMMAND_TIMEOUT, handle.reaper()).await else { return true };
+            // The service's next change of state removes this.
+            if let Some(mut status) = handle.service(&service.name) {
+                status.check_error = Some(reason);
+                handle.set_service(status);
+            }
+            false
+        }
     }
 }

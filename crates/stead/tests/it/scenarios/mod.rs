@@ -254,6 +254,24 @@ fn vms_are_tested_without_root() {
     check_backend(&w, "backend: qemu, cpus: 1, memory: 384MiB", crate::qemu::rootless(&w));
 }
 
+#[stead_test(host)]
+fn a_readiness_check_that_fails_after_a_power_cut_is_quoted_in_time() {
+    let bench = Bench::new();
+    // The check passes only in the first boot.
+    let check = "ready: {command: [sh, -c, 'mkdir /root/checked && sync /root']}";
+    bench.w.file("cluster", &CLUSTER.replace("ready: {tcp_port: 7000}", check));
+    let text = "
+workload: [{tcp: 'node1:7000'}]
+faults: [{at: 1s, for: 1s, node: node2, power_cut: true}]
+checks: {recovers_within: 5s}";
+    let output = bench.w.stead(&["test", &bench.scenario(text), "--json", "--no-shrink"]);
+    let report: Value = serde_json::from_str(&output.stdout).expect(&output.stderr);
+    let reason = "store on node2 did not start again: it runs, but its readiness check fails: exit 1: mkdir:";
+    assert!(output.code != 0 && report.to_string().contains(reason), "{report:#}");
+    // The wait for a boot alone would take five minutes.
+    assert!(report["runs"][0]["stopped_us"].as_u64().unwrap() < 200_000_000, "{report:#}");
+}
+
 #[stead_test(engine, uses(Kubernetes), long)]
 fn a_zone_loses_its_power() {
     let bench = Bench { w: World::new(&["kubernetes-node"]) };
