@@ -2,6 +2,7 @@
 
 use crate::{
     controller::{Controller, Failure},
+    pods,
     power::{apply_due_faults, replace_lost},
     store,
     triggers::firing_of,
@@ -28,6 +29,8 @@ use tokio::{
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// How often nodes are asked whether a moment has come at which this host must inject a fault.
 const TRIGGER_INTERVAL: Duration = Duration::from_millis(50);
+/// How often the addresses of separated pods are looked up.
+const PEER_INTERVAL: Duration = Duration::from_secs(1);
 /// How often the list is read without a signal, which a killed command does not send.
 const IDLE_INTERVAL: Duration = Duration::from_secs(2);
 /// The delay before a failed replacement is tried again. It holds the cluster's lock while it runs.
@@ -57,9 +60,24 @@ fn run(host: &Host, name: &ClusterName) -> io::Result<()> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let cluster = Cluster::at(host, name, &sites::Local).map_err(io::Error::other)?;
     runtime.block_on(async {
-        tokio::try_join!(repeat(cluster.clone(), Duty::Apply), repeat(cluster.clone(), Duty::Replace))
+        tokio::try_join!(
+            follow_pods(&cluster),
+            repeat(cluster.clone(), Duty::Apply),
+            repeat(cluster.clone(), Duty::Replace)
+        )
     })?;
     Ok(())
+}
+
+async fn follow_pods(cluster: &Cluster) -> io::Result<()> {
+    let layout = &cluster.layout;
+    loop {
+        let is_needed = store::read(layout).entries.iter().any(|entry| pods::separates_pods(&entry.fault));
+        if is_needed && let Ok(_controller) = Controller::open(layout).await {
+            pods::refresh_peers(layout).await;
+        }
+        tokio::time::sleep(if is_needed { PEER_INTERVAL } else { IDLE_INTERVAL }).await;
+    }
 }
 
 /// Performs a duty whenever a fault may be due.

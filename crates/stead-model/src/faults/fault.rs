@@ -175,6 +175,27 @@ impl Reaction {
     }
 }
 
+impl PodEffect {
+    /// Names the properties that the effect sets, without their values. Effects with different settings add up.
+    pub fn setting(&self) -> String {
+        let Self::Impair(WireFaults { from, to, .. }) = self else { return self.to_string() };
+        let properties = [
+            ("one-way", from != to),
+            ("down", from.down),
+            ("delay", from.delay_us > 0),
+            ("jitter", from.jitter_us > 0),
+            ("loss", from.loss_percent > 0.0),
+            ("corrupt", from.corrupt_percent > 0.0),
+            ("duplicate", from.duplicate_percent > 0.0),
+            ("reorder", from.reorder_percent > 0.0),
+            ("rate", from.rate_bits > 0),
+        ];
+        let set: Vec<&str> =
+            properties.into_iter().filter_map(|(name, is_set)| is_set.then_some(name)).collect();
+        set.join(" ")
+    }
+}
+
 impl WireFaults {
     /// Returns whether neither direction has faults.
     pub fn is_none(&self) -> bool {
@@ -259,12 +280,11 @@ impl Fault {
     /// Returns whether two faults set the same property of the same target, so that only one can be in effect.
     pub fn is_same_setting(&self, other: &Self) -> bool {
         match self {
-            Self::PodTraffic { pod, effect: PodEffect::Impair(_) } => {
-                matches!(other, Self::PodTraffic { pod: other_pod, effect: PodEffect::Impair(_) } if other_pod == pod)
-            }
-            Self::Filter { .. } | Self::PodTraffic { .. } | Self::Damage { .. } | Self::Triggered { .. } => {
-                self == other
-            }
+            Self::PodTraffic { pod, effect } => matches!(
+                other,
+                Self::PodTraffic { pod: other_pod, effect: other_effect } if other_pod == pod && other_effect.setting() == effect.setting()
+            ),
+            Self::Filter { .. } | Self::Damage { .. } | Self::Triggered { .. } => self == other,
             _ if self.is_outage() => other.is_outage() && self.node() == other.node(),
             _ => {
                 std::mem::discriminant(self) == std::mem::discriminant(other)

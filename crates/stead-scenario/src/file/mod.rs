@@ -10,7 +10,7 @@ pub use random::{Keep, Kind, Random, RandomCommand};
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
-use std::{collections::BTreeMap, num::NonZeroUsize, path::PathBuf, time::Duration};
+use std::{collections::BTreeMap, path::PathBuf, time::Duration};
 use stead_model::{
     NodeName, SpecError,
     cluster::FaultRule,
@@ -141,7 +141,7 @@ pub struct Target {
     pub namespace: Option<String>,
     /// For `labels` and `owner`: take at most this many of the pods, chosen by the seed. Defaults to all.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub count: Option<NonZeroUsize>,
+    pub count: Option<usize>,
 }
 
 impl Scenario {

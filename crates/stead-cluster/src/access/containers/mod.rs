@@ -39,12 +39,18 @@ pub async fn load(
     let members = spec.resolve().into_iter().filter(|node| node.is_member);
     let nodes: Vec<NodeName> = members.map(|node| node.name).collect();
     let runtime = spec.kubernetes.unwrap_or_default().runtime;
-    let loads = nodes.iter().map(|node| async {
-        let agent = remote::connect(host, cluster, node.as_str())?;
+    // A stopped node refuses the command before any other node has changed.
+    let agents: Vec<Client> =
+        nodes.iter().map(|node| remote::connect(host, cluster, node.as_str())).collect::<Result<_, _>>()?;
+    let loads = agents.iter().map(|agent| async {
         for archive in archives {
-            import(&agent, runtime, archive, events).await?;
+            if let Err(error) = import(agent, runtime, archive, events).await {
+                // The runtime has already moved the names to the damaged images.
+                load_kept(&host.any_layout(cluster), agent, runtime, events).await;
+                return Err(error);
+            }
         }
-        events.node(node, "running", format!("{} imported", archives.len()));
+        events.node(agent.node(), "running", format!("{} imported", archives.len()));
         Ok(())
     });
     ClusterError::all(join_all(loads).await.into_iter().filter_map(Result::err).collect())?;
@@ -56,7 +62,7 @@ pub async fn load(
     Ok(nodes)
 }
 
-/// Gives a node that is about to join the images that were loaded earlier. It can join without them, so a failure is
+/// Gives a node the images that were loaded earlier. A new node can join without them, so a failure is
 /// only a warning.
 pub(crate) async fn load_kept(layout: &Layout, agent: &Client, runtime: Runtime, events: &Events) {
     let poller = Poller::new(RUNTIME_TIMEOUT, RETRY_INTERVAL);

@@ -97,7 +97,7 @@ fn invalid_rules_are_refused_with_their_line() {
         ("{node: node1, file: a/b, truncate: 1KiB}", "", "absolute"),
         ("{node: node1, file: x, flip_bits: 1}", remote, "directories"),
         ("{pod: x, api_server: true}", "", "`api_server` requires `down`"),
-        ("{pod: x, down: true, peer_pod: default/x}", "", "cannot be its own peer"),
+        ("{pod: x, down: true, peer_pod: default/x}", "", "must differ from `pod`"),
         ("{pod: x, delay: 1s, kill: true}", "", "`kill` cannot be combined"),
         ("{pod: x, delay: 0s}", "", "has no fault"),
         ("{pod: x, restart: true}", "", "`restart` does not apply to a pod"),

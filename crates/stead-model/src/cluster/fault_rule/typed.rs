@@ -410,7 +410,10 @@ fn impairment_keys(keys: &FaultRule) -> [(&'static str, bool); 8] {
 }
 
 fn concerns_traffic(keys: &FaultRule) -> bool {
-    keys.api_server || keys.peer_pod.is_some() || impairment_keys(keys).iter().any(|(_, is_set)| *is_set)
+    keys.api_server
+        || keys.one_way
+        || keys.peer_pod.is_some()
+        || impairment_keys(keys).iter().any(|(_, is_set)| *is_set)
 }
 
 fn pod_effect(mut keys: FaultRule, target: &Process) -> Result<(&'static str, PodEffect), KeyError> {
@@ -428,7 +431,7 @@ fn pod_effect(mut keys: FaultRule, target: &Process) -> Result<(&'static str, Po
             return fail("api_server", "`peer_pod` and `api_server` are two faults; give each separately");
         }
         (Some(peer), false) if peer == *target => {
-            return fail("peer_pod", format!("{peer} cannot be its own peer"));
+            return fail("peer_pod", "`peer_pod` must differ from `pod`");
         }
         (Some(peer), false) => ("peer_pod", PodEffect::DropPeer(peer)),
         (None, true) => ("api_server", PodEffect::DropApiServer),
@@ -437,7 +440,7 @@ fn pod_effect(mut keys: FaultRule, target: &Process) -> Result<(&'static str, Po
             let to = if one_way { Faults::default() } else { from };
             return match set.into_iter().find(|(_, is_set)| *is_set && !from.is_none()) {
                 Some((key, _)) => Ok((key, PodEffect::Impair(WireFaults { from, to, no_carrier: false }))),
-                None => no_fault(&target.to_string(), &set.map(|(key, _)| key)),
+                None => no_fault("the pod", &set.map(|(key, _)| key)),
             };
         }
     };
@@ -547,6 +550,10 @@ fn process_effect(
         ("kill", take(&mut keys.kill).then_some(ProcessEffect::Kill)),
         ("pause", take(&mut keys.pause).then_some(ProcessEffect::Pause)),
     ];
+    if kind == "pod" {
+        // Another function handles these, but an error must offer them.
+        choices.extend([("down", None), ("delay", None), ("loss", None)]);
+    }
     if kind == "service" {
         choices.extend([
             ("restart", take(&mut keys.restart).then_some(ProcessEffect::Restart)),

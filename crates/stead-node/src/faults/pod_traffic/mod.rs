@@ -43,7 +43,8 @@ pub(super) struct PodTraffic(BTreeMap<Process, WatchedPod>);
 #[derive(Debug)]
 struct WatchedPod {
     state: Arc<Mutex<PodState>>,
-    _follower: Task,
+    /// It ends once nothing of the pod's faults is left.
+    follower: Task,
 }
 
 #[derive(Debug, Default)]
@@ -62,49 +63,54 @@ impl PodTraffic {
         name: &str,
         rules: Vec<PodRule>,
     ) -> Result<bool, FaultError> {
+        self.0.retain(|_, watched| !watched.follower.0.is_finished());
         let mut ended: Vec<Process> = self.0.keys().cloned().collect();
         let mut has_pod = false;
         for PodRule { pod, effect } in rules {
             let failed = |error| FaultError::Traffic(pod.clone(), error);
             ended.retain(|other| *other != pod);
-            if !self.0.contains_key(&pod) && Sandbox::find(&pod).await.map_err(failed)?.is_none() {
-                continue;
+            let is_running = Sandbox::find(&pod).await.map_err(failed)?.is_some();
+            // A pod that is dead for a moment must still get the change, but another node may have it by now.
+            if is_running || self.0.contains_key(&pod) {
+                self.change(handle, &pod, name, Some(effect)).await.map_err(failed)?;
             }
-            has_pod = true;
-            let watched = self.0.entry(pod.clone()).or_insert_with(|| WatchedPod::new(handle, &pod));
-            let mut state = watched.state.lock().await;
-            state.effects.insert(name.to_owned(), effect);
-            state.apply(handle, &pod).await.map_err(failed)?;
-            handle.event(EventKind::Engine, format!("fault: {name}"));
+            has_pod |= is_running;
         }
         for pod in ended {
-            self.remove(handle, &pod, name).await.map_err(|error| FaultError::Traffic(pod, error))?;
+            self.change(handle, &pod, name, None).await.map_err(|error| FaultError::Traffic(pod, error))?;
         }
         Ok(has_pod)
     }
 
-    async fn remove(&mut self, handle: &Handle, pod: &Process, name: &str) -> Result<(), TrafficError> {
-        let Some(shared) = self.0.get(pod).map(|watched| Arc::clone(&watched.state)) else { return Ok(()) };
+    /// Sets or removes one effect. After an error, the previous one remains, so that a repeated request tries again.
+    async fn change(
+        &mut self,
+        handle: &Handle,
+        pod: &Process,
+        name: &str,
+        effect: Option<TrafficEffect>,
+    ) -> Result<(), TrafficError> {
+        let shared = self.0.get(pod).map(|watched| Arc::clone(&watched.state)).unwrap_or_default();
         let mut state = shared.lock().await;
-        let Some(effect) = state.effects.remove(name) else { return Ok(()) };
+        if state.effects.get(name) == effect.as_ref() {
+            return Ok(());
+        }
+        // The previous follower may have ended. If not, it is waiting for the lock, and can safely be stopped.
+        let follower = Task::spawn(follow(handle.clone(), pod.clone(), Arc::clone(&shared)));
+        self.0.insert(pod.clone(), WatchedPod { state: Arc::clone(&shared), follower });
+
+        let previous = state.effects.clone();
+        let event = if effect.is_some() { "fault" } else { "fault ended" };
+        state.effects.remove(name);
+        state.effects.extend(effect.map(|effect| (name.to_owned(), effect)));
         if let Err(error) = state.apply(handle, pod).await {
-            // The host repeats the request, which must then try again.
-            state.effects.insert(name.to_owned(), effect);
+            state.effects = previous;
+            // A part of the change may have been applied.
+            let _ = state.apply(handle, pod).await;
             return Err(error);
         }
-        handle.event(EventKind::Engine, format!("fault ended: {name}"));
-        if state.effects.is_empty() {
-            self.0.remove(pod);
-        }
+        handle.event(EventKind::Engine, format!("{event}: {name}"));
         Ok(())
-    }
-}
-
-impl WatchedPod {
-    fn new(handle: &Handle, pod: &Process) -> Self {
-        let state = Arc::default();
-        let follower = Task::spawn(follow(handle.clone(), pod.clone(), Arc::clone(&state)));
-        Self { state, _follower: follower }
     }
 }
 
@@ -128,13 +134,18 @@ impl PodState {
     }
 }
 
-/// Applies the effects to each new network namespace of the pod.
+/// Applies the effects to each new network namespace of the pod, and removes the taps once they are idle.
 async fn follow(handle: Handle, pod: Process, state: Arc<Mutex<PodState>>) {
     let mut last_error = None;
     loop {
         sleep(POLL_INTERVAL).await;
         let mut state = state.lock().await;
-        if state.has_sandbox() && last_error.is_none() {
+        if state.effects.is_empty() && !state.sandbox.as_ref().is_some_and(Sandbox::has_taps) {
+            state.sandbox = None;
+            return;
+        }
+        let has_idle_taps = state.sandbox.as_ref().is_some_and(Sandbox::has_drained);
+        if state.has_sandbox() && !has_idle_taps && last_error.is_none() {
             continue;
         }
         let error = state.apply(&handle, &pod).await.err().map(|error| chain(&error));

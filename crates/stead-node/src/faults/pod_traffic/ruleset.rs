@@ -34,9 +34,9 @@ pub(super) fn impairment(effects: &[&TrafficEffect]) -> Option<WireFaults> {
 }
 
 /// Returns a script that replaces the previous one. `api_service` has the addresses of the Service `kubernetes`.
-pub(super) fn script(effects: &[&TrafficEffect], api_service: &[IpAddr]) -> String {
+pub(super) fn script(effects: &[&TrafficEffect], api_service: &[IpAddr], has_taps: bool) -> String {
     let mut text = "table netdev stead-faults\ndelete table netdev stead-faults\n".to_owned();
-    if effects.is_empty() {
+    if effects.is_empty() && !has_taps {
         return text;
     }
     let mut incoming = drops(effects, api_service, &INCOMING);
@@ -48,6 +48,8 @@ pub(super) fn script(effects: &[&TrafficEffect], api_service: &[IpAddr]) -> Stri
             "meta protocol arp accept\nicmpv6 type { nd-neighbor-solicit, nd-neighbor-advert } accept\n";
         incoming += &format!("{neighbours}fwd to \"{NETWORK_TAP}\"\n");
         outgoing += &format!("{neighbours}fwd to \"{POD_TAP}\"\n");
+    }
+    if has_taps {
         let send = format!("meta mark set {IMPAIRED:#x} fwd to \"{INTERFACE}\"\n");
         text += &chain("impaired", "ingress", NETWORK_TAP, &send);
     }
@@ -88,10 +90,10 @@ mod tests {
     #[test]
     fn drops_need_no_taps_and_cover_both_directions() {
         let peers = TrafficEffect::DropAddresses(vec!["fd00::7".parse().unwrap()]);
-        let text = script(&[&peers, &TrafficEffect::DropApiServer], &["10.96.0.1".parse().unwrap()]);
+        let text = script(&[&peers, &TrafficEffect::DropApiServer], &["10.96.0.1".parse().unwrap()], false);
         for rule in ["ip6 saddr fd00::7", "ip6 daddr fd00::7", "ip daddr 10.96.0.1", "tcp sport 6443"] {
             assert!(text.contains(&format!("\n{rule} ")), "{text}");
         }
-        assert!(!text.contains(POD_TAP) && !script(&[], &[]).contains("chain"));
+        assert!(!text.contains(POD_TAP) && !script(&[], &[], false).contains("chain"));
     }
 }

@@ -26,7 +26,7 @@ use std::{
         unix::fs::MetadataExt as _,
     },
     thread,
-    time::Duration,
+    time::{Duration, Instant},
 };
 use stead_model::{
     agent::TrafficEffect,
@@ -40,6 +40,9 @@ const TIMEOUT: Duration = Duration::from_secs(20);
 /// The reverse path filter drops everything on an interface without an address. Programs ignore a loopback address.
 const TAP_ADDRESS: &str = "127.255.255.254/32";
 
+/// Covers the queue of a rate limit, and the delay of a reordered packet.
+const DRAIN_MARGIN: Duration = Duration::from_millis(250);
+
 /// The network namespace of a pod.
 #[derive(Debug)]
 pub(super) struct Sandbox {
@@ -48,6 +51,10 @@ pub(super) struct Sandbox {
     /// A process of the pod in that namespace.
     pid: Pid,
     netem: Option<UserspaceNetem>,
+    /// The longest time that a packet may spend in `netem`.
+    transit: Duration,
+    /// When the last packet leaves `netem`, if it gets no new ones.
+    drained: Option<Instant>,
 }
 
 /// An interface in the output of `ip -json address`.
@@ -88,11 +95,19 @@ impl Sandbox {
     fn of_process(pid: Pid) -> Option<Self> {
         let namespace = File::open(namespace_path(pid)).ok()?;
         let inode = namespace.metadata().ok()?.ino();
-        Some(Self { namespace, inode, pid, netem: None })
+        Some(Self { namespace, inode, pid, netem: None, transit: Duration::ZERO, drained: None })
     }
 
     pub(super) fn is_alive(&self) -> bool {
         fs::metadata(namespace_path(self.pid)).is_ok_and(|found| found.ino() == self.inode)
+    }
+
+    pub(super) fn has_taps(&self) -> bool {
+        self.netem.is_some()
+    }
+
+    pub(super) fn has_drained(&self) -> bool {
+        self.drained.is_some_and(|time| time <= Instant::now())
     }
 
     pub(super) fn is_same(&self, other: &Self) -> bool {
@@ -120,13 +135,23 @@ impl Sandbox {
             (Some(faults), None) => self.netem = Some(self.start_netem(handle, faults).await?),
             (None, _) => {}
         }
+        // The end of a delay must not lose the packets that are still waiting.
+        if let Some(WireFaults { from, .. }) = impairment {
+            self.transit =
+                self.transit.max(Duration::from_micros(from.delay_us + from.jitter_us) + DRAIN_MARGIN);
+            self.drained = None;
+        } else if self.has_taps() {
+            self.drained.get_or_insert(Instant::now() + self.transit);
+        }
+        let keeps_taps = self.has_taps() && !self.has_drained();
         let kubernetes = handle.spec().engine.as_ref().and_then(|engine| engine.kubernetes.as_ref());
         let api_service = kubernetes.map(|spec| spec.api_service_addresses()).unwrap_or_default();
-        let script = ruleset::script(effects, &api_service);
+        let script = ruleset::script(effects, &api_service, keeps_taps);
         run(&self.program("nft").arg(script), TIMEOUT, handle.reaper()).await?;
-        // The taps go last, because the previous rules have redirected to them until now.
-        if impairment.is_none() {
+        // The taps go last, because the previous rules refer to them.
+        if !keeps_taps {
             self.netem = None;
+            self.drained = None;
         }
         Ok(())
     }

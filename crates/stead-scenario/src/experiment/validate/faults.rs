@@ -220,6 +220,8 @@ fn check_random_keys(experiment: &Experiment, random: &Random) -> Checked {
         "random.pods",
         "no kind in `kinds` hits pods",
     )?;
+    let hits_nodes = random.kinds.iter().any(|kind| !kind.hits_pods());
+    require(hits_nodes || random.nodes.is_empty(), "random.nodes", "no kind in `kinds` hits nodes")?;
     for name in &random.pods {
         let selects_pods = experiment.scenario.targets.get(name).is_some_and(Target::selects_pods);
         require(

@@ -218,6 +218,7 @@ fn check_pod_selection(experiment: &Experiment, key: &str, target: &Target) -> C
         format!("{key}.count"),
         "requires `labels` or `owner`",
     )?;
+    require(target.count != Some(0), format!("{key}.count"), "must be at least 1")?;
     if !target.selects_pods() {
         return require(
             target.namespace.is_none(),
@@ -261,7 +262,17 @@ fn is_owner(text: &str) -> bool {
 }
 
 fn is_selector(text: &str) -> bool {
-    consists_of(text, "-_./=!,() ")
+    // The values of `in` and `notin` are the only place for parentheses, and for commas that end no requirement.
+    let mut parts = text.split('(');
+    let mut outside = parts.next().unwrap_or_default().to_owned();
+    for part in parts {
+        let Some((_, rest)) = part.split_once(')') else { return false };
+        outside += rest;
+    }
+    let has_key = |requirement: &str| {
+        requirement.trim().trim_start_matches('!').starts_with(|c: char| c.is_ascii_alphanumeric())
+    };
+    consists_of(text, "-_./=!,() ") && !outside.contains(')') && outside.split(',').all(has_key)
 }
 
 /// Returns whether a text has only letters, digits and `punctuation`, and is neither blank nor too long.
@@ -273,6 +284,16 @@ fn consists_of(text: &str, punctuation: &str) -> bool {
 #[cfg(test)]
 mod tests {
     use crate::{Scenario, fixtures::try_experiment};
+
+    #[test]
+    fn malformed_selectors_are_recognised() {
+        for valid in ["a", "!a", "a=b, c!=d", "app.io/name in (a, b),c notin (d)"] {
+            assert!(super::is_selector(valid), "{valid}");
+        }
+        for invalid in ["", "a in (b", "a)", "a==,=", "a,", "a='b'"] {
+            assert!(!super::is_selector(invalid), "{invalid}");
+        }
+    }
 
     #[test]
     fn mistakes_are_named_with_their_keys() {

@@ -38,7 +38,7 @@ struct Object<'a> {
 impl<'a> Query<'a> {
     /// Returns `None` for a target that does not concern pods.
     pub fn of(target: &'a Target) -> Option<Self> {
-        let count = target.count.map_or(usize::MAX, |count| count.get());
+        let count = target.count.unwrap_or(usize::MAX);
         if let Some(pod) = &target.pod {
             let (namespace, name) = pod.split_once('/').unwrap_or(("default", pod));
             return Some(Self { namespace, selector: Selector::Name(name), count });
@@ -111,7 +111,9 @@ impl<'a> Query<'a> {
                 None => format!("Lease {namespace}/{lease} not found"),
                 Some("") => format!("Lease {namespace}/{lease} has no holder"),
                 Some(holder) => {
-                    format!("the holder {holder:?} of Lease {namespace}/{lease} is not a running pod")
+                    format!(
+                        "the holder {holder:?} of Lease {namespace}/{lease} is not the name of a running pod; with `hostNetwork`, a holder often has its node's name"
+                    )
                 }
             },
         }
@@ -174,7 +176,10 @@ mod tests {
             ("{owner: Database/main, namespace: n}", "pod n/db-0"),
             ("owner: Job/none", "no running pod in namespace default belongs to Job/none"),
             ("lease: web", "pod default/web-2"),
-            ("lease: old", "the holder \"web-3\" of Lease default/old is not a running pod"),
+            (
+                "lease: old",
+                "the holder \"web-3\" of Lease default/old is not the name of a running pod; with `hostNetwork`, a holder often has its node's name",
+            ),
             ("lease: none", "Lease default/none not found"),
         ] {
             assert_eq!(select(target, 1), expected);

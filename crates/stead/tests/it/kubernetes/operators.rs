@@ -2,7 +2,7 @@
 
 use super::client::Kube;
 use crate::common::{World, eventually};
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, process::Command};
 use stead_testkit::{parts::Parts, stead_test};
 
 const CLUSTER: &str = "t-operators";
@@ -73,6 +73,30 @@ fn pods_have_faults_and_return_after_resets_and_losses() {
         heal();
         assert!(works("a", reach_service));
     });
+    parts.run("a partition follows pods to their new addresses", || {
+        let address = |pod| {
+            in_pod(pod, "ip -4 -o address show eth0").stdout.split_whitespace().nth(3).map(str::to_owned)
+        };
+        fault("--pod c --down --peer-pod a");
+        for pod in ["a", "c"] {
+            let old = address(pod);
+            fault(&format!("--pod {pod} --kill"));
+            eventually("a new address", || address(pod).is_some_and(|new| Some(new) != old));
+        }
+        let ping = format!("ping -c 1 -W 2 {}", address("c").unwrap().split('/').next().unwrap());
+        eventually("the partition", || in_pod("a", &ping).stdout.contains("100% packet loss"));
+        heal();
+        assert!(works("a", &ping));
+    });
+    parts.run("a delay neither ends an outage, nor loses packets at its end", || {
+        fault("--pod a --down");
+        fault("--pod a --delay 10ms");
+        assert!(!works("a", &pings[0]));
+        heal();
+        fault("--pod a --delay 1s --at 3s --for 3s");
+        let pinged = in_pod("a", &pings[0].replace("-c 1", "-c 50 -i 0.2")).stdout;
+        assert!(pinged.contains(" 0% packet loss") && pinged.contains("time=20"), "{pinged}");
+    });
     parts.run("a delay and a cut from the API server add up, and outlast a kill", || {
         fault("--pod a --delay 200ms");
         fault("--pod a --down --api-server");
@@ -82,7 +106,8 @@ fn pods_have_faults_and_return_after_resets_and_losses() {
         eventually("the delay of the new sandbox", || round_trip_ms(&pings[0]) >= Some(400.0));
         assert!(!works("a", REACH_API));
         heal();
-        assert!(works("a", REACH_API) && !in_pod("a", "ip link").stdout.contains("stead-"));
+        assert!(works("a", REACH_API));
+        eventually("the taps are gone", || !in_pod("a", "ip link").stdout.contains("stead-"));
     });
     parts.run("a missing peer is refused, and leaves no fault", || {
         assert_eq!(w.stead(&["fault", CLUSTER, "--pod", "a", "--down", "--peer-pod", "none"]).code, 2);
@@ -94,6 +119,22 @@ fn pods_have_faults_and_return_after_resets_and_losses() {
     w.ok(&["image", "build", &w.file("loaded", LOADED)]);
     w.ok(&["image", "export", "loaded", "--output", &archive]);
     w.ok(&["image", "load", CLUSTER, &archive]);
+    parts.run("a damaged image does not replace a loaded one", || {
+        let id = || w.exec(CLUSTER, "node2", &["crictl", "images", "--quiet", "localhost/loaded:1"]);
+        let good = id();
+        let damaged = w.state.join("damaged.tar");
+        let script = format!(
+            "mkdir d && cd d && echo no >layer.tar && \
+             echo '{{\"architecture\":\"{}\",\"os\":\"linux\",\"rootfs\":{{\"type\":\"layers\",\"diff_ids\":[\"sha256:{}\"]}}}}' >c.json && \
+             echo '[{{\"Config\":\"c.json\",\"RepoTags\":[\"localhost/loaded:1\"],\"Layers\":[\"layer.tar\"]}}]' >manifest.json && \
+             tar -cf ../damaged.tar *",
+            stead_model::Architecture::HOST.name(),
+            "0".repeat(64)
+        );
+        assert!(Command::new("sh").args(["-c", &script]).current_dir(&w.state).status().unwrap().success());
+        assert_eq!(w.stead(&["image", "load", CLUSTER, damaged.to_str().unwrap()]).code, 1);
+        eventually("the good image", || id() == good);
+    });
     std::fs::remove_file(archive).unwrap();
     let operator = format!("{REACH_API} || exit 1; exec host-name serve");
     let create = ["create", "deployment", "operator", "--replicas", "3", "--image", "localhost/toolbox:1"];
