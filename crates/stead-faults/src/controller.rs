@@ -1,7 +1,7 @@
 //! Brings the nodes in line with the list of faults. Commands and the network's supervisor take turns at this.
 
 use crate::{
-    perform,
+    perform::{self, Performed},
     plan::{self, Action, Step},
     store,
 };
@@ -26,9 +26,6 @@ pub(crate) struct Failure {
     pub(crate) ids: Vec<u64>,
     pub(crate) error: ClusterError,
 }
-
-/// The result of a step: the nodes that have its target.
-pub(crate) type Performed = Result<Vec<NodeName>, ClusterError>;
 
 /// The right to inject and undo the faults of a cluster's nodes.
 pub(crate) struct Controller {

@@ -1,7 +1,6 @@
 //! Injects or undoes one fault of a running node, through its backend or its agent. Every operation can be repeated.
 
 use crate::{
-    controller::Performed,
     gate::Gate,
     plan::Step,
     pods::{pod_request, pod_rules},
@@ -28,6 +27,9 @@ use tokio::time::{sleep, timeout};
 
 /// Longer than the interval at which a supervisor polls its remote.
 const RESUME_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// The result of a step: the nodes that have its target.
+pub(crate) type Performed = Result<Vec<NodeName>, ClusterError>;
 
 /// How a fault reaches its node.
 enum Means<'a> {

@@ -1,9 +1,9 @@
 //! Starts the faults of nodes that have a common start, as close together as possible.
 
 use crate::{
-    controller::{Controller, Failure, Performed},
+    controller::{Controller, Failure},
     gate::Gate,
-    perform::{self, needs_agent, perform},
+    perform::{self, Performed, needs_agent, perform},
     plan::Step,
     store,
 };

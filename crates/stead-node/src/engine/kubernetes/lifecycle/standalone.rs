@@ -30,7 +30,7 @@ use serde_json::{Value, json};
 use std::{
     fs, io,
     net::{IpAddr, SocketAddr},
-    path::Path,
+    path::{Path, PathBuf},
     sync::Arc,
 };
 use stead_model::{
@@ -262,11 +262,8 @@ pub async fn serve(handle: Handle, services: Supervisor) {
                 handle.warn(chain(&KubernetesError::from(e)));
             }
             member.stop_all().await;
-            // The kubelet has restarted etcd in the meantime, and its new, empty database would make `kubeadm init` fail.
-            if database.was_just_deleted()
-                && let Err(source) = blocking(|| clear_dir(Path::new(paths::ETCD))).await
-            {
-                handle.warn(chain(&KubernetesError::File { path: paths::ETCD.into(), source }));
+            if let Err(e) = blocking(move || clear_remains(&database)).await {
+                handle.warn(chain(&KubernetesError::from(e)));
             }
             handle.event(EventKind::Engine, "kubernetes: kubeadm has reset this machine");
         }
@@ -275,6 +272,20 @@ pub async fn serve(handle: Handle, services: Supervisor) {
         () = work => {}
         stop = handle.stop_requested() => member.terminate_pods(stop.timeout()).await,
     }
+}
+
+/// Deletes what `kubeadm reset` could not, because the kubelet was still running. Blocks.
+fn clear_remains(database: &DatabaseWatch) -> Result<(), (PathBuf, io::Error)> {
+    // The kubelet would prefer its certificate from the old cluster to a new one.
+    let mut directories = vec![paths::KUBELET_PKI];
+    // It has also restarted etcd, whose new, empty database would make `kubeadm init` fail.
+    if database.was_just_deleted() {
+        directories.push(paths::ETCD);
+    }
+    for directory in directories {
+        clear_dir(Path::new(directory)).map_err(|e| (PathBuf::from(directory), e))?;
+    }
+    Ok(())
 }
 
 /// Returns once `kubeadm reset` has removed the kubelet's configuration or its credentials. It cannot stop the kubelet,
