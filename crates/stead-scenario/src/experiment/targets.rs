@@ -108,7 +108,7 @@ impl Experiment {
         actions.into_iter().map(|action| Rule { action, ..rule.clone() }).collect()
     }
 
-    /// An action on a pod or a link has room for only one, so it becomes several actions.
+    /// An action names only one pod or link, so a target with several becomes several actions.
     fn expand_action(&self, mut action: Action, located: &Located) -> Vec<Action> {
         match &mut action {
             Action::Process { process: pod @ Process::Pod(_), effect, .. } => {

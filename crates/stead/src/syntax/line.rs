@@ -177,7 +177,7 @@ impl<'a> Line<'a> {
     }
 }
 
-/// The end of Stead's options.
+/// The place in a command line where Stead's options end.
 struct End {
     /// The first part that is not Stead's.
     index: usize,
