@@ -1,4 +1,4 @@
-//! Linux helpers shared by Stead's crates: the mount table, loop devices, partition tables, route lookups, cgroups,
+//! Linux helpers shared by Stead's crates: the mount table, loop devices, partition tables, qcow2 headers, route lookups, cgroups,
 //! running programs, QMP and error formatting.
 //!
 //! This crate provides mechanisms and leaves policy to its callers. It keeps no state and depends on no other Stead
@@ -19,6 +19,7 @@ pub mod page_cache;
 mod path;
 pub mod poll;
 pub mod process_state;
+pub mod qcow2;
 #[cfg(feature = "qmp")]
 pub mod qmp;
 pub mod route;

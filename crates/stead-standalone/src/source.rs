@@ -105,7 +105,7 @@ pub fn is_boot_disk(path: &Path) -> bool {
     let is_read = kind.is_file() && File::open(path).and_then(|mut file| file.read_exact(&mut first)).is_ok();
     let has_boot_sector =
         first[510..512] == [0x55, 0xaa] && !first.ends_with(b"HdrS") && !first.starts_with(b"MZ");
-    kind.is_block_device() || (is_read && (first.starts_with(b"QFI\xfb") || has_boot_sector))
+    kind.is_block_device() || (is_read && (stead_os::qcow2::is_image(&first) || has_boot_sector))
 }
 
 /// Returns whether `path` is an OCI layout directory or an image archive, as opposed to a kernel or a missing file.

@@ -120,7 +120,9 @@ impl<'a> Mapper<'a> {
                 let (source, allowed) = self.paths.source(&directory, disk)?;
                 let format = match disk.format.clone() {
                     Some(format) => format,
-                    None if qcow2::is_image(&probe::read_first_sector(&source)?) => ImageFormat::Qcow2,
+                    None if stead_os::qcow2::is_image(&probe::read_first_sector(&source)?) => {
+                        ImageFormat::Qcow2
+                    }
                     None => ImageFormat::Raw,
                 };
                 if format == ImageFormat::Qcow2 {

@@ -1,21 +1,14 @@
-//! Reads qcow2 headers to check which other files QEMU would open for an image.
-//!
-//! The format is specified in QEMU's docs/interop/qcow2.txt.
+//! Checks that a VM's qcow2 image refers only to files that belong to that VM.
 
 use std::{
     fs::File,
     io,
-    io::{Read, Seek, SeekFrom},
     path::{Path, PathBuf},
 };
+use stead_os::qcow2::header;
 
-pub const MAGIC: [u8; 4] = *b"QFI\xfb";
-/// The format's limit on the length of a backing file name.
-const MAX_NAME_BYTES: u32 = 1023;
 /// Maximum length of a backing chain. Real chains are much shorter; the limit stops cycles.
 const MAX_CHAIN: usize = 64;
-/// The incompatible-feature bit for an external data file.
-const EXTERNAL_DATA: u64 = 1 << 2;
 
 #[derive(Debug, thiserror::Error)]
 pub enum Qcow2Error {
@@ -37,62 +30,6 @@ pub enum Qcow2Error {
     },
     #[error("the backing chain of {} is circular or too long", .0.display())]
     ChainTooLong(PathBuf),
-}
-
-/// The qcow2 header fields that the driver uses.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Header {
-    /// The name of the backing file.
-    pub backing: Option<String>,
-    /// True if the image stores its data in an external file.
-    pub external_data: bool,
-    /// The virtual disk size.
-    pub size_bytes: u64,
-}
-
-/// Returns true if `start` begins with the qcow2 magic number.
-pub fn is_image(start: &[u8]) -> bool {
-    start.starts_with(&MAGIC)
-}
-
-/// Reads a qcow2 header. Returns `None` if the header is invalid.
-pub fn header(mut image: impl Read + Seek) -> io::Result<Option<Header>> {
-    let mut fixed = [0; 104];
-    let mut filled = 0;
-    while filled < fixed.len() {
-        match image.read(&mut fixed[filled..])? {
-            0 => break,
-            n => filled += n,
-        }
-    }
-    let u32_at = |at: usize| u32::from_be_bytes([fixed[at], fixed[at + 1], fixed[at + 2], fixed[at + 3]]);
-    let u64_at = |at: usize| (u64::from(u32_at(at)) << 32) | u64::from(u32_at(at + 4));
-    // The header is 72 bytes long in version 2 and at least 104 bytes in version 3.
-    let version = u32_at(4);
-    let needed = match version {
-        2 => 72,
-        3 => 104,
-        _ => return Ok(None),
-    };
-    if filled < needed || !is_image(&fixed) {
-        return Ok(None);
-    }
-    let (offset, length) = (u64_at(8), u32_at(16));
-    let backing = match offset {
-        0 => None,
-        _ if length == 0 || length > MAX_NAME_BYTES => return Ok(None),
-        _ => {
-            let mut name = vec![0; length as usize];
-            image.seek(SeekFrom::Start(offset))?;
-            image.read_exact(&mut name)?;
-            match String::from_utf8(name) {
-                Ok(name) if !name.contains('\0') => Some(name),
-                _ => return Ok(None),
-            }
-        }
-    };
-    let external_data = version == 3 && u64_at(72) & EXTERNAL_DATA != 0;
-    Ok(Some(Header { backing, external_data, size_bytes: u64_at(24) }))
 }
 
 /// Checks that every file in the backing chain of `image` is under one of the `allowed` paths.
@@ -131,6 +68,7 @@ mod tests {
     use super::*;
     use proptest::prelude::*;
     use std::{fs, io::Cursor};
+    use stead_os::qcow2::{EXTERNAL_DATA, MAGIC};
 
     /// Builds a version 3 header with the given backing file and feature bits.
     fn image(backing: Option<&str>, features: u64) -> Vec<u8> {

@@ -12,11 +12,8 @@ use stead_machine::{
     machine::{Drive, DriveFormat},
 };
 use stead_model::machine::DiskArg;
-use stead_os::file_lock;
+use stead_os::{file_lock, qcow2};
 
-const QCOW2_MAGIC: &[u8] = b"QFI\xfb";
-/// Length of a qcow2 header up to and including `incompatible_features`.
-const QCOW2_HEADER: usize = 80;
 /// Serial prefix of user-supplied disks.
 pub(super) const DISK_SERIAL_PREFIX: &str = "disk";
 /// Serial of the root disk, which holds the image's persistent writable layer.
@@ -55,8 +52,8 @@ pub(crate) fn resolve_disk(at: usize, word: &DiskArg, base: &Path) -> Result<Dri
         return Err(invalid(DiskProblem::Empty));
     }
     open.rewind().map_err(|e| invalid(DiskProblem::Read(e)))?;
-    let mut first = [0; QCOW2_HEADER];
-    let looks_like_qcow2 = open.read_exact(&mut first).is_ok() && first.starts_with(QCOW2_MAGIC);
+    let mut first = [0; qcow2::MAGIC.len()];
+    let looks_like_qcow2 = open.read_exact(&mut first).is_ok() && qcow2::is_image(&first);
     let named_qcow2 = path.extension().is_some_and(|ending| ending == "qcow2");
     if looks_like_qcow2 != named_qcow2 && kind.is_file() {
         // Never detect the format from the contents: a guest could write a qcow2 header to its raw disk and use it to
@@ -67,8 +64,8 @@ pub(crate) fn resolve_disk(at: usize, word: &DiskArg, base: &Path) -> Result<Dri
             DiskProblem::NotQcow2
         }));
     }
-    if named_qcow2 && kind.is_file() && has_external_files(&first) && !word.has_backing {
-        return Err(invalid(DiskProblem::ExternalFiles));
+    if named_qcow2 && kind.is_file() && !word.has_backing {
+        check_self_contained(&mut open).map_err(invalid)?;
     }
     Ok(Drive {
         size: None,
@@ -103,9 +100,12 @@ pub(super) fn check_no_loop_device(path: &Path) -> Result<()> {
     }
 }
 
-/// Returns whether a qcow2 image has a backing file or an external data file (docs/interop/qcow2.rst in QEMU).
-fn has_external_files(header: &[u8; QCOW2_HEADER]) -> bool {
-    let has_features = header[7] > 2;
-    let has_data_file = has_features && header[79] & 4 != 0;
-    header[8..16] != [0; 8] || has_data_file
+/// Fails if QEMU would open a backing file or an external data file for this image.
+fn check_self_contained(image: &mut File) -> std::result::Result<(), DiskProblem> {
+    image.rewind().map_err(DiskProblem::Read)?;
+    let header = qcow2::header(image).map_err(DiskProblem::Read)?.ok_or(DiskProblem::NotQcow2)?;
+    if header.backing.is_some() || header.external_data {
+        return Err(DiskProblem::ExternalFiles);
+    }
+    Ok(())
 }
