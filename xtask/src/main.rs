@@ -21,9 +21,6 @@ enum Task {
     },
     /// Measure the planner and print the results as JSON (used by the placement benchmark).
     Placement {
-        /// Directory of recorded cluster snapshots.
-        #[arg(long, default_value = "bench/snapshots")]
-        recorded: PathBuf,
         /// How many times to plan the large cluster.
         #[arg(long, default_value_t = 5)]
         runs: usize,
@@ -35,7 +32,7 @@ fn main() -> ExitCode {
         Task::Bench(options) => bench::run(&options),
         Task::Test(options) => test::run(&options),
         Task::Results { merge } => test::results::merge_and_report(&merge).map(|()| ExitCode::SUCCESS),
-        Task::Placement { recorded, runs } => placement::run(&recorded, runs).map(|()| ExitCode::SUCCESS),
+        Task::Placement { runs } => placement::run(runs).map(|()| ExitCode::SUCCESS),
     };
     result.unwrap_or_else(|error| {
         eprintln!("xtask: {error:#}");

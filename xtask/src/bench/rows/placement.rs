@@ -1,6 +1,5 @@
 //! Benchmarks the placement planner. It measures the time to plan and check large clusters, and the resulting
-//! imbalance. It also compares the planner with baseline rules on ten synthetic clusters and on recorded snapshots of
-//! clusters.
+//! imbalance.
 
 use crate::{
     bench::{
@@ -31,7 +30,6 @@ pub fn run(bench: &Bench) -> Result<Vec<Row>> {
             .current_dir(&bench.root),
     )?;
     let measured: Measured = serde_json::from_str(&stdout).context("xtask placement printed invalid JSON")?;
-    print!("{}", table(&measured));
     let both = |s: &Seconds| median(s.plan.iter().zip(&s.check).map(|(plan, check)| plan + check).collect());
     let [skewed, skewed_huge] = &measured.skewed;
     Ok(vec![
@@ -52,26 +50,4 @@ pub fn run(bench: &Bench) -> Result<Vec<Row>> {
         ),
         Row::against("imbalance after the plan", "", measured.imbalance, measured.bound, IMBALANCE),
     ])
-}
-
-/// Formats the relative imbalance, violations and moves for each cluster and rule.
-fn table(measured: &Measured) -> String {
-    let rules: Vec<&str> = measured
-        .comparisons
-        .first()
-        .map_or(Vec::new(), |c| c.outcomes.iter().map(|o| o.rule.as_str()).collect());
-    let mut out = format!("{:<24}", "imbalance/violated/moves");
-    rules.iter().for_each(|rule| out += &format!("{rule:>20}"));
-    out.push('\n');
-    for c in &measured.comparisons {
-        out += &format!("{:<24}", c.cluster);
-        for o in &c.outcomes {
-            out += &format!(
-                "{:>20}",
-                format!("{:.2} / {} / {}", o.over_bound, o.violations as u64 + o.pairs, o.moves)
-            );
-        }
-        out.push('\n');
-    }
-    out
 }
