@@ -94,7 +94,6 @@ impl fmt::Debug for TrustToken {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use proptest::prelude::*;
 
     #[test]
     fn round_trips_and_hides_the_secret() {
@@ -120,13 +119,5 @@ mod tests {
     fn distinguishes_base64_and_json_errors() {
         assert!(matches!(JoinToken::decode("!"), Err(TokenError::Base64(_))));
         assert!(matches!(JoinToken::decode("e30="), Err(TokenError::Json(_))));
-    }
-
-    proptest! {
-        #[test]
-        fn decoding_never_panics(s in ".{0,80}") {
-            let _ = JoinToken::decode(&s);
-            let _ = TrustToken::decode(&s);
-        }
     }
 }

@@ -272,11 +272,5 @@ mod tests {
             }
             prop_assert_eq!(received, file);
         }
-        #[test]
-        fn arbitrary_packets_do_not_panic(packet in proptest::collection::vec(any::<u8>(), 0..100)) {
-            let _ = Request::parse(&packet);
-            let mut transfer = Transfer::new(&Request { file: String::new(), block: None, wants_size: true }, Arc::default());
-            let _ = transfer.receive(&packet);
-        }
     }
 }

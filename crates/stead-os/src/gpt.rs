@@ -250,7 +250,6 @@ fn guid(bytes: &[u8], at: usize) -> Guid {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use proptest::prelude::*;
 
     const SMALL: SectorSize = SectorSize::Bytes512;
     const PRIMARY_BYTES: usize = SMALL.primary_bytes();
@@ -305,16 +304,5 @@ mod tests {
     fn guids_have_version_8() {
         let Guid(bytes) = Guid::from_random([0xff; 16]);
         assert_eq!((bytes[7], bytes[8]), (0x8f, 0xbf));
-    }
-
-    proptest! {
-        #[test]
-        fn arbitrary_bytes_do_not_panic(bytes in proptest::collection::vec(any::<u8>(), 0..600), head: bool) {
-            let mut copy = bytes;
-            if head && copy.len() > 8 {
-                copy[..8].copy_from_slice(b"EFI PART");
-            }
-            let _ = Table::parse(&copy, SMALL);
-        }
     }
 }

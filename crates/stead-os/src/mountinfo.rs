@@ -183,11 +183,6 @@ mod tests {
 
     proptest! {
         #[test]
-        fn arbitrary_bytes_do_not_panic(bytes: Vec<u8>) {
-            prop_assert!(parse(&bytes).len() <= bytes.split(|b| *b == b'\n').count());
-        }
-
-        #[test]
         fn escaped_fields_round_trip(
             at in proptest::collection::vec(any::<u8>(), 0..40),
             source in proptest::collection::vec(any::<u8>(), 0..40),

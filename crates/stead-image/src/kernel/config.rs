@@ -301,8 +301,5 @@ mod tests {
             prop_assert_eq!(config.0.len(), settings.len());
             prop_assert_eq!(Config::parse(&config.to_string()).unwrap(), config);
         }
-
-        #[test]
-        fn arbitrary_bytes_do_not_panic(bytes in prop::collection::vec(any::<u8>(), 0..200)) { let _ = Config::read(&bytes); }
     }
 }

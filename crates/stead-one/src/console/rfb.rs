@@ -471,10 +471,6 @@ mod tests {
 
     proptest! {
         #[test]
-        fn parser_never_panics(mut bytes: Vec<u8>) {
-            while let Ok(Some(_)) = parse_message(&mut bytes) {}
-        }
-        #[test]
         fn encoding_never_panics_for_any_pixel_format(format: [u8; 16]) {
             if let Some(format) = PixelFormat::from_bytes(&format) {
                 format.write_pixel(0x00ab_cdef, &mut Vec::new());

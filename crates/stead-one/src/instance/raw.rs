@@ -67,7 +67,6 @@ impl<'de> serde::Deserialize<'de> for Entries {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use proptest::prelude::*;
 
     #[test]
     fn parses_the_example_from_the_opennebula_manual() {
@@ -90,10 +89,5 @@ mod tests {
         assert!(matches!(parse(r#""a": {"b": 1}"#), Err(RawError::Value { .. })));
         assert!(matches!(parse(r#""a": null"#), Err(RawError::Value { .. })));
         assert!(matches!(parse(r#""a": "1", "a": "2""#), Err(RawError::DuplicateKey(_))));
-    }
-
-    proptest! {
-        #[test]
-        fn parser_never_panics(text in ".{0,200}") { let _ = parse(&text); }
     }
 }

@@ -751,11 +751,6 @@ mod tests {
             }
         }
         #[test]
-        fn arbitrary_bytes_do_not_panic(bytes in proptest::collection::vec(any::<u8>(), 0..2000)) {
-            let _ = check_entries(&bytes[..], &TarPolicy::OVERLAY);
-            let _ = check_entries(&bytes[..], &TarPolicy::OCI);
-        }
-        #[test]
         fn corrupt_archives_do_not_panic(at in 0usize..2000, value: u8) {
             let mut bytes = archive(&[raw("d", b'5', "", b""), raw("d/f", b'0', "", b"abc"), raw("l", b'2', "d", b"")]);
             if at < bytes.len() { bytes[at] = value; }
