@@ -23,6 +23,7 @@ pub mod qcow2;
 #[cfg(feature = "qmp")]
 pub mod qmp;
 pub mod route;
+mod tail;
 pub mod tap;
 pub mod tcp_table;
 pub mod unix_listener;
@@ -35,3 +36,4 @@ pub use command::{CommandError, Output, Program};
 pub use error::{Chain, PathContext, PathError, chain, ignore_missing, note};
 pub use loop_device::LoopDevice;
 pub use path::resolved;
+pub use tail::Tail;

@@ -1,10 +1,11 @@
 //! Collects logs and diagnostics from a running node through its agent.
 
 use super::bundle::MAX_LOG_BYTES;
-use std::{collections::VecDeque, io, time::Duration};
+use std::time::Duration;
 use stead_agent::Client;
 use stead_cluster::error::chain;
 use stead_model::agent::ExecRequest;
+use stead_os::Tail;
 use tokio::time::{Instant, timeout_at};
 
 /// The timeout for one request.
@@ -97,34 +98,5 @@ pub(super) async fn run(
     match output.code {
         0 => Ok(tail.text()),
         code => Err(format!("`{}` exited with {code}: {}", command[0], output.stderr.trim())),
-    }
-}
-
-/// A writer that keeps only the last bytes.
-struct Tail {
-    bytes: VecDeque<u8>,
-    limit: usize,
-}
-
-impl Tail {
-    fn new(limit: usize) -> Self {
-        Self { bytes: VecDeque::new(), limit }
-    }
-    fn push(&mut self, bytes: &[u8]) {
-        self.bytes.extend(bytes);
-        self.bytes.drain(..self.bytes.len().saturating_sub(self.limit));
-    }
-    fn text(mut self) -> String {
-        String::from_utf8_lossy(self.bytes.make_contiguous()).into_owned()
-    }
-}
-
-impl io::Write for Tail {
-    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        self.push(bytes);
-        Ok(bytes.len())
-    }
-    fn flush(&mut self) -> io::Result<()> {
-        Ok(())
     }
 }

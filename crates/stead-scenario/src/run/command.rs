@@ -3,7 +3,7 @@
 use super::{
     Journal,
     process::{Process, ProcessError},
-    tail::Tail,
+    quote::{self, Quote},
 };
 use crate::{Experiment, file::Command};
 use std::{
@@ -26,6 +26,7 @@ use stead_http::{
 };
 use stead_model::{ClusterName, agent::ExecRequest, faults::Watch};
 use stead_network::netns;
+use stead_os::Tail;
 use tokio::{
     net::{TcpListener, TcpStream},
     task::JoinSet,
@@ -67,7 +68,6 @@ pub(crate) struct CommandFailure {
 }
 
 /// The ends of a command's output.
-#[derive(Default)]
 struct Output {
     stdout: Tail,
     /// Standard output and standard error, in the order of their arrival.
@@ -75,8 +75,12 @@ struct Output {
 }
 
 impl Output {
+    fn new() -> Self {
+        Self { stdout: quote::buffer(), combined: quote::buffer() }
+    }
+
     fn failure(&self, has_run: bool, reason: impl fmt::Display) -> CommandFailure {
-        CommandFailure { has_run, reason: format!("{reason}{}", self.combined.quote()) }
+        CommandFailure { has_run, reason: format!("{reason}{}", Quote::of(&self.combined)) }
     }
 }
 
@@ -208,7 +212,7 @@ impl<'a> Shell<'a> {
     /// Runs a command to its end, and returns the end of its standard output.
     pub async fn run(&self, command: &Command, journal: &Journal<'_>) -> Result<String, CommandFailure> {
         let limit = self.experiment.scenario.timeout();
-        let mut output = Output::default();
+        let mut output = Output::new();
         journal.output(format!("$ {}\n", command.run).as_bytes());
         let Ok(result) = timeout(limit, self.run_to_exit(command, journal, &mut output)).await else {
             return Err(output.failure(true, format!("not done after {} s", limit.as_secs())));
@@ -218,7 +222,7 @@ impl<'a> Shell<'a> {
             let has_run = !NOT_RUN_CODES.contains(&code);
             return Err(output.failure(has_run, format!("exit code {code}")));
         }
-        Ok(output.stdout.text().into_owned())
+        Ok(output.stdout.text())
     }
 
     /// Returns the exit code. The caller owns `output`, so that it survives a timeout.

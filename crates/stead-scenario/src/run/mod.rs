@@ -10,9 +10,9 @@ mod node_probe;
 mod nodes;
 mod probe;
 mod process;
+mod quote;
 mod recovery;
 mod survey;
-mod tail;
 mod targets;
 mod workload;
 

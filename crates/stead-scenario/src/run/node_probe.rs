@@ -3,7 +3,7 @@
 use super::{
     Shell,
     probe::{ProbeError, ProbeLog, within},
-    tail::Tail,
+    quote::{self, Quote},
 };
 use crate::{file::Workload, history::RecordError};
 use std::{collections::BTreeSet, net::SocketAddr, time::Duration};
@@ -121,11 +121,11 @@ impl Probe<'_> {
     async fn execute(&self, HealthCheck { service, request }: &HealthCheck) -> Result<(), ProbeError> {
         let agent = remote::connect(self.shell.host, &self.shell.cluster, self.node.as_str())?;
         let session = agent.exec(request).await?;
-        let mut printed = Tail::default();
+        let mut printed = quote::buffer();
         let output = session.output_to(&[], &mut printed).await?;
         printed.push(output.stderr.as_bytes());
         if output.code != 0 {
-            return Err(ProbeError::Exit { code: output.code, output: printed.quote() });
+            return Err(ProbeError::Exit { code: output.code, output: Quote::of(&printed) });
         }
 
         // The command can succeed without its service, for example if it only looks for a file.

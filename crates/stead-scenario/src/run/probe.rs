@@ -1,6 +1,6 @@
 //! The built-in workloads. Each request has a new connection.
 
-use super::{Journal, tail::Quote};
+use super::{Journal, quote::Quote};
 use crate::{file::Endpoint, history::RecordError};
 use http_body_util::Full;
 use hyper::{Request, StatusCode, body::Bytes, header::HOST};

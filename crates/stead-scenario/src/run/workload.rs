@@ -4,7 +4,7 @@ use super::{
     Journal, Shell, node_probe,
     probe::{self, ProbeLog},
     process::ProcessError,
-    tail::{Quote, Tail},
+    quote::{self, Quote},
 };
 use crate::{
     file::Command,
@@ -13,6 +13,7 @@ use crate::{
 use std::{future::pending, pin::pin, time::Duration};
 use stead_agent::Event;
 use stead_model::text::excerpt;
+use stead_os::Tail;
 use tokio::sync::watch;
 
 /// The exit code of a program that SIGTERM has ended.
@@ -76,7 +77,7 @@ async fn run_program(
     mut stop: watch::Receiver<bool>,
 ) -> Result<(), WorkloadError> {
     let mut process = shell.start(command).await?;
-    let mut output = ProgramOutput { journal, workload: index, line: Vec::new(), other: Tail::default() };
+    let mut output = ProgramOutput { journal, workload: index, line: Vec::new(), other: quote::buffer() };
     let mut is_stopping = false;
     let mut overdue = pin!(await_exit_timeout(shell, journal, stop.clone()));
     let code = loop {
@@ -87,7 +88,7 @@ async fn run_program(
                 process.terminate().await;
                 continue;
             }
-            limit = &mut overdue => return Err(WorkloadError::Overdue { limit, output: output.other.quote() }),
+            limit = &mut overdue => return Err(WorkloadError::Overdue { limit, output: Quote::of(&output.other) }),
         };
         match event {
             Event::Stdout(data) => output.add_stdout(&data)?,
@@ -96,14 +97,14 @@ async fn run_program(
         }
     };
     if !is_stopping {
-        return Err(WorkloadError::EarlyExit { code, output: output.other.quote() });
+        return Err(WorkloadError::EarlyExit { code, output: Quote::of(&output.other) });
     }
     match code {
         // The last line may lack its newline.
         0 => output.end_line(),
         // A line that SIGTERM has cut short leaves its operation's outcome unknown.
         TERMINATED => Ok(()),
-        _ => Err(WorkloadError::Failed { code, output: output.other.quote() }),
+        _ => Err(WorkloadError::Failed { code, output: Quote::of(&output.other) }),
     }
 }
 
