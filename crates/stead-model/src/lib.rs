@@ -48,3 +48,4 @@ pub use values::architecture::Architecture;
 pub use values::digest::Digest;
 pub use values::http_url::HttpUrl;
 pub use values::sizes::{Bytes, Memory, SizeError};
+pub use values::split_mix::split_mix_64;

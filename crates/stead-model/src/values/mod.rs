@@ -8,3 +8,4 @@ pub mod mounts;
 pub mod names;
 pub mod rate_limit;
 pub(crate) mod sizes;
+pub(crate) mod split_mix;

@@ -1,4 +1,4 @@
-//! SplitMix64. The generators of libraries do not promise the same numbers in every version.
+//! Makes the random choices of a schedule from its seed.
 
 use std::ops::RangeInclusive;
 
@@ -6,10 +6,7 @@ pub(crate) struct Generator(pub u64);
 
 impl Generator {
     pub fn next(&mut self) -> u64 {
-        self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
-        let mixed = (self.0 ^ (self.0 >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-        let mixed = (mixed ^ (mixed >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-        mixed ^ (mixed >> 31)
+        stead_model::split_mix_64(&mut self.0)
     }
 
     pub fn within(&mut self, range: RangeInclusive<u64>) -> u64 {
