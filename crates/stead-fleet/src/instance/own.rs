@@ -90,8 +90,8 @@ impl Surroundings {
 
     fn has_hardware_of(&self, instance: &Instance) -> bool {
         let has_uuid = instance.kind == "virtual-machine"
-            && (self.product_uuid.as_ref().zip(instance.config.get("volatile.uuid")))
-                .is_some_and(|(own, its)| own.eq_ignore_ascii_case(its));
+            && (self.product_uuid.as_ref().zip(super::uuid_of(instance)))
+                .is_some_and(|(own, its)| own.eq_ignore_ascii_case(&its));
         has_uuid || instance.expanded_devices.keys().any(|device| self.has_nic(instance, device))
     }
 

@@ -45,19 +45,6 @@ impl ClusterSpec {
     pub fn mount_sources(&self) -> impl Iterator<Item = (String, String)> {
         self.mounts.iter().enumerate().map(|(i, mount)| (format!("mounts[{i}].source"), mount.source.clone()))
     }
-
-    /// Returns the paths on this host that [`Self::files`] leaves out, because snapshots and archives do not copy them.
-    pub fn shared_paths_mut(&mut self) -> impl Iterator<Item = &mut String> {
-        let mut paths = Vec::from_iter(self.mounts.iter_mut().map(|mount| &mut mount.source));
-        if let Some(kubernetes) = &mut self.kubernetes {
-            for image in &mut kubernetes.images {
-                paths.extend(image.recipe.iter_mut().chain(image.oci.as_mut().map(|oci| &mut oci.path)));
-            }
-            let logins = kubernetes.registries.values_mut().filter_map(|one| one.credentials.as_mut());
-            paths.extend(logins.filter(|source| *source != super::registries::HOST_LOGIN));
-        }
-        paths.into_iter()
-    }
 }
 
 pub(super) fn check(spec: &ClusterSpec) -> Result<(), KeyError> {

@@ -24,8 +24,6 @@ use tokio::time::{Instant, sleep, timeout};
 /// A partially initialised engine that makes no progress for this long is reset, and the timeout doubles for the next
 /// attempt. Under emulation a daemon takes 30 s to start responding.
 const STALL_TIMEOUT: Duration = Duration::from_secs(45);
-/// How long a starting daemon is polled at the fast interval.
-const FAST_POLL_PERIOD: Duration = Duration::from_secs(2);
 /// Initial and maximum backoff after a failure.
 const RETRY: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(15));
 
@@ -211,11 +209,7 @@ impl Incus {
                     return;
                 }
             }
-            // If the daemon is not ready after the fast polling period, the machine is slow. Poll less often, to avoid
-            // slowing it down further.
-            let pause =
-                if start.elapsed() < FAST_POLL_PERIOD { FAST_POLL_INTERVAL } else { FAST_POLL_INTERVAL * 10 };
-            sleep(backoff(pause, start.elapsed())).await;
+            sleep(backoff(FAST_POLL_INTERVAL, start.elapsed())).await;
         }
     }
 

@@ -1,6 +1,7 @@
 //! Builds the kubectl command for a target of pods, and selects the pods from its output. Has no side effects.
 
 use crate::{experiment::Location, file::Target, schedule::generator::Generator};
+use stead_cluster::access::remote::KUBECTL;
 use stead_model::faults::Process;
 
 /// The fields of each object that kubectl prints, in the order of [`Object`].
@@ -58,8 +59,10 @@ impl<'a> Query<'a> {
             Selector::Owner(_) => format!("pods,{OWNERS}"),
             Selector::Lease(_) => "pods,leases".to_owned(),
         };
+        // The last value of a flag counts. A cut-off control plane must fail early, so that the next one is asked.
+        let kubectl = KUBECTL.join(" ");
         format!(
-            "kubectl --kubeconfig=/etc/kubernetes/admin.conf --request-timeout=2s get {objects} --namespace='{}' \
+            "{kubectl} --request-timeout=2s get {objects} --namespace='{}' \
              --output=jsonpath='{{range .items[*]}}{FIELDS}{{\"\\n\"}}{{end}}'",
             self.namespace
         )
