@@ -165,7 +165,7 @@ async fn start(cluster: &Cluster, steps: &[Step], events: &Events) -> Result<(),
         }
     };
     tokio::select! {
-        started = power::converge(&cluster, nodes.clone(), Power::On, events) => started,
+        started = power::reach(&cluster, nodes.clone(), Power::On, events) => started,
         () = have_started => Ok(()),
     }
 }

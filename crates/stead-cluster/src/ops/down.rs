@@ -37,7 +37,7 @@ pub async fn down(cluster: &LockedCluster, mode: DownMode, events: &Events) -> R
     let layout = &cluster.layout;
     if !cluster.site.controls(Capability::Machines) {
         check_mode(cluster, mode)?;
-        return power::converge(cluster, layout.existing_nodes()?.into_iter().collect(), Power::Off, events)
+        return power::reach(cluster, layout.existing_nodes()?.into_iter().collect(), Power::Off, events)
             .await;
     }
     kill_orphans(layout, events).await?;
@@ -119,7 +119,7 @@ pub async fn tear_down(
         errors.extend(machines::kill_all(layout, &nodes).await?);
     } else {
         // A node that has not stopped still needs the network.
-        power::converge(handle, nodes.iter().cloned().collect(), Power::Off, events).await?;
+        power::reach(handle, nodes.iter().cloned().collect(), Power::Off, events).await?;
     }
     // Hold the machines' locks until their directories are deleted.
     let mut guards = Vec::new();

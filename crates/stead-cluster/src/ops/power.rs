@@ -72,7 +72,7 @@ pub async fn switch(
     if power == Power::On {
         finish_stops(&locked, events).await?;
     }
-    let switched = converge(&locked, nodes, power, events).await;
+    let switched = reach(&locked, nodes, power, events).await;
     host.faults.follow_boots(layout).await;
     switched
 }
@@ -142,11 +142,11 @@ pub(super) fn unfinished_stops(cluster: &Cluster) -> Result<BTreeSet<NodeName>, 
 /// Finishes the shutdowns that an interrupted command began, so that the next plan does not rely on those nodes.
 pub async fn finish_stops(cluster: &LockedCluster, events: &Events) -> Result<(), ClusterError> {
     let nodes = unfinished_stops(cluster)?;
-    if nodes.is_empty() { Ok(()) } else { converge(cluster, nodes, Power::Off, events).await }
+    if nodes.is_empty() { Ok(()) } else { reach(cluster, nodes, Power::Off, events).await }
 }
 
 /// Like [`switch`], but leaves the faults alone.
-pub async fn converge(
+pub async fn reach(
     cluster: &LockedCluster,
     nodes: BTreeSet<NodeName>,
     power: Power,

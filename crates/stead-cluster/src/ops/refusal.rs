@@ -72,7 +72,7 @@ impl Before {
         }
         if self.stopped.iter().any(|node| runs(layout, node)) {
             events.warning("the removal was refused; stopping the nodes that were started for it");
-            power::converge(cluster, self.stopped, Power::Off, events).await?;
+            power::reach(cluster, self.stopped, Power::Off, events).await?;
         }
         for (path, content) in &self.files {
             state::write(path, content)?;

@@ -41,9 +41,7 @@ pub(crate) async fn apply(
     let layout = &cluster.layout;
     for repair in repairs {
         match repair {
-            Repair::FinishStops { nodes } => {
-                power::converge(cluster, nodes.clone(), Power::Off, events).await?
-            }
+            Repair::FinishStops { nodes } => power::reach(cluster, nodes.clone(), Power::Off, events).await?,
             Repair::StopOrphans => down::kill_orphans(layout, events).await?,
             Repair::ReplaceNetworkSupervisor => {
                 compat::replace_network_supervisor(&cluster.host, layout, events).await?

@@ -35,7 +35,7 @@ pub async fn up(
     events: &Events,
 ) -> Result<UpReport, ClusterError> {
     let goal = UpGoal { request, only: None, power: None };
-    let report = damage::report_around(cluster, events, converge(cluster, goal, events)).await?;
+    let report = damage::report_around(cluster, events, up_on_site(cluster, goal, events)).await?;
     start_timeline(cluster, report).await
 }
 
@@ -63,7 +63,7 @@ pub async fn rejoin(
     events: &Events,
 ) -> Result<(), ClusterError> {
     let goal = UpGoal { request: recorded_request(cluster)?, only: Some(nodes), power: None };
-    converge(cluster, goal, events).await.map(drop)
+    up_on_site(cluster, goal, events).await.map(drop)
 }
 
 /// Like [`up`], with the settings that the cluster last had.
@@ -108,10 +108,10 @@ async fn reimage(
 ) -> Result<UpReport, ClusterError> {
     let mut request = recorded_request(cluster)?;
     request.spec.image = image;
-    converge(cluster, UpGoal { request, only: Some(nodes), power }, events).await
+    up_on_site(cluster, UpGoal { request, only: Some(nodes), power }, events).await
 }
 
-async fn converge(
+async fn up_on_site(
     cluster: &LockedCluster,
     goal: UpGoal<'_>,
     events: &Events,

@@ -32,7 +32,7 @@ impl HostServices {
     }
 
     /// Starts and stops services to match the spec. Unchanged services keep their connections.
-    pub(super) async fn converge(&mut self, spec: &HostNetworkSpec) -> Result<(), NetworkError> {
+    pub(super) async fn apply(&mut self, spec: &HostNetworkSpec) -> Result<(), NetworkError> {
         let stale: Vec<_> =
             self.running.extract_if(.., |(service, _)| !spec.services.contains(service)).collect();
         for (_, task) in stale {

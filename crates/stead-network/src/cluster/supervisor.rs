@@ -131,7 +131,7 @@ async fn supervise(
         spec,
     };
     supervisor.write_state(false, None)?;
-    let up = supervisor.converge().await;
+    let up = supervisor.apply_spec().await;
     // Record the current routes, so that the first poll does not take them for a change.
     if up.is_ok() && supervisor.has_egress() && !session::is_inside() {
         supervisor.follow_route().await;
@@ -156,7 +156,7 @@ async fn supervise(
             _ = reload.recv() => {
                 supervisor.reload();
                 supervisor.write_state(false, None)?;
-                let outcome = supervisor.converge().await;
+                let outcome = supervisor.apply_spec().await;
                 // The bridges of cables may have been removed.
                 (wires, next_check) = apply_faults(wires).await?;
                 supervisor.write_state(outcome.is_ok(), outcome.as_ref().err())?;
@@ -166,7 +166,7 @@ async fn supervise(
             () = exited(&mut supervisor.uplink) => {
                 supervisor.uplink = None;
                 tokio::time::sleep(RESTART_PAUSE).await;
-                let outcome = supervisor.converge().await;
+                let outcome = supervisor.apply_spec().await;
                 supervisor.write_state(outcome.is_ok(), outcome.as_ref().err())?;
             }
             () = exited(&mut supervisor.dnsmasq) => {
@@ -179,7 +179,7 @@ async fn supervise(
             () = tokio::time::sleep(ROUTE_POLL), if supervisor.has_egress() && !session::is_inside() => supervisor.follow_route().await,
             () = tokio::time::sleep(ROUTE_POLL), if supervisor.lacks_pasta() => {
                 if !pasta::host_is_offline() {
-                    let outcome = supervisor.converge().await;
+                    let outcome = supervisor.apply_spec().await;
                     supervisor.write_state(outcome.is_ok(), outcome.as_ref().err())?;
                 }
             }
@@ -194,7 +194,7 @@ async fn apply_faults(
     mut wires: FaultController,
 ) -> Result<(FaultController, Option<Instant>), NetworkError> {
     let task = tokio::task::spawn_blocking(move || {
-        let next = wires.converge();
+        let next = wires.apply_due_faults();
         (wires, next.map(|next| Instant::now() + next))
     });
     task.await.map_err(NetworkError::FaultTask)
@@ -244,7 +244,7 @@ impl Supervisor {
     }
 
     /// Brings DNS, DHCP, egress and the published ports in line with the spec.
-    async fn converge(&mut self) -> Result<(), NetworkError> {
+    async fn apply_spec(&mut self) -> Result<(), NetworkError> {
         if !self.has_egress() {
             let _ = self.uplink.take().map(|pasta| pasta.signal(Signal::KILL));
         }
@@ -262,7 +262,7 @@ impl Supervisor {
             },
             outcome => outcome,
         };
-        let outcome = outcome.and(self.services.converge(&self.spec).await);
+        let outcome = outcome.and(self.services.apply(&self.spec).await);
         self.attempts += 1;
         outcome
     }

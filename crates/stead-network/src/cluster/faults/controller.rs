@@ -75,7 +75,7 @@ impl FaultController {
     }
 
     /// Applies the faults that are due. Returns the time until the next check, or `None` if none is needed. Blocks.
-    pub(in crate::cluster) fn converge(&mut self) -> Option<Duration> {
+    pub(in crate::cluster) fn apply_due_faults(&mut self) -> Option<Duration> {
         let schedule = schedule(&self.dir);
         let now = since_boot();
         let active = schedule.wires_at(now);
