@@ -30,6 +30,8 @@ jobs:
       - uses: actions/checkout@v5
         with:
           persist-credentials: false
+          # The recorded test results name earlier commits.
+          fetch-depth: 0
       - name: Check the tag
         run: tools/release.sh check "$GITHUB_REF_NAME"
       # The binaries contain the C library of the system that builds them.
@@ -41,6 +43,10 @@ jobs:
           docker exec builder tools/deps.sh build run dist
         env:
           STEAD_MAINTAINER: ${{ vars.STEAD_MAINTAINER }}
+      - name: Refuse stale test results
+        run: |
+          docker exec builder git config --global safe.directory /src
+          docker exec builder cargo xtask stale
       - name: Build the packages
         run: |
           docker exec builder make dist

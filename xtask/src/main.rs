@@ -19,6 +19,8 @@ enum Task {
         /// Results files of other machines, to merge into tools/test-results.json first.
         merge: Vec<PathBuf>,
     },
+    /// Fail if a tested row of the support matrix rests on a pass from before large changes to its code.
+    Stale,
     /// Measure the planner and print the results as JSON (used by the placement benchmark).
     Placement {
         /// How many times to plan the large cluster.
@@ -32,6 +34,7 @@ fn main() -> ExitCode {
         Task::Bench(options) => bench::run(&options),
         Task::Test(options) => test::run(&options),
         Task::Results { merge } => test::results::merge_and_report(&merge).map(|()| ExitCode::SUCCESS),
+        Task::Stale => test::matrix::report_stale(),
         Task::Placement { runs } => placement::run(runs).map(|()| ExitCode::SUCCESS),
     };
     result.unwrap_or_else(|error| {

@@ -16,8 +16,35 @@ pub fn clean_commit() -> Option<String> {
     changed.lines().all(is_results).then(|| git(&["rev-parse", "--short=12", "HEAD"]))?
 }
 
-/// Returns the files that differ between `commit` and the working tree, or `None` if this clone lacks the commit.
-pub fn changed_since(commit: &str) -> Option<Vec<String>> {
-    let names = git(&["diff", "--name-only", "--no-renames", "--end-of-options", commit, "--"])?;
-    Some(names.lines().map(str::to_owned).collect())
+/// A file that differs from its state at an earlier commit.
+pub struct Change {
+    pub file: String,
+    /// The added and the removed lines. Git counts none in a binary file.
+    pub lines: usize,
+}
+
+/// Returns the differences between `commit` and the working tree, or `None` if this clone lacks the commit. A moved file
+/// counts at both places, because it may have left one area for another.
+pub fn changed_since(commit: &str) -> Option<Vec<Change>> {
+    let table = git(&["diff", "--numstat", "--no-renames", "--end-of-options", commit, "--"])?;
+    table.lines().map(parse_change).collect()
+}
+
+fn parse_change(line: &str) -> Option<Change> {
+    let mut columns = line.splitn(3, '\t');
+    let added: usize = columns.next()?.parse().unwrap_or(0);
+    let removed: usize = columns.next()?.parse().unwrap_or(0);
+    Some(Change { file: columns.next()?.to_owned(), lines: added + removed })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn added_and_removed_lines_both_count() {
+        let change = parse_change("12\t30\tcrates/a b.rs").unwrap();
+        assert_eq!((change.file.as_str(), change.lines), ("crates/a b.rs", 42));
+        assert_eq!(parse_change("-\t-\tdocs/a.png").unwrap().lines, 0);
+    }
 }

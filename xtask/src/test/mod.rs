@@ -8,6 +8,7 @@ mod demand;
 mod execute;
 mod git;
 mod inputs;
+pub mod matrix;
 mod order;
 mod process;
 mod report;

@@ -2,6 +2,7 @@
 
 use super::{
     Planned, area,
+    git::Change,
     results::{Latest, Results, Verdict},
 };
 use anyhow::{Context, Result, ensure};
@@ -58,7 +59,7 @@ enum Urgency {
 pub fn most_urgent_first(
     tests: &mut [Planned],
     results: &Results,
-    changed_since: impl Fn(&str) -> Option<Vec<String>>,
+    changed_since: impl Fn(&str) -> Option<Vec<Change>>,
 ) {
     let mut changes = BTreeMap::new();
     tests.sort_by_cached_key(|plan| {
@@ -67,7 +68,7 @@ pub fn most_urgent_first(
             Some(Latest { outcome: Verdict::Failed, .. }) => Urgency::Failed,
             Some(Latest { outcome: Verdict::Passed, commit, ended, .. }) => {
                 match changes.entry(commit).or_insert_with(|| changed_since(commit)) {
-                    Some(files) if !files.iter().any(|file| area::contains(&name, file)) => {
+                    Some(changes) if !changes.iter().any(|change| area::contains(&name, &change.file)) => {
                         Urgency::Unchanged(*ended)
                     }
                     _ => Urgency::AreaChanged(*ended),
@@ -108,8 +109,8 @@ mod tests {
         }
         most_urgent_first(&mut tests, &results, |commit| match commit {
             "c3" => None,
-            "c4" => Some(vec!["crates/p/src/lib.rs".into()]),
-            _ => Some(vec!["README.md".into()]),
+            "c4" => Some(vec![Change { file: "crates/p/src/lib.rs".into(), lines: 1 }]),
+            _ => Some(vec![Change { file: "README.md".into(), lines: 1 }]),
         });
         assert_eq!(
             names(&tests),

@@ -117,7 +117,7 @@ impl Results {
         self.0.get(name)?.latest.as_ref()
     }
 
-    fn names(&self) -> impl Iterator<Item = &str> {
+    pub fn names(&self) -> impl Iterator<Item = &str> {
         self.0.keys().map(String::as_str)
     }
 

@@ -9,6 +9,5 @@ mod markdown;
 mod messages;
 mod repository;
 mod shell_syntax;
-mod support_matrix;
 mod transcript;
 mod tutorials;
