@@ -242,15 +242,10 @@ fn slow_down(w: &World) {
     fs::set_permissions(wrapper, fs::Permissions::from_mode(0o755)).unwrap();
 }
 
-/// Starts a rootless cluster of `image`, and runs `script` on the first node until it succeeds.
-fn check_rootless_engine(name: &str, image: &str, nodes: u32, script: &str) {
-    let w = World::new(&[image]);
-    slow_down(&w);
-    let stead = rootless(&w);
-    // With random addresses, QEMU 7 translates each program again whenever it starts.
-    let machine = "{cpus: 1, memory: 2GiB, kernel_arguments: [norandmaps], \
-                   disks: [{name: data, size: 8GiB, role: data}]}";
-    let file = w.file(name, &format!("name: {name}\nimage: {image}\nnodes: {nodes}\nmachine: {machine}\n"));
+/// Starts a rootless cluster, and runs `script` on the first node until it succeeds.
+fn check_rootless_engine(w: &World, name: &str, yaml: &str, script: &str) {
+    let stead = rootless(w);
+    let file = w.file(name, &format!("name: {name}\n{yaml}"));
     let up = stead(&["up", &file]);
     assert!(up.code == 0, "{up:?}");
     // A busy emulated engine misses some health checks.
@@ -269,15 +264,24 @@ fn check_rootless_engine(name: &str, image: &str, nodes: u32, script: &str) {
 
 #[stead_test(vm, programs(QEMU, "unshare", "setpriv"), long)]
 fn rootless_lxd_cluster() {
-    check_rootless_engine("t-own-lxd", "lxd-node", 1, "lxc cluster list -f csv | grep ONLINE");
+    let w = World::new(&["lxd-node"]);
+    let yaml = "image: lxd-node\nnodes: 1\n\
+                machine: {cpus: 1, memory: 2GiB, disks: [{name: data, size: 8GiB, role: data}]}\n";
+    check_rootless_engine(&w, "t-own-lxd", yaml, "lxc cluster list -f csv | grep ONLINE");
 }
 
 #[stead_test(vm, programs(QEMU, "unshare", "setpriv"), alone, long)]
 fn rootless_kubernetes_cluster() {
+    let w = World::new(&["kubernetes-node"]);
+    slow_down(&w);
+    // With random addresses, QEMU 7 translates each program again whenever it starts.
+    let yaml = "image: kubernetes-node\nnodes: 2\n\
+                machine: {cpus: 1, memory: 2GiB, kernel_arguments: [norandmaps], \
+                disks: [{name: data, size: 8GiB, role: data}]}\n";
     check_rootless_engine(
+        &w,
         "t-own-k8s",
-        "kubernetes-node",
-        2,
+        yaml,
         "kubectl --kubeconfig=/etc/kubernetes/admin.conf get nodes | grep -cw Ready | grep -x 2",
     );
 }

@@ -526,7 +526,8 @@ fn a_worker_in_a_virtual_machine() {
         let answers = |a: &IpAddr| kube.answers(*a, 20).into_keys().collect::<BTreeSet<_>>() == replicas;
         replicas.len() == 2 && addresses.len() == 2 && addresses.iter().all(answers)
     });
-    // The node stays Ready, with valid certificates, when its clock jumps.
+    // After its clock jumps, a new kubelet still has valid certificates. The sleep outlasts the 50 s for which the last
+    // report of the old kubelet keeps the node Ready.
     for clock in ["+1 hour", "-2 hours"] {
         w.exec("t-kmix", "vm1", &["sh", "-c", &format!("date -s \"$(date -d '{clock}')\"")]);
         w.exec("t-kmix", "vm1", &["sh", "-c", "kill -9 $(pidof kubelet)"]);
