@@ -95,7 +95,11 @@ fn partitions_and_carrier_loss() {
     parts.run("timeline", || {
         let faults = "faults:\n- {partition: [[node1]], for: 1s}\n- {partition: [[node3]], at: 1s}\n\
                       - {link: 'node2:second', no_carrier: true, at: 1s}\n";
-        w.ok(&["up", &w.file(LAB, &format!("{FILE}{faults}"))]);
+        let file = w.file(LAB, &format!("{FILE}{faults}"));
+        let plans_faults = || w.ok(&["up", &file, "--dry-run"]).contains("start the timeline of faults");
+        assert!(plans_faults());
+        w.ok(&["up", &file]);
+        assert!(!plans_faults(), "an unchanged file would restart the timeline");
         eventually("the second partition starts", || lab.net("status", &[]).contains("partition: node3 |"));
         lab.assert_isolated(3, [1, 2]);
         eventually("the carrier is lost", || !lab.has_carrier());

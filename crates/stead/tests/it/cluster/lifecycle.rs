@@ -365,7 +365,13 @@ fn machines_whose_files_were_deleted_are_stopped() {
     // A network that lost its lock file is recreated, without leaving a duplicate.
     w.ok(&["up", &file]);
     fs::remove_file(w.state.join("clusters/t-gone/network/lock")).unwrap();
+    let repair = "stop the machines whose files are missing";
+    // The second dry run shows that the first has repaired nothing.
+    for _ in 0..2 {
+        assert!(w.ok(&["up", &file, "--dry-run"]).contains(repair));
+    }
     w.ok(&["up", &file]);
+    assert_eq!(w.ok(&["up", &file, "--dry-run"]), "cluster t-gone: nothing to do\n");
     let status = w.ok(&["status", "t-gone"]);
     assert!(!status.contains("supervisor is not running"), "{status}");
     w.down("t-gone");
