@@ -93,7 +93,7 @@ pub fn assert_opens<T: Stored>(prefix: &str) {
 
 /// Returns the path of the first value in `old` that is missing or different in `new`. A value that is `null` or
 /// `false` in `old` may be missing from `new`.
-fn first_loss(old: &Value, new: &Value) -> Option<String> {
+pub fn first_loss(old: &Value, new: &Value) -> Option<String> {
     let below = |key: &dyn std::fmt::Display, old, new| Some(format!(".{key}{}", first_loss(old, new)?));
     match old {
         Value::Object(object) => object.iter().find_map(|(key, old)| below(key, old, &new[key])),

@@ -1,7 +1,7 @@
 //! Compatibility tests: released interfaces may only grow, and files stored by a release must still load. See
 //! `releases/README.md`.
 
-mod faults;
+pub mod faults;
 mod flags;
 mod output;
 mod scenario;

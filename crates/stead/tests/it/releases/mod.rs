@@ -1,227 +1,89 @@
-//! Upgrade tests. Each earlier release creates an Incus cluster, and the current build then operates and upgrades that
-//! cluster while it is running.
+//! Upgrade tests. The binaries and images of each recorded release create something, and the current build takes it over.
 
-use crate::common::{World, decode_output, eventually};
-use serde_json::Value;
+mod incus;
+mod kubernetes;
+mod scenarios;
+mod virtual_machines;
+
+use crate::common::{World, decode_output};
 use std::{
     fs,
     path::{Path, PathBuf},
     process::{Command, Stdio},
 };
-use stead_testkit::{inputs, parts::Parts, released, skip::require_programs, stead_test};
+use stead_testkit::{inputs, released};
 
 const CONTENT: &str = "written before the upgrade\n";
+/// The releases without `stead test` and snapshots with memory. Only their Incus image is built.
+const BEFORE_0_3: [&str; 3] = ["0b7e180", "074dd69", "ad4f6de"];
 
-#[stead_test(engine, long, inputs("releases"))]
-fn a_cluster_with_data_disks_is_upgraded() {
-    let yaml = "image: incus-node\nnodes: 2\noverlays: [overlay]\n\
-                machine: {backend: namespace, disks: [{name: data, size: 4GiB, role: data}]}\n\
-                networks: [{name: lan, ipv4: 10.88.0.0/24, nat: false}, {name: back, ipv4: 10.89.0.0/24, nat: false, dhcp: false}]\n";
-    for_each_release("data", yaml, |cluster, parts| {
-        parts.run(&cluster.part("an unchanged file restarts nothing"), || cluster.unchanged_up());
-        parts.run(&cluster.part("commands work"), || cluster.commands());
-        parts.run(&cluster.part("scale with the old image"), || cluster.scale());
-        parts.run(&cluster.part("reboot"), || cluster.reboot());
-        parts.run(&cluster.part("rolling up"), || cluster.rolling_up());
-    });
+fn commits_since_0_3() -> Vec<String> {
+    let mut commits = released::commits();
+    commits.retain(|commit| !BEFORE_0_3.contains(&commit.as_str()));
+    assert!(!commits.is_empty());
+    commits
 }
 
-#[stead_test(engine, long, inputs("releases"))]
-fn a_stopped_cluster_starts_with_its_old_image() {
-    let yaml = "image: incus-node\nnodes: 2\n\
-                machine: {backend: namespace, disks: [{name: data, size: 4GiB, role: data}]}\n\
-                networks: [{name: lan, ipv4: 10.88.0.0/24, nat: false}]\n";
-    for_each_release("stopped", yaml, |cluster, parts| {
-        parts.run(&cluster.part("up after down --keep-disks"), || {
-            cluster.old(&["down", &cluster.name, "--keep-disks"]);
-            cluster.world.ok(&["up", &cluster.file]);
-            cluster.assert_healthy();
-        });
-    });
-}
-
-#[stead_test(engine, long, inputs("releases"))]
-fn the_demo_cluster_is_upgraded() {
-    let demo = include_str!("../../../../../examples/demo.yaml").replace("\nname: demo\n", "\n");
-    for_each_release("demo", &demo, |cluster, parts| {
-        parts.run(&cluster.part("commands work"), || cluster.commands());
-        parts.run(&cluster.part("an unchanged file restarts nothing"), || cluster.unchanged_up());
-        parts.run(&cluster.part("rolling up"), || cluster.rolling_up());
-    });
-}
-
-/// For each release, starts a cluster from `yaml` (which has no `name`) and runs `check` on it.
-fn for_each_release(shape: &str, yaml: &str, check: impl Fn(&OldCluster, &mut Parts)) {
-    require_programs(&["incus"]);
-    let mut parts = Parts::new();
-    for commit in released::commits() {
-        let world = World::new(&["incus-node", "debian-12"]);
-        let release = inputs::path("releases").join(&commit);
-        let cluster = OldCluster::start(world, release, format!("rel-{shape}-{commit}"), yaml);
-        check(&cluster, &mut parts);
-        if parts.any_failed() {
-            cluster.world.dump_diagnostics(&cluster.name);
-        }
-        cluster.world.down(&cluster.name);
-    }
-    parts.end();
-}
-
-/// A cluster started by an earlier release, with the instance `c1` on `node2`.
-struct OldCluster {
-    world: World,
+/// An earlier release that uses the state directory of a [`World`].
+struct Upgrade {
     /// Has the release's `stead` and `stead-node`, and its image store `state/images`.
     release: PathBuf,
+    state: PathBuf,
     /// The store with this build's images.
     new_images: PathBuf,
-    name: String,
-    file: String,
+    image: &'static str,
 }
 
-impl OldCluster {
-    fn start(world: World, release: PathBuf, name: String, yaml: &str) -> Self {
-        let shown: Value =
-            serde_json::from_str(&world.ok(&["image", "show", "debian-12", "--json"])).unwrap();
-        let path = |key: &str| fs::canonicalize(shown["paths"][key].as_str().unwrap()).unwrap();
-        let (metadata, rootfs) = (path("metadata"), path("rootfs"));
-
-        // The test replaces an image, so it needs its own store.
+impl Upgrade {
+    /// Gives the world a store of its own, which has only the release's build of `image`.
+    fn prepare(world: &World, commit: &str, image: &'static str) -> Self {
+        let release = inputs::path("releases").join(commit);
         let store = world.state.join("images");
         let new_images = fs::read_link(&store).unwrap();
         fs::remove_file(&store).unwrap();
-        copy_image(&release.join("state/images"), &store);
-        fs::create_dir_all(world.state.join("overlay/etc")).unwrap();
-        fs::write(world.state.join("overlay/etc/motd"), "from the overlay\n").unwrap();
-        let file = world.file(&name, &format!("name: {name}\n{yaml}"));
-        let cluster = Self { world, release, new_images, name, file };
-
-        cluster.old(&["up", &cluster.file]);
-        let export = cluster.old(&["env", &cluster.name]);
-        let config = export.trim().strip_prefix("export INCUS_CONF=").unwrap().trim_matches('\'');
-        let incus = |args: &[&str]| succeed(Command::new("incus").args(args).env("INCUS_CONF", config));
-        incus(&[
-            "image",
-            "import",
-            metadata.to_str().unwrap(),
-            rootfs.to_str().unwrap(),
-            "--alias",
-            "debian",
-        ]);
-        incus(&["launch", "debian", "c1", "--target", "node2"]);
-        incus(&["exec", "c1", "--", "sh", "-c", "printf %s \"$0\" >/root/file && sync", CONTENT]);
-        eventually("the instance has a lease", || cluster.leases().contains(" c1 "));
-        cluster
+        copy_image(image, &release.join("state/images"), &store);
+        Self { release, state: world.state.clone(), new_images, image }
     }
 
-    fn part(&self, what: &str) -> String {
-        format!("{}: {what}", self.name)
+    fn old_command(&self, args: &[&str]) -> Command {
+        let mut command = Command::new(self.release.join("stead"));
+        command.arg("--state-dir").arg(&self.state).args(args).stdin(Stdio::null());
+        command
     }
 
     /// Runs the release's `stead` and asserts that it succeeds.
     #[track_caller]
     fn old(&self, args: &[&str]) -> String {
-        succeed(Command::new(self.release.join("stead")).arg("--state-dir").arg(&self.world.state).args(args))
+        succeed(&mut self.old_command(args))
     }
 
-    fn network_file(&self, name: &str) -> String {
-        let path = self.world.state.join("clusters").join(&self.name).join("network").join(name);
-        fs::read_to_string(path).unwrap_or_default()
-    }
-
-    fn leases(&self) -> String {
-        self.network_file("leases")
-    }
-
-    fn boot_ids(&self) -> Vec<String> {
-        let status = self.world.status(&self.name);
-        let nodes = status["nodes"].as_array().unwrap().iter();
-        nodes.map(|node| node["agent"]["boot_id"].as_str().unwrap().to_owned()).collect()
-    }
-
-    /// Asserts that all members are online, and that the instance is running and has its file.
-    #[track_caller]
-    fn assert_healthy(&self) {
-        eventually("all members are online and the instance is running", || {
-            let status = self.world.status(&self.name);
-            status["nodes"].as_array().unwrap().iter().all(|node| node["engine"]["state"] == "online")
-                && status["instances"][0]["state"] == "Running"
-        });
-        // The engine rejects commands until it has started all its instances.
-        let client = |args: &[&str]| self.world.client(&self.name, args).unwrap();
-        eventually("the engine runs commands", || client(&["exec", "c1", "--", "true"]).code == 0);
-        let read = client(&["exec", "c1", "--", "cat", "/root/file"]);
-        assert_eq!(read.stdout, CONTENT, "{}", read.stderr);
-    }
-
-    fn commands(&self) {
-        let (world, name) = (&self.world, self.name.as_str());
-        self.assert_healthy();
-        assert_eq!(world.exec(name, "node2", &["hostname"]), "node2\n");
-        assert!(world.ok(&["logs", name, "node2"]).contains("agent listening"));
-        let back = world.state.join("copied");
-        world.ok(&["cp", &self.file, &format!("{name}/node1:/root/copied")]);
-        world.ok(&["cp", &format!("{name}/node1:/root/copied"), back.to_str().unwrap()]);
-        assert_eq!(fs::read(back).unwrap(), fs::read(&self.file).unwrap());
-        let snapshot = world.ok(&["fleet", "snapshot", "--cluster", name]);
-        assert!(snapshot.contains("\"c1\""), "{snapshot}");
-    }
-
-    fn unchanged_up(&self) {
-        let network = || serde_json::from_str::<Value>(&self.network_file("state.json")).unwrap();
-        let (boots, old) = (self.boot_ids(), network());
-        self.world.ok(&["up", &self.file]);
-        assert_eq!(self.boot_ids(), boots, "nodes were restarted");
-        let new = network();
-        let is_outdated = old["supervisor_version"] != stead_network::SUPERVISOR_VERSION;
-        assert_eq!(new["supervisor_pid"] != old["supervisor_pid"], is_outdated, "{old} became {new}");
-        assert_eq!(new["listening"], old["listening"]);
-        assert!(self.leases().contains(" c1 "), "{}", self.leases());
-        self.assert_healthy();
-    }
-
-    /// Adds a member, moves the instance to it, and removes the member again.
-    fn scale(&self) {
-        let (world, name) = (&self.world, self.name.as_str());
-        world.ok(&["scale", name, "3"]);
-        for args in [&["stop", "--force", "c1"][..], &["move", "c1", "--target", "node3"], &["start", "c1"]] {
-            let said = world.client(name, args).unwrap();
-            assert!(said.code == 0, "incus {args:?}: {}", said.stderr);
-        }
-        world.ok(&["scale", name, "2"]);
-        assert_eq!(self.boot_ids().len(), 2);
-        self.assert_healthy();
-    }
-
-    fn reboot(&self) {
-        let before = self.boot_ids();
-        self.world.ok(&["reboot", &self.name, "node2"]);
-        self.assert_healthy();
-        assert_ne!(self.boot_ids()[1], before[1]);
-    }
-
-    fn rolling_up(&self) {
-        let before = self.boot_ids();
+    /// Moves a cluster to this build's image, and asserts that every node has restarted.
+    fn replace_image(&self, world: &World, cluster: &str, file: &str) {
+        let before = boot_ids(world, cluster);
         // Builds are reproducible, so the latest release can have the same image as this build.
-        let digest = |store: &Path| fs::read(store.join("images/incus-node")).unwrap();
+        let digest = |store: &Path| fs::read(store.join("images").join(self.image)).unwrap();
         let is_same_image = digest(&self.new_images) == digest(&self.release.join("state/images"));
-        copy_image(&self.new_images, &self.world.state.join("images"));
-        self.world.ok(&["up", &self.file]);
-        let after = self.boot_ids();
-        assert!(
-            after.len() == before.len() && after.iter().all(|id| before.contains(id) == is_same_image),
-            "{after:?}"
-        );
-        self.assert_healthy();
+        copy_image(self.image, &self.new_images, &self.state.join("images"));
+        world.ok(&["up", file]);
+        let after = boot_ids(world, cluster);
+        assert_eq!(after.len(), before.len());
+        assert!(after.iter().all(|id| before.contains(id) == is_same_image), "{before:?} became {after:?}");
     }
 }
 
-/// Copies the `incus-node` image between stores, replacing an existing one as `stead image build` does.
-fn copy_image(from: &Path, to: &Path) {
+fn boot_ids(world: &World, cluster: &str) -> Vec<String> {
+    let status = world.status(cluster);
+    let nodes = status["nodes"].as_array().unwrap().iter();
+    nodes.map(|node| node["agent"]["boot_id"].as_str().unwrap().to_owned()).collect()
+}
+
+/// Copies an image between stores, replacing an existing one as `stead image build` does.
+fn copy_image(name: &str, from: &Path, to: &Path) {
     let blob = |store: &Path, hex: &str| store.join("blobs/sha256").join(hex);
     for directory in ["images", "blobs/sha256"] {
         fs::create_dir_all(to.join(directory)).unwrap();
     }
-    let digest = fs::read_to_string(from.join("images/incus-node")).unwrap();
+    let digest = fs::read_to_string(from.join("images").join(name)).unwrap();
     let manifest = fs::read_to_string(blob(from, digest.trim().trim_start_matches("sha256:"))).unwrap();
     for hex in digest.split("sha256:").chain(manifest.split("sha256:")).filter_map(|rest| rest.get(..64)) {
         let (source, target) = (blob(from, hex), blob(to, hex));
@@ -229,7 +91,7 @@ fn copy_image(from: &Path, to: &Path) {
             fs::copy(source, target).unwrap();
         }
     }
-    fs::write(to.join("images/incus-node"), digest).unwrap();
+    fs::write(to.join("images").join(name), digest).unwrap();
 }
 
 #[track_caller]
