@@ -14,8 +14,8 @@ pub struct Config {
     /// `STEAD_IMAGE_REGISTRY` overrides this key.
     #[serde(default)]
     pub image_registry: Option<String>,
-    /// The server to download Kubernetes releases from, as an `https://` or `file://` URL. Defaults to
-    /// `https://dl.k8s.io`. `STEAD_KUBERNETES_MIRROR` overrides this key.
+    /// The server to download Kubernetes releases from, as an `https://` or `file://` URL, or `http://` on loopback.
+    /// Defaults to `https://dl.k8s.io`. `STEAD_KUBERNETES_MIRROR` overrides this key.
     #[serde(default)]
     pub kubernetes_mirror: Option<String>,
 }

@@ -15,6 +15,7 @@
 //! | `POST /v1/engine/join` | [`JoinRequest`] | [`EngineStatus`] after joining |
 //! | `POST /v1/engine/access` | [`AccessRequest`] | [`Access`], the configuration for the engine's own client |
 //! | `POST /v1/engine/trust-token` | [`TrustTokenRequest`] | [`Token`] |
+//! | `POST /v1/engine/check-removal` | [`RemoveMemberRequest`] | the reasons why removing the member would lose data |
 //! | `POST /v1/engine/remove` | [`RemoveMemberRequest`] | 204 after evacuating (unless forced) and removing the member |
 //! | `POST /v1/engine/restore` | [`RestoreMemberRequest`] | 204 after restoring the member, or if it does not exist |
 //! | `POST /v1/engine/backup` | | 204 after writing a backup to [`BACKUP`] |
@@ -562,7 +563,7 @@ pub struct RestoreMemberRequest {
 /// The subdirectory of the engine's directory that holds the latest cluster backup, including private keys.
 pub const BACKUP: &str = "backup";
 
-/// Resets a Kubernetes node without consulting the other members. Its engine then waits for a join token.
+/// Resets a node's engine without consulting the other members. Its engine then waits for a join token.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct ResetRequest {

@@ -60,7 +60,7 @@ pub struct Create {
     #[arg(long, value_name = "SNAPSHOT", conflicts_with_all = ClusterOptions::IDS, conflicts_with_all = ["launch", "dry_run"])]
     from_snapshot: Option<SnapshotName>,
     /// Give the copy's engine new keys. Otherwise it shares them with all copies of the snapshot. Not
-    /// supported with `bootstrap: kubeadm`.
+    /// supported with `bootstrap: kubeadm`, etcd's `wal-dir`, or a snapshot with memory.
     #[arg(long, requires = "from_snapshot", conflicts_with_all = ClusterOptions::IDS, conflicts_with_all = ["launch", "dry_run"])]
     rotate_keys: bool,
     /// Print the plan without applying it.

@@ -53,8 +53,13 @@ impl Topology {
         };
         let name =
             |hop| self.node_with_address(hop).map_or_else(|| hop.to_string(), |node| node.name.to_string());
-        let mut via: Vec<String> = route.via.iter().map(|hop| name(*hop)).collect();
-        via.dedup();
+        // A neighbour on several networks is several next hops.
+        let mut via: Vec<String> = Vec::new();
+        for node in route.via.iter().copied().map(name) {
+            if !via.contains(&node) {
+                via.push(node);
+            }
+        }
         match via.len() {
             n if n > MAX_NAMED_HOPS => format!("{to} via {n} nodes"),
             _ => format!("{to} via {}", via.join(", ")),

@@ -28,7 +28,7 @@ pub struct Restore {
     /// Name of the snapshot.
     snapshot: SnapshotName,
     /// Give the engine new keys. Otherwise it shares them with all copies of the snapshot. Not supported with
-    /// `bootstrap: kubeadm`.
+    /// `bootstrap: kubeadm`, etcd's `wal-dir`, or a snapshot with memory.
     #[arg(long)]
     rotate_keys: bool,
     /// Print what would be deleted, without changing anything.

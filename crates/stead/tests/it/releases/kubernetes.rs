@@ -28,7 +28,11 @@ fn a_kubernetes_cluster_is_upgraded() {
         // A drain deletes a pod that has no owner, so the volume is read through a new one.
         let assert_whole = || {
             eventually("the volume has its file", || {
-                kube.run(&["apply", "-f", checkout().join("examples/kubernetes/hello.yaml").to_str().unwrap()]);
+                kube.run(&[
+                    "apply",
+                    "-f",
+                    checkout().join("examples/kubernetes/hello.yaml").to_str().unwrap(),
+                ]);
                 kube.run(&["exec", "writer", "--", "cat", "/notes/file"]).stdout == CONTENT
             });
             world.ok(&["cluster", "wait", NAME]);
