@@ -51,7 +51,9 @@ fn seeds_histories_and_scenarios_keep_their_meaning() {
         parts.run(&format!("{commit}: the smallest scenario still fails"), || {
             let new = world.stead(&["test", &result("smallest.yaml"), "--no-shrink", "--json"]);
             assert_eq!(new.code, 1, "{new:?}");
-            assert_eq!(verdicts(&new.stdout)[0], verdicts(&old.stdout)[0]);
+            let failure = r#""linearizable": "failed""#.to_owned();
+            assert!(verdicts(&old.stdout).contains(&failure), "{old:?}");
+            assert!(verdicts(&new.stdout).contains(&failure), "{new:?}");
         });
         parts.run(&format!("{commit}: a new test replaces the old results"), || {
             let before = fs::read(result("seed-1/history.jsonl")).unwrap();
