@@ -122,10 +122,11 @@ impl Runner<'_> {
             self.start(&starts).await;
         }
         if let Some(check) = journal.certain_failure() {
-            let skipped = counted(skipped, "fault");
-            journal.shortfall(format!(
-                "the schedule ended early and skipped {skipped}, because {check} had failed"
-            ));
+            let omission = match skipped {
+                0 => String::new(),
+                count => format!(" and skipped {}", counted(count, "fault")),
+            };
+            journal.shortfall(format!("the schedule ended early{omission}, because {check} had failed"));
         }
         Course { restarted: self.restarted.iter().map(ToString::to_string).collect(), abandoned_us }
     }
