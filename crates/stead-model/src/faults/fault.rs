@@ -209,6 +209,13 @@ impl WireFaults {
     }
 }
 
+/// The part of a node to which a fault is limited.
+enum Part<'a> {
+    Link(&'a NodeName, &'a str),
+    Disk(&'a str),
+    Process(&'a Process),
+}
+
 impl Fault {
     /// Returns the node that the fault names. For a link, this is the node at its first end.
     pub fn node(&self) -> Option<&NodeName> {
@@ -231,33 +238,45 @@ impl Fault {
         }
     }
 
-    /// Returns the node and the network of a link fault.
-    pub fn link(&self) -> Option<(&NodeName, &str)> {
+    /// Names every variant, so that a new fault cannot be described and healed as one of a whole node by mistake.
+    fn part(&self) -> Option<Part<'_>> {
         match self {
-            Self::Link { node, network, .. } | Self::Filter { node, network, .. } => Some((node, network)),
-            _ => None,
-        }
-    }
-
-    /// Returns the serial number of the disk that the fault affects.
-    pub fn disk(&self) -> Option<&str> {
-        match self {
-            Self::SlowDisk { disk, .. } | Self::FullDisk { disk, .. } | Self::FailingDisk { disk, .. } => {
-                Some(disk)
+            Self::Link { node, network, .. } | Self::Filter { node, network, .. } => {
+                Some(Part::Link(node, network))
             }
-            _ => None,
-        }
-    }
-
-    pub fn process(&self) -> Option<&Process> {
-        match self {
+            Self::SlowDisk { disk, .. } | Self::FullDisk { disk, .. } | Self::FailingDisk { disk, .. } => {
+                Some(Part::Disk(disk))
+            }
             Self::KillProcess { process, .. }
             | Self::PauseProcess { process, .. }
             | Self::RestartProcess { process, .. }
             | Self::PodTraffic { pod: process, .. }
-            | Self::Triggered { process, .. } => Some(process),
-            _ => None,
+            | Self::Triggered { process, .. } => Some(Part::Process(process)),
+            Self::Partition { .. }
+            | Self::PowerCut { .. }
+            | Self::Lose { .. }
+            | Self::Pause { .. }
+            | Self::Cpu { .. }
+            | Self::Clock { .. }
+            | Self::Damage { .. } => None,
         }
+    }
+
+    /// Returns the node and the network of a link fault.
+    pub fn link(&self) -> Option<(&NodeName, &str)> {
+        let Part::Link(node, network) = self.part()? else { return None };
+        Some((node, network))
+    }
+
+    /// Returns the serial number of the disk that the fault affects.
+    pub fn disk(&self) -> Option<&str> {
+        let Part::Disk(serial) = self.part()? else { return None };
+        Some(serial)
+    }
+
+    pub fn process(&self) -> Option<&Process> {
+        let Part::Process(process) = self.part()? else { return None };
+        Some(process)
     }
 
     pub fn is_in_network(&self) -> bool {

@@ -29,7 +29,7 @@ use finding::Judgement;
 type Configure = fn(&Checks) -> Option<Box<dyn Check>>;
 
 /// In the order of the report.
-const CHECKS: [Configure; 10] = [
+const CHECKS: &[Configure] = &[
     lost_writes::configure,
     linearizable::configure,
     isolation::configure,
@@ -82,7 +82,7 @@ pub(crate) struct Subject<'a> {
 }
 
 pub(crate) fn configured(checks: &Checks) -> impl Iterator<Item = Box<dyn Check>> {
-    CHECKS.into_iter().filter_map(|configure| configure(checks))
+    CHECKS.iter().filter_map(|configure| configure(checks))
 }
 
 /// Runs the scenario's checks, except its commands.
