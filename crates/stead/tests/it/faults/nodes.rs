@@ -112,6 +112,9 @@ fn common_faults(lab: Lab, parts: &mut Parts) {
         assert!(log.contains("life ") && lab.ok("logs node2 hold --previous") == log, "{log}");
     });
     part("several nodes lose their power, and keep their logs", &|| {
+        // The service logs one line some time after each boot. Until then, the earlier copy would pass as well.
+        let earlier = lab.ok("logs node2 hold --previous");
+        within(EMULATED, "the service has logged its start", || lab.ok("logs node2 hold") != earlier);
         let log = lab.ok("logs node2 hold");
         lab.ok("fault node1 node2 --power-cut");
         assert_eq!(lab.faults(), ["node1: power cut", "node2: power cut"]);
