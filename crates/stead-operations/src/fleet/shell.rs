@@ -24,12 +24,12 @@ use stead_os::{chain, poll::Poller};
 
 /// Timeout for a command on a member. `du` can take minutes for a large instance on slow disks.
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(600);
-/// A liveness probe runs up to three commands in 20 seconds, and a node that is stuck in its boot must still answer it.
-const BOOT_TIMEOUT: Duration = Duration::from_secs(5);
+/// A liveness probe runs up to three commands in 20 seconds, and a node that is slow to boot or stop must still answer it.
+const PHASE_TIMEOUT: Duration = Duration::from_secs(5);
 /// A node that has just run a command is not asked whether it is booting. Its answer costs two requests to the engine,
 /// and a move runs dozens of commands.
 const STILL_BOOTED: Duration = Duration::from_secs(1);
-const BOOT_POLL_INTERVAL: Duration = Duration::from_millis(100);
+const PHASE_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The available kinds of shell access, in order of preference.
 #[derive(Debug, Clone, Copy)]
@@ -128,13 +128,17 @@ fn connection_failed(error: impl std::error::Error + 'static) -> ShellError {
     ShellError::Connection(chain(&error))
 }
 
-/// The agent answers before the engine's directory is mounted. Until then, the node looks like a host without an engine.
-async fn wait_for_boot(agent: &stead_agent::Client) -> Result<(), ShellError> {
-    let poller = Poller::new(BOOT_TIMEOUT, BOOT_POLL_INTERVAL);
-    while agent.status().await.map_err(connection_failed)?.phase == NodePhase::Booting && poller.wait().await
-    {
+/// The agent answers before the engine's directory is mounted, and after it is unmounted. The node then looks like a host
+/// without an engine, so this waits until it has booted, or fails once it is off.
+async fn await_stable_phase(agent: &stead_agent::Client) -> Result<(), ShellError> {
+    let poller = Poller::new(PHASE_TIMEOUT, PHASE_POLL_INTERVAL);
+    loop {
+        let phase = agent.status().await.map_err(connection_failed)?.phase;
+        let is_changing = matches!(phase, NodePhase::Booting | NodePhase::Stopping);
+        if !is_changing || !poller.wait().await {
+            return Ok(());
+        }
     }
-    Ok(())
 }
 
 impl Transport for AgentTransport {
@@ -151,7 +155,7 @@ impl Transport for AgentTransport {
             let agent = remote::connect(&self.host, &self.cluster, member).map_err(connection_failed)?;
             let last_success = self.last_successes().get(member).copied();
             if last_success.is_none_or(|time| time.elapsed() > STILL_BOOTED) {
-                wait_for_boot(&agent).await?;
+                await_stable_phase(&agent).await?;
             }
             let session = agent.exec(&ExecRequest::new(argv)).await.map_err(connection_failed)?;
             match redirect {
