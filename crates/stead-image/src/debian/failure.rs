@@ -39,6 +39,7 @@ fn causes(log: &str) -> String {
         "E: ",
         "dpkg: error",
         "dpkg: dependency",
+        "tar: ",
         "W: GPG error",
         "W: OpenPGP",
         "The following packages have unmet",
@@ -107,6 +108,12 @@ mod tests {
     use super::*;
     use crate::debian::tests::debian;
     use stead_model::Failure;
+
+    #[test]
+    fn a_failure_of_tar_keeps_its_reason() {
+        let log = "I: creating tarball...\ntar: ./var: file changed as we read it\nE: tar failed: 256\n";
+        assert_eq!(causes(log), "tar: ./var: file changed as we read it\ntar failed: 256");
+    }
 
     #[test]
     fn failures_are_classified() {
