@@ -1,4 +1,4 @@
-//! Decides whether a change touches the area of a test. The answer orders a run, and tells whether a pass is stale.
+//! Decides whether a change touches the area of a test. The answer orders a run, and determines whether a pass is stale.
 
 /// The code that a module of `stead`'s integration tests or of the host tests mainly exercises, as prefixes of paths below
 /// crates/. The first matching row applies, and the last row matches every module.
