@@ -8,7 +8,7 @@ use sha2::{Digest, Sha256};
 use std::{
     fs, io,
     net::Ipv4Addr,
-    os::unix::fs::{FileExt, FileTypeExt, MetadataExt},
+    os::unix::fs::{FileTypeExt, MetadataExt},
     path::{Path, PathBuf},
 };
 use stead_model::{
@@ -19,7 +19,7 @@ use stead_model::{
     node::{Fork, RootUpper, VmBoot},
     rate_limit::{Limits, Rate},
 };
-use stead_os::{PathContext, PathError};
+use stead_os::{PathContext, PathError, qcow2};
 use stead_supervisor::{files, files::Durability};
 
 /// The address and prefix length of a machine on its [`Link::Management`] NIC. The address is link-local, so it does
@@ -397,10 +397,8 @@ impl Drive {
     pub(crate) fn visible_size(&self) -> Result<u64, PathError> {
         let size = || -> io::Result<u64> {
             if self.format == DriveFormat::Qcow2 {
-                // The virtual size follows the magic number, version and backing file fields (QEMU's docs/interop/qcow2).
-                let mut size = [0; 8];
-                fs::File::open(&self.path)?.read_exact_at(&mut size, 24)?;
-                return Ok(u64::from_be_bytes(size));
+                let header = qcow2::header(fs::File::open(&self.path)?)?;
+                return Ok(header.ok_or_else(|| io::Error::other("invalid qcow2 header"))?.size_bytes);
             }
             let found = fs::metadata(&self.path)?;
             if !found.file_type().is_block_device() {

@@ -109,3 +109,51 @@ fn check_self_contained(image: &mut File) -> std::result::Result<(), DiskProblem
     }
     Ok(())
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::fs;
+
+    /// Returns a qcow2 header, followed by the name of its backing file.
+    fn qcow2_image(version: u32, backing: &str, features: u64) -> Vec<u8> {
+        let mut image = vec![0; 104];
+        image[..4].copy_from_slice(&qcow2::MAGIC);
+        image[4..8].copy_from_slice(&version.to_be_bytes());
+        if !backing.is_empty() {
+            image[8..16].copy_from_slice(&104_u64.to_be_bytes());
+            image[16..20].copy_from_slice(&(backing.len() as u32).to_be_bytes());
+        }
+        image[72..80].copy_from_slice(&features.to_be_bytes());
+        image.extend(backing.bytes());
+        image
+    }
+
+    #[test]
+    fn a_disk_is_qcow2_only_if_its_name_and_its_header_agree() {
+        let raw = vec![0; 512];
+        let plain = qcow2_image(3, "", 0);
+        let backed = qcow2_image(3, "base.raw", 0);
+        for (argument, contents, expected) in [
+            ("disk.raw", &raw, "Raw"),
+            ("disk.qcow2", &plain, "Qcow2"),
+            ("disk.raw", &plain, "UnexpectedQcow2"),
+            ("disk.qcow2", &raw, "NotQcow2"),
+            ("disk.qcow2", &plain[..50].to_vec(), "NotQcow2"),
+            ("disk.qcow2", &qcow2_image(4, "", 0), "NotQcow2"),
+            ("disk.qcow2", &qcow2_image(3, "", qcow2::EXTERNAL_DATA), "ExternalFiles"),
+            ("disk.qcow2", &backed, "ExternalFiles"),
+            ("disk.qcow2:backing", &backed, "Qcow2"),
+        ] {
+            let dir = tempfile::tempdir().unwrap();
+            let disk: DiskArg = argument.parse().unwrap();
+            fs::write(dir.path().join(&disk.path), contents).unwrap();
+            let found = match resolve_disk(0, &disk, dir.path()) {
+                Ok(drive) => format!("{:?}", drive.format),
+                Err(StandaloneError::Disk { problem, .. }) => format!("{problem:?}"),
+                Err(other) => panic!("{argument}: {other}"),
+            };
+            assert_eq!(found, expected, "{argument}");
+        }
+    }
+}
