@@ -21,7 +21,7 @@ use stead_fleet::{
     },
 };
 use stead_incus::Client;
-use stead_model::{ImageName, text::one_line};
+use stead_model::{FailureKind, ImageName, text::one_line};
 use stead_operations::fleet::{FleetError, check_image, fingerprint_of};
 
 /// If listing the members takes longer than this, the cluster's API is considered blocked.
@@ -180,6 +180,11 @@ async fn upgrade(app: &App, args: UpgradeEngine) -> Result<Exit> {
                 app.output.print_err(
                     "continuing without the cluster lock, which cannot be acquired while a member is starting",
                 );
+            }
+            // The rehearsal may have been aborted while its temporary cluster was running.
+            Err(e) if e.kind() == Some(FailureKind::Interrupted) && args.image.is_some() => {
+                Box::pin(hosts.remove_temporary_node()).await?;
+                return Err(e);
             }
             report => return print_report(app, &report?, args.json),
         }

@@ -274,7 +274,17 @@ fn a_schema_update_that_would_fail_is_found_on_a_copy() {
     assert!(output.code == 1 && output.stdout.contains("installs no other version"), "{output:?}");
 
     sql("CREATE TABLE networks_address_sets (id INTEGER)");
-    let output = upgrade(&["--run", &install]);
+    let line = ["fleet", "upgrade-engine", "--image", NEXT, "--cluster", f.name];
+    let mut aborted = f.w.command(&line).spawn().unwrap();
+    eventually("the temporary cluster exists", has_temporary_cluster);
+    // An upgrade aborts at the second signal. Two signals of one kind could be merged.
+    for signal in ["-INT", "-TERM"] {
+        stead_testkit::host::run("kill", &[signal, &aborted.id().to_string()]);
+    }
+    assert_eq!(aborted.wait().unwrap().code(), Some(130));
+    assert!(!has_temporary_cluster());
+
+    let output = upgrade(&["--run", &install, "--restart"]);
     assert!(output.code == 1 && output.stderr.contains("already exists"), "{output:?}");
     assert!(versions(&f).iter().all(|version| version.starts_with("6.")));
     assert_eq!(f.w.exec(f.name, "node2", &["ls", "/srv"]), "next.squashfs\n");
