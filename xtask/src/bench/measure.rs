@@ -53,6 +53,11 @@ pub fn repeated(runs: usize, mut f: impl FnMut() -> Result<f64>) -> Result<f64> 
     Ok(median((0..runs).map(|_| f()).collect::<Result<_>>()?))
 }
 
+/// Like [`repeated`], but returns the mean. Use it if the results form two groups, between which a median would jump.
+pub fn averaged(runs: usize, mut f: impl FnMut() -> Result<f64>) -> Result<f64> {
+    Ok((0..runs).map(|_| f()).sum::<Result<f64>>()? / runs as f64)
+}
+
 /// Returns the median, or NaN if there are no values.
 pub fn median(mut values: Vec<f64>) -> f64 {
     values.sort_by(f64::total_cmp);

@@ -3,7 +3,7 @@
 
 use crate::bench::{
     Bench,
-    measure::{output, repeated, seconds},
+    measure::{averaged, output, seconds},
     row::{Bounds, Row},
 };
 use anyhow::{Context, Result, ensure};
@@ -18,6 +18,8 @@ const EXAMPLE: &str = "examples/faults/etcd";
 const SEEDS: &str = "8";
 /// The numbers of jobs against which the default is compared.
 const FIXED_JOBS: [&str; 2] = ["4", "8"];
+/// A start of etcd is quick to measure, so it is repeated more often.
+const STARTS_PER_RERUN: usize = 4;
 /// A time of at most 1.25 x is a rate of at least 0.8 x.
 const DEFAULT_JOBS: Bounds = Bounds::limit(1.4).goal(1.25);
 const SHRINKING: Bounds = Bounds::limit(6.0).goal(5.0);
@@ -47,12 +49,13 @@ pub fn run(bench: &Bench) -> Result<Vec<Row>> {
     let one_run = test("safe.yaml", &[], 0)?;
     let shrinking = test("unsafe.yaml", &[], 1)? - test("unsafe.yaml", &["--no-shrink"], 1)?;
 
-    let until_schedule = repeated(bench.runs, || {
+    // A new etcd cluster often starts two seconds late, because its members wait for each other's answers.
+    let until_schedule = averaged(bench.runs, || {
         let began = SystemTime::now().duration_since(UNIX_EPOCH)?.as_secs_f64();
         test("unsafe.yaml", &["--no-shrink"], 1)?;
         Ok(schedule_start(results)? - began)
     })?;
-    let own_start = repeated(bench.runs, || start_of_etcd(bench))?;
+    let own_start = averaged(bench.runs * STARTS_PER_RERUN, || start_of_etcd(bench))?;
     Ok(vec![
         Row::against(
             "8 seeds, default jobs against the best fixed",

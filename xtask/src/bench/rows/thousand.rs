@@ -27,12 +27,6 @@ pub fn run(bench: &Bench) -> Result<Vec<Row>> {
         Ok(used / f64::from(nodes))
     };
     let hundred = repeated(bench.runs, || per_node(100))?;
-    // A single run takes long enough to average out noise.
-    Ok(vec![Row::against(
-        "CPU time per node, 1,000 against 100 nodes",
-        "ms",
-        per_node(1000)?,
-        hundred,
-        GROWTH,
-    )])
+    let thousand = repeated(bench.slow_runs(), || per_node(1000))?;
+    Ok(vec![Row::against("CPU time per node, 1,000 against 100 nodes", "ms", thousand, hundred, GROWTH)])
 }
