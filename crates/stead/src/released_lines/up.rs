@@ -16,11 +16,12 @@ fn with_rules(argument: Arg, commit: &str) -> Arg {
         ("074dd69", "file") => argument.required_unless_present_any(["--from", "--all"]),
         ("074dd69" | "ad4f6de", "--all") => argument.conflicts_with_all(["file", "--dry-run", "--json"]),
         ("ad4f6de", "--unit") => argument.requires("--all").conflicts_with_all(["file", "--from"]),
-        // The remaining rules are those of 0.3.0. Add an arm above for a release that changes one.
+        ("074dd69" | "46d31eb", "--unit") => argument.requires("--all"),
+        // The remaining rules are those of 0.4.0. Add an arm above for a release that changes one.
         (_, "--all") => argument.conflicts_with_all(["file", "--json"]),
-        (_, "--unit") => argument.requires("--all"),
         (_, "--from") => argument.conflicts_with_all(["file", "--all", "--dry-run"]),
         (_, "--name") => argument.requires("file").conflicts_with("--all"),
+        (_, "--set") => argument.requires("file").conflicts_with_all(["--all", "--from"]),
         _ => argument,
     }
 }
@@ -34,7 +35,8 @@ fn model(release: &'static ReleasedCommand) -> (Command, Vec<String>) {
         let action = if flag.takes_value { ArgAction::Set } else { ArgAction::SetTrue };
         let argument = Arg::new(flag.name.as_str()).long(flag.name.trim_start_matches('-')).action(action);
         parser = parser.arg(with_rules(argument, &release.commit));
-        arguments.push(if flag.takes_value { format!("{}=other", flag.name) } else { flag.name.clone() });
+        let value = if flag.name == "--set" { "size=3" } else { "other" };
+        arguments.push(if flag.takes_value { format!("{}={value}", flag.name) } else { flag.name.clone() });
     }
     (parser, arguments)
 }

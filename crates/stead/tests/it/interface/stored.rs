@@ -85,8 +85,17 @@ fn histories_can_be_checked() {
         let said = run(state.path(), &arguments);
         let report: Value = serde_json::from_str(&said.stdout).expect(&said.stderr);
         let findings = report["runs"][0]["findings"].as_array().unwrap();
-        let verdicts: Vec<&Value> = findings.iter().map(|finding| &finding["verdict"]).collect();
-        assert_eq!(verdicts, ["failed", "passed"], "{}", path.display());
+        let verdicts = BTreeMap::from_iter(
+            findings
+                .iter()
+                .map(|found| (found["check"].as_str().unwrap(), found["verdict"].as_str().unwrap())),
+        );
+        let mut expected = BTreeMap::from([("linearizable", "failed"), ("recovers_within", "passed")]);
+        // After 0.3.0, a failure ends the schedule early, and a history has a record of the services.
+        if !path.iter().any(|part| part == "46d31eb") {
+            expected.extend([("run", "inconclusive"), ("restarts", "passed"), ("fail_on_exit", "passed")]);
+        }
+        assert_eq!(verdicts, expected, "{}", path.display());
     }
 }
 
