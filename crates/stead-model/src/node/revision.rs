@@ -32,10 +32,10 @@ impl NodeRevision {
     /// Adds `watch`, `container`, `ready: exit`, triggers, graceful restarts and the faults of files.
     pub const TRIGGERS: Self = Self(9);
     /// The revision of this build.
-    pub const CURRENT: Self = Self(9);
+    pub const CURRENT: Self = Self(10);
 
     /// The line that `stead-node --revision` prints. The host searches the binary for it instead of running the binary.
-    pub const MARKER: &str = "stead-node-revision=9\n";
+    pub const MARKER: &str = "stead-node-revision=10\n";
 
     /// Detects the revision of a `stead-node` binary.
     ///
