@@ -18,16 +18,13 @@ BUILD_FLAGS ?=
 XTASK := $(or $(CARGO_TARGET_DIR),target)/$(shell rustc -vV 2>/dev/null | sed -n 's/^host: //p')/release/xtask
 CI_XTASK := $(XTASK:/release/xtask=/ci/xtask)
 
-.PHONY: help deps deps-dry build dist images kernel demo demo-down demo-k8s demo-k8s-down test ci test-long test-hosts test-report soak test-fast faults conformance bench bugs fuzz lint deny man completions clean
+.PHONY: help deps build dist images kernel demo demo-down demo-k8s demo-k8s-down test ci test-long test-hosts test-report soak conformance bench bugs fuzz lint deny man completions clean
 
 help: ## this list
 	@awk -F ':.*## ' '/^[a-z0-9-]+:.*## / { printf "  make %-14s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
 
 deps: ## install the Debian packages of tools/debian-packages.txt (root); DRY=1 only prints; FOR="build run" selects groups
 	@tools/deps.sh $(if $(DRY),--dry) $(FOR)
-
-deps-dry: ## print what `make deps` would install
-	@tools/deps.sh --dry $(FOR)
 
 build: ## build/stead and build/stead-node, both static; PROFILE=ci compiles faster; ARCH=arm64 cross-compiles into build/arm64
 	@tools/build.sh $(BUILD_FLAGS)
@@ -76,10 +73,6 @@ test-report: ## the latest results of the long and host tests; MERGE="FILE ..." 
 soak: ## random sequences of commands, and more rounds of the tests with kills and faults, for BUDGET=1h (root); SHARD, ONLY
 	@BUDGET=$(or $(BUDGET),1h) tools/test.sh soak
 
-# Earlier names.
-test-fast: test
-faults: test-long
-
 conformance: build ## Kubernetes' own end-to-end tests on a cluster of three nodes (root; an hour); FOCUS=REGEX for some of them
 	@tools/conformance.sh
 
@@ -100,11 +93,11 @@ deny: ## licences, sources and banned crates, by cargo-deny
 	@tools/deny.sh
 
 man: build ## man pages, into build/man
-	@$(STEAD) man build/man && echo "man: build/man"
+	@$(STEAD) tool man build/man && echo "man: build/man"
 
 completions: build ## shell completions, into build/completions
 	@mkdir -p build/completions
-	@for shell in bash zsh fish; do $(STEAD) completions $$shell >build/completions/stead.$$shell; done
+	@for shell in bash zsh fish; do $(STEAD) tool completions $$shell >build/completions/stead.$$shell; done
 	@echo "completions: build/completions"
 
 clean: ## remove build/ and target/ (images and clusters stay: `stead down`, `stead image rm`)

@@ -52,6 +52,6 @@ done
 [ -n "${KEEP-}" ] || trap '"$stead" down $cluster' EXIT
 "$stead" up conformance/cluster.yaml
 "$stead" image load $cluster "${archives[@]}"
-"$stead" kubeconfig $cluster >"$out/kubeconfig"
+"$stead" kubernetes kubeconfig $cluster >"$out/kubeconfig"
 "$out/ginkgo" --procs="${PROCS:-4}" --focus="$focus" --skip="$skip" --timeout=4h --silence-skips "$out/e2e.test" -- \
   --provider=skeleton --kubeconfig="$out/kubeconfig" --report-dir="$out" --disable-log-dump "$@"

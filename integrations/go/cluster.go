@@ -134,7 +134,7 @@ func (c *Cluster) Heal(ctx context.Context, options ...string) error {
 
 // Wait waits until the nodes and workloads are ready, given the options of `stead cluster wait`.
 func (c *Cluster) Wait(ctx context.Context, options ...string) error {
-	return c.Stead(ctx, nil, "wait", options...)
+	return c.Stead(ctx, nil, "cluster wait", options...)
 }
 
 // Delete deletes the cluster and its data, if it exists.

@@ -240,5 +240,5 @@ func (c *Cluster) SaveBundle(ctx context.Context, file string) error {
 	if err := os.Remove(file); err != nil && !errors.Is(err, os.ErrNotExist) {
 		return err
 	}
-	return c.Stead(ctx, nil, "support-bundle", "--output", file)
+	return c.Stead(ctx, nil, "cluster support-bundle", "--output", file)
 }

@@ -103,7 +103,7 @@ class Cluster:
 
     def wait(self, timeout: str = "5min") -> None:
         """Waits until the nodes and workloads are ready."""
-        self.stead("wait", "--timeout", timeout)
+        self.stead("cluster wait", "--timeout", timeout)
 
 
 class _Suite:
@@ -211,7 +211,7 @@ def _save_bundle(config: pytest.Config, cluster: Cluster, title: str) -> str:
     try:
         file.parent.mkdir(parents=True, exist_ok=True)
         file.unlink(missing_ok=True)
-        cluster.stead("support-bundle", "--output", str(file))
+        cluster.stead("cluster support-bundle", "--output", str(file))
     except (OSError, SteadError) as error:
         return f"no support bundle: {error}"
     return f"support bundle: {file}"

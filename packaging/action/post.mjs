@@ -12,7 +12,7 @@ const BUNDLE = "support-bundle.tar.gz";
 
 async function uploadBundle() {
   const file = join(directory, BUNDLE);
-  stead(program, ["support-bundle", "-o", file, "--", name]);
+  stead(program, ["cluster", "support-bundle", "-o", file, "--", name]);
   takeOwnership(file);
   // Artifact names must be unique in a run, and all jobs of a matrix have the same GITHUB_JOB.
   const artifact = input("artifact-name") || `stead-${process.env.GITHUB_JOB}-${name}-${randomUUID().slice(0, 8)}`;

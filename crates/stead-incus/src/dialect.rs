@@ -27,24 +27,6 @@ impl Dialect {
             Self::Lxd => &EngineFacts::LXD,
         }
     }
-    /// Returns the engine's state directory.
-    #[deprecated = "use `facts().directory`"]
-    pub fn directory(self) -> &'static str {
-        self.facts().directory
-    }
-    /// Returns the possible paths of the engine's Unix socket, most likely first.
-    #[deprecated = "use `facts().sockets`"]
-    pub fn sockets(self) -> &'static [&'static str] {
-        self.facts().sockets
-    }
-    /// Returns the field of `POST /1.0/certificates` that carries a trust token.
-    #[deprecated = "use `requests::certificates::add_own`, which works for both engines"]
-    pub fn trust_token_field(self) -> &'static str {
-        match self {
-            Self::Incus => "trust_token",
-            Self::Lxd => "password",
-        }
-    }
     /// Returns the major and minor number of the newest release whose behaviour this library accounts for.
     pub fn newest_known(self) -> [u32; 2] {
         match self {

@@ -75,10 +75,6 @@ pub enum Delivery {
     Reconnected,
 }
 
-/// The former name of [`Delivery`].
-#[deprecated = "renamed to `Delivery`"]
-pub type Told = Delivery;
-
 /// A subscription to events.
 #[derive(Debug)]
 pub struct Events {

@@ -342,11 +342,6 @@ fn exit_code(status: &OperationStatus) -> Option<i32> {
     status.metadata.get("return")?.as_i64().and_then(|code| i32::try_from(code).ok())
 }
 
-#[deprecated = "renamed to `ExecChunk`"]
-pub type Printed = ExecChunk;
-#[deprecated = "renamed to `ExecResult`"]
-pub type ExecDone = ExecResult;
-
 #[cfg(test)]
 mod tests {
     use super::*;

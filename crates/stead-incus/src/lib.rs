@@ -32,9 +32,6 @@
 
 pub mod blocking;
 pub mod client;
-#[deprecated = "renamed to `migration_dirs`"]
-pub mod copies;
-mod deprecated;
 pub mod dialect;
 pub mod envelope;
 pub mod error;
@@ -65,9 +62,3 @@ pub use request::{Body, ETag, Part, Request, Source, Tagged};
 pub use requests::Scope;
 pub use token::{JoinToken, TrustToken};
 pub use transport::{Endpoint, Identity};
-#[allow(deprecated)]
-pub use {
-    client::Greeting,
-    events::Told,
-    exec::{ExecDone, Printed},
-};

@@ -390,8 +390,5 @@ fn value<'a>(config: &'a Config, key: &str) -> &'a str {
     config.get(key).map_or("", String::as_str)
 }
 
-#[deprecated = "renamed to `MoveBlocker`"]
-pub type Tie = MoveBlocker;
-
 #[cfg(test)]
 mod tests;

@@ -293,21 +293,6 @@ impl Failure for NoQuorum {
     }
 }
 
-#[deprecated = "renamed to `MemberList`"]
-pub type Known = MemberList;
-#[deprecated = "renamed to `ProbeResult`"]
-pub type Probed = ProbeResult;
-#[deprecated = "renamed to `Reachability`"]
-pub type Contact = Reachability;
-
-#[deprecated = "renamed to `with_quorum_check`"]
-pub async fn by_majority<T, E>(
-    probe: impl AsyncFn() -> ProbeResult,
-    request: impl Future<Output = Result<T, E>>,
-) -> Result<Result<T, E>, NoQuorum> {
-    with_quorum_check(probe, request).await
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -560,9 +560,6 @@ fn part_head(part: &Part) -> String {
     )
 }
 
-#[deprecated = "renamed to `Response`"]
-pub type Answer = Response;
-
 #[cfg(test)]
 mod tests {
     use super::*;

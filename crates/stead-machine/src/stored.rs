@@ -85,7 +85,7 @@ impl Stored for StandaloneMachine {
 }
 
 impl StoredMachine for StandaloneMachine {
-    const FLAGS: &[&str] = &["--alone"];
+    const FLAGS: &[&str] = &["--standalone"];
 
     fn to_machine(&self) -> Machine {
         self.0.clone()

@@ -41,10 +41,6 @@ pub enum FilterReason {
     Barred(Constraint),
 }
 
-/// The former name of [`FilterReason`].
-#[deprecated = "renamed to `FilterReason`"]
-pub type Hindrance = FilterReason;
-
 impl fmt::Display for FilterReason {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
@@ -96,10 +92,6 @@ pub enum ImmovableReason {
     /// No other member is eligible for the instance.
     NowhereElse,
 }
-
-/// The former name of [`ImmovableReason`].
-#[deprecated = "renamed to `ImmovableReason`"]
-pub type Fixed = ImmovableReason;
 
 impl fmt::Display for ImmovableReason {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {

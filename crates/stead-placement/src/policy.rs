@@ -259,12 +259,6 @@ impl Policy {
         self.required(&instance.workload, instance.measured)
     }
 
-    /// The former name of [`Policy::required`].
-    #[deprecated = "renamed to `required`"]
-    pub fn asked(&self, workload: &Workload, measured: Amounts) -> Commitment {
-        self.required(workload, measured)
-    }
-
     /// Returns the memory and CPU that a workload requires, given its measured usage.
     pub fn required(&self, workload: &Workload, measured: Amounts) -> Commitment {
         let default = match workload.kind {

@@ -52,10 +52,6 @@ pub struct InstanceSettings {
     pub bad: Vec<(&'static str, String)>,
 }
 
-/// The former name of [`InstanceSettings`].
-#[deprecated = "renamed to `InstanceSettings`"]
-pub type Wishes = InstanceSettings;
-
 impl InstanceSettings {
     /// Parses a workload's settings. Invalid values are recorded instead of causing an error, because the engines
     /// accept any value for `user.*` keys.

@@ -196,10 +196,6 @@ pub enum Constraint {
     Refused(String),
 }
 
-/// The former name of [`Constraint`].
-#[deprecated = "renamed to `Constraint`"]
-pub type Bar = Constraint;
-
 impl fmt::Display for Constraint {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {

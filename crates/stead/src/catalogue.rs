@@ -16,7 +16,6 @@ pub struct Entry {
     pub streams: bool,
     pub needs_session: bool,
     pub after_cluster: Operand,
-    pub was_top_level: bool,
     pub subcommands: &'static [Entry],
 }
 

@@ -31,8 +31,6 @@ pub trait Run: Sized {
     const NEEDS_SESSION: bool;
     /// What follows a required cluster argument. It decides whether a user has omitted the cluster.
     const AFTER_CLUSTER: Operand = Operand::Nothing;
-    /// Whether a release had this subcommand at the top level. Scripts and stored command lines still use it there.
-    const WAS_TOP_LEVEL: bool = false;
     /// The commands of a group. They declare their own properties, and inherit none from the group.
     const SUBCOMMANDS: &'static [Entry] = &[];
 
@@ -45,7 +43,6 @@ impl<T: Run> Run for Box<T> {
     const STREAMS: bool = T::STREAMS;
     const NEEDS_SESSION: bool = T::NEEDS_SESSION;
     const AFTER_CLUSTER: Operand = T::AFTER_CLUSTER;
-    const WAS_TOP_LEVEL: bool = T::WAS_TOP_LEVEL;
     const SUBCOMMANDS: &'static [Entry] = T::SUBCOMMANDS;
 
     fn run(self, app: &App) -> Result<Exit> {
@@ -62,7 +59,6 @@ pub const fn entry<T: Run + Args>(variant: &'static str) -> Entry {
         streams: T::STREAMS,
         needs_session: T::NEEDS_SESSION,
         after_cluster: T::AFTER_CLUSTER,
-        was_top_level: T::WAS_TOP_LEVEL,
         subcommands: T::SUBCOMMANDS,
     }
 }

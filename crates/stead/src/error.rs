@@ -211,13 +211,8 @@ mod tests {
         error::{NotUp, RequestError},
     };
     use stead_fleet::{
-        channel::ChannelError,
-        observe::FactsError,
-        plan::PlanError,
-        plan::new_instances::NewInstanceError,
-        rebalance::{RebalanceError, journal::JournalError},
-        remote::RemoteError,
-        scriptlet::ScriptletError,
+        channel::ChannelError, observe::FactsError, plan::PlanError, plan::new_instances::NewInstanceError,
+        rebalance::journal::JournalError, remote::RemoteError, scriptlet::ScriptletError,
         sysctl::SysctlError,
     };
     use stead_image::ImageError;
@@ -321,7 +316,6 @@ mod tests {
             FactsError::Untrusted("10.0.0.1:8443".into()).into(),
             JournalError::Busy("/var/lib/stead/fleet/f00.journal".into()).into(),
             ScriptletError::Unmanaged.into(),
-            RebalanceError::Unfinished(vec!["c1".into()]).into(),
             stopped(),
             Err::<(), _>(stopped()).context("cannot reboot").unwrap_err(),
             // Internal.

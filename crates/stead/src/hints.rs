@@ -4,7 +4,6 @@
 //! like. [`crate::Output`] passes all text through [`Hints::complete`], which adds the options of the running command
 //! that the recommended command also accepts.
 
-use crate::{catalogue::Entry, syntax::aliases};
 use clap::{ArgMatches, Command, parser::ValueSource};
 use std::{
     borrow::Cow,
@@ -39,7 +38,6 @@ struct Invocation {
     /// The state directory that the environment selects.
     usual_state_dir: Option<PathBuf>,
     grammar: fn() -> Command,
-    entries: &'static [Entry],
     /// Filled for the first hint, because building the grammar takes longer than most commands run.
     parsed: OnceLock<Parsed>,
 }
@@ -47,26 +45,15 @@ struct Invocation {
 #[derive(Debug)]
 struct Parsed {
     grammar: Command,
-    entries: &'static [Entry],
     /// The name of each option to keep, with its quoted value.
     options: Vec<(&'static str, String)>,
 }
 
 impl Hints {
-    /// `grammar` returns the fully built definition of all commands, and `entries` is their catalogue.
-    pub fn new(
-        arguments: &[OsString],
-        usual_state_dir: Option<PathBuf>,
-        grammar: fn() -> Command,
-        entries: &'static [Entry],
-    ) -> Self {
-        let invocation = Invocation {
-            arguments: arguments.to_vec(),
-            usual_state_dir,
-            grammar,
-            entries,
-            parsed: OnceLock::new(),
-        };
+    /// `grammar` returns the fully built definition of all commands.
+    pub fn new(arguments: &[OsString], usual_state_dir: Option<PathBuf>, grammar: fn() -> Command) -> Self {
+        let invocation =
+            Invocation { arguments: arguments.to_vec(), usual_state_dir, grammar, parsed: OnceLock::new() };
         Self(Some(Arc::new(invocation)))
     }
 
@@ -111,7 +98,7 @@ impl Invocation {
         let grammar = (self.grammar)();
         let matches = grammar.clone().ignore_errors(true).try_get_matches_from(&self.arguments);
         let options = matches.map(|matches| self.options(&grammar, &matches)).unwrap_or_default();
-        Parsed { grammar, entries: self.entries, options }
+        Parsed { grammar, options }
     }
 
     fn options(&self, mut command: &Command, mut matches: &ArgMatches) -> Vec<(&'static str, String)> {
@@ -138,10 +125,7 @@ impl Invocation {
 impl Parsed {
     /// Returns the options to append to `line`, each with a leading space.
     fn missing_from(&self, line: &str) -> String {
-        // A node or supervisor of an earlier release recommends commands by their old names.
-        let group = line.split(' ').nth(1).and_then(|word| aliases::group_of(self.entries, word));
-        let group = group.map(Entry::name);
-        let words: Vec<&str> = group.as_deref().into_iter().chain(line.split(' ').skip(1)).collect();
+        let words: Vec<&str> = line.split(' ').skip(1).collect();
         let Some(top) = words.first().and_then(|word| self.grammar.find_subcommand(word)) else {
             return String::new();
         };
@@ -191,12 +175,7 @@ mod tests {
 
     fn of(line: &str) -> Hints {
         let words = line.split(' ').map(|word| OsString::from(word.replace('+', " ")));
-        Hints::new(
-            &words.collect::<Vec<_>>(),
-            Some("/usual".into()),
-            crate::command,
-            crate::commands::Subcommand::ENTRIES,
-        )
+        Hints::new(&words.collect::<Vec<_>>(), Some("/usual".into()), crate::command)
     }
 
     #[test]
@@ -219,7 +198,7 @@ mod tests {
             "fleet health --remote lab",
             "fleet health --cluster demo2",
             "up demo",
-            "reboot demo node1",
+            "node reboot demo node1",
         ] {
             assert_eq!(added(command), "run `stead … --state-dir /srv` now", "{command}");
         }

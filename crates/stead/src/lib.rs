@@ -62,7 +62,7 @@ pub fn command() -> clap::Command {
 
 /// Replaces a hidden alias with the name that the help shows. The first argument is the program name.
 pub fn expand_aliases(arguments: &[OsString]) -> Vec<OsString> {
-    syntax::aliases::expand(commands::Subcommand::ENTRIES, arguments)
+    syntax::aliases::expand(arguments)
 }
 
 /// Runs a command line and returns its exit code. The first argument is the program name.
@@ -77,14 +77,12 @@ pub fn run(arguments: impl IntoIterator<Item = OsString>, context: Context, outp
         return ssh_link::run(&called, &arguments[1..], context, output);
     }
     let state_dir = context.state_dir.clone();
-    let hints = |arguments: &[OsString]| {
-        hints::Hints::new(arguments, state_dir.clone(), command, commands::Subcommand::ENTRIES)
-    };
+    let hints = |arguments: &[OsString]| hints::Hints::new(arguments, state_dir.clone(), command);
     commands::run(&expand_aliases(&arguments), context, output, hints)
 }
 
 #[cfg(test)]
-mod released_lines;
+mod exec_lines;
 
 #[cfg(test)]
 mod tests {

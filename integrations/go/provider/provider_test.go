@@ -33,7 +33,7 @@ func TestMain(m *testing.M) {
 
 func TestTheFrameworkReachesTheClusterAfterAFault(t *testing.T) {
 	assess := func(ctx context.Context, t *testing.T, config *envconf.Config) context.Context {
-		if err := cluster.Stead(ctx, nil, "reset", "node1"); err != nil {
+		if err := cluster.Stead(ctx, nil, "node reset", "node1"); err != nil {
 			t.Fatal(err)
 		}
 		if err := cluster.Wait(ctx); err != nil {

@@ -3,7 +3,6 @@
 mod architecture;
 mod dependencies;
 mod fuzz_seeds;
-mod interface;
 mod layering;
 mod mutations;
 mod seams;

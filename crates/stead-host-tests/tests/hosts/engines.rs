@@ -60,7 +60,7 @@ fn kubernetes_runs_a_pod_with_limits() {
         service_answers();
     });
     parts.run("the Service answers on a second node", || {
-        root.run("stead scale kube 2");
+        root.run("stead cluster scale kube 2");
         let placement =
             r#"--overrides '{"spec": {"nodeName": "node2", "terminationGracePeriodSeconds": 1}}'"#;
         root.run(&kubectl(&format!("run client --image localhost/toolbox:1 {placement}")));

@@ -209,7 +209,7 @@ fn jailed_machines() {
     parts.run("the jailer, with a switch, metadata and suspend", || {
         host.require_programs(&["jailer"]);
         root.run(&format!(
-            "stead switch run lan >/dev/null 2>&1 &
+            "stead net switch run lan >/dev/null 2>&1 &
             trap \"kill $!\" EXIT
             until [ -S lan ]; do sleep 0.2; done
             {run} --nic switch:lan:address=10.0.0.1/24
@@ -256,7 +256,7 @@ fn clusters() {
     });
     parts.run("two forks as an ordinary user", || {
         up(host.user(), true);
-        host.user().run("stead console fc node2 | grep 'restored from a boot snapshot'");
+        host.user().run("stead node console fc node2 | grep 'restored from a boot snapshot'");
         Guest::node(host.user(), "fc", "node2").assert_right_time();
     });
     parts.run("down as an ordinary user", || {

@@ -31,7 +31,9 @@ fn root_cluster_of_forks() {
         assert_eq!(root.run(VHOST_TAPS), "2");
     });
     parts.run("forks have their own identity and the right time", || {
-        root.run("for n in 1 2; do stead console kvm node$n | grep 'restored from a boot snapshot'; done");
+        root.run(
+            "for n in 1 2; do stead node console kvm node$n | grep 'restored from a boot snapshot'; done",
+        );
         one.assert_differs_from(&two);
         two.assert_right_time();
     });
@@ -89,7 +91,7 @@ fn command_runs_with_a_tap_but_no_access_to_vhost_net() {
 fn rootless_machine_on_a_switch() {
     let (host, mut parts) = (Host::fresh(), Parts::new());
     let user = host.user();
-    user.run("nohup stead switch run lan >switch.log 2>&1 & echo $! >switch.pid; until [ -S lan ]; do sleep 0.2; done");
+    user.run("nohup stead net switch run lan >switch.log 2>&1 & echo $! >switch.pid; until [ -S lan ]; do sleep 0.2; done");
     user.run("stead machine run -d base --name web --memory 256MiB --balloon 16MiB --nic switch:lan:address=10.9.0.1/24");
     let (web, fork) = (Guest::machine(user, "web"), Guest::machine(user, "web-1"));
     parts.run("the machine uses KVM and vhost-user", || {
@@ -139,9 +141,9 @@ fn rootless_machine_on_a_switch() {
     });
     parts.run("the switch forwards frames unless a link is down", || {
         web.reaches("-s 60000 10.9.0.2");
-        user.run("stead switch fault lan web-1 --down");
+        user.run("stead net switch fault lan web-1 --down");
         web.cannot_reach("10.9.0.2");
-        user.run("stead switch fault lan web-1 --clear");
+        user.run("stead net switch fault lan web-1 --clear");
         fork.reaches("10.9.0.1");
     });
     parts.run("rm", || user.run("stead machine rm --force web web-1; ! pgrep -u $(id -u) qemu-system"));

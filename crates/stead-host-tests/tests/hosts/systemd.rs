@@ -101,7 +101,7 @@ fn clusters_of_root_run_in_delegated_scopes() {
              grep 'cannot enter' /var/lib/stead/clusters/lab/nodes/node1/supervisor.log",
         );
         let limits = root.run(&format!(
-            "{{ stead stop lab node2; stead start lab node2; stead exec lab --all -- true; }} >&2
+            "{{ stead node stop lab node2; stead node start lab node2; stead exec lab --all -- true; }} >&2
              cat /sys/fs/cgroup/stead/lab/node1/memory.max {CGROUP}/stead/lab/node2/memory.max"
         ));
         assert_eq!(limits, "134217728\n134217728");

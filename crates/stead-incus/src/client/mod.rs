@@ -258,13 +258,6 @@ pub(crate) fn decode<T: DeserializeOwned>(request: &Request, value: Value) -> Re
     serde_json::from_value(value).map_err(|source| Error::Shape { request: request.to_string(), source })
 }
 
-#[deprecated = "renamed to `PingResponse`"]
-pub type Greeting = PingResponse;
-#[deprecated = "renamed to `MoveOutcome`"]
-pub type Moved = MoveOutcome;
-#[deprecated = "renamed to `CopySource`"]
-pub type OnServer<'a> = CopySource<'a>;
-
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -197,11 +197,6 @@ fn alias_path(name: &str) -> String {
     format!("/1.0/images/aliases/{}", encode(name))
 }
 
-#[deprecated = "renamed to `upload_export`"]
-pub fn upload_again(project: &str, file: &Path, content_type: &str) -> Request {
-    upload_export(project, file, content_type)
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;

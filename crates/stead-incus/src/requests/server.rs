@@ -56,15 +56,6 @@ pub fn sql(database: &str, query: &str) -> Request {
     Request::post("/internal/sql", &json!({ "database": database, "query": query }))
 }
 
-#[deprecated = "renamed to `get_member`"]
-pub fn get_of(member: &str) -> Request {
-    get_member(member)
-}
-#[deprecated = "renamed to `patch_member_config`"]
-pub fn patch_config_of(member: &str, config: &Config) -> Request {
-    patch_member_config(member, config)
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -27,7 +27,7 @@ fn main() -> ExitCode {
         ["machine", "supervise", file] => {
             return supervise(run(read::<NodeMachine>(file).to_machine(), false));
         }
-        ["machine", "supervise", file, "--alone"] => {
+        ["machine", "supervise", file, "--standalone"] => {
             return supervise(run(read::<StandaloneMachine>(file).0, false));
         }
         ["network", "run", file] => return supervise(stead_network::run(read(file))),

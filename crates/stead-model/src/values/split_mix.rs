@@ -1,5 +1,5 @@
-//! The random numbers behind every seed. A library's generator does not promise the same numbers in every version, and a
-//! stored seed must keep its meaning.
+//! The random numbers behind every seed. A library's generator does not promise the same numbers on every host, and a
+//! seed must reproduce a failure on another one.
 
 /// Advances `state`, and returns the next number of SplitMix64 (Steele, Lea and Flood, 2014).
 #[inline]

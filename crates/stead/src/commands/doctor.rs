@@ -30,7 +30,6 @@ pub struct Doctor {
 #[derive(Debug, Clone, Copy, ValueEnum)]
 pub enum Task {
     /// Run `stead create` as this user. This includes building the image if it is missing.
-    #[value(alias = "clusters")]
     Create,
     /// Run `stead create --engine kubernetes` as this user.
     Kubernetes,

@@ -195,10 +195,7 @@ mod tests {
     #[test]
     fn commands_are_code_with_the_options_of_the_running_command() {
         let arguments = ["stead", "fleet", "status", "--socket", "/a` <b"].map(std::ffi::OsString::from);
-        let page = text(
-            &example(),
-            &Hints::new(&arguments, None, crate::command, crate::commands::Subcommand::ENTRIES),
-        );
+        let page = text(&example(), &Hints::new(&arguments, None, crate::command));
         assert!(page.contains("run <code>stead fleet rebalance --socket '/a` &lt;b'</code>"), "{page}");
         assert_eq!(page.matches('`').count(), 1, "{page}");
     }

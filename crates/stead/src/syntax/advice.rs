@@ -1,6 +1,6 @@
 //! Adds tips to usage errors: the counterpart of another tool's command, or the command that a typo resembles.
 
-use super::{aliases, command_words};
+use super::command_words;
 use crate::catalogue::{self, Entry};
 use clap::{
     Command, Error,
@@ -9,9 +9,9 @@ use clap::{
 use std::ffi::OsString;
 
 const CREATE: &str = "`stead create NAME` creates a cluster, and `stead up FILE` applies a cluster file";
-const START: &str = "`stead up CLUSTER` starts a whole cluster";
+const START: &str = "`stead up CLUSTER` starts a whole cluster, and `stead node start` single nodes";
 const STOP: &str =
-    "`stead down CLUSTER --keep-disks` stops a whole cluster, and `stead up CLUSTER` starts it again";
+    "`stead down CLUSTER --keep-disks` stops a whole cluster, and `stead node stop` single nodes";
 
 /// Commands of kind, Lima, containerlab, kubectl and talosctl that Stead lacks. The first match applies. A tip that
 /// names a destructive command says what it destroys.
@@ -37,8 +37,8 @@ const FAMILIAR: [(&[&str], &str); 20] = [
         "`stead node reboot CLUSTER NODE` reboots nodes cleanly; a node without a disk loses its data",
     ),
     (&["apply", "deploy", "cluster create", "cluster up"], CREATE),
-    (&["cluster start"], START),
-    (&["shutdown", "cluster restart", "cluster stop"], STOP),
+    (&["start", "cluster start"], START),
+    (&["shutdown", "stop", "cluster restart", "cluster stop"], STOP),
     (&["export kubeconfig", "get kubeconfig"], "`stead kubernetes kubeconfig` prints a cluster's kubeconfig"),
     (&["export logs"], "`stead cluster support-bundle` writes a cluster's logs to an archive"),
     (
@@ -128,10 +128,15 @@ pub fn add_to(mut error: Error, root: &Command, entries: &'static [Entry], argum
         }
         error.insert(ContextKind::Suggested, ContextValue::StyledStrs(vec![tip.into()]));
     } else if error.kind() == ErrorKind::InvalidSubcommand
-        && let Some(word) = error.get(ContextKind::InvalidSubcommand)
-        && let Some(name) = most_similar(root, entries, &words, &word.to_string())
+        && let Some(word) = error.get(ContextKind::InvalidSubcommand).map(ToString::to_string)
     {
-        error.insert(ContextKind::SuggestedSubcommand, ContextValue::String(name));
+        let mut names = if words.first() == Some(&&*word) { in_groups(root, &word) } else { Vec::new() };
+        if names.is_empty() {
+            names.extend(most_similar(root, entries, &words, &word));
+        }
+        if !names.is_empty() {
+            error.insert(ContextKind::SuggestedSubcommand, ContextValue::Strings(names));
+        }
     }
     error
 }
@@ -147,21 +152,19 @@ fn most_similar(root: &Command, entries: &'static [Entry], words: &[&str], typo:
     let path = catalogue::path(entries, words.iter().copied().filter(|word| *word != "help"));
     let parent = path.iter().try_fold(root, |command, entry| command.find_subcommand(entry.name()))?;
     let visible = parent.get_subcommands().filter(|command| !command.is_hide_set());
-    let mut candidates = Vec::from_iter(visible.map(|command| command.get_name().to_owned()));
-    if path.is_empty() {
-        candidates.extend(aliases::moved(entries).map(Entry::name));
-    }
+    let candidates = Vec::from_iter(visible.map(|command| command.get_name().to_owned()));
     let name = closest(candidates, typo)?;
+    let siblings = path.last().map_or(entries, |group| group.subcommands);
+    catalogue::find(siblings, &name).is_none_or(|entry| !entry.is_destructive).then_some(name)
+}
 
-    let new_group = aliases::group_of(entries, &name).filter(|_| path.is_empty());
-    let siblings = new_group.or(path.last().copied()).map_or(entries, |group| group.subcommands);
-    if catalogue::find(siblings, &name).is_some_and(|entry| entry.is_destructive) {
-        return None;
-    }
-    match new_group {
-        Some(group) => Some(format!("{} {name}", group.name())),
-        None => Some(name),
-    }
+/// Returns the visible commands of this name in the top-level groups, for a user who has omitted the group.
+fn in_groups(root: &Command, name: &str) -> Vec<String> {
+    let has_it = |group: &&Command| {
+        group.get_name() != "help"
+            && group.find_subcommand(name).is_some_and(|command| !command.is_hide_set())
+    };
+    root.get_subcommands().filter(has_it).map(|group| format!("{} {name}", group.get_name())).collect()
 }
 
 /// clap exposes its measure of similarity only through its errors, which list the best match last.

@@ -46,7 +46,7 @@ fn prepared() -> World {
 }
 
 fn config(w: &World, parts: &[&str], more: &[&str]) -> CommandOutput {
-    w.stead(&[&["kernel", "config", "--config", &parts.join(",")], more].concat())
+    w.stead(&[&["image", "kernel", "config", "--config", &parts.join(",")], more].concat())
 }
 
 /// `stead image kernel config` fails if Kconfig rejects any option in the fragments.
@@ -57,7 +57,7 @@ fn shipped_configurations_meet_their_requirements() {
         let complete = config(&w, &[name], &[]);
         assert_eq!(complete.code, 0, "{}", complete.stderr);
         let file = w.file(name, &complete.stdout);
-        let output = w.stead(&["kernel", "check", &file, "--for", purposes]);
+        let output = w.stead(&["image", "kernel", "check", &file, "--for", purposes]);
         assert_eq!(output.code, 0, "{}", output.stdout);
         let off: Vec<&str> = complete
             .stdout
@@ -79,7 +79,7 @@ fn editing_saves_only_the_changed_options() {
     let editor = w.file("editor", "#!/bin/sh\nsed -i 's/^.*CONFIG_DUMMY[ =].*$/CONFIG_DUMMY=y/; s/^CONFIG_IPV6=y/# CONFIG_IPV6 is not set/' \"$1\"\n");
     fs::set_permissions(&editor, fs::Permissions::from_mode(0o755)).unwrap();
     let file = w.state.join("mine.config");
-    let args = ["kernel", "config", "--text", "--edit", file.to_str().unwrap()];
+    let args = ["image", "kernel", "config", "--text", "--edit", file.to_str().unwrap()];
     let edited = w.command(&args).env("VISUAL", &editor).output().unwrap();
     assert!(edited.status.success(), "{edited:?}");
     assert_eq!(fs::read_to_string(&file).unwrap(), "CONFIG_DUMMY=y\n# CONFIG_IPV6 is not set\n");
@@ -165,9 +165,9 @@ fn machines_run_on_the_minimal_kernel() {
     // modprobe must succeed for a built-in module.
     w.exec("t-kernel", "node1", &["modprobe", "overlay"]);
     w.exec("t-kernel", "node1", &["sh", "-c", "echo kept > /root/file"]);
-    w.ok(&["reboot", "t-kernel", "node1"]);
+    w.ok(&["node", "reboot", "t-kernel", "node1"]);
     assert_eq!(w.exec("t-kernel", "node1", &["cat", "/root/file"]), "kept\n");
-    let output = w.stead(&["kernel", "check", "t-kernel/node1", "--for", PURPOSES[0].1]);
+    let output = w.stead(&["image", "kernel", "check", "t-kernel/node1", "--for", PURPOSES[0].1]);
     assert_eq!(output.code, 0, "{}", output.stdout);
     w.down("t-kernel");
 }
@@ -197,7 +197,7 @@ fn lxd_runs_a_container_on_the_full_kernel() {
     };
     let mut parts = Parts::new();
     parts.run("the node has what the engines need, and AppArmor is active", || {
-        w.ok(&["kernel", "check", &format!("{cluster}/node1"), "--for", PURPOSES[1].1]);
+        w.ok(&["image", "kernel", "check", &format!("{cluster}/node1"), "--for", PURPOSES[1].1]);
         assert_eq!(w.exec(cluster, "node1", &["cat", "/sys/module/apparmor/parameters/enabled"]), "Y\n");
     });
     parts.run("an unprivileged container gets an address and its memory limit", || {

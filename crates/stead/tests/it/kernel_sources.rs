@@ -96,21 +96,21 @@ impl Fixture {
     /// Builds a kernel and returns the text of the C files that it was built from.
     #[track_caller]
     fn build(&self, args: &str) -> String {
-        let built = self.json(&format!("kernel build {args}"));
+        let built = self.json(&format!("image kernel build {args}"));
         let kernel = fs::read(self.0.path().join(built["paths"]["vmlinux"].as_str().unwrap())).unwrap();
         String::from_utf8(kernel[elf_header().len()..].to_vec()).unwrap()
     }
 
     #[track_caller]
     fn is_cached(&self, args: &str) -> bool {
-        self.json(&format!("kernel build --dry-run {args}")).as_array().unwrap().last().unwrap()["cached"]
+        self.json(&format!("image kernel build --dry-run {args}")).as_array().unwrap().last().unwrap()["cached"]
             == true
     }
 
     /// Asserts that a build fails with this exit code and message, and leaves no tree of its own in the store.
     #[track_caller]
     fn fails(&self, args: &str, code: i32, expected: &str) {
-        let output = self.stead(&format!("kernel build {args}"));
+        let output = self.stead(&format!("image kernel build {args}"));
         assert!(output.code == code && output.stderr.contains(expected), "{args}: {output:?}");
         assert_eq!(self.sh("find . -path '*/images/tmp/*' -o -path '*/kernels/build-*'"), "", "{args}");
     }
@@ -179,7 +179,7 @@ fn an_interrupted_build_resumes_without_patching_again() {
     let f = Fixture::new();
     f.write("linux/src/stop", "");
     f.write("1.patch", diff("src/a.c", "one", "two"));
-    assert_eq!(f.stead("kernel build --source linux --patch 1.patch").code, 1);
+    assert_eq!(f.stead("image kernel build --source linux --patch 1.patch").code, 1);
     assert_eq!(f.build("--source linux --patch 1.patch"), "two\n");
 }
 

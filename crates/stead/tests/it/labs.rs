@@ -171,7 +171,8 @@ fn links_are_bad_as_long_as_they_shall_be() {
     w.ok(&["net", "heal", "t-faults", "node1:ether"]);
     // Traffic on a link can be captured on the host.
     let file = w.state.join("seen.pcapng");
-    let seen = ["capture", "t-faults", "node2:ether", "--count", "6", "--write", file.to_str().unwrap()];
+    let seen =
+        ["net", "capture", "t-faults", "node2:ether", "--count", "6", "--write", file.to_str().unwrap()];
     let mut capture = w.command(&seen).stderr(Stdio::null()).spawn().unwrap();
     eventually("six frames are captured", || {
         trace();
@@ -206,13 +207,14 @@ fn a_timeline_is_seen_on_the_page_and_in_captures() {
     // tcpdump can read the capture, which only contains frames that match the filter.
     let file = w.state.join("seen.pcapng");
     let file = file.to_str().unwrap();
-    let seen = ["capture", lab, "first", "icmp6 and ip6[40] == 128", "--count", "2", "--write", file];
+    let seen = ["net", "capture", lab, "first", "icmp6 and ip6[40] == 128", "--count", "2", "--write", file];
     let mut capture = w.command(&seen).stderr(Stdio::null()).spawn().unwrap();
     eventually("two echo requests are captured", || answers() && capture.try_wait().unwrap().is_some());
     let read = run("tcpdump", &["-n", "-Z", "root", "-r", file]);
     assert_eq!((read.lines().count(), read.matches("echo request").count()), (2, 2), "{read}");
 
-    let mut page = KillOnDrop(w.command(&["graph", lab, "--serve"]).stdout(Stdio::piped()).spawn().unwrap());
+    let mut page =
+        KillOnDrop(w.command(&["net", "graph", lab, "--serve"]).stdout(Stdio::piped()).spawn().unwrap());
     let url = BufReader::new(page.0.stdout.take().unwrap()).lines().next().unwrap().unwrap();
     let (address, path) = url.strip_prefix("http://").unwrap().split_once('/').unwrap();
     let mut socket = TcpStream::connect(address).unwrap();
@@ -252,7 +254,7 @@ fn routers_with_frr_find_another_way() {
     let learned =
         || w.exec(lab, "router1", &["ip", "route", "show", "proto", "ospf"]).matches("nexthop").count() >= 2;
     within(EMULATED, "OSPF has learned both paths", learned);
-    w.ok(&["stop", lab, "router3", "--kill"]);
+    w.ok(&["node", "stop", lab, "router3", "--kill"]);
     let arrive = ["net", "trace", lab, "node1", "tester1", "--connections", CONNECTIONS];
     within(EMULATED, "all packets take the remaining path", || w.stead(&arrive).code == 0);
     assert_eq!(
@@ -274,22 +276,24 @@ fn routers_are_switched_off_and_on_in_two_labs_with_equal_addresses() {
     let arrives = |lab: &str| w.stead(&["net", "trace", lab, "node1", "tester1"]).code == 0;
     let is_new = || w.stead(&["exec", "t-power", "router2", "--", "mkdir", "/run/seen"]).code == 0;
     assert!(arrives("t-power") && is_new());
-    let unknown = w.stead(&["stop", "t-power", "router2", "router9"]);
+    let unknown = w.stead(&["node", "stop", "t-power", "router2", "router9"]);
     assert!(unknown.code == 2 && !is_new(), "{unknown:?}");
-    for stop in [&["stop", "t-power", "router2"][..], &["stop", "t-power", "router2", "--kill"]] {
+    for stop in
+        [&["node", "stop", "t-power", "router2"][..], &["node", "stop", "t-power", "router2", "--kill"]]
+    {
         // Stop and start are idempotent.
         w.ok(stop);
         w.ok(stop);
         assert!(!arrives("t-power") && arrives("t-beside"));
-        w.ok(&["start", "t-power", "router2"]);
+        w.ok(&["node", "start", "t-power", "router2"]);
         assert!(is_new());
-        w.ok(&["start", "t-power", "router2"]);
+        w.ok(&["node", "start", "t-power", "router2"]);
         assert!(!is_new());
         eventually("a packet arrives again", || arrives("t-power"));
     }
     // A fault survives a reset of its node.
     w.ok(&["net", "fault", "t-power", "router2:eth1", "--down"]);
-    w.ok(&["reset", "t-power", "router2"]);
+    w.ok(&["node", "reset", "t-power", "router2"]);
     assert!(is_new());
     assert!(!arrives("t-power"));
     // The fault also survives when its link is renamed.
@@ -301,7 +305,7 @@ fn routers_are_switched_off_and_on_in_two_labs_with_equal_addresses() {
     w.ok(&["net", "heal", "t-power"]);
     eventually("a packet arrives again", || arrives("t-power"));
     w.ok(&["down", "t-power", "--keep-disks"]);
-    assert!(w.stead(&["start", "t-power", "router2"]).stderr.contains("is not up"));
+    assert!(w.stead(&["node", "start", "t-power", "router2"]).stderr.contains("is not up"));
     assert!(w.stead(&["net", "status", "t-power"]).stderr.contains("is not up"));
     w.down("t-power");
     w.down("t-beside");
@@ -316,7 +320,7 @@ fn clusters_are_kept_and_reached_as_a_whole() {
     // Copy a file to all nodes, and run a command on all nodes.
     let here = w.state.join("word");
     fs::write(&here, "kept\n").unwrap();
-    w.ok(&["cp", here.to_str().unwrap(), "t-held/:/root/word"]);
+    w.ok(&["node", "cp", here.to_str().unwrap(), "t-held/:/root/word"]);
     let words = || w.ok(&["exec", "t-held", "--all", "--", "cat", "/root/word"]);
     let mut lines: Vec<String> = words().lines().map(str::to_owned).collect();
     lines.sort();
@@ -325,7 +329,7 @@ fn clusters_are_kept_and_reached_as_a_whole() {
     let own = ["exec", "t-held", "--all", "--", "sh", "-c", script];
     assert_eq!(w.stead(&own).code, 7);
     let back = w.state.join("back");
-    w.ok(&["cp", "t-held/:/root/word", back.to_str().unwrap()]);
+    w.ok(&["node", "cp", "t-held/:/root/word", back.to_str().unwrap()]);
     assert_eq!(fs::read_to_string(back.join("node2/word")).unwrap(), "kept\n");
     // Simulate a reboot of the host.
     w.ok(&["down", "--all", "--keep-disks"]);
@@ -344,12 +348,12 @@ fn clusters_are_kept_and_reached_as_a_whole() {
     let dir = || fs::read_dir(&w.state).unwrap().map(|entry| entry.unwrap().path()).collect::<BTreeSet<_>>();
     let before = dir();
     for after_ms in [10, 40, 160] {
-        kill_after(&w, &["save", "t-held", archive], Duration::from_millis(after_ms));
+        kill_after(&w, &["cluster", "save", "t-held", archive], Duration::from_millis(after_ms));
         // The save may have completed before the kill.
         let _ = fs::remove_file(archive);
         assert_eq!(dir(), before);
     }
-    w.ok(&["save", "t-held", archive]);
+    w.ok(&["cluster", "save", "t-held", archive]);
     assert_eq!(
         fs::metadata(archive).unwrap().permissions().mode() & 0o777,
         0o600,

@@ -19,7 +19,7 @@ fn a_link_passes_link_local_protocols_and_captures_are_ordered() {
     w.ok(&["up", &w.file(lab, &text)]);
     let file = w.state.join("seen.pcapng");
     let capture = |words: &[&str], traffic: &[&str]| {
-        let command = [&["capture", lab], words, &["--write", file.to_str().unwrap()]].concat();
+        let command = [&["net", "capture", lab], words, &["--write", file.to_str().unwrap()]].concat();
         let mut capture = w.command(&command).stderr(Stdio::null()).spawn().unwrap();
         eventually("the capture is complete", || {
             w.exec(lab, "node1", traffic);

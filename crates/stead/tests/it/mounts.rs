@@ -111,15 +111,15 @@ fn mounts_are_shared_and_survive_every_command() {
     let assert_mounted = || assert_eq!(w.exec(CLUSTER, "node1", &["cat", "/work/from-node"]), "node\n");
     parts.run("restarts", || {
         for command in ["reboot", "reset"] {
-            step(&[command, CLUSTER, "node1"]);
+            step(&["node", command, CLUSTER, "node1"]);
             assert_mounted();
         }
-        step(&["scale", CLUSTER, "1"]);
+        step(&["cluster", "scale", CLUSTER, "1"]);
     });
     parts.run("save_and_load", || {
         let archive = w.state.join("saved.stead").display().to_string();
         step(&["down", CLUSTER, "--keep-disks"]);
-        step(&["save", CLUSTER, &archive]);
+        step(&["cluster", "save", CLUSTER, &archive]);
         assert!(!run("tar", &["--zstd", "-tf", &archive]).contains("notes"));
         step(&["down", CLUSTER]);
         step(&["up", "--from", &archive]);

@@ -74,7 +74,7 @@ fn partitions_and_carrier_loss() {
         assert_eq!(w.ok(&["net", "partition", "node1"]), "partition: node1 | node2,node3\n");
         lab.net("fault", &["node1:lan", "--delay", "1ms"]);
         lab.net("fault", &["node2:lan", "--delay", "1ms"]);
-        w.ok(&["reset", LAB, "node1"]);
+        w.ok(&["node", "reset", LAB, "node1"]);
         lab.replace_supervisor();
         lab.assert_isolated(1, [2, 3]);
         lab.heal();
@@ -83,7 +83,7 @@ fn partitions_and_carrier_loss() {
         assert!(lab.net("fault", &["node2:second", "--no-carrier"]).contains("no carrier"));
         eventually("the carrier is lost", || !lab.has_carrier());
         assert!(lab.net("status", &[]).contains("no carrier"));
-        w.ok(&["reset", LAB, "node2"]);
+        w.ok(&["node", "reset", LAB, "node2"]);
         lab.replace_supervisor();
         eventually("the carrier is still lost", || !lab.has_carrier());
         lab.net("fault", &["node2:second", "--clear", "--down"]);

@@ -97,7 +97,8 @@ fn registry_outlives_its_hosts() {
 fn provision(f: &Fleet, name: &str, more: &[&str]) -> CommandOutput {
     let started = Instant::now();
     let script = example("bootstrap.sh");
-    let args = [&["provision", name, "--cluster", f.name, "--bootstrap", &script, "--json"], more].concat();
+    let args =
+        [&["fleet", "provision", name, "--cluster", f.name, "--bootstrap", &script, "--json"], more].concat();
     // Ansible requires a UTF-8 locale.
     let output = decode_output(f.w.command(&args).env("LC_ALL", "C.UTF-8").output().unwrap());
     println!("{args:?}: exit {} in {:?}\n{}{}", output.code, started.elapsed(), output.stderr, output.stdout);
@@ -147,7 +148,8 @@ fn provisioned(f: &Fleet) {
     // A failed script is not recorded as done, so it runs again.
     let fails = f.w.file("fails", "echo so it goes; exit 7\n");
     for _ in 0..2 {
-        let output = f.w.stead(&["provision", REGISTRIES[1], "--cluster", f.name, "--bootstrap", &fails]);
+        let output =
+            f.w.stead(&["fleet", "provision", REGISTRIES[1], "--cluster", f.name, "--bootstrap", &fails]);
         assert_eq!(output.code, 1);
         assert!(
             output.stderr.contains("so it goes") && output.stderr.contains("exited with status 7"),

@@ -20,7 +20,7 @@ fn qemu_data_disk_survives_a_reboot() {
     );
     w.ok(&["up", &base]);
     w.exec("t-qbase", "node1", &["sh", "-c", "echo kept > /root/file"]);
-    w.ok(&["reboot", "t-qbase", "node1"]);
+    w.ok(&["node", "reboot", "t-qbase", "node1"]);
     assert_eq!(w.exec("t-qbase", "node1", &["cat", "/root/file"]), "kept\n");
     w.down("t-qbase");
 }
@@ -57,7 +57,7 @@ fn forks_have_their_own_identity() {
     // The disk was blank when the boot snapshot was taken. A fork that trusted its cached view of that blank disk would
     // format its own disk again.
     w.exec("t-forks", "kept", &["sh", "-c", "echo mine > /root/file"]);
-    w.ok(&["reboot", "t-forks", "kept"]);
+    w.ok(&["node", "reboot", "t-forks", "kept"]);
     assert_eq!(w.exec("t-forks", "kept", &["cat", "/root/file"]), "mine\n");
     w.down("t-forks");
 }
@@ -87,7 +87,10 @@ fn forks_form_a_cluster() {
         machine: {backend: qemu, fork: true, cpus: 1, memory: 1GiB, disks: [{name: data, size: 4GiB, role: data}]}\n";
     w.ok(&["up", &w.file("t-twins", file)]);
     for node in ["node1", "node2", "node3"] {
-        assert!(w.ok(&["console", "t-twins", node]).contains("restored from a boot snapshot"), "{node}");
+        assert!(
+            w.ok(&["node", "console", "t-twins", node]).contains("restored from a boot snapshot"),
+            "{node}"
+        );
     }
     assert_eq!(incus(&w, "t-twins", &["cluster", "list", "-f", "csv"]).matches("ONLINE").count(), 3);
     w.down("t-twins");

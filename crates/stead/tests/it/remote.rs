@@ -191,29 +191,29 @@ fn nodes_are_instances(f: &Fleet, away: &'static str, network: u8) {
     parts.run("a disk survives a reboot but the root does not", || {
         let here = w.state.join("large");
         std::fs::write(&here, "kept\n".repeat(1 << 20)).unwrap();
-        w.ok(&["cp", here.to_str().unwrap(), &format!("{away}/node2:{kept}")]);
+        w.ok(&["node", "cp", here.to_str().unwrap(), &format!("{away}/node2:{kept}")]);
         for command in ["reboot", "reset"] {
             w.exec(away, "node2", &["mkdir", "/root/lost"]);
-            w.ok(&[command, away, "node2"]);
+            w.ok(&["node", command, away, "node2"]);
         }
         assert_eq!(w.exec(away, "node2", &["cat", kept]).len(), 5 << 20);
     });
     parts.run("partitions, pauses and power cuts", || faults::remote::check(faults::Lab { w, name: away }));
     if is_long_run() {
         parts.run("scale, stop and kill", || {
-            w.ok(&["scale", away, "3"]);
+            w.ok(&["cluster", "scale", away, "3"]);
             assert_eq!(members_of(f, away).len(), 3);
             eventually("the new node's name to resolve", || {
                 w.stead(&["exec", "-T", away, "node1", "--", "ping", "-c1", "node3"]).code == 0
             });
-            w.ok(&["scale", away, "2"]);
+            w.ok(&["cluster", "scale", away, "2"]);
             assert!(!remote_objects(f).iter().any(|name| name.contains("node3")));
             // A node keeps running without its supervisor, until it is stopped.
             let state = w.state.join("clusters").join(away).join("nodes/node2/state.json");
             let state: serde_json::Value = serde_json::from_slice(&std::fs::read(state).unwrap()).unwrap();
             run("kill", &["-9", &state["supervisor_pid"].to_string()]);
             w.exec(away, "node1", &["ping", "-c2", "node2"]);
-            w.ok(&["stop", away, "node2"]);
+            w.ok(&["node", "stop", away, "node2"]);
             assert_eq!(f.instances().len(), 1);
             w.ok(&["down", away, "--keep-disks"]);
             assert!(f.instances().is_empty());
@@ -242,7 +242,7 @@ fn nodes_are_instances(f: &Fleet, away: &'static str, network: u8) {
                 .block_on(f.client.set_instance_state(PROJECT, &instance, StateAction::Stop, SOON))
                 .unwrap();
             await_status("of remote home is stopped");
-            w.ok(&["start", away, "node2"]);
+            w.ok(&["node", "start", away, "node2"]);
 
             // Choose a member other than the one that serves the API.
             let mut all = f.instances().into_iter();
@@ -254,7 +254,7 @@ fn nodes_are_instances(f: &Fleet, away: &'static str, network: u8) {
             await_status(&offline);
             let output = w.stead(&["up", &file]);
             assert!(output.code == 1 && output.stderr.contains(&offline), "{output:?}");
-            w.ok(&["start", f.name, &member]);
+            w.ok(&["node", "start", f.name, &member]);
             f.await_members();
             within(EMULATED, "the node to come back", || {
                 w.stead(&["exec", away, "--all", "--", "true"]).code == 0
@@ -326,7 +326,7 @@ fn kubernetes_survives_losing_a_remote_member() {
     kube.ok(&["wait", "pod/later", "--for=condition=Ready", "--timeout=120s"]);
 
     // When the member returns, its node restarts automatically.
-    w.ok(&["start", f.name, &lost]);
+    w.ok(&["node", "start", f.name, &lost]);
     let own = ["exec", "-T", "t-awayk", "node1", "--", "kubectl", "--kubeconfig=/etc/kubernetes/admin.conf"];
     within(EMULATED, "the node to come back", || {
         w.stead(&[&own[..], &["get", "configmap", "written"]].concat()).code == 0

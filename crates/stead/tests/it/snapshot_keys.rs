@@ -73,7 +73,7 @@ fn check_members(engine: &str, client: &str) {
     assert_ne!(rotated, shared);
     w.ok(&create);
     assert_eq!(read(copy, "node1", "cluster"), rotated);
-    w.ok(&["scale", copy, "3"]);
+    w.ok(&["cluster", "scale", copy, "3"]);
     eventually("the new member reaches the instance", || {
         w.stead(&["exec", "-T", copy, "node3", "--", client, "exec", "web", "--", "sleep", "1"]).code == 0
     });

@@ -138,7 +138,7 @@ fn incus_members_resume_online_with_their_instances() {
     w.ok(&["create", "t-memi", "--backend", "qemu", "--nodes", "2", "--memory", "1GiB", "--no-internet"]);
     let files = image::tiny(&w.state, "memory").unwrap();
     for (file, copy) in [(&files.metadata, "metadata"), (&files.rootfs, "rootfs")] {
-        w.ok(&["cp", file.to_str().unwrap(), &format!("t-memi/node2:/tmp/{copy}")]);
+        w.ok(&["node", "cp", file.to_str().unwrap(), &format!("t-memi/node2:/tmp/{copy}")]);
     }
     sh(
         &w,
@@ -177,7 +177,7 @@ fn kubernetes_resumes_with_its_pods() {
         "t-memk",
         "kubectl create deployment web --image localhost/toolbox:1; kubectl expose deployment web --port 8080",
     );
-    w.ok(&["wait", "t-memk", "--timeout", "10min"]);
+    w.ok(&["cluster", "wait", "t-memk", "--timeout", "10min"]);
     // A restarted container would lose this file.
     run("t-memk", "kubectl exec deploy/web -- sh -c 'echo saved >/tmp/note'");
     w.ok(&["snapshot", "create", "t-memk", "warm", "--memory"]);

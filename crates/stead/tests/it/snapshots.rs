@@ -109,7 +109,7 @@ fn copies_are_independent_and_keep_their_files_and_images() {
     assert_eq!((list.as_array().unwrap().len(), list[0]["cluster"].as_str()), (1, Some("t-snap")));
     w.ok(&["snapshot", "rm", "one"]);
     refused(&w, &["snapshot", "restore", "t-snap", "one"], "snapshot one does not exist");
-    w.ok(&["reboot", "t-snap-a", "node2"]);
+    w.ok(&["node", "reboot", "t-snap-a", "node2"]);
     assert_eq!(note(&w, "t-snap-a"), "before");
     ["t-snap-a", "t-snap"].into_iter().for_each(|cluster| w.down(cluster));
     for name in w.ok(&["image", "ls"]).split_whitespace().filter(|word| word.starts_with("t-snapped")) {
@@ -291,14 +291,14 @@ fn incus_copies_run_side_by_side() {
     });
     let has_file = |cluster| {
         let list = ["exec", "-T", cluster, "node1", "--", "incus", "exec", "web", "--", "ls", "/root/before"];
-        w.ok(&["wait", cluster]);
+        w.ok(&["cluster", "wait", cluster]);
         w.ok(&list);
     };
     has_file("t-isnap-a");
     eventually("the instance has its address", || incus("t-isnap-a", &["list", "-c4"]).contains(LEASED));
     incus("t-isnap-a", &["delete", "--force", "web"]);
     has_file("t-isnap-b");
-    w.ok(&["scale", "t-isnap-b", "3"]);
+    w.ok(&["cluster", "scale", "t-isnap-b", "3"]);
     assert!(w.ok(&["fleet", "status", "--cluster", "t-isnap-b"]).contains("node3"));
     w.ok(&["snapshot", "restore", "t-isnap-a", "ready"]);
     has_file("t-isnap-a");

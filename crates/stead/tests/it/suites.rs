@@ -116,17 +116,18 @@ fn commands_print_one_json_value() {
     };
     assert_eq!(json(&format!("up {file} --name t-json"))["plan"]["cluster"], "t-json");
     assert_eq!(w.stead(&["up", "t-json", "--name", "other"]).code, 2);
-    assert_eq!(json("stop node1 --dry-run")["steps"][0]["id"], 1);
+    assert_eq!(json("node stop node1 --dry-run")["steps"][0]["id"], 1);
     for command in ["stop", "start", "reboot", "reset"] {
-        assert_eq!(json(&format!("{command} node1"))["nodes"][0], "node1");
+        assert_eq!(json(&format!("node {command} node1"))["nodes"][0], "node1");
     }
-    assert_eq!(json("wait")["cluster"], "t-json");
+    assert_eq!(json("cluster wait")["cluster"], "t-json");
     assert_eq!(json("net partition node1")["faults"].as_array().unwrap().len(), 1);
     assert_eq!(json("net heal")["faults"], serde_json::json!([]));
     assert_eq!(w.ok(&["exec", "--json", "node1", "--", "echo", "--json"]), "--json\n");
-    let archive = |options: &[&str]| w.ok(&[&["cp", "t-json/node1:/etc/hostname", "-"], options].concat());
+    let archive =
+        |options: &[&str]| w.ok(&[&["node", "cp", "t-json/node1:/etc/hostname", "-"], options].concat());
     assert_eq!(archive(&["--json"]), archive(&[]));
-    assert!(json("schema cluster")["properties"].is_object());
+    assert!(json("tool schema cluster")["properties"].is_object());
     assert!(json("down")["text"].as_str().unwrap().starts_with("cluster t-json is down"));
     let error: Value = serde_json::from_str(&w.stead(&["snapshot", "rm", "none", "--json"]).stderr).unwrap();
     assert_eq!(error["error"]["exit_code"], 2);
@@ -162,7 +163,7 @@ fn a_copy_of_kubernetes_is_ready_for_a_suite() {
                 machine: {backend: namespace, disks: [{name: data, size: 8GiB, role: data}]}\n\
                 networks: [{name: lan, ipv4: 10.163.4.0/24, nat: true}]\n";
     w.ok(&["up", &write_file(&w.state.join("test/e2e/cluster.yaml"), text)]);
-    w.ok(&["wait"]);
+    w.ok(&["cluster", "wait"]);
     w.ok(&["snapshot", "create", "installed", "--no-restart"]);
     fs::remove_dir_all(w.state.join("config")).unwrap();
     w.ok(&["create", COPY, "--from-snapshot", "installed"]);
@@ -171,10 +172,10 @@ fn a_copy_of_kubernetes_is_ready_for_a_suite() {
     let mut parts = Parts::new();
 
     parts.run("pods run when the wait ends, also after a power cut", || {
-        w.ok(&["wait", COPY]);
+        w.ok(&["cluster", "wait", COPY]);
         assert_eq!(in_pod(&["cat", "/notes/lines"]), "kept\nkept\n");
-        w.ok(&["reset", COPY, "node2"]);
-        w.ok(&["wait", COPY]);
+        w.ok(&["node", "reset", COPY, "node2"]);
+        w.ok(&["cluster", "wait", COPY]);
         assert!(in_pod(&["cat", "/notes/lines"]).starts_with("kept\n"));
     });
     parts.run("pods reach the host by name", || {
@@ -184,7 +185,7 @@ fn a_copy_of_kubernetes_is_ready_for_a_suite() {
     parts.run("a timeout names the workload", || {
         kube.ok(&["create", "deployment", "broken", "--image", "localhost/toolbox:1", "--", "false"]);
         kube.ok(&["patch", "deployment", "broken", "--patch", r#"{"spec": {"minReadySeconds": 60}}"#]);
-        let waited = w.stead(&["wait", COPY, "--timeout", "2s"]);
+        let waited = w.stead(&["cluster", "wait", COPY, "--timeout", "2s"]);
         assert!(waited.code == 1 && waited.stderr.contains("deployment default/broken has"), "{waited:?}");
     });
     parts.end();

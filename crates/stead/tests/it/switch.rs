@@ -22,7 +22,8 @@ impl Running {
     /// Starts a switch, and waits until its socket exists.
     fn switch(socket: &Path) -> Self {
         let mut command = Command::new(binaries::stead());
-        let command = command.args(["switch", "run", "--seed", "7"]).arg(socket).stderr(Stdio::piped());
+        let command =
+            command.args(["net", "switch", "run", "--seed", "7"]).arg(socket).stderr(Stdio::piped());
         let mut child = command.spawn().unwrap();
         let mut line = String::new();
         BufReader::new(child.stderr.as_mut().unwrap()).read_line(&mut line).unwrap();
@@ -51,7 +52,7 @@ fn stead(args: &[&str]) -> CommandOutput {
 }
 
 fn status(socket: &str) -> Value {
-    serde_json::from_str(&stead(&["switch", "status", socket, "--json"]).stdout).unwrap()
+    serde_json::from_str(&stead(&["net", "switch", "status", socket, "--json"]).stdout).unwrap()
 }
 
 #[test]
@@ -66,22 +67,22 @@ fn switch_cleans_up_and_replaces_stale_sockets() {
     assert_eq!(Running::switch(&path).stop_with(Signal::KILL), None);
     assert!(path.exists());
     let mut running = Running::switch(&path);
-    let second = stead(&["switch", "run", socket]);
+    let second = stead(&["net", "switch", "run", socket]);
     assert!(second.code == 2 && second.stderr.contains("a switch is already running at"), "{second:?}");
 
     let _machine = UnixStream::connect(&path).unwrap();
     eventually("the machine is connected", || status(socket)["ports"][0]["connected"] == true);
-    let done = stead(&["switch", "fault", socket, "1", "--to", "--delay", "20ms", "--loss", "1%"]);
+    let done = stead(&["net", "switch", "fault", socket, "1", "--to", "--delay", "20ms", "--loss", "1%"]);
     assert_eq!(
         (done.code, done.stdout.as_str()),
         (0, "port 1: to machine: delay 20ms, loss 1%\n"),
         "{done:?}"
     );
-    let shown = stead(&["switch", "status", socket]).stdout;
+    let shown = stead(&["net", "switch", "status", socket]).stdout;
     assert!(shown.contains("to machine: delay 20ms, loss 1%") && shown.contains("seed 7"), "{shown}");
-    let done = stead(&["switch", "fault", socket, "1", "--clear", "--rate", "10mbit"]);
+    let done = stead(&["net", "switch", "fault", socket, "1", "--clear", "--rate", "10mbit"]);
     assert_eq!(done.stdout, "port 1: rate 10mbit\n", "{done:?}");
-    let refused = stead(&["switch", "fault", socket, "web", "--clear"]);
+    let refused = stead(&["net", "switch", "fault", socket, "web", "--clear"]);
     assert!(refused.code == 2 && refused.stderr.contains("no port or machine \"web\""), "{refused:?}");
     assert_eq!(running.stop_with(Signal::TERM), Some(0));
 }

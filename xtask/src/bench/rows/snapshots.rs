@@ -64,7 +64,7 @@ pub fn run(bench: &Bench) -> Result<Vec<Row>> {
 
 fn install_chart(bench: &Bench) -> Result<()> {
     let mut config = tempfile::NamedTempFile::new()?;
-    config.write_all(output(&mut bench.stead(["kubeconfig", NAME]))?.as_bytes())?;
+    config.write_all(output(&mut bench.stead(["kubernetes", "kubeconfig", NAME]))?.as_bytes())?;
     let mut helm = Command::new("helm");
     helm.args(["install", "hello", "--wait"]).arg(bench.root.join("examples/kubernetes/chart"));
     output(helm.env("KUBECONFIG", config.path())).map(drop)

@@ -1,4 +1,4 @@
-//! Turns a kind of random fault into rules. Users keep seeds, so the rules of a kind and a number must never change.
+//! Turns a kind of random fault into rules.
 
 mod points;
 

@@ -32,7 +32,6 @@ impl Run for Save {
     const STREAMS: bool = false;
     const NEEDS_SESSION: bool = true;
     const AFTER_CLUSTER: Operand = Operand::File;
-    const WAS_TOP_LEVEL: bool = true;
 
     fn run(self, app: &App) -> Result<Exit> {
         let file = app.context.absolute(&self.file);

@@ -38,7 +38,6 @@ impl Run for Scale {
     const STREAMS: bool = false;
     const NEEDS_SESSION: bool = true;
     const AFTER_CLUSTER: Operand = Operand::Count;
-    const WAS_TOP_LEVEL: bool = true;
 
     fn run(self, app: &App) -> Result<Exit> {
         app.block_on(async {

@@ -71,7 +71,7 @@ pub struct Serve {
     strict: bool,
     /// Deliver the spec again, once, to the machine with this MAC address. If the machine's data disk is gone, the
     /// machine may format a blank disk. Can be repeated.
-    #[arg(long, alias = "again", value_name = "MAC")]
+    #[arg(long, value_name = "MAC")]
     reissue: Vec<MacAddress>,
     /// Deliver specs on every boot, for diskless machines. Any host on the network can then obtain their keys.
     #[arg(long)]
@@ -88,7 +88,6 @@ impl Run for Serve {
     const IS_DESTRUCTIVE: bool = false;
     const STREAMS: bool = false;
     const NEEDS_SESSION: bool = false;
-    const WAS_TOP_LEVEL: bool = true;
 
     fn run(self, app: &App) -> Result<Exit> {
         let loaded = version(&app.context.absolute(&self.what));

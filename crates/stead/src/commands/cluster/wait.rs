@@ -33,7 +33,6 @@ impl Run for Wait {
     const IS_DESTRUCTIVE: bool = false;
     const STREAMS: bool = false;
     const NEEDS_SESSION: bool = true;
-    const WAS_TOP_LEVEL: bool = true;
 
     fn run(self, app: &App) -> Result<Exit> {
         let Self { cluster, timeout, json } = self;

@@ -74,7 +74,7 @@ pub struct Provision {
     #[arg(long, value_name = "NAME")]
     group: Vec<String>,
     /// Seconds to wait for the instance to start. The same timeout then applies to its SSH server.
-    #[arg(long, value_name = "SECONDS", alias = "patience", default_value_t = 300)]
+    #[arg(long, value_name = "SECONDS", default_value_t = 300)]
     timeout: u32,
     #[command(flatten)]
     shell: ShellArgument,
@@ -108,7 +108,6 @@ impl Run for Provision {
     const IS_DESTRUCTIVE: bool = false;
     const STREAMS: bool = false;
     const NEEDS_SESSION: bool = true;
-    const WAS_TOP_LEVEL: bool = true;
 
     fn run(self, app: &App) -> Result<Exit> {
         // Validate all inputs before changing anything.

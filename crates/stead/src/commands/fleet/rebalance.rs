@@ -36,7 +36,7 @@ pub struct Rebalance {
     #[arg(long)]
     dry_run: bool,
     /// Maximum number of moves to run in parallel.
-    #[arg(long, alias = "at-once", value_name = "N", default_value_t = 1)]
+    #[arg(long, value_name = "N", default_value_t = 1)]
     parallel: usize,
     /// Limit the average copy rate by delaying the start of moves.
     #[arg(long, value_name = "MIB_PER_S")]

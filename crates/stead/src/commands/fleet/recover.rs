@@ -54,7 +54,7 @@ pub struct Recover {
     #[arg(long, conflicts_with = "yes")]
     dry_run: bool,
     /// Time allowed for the cluster to become available again.
-    #[arg(long, alias = "patience", value_name = "SECONDS", default_value_t = 300)]
+    #[arg(long, value_name = "SECONDS", default_value_t = 300)]
     timeout: u64,
 }
 

@@ -37,7 +37,7 @@ pub struct MoveArgs {
     #[command(flatten)]
     policy: PolicyFile,
     /// Maximum number of moves to run in parallel.
-    #[arg(long, alias = "at-once", value_name = "N", default_value_t = 1)]
+    #[arg(long, value_name = "N", default_value_t = 1)]
     parallel: usize,
     /// Time allowed for an instance to shut down. An instance that takes longer is not moved.
     #[arg(long, value_name = "SECONDS", default_value_t = 60)]

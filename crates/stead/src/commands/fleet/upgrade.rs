@@ -79,13 +79,13 @@ pub struct Upgrade {
     #[arg(long, requires = "window")]
     no_wait: bool,
     /// Time allowed for a member to become healthy again.
-    #[arg(long, alias = "patience", value_name = "SECONDS", default_value_t = 900)]
+    #[arg(long, value_name = "SECONDS", default_value_t = 900)]
     timeout: u64,
     /// Do not wait for Ceph to be healthy before each member.
     #[arg(long)]
     skip_storage_check: bool,
     /// Discard an unfinished upgrade and start again with the first member.
-    #[arg(long, alias = "anew")]
+    #[arg(long)]
     restart: bool,
     /// Print the plan without changing anything.
     #[arg(long)]

@@ -57,7 +57,7 @@ pub struct UpgradeEngine {
     #[arg(long, value_name = "COMMAND", requires = "run")]
     stage: Option<String>,
     /// Time allowed for the members to become healthy again.
-    #[arg(long, alias = "patience", value_name = "SECONDS", default_value_t = 900)]
+    #[arg(long, value_name = "SECONDS", default_value_t = 900)]
     timeout: u64,
     /// Continue without members that have not come back after this time. They stay in the cluster and rejoin once they
     /// have the new version. This time is added to --timeout.
@@ -70,7 +70,7 @@ pub struct UpgradeEngine {
     #[arg(long)]
     skip_rehearsal: bool,
     /// Discard an unfinished upgrade and start over.
-    #[arg(long, alias = "anew")]
+    #[arg(long)]
     restart: bool,
     #[command(flatten)]
     reason: Reason,

@@ -25,7 +25,6 @@ impl Run for Token {
     const IS_DESTRUCTIVE: bool = false;
     const STREAMS: bool = false;
     const NEEDS_SESSION: bool = true;
-    const WAS_TOP_LEVEL: bool = true;
 
     fn run(self, app: &App) -> Result<Exit> {
         let command = app.block_on(async { Ok(token::join_command(&app.host, &self.cluster).await?) })?;

@@ -16,7 +16,7 @@ pub struct Supervise {
     /// Path of the machine spec.
     file: PathBuf,
     /// The machine is standalone, not a cluster node.
-    #[arg(long, alias = "alone")]
+    #[arg(long)]
     standalone: bool,
     /// Stop the machine when the command that started it exits.
     #[arg(long)]

@@ -50,7 +50,6 @@ impl Run for Capture {
     const STREAMS: bool = true;
     const NEEDS_SESSION: bool = true;
     const AFTER_CLUSTER: Operand = Operand::Link;
-    const WAS_TOP_LEVEL: bool = true;
 
     fn run(self, app: &App) -> Result<Exit> {
         let lab = Lab::open(&app.host, &self.cluster)?;

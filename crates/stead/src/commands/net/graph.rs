@@ -52,7 +52,6 @@ impl Run for Graph {
     const IS_DESTRUCTIVE: bool = false;
     const STREAMS: bool = false;
     const NEEDS_SESSION: bool = true;
-    const WAS_TOP_LEVEL: bool = true;
 
     fn run(self, app: &App) -> Result<Exit> {
         // Cluster names cannot contain a dot or a slash.

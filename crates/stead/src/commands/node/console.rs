@@ -53,7 +53,6 @@ impl Run for Console {
     const STREAMS: bool = true;
     const NEEDS_SESSION: bool = false;
     const AFTER_CLUSTER: Operand = Operand::Node;
-    const WAS_TOP_LEVEL: bool = true;
 
     fn run(self, app: &App) -> Result<Exit> {
         let nodes = self.node.resolve(&app.host, &self.cluster)?;

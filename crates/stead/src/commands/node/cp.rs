@@ -84,7 +84,6 @@ impl Run for Cp {
     const IS_DESTRUCTIVE: bool = false;
     const STREAMS: bool = false;
     const NEEDS_SESSION: bool = true;
-    const WAS_TOP_LEVEL: bool = true;
 
     fn run(mut self, app: &App) -> Result<Exit> {
         self.add_cluster_name(app)?;

@@ -40,7 +40,6 @@ impl Run for Reboot {
     const STREAMS: bool = false;
     const NEEDS_SESSION: bool = true;
     const AFTER_CLUSTER: Operand = Operand::Node;
-    const WAS_TOP_LEVEL: bool = true;
 
     fn run(self, app: &App) -> Result<Exit> {
         let Self { nodes, deadline, image, no_wait, dry_run } = self;

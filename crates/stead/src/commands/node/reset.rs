@@ -27,7 +27,6 @@ impl Run for Reset {
     const STREAMS: bool = false;
     const NEEDS_SESSION: bool = true;
     const AFTER_CLUSTER: Operand = Operand::Node;
-    const WAS_TOP_LEVEL: bool = true;
 
     fn run(self, app: &App) -> Result<Exit> {
         self.nodes.switch(app, Power::Reset, self.dry_run)

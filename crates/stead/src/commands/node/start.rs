@@ -24,7 +24,6 @@ impl Run for Start {
     const STREAMS: bool = false;
     const NEEDS_SESSION: bool = true;
     const AFTER_CLUSTER: Operand = Operand::Node;
-    const WAS_TOP_LEVEL: bool = true;
 
     fn run(self, app: &App) -> Result<Exit> {
         self.nodes.switch(app, Power::On, false)

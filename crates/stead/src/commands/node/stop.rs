@@ -46,7 +46,6 @@ impl Run for Stop {
     const STREAMS: bool = false;
     const NEEDS_SESSION: bool = true;
     const AFTER_CLUSTER: Operand = Operand::Node;
-    const WAS_TOP_LEVEL: bool = true;
 
     fn run(self, app: &App) -> Result<Exit> {
         self.nodes.switch(app, if self.kill { Power::Kill } else { Power::Off }, self.dry_run)

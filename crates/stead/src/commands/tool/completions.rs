@@ -19,7 +19,6 @@ impl Run for Completions {
     const IS_DESTRUCTIVE: bool = false;
     const STREAMS: bool = false;
     const NEEDS_SESSION: bool = false;
-    const WAS_TOP_LEVEL: bool = true;
 
     fn run(self, app: &App) -> Result<Exit> {
         // The copy borrows its names, which clap requires to be static.

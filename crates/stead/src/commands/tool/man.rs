@@ -21,7 +21,6 @@ impl Run for Man {
     const IS_DESTRUCTIVE: bool = false;
     const STREAMS: bool = false;
     const NEEDS_SESSION: bool = false;
-    const WAS_TOP_LEVEL: bool = true;
 
     fn run(self, app: &App) -> Result<Exit> {
         let (dir, name) = (app.context.absolute(&self.dir), self.dir.display());

@@ -44,8 +44,8 @@ fn released_options_without_effect_give_a_warning() {
             ("frontend haproxy --address 10.0.0.9/24 --router-id 7", "--router-id"),
             ("scriptlet --force", "--force"),
             ("scriptlet --remove --policy p.yaml", "--policy"),
-            ("rebalance --dry-run --at-once 0", "--parallel 0"),
-            ("evacuate node1 --dry-run --at-once 0", "--parallel 0"),
+            ("rebalance --dry-run --parallel 0", "--parallel 0"),
+            ("evacuate node1 --dry-run --parallel 0", "--parallel 0"),
         ] {
             let output = fleet(line);
             let is_warned = output.stderr.contains(&format!("warning: {option} has no effect"));

@@ -18,8 +18,8 @@ const READERS: [&[&str]; 11] = [
     &["init", "-", "--from-kind"],
     &["up", "--dry-run"],
     &["test", "--dry-run"],
-    &["graph"],
-    &["serve"],
+    &["net", "graph"],
+    &["cluster", "serve"],
     &["image", "build", "--dry-run"],
     &["image", "import-linuxkit", "--name", "a"],
     &["machine", "run", "--dry-run", "--spec"],
@@ -60,7 +60,7 @@ fn every_reader_has_a_limit() {
         assert_bad_input(&sandbox.run(&["up", "--from", file]), "is not a saved cluster");
     }
     assert_bad_input(&sandbox.run(&["fleet", "plan", "--snapshot", "disk.img"]), "limit of");
-    assert_bad_input(&sandbox.run(&["kernel", "check", "disk.img"]), "limit of 2048 MiB");
+    assert_bad_input(&sandbox.run(&["image", "kernel", "check", "disk.img"]), "limit of 2048 MiB");
     sandbox.file("r.yaml", "name: a\nkind: container\nbase: {tar: /dev/zero}\n");
     assert_bad_input(&sandbox.run(&["image", "build", "r.yaml"]), "not a regular file");
 }
@@ -84,7 +84,7 @@ fn deep_nesting_alias_bombs_and_long_values_get_short_errors() {
             assert!(result.code == 2 || reader[1].starts_with("import"), "{reader:?}: {}", result.stderr);
         }
     }
-    assert!(sandbox.run(&["scale", "a", &"9".repeat(100_000)]).stderr.len() < 4000);
+    assert!(sandbox.run(&["cluster", "scale", "a", &"9".repeat(100_000)]).stderr.len() < 4000);
 }
 
 #[test]
@@ -100,7 +100,7 @@ fn windows_encodings_are_accepted() {
     let sandbox = Sandbox::new();
     let graph = |bytes: Vec<u8>| {
         sandbox.file("c.yaml", bytes);
-        let result = sandbox.run(&["graph", "c.yaml", "--json"]);
+        let result = sandbox.run(&["net", "graph", "c.yaml", "--json"]);
         assert_eq!(result.code, 0, "{}", result.stderr);
         result.stdout
     };
@@ -134,7 +134,7 @@ fn a_tilde_is_the_home_directory() {
     fs::write(sandbox.path("home/c.yaml"), format!("{CLUSTER}overlays: [~/missing]\n")).unwrap();
     fs::write(sandbox.path("home/m.yaml"), "kernel: ~/missing\n").unwrap();
     assert_bad_input(&sandbox.run(&["machine", "run", "--dry-run", "--spec=~/m.yaml"]), "/home/missing");
-    assert_eq!(sandbox.run(&["graph", "~/c.yaml"]).code, 0);
+    assert_eq!(sandbox.run(&["net", "graph", "~/c.yaml"]).code, 0);
 }
 
 #[test]
@@ -152,14 +152,19 @@ fn a_script_that_cannot_run_is_explained() {
         assert_bad_input(&sandbox.run(&["image", "build", "r.yaml"]), cause);
     }
     sandbox.file("setup.sh", "#!/bin/sh\r\ntrue\r\n");
-    assert_bad_input(&sandbox.run(&["provision", "a", "--remote", "r", "--bootstrap", "setup.sh"]), "CRLF");
+    assert_bad_input(
+        &sandbox.run(&["fleet", "provision", "a", "--remote", "r", "--bootstrap", "setup.sh"]),
+        "CRLF",
+    );
 }
 
 #[test]
 fn names_do_not_forge_lines_or_control_the_terminal() {
     let sandbox = Sandbox::new();
     let name = "a\nFORGED\x1b[2J";
-    for args in [&["graph", &format!("{name}.yaml")][..], &["--state-dir", name, "up", "--all", "--unit"]] {
+    for args in
+        [&["net", "graph", &format!("{name}.yaml")][..], &["--state-dir", name, "up", "--all", "--unit"]]
+    {
         let result = sandbox.run(args);
         let text = result.stdout + &result.stderr;
         assert!(text.contains("FORGED") && !text.contains("\nFORGED") && !text.contains('\x1b'), "{text}");
@@ -240,7 +245,7 @@ fn kubernetes_settings_of_earlier_releases_are_accepted() {
         ("nodes: {node1: {labels: {kubernetes.io/arch: arm64}}}", "kubernetes.io/arch has no effect"),
     ] {
         sandbox.file("c.yaml", format!("name: a\nimage: a\nnodes: 1\nkubernetes: {{{section}}}\n"));
-        let CommandOutput { code, stderr, .. } = sandbox.run(&["graph", "c.yaml"]);
+        let CommandOutput { code, stderr, .. } = sandbox.run(&["net", "graph", "c.yaml"]);
         assert_eq!((code, stderr.is_empty()), (0, warning.is_empty()), "{section}: {stderr}");
         assert!(stderr.contains(warning), "{section}: {stderr}");
     }
@@ -261,7 +266,7 @@ fn an_archive_without_a_usable_image_is_refused() {
 
 #[test]
 fn the_recipe_schema_has_the_system_keys_and_no_others() {
-    let schema: Value = serde_json::from_str(&super::stead(&["schema", "recipe"]).stdout).unwrap();
+    let schema: Value = serde_json::from_str(&super::stead(&["tool", "schema", "recipe"]).stdout).unwrap();
     for key in ["hostname", "sysctl", "onboot", "services", "disks", "engine"] {
         assert!(schema["properties"][key].is_object(), "{key}");
     }

@@ -174,16 +174,16 @@ fn usage_mistakes_exit_with_2() {
         (&["status", "No_Such"], "cluster name \"No_Such\" must contain only"),
         (&["image", "show", "../x"], "image name \"../x\" must contain only"),
         (&["image", "rm", "_"], "image name \"_\""),
-        (&["scale", "demo", "0"], "0 is not in 1..=1000"),
+        (&["cluster", "scale", "demo", "0"], "0 is not in 1..=1000"),
         (&["up", "a.yaml", "--all"], "cannot be used with"),
         (&["up", "--unit"], "--all"),
         (&["down", "--all"], "--keep-disks"),
         (&["net", "fault", "lab", "node1:lan"], "--delay"),
         (&["net", "trace", "lab", "node1"], "<TO>"),
-        (&["capture", "lab"], "<LINK|FILTER>"),
+        (&["net", "capture", "lab"], "<LINK|FILTER>"),
         (&["exec", "demo", "node1", "-e", "X", "true"], "expected KEY=VALUE"),
-        (&["reboot", "demo", "node1", "--image", "x", "--no-wait"], "cannot be used with"),
-        (&["serve", "rack.yaml", "--proxy-dhcp", "eth0"], "--tftp"),
+        (&["node", "reboot", "demo", "node1", "--image", "x", "--no-wait"], "cannot be used with"),
+        (&["cluster", "serve", "rack.yaml", "--proxy-dhcp", "eth0"], "--tftp"),
         (&["fleet", "rebalance", "--window", "6-8"], "a range of two times of day"),
         (&["fleet", "rebalance", "--window", "06:00-06:00"], "starts and ends at the same time"),
         (&["fleet", "rebalance", "--no-wait"], "--window"),
@@ -203,16 +203,16 @@ fn usage_mistakes_exit_with_2() {
         (&["fleet", "health", "--watch", "0"], "0 is not in 1.."),
         (&["fleet", "frontend", "haproxy"], "--address"),
         (&["fleet", "frontend", "nginx", "--address", "10.0.0.9/24"], "keepalived, haproxy"),
-        (&["provision"], "<INSTANCE>"),
-        (&["provision", "web1", "--again"], "--bootstrap"),
-        (&["provision", "web1", "--", "-v"], "--ansible"),
+        (&["fleet", "provision"], "<INSTANCE>"),
+        (&["fleet", "provision", "web1", "--again"], "--bootstrap"),
+        (&["fleet", "provision", "web1", "--", "-v"], "--ansible"),
         (&["fleet", "health", "--metrics", "--json"], "cannot be used with"),
-        (&["switch", "run", "lan", "--size", "1"], "1 is not in 2..=512"),
-        (&["switch", "fault", "lan", "1"], "--delay"),
-        (&["switch", "fault", "lan", "1", "--up", "--down"], "cannot be used with"),
-        (&["switch", "fault", "lan", "1", "--delay", "20"], "expected a duration with a unit"),
-        (&["switch", "fault", "lan", "1", "--loss", "101%"], "101% is not between"),
-        (&["switch", "fault", "lan", "1", "--rate", "fast"], "expected a bit rate"),
+        (&["net", "switch", "run", "lan", "--size", "1"], "1 is not in 2..=512"),
+        (&["net", "switch", "fault", "lan", "1"], "--delay"),
+        (&["net", "switch", "fault", "lan", "1", "--up", "--down"], "cannot be used with"),
+        (&["net", "switch", "fault", "lan", "1", "--delay", "20"], "expected a duration with a unit"),
+        (&["net", "switch", "fault", "lan", "1", "--loss", "101%"], "101% is not between"),
+        (&["net", "switch", "fault", "lan", "1", "--rate", "fast"], "expected a bit rate"),
     ] {
         let result = stead(args);
         assert!(result.code == 2 && result.stdout.is_empty(), "{args:?}: {}", result.code);
@@ -329,27 +329,27 @@ fn bad_input_exits_with_2() {
         &["image", "push", "nosuch", "localhost:1/app:1"],
         &["image", "push", "empty.yaml", "localhost:1/app:1"],
         &["image", "push", "nosuch", "localhost:1/app"],
-        &["serve", "nosuch.yaml"],
-        &["serve", "key.yaml"],
-        &["serve", "image.yaml"],
-        &["serve", "."],
-        &["kubeconfig", "nosuch"],
-        &["kubeconfig", "demo"],
-        &["token", "demo"],
+        &["cluster", "serve", "nosuch.yaml"],
+        &["cluster", "serve", "key.yaml"],
+        &["cluster", "serve", "image.yaml"],
+        &["cluster", "serve", "."],
+        &["kubernetes", "kubeconfig", "nosuch"],
+        &["kubernetes", "kubeconfig", "demo"],
+        &["kubernetes", "token", "demo"],
         &["status", "nosuch"],
         &["down", "nosuch"],
-        &["scale", "nosuch", "3"],
-        &["scale", "demo", "3", "--role", "router"],
+        &["cluster", "scale", "nosuch", "3"],
+        &["cluster", "scale", "demo", "3", "--role", "router"],
         &["up", "--from", "nosuch"],
-        &["save", "nosuch", "file"],
-        &["save", "demo", "key.yaml"],
-        &["graph", "nosuch"],
+        &["cluster", "save", "nosuch", "file"],
+        &["cluster", "save", "demo", "key.yaml"],
+        &["net", "graph", "nosuch"],
         &["net", "trace", "demo", "node1", "node9"],
         &["net", "fault", "demo", "node9:lan", "--down"],
         &["net", "fault", "demo", "node1:eth7", "--down"],
-        &["capture", "demo", "node9:lan"],
-        &["cp", "-", "demo/:/etc"],
-        &["cp", "demo/:/etc", "-"],
+        &["net", "capture", "demo", "node9:lan"],
+        &["node", "cp", "-", "demo/:/etc"],
+        &["node", "cp", "demo/:/etc", "-"],
         &["env", "nosuch"],
         &["env", "--unset", "nosuch"],
         &["env", "demo"],
@@ -358,13 +358,13 @@ fn bad_input_exits_with_2() {
         &["exec", "demo", "node9", "true"],
         &["shell", "demo", "node9"],
         &["logs", "demo", "node9"],
-        &["console", "demo", "node9"],
-        &["reboot", "demo", "node9"],
-        &["cp", "demo/node9:/etc/hostname", "."],
-        &["cp", "demo/node1:etc", "."],
-        &["cp", "No_Such/node1:/etc", "."],
-        &["cp", "a", "b"],
-        &["cp", "demo/node1:/a", "demo/node2:/b"],
+        &["node", "console", "demo", "node9"],
+        &["node", "reboot", "demo", "node9"],
+        &["node", "cp", "demo/node9:/etc/hostname", "."],
+        &["node", "cp", "demo/node1:etc", "."],
+        &["node", "cp", "No_Such/node1:/etc", "."],
+        &["node", "cp", "a", "b"],
+        &["node", "cp", "demo/node1:/a", "demo/node2:/b"],
         &["machine", "supervise", "nosuch.json"],
         &["machine", "run", "nosuch"],
         &["machine", "run", "empty.yaml", "--cpus", "0"],
@@ -390,18 +390,18 @@ fn bad_input_exits_with_2() {
         &["machine", "cp", "a", "b"],
         &["machine", "ssh-config", "nosuch"],
         &["network", "run", "empty.yaml"],
-        &["switch", "run", "empty.yaml"],
-        &["switch", "run", "nosuch/lan"],
-        &["switch", "status", "nosuch"],
-        &["switch", "fault", "nosuch", "1", "--down"],
-        &["kernel", "check", "nosuch"],
-        &["kernel", "check", "key.yaml"],
-        &["kernel", "check", "demo/node9"],
-        &["kernel", "diff", "empty.yaml", "no such"],
-        &["kernel", "build", "--config", "nosuch"],
-        &["kernel", "build", "--config", "modules.config"],
-        &["kernel", "build", "--suite", "no such"],
-        &["kernel", "config", "--config", "key.yaml"],
+        &["net", "switch", "run", "empty.yaml"],
+        &["net", "switch", "run", "nosuch/lan"],
+        &["net", "switch", "status", "nosuch"],
+        &["net", "switch", "fault", "nosuch", "1", "--down"],
+        &["image", "kernel", "check", "nosuch"],
+        &["image", "kernel", "check", "key.yaml"],
+        &["image", "kernel", "check", "demo/node9"],
+        &["image", "kernel", "diff", "empty.yaml", "no such"],
+        &["image", "kernel", "build", "--config", "nosuch"],
+        &["image", "kernel", "build", "--config", "modules.config"],
+        &["image", "kernel", "build", "--suite", "no such"],
+        &["image", "kernel", "config", "--config", "key.yaml"],
         &["one", "frobnicate"],
         &["one", "install", "--remotes", "nosuch"],
         &["fleet", "plan", "--remote", "nosuch"],
@@ -419,10 +419,10 @@ fn bad_input_exits_with_2() {
         &["fleet", "evacuate", "node1", "--remote", "nosuch"],
         &["fleet", "restore", "node1", "--policy", "policy.yaml"],
         &["fleet", "frontend", "haproxy", "--address", "10.0.0.9/24", "--remote", "nosuch"],
-        &["provision", "web1", "--remote", "nosuch"],
-        &["provision", "web1", "--bootstrap", "nosuch.sh"],
-        &["provision", "web1", "--ssh-key", "empty.yaml"],
-        &["provision", "web1", "--ansible", "nosuch.yml"],
+        &["fleet", "provision", "web1", "--remote", "nosuch"],
+        &["fleet", "provision", "web1", "--bootstrap", "nosuch.sh"],
+        &["fleet", "provision", "web1", "--ssh-key", "empty.yaml"],
+        &["fleet", "provision", "web1", "--ansible", "nosuch.yml"],
         &["fleet", "upgrade", "--reboot", "--cluster", "nosuch"],
         &["fleet", "upgrade-engine", "--image", "nosuch", "--cluster", "demo"],
         &["fleet", "upgrade-engine", "--run", "true", "--remote", "nosuch"],
@@ -438,7 +438,7 @@ fn bad_input_exits_with_2() {
         &["fleet", "trust", "lab", "--token", "empty.yaml"],
         &["fleet", "trust", "lab", "--token", "policy.yaml"],
         &["fleet", "forget", "nosuch"],
-        &["man", "empty.yaml"],
+        &["tool", "man", "empty.yaml"],
     ] {
         let result = sandbox.run(args);
         assert_eq!((result.code, result.stdout.as_str()), (2, ""), "{args:?}: {}", result.stderr);
@@ -475,8 +475,8 @@ fn stopped_cluster_fails_with_1_and_a_hint() {
         &["exec", "demo", "node1", "true"][..],
         &["shell", "demo"],
         &["logs", "demo", "node1"],
-        &["reboot", "demo", "node2"],
-        &["cp", "demo/node1:/etc/hostname", "."],
+        &["node", "reboot", "demo", "node2"],
+        &["node", "cp", "demo/node1:/etc/hostname", "."],
     ] {
         let result = sandbox.run(args);
         assert_eq!(result.code, 1, "{args:?}: {}", result.stderr);
@@ -486,7 +486,11 @@ fn stopped_cluster_fails_with_1_and_a_hint() {
 
 #[test]
 fn usage_errors_are_json_with_the_json_flag() {
-    for args in [&["status", "No_Such", "--json"][..], &["up", "--json"], &["scale", "--json", "demo", "0"]] {
+    for args in [
+        &["status", "No_Such", "--json"][..],
+        &["up", "--json"],
+        &["cluster", "scale", "--json", "demo", "0"],
+    ] {
         let result = stead(args);
         assert_eq!((result.code, result.stdout.as_str()), (2, ""), "{args:?}");
         let object: Value = serde_json::from_str(&result.stderr).unwrap();
@@ -501,16 +505,16 @@ fn usage_errors_are_json_with_the_json_flag() {
 #[test]
 fn schemas_completions_and_man_pages_are_generated() {
     for of in ["recipe", "cluster", "node", "manifest"] {
-        let schema: Value = serde_json::from_str(&stead(&["schema", of]).stdout).unwrap();
+        let schema: Value = serde_json::from_str(&stead(&["tool", "schema", of]).stdout).unwrap();
         assert!(schema["properties"].is_object(), "{of}");
     }
     for shell in ["bash", "zsh", "fish"] {
-        let text = stead(&["completions", shell]).stdout;
+        let text = stead(&["tool", "completions", shell]).stdout;
         assert!(text.contains("rebalance") && text.contains("if-exists"), "{shell}");
         assert!(!text.contains("ssh-server"), "{shell}");
     }
     let sandbox = Sandbox::new();
-    assert_eq!(sandbox.run(&["man", "pages/here"]).code, 0);
+    assert_eq!(sandbox.run(&["tool", "man", "pages/here"]).code, 0);
     let page = |name: &str| fs::read_to_string(sandbox.path("cwd/pages/here").join(name)).unwrap();
     assert!(page("stead-up.1").contains("cluster") && page("stead-image-build.1").contains("recipe"));
     assert!(page("stead.1").contains("stead\\-fleet(1)"));
@@ -531,17 +535,17 @@ fn kernels_are_judged_by_their_configuration() {
     let sandbox = Sandbox::new();
     sandbox.file("small", "CONFIG_NF_TABLES=m\nCONFIG_NF_TABLES_IPV4=y\n# CONFIG_IP_VS is not set\n");
     sandbox.file("more", "CONFIG_NF_TABLES=y\n");
-    let result = sandbox.run(&["kernel", "check", "small", "--for", "proxy-nftables"]);
+    let result = sandbox.run(&["image", "kernel", "check", "small", "--for", "proxy-nftables"]);
     insta::assert_snapshot!(format!("{}{}", result.stdout, result.code));
     // Without --for, missing options are not an error.
-    assert_eq!(sandbox.run(&["kernel", "check", "small"]).code, 0);
+    assert_eq!(sandbox.run(&["image", "kernel", "check", "small"]).code, 0);
     let found: Value =
-        serde_json::from_str(&sandbox.run(&["kernel", "check", "small", "--json"]).stdout).unwrap();
+        serde_json::from_str(&sandbox.run(&["image", "kernel", "check", "small", "--json"]).stdout).unwrap();
     let ipvs = found.as_array().unwrap().iter().find(|f| f["option"] == "IP_VS").unwrap();
     assert_eq!((&ipvs["purpose"], &ipvs["found"]), (&"proxy-ipvs".into(), &"not set".into()));
-    let result = sandbox.run(&["kernel", "diff", "small", "more"]);
+    let result = sandbox.run(&["image", "kernel", "diff", "small", "more"]);
     insta::assert_snapshot!(format!("{}{}", result.stdout, result.code));
-    let result = sandbox.run(&["kernel", "merge", "small", "more"]);
+    let result = sandbox.run(&["image", "kernel", "merge", "small", "more"]);
     insta::assert_snapshot!(format!("{}{}", result.stderr, result.stdout));
 }
 

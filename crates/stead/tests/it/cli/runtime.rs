@@ -30,8 +30,8 @@ fn runtime_failures_exit_with_1() {
         ("fleet upgrade --reboot --socket crashed", "Connection refused"),
         ("fleet upgrade-engine --run true --socket crashed", "the cluster is not responding"),
         ("fleet plan --remote damaged", "damaged.json"),
-        ("switch status crashed", "no switch is running"),
-        ("switch status rude", "invalid response from the switch"),
+        ("net switch status crashed", "no switch is running"),
+        ("net switch status rude", "invalid response from the switch"),
     ] {
         let result = sandbox.run(&command.split(' ').collect::<Vec<_>>());
         assert!(

@@ -95,7 +95,8 @@ fn a_typo_never_suggests_a_hidden_or_destructive_command() {
     for typo in ["dwon", "rest", "help dwon", "image rmm"] {
         assert_eq!(tips(typo), "", "{typo}");
     }
-    for (typo, command) in [("stauts", "'status'"), ("captrue", "'net capture'"), ("image biuld", "'build'")]
+    for (typo, command) in
+        [("stauts", "'status'"), ("scale 3", "'cluster scale'"), ("image biuld", "'build'")]
     {
         assert!(tips(typo).contains(command), "{typo}");
     }
@@ -126,8 +127,6 @@ fn familiar_words_work_or_lead_to_the_command() {
         ("image list", "image ls"),
         ("ssh demo node1", "shell demo node1"),
         ("version", "--version"),
-        ("help reboot", "node reboot --help"),
-        ("schema policy", "tool schema policy"),
     ] {
         assert_eq!(sandbox.line(alias), sandbox.line(command));
     }

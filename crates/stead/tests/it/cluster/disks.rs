@@ -43,9 +43,9 @@ pub fn grow_and_repair(w: &World, yaml: &str) {
         assert_eq!(boot(), before);
         w.ok(&["down", CLUSTER, "--keep-disks"]);
         is_refused(w.stead(&["snapshot", "create", CLUSTER, "bad"]));
-        is_refused(w.stead(&["save", CLUSTER, w.state.join("saved").to_str().unwrap()]));
+        is_refused(w.stead(&["cluster", "save", CLUSTER, w.state.join("saved").to_str().unwrap()]));
         is_refused(up("512MiB"));
-        w.ok(&["stop", CLUSTER, "node1"]);
+        w.ok(&["node", "stop", CLUSTER, "node1"]);
         Command::new("e2fsck").arg("-fy").arg(&disk).output().unwrap();
         w.ok(&["up", CLUSTER]);
         assert_eq!(on("touch /root/new; cat /root/file"), "kept");
@@ -98,7 +98,7 @@ fn a_clean_stop_waits_for_an_offline_resize() {
     up.wait().unwrap();
     assert!(is_resizing());
     w.exec("t-grow", "node1", &["touch", "/run/stopping"]);
-    w.ok(&["stop", "t-grow", "node1"]);
+    w.ok(&["node", "stop", "t-grow", "node1"]);
     assert!(blocks() >= 2 * before, "the stop interrupted the resize");
     w.ok(&["up", "t-grow"]);
     w.down("t-grow");

@@ -96,7 +96,7 @@ fn a_member_that_was_dropped_without_its_knowledge_joins_again() {
     );
     w.ok(&["up", &w.file("t-drop", &text)]);
     w.exec("t-drop", "node1", &["incus", "cluster", "remove", "--force", "--yes", "node2"]);
-    w.ok(&["reset", "t-drop", "node1"]);
+    w.ok(&["node", "reset", "t-drop", "node1"]);
     eventually("node2 has lost its cluster", || {
         w.status("t-drop")["nodes"][1]["engine"]["state"] == "offline"
     });
@@ -111,7 +111,7 @@ fn a_member_that_was_dropped_without_its_knowledge_joins_again() {
     for (members, leaving) in
         [(json!(["node1", "node2"]), json!({"node2": "node1"})), (json!(["node1"]), json!({}))]
     {
-        w.ok(&["stop", "t-drop", "node2", "--kill"]);
+        w.ok(&["node", "stop", "t-drop", "node2", "--kill"]);
         w.exec("t-drop", "node1", &["incus", "cluster", "remove", "--force", "--yes", "node2"]);
         record["members"] = members;
         record["leaving"] = leaving;

@@ -101,12 +101,12 @@ fn node_commands_reach_the_nodes() {
     let tree = w.state.join("tree");
     fs::create_dir_all(tree.join("sub")).unwrap();
     fs::write(tree.join("sub/file"), "content").unwrap();
-    w.ok(&["cp", tree.to_str().unwrap(), "t-reach/node1:/tmp/"]);
+    w.ok(&["node", "cp", tree.to_str().unwrap(), "t-reach/node1:/tmp/"]);
     assert_eq!(w.exec("t-reach", "node1", &["cat", "/tmp/tree/sub/file"]), "content");
     let back = w.state.join("back");
-    w.ok(&["cp", "t-reach/node1:/tmp/tree", back.to_str().unwrap()]);
+    w.ok(&["node", "cp", "t-reach/node1:/tmp/tree", back.to_str().unwrap()]);
     assert_eq!(fs::read_to_string(back.join("sub/file")).unwrap(), "content");
-    assert_eq!(w.stead(&["cp", "t-reach/node1:/nowhere", back.to_str().unwrap()]).code, 2);
+    assert_eq!(w.stead(&["node", "cp", "t-reach/node1:/nowhere", back.to_str().unwrap()]).code, 2);
     copies_as_cp_does(&w);
     // Nodes resolve each other by name over IPv4 and IPv6.
     for family in ["ahostsv4", "ahostsv6"] {
@@ -134,22 +134,23 @@ fn copies_as_cp_does(w: &World) {
     on_node("mkdir -p /tmp/cp/dir; ln -s dir /tmp/cp/linked");
     // Copy into an existing directory, named with a trailing slash, without one, and through a symlink. Then copy to a
     // new name, and copy several sources at once.
-    w.ok(&["cp", &local("one"), &remote("/tmp/cp/dir")]);
-    w.ok(&["cp", &local("one"), &local("two"), &local("link.txt"), &remote("/tmp/cp/linked")]);
-    w.ok(&["cp", &local("two"), &remote("/tmp/cp/dir/new")]);
-    w.ok(&["cp", &local("tree"), &remote("/tmp/cp/copy")]);
-    w.ok(&["cp", &local("tree/."), &remote("/tmp/cp/dir/")]);
-    w.ok(&["cp", &local("linked/"), &remote("/tmp/cp/dir")]);
+    w.ok(&["node", "cp", &local("one"), &remote("/tmp/cp/dir")]);
+    w.ok(&["node", "cp", &local("one"), &local("two"), &local("link.txt"), &remote("/tmp/cp/linked")]);
+    w.ok(&["node", "cp", &local("two"), &remote("/tmp/cp/dir/new")]);
+    w.ok(&["node", "cp", &local("tree"), &remote("/tmp/cp/copy")]);
+    w.ok(&["node", "cp", &local("tree/."), &remote("/tmp/cp/dir/")]);
+    w.ok(&["node", "cp", &local("linked/"), &remote("/tmp/cp/dir")]);
     let list = "cd /tmp/cp && find . -mindepth 1 | sort && readlink dir/link.txt && cat dir/one dir/new copy/sub/file";
     let want = "./copy ./copy/sub ./copy/sub/file ./dir ./dir/link.txt ./dir/linked ./dir/linked/sub \
                 ./dir/linked/sub/file ./dir/new ./dir/one ./dir/sub ./dir/sub/file ./dir/two ./linked one 12f";
     let words = |text: &str| text.split_whitespace().map(str::to_owned).collect::<Vec<_>>().join(" ");
     assert_eq!(words(&on_node(list)), words(want));
     // Copy from the node to the host.
-    w.ok(&["cp", &remote("/tmp/cp/dir/one"), &local("dir")]);
-    w.ok(&["cp", &remote("/tmp/cp/dir/link.txt"), &remote("/tmp/cp/dir/two"), &local("dir/")]);
-    w.ok(&["cp", &remote("/tmp/cp/copy/."), &local("dir")]);
+    w.ok(&["node", "cp", &remote("/tmp/cp/dir/one"), &local("dir")]);
+    w.ok(&["node", "cp", &remote("/tmp/cp/dir/link.txt"), &remote("/tmp/cp/dir/two"), &local("dir/")]);
+    w.ok(&["node", "cp", &remote("/tmp/cp/copy/."), &local("dir")]);
     w.ok(&[
+        "node",
         "cp",
         &remote("/proc/version"),
         &remote("/sys/kernel/mm/transparent_hugepage/enabled"),
@@ -169,16 +170,16 @@ fn copies_as_cp_does(w: &World) {
         (remote("/tmp/cp/dir/one"), local("none/")),
         (local("none"), remote("/tmp")),
     ] {
-        let result = w.stead(&["cp", &from, &to]);
+        let result = w.stead(&["node", "cp", &from, &to]);
         assert_eq!(result.code, 2, "{from} to {to}: {}", result.stderr);
     }
-    let several = w.stead(&["cp", &local("one"), &local("two"), &remote("/tmp/cp/none")]);
+    let several = w.stead(&["node", "cp", &local("one"), &local("two"), &remote("/tmp/cp/none")]);
     assert!(several.code == 2 && several.stderr.contains("is not a directory"), "{}", several.stderr);
     // A skipped device node is reported, and the remaining files are still copied.
     on_node(
         "mkdir /tmp/cp/special; mkfifo /tmp/cp/special/fifo; mknod /tmp/cp/special/device c 1 3; echo x >/tmp/cp/special/z",
     );
-    let result = w.stead(&["cp", &remote("/tmp/cp/special"), &local("dir")]);
+    let result = w.stead(&["node", "cp", &remote("/tmp/cp/special"), &local("dir")]);
     assert!(
         result.code == 1 && result.stderr.contains("special/device: is a device node"),
         "{}",
@@ -214,7 +215,7 @@ fn a_node_reboots_and_comes_back() {
     let boot_id =
         |w: &World| w.status("t-reboot")["nodes"][0]["agent"]["boot_id"].as_str().unwrap().to_owned();
     let before = boot_id(&w);
-    assert!(w.ok(&["reboot", "t-reboot", "node1"]).contains("is running again"));
+    assert!(w.ok(&["node", "reboot", "t-reboot", "node1"]).contains("is running again"));
     assert_ne!(boot_id(&w), before);
     assert_eq!(w.stead(&["exec", "-T", "t-reboot", "node1", "--", "test", "-e", "/tmp/there"]).code, 1);
     assert!(w.ok(&["up", &file]).contains("nothing to do"));
@@ -230,7 +231,7 @@ fn scaling_and_overlays_converge() {
     let file = w.file("t-scale", &yaml("t-scale", 1, "overlays: [overlay]\n"));
     w.ok(&["up", &file]);
     assert_eq!(w.exec("t-scale", "node1", &["cat", "/etc/motd"]), "one\n");
-    w.ok(&["scale", "t-scale", "3"]);
+    w.ok(&["cluster", "scale", "t-scale", "3"]);
     assert_eq!(w.status("t-scale")["nodes"].as_array().unwrap().len(), 3);
     let boots = |w: &World| {
         let s = w.status("t-scale");
@@ -242,7 +243,7 @@ fn scaling_and_overlays_converge() {
             .collect::<Vec<_>>()
     };
     let before = boots(&w);
-    w.ok(&["scale", "t-scale", "2"]);
+    w.ok(&["cluster", "scale", "t-scale", "2"]);
     // Neither `scale` command restarted the nodes that stayed in the cluster.
     assert_eq!(boots(&w), before[..2]);
     // Changing an overlay restarts the nodes that use it.
@@ -262,7 +263,7 @@ fn disks_outlive_a_reboot_and_down_with_keep_disks() {
     let file = w.file("t-disk", text);
     w.ok(&["up", &file]);
     w.exec("t-disk", "node1", &["sh", "-c", "echo kept > /root/file"]);
-    w.ok(&["reboot", "t-disk", "node1"]);
+    w.ok(&["node", "reboot", "t-disk", "node1"]);
     assert_eq!(w.exec("t-disk", "node1", &["cat", "/root/file"]), "kept\n");
     w.ok(&["down", "t-disk", "--keep-disks"]);
     assert_eq!(w.status("t-disk")["nodes"][0]["phase"], "stopped");
@@ -389,7 +390,7 @@ fn a_booting_node_does_not_flood_a_large_network() {
         w.exec(c, "node1", &["cat", "/sys/class/net/eth0/statistics/rx_packets"]).trim().parse().unwrap()
     };
     let before = received();
-    w.ok(&["scale", c, "128"]);
+    w.ok(&["cluster", "scale", c, "128"]);
     // Stead's own requests take a few dozen frames. Flooding would add at least three for each new node.
     let frames = received() - before;
     assert!(frames < 128, "{frames} frames");

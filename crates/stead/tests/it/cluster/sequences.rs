@@ -38,12 +38,12 @@ fn commands_share_one_life_cycle() {
     parts.run("dry runs change nothing", || {
         let before = (boots(), record());
         for (args, expected) in [
-            (&["scale", CLUSTER, "1"][..], "deletes on node2: disk data"),
+            (&["cluster", "scale", CLUSTER, "1"][..], "deletes on node2: disk data"),
             (&["down", CLUSTER], "would delete on node1: disk data"),
             (&["down", CLUSTER, "--keep-disks"], "node2: stop cleanly"),
-            (&["stop", CLUSTER, "node1", "--kill"], "node1: kill"),
-            (&["reset", CLUSTER, "node2"], "node2: start"),
-            (&["reboot", CLUSTER, "node2"], "node2: reboot"),
+            (&["node", "stop", CLUSTER, "node1", "--kill"], "node1: kill"),
+            (&["node", "reset", CLUSTER, "node2"], "node2: start"),
+            (&["node", "reboot", CLUSTER, "node2"], "node2: reboot"),
             (&["up", "--all"], "nothing to do"),
         ] {
             let plan = w.ok(&[args, &["--dry-run"]].concat());
@@ -57,7 +57,7 @@ fn commands_share_one_life_cycle() {
         thread::scope(|scope| {
             for name in ["node1", "node2"] {
                 let w = &w;
-                scope.spawn(move || w.ok(&["reboot", CLUSTER, name]));
+                scope.spawn(move || w.ok(&["node", "reboot", CLUSTER, name]));
             }
         });
         lock.unlock().unwrap();
@@ -65,16 +65,18 @@ fn commands_share_one_life_cycle() {
     });
     parts.run("faults work while another command holds the lock", || {
         lock.lock().unwrap();
-        for args in [&["stop", CLUSTER, "node1"][..], &["down", CLUSTER], &["scale", CLUSTER, "1"]] {
+        for args in
+            [&["node", "stop", CLUSTER, "node1"][..], &["down", CLUSTER], &["cluster", "scale", CLUSTER, "1"]]
+        {
             let refused = w.stead(args);
             assert!(refused.code == 1 && refused.stderr.contains("is locked"), "{refused:?}");
         }
         w.ok(&["net", "fault", CLUSTER, "node2:eth0", "--down"]);
         w.ok(&["net", "heal", CLUSTER]);
         let before = boots();
-        let mut reboot = queue(&w, &["reboot", CLUSTER, "node1"]);
-        w.ok(&["stop", CLUSTER, "node2", "--kill"]);
-        let mut reset = queue(&w, &["reset", CLUSTER, "node2"]);
+        let mut reboot = queue(&w, &["node", "reboot", CLUSTER, "node1"]);
+        w.ok(&["node", "stop", CLUSTER, "node2", "--kill"]);
+        let mut reset = queue(&w, &["node", "reset", CLUSTER, "node2"]);
         assert!(node(0)["agent"]["boot_id"] == before[0] && node(1)["phase"] == "stopped");
         lock.unlock().unwrap();
         assert!(reboot.wait().unwrap().success() && reset.wait().unwrap().success());
@@ -103,7 +105,7 @@ fn commands_share_one_life_cycle() {
         w.ok(&["down", CLUSTER, "--keep-disks"]);
         w.ok(&["up", &w.file(CLUSTER, &text(2, ""))]);
         assert_eq!(node(1)["phase"], "running");
-        w.ok(&["scale", CLUSTER, "1"]);
+        w.ok(&["cluster", "scale", CLUSTER, "1"]);
         assert!(w.ok(&["up", CLUSTER]).contains("nothing to do") && node(1).is_null());
     });
     parts.end();

@@ -12,7 +12,7 @@ pub fn collect(w: &World, cluster: &str) -> Files {
     let dir = tempfile::tempdir().unwrap();
     let archive = dir.path().join("bundle.tar.gz");
     let (archive, into) = (archive.to_str().unwrap(), dir.path().to_str().unwrap());
-    w.ok(&["support-bundle", cluster, "-o", archive]);
+    w.ok(&["cluster", "support-bundle", cluster, "-o", archive]);
     assert_eq!(fs::metadata(archive).unwrap().permissions().mode() & 0o777, 0o600);
     let read = |name: &str| fs::read_to_string(dir.path().join(name)).unwrap();
     let names = run("tar", &["-xvzf", archive, "-C", into]);

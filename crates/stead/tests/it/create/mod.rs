@@ -95,7 +95,7 @@ fn clusters_without_a_file() {
         assert_eq!(w.ok(&words("exec node2 -- cat /etc/hostname")), "node2\n");
         assert!(w.ok(&words("exec --all -- cat /etc/hostname")).contains("node1"));
         let copy = w.state.join("hostname");
-        w.ok(&["cp", "node1:/etc/hostname", copy.to_str().unwrap()]);
+        w.ok(&["node", "cp", "node1:/etc/hostname", copy.to_str().unwrap()]);
         assert_eq!(fs::read_to_string(copy).unwrap(), "node1\n");
     });
     parts.run("the recovered file describes the cluster", || {
@@ -159,7 +159,7 @@ fn kubernetes_without_a_file() {
     let mut parts = Parts::new();
     parts.run("the bundle has the pods' logs and no secrets", || {
         let mut secrets = bundle::secrets_on_host(&w, "t-create-kube");
-        let join = w.ok(&["token"]);
+        let join = w.ok(&["kubernetes", "token"]);
         let token = join.split(' ').skip_while(|word| *word != "--token").nth(1).unwrap();
         secrets.extend([token.to_owned(), "correct horse".to_owned()]);
         shell("kubectl create secret generic db '--from-literal=phrase=correct horse'");

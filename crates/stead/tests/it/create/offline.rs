@@ -69,10 +69,10 @@ fn a_dry_run_fetches_nothing_and_a_damaged_cluster_gives_a_bundle() {
     fs::create_dir_all(cluster.join("nodes/node1")).unwrap();
     fs::write(cluster.join("cluster.json"), "{").unwrap();
     fs::write(cluster.join("nodes/node1/console.log"), "panic with password=hunter2\n").unwrap();
-    let written = stead(dir.path(), "support-bundle -o b.tar.gz");
+    let written = stead(dir.path(), "cluster support-bundle -o b.tar.gz");
     assert!(written.code == 0 && written.stderr.contains("not collected: cluster.yaml: "), "{written:?}");
     let archive = dir.path().join("b.tar.gz");
     let console = run("tar", &["-xOzf", archive.to_str().unwrap(), "stead-support/nodes/node1/console.log"]);
     assert_eq!(console, "panic with password=[redacted]\n");
-    assert_eq!(stead(dir.path(), "support-bundle -o b.tar.gz").code, 2);
+    assert_eq!(stead(dir.path(), "cluster support-bundle -o b.tar.gz").code, 2);
 }

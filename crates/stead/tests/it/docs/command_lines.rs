@@ -144,8 +144,8 @@ fn wrong_command_lines_are_found() {
         ("stead create lab.yaml", false),
         ("stead exec --cluster dev node1 id", true),
         ("stead cluster scale 4", true),
-        ("stead scale 4", true),
-        ("stead scale dev 4 5", false),
+        ("stead cluster scale 4", true),
+        ("stead cluster scale dev 4 5", false),
         ("stead fleet evacuate …", true),
         ("stead fleet evacuate", false),
     ] {

@@ -51,7 +51,7 @@ Editors that use the YAML language server find the schema through a comment at t
 ";
 
 fn schema(format: &str) -> Value {
-    let output = Command::new(binaries::stead()).args(["schema", format]).output().unwrap();
+    let output = Command::new(binaries::stead()).args(["tool", "schema", format]).output().unwrap();
     serde_json::from_slice(&output.stdout).unwrap_or_else(|e| panic!("stead tool schema {format}: {e}"))
 }
 

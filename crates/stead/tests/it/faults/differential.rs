@@ -12,9 +12,9 @@ type Observations = BTreeMap<String, String>;
 
 /// Each failure of node2, and the command that ends it.
 const FAILURES: [(&str, &str, &str); 5] = [
-    ("power cut", "stop node2 --kill", "start node2"),
-    ("reset", "reset node2", "heal"),
-    ("reboot", "reboot node2", "heal"),
+    ("power cut", "node stop node2 --kill", "node start node2"),
+    ("reset", "node reset node2", "heal"),
+    ("reboot", "node reboot node2", "heal"),
     ("pause", "fault --node node2 --pause", "heal"),
     ("cable", "fault --link cable --no-carrier", "heal"),
 ];

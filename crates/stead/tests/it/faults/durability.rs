@@ -55,7 +55,7 @@ fn up_through_power_cuts(lab: Lab, file: &str, random: &mut Random) {
     let (mut after, mut cuts) = (Duration::from_millis(200), 0);
     while after < SOON && kill_after(lab.w, &["up", file], after) {
         // The cluster may not exist yet.
-        lab.run("stop --kill node1 node2 node3");
+        lab.run("node stop --kill node1 node2 node3");
         let stopped = lab.run("status").stdout.matches("power cut").count();
         println!("cut the power of {stopped} nodes {after:?} after the start of `up`");
         cuts += stopped.min(1);
@@ -88,7 +88,7 @@ fn write_until_power_cut(lab: Lab, engine: &Engine, prefix: &str) -> Vec<String>
         });
         let cut = std::panic::catch_unwind(|| {
             within(EMULATED, "ten writes", || count.load(Ordering::SeqCst) >= 10);
-            lab.ok("stop --kill node1 node2 node3");
+            lab.ok("node stop --kill node1 node2 node3");
         });
         is_cut.store(true, Ordering::SeqCst);
         cut.map(|()| writer.join().unwrap()).unwrap()
@@ -124,7 +124,7 @@ fn survives_power_cuts(engine: &Engine, images: &[&str], workloads: impl FnOnce(
     workloads(lab, &mut parts);
     parts.run("a lost member is replaced", || {
         lab.ok("fault --node node3 --lose");
-        assert!(lab.run("start node3").stderr.contains("lost with its disks"));
+        assert!(lab.run("node start node3").stderr.contains("lost with its disks"));
         lab.heal();
         assert_online(lab);
         // The supervisor begins this replacement, and gives way to the command.
@@ -164,7 +164,12 @@ fn pause_and_kill(lab: Lab, target: &str) {
 fn instances_survive(lab: Lab, client: &str, parts: &mut Parts) {
     let shown: Value = serde_json::from_str(&lab.w.ok(&["image", "show", "debian-12", "--json"])).unwrap();
     for part in ["metadata", "rootfs"] {
-        lab.w.ok(&["cp", shown["paths"][part].as_str().unwrap(), &format!("{}/node2:/run/{part}", lab.name)]);
+        lab.w.ok(&[
+            "node",
+            "cp",
+            shown["paths"][part].as_str().unwrap(),
+            &format!("{}/node2:/run/{part}", lab.name),
+        ]);
     }
     lab.sh("node2", &format!("{client} image import /run/metadata /run/rootfs --alias debian-12"));
     lab.sh("node2", &format!("{client} launch debian-12 c1 --target node2 </dev/null"));
@@ -174,7 +179,7 @@ fn instances_survive(lab: Lab, client: &str, parts: &mut Parts) {
         within(EMULATED, "unsynced writes are lost", || {
             let write = inside("cd /root; rm -f loose; echo 1 >safe; sync -f .; echo 1 >loose");
             assert_eq!(write.code, 0, "{write:?}");
-            lab.ok("reset node2");
+            lab.ok("node reset node2");
             within(EMULATED, "c1 runs with its file", || inside("cat /root/safe").stdout == "1\n");
             inside("test -s /root/loose").code == 1
         });
@@ -200,7 +205,7 @@ fn a_power_cut_while_the_third_member_joins_keeps_the_quorum() {
         lab.sh("node3", &format!("until {has_joined} || ((SECONDS > 120)); do sleep 0.01; done 2>/dev/null"));
         thread::sleep(Duration::from_millis(random.below(200) * round));
         let _ = (up.kill(), up.wait());
-        lab.ok("stop --kill node1 node2 node3");
+        lab.ok("node stop --kill node1 node2 node3");
         w.ok(&["up", &file]);
         assert_online(lab);
         w.down(lab.name);
@@ -238,7 +243,7 @@ fn kubernetes_survives_power_cuts() {
         let logs = |flag: &str| lab.try_sh("node1", &format!("{KUBECTL} logs db {flag}")).stdout;
         parts.run("the machine ID outlasts a power cut", || {
             let id = lab.sh("node2", "cat /etc/machine-id");
-            lab.ok("reset node2");
+            lab.ok("node reset node2");
             within(EMULATED, "node2 has its ID", || {
                 lab.try_sh("node2", "cat /etc/machine-id").stdout.trim() == id
             });
@@ -248,9 +253,9 @@ fn kubernetes_survives_power_cuts() {
             within(EMULATED, "the pod's first line", || !logs("").is_empty());
             let (first, bundle) = (logs(""), lab.w.state.join("bundle.tar.gz"));
             lab.sh("node2", "sync -f /var/log/pods");
-            lab.ok("reset node2");
+            lab.ok("node reset node2");
             within(EMULATED, "the pod has restarted", || logs("--previous") == first);
-            lab.ok(&format!("support-bundle -o {}", bundle.display()));
+            lab.ok(&format!("cluster support-bundle -o {}", bundle.display()));
             let text = stead_testkit::host::run(
                 "tar",
                 &["-xzOf", bundle.to_str().unwrap(), "--wildcards", "*before-power-cut*"],

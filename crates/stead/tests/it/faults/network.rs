@@ -98,7 +98,7 @@ fn check_links_and_partitions(name: &'static str) {
     });
     part("a partition outlasts a reboot and a fault of the link", &|| {
         lab.ok("fault --partition node1,node2");
-        for change in ["reset node2", "reset node3", "fault --link node2:lan --delay 1ms"] {
+        for change in ["node reset node2", "node reset node3", "fault --link node2:lan --delay 1ms"] {
             lab.ok(change);
             eventually("each side is connected", || {
                 lab.pings("node1", "node2") && lab.pings("node3", "node4")
@@ -118,7 +118,7 @@ fn check_links_and_partitions(name: &'static str) {
         part(&format!("exec, logs and cp pass {cut}"), &|| {
             lab.ok(&format!("fault --link node2:lan {cut}"));
             assert!(!lab.pings("node2", "node1") && lab.ok("logs node2 hold").contains("life "));
-            w.ok(&["cp", &w.file("note", "text"), &format!("{name}/node2:/root/note")]);
+            w.ok(&["node", "cp", &w.file("note", "text"), &format!("{name}/node2:/root/note")]);
             assert_eq!(lab.sh("node2", "cat /root/note; rm /root/note"), "text");
             assert!(lab.run("status").stdout.contains("node2:lan"));
         });
@@ -145,7 +145,7 @@ fn check_links_and_partitions(name: &'static str) {
             lab.heal();
         }
         // A machine that starts is attached to the helper bridge of its link, if there is one.
-        lab.ok("reset node2");
+        lab.ok("node reset node2");
     });
     parts.end();
     w.down(lab.name);

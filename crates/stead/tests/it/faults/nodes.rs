@@ -64,7 +64,7 @@ fn common_faults(lab: Lab, parts: &mut Parts) {
     part("a kill, a boot and `up` end the faults of a service", &|| {
         for (fault, end) in [
             ("--pause", "fault --node node2 --service hold --kill"),
-            ("--kill --for 1h", "reboot node2"),
+            ("--kill --for 1h", "node reboot node2"),
             ("--kill --for 1h", "up"),
         ] {
             lab.ok(&format!("fault --node node2 --service hold {fault}"));
@@ -84,7 +84,7 @@ fn common_faults(lab: Lab, parts: &mut Parts) {
             || lab.try_sh("node2", "head -c 1M /dev/zero >/root/more").stderr.contains("No space left");
         lab.ok("fault --node node2 --disk data --full");
         assert!(is_full());
-        lab.ok("reboot node2");
+        lab.ok("node reboot node2");
         eventually("the disk is full again", is_full);
         lab.heal();
         lab.sh("node2", "head -c 100M /dev/zero >/root/more; rm /root/more");
@@ -98,7 +98,7 @@ fn common_faults(lab: Lab, parts: &mut Parts) {
         assert!(failed.stderr.contains("Input/output error"), "{failed:?}");
         lab.heal();
         // The filesystem may have shut down, as it does on hardware.
-        lab.ok("reset node2");
+        lab.ok("node reset node2");
         lab.sh("node2", read);
     });
     part("a timed power cut keeps the logs", &|| {
@@ -242,7 +242,7 @@ fn a_power_cut_loses_only_unsynced_writes_on_every_disk() {
     let each = |body: &str| lab.sh("node1", &format!("for fs in ext4 btrfs; do cd /; {body}; done"));
     let mount = "mkdir -p /mnt/$fs; mount /dev/disk/by-serial/$fs /mnt/$fs; cd /mnt/$fs";
     each(&format!("mkfs.$fs -q /dev/disk/by-serial/$fs >&2; {mount}"));
-    for cut in [&["stop node1 --kill", "start node1"][..], &["reset node1"]] {
+    for cut in [&["node stop node1 --kill", "node start node1"][..], &["node reset node1"]] {
         // Any `sync` on this host writes everything, and other tests run beside this one.
         eventually("unsynced writes are lost", || {
             let sums =
@@ -274,9 +274,9 @@ fn no_process_runs_again_during_a_power_cut() {
         let earlier = count();
         eventually("the nodes run", || count() > earlier + 50);
         // A power cut begins by freezing the node too.
-        lab.ok("fault --node node --pause");
+        lab.ok("fault --node --pause");
         let frozen = count();
-        lab.ok("fault --node node --power-cut");
+        lab.ok("fault --node --power-cut");
         assert_eq!(count(), frozen);
         lab.heal();
     }

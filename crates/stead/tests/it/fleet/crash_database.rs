@@ -214,12 +214,12 @@ fn finish(child: Child) -> CommandOutput {
 }
 
 fn cut_power(f: &Fleet, members: &[&str]) {
-    f.w.ok(&[&["stop", "--kill", f.name], members].concat());
+    f.w.ok(&[&["node", "stop", "--kill", f.name], members].concat());
 }
 
 /// A member whose daemon cannot start counts as failed, and the error must then say why.
 fn power_on(f: &Fleet, members: &[&str]) {
-    let output = f.w.stead(&[&["start", f.name], members].concat());
+    let output = f.w.stead(&[&["node", "start", f.name], members].concat());
     assert!(output.code == 0 || output.stderr.contains("rerun stead fleet restore-database"), "{output:?}");
 }
 

@@ -26,7 +26,7 @@ fn a_member_that_joined_after_the_backup_must_be_off_for_a_restore() {
     let f = Fleet::from_file(World::new(&["incus-node"]), name, &file);
     let backup = f.w.state.join("backup").display().to_string();
     assert_eq!(f.run_fleet(&["backup", "--to", &backup]).code, 0);
-    f.w.ok(&["scale", name, "3"]);
+    f.w.ok(&["cluster", "scale", name, "3"]);
     for node in ["node1", "node2"] {
         // The local database lists the other members from the next heartbeat on.
         eventually("the member knows node3", || {
@@ -40,7 +40,7 @@ fn a_member_that_joined_after_the_backup_must_be_off_for_a_restore() {
     let reason = "node3 joined the cluster after the backup, and its host is still up";
     assert!(blocked.code == 1 && blocked.stderr.contains(reason), "{blocked:?}");
 
-    f.w.ok(&["stop", name, "node3", "--kill"]);
+    f.w.ok(&["node", "stop", name, "node3", "--kill"]);
     let restored = f.run_fleet(&["restore-database", &backup]);
     let warning = "node3 joined the cluster after the backup; keep its host powered off";
     assert!(restored.code == 0 && restored.stdout.contains(warning), "{restored:?}");
@@ -188,10 +188,10 @@ pub fn backups_are_checked_against_the_schema(f: &Fleet) {
 fn instances_stay_where_they_are(f: &Fleet) {
     f.create("web", "node2", &[("user.note", "old")]);
     f.create("gone", "node2", &[]);
-    f.w.ok(&["stop", f.name, "node4"]);
+    f.w.ok(&["node", "stop", f.name, "node4"]);
     let backup = f.w.state.join("backup").display().to_string();
     let output = f.run_fleet(&["backup", "--to", &backup, "--json"]);
-    f.w.ok(&["start", f.name, "node4"]);
+    f.w.ok(&["node", "start", f.name, "node4"]);
     let report: Value = serde_json::from_str(&output.stdout).unwrap();
     assert!(output.code == 0 && report["skipped"] == json!(["node4"]), "{output:?}");
     f.await_members();
@@ -259,7 +259,7 @@ fn two_survivors_recover(f: &Fleet) {
         lost.len() == 3
     });
     lost.retain(|name| name != "node1");
-    f.w.ok(&["stop", f.name, &lost[0], &lost[1], "--kill"]);
+    f.w.ok(&["node", "stop", f.name, &lost[0], &lost[1], "--kill"]);
     let output = f.run_fleet(&["recover", "--lost", &lost[0], "--lost", &lost[1], "--yes"]);
     assert_eq!(output.code, 0);
     f.await_members();

@@ -49,7 +49,7 @@ fn provoke_findings(name: &'static str, image: &str, network: u8) {
     // The engines do not sync an image that they have received from another member.
     let reset = |node: &str| {
         f.run_on(node, &format!("sync -f {directory}/images"));
-        f.w.ok(&["reset", f.name, node]);
+        f.w.ok(&["node", "reset", f.name, node]);
     };
     f.create("web", "node2", &[]);
     let mut parts = Parts::new();
@@ -234,7 +234,7 @@ fn monitor_through_renewals(f: &Fleet) {
                 "-addext subjectAltName=IP:127.0.0.1,DNS:cluster -addext basicConstraints=CA:FALSE {options}"
             ),
         );
-        f.w.ok(&["cp", &file("new.crt"), &file("new.key"), &format!("{}/node1:/tmp/", f.name)]);
+        f.w.ok(&["node", "cp", &file("new.crt"), &file("new.key"), &format!("{}/node1:/tmp/", f.name)]);
         f.run_on("node1", &format!("{client} cluster update-certificate /tmp/new.crt /tmp/new.key"));
     };
     create("ca", "");

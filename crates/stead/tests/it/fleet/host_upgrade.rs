@@ -47,7 +47,7 @@ impl Fleet {
         (output.code, serde_json::from_str(&output.stdout).unwrap())
     }
     pub fn cut_power(&self, node: &str) {
-        self.w.ok(&["stop", "--kill", self.name, node]);
+        self.w.ok(&["node", "stop", "--kill", self.name, node]);
     }
     pub fn machine_pid(&self, node: &str) -> Pid {
         let file = self.w.state.join("clusters").join(self.name).join("nodes").join(node).join("state.json");

@@ -300,7 +300,7 @@ fn a_damaged_raft_segment(f: &Fleet) {
     let client = f.client.dialect().client();
     let set = ["exec", f.name, "node3", "--", "timeout", "20", client, "config", "set", "user.mark=1"];
     eventually("node1 and node3 have a quorum", || f.w.stead(&set).code == 0);
-    f.w.ok(&["start", f.name, "node2"]);
+    f.w.ok(&["node", "start", f.name, "node2"]);
     f.await_healthy();
 }
 
@@ -325,7 +325,7 @@ fn an_old_cluster_certificate(f: &Fleet) {
                    -addext subjectAltName=DNS:new -keyout new.key -out new.crt";
     let created = Command::new("openssl").args(request.split_whitespace()).current_dir(&f.w.state).output();
     assert!(created.unwrap().status.success());
-    f.w.ok(&["cp", &file("new.crt"), &file("new.key"), &format!("{}/node1:/tmp/", f.name)]);
+    f.w.ok(&["node", "cp", &file("new.crt"), &file("new.key"), &format!("{}/node1:/tmp/", f.name)]);
     f.run_on("node1", &format!("cp {directory}/cluster.* /tmp"));
     f.engine("cluster update-certificate /tmp/new.crt /tmp/new.key");
     f.run_on("node1", &format!("cp /tmp/cluster.* {directory}"));

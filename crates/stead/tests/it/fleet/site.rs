@@ -56,7 +56,7 @@ fn own_instance_keeps_running(f: &Fleet) {
         ),
     );
     run(f, "start admin");
-    f.w.ok(&["cp", binaries::stead(), &format!("{}/node1:/run/stead-copy", f.name)]);
+    f.w.ok(&["node", "cp", binaries::stead(), &format!("{}/node1:/run/stead-copy", f.name)]);
     run(f, "file push /run/stead-copy admin/bin/stead --mode 0755");
     let before = started_at(f, "admin");
     let inside = |line: &str| {

@@ -11,17 +11,17 @@ fn remove_the_only_voter(name: &'static str, image: &str, network: u8) {
     // A leader that stops hands over to the first other voter that is online.
     eventually("node2 leads", || {
         if let Some(leader) = ["node1", "node3"].into_iter().find(leads) {
-            f.w.ok(&["reboot", name, leader]);
+            f.w.ok(&["node", "reboot", name, leader]);
         }
         leads(&"node2")
     });
-    f.w.ok(&["scale", name, "2"]);
+    f.w.ok(&["cluster", "scale", name, "2"]);
     f.create("web", "node2", &[]);
     eventually("node1 is a spare", || roles("node1").is_some_and(|roles| roles.is_empty()));
     assert!(leads(&"node2"));
-    f.w.ok(&["scale", name, "1"]);
+    f.w.ok(&["cluster", "scale", name, "1"]);
     f.assert_runs_on("web", "node1");
-    f.w.ok(&["reboot", name, "node1"]);
+    f.w.ok(&["node", "reboot", name, "node1"]);
     eventually("web runs again", || f.instances()[0].status == "Running");
     f.w.down(name);
 }

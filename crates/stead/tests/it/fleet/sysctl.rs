@@ -122,6 +122,7 @@ fn separate_kernels(f: &Fleet) {
         fs::create_dir_all(format!("{engines}/{node}/database")).unwrap();
         for file in ["cluster.crt", "server.crt", "database/local.db"] {
             f.w.ok(&[
+                "node",
                 "cp",
                 &format!("{}/{node}:/var/lib/incus/{file}", f.name),
                 &format!("{engines}/{node}/{file}"),
@@ -188,7 +189,7 @@ fn qemu_node_keeps_kernel_requirements_after_reboot() {
     assert_eq!(f.sysctl(&["sysctl", "status"]).code, 1);
     assert_eq!(f.sysctl(&["sysctl", "apply"]).code, 0);
     assert_eq!(has(), "300000\ndummy\n");
-    f.w.ok(&["reboot", name, "node1"]);
+    f.w.ok(&["node", "reboot", name, "node1"]);
     assert_eq!(has(), "300000\ndummy\n");
     f.await_members();
     assert_eq!(f.sysctl(&["sysctl", "status"]).code, 0);

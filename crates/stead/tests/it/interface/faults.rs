@@ -22,7 +22,7 @@ pub const CLUSTER: &str = "image: base\nengine: none\nnodes: 3\nmachine: {backen
                            networks: [{name: lan, ipv4: 10.163.2.0/24, nat: false}]\n";
 
 #[stead_test(host)]
-fn json_keys_of_faults_only_grow() {
+fn json_keys_of_faults() {
     let mut run = Scenario::new(&["base"], "released-lab", CLUSTER);
     run.ok("up cluster.yaml");
     for command in [
@@ -43,11 +43,11 @@ fn json_keys_of_faults_only_grow() {
     run.json("test --dry-run --json");
     run.json("test --no-shrink --json");
     run.save_fixture_file("history.jsonl", "test.results/seed-1/history.jsonl");
-    run.finish("json-keys-faults");
+    run.finish("faults");
 }
 
 #[stead_test(vm, programs("qemu-system-x86_64"), long)]
-fn json_keys_of_saved_memory_only_grow() {
+fn json_keys_of_saved_memory() {
     let file = "image: base\nengine: none\nnodes: 1\n\
                 machine: {backend: qemu, cpus: 1, memory: 512MiB, disks: [{name: data, size: 128MiB, role: data}]}\n\
                 networks: [{name: lan, ipv4: 10.163.3.0/24, nat: false}]\n";
@@ -58,5 +58,5 @@ fn json_keys_of_saved_memory_only_grow() {
     run.save_fixture_file("cluster-snapshot.memory.json", "clusters/.snapshots/warm/snapshot.json");
     run.save_fixture_file("saved-node.json", "clusters/.snapshots/warm/nodes/node1/memory/booted.json");
     run.ok("down released-vm");
-    run.finish("json-keys-memory");
+    run.finish("memory");
 }

@@ -69,7 +69,7 @@ impl Scenario {
         let files = image::tiny(&self.world.state, "released").unwrap();
         let names = [&files.metadata, &files.rootfs].map(|path| path.file_name().unwrap().to_str().unwrap());
         for (path, name) in [&files.metadata, &files.rootfs].into_iter().zip(names) {
-            self.ok(&format!("cp {} {CLUSTER}/node1:/root/{name}", path.display()));
+            self.ok(&format!("node cp {} {CLUSTER}/node1:/root/{name}", path.display()));
         }
         let import = format!("incus image import /root/{} /root/{} --alias tiny", names[0], names[1]);
         assert_eq!(self.on_node(&import).code, 0);
@@ -81,7 +81,7 @@ impl Scenario {
 }
 
 #[stead_test(engine, programs("busybox"))]
-fn json_keys_only_grow() {
+fn json_keys_of_incus() {
     crate::common::network::isolate(CLUSTER);
     let machine = "{backend: namespace, disks: [{name: data, size: 1GiB, role: data}]}";
     let networks = "[{name: lan, ipv4: 10.163.0.0/24, nat: true}]";
@@ -91,15 +91,15 @@ fn json_keys_only_grow() {
     run.json("image show incus-node --json");
     run.json("image show debian-12 --json");
     run.json("up cluster.yaml --dry-run --json");
-    run.json("graph cluster.yaml --json");
+    run.json("net graph cluster.yaml --json");
     run.json("up cluster.yaml --json");
-    run.json(&format!("scale {CLUSTER} 2 --json"));
+    run.json(&format!("cluster scale {CLUSTER} 2 --json"));
     run.json("ls --json");
     run.json(&format!("status {CLUSTER} --json"));
     run.json(&format!("net status {CLUSTER} --json"));
     run.create_instances();
     run.json(&format!("fleet snapshot --cluster {CLUSTER}"));
-    run.json(&format!("inventory --list {CLUSTER}"));
+    run.json(&format!("cluster inventory --list {CLUSTER}"));
     for command in [
         "plan",
         "place db1 -c limits.memory=64MiB",
@@ -136,11 +136,11 @@ fn json_keys_only_grow() {
     run.json("snapshot ls --json");
     run.json(&format!("snapshot restore {CLUSTER} first --dry-run --json"));
     run.ok(&format!("down {CLUSTER}"));
-    run.finish("json-keys");
+    run.finish("incus");
 }
 
 #[stead_test(engine, uses(Kubernetes), long)]
-fn json_keys_of_kubernetes_only_grow() {
+fn json_keys_of_kubernetes() {
     let file = "image: kubernetes-node\nnodes: 1\nmachine: {backend: namespace}\n\
                 networks: [{name: lan, ipv4: 10.163.1.0/24, nat: false}]\n";
     let mut run = Scenario::new(&["kubernetes-node"], "released-kube", file);
@@ -158,14 +158,14 @@ fn json_keys_of_kubernetes_only_grow() {
     run.save_manifest("image-manifest.kubernetes.json", "kubernetes-node");
     run.save_fixture("membership.json", &run.on_node("cat /var/lib/kubernetes/stead.json").stdout);
     run.ok("down released-kube");
-    run.finish("json-keys-kubernetes");
+    run.finish("kubernetes");
 }
 
 #[stead_test(host)]
-fn json_keys_of_bare_metal_only_grow() {
+fn json_keys_of_bare_metal() {
     let file = "image: base\nengine: none\nnodes: [{name: one, mac: '52:54:00:00:00:01'}]\n";
     let mut run = Scenario::new(&["base"], "released-rack", file);
-    let server = Server::start(&run.world, run.command("serve cluster.yaml --listen 127.0.0.1:0"));
+    let server = Server::start(&run.world, run.command("cluster serve cluster.yaml --listen 127.0.0.1:0"));
     let served = run.world.state.join("metal/clusters/released-rack/served.json");
     eventually("the server has loaded the cluster", || served.exists());
     drop(server);
@@ -178,5 +178,5 @@ fn json_keys_of_bare_metal_only_grow() {
     ] {
         run.save_fixture_file(name, &format!("metal/clusters/released-rack/{path}"));
     }
-    run.finish("json-keys-metal");
+    run.finish("metal");
 }

@@ -2,7 +2,6 @@
 //!
 //! When a release is being recorded, a scenario also saves its state files as fixtures.
 
-use super::lists::assert_only_grows;
 use crate::common::{CommandOutput, World, decode_output};
 use serde_json::Value;
 use std::{
@@ -114,9 +113,15 @@ impl Scenario {
         self.save_fixture_file(name, &format!("images/blobs/{}", digest.trim().replace(':', "/")));
     }
 
-    /// Compares the collected keys with each release's `list`.
+    /// Asserts that the commands have printed every key of `json_keys/LIST.txt`. `INSTA_UPDATE=always` rewrites that file.
     #[track_caller]
     pub fn finish(self, list: &str) {
-        assert_only_grows(list, &self.paths);
+        let path = format!("{}/tests/it/interface/json_keys/{list}.txt", env!("CARGO_MANIFEST_DIR"));
+        if std::env::var("INSTA_UPDATE").is_ok_and(|mode| mode == "always") {
+            fs::write(&path, String::from_iter(self.paths.iter().map(|line| format!("{line}\n")))).unwrap();
+        }
+        let expected = fs::read_to_string(&path).unwrap();
+        let missing = Vec::from_iter(expected.lines().filter(|line| !self.paths.contains(*line)));
+        assert!(self.is_recording() || missing.is_empty(), "these keys are missing:\n{}", missing.join("\n"));
     }
 }

@@ -146,9 +146,9 @@ fn a_cluster_of_a_newer_release_is_refused_and_not_changed() {
             for command in [
                 &["status", name][..],
                 &["down", name],
-                &["scale", name, "1"],
-                &["stop", name, "node1"],
-                &["start", name, "node1"],
+                &["cluster", "scale", name, "1"],
+                &["node", "stop", name, "node1"],
+                &["node", "start", name, "node1"],
             ] {
                 let said = run(state.path(), command);
                 let context = format!("{command:?} with {key} in {newer}: {}", said.stderr);

@@ -23,7 +23,7 @@ impl Kube {
     /// Sets up kubectl for a running cluster.
     pub fn new(w: &World, cluster: &'static str) -> Self {
         let (config, dir) = (w.state.join(format!("kubeconfig-{cluster}")), w.state.join("bin"));
-        fs::write(&config, w.ok(&["kubeconfig", cluster])).unwrap();
+        fs::write(&config, w.ok(&["kubernetes", "kubeconfig", cluster])).unwrap();
         fs::create_dir_all(&dir).unwrap();
         // kubectl is a multi-call binary, so the file name matters.
         let kubectl = dir.join("kubectl");

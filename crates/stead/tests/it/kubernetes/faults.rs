@@ -156,13 +156,13 @@ fn a_cluster_under_faults() {
         let expire = "for f in /var/lib/kubelet/pki/*-current.pem $(find /etc/kubernetes/pki -name '*.crt' ! -name '*ca.crt' \
                       ! -name clients.crt); do cp /run/expired.pem $f; done";
         for node in &names {
-            w.ok(&["cp", source.to_str().unwrap(), &format!("t-kfault/{node}:/run/expired.pem")]);
+            w.ok(&["node", "cp", source.to_str().unwrap(), &format!("t-kfault/{node}:/run/expired.pem")]);
             w.exec("t-kfault", node, &["sh", "-c", expire]);
         }
         thread::scope(|s| {
             for node in &names {
                 let w = &w;
-                s.spawn(move || w.ok(&["reboot", "t-kfault", node]));
+                s.spawn(move || w.ok(&["node", "reboot", "t-kfault", node]));
             }
         });
         w.ok(&["up", &file]);

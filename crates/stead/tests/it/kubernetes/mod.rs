@@ -199,7 +199,7 @@ fn a_control_plane_and_two_workers() {
         }
     });
     parts.run("an external machine can join", || {
-        let command = w.ok(&["token", "t-kube"]);
+        let command = w.ok(&["kubernetes", "token", "t-kube"]);
         let join: Vec<&str> = command.split_whitespace().collect();
         let dry = ["--dry-run", "--ignore-preflight-errors=all", "--node-name=outside"];
         let output = w.exec("t-kube", "node2", &[&join[..], &dry].concat());
@@ -222,29 +222,29 @@ fn a_control_plane_and_two_workers() {
         kube.ok(&["create", "--validate=false", "-f", &policy]);
         let write = ["create", "clusterrolebinding", "probe", "--clusterrole=view", "--dry-run=server"];
         eventually("writes are denied", || kube.run(&write).stderr.contains("frozen"));
-        let result = w.stead(&["kubeconfig", "t-kube"]);
+        let result = w.stead(&["kubernetes", "kubeconfig", "t-kube"]);
         kube.ok(&["delete", "-f", &policy]);
         assert!(result.stdout.contains("client-key-data"), "{}", result.stderr);
     });
     parts.run("a worker is added and removed, and its pods move", || {
-        w.ok(&["scale", "t-kube", "4"]);
+        w.ok(&["cluster", "scale", "t-kube", "4"]);
         assert_eq!(kube.ready(), names(4));
         kube.ok(&["delete", "node", "node4"]);
         eventually("the node registers again", || kube.ready() == names(4));
         let lone = r#"{"spec": {"nodeName": "node4"}}"#;
         kube.ok(&["run", "lone", "--image=localhost/toolbox:1", "--overrides", lone]);
-        let refused = w.stead(&["scale", "t-kube", "3"]);
+        let refused = w.stead(&["cluster", "scale", "t-kube", "3"]);
         assert!(refused.code == 1 && refused.stderr.contains("pod default/lone"), "{refused:?}");
         // The refusal has no later effect, and also holds while the node is stopped.
         assert!(!w.ok(&["up", "t-kube", "--dry-run"]).contains("delete"));
-        w.ok(&["stop", "t-kube", "node4", "--kill"]);
-        let refused = w.stead(&["scale", "t-kube", "3"]);
+        w.ok(&["node", "stop", "t-kube", "node4", "--kill"]);
+        let refused = w.stead(&["cluster", "scale", "t-kube", "3"]);
         assert!(refused.code == 1 && refused.stderr.contains("pod default/lone"), "{refused:?}");
         w.ok(&["up", "t-kube"]);
         kube.ok(&["delete", "pod", "lone", "--now"]);
         kube.ok(&["scale", "deployment/hello", "--replicas=6"]);
         kube.ok(&["rollout", "status", "deployment/hello", "--timeout=120s"]);
-        w.ok(&["scale", "t-kube", "3"]);
+        w.ok(&["cluster", "scale", "t-kube", "3"]);
         assert_eq!(kube.ready(), names(3));
         eventually("all replicas run on the remaining nodes", || kube.replicas("hello").len() == 6);
     });
@@ -277,7 +277,7 @@ fn a_control_plane_and_two_workers() {
         thread::scope(|s| {
             for node in names(3) {
                 let w = &w;
-                s.spawn(move || w.ok(&["reboot", "t-kube", &node]));
+                s.spawn(move || w.ok(&["node", "reboot", "t-kube", &node]));
             }
         });
         w.ok(&["up", &file]);
@@ -419,7 +419,7 @@ fn clusters_by_kubeadm() {
     let ask = |node: &str, path: &str, text: &str| {
         let source = w.state.join("asked");
         fs::write(&source, text).unwrap();
-        w.ok(&["cp", source.to_str().unwrap(), &format!("t-bare/{node}:{path}")]);
+        w.ok(&["node", "cp", source.to_str().unwrap(), &format!("t-bare/{node}:{path}")]);
     };
     let on = |cluster: &str, node: &str, command: &[&str]| {
         let admin = ["env", "KUBECONFIG=/etc/kubernetes/admin.conf"];
@@ -476,7 +476,7 @@ fn clusters_by_kubeadm() {
     });
     parts.run("another machine joins with a token and runs pods", || {
         plug_together("t-kubeadm", "t-bare");
-        let command = w.ok(&["token", "t-kubeadm"]);
+        let command = w.ok(&["kubernetes", "token", "t-kubeadm"]);
         let words: Vec<&str> = command.split_whitespace().collect();
         let ["kubeadm", "join", endpoint, "--token", token, "--discovery-token-ca-cert-hash", hash] = words[..] else {
             panic!("{command}")

@@ -134,7 +134,7 @@ fn pods_end_in_order_and_leave_the_host_alone() {
     parts.run("pods terminate in order without the API server", || {
         let cut = "add table ip cut; add chain ip cut c { type filter hook output priority 0; }; add rule ip cut c tcp dport 6444 drop";
         w.exec(CLUSTER, "node1", &["nft", cut]);
-        w.ok(&["stop", CLUSTER, "node1"]);
+        w.ok(&["node", "stop", CLUSTER, "node1"]);
         assert_eq!(fs::read_to_string(shared.join("log")).unwrap(), "hook\nmain\nsecond\nfirst\ncritical\n");
         assert_eq!(fs::read_to_string(shared.join("request")).unwrap(), "GET /quit HTTP/1.1\r\n");
         eventually("the loop device is detached", || volume_locks() == 0);

@@ -139,14 +139,14 @@ fn pods_have_faults_and_return_after_resets_and_losses() {
     let operator = format!("{REACH_API} || exit 1; exec host-name serve");
     let create = ["create", "deployment", "operator", "--replicas", "3", "--image", "localhost/toolbox:1"];
     kube.ok(&[&create[..], &["--", "sh", "-c", &operator]].concat());
-    w.ok(&["wait", CLUSTER]);
+    w.ok(&["cluster", "wait", CLUSTER]);
     let before = restarts(&kube);
     w.ok(&["snapshot", "create", CLUSTER, "installed", "--no-restart"]);
 
     parts.run("after a reset, no pod starts before it can reach the API server", || {
         for _ in 0..2 {
             w.ok(&["snapshot", "restore", CLUSTER, "installed"]);
-            w.ok(&["wait", CLUSTER]);
+            w.ok(&["cluster", "wait", CLUSTER]);
             let after = restarts(&kube);
             assert!(before.iter().all(|(pod, count)| after[pod] == count + 1), "{before:?} {after:?}");
         }

@@ -189,7 +189,7 @@ fn the_api_address_moves_to_a_healthy_control_plane() {
     eventually("all nodes are ready", || {
         kube.run(&["wait", "--for=condition=Ready", "nodes", "--all"]).code == 0
     });
-    w.ok(&["stop", "t-vip", second]);
+    w.ok(&["node", "stop", "t-vip", second]);
     await_holder(second);
     w.down("t-vip");
 }

@@ -147,7 +147,7 @@ fn nodes_pull_from_mirrors_and_private_registries() {
     });
     parts.run("no password is printed or put in a support bundle", || {
         let bundle = w.state.join("bundle.tar.gz");
-        with_proxy(&w, "", &["support-bundle", "t-kpull", "--output", bundle.to_str().unwrap()]);
+        with_proxy(&w, "", &["cluster", "support-bundle", "t-kpull", "--output", bundle.to_str().unwrap()]);
         let contents = succeed(Command::new("tar").arg("-xOf").arg(&bundle));
         assert!(contents.contains(PRIVATE));
         for text in [

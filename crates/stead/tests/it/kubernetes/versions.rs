@@ -111,7 +111,7 @@ fn a_missing_image_is_downloaded_and_compiled_only_if_that_fails() {
     let is_compiled = || w.exec(c, "node1", &["ls", "/usr/bin"]).contains("kube-control-plane");
     expect(create(), 0, "is up");
     assert!(!is_compiled());
-    w.ok(&["wait", c]);
+    w.ok(&["cluster", "wait", c]);
     w.down(c);
     w.ok(&[
         "up",
@@ -280,7 +280,7 @@ fn a_changed_component_is_replaced_without_restarting_the_nodes() {
         assert_eq!((nodes.map(build_on), others()), (["third"; 2].map(String::from), before.clone()));
     });
     parts.run("the replacement survives a reboot", || {
-        w.ok(&["reboot", c, "node2"]);
+        w.ok(&["node", "reboot", c, "node2"]);
         assert_ne!(others()["node2"], before["node2"]);
         eventually("kube-proxy has started", || !build_on("node2").is_empty());
         assert_eq!(build_on("node2"), "third");

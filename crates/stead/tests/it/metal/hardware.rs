@@ -54,7 +54,10 @@ fn a_small_pc_with_a_flat_battery_boots_from_its_sd_card() {
         ),
     );
     let lan = Lan::new("t-card");
-    drop(Server::start(&w, stead_in_netns(&w, lan.name, &["serve", &file, "--listen", Lan::SERVER])));
+    drop(Server::start(
+        &w,
+        stead_in_netns(&w, lan.name, &["cluster", "serve", &file, "--listen", Lan::SERVER]),
+    ));
     let (spec, card) = (path("metal/clusters/t-card/nodes/one/spec/node.json"), path("card.raw"));
     let arguments =
         format!("{KERNEL_ARGUMENTS} sdhci.debug_quirks2=2 iTCO_wdt.heartbeat=20 stead.watchdog=on");
@@ -115,7 +118,10 @@ fn a_nic_that_appears_late_is_configured() {
         "name: t-late\nimage: base\nnodes: [{name: one, mac: '52:54:00:00:00:01', macs: {late: '52:54:00:00:01:01'}}]\n\
          networks: [{name: lan, ipv4: 10.99.0.0/24}, {name: late, ipv4: 10.98.0.0/24}]\n",
     );
-    drop(Server::start(&w, stead_in_netns(&w, lan.name, &["serve", &file, "--listen", Lan::SERVER])));
+    drop(Server::start(
+        &w,
+        stead_in_netns(&w, lan.name, &["cluster", "serve", &file, "--listen", Lan::SERVER]),
+    ));
     let (spec, disk) = (path("metal/clusters/t-late/nodes/one/spec/node.json"), path("disk.raw"));
     w.ok(&["image", "disk", "base", "--output", &disk, "--spec", &spec, "--cmdline", KERNEL_ARGUMENTS]);
     let option = format!("unix:{},server=on,wait=off", path("monitor"));
@@ -139,7 +145,8 @@ fn serve_with_proxy_dhcp(w: &World, lan: &Lan) -> Server {
     let specs = w.state.join("specs");
     fs::create_dir(&specs).unwrap();
     fs::write(specs.join("52-54-00-00-00-01.json"), IDLE).unwrap();
-    let serve = ["serve", specs.to_str().unwrap(), "--image", "base", "--listen", Lan::SERVER, "--json"];
+    let serve =
+        ["cluster", "serve", specs.to_str().unwrap(), "--image", "base", "--listen", Lan::SERVER, "--json"];
     let serve = [&serve[..], &["--cmdline", KERNEL_ARGUMENTS, "--tftp", "--proxy-dhcp", "lan"]].concat();
     Server::start(w, stead_in_netns(w, lan.name, &serve))
 }
@@ -170,7 +177,7 @@ fn a_netbooted_machine_gets_the_time_and_powers_off() {
         "t-time",
         &format!("name: t-time\n{}networks: [{{name: lan, ipv4: 10.99.0.0/24}}]\n", super::RACK),
     );
-    let serve = ["serve", &file, "--listen", Lan::SERVER, "--cmdline", KERNEL_ARGUMENTS];
+    let serve = ["cluster", "serve", &file, "--listen", Lan::SERVER, "--cmdline", KERNEL_ARGUMENTS];
     let _server = Server::start(&w, stead_in_netns(&w, lan.name, &serve));
     let disk = w.state.join("disk.raw");
     File::create(&disk).unwrap().set_len(1 << 30).unwrap();

@@ -240,6 +240,7 @@ fn a_machine_gets_image_and_spec_over_the_network() {
     fs::write(specs.join("52-54-00-00-00-01.json"), r#"{"schema":1,"cluster":"c","name":"n1"}"#).unwrap();
     let listen = "127.0.0.1:0";
     let serve = [
+        "cluster",
         "serve",
         specs.to_str().unwrap(),
         "--image",
@@ -298,8 +299,18 @@ fn state_avoids_reserved_disks_and_a_late_data_disk_is_awaited() {
     let serve = |wait_s: u32| {
         let words = format!("{KERNEL_ARGUMENTS} stead.disk_wait={wait_s}");
         let dir = specs.to_str().unwrap();
-        let serve =
-            ["serve", dir, "--image", "base", "--listen", "127.0.0.1:0", "--every-time", "--cmdline", &words];
+        let serve = [
+            "cluster",
+            "serve",
+            dir,
+            "--image",
+            "base",
+            "--listen",
+            "127.0.0.1:0",
+            "--every-time",
+            "--cmdline",
+            &words,
+        ];
         Server::start(&w, w.command(&serve))
     };
     let path = |serial: &str| w.state.join(format!("{serial}.raw"));
@@ -351,8 +362,9 @@ fn a_refused_server_changes_nothing() {
         let engine = if more.starts_with("kubernetes") { "kubernetes" } else { "none" };
         w.file("t-refused", &format!("name: t-refused\n{}{more}", RACK.replace("none", engine)))
     };
-    let serve =
-        |file: &str, more: &[&str]| w.stead(&[&["serve", file, "--listen", "127.0.0.1:0"], more].concat());
+    let serve = |file: &str, more: &[&str]| {
+        w.stead(&[&["cluster", "serve", file, "--listen", "127.0.0.1:0"], more].concat())
+    };
     for (more, options, expected) in [
         ("kubernetes: {version: v1.34.3}", &[][..], "kubernetes.version: is not supported on bare metal"),
         ("", &["--cmdline", "quiet\nshell"], "kernel arguments"),
@@ -366,8 +378,10 @@ fn a_refused_server_changes_nothing() {
     }
 
     let file = rack("machine: {kernel_arguments: [quiet], disks: [{name: WD-1, size: 1GiB}]}");
-    let server =
-        Server::start(&w, w.command(&["serve", &file, "--listen", "127.0.0.1:0", "--cmdline", "last"]));
+    let server = Server::start(
+        &w,
+        w.command(&["cluster", "serve", &file, "--listen", "127.0.0.1:0", "--cmdline", "last"]),
+    );
     let arguments = "stead.disk=other:WD-1:1073741824 quiet last\n";
     let script = server.get("/machine/52-54-00-00-00-01");
     assert!(script.contains(&format!("stead.state=new {arguments}")), "{script}");
@@ -384,7 +398,7 @@ fn a_refused_server_changes_nothing() {
 
     // For an existing bare-metal cluster, an unsupported key causes only a warning.
     let file = rack("machine: {cpus: 2, kernel_arguments: [quiet], disks: [{name: WD-1, size: 1GiB}]}");
-    drop(Server::start(&w, w.command(&["serve", &file, "--listen", "127.0.0.1:0"])));
+    drop(Server::start(&w, w.command(&["cluster", "serve", &file, "--listen", "127.0.0.1:0"])));
 
     // Boot media get the same kernel arguments, which are read from the `node.cmdline` file next to the spec.
     let pxe = w.state.join("pxe");
@@ -424,9 +438,12 @@ fn nodes_are_not_dialled_through_the_default_route() {
     };
     let file =
         w.file("t-route", &format!("name: t-route\n{RACK}networks: [{{name: lan, ipv4: 10.98.0.0/24}}]\n"));
-    drop(Server::start(&w, stead_in_netns(&w, host.0, &["serve", &file, "--listen", "127.0.0.1:0"])));
+    drop(Server::start(
+        &w,
+        stead_in_netns(&w, host.0, &["cluster", "serve", &file, "--listen", "127.0.0.1:0"]),
+    ));
     let exec = ["exec", "-T", "t-route", "one", "--", "true"];
-    for arguments in [&exec[..], &["logs", "t-route", "one"], &["reboot", "t-route", "one"]] {
+    for arguments in [&exec[..], &["logs", "t-route", "one"], &["node", "reboot", "t-route", "one"]] {
         assert!(!dials(arguments, ""), "{arguments:?}");
     }
     assert!(dials(&exec, "10.98.0.0/24"));
@@ -545,7 +562,10 @@ fn a_new_image_stays_unless_its_kernel_panics() {
     );
     let lan = Lan::new("t-disk");
     // Run the server only to generate the node's spec. The machine boots from disk.
-    drop(Server::start(&w, stead_in_netns(&w, lan.name, &["serve", &file, "--listen", Lan::SERVER])));
+    drop(Server::start(
+        &w,
+        stead_in_netns(&w, lan.name, &["cluster", "serve", &file, "--listen", Lan::SERVER]),
+    ));
     let spec = w.state.join("metal/clusters/t-disk/nodes/one/spec/node.json");
     let disk = w.state.join("disk.raw");
     let (spec, to) = (spec.to_str().unwrap(), disk.to_str().unwrap());
@@ -555,9 +575,9 @@ fn a_new_image_stays_unless_its_kernel_panics() {
     wait::within(wait::EMULATED, "the agent responds", || {
         stead(&["exec", "-T", "t-disk", "one", "--", "true"]).code == 0
     });
-    let stays = stead(&["reboot", "t-disk", "one", "--image", "test-new"]);
+    let stays = stead(&["node", "reboot", "t-disk", "one", "--image", "test-new"]);
     assert_eq!(stays.code, 0, "{stays:?}");
-    let given_up = stead(&["reboot", "t-disk", "one", "--image", "test-panics"]);
+    let given_up = stead(&["node", "reboot", "t-disk", "one", "--image", "test-panics"]);
     assert!(given_up.code == 1 && given_up.stderr.contains("rolled back to test-new"), "{given_up:?}");
 
     // `up` needs no server to return the disk to the image of the cluster file, but it cannot change the spec.
@@ -612,6 +632,7 @@ fn firmware_finds_its_server_by_proxy_dhcp_and_tftp() {
     fs::create_dir(&specs).unwrap();
     fs::write(specs.join("52-54-00-00-00-01.json"), IDLE).unwrap();
     let serve = [
+        "cluster",
         "serve",
         specs.to_str().unwrap(),
         "--image",

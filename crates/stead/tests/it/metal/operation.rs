@@ -26,12 +26,15 @@ fn a_rack_is_listed_and_planned_but_not_deleted() {
         "t-listed",
         &format!("name: t-listed\n{}networks: [{{name: lan, ipv4: 10.99.0.0/24}}]\n", super::RACK),
     );
-    drop(Server::start(&w, stead_in_netns(&w, lan.name, &["serve", &file, "--listen", Lan::SERVER])));
+    drop(Server::start(
+        &w,
+        stead_in_netns(&w, lan.name, &["cluster", "serve", &file, "--listen", Lan::SERVER]),
+    ));
     let listed = &json(&w, &lan, &["ls", "--json"])[0];
     assert!(listed["name"] == "t-listed" && listed["running"] == 0, "{listed}");
     let node = &json(&w, &lan, &["status", "--json"])["nodes"][0];
     assert!(node["phase"] == "unreachable" && node["backend"] == "metal", "{node}");
-    assert_eq!(json(&w, &lan, &["inventory", "t-listed"])["nodes"]["hosts"][0], "one.t-listed");
+    assert_eq!(json(&w, &lan, &["cluster", "inventory", "t-listed"])["nodes"]["hosts"][0], "one.t-listed");
     for target in [&file[..], "t-listed"] {
         let plan = json(&w, &lan, &["up", target, "--dry-run", "--json"]);
         assert!(plan["network"] == "keep" && plan["nodes"][0]["action"] == "start", "{plan}");
@@ -40,7 +43,7 @@ fn a_rack_is_listed_and_planned_but_not_deleted() {
     let other = |name: &str, text: String| w.file(name, &text);
     for (arguments, expected) in [
         (&["down", "t-listed"][..], "cannot delete the disks"),
-        (&["scale", "t-listed", "2"], "lists"),
+        (&["cluster", "scale", "t-listed", "2"], "lists"),
         (&["net", "status", "t-listed"], "no access to its links"),
         (
             &["up", &other("vm", text.clone() + "machine: {backend: qemu}")],
@@ -54,7 +57,10 @@ fn a_rack_is_listed_and_planned_but_not_deleted() {
             &["up", &other("count", "name: n\nimage: base\nnodes: 2\nmachine: {backend: metal}".into())],
             "`mac`",
         ),
-        (&["save", "t-listed", &w.state.join("saved").to_string_lossy()], "no access to its disks"),
+        (
+            &["cluster", "save", "t-listed", &w.state.join("saved").to_string_lossy()],
+            "no access to its disks",
+        ),
     ] {
         let refused = stead(&w, &lan, arguments);
         assert!(refused.code == 2 && refused.stderr.contains(expected), "{refused:?}");
@@ -79,12 +85,17 @@ fn the_server_follows_its_file_but_keeps_addresses() {
         w.file("t-reload", &format!("name: t-reload\nimage: base\n{networks}\nnodes:\n{nodes}"))
     };
     let file = write(&[1]);
-    let failed =
-        stead(&w, &lan, &["serve", &file, "--listen", Lan::SERVER, "--tftp", "--proxy-dhcp", "nosuch"]);
+    let failed = stead(
+        &w,
+        &lan,
+        &["cluster", "serve", &file, "--listen", Lan::SERVER, "--tftp", "--proxy-dhcp", "nosuch"],
+    );
     assert!(failed.code == 2 && failed.stderr.contains("no interface \"nosuch\""), "{failed:?}");
     assert_eq!(json(&w, &lan, &["ls", "--json"]), serde_json::json!([]));
-    let mut server =
-        Server::start(&w, stead_in_netns(&w, lan.name, &["serve", &file, "--listen", Lan::SERVER]));
+    let mut server = Server::start(
+        &w,
+        stead_in_netns(&w, lan.name, &["cluster", "serve", &file, "--listen", Lan::SERVER]),
+    );
     let boots = |n: u32| {
         let url = format!("http://{}/machine/52-54-00-00-00-0{n}", Lan::SERVER);
         let script = super::in_netns(lan.name, "curl").args(["-s", "--noproxy", "*", &url]).output().unwrap();
@@ -107,7 +118,7 @@ fn the_server_follows_its_file_but_keeps_addresses() {
     eventually("the removed machine is unknown", || !boots(2));
 
     drop(server);
-    let serve = ["serve", &write(&[2, 1]), "--listen", Lan::SERVER, "--snp"];
+    let serve = ["cluster", "serve", &write(&[2, 1]), "--listen", Lan::SERVER, "--snp"];
     let mut server = Server::start(&w, stead_in_netns(&w, lan.name, &serve));
     server.expect_note("the address of n1 changes from 10.99.0.2 to 10.99.0.3");
     let url = format!("http://{}/ipxe.efi", Lan::SERVER);
@@ -129,7 +140,7 @@ fn gc_keeps_the_image_of_a_rack() {
     w.ok(&["image", "save", "base", "-o", &archive]);
     ok(&["image", "import", &archive]);
     let file = w.file("rack", &format!("name: t-rack-gc\n{}", super::RACK));
-    drop(Server::start(&w, own(&["serve", &file, "--listen", Lan::SERVER])));
+    drop(Server::start(&w, own(&["cluster", "serve", &file, "--listen", Lan::SERVER])));
     let kept =
         || serde_json::from_str::<Value>(&ok(&["image", "gc", "--json"])).unwrap()["kept"].as_u64().unwrap();
     let before = kept();
@@ -155,7 +166,7 @@ fn a_rack_gets_no_defaults_of_virtual_networks() {
     );
     drop(Server::start(
         &w,
-        stead_in_netns(&w, lan.name, &["serve", &w.file("rack", &text), "--listen", Lan::SERVER]),
+        stead_in_netns(&w, lan.name, &["cluster", "serve", &w.file("rack", &text), "--listen", Lan::SERVER]),
     ));
     let read =
         |name| fs::read_to_string(w.state.join("metal/clusters/t-wired/nodes/n1/spec").join(name)).unwrap();

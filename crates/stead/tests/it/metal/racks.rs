@@ -63,7 +63,8 @@ impl<'a> Rack<'a> {
     }
 
     fn serve(&self, file: &str) -> Server {
-        let serve = ["serve", file, "--listen", Lan::SERVER, "--cmdline", KERNEL_ARGUMENTS, "--json"];
+        let serve =
+            ["cluster", "serve", file, "--listen", Lan::SERVER, "--cmdline", KERNEL_ARGUMENTS, "--json"];
         Server::start(self.w, stead_in_netns(self.w, self.lan.name, &serve))
     }
 
@@ -148,7 +149,7 @@ fn an_incus_rack_forms_by_itself_and_is_updated_and_scaled() {
         refused.code == 2 && refused.stderr.contains("start `stead cluster serve FILE --state-dir "),
         "{refused:?}"
     );
-    rack.ok(&["scale", "t-rack", "1"]);
+    rack.ok(&["cluster", "scale", "t-rack", "1"]);
     assert_eq!(rack.sh(1, "incus cluster list -f csv -c n").trim(), "n1");
     rack.machines.borrow_mut().get_mut(&2).unwrap().wait_for_reboot();
     w.ok(&["image", "rm", &next]);
@@ -167,7 +168,7 @@ impl Api {
 
     fn connect(rack: &Rack<'_>) -> Self {
         let name = rack.lan.name;
-        let printed = stead(rack.w, &rack.lan, &["kubeconfig", name]);
+        let printed = stead(rack.w, &rack.lan, &["kubernetes", "kubeconfig", name]);
         assert_eq!(printed.code, 0, "{}", printed.stderr);
         let config: Value = stead_model::text::from_yaml("kubeconfig", &printed.stdout).unwrap();
         let (cluster, user) = (&config["clusters"][0]["cluster"], &config["users"][0]["user"]);

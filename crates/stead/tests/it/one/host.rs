@@ -213,7 +213,7 @@ impl Host<'_> {
     /// Copies a local file to the node.
     pub fn put(&self, from: &Path, to: &str) {
         let to = format!("{}/{}:{to}", self.cluster, self.node);
-        self.world.ok(&["cp", from.to_str().unwrap(), &to]);
+        self.world.ok(&["node", "cp", from.to_str().unwrap(), &to]);
     }
     /// Creates a VM's directory and root disk.
     pub fn prepare(&self, vm: u32) {

@@ -88,7 +88,7 @@ fn debian_package_gives_clusters() {
         root.sh("dpkg --install stead.deb; dpkg --purge stead; test ! -e /usr/bin/stead; dpkg --install stead.deb");
         assert_eq!(root.sh(&boot), started, "node1 was restarted");
         // The node's supervisor is still the process of the deleted executable.
-        root.sh(&format!("stead reboot {dev} node3"));
+        root.sh(&format!("stead node reboot {dev} node3"));
         assert_incus_runs(&root, &dev);
     });
     if is_long_run() {

@@ -137,8 +137,8 @@ impl OldCluster {
         assert_eq!(world.exec(name, "node2", &["hostname"]), "node2\n");
         assert!(world.ok(&["logs", name, "node2"]).contains("agent listening"));
         let back = world.state.join("copied");
-        world.ok(&["cp", &self.file, &format!("{name}/node1:/root/copied")]);
-        world.ok(&["cp", &format!("{name}/node1:/root/copied"), back.to_str().unwrap()]);
+        world.ok(&["node", "cp", &self.file, &format!("{name}/node1:/root/copied")]);
+        world.ok(&["node", "cp", &format!("{name}/node1:/root/copied"), back.to_str().unwrap()]);
         assert_eq!(fs::read(back).unwrap(), fs::read(&self.file).unwrap());
         let snapshot = world.ok(&["fleet", "snapshot", "--cluster", name]);
         assert!(snapshot.contains("\"c1\""), "{snapshot}");
@@ -160,19 +160,19 @@ impl OldCluster {
     /// Adds a member, moves the instance to it, and removes the member again.
     fn scale(&self) {
         let (world, name) = (&self.world, self.name.as_str());
-        world.ok(&["scale", name, "3"]);
+        world.ok(&["cluster", "scale", name, "3"]);
         for args in [&["stop", "--force", "c1"][..], &["move", "c1", "--target", "node3"], &["start", "c1"]] {
             let said = world.client(name, args).unwrap();
             assert!(said.code == 0, "incus {args:?}: {}", said.stderr);
         }
-        world.ok(&["scale", name, "2"]);
+        world.ok(&["cluster", "scale", name, "2"]);
         assert_eq!(self.boot_ids().len(), 2);
         self.assert_healthy();
     }
 
     fn reboot(&self) {
         let before = self.boot_ids();
-        self.world.ok(&["reboot", &self.name, "node2"]);
+        self.world.ok(&["node", "reboot", &self.name, "node2"]);
         self.assert_healthy();
         assert_ne!(self.boot_ids()[1], before[1]);
     }

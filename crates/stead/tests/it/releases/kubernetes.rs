@@ -48,9 +48,9 @@ fn a_kubernetes_cluster_is_upgraded() {
             assert_whole();
         });
         parts.run(&format!("{commit}: a worker joins and leaves with the old image"), || {
-            world.ok(&["scale", NAME, "3"]);
+            world.ok(&["cluster", "scale", NAME, "3"]);
             assert_eq!(kube.ready().len(), 3);
-            world.ok(&["scale", NAME, "2"]);
+            world.ok(&["cluster", "scale", NAME, "2"]);
             assert_whole();
         });
         parts.run(&format!("{commit}: rolling up"), || {

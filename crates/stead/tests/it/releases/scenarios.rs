@@ -1,4 +1,4 @@
-//! The seeds, histories and shrunk scenarios of a release keep their meaning.
+//! The histories and shrunk scenarios of a release keep their meaning.
 
 use super::{Upgrade, commits_since_0_3};
 use crate::{
@@ -7,36 +7,15 @@ use crate::{
 };
 use serde_json::Value;
 use std::fs;
-use stead_testkit::{parts::Parts, released::first_loss, stead_test};
-
-/// Values of `random`. Together they use every key of 0.3.0, and every kind except `clock`, which needs VMs.
-const RANDOM: [&str; 4] = [
-    "{kinds: [partition, power-cut, pause]}",
-    "{kinds: [power-cut, pause, partition, kill, lose, delay, loss], service: app, keep: one, for: 4s}",
-    "{kinds: [power-cut], nodes: [node1, node3], keep: none, for: 3s}",
-    "{kinds: [lose, delay], keep: majority}",
-];
+use stead_testkit::{parts::Parts, stead_test};
 
 #[stead_test(host, long, inputs("releases"))]
-fn seeds_histories_and_scenarios_keep_their_meaning() {
+fn histories_and_scenarios_keep_their_meaning() {
     let mut parts = Parts::new();
     for commit in commits_since_0_3() {
         let world = World::new(&["base"]);
         let upgrade = Upgrade::prepare(&world, &commit, "base");
         world.file("cluster", &format!("name: rel-test\n{CLUSTER}"));
-
-        parts.run(&format!("{commit}: a seed gives the same faults"), || {
-            for random in RANDOM {
-                let text = TEST.replace("duration: 2s", &format!("duration: 60s\nrandom: {random}"));
-                let file = world.file("random", &text);
-                let dry_run = ["test", &file, "--dry-run", "--seeds", "50", "--json"];
-                let old: Value = serde_json::from_str(&upgrade.old(&dry_run)).unwrap();
-                let new: Value = serde_json::from_str(&world.ok(&dry_run)).unwrap();
-                assert_eq!(first_loss(&old, &new), None, "{random}");
-                // A longer schedule would lose nothing.
-                assert_eq!(first_loss(&new, &old), None, "{random}");
-            }
-        });
 
         let file = world.file("failing", TEST);
         let old = decode_output(upgrade.old_command(&["test", &file, "--json"]).output().unwrap());

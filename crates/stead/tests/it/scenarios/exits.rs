@@ -19,7 +19,8 @@ fn instances(image: &str, client: &str) {
     let machine = "{backend: namespace, disks: [{name: data, size: 2GiB, role: data}]}";
     bench.w.file("cluster", &format!("name: exits\nimage: {image}\nnodes: 1\nmachine: {machine}\n"));
     let shown: Value = serde_json::from_str(&bench.w.ok(&["image", "show", "debian-12", "--json"])).unwrap();
-    let copy = |part: &str| format!("stead cp {} $STEAD_CLUSTER/node1:/run/{part}", shown["paths"][part]);
+    let copy =
+        |part: &str| format!("stead node cp {} $STEAD_CLUSTER/node1:/run/{part}", shown["paths"][part]);
     let create = format!(
         "{client} image import /run/metadata /run/rootfs --alias debian && for name in killed crashes; do \
          {client} init debian $name -c 'raw.lxc=lxc.init.cmd=/usr/bin/perl /init.pl' </dev/null && \

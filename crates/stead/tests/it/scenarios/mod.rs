@@ -126,7 +126,7 @@ fn runs_pass_only_if_they_prove_something() {
     parts.run("seeds_start_from_one_set_up", || {
         let text = "
 setup:
-  - run: echo once >>count && stead cp client.pl $STEAD_CLUSTER/tester1:/root/
+  - run: echo once >>count && stead node cp client.pl $STEAD_CLUSTER/tester1:/root/
 workload: [{run: perl client.pl, node: tester1}, {tcp: 'node2:7000', timeout: 1min}]
 duration: 4s
 random: {kinds: [partition], keep: one, for: 2s}

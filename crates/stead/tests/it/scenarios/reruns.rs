@@ -19,7 +19,7 @@ fn a_set_up_is_repeated_only_if_an_input_has_changed() {
     fs::create_dir(bench.w.state.join("project")).unwrap();
     write("cluster.yaml", &CLUSTER.replace("node: 2, tester: 1", "node: $(count)"));
     write("client.pl", super::CLIENT);
-    write("install.sh", "stead cp value $STEAD_CLUSTER/node1:/root/value");
+    write("install.sh", "stead node cp value $STEAD_CLUSTER/node1:/root/value");
     write("value", "first");
     write(
         "test.yaml",

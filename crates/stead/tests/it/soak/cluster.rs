@@ -72,17 +72,17 @@ impl<'a> Cluster<'a> {
                 format!("up {name}")
             }
             Command::Up => format!("up {}", self.file),
-            Command::Scale(nodes) => format!("scale {name} {nodes}"),
-            Command::Stop(n) => format!("stop {name} node{n}"),
-            Command::Start(n) => format!("start {name} node{n}"),
-            Command::Reset(n) => format!("reset {name} node{n}"),
-            Command::Reboot(n) => format!("reboot {name} node{n}"),
+            Command::Scale(nodes) => format!("cluster scale {name} {nodes}"),
+            Command::Stop(n) => format!("node stop {name} node{n}"),
+            Command::Start(n) => format!("node start {name} node{n}"),
+            Command::Reset(n) => format!("node reset {name} node{n}"),
+            Command::Reboot(n) => format!("node reboot {name} node{n}"),
             Command::Shutdown => format!("down {name} --keep-disks"),
             Command::Down => format!("down {name} --if-exists"),
             Command::CreateSnapshot => format!("snapshot create {name} {SNAPSHOT}"),
             Command::RestoreSnapshot => format!("snapshot restore {name} {SNAPSHOT}"),
             Command::DeleteSnapshot => format!("snapshot rm {SNAPSHOT}"),
-            Command::PowerCut(n) => format!("stop {name} node{n} --kill"),
+            Command::PowerCut(n) => format!("node stop {name} node{n} --kill"),
             Command::Pause(n) => format!("fault {name} --node node{n} --pause"),
             Command::Partition(n) => format!("fault {name} --partition node{n}"),
             Command::Heal => format!("heal {name}"),
@@ -147,7 +147,7 @@ impl<'a> Cluster<'a> {
         for node in evacuated.filter(|_| self.subject.workloads != Workloads::Pods) {
             self.attempt(&format!("fleet restore {} --cluster {name}", node["name"].as_str().unwrap()))?;
         }
-        self.attempt(&format!("wait {name} --timeout 3min"))?;
+        self.attempt(&format!("cluster wait {name} --timeout 3min"))?;
         if self.subject.has_opennebula_vm {
             opennebula::resume(self.w, name)?;
         }
@@ -230,7 +230,7 @@ impl System for Cluster<'_> {
         for _ in self.holders().len()..workloads {
             self.launched += 1;
             if self.subject.launch(self.w, &format!("store{}", self.launched)) {
-                self.w.ok(&["wait", self.subject.name]);
+                self.w.ok(&["cluster", "wait", self.subject.name]);
             }
         }
         let holders = self.holders();

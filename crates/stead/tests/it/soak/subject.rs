@@ -72,7 +72,7 @@ impl Subject {
             Workloads::Instances(client) => {
                 let files = image::tiny(&w.state, "soak").unwrap();
                 for (file, copy) in [(&files.metadata, "metadata"), (&files.rootfs, "rootfs")] {
-                    w.ok(&["cp", file.to_str().unwrap(), &format!("{name}/node1:/tmp/{copy}")]);
+                    w.ok(&["node", "cp", file.to_str().unwrap(), &format!("{name}/node1:/tmp/{copy}")]);
                 }
                 format!(
                     "{client} image info tiny >/dev/null || {client} image import /tmp/metadata /tmp/rootfs --alias tiny

@@ -43,7 +43,6 @@ command_group! {
         Diff(diff::Diff),
         Merge(merge::Merge),
     }
-    const WAS_TOP_LEVEL: bool = true;
 }
 
 /// Options that select the source, patches and configuration of a kernel.

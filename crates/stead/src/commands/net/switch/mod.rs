@@ -23,7 +23,6 @@ command_group! {
         Fault(fault::Fault),
         Partition(partition::Partition),
     }
-    const WAS_TOP_LEVEL: bool = true;
 }
 
 /// Describes the partition, such as `partition: web,db | 3 | all other ports`. Returns `None` if there is none.

@@ -152,7 +152,7 @@ fn three_incus_nodes_run_instances() {
     w.ok(&["up", &file]);
     assert_online(&w, "t-incus", "incus", 3);
     // Scaling in evacuates c2 from node3, and scaling out joins a new member.
-    w.ok(&["scale", "t-incus", "2"]);
+    w.ok(&["cluster", "scale", "t-incus", "2"]);
     assert_online(&w, "t-incus", "incus", 2);
     let place = |w: &World| {
         let s = w.status("t-incus");
@@ -173,7 +173,7 @@ fn three_incus_nodes_run_instances() {
         ["node1", "node2"],
         "the renamed member must have been removed"
     );
-    w.ok(&["scale", "t-incus", "3"]);
+    w.ok(&["cluster", "scale", "t-incus", "3"]);
     assert_online(&w, "t-incus", "incus", 3);
     assert!(w.ok(&["up", &w.file("t-incus", &fs::read_to_string(&file).unwrap())]).contains("nothing to do"));
     w.down("t-incus");
@@ -220,13 +220,13 @@ fn removing_nodes_loses_no_data() {
     let record = || fs::read(w.state.join("clusters/t-leave/cluster.json")).unwrap();
     let before = record();
     incus("storage volume create default precious --target node3");
-    assert!(w.stead(&["scale", "t-leave", "2", "--dry-run"]).stderr.contains("default/precious"));
-    let refused = w.stead(&["scale", "t-leave", "2"]);
+    assert!(w.stead(&["cluster", "scale", "t-leave", "2", "--dry-run"]).stderr.contains("default/precious"));
+    let refused = w.stead(&["cluster", "scale", "t-leave", "2"]);
     assert!(refused.code == 1 && refused.stderr.contains("default/precious"), "{}", refused.stderr);
     assert_eq!([place("c2"), place("p/bound")], ["Running on node3", "Running on node3"]);
     incus("storage volume delete default precious --target node3");
     incus("launch debian-12 passing --target node3 --ephemeral");
-    let refused = w.stead(&["scale", "t-leave", "2"]);
+    let refused = w.stead(&["cluster", "scale", "t-leave", "2"]);
     assert!(refused.code == 1 && refused.stderr.contains("(passing)"), "{}", refused.stderr);
     assert_eq!(place("passing"), "Running on node3");
     incus("delete --force passing");
@@ -235,7 +235,7 @@ fn removing_nodes_loses_no_data() {
         on(node, &["mkdir", "/var/only"]);
     }
     incus("config device add c2 only disk source=/var/only path=/mnt");
-    let refused = w.stead(&["scale", "t-leave", "2"]);
+    let refused = w.stead(&["cluster", "scale", "t-leave", "2"]);
     assert!(
         refused.code == 1 && refused.stderr.contains("c2 cannot run on another member"),
         "{}",
@@ -245,7 +245,7 @@ fn removing_nodes_loses_no_data() {
     assert!(record() == before, "a refused command changed the record");
     assert!(w.ok(&["up", "t-leave"]).contains("nothing to do"));
     incus("config device remove c2 only");
-    w.ok(&["scale", "t-leave", "2"]);
+    w.ok(&["cluster", "scale", "t-leave", "2"]);
     assert_online(&w, "t-leave", "incus", 2);
     assert_eq!(place("p/bound"), "Running on node1");
     assert!(place("c2").starts_with("Running on node"), "{}", place("c2"));
@@ -256,14 +256,14 @@ fn removing_nodes_loses_no_data() {
     let supervisor = state["supervisor_pid"].as_i64().and_then(|pid| Pid::from_raw(pid as i32)).unwrap();
     kill_process(supervisor, Signal::KILL).unwrap();
     eventually("node2 is down", || w.status("t-leave")["nodes"][1]["phase"] == "stopped");
-    let refused = w.stead(&["scale", "t-leave", "1"]);
+    let refused = w.stead(&["cluster", "scale", "t-leave", "1"]);
     // Placement may have moved c2 to either member.
     let names_c1 = ["(c1)", "(c1, c2)"].iter().any(|names| refused.stderr.contains(names));
     assert!(refused.code == 1 && names_c1, "{}", refused.stderr);
     // The same holds while the whole cluster is stopped, which it still is afterwards.
     w.ok(&["down", "t-leave", "--keep-disks"]);
     let before = record();
-    let refused = w.stead(&["scale", "t-leave", "1"]);
+    let refused = w.stead(&["cluster", "scale", "t-leave", "1"]);
     assert!(refused.code == 1 && refused.stderr.contains("(c1"), "{}", refused.stderr);
     assert!(record() == before && w.status("t-leave")["nodes"][0]["phase"] == "stopped");
     w.ok(&["up", "t-leave"]);
@@ -274,7 +274,7 @@ fn removing_nodes_loses_no_data() {
     // The daemon has just started and briefly rejects this request.
     eventually("node2 is evacuated", || w.stead(&evacuate.split(' ').collect::<Vec<_>>()).code == 0);
     assert_eq!(place("c1"), "Stopped on node2");
-    w.ok(&["scale", "t-leave", "1"]);
+    w.ok(&["cluster", "scale", "t-leave", "1"]);
     for name in ["c1", "c2", "p/bound"] {
         assert_eq!(place(name), "Running on node1", "{name}");
     }
@@ -311,7 +311,7 @@ fn an_instance_outlives_the_reboot_of_its_node() {
     w.client("t-keep", &["exec", "c2", "--", "sh", "-c", "echo kept > /root/file"]).unwrap();
     w.client("t-keep", &["config", "set", "c2", "boot.autostart=true"]).unwrap();
     containers::limit_memory(&w, "t-keep", "c2");
-    w.ok(&["reboot", "t-keep", "node2"]);
+    w.ok(&["node", "reboot", "t-keep", "node2"]);
     eventually("node2 is an online member again", || {
         w.status("t-keep")["nodes"][1]["engine"]["state"] == "online"
     });
@@ -329,7 +329,7 @@ fn an_instance_outlives_the_reboot_of_its_node() {
     // All members stop together without killing any instance.
     for (stop, start) in [
         (&["down", "t-keep", "--keep-disks"][..], &["up", &file][..]),
-        (&["stop", "t-keep", "node1", "node2"], &["start", "t-keep", "node1", "node2"]),
+        (&["node", "stop", "t-keep", "node1", "node2"], &["node", "start", "t-keep", "node1", "node2"]),
     ] {
         w.ok(stop);
         let console = fs::read_to_string(w.state.join("clusters/t-keep/nodes/node2/console.log")).unwrap();
@@ -407,7 +407,7 @@ fn five_incus_nodes_have_event_hubs() {
     let hubs = || count_hubs(&w, "t-hubs", "incus");
     w.ok(&["up", &file]);
     assert_eq!(hubs(), 0);
-    w.ok(&["scale", "t-hubs", "5"]);
+    w.ok(&["cluster", "scale", "t-hubs", "5"]);
     assert_online(&w, "t-hubs", "incus", 5);
     assert_eq!(hubs(), 3);
     launch_instances(&w, "t-hubs", ["node4", "node5"]);
@@ -494,7 +494,7 @@ fn check_reconnection(cluster: &str, image: &str, client: &str) {
     };
     // The log shows which members were asked, and whether a heartbeat was requested.
     let restart_node3 = |command: &str| {
-        let output = w.stead(&["--verbose", command, cluster, "node3"]);
+        let output = w.stead(&["--verbose", "node", command, cluster, "node3"]);
         println!("{}", output.stderr);
         assert_eq!(output.code, 0);
     };

@@ -27,7 +27,7 @@ impl Lab {
             serde_json::from_str(&lab.w.ok(&["image", "show", "debian-12", "--json"])).unwrap();
         for part in ["metadata", "rootfs"] {
             let path = shown["paths"][part].as_str().unwrap();
-            lab.w.ok(&["cp", path, &format!("{name}/node1:/root")]);
+            lab.w.ok(&["node", "cp", path, &format!("{name}/node1:/root")]);
             let copy = format!("/root/{}", path.rsplit('/').next().unwrap());
             lab.w.exec(name, "node1", &["mv", &copy, &format!("/root/{part}")]);
         }
@@ -61,7 +61,7 @@ impl Lab {
     /// Restarts nodes without their automatic data disk, so that they lose their engine state. Earlier releases ran
     /// nodes this way.
     fn lose_state(&self, nodes: &[&str]) {
-        self.w.ok(&[&["stop", "--kill", self.name], nodes].concat());
+        self.w.ok(&[&["node", "stop", "--kill", self.name], nodes].concat());
         for node in nodes {
             let dir = self.w.state.join("clusters").join(self.name).join("nodes").join(node);
             let mut machine: Value =
@@ -70,7 +70,7 @@ impl Lab {
             fs::write(dir.join("machine.json"), machine.to_string()).unwrap();
             fs::remove_file(dir.join("disks/state.auto.raw")).unwrap();
         }
-        self.w.ok(&[&["start", self.name], nodes].concat());
+        self.w.ok(&[&["node", "start", self.name], nodes].concat());
     }
 
     fn has_state_in_memory(&self) -> bool {
@@ -97,17 +97,17 @@ impl Lab {
     }
 
     fn survives_restarts(&self) {
-        self.w.ok(&["reboot", self.name, "node2"]);
+        self.w.ok(&["node", "reboot", self.name, "node2"]);
         self.assert_intact("a reboot");
         self.lose_state(&["node2"]);
         let plan: Value = serde_json::from_str(&self.w.ok(&["up", &self.file, "--json"])).unwrap();
         assert_eq!(plan["plan"]["deletes"], serde_json::json!([]), "{plan:#}");
         self.assert_intact("the loss of the engine's state");
         assert!(self.has_state_in_memory());
-        self.w.ok(&["reboot", self.name, "node2"]);
+        self.w.ok(&["node", "reboot", self.name, "node2"]);
         self.assert_intact("the move of the state to a disk");
         assert!(!self.has_state_in_memory());
-        self.w.ok(&["reset", self.name, "node1", "node2"]);
+        self.w.ok(&["node", "reset", self.name, "node1", "node2"]);
         for (from, to) in [("node1", "/1.0?target=node2"), ("node2", "/1.0?target=node1")] {
             self.w.exec(self.name, from, &[self.client, "query", to]);
         }
@@ -121,7 +121,7 @@ fn a_storage_disk_keeps_instances() {
     lab.refuses_to_lose_its_pool();
     lab.survives_restarts();
     lab.run("launch debian-12 job --target node2 --ephemeral");
-    let result = lab.w.stead(&["reboot", lab.name, "node2"]);
+    let result = lab.w.stead(&["node", "reboot", lab.name, "node2"]);
     assert!(
         result.stderr.contains("stopping node2 may delete the ephemeral instance job"),
         "{}",
@@ -159,7 +159,7 @@ fn faults_of_incus_nodes_lose_no_instance() {
     // The container ignores the shutdown signal, so the node stays in `stopping` until the timeout.
     lab.run("config set c1 raw.lxc=lxc.signal.halt=SIGWINCH boot.host_shutdown_timeout=15");
     lab.run("restart --force c1");
-    let mut reboot = w.command(&["reboot", name, "node2"]).stdout(Stdio::null()).spawn().unwrap();
+    let mut reboot = w.command(&["node", "reboot", name, "node2"]).stdout(Stdio::null()).spawn().unwrap();
     let node2 = || w.status(name)["nodes"][1].clone();
     let before = node2()["agent"]["boot_id"].clone();
     eventually("node2 is stopping", || {
@@ -199,12 +199,12 @@ fn a_removal_that_a_stopped_cluster_refuses_changes_nothing() {
         assert!(dir.join("nodes/node4/disks/pool.raw").exists() && !dir.join("nodes/other").exists());
     };
 
-    w.ok(&["stop", NAME, "node1", "node2", "node3", "node4", "node5"]);
-    assert_refused(&["scale", NAME, "3"], "default/precious");
-    w.ok(&["start", NAME, "node1", "node2", "node3"]);
+    w.ok(&["node", "stop", NAME, "node1", "node2", "node3", "node4", "node5"]);
+    assert_refused(&["cluster", "scale", NAME, "3"], "default/precious");
+    w.ok(&["node", "start", NAME, "node1", "node2", "node3"]);
 
     w.ok(&["down", NAME, "--keep-disks"]);
-    assert_refused(&["scale", NAME, "3"], "default/precious");
+    assert_refused(&["cluster", "scale", NAME, "3"], "default/precious");
     let replaced = file("[{name: node1}, {name: node2}, {name: node3}, {name: node4}, {name: other}]");
     assert_refused(&["up", &replaced], "no member is online");
     w.ok(&["up", NAME]);

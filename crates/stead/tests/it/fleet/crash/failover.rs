@@ -56,7 +56,7 @@ fn fail_over_and_restore(lab: &Lab, dead: &str, guest: Guest<'_>) {
     within(RECOVERY_TIMEOUT / 10, "the guest runs after the failover", || guest.copies_running() > 0);
     guest.assert_sound("after the failover");
     guest.write();
-    lab.f.w.ok(&["start", lab.f.name, dead]);
+    lab.f.w.ok(&["node", "start", lab.f.name, dead]);
     lab.await_members(&[]);
     let guests = [guest];
     advice::recover(lab, &["restore", dead], &guests);

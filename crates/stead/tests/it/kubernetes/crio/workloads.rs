@@ -92,7 +92,7 @@ fn load_from_node1(w: &World, create: &str, name: &str) {
     let save = format!("{create} {name}; podman save {name} >/tmp/app.tar");
     w.exec(CLUSTER, "node1", &["sh", "-ec", &save]);
     let archive = w.state.join("app.tar").display().to_string();
-    w.ok(&["cp", &format!("{CLUSTER}/node1:/tmp/app.tar"), &archive]);
+    w.ok(&["node", "cp", &format!("{CLUSTER}/node1:/tmp/app.tar"), &archive]);
     w.ok(&["image", "load", CLUSTER, &archive]);
 }
 
@@ -138,7 +138,7 @@ fn crio_runs_pods_and_pulls_images() {
     parts.run("a pod runs a loaded image", || run_loaded_image(&w, &kube));
     parts.run("pods, volumes and loaded images survive a reboot of all nodes", || {
         for node in NODES {
-            w.ok(&["reboot", CLUSTER, node]);
+            w.ok(&["node", "reboot", CLUSTER, node]);
         }
         check_volume(&kube, 2);
         check_service(&kube);
@@ -151,7 +151,7 @@ fn crio_runs_pods_and_pulls_images() {
             "echo kept >/tmp/mark; tar -cf /tmp/mark.tar -C /tmp mark; podman import /tmp/mark.tar",
             "localhost/new:1",
         );
-        w.ok(&["reset", CLUSTER, "node2"]);
+        w.ok(&["node", "reset", CLUSTER, "node2"]);
         assert_eq!(
             w.exec(CLUSTER, "node2", &["sh", "-ec", "cat $(podman image mount localhost/new:1)/mark"]),
             "kept\n"

@@ -1,11 +1,64 @@
 //! The words of `exec` in front of the program's name are Stead's, and all others are the program's.
 
-use super::{CLUSTER, ReleasedCommand, Resolver, SEED, pick, releases_of, values};
-use crate::{json_flag::JsonMode, syntax};
-use clap::ArgMatches;
+use crate::{
+    Context, cli,
+    commands::{Cli, Subcommand},
+    json_flag::JsonMode,
+    naming, syntax,
+};
+use clap::{ArgMatches, CommandFactory};
+use std::ffi::OsString;
+use stead_cluster::{Host, Record};
+use stead_model::ClusterSpec;
 use stead_testkit::random::Random;
 
-const LINES_PER_RELEASE: usize = 150;
+/// The only cluster. Its nodes are node1 and node2.
+const CLUSTER: &str = "dev";
+const SEED: u64 = 0x5eed;
+const LINES: usize = 500;
+
+fn pick<'a, T>(random: &mut Random, items: &'a [T]) -> &'a T {
+    &items[random.below(items.len() as u64) as usize]
+}
+
+/// Resolves command lines on a host that has one cluster.
+struct Resolver {
+    context: Context,
+    host: Host,
+    _state: tempfile::TempDir,
+}
+
+impl Resolver {
+    fn new() -> Self {
+        let state = tempfile::tempdir().unwrap();
+        let context = Context { directory: state.path().to_owned(), ..Context::from_process().unwrap() };
+        let host = cli::host(state.path().to_owned(), state.path(), &context);
+        let spec = ClusterSpec::from_yaml("", &format!("name: {CLUSTER}\nimage: base\nnodes: 2\n")).unwrap();
+        let record = serde_json::json!({
+            "schema": 1, "spec": spec, "base_dir": "/", "image": format!("sha256:{:064}", 0), "engine": "none",
+        });
+        serde_json::from_value::<Record>(record).unwrap().save(&host.layout(&spec.name)).unwrap();
+        Self { context, host, _state: state }
+    }
+
+    /// `line` has no program name, and single spaces between its words.
+    fn resolve(&self, line: &str) -> ArgMatches {
+        let typed = Vec::from_iter(format!("stead {line}").split(' ').map(OsString::from));
+        let resolver = naming::Resolver {
+            context: &self.context,
+            entries: Subcommand::ENTRIES,
+            definition: &Cli::command,
+            host_of: &|_| self.host.clone(),
+        };
+        let parsed = resolver.parse(&typed).unwrap_or_else(|error| panic!("{line}: {}", error.message()));
+        parsed.matches.unwrap_or_else(|error| panic!("{line}: {error}"))
+    }
+}
+
+/// Returns the words that an argument has received.
+fn values(matches: &ArgMatches, id: &str) -> Vec<String> {
+    matches.get_raw(id).into_iter().flatten().map(|word| word.to_string_lossy().into_owned()).collect()
+}
 
 /// A way to select the cluster and its nodes.
 struct Selection {
@@ -57,14 +110,9 @@ impl Meaning {
     }
 }
 
-/// Returns a line of this release, and its meaning. The program's arguments come from `vocabulary`.
-fn generate(random: &mut Random, release: &ReleasedCommand, vocabulary: &[String]) -> (String, Meaning) {
-    let is_released = |selection: &&Selection| {
-        let words = selection.parts.iter().flat_map(|part| part.split([' ', '=']));
-        words.filter(|word| word.starts_with('-')).all(|flag| release.has(flag))
-    };
-    let selections = Vec::from_iter(SELECTIONS.iter().filter(is_released));
-    let selection = *pick(random, &selections);
+/// Returns a line and its meaning. The program's arguments come from `vocabulary`.
+fn generate(random: &mut Random, vocabulary: &[String]) -> (String, Meaning) {
+    let selection = pick(random, &SELECTIONS);
     let mut meaning = Meaning {
         cluster: CLUSTER.to_owned(),
         nodes: selection.nodes.map(str::to_owned),
@@ -72,7 +120,7 @@ fn generate(random: &mut Random, release: &ReleasedCommand, vocabulary: &[String
     };
 
     let mut options = Vec::new();
-    if release.has("--json") && random.below(3) == 0 {
+    if random.below(3) == 0 {
         meaning.is_json = true;
         options.push("--json");
     }
@@ -101,31 +149,23 @@ fn generate(random: &mut Random, release: &ReleasedCommand, vocabulary: &[String
 
 #[test]
 fn everything_after_the_name_of_the_program_is_its_own() {
-    let releases = releases_of("exec");
     let others =
         ["--", "--help", "-h", "--verbose", "--state-dir", "--unknown", "A=b", "dev", "node2", "a.yaml"];
     let mut vocabulary = others.map(str::to_owned).to_vec();
-    // The current flags are included, because a new flag must not take words away from a program.
     let root = crate::command();
     let current = root.find_subcommand("exec").unwrap().get_arguments().filter_map(clap::Arg::get_long);
     vocabulary.extend(current.map(|name| format!("--{name}")));
-    vocabulary.extend(releases.iter().flat_map(|release| &release.flags).map(|flag| flag.name.clone()));
     vocabulary.sort();
     vocabulary.dedup();
 
     let resolver = Resolver::new();
     let mut random = Random::seeded(SEED);
-    for release in &releases {
-        for _ in 0..LINES_PER_RELEASE {
-            let (line, meaning) = generate(&mut random, release, &vocabulary);
-            let matches =
-                resolver.resolve(&line).unwrap_or_else(|refusal| panic!("{line}: {}", refusal.message));
-            assert_eq!(Meaning::of(&matches), meaning, "release {}: {line}", release.commit);
-        }
+    for _ in 0..LINES {
+        let (line, meaning) = generate(&mut random, &vocabulary);
+        assert_eq!(Meaning::of(&resolver.resolve(&line)), meaning, "{line}");
     }
 }
 
-/// Releases since 074dd69 took `--all` anywhere in front of the program's first argument.
 #[test]
 fn all_may_follow_the_name_of_the_program() {
     let resolver = Resolver::new();
@@ -135,7 +175,7 @@ fn all_may_follow_the_name_of_the_program() {
         ("exec dev ls --all -- -l", "ls -l"),
         ("exec --all uptime --cluster dev", "uptime"),
     ] {
-        let meaning = Meaning::of(&resolver.resolve(line).unwrap());
+        let meaning = Meaning::of(&resolver.resolve(line));
         assert_eq!(meaning.nodes, None, "{line}");
         assert_eq!(meaning.program.join(" "), program, "{line}");
     }

@@ -1,9 +1,7 @@
-//! The interfaces and stored documents of earlier releases, as recorded in `releases/`.
+//! The stored documents of earlier releases, as recorded in `releases/`.
 //!
-//! A list (`<name>.txt`) has one line per item that other programs may rely on, such as a flag. A fixture
-//! (`<commit>/state/<name>`) is a document that a release wrote. `releases/README.md` explains how to record a release.
-
-pub mod lists;
+//! A fixture (`<commit>/state/<name>`) is a document that a release wrote. `releases/README.md` explains how to record a
+//! release.
 
 use serde_json::Value;
 use std::{
