@@ -1,10 +1,12 @@
 //! The error type for cluster operations, with its exit code classification and hints.
 
+mod erase;
 mod fault;
 mod request;
 mod runtime;
 mod unhealthy;
 
+pub use erase::WouldErase;
 pub use fault::FaultProblem;
 pub use request::{FileProblem, ManifestProblem, MemoryProblem, NodeProblem, RequestError, SnapshotProblem};
 pub use runtime::{ClientConfigError, NotUp, RebootError};
@@ -168,6 +170,8 @@ pub enum ClusterError {
     /// Removing a member would lose data. The reason names the node.
     #[error("{reason}")]
     HoldsData { cluster: ClusterName, node: NodeName, reason: String, is_running: bool },
+    #[error(transparent)]
+    WouldErase(Box<WouldErase>),
     /// A command on a node failed.
     #[error("node {node}: {reason}")]
     Program {
@@ -234,7 +238,8 @@ from_boxed!(
     Fault(FaultProblem),
     Reboot(RebootError),
     Unhealthy(Unhealthy),
-    Serve(ServeError)
+    Serve(ServeError),
+    WouldErase(WouldErase)
 );
 
 impl From<StateError> for ClusterError {
@@ -258,7 +263,7 @@ impl ClusterError {
     pub(crate) fn is_refused_removal(&self) -> bool {
         match self {
             Self::Several(errors) => errors.iter().all(Self::is_refused_removal),
-            _ => matches!(self, Self::HoldsData { .. }),
+            _ => matches!(self, Self::HoldsData { .. } | Self::WouldErase(_)),
         }
     }
 
@@ -302,13 +307,17 @@ impl Failure for ClusterError {
     }
     fn hint(&self) -> Option<String> {
         match self {
-            Self::NoCluster(_) => Some("run `stead ls` to list clusters, or `stead create` to create one".into()),
+            Self::NoCluster(_) => {
+                Some("run `stead ls` to list clusters, or `stead create` to create one".into())
+            }
             Self::NameTaken { cluster, state_dir } => Some(format!(
                 "rename one of the clusters, or stop the other one with `stead --state-dir {} down \
                  {cluster} --keep-disks`",
                 state_dir.display()
             )),
-            Self::Damaged { .. } => Some("repair the file or restore it from a backup; nothing was changed".into()),
+            Self::Damaged { .. } => {
+                Some("repair the file or restore it from a backup; nothing was changed".into())
+            }
             Self::StateNotSaved { cluster, node, .. } => Some(format!(
                 "the node needs enough free memory for a second copy of its images; run `stead logs \
                  {cluster} {node}` for details"
@@ -327,7 +336,9 @@ impl Failure for ClusterError {
                 "{node} stays in the cluster; start it with `stead up {cluster}`, so that its data can be moved or \
                  deleted. If that is refused too, first scale the cluster back to its previous size"
             )),
-            Self::Busy(_) => Some("wait for the other command to finish, or interrupt it; it can be resumed later".into()),
+            Self::Busy(_) => {
+                Some("wait for the other command to finish, or interrupt it; it can be resumed later".into())
+            }
             Self::NotUp(reason) => Some(format!("run `stead up {}` to start it", reason.cluster())),
             Self::Node { tail, .. } if tail.is_empty() => Some("run `stead up CLUSTER` to resume".into()),
             Self::Node { cluster, node, .. } => Some(format!(
@@ -340,10 +351,9 @@ impl Failure for ClusterError {
                  {cluster} --json`"
             )),
             Self::Unsettled { .. } => Some("run `stead up CLUSTER` to resume".into()),
-            Self::StateLost { .. } => Some(
-                "the next `stead up CLUSTER` will create a new, empty engine cluster; preview it with `stead \
-                 up CLUSTER --dry-run`".into(),
-            ),
+            Self::StateLost { .. } => {
+                Some("`stead up CLUSTER --dry-run` shows what a new, empty engine cluster would erase".into())
+            }
             Self::Machine { .. } => Some("run `stead doctor` to check this host's requirements".into()),
             Self::SavingMemory { cluster, node, .. } => Some(format!(
                 "no snapshot was taken; check with `stead status {cluster}` that {node} is still running"
@@ -356,6 +366,7 @@ impl Failure for ClusterError {
             Self::Reboot(source) => source.hint(),
             Self::Unhealthy(source) => source.hint(),
             Self::Serve(source) => source.hint(),
+            Self::WouldErase(source) => Some(source.hint()),
             Self::Several(errors) => errors.iter().find_map(Failure::hint),
             _ => None,
         }

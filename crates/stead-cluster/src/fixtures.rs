@@ -78,6 +78,8 @@ pub(crate) fn try_desired_state(yaml: &str, layer: u8, engine: EngineKind) -> Re
         restoring: None,
         stopped: false,
         machine_resources: false,
+        default_disks: false,
+        unlisted: None,
         original_dir: None,
         spec,
     };

@@ -3,8 +3,8 @@
 use super::placement;
 use crate::{
     ClusterError, Plan,
-    error::RequestError,
-    plan::{check, check::Flaw, desired::Desired, observed::Observed, supported_changes},
+    error::{RequestError, WouldErase},
+    plan::{check, check::Flaw, desired::Desired, erasure, observed::Observed, supported_changes},
 };
 use stead_machine::NodeMachine;
 use stead_model::NodeName;
@@ -12,8 +12,9 @@ use stead_model::NodeName;
 /// Verifies and places a plan from the planner.
 ///
 /// # Errors
-/// Fails if the running members cannot make the requested version or role change, if a removal would lose data, if a
-/// node cannot be placed, or if the plan fails verification.
+/// Fails if the running members cannot make the requested version or role change, if a removal would lose data, if
+/// the plan erases a node that the user has not named, if a node cannot be placed,
+/// or if the plan fails verification.
 pub(crate) async fn verified(
     mut plan: Plan,
     desired: &Desired,
@@ -34,6 +35,13 @@ pub(crate) async fn verified(
         })
     };
     ClusterError::all(plan.deleted().filter_map(refusal).collect())?;
+    // A power command names the nodes that it stops.
+    if desired.power.is_none() {
+        let erasures = erasure::unnamed(&plan, observed, &desired.unlisted, &desired.consent);
+        if !erasures.is_empty() {
+            return Err(WouldErase { cluster: plan.cluster, engine: plan.engine, erasures }.into());
+        }
+    }
     check::check(&plan, desired, observed).map_err(|flaw| invalid(&plan, flaw))?;
     let mut machines: Vec<&NodeMachine> = desired.nodes.iter().map(|node| &node.machine).collect();
     machines.retain(|machine| plan.started().any(|node| *node == machine.name));

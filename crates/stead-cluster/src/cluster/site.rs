@@ -3,7 +3,7 @@
 use super::{Cluster, LockedCluster, WhenBusy};
 use crate::{
     ClusterError, Events, Host, Layout, Plan, Record,
-    plan::{Power, PowerGoal, observed::Observed},
+    plan::{Power, PowerGoal, erasure::Consent, observed::Observed},
 };
 use futures_util::future::LocalBoxFuture;
 use serde::Serialize;
@@ -40,6 +40,7 @@ pub struct UpRequest {
 #[derive(Debug)]
 pub struct UpGoal<'a> {
     pub(crate) request: UpRequest,
+    pub(crate) consent: Consent,
     /// If set, all other nodes keep the configuration that they last started with.
     pub(crate) only: Option<&'a [NodeName]>,
     /// If set, the nodes only reach this power state, and the membership is left alone.
@@ -110,7 +111,13 @@ pub trait Site: Debug + Sync {
     fn delete_node<'a>(&self, layout: &'a Layout, node: &'a NodeName) -> Outcome<'a, &'static str>;
 
     /// Returns the plan that [`Self::up`] would apply.
-    fn plan_up<'a>(&self, cluster: &'a Cluster, request: UpRequest, events: &'a Events) -> Outcome<'a, Plan>;
+    fn plan_up<'a>(
+        &self,
+        cluster: &'a Cluster,
+        request: UpRequest,
+        consent: &'a Consent,
+        events: &'a Events,
+    ) -> Outcome<'a, Plan>;
 
     fn up<'a>(
         &self,

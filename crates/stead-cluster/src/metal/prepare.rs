@@ -74,6 +74,10 @@ pub(super) async fn prepare(
         leaving: old.as_ref().map(|old| old.leaving.clone()).unwrap_or_default(),
         restoring: old.as_ref().and_then(|old| old.restoring.clone()),
         stopped: false,
+        // A bare-metal node finds its own data disk.
+        default_disks: false,
+        // Stead never deletes the disks of a bare-metal node.
+        unlisted: None,
         image: digest.clone(),
         spec,
         base_dir,
@@ -246,5 +250,7 @@ pub(super) fn desired_of_specs(
         nodes,
         binaries: BTreeMap::new(),
         power: None,
+        unlisted: Default::default(),
+        consent: Default::default(),
     }
 }

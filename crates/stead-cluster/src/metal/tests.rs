@@ -53,6 +53,8 @@ fn rack(
         restoring: None,
         stopped: false,
         machine_resources: false,
+        default_disks: false,
+        unlisted: None,
         original_dir: None,
     };
     let configs = configs(engine);

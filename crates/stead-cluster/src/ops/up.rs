@@ -8,13 +8,16 @@ use crate::{
     error::RequestError,
     plan::{Power, PowerGoal},
 };
-use std::time::Duration;
+use std::{collections::BTreeSet, time::Duration};
 use stead_model::{
     ClusterName, ImageName, NodeName,
     cluster::{Nodes, RoleCounts},
 };
 
-pub use crate::cluster::{UpReport, UpRequest};
+pub use crate::{
+    cluster::{UpReport, UpRequest},
+    plan::erasure::{Consent, Origin},
+};
 
 /// How many times [`roll_back`] is retried, so that it also removes machines that were still starting.
 const ROLLBACK_RETRIES: u32 = 5;
@@ -22,7 +25,30 @@ const ROLLBACK_RETRY_DELAY: Duration = Duration::from_millis(300);
 
 /// Returns the plan for a request without applying it. Only the image store's layer cache may change.
 pub async fn dry_run(cluster: &Cluster, request: UpRequest, events: &Events) -> Result<Plan, ClusterError> {
-    cluster.site.plan_up(cluster, request, events).await
+    dry_run_with(cluster, request, &Consent::default(), events).await
+}
+
+/// Like [`dry_run`], for [`up_with`].
+pub async fn dry_run_with(
+    cluster: &Cluster,
+    request: UpRequest,
+    consent: &Consent,
+    events: &Events,
+) -> Result<Plan, ClusterError> {
+    check_names(cluster, &request, consent)?;
+    cluster.site.plan_up(cluster, request, consent, events).await
+}
+
+/// Fails if `consent` names a node that neither exists nor is requested.
+fn check_names(cluster: &Cluster, request: &UpRequest, consent: &Consent) -> Result<(), ClusterError> {
+    if consent.erase.is_empty() {
+        return Ok(());
+    }
+    let mut nodes = BTreeSet::from_iter(request.spec.node_names());
+    nodes.extend(cluster.layout.existing_nodes()?);
+    let Some(unknown) = consent.erase.iter().find(|node| !nodes.contains(*node)) else { return Ok(()) };
+    let have = nodes.iter().map(ToString::to_string).collect();
+    Err(ClusterError::NoNode { cluster: cluster.name().clone(), node: unknown.to_string(), have })
 }
 
 /// Brings a cluster from any state to the requested one.
@@ -34,7 +60,18 @@ pub async fn up(
     request: UpRequest,
     events: &Events,
 ) -> Result<UpReport, ClusterError> {
-    let goal = UpGoal { request, only: None, power: None };
+    up_with(cluster, request, Consent::default(), events).await
+}
+
+/// Like [`up`], for a command that may change the list of nodes or erase some of them.
+pub async fn up_with(
+    cluster: &LockedCluster,
+    request: UpRequest,
+    consent: Consent,
+    events: &Events,
+) -> Result<UpReport, ClusterError> {
+    check_names(cluster, &request, &consent)?;
+    let goal = UpGoal { request, consent, only: None, power: None };
     let report = damage::report_around(cluster, events, up_on_site(cluster, goal, events)).await?;
     start_timeline(cluster, report).await
 }
@@ -62,7 +99,8 @@ pub async fn rejoin(
     nodes: &[NodeName],
     events: &Events,
 ) -> Result<(), ClusterError> {
-    let goal = UpGoal { request: recorded_request(cluster)?, only: Some(nodes), power: None };
+    let consent = Consent { erase: nodes.iter().cloned().collect(), ..Consent::default() };
+    let goal = UpGoal { request: recorded_request(cluster)?, consent, only: Some(nodes), power: None };
     up_on_site(cluster, goal, events).await.map(drop)
 }
 
@@ -108,7 +146,8 @@ async fn reimage(
 ) -> Result<UpReport, ClusterError> {
     let mut request = recorded_request(cluster)?;
     request.spec.image = image;
-    up_on_site(cluster, UpGoal { request, only: Some(nodes), power }, events).await
+    up_on_site(cluster, UpGoal { request, consent: Consent::default(), only: Some(nodes), power }, events)
+        .await
 }
 
 async fn up_on_site(

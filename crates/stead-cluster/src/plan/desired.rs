@@ -4,11 +4,12 @@
 use crate::{
     ClusterError, Layout, Record,
     error::{NodeProblem, RequestError},
+    plan::erasure::Consent,
 };
 use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     mem,
     net::{IpAddr, Ipv6Addr, SocketAddr},
     path::PathBuf,
@@ -54,6 +55,11 @@ pub struct Desired {
     /// If set, only the power state of these nodes changes. Otherwise all nodes run and are members.
     #[serde(skip)]
     pub power: Option<super::PowerGoal>,
+    /// See [`Record::unlisted`].
+    #[serde(skip)]
+    pub unlisted: BTreeSet<NodeName>,
+    #[serde(skip)]
+    pub consent: Consent,
 }
 
 impl Desired {
@@ -130,7 +136,7 @@ pub struct Inputs<'a> {
 /// Fails if the image cannot run as requested, for example because it has no kernel for QEMU.
 pub fn desired(inputs: &Inputs<'_>) -> Result<Desired, ClusterError> {
     let spec = &inputs.record.spec;
-    let resolved = spec.resolve();
+    let resolved = inputs.record.nodes();
     let topology = Topology::from_spec(spec)
         .map_err(|stead_model::KeyError { key, reason }| RequestError::Key { key, reason })?;
     let blob = |a: &Artifact| inputs.blobs.join(a.digest.hex());
@@ -254,6 +260,8 @@ pub fn desired(inputs: &Inputs<'_>) -> Result<Desired, ClusterError> {
         nodes,
         binaries: BTreeMap::new(),
         power: None,
+        unlisted: inputs.record.unlisted.clone().unwrap_or_default(),
+        consent: Consent::default(),
     })
 }
 

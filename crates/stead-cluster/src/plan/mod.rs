@@ -7,6 +7,7 @@
 pub(crate) mod check;
 mod deletions;
 pub(crate) mod desired;
+pub mod erasure;
 mod goal;
 mod non_members;
 pub mod observed;

@@ -167,13 +167,16 @@ impl<'a> Planner<'a> {
         let after = stop.map_or(after.to_vec(), |s| vec![s]);
         self.push(Action::Start { node, initialises }, &after)
     }
-    /// Adds a warning if restarting the node loses its engine state.
+    /// Adds a warning if restarting the node loses its engine state or its `hostPath` volumes.
     fn warn_of_loss(&mut self, at: usize) {
         let (view, engine) = (&self.views[at], self.plan.engine);
         if !view.keeps_state && view.engine() != Some(EngineState::Waiting) {
             self.plan
                 .warnings
                 .push(format!("{} has no data disk, so the restart loses its {engine} state", view.name()));
+        } else if view.keeps_state {
+            let booted = view.observed.and_then(|seen| seen.spec.as_ref());
+            self.plan.warnings.extend(booted.and_then(power::host_path_warning));
         }
     }
     /// Adds a warning for each unchanged member whose engine state is only in memory.

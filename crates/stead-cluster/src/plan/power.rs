@@ -7,7 +7,7 @@ use super::{
     state_disk,
 };
 use std::collections::BTreeMap;
-use stead_model::{ClusterName, EngineKind, NodeName};
+use stead_model::{ClusterName, EngineKind, NodeName, NodeSpec, node::RootUpper};
 use stead_network::HostNetworkSpec;
 
 impl Desired {
@@ -30,7 +30,16 @@ impl Desired {
             Some(DesiredNode { agent: agent_address(&spec)?, machine, spec, data_disk, after: Vec::new() })
         };
         let nodes = observed.nodes.iter().filter_map(node).collect();
-        Self { network, engine, version: None, nodes, binaries: BTreeMap::new(), power: Some(goal) }
+        Self {
+            network,
+            engine,
+            version: None,
+            nodes,
+            binaries: BTreeMap::new(),
+            power: Some(goal),
+            unlisted: Default::default(),
+            consent: Default::default(),
+        }
     }
 }
 
@@ -140,6 +149,9 @@ fn loss_warning(
     cluster: &ClusterName,
     engine: EngineKind,
 ) -> Option<String> {
+    if seen.has_data_disk() {
+        return seen.spec.as_ref().and_then(host_path_warning);
+    }
     let effect = match (state_disk::has_pools(engine), seen.has_pool) {
         (false, _) => " and its local volumes".to_owned(),
         (true, true) => format!(
@@ -148,6 +160,16 @@ fn loss_warning(
         ),
         (true, false) => String::new(),
     };
-    (!seen.has_data_disk())
-        .then(|| format!("{name} has no data disk and will lose its {engine} state{effect}"))
+    Some(format!("{name} has no data disk and will lose its {engine} state{effect}"))
+}
+
+/// Returns what a Kubernetes node with a data disk loses when it stops, if its root filesystem is in memory.
+pub(super) fn host_path_warning(spec: &NodeSpec) -> Option<String> {
+    let is_kubernetes = spec.engine.as_ref().is_some_and(|engine| engine.kind.has_control_planes());
+    (is_kubernetes && spec.root == RootUpper::Tmpfs).then(|| {
+        format!(
+            "{} has no persistent root and will lose the hostPath volumes outside /var/lib/kubernetes",
+            spec.name
+        )
+    })
 }

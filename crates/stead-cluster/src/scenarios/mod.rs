@@ -213,6 +213,18 @@ fn the_quorum_is_lost() {
 }
 
 #[test]
+fn a_running_member_is_erased_only_by_name() {
+    let mut s = Scenario::new(EngineKind::Incus);
+    s.cluster.erases = false;
+    s.up("nodes: 2", 1);
+    s.event("node1 crashes", |t| t.crash("node1"));
+    s.up("nodes: 2", 1);
+    s.event("the user names the nodes", |t| t.erases = true);
+    s.up("nodes: 2", 1);
+    s.end("a-running-member-is-erased-only-by-name");
+}
+
+#[test]
 fn the_quorum_is_lost_and_kept_on_data_disks() {
     let mut s = Scenario::new(EngineKind::Incus);
     s.up(&data(3), 1);

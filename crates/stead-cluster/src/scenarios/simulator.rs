@@ -68,6 +68,8 @@ pub(super) struct Simulator {
     engine: EngineKind,
     state: RefCell<SimState>,
     desired: Desired,
+    /// Whether each command names all nodes with `--erase`.
+    pub(super) erases: bool,
     triggers: RefCell<Vec<Trigger>>,
     /// How many more times a command is polled before it is killed.
     kill_after: Option<usize>,
@@ -171,6 +173,7 @@ impl Simulator {
             state,
             desired,
             triggers: RefCell::default(),
+            erases: true,
             kill_after: None,
             power_cut_after: Cell::new(None),
         }
@@ -235,7 +238,10 @@ impl Simulator {
     }
     pub(super) fn converge(&mut self, events: &Events) -> Result<(Plan, Vec<Plan>), ClusterError> {
         let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
-        let desired = self.desired.clone();
+        let mut desired = self.desired.clone();
+        if self.erases {
+            desired.consent.erase = self.nodes().into_iter().collect();
+        }
         let polls = self.kill_after.unwrap_or(usize::MAX);
         let result = runtime.block_on(killed_after(polls, converge(self, &desired, events)));
         result.unwrap_or_else(|| Err(failure(&name("host"), "the command was killed")))

@@ -6,7 +6,7 @@ use crate::{
     apply::execute,
     cluster::{Agents, Capability, Outcome, Site, UpGoal, UpReport, UpRequest, WhenBusy},
     metal::{self, MetalCluster},
-    plan::{Power, observed::Observed},
+    plan::{Power, erasure::Consent, observed::Observed},
 };
 use std::{net::SocketAddr, sync::Arc, time::Instant};
 use stead_agent::{Client, Dial};
@@ -75,9 +75,16 @@ impl Site for BareMetal {
         })
     }
 
-    fn plan_up<'a>(&self, cluster: &'a Cluster, request: UpRequest, events: &'a Events) -> Outcome<'a, Plan> {
+    fn plan_up<'a>(
+        &self,
+        cluster: &'a Cluster,
+        request: UpRequest,
+        consent: &'a Consent,
+        events: &'a Events,
+    ) -> Outcome<'a, Plan> {
         Box::pin(async move {
             let mut target = MetalCluster::new(cluster, request, None, events).await?;
+            target.steps.nodes.desired.consent = consent.clone();
             let desired = target.steps.nodes.desired.clone();
             execute::dry_run(&mut target, &desired).await
         })
@@ -94,6 +101,7 @@ impl Site for BareMetal {
             let spec = goal.request.spec.clone();
             let mut target = MetalCluster::new(cluster, goal.request, goal.only, events).await?;
             target.steps.nodes.desired.power = goal.power;
+            target.steps.nodes.desired.consent = goal.consent;
             let desired = target.steps.nodes.desired.clone();
             let (plan, later) = execute::converge(&mut target, &desired, events).await?;
             target.downloads.send_credentials(&cluster.host, &spec, events).await;

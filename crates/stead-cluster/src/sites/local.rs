@@ -6,7 +6,7 @@ use crate::{
     apply::{execute, local::LocalCluster, machines, observe, prepare},
     cluster::{Agents, Capability, Outcome, Site, UpGoal, UpReport, UpRequest, WhenBusy},
     ops::{refusal, repair},
-    plan::{Power, observed::Observed},
+    plan::{Power, erasure::Consent, observed::Observed},
     state::{faults::stopping_fault, identities},
 };
 use std::collections::BTreeSet;
@@ -91,8 +91,14 @@ impl Site for Local {
         })
     }
 
-    fn plan_up<'a>(&self, cluster: &'a Cluster, request: UpRequest, events: &'a Events) -> Outcome<'a, Plan> {
-        Box::pin(plan_up(cluster, request, events))
+    fn plan_up<'a>(
+        &self,
+        cluster: &'a Cluster,
+        request: UpRequest,
+        consent: &'a Consent,
+        events: &'a Events,
+    ) -> Outcome<'a, Plan> {
+        Box::pin(plan_up(cluster, request, consent, events))
     }
 
     fn up<'a>(
@@ -105,9 +111,14 @@ impl Site for Local {
     }
 }
 
-async fn plan_up(cluster: &Cluster, request: UpRequest, events: &Events) -> Result<Plan, ClusterError> {
+async fn plan_up(
+    cluster: &Cluster,
+    request: UpRequest,
+    consent: &Consent,
+    events: &Events,
+) -> Result<Plan, ClusterError> {
     let Cluster { host, layout, .. } = cluster;
-    let prepared = prepare::prepare(host, request, events).await?;
+    let prepared = prepare::prepare(host, request, consent, events).await?;
     let desired = prepared.desired.clone();
     let record = prepared.record.clone();
     let repairs = repair::plan(cluster, &desired).await?;
@@ -122,7 +133,7 @@ async fn up(cluster: &LockedCluster, goal: UpGoal<'_>, events: &Events) -> Resul
     let began = Instant::now();
     let host = &cluster.host;
     let layout = &cluster.layout;
-    let mut prepared = prepare::prepare(host, goal.request, events).await?;
+    let mut prepared = prepare::prepare(host, goal.request, &goal.consent, events).await?;
     if let Some(nodes) = goal.only {
         prepared.keep_others(nodes)?;
     }

@@ -1,6 +1,8 @@
 //! The cluster record: the desired configuration, and the progress that commands must remember across runs.
 
-use crate::{ClusterError, Layout, error::RequestError};
+mod default_disks;
+
+use crate::{ClusterError, Layout, error::RequestError, plan::erasure::Origin};
 use serde::{Deserialize, Serialize};
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -49,6 +51,14 @@ pub struct Record {
     /// upgrade never shrinks the nodes under their pods.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub machine_resources: bool,
+    /// Whether members get a data disk, and Kubernetes members a persistent root, unless the cluster file declines them.
+    /// This is decided when the cluster is created, so that an upgrade never changes its disks.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub default_disks: bool,
+    /// The nodes that `scale` has added, and that no cluster file has listed since. A file that lacks such a node is no
+    /// request to delete it. `None` if that is unknown, in which case it may be true of any node.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub unlisted: Option<BTreeSet<NodeName>>,
 }
 
 impl Stored for Record {
@@ -82,6 +92,16 @@ impl Record {
         let wanted = self.spec.node_names();
         let members = self.members.iter().filter(|m| !wanted.contains(m));
         members.filter(|m| layout.node(m).exists()).cloned().collect()
+    }
+    /// Returns [`Self::unlisted`] for the record that replaces this one.
+    pub(crate) fn next_unlisted(&self, spec: &ClusterSpec, origin: Origin) -> Option<BTreeSet<NodeName>> {
+        let [had, has] = [&self.spec, spec].map(|spec| BTreeSet::from_iter(spec.node_names()));
+        let unlisted = self.unlisted.as_ref().unwrap_or(&had);
+        match origin {
+            Origin::Record => self.unlisted.clone(),
+            Origin::File => Some(unlisted - &has),
+            Origin::Scale => Some(unlisted | &(&has - &had)),
+        }
     }
     /// Returns the record to store while nodes of `stored` still have to be removed. It has the new settings, because the
     /// other nodes restart with them first. It has the stored settings if the new ones do not allow those nodes.
@@ -148,6 +168,23 @@ mod tests {
             "image: new, nodes: [{name: a, machine: {cpus: 3}}, {name: b}, {name: c}], kubernetes: {control_planes: 3}",
         );
         assert_eq!(new.with_nodes_of(&stored).spec, expected.spec);
+    }
+
+    #[test]
+    fn a_scaled_node_is_unlisted_until_a_file_lists_it() {
+        let mut stored = record("image: i, nodes: 2");
+        let mut apply = |nodes: u32, origin| {
+            let spec = record(&format!("image: i, nodes: {nodes}")).spec;
+            stored.unlisted = stored.next_unlisted(&spec, origin);
+            stored.spec = spec;
+            stored.unlisted.iter().flatten().map(NodeName::as_str).collect::<Vec<_>>().join(" ")
+        };
+        // The record does not say who added node2.
+        assert_eq!(apply(1, Origin::File), "node2");
+        assert_eq!(apply(2, Origin::File), "");
+        assert_eq!(apply(4, Origin::Scale), "node3 node4");
+        assert_eq!(apply(4, Origin::Record), "node3 node4");
+        assert_eq!(apply(3, Origin::File), "node4");
     }
 
     #[test]

@@ -341,10 +341,12 @@ pub struct MachineDefaults {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub memory: Option<Memory>,
     /// Disks to attach. Each is a sparse file that is created blank by the first `stead up` and deleted by `stead
-    /// down`.
+    /// down`. A node that runs an engine gets a data disk if the list has none, by default of 20GiB. `[]` means no disks
+    /// at all, so that a restart erases the node.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub disks: Option<Vec<Disk>>,
-    /// Whether to store changes to the root filesystem on the `data` disk instead of in memory.
+    /// Whether to store changes to the root filesystem on the `data` disk instead of in memory. Defaults to
+    /// true for Kubernetes nodes with such a disk, which then keep their `hostPath` volumes, except on bare metal or a remote.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub persistent_root: Option<bool>,
     /// Whether to restore machines from a boot snapshot instead of booting the kernel. The snapshot is

@@ -207,10 +207,7 @@ impl ClusterSpec {
             self.networks.iter().map(|network| network.ends(&numbers)).collect();
         let resolved = |(index, entry): (usize, Entry<'_>)| {
             let role = self.roles.get(&entry.role).unwrap_or(&plain);
-            let mut machine = self.machine.overridden(&role.machine);
-            if let Some(own) = entry.own {
-                machine = machine.overridden(&own.machine);
-            }
+            let machine = self.merged_machine(&entry.role, entry.own);
             let own_overlays = entry.own.iter().flat_map(|own| &own.overlays);
             ResolvedNode {
                 nics: self.nics(&entry, &ends),
@@ -233,6 +230,17 @@ impl ClusterSpec {
             }
         };
         entries.into_iter().enumerate().map(resolved).collect()
+    }
+
+    /// Returns the `machine` keys that the file sets for a node, directly or through the cluster or its role.
+    pub fn machine_of(&self, node: &ResolvedNode) -> MachineDefaults {
+        self.merged_machine(&node.role, self.entry(&node.name))
+    }
+
+    fn merged_machine(&self, role: &NodeName, own: Option<&NodeEntry>) -> MachineDefaults {
+        let overrides =
+            self.roles.get(role).map(|role| &role.machine).into_iter().chain(own.map(|own| &own.machine));
+        overrides.fold(self.machine.clone(), |machine, by| machine.overridden(by))
     }
 
     /// `ends` has the result of [`Network::ends`] for each network.

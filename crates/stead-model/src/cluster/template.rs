@@ -56,7 +56,7 @@ impl Template {
         let prefix = if *nodes > MAX_NODES_IN_SLASH_24 { 20 } else { 24 };
         let contents = match engine.facts() {
             None => "changes to the root filesystem",
-            Some(facts) if facts.control_planes => "etcd, volumes and container images",
+            Some(facts) if facts.control_planes => "etcd, images, volumes and the root filesystem",
             Some(_) => "the engine's database, images and instances",
         };
         let mut text = format!(

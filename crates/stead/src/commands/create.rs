@@ -18,7 +18,7 @@ use std::time::Instant;
 use stead_cluster::{
     Record, create,
     preflight::runs_instances,
-    up::{UpReport, UpRequest},
+    up::{Consent, UpReport, UpRequest},
 };
 use stead_model::{ClusterName, EngineKind, ImageName};
 use stead_operations::{
@@ -114,7 +114,14 @@ impl Run for Create {
             let fetch = preflight::images_to_fetch(app, &spec, more);
             missing::ensure_release(app, &request.spec)?;
             app.join_session()?;
-            return app.block_on(up::dry_run(app, request, &fetch, &self.launch, self.json));
+            return app.block_on(up::dry_run(
+                app,
+                request,
+                &Consent::default(),
+                &fetch,
+                &self.launch,
+                self.json,
+            ));
         }
         preflight::prepare(app, &spec, more)?;
         app.block_on(async {

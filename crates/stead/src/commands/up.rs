@@ -15,11 +15,11 @@ use std::path::{Path, PathBuf};
 use stead_cluster::{Capability, LockedCluster};
 use stead_cluster::{
     Cluster, ClusterError, Plan, up as cluster,
-    up::{UpReport, UpRequest},
+    up::{Consent, Origin, UpReport, UpRequest},
 };
 use stead_machine::{doctor, doctor::Verdict, host};
 use stead_model::{
-    ClusterName, ClusterSpec, FailureKind, ImageName, SpecError, Topology,
+    ClusterName, ClusterSpec, FailureKind, ImageName, NodeName, SpecError, Topology,
     cluster::BackendChoice,
     compose::is_compose_file,
     parameters::{Assignment, Parameters},
@@ -55,6 +55,10 @@ pub struct Up {
     /// Print a systemd unit that runs `up --all` at boot, and exit. Requires --all.
     #[arg(long)]
     unit: bool,
+    /// Allow the plan to erase the data of these nodes. Without this, `up` refuses to reset a running member, or to
+    /// delete a node that `stead cluster scale` added.
+    #[arg(long, value_name = "NODE", value_delimiter = ',', conflicts_with_all = ["all", "from"])]
+    erase: Vec<NodeName>,
     /// Print the plan without applying it.
     #[arg(long)]
     dry_run: bool,
@@ -98,7 +102,7 @@ impl Run for Up {
             let cluster = app.block_on(async { Ok(archive::unpack(&app.host, &file).await?) })?;
             let request = cluster::recorded_request(&cluster)?;
             preflight::prepare(app, &request.spec, &[])?;
-            return app.block_on(up(app, &cluster, request, self.json));
+            return app.block_on(up(app, &cluster, request, Consent::default(), self.json));
         }
         match &self.file {
             None if self.all => self.resume_all(app),
@@ -119,6 +123,10 @@ impl Run for Up {
 }
 
 impl Up {
+    fn consent(&self, origin: Origin) -> Consent {
+        Consent { origin, erase: self.erase.iter().cloned().collect() }
+    }
+
     fn print_unit(&self, app: &App) -> Result<Exit> {
         let has_file = self.file.is_some() || self.from.is_some();
         // Earlier releases accepted each of the other arguments in place of `--all`.
@@ -163,16 +171,17 @@ impl Up {
             app.output.print_err(format_args!("warning: {takeover}"));
         }
         if self.dry_run {
-            return self.print_plan(app, request);
+            return self.print_plan(app, request, Origin::File);
         }
         preflight::prepare(app, &request.spec, &[])?;
         app.block_on(async {
             let cluster = lock(app, &request.spec).await?;
+            let consent = self.consent(Origin::File);
             // Another command may have created the cluster before this one got the lock.
             if let Some(takeover) = takeover(&request) {
-                takeover.refuse_loss(app, &cluster, &request).await?;
+                takeover.refuse_loss(app, &cluster, &request, &consent).await?;
             }
-            up(app, &cluster, request, self.json).await
+            up(app, &cluster, request, consent, self.json).await
         })
     }
 
@@ -180,13 +189,14 @@ impl Up {
     fn resume(&self, app: &App, name: &ClusterName) -> Result<Exit> {
         let request = cluster::recorded_request(&Cluster::inspect(&app.host, name)?)?;
         if self.dry_run {
-            return self.print_plan(app, request);
+            return self.print_plan(app, request, Origin::Record);
         }
         preflight::prepare(app, &request.spec, &[])?;
         app.block_on(async {
             // Read the settings again, because another command may have changed or deleted the cluster meanwhile.
             let cluster = open(app, name).await?;
-            up(app, &cluster, cluster::recorded_request(&cluster)?, self.json).await
+            up(app, &cluster, cluster::recorded_request(&cluster)?, self.consent(Origin::Record), self.json)
+                .await
         })
     }
 
@@ -206,11 +216,11 @@ impl Up {
         failed.map_or(Ok(Exit::SUCCESS), Err)
     }
 
-    fn print_plan(&self, app: &App, request: UpRequest) -> Result<Exit> {
+    fn print_plan(&self, app: &App, request: UpRequest, origin: Origin) -> Result<Exit> {
         let fetch = preflight::images_to_fetch(app, &request.spec, &[]);
         missing::ensure_release(app, &request.spec)?;
         preflight::join_session(app, &request.spec)?;
-        app.block_on(dry_run(app, request, &fetch, &[], self.json))
+        app.block_on(dry_run(app, request, &self.consent(origin), &fetch, &[], self.json))
     }
 }
 
@@ -296,6 +306,7 @@ pub async fn lock(app: &App, spec: &ClusterSpec) -> Result<LockedCluster> {
 pub async fn dry_run(
     app: &App,
     mut request: UpRequest,
+    consent: &Consent,
     fetch: &[ImageName],
     launch: &[String],
     json: bool,
@@ -309,7 +320,10 @@ pub async fn dry_run(
     if preflight::images_to_fetch(app, &request.spec, &[]).is_empty() {
         let cluster = Cluster::for_spec(&app.host, &request.spec)?;
         plan = Some(
-            progress::show(app, async |events| cluster::dry_run(&cluster, request, events).await).await?,
+            progress::show(app, async |events| {
+                cluster::dry_run_with(&cluster, request, consent, events).await
+            })
+            .await?,
         );
     }
     let sources = fetch.iter().map(|image| missing::sources(app, image)).collect::<Result<Vec<_>>>()?;
@@ -336,8 +350,14 @@ pub async fn dry_run(
     Ok(Exit::SUCCESS)
 }
 
-async fn up(app: &App, cluster: &LockedCluster, request: UpRequest, json: bool) -> Result<Exit> {
-    match apply(app, cluster, request).await? {
+async fn up(
+    app: &App,
+    cluster: &LockedCluster,
+    request: UpRequest,
+    consent: Consent,
+    json: bool,
+) -> Result<Exit> {
+    match apply_with(app, cluster, request, consent).await? {
         Some(report) => finish(app, cluster.name(), &report, json).await,
         None => Ok(INTERRUPTED),
     }
@@ -346,10 +366,19 @@ async fn up(app: &App, cluster: &LockedCluster, request: UpRequest, json: bool) 
 /// Brings a cluster up. Returns `None` if the user interrupted the creation of a new cluster, which is then
 /// removed.
 pub async fn apply(app: &App, cluster: &LockedCluster, request: UpRequest) -> Result<Option<UpReport>> {
+    apply_with(app, cluster, request, Consent::default()).await
+}
+
+async fn apply_with(
+    app: &App,
+    cluster: &LockedCluster,
+    request: UpRequest,
+    consent: Consent,
+) -> Result<Option<UpReport>> {
     let is_new = cluster::is_new(cluster)?;
     let (events, display) = progress::start(app);
     let result = tokio::select! {
-        result = cluster::up(cluster, request, &events) => Some(result),
+        result = cluster::up_with(cluster, request, consent, &events) => Some(result),
         interrupted = progress::interrupted() => { interrupted?; None }
     };
     display.end(events).await;

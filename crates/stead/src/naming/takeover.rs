@@ -7,7 +7,12 @@ use crate::{
     progress,
 };
 use std::{fmt, path::PathBuf};
-use stead_cluster::{Cluster, Record, plan::Deletion, up, up::UpRequest};
+use stead_cluster::{
+    Cluster, Record,
+    plan::Deletion,
+    up,
+    up::{Consent, UpRequest},
+};
 use stead_model::ClusterName;
 
 /// A request to apply a file to a cluster that was brought up from another directory.
@@ -32,12 +37,20 @@ impl Takeover {
     }
 
     /// Fails if the file describes a different cluster, and its plan deletes data.
-    pub async fn refuse_loss(&self, app: &App, cluster: &Cluster, request: &UpRequest) -> Result<()> {
+    pub async fn refuse_loss(
+        &self,
+        app: &App,
+        cluster: &Cluster,
+        request: &UpRequest,
+        consent: &Consent,
+    ) -> Result<()> {
         if self.is_copy {
             return Ok(());
         }
-        let plan =
-            progress::show(app, async |events| up::dry_run(cluster, request.clone(), events).await).await?;
+        let plan = progress::show(app, async |events| {
+            up::dry_run_with(cluster, request.clone(), consent, events).await
+        })
+        .await?;
         if plan.deletes.is_empty() {
             return Ok(());
         }

@@ -17,7 +17,7 @@ use std::{
 const UP: Bounds = Bounds::limit(1.15).goal(0.55);
 const NODES: usize = 3;
 const NAME: &str = "bench-kubernetes";
-const FILE: &str = "image: kubernetes-node\nnodes: 3\nmachine: { backend: namespace }\n";
+const FILE: &str = "image: kubernetes-node\nnodes: 3\nmachine: { backend: namespace, disks: [] }\n";
 
 /// The objects that Stead adds to a cluster, by namespace and in kubectl's `kind/name` form.
 const OBJECTS: [(&str, &[&str]); 2] = [

@@ -13,7 +13,8 @@ use std::{path::Path, process::Command};
 /// own work, without unnecessary waiting.
 const UP: Bounds = Bounds::limit(1.15).goal(0.75);
 // The nodes have no disks, because the baseline script also uses directory storage.
-const CLUSTER: &str = "image: incus-node\nnodes: 3\nmachine: { backend: namespace }\nengine: incus\n";
+const CLUSTER: &str =
+    "image: incus-node\nnodes: 3\nmachine: { backend: namespace, disks: [] }\nengine: incus\n";
 
 pub fn run(bench: &Bench) -> Result<Vec<Row>> {
     bench.image("incus-node")?;

@@ -16,6 +16,7 @@ use crate::{
     plan::{
         desired,
         desired::{Desired, Inputs},
+        erasure::Consent,
         state_disk,
     },
     state::{claim, identities::Pki},
@@ -79,6 +80,7 @@ fn check_faults(record: &Record, desired: &Desired) -> Result<(), RequestError> 
 pub(crate) async fn prepare(
     host: &Host,
     request: UpRequest,
+    consent: &Consent,
     events: &Events,
 ) -> Result<Prepared, ClusterError> {
     let UpRequest { mut spec, base_dir } = request;
@@ -126,6 +128,8 @@ pub(crate) async fn prepare(
         machine_resources: kubernetes::machine_resources(old.as_ref(), engine, &store, all_images)?,
         original_dir: old.as_ref().filter(|r| r.base_dir == base_dir).and_then(|r| r.original_dir.clone()),
         members: old.as_ref().map(|r| r.members.clone()).unwrap_or_default(),
+        default_disks: old.as_ref().is_none_or(|r| r.default_disks),
+        unlisted: old.as_ref().map_or(Some(BTreeSet::new()), |r| r.next_unlisted(&spec, consent.origin)),
         leaving: old.map(|r| r.leaving).unwrap_or_default(),
         restoring: None,
         stopped: false,
@@ -151,6 +155,7 @@ pub(crate) async fn prepare(
         templates: host.templates(),
         fleet: host.fleet(),
     })?;
+    desired.consent = consent.clone();
     check_faults(&record, &desired)?;
     macs::keep(&mut desired);
     binaries::add(&mut desired, (&layout, &record, &manifest), &store, &overlays, events).await?;

@@ -8,7 +8,10 @@ use crate::{
     progress,
 };
 use clap::Args;
-use stead_cluster::{Cluster, up::scaled_request};
+use stead_cluster::{
+    Cluster,
+    up::{Consent, Origin, scaled_request},
+};
 use stead_model::{ClusterName, NodeName, cluster::MAX_NODES};
 
 /// Add or remove nodes.
@@ -42,16 +45,17 @@ impl Run for Scale {
     fn run(self, app: &App) -> Result<Exit> {
         app.block_on(async {
             let role = self.role.as_ref();
+            let consent = Consent { origin: Origin::Scale, ..Consent::default() };
             if self.dry_run {
                 let request = scaled_request(&Cluster::inspect(&app.host, &self.cluster)?, role, self.count)?;
                 let fetch = preflight::images_to_fetch(app, &request.spec, &[]);
-                return up::dry_run(app, request, &fetch, &[], self.json).await;
+                return up::dry_run(app, request, &consent, &fetch, &[], self.json).await;
             }
             let cluster = up::open(app, &self.cluster).await?;
             let request = scaled_request(&cluster, role, self.count)?;
             let (events, display) = progress::start(app);
             let result = tokio::select! {
-                result = stead_cluster::up::up(&cluster, request, &events) => result.map_err(Error::from),
+                result = stead_cluster::up::up_with(&cluster, request, consent, &events) => result.map_err(Error::from),
                 interrupted = progress::interrupted() => {
                     interrupted?;
                     Err(Error::interrupted("interrupted; rerun the command to resume"))
@@ -61,7 +65,7 @@ impl Run for Scale {
             let report = result?;
             let exit = up::finish(app, &self.cluster, &report, self.json).await?;
             if !self.json && !report.plan.is_empty() {
-                app.output.print_err("if you have a cluster file, update it: `stead up FILE` returns to the number of nodes in the file");
+                app.output.print_err("if you have a cluster file, update it: `stead up FILE` applies the number of nodes in the file");
             }
             Ok(exit)
         })

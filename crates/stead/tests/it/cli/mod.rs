@@ -55,6 +55,8 @@ impl Sandbox {
             restoring: None,
             stopped: false,
             machine_resources: false,
+            default_disks: false,
+            unlisted: None,
             original_dir: None,
             image: format!("sha256:{}", "0".repeat(64)).parse().unwrap(),
             base_dir: self.path("cwd"),

@@ -2,6 +2,7 @@
 
 mod disks;
 pub mod engines;
+mod erasure;
 pub mod interruption;
 pub mod lifecycle;
 mod naming;

@@ -52,8 +52,9 @@ fn up_names_what_does_not_work() {
     const NAME: &str = "t-khealth";
     let w = World::new(&[IMAGE]);
     let up = |keys: &str| {
-        let yaml = format!("name: {NAME}\nimage: {IMAGE}\nnodes: 1\nmachine: {{backend: namespace}}\n");
-        w.stead(&["up", &w.file(NAME, &format!("{yaml}kubernetes: {{{keys}}}\n"))])
+        let yaml =
+            format!("name: {NAME}\nimage: {IMAGE}\nnodes: 1\nmachine: {{backend: namespace, disks: []}}\n");
+        w.stead(&["up", &w.file(NAME, &format!("{yaml}kubernetes: {{{keys}}}\n")), "--erase", "node1"])
     };
     let mut parts = Parts::new();
     parts.run("an API server that cannot start", || {

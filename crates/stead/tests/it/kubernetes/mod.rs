@@ -206,8 +206,10 @@ fn a_control_plane_and_two_workers() {
         assert!(output.contains("This node has joined the cluster"), "{output}");
     });
     parts.run("a file without the data disks is refused", || {
-        let refused =
-            w.stead(&["up", &w.file("diskless", &format!("name: t-kube\nimage: {IMAGE}\nnodes: 3\n"))]);
+        let refused = w.stead(&[
+            "up",
+            &w.file("diskless", &format!("name: t-kube\nimage: {IMAGE}\nnodes: 3\nmachine: {{disks: []}}\n")),
+        ]);
         assert!(refused.code == 2 && refused.stderr.contains("node1 would lose"), "{refused:?}");
     });
     parts.run("kubeconfig needs no write", || {
@@ -310,7 +312,7 @@ fn one_of_three_control_planes_is_lost() {
     let file = w.file(
         "t-kube3",
         // This is the only test of an IPv6-only cluster.
-        &format!("name: t-kube3\nimage: {IMAGE}\nnodes: 3\nkubernetes: {{control_planes: 3, ip_families: [ipv6]}}\nmachine: {{backend: namespace}}\n"),
+        &format!("name: t-kube3\nimage: {IMAGE}\nnodes: 3\nkubernetes: {{control_planes: 3, ip_families: [ipv6]}}\nmachine: {{backend: namespace, disks: []}}\n"),
     );
     w.ok(&["up", &file]);
     let kube = Kube::new(&w, "t-kube3");
@@ -376,7 +378,7 @@ fn rolling_restart_under_load(w: &World, file: &str, kube: &Kube) {
         let api = || kube.run(&["get", "configmap", "kept", "--request-timeout=5s"]).code == 0;
         let service = || kube.answers(addresses[0], 4).keys().all(|a| a.starts_with("hello"));
         let clients = [s.spawn(move || ask(&api)), s.spawn(move || ask(&service))];
-        w.ok(&["up", file]);
+        w.ok(&["up", file, "--erase", "node1,node2,node3"]);
         over.store(true, Ordering::Relaxed);
         clients.map(|c| c.join().unwrap()).into()
     });

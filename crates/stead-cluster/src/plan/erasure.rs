@@ -1,0 +1,171 @@
+//! Finds the nodes whose data a plan of `up` would erase although the user has not asked for that.
+
+use super::{Action, Deletion, Plan, observed::Observed, state_disk};
+use std::{collections::BTreeSet, fmt};
+use stead_model::{NodeName, agent::EngineState};
+
+/// Where the list of nodes in a request comes from.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub enum Origin {
+    /// The settings that the cluster last had.
+    #[default]
+    Record,
+    File,
+    /// `stead cluster scale`, whose count names the nodes that it removes.
+    Scale,
+}
+
+/// What the user's command says about the nodes. The default permits no erasure.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Consent {
+    pub origin: Origin,
+    /// The nodes whose data may be erased.
+    pub erase: BTreeSet<NodeName>,
+}
+
+/// A node whose data a plan would erase.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Erasure {
+    pub node: NodeName,
+    pub cause: Cause,
+    /// The known instances, volumes and disks. Kubernetes objects and volumes are not listed.
+    pub deletions: Vec<Deletion>,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Cause {
+    /// A new engine cluster replaces the one that the running member belongs to.
+    NewCluster,
+    /// The running member has its state in memory, and restarts.
+    Restart,
+    /// The node is deleted, but no cluster file has ever listed it.
+    Unlisted,
+}
+
+impl fmt::Display for Erasure {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let cause = match self.cause {
+            Cause::NewCluster => "is running, and a new cluster would replace its engine state",
+            Cause::Restart => "is running without a data disk, and would be restarted",
+            Cause::Unlisted => "is not in the cluster file, and may have been added by `stead cluster scale`",
+        };
+        write!(f, "{} {cause}", self.node)?;
+        match self.deletions.is_empty() {
+            true => Ok(()),
+            false => write!(f, "; it would lose {}", Deletion::list(&self.deletions)),
+        }
+    }
+}
+
+/// Returns the erasures of a plan of `up` that `consent` does not cover. `unlisted` is
+/// [`Record::unlisted`](crate::Record::unlisted).
+pub(crate) fn unnamed(
+    plan: &Plan,
+    observed: &Observed,
+    unlisted: &BTreeSet<NodeName>,
+    consent: &Consent,
+) -> Vec<Erasure> {
+    let deleted: BTreeSet<&NodeName> = plan.deleted().collect();
+    let rejoined: BTreeSet<&NodeName> = (plan.steps.iter())
+        .filter(|step| matches!(step.action, Action::Join { rejoin: true, .. }))
+        .filter_map(|step| step.action.node())
+        .collect();
+    let is_new_cluster = plan.initialises().is_some();
+    let mut found = Vec::new();
+    for (node, seen) in observed.nodes.iter().filter(|(node, _)| !consent.erase.contains(*node)) {
+        let deletions = Vec::from_iter(plan.deletes.iter().filter(|lost| lost.node == *node).cloned());
+        let has_state = observed.members.contains(node)
+            && seen.running.is_some()
+            && !seen.is_stopping()
+            && seen.engine() != Some(EngineState::Waiting);
+        // An Incus or LXD member that rejoins loses only what the plan lists.
+        let loses_data = !deletions.is_empty() || !state_disk::has_pools(plan.engine);
+        let is_unlisted = consent.origin != Origin::Scale && unlisted.contains(node);
+        let cause = if has_state && is_new_cluster {
+            Cause::NewCluster
+        } else if has_state && loses_data && rejoined.contains(node) {
+            Cause::Restart
+        } else if is_unlisted && deleted.contains(node) && !deletions.is_empty() {
+            Cause::Unlisted
+        } else {
+            continue;
+        };
+        found.push(Erasure { node: node.clone(), cause, deletions });
+    }
+    found
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{
+        fixtures::{DATA, as_applied, desired_state, name},
+        plan::{DeletionKind, plan},
+    };
+    use stead_model::EngineKind;
+
+    const BOTH: [&str; 2] = ["node1", "node2"];
+
+    fn causes(
+        plan: &Plan,
+        observed: &Observed,
+        unlisted: &[&str],
+        consent: &Consent,
+    ) -> Vec<(String, Cause)> {
+        let unlisted = unlisted.iter().map(|node| name(node)).collect();
+        let found = unnamed(plan, observed, &unlisted, consent);
+        found.into_iter().map(|erasure| (erasure.node.to_string(), erasure.cause)).collect()
+    }
+
+    fn naming(node: &str) -> Consent {
+        Consent { erase: [name(node)].into(), ..Consent::default() }
+    }
+
+    #[test]
+    fn a_new_cluster_needs_the_names_of_the_running_members() {
+        for engine in [EngineKind::Incus, EngineKind::Kubernetes] {
+            let desired = desired_state("nodes: 2", 1, engine);
+            let mut observed = as_applied(&desired, EngineState::Offline, &BOTH);
+            let crashed = observed.nodes.get_mut(&name("node1")).unwrap();
+            (crashed.running, crashed.status) = (None, None);
+            let plan = plan(&desired, &observed);
+            let survivor = [("node2".to_owned(), Cause::NewCluster)];
+            assert_eq!(causes(&plan, &observed, &[], &Consent::default()), survivor);
+            assert_eq!(causes(&plan, &observed, &[], &naming("node1")), survivor);
+            assert_eq!(causes(&plan, &observed, &[], &naming("node2")), []);
+        }
+    }
+
+    #[test]
+    fn a_restart_needs_the_names_of_the_diskless_members_with_data() {
+        let restarted = |yaml: &str, engine, records: Option<Vec<Deletion>>| {
+            let mut observed = as_applied(&desired_state(yaml, 1, engine), EngineState::Online, &BOTH);
+            observed.records = records;
+            let plan = plan(&desired_state(yaml, 2, engine), &observed);
+            causes(&plan, &observed, &[], &Consent::default()).len()
+        };
+        let volume = Deletion { node: name("node2"), kind: DeletionKind::Volume, name: "default/a".into() };
+        assert_eq!(restarted("nodes: 2", EngineKind::Incus, None), 2);
+        assert_eq!(restarted("nodes: 2", EngineKind::Incus, Some(vec![volume])), 1);
+        assert_eq!(restarted("nodes: 2", EngineKind::Incus, Some(Vec::new())), 0);
+        assert_eq!(restarted("nodes: 2", EngineKind::Kubernetes, None), 2);
+        for engine in [EngineKind::Incus, EngineKind::Kubernetes] {
+            assert_eq!(restarted(&format!("nodes: 2\n{DATA}"), engine, None), 0);
+        }
+    }
+
+    #[test]
+    fn a_disk_that_no_file_has_listed_is_deleted_only_by_name_or_by_scale() {
+        let sized = |nodes| desired_state(&format!("nodes: {nodes}\n{DATA}"), 1, EngineKind::Incus);
+        let observed = as_applied(&sized(2), EngineState::Online, &BOTH);
+        let plan = plan(&sized(1), &observed);
+        let from = |origin| Consent { origin, ..Consent::default() };
+        assert_eq!(
+            causes(&plan, &observed, &["node2"], &from(Origin::File)),
+            [("node2".to_owned(), Cause::Unlisted)]
+        );
+        assert_eq!(causes(&plan, &observed, &[], &from(Origin::File)), []);
+        assert_eq!(causes(&plan, &observed, &["node2"], &from(Origin::Scale)), []);
+        assert_eq!(causes(&plan, &observed, &["node2"], &naming("node2")), []);
+    }
+}
