@@ -122,7 +122,8 @@ func (s *Suite) prepare(ctx context.Context, file string, setup func(*Cluster) e
 }
 
 func (s *Suite) restore(ctx context.Context, cluster *Cluster) error {
-	if err := cluster.Stead(ctx, nil, "snapshot restore", s.cluster.Name); err != nil {
+	// The copies belong to one suite, so they may share its keys.
+	if err := cluster.Stead(ctx, nil, "snapshot restore", s.cluster.Name, "--keep-keys"); err != nil {
 		return err
 	}
 	return cluster.Wait(ctx)

@@ -121,7 +121,8 @@ class _Suite:
         self._next: Future[Cluster] | None = None
 
     def _reset(self, cluster: Cluster) -> Cluster:
-        cluster.stead("snapshot restore", self.original.name)
+        # The copies belong to one suite, so they may share its keys.
+        cluster.stead("snapshot restore", self.original.name, "--keep-keys")
         cluster.wait()
         return cluster
 

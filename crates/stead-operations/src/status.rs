@@ -178,10 +178,10 @@ pub async fn status_with_agents(
     let mut nodes = Vec::new();
     let specs = observed.nodes.values().filter(|_| is_metal).filter_map(|node| node.spec.as_ref());
     let mut warnings = Vec::from_iter(bare_metal::route_warning(specs));
-    if layout.dir().join(stead_cluster::Layout::KEYS_ROTATING).exists() {
+    if crate::snapshot::is_rotating(&layout) {
         warnings.push(format!(
             "the key rotation has not finished, so the credentials of other copies may still be valid; \
-             `stead snapshot restore {cluster} SNAPSHOT --rotate-keys` repeats it and discards the cluster's data"
+             finish it with `stead up {cluster}`"
         ));
     }
     warnings.extend(record.check_not_restoring().err().map(|e| e.to_string()));

@@ -14,6 +14,7 @@ mod scan;
 
 pub use contents::resolve_shared_paths;
 
+use crate::snapshot::{Keys, rotate};
 use contents::{COPY_TIMEOUT, FILES, command};
 use files::Files;
 use std::{
@@ -35,7 +36,7 @@ use stead_files::{
 };
 use stead_image::{Store, store::artifacts};
 use stead_machine::supervise;
-use stead_model::{Digest, ImageName};
+use stead_model::{Digest, ImageName, NodeName};
 use stead_os::Program;
 use tempfile::TempDir;
 
@@ -148,16 +149,22 @@ fn scratch(parent: &Path) -> Result<TempDir, ClusterError> {
     made.map_err(ClusterError::file("create a directory in", parent))
 }
 
-/// Unpacks an archive written by [`pack`] into a stopped cluster, and returns it locked.
+/// Unpacks an archive written by [`pack`] into a stopped cluster, and returns it locked. Unless `keys` is
+/// [`Keys::Shared`], the cluster gets a new CA when it starts, and [`rotate_keys`](crate::snapshot::rotate_keys) is due. If the
+/// engine's keys cannot be rotated, a warning is returned too.
 ///
 /// # Errors
 /// Fails if the archive is invalid or a cluster with the same name exists.
-pub async fn unpack(host: &Host, file: &Path) -> Result<LockedCluster, ClusterError> {
+pub async fn unpack(
+    host: &Host,
+    file: &Path,
+    keys: Keys,
+) -> Result<(LockedCluster, Option<String>), ClusterError> {
     let (host, file) = (host.clone(), file.to_owned());
-    blocking("unpack the cluster", move || read(&host, &file)).await?
+    blocking("unpack the cluster", move || read(&host, &file, keys)).await?
 }
 
-fn read(host: &Host, file: &Path) -> Result<LockedCluster, ClusterError> {
+fn read(host: &Host, file: &Path, keys: Keys) -> Result<(LockedCluster, Option<String>), ClusterError> {
     let clusters = host.user_dir.join("clusters");
     state::private_dir(&clusters)?;
     let lock = host.user_dir.join("unpack.lock");
@@ -214,10 +221,32 @@ fn read(host: &Host, file: &Path) -> Result<LockedCluster, ClusterError> {
             removed.map_err(ClusterError::file("remove", &path))?;
         }
     }
+    let warning = match keys {
+        Keys::Shared => None,
+        Keys::Default | Keys::Own => give_up_keys(host, &record, scratch.path())?,
+    };
     let dir = layout.dir();
     // The rename makes the cluster appear atomically.
     fs::rename(scratch.path(), &dir).map_err(ClusterError::file("create", &dir))?;
-    Ok(cluster)
+    Ok((cluster, warning))
+}
+
+/// Removes Stead's CA from an unpacked cluster, and marks the engine's keys for rotation. Returns a warning if they stay.
+fn give_up_keys(host: &Host, record: &Record, unpacked: &Path) -> Result<Option<String>, ClusterError> {
+    let pki = unpacked.join("pki");
+    stead_os::ignore_missing(fs::remove_dir_all(&pki)).map_err(ClusterError::file("remove", &pki))?;
+    let has_disks = |node: &NodeName| {
+        let disks = unpacked.join("nodes").join(node.as_str()).join("disks");
+        fs::read_dir(disks).is_ok_and(|mut files| files.next().is_some())
+    };
+    // Diskless members form a new cluster, which has new keys.
+    if !record.members.iter().any(has_disks) {
+        return Ok(None);
+    }
+    match rotate::obstacle(host, record, &record.image)? {
+        Some(reason) => Ok(Some(rotate::sharing_warning(record, reason))),
+        None => rotate::mark(unpacked).map(|()| None),
+    }
 }
 
 /// Returns the first unpacked entry that [`write`] would not have archived.

@@ -20,11 +20,11 @@ mod copy;
 mod leases;
 mod memory;
 mod restore;
-mod rotate;
+pub(crate) mod rotate;
 
 pub use capture::{Captured, Contents, capture};
-pub use restore::{Action, Existing, Keys, Restoration, rename};
-pub use rotate::rotate_keys;
+pub use restore::{Action, Existing, Restoration, rename};
+pub use rotate::{Keys, is_rotating, rotate_keys};
 pub use stead_model::names::SnapshotName;
 
 use serde::{Deserialize, Serialize};

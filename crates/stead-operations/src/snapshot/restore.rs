@@ -1,6 +1,9 @@
 //! Creates a cluster from a snapshot, or resets one to it.
 
-use super::{DESCRIPTION, Snapshot, SnapshotName, added_files, checks, copy, leases, memory, refuse, rotate};
+use super::{
+    DESCRIPTION, Snapshot, SnapshotName, added_files, checks, copy, leases, memory, refuse, rotate,
+    rotate::Keys,
+};
 use crate::archive::contents;
 use rustix::fs::RenameFlags;
 use serde::Serialize;
@@ -24,6 +27,7 @@ use stead_model::{ClusterName, ClusterSpec, NodeName};
 
 /// What a reset cluster keeps, so that its clients still work.
 const KEPT: [&str; 3] = ["pki", "client", "network/ports.json"];
+const CREDENTIALS: [&str; 2] = ["pki", "client"];
 
 /// What to do if the cluster exists.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -33,14 +37,6 @@ pub enum Existing {
     /// Replace its disks and settings. It must be the snapshot's cluster, or have been created from a snapshot of that
     /// cluster.
     Reset,
-}
-
-/// Which keys the cluster's engine should have.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Keys {
-    /// Those of the snapshot.
-    Shared,
-    Own,
 }
 
 /// A checked plan for creating a cluster from a snapshot, or for resetting one to it. It keeps other commands from
@@ -107,26 +103,8 @@ impl Restoration {
             copy::check_space(&source, snapshot.size_bytes)?;
             record
         };
-        if keys == Keys::Own
-            && let Some(reason) = rotate::obstacle(host, &snapshot, &record)?
-        {
-            return Err(refuse(name, SnapshotProblem::CannotRotate(reason)));
-        }
-        match (action, keys, layout.dir().join(Layout::KEYS_ROTATED).exists()) {
-            (Action::Keep, Keys::Own, false) => {
-                return Err(refuse(
-                    name,
-                    SnapshotProblem::NotRotated { cluster: cluster.clone(), snapshot: name.clone() },
-                ));
-            }
-            (Action::Reset, Keys::Shared, true) => {
-                warnings.push(format!(
-                    "{cluster} gets the keys of snapshot {name}; pass --rotate-keys for new ones"
-                ));
-            }
-            _ => {}
-        }
-        let rotates_keys = keys == Keys::Own && action != Action::Keep;
+        let (rotates_keys, warning) = choose_keys(handle, &snapshot, &record, action, keys)?;
+        warnings.extend(warning);
         if action == Action::Reset {
             if !snapshot.memory.is_empty()
                 && super::cluster_id(layout).is_some_and(|id| id != snapshot.cluster_id)
@@ -205,6 +183,51 @@ fn choose(cluster: &Cluster, snapshot: &Snapshot, existing: Existing) -> Result<
     }
 }
 
+/// Returns whether the engine gets new keys, and a warning if it keeps keys that the user may not expect.
+fn choose_keys(
+    cluster: &Cluster,
+    snapshot: &Snapshot,
+    record: &Record,
+    action: Action,
+    keys: Keys,
+) -> Result<(bool, Option<String>), ClusterError> {
+    let Cluster { host, layout, .. } = cluster;
+    let (name, source) = (cluster.name(), &snapshot.name);
+    let obstacle = match snapshot.memory.is_empty() {
+        true => {
+            rotate::obstacle(host, record, snapshot.images.get(&record.spec.image).unwrap_or(&record.image))?
+        }
+        false => Some("its nodes have their keys in memory; take a snapshot without --memory"),
+    };
+    let was_rotated = layout.dir().join(Layout::KEYS_ROTATED).exists();
+    let is_original = action == Action::Reset
+        && snapshot.cluster == *name
+        && super::cluster_id(layout).is_some_and(|id| id == snapshot.cluster_id);
+    let shares = |reason: &str| Ok((false, Some(rotate::sharing_warning(record, reason))));
+    match (keys, obstacle) {
+        (Keys::Own, Some(reason)) => Err(refuse(source, SnapshotProblem::CannotRotate(reason))),
+        _ if action == Action::Keep && (was_rotated || rotate::is_rotating(layout)) => {
+            Ok((!was_rotated, None))
+        }
+        (Keys::Own, None) if action == Action::Keep => Err(refuse(
+            source,
+            SnapshotProblem::NotRotated { cluster: name.clone(), snapshot: source.clone() },
+        )),
+        (Keys::Own, None) => Ok((true, None)),
+        _ if is_original => {
+            let warning =
+                format!("{name} gets the keys of snapshot {source}; pass --rotate-keys for new ones");
+            Ok((false, was_rotated.then_some(warning)))
+        }
+        // Without an engine there is only Stead's CA, which a copy shares only through memory.
+        _ if record.engine.is_none() && snapshot.memory.is_empty() => Ok((false, None)),
+        (_, Some(reason)) => shares(reason),
+        (Keys::Shared, None) => shares("of --keep-keys"),
+        (Keys::Default, None) if action == Action::Keep => shares("it was created without new keys"),
+        (Keys::Default, None) => Ok((true, None)),
+    }
+}
+
 /// Renames a cluster, publishes its ports on free ports of the host, and removes the settings that only one cluster on a
 /// host can have. Returns their keys.
 pub fn rename(spec: &mut ClusterSpec, name: &ClusterName) -> Vec<&'static str> {
@@ -253,12 +276,16 @@ fn stage(
     } else if snapshot.cluster == *layout.cluster() {
         copy::if_present(source, &staged, BOOTED_AS)?;
     }
-    for name in KEPT.into_iter().filter(|name| !staged.join(name).exists()) {
+    // A copy of a snapshot with memory has the original's CA, which it gives up with the other keys.
+    let has_original_ca = snapshot.cluster != *layout.cluster()
+        && super::cluster_id(layout).is_some_and(|id| id == snapshot.cluster_id);
+    let is_kept = |name: &&str| !(rotates_keys && has_original_ca && CREDENTIALS.contains(name));
+    for name in KEPT.into_iter().filter(is_kept).filter(|name| !staged.join(name).exists()) {
         copy::if_present(&layout.dir(), &staged, name)?;
     }
     state::write_json(&staged.join("cluster.json"), record)?;
     if rotates_keys {
-        fs::write(staged.join(Layout::KEYS_ROTATING), "").map_err(ClusterError::file("write", &staged))?;
+        rotate::mark(&staged)?;
     }
     copy::sync(&staged).map_err(ClusterError::file("sync", &staged))
 }

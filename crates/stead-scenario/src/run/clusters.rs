@@ -139,7 +139,7 @@ impl Clusters<'_> {
     /// Starts the cluster of one run.
     pub async fn start(&self, name: &ClusterName, journal: &Journal<'_>) -> Result<(), LifecycleError> {
         let Some(snapshot) = self.snapshot() else { return self.create(name, journal).await };
-        journal.step(&format!("creating cluster {name} from the snapshot"));
+        journal.step(&format!("creating cluster {name} from the snapshot, whose keys it shares"));
         let started = journal.with_warnings(async |events| {
             let cluster = self.lock(name).await?;
             Restoration::plan(&cluster, &snapshot, Existing::Keep, Keys::Shared)

@@ -59,10 +59,13 @@ pub struct Create {
     /// --dry-run.
     #[arg(long, value_name = "SNAPSHOT", conflicts_with_all = ClusterOptions::IDS, conflicts_with_all = ["launch", "dry_run"])]
     from_snapshot: Option<SnapshotName>,
-    /// Give the copy's engine new keys. Otherwise it shares them with all copies of the snapshot. Not
-    /// supported with `bootstrap: kubeadm`, etcd's `wal-dir`, or a snapshot with memory.
+    /// Fail unless the copy's engine gets new keys. By default it gets them, except with `bootstrap: kubeadm`, etcd's
+    /// `wal-dir`, or a snapshot with memory.
     #[arg(long, requires = "from_snapshot", conflicts_with_all = ClusterOptions::IDS, conflicts_with_all = ["launch", "dry_run"])]
     rotate_keys: bool,
+    /// Let the copy keep the engine's keys, so that it starts faster and accepts the original's credentials.
+    #[arg(long, requires = "from_snapshot", conflicts_with_all = ClusterOptions::IDS, conflicts_with_all = ["launch", "dry_run", "rotate_keys"])]
+    keep_keys: bool,
     /// Print the plan without applying it.
     #[arg(long)]
     dry_run: bool,
@@ -93,7 +96,8 @@ impl Run for Create {
             app.join_session()?;
             return app.block_on(async {
                 let locked = restore::lock(app, cluster).await?;
-                match restore::start(app, snapshot, &locked, Existing::Keep, self.rotate_keys).await? {
+                let keys = restore::keys(self.rotate_keys, self.keep_keys);
+                match restore::start(app, snapshot, &locked, Existing::Keep, keys).await? {
                     Some(report) => self.finish(app, &report, locked.record()?.engine).await,
                     None => Ok(up::INTERRUPTED),
                 }

@@ -1,6 +1,6 @@
 //! `stead up`, and the code that it shares with `stead create` and `stead cluster scale`.
 
-use super::{image::missing, preflight, status};
+use super::{image::missing, preflight, snapshot::restore, status};
 use crate::{
     cli::{App, Exit, Run},
     compose_file::ComposeFile,
@@ -11,7 +11,10 @@ use crate::{
 };
 use clap::{Args, ValueHint};
 use serde::Serialize;
-use std::path::{Path, PathBuf};
+use std::{
+    path::{Path, PathBuf},
+    time::Instant,
+};
 use stead_cluster::{Capability, LockedCluster};
 use stead_cluster::{
     Cluster, ClusterError, Plan, up as cluster,
@@ -19,13 +22,13 @@ use stead_cluster::{
 };
 use stead_machine::{doctor, doctor::Verdict, host};
 use stead_model::{
-    ClusterName, ClusterSpec, FailureKind, ImageName, NodeName, SpecError, Topology,
+    ClusterName, ClusterSpec, Failure as _, FailureKind, ImageName, NodeName, SpecError, Topology,
     cluster::BackendChoice,
     compose::is_compose_file,
     parameters::{Assignment, Parameters},
 };
 use stead_operations::{
-    archive,
+    archive, snapshot,
     status::{ClusterStatus, NodeLine},
 };
 
@@ -49,6 +52,9 @@ pub struct Up {
     /// Start a cluster from a file written by `stead cluster save`. Only use files that you trust.
     #[arg(long, value_name = "FILE", value_hint = ValueHint::FilePath, conflicts_with_all = ["cluster", "all", "dry_run"])]
     from: Option<PathBuf>,
+    /// Let the saved cluster keep its keys, so that the original's clients still work. Requires --from.
+    #[arg(long, requires = "from", conflicts_with_all = ["cluster", "all", "dry_run"])]
+    keep_keys: bool,
     /// Start all clusters, except bare-metal ones and those stopped with `stead down CLUSTER --keep-disks`.
     #[arg(long, conflicts_with_all = ["cluster", "json"])]
     all: bool,
@@ -99,7 +105,10 @@ impl Run for Up {
             let file = app.context.absolute(file);
             file.metadata().input_context(shown)?;
             app.join_session()?;
-            let cluster = app.block_on(async { Ok(archive::unpack(&app.host, &file).await?) })?;
+            let keys = restore::keys(false, self.keep_keys);
+            let (cluster, warning) =
+                app.block_on(async { Ok(archive::unpack(&app.host, &file, keys).await?) })?;
+            warning.iter().for_each(|warning| app.output.print_err(format_args!("warning: {warning}")));
             let request = cluster::recorded_request(&cluster)?;
             preflight::prepare(app, &request.spec, &[])?;
             return app.block_on(up(app, &cluster, request, Consent::default(), self.json));
@@ -363,7 +372,7 @@ async fn up(
     }
 }
 
-/// Brings a cluster up. Returns `None` if the user interrupted the creation of a new cluster, which is then
+/// Brings a cluster up, and gives it new keys if it is a copy that still lacks them. Returns `None` if the user interrupted the creation of a new cluster, which is then
 /// removed.
 pub async fn apply(app: &App, cluster: &LockedCluster, request: UpRequest) -> Result<Option<UpReport>> {
     apply_with(app, cluster, request, Consent::default()).await
@@ -375,10 +384,21 @@ async fn apply_with(
     request: UpRequest,
     consent: Consent,
 ) -> Result<Option<UpReport>> {
-    let is_new = cluster::is_new(cluster)?;
+    let (is_new, began) = (cluster::is_new(cluster)?, Instant::now());
     let (events, display) = progress::start(app);
-    let result = tokio::select! {
-        result = cluster::up_with(cluster, request, consent, &events) => Some(result),
+    let converge = async {
+        let report = cluster::up_with(cluster, request, consent, &events).await;
+        if !snapshot::is_rotating(&cluster.layout) {
+            return Ok(report?);
+        }
+        let first = report.map_err(|e| rotation_error(cluster, e))?;
+        let last = Box::pin(snapshot::rotate_keys(cluster, &events))
+            .await
+            .map_err(|e| rotation_error(cluster, e))?;
+        Ok(UpReport { seconds: began.elapsed().as_secs_f64(), plan: first.plan, ..last })
+    };
+    let result: Option<Result<UpReport>> = tokio::select! {
+        result = converge => Some(result),
         interrupted = progress::interrupted() => { interrupted?; None }
     };
     display.end(events).await;
@@ -394,6 +414,20 @@ async fn apply_with(
             cluster.name()
         ))),
     }
+}
+
+fn rotation_error(cluster: &Cluster, error: ClusterError) -> Error {
+    if error.is_bad_input() {
+        return error.into();
+    }
+    let name = cluster.name();
+    Error::failed_hint(
+        format!("cannot start {name} with new keys: {}", stead_os::chain(&error)),
+        format!(
+            "retry with `stead up {name}`. Otherwise, delete the copy and its data with `stead down {name}`, and \
+             create it again from its snapshot or file, with --keep-keys if it may share the original's keys"
+        ),
+    )
 }
 
 /// Warns if the host kernel's limits allow only a few containers. The warning is printed only for a cluster that has no

@@ -1,4 +1,4 @@
-//! Tests that `--rotate-keys` makes the credentials of a snapshot's cluster useless for its copy.
+//! Tests that the credentials of a cluster are useless for the copies of its snapshots and archives.
 
 use crate::{
     common::{World, decode_output, eventually},
@@ -6,9 +6,11 @@ use crate::{
 };
 use serde_json::Value;
 use std::{
+    collections::BTreeSet,
     fs,
     process::{Command, Stdio},
 };
+use stead_agent::pki::ClusterCa;
 use stead_testkit::stead_test;
 
 /// Returns whether the engine on each of two members trusts the certificate and key in `pem`.
@@ -47,14 +49,15 @@ fn check_members(engine: &str, client: &str) {
     let shared = read(original, "node1", "cluster");
     w.ok(&["snapshot", "create", original, "ready", "--no-restart"]);
 
-    w.ok(&["create", copy, "--from-snapshot", "ready"]);
+    let kept = w.stead(&["create", copy, "--from-snapshot", "ready", "--keep-keys"]);
+    assert!(kept.code == 0 && kept.stderr.contains("accepts its credentials"), "{kept:?}");
     assert!(old.iter().all(|pem| trusts(&w, copy, pem) == [true; 2]));
     let create = ["create", copy, "--from-snapshot", "ready", "--rotate-keys"];
     let refused = w.stead(&create);
     assert!(refused.code == 2 && refused.stderr.contains("may still share its keys"), "{refused:?}");
 
     // Kill a rotation that has replaced some of the keys.
-    let restore = ["snapshot", "restore", copy, "ready", "--rotate-keys"];
+    let restore = ["snapshot", "restore", copy, "ready"];
     let mut rotation = w.command(&restore).stderr(Stdio::null()).spawn().unwrap();
     eventually("node1 has a new key", || {
         let key =
@@ -78,7 +81,42 @@ fn check_members(engine: &str, client: &str) {
         w.stead(&["exec", "-T", copy, "node3", "--", client, "exec", "web", "--", "sleep", "1"]).code == 0
     });
     let planned = w.stead(&["snapshot", "restore", copy, "ready", "--dry-run"]);
-    assert!(planned.stderr.contains("gets the keys of snapshot ready"), "{planned:?}");
+    assert!(planned.stdout.contains("with new keys"), "{planned:?}");
+    let planned = w.stead(&["snapshot", "restore", original, "ready", "--dry-run"]);
+    assert!(planned.code == 0 && !planned.stdout.contains("with new keys"), "{planned:?}");
+}
+
+#[stead_test(engine)]
+fn copies_trust_no_client_of_the_original() {
+    const NAME: &str = "t-trust";
+    let w = World::new(&["incus-node"]);
+    w.ok(&["create", NAME, "--nodes", "1", "--disk-size", "1GiB", "--no-internet"]);
+    let now = std::time::SystemTime::now().into();
+    let ca = ClusterCa::create(&NAME.parse().unwrap(), now).unwrap();
+    let client = ca.issue_client("colleague", now).unwrap().certificate_pem;
+    let add = "printf %s \"$0\" >/tmp/c.crt && incus config trust add-certificate /tmp/c.crt";
+    w.exec(NAME, "node1", &["sh", "-c", add, &client]);
+    let trusted = |cluster| {
+        let urls = w.exec(cluster, "node1", &["incus", "query", "/1.0/certificates"]);
+        serde_json::from_str::<BTreeSet<String>>(&urls).unwrap()
+    };
+    // The member, the operator and the colleague.
+    let original = trusted(NAME);
+    assert_eq!(original.len(), 3);
+    let archive = w.state.join("saved").display().to_string();
+    w.ok(&["snapshot", "create", NAME, "ready", "--no-restart"]);
+    w.ok(&["cluster", "save", NAME, &archive]);
+    w.down(NAME);
+
+    w.ok(&["create", "t-trust-a", "--from-snapshot", "ready"]);
+    assert!(trusted("t-trust-a").is_disjoint(&original));
+    w.down("t-trust-a");
+    w.ok(&["up", "--from", &archive]);
+    assert!(trusted(NAME).is_disjoint(&original));
+    w.down(NAME);
+    w.ok(&["up", "--from", &archive, "--keep-keys"]);
+    assert_eq!(trusted(NAME), original);
+    w.down(NAME);
 }
 
 #[stead_test(engine, programs("curl"), long)]
@@ -144,7 +182,7 @@ fn check_kubernetes(original: &'static str, copy: &'static str, settings: &str) 
     let (old_tokens, old_keys) = (tokens(&kube), keys(original));
     w.ok(&["snapshot", "create", original, "ready", "--no-restart"]);
 
-    w.ok(&["create", copy, "--from-snapshot", "ready", "--rotate-keys"]);
+    w.ok(&["create", copy, "--from-snapshot", "ready"]);
     let kube = Kube::new(&w, copy);
     eventually("the pod has its volume", || {
         kube.run(&["exec", "keeper", "--", "ls", "/data/kept"]).code == 0

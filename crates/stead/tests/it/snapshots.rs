@@ -316,7 +316,7 @@ fn a_kubernetes_copy_has_the_workloads_and_is_reset() {
     ]);
     original.ok(&["rollout", "status", "deployment/hello", "--timeout=120s"]);
     w.ok(&["snapshot", "create", "t-ksnap", "installed", "--no-restart"]);
-    w.ok(&["create", "t-ksnap-a", "--from-snapshot", "installed"]);
+    w.ok(&["create", "t-ksnap-a", "--from-snapshot", "installed", "--keep-keys"]);
     let kube = Kube::new(&w, "t-ksnap-a");
     let serves = || {
         eventually("the Service answers", || {
@@ -328,7 +328,7 @@ fn a_kubernetes_copy_has_the_workloads_and_is_reset() {
     };
     serves();
     kube.ok(&["delete", "deployment", "hello"]);
-    w.ok(&["snapshot", "restore", "t-ksnap-a", "installed"]);
+    w.ok(&["snapshot", "restore", "t-ksnap-a", "installed", "--keep-keys"]);
     // The kubeconfig from before the reset still works.
     serves();
 }

@@ -166,7 +166,7 @@ fn a_copy_of_kubernetes_is_ready_for_a_suite() {
     w.ok(&["cluster", "wait"]);
     w.ok(&["snapshot", "create", "installed", "--no-restart"]);
     fs::remove_dir_all(w.state.join("config")).unwrap();
-    w.ok(&["create", COPY, "--from-snapshot", "installed"]);
+    w.ok(&["create", COPY, "--from-snapshot", "installed", "--keep-keys"]);
     let kube = Kube::new(&w, COPY);
     let in_pod = |command: &[&str]| kube.ok(&[&["exec", "writer", "--"], command].concat());
     let mut parts = Parts::new();

@@ -1,4 +1,5 @@
-//! Replaces the cluster certificate and the members' certificates of Incus or LXD.
+//! Replaces the cluster certificate and the members' certificates of Incus or LXD, and removes all trusted clients
+//! except the cluster's own operator.
 //!
 //! A daemon reads its certificates only when it starts, so the members trust both the old and the new ones until they
 //! have all restarted.
@@ -7,13 +8,19 @@ use stead_agent::{Identity, pki::engine_identity};
 use stead_cluster::{
     ClusterError, Host, Record,
     access::{
-        client_env::{OPERATOR_PREFIX, engine_client, engine_error},
+        client_env::{engine_client, engine_error},
         remote,
     },
     state::identities,
 };
-use stead_incus::{requests::certificates, tls, types::Certificate};
+use stead_incus::{
+    requests::{certificates, server},
+    tls,
+};
 use stead_model::ClusterName;
+
+/// The LXD setting with which any client can add its own certificate.
+const TRUST_PASSWORD: &str = "core.trust_password";
 
 /// Installs the certificates for the next start. Returns the fingerprints to [`revoke`] after it.
 pub(super) async fn install_keys(host: &Host, record: &Record) -> Result<Vec<String>, ClusterError> {
@@ -45,10 +52,14 @@ pub(super) async fn install_keys(host: &Host, record: &Record) -> Result<Vec<Str
     }
 
     let operator = tls::fingerprint(&der(&identities::operator(&host.layout(cluster))?)?);
-    let is_inherited = |entry: &Certificate| {
-        entry.kind == "server" || entry.name.starts_with(OPERATOR_PREFIX) && entry.fingerprint != operator
-    };
-    Ok(trusted.into_iter().filter(is_inherited).map(|entry| entry.fingerprint).collect())
+    // A password in the cluster file is a setting of the copy too.
+    if client.server().await.map_err(failed())?.value.config.contains_key(TRUST_PASSWORD)
+        && record.spec.preseed()["config"][TRUST_PASSWORD].is_null()
+    {
+        let unset = [(TRUST_PASSWORD.to_owned(), String::new())].into();
+        client.send(&server::patch_config(&unset)).await.map_err(failed())?;
+    }
+    Ok(trusted.into_iter().map(|entry| entry.fingerprint).filter(|known| *known != operator).collect())
 }
 
 /// Removes certificates from the trust store.
@@ -60,7 +71,7 @@ pub(super) async fn revoke(
     let client = engine_client(host, cluster).await?;
     for fingerprint in fingerprints {
         let removed = client.send(&certificates::delete(fingerprint)).await;
-        removed.map_err(engine_error(cluster, "remove the snapshot's certificates"))?;
+        removed.map_err(engine_error(cluster, "remove the inherited certificates"))?;
     }
     Ok(())
 }

@@ -1,32 +1,58 @@
-//! Replaces the engine's keys in a cluster that has just been made from a snapshot.
+//! Replaces the engine's keys in a cluster that has just been made from a snapshot or a saved cluster.
 //!
-//! Such a cluster has no data of its own yet. An interrupted rotation is therefore not resumed, but repeated from the
-//! snapshot.
+//! A file in the cluster's directory marks the rotation as due until it has finished. An interrupted rotation is repeated
+//! from its beginning once the cluster is up. If the members have different keys and cannot start, the cluster must be made
+//! again from its source, which loses nothing because it has no data of its own yet.
 
 mod incus;
 mod kubernetes;
 
-use super::Snapshot;
-use std::{fs, time::Duration};
+use std::{fs, path::Path, time::Duration};
 use stead_cluster::{
     Cluster, ClusterError, Events, Host, Layout, LockedCluster, Record, down, down::DownMode, up,
     up::UpReport,
 };
 use stead_machine::node::compat::ImageNode;
-use stead_model::{kubernetes::Bootstrap, node::NodeRevision};
+use stead_model::{Digest, kubernetes::Bootstrap, node::NodeRevision};
 
 /// How long admission webhooks may take to start.
 const WEBHOOK_TIMEOUT: Duration = Duration::from_secs(180);
 
-/// Returns why the keys of a snapshot's copies cannot be rotated.
-pub(super) fn obstacle(
+/// Which keys a cluster should have.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Keys {
+    /// New ones for a copy, if they can be rotated. The original keeps its keys.
+    Default,
+    /// Those of the snapshot or the saved cluster.
+    Shared,
+    /// New ones, or an error.
+    Own,
+}
+
+/// Returns the warning for a copy that keeps its keys.
+pub(crate) fn sharing_warning(record: &Record, reason: &str) -> String {
+    format!(
+        "{} keeps the keys of its original and accepts its credentials, because {reason}",
+        record.spec.name
+    )
+}
+
+/// Marks the rotation as due in a cluster's directory, before that directory becomes visible.
+pub(crate) fn mark(dir: &Path) -> Result<(), ClusterError> {
+    fs::write(dir.join(Layout::KEYS_ROTATING), "").map_err(ClusterError::file("write", dir))
+}
+
+/// Returns whether [`rotate_keys`] must follow the cluster's start.
+pub fn is_rotating(layout: &Layout) -> bool {
+    layout.dir().join(Layout::KEYS_ROTATING).exists()
+}
+
+/// Returns why the keys of a stopped cluster with this image cannot be rotated.
+pub(crate) fn obstacle(
     host: &Host,
-    snapshot: &Snapshot,
     record: &Record,
+    image: &Digest,
 ) -> Result<Option<&'static str>, ClusterError> {
-    if !snapshot.memory.is_empty() {
-        return Ok(Some("its nodes have their keys in memory; take a snapshot without --memory"));
-    }
     if !record.engine.has_control_planes() {
         return Ok(record.engine.is_none().then_some("its cluster has no engine"));
     }
@@ -37,9 +63,9 @@ pub(super) fn obstacle(
         return Ok(Some("its cluster sets etcd's `wal-dir`"));
     }
     let store = host.store()?;
-    let manifest = store.manifest_of(snapshot.images.get(&record.spec.image).unwrap_or(&record.image))?;
+    let manifest = store.manifest_of(image)?;
     let is_old = ImageNode::read(&manifest, |digest| store.blob(digest))?.revision < NodeRevision::NEW_KEYS;
-    Ok(is_old.then_some("its image is too old; rebuild the image and take a new snapshot"))
+    Ok(is_old.then_some("its image is too old; update the original to a rebuilt image first"))
 }
 
 /// Gives a running cluster new keys, and restarts it so that all components and workloads use them.

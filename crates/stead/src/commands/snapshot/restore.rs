@@ -15,22 +15,25 @@ use stead_cluster::{
     up::{UpReport, recorded_request},
 };
 use stead_model::ClusterName;
-use stead_operations::snapshot::{Action, Existing, Keys, Restoration, SnapshotName, rotate_keys};
+use stead_operations::snapshot::{Action, Existing, Keys, Restoration, SnapshotName};
 
 /// Reset a cluster to a snapshot and start it. All later changes are lost.
 ///
 /// The cluster must be the one that the snapshot was taken of, or one that was created from a snapshot of that
-/// cluster. If it does not exist, it is created.
+/// cluster. If it does not exist, it is created. A copy gets new keys, unless the snapshot has memory or its cluster
+/// uses `bootstrap: kubeadm` or etcd's `wal-dir`.
 #[derive(Debug, Args)]
 pub struct Restore {
     /// Cluster name or cluster file.
     cluster: ClusterName,
     /// Name of the snapshot.
     snapshot: SnapshotName,
-    /// Give the engine new keys. Otherwise it shares them with all copies of the snapshot. Not supported with
-    /// `bootstrap: kubeadm`, etcd's `wal-dir`, or a snapshot with memory.
+    /// Give the engine new keys, also if the snapshot was taken of this cluster, and fail if that is impossible.
     #[arg(long)]
     rotate_keys: bool,
+    /// Let a copy keep the engine's keys, so that it starts faster and accepts the original's credentials.
+    #[arg(long, conflicts_with = "rotate_keys")]
+    keep_keys: bool,
     /// Print what would be deleted, without changing anything.
     #[arg(long)]
     dry_run: bool,
@@ -51,7 +54,7 @@ impl Run for Restore {
                 return self.print_plan(app).await;
             }
             let locked = lock(app, &self.cluster).await?;
-            match start(app, &self.snapshot, &locked, Existing::Reset, self.rotate_keys).await? {
+            match start(app, &self.snapshot, &locked, Existing::Reset, self.keys()).await? {
                 Some(report) => up::finish(app, &self.cluster, &report, self.json).await,
                 None => Ok(up::INTERRUPTED),
             }
@@ -59,12 +62,24 @@ impl Run for Restore {
     }
 }
 
+/// Returns the keys that `--rotate-keys` and `--keep-keys` select.
+pub fn keys(rotate: bool, keep: bool) -> Keys {
+    match (rotate, keep) {
+        (true, _) => Keys::Own,
+        (_, true) => Keys::Shared,
+        _ => Keys::Default,
+    }
+}
+
 impl Restore {
+    fn keys(&self) -> Keys {
+        keys(self.rotate_keys, self.keep_keys)
+    }
+
     async fn print_plan(&self, app: &App) -> Result<Exit> {
         let Self { cluster, snapshot, .. } = self;
         let plan =
-            plan(app, snapshot, &Cluster::inspect(&app.host, cluster)?, Existing::Reset, self.rotate_keys)
-                .await?;
+            plan(app, snapshot, &Cluster::inspect(&app.host, cluster)?, Existing::Reset, self.keys()).await?;
         if self.json {
             app.output.json(&serde_json::json!({
                 "action": plan.action,
@@ -90,9 +105,8 @@ async fn plan(
     name: &SnapshotName,
     cluster: &Cluster,
     existing: Existing,
-    own_keys: bool,
+    keys: Keys,
 ) -> Result<Restoration> {
-    let keys = if own_keys { Keys::Own } else { Keys::Shared };
     let plan = Restoration::plan(cluster, name, existing, keys).await?;
     plan.warnings.iter().for_each(|warning| app.output.print_err(format_args!("warning: {warning}")));
     Ok(plan)
@@ -110,42 +124,23 @@ pub async fn start(
     name: &SnapshotName,
     locked: &LockedCluster,
     existing: Existing,
-    own_keys: bool,
+    keys: Keys,
 ) -> Result<Option<UpReport>> {
     let began = Instant::now();
-    let cluster = locked.name();
-    let retry = match own_keys {
-        true => format!(
-            "start again from the snapshot with `stead snapshot restore {cluster} {name} --rotate-keys`, which discards the cluster's data"
-        ),
-        false => "rerun the command to finish it".to_owned(),
-    };
     let restore = async {
-        let plan = plan(app, name, locked, existing, own_keys).await?;
-        let rotates_keys = plan.rotates_keys;
+        let plan = plan(app, name, locked, existing, keys).await?;
         for line in Deletion::by_node(&plan.deletions) {
             app.output.print_err(format_args!("replacing {line}"));
         }
         progress::show(app, async |events| plan.apply(locked, events).await).await?;
-        match up::apply(app, locked, recorded_request(locked)?).await? {
-            Some(_) if rotates_keys => {
-                let rotated = progress::show(app, async |events| rotate_keys(locked, events).await).await;
-                rotated.map(Some).map_err(|e| {
-                    Error::failed_hint(
-                        format!("cannot rotate the keys of {cluster}: {}", stead_os::chain(&e)),
-                        &retry,
-                    )
-                })
-            }
-            report => Ok(report),
-        }
+        up::apply(app, locked, recorded_request(locked)?).await
     };
     // One listener covers both steps, so that no signal is lost between them.
     let report = tokio::select! {
         biased;
         interrupted = progress::interrupted() => {
             interrupted?;
-            return Err(Error::interrupted(format!("interrupted; {retry}")));
+            return Err(Error::interrupted("interrupted; rerun the command to finish it"));
         }
         report = restore => report?,
     };
