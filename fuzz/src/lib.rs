@@ -326,6 +326,8 @@ pub fn agent_requests(data: &[u8]) {
         Route::Reset => read::<agent::ResetRequest>(body),
         Route::Reconcile => read::<agent::ReconcileRequest>(body),
         Route::Resume => read::<agent::ResumeRequest>(body),
+        // It holds a key, so it cannot be printed.
+        Route::Certificate => drop(serde_json::from_slice::<agent::RenewalRequest>(body)),
         Route::Routes => read::<Vec<stead_model::node::SharedRoute>>(body),
         Route::Fault => read::<agent::FaultRequest>(body),
         Route::StopServices | Route::Reboot | Route::Shutdown => read::<agent::StopRequest>(body),

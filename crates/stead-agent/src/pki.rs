@@ -52,6 +52,7 @@ pub struct ClusterCa {
     certificate_pem: String,
     issuer: Issuer<'static, KeyPair>,
     cluster: ClusterName,
+    leaf_validity: Duration,
 }
 
 impl std::fmt::Debug for ClusterCa {
@@ -74,6 +75,7 @@ impl ClusterCa {
             certificate_pem: certificate.pem(),
             issuer: Issuer::new(params, key),
             cluster: cluster.clone(),
+            leaf_validity: LEAF_VALIDITY,
         })
     }
 
@@ -88,7 +90,18 @@ impl ClusterCa {
         CertifiedKey::from_der(vec![certificate], key_der, &provider).map_err(PkiError::Mismatch)?;
         let issuer = Issuer::from_ca_cert_pem(certificate_pem, key)
             .map_err(|source| PkiError::Read { what: "certificate", source })?;
-        Ok(Self { certificate_pem: certificate_pem.to_owned(), issuer, cluster: cluster.clone() })
+        Ok(Self {
+            certificate_pem: certificate_pem.to_owned(),
+            issuer,
+            cluster: cluster.clone(),
+            leaf_validity: LEAF_VALIDITY,
+        })
+    }
+
+    /// Makes the certificates last as long as a new CA. This is for a CA whose key is discarded, and that can therefore
+    /// renew nothing.
+    pub fn without_renewal(self) -> Self {
+        Self { leaf_validity: CA_VALIDITY, ..self }
     }
 
     pub fn certificate_pem(&self) -> &str {
@@ -130,7 +143,7 @@ impl ClusterCa {
         now: OffsetDateTime,
     ) -> Result<Identity, PkiError> {
         let key = key(subject)?;
-        let mut params = params(subject, now, LEAF_VALIDITY);
+        let mut params = params(subject, now, self.leaf_validity);
         params.subject_alt_names = names;
         params.is_ca = IsCa::ExplicitNoCa;
         params.key_usages = vec![KeyUsagePurpose::DigitalSignature];

@@ -5,7 +5,7 @@
 
 use rustls::{
     ClientConfig, RootCertStore, ServerConfig,
-    client::{Resumption, WebPkiServerVerifier},
+    client::{Resumption, WebPkiServerVerifier, danger::ServerCertVerifier as _},
     crypto::CryptoProvider,
     server::{NoServerSessionStorage, WebPkiClientVerifier},
     time_provider::TimeProvider,
@@ -84,6 +84,8 @@ pub enum TlsError {
     /// The certificate has no readable validity period.
     #[error("the certificate is malformed")]
     Validity,
+    #[error("the certificate was not issued for this node by its CA")]
+    Issuer(#[source] rustls::Error),
     #[error("{0:?} is not a valid server name")]
     Name(String),
 }
@@ -122,6 +124,22 @@ pub(crate) fn validity(chain: &[CertificateDer<'_>]) -> Option<RangeInclusive<u6
 /// Returns the start of a PEM certificate's validity period, in Unix seconds.
 pub fn valid_from(certificate_pem: &str) -> Option<u64> {
     Some(*validity(&[CertificateDer::from_pem_slice(certificate_pem.as_bytes()).ok()?])?.start())
+}
+
+/// Returns the end of a PEM certificate's validity period, in Unix seconds.
+pub fn valid_until(certificate_pem: &str) -> Option<u64> {
+    Some(*validity(&[CertificateDer::from_pem_slice(certificate_pem.as_bytes()).ok()?])?.end())
+}
+
+/// Checks that clients will accept an identity as that of `node`, for as long as its certificate is valid.
+pub fn verify_node(identity: &Identity, node: &NodeName) -> Result<(), TlsError> {
+    let Parsed { roots, chain, .. } = parse(identity)?;
+    let (leaf, valid) = chain.first().zip(validity(&chain)).ok_or(TlsError::Validity)?;
+    let verifier =
+        WebPkiServerVerifier::builder_with_provider(roots, provider()).build().map_err(TlsError::Verifier)?;
+    // The node's own clock may be wrong.
+    let at = UnixTime::since_unix_epoch(Duration::from_secs(*valid.start()));
+    verifier.verify_server_cert(leaf, &[], &server_name(node)?, &[], at).map(drop).map_err(TlsError::Issuer)
 }
 
 /// The node's clock, corrected to lie within the validity period of the node's certificate.

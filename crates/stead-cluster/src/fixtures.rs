@@ -153,6 +153,7 @@ pub(crate) fn status(node: &NodeName, engine: Option<(EngineState, Option<String
         addresses: vec![],
         routes: None,
         network_drift: Vec::new(),
+        certificate: None,
         kernel: String::new(),
         agent_rss_bytes: 0,
         version: String::new(),

@@ -1,4 +1,8 @@
-//! State shared by all parts of a running node: the status that the agent reports, and the stop request.
+//! State shared by all parts of a running node: the status that the agent reports, its certificate, and the stop request.
+
+mod certificate;
+
+pub use certificate::Certificate;
 
 use crate::{
     sys::{log::Log, reaper::Reaper},
@@ -69,6 +73,7 @@ struct Inner {
     held: watch::Sender<BTreeSet<String>>,
     interruptions: watch::Sender<BTreeMap<String, Interruption>>,
     traps: Traps,
+    certificate: Certificate,
     state: Mutex<State>,
 }
 
@@ -113,6 +118,7 @@ impl Handle {
             held: watch::Sender::default(),
             interruptions: watch::Sender::default(),
             traps: Traps::default(),
+            certificate: Certificate::default(),
             state: Mutex::new(State {
                 phase: NodePhase::Booting,
                 timeline: VecDeque::new(),
@@ -135,6 +141,9 @@ impl Handle {
     /// Returns the node spec. A node that booted without one is named `unnamed` and has no agent.
     pub fn spec(&self) -> &NodeSpec {
         &self.0.spec
+    }
+    pub fn certificate(&self) -> &Certificate {
+        &self.0.certificate
     }
     pub fn reaper(&self) -> &Reaper {
         &self.0.reaper
@@ -330,6 +339,7 @@ impl Handle {
             addresses: Vec::new(),
             routes: Some(state.routes.clone()),
             network_drift: Vec::new(),
+            certificate: self.0.certificate.status(),
             kernel: rustix::system::uname().release().to_string_lossy().into_owned(),
             agent_rss_bytes: resident_bytes().unwrap_or(0),
             version: env!("CARGO_PKG_VERSION").to_owned(),

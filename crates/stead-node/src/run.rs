@@ -6,7 +6,7 @@ use crate::{
     handle::{Handle, Stop, print_console},
     init::{
         boot::BootError,
-        boot_clock, clock, container, disks, identity, instance_sysctls, lxcfs, modules,
+        boot_clock, clock, container, data_disk, disks, identity, instance_sysctls, lxcfs, modules,
         modules::Module,
         netboot,
         network::{dhcp, files, netlink::Netlink},
@@ -44,6 +44,9 @@ use stead_os::{PathError, mountinfo};
 use tokio::sync::oneshot;
 
 const LOG_DIR: &str = "/var/log/stead";
+/// Where the node keeps its own files on a persistent root.
+const ROOT_STATE_DIR: &str = "/var/lib/stead";
+const CERTIFICATE_FILE: &str = "agent-certificate.json";
 const BOOT_ID: &str = "kernel/random/boot_id";
 /// How long the boot waits for the first DHCP leases before continuing without them.
 const LEASE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -219,6 +222,7 @@ async fn boot(state: &BootState, handle: &Handle) -> Booted {
         tokio::spawn(disks::health::monitor(handle.clone()));
     }
     netboot::store(state, handle).await;
+    keep_certificate(state, &system.disks, &outcomes, handle).await;
     if let Some(reason) = facts.and_then(|facts| unusable_state(&system.disks, &outcomes, facts.directory)) {
         return Booted { failed: Some(reason), ..Booted::default() };
     }
@@ -401,6 +405,23 @@ fn serve_agent(
         }
     });
     listening
+}
+
+/// Makes a server that boots with its own copy of the node spec keep its renewed certificate on the data disk.
+async fn keep_certificate(state: &BootState, rules: &[DiskRule], outcomes: &[DiskStatus], handle: &Handle) {
+    let has_own_spec = state.metal.as_ref().is_some_and(|metal| metal.ticket.is_none());
+    let Some(agent) = handle.spec().agent.as_ref().filter(|_| has_own_spec) else { return };
+    let is_mounted = |rule: &&DiskRule| {
+        outcomes.iter().any(|disk| {
+            disk.name == rule.name && matches!(disk.outcome, DiskOutcome::Formatted | DiskOutcome::Found)
+        })
+    };
+    let mounted = data_disk::data_rule(rules).filter(is_mounted).and_then(|rule| rule.mount.as_deref());
+    let dir = mounted.or(matches!(state.upper, Some(Upper::Disk(_))).then_some(ROOT_STATE_DIR));
+    let file = dir.map(|dir| Path::new(dir).join(CERTIFICATE_FILE));
+    if let Err(e) = handle.certificate().keep_in(file, &handle.spec().name, agent.into()).await {
+        handle.warn(format!("cannot store the renewed certificate: {}", crate::chain(&e)));
+    }
 }
 
 /// Loads the engine's modules with the image's own `modprobe`.

@@ -1,13 +1,21 @@
 //! `stead status`: reports the state of a cluster's nodes, engine and instances.
 
+mod expiry;
+
 use serde::Serialize;
-use std::{collections::BTreeMap, net::SocketAddr, time::Duration};
+use std::{
+    collections::BTreeMap,
+    net::SocketAddr,
+    time::{Duration, SystemTime, UNIX_EPOCH},
+};
+use stead_agent::{Client, tls};
 use stead_cluster::{
     Capability, ClusterError, Host, Record,
     access::bare_metal,
     apply::{observe, observe::Agents},
     damage,
     plan::{health::serde_name, observed::ObservedNode, state_disk},
+    state::identities,
 };
 use stead_faults::ListedFault;
 use stead_machine::node::health;
@@ -185,6 +193,12 @@ pub async fn status_with_agents(
         ));
     }
     warnings.extend(record.check_not_restoring().err().map(|e| e.to_string()));
+    let now_s = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
+    if let Ok(operator) = identities::operator(&layout) {
+        let [own, ca] = [&operator.certificate_pem, &operator.ca_pem].map(|pem| tls::valid_until(pem));
+        warnings.extend(own.and_then(|expires_s| expiry::of_operator(cluster, expires_s, now_s)));
+        warnings.extend(ca.and_then(|expires_s| expiry::of_ca(expires_s, now_s)));
+    }
     let mut unmet: BTreeMap<String, Vec<String>> = BTreeMap::new();
     let control_planes = record.spec.kubernetes.as_ref().map_or(1, Kubernetes::control_planes);
     let mut all: Vec<NodeInfo> = record.spec.resolve().into_iter().map(NodeInfo::from_spec).collect();
@@ -237,7 +251,9 @@ pub async fn status_with_agents(
             warnings.extend(s.rescue.iter().map(|r| format!("{}: rescue: {r}", resolved.name)));
             let crash_loop = s.engine.as_ref().and_then(|engine| engine.crash_loop.as_ref());
             let others = s.unmet.iter().filter(|text| damaged.iter().all(|d| d.disk.to_string() != **text));
-            let problems = others.cloned().chain(crash_loop.map(ToString::to_string));
+            let presented = agents.get(&resolved.name).and_then(Client::certificate_expiry);
+            let expiring = expiry::of_node(cluster, s.certificate, presented, now_s);
+            let problems = others.cloned().chain(crash_loop.map(ToString::to_string)).chain(expiring);
             for text in problems.chain(containers.iter().flat_map(container_warnings)) {
                 unmet.entry(text).or_default().push(resolved.name.to_string());
             }

@@ -29,7 +29,10 @@ use std::{
     io,
     net::SocketAddr,
     pin::{Pin, pin},
-    sync::{Arc, Mutex},
+    sync::{
+        Arc, Mutex,
+        atomic::{AtomicU64, Ordering},
+    },
     task::{Context, Poll, ready},
     time::Duration,
 };
@@ -38,8 +41,8 @@ use stead_model::{
     agent::{
         Access, AccessRequest, EngineStatus, ExecRequest, FaultOutcome, FaultRequest, InstanceStatus,
         JoinRequest, JoinTokenRequest, NodeStatus, Readiness, ReconcileReport, ReconcileRequest,
-        RemoveMemberRequest, ResetRequest, RestoreMemberRequest, ResumeRequest, StopRequest, Token,
-        TrustTokenRequest,
+        RemoveMemberRequest, RenewalRequest, ResetRequest, RestoreMemberRequest, ResumeRequest, StopRequest,
+        Token, TrustTokenRequest,
     },
     node::SharedRoute,
 };
@@ -115,6 +118,8 @@ struct Inner {
     tls: TlsConnector,
     dialer: Arc<dyn Dial>,
     idle: Mutex<Vec<Sender>>,
+    /// See [`Client::certificate_expiry`]. 0 before the first connection.
+    expires_s: AtomicU64,
 }
 
 impl std::fmt::Debug for Client {
@@ -190,6 +195,7 @@ impl Client {
                 tls: TlsConnector::from(config),
                 dialer,
                 idle: Mutex::default(),
+                expires_s: AtomicU64::new(0),
             }),
             timeouts: Timeouts::default(),
         })
@@ -200,7 +206,15 @@ impl Client {
         let name =
             tls::server_name(node).map_err(|source| ClientError::Identity { node: node.clone(), source })?;
         let (tls, dialer) = (self.inner.tls.clone(), Arc::clone(&self.inner.dialer));
-        let inner = Inner { node: node.clone(), address, name, tls, dialer, idle: Mutex::default() };
+        let inner = Inner {
+            node: node.clone(),
+            address,
+            name,
+            tls,
+            dialer,
+            idle: Mutex::default(),
+            expires_s: AtomicU64::new(0),
+        };
         Ok(Self { inner: Arc::new(inner), timeouts: self.timeouts })
     }
     /// Returns a client that shares this client's connections but uses different timeouts.
@@ -209,6 +223,11 @@ impl Client {
     }
     pub fn node(&self) -> &NodeName {
         &self.inner.node
+    }
+
+    /// Returns when the certificate that the node presented on the latest connection expires, in Unix seconds.
+    pub fn certificate_expiry(&self) -> Option<u64> {
+        Some(self.inner.expires_s.load(Ordering::Relaxed)).filter(|expires_s| *expires_s > 0)
     }
 
     /// Returns `None` if a request takes longer than `limit` plus the [setup time](Dial::setup_time) of a connection.
@@ -397,6 +416,11 @@ impl Client {
     /// Replaces the topology's routes. Requires a node whose status has `routes`.
     pub async fn set_routes(&self, routes: &[SharedRoute]) -> Result<(), ClientError> {
         self.post_empty("set the routes", "/v1/routes", &routes, self.timeouts.request).await
+    }
+
+    /// Makes the node use a renewed certificate for new connections.
+    pub async fn renew_certificate(&self, request: &RenewalRequest) -> Result<(), ClientError> {
+        self.post_empty("renew the certificate", "/v1/certificate", request, self.timeouts.unpack).await
     }
 
     /// Queries the engine's current status. In contrast, [`Self::status`] returns the last observed status.

@@ -8,7 +8,12 @@ use bytes::Bytes;
 use http_body_util::{BodyExt, Full, combinators::UnsyncBoxBody};
 use hyper::{Method, Request, Response, StatusCode, body::Incoming, header};
 use serde::{Serialize, de::DeserializeOwned};
-use std::{error::Error as StdError, io, sync::PoisonError, time::Duration};
+use std::{
+    error::Error as StdError,
+    io,
+    sync::{PoisonError, atomic::Ordering},
+    time::Duration,
+};
 use stead_http::{
     client::{Connection, read_body},
     proxy::set_keepalive,
@@ -129,7 +134,7 @@ impl Client {
         operation: &'static str,
         closing: Closing,
     ) -> Result<Sender, ClientError> {
-        let Inner { node, address, name, tls, dialer, .. } = &*self.inner;
+        let Inner { node, address, name, tls, dialer, expires_s, .. } = &*self.inner;
         let handshake = async {
             let tcp = dialer.dial(*address).await.map_err(|e| self.unreachable(operation, e))?;
             configure_socket(&tcp, closing).map_err(|e| self.unreachable(operation, e))?;
@@ -137,6 +142,9 @@ impl Client {
                 .connect(name.clone(), tcp)
                 .await
                 .map_err(|error| self.transport_error(operation, error))?;
+            if let Some(validity) = stream.get_ref().1.peer_certificates().and_then(crate::tls::validity) {
+                expires_s.store(*validity.end(), Ordering::Relaxed);
+            }
             Connection::open(node, stream).await.map_err(|error| self.transport_error(operation, error))
         };
         self.within(self.timeouts.connect, Box::pin(handshake))

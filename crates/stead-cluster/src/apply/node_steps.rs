@@ -34,7 +34,8 @@ use stead_agent::{Client, Identity};
 use stead_machine::supervise;
 use stead_model::{
     NodeName,
-    agent::{EngineState, NodeStatus},
+    agent::{EngineState, NodeStatus, RenewalRequest},
+    node::AgentSpec,
 };
 use tokio::sync::Mutex;
 
@@ -309,6 +310,15 @@ impl NodeSteps {
             }
             Action::SetRoutes { node } => {
                 self.agent(node).await?.set_routes(&self.desired(node)?.spec.network.routes).await?
+            }
+            Action::RenewCertificate { node } => {
+                let spec = self.desired(node)?.spec.agent.clone();
+                let AgentSpec { certificate_pem, key_pem, .. } =
+                    spec.ok_or_else(|| ClusterError::NoCertificate(node.clone()))?;
+                self.agent(node)
+                    .await?
+                    .renew_certificate(&RenewalRequest { certificate_pem, key_pem })
+                    .await?;
             }
             Action::AwaitPeers { nodes } => self.await_peers(nodes).await,
             Action::Delete { node } => {

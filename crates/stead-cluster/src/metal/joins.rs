@@ -117,6 +117,7 @@ pub(super) fn plan_joins(
     let only_adds = |action: &Action| match action {
         Action::Initialise { .. } => record.members.is_empty(),
         Action::Join { rejoin, .. } => !rejoin,
+        Action::RenewCertificate { .. } => true,
         other => other.only_waits(),
     };
     plan.steps.iter().all(|step| only_adds(&step.action)).then_some((plan, desired, observed))

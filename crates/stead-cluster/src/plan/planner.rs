@@ -87,6 +87,7 @@ fn plan_part(desired: &Desired, observed: &Observed) -> Plan {
     } else {
         planner.new_cluster();
     }
+    planner.renew_certificates();
     planner.plan
 }
 
@@ -217,6 +218,15 @@ impl<'a> Planner<'a> {
         }
         if !ends.is_empty() {
             self.first = ends;
+        }
+    }
+
+    /// Renews the certificates of the nodes that the plan does not start. These steps wait for no other node.
+    fn renew_certificates(&mut self) {
+        for view in self.views.iter().filter(|view| view.has_outdated_certificate()) {
+            if self.plan.started().all(|node| node != view.name()) {
+                self.plan.push(Action::RenewCertificate { node: view.name().clone() }, &self.first);
+            }
         }
     }
 

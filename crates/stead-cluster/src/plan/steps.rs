@@ -86,6 +86,8 @@ pub enum Action {
     },
     /// Replaces the topology's routes on a node that keeps running.
     SetRoutes { node: NodeName },
+    /// Sends the renewed certificate to the agent of a node that keeps running.
+    RenewCertificate { node: NodeName },
     /// Cordons and drains a member that is about to be restarted.
     Drain {
         node: NodeName,
@@ -181,6 +183,7 @@ impl Action {
             | Self::Backup { node }
             | Self::Replace { node, .. }
             | Self::SetRoutes { node }
+            | Self::RenewCertificate { node }
             | Self::Drain { node, .. }
             | Self::Readmit { node, .. }
             | Self::Join { node, .. }

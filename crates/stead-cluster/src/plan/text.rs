@@ -98,6 +98,7 @@ pub(crate) fn text(action: &Action, engine: EngineKind) -> String {
             format!("{node}: replace {program} ({})", digest.short())
         }
         Action::SetRoutes { node } => format!("{node}: set its addresses and routes"),
+        Action::RenewCertificate { node } => format!("{node}: renew its certificate"),
         Action::Drain { node, through } => format!("{node}: drain through {through}"),
         Action::Readmit { node, through, drained: true } => format!("{node}: uncordon through {through}"),
         Action::Readmit { node, through, .. } if node == through => {

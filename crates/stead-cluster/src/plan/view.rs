@@ -6,6 +6,7 @@ use crate::plan::{
     own_binaries, state_disk,
 };
 use std::collections::BTreeMap;
+use stead_agent::tls;
 use stead_model::{
     Digest, NodeName, NodeSpec,
     agent::{EngineState, NodeStatus},
@@ -123,6 +124,14 @@ impl<'a> View<'a> {
         self.is_unchanged()
             && (has_drift || routes.is_some_and(|routes| *routes != self.desired.spec.network.routes))
     }
+    /// Returns whether the node is running with an older certificate than desired, and can take the new one.
+    pub(super) fn has_outdated_certificate(&self) -> bool {
+        let desired =
+            self.desired.spec.agent.as_ref().and_then(|agent| tls::valid_until(&agent.certificate_pem));
+        let served = self.status().and_then(|status| status.certificate);
+        self.changes.is_some()
+            && served.zip(desired).is_some_and(|(served, desired)| served.expires_s < desired)
+    }
     /// Returns whether the node is running and must be restarted.
     pub(super) fn is_changed(&self) -> bool {
         self.changes.as_ref().is_some_and(|c| !c.is_empty())
@@ -217,7 +226,7 @@ fn changes(desired: &DesiredNode, observed: &ObservedNode) -> Vec<String> {
 }
 
 /// Returns the spec without the fields that never require a restart: the engine role, which the plan decides; the
-/// node's certificate, which takes effect at the next boot; and settings that are applied through the Kubernetes API.
+/// node's certificate, which a running node takes through its agent; and settings that are applied through the Kubernetes API.
 pub(crate) fn comparable(spec: &NodeSpec) -> NodeSpec {
     let mut spec = spec.clone();
     own_binaries::clear_digests(&mut spec);

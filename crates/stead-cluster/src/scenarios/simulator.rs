@@ -511,6 +511,7 @@ impl Simulator {
                 self.remember(node);
             }
             Action::SetRoutes { .. } => unreachable!("simulated nodes report no routes"),
+            Action::RenewCertificate { .. } => unreachable!("simulated nodes report no certificates"),
             Action::Replace { .. } => unreachable!("simulated clusters have no own binaries"),
             Action::Backup { node } => {
                 self.until(node, "its engine to come online", |f| f.online(node)).await?;

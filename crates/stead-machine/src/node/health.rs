@@ -199,6 +199,7 @@ mod tests {
             addresses: vec![],
             routes: None,
             network_drift: Vec::new(),
+            certificate: None,
             kernel: String::new(),
             agent_rss_bytes: 0,
             version: String::new(),

@@ -27,6 +27,7 @@
 //! | `GET /v1/engine/instances` | | a list of [`InstanceStatus`] for all members |
 //! | `POST /v1/resume` | [`ResumeRequest`] | 204 after setting the clock and reseeding the kernel |
 //! | `POST /v1/routes` | a list of [`SharedRoute`] | 204 after replacing the routes of the node's spec until its next boot |
+//! | `POST /v1/certificate` | [`RenewalRequest`] | 204 once new connections get the certificate |
 //! | `POST /v1/fault` | [`FaultRequest`] | [`FaultOutcome`] |
 //! | `POST /v1/reboot`, `POST /v1/shutdown` | [`StopRequest`] | 202; the services then stop in order |
 //!
@@ -125,11 +126,31 @@ pub struct NodeStatus {
     /// Describes each of the node's addresses and routes that its kernel does not have, and each interface that is down.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub network_drift: Vec<String>,
+    /// The agent's certificate. `None` if the node's image is too old to renew it without a reboot.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub certificate: Option<CertificateStatus>,
     /// The kernel release, as printed by `uname -r`.
     pub kernel: String,
     pub agent_rss_bytes: u64,
     /// The agent's version.
     pub version: String,
+}
+
+/// When the agent's certificate expires, in Unix seconds.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct CertificateStatus {
+    pub expires_s: u64,
+    /// The expiry of the certificate that the node will have after a reboot. `None` if it then gets its spec from the host.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub expires_after_boot_s: Option<u64>,
+}
+
+/// A renewed certificate from the node's CA, with its key. It does not implement `Debug`, because the key is secret.
+#[derive(Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct RenewalRequest {
+    pub certificate_pem: String,
+    pub key_pem: String,
 }
 
 /// How long a service without a readiness check must run before it counts as up. The delay prevents a service that
@@ -667,6 +688,7 @@ mod tests {
             addresses: vec![],
             routes: None,
             network_drift: Vec::new(),
+            certificate: None,
             kernel: String::new(),
             agent_rss_bytes: 0,
             version: String::new(),

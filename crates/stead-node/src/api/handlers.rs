@@ -21,9 +21,9 @@ use hyper::{
 use serde::de::DeserializeOwned;
 use std::{collections::BTreeSet, io, sync::Arc, time::Duration};
 use stead_model::agent::{
-    AccessRequest, FIRST_PROTOCOL, JoinRequest, JoinTokenRequest, NodePhase, NodeStatus, PROTOCOL,
-    PROTOCOL_HEADER, ReconcileRequest, RemoveMemberRequest, ResetRequest, RestoreMemberRequest,
-    ResumeRequest, StopRequest, TrustTokenRequest,
+    AccessRequest, EventKind, FIRST_PROTOCOL, JoinRequest, JoinTokenRequest, NodePhase, NodeStatus, PROTOCOL,
+    PROTOCOL_HEADER, ReconcileRequest, RemoveMemberRequest, RenewalRequest, ResetRequest,
+    RestoreMemberRequest, ResumeRequest, StopRequest, TrustTokenRequest,
 };
 use tokio::{sync::Semaphore, time::timeout};
 
@@ -177,6 +177,7 @@ impl Api {
                 routes::replace(&self.handle, routes).await.map_err(internal_error)?;
                 Ok(response::empty(StatusCode::NO_CONTENT))
             }
+            Route::Certificate => self.renew(json(request).await?).await,
             Route::Resume => {
                 let ResumeRequest { time_us, seed } = json(request).await?;
                 if !clock::is_own() {
@@ -211,6 +212,19 @@ impl Api {
             }
         }
         status
+    }
+
+    async fn renew(&self, RenewalRequest { certificate_pem, key_pem }: RenewalRequest) -> ApiResult {
+        let certificate = self.handle.certificate();
+        certificate
+            .renew(&self.handle.spec().name, certificate_pem, key_pem)
+            .map_err(|e| ApiError::new(StatusCode::BAD_REQUEST, crate::chain(&e)))?;
+        self.handle.event(EventKind::Agent, "certificate renewed");
+        // The status shows that a reboot would return to the old certificate.
+        if let Err(e) = certificate.store().await {
+            self.handle.warn(format!("cannot store the renewed certificate: {}", crate::chain(&e)));
+        }
+        Ok(response::empty(StatusCode::NO_CONTENT))
     }
 
     fn engine(&self) -> Result<Arc<dyn Engine>, ApiError> {

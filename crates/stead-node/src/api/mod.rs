@@ -29,7 +29,7 @@ use std::{
     sync::{Arc, OnceLock},
     time::Duration,
 };
-use stead_agent::{Identity, tls};
+use stead_agent::Identity;
 use stead_http::{
     limiter::{HandshakeLimiter, Permit},
     proxy::{close_gracefully, set_keepalive},
@@ -93,7 +93,6 @@ pub(crate) async fn bind(address: SocketAddr) -> io::Result<TcpListener> {
 #[derive(Clone)]
 pub(crate) struct Server {
     handle: Handle,
-    acceptor: TlsAcceptor,
     api: Arc<handlers::Api>,
     connections: Arc<Semaphore>,
 }
@@ -101,9 +100,8 @@ pub(crate) struct Server {
 impl Server {
     /// Fails if the certificates are invalid. `spec.listen` is ignored.
     pub(crate) fn new(spec: &AgentSpec, handle: Handle, engine: Option<Arc<dyn Engine>>) -> io::Result<Self> {
-        let config = tls::server_config(&Identity::from(spec)).map_err(io::Error::other)?;
+        handle.certificate().start(Identity::from(spec)).map_err(io::Error::other)?;
         Ok(Self {
-            acceptor: TlsAcceptor::from(config),
             api: Arc::new(handlers::Api::new(handle.clone(), engine)),
             connections: Arc::new(Semaphore::new(MAX_CONNECTIONS)),
             handle,
@@ -139,7 +137,8 @@ impl Server {
         S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
         F: Future<Output = ()>,
     {
-        let Self { handle, acceptor, api, connections } = self;
+        let Self { handle, api, connections } = self;
+        let Some(acceptor) = handle.certificate().config().map(TlsAcceptor::from) else { return };
         clock::check(&handle);
         let handshake = async {
             match timeout(HANDSHAKE_TIMEOUT, acceptor.accept(stream).into_fallible()).await.ok()? {

@@ -63,6 +63,8 @@ pub enum Route {
     Instances,
     /// `POST /v1/routes`
     Routes,
+    /// `POST /v1/certificate`
+    Certificate,
     /// `POST /v1/resume`
     Resume,
     /// `POST /v1/fault`
@@ -110,6 +112,7 @@ pub fn route(method: &str, path_and_query: &str) -> Result<Route, RouteError> {
         | "/v1/engine/reset"
         | "/v1/engine/reconcile"
         | "/v1/routes"
+        | "/v1/certificate"
         | "/v1/resume"
         | "/v1/fault"
         | "/v1/reboot"
@@ -168,6 +171,7 @@ pub fn route(method: &str, path_and_query: &str) -> Result<Route, RouteError> {
                 "/v1/engine/reconcile" => Route::Reconcile,
                 "/v1/engine/readiness" => Route::Readiness,
                 "/v1/routes" => Route::Routes,
+                "/v1/certificate" => Route::Certificate,
                 "/v1/resume" => Route::Resume,
                 "/v1/fault" => Route::Fault,
                 "/v1/reboot" => Route::Reboot,
@@ -237,6 +241,7 @@ mod tests {
             ("GET", "/v1/engine/readiness", Route::Readiness),
             ("GET", "/v1/engine/instances", Route::Instances),
             ("POST", "/v1/routes", Route::Routes),
+            ("POST", "/v1/certificate", Route::Certificate),
             ("POST", "/v1/resume", Route::Resume),
             ("POST", "/v1/fault", Route::Fault),
             ("POST", "/v1/reboot", Route::Reboot),

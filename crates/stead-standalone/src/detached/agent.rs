@@ -105,7 +105,7 @@ pub(super) fn new_agent_endpoint(machine: &NodeName) -> Result<(AgentEndpoint, I
     let port = free_port()?;
     let cluster = ClusterName::new(PLACEHOLDER_CLUSTER)?;
     let now = SystemTime::now().into();
-    let ca = ClusterCa::create(&cluster, now)?;
+    let ca = ClusterCa::create(&cluster, now)?.without_renewal();
     let node = ca.issue_node(machine, &[], now)?;
     let agent = AgentSpec {
         listen: (Ipv6Addr::UNSPECIFIED, AGENT_PORT).into(),

@@ -101,6 +101,7 @@ fn check_part(plan: &Plan, desired: &Desired, observed: &Observed) -> Result<(),
     }
     check.replacements()?;
     check.routes()?;
+    check.certificates()?;
     check.surplus()
 }
 

@@ -1,4 +1,4 @@
-//! Checks the steps that replace Kubernetes binaries and routes on running nodes.
+//! Checks the steps that replace Kubernetes binaries, routes and certificates on running nodes.
 
 use super::{Check, Flaw};
 use crate::plan::{Action, Step, own_binaries};
@@ -18,6 +18,25 @@ impl Check<'_> {
                 None if differ && self.starts(node).next().is_none() => {
                     return Err(Flaw::NotAsDesired { node: node.clone() });
                 }
+                _ => {}
+            }
+        }
+        Ok(())
+    }
+
+    /// Checks that exactly the nodes that keep running with an older certificate than desired get the new one.
+    pub(super) fn certificates(&self) -> Result<(), Flaw> {
+        for want in &self.desired.nodes {
+            let node = &want.machine.name;
+            let served = self.observed_node(node).and_then(|seen| seen.status.as_ref()?.certificate);
+            let is_due = self.is_up(node)
+                && self.starts(node).next().is_none()
+                && served.zip(want.spec.agent.as_ref()).is_some_and(|(served, agent)| {
+                    Some(served.expires_s) < stead_agent::tls::valid_until(&agent.certificate_pem)
+                });
+            match self.steps(node).find(|step| matches!(step.action, Action::RenewCertificate { .. })) {
+                Some(step) if !is_due => return Err(Flaw::Unrequested { step: step.id }),
+                None if is_due => return Err(Flaw::NotAsDesired { node: node.clone() }),
                 _ => {}
             }
         }

@@ -5,7 +5,7 @@ use stead_agent::{
     pki::{ClusterCa, OffsetDateTime},
     tls,
 };
-use stead_model::ClusterName;
+use stead_model::{ClusterName, agent::RenewalRequest};
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
     net::TcpStream,
@@ -49,6 +49,22 @@ async fn untrusted_clients_are_rejected() {
         key_pem: node.ca.key_pem(),
     };
     assert_rejected(&node, authority, "the CA's own certificate as a client").await;
+}
+
+#[tokio::test]
+async fn new_connections_get_a_renewed_certificate() {
+    let ca = ca();
+    let issued = |at| ca.issue_node(&name("n1"), &[], at).unwrap();
+    let (address, ..) = &serve_as(issued(now() - leaf_validity() / 2)).await;
+    let operator = ca.issue_client("operator", now()).unwrap();
+    let Identity { certificate_pem, key_pem, .. } = issued(now());
+    let expiry = tls::valid_until(&certificate_pem);
+    let before = client(&operator, *address);
+    before.renew_certificate(&RenewalRequest { certificate_pem, key_pem }).await.unwrap();
+    assert!(before.certificate_expiry().unwrap() < expiry.unwrap());
+    let after = client(&operator, *address);
+    assert_eq!(after.status().await.unwrap().certificate.map(|status| status.expires_s), expiry);
+    assert_eq!(after.certificate_expiry(), expiry);
 }
 
 fn leaf_validity() -> Duration {

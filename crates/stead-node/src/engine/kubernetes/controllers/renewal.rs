@@ -2,13 +2,15 @@
 
 use super::{csr, kubelet_client};
 use crate::{
+    chain,
     engine::kubernetes::{
-        KubernetesError, Member, READY_TIMEOUT, RETRY_INTERVAL, api::objects::CertificateSigningRequest,
-        certificates::pki, config::credentials, error::api as failed, health::warnings::Warnings, now,
+        KubernetesError, Member, READY_TIMEOUT, RETRY_INTERVAL, STOP_TIMEOUT,
+        api::objects::CertificateSigningRequest, certificates::pki, config::credentials,
+        error::api as failed, health::warnings::Warnings, now,
     },
     sys::blocking::blocking,
 };
-use std::time::Duration;
+use std::time::{Duration, Instant};
 use stead_model::agent::EventKind;
 use stead_os::poll::Poller;
 use tokio::time::sleep;
@@ -19,9 +21,34 @@ const RENEWAL_POLL: Duration = Duration::from_secs(3600);
 const RENEWAL_RETRY: Duration = Duration::from_secs(30);
 
 impl Member {
+    /// Keeps the certificates of the node's components and of its registry current. Runs forever.
+    pub async fn renew_certificates(&self) {
+        tokio::join!(self.renew_components(), self.follow_agent_certificate());
+    }
+
+    /// Restarts the registry whenever the agent's certificate, which it shares, has been renewed.
+    async fn follow_agent_certificate(&self) {
+        let Some((mut agent, services)) = self.handle.spec().agent.clone().zip(self.services.get()) else {
+            return;
+        };
+        while let Some(renewed) = self.handle.certificate().replacement_of(&agent.certificate_pem).await {
+            agent = renewed.into_agent_spec(agent.listen);
+            let Some((service, files)) = self.context(true).registry(&agent) else { return };
+            if let Err(e) = self.write_files(files).await {
+                self.handle.warn_unmet(format!(
+                    "kubernetes: cannot renew the registry's certificate: {}",
+                    chain(&e)
+                ));
+                continue;
+            }
+            services.stop_some(&[&service.name], Instant::now() + STOP_TIMEOUT).await;
+            self.add_services(vec![service]);
+        }
+    }
+
     /// Renews this node's certificates after half of their lifetime. The components reload the renewed certificates.
     /// The kubelet's certificates are excluded, because the kubelet rotates them itself.
-    pub async fn renew_certificates(&self) {
+    async fn renew_components(&self) {
         let mut warnings = Warnings::new(&self.handle);
         loop {
             let due = blocking(|| match credentials::viewer() {
