@@ -182,10 +182,13 @@ pub(crate) async fn losses(observed: &mut Observed, agents: &Agents, desired: &D
     if plan.abandoned(desired, observed).next().is_some() {
         observed.records = records::of_members(observed, agents, engine, records::ALL, timeout).await;
     }
-    let is_clean =
-        desired.power.as_ref().is_some_and(|goal| matches!(goal.power, Power::Off | Power::Reboot(_)));
+    let is_clean = match &desired.power {
+        Some(goal) => matches!(goal.power, Power::Off | Power::Reboot(_)),
+        None => plan.restarted().next().is_some(),
+    };
     if is_clean && state_disk::has_pools(desired.engine) {
-        let found = records::of_members(observed, agents, engine, records::EPHEMERAL, timeout).await;
+        let found =
+            records::of_members(observed, agents, engine, records::EPHEMERAL, records::QUICK_TIMEOUT).await;
         observed.ephemeral = found.unwrap_or_default();
     }
     for node in plan.deleted() {

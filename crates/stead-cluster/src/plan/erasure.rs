@@ -66,10 +66,16 @@ pub(crate) fn unnamed(
     consent: &Consent,
 ) -> Vec<Erasure> {
     let deleted: BTreeSet<&NodeName> = plan.deleted().collect();
-    let rejoined: BTreeSet<&NodeName> = (plan.steps.iter())
-        .filter(|step| matches!(step.action, Action::Join { rejoin: true, .. }))
-        .filter_map(|step| step.action.node())
-        .collect();
+    let nodes_with = |is: fn(&Action) -> bool| -> BTreeSet<&NodeName> {
+        plan.steps
+            .iter()
+            .map(|step| &step.action)
+            .filter(|action| is(action))
+            .filter_map(Action::node)
+            .collect()
+    };
+    let rejoined = nodes_with(|action| matches!(action, Action::Join { rejoin: true, .. }));
+    let stopped = nodes_with(|action| matches!(action, Action::Stop { .. }));
     let is_new_cluster = plan.initialises().is_some();
     let mut found = Vec::new();
     for (node, seen) in observed.nodes.iter().filter(|(node, _)| !consent.erase.contains(*node)) {
@@ -80,10 +86,11 @@ pub(crate) fn unnamed(
             && seen.engine() != Some(EngineState::Waiting);
         // An Incus or LXD member that rejoins loses only what the plan lists.
         let loses_data = !deletions.is_empty() || !state_disk::has_pools(plan.engine);
+        let loses_engine = plan.engine.is_none() && stopped.contains(node) && !seen.has_data_disk();
         let is_unlisted = consent.origin != Origin::Scale && unlisted.contains(node);
         let cause = if has_state && is_new_cluster {
             Cause::NewCluster
-        } else if has_state && loses_data && rejoined.contains(node) {
+        } else if has_state && (loses_engine || loses_data && rejoined.contains(node)) {
             Cause::Restart
         } else if is_unlisted && deleted.contains(node) && !deletions.is_empty() {
             Cause::Unlisted
@@ -152,6 +159,27 @@ mod tests {
         for engine in [EngineKind::Incus, EngineKind::Kubernetes] {
             assert_eq!(restarted(&format!("nodes: 2\n{DATA}"), engine, None), 0);
         }
+    }
+
+    #[test]
+    fn a_restart_names_the_ephemeral_instances() {
+        let with_image = |layer| desired_state(&format!("nodes: 2\n{DATA}"), layer, EngineKind::Incus);
+        let mut observed = as_applied(&with_image(1), EngineState::Online, &BOTH);
+        observed.ephemeral =
+            vec![Deletion { node: name("node2"), kind: DeletionKind::Instance, name: "job".into() }];
+        assert!(plan(&with_image(1), &observed).warnings.is_empty());
+        assert_eq!(
+            plan(&with_image(2), &observed).warnings,
+            ["stopping node2 may delete the ephemeral instance job"]
+        );
+    }
+
+    #[test]
+    fn dropping_the_engine_needs_the_names_of_the_diskless_members() {
+        let observed =
+            as_applied(&desired_state("nodes: 2", 1, EngineKind::Incus), EngineState::Online, &BOTH);
+        let plan = plan(&desired_state("nodes: 2", 1, EngineKind::None), &observed);
+        assert_eq!(causes(&plan, &observed, &[], &naming("node1")), [("node2".to_owned(), Cause::Restart)]);
     }
 
     #[test]

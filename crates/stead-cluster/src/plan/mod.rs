@@ -114,6 +114,12 @@ impl Plan {
             _ => None,
         })
     }
+    /// Returns the running nodes that a plan of `up` stops and starts again.
+    pub(crate) fn restarted(&self) -> impl Iterator<Item = &NodeName> {
+        let is_restart =
+            |node: &&summary::NodePlan| matches!(node.action, summary::NodeAction::Restart { .. });
+        self.summary.nodes.iter().filter(is_restart).map(|node| &node.name)
+    }
     /// Returns the nodes whose machines the plan starts.
     pub fn started(&self) -> impl Iterator<Item = &NodeName> {
         self.steps.iter().filter_map(|s| match &s.action {

@@ -51,6 +51,8 @@ fn plan_up(desired: &Desired, observed: &Observed) -> Plan {
     let applied = observed.network.as_ref().filter(|_| observed.network_runs);
     plan.host_changes = stead_network::host_routes::changes(&desired.network, applied);
     plan.summary = summary::summarise(&plan, desired, observed);
+    let ephemeral = power::ephemeral_warnings(observed, |node| plan.restarted().any(|other| other == node));
+    plan.warnings.extend(ephemeral);
     plan
 }
 

@@ -102,9 +102,7 @@ pub(super) fn plan(goal: &PowerGoal, desired: &Desired, observed: &Observed) -> 
             }
         }
     }
-    for lost in observed.ephemeral.iter().filter(|instance| goal.nodes.contains(&instance.node)) {
-        plan.warnings.push(format!("stopping {} may delete the ephemeral instance {}", lost.node, lost.name));
-    }
+    plan.warnings.extend(ephemeral_warnings(observed, |node| goal.nodes.contains(node)));
 
     let peers = observed.members.iter().filter(|name| is_running_member(name) || goal.nodes.contains(*name));
     let peers: Vec<NodeName> = peers.cloned().collect();
@@ -140,6 +138,13 @@ fn stop_mode(power: &Power, name: &NodeName, desired: &Desired, observed: &Obser
         Power::Off | Power::Restart if seen.hardware.is_some() && seen.status.is_none() => None,
         Power::Off | Power::Restart => Some(if saves { StopMode::SaveState } else { StopMode::Clean }),
     }
+}
+
+/// Returns a warning for each ephemeral instance on a node that stops.
+pub(super) fn ephemeral_warnings(observed: &Observed, stops: impl Fn(&NodeName) -> bool) -> Vec<String> {
+    let lost = observed.ephemeral.iter().filter(|instance| stops(&instance.node));
+    lost.map(|lost| format!("stopping {} may delete the ephemeral instance {}", lost.node, lost.name))
+        .collect()
 }
 
 /// Returns what a running member loses when it stops.
