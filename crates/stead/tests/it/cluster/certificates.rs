@@ -1,13 +1,26 @@
 //! Checks that `up` renews the certificate of a running node.
 
 use crate::common::World;
-use serde_json::Value;
 use std::{
     fs,
+    path::Path,
     time::{Duration, SystemTime},
 };
 use stead_agent::pki::ClusterCa;
+use stead_model::NodeSpec;
 use stead_testkit::stead_test;
+
+/// Gives a node's spec a certificate that expires in a month. `dir` is the cluster's directory.
+pub fn age_certificate(dir: &Path, node: &str) {
+    let read = |name: &str| fs::read_to_string(dir.join(name)).unwrap();
+    let file = format!("nodes/{node}/spec/node.json");
+    let mut spec = NodeSpec::from_json(&file, &read(&file)).unwrap();
+    let ca = ClusterCa::from_pem(&spec.cluster, &read("pki/ca.pem"), &read("pki/ca.key")).unwrap();
+    let issued = SystemTime::now() - Duration::from_secs(700 * 86_400);
+    let old = ca.issue_node(&spec.name, &[], issued.into()).unwrap();
+    spec.agent = spec.agent.map(|agent| old.into_agent_spec(agent.listen));
+    fs::write(dir.join(file), serde_json::to_string(&spec).unwrap()).unwrap();
+}
 
 #[stead_test(host)]
 fn a_certificate_is_renewed_without_a_reboot() {
@@ -19,15 +32,7 @@ fn a_certificate_is_renewed_without_a_reboot() {
     ]);
     w.ok(&["node", "stop", NAME, "node1"]);
 
-    let dir = w.state.join("clusters").join(NAME);
-    let read = |name: &str| fs::read_to_string(dir.join(name)).unwrap();
-    let ca = ClusterCa::from_pem(&NAME.parse().unwrap(), &read("pki/ca.pem"), &read("pki/ca.key")).unwrap();
-    let issued = SystemTime::now() - Duration::from_secs(700 * 86_400);
-    let old = ca.issue_node(&"node1".parse().unwrap(), &[], issued.into()).unwrap();
-    let mut spec: Value = serde_json::from_str(&read("nodes/node1/spec/node.json")).unwrap();
-    spec["agent"]["certificate_pem"] = old.certificate_pem.into();
-    spec["agent"]["key_pem"] = old.key_pem.into();
-    fs::write(dir.join("nodes/node1/spec/node.json"), spec.to_string()).unwrap();
+    age_certificate(&w.state.join("clusters").join(NAME), "node1");
     w.ok(&["node", "start", NAME, "node1"]);
 
     let agent = || w.status(NAME)["nodes"][0]["agent"].clone();

@@ -1,6 +1,6 @@
 //! End-to-end tests of `up`, `scale` and `down` on real namespace nodes.
 
-mod certificates;
+pub mod certificates;
 mod disks;
 pub mod engines;
 mod erasure;

@@ -242,3 +242,47 @@ fn netboot_under_secure_boot_is_reported_with_its_reason() {
     let is_reported = || server.events().iter().any(|event| event["event"] == "ipxe-not-started");
     wait::within(wait::EMULATED, "the server reports the machine", is_reported);
 }
+
+#[stead_test(vm, programs(QEMU, "ip", "dnsmasq", "grub-mkimage"), long)]
+fn a_server_with_its_own_disk_keeps_a_renewed_certificate() {
+    const NAME: &str = "t-aged";
+    let w = World::new(&["base"]);
+    let file = w.file(
+        NAME,
+        "name: t-aged\nimage: base\nengine: none\nnetworks: [{name: lan, ipv4: 10.99.0.0/24}]\n\
+         machine: {persistent_root: true, disks: [{name: data, size: 256MiB, role: data}]}\n\
+         nodes: [{name: one, mac: '52:54:00:00:00:01'}]\n",
+    );
+    let lan = Lan::new(NAME);
+    // Run the server only to generate the node's spec.
+    drop(Server::start(
+        &w,
+        stead_in_netns(&w, lan.name, &["cluster", "serve", &file, "--listen", Lan::SERVER]),
+    ));
+    let dir = w.state.join("metal/clusters").join(NAME);
+    crate::cluster::certificates::age_certificate(&dir, "one");
+    let (spec, disk) = (dir.join("nodes/one/spec/node.json"), w.state.join("disk.raw"));
+    let (spec, to) = (spec.to_str().unwrap(), disk.to_str().unwrap());
+    w.ok(&["image", "disk", "base", "--output", to, "--spec", spec, "--cmdline", KERNEL_ARGUMENTS]);
+    let length = disk.metadata().unwrap().len();
+    File::options().write(true).open(&disk).unwrap().set_len(length + (512 << 20)).unwrap();
+    let machine = lan.machine(&w, 1, &disk, &["-action", "reboot=reset"]);
+    machine.expect_output("] running");
+
+    let agent = || json(&w, &lan, &["status", NAME, "--json"])["nodes"][0]["agent"].clone();
+    let expiry = |agent: &serde_json::Value| agent["certificate"]["expires_s"].as_u64();
+    let ok = |arguments: &[&str]| {
+        let output = stead(&w, &lan, arguments);
+        assert_eq!(output.code, 0, "{output:?}");
+    };
+    wait::within(wait::EMULATED, "the agent responds", || expiry(&agent()).is_some());
+    let old = agent();
+    ok(&["up", &file]);
+    let renewed = agent();
+    assert!(expiry(&renewed) > expiry(&old) && renewed["boot_id"] == old["boot_id"], "{renewed:#}");
+    ok(&["node", "reboot", NAME, "one"]);
+    wait::within(wait::EMULATED, "the next boot has the renewed certificate", || {
+        let rebooted = agent();
+        rebooted["boot_id"] != old["boot_id"] && expiry(&rebooted) == expiry(&renewed)
+    });
+}
