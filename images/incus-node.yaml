@@ -30,7 +30,7 @@ kernel:
   package: linux-image-cloud-$ARCH
 
 # The production settings that Incus recommends. On a namespace machine most of these belong to the host and are not
-# changed; the node sees a copy with its own value.
+# changed.
 sysctl:
   fs.aio-max-nr: 524288
   fs.inotify.max_queued_events: 1048576

@@ -10,14 +10,14 @@
 //!
 //! | modules | job |
 //! |---|---|
-//! | `acquire` | choose between pulling, downloading and compiling a built-in image |
+//! | `acquire`, `stores` | choose between pulling, downloading and compiling a built-in image; the shared store and a user's own |
 //! | `build`, `boot_media` | plan and run a recipe; write a disk, an ISO or network boot files |
 //! | `transfer` | push, pull, save and import the images of a store |
 //! | `kernel`, `kubernetes`, `overlay` | kernels, their configuration and the initrd; Kubernetes binaries; overlays and their scripts |
 //! | `debian`, `oci`, `programs`, `layer` | sources of files, and packing them into a layer |
 //! | `download`, `retry` | files from URLs; when to repeat a request |
 //! | `archive`, `secrets` | tar, cpio, squashfs and merging; private keys and host identities |
-//! | `store`, `stores` | blobs, image names and the step cache; the shared store and a user's own |
+//! | `store` | blobs, image names, the step cache, and which users can read them |
 //! | `error`, `digest`, `tools` | errors, hashes and external programs |
 //! | `builtin` | the built-in recipes and their files |
 
@@ -51,6 +51,7 @@ pub use build::{
         BuildPlan, plan,
         request::{BuildRequest, builtin_recipe},
     },
+    sharing::share_if_builtin,
 };
 pub use error::{DownloadProblem, ImageError, MissingTool, RejectedOption, Result, RootlessProblem};
 pub use store::{

@@ -1,9 +1,9 @@
 //! The image stores that one user sees.
 //!
-//! Root has one store, which every user of the host can read. A rootless user also has a store of their own, which
+//! Root has one store, whose built-in images every user of the host can read. A rootless user also has a store of their own, which
 //! receives the images that they build, pull or import. A name in the user's store hides the same name in the shared one.
 
-use crate::{ImageError, ImageSummary, Result, Store};
+use crate::{ImageError, ImageSummary, Result, Store, build::sharing};
 use std::{
     collections::BTreeMap,
     path::{Path, PathBuf},
@@ -25,7 +25,9 @@ impl Stores {
 
     /// Opens the store that this user writes to, creating it if necessary.
     pub fn own(&self) -> Result<Store> {
-        Store::open(&self.own)
+        let store = Store::open(&self.own)?;
+        sharing::migrate(&store)?;
+        Ok(store)
     }
 
     /// Opens the shared store, unless it is the user's own store or root has not created it.

@@ -34,7 +34,7 @@ pub enum Event {
         /// address.
         to: IpAddr,
     },
-    /// A request for a spec was rejected.
+    /// A request for a spec or an overlay was rejected.
     Refused {
         mac: MacAddress,
         /// The address that sent the request.
@@ -60,7 +60,7 @@ impl fmt::Display for Event {
             Self::Loading { mac, node } => write!(f, "{mac}  {node} is downloading its image"),
             Self::Claimed { mac, node, to } => write!(f, "{mac}  {node} received its spec at {to}"),
             Self::Refused { mac, from, reason: why } => {
-                write!(f, "{mac}  rejected a spec request from {from}: {why}")
+                write!(f, "{mac}  rejected a request from {from}: {why}")
             }
         }
     }

@@ -4,6 +4,7 @@ use crate::ServeError;
 use bytes::Bytes;
 use std::{fs::File, sync::Arc};
 use stead_image::boot_media::{BootImage, pxe, pxe::Chunk};
+use stead_model::metal::Ticket;
 
 /// A piece of a response body that is shared by all machines.
 #[derive(Debug, Clone)]
@@ -27,12 +28,16 @@ impl Part {
     }
 }
 
-/// An image's kernel and initrd. The files stay open, so the image may be removed from the store while it is served.
+/// An image's kernel, initrd and overlays. The files stay open, so the image may be removed from the store while it is served.
 /// Clones share the files, and only clones are equal.
 #[derive(Debug, Clone, Default)]
 pub struct ImageFiles {
     pub(crate) kernel: Arc<Vec<Part>>,
     pub(crate) initrd: Arc<Vec<Part>>,
+    /// These may contain secrets, so they are not in the initrd.
+    pub(crate) overlays: Arc<Vec<Part>>,
+    /// Whether the image's `stead-node` has the revision [`Ticket::PROOF_SINCE`].
+    pub(crate) proves_key: bool,
 }
 
 impl PartialEq for ImageFiles {
@@ -49,14 +54,17 @@ impl ImageFiles {
         let open = |source| ServeError::File { what: "open", path: kernel.to_owned(), source };
         let file = File::open(kernel).map_err(open)?;
         let size = file.metadata().map_err(open)?.len();
+        let pxe::Split { initrd, overlays } = pxe::split(image)?;
         Ok(Self {
             kernel: Arc::new(vec![Part::File(Arc::new(file), size)]),
-            initrd: Arc::new(pxe::initrd(image)?.into_iter().map(Part::from_piece).collect()),
+            initrd: Arc::new(initrd.into_iter().map(Part::from_piece).collect()),
+            overlays: Arc::new(overlays.into_iter().map(Part::from_piece).collect()),
+            proves_key: image.revision()? >= Ticket::PROOF_SINCE,
         })
     }
 
     /// Returns how many bytes a machine downloads.
     pub fn size(&self) -> u64 {
-        self.kernel.iter().chain(&*self.initrd).map(Part::size).sum()
+        self.kernel.iter().chain(&*self.initrd).chain(&*self.overlays).map(Part::size).sum()
     }
 }

@@ -3,12 +3,13 @@
 //! A machine receives a ticket along with its kernel, and presents the ticket to claim its spec. Tickets are sent over
 //! plain HTTP, so like MAC addresses they are not secret. Each ticket and each spec can therefore be used only once: a
 //! second claim is rejected and reported to the operator. A machine stores its spec on its data disk, so it does not
-//! need to claim the spec again.
+//! need to claim the spec again. From then on it authenticates with the key in its spec, to get its overlays and any
+//! changed spec.
 //!
 //! This module's only side effect is writing the file that records delivered specs. The current time and random values
 //! are passed in as arguments.
 
-use crate::{ImageFiles, ServeError};
+use crate::{ImageFiles, ServeError, image::Part};
 use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
 use std::{
@@ -51,6 +52,20 @@ impl Machine {
     fn digest(&self) -> Digest {
         digest(&self.spec)
     }
+
+    /// Returns the digest of the machine's proof of its key, or `None` if its spec has no key.
+    fn verifier(&self) -> Option<Digest> {
+        Some(digest(digest(&Ticket::proof_input(&self.spec)?).hex()))
+    }
+
+    /// Checks that the machine can fetch its overlays.
+    pub(crate) fn check_overlays(&self) -> Result<(), ServeError> {
+        match self.image.overlays.is_empty() {
+            false if !self.image.proves_key => Err(ServeError::OutdatedImage(self.node.clone())),
+            false if self.verifier().is_none() => Err(ServeError::NoKey(self.node.clone())),
+            _ => Ok(()),
+        }
+    }
 }
 
 fn digest(text: &str) -> Digest {
@@ -58,10 +73,13 @@ fn digest(text: &str) -> Digest {
 }
 
 /// The persistent record of deliveries. For each machine, it holds the digest of the spec that was delivered last.
-#[derive(Debug, Default, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 struct Delivered {
     given: BTreeMap<MacAddress, Digest>,
+    /// The verifier of the key in that spec, with which the machine claims a spec that has another key.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    verifiers: BTreeMap<MacAddress, Digest>,
 }
 
 impl Stored for Delivered {
@@ -85,7 +103,7 @@ struct Granted {
     until: Instant,
 }
 
-/// Why a claim was rejected.
+/// Why a request was rejected.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum Refusal {
     #[error("unknown machine")]
@@ -99,6 +117,13 @@ pub enum Refusal {
          let the machine format a blank disk"
     )]
     AlreadyDelivered,
+    #[error(
+        "the request does not prove that it comes from this machine, which has a key on its data disk; check that \
+         disk. If the disk was replaced, run `stead cluster serve --reissue MAC`"
+    )]
+    NoProof,
+    #[error("the machine has no such overlay; reboot it")]
+    NoOverlay,
 }
 
 /// The known machines, their tickets, and the specs delivered so far.
@@ -106,6 +131,8 @@ pub enum Refusal {
 pub struct Inventory {
     machines: BTreeMap<MacAddress, Machine>,
     tickets: BTreeMap<MacAddress, Issued>,
+    /// The image of each machine's last ticket, which outlasts the ticket.
+    booting: BTreeMap<MacAddress, ImageFiles>,
     granted: BTreeMap<MacAddress, Granted>,
     delivered: Delivered,
     /// The machines whose delivery records [`Inventory::commit`] deletes, so that they count as new again.
@@ -139,6 +166,7 @@ impl Inventory {
         Ok(Self {
             machines: known,
             tickets: BTreeMap::new(),
+            booting: BTreeMap::new(),
             granted: BTreeMap::new(),
             delivered: given,
             reissue: reissue.iter().copied().collect(),
@@ -152,6 +180,7 @@ impl Inventory {
     pub fn commit(&mut self) -> Result<(), ServeError> {
         let reissue = std::mem::take(&mut self.reissue);
         self.delivered.given.retain(|mac, _| !reissue.contains(mac));
+        self.delivered.verifiers.retain(|mac, _| !reissue.contains(mac));
         self.save()
     }
 
@@ -188,6 +217,7 @@ impl Inventory {
     /// Issues a ticket with this token, invalidating the machine's previous ticket.
     pub fn issue(&mut self, mac: MacAddress, token: &str, now: Instant) {
         let Some(image) = self.machine(mac).map(|machine| machine.image.clone()) else { return };
+        self.booting.insert(mac, image.clone());
         self.tickets.insert(mac, Issued { token: hash(token), image, until: now + Ticket::LIFETIME });
     }
 
@@ -202,8 +232,23 @@ impl Inventory {
         (issued.token == hash(token) && now < issued.until).then(|| self.machine(mac).map(Machine::digest))?
     }
 
+    /// Returns whether one of `proofs` is for the machine's current key, or for the key that it last received.
+    fn is_authentic(&self, machine: &Machine, proofs: &[&str]) -> bool {
+        let known = [machine.verifier(), self.delivered.verifiers.get(&machine.mac).cloned()];
+        proofs.iter().any(|proof| known.contains(&Some(digest(proof))))
+    }
+
+    /// Returns an overlay of the image that a machine is booting.
+    pub(crate) fn overlay(&self, mac: MacAddress, index: usize, proofs: &[&str]) -> Result<Part, Refusal> {
+        if !self.is_authentic(self.machine(mac).ok_or(Refusal::UnknownMachine)?, proofs) {
+            return Err(Refusal::NoProof);
+        }
+        self.booting.get(&mac).and_then(|image| image.overlays.get(index)).cloned().ok_or(Refusal::NoOverlay)
+    }
+
     /// Delivers a spec. The delivery is recorded on disk before the spec is returned. A client may repeat the machine's
-    /// most recent successful claim if it presents the same `secret`.
+    /// most recent successful claim if it presents the same `secret`. A machine that already has a spec needs one of
+    /// `proofs` to get a changed one.
     ///
     /// # Errors
     /// The inner error is a [`Refusal`]. The outer error means that the record could not be written.
@@ -211,6 +256,7 @@ impl Inventory {
         &mut self,
         claim: &Claim,
         secret: Option<&str>,
+        proofs: &[&str],
         now: Instant,
     ) -> Result<Result<Machine, Refusal>, ServeError> {
         let Some(machine) = self.machine(claim.mac).cloned() else { return Ok(Err(Refusal::UnknownMachine)) };
@@ -228,10 +274,17 @@ impl Inventory {
             self.tickets.remove(&claim.mac);
             return Ok(Err(Refusal::AlreadyDelivered));
         }
-        let before = self.delivered.given.clone();
+        let verifier = machine.verifier();
+        let has_key =
+            self.delivered.given.contains_key(&claim.mac) && verifier.is_some() && machine.image.proves_key;
+        if has_key && !self.is_open && !self.is_authentic(&machine, proofs) {
+            return Ok(Err(Refusal::NoProof));
+        }
+        let before = self.delivered.clone();
         self.delivered.given.insert(claim.mac, wanted);
+        self.delivered.verifiers.extend(verifier.map(|verifier| (claim.mac, verifier)));
         // If saving fails, the spec is not sent, so undo the in-memory change.
-        self.save().inspect_err(|_| self.delivered.given = before)?;
+        self.save().inspect_err(|_| self.delivered = before)?;
         self.tickets.remove(&claim.mac);
         self.granted
             .extend(secret.map(|secret| (claim.mac, Granted { secret, until: now + Ticket::LIFETIME })));
@@ -312,26 +365,26 @@ mod tests {
         let open =
             |reissue: &[MacAddress]| Inventory::open(vec![machine("one")], &file, reissue, false).unwrap();
         let mut inventory = open(&[]);
-        assert_eq!(inventory.claim(&claim("a"), None, now).unwrap(), Err(Refusal::InvalidTicket));
+        assert_eq!(inventory.claim(&claim("a"), None, &[], now).unwrap(), Err(Refusal::InvalidTicket));
         inventory.issue(MAC, "a", now);
         assert_eq!(inventory.ticket(MAC, "a", now), Some(digest("one")));
-        assert_eq!(inventory.claim(&claim("b"), None, now).unwrap(), Err(Refusal::InvalidTicket));
-        assert_eq!(inventory.claim(&claim("a"), None, now).unwrap(), Ok(machine("one")));
+        assert_eq!(inventory.claim(&claim("b"), None, &[], now).unwrap(), Err(Refusal::InvalidTicket));
+        assert_eq!(inventory.claim(&claim("a"), None, &[], now).unwrap(), Ok(machine("one")));
         // The ticket cannot be used twice. A new ticket does not get the spec delivered again either, even after a
         // server restart.
-        assert_eq!(inventory.claim(&claim("a"), None, now).unwrap(), Err(Refusal::InvalidTicket));
+        assert_eq!(inventory.claim(&claim("a"), None, &[], now).unwrap(), Err(Refusal::InvalidTicket));
         for mut inventory in [inventory, open(&[])] {
             inventory.issue(MAC, "c", now);
-            assert_eq!(inventory.claim(&claim("c"), None, now).unwrap(), Err(Refusal::AlreadyDelivered));
+            assert_eq!(inventory.claim(&claim("c"), None, &[], now).unwrap(), Err(Refusal::AlreadyDelivered));
         }
         // The operator can allow another delivery, and a changed spec can be claimed again.
         let mut inventory = open(&[MAC]);
         inventory.commit().unwrap();
         inventory.issue(MAC, "d", now);
-        assert!(inventory.claim(&claim("d"), None, now).unwrap().is_ok());
+        assert!(inventory.claim(&claim("d"), None, &[], now).unwrap().is_ok());
         inventory.replace(vec![machine("two")]).unwrap();
         inventory.issue(MAC, "e", now);
-        assert_eq!(inventory.claim(&claim("e"), None, now).unwrap(), Ok(machine("two")));
+        assert_eq!(inventory.claim(&claim("e"), None, &[], now).unwrap(), Ok(machine("two")));
     }
 
     #[test]
@@ -341,17 +394,17 @@ mod tests {
         let mut inventory =
             Inventory::open(vec![machine("one")], &state.join("given.json"), &[], false).unwrap();
         inventory.issue(MAC, "a", now);
-        assert!(inventory.claim(&claim("a"), Some("secret"), now).is_err(), "its directory is missing");
+        assert!(inventory.claim(&claim("a"), Some("secret"), &[], now).is_err(), "its directory is missing");
         fs::create_dir(&state).unwrap();
         for _ in 0..2 {
-            assert_eq!(inventory.claim(&claim("a"), Some("secret"), now).unwrap(), Ok(machine("one")));
+            assert_eq!(inventory.claim(&claim("a"), Some("secret"), &[], now).unwrap(), Ok(machine("one")));
         }
         // An eavesdropper knows the ticket but not the secret.
         for secret in [None, Some("guess")] {
-            assert_eq!(inventory.claim(&claim("a"), secret, now).unwrap(), Err(Refusal::InvalidTicket));
+            assert_eq!(inventory.claim(&claim("a"), secret, &[], now).unwrap(), Err(Refusal::InvalidTicket));
         }
         assert_eq!(
-            inventory.claim(&claim("a"), Some("secret"), now + Ticket::LIFETIME).unwrap(),
+            inventory.claim(&claim("a"), Some("secret"), &[], now + Ticket::LIFETIME).unwrap(),
             Err(Refusal::InvalidTicket)
         );
     }
@@ -367,12 +420,59 @@ mod tests {
         let mut inventory = open(&[]);
         assert_eq!(arguments(&inventory), "stead.state=new own all");
         inventory.issue(MAC, "a", now);
-        inventory.claim(&claim("a"), None, now).unwrap().unwrap();
+        inventory.claim(&claim("a"), None, &[], now).unwrap().unwrap();
         // Opening the inventory with `reissue` changes nothing until `commit` is called.
         drop(open(&[MAC]));
         assert_eq!(arguments(&open(&[])), "stead.state=existing own all");
         open(&[MAC]).commit().unwrap();
         assert_eq!(arguments(&open(&[])), "stead.state=new own all");
+    }
+
+    /// Returns a machine with one overlay, and its proof.
+    fn with_key(key: &str, name: &str) -> (Machine, String) {
+        let spec = format!(r#"{{"name":"{name}","agent":{{"key_pem":"{key}"}}}}"#);
+        let overlays = vec![Part::Bytes("secret".into())].into();
+        let image = ImageFiles { overlays, proves_key: true, ..ImageFiles::default() };
+        (Machine { image, ..machine(&spec) }, digest(&Ticket::proof_input(&spec).unwrap()).hex().to_owned())
+    }
+
+    #[test]
+    fn overlays_need_the_machines_own_key() {
+        let dir = tempfile::tempdir().unwrap();
+        let ((own, proof), (_, other)) = (with_key("own", "a"), with_key("other", "a"));
+        let mut inventory = Inventory::open(vec![own.clone()], &dir.path().join("g"), &[], true).unwrap();
+        inventory.issue(MAC, "a", Instant::now());
+        let verifier = own.verifier().unwrap();
+        for wrong in [&[][..], &["a"], &[&other], &[own.digest().hex()], &[verifier.hex()]] {
+            assert_eq!(inventory.overlay(MAC, 0, wrong).unwrap_err(), Refusal::NoProof);
+        }
+        assert_eq!(inventory.overlay(MAC, 0, &[&other, &proof]).unwrap().size(), 6);
+        assert_eq!(inventory.overlay(MAC, 1, &[&proof]).unwrap_err(), Refusal::NoOverlay);
+
+        own.check_overlays().unwrap();
+        let old = Machine { image: ImageFiles { proves_key: false, ..own.image.clone() }, ..own.clone() };
+        assert!(matches!(old.check_overlays(), Err(ServeError::OutdatedImage(_))));
+        assert!(matches!(Machine { spec: "{}".into(), ..own }.check_overlays(), Err(ServeError::NoKey(_))));
+    }
+
+    #[test]
+    fn a_changed_spec_needs_the_key_of_the_previous_one() {
+        let (dir, now) = (tempfile::tempdir().unwrap(), Instant::now());
+        let claim_as = |machine: &Machine, proofs: &[&str]| {
+            let mut inventory =
+                Inventory::open(vec![machine.clone()], &dir.path().join("g"), &[], false).unwrap();
+            inventory.issue(MAC, "a", now);
+            inventory.claim(&claim("a"), None, proofs, now).unwrap().map(drop)
+        };
+        let [(first, old), (changed, _), (renewed, new)] =
+            [("old", "a"), ("old", "b"), ("new", "b")].map(|(key, name)| with_key(key, name));
+        assert_eq!(claim_as(&first, &[]), Ok(()));
+        for machine in [&changed, &renewed] {
+            assert_eq!(claim_as(machine, &["guess"]), Err(Refusal::NoProof));
+            assert_eq!(claim_as(machine, &[&old]), Ok(()));
+        }
+        assert_eq!(claim_as(&with_key("new", "c").0, &[&old]), Err(Refusal::NoProof));
+        assert_eq!(claim_as(&with_key("new", "c").0, &[&new]), Ok(()));
     }
 
     #[test]
@@ -383,13 +483,13 @@ mod tests {
         inventory.issue(MAC, "a", now);
         assert_eq!(inventory.ticket(MAC, "a", now + Ticket::LIFETIME), None);
         assert_eq!(
-            inventory.claim(&claim("a"), None, now + Ticket::LIFETIME).unwrap(),
+            inventory.claim(&claim("a"), None, &[], now + Ticket::LIFETIME).unwrap(),
             Err(Refusal::InvalidTicket)
         );
         // With `is_open`, the spec is delivered for every claim.
         for token in ["b", "c"] {
             inventory.issue(MAC, token, now);
-            assert!(inventory.claim(&claim(token), None, now).unwrap().is_ok());
+            assert!(inventory.claim(&claim(token), None, &[], now).unwrap().is_ok());
         }
     }
 
@@ -400,7 +500,7 @@ mod tests {
         let now = Instant::now();
         let mut inventory = Inventory::open(vec![machine("KEY")], &file, &[], false).unwrap();
         inventory.issue(MAC, "TOKEN", now);
-        inventory.claim(&claim("TOKEN"), None, now).unwrap().unwrap();
+        inventory.claim(&claim("TOKEN"), None, &[], now).unwrap().unwrap();
         let text = fs::read_to_string(&file).unwrap() + &format!("{inventory:?}");
         assert!(!text.contains("TOKEN") && !text.contains("KEY"), "{text}");
     }

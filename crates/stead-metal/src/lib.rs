@@ -6,6 +6,7 @@
 //!          ──TFTP──▶ iPXE ([`tftp`])
 //! iPXE     ──HTTP──▶ script, kernel, and an initrd with the image and a ticket
 //! node     ──TLS───▶ its spec, in exchange for the ticket
+//!          ──TLS───▶ its overlays, in exchange for proof of the key in the spec
 //! ```
 //! The server does not assign addresses or generate specs. The caller supplies the spec for each machine.
 

@@ -1,4 +1,4 @@
-//! The netboot HTTP server. One port serves public files over plain HTTP and node specs over TLS.
+//! The netboot HTTP server. One port serves public files over plain HTTP and node specs and overlays over TLS.
 //!
 //! This module handles connections and routing. The [`Inventory`] decides whether a machine may receive its spec.
 
@@ -6,7 +6,7 @@ use crate::{Event, EventSink, Inventory, Machine, ServeError, dhcp, image::Part,
 use bytes::Bytes;
 use http_body_util::{BodyExt, Full, LengthLimitError, Limited, StreamBody, combinators::UnsyncBoxBody};
 use hyper::{
-    Method, Request, Response, StatusCode,
+    HeaderMap, Method, Request, Response, StatusCode,
     body::{Frame, Incoming},
     header,
     header::HeaderValue,
@@ -70,8 +70,10 @@ pub struct Settings {
 }
 
 impl Settings {
-    /// Checks that a machine's kernel arguments, together with the common ones, can be passed to its kernel.
-    pub fn check_arguments(&self, machine: &Machine) -> Result<(), ServeError> {
+    /// Checks that a machine's kernel arguments, together with the common ones, can be passed to its kernel, and
+    /// that it can fetch its overlays.
+    pub fn check(&self, machine: &Machine) -> Result<(), ServeError> {
+        machine.check_overlays()?;
         cmdline::check(&join_arguments(&[&machine.arguments, &self.arguments]))
             .map_err(|e| ServeError::KernelArguments { node: machine.node.clone(), reason: e.to_string() })
     }
@@ -124,7 +126,7 @@ impl Server {
         inventory: Arc<Mutex<Inventory>>,
         emit: EventSink,
     ) -> Result<Self, ServeError> {
-        lock(&inventory).machines().try_for_each(|machine| settings.check_arguments(machine))?;
+        lock(&inventory).machines().try_for_each(|machine| settings.check(machine))?;
         let proxy = settings.proxy()?;
         let (dir, for_uefi) =
             (Path::new(crate::IPXE_DIR), if settings.snp { tftp::FOR_UEFI_SNP } else { tftp::FOR_UEFI });
@@ -256,10 +258,12 @@ pub enum Route {
     FirstKernel,
     /// `/kernel/MAC/TOKEN`
     Kernel(MacAddress, String),
-    /// `/initrd/MAC/TOKEN`: the image and the machine's ticket.
+    /// `/initrd/MAC/TOKEN`: the image without its overlays, and the machine's ticket.
     Initrd(MacAddress, String),
     /// `/claim`
     Claim,
+    /// `/overlay/MAC/INDEX`
+    Overlay(MacAddress, usize),
 }
 
 impl Route {
@@ -270,6 +274,7 @@ impl Route {
         let parts: Vec<&str> = path.strip_prefix('/')?.split('/').collect();
         match (method, &parts[..]) {
             ("POST", ["claim"]) => Some(Self::Claim),
+            ("GET", ["overlay", address, index]) => Some(Self::Overlay(mac(address)?, index.parse().ok()?)),
             ("GET" | "HEAD", ["boot.ipxe"]) => Some(Self::Entry),
             ("GET" | "HEAD", ["machine", address]) => Some(Self::Machine(mac(address)?)),
             ("GET" | "HEAD", [tftp::FOR_UEFI]) => Some(Self::Ipxe),
@@ -292,8 +297,9 @@ impl Shared {
         let refused = |status| text(status, String::new());
         let route = Route::parse(request.method().as_str(), request.uri().path());
         match route {
-            // Specs contain keys, so claims are only accepted over TLS.
+            // Specs contain keys, and overlays may, so both are only sent over TLS.
             Some(Route::Claim) if caller.is_tls => self.claim(request, caller).await,
+            Some(Route::Overlay(mac, index)) if caller.is_tls => self.overlay(&request, mac, index, caller),
             Some(Route::Entry) => text(StatusCode::OK, ENTRY_SCRIPT.to_owned()),
             Some(Route::Machine(mac)) => self.script(mac),
             Some(Route::Ipxe) => match &self.ipxe {
@@ -358,10 +364,18 @@ impl Shared {
         let inventory = lock(&self.inventory);
         let spec = inventory.ticket(mac, token, Instant::now())?;
         let node = inventory.machine(mac)?.node.clone();
+        let overlays = inventory.image(mac, token, Instant::now())?.overlays.len();
         drop(inventory);
         let time_s = SystemTime::now().duration_since(UNIX_EPOCH).ok()?.as_secs();
-        let ticket =
-            Ticket { server, ca_pem: self.ca_pem.clone(), time_s, mac, spec, token: token.to_owned() };
+        let ticket = Ticket {
+            server,
+            ca_pem: self.ca_pem.clone(),
+            time_s,
+            mac,
+            spec,
+            token: token.to_owned(),
+            overlays,
+        };
         (self.emit)(Event::Loading { mac, node });
         Some(initrd_part(vec![(
             Ticket::FILE.to_owned(),
@@ -369,26 +383,38 @@ impl Shared {
         )]))
     }
 
+    fn overlay(
+        &self,
+        request: &Request<Incoming>,
+        mac: MacAddress,
+        index: usize,
+        caller: Peer,
+    ) -> Response<Body> {
+        let overlay = lock(&self.inventory).overlay(mac, index, &proofs(request.headers()));
+        match overlay {
+            Ok(overlay) => send(vec![overlay], request.method()),
+            Err(refusal) => {
+                (self.emit)(Event::Refused { mac, from: caller.from, reason: refusal.to_string() });
+                text(StatusCode::FORBIDDEN, refusal.to_string())
+            }
+        }
+    }
+
     async fn claim(&self, request: Request<Incoming>, caller: Peer) -> Response<Body> {
-        let secret = request
-            .headers()
-            .get(Ticket::RETRY_HEADER)
-            .and_then(|value| value.to_str().ok())
-            .map(str::to_owned);
-        let bytes =
-            match timeout(HEADER_TIMEOUT, Limited::new(request.into_body(), MAX_CLAIM_BYTES).collect()).await
-            {
-                Ok(Ok(collected)) => collected.to_bytes(),
-                Ok(Err(e)) if e.is::<LengthLimitError>() => {
-                    return text(StatusCode::PAYLOAD_TOO_LARGE, String::new());
-                }
-                _ => return text(StatusCode::REQUEST_TIMEOUT, String::new()),
-            };
+        let (head, body) = request.into_parts();
+        let secret = head.headers.get(Ticket::RETRY_HEADER).and_then(|value| value.to_str().ok());
+        let bytes = match timeout(HEADER_TIMEOUT, Limited::new(body, MAX_CLAIM_BYTES).collect()).await {
+            Ok(Ok(collected)) => collected.to_bytes(),
+            Ok(Err(e)) if e.is::<LengthLimitError>() => {
+                return text(StatusCode::PAYLOAD_TOO_LARGE, String::new());
+            }
+            _ => return text(StatusCode::REQUEST_TIMEOUT, String::new()),
+        };
         let Ok(claim) = serde_json::from_slice::<Claim>(&bytes) else {
             return text(StatusCode::BAD_REQUEST, String::new());
         };
         let (mac, from) = (claim.mac, caller.from);
-        let given = lock(&self.inventory).claim(&claim, secret.as_deref(), Instant::now());
+        let given = lock(&self.inventory).claim(&claim, secret, &proofs(&head.headers), Instant::now());
         match given {
             Ok(Ok(machine)) => {
                 (self.emit)(Event::Claimed { mac, node: machine.node, to: from });
@@ -404,6 +430,10 @@ impl Shared {
             }
         }
     }
+}
+
+fn proofs(headers: &HeaderMap) -> Vec<&str> {
+    headers.get_all(Ticket::PROOF_HEADER).iter().filter_map(|value| value.to_str().ok()).collect()
 }
 
 /// Returns the address in the request's Host header. It can differ from the local address behind NAT or port
@@ -508,6 +538,7 @@ mod tests {
             ),
             ("GET", "/initrd/52-54-00-00-00-01/ab", Some(Route::Initrd(mac, "ab".into()))),
             ("POST", "/claim", Some(Route::Claim)),
+            ("GET", "/overlay/52:54:00:00:00:01/1", Some(Route::Overlay(mac, 1))),
             ("GET", "/claim", None),
             ("GET", "/machine/x", None),
             ("GET", "/../etc/passwd", None),

@@ -79,6 +79,7 @@ pub(crate) struct LinkState {
     pub(crate) is_port: bool,
     pub(crate) is_up: bool,
     pub(crate) has_carrier: bool,
+    pub(crate) mac: Option<MacAddress>,
 }
 
 /// A netlink connection to one network namespace.
@@ -177,6 +178,7 @@ impl Links {
             for attribute in link.attributes {
                 match attribute {
                     LinkAttribute::IfName(own) => name = Some(own),
+                    LinkAttribute::Address(bytes) => state.mac = bytes.try_into().ok().map(MacAddress),
                     LinkAttribute::Controller(index) => state.is_port = index != 0,
                     LinkAttribute::LinkInfo(infos) => {
                         state.is_bridge = infos.contains(&LinkInfo::Kind(InfoKind::Bridge))

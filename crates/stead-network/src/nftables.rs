@@ -45,7 +45,16 @@ pub(crate) fn program() -> Program {
 impl Ruleset {
     /// Runs `nft` to list the ruleset. Blocks.
     pub(crate) fn read() -> Result<Self, CommandError> {
-        let nft = program().args(["--json", "--terse", "list", "ruleset"]).output_limit(MAX_RULESET_BYTES);
+        Self::list(&["ruleset"])
+    }
+
+    /// Like [`Self::read`], for one table. Fails if it does not exist.
+    pub(crate) fn read_table(family: &str, table: &str) -> Result<Self, CommandError> {
+        Self::list(&["table", family, table])
+    }
+
+    fn list(what: &[&str]) -> Result<Self, CommandError> {
+        let nft = program().args(["--json", "--terse", "list"]).args(what).output_limit(MAX_RULESET_BYTES);
         Self::parse(&nft.run()?.text()).map_err(|e| nft.io_error("parse the output of", io::Error::other(e)))
     }
 

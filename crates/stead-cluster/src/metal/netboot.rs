@@ -75,7 +75,7 @@ struct Machines {
 
 impl Machines {
     fn check(&self, machines: &[Machine]) -> Result<(), ClusterError> {
-        Ok(machines.iter().try_for_each(|machine| self.settings.check_arguments(machine))?)
+        Ok(machines.iter().try_for_each(|machine| self.settings.check(machine))?)
     }
 
     fn replace(&self, machines: Vec<Machine>) -> Result<(), ClusterError> {

@@ -213,7 +213,7 @@ pub fn write(store: &Store, image: &BootImage, options: &Options, to: &Path) -> 
     };
     let state = fat::filesystem(params, &[(BootChoice::FILE, &choice)])?;
 
-    let is_secret = options.spec.is_some();
+    let is_secret = options.spec.is_some() || !image.is_shared;
     new_file(to, is_secret, |file| {
         file.set_len(layout.size.0)?;
         let (second_at, second) = table.backup();

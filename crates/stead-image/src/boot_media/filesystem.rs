@@ -2,7 +2,7 @@
 
 use crate::{
     error::{ImageError, IoContext, Result},
-    store::Store,
+    store::{Store, access},
     tools,
     tools::UNSHARE,
 };
@@ -52,7 +52,8 @@ pub fn write(store: &Store, image: &InstanceImage, size: Option<Bytes>, to: &Pat
                     large_file,huge_file,dir_nlink,extra_isize,metadata_csum";
     let mkfs = Program::new(mkfs).args(["-q", "-F", "-O", features, "-d"]).arg(&at).arg(file.path());
     with_mounted(&rootfs, &at, &mkfs)?;
-    file.as_file().set_permissions(fs::Permissions::from_mode(0o644)).at("write", to)?;
+    let mode = if access::is_shared(&rootfs) { 0o644 } else { 0o600 };
+    file.as_file().set_permissions(fs::Permissions::from_mode(mode)).at("write", to)?;
     file.as_file().sync_all().at("write", to)?;
     file.persist_noclobber(to).map_err(|e| e.error).at("create", to)?;
     Ok(size)

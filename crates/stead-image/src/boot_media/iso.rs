@@ -80,7 +80,8 @@ pub fn write(store: &Store, image: &BootImage, options: &Options, to: &Path) -> 
     );
     let out = scratch.path("medium.iso");
     tools::output(&program(&files, &out))?;
-    disk::new_file(to, options.spec.is_some(), |file| io::copy(&mut File::open(&out)?, file).map(drop))
+    let is_secret = options.spec.is_some() || !image.is_shared;
+    disk::new_file(to, is_secret, |file| io::copy(&mut File::open(&out)?, file).map(drop))
 }
 
 /// Returns the xorriso command, with the options that `grub-mkrescue` uses.

@@ -23,7 +23,7 @@ use crate::{
     digest::Key,
     error::{ImageError, IoContext, Result},
     kernel::{KernelParts, initrd},
-    store::Store,
+    store::{Store, access},
 };
 use std::{
     fs,
@@ -35,7 +35,7 @@ use stead_model::{
     Digest, ImageName, Manifest,
     manifest::Artifact,
     metal::{ImageContents, check, cmdline},
-    node::{NodeSpec, VmBoot},
+    node::{NodeRevision, NodeSpec, VmBoot},
 };
 
 /// The only architecture with boot loader support.
@@ -69,6 +69,11 @@ pub struct BootImage {
     pub contents: ImageContents,
     /// The kernel, the initrd and the layers, as (name, path in the store).
     pub files: Vec<(String, PathBuf)>,
+    /// How many of the topmost layers are overlays, of the recipe or of the cluster file.
+    overlays: usize,
+    stead_node: PathBuf,
+    /// Whether other users can read all layers, and may therefore read a medium that contains them.
+    is_shared: bool,
     /// A shared store lock that protects the files from garbage collection.
     _shared: File,
 }
@@ -98,6 +103,7 @@ impl BootImage {
         let initrd = microcode::prepend(store, &manifest, bare_metal_initrd(store, &manifest)?)?;
         let image_layers = manifest.layers.iter().map(|layer| &layer.artifact.digest);
         let layers: Vec<PathBuf> = image_layers.chain(overlays).map(|digest| store.blob(digest)).collect();
+        let is_shared = layers.iter().chain([&store.blob(&image)]).all(|blob| access::is_shared(blob));
         let contents = ImageContents {
             schema: 1,
             name: name.clone(),
@@ -109,7 +115,10 @@ impl BootImage {
             ("initrd".to_owned(), store.blob(&initrd.digest)),
         ];
         files.extend((0..).map(VmBoot::layer_serial).zip(layers));
-        Ok(Self { contents, files, _shared: shared })
+        let of_recipe = manifest.layers.iter().rev().take_while(|layer| layer.name.starts_with("overlay:"));
+        let overlays = of_recipe.count() + overlays.len();
+        let stead_node = store.blob(&boot.stead_node.digest);
+        Ok(Self { contents, files, overlays, stead_node, is_shared, _shared: shared })
     }
 
     /// Returns the path of the named file. Every name that Stead requests exists, so an error indicates a bug.
@@ -124,6 +133,11 @@ impl BootImage {
     /// Returns the layers, lowest first.
     pub fn layers(&self) -> impl Iterator<Item = &(String, PathBuf)> {
         self.files.iter().skip(2)
+    }
+
+    /// Returns the revision of the image's `stead-node`, which it reads.
+    pub fn revision(&self) -> Result<NodeRevision> {
+        Ok(NodeRevision::of_binary(&fs::read(&self.stead_node).at("read", &self.stead_node)?))
     }
 
     /// Returns the generated text files that accompany the image in a slot or on an ISO.

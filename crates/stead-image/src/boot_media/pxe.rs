@@ -42,19 +42,34 @@ impl Chunk {
     }
 }
 
-/// Returns the chunks of an initrd that contains the entire image. The caller may append more cpio archives.
+/// An image for a server that delivers the overlays separately, because they may contain secrets.
+#[derive(Debug)]
+pub struct Split {
+    /// An initrd with all other layers. The caller may append more cpio archives.
+    pub initrd: Vec<Chunk>,
+    /// One squashfs for each overlay, lowest first.
+    pub overlays: Vec<Chunk>,
+}
+
+/// Opens an image's files.
 ///
 /// # Errors
 /// Fails if a file cannot be opened or a layer exceeds the 4 GiB limit of cpio.
-pub fn initrd(image: &BootImage) -> Result<Vec<Chunk>> {
+pub fn split(image: &BootImage) -> Result<Split> {
+    let public = image.layers().count() - image.overlays;
+    let overlays = image.layers().skip(public).map(|(_, path)| Chunk::open(path));
+    Ok(Split { initrd: initrd(image, public)?, overlays: overlays.collect::<Result<_>>()? })
+}
+
+/// Returns the chunks of an initrd that contains the image's lowest `layers`.
+fn initrd(image: &BootImage, layers: usize) -> Result<Vec<Chunk>> {
     let mut chunks = vec![Chunk::open(image.file("initrd")?)?];
     let padding = |size: u64| Chunk::Bytes(vec![0; (size.next_multiple_of(4) - size) as usize]);
     chunks.push(padding(chunks[0].size()));
-    let texts = image.texts().into_iter().filter(|(name, _)| *name == ImageContents::FILE);
-    chunks.push(Chunk::Bytes(initrd_part(
-        texts.map(|(name, text)| (name.to_owned(), text.into_bytes())).collect(),
-    )));
-    for (name, path) in image.layers() {
+    let contents = ImageContents { layers: layers.try_into().unwrap_or(u32::MAX), ..image.contents.clone() };
+    let json = serde_json::to_string(&contents).expect("plain data") + "\n";
+    chunks.push(Chunk::Bytes(initrd_part(vec![(ImageContents::FILE.to_owned(), json.into_bytes())])));
+    for (name, path) in image.layers().take(layers) {
         let layer = Chunk::open(path)?;
         let size = u32::try_from(layer.size()).map_err(|_| {
             ImageError::input(
@@ -98,7 +113,7 @@ pub struct Options {
 pub fn write(image: &BootImage, options: &Options, to: &Path) -> Result<()> {
     disk::ensure_absent(to)?;
     cmdline::check(&options.arguments).map_err(|e| ImageError::input("boot.ipxe", e.to_string()))?;
-    let mut chunks = initrd(image)?;
+    let mut chunks = initrd(image, image.layers().count())?;
     if let Some(spec) = &options.spec {
         chunks.push(Chunk::Bytes(initrd_part(vec![(ImageContents::SPEC.to_owned(), spec.clone())])));
     }
@@ -113,14 +128,19 @@ pub fn write(image: &BootImage, options: &Options, to: &Path) -> Result<()> {
     }
     out.file.sync_all().at("write", to)?;
     let parent = to.parent().unwrap_or(Path::new("/"));
-    let staging =
-        tempfile::Builder::new().prefix(".new-").tempdir_in(parent).at("create a directory in", parent)?;
+    let staging = tempfile::Builder::new()
+        .prefix(".new-")
+        .permissions(Permissions::from_mode(0o700))
+        .tempdir_in(parent)
+        .at("create a directory in", parent)?;
     let at = |name: &str| staging.path().join(name);
     fs::copy(image.file("kernel")?, at("kernel")).at("write", at("kernel"))?;
+    fs::set_permissions(at("kernel"), Permissions::from_mode(0o444))
+        .at("change the mode of", at("kernel"))?;
     out.persist(&at("initrd")).at("create", at("initrd"))?;
     fs::write(at("boot.ipxe"), script("kernel", "initrd", &options.arguments))
         .at("write", at("boot.ipxe"))?;
-    let mode = if options.spec.is_some() { 0o700 } else { 0o755 };
+    let mode = if options.spec.is_some() || !image.is_shared { 0o700 } else { 0o755 };
     fs::set_permissions(staging.path(), Permissions::from_mode(mode))
         .at("change the mode of", staging.path())?;
     fs::set_permissions(at("initrd"), Permissions::from_mode(0o644))

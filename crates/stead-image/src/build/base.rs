@@ -84,6 +84,7 @@ impl Builder<'_> {
 
         let kind = self.job.recipe.kind;
         space::check(self.store.dir(), debian::SPACE_NEEDED)?;
+        scratch.open_to_apt()?;
         let shared = rootless::is_needed().then(rootless::WorkDir::create).transpose()?;
         let tmp = shared.as_ref().map_or(scratch.dir(), rootless::WorkDir::path);
         space::check(tmp, debian::SPACE_NEEDED)?;

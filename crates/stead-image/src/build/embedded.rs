@@ -61,6 +61,7 @@ impl EmbeddedImages {
             let pointer = format!("{digest}\n").into_bytes();
             (file(format!("{STORE}/images/{name}"), pointer.len() as u64, 0o644), pointer)
         });
+        let marker = (file(format!("{STORE}/{}", Store::PRIVATE_MARKER), 0, 0o644), Vec::new());
         let mut blobs = BTreeMap::new();
         for (_, digest, manifest) in &self.images {
             blobs.extend(
@@ -72,12 +73,13 @@ impl EmbeddedImages {
         let blobs = blobs.into_iter().map(|(digest, size)| {
             let path = format!("{STORE}/blobs/sha256/{}", digest.hex());
             let blob = self.store.blob(&digest);
-            // Keep the execute bit, because stead-node is run directly from the store.
-            let mode = blob.metadata().map_or(0o444, |metadata| metadata.mode() & 0o555);
+            // Keep the execute bit, because stead-node is run directly from the store. Any user may run the container.
+            let is_program = blob.metadata().is_ok_and(|metadata| metadata.mode() & 0o100 != 0);
+            let mode = if is_program { 0o555 } else { 0o444 };
             (file(path, size, mode), Some(blob))
         });
         vec![
-            Source::Memory(above.into_iter().chain(inside).chain(pointers).collect()),
+            Source::Memory(above.into_iter().chain(inside).chain(pointers).chain([marker]).collect()),
             Source::Blobs(blobs.collect()),
         ]
     }

@@ -10,6 +10,7 @@ pub mod images;
 mod instance;
 pub(crate) mod plan;
 mod preload;
+pub(crate) mod sharing;
 
 use crate::{
     archive::{
@@ -134,6 +135,11 @@ pub fn build(
     let (manifest, keys) = result?;
     let before = store.manifest(&job.name).ok().map(|(digest, _)| digest);
     let digest = store.publish(&job.name, &manifest, &keys)?;
+    if request.builtin.is_some() && sharing::carries_only_shared(store, &manifest) {
+        store.share(&job.name)?;
+    } else {
+        sharing::share_if_builtin(store, &job.name)?;
+    }
     Ok(BuildOutcome {
         name: job.name.clone(),
         reused: before.as_ref() == Some(&digest),

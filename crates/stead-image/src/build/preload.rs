@@ -1,16 +1,14 @@
 //! Pulls a container image that nodes preload.
 //!
-//! Stead's own client enforces no signature policy and reads no legacy formats. Release 0.2.0 pulled with skopeo, which
-//! does both, so those pulls are still left to skopeo on a host that has it.
+//! Stead's own client verifies no signatures and reads no legacy formats. skopeo does both, so those pulls are left to skopeo on a host that has it.
 
 use crate::{
     error::{ImageError, Result},
     store::steps::Steps,
     tools::SKOPEO,
-    transfer::{Cause, Event, pull_layout},
+    transfer::{Cause, Event, pull_layout, restricting_policy},
 };
-use serde_json::Value;
-use std::{env, fs, path::Path};
+use std::path::Path;
 use stead_model::{Architecture, Failure, oci::Reference};
 use stead_os::command::find;
 
@@ -28,7 +26,7 @@ pub(super) fn pull(
 ) -> Result<()> {
     let has_skopeo = find(SKOPEO.name).is_some();
     let with_skopeo = || skopeo(steps, reference, architecture, layout);
-    if has_skopeo && host_policy().is_some_and(|policy| is_restrictive(&policy)) {
+    if has_skopeo && restricting_policy(reference).is_some() {
         return with_skopeo();
     }
     let mut warnings = Vec::new();
@@ -81,19 +79,4 @@ fn skopeo(steps: &Steps<'_>, reference: &Reference, architecture: Architecture, 
             .iter()
             .any(|it| message.contains(it)),
     })
-}
-
-/// Reads containers-policy.json(5).
-fn host_policy() -> Option<Vec<u8>> {
-    let own = env::var_os("HOME")
-        .and_then(|home| fs::read(Path::new(&home).join(".config/containers/policy.json")).ok());
-    own.or_else(|| fs::read("/etc/containers/policy.json").ok())
-}
-
-/// Returns whether a policy may refuse any image from a registry.
-fn is_restrictive(policy: &[u8]) -> bool {
-    let Ok(policy) = serde_json::from_slice::<Value>(policy) else { return true };
-    let scopes = policy["transports"]["docker"].as_object().into_iter().flat_map(|scopes| scopes.values());
-    let mut requirements = scopes.chain([&policy["default"]]).filter_map(Value::as_array).flatten();
-    requirements.any(|requirement| requirement["type"] != "insecureAcceptAnything")
 }

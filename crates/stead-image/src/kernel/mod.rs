@@ -101,6 +101,7 @@ pub(crate) fn from_package(
     mut note: impl FnMut(&str) + Send,
 ) -> Result<KernelParts> {
     note("querying the archive");
+    scratch.open_to_apt()?;
     let archive = apt::Archive::open_for(architecture, debian, scratch.path("apt"))?;
     let real = archive.find(package, "linux-image-")?;
     note(&format!("downloading {}", real.name));

@@ -150,6 +150,7 @@ impl Source {
         let blobs = |source: &DebianSource| vec![source.archive.digest.clone()];
         let package = steps.step("source", &what, &self.key(), steps.refresh, blobs, |scratch| {
             steps.note("source", "querying the archive");
+            scratch.open_to_apt()?;
             let archive = apt::Archive::open(debian, scratch.path("apt"))?;
             let package = archive.find(PACKAGE, "linux-source-")?;
             steps.note("source", &format!("downloading {} {}", package.name, package.version));

@@ -6,6 +6,7 @@ use crate::{
     error::{ImageError, IoContext, Result},
     oci,
     oci::Layout,
+    store::access,
 };
 use std::{
     fs,
@@ -22,14 +23,15 @@ const TAR_MAGIC: (usize, &[u8]) = (257, b"ustar");
 
 /// Copies an archive to `to`. An existing file is replaced only if it is empty or is also a tar archive.
 pub fn archive(from: &Path, to: &Path) -> Result<()> {
-    write_archive(to, |file| {
+    write_archive(to, access::is_shared(from), |file| {
         io::copy(&mut File::open(from).at("open", from)?, file).map(drop).at("write", to)
     })
 }
 
-/// Like [`archive`], for an archive that `write` produces.
+/// Like [`archive`], for an archive that `write` produces. Only its owner can read it, unless `is_shared` is set.
 pub(crate) fn write_archive<T, E: From<ImageError>>(
     to: &Path,
+    is_shared: bool,
     write: impl FnOnce(&mut File) -> Result<T, E>,
 ) -> Result<T, E> {
     // Replace a symlink's target, not the symlink.
@@ -41,7 +43,7 @@ pub(crate) fn write_archive<T, E: From<ImageError>>(
         )
         .into());
     }
-    let mut partial = PartialFile::next_to(&to, 0o666).at("create", &to)?;
+    let mut partial = PartialFile::next_to(&to, if is_shared { 0o666 } else { 0o600 }).at("create", &to)?;
     let result = write(&mut partial.file)?;
     partial.replace(&to).at("write", &to)?;
     Ok(result)
@@ -88,7 +90,7 @@ pub fn directory(from: &Path, to: &Path) -> Result<()> {
     let parent = to.parent().unwrap_or(Path::new("/"));
     let staging = tempfile::Builder::new()
         .prefix(".new-")
-        .permissions(Permissions::from_mode(0o777))
+        .permissions(Permissions::from_mode(if access::is_shared(from) { 0o777 } else { 0o700 }))
         .tempdir_in(parent)
         .at("create a directory in", parent)?;
     oci::with_path(from, || Layout::open(from)?.unpack(staging.path()))?;

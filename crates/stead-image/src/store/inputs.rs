@@ -153,7 +153,7 @@ impl Inputs {
             return;
         }
         if let Ok(json) = serde_json::to_vec(&self.seen) {
-            let _ = store::write_atomically(&self.tmp, &self.file, &json, 0o644);
+            let _ = store::write_atomically(&self.tmp, &self.file, &json, 0o600);
         }
     }
 }

@@ -12,10 +12,12 @@
 //! DIR/tmp/<random>/         scratch directories, each locked by its owner
 //! DIR/lock                  shared by builds and transfers, exclusive for gc
 //! DIR/locks/<key>           serializes builds of the same result
+//! DIR/private               marks a store whose files are private unless they are shared; see `access`
 //! ```
 //!
 //! A blob is written under `tmp` or `partial`, synced and then renamed, so the store never contains a partial blob.
 
+pub(crate) mod access;
 pub(crate) mod inputs;
 pub(crate) mod partial;
 pub mod space;
@@ -34,7 +36,7 @@ use std::{
     fs::File,
     io,
     io::Read,
-    os::unix::fs::{DirBuilderExt, MetadataExt, PermissionsExt},
+    os::unix::fs::{MetadataExt, PermissionsExt},
     path::{Path, PathBuf},
 };
 use stead_model::{Architecture, Artifact, Bytes, Digest, ImageName, Manifest, format, format::FormatError};
@@ -95,14 +97,11 @@ impl Store {
     /// Opens the store in `dir`, creating it if necessary. Also removes scratch directories left by killed builds.
     pub fn open(dir: &Path) -> Result<Self> {
         let dir = std::path::absolute(dir).at("resolve", dir)?;
-        // `locks` is created last, so all subdirectories exist if it does.
-        if !dir.join("locks").is_dir() {
-            for sub in Self::SUBDIRS {
-                let path = dir.join(sub);
-                fs::DirBuilder::new().recursive(true).mode(0o755).create(&path).at("create", &path)?;
-            }
-        }
         let store = Self { dir };
+        // `locks` is created last, so all subdirectories exist if it does.
+        if !store.dir.join("locks").is_dir() {
+            store.create_dirs()?;
+        }
         store.sweep()?;
         Ok(store)
     }
@@ -121,14 +120,20 @@ impl Store {
         self.dir.join("blobs/sha256").join(digest.hex())
     }
 
+    fn name_file(&self, name: &ImageName) -> PathBuf {
+        self.dir.join("images").join(name.as_str())
+    }
+
     /// Returns the digest and contents of an image's manifest.
     ///
     /// # Errors
-    /// Returns [`ImageError::NoImage`] if no image has this name.
+    /// Returns [`ImageError::NoImage`] if no image has this name, or if it is private to another user.
     pub fn manifest(&self, name: &ImageName) -> Result<(Digest, Manifest)> {
-        let path = self.dir.join("images").join(name.as_str());
+        let path = self.name_file(name);
         let text = match read_small(&path) {
-            Err(ImageError::Io { source, .. }) if source.kind() == io::ErrorKind::NotFound => {
+            Err(ImageError::Io { source, .. })
+                if matches!(source.kind(), io::ErrorKind::NotFound | io::ErrorKind::PermissionDenied) =>
+            {
                 return Err(ImageError::NoImage { name: name.clone() });
             }
             other => other?,
@@ -191,23 +196,22 @@ impl Store {
     /// Sets the execute bit on a blob. Only `stead-node` is run from the store.
     pub(crate) fn make_executable(&self, digest: &Digest) -> Result<()> {
         let path = self.blob(digest);
-        if self.blob_mode(digest) == 0o555 {
+        if self.blob_mode(digest) == access::PROGRAM {
             return Ok(());
         }
-        fs::set_permissions(&path, fs::Permissions::from_mode(0o555)).at("make executable", &path)
+        fs::set_permissions(&path, fs::Permissions::from_mode(access::PROGRAM)).at("make executable", &path)
     }
 
     /// Points `name` at an image in this store, replacing any previous target.
     pub fn tag(&self, name: &ImageName, image: &Digest) -> Result<()> {
         self.manifest_of(image)?;
         let pointer = format!("{image}\n");
-        let path = self.dir.join("images").join(name.as_str());
-        write_if_changed(&self.dir.join("tmp"), &path, pointer.as_bytes())
+        write_if_changed(&self.dir.join("tmp"), &self.name_file(name), pointer.as_bytes())
     }
 
     /// Returns the digest that a name points to, even if that manifest is damaged.
     pub(crate) fn target(&self, name: &ImageName) -> Option<Digest> {
-        read_small(&self.dir.join("images").join(name.as_str())).ok()?.trim().parse().ok()
+        read_small(&self.name_file(name)).ok()?.trim().parse().ok()
     }
 
     /// Lets gc remove the cached steps of the last build of an image.
@@ -274,7 +278,7 @@ impl Store {
 
     /// Removes an image's name. Its blobs stay until [`Store::gc`] runs.
     pub fn remove(&self, name: &ImageName) -> Result<()> {
-        let path = self.dir.join("images").join(name.as_str());
+        let path = self.name_file(name);
         match fs::remove_file(&path) {
             Err(e) if e.kind() == io::ErrorKind::NotFound => {
                 return Err(ImageError::NoImage { name: name.clone() });
@@ -411,14 +415,14 @@ impl Store {
     /// removes.
     pub(crate) fn kernels(&self) -> Result<PathBuf> {
         let dir = self.dir.join("kernels");
-        fs::create_dir_all(&dir).at("create", &dir)?;
+        stead_files::private_dir(&dir).at("create", &dir)?;
         Ok(dir)
     }
 
     /// Returns a directory for intermediate files that stays until gc runs. The caller must hold the lock for `key`.
     pub(crate) fn work_dir(&self, key: &Digest) -> Result<PathBuf> {
         let dir = self.dir.join("work").join(key.hex());
-        fs::create_dir_all(&dir).at("create", &dir)?;
+        stead_files::private_dir(&dir).at("create", &dir)?;
         Ok(dir)
     }
 
@@ -433,7 +437,7 @@ impl Store {
         Ok(file)
     }
 
-    /// Creates a scratch directory. It is removed on drop, or by a later [`Store::open`] if this process dies.
+    /// Creates a private scratch directory. It is removed on drop, or by a later [`Store::open`] if this process dies.
     pub(crate) fn scratch(&self) -> Result<Scratch> {
         let root = self.dir.join("tmp");
         // `sweep` takes the same lock, so it cannot remove the new directory before this process has locked that
@@ -441,7 +445,7 @@ impl Store {
         let _guard = self.lock_file(&self.dir.join("locks/.tmp"), FlockOperation::LockExclusive)?;
         let dir = tempfile::Builder::new()
             .prefix("w")
-            .permissions(fs::Permissions::from_mode(0o755))
+            .permissions(fs::Permissions::from_mode(0o700))
             .tempdir_in(&root)
             .at("create a directory in", &root)?
             .keep();
@@ -453,7 +457,12 @@ impl Store {
     /// Removes scratch directories whose owner has exited.
     fn sweep(&self) -> Result<()> {
         let tmp = self.dir.join("tmp");
-        if fs::read_dir(&tmp).at("list", &tmp)?.next().is_none() {
+        let mut entries = match fs::read_dir(&tmp) {
+            // Only the store's owner can list the directory.
+            Err(e) if e.kind() == io::ErrorKind::PermissionDenied => return Ok(()),
+            other => other.at("list", &tmp)?,
+        };
+        if entries.next().is_none() {
             return Ok(());
         }
         let path = self.dir.join("locks/.tmp");
@@ -520,10 +529,10 @@ impl Store {
         stead_files::sync_dir(&self.blob_dir()).at("sync", self.blob_dir())
     }
 
-    /// Returns the mode for a new blob. The replacement of an executable blob is executable too.
+    /// Returns the mode for a new blob. A replacement is as executable and as shared as the blob that it replaces.
     fn blob_mode(&self, digest: &Digest) -> u32 {
-        let is_executable = fs::metadata(self.blob(digest)).is_ok_and(|meta| meta.mode() & 0o100 != 0);
-        if is_executable { 0o555 } else { 0o444 }
+        fs::metadata(self.blob(digest))
+            .map_or(access::PRIVATE_BLOB, |meta| meta.mode() & 0o555 | access::PRIVATE_BLOB)
     }
 
     /// Writes `bytes` to the store as a blob. It replaces a damaged blob.
@@ -576,7 +585,7 @@ impl Store {
     ) -> Result<()> {
         let result = serde_json::to_value(result).expect("results are plain data");
         let json = serde_json::to_vec(&CacheFile { blobs, result }).expect("plain data");
-        write_atomically(&self.dir.join("tmp"), &self.cache_path(key), &json, 0o644)
+        write_atomically(&self.dir.join("tmp"), &self.cache_path(key), &json, 0o600)
     }
 
     fn cache_path(&self, key: &Digest) -> PathBuf {
@@ -645,6 +654,11 @@ impl Scratch {
     pub(crate) fn dir(&self) -> &Path {
         &self.dir
     }
+    /// Opens the directory to other users, because apt downloads and verifies packages as the user `_apt`. Nothing
+    /// but packages and their files may be put into it afterwards.
+    pub(crate) fn open_to_apt(&self) -> Result<()> {
+        fs::set_permissions(&self.dir, fs::Permissions::from_mode(0o755)).at("change the mode of", &self.dir)
+    }
     /// Returns the path of `name` inside the directory.
     pub(crate) fn path(&self, name: &str) -> PathBuf {
         self.dir.join(name)
@@ -709,7 +723,7 @@ fn write_if_changed(tmp: &Path, path: &Path, bytes: &[u8]) -> Result<()> {
     if fs::read(path).is_ok_and(|old| old == bytes) {
         return Ok(());
     }
-    write_atomically(tmp, path, bytes, 0o644)
+    write_atomically(tmp, path, bytes, 0o600)
 }
 
 pub(crate) fn write_atomically(tmp: &Path, path: &Path, bytes: &[u8], mode: u32) -> Result<()> {

@@ -28,7 +28,7 @@ pub(crate) struct Partial<'a> {
 impl Store {
     pub(super) fn partial_dir(&self) -> Result<PathBuf> {
         let dir = self.dir.join("partial");
-        fs::create_dir_all(&dir).at("create", &dir)?;
+        stead_files::private_dir(&dir).at("create", &dir)?;
         Ok(dir)
     }
 
@@ -51,7 +51,7 @@ impl Store {
     pub(crate) fn partial<'a>(&'a self, blob: &'a Artifact) -> Result<Partial<'a>> {
         let path = self.partial_path(&blob.digest)?;
         // A kill during `commit` can leave the file read-only.
-        let _ = fs::set_permissions(&path, Permissions::from_mode(0o644));
+        let _ = fs::set_permissions(&path, Permissions::from_mode(0o600));
         let file = File::options().read(true).append(true).create(true).open(&path).at("open", &path)?;
         let mut hash = Sha256::new();
         let length =

@@ -53,7 +53,7 @@ pub fn save_to_file(
     progress: &mut dyn FnMut(Event),
 ) -> Result<Saved> {
     let bytes = artifact::pack(store, name)?.image.blobs.iter().map(|blob| blob.size).sum();
-    export::write_archive(to, |file| {
+    export::write_archive(to, store.is_shared(name), |file| {
         space::check(to.parent().unwrap_or(to), bytes)?;
         save(store, name, file, progress)
     })

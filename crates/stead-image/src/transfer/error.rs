@@ -34,6 +34,8 @@ pub enum TransferError {
     /// The name comes from the registry, differs from the repository's name, and belongs to another local image.
     #[error("{origin} is named \"{name}\", and would replace the local image of that name")]
     NameTaken { origin: String, name: ImageName },
+    #[error("{} rejects {reference} or requires a signature, which Stead cannot verify", .policy.display())]
+    Policy { reference: String, policy: PathBuf },
     #[error("cannot derive an image name for {origin}")]
     NoName { origin: String },
     #[error("cannot push to {reference}: the image's digest is {digest}")]
@@ -72,6 +74,7 @@ impl TransferError {
         use RegistryError as R;
         match self {
             Self::NotFound { .. } => Cause::NotFound,
+            Self::Policy { .. } => Cause::Denied,
             Self::Corrupt { .. } | Self::Invalid { .. } => Cause::Corrupt,
             Self::Architecture { .. } | Self::Newer { .. } => Cause::Incompatible,
             Self::Registry(error) if error.is_transient() => Cause::Unreachable,
@@ -136,6 +139,10 @@ impl Failure for TransferError {
             Self::NameTaken { name, .. } => {
                 Some(format!("pass `--name {name}` to replace it, or choose another name"))
             }
+            Self::Policy { reference, .. } => Some(format!(
+                "skopeo enforces the policy: run `skopeo copy docker://{reference} oci-archive:image.tar` and `stead \
+                 image import image.tar`; the images of recipes and cluster files are pulled with skopeo if it is installed"
+            )),
             Self::NoName { .. } => Some("pass `--name NAME`".to_owned()),
             Self::NotAnIndex { .. } => {
                 Some("push every architecture to a new tag with `--multi-arch`".to_owned())

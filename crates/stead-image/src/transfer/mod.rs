@@ -9,13 +9,13 @@ mod archive;
 mod artifact;
 mod error;
 mod index;
+mod policy;
 mod progress;
 mod pull;
 mod push;
 mod receive;
 mod resolve;
 
-pub(crate) use self::pull::pull_layout;
 pub use self::{
     archive::{Saved, import, save, save_to_file},
     error::{Cause, TransferError},
@@ -24,4 +24,5 @@ pub use self::{
     push::{Destination, Pushed, push, push_layout},
     receive::Received,
 };
+pub(crate) use self::{policy::restricting_policy, pull::pull_layout};
 pub use crate::oci::registry::Access;

@@ -2,6 +2,7 @@
 
 use super::{
     error::{Result, TransferError},
+    policy::restricting_policy,
     progress::{self, Event, Events, Outcome},
     receive::Received,
     resolve::{self, Content, Resolved, Source},
@@ -114,6 +115,9 @@ fn locate(
     access: &Access,
     events: &Events,
 ) -> Result<(Registry, Resolved)> {
+    if let Some(policy) = restricting_policy(reference) {
+        return Err(TransferError::Policy { reference: reference.to_string(), policy });
+    }
     let config = Config::load(access)?;
     let (mirrors, primary) = config.pull_endpoints(reference)?;
     let open = |endpoint: &Endpoint| Registry::open(endpoint, Action::Pull, access, &config);

@@ -195,7 +195,7 @@ fn mounted_under(dir: &Path) -> Result<BTreeSet<PathBuf>, LayerError> {
 }
 
 /// Returns the digest in the name of a content-addressed file.
-fn digest_of(layer: &Path) -> Option<&str> {
+pub(crate) fn digest_of(layer: &Path) -> Option<&str> {
     let hex = layer.file_stem()?.to_str()?.rsplit(['-', '_', ':', '.']).next()?;
     (hex.len() == 64 && hex.bytes().all(|b| b.is_ascii_hexdigit())).then_some(hex)
 }

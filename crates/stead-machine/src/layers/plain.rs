@@ -13,7 +13,7 @@ use std::{
     fs,
     fs::File,
     io,
-    os::unix::fs::FileExt,
+    os::unix::fs::{FileExt, OpenOptionsExt},
     path::{Path, PathBuf},
     sync::LazyLock,
     time::Duration,
@@ -64,6 +64,8 @@ fn convert(dir: &Path, layer: &Path, copy: &Path) -> io::Result<()> {
     files::private_dir(dir)?;
     files::private_dir(&scratch)?;
     ignore_missing(fs::remove_file(&new))?;
+    // mksquashfs keeps the mode of an existing file, and the layer may be private.
+    File::options().write(true).create_new(true).mode(0o600).open(&new)?;
     // No other process sees the unpacked files, and they disappear even if this one is killed.
     sys::with_private_mounts(|| {
         let flags = MountFlags::NOSUID | MountFlags::NODEV | MountFlags::NOEXEC;

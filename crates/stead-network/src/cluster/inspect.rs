@@ -16,7 +16,7 @@ pub enum Drift {
     Bridge(String),
     /// An end of the veth pair is missing or down, or lacks an address or a route.
     Uplink(String),
-    /// The NAT table on the host is missing or has different rules.
+    /// One of Stead's tables on the host is missing or has different rules.
     HostTable(String),
     /// The NAT table in the cluster's namespace is missing or has different rules.
     InnerTable,
@@ -79,6 +79,9 @@ pub fn inspect(spec: &HostNetworkSpec) -> Result<Inspection, NetworkError> {
             }
             if !plan.has_host_rules(&ruleset) {
                 drift.push(Drift::HostTable(plan.table.clone()));
+            }
+            if !nat::is_guarded(&ruleset)? {
+                drift.push(Drift::HostTable(nat::GUARD_TABLE.to_owned()));
             }
             drift.extend(plan.not_forwarding()?.into_iter().map(Drift::Forwarding));
         }

@@ -94,6 +94,15 @@ struct Supervisor {
     reload_error: Option<String>,
 }
 
+/// Waits for a notification or the next poll. Returns whether the firewall or the forwarding settings may have changed.
+async fn host_changed(changes: &mut Option<nat::HostChanges>) -> bool {
+    let Some(changes) = changes else {
+        tokio::time::sleep(ROUTE_POLL).await;
+        return true;
+    };
+    tokio::time::timeout(ROUTE_POLL, changes.next()).await.is_ok()
+}
+
 async fn supervise(
     spec: HostNetworkSpec,
     Extensions { cache, background }: Extensions,
@@ -130,6 +139,7 @@ async fn supervise(
         reload_error: None,
         spec,
     };
+    let mut host_changes = (!session::is_inside()).then(nat::HostChanges::subscribe).and_then(Result::ok);
     supervisor.write_state(false, None)?;
     let up = supervisor.apply_spec().await;
     // Record the current routes, so that the first poll does not take them for a change.
@@ -176,7 +186,13 @@ async fn supervise(
                 let outcome = supervisor.serve_dns().await;
                 supervisor.write_state(outcome.is_ok(), outcome.as_ref().err())?;
             }
-            () = tokio::time::sleep(ROUTE_POLL), if supervisor.has_egress() && !session::is_inside() => supervisor.follow_route().await,
+            may_differ = host_changed(&mut host_changes), if supervisor.has_egress() && !session::is_inside() => {
+                if may_differ {
+                    // After a failure, `status` reports the outdated table.
+                    let _ = tokio::task::spawn_blocking(nat::update_guard).await;
+                }
+                supervisor.follow_route().await;
+            }
             () = tokio::time::sleep(ROUTE_POLL), if supervisor.lacks_pasta() => {
                 if !pasta::host_is_offline() {
                     let outcome = supervisor.apply_spec().await;

@@ -51,6 +51,8 @@ pub struct MetalState {
     pub slots: Option<Slots>,
     /// The netboot ticket and the DHCP lease that are needed to fetch the node spec.
     pub ticket: Option<(Ticket, Lease)>,
+    /// The loop devices of the root's layers, lowest first.
+    pub layers: Vec<PathBuf>,
     /// The data disk or partition.
     pub data: Option<PathBuf>,
 }

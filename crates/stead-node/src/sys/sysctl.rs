@@ -1,6 +1,7 @@
 //! Sets sysctls without letting a namespace node change its host.
 //!
-//! In a namespace node, a host-wide sysctl is shadowed: a private copy is mounted over its file in `/proc/sys`.
+//! In a namespace node, a host-wide sysctl is read-only, so that no write succeeds without effect. The exceptions of
+//! [`to_shadow`] are shadowed: a private copy is mounted over the file in `/proc/sys`.
 
 use std::{
     fs, io,
@@ -10,8 +11,11 @@ use std::{
 /// Returns the file of a sysctl such as `net.ipv4.ip_forward`. As in sysctl(8), a name with slashes keeps its dots:
 /// `net/ipv4/conf/eth0.5/forwarding`.
 pub fn path(key: &str) -> PathBuf {
-    let relative = if key.contains('/') { key.to_owned() } else { key.replace('.', "/") };
-    PathBuf::from("/proc/sys").join(relative)
+    PathBuf::from("/proc/sys").join(relative_path(key))
+}
+
+fn relative_path(key: &str) -> String {
+    if key.contains('/') { key.to_owned() } else { key.replace('.', "/") }
 }
 
 /// Returns whether a sysctl is namespaced, so that a namespace node can set it without affecting the host.
@@ -30,6 +34,25 @@ fn is_hidden(key: &str) -> bool {
     ["net.core.bpf_jit_", "net.ipv4.neigh.default.", "net.ipv6.neigh.default."]
         .iter()
         .any(|p| key.starts_with(p))
+}
+
+/// The host-wide sysctls that the kubelet and kube-proxy write. They exit if that fails.
+const OF_KUBERNETES: [&str; 8] = [
+    "kernel/keys/root_maxbytes",
+    "kernel/keys/root_maxkeys",
+    "kernel/panic",
+    "kernel/panic_on_oops",
+    "net/netfilter/nf_conntrack_max",
+    "net/nf_conntrack_max",
+    "vm/overcommit_memory",
+    "vm/panic_on_oom",
+];
+
+/// Returns the sysctls that a namespace node shadows, as paths below /proc/sys: those that the user has `listed` in the
+/// node spec, and those without which Kubernetes does not start.
+pub fn to_shadow<'a>(listed: impl Iterator<Item = &'a String>, has_kubelet: bool) -> Vec<String> {
+    let listed = listed.filter(|key| !is_namespaced(key)).map(|key| relative_path(key));
+    listed.chain(OF_KUBERNETES.iter().filter(|_| has_kubelet).map(|path| (*path).to_owned())).collect()
 }
 
 /// Directory of the shadow copies in a namespace node.
@@ -66,8 +89,8 @@ pub enum SysctlError {
     Hidden { key: String, value: String },
 }
 
-/// Sets a sysctl. In a namespace node, a host-wide sysctl is shadowed instead of changed, and the call fails unless the
-/// host's value already satisfies `value`.
+/// Sets a sysctl. In a namespace node, only the shadow of a host-wide sysctl is changed, if it has one, and the call
+/// fails unless the host's value already satisfies `value`.
 pub fn set(key: &str, value: &str, in_namespace: bool) -> Result<(), SysctlError> {
     let path = path(key);
     let failed = |source| SysctlError::Write { key: key.into(), value: value.into(), source };
@@ -85,8 +108,11 @@ pub fn set(key: &str, value: &str, in_namespace: bool) -> Result<(), SysctlError
         return Err(failed(io::ErrorKind::NotFound.into()));
     }
     let host_value = fs::read_to_string(&path).unwrap_or_default();
-    let below = path.strip_prefix("/proc/sys").unwrap_or(&path);
-    shadow(&path, &Path::new(SHADOWS).join(below), Some(value)).map_err(failed)?;
+    let copy = Path::new(SHADOWS).join(relative_path(key));
+    // Only a write shows that a `net.*` sysctl is host-wide, so the first boot stage cannot have shadowed it.
+    if copy.exists() || is_namespaced(key) {
+        shadow(&path, &copy, Some(value)).map_err(failed)?;
+    }
     match satisfies(key, &host_value, value) {
         true => Ok(()),
         false => Err(SysctlError::HostWide {
@@ -122,6 +148,13 @@ mod tests {
             path("net/ipv4/conf/eth0.5/forwarding").to_str(),
             Some("/proc/sys/net/ipv4/conf/eth0.5/forwarding")
         );
+    }
+
+    #[test]
+    fn only_listed_sysctls_and_those_of_kubernetes_are_shadowed() {
+        let listed = ["net.ipv4.ip_forward", "vm.max_map_count"].map(str::to_owned);
+        assert_eq!(to_shadow(listed.iter(), false), ["vm/max_map_count"]);
+        assert_eq!(to_shadow([].iter(), true), OF_KUBERNETES);
     }
 
     #[test]

@@ -210,17 +210,17 @@ fn the_root_is_the_layers_and_nothing_of_the_host() {
     node.shut_down();
 }
 
-/// Writes from a node never change the host's kernel settings, whether or not they appear to succeed. Namespaced
+/// Writes from a node never change the host's kernel settings, and fail unless the node spec lists the setting. Namespaced
 /// settings can be changed.
 #[stead_test(host, programs("unshare", "busybox"))]
 fn what_a_node_writes_to_the_kernel_stays_its_own() {
     /// Each entry is a host-wide file, a value to write to it, and whether the write appears to succeed.
     const HOSTS: [(&str, &str, bool); 10] = [
         ("/proc/sys/kernel/panic", "17", true),
-        ("/proc/sys/kernel/panic_on_oops", "0", true),
-        ("/proc/sys/vm/overcommit_memory", "2", true),
-        ("/proc/sys/fs/inotify/max_user_instances", "17", true),
-        ("/proc/sys/user/max_user_namespaces", "17", true),
+        ("/proc/sys/kernel/panic_on_oops", "0", false),
+        ("/proc/sys/vm/overcommit_memory", "2", false),
+        ("/proc/sys/fs/inotify/max_user_instances", "17", false),
+        ("/proc/sys/user/max_user_namespaces", "17", false),
         ("/proc/sys/kernel/core_pattern", "|/bin/false", false),
         ("/proc/sys/kernel/sysrq", "17", false),
         ("/proc/sys/vm/dirty_ratio", "17", false),
@@ -257,7 +257,9 @@ fn what_a_node_writes_to_the_kernel_stays_its_own() {
     }
     script += "(echo h >/proc/sysrq-trigger) 2>/dev/null && echo SYSRQ; (echo x >/proc/irq/default_smp_affinity) 2>/dev/null && echo IRQ; echo end";
     let command = serde_json::json!(["/bin/sh", "-c", script]);
-    let spec = format!(r#""system":{{"onboot":[{{"name":"write","command":{command}}}]}}"#);
+    let spec = format!(
+        r#""system":{{"sysctl":{{"kernel.panic":"16"}},"onboot":[{{"name":"write","command":{command}}}]}}"#
+    );
     let layers = Layers::new();
     let mut node = Node::boot(&layers, &spec, &[]);
     node.wait_for("] running");

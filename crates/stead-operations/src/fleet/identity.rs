@@ -7,7 +7,7 @@ use std::{
     path::{Path, PathBuf},
     time::Duration,
 };
-use stead_cluster::Record;
+use stead_cluster::{Record, state::identities::operator};
 use stead_fleet::{access::engines, database::certificate_fingerprint};
 use stead_model::{ClusterName, EngineFacts};
 use tokio::time::timeout;
@@ -40,6 +40,17 @@ impl Target<'_> {
             Ok(Err(error @ (FleetError::SocketNotFound(_) | FleetError::NoLocalEngine))) => Err(error),
             _ => Err(FleetError::NotResponding),
         }
+    }
+
+    /// Returns the fingerprint of this host's client certificate for the target. A socket needs none.
+    pub fn client_fingerprint(&self) -> Result<Option<String>, FleetError> {
+        Ok(match &self.selector {
+            Selector::Remote(name) => Some(self.remotes().get(name)?.own_fingerprint()?),
+            Selector::Cluster(name) => {
+                certificate_fingerprint(operator(&self.host.any_layout(name))?.certificate_pem.as_bytes())
+            }
+            Selector::Socket { .. } | Selector::Local => None,
+        })
     }
 
     /// The agents need no further proof, because they authenticate as nodes of the cluster.

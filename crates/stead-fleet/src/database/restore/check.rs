@@ -61,6 +61,7 @@ impl Restorable {
             current: Some(&backup.tables),
             hosts: &hosts,
             later_members: Some(&BTreeMap::new()),
+            operator: None,
         });
         if !plan.obstacles.is_empty() {
             return Err(Defect::Blocked(plan.obstacles));

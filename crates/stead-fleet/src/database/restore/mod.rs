@@ -13,6 +13,7 @@ mod observe;
 mod plan;
 mod progress;
 mod records;
+mod trust;
 
 pub use apply::{Report, plan, restore};
 pub use check::Restorable;
@@ -50,6 +51,8 @@ pub struct Context<'a> {
     pub directory: &'a Path,
     /// The fingerprint of the cluster certificate.
     pub cluster: &'a str,
+    /// The fingerprint of the client certificate with which this command reaches the cluster, if it uses one.
+    pub operator: Option<&'a str>,
     /// The directory to create for a backup of the current database.
     pub backup_dir: &'a Path,
     /// Time allowed for the cluster to become available again.

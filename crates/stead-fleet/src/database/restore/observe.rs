@@ -96,6 +96,7 @@ pub(super) async fn observe(
         current: current.as_ref(),
         hosts: &hosts,
         later_members: probed.as_ref(),
+        operator: context.operator,
     });
     plan.warnings.extend(saved.skipped.iter().map(|(_, reason)| chain(reason)));
     Ok(Observation { plan, hosts, previous, later_members })

@@ -2,9 +2,12 @@
 //! before a daemon may start from it. This module does no I/O.
 //!
 //! Settings come from the backup. The records that describe processes and disks stay current: each instance's member,
-//! power state and snapshots, the volumes, and the members' evacuation state.
+//! power state and snapshots, the volumes, and the members' evacuation state. So do the trusted clients.
 
-use super::records::{Changes, INSTANCES, MEMBERS, Record, Tables, VOLUMES, integer, text};
+use super::{
+    records::{Changes, INSTANCES, MEMBERS, Record, Tables, VOLUMES, integer, text},
+    trust::Trust,
+};
 use crate::database::hosts::Host;
 use crate::{
     database::sqlite::Row,
@@ -35,6 +38,8 @@ pub(super) struct Observed<'a> {
     /// Without `current`: the members that joined after the backup, and whether each one's host is up. `None` if they
     /// cannot be found.
     pub later_members: Option<&'a BTreeMap<MemberName, bool>>,
+    /// See [`super::Context::operator`].
+    pub operator: Option<&'a str>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
@@ -187,6 +192,9 @@ impl Plan {
         let mut changes = Changes::new(observed.backup);
         changes.replace(&old, &records);
         plan.statements = changes.into_statements();
+        let trust = Trust::plan(observed.backup, observed.current, observed.operator);
+        plan.statements.extend(trust.statements);
+        plan.warnings.extend(trust.warnings);
         plan
     }
 }
@@ -478,6 +486,7 @@ mod tests {
             current: current.map(tables).as_ref(),
             hosts: &hosts,
             later_members: Some(&BTreeMap::new()),
+            operator: None,
         })
     }
 
@@ -498,6 +507,7 @@ mod tests {
                 current: Some(&tables),
                 hosts: &BTreeMap::from([("a".into(), host)]),
                 later_members: Some(&BTreeMap::new()),
+                operator: None,
             };
             Plan::new(&observed).obstacles
         };

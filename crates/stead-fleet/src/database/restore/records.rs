@@ -77,11 +77,12 @@ pub static MEMBERS: Kind = named("nodes", "", &[config("nodes_config", "node_id"
 const VOLUME_SNAPSHOTS: &str = "storage_volumes_snapshots";
 
 /// The columns that refer to other tables, each with that table and its name in messages.
-const REFERENCES: [(&str, &str, &str); 4] = [
+const REFERENCES: [(&str, &str, &str); 5] = [
     ("node_id", "nodes", "member"),
     ("project_id", "projects", "project"),
     ("storage_pool_id", "storage_pools", "pool"),
     ("profile_id", "profiles", "profile"),
+    ("auth_group_id", "auth_groups", "group"),
 ];
 
 /// The tables and columns that a restore interprets, besides those that each [`Kind`] names. Every release since Incus
@@ -105,20 +106,41 @@ const REQUIRED: [(&str, &[&str]); 15] = [
 ];
 
 /// A table in which an engine lists the certificates that it trusts.
-struct TrustStore {
-    table: &'static str,
+pub struct TrustStore {
+    pub table: &'static str,
     /// The column with the certificate's fingerprint.
-    fingerprint: &'static str,
+    pub fingerprint: &'static str,
     /// The value of the column `type` for a member's server certificate.
-    server_type: &'static str,
+    pub server_type: &'static str,
+    /// The tables that give a client a project or a group, each with its column in [`REFERENCES`].
+    pub grants: &'static [(&'static str, &'static str)],
+    /// The column with which those tables refer to the client.
+    pub reference: &'static str,
 }
 
-const TRUST_STORES: [TrustStore; 2] = [
+pub static TRUST_STORES: [TrustStore; 2] = [
     // Incus and LXD 5.0. LXD 6.8 and later have a table of this name too, but without the types and names.
-    TrustStore { table: "certificates", fingerprint: "fingerprint", server_type: "2" },
+    TrustStore {
+        table: "certificates",
+        fingerprint: "fingerprint",
+        server_type: "2",
+        grants: &[("certificates_projects", "project_id")],
+        reference: "certificate_id",
+    },
     // LXD 5.21 and later (`identityTypeCertificateServer` in lxd/identity).
-    TrustStore { table: "identities", fingerprint: "identifier", server_type: "3" },
+    TrustStore {
+        table: "identities",
+        fingerprint: "identifier",
+        server_type: "3",
+        grants: &[("identities_projects", "project_id"), ("identities_auth_groups", "auth_group_id")],
+        reference: "identity_id",
+    },
 ];
+
+/// The tables in which LXD 5.21 and later grant rights to groups.
+pub const GROUP_RIGHTS: [&str; 2] = ["auth_groups_permissions", "auth_groups_identity_provider_groups"];
+/// With this table, LXD 6.8 and later store a client in several rows.
+pub const SPLIT_CLIENTS: &str = "identities_certificates";
 
 #[derive(Debug, Clone)]
 pub struct Record {
@@ -200,6 +222,14 @@ impl Tables {
         self.tables.get(table).map_or(&[][..], |table| &table.rows)
     }
 
+    pub fn has(&self, table: &str) -> bool {
+        self.tables.contains_key(table)
+    }
+
+    pub fn has_column(&self, table: &str, column: &str) -> bool {
+        self.tables.get(table).is_some_and(|table| table.columns.iter().any(|name| name == column))
+    }
+
     /// Returns the required tables and columns that the schema lacks, as `TABLE` or `TABLE.COLUMN`.
     pub fn missing(&self) -> BTreeSet<String> {
         let mut missing = BTreeSet::new();
@@ -216,7 +246,7 @@ impl Tables {
     /// Returns the members' names by the fingerprints of their server certificates.
     pub fn server_certificates(&self) -> BTreeMap<String, String> {
         let mut names = BTreeMap::new();
-        for store in TRUST_STORES {
+        for store in &TRUST_STORES {
             let servers = self.rows(store.table).iter().filter(|row| text(row, "type") == store.server_type);
             names.extend(servers.map(|row| (text(row, store.fingerprint), text(row, "name"))));
         }
@@ -278,10 +308,13 @@ impl Tables {
     /// Builds tables from lines of the form `TABLE COLUMN=VALUE...`, with `-` for NULL.
     #[cfg(test)]
     pub fn parse(text: &str) -> Self {
-        let columns = "name node_id project_id storage_pool_id profile_id key value type state ephemeral";
+        let columns = "name node_id project_id storage_pool_id profile_id key value type state ephemeral fingerprint restricted";
         let empty = Table { columns: columns.split(' ').map(str::to_owned).collect(), rows: Vec::new() };
-        let mut tables: BTreeMap<_, _> =
-            table_names().into_iter().map(|name| (name, empty.clone())).collect();
+        let mut tables: BTreeMap<_, _> = table_names()
+            .into_iter()
+            .filter(|name| *name != SPLIT_CLIENTS)
+            .map(|name| (name, empty.clone()))
+            .collect();
         for mut words in text.lines().filter(|line| !line.trim().is_empty()).map(str::split_whitespace) {
             let table = tables.get_mut(words.next().unwrap()).unwrap();
             let value = |text: &str| match text.parse() {
@@ -313,7 +346,10 @@ fn required_columns() -> Vec<(&'static str, &'static str)> {
 
 fn table_names() -> BTreeSet<&'static str> {
     let required = required_columns().into_iter().map(|(table, _)| table);
-    required.chain(TRUST_STORES.map(|store| store.table)).collect()
+    let grants = TRUST_STORES.iter().flat_map(|store| store.grants).map(|(table, _)| *table);
+    let trust =
+        TRUST_STORES.iter().map(|store| store.table).chain(grants).chain(GROUP_RIGHTS).chain([SPLIT_CLIENTS]);
+    required.chain(trust).chain(REFERENCES.map(|(_, table, _)| table)).collect()
 }
 
 /// The changes to one copy of the database. Each statement ends in a `WHERE` clause, to which a condition can be added.
@@ -409,7 +445,7 @@ impl<'a> Changes<'a> {
     }
 }
 
-fn literal(value: &Value) -> String {
+pub fn literal(value: &Value) -> String {
     match value {
         Value::Null => "NULL".to_owned(),
         Value::Integer(number) => number.to_string(),

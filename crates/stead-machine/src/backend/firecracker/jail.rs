@@ -10,6 +10,7 @@ use super::{
 use crate::{
     MachineError,
     cgroup::Cgroups,
+    layers,
     machine::{Machine, Owner},
 };
 use rustix::{
@@ -60,6 +61,14 @@ struct BindMount {
     from: PathBuf,
     to: String,
     read_only: bool,
+}
+
+impl BindMount {
+    /// Returns whether this is a file of an image that only root can read. The jail gets a copy of it.
+    fn is_private_blob(&self) -> bool {
+        let is_private = self.from.metadata().is_ok_and(|metadata| metadata.mode() & 0o004 == 0);
+        self.read_only && is_private && layers::digest_of(&self.from).is_some()
+    }
 }
 
 /// A fully resolved jail configuration.
@@ -113,7 +122,7 @@ impl Jail {
         }
         let Owner { uid, gid } = self.owner;
         for BindMount { from, read_only, .. } in
-            self.files.iter().filter(|file| !self.is_machine_file(&file.from))
+            self.files.iter().filter(|file| !self.is_machine_file(&file.from) && !file.is_private_blob())
         {
             // Skip missing files. A later step either creates them or reports the error.
             let Ok(metadata) = from.metadata() else { continue };
@@ -245,13 +254,24 @@ impl Jail {
         }
         own(&sockets)?;
         mount_bind(&sockets, &run).map_err(io::Error::from).at("mount", &run)?;
-        for BindMount { from, to, read_only } in &self.files {
-            if self.is_machine_file(from) {
-                own(from)?;
-            }
-            self.bind_mount(from, to, *read_only)?;
+        for file in &self.files {
+            self.bind_mount(&self.accessible(file)?, &file.to, file.read_only)?;
         }
         Ok(())
+    }
+
+    /// Returns the file to mount: a copy if it is private, and owned by the jail's user if it belongs to the machine.
+    fn accessible(&self, file: &BindMount) -> Result<PathBuf, MachineError> {
+        let mut path = file.from.clone();
+        if file.is_private_blob() {
+            path = self.machine.join(format!("jail-{}", file.to));
+            stead_os::ignore_missing(fs::remove_file(&path)).at("remove", &path)?;
+            fs::copy(&file.from, &path).at("copy", &file.from)?;
+        }
+        if self.is_machine_file(&path) {
+            chown(&path, Some(self.owner.uid), Some(self.owner.gid)).at("change the owner of", &path)?;
+        }
+        Ok(path)
     }
 
     fn bind_mount(&self, from: &Path, to: &str, read_only: bool) -> Result<(), MachineError> {
@@ -421,6 +441,23 @@ mod tests {
         let jail = Jail::plan(&vm(), program, Some("/usr/bin/jailer".into())).unwrap();
         insta::assert_snapshot!(jail.command(&arguments).join(" "), @"/usr/bin/jailer --exec-file /opt/firecracker-v1 --uid 61500 --gid 61500 --chroot-base-dir /s/demo/node1/jail --id demo-node1 -- --api-sock run/firecracker.sock --log-path run/messages --level Warning");
         assert!(Jail::plan(&Machine { extras: Extras::default(), ..vm() }, program, None).is_none());
+    }
+
+    #[stead_testkit::stead_test(host)]
+    fn jail_user_gets_a_copy_of_a_private_layer() {
+        let (store, machine) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+        let layer = store.path().join("ab".repeat(32));
+        fs::write(&layer, "layer").unwrap();
+        fs::set_permissions(&layer, Permissions::from_mode(0o400)).unwrap();
+        let mut vm = Machine { dir: machine.path().to_owned(), ..vm() };
+        vm.drives.truncate(1);
+        vm.drives[0].path.clone_from(&layer);
+        let jail = Jail::plan(&vm, Path::new("/f"), None).unwrap();
+        jail.check(&vm).unwrap();
+        let copy = jail.accessible(jail.files.last().unwrap()).unwrap();
+        let access = |path: &Path| path.metadata().map(|found| (found.uid(), found.mode() & 0o777)).unwrap();
+        assert_eq!([access(&layer), access(&copy)], [(0, 0o400), (jail.owner.uid, 0o400)]);
+        assert_eq!(fs::read(&copy).unwrap(), b"layer");
     }
 
     #[stead_testkit::stead_test(host)]

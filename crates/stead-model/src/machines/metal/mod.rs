@@ -9,6 +9,7 @@ use crate::{
     ParseError, format,
     format::{Format, FormatError, Stored},
     names::{ImageName, MacAddress},
+    node::NodeRevision,
     values::digest::Digest,
 };
 use ipnet::{IpNet, Ipv4Net};
@@ -336,6 +337,13 @@ pub struct Ticket {
     pub spec: Digest,
     /// The secret one-time token.
     pub token: String,
+    /// The number of overlays that the initrd lacks, and that the node fetches from [`Self::OVERLAY_PATH`].
+    #[serde(default, skip_serializing_if = "is_zero")]
+    pub overlays: usize,
+}
+
+fn is_zero(count: &usize) -> bool {
+    *count == 0
 }
 
 impl Ticket {
@@ -350,6 +358,20 @@ impl Ticket {
     /// The request header that carries a random secret chosen by the node. If the response is lost, the node can repeat
     /// the claim with the same secret.
     pub const RETRY_HEADER: &str = "stead-claim-secret";
+    /// The URL path from which the node GETs an overlay, as `/overlay/MAC/INDEX`. The lowest overlay has the index 0.
+    pub const OVERLAY_PATH: &str = "/overlay";
+    /// The request header with which the node proves that it has its key. It is sent only over TLS, once for each spec
+    /// that the node has, and contains the hexadecimal SHA-256 digest of [`Self::proof_input`].
+    pub const PROOF_HEADER: &str = "stead-key-proof";
+    /// The first revision of `stead-node` that fetches overlays and sends [`Self::PROOF_HEADER`].
+    pub const PROOF_SINCE: NodeRevision = NodeRevision(10);
+
+    /// Returns the secret text from which a proof is computed, or `None` if the spec has no key. The spec may be of any
+    /// version.
+    pub fn proof_input(spec_json: &str) -> Option<String> {
+        let spec: serde_json::Value = serde_json::from_str(spec_json).ok()?;
+        Some(format!("{}\n{}", Self::PROOF_HEADER, spec["agent"]["key_pem"].as_str()?))
+    }
 }
 
 impl Stored for Ticket {
@@ -458,6 +480,7 @@ mod tests {
             mac: MacAddress([2; 6]),
             spec: Digest::from_bytes(&[0; 32]),
             token: "SECRET".into(),
+            overlays: 0,
         };
         assert!(!format!("{ticket:?}").contains("SECRET"));
     }

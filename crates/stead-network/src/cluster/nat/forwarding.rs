@@ -1,7 +1,9 @@
 //! Enables IP forwarding on the host's interfaces that NAT needs, and disables it again with the last cluster.
+//!
+//! The rules of [`guard`] are in place before forwarding is enabled, and until it has been disabled.
 
-use super::NatError;
-use crate::{LinkError, firewall::LINK_PREFIX, netlink, netlink::Links, netns};
+use super::{NatError, guard, guard::Guarded};
+use crate::{LinkError, firewall::LINK_PREFIX, netlink, netlink::Links, netns, nftables::Ruleset};
 use std::{
     fs,
     path::{Path, PathBuf},
@@ -62,15 +64,73 @@ pub(super) fn enable(uplink: &str, egress: &EgressInterfaces) -> Result<(), NatE
     if !sysctl("ipv4", uplink).exists() {
         return Ok(());
     }
-    for (family, interface) in missing(uplink, egress) {
-        if interface != uplink {
-            let marker = dir.join(format!("{family}@{interface}"));
-            fs::write(&marker, if is_global(family) { EXCEPTION } else { "" }).at("write", &marker)?;
+    let missing = missing(uplink, egress);
+    for &(family, interface) in missing.iter().filter(|(_, interface)| *interface != uplink) {
+        if !guard::can_match(interface) {
+            return Err(NatError::InterfaceName(interface.to_owned()));
         }
+        let marker = dir.join(format!("{family}@{interface}"));
+        fs::write(&marker, if is_global(family) { EXCEPTION } else { "" }).at("write", &marker)?;
+    }
+    guard::apply(&guarded(&markers(dir)?)?)?;
+    for (family, interface) in missing {
         let path = sysctl(family, interface);
         fs::write(&path, "1").at("write", &path)?;
     }
     Ok(())
+}
+
+/// A record that Stead has enabled forwarding on an interface.
+struct Marker {
+    path: PathBuf,
+    family: String,
+    interface: String,
+}
+
+impl Marker {
+    /// Returns whether another program, such as Docker, has since enabled forwarding on all interfaces, and depends on it.
+    fn is_shared(&self) -> bool {
+        is_global(&self.family) && !has_value(&self.path, EXCEPTION)
+    }
+}
+
+fn markers(dir: &Path) -> Result<Vec<Marker>, NatError> {
+    if !dir.exists() {
+        return Ok(Vec::new());
+    }
+    let parse = |entry: fs::DirEntry| {
+        let name = entry.file_name().into_string().ok()?;
+        let (family, interface) = name.split_once('@')?;
+        Some(Marker { path: entry.path(), family: family.to_owned(), interface: interface.to_owned() })
+    };
+    Ok(fs::read_dir(dir).at("read", dir)?.flatten().filter_map(parse).collect())
+}
+
+/// Returns the interfaces that forward only because of Stead, sorted.
+fn guarded(markers: &[Marker]) -> Result<Vec<Guarded>, LinkError> {
+    let links = netlink::with(None, async |links: Links| links.states().await)?;
+    let guard = |Marker { family, interface, .. }: &Marker| {
+        let bridge = links.get(interface).filter(|link| link.is_bridge).and_then(|link| link.mac);
+        Guarded { family: family.clone(), interface: interface.clone(), bridge }
+    };
+    let mut guarded: Vec<Guarded> = markers.iter().filter(|marker| !marker.is_shared()).map(guard).collect();
+    guarded.sort();
+    Ok(guarded)
+}
+
+/// Returns whether the ruleset guards exactly the interfaces that forward only because of Stead.
+pub(crate) fn is_guarded(ruleset: &Ruleset) -> Result<bool, NatError> {
+    Ok(guard::is_current(&guarded(&markers(&marker_dir())?)?, ruleset))
+}
+
+/// Restores the guard after a firewall has flushed it, and lifts it where another program now needs forwarding.
+pub(crate) fn update_guard() -> Result<(), NatError> {
+    let dir = &marker_dir();
+    if markers(dir)?.is_empty() {
+        return Ok(());
+    }
+    let _lock = Lock::wait(&dir.join(".lock")).at("lock", dir)?;
+    guard::apply(&guarded(&markers(dir)?)?)
 }
 
 /// Disables the forwarding that [`enable`] enabled, if no cluster has an uplink any more.
@@ -84,19 +144,15 @@ pub(super) fn restore() -> Result<(), NatError> {
     if links.iter().any(|(name, _, _)| name.starts_with(LINK_PREFIX)) {
         return Ok(());
     }
-    for entry in fs::read_dir(dir).at("read", dir)?.filter_map(Result::ok) {
-        let name = entry.file_name().to_string_lossy().into_owned();
-        let Some((family, interface)) = name.split_once('@') else { continue };
-        // Another program, such as Docker, may have enabled forwarding on all interfaces since, and depends on it.
-        let is_shared = family == "ipv4" && is_global(family) && !has_value(entry.path(), EXCEPTION);
-        let path = sysctl(family, interface);
-        // The interface may have been removed.
-        if path.exists() && !is_shared {
+    for marker in markers(dir)? {
+        let path = sysctl(&marker.family, &marker.interface);
+        // The interface may have been removed. With IPv6, other programs use a different setting.
+        if path.exists() && !(marker.family == "ipv4" && marker.is_shared()) {
             fs::write(&path, "0").at("write", &path)?;
         }
-        fs::remove_file(entry.path()).at("remove", entry.path())?;
+        fs::remove_file(&marker.path).at("remove", &marker.path)?;
     }
-    Ok(())
+    guard::apply(&[])
 }
 
 /// Returns the marker directory for the current network namespace. Namespaces share `/run`, but not their interfaces.

@@ -3,14 +3,18 @@
 //! Inside the namespace, outgoing traffic is masqueraded to the address of the veth, called the uplink. On the host,
 //! that address is masqueraded again. Clusters with identical prefixes can therefore all have egress at once. Only
 //! three things change on the host: the veth `stead-<hash>` is added, the nftables table `stead_<cluster>` is added,
-//! and forwarding is enabled on the interfaces that need it. [`remove`] undoes all three.
+//! and forwarding is enabled on the interfaces that need it, for the clusters' traffic only. [`remove`] undoes all three.
 //!
 //! IPv6 egress works only if the host already forwards IPv6 or its kernel supports per-interface forwarding (Linux
 //! 6.17). Enabling forwarding globally would make the host ignore its router's advertisements.
 
+mod changes;
 mod forwarding;
+mod guard;
 
-pub(super) use forwarding::EgressInterfaces;
+pub(super) use changes::HostChanges;
+pub(super) use forwarding::{EgressInterfaces, is_guarded, update_guard};
+pub(super) use guard::TABLE as GUARD_TABLE;
 
 use super::HostNetworkSpec;
 use crate::{
@@ -68,6 +72,8 @@ pub enum NatError {
     Nft(#[from] CommandError),
     #[error("cannot enter the cluster's network namespace to run nft")]
     Enter(#[source] io::Error),
+    #[error("cannot enable forwarding on interface {0:?}, because nftables cannot match its name")]
+    InterfaceName(String),
     /// Every candidate subnet is in use.
     #[error("no free subnet in {1} for the uplink of cluster {0}")]
     NoFreeSubnet(ClusterName, Ipv4Net),

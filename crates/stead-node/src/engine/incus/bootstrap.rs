@@ -3,8 +3,8 @@
 
 use super::{
     FAST_POLL_INTERVAL, Incus, IncusError, ONLINE_TIMEOUT, STATUS_TIMEOUT, apply, chain, daemon, disk,
-    engine, half_join, is_online, journal::Phase, members, plan, preseed, preseed::Preseed, reset,
-    scalars::ScalarRules, step,
+    engine, half_join, is_online, journal::Phase, members, plan, pool_disks, preseed, preseed::Preseed,
+    reset, scalars::ScalarRules, step,
 };
 use crate::sys::files;
 use std::{
@@ -233,6 +233,7 @@ impl Incus {
             .map_err(step("read the engine's state"))?;
         let steps = plan::init(&desired, self.node.as_str(), &observed)?;
         if !observed.clustered {
+            pool_disks::claim(&desired, &observed.pools, device.as_deref(), &self.directory).await?;
             self.write_journal(Phase::Initialising).await?;
             self.handle.event(EventKind::Engine, "engine: initialising");
         }
@@ -269,7 +270,7 @@ impl Incus {
         self.set(EngineState::Forming, None);
         let device = self.attached_device()?;
         let desired = self.desired_preseed(server, device.as_deref())?;
-        let (_, certificate) = tokio::try_join!(self.clean_up_before_join(server), async {
+        let (_, certificate) = tokio::try_join!(self.clean_up_before_join(server, &desired), async {
             apply::cluster_certificate(&token).await.map_err(step("find the cluster to join"))
         })?;
         let (cluster_address, cluster_certificate) = certificate;
@@ -343,12 +344,16 @@ impl Incus {
     }
 
     /// Removes leftovers of an earlier attempt that would prevent a join.
-    async fn clean_up_before_join(&self, server: &Server) -> Result<(), IncusError> {
+    async fn clean_up_before_join(&self, server: &Server, desired: &Preseed) -> Result<(), IncusError> {
         let device = self.attached_device()?;
         let observed = apply::observe(&self.client, server, device.as_deref(), &self.directory)
             .await
             .map_err(step("read the engine's state"))?;
-        for s in plan::before_join(&observed)? {
+        let steps = plan::before_join(&observed)?;
+        if !observed.clustered {
+            pool_disks::claim(desired, &observed.pools, device.as_deref(), &self.directory).await?;
+        }
+        for s in steps {
             apply::apply(&self.client, &s).await.map_err(step(action_of(&s)))?;
         }
         Ok(())

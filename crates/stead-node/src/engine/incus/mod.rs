@@ -21,6 +21,7 @@ mod half_join;
 mod journal;
 mod members;
 mod plan;
+mod pool_disks;
 mod preseed;
 mod pressure;
 mod recovery;
@@ -383,6 +384,8 @@ impl Incus {
 
     async fn record_joined(&self) -> Result<(), IncusError> {
         if self.journal.read() != Phase::Member {
+            let directory = self.directory.clone();
+            pool_disks::release(&directory).map_err(|source| IncusError::Journal { directory, source })?;
             self.write_journal(Phase::Member).await?;
             self.handle.event(EventKind::Engine, "engine: online as a cluster member");
         }

@@ -127,6 +127,11 @@ pub enum PlanError {
          unchanged: specify a blank disk for the pool in the cluster file"
     )]
     DiskInUse(PathBuf),
+    #[error(
+        "disk {0} is not blank, and was left unchanged: specify a blank disk as the pool's source, or set \
+         `source.wipe: true` in the pool's config to erase it"
+    )]
+    SourceNotBlank(PathBuf),
     #[error("{0} contains files from a storage pool that this engine has no record of: move them elsewhere")]
     LeftoverInUse(PathBuf),
     #[error("storage pool {name} uses driver {found}, but the preseed specifies {desired}")]

@@ -1,7 +1,7 @@
 //! The first boot stage: discovers the machine's drives, assembles the root filesystem and switches to it.
 
 use super::{
-    BootError, Device, Facts, SELF_PATH, apparmor,
+    BootError, BootPlan, Device, Facts, SELF_PATH, Step, apparmor,
     apply::{StepError, apply},
     fork, metal, plan,
     spec_archive::read_spec_tar,
@@ -13,7 +13,7 @@ use crate::{
         modules::Module,
         state::{BootState, MetalState, Mode, Upper},
     },
-    sys::{cgroups::Layout, mounts, mounts::mount_filesystem},
+    sys::{cgroups::Layout, mounts, mounts::mount_filesystem, sysctl},
 };
 use rustix::{
     fs::{FileType, major, minor, stat},
@@ -33,7 +33,7 @@ use stead_model::{
     node::{NamespaceBoot, NodeSpec, RootUpper, VmBoot},
     text,
 };
-use stead_os::{PathContext, chain, poll::Poller};
+use stead_os::{LoopDevice, PathContext, chain, poll::Poller};
 
 /// How long to wait for drives. Virtio drives normally appear within milliseconds, but can take seconds under emulation
 /// or on a slow host.
@@ -164,11 +164,36 @@ fn mount_root_from_devices(
     disks: BTreeMap<String, Device>,
     upper: Upper,
 ) -> Result<(), BootError> {
-    let facts = Facts {
+    let facts = vm_facts(state, layers, disks, upper.clone());
+    mount_root(state, &facts)?;
+    state.upper = Some(upper);
+    Ok(())
+}
+
+/// Replaces the in-memory root of a netbooted machine with one that has these squashfs files on top. All changes to the
+/// root are lost, so no program may be running.
+pub(crate) fn add_layers(state: &mut BootState, files: &[PathBuf]) -> Result<(), BootError> {
+    let added = files.iter().map(|file| metal::attach_layer(file)).collect::<Result<Vec<_>, _>>()?;
+    let own = state.metal.iter().flat_map(|metal| metal.layers.iter().map(PathBuf::as_path));
+    let layers = own.chain(added.iter().map(LoopDevice::path)).map(Path::to_owned).collect();
+    // The links to the disks are in devtmpfs, which both roots share.
+    let mut plan = plan(&vm_facts(state, layers, BTreeMap::new(), Upper::Tmpfs(None)))?;
+    // Unlike the initramfs, the old root can be unmounted.
+    plan.0.retain(|planned| planned.step != Step::FreeInitrd);
+    for planned in &mut plan.0 {
+        if let Step::MoveRoot { root } = &planned.step {
+            planned.step = Step::PivotRoot { root: root.clone() };
+        }
+    }
+    apply_plan(state, &plan)
+}
+
+fn vm_facts(state: &BootState, layers: Vec<PathBuf>, disks: BTreeMap<String, Device>, upper: Upper) -> Facts {
+    Facts {
         mode: Mode::Vm,
         layers,
         staging: staging("/stead"),
-        upper: upper.clone(),
+        upper,
         cgroups: Layout::unified(),
         disks,
         volumes: BTreeMap::new(),
@@ -176,10 +201,8 @@ fn mount_root_from_devices(
         console: None,
         apparmor_namespace: false,
         has_volumes: state.spec.as_ref().is_some_and(|spec| spec.container.is_some()),
-    };
-    mount_root(state, &facts)?;
-    state.upper = Some(upper);
-    Ok(())
+        shadowed_sysctls: Vec::new(),
+    }
 }
 
 /// Mounts the root of a bare-metal machine. If there is no spec yet, the second stage fetches it.
@@ -190,6 +213,7 @@ fn metal_root(state: &mut BootState, location: &ImageLocation, command_line: &st
     let (mut machine, mut warnings) = (MetalState::default(), Vec::new());
     let found = metal::find(location, command_line, &mut machine, &mut |warning| warnings.push(warning));
     warnings.into_iter().for_each(|warning| state.warn(warning));
+    machine.layers = found.iter().flat_map(|found| found.layers.clone()).collect();
     // Record the machine's details even if no image was found, so that the node can fall back to the other A/B slot.
     state.metal = Some(machine.clone());
     let found = found?;
@@ -228,9 +252,12 @@ fn staging(path: &str) -> PathBuf {
 }
 
 fn mount_root(state: &mut BootState, facts: &Facts) -> Result<(), BootError> {
-    let plan = plan(facts)?;
+    apply_plan(state, &plan(facts)?)
+}
+
+fn apply_plan(state: &mut BootState, plan: &BootPlan) -> Result<(), BootError> {
     let mut warnings = Vec::new();
-    let result = apply(&plan, |w| warnings.push(w));
+    let result = apply(plan, |w| warnings.push(w));
     for warning in warnings {
         state.warn(warning);
     }
@@ -259,6 +286,7 @@ fn enter_rescue(state: &mut BootState, directory: &Path, error: &BootError) {
         console: None,
         apparmor_namespace: false,
         has_volumes: false,
+        shadowed_sysctls: Vec::new(),
     };
     if let Err(e) = mount_root(state, &facts) {
         state.warn(format!("cannot mount the rescue root: {}", chain(&e)));
@@ -378,8 +406,13 @@ fn namespace_root(state: &mut BootState, file: &Path, staging: &mut PathBuf) -> 
         state.warn(format!("no AppArmor policy namespace: {}", chain(&e)));
         false
     });
+    let has_kubelet = boot
+        .layers
+        .iter()
+        .any(|layer| KUBELETS.iter().any(|path| layer.join(path).symlink_metadata().is_ok()));
     let facts = Facts {
         mode: Mode::Namespace,
+        shadowed_sysctls: sysctl::to_shadow(spec.system.sysctl.keys(), has_kubelet),
         layers: boot.layers,
         staging: spec_dir,
         upper: upper.clone(),
@@ -398,6 +431,8 @@ fn namespace_root(state: &mut BootState, file: &Path, staging: &mut PathBuf) -> 
     state.upper = Some(upper);
     Ok(())
 }
+
+const KUBELETS: [&str; 2] = ["usr/bin/kubelet", "usr/local/bin/kubelet"];
 
 /// Devices passed through to a namespace node if the host has them. Engines need them for VM instances and file-backed
 /// pools.

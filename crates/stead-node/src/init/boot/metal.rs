@@ -239,10 +239,14 @@ fn layers(dir: &Path) -> Result<(Vec<LoopDevice>, ImageContents), BootError> {
         .and_then(|file| file.take(MAX_TEXT_BYTES as u64).read_to_string(&mut text))
         .at("read", &path)?;
     let contents = ImageContents::from_json(&text).map_err(BootError::ImageContents)?;
-    let options = loop_device::Options { read_only: true, autoclear: true, ..Default::default() };
-    let attach = |n| LoopDevice::attach(&dir.join(VmBoot::layer_serial(n)), &options);
+    let attach = |n| attach_layer(&dir.join(VmBoot::layer_serial(n)));
     let layers = (0..contents.layers).take(super::MAX_LAYERS + 1).map(attach);
     Ok((layers.collect::<Result<_, PathError>>()?, contents))
+}
+
+/// Attaches a layer to a loop device, which is released once it is neither open nor mounted.
+pub(super) fn attach_layer(path: &Path) -> Result<LoopDevice, PathError> {
+    LoopDevice::attach(path, &loop_device::Options { read_only: true, autoclear: true, ..Default::default() })
 }
 
 #[cfg(test)]

@@ -75,6 +75,8 @@ pub struct Facts {
     pub apparmor_namespace: bool,
     /// Whether the second stage needs [`VOLUMES_PATH`].
     pub has_volumes: bool,
+    /// The host-wide sysctls of which a namespace machine gets writable copies, as paths below /proc/sys.
+    pub shadowed_sysctls: Vec<String>,
 }
 
 /// One step of a boot plan.
@@ -253,7 +255,7 @@ pub fn plan(facts: &Facts) -> Result<BootPlan, PlanError> {
         if facts.apparmor_namespace {
             expose_apparmor(&root, &mut plan);
         }
-        protect_host_settings(&root, &mut plan);
+        protect_host_settings(&root, &facts.shadowed_sysctls, &mut plan);
     }
     match facts.mode {
         Mode::Namespace => {
@@ -448,43 +450,10 @@ const NAMESPACED_SYSCTLS: [&str; 16] = [
     "kernel/sem",
     "kernel/sem_next_id",
 ];
-/// Host-wide sysctls that the kubelet, kube-proxy, an engine or common init containers write. These programs exit if the
-/// write fails. The list includes the user namespace limits, because the node shares its user namespace with the host.
-const SHADOWED_SYSCTLS: [&str; 29] = [
-    "fs/aio-max-nr",
-    "fs/file-max",
-    "fs/inotify/max_queued_events",
-    "fs/inotify/max_user_instances",
-    "fs/inotify/max_user_watches",
-    "fs/nr_open",
-    "kernel/dmesg_restrict",
-    "kernel/keys/maxbytes",
-    "kernel/keys/maxkeys",
-    "kernel/keys/root_maxbytes",
-    "kernel/keys/root_maxkeys",
-    "kernel/panic",
-    "kernel/panic_on_oops",
-    "net/netfilter/nf_conntrack_max",
-    "net/nf_conntrack_max",
-    "user/max_cgroup_namespaces",
-    "user/max_inotify_instances",
-    "user/max_inotify_watches",
-    "user/max_ipc_namespaces",
-    "user/max_mnt_namespaces",
-    "user/max_net_namespaces",
-    "user/max_pid_namespaces",
-    "user/max_time_namespaces",
-    "user/max_user_namespaces",
-    "user/max_uts_namespaces",
-    "vm/max_map_count",
-    "vm/overcommit_memory",
-    "vm/panic_on_oom",
-    "vm/swappiness",
-];
 
 /// Prevents a namespace node from changing the host's kernel settings. Host-wide settings become read-only, and
-/// namespaced settings stay writable. Host-wide settings that a service must write are replaced by writable copies.
-fn protect_host_settings(root: &Path, plan: &mut BootPlan) {
+/// namespaced settings stay writable. The settings in `shadowed` are replaced by writable copies.
+fn protect_host_settings(root: &Path, shadowed: &[String], plan: &mut BootPlan) {
     use Flag::{Nodev, Noexec, Nosuid};
     let (proc, sys, unmasked) = (root.join("proc"), root.join("sys"), root.join(UNMASKED_DIR));
     plan.mount("proc", unmasked.join("proc"), "proc", &[Nosuid, Nodev, Noexec], "");
@@ -496,7 +465,7 @@ fn protect_host_settings(root: &Path, plan: &mut BootPlan) {
         let source = unmasked.join("proc/sys").join(part);
         plan.optional(Step::Expose { source, target: proc.join("sys").join(part) });
     }
-    for key in SHADOWED_SYSCTLS {
+    for key in shadowed {
         let copy = root.join(sysctl::SHADOWS.trim_start_matches('/')).join(key);
         plan.optional(Step::Shadow { path: proc.join("sys").join(key), copy });
     }

@@ -27,6 +27,7 @@ fn facts(mode: Mode, layers: usize, disk: bool, v1: bool, serials: &[String]) ->
         devices: vec![Device { name: "kvm".into(), block: false, major: 10, minor: 232, mode: 0o660 }],
         console: None,
         has_volumes: false,
+        shadowed_sysctls: vec!["vm/max_map_count".into()],
         apparmor_namespace: false,
     }
 }

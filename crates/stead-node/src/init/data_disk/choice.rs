@@ -58,6 +58,8 @@ pub enum Owner {
 pub struct Requirements {
     /// The data disk that the operator specified.
     pub data: Option<String>,
+    /// Whether the operator specified a data disk, even without a serial number.
+    pub needs_data: bool,
     /// The preferred minimum size of a new data disk, in bytes.
     pub size: u64,
     /// The disk for the storage pool.
@@ -136,6 +138,11 @@ pub enum Refusal {
          argument stead.disk=data:SERIAL"
     )]
     OtherNode(Disk),
+    #[error(
+        "the cluster file specifies a data disk, but this machine has no blank disk: attach or erase one, or remove the \
+         data disk from the file to keep the node's state in memory"
+    )]
+    NoBlankDisk,
 }
 
 /// Chooses the data disk. Ties go to the first candidate.
@@ -188,7 +195,9 @@ fn new_disk(disks: &[Disk], required: &Requirements) -> Choice {
     let with = |content| disks.iter().find(|disk| disk.content == content).cloned();
     let Some(candidate) = candidate.cloned() else {
         let other_node = with(Content::State(Owner::OtherNode));
-        return other_node.map_or(Choice::Diskless, |disk| Choice::Refuse(Refusal::OtherNode(disk)));
+        let refusal =
+            other_node.map(Refusal::OtherNode).or(required.needs_data.then_some(Refusal::NoBlankDisk));
+        return refusal.map_or(Choice::Diskless, Choice::Refuse);
     };
     let pool = disks.iter().find(|disk| disk.has_serial(required.pool.as_ref()));
     if let (None, Some(serial)) = (pool, &required.pool) {
@@ -230,7 +239,15 @@ mod tests {
 
     fn required(history: InstallState, data: Option<&str>, pool: Option<&str>) -> Requirements {
         let (data, pool) = (data.map(str::to_owned), pool.map(str::to_owned));
-        Requirements { data, size: 0, pool, declared: BTreeSet::new(), optional: BTreeSet::new(), history }
+        Requirements {
+            data,
+            needs_data: false,
+            size: 0,
+            pool,
+            declared: BTreeSet::new(),
+            optional: BTreeSet::new(),
+            history,
+        }
     }
 
     fn outcome(list: &[(&str, Content)], required: &Requirements) -> String {
@@ -273,6 +290,8 @@ mod tests {
                 "{list:?} {history:?} {data:?} {pool:?}"
             );
         }
+        let declared = Requirements { needs_data: true, ..required(New, None, None) };
+        assert_eq!(outcome(&[("A", Other)], &declared), "NoBlankDisk");
         let large = Requirements { size: 2 << 30, ..required(New, None, None) };
         assert_eq!(outcome(&[("A", Blank), ("B", Blank)], &large), "format B");
     }
@@ -291,6 +310,7 @@ mod tests {
         let history = select(&[InstallState::New, InstallState::Existing, InstallState::Unknown][..]);
         (option::of("[A-D]"), 0u64..5 << 30, option::of("[A-D]"), set(), set(), history).prop_map(
             |(data, size, pool, declared, optional, history)| Requirements {
+                needs_data: size > 0,
                 data,
                 size,
                 pool,

@@ -81,6 +81,7 @@ fn requirements(
     };
     Requirements {
         data: root.or(data.filter(|disk| !disk.is_any()).map(|disk| disk.serial.clone())).or(literal),
+        needs_data: data.is_some(),
         size: data.map_or(0, |disk| disk.size),
         declared: (with_role(DiskRole::Storage).chain(with_role(DiskRole::Other)))
             .map(|disk| disk.serial.clone())

@@ -252,7 +252,11 @@ pub fn prepare_root_disk(
             content = probe_device(device)?;
         }
     }
-    mount_device(device, target, Filesystem::Ext4, &content)
+    mount_device(device, target, Filesystem::Ext4, &content)?;
+    if let Err(e) = offline_growth::finish_root(device, target) {
+        warn(format!("the filesystem does not fill the data disk: {}", crate::chain(&e)));
+    }
+    Ok(())
 }
 
 /// Returns whether the filesystem's driver is built in or loaded.

@@ -23,7 +23,8 @@ const API_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Restore a cluster's database from a backup, and keep every instance where it is now.
 ///
-/// Settings, profiles, networks and trusted clients return to their state in the backup. Each instance keeps its
+/// Settings, profiles and networks return to their state in the backup. The trusted clients stay as they are now, so a
+/// revoked client stays revoked; if no member has a readable database, other clients need new tokens. Each instance keeps its
 /// current member, power state and snapshots, so none is started twice, and newer instances and volumes keep their
 /// records. The current database is backed up first. All daemons are restarted, and instances keep running, except with
 /// the LXD snap. The cluster needs no quorum, but every member's host must be reachable. Rerun an interrupted command
@@ -70,10 +71,12 @@ async fn run(app: &App, args: RestoreDatabase) -> Result<Exit> {
     let cluster = args.target.resolve(app).fingerprint().await?;
     let options = args.shell.options(app, args.target.cluster.as_ref());
     let shell = options.resolve_offline(&cluster, backup.certificates()).await?.shell;
+    let operator = args.target.resolve(app).client_fingerprint()?;
     let context = Context {
         shell: shell.as_ref(),
         directory: &directory(app),
         cluster: &cluster,
+        operator: operator.as_deref(),
         backup_dir: &new_backup(app, &args.target),
         timeout: Duration::from_secs(args.timeout),
         emit: &|step| app.output.print_err(step),

@@ -50,6 +50,7 @@ impl Run for Import {
         let received = display(app, format!("importing {origin}"), self.json, |progress| {
             transfer::import(&store, archive, &origin, self.name.as_ref(), progress)
         })?;
+        stead_image::share_if_builtin(&store, &received.name)?;
         print_received(app, &received, "imported", self.json)?;
         Ok(Exit::SUCCESS)
     }

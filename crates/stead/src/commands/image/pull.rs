@@ -61,7 +61,9 @@ fn pull(
     access: &Access,
     json: bool,
 ) -> Result<Received, TransferError> {
-    display(app, format!("pulling {reference}"), json, |progress| {
+    let received = display(app, format!("pulling {reference}"), json, |progress| {
         transfer::pull(store, reference, name, access, progress)
-    })
+    })?;
+    stead_image::share_if_builtin(store, &received.name)?;
+    Ok(received)
 }

@@ -48,6 +48,68 @@ fn a_member_that_joined_after_the_backup_must_be_off_for_a_restore() {
     f.w.down(name);
 }
 
+#[stead_test(engine)]
+fn a_restore_readmits_no_client_of_incus() {
+    no_client_is_readmitted("fl-trust", "incus-node");
+}
+
+#[stead_test(engine, long)]
+fn a_restore_readmits_no_client_of_lxd() {
+    no_client_is_readmitted("fl-trustlxd", "lxd-node");
+}
+
+fn no_client_is_readmitted(name: &'static str, image: &str) {
+    let file =
+        format!("name: {name}\nimage: {image}\nnodes: 1\nmachine: {{backend: namespace, disks: {DISKS}}}\n");
+    let f = Fleet::from_file(World::new(&[image]), name, &file);
+    let add = |client_name: &str, options: &str| {
+        let pem = stead_agent::pki::engine_identity(client_name).unwrap().certificate_pem;
+        f.w.exec(name, "node1", &["sh", "-c", "printf %s \"$0\" >/tmp/client.crt", &pem]);
+        let verb = if f.client.dialect() == Dialect::Lxd { "add" } else { "add-certificate" };
+        client(&f, &format!("config trust {verb} /tmp/client.crt --name {client_name} {options}"));
+        stead_fleet::database::certificate_fingerprint(pem.as_bytes()).unwrap()
+    };
+    let trusted = || {
+        let all: Vec<Value> = serde_json::from_str(&client(&f, "config trust list -f json")).unwrap();
+        let own = all.iter().filter(|it| it["name"].as_str().unwrap().starts_with("t-"));
+        let mut own: Vec<_> =
+            own.map(|it| json!([it["name"], it["restricted"], it["projects"]]).to_string()).collect();
+        own.sort();
+        own
+    };
+    let restrict = "--restricted --projects default";
+    let revoked = add("t-revoked", restrict);
+    let narrowed = add("t-narrowed", "");
+    add("t-kept", "");
+    let backup = f.w.state.join("backup").display().to_string();
+    assert_eq!(f.run_fleet(&["backup", "--to", &backup]).code, 0);
+    client(&f, &format!("config trust remove {revoked}"));
+    client(
+        &f,
+        &format!(
+            r#"query -X PATCH -d '{{"restricted": true, "projects": ["default"]}}' /1.0/certificates/{narrowed}"#
+        ),
+    );
+    add("t-later", restrict);
+    let before = trusted();
+    assert_eq!(
+        before,
+        [r#"["t-kept",false,[]]"#, r#"["t-later",true,["default"]]"#, r#"["t-narrowed",true,["default"]]"#]
+    );
+
+    let restored = f.run_fleet(&["restore-database", &backup]);
+    assert_eq!(restored.code, 0, "{restored:?}");
+    assert_eq!(trusted(), before);
+
+    in_engine_directory(&f, "node1", "rm -r database/global");
+    let restored = f.run_fleet(&["restore-database", &backup]);
+    assert!(restored.code == 0 && restored.stdout.contains("need new tokens"), "{restored:?}");
+    assert_eq!(trusted(), [""; 0]);
+    // The operator's own certificate is still trusted.
+    f.await_members();
+    f.w.down(name);
+}
+
 fn restore_and_recover(name: &'static str, image: &str, network: u8) {
     let file = format!(
         "name: {name}\nimage: {image}\nnodes: 4\nmachine: {{backend: namespace, disks: {DISKS}}}\n\

@@ -80,12 +80,12 @@ spec:
 /// Checks that a privileged pod has copies of the host's sysctls or cannot write them, and can still set its own.
 pub fn check_sysctls(kube: &Kube, pod: &str) {
     let sh = |script: &str| kube.ok(&["exec", pod, "--", "sh", "-ec", script]);
-    assert_eq!(sh("busybox stat -f -c %T /proc/sys/vm/max_map_count"), "tmpfs\n");
+    assert_eq!(sh("busybox stat -f -c %T /proc/sys/vm/panic_on_oom"), "tmpfs\n");
     let mounts = sh("cat /proc/mounts");
     assert!(mounts.contains(" /proc/sys proc ro,"), "{mounts}");
-    // The file is a copy, so it is safe to write.
-    sh("echo 262145 >/proc/sys/vm/max_map_count; echo 77 >/proc/sys/net/core/somaxconn");
-    assert_ne!(fs::read_to_string("/proc/sys/vm/max_map_count").unwrap(), "262145\n");
+    // The first file is a copy, so it is safe to write.
+    sh("echo 0 >/proc/sys/vm/panic_on_oom; echo 77 >/proc/sys/net/core/somaxconn");
+    sh("! (cat /proc/sys/vm/max_map_count >/proc/sys/vm/max_map_count)");
 }
 
 /// Returns the manual's example of a ReadWriteMany volume.

@@ -4,6 +4,7 @@
 mod cloud;
 mod hardware;
 mod operation;
+mod overlays;
 mod racks;
 
 use crate::common::{World, decode_output, network::add_namespace, slow_clock};

@@ -3,6 +3,7 @@
 
 mod access;
 mod preload;
+mod private;
 mod transfer;
 
 use crate::common::{CommandOutput, decode_output};

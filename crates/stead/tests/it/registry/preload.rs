@@ -76,6 +76,7 @@ fn skopeo_enforces_a_policy_and_reads_schema_1() {
     fixture.ok(&recipe("v2s1"));
     fixture.write(".config/containers/policy.json", r#"{"default": [{"type": "reject"}]}"#);
     fixture.fails(&recipe("oci"), "rejected by policy");
+    fixture.fails(&["image", "pull", &format!("{host}/box:oci")], "policy.json rejects");
 }
 
 /// Replaces the layout's image with an index that has two manifests for this host.

@@ -3,7 +3,7 @@
 //! resize2fs has no journal. It flags the filesystem as damaged until it has finished, and such a filesystem is normally
 //! left for the user to repair. The node therefore writes [`GROWTH_MARK`] first, as proof for the next boot that the
 //! damage is its own and that a repair discards nothing. That requires a filesystem that has just passed a check, and a
-//! resize that moves no blocks.
+//! resize that moves no blocks. Any further growth is left to the kernel, which has the journal.
 
 #[cfg(test)]
 mod tests;
@@ -19,8 +19,18 @@ use crate::{
     handle::Handle,
     sys::{blocking::blocking, command::run},
 };
-use rustix::thread::{CapabilitySet, capabilities};
-use std::{fs::File, io, os::unix::fs::FileExt, path::Path, time::Duration};
+use rustix::{
+    ioctl::{Opcode, Setter, ioctl, opcode},
+    thread::{CapabilitySet, capabilities},
+};
+use std::{
+    fs::File,
+    io,
+    io::{Seek as _, SeekFrom},
+    os::unix::fs::FileExt,
+    path::Path,
+    time::Duration,
+};
 use stead_model::{
     agent::EventKind,
     node::{DATA_LABEL, GROWTH_MARK, GROWTH_MARK_OFFSET},
@@ -50,7 +60,8 @@ enum Step {
     /// Corrects only harmless errors, and fails on others. resize2fs requires this check.
     Check,
     Mark,
-    Resize,
+    /// Grows the filesystem to this many bytes.
+    Resize(u64),
     Unmark,
 }
 
@@ -63,7 +74,7 @@ impl Step {
         match self {
             Self::Repair => Some(e2fsck("-y")),
             Self::Check => Some(e2fsck("-p")),
-            Self::Resize => Some(program("resize2fs").arg(device)),
+            Self::Resize(size) => Some(program("resize2fs").arg(device).arg(format!("{}K", size >> 10))),
             Self::Mark | Self::Unmark => None,
         }
     }
@@ -87,6 +98,10 @@ impl Superblock {
         self.0[offset..].first_chunk().copied().map_or(0, u32::from_le_bytes).into()
     }
 
+    fn block_size(&self) -> Option<u64> {
+        1024u64.checked_shl(self.u32_at(0x18) as u32)
+    }
+
     /// Returns whether the filesystem has been mounted since its last check, which resets `s_mnt_count`.
     fn is_mounted_since_check(&self) -> bool {
         self.u16_at(0x34) != 0
@@ -95,7 +110,7 @@ impl Superblock {
     /// Returns the size in bytes up to which a filesystem of `size` bytes grows without moving blocks. Beyond it, the group
     /// descriptors no longer fit into the blocks that are reserved for them.
     fn reserved_size(&self, size: u64) -> Option<u64> {
-        let block_size = 1024u64.checked_shl(self.u32_at(0x18) as u32)?;
+        let block_size = self.block_size()?;
         let group_size = self.u32_at(0x20).checked_mul(block_size)?;
         // s_desc_size is 0 without the feature 64bit.
         let descriptor_size = self.u16_at(0xfe).max(32);
@@ -106,8 +121,8 @@ impl Superblock {
     }
 }
 
-/// Returns the steps that grow the ext4 filesystem with this label to fill its device. There are none for other content,
-/// and for damage that has another cause. With `can_grow_online`, they only finish an interrupted resize.
+/// Returns the steps that grow the ext4 filesystem with this label to fill its device, or its reserved blocks. There
+/// are none for other content, and for damage that has another cause. With `can_grow_online`, they only finish an interrupted resize.
 fn plan(device: &Path, label: &str, can_grow_online: bool) -> Option<Vec<Step>> {
     let content = probe_device(device).ok()?;
     if !matches!(&content, Content::Filesystem { kind: Filesystem::Ext4, label: own, .. } if own == label) {
@@ -117,20 +132,18 @@ fn plan(device: &Path, label: &str, can_grow_online: bool) -> Option<Vec<Step>> 
     let superblock = Superblock::read(&disk).ok()?;
     let mark = read_mark(&disk).ok()?;
     let size = filesystem_size(&disk, "ext4").ok()??;
-    let device_size = size_of(device).ok()?;
+    let target = size_of(device).ok()?.min(superblock.reserved_size(size)?).max(size);
 
     let is_interrupted = mark == GROWTH_MARK && !superblock.is_mounted_since_check();
     let is_intact = decide(&content, Filesystem::Ext4, label) == Decision::Use;
-    let needs_growth = is_intact && !can_grow_online && size.saturating_add(SLACK) <= device_size;
+    let needs_growth = is_intact && !can_grow_online && size.saturating_add(SLACK) <= target;
     let mut steps = match (is_interrupted, needs_growth) {
         (true, _) => vec![Step::Repair, Step::Check],
         // A stale mark would become valid with the check.
         (false, true) => vec![Step::Unmark, Step::Check],
         (false, false) => return (mark == GROWTH_MARK).then(|| vec![Step::Unmark]),
     };
-    let moves_no_blocks = superblock.reserved_size(size).is_some_and(|reserved| device_size <= reserved);
-    steps.push(if moves_no_blocks { Step::Mark } else { Step::Unmark });
-    steps.extend([Step::Resize, Step::Unmark]);
+    steps.extend([Step::Mark, Step::Resize(target), Step::Unmark]);
     Some(steps)
 }
 
@@ -159,6 +172,25 @@ fn set_mark(device: &Path, is_set: bool) -> Result<(), PathError> {
 pub(super) fn grow_root(device: &Path, tools: &Path) -> Result<(), GrowthError> {
     let steps = plan(device, DATA_LABEL, false).unwrap_or_default();
     apply_blocking(&steps, device, |program| program.root(tools))
+}
+
+/// Has the kernel grow the root's mounted data filesystem beyond what [`grow_root`] can do safely. The mount is outside
+/// the root, where resize2fs cannot find it.
+pub(super) fn finish_root(device: &Path, mounted: &Path) -> Result<(), PathError> {
+    /// `EXT4_IOC_RESIZE_FS` in linux/ext4.h.
+    const RESIZE_FS: Opcode = opcode::write::<u64>(b'f', 16);
+    let mut disk = File::open(device).at("open", device)?;
+    let size = filesystem_size(&disk, "ext4").at("read", device)?.unwrap_or(u64::MAX);
+    let device_size = disk.seek(SeekFrom::End(0)).at("read", device)?;
+    let block_size = Superblock::read(&disk).at("read", device)?.block_size();
+    let Some(block_size) = block_size.filter(|_| size.saturating_add(SLACK) <= device_size) else {
+        return Ok(());
+    };
+    let directory = File::open(mounted).at("open", mounted)?;
+    // SAFETY: this request reads one u64, the new number of blocks.
+    #[allow(unsafe_code)]
+    let resized = unsafe { ioctl(&directory, Setter::<RESIZE_FS, u64>::new(device_size / block_size)) };
+    resized.map_err(io::Error::from).at("resize the mounted filesystem on", device)
 }
 
 /// After a failure, removes the mark, so that any damage is reported and left to the user.
@@ -207,7 +239,11 @@ async fn apply(step: Step, device: &Path, handle: &Handle) -> Result<(), GrowthE
         return Ok(blocking(move || set_mark(&path, step == Step::Mark)).await?);
     };
     match run(&program, TIMEOUT, handle.reaper()).await {
-        Err(CommandError::Failed { status, .. }) if step != Step::Resize && status == "exit 1" => Ok(()),
+        Err(CommandError::Failed { status, .. })
+            if !matches!(step, Step::Resize(_)) && status == "exit 1" =>
+        {
+            Ok(())
+        }
         result => Ok(result?),
     }
 }

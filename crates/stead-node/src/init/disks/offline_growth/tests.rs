@@ -63,7 +63,7 @@ impl Disk {
 fn growth_resumes_whichever_blocks_have_reached_the_disk() {
     let disk = Disk::new(&[]);
     let steps = disk.plan();
-    let resize = steps.iter().position(|step| *step == Step::Resize).unwrap();
+    let resize = steps.iter().position(|step| *step == Step::Resize(NEW_SIZE)).unwrap();
     disk.apply(&steps[..resize]);
     disk.flag_errors();
     let before = fs::read(&disk.path).unwrap();
@@ -101,11 +101,15 @@ fn other_damage_is_never_repaired() {
 }
 
 #[stead_test(files, programs("mkfs.ext4", "e2fsck", "resize2fs", "debugfs"))]
-fn a_resize_that_moves_blocks_is_not_marked() {
+fn no_resize_moves_blocks_without_the_journal() {
     // Small groups need more descriptors, and no blocks are reserved for them.
-    let disk = Disk::new(&["-g", "1024", "-O", "^resize_inode"]);
+    let disk = Disk::new(&["-g", "1024", "-O", "^resize_inode,^64bit"]);
+    File::options().write(true).open(&disk.path).unwrap().set_len(4 * NEW_SIZE).unwrap();
+    // Its one block of descriptors has room for 32 groups of 1 MiB.
     let steps = disk.plan();
-    assert!(steps.contains(&Step::Resize) && !steps.contains(&Step::Mark), "{steps:?}");
+    assert_eq!(steps[2..], [Step::Mark, Step::Resize(NEW_SIZE), Step::Unmark]);
+    disk.apply(&steps);
+    disk.assert_grown();
 }
 
 #[stead_test(files, programs("mkfs.ext4", "e2fsck", "resize2fs", "debugfs"))]

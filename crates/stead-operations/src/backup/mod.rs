@@ -3,6 +3,9 @@
 //!
 //! This module orders the steps of a restore. The contents of a backup are created and read by a control plane node.
 
+mod access;
+
+use access::Access;
 use futures_util::future::join_all;
 use std::path::Path;
 use stead_agent::{Client, ClientError};
@@ -59,7 +62,8 @@ pub async fn check_restore(
 /// Restores a locked cluster from a backup, which may come from another cluster.
 ///
 /// One control plane is reset to the backup, then all other nodes rejoin it. Until the next restore, that control plane
-/// keeps its previous data in a directory named `replaced`, next to the backup.
+/// keeps its previous data in a directory named `replaced`, next to the backup. Access that has been revoked since the
+/// backup is revoked again.
 ///
 /// # Errors
 /// Nothing is changed if the file is not a backup, a node is unreachable, or the control plane rejects the backup.
@@ -72,6 +76,7 @@ pub async fn restore(
     let layout = &cluster.layout;
     let (mut record, agent, others) = check_restore(cluster, file).await?;
     let first = agent.node().clone();
+    let before = Access::before_restore(layout, &agent, record.restoring.is_some(), events).await?;
     events.node(&first, "engine", "restoring from the backup");
     let mut from = File::open(file).await.map_err(ClusterError::file("read", file))?;
     agent.put_files(backup_file::ENGINE_DIR, &mut from).await?;
@@ -93,6 +98,7 @@ pub async fn restore(
         }
         return Err(e.into());
     }
+    before.revoke_again(&agent, events).await?;
     reset_others(layout, &mut record, first, &others).await?;
     record.restoring = None;
     record.save(layout)?;

@@ -1,0 +1,56 @@
+//! Decides which images the other users of a host can read: only the unchanged built-in ones, because any other may
+//! contain private files.
+
+use crate::{
+    Result, Store,
+    build::plan::{
+        Job,
+        request::{BuildRequest, builtin_recipe},
+    },
+    store::stored_name,
+};
+use stead_model::{Architecture, ImageName, Manifest};
+
+/// Shares an image if this release's built-in recipe of the same name, and the same files, have built it. A name proves
+/// nothing, because any recipe can have it.
+pub fn share_if_builtin(store: &Store, name: &ImageName) -> Result<()> {
+    if !store.is_shared(name) && is_builtin(store, &store.manifest(name)?.1) {
+        store.share(name)?;
+    }
+    Ok(())
+}
+
+/// Makes all other images private in a store that an earlier release has written.
+pub(crate) fn migrate(store: &Store) -> Result<()> {
+    store.make_private(|| {
+        let images = store.summaries()?.into_iter().filter_map(|(_, summary)| summary.ok());
+        let mut builtin: Vec<_> = images.filter(|image| is_builtin(store, &image.manifest)).collect();
+        let names: Vec<ImageName> = builtin.iter().map(|image| image.name.clone()).collect();
+        builtin.retain(|image| carried(&image.manifest).iter().all(|name| names.contains(name)));
+        Ok(builtin.into_iter().map(|image| image.name).collect())
+    })
+}
+
+fn is_builtin(store: &Store, image: &Manifest) -> bool {
+    let (Some(_), Ok(architecture)) = (builtin_recipe(image.name.as_str()), image.architecture.parse())
+    else {
+        return false;
+    };
+    // The recipe's digest does not depend on `stead-node`, but observing a node image requires one.
+    let stead_node = image.boot.as_ref().map(|boot| store.blob(&boot.stead_node.digest)).unwrap_or_default();
+    let request = BuildRequest { architecture, ..BuildRequest::builtin(image.name.as_str(), stead_node) };
+    carries_only_shared(store, image)
+        && Job::observe(store, &request).is_ok_and(|job| job.recipe_digest == image.recipe)
+}
+
+/// A built-in recipe carries whichever image has the name, which may be a private one.
+pub(crate) fn carries_only_shared(store: &Store, image: &Manifest) -> bool {
+    carried(image).iter().all(|name| store.is_shared(name))
+}
+
+/// Returns the names in the store of the images that the built-in recipe of this image's name carries.
+fn carried(image: &Manifest) -> Vec<ImageName> {
+    let architecture = image.architecture.parse().unwrap_or(Architecture::HOST);
+    let names = builtin_recipe(image.name.as_str()).into_iter().flat_map(|recipe| recipe.carries);
+    names.map(|name| stored_name(&name, architecture).unwrap_or(name)).collect()
+}

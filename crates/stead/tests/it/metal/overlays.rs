@@ -1,0 +1,67 @@
+//! Tests that a netbooted node gets its overlays, and that nobody else does.
+
+use super::{KERNEL_ARGUMENTS, Lan, QEMU, RACK, Server, in_netns, operation::stead, stead_in_netns};
+use crate::common::World;
+use std::{fs, fs::File};
+use stead_testkit::{needs::is_long_run, stead_test};
+
+const SECRET: &str = "made-up-key";
+
+/// The long run also reboots the node with a changed spec, which it must claim with its key.
+#[stead_test(vm, programs(QEMU, "ip", "dnsmasq", "curl"), extended)]
+fn overlays_are_sent_only_to_the_node_and_over_tls() {
+    let w = World::new(&["base"]);
+    let lan = Lan::new("t-overlay");
+    for (overlay, name, text) in
+        [("lower", "keyring", "old"), ("lower", "other", "kept"), ("upper", "keyring", SECRET)]
+    {
+        fs::create_dir_all(w.state.join(overlay).join("etc")).unwrap();
+        fs::write(w.state.join(overlay).join("etc").join(name), text).unwrap();
+    }
+    let serve = |more: &str| {
+        let yaml = format!(
+            "name: t-overlay\n{RACK}machine: {{backend: metal, disks: [{{name: data, size: 1GiB, role: data}}]}}\n\
+             overlays: [./lower, ./upper]\nnetworks: [{{name: lan, ipv4: 10.99.0.0/24}}]\n{more}"
+        );
+        let file = w.file("t-overlay", &yaml);
+        let serve = ["cluster", "serve", &file, "--listen", Lan::SERVER, "--cmdline", KERNEL_ARGUMENTS];
+        Server::start(&w, stead_in_netns(&w, lan.name, &serve))
+    };
+    let server = serve("");
+
+    let get = |scheme: &str, path: &str| {
+        let url = format!("{scheme}://{}{path}", Lan::SERVER);
+        let curl = ["-sk", "--noproxy", "*", "-w", "%{http_code}", &url];
+        in_netns(lan.name, "curl").args(curl).output().unwrap().stdout
+    };
+    let script = String::from_utf8(get("http", "/machine/52-54-00-00-00-01")).unwrap();
+    let path = script.lines().find_map(|line| line.strip_prefix("initrd --name initrd ")).unwrap();
+    let initrd = w.state.join("initrd");
+    fs::write(&initrd, get("http", path)).unwrap();
+    // The layers are squashfs files in an uncompressed archive.
+    let list = r#"for at in $(grep -abo hsqs "$0" | cut -d: -f1); do unsquashfs -offset $at -l "$0" 2>/dev/null; done; true"#;
+    let files = stead_testkit::host::run("sh", &["-c", list, initrd.to_str().unwrap()]);
+    assert!(files.contains("/etc/passwd\n") && !files.contains("/etc/keyring\n"));
+    assert_eq!(get("http", "/overlay/52-54-00-00-00-01/1"), b"404");
+    assert!(get("https", "/overlay/52-54-00-00-00-01/1").ends_with(b"403"));
+
+    let disk = w.state.join("disk.raw");
+    File::create(&disk).unwrap().set_len(1 << 30).unwrap();
+    let boot = || {
+        let machine = lan.machine(&w, 1, &disk, &["-boot", "n"]);
+        machine.expect_output("] running");
+        let script =
+            "cat /etc/keyring /etc/other && unshare --user true && grep -c ' /proc ' /proc/mounts && sync";
+        let output = stead(&w, &lan, &["exec", "-T", "t-overlay", "one", "--", "sh", "-c", script]);
+        assert_eq!((output.code, output.stdout.as_str()), (0, &*format!("{SECRET}kept1\n")), "{output:?}");
+        assert!(!machine.text().contains("warning: "), "{}", machine.text());
+        machine.text()
+    };
+    boot();
+    if is_long_run() {
+        assert!(boot().contains("node spec found on the disk"));
+        drop(server);
+        let _server = serve("sysctl: {net.ipv4.ip_forward: 1}\n");
+        assert!(boot().contains("node spec received"));
+    }
+}
