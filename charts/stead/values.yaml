@@ -110,7 +110,7 @@ tlsRoute:
   # Gateways that have a TLS listener in Passthrough mode: [{name: …, sectionName: …}].
   parentRefs: []
 
-# Restrict the agent and LAN ports to members of this cluster.
+# Restrict the agent and LAN ports to members of this cluster. Nothing else protects the LAN of the tap modes.
 networkPolicy:
   enabled: true
   # Sources allowed to reach the engine's API, as in a NetworkPolicy's `from`. If empty, all sources are allowed.

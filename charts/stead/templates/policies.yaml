@@ -26,7 +26,8 @@ spec:
       {{- include "stead.selector" . | nindent 6 }}
   policyTypes: [Ingress]
   ingress:
-    - ports: [{port: agent}, {port: lan}]
+    # The tap modes carry the LAN in VXLAN, which has no authentication of its own.
+    - ports: [{port: agent}, {port: lan}, {port: 8485, protocol: UDP}]
       from:
         - podSelector:
             matchLabels:

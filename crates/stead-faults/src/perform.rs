@@ -1,11 +1,6 @@
 //! Injects or undoes one fault of a running node, through its backend or its agent. Every operation can be repeated.
 
-use crate::{
-    gate::Gate,
-    plan::Step,
-    pods::{pod_request, pod_rules},
-    request::request,
-};
+use crate::{gate::Gate, plan::Step, pods, request::request};
 use futures_util::future::join_all;
 use std::time::Duration;
 use stead_cluster::{
@@ -70,7 +65,7 @@ fn means(entry: &Entry, on: bool) -> Option<Means<'_>> {
             process => FaultRequest::Release { process },
         }),
         // `perform` adds the rules of an injection, because they depend on the pods' current addresses.
-        Fault::PodTraffic { pod, effect } => Means::Agent(pod_request(pod, effect, Vec::new())),
+        Fault::PodTraffic { pod, effect } => Means::Agent(pods::undo_request(pod, effect)),
         Fault::Damage { file, damage, .. } if on => {
             Means::Agent(FaultRequest::Damage { file: file.clone(), damage: *damage })
         }
@@ -140,7 +135,7 @@ pub(crate) async fn perform(layout: &Layout, step: &Step, gate: Option<Gate>) ->
     let fault = &step.entry.fault;
     let means = match (fault, means(&step.entry, step.injects())) {
         (Fault::PodTraffic { pod, effect }, _) if step.injects() => {
-            Means::Agent(pod_request(pod, effect, pod_rules(layout, pod, effect).await?))
+            Means::Agent(pods::inject_request(layout, pod, effect).await?)
         }
         (_, Some(means)) => means,
         (_, None) => return Ok(Vec::new()),
@@ -159,6 +154,7 @@ pub(crate) async fn perform(layout: &Layout, step: &Step, gate: Option<Gate>) ->
         }
     }
     if !step.injects() {
+        pods::undo_elsewhere(layout, &step.entry).await;
         // A fault that could not be injected for these reasons has nothing to undo.
         errors.retain(|error| !FaultProblem::is_unsupported(error));
         ClusterError::all(errors)?;

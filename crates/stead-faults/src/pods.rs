@@ -1,16 +1,20 @@
-//! Converts a fault of a pod's traffic into the request that every node gets.
+//! Converts a fault of a pod's traffic into the request that every node gets, and keeps partitions of pods current.
 
 use crate::{request::request, store};
 use futures_util::future::join_all;
-use std::{net::IpAddr, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
 use stead_cluster::{
     ClusterError, Layout,
     access::remote,
     error::FaultProblem,
-    state::faults::{Seen, Stage, now_us, stopping_fault},
+    state::faults::{Entry, Seen, Stage, now_us, stopping_fault},
 };
 use stead_model::{
-    agent::{FaultRequest, PodRule, TrafficEffect},
+    NodeName,
+    agent::{FaultOutcome, FaultRequest, PodRule, TrafficEffect},
     faults::{Fault, PodEffect, Process},
 };
 use tokio::time::timeout;
@@ -19,68 +23,134 @@ use tokio::time::timeout;
 const REFRESH_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Faults that set the same property of a pod get the same name, so that one replaces the other on the node.
-pub(crate) fn pod_request(pod: &Process, effect: &PodEffect, rules: Vec<PodRule>) -> FaultRequest {
-    FaultRequest::PodTraffic { name: format!("{pod}: {}", effect.setting()), rules }
+fn name(pod: &Process, effect: &PodEffect) -> String {
+    format!("{pod}: {}", effect.setting())
 }
 
-pub(crate) async fn pod_rules(
+fn removal(name: String) -> FaultRequest {
+    FaultRequest::PodTraffic { name, rules: Vec::new() }
+}
+
+pub(crate) fn undo_request(pod: &Process, effect: &PodEffect) -> FaultRequest {
+    removal(name(pod, effect))
+}
+
+pub(crate) async fn inject_request(
     layout: &Layout,
     pod: &Process,
     effect: &PodEffect,
-) -> Result<Vec<PodRule>, ClusterError> {
-    let rule = |pod: &Process, effect| PodRule { pod: pod.clone(), effect };
-    Ok(match effect {
-        PodEffect::Impair(faults) => vec![rule(pod, TrafficEffect::Impair(*faults))],
-        PodEffect::DropApiServer => vec![rule(pod, TrafficEffect::DropApiServer)],
+) -> Result<FaultRequest, ClusterError> {
+    let rule = |effect| PodRule { pod: pod.clone(), effect, peer_masqueraded_as: Vec::new() };
+    let drop_peer = |pod: &Process, peer: FaultOutcome| PodRule {
+        pod: pod.clone(),
+        effect: TrafficEffect::DropAddresses(peer.addresses),
+        peer_masqueraded_as: peer.masqueraded_as,
+    };
+    let rules = match effect {
+        PodEffect::Impair(faults) => vec![rule(TrafficEffect::Impair(*faults))],
+        PodEffect::DropApiServer => vec![rule(TrafficEffect::DropApiServer)],
         // A pod that calls its peer through a Service never sees the peer's address, so both pods must drop.
         PodEffect::DropPeer(peer) => vec![
-            rule(pod, TrafficEffect::DropAddresses(pod_addresses(layout, peer).await?)),
-            rule(peer, TrafficEffect::DropAddresses(pod_addresses(layout, pod).await?)),
+            drop_peer(pod, pod_addresses(layout, peer).await?),
+            drop_peer(peer, pod_addresses(layout, pod).await?),
         ],
-    })
+    };
+    Ok(FaultRequest::PodTraffic { name: name(pod, effect), rules })
 }
 
-pub(crate) fn separates_pods(fault: &Fault) -> bool {
-    matches!(fault, Fault::PodTraffic { effect: PodEffect::DropPeer(_), .. })
-}
-
-/// Sends the current addresses of separated pods, because a pod gets a new one when it starts again. The caller must
-/// have the controller, so that no fault is undone meanwhile.
-pub(crate) async fn refresh_peers(layout: &Layout) {
-    for entry in store::read(layout).entries {
-        let Fault::PodTraffic { pod, effect: effect @ PodEffect::DropPeer(_) } = &entry.fault else {
-            continue;
-        };
-        let Some(applied) = entry.applied.as_ref().filter(|applied| applied.stage == Stage::InEffect) else {
-            continue;
-        };
-        if entry.wanted(now_us()) != Some(applied.start_us)
-            || entry.has_ended(|node| Seen::read(layout, node))
-        {
-            continue;
-        }
-        // While a pod is dead or a node does not answer, the previous addresses remain.
-        let refresh = async {
-            let Ok(rules) = pod_rules(layout, pod, effect).await else { return };
-            let message = pod_request(pod, effect, rules);
-            // Only these nodes will be asked to undo the fault.
-            join_all(applied.boots.keys().map(|node| request(layout, node, &message, None))).await;
-        };
-        let _ = timeout(REFRESH_TIMEOUT, refresh).await;
+/// Returns the name on the nodes, if the fault is a partition of two pods.
+fn partition_name(fault: &Fault) -> Option<String> {
+    match fault {
+        Fault::PodTraffic { pod, effect: effect @ PodEffect::DropPeer(_) } => Some(name(pod, effect)),
+        _ => None,
     }
 }
 
-/// Asks the nodes and not the API server, which may be down.
-async fn pod_addresses(layout: &Layout, pod: &Process) -> Result<Vec<IpAddr>, ClusterError> {
+/// Undoes a partition on the nodes that have neither pod. [`Partitions::refresh`] repeats this for those that do not answer.
+pub(crate) async fn undo_elsewhere(layout: &Layout, entry: &Entry) {
+    let Some(message) = partition_name(&entry.fault).map(removal) else { return };
+    let is_holder = |node| entry.applied.as_ref().is_some_and(|applied| applied.boots.contains_key(node));
+    let nodes = responsive_nodes(layout).unwrap_or_default();
+    let others = nodes.iter().filter(|node| !is_holder(node));
+    let _ =
+        timeout(REFRESH_TIMEOUT, join_all(others.map(|node| request(layout, node, &message, None)))).await;
+}
+
+/// Keeps the nodes' rules for pod partitions current.
+#[derive(Debug, Default)]
+pub(crate) struct Partitions {
+    /// The nodes that may still have rules, by the partition's name.
+    sent: BTreeMap<String, Vec<NodeName>>,
+}
+
+impl Partitions {
+    pub(crate) fn need_refresh(&self, layout: &Layout) -> bool {
+        !self.sent.is_empty()
+            || store::read(layout).entries.iter().any(|e| partition_name(&e.fault).is_some())
+    }
+
+    /// Sends the current addresses of separated pods, because a pod gets a new one when it starts again. Removes the
+    /// rules of partitions that have ended, as one does without an undo when a pod's node boots. The caller must have the
+    /// controller, so that no fault is injected or undone meanwhile.
+    pub(crate) async fn refresh(&mut self, layout: &Layout) {
+        let mut current = BTreeSet::new();
+        for entry in store::read(layout).entries {
+            let (Some(name), Some(applied)) = (partition_name(&entry.fault), &entry.applied) else {
+                continue;
+            };
+            self.sent.insert(name.clone(), layout.existing_nodes().unwrap_or_default());
+            if entry.has_ended(|node| Seen::read(layout, node)) {
+                continue;
+            }
+            current.insert(name);
+            if applied.stage == Stage::InEffect && entry.wanted(now_us()) == Some(applied.start_us) {
+                let _ = timeout(REFRESH_TIMEOUT, resend(layout, &entry.fault)).await;
+            }
+        }
+        for (name, nodes) in self.sent.iter_mut().filter(|(name, _)| !current.contains(*name)) {
+            let removed = join_all(nodes.iter().map(|node| remove(layout, node, name))).await;
+            *nodes = nodes.drain(..).zip(removed).filter(|(_, done)| !done).map(|(node, _)| node).collect();
+        }
+        self.sent.retain(|_, nodes| !nodes.is_empty());
+    }
+}
+
+/// While a pod is dead or a node does not answer, the previous addresses remain.
+async fn resend(layout: &Layout, fault: &Fault) {
+    if let Fault::PodTraffic { pod, effect } = fault
+        && let Ok(message) = inject_request(layout, pod, effect).await
+        && let Ok(nodes) = responsive_nodes(layout)
+    {
+        join_all(nodes.iter().map(|node| request(layout, node, &message, None))).await;
+    }
+}
+
+/// Returns whether the node is known to have no rules of this name afterwards.
+async fn remove(layout: &Layout, node: &NodeName, name: &str) -> bool {
+    if Seen::read(layout, node).is_none_or(|seen| seen.pid.is_none()) {
+        return true;
+    }
+    let message = removal(name.to_owned());
+    stopping_fault(layout, node).is_none()
+        && matches!(timeout(REFRESH_TIMEOUT, request(layout, node, &message, None)).await, Ok(Ok(_)))
+}
+
+fn responsive_nodes(layout: &Layout) -> Result<Vec<NodeName>, ClusterError> {
     let mut nodes = layout.existing_nodes()?;
     nodes.retain(|node| {
         remote::running_agent(layout, node).is_some() && stopping_fault(layout, node).is_none()
     });
+    Ok(nodes)
+}
+
+/// Asks the nodes and not the API server, which may be down.
+async fn pod_addresses(layout: &Layout, pod: &Process) -> Result<FaultOutcome, ClusterError> {
+    let nodes = responsive_nodes(layout)?;
     let question = FaultRequest::PodAddresses { pod: pod.clone() };
     let mut error = FaultProblem::NotRunning(pod.to_string()).into();
     for answer in join_all(nodes.iter().map(|node| request(layout, node, &question, None))).await {
         match answer {
-            Ok(outcome) if outcome.found => return Ok(outcome.addresses),
+            Ok(outcome) if outcome.found => return Ok(outcome),
             Ok(_) => {}
             Err(failure) => error = failure,
         }

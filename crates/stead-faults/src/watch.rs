@@ -71,10 +71,11 @@ fn run(host: &Host, name: &ClusterName) -> io::Result<()> {
 
 async fn follow_pods(cluster: &Cluster) -> io::Result<()> {
     let layout = &cluster.layout;
+    let mut partitions = pods::Partitions::default();
     loop {
-        let is_needed = store::read(layout).entries.iter().any(|entry| pods::separates_pods(&entry.fault));
+        let is_needed = partitions.need_refresh(layout);
         if is_needed && let Ok(_controller) = Controller::open(layout).await {
-            pods::refresh_peers(layout).await;
+            partitions.refresh(layout).await;
         }
         tokio::time::sleep(if is_needed { PEER_INTERVAL } else { IDLE_INTERVAL }).await;
     }

@@ -30,6 +30,8 @@ const HOST_DEVICES: [&str; 7] =
 const GENERATED_DISKS: [&str; 4] = ["agent:config", "cloud-init:config", "tmpfs:", "tmpfs-overlay:"];
 /// The reason why an OpenNebula VM stays on its member.
 const OPENNEBULA_REASON: &str = "it is an OpenNebula VM, which only OpenNebula may move or stop";
+const TERRAFORM_REASON: &str = "Terraform may destroy it after a move; if its resource has no `target`, or ignores \
+                                changes to it, set user.stead.pin=false there";
 
 /// A reason why an instance cannot be moved off its member.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -97,6 +99,8 @@ pub enum MoveBlocker {
     /// OpenNebula deployed the instance. Its root filesystem is a mount of OpenNebula's disk, and deleting the source of
     /// a move would empty that disk.
     OpenNebula,
+    /// Terraform manages the instance, and would replace it after a move if its resource has a `target`.
+    Terraform,
 }
 
 impl fmt::Display for MoveBlocker {
@@ -130,6 +134,7 @@ impl fmt::Display for MoveBlocker {
             Self::StartProtected => {
                 f.write_str("security.protection.start would prevent the instance from starting after a move")
             }
+            Self::Terraform => f.write_str(TERRAFORM_REASON),
             Self::DeleteProtected => {
                 f.write_str("this version of LXD cannot move an instance with security.protection.delete")
             }
@@ -235,6 +240,9 @@ impl MoveRules {
     pub fn blocker(&self, instance: &Instance) -> Option<MoveBlocker> {
         if instance.is_opennebula_vm() {
             return Some(MoveBlocker::OpenNebula);
+        }
+        if instance.is_held_for_terraform() {
+            return Some(MoveBlocker::Terraform);
         }
         let forward = || {
             let forward =

@@ -2,6 +2,8 @@
 //!
 //! The merge is the only operation here that writes a file. It takes the same lock as kubectl.
 
+mod edit;
+
 use crate::{
     ClusterError,
     error::{ClientConfigError, FileProblem, RequestError},
@@ -90,22 +92,25 @@ fn is_config(own: &Value) -> bool {
 }
 
 /// Merges `new` into a user's kubeconfig. Entries with the same names are replaced; everything else is kept.
-fn merged(own: Option<Value>, new: &Value) -> Result<Value, FileProblem> {
+fn merged(own: Value, new: &Value) -> Result<Value, FileProblem> {
     let mut own = match own {
-        None | Some(Value::Null) => json!({"apiVersion": "v1", "kind": "Config"}),
-        Some(own) if is_config(&own) => own,
-        Some(_) => return Err(FileProblem::NotKubeconfig),
+        Value::Null => json!({"apiVersion": "v1", "kind": "Config"}),
+        own if is_config(&own) => own,
+        _ => return Err(FileProblem::NotKubeconfig),
     };
     for list in ["clusters", "users", "contexts"] {
-        let all = match own.get(list) {
+        let mut all = match own.get(list) {
             None | Some(Value::Null) => Vec::new(),
             Some(Value::Array(all)) => all.clone(),
             Some(_) => return Err(FileProblem::KubeconfigList(list)),
         };
-        let added = new[list].as_array().cloned().unwrap_or_default();
-        let replaced = |entry: &Value| added.iter().any(|a| a["name"] == entry["name"]);
-        let kept = all.into_iter().filter(|entry| !replaced(entry));
-        own[list] = kept.chain(added.iter().cloned()).collect();
+        for added in new[list].as_array().into_iter().flatten() {
+            match all.iter_mut().find(|entry| entry["name"] == added["name"]) {
+                Some(entry) => entry.clone_from(added),
+                None => all.push(added.clone()),
+            }
+        }
+        own[list] = all.into();
     }
     own["current-context"] = new["current-context"].clone();
     Ok(own)
@@ -137,7 +142,7 @@ impl Drop for KubectlLock {
 }
 
 /// Merges a kubeconfig into the user's file and makes its context current. The file is replaced atomically, keeps its
-/// owner, and gets mode 0600.
+/// comments and its owner, and gets mode 0600.
 ///
 /// # Errors
 /// Fails if the file is not a kubeconfig, is locked by another process, or cannot be written.
@@ -158,25 +163,28 @@ pub fn merge(new: &Value, file: &Path) -> Result<(), ClusterError> {
     let pinned = PinnedDir::create_all(dir).map_err(ClusterError::file("create", dir))?;
     let _lock = KubectlLock::take(file)?;
     let at = pinned.path.join(name);
-    let (own, owner) = match fs::symlink_metadata(&at) {
+    let (before, owner) = match fs::symlink_metadata(&at) {
         Ok(found) if !found.is_file() => return refused(FileProblem::NotAFile),
         Ok(found) => {
             let text = stead_files::input::read_text(&at, text::MAX_TEXT_BYTES as u64)
                 .map_err(|e| FileProblem::Unreadable(io::Error::other(e)).at(file))?;
-            let shown = file.display().to_string();
-            let own = text::from_yaml(&shown, &text).map_err(RequestError::Syntax)?;
-            (Some(own), found)
+            (text, found)
         }
         Err(e) if e.kind() == io::ErrorKind::NotFound => {
-            (None, pinned.file.metadata().map_err(ClusterError::file("read", dir))?)
+            (String::new(), pinned.file.metadata().map_err(ClusterError::file("read", dir))?)
         }
         Err(e) => return Err(ClusterError::file("read", file)(e)),
     };
-    let all = merged(own, new).map_err(|reason| reason.at(file))?;
+    let own: Value = text::from_yaml(&file.display().to_string(), &before).map_err(RequestError::Syntax)?;
+    let all = merged(own.clone(), new).map_err(|reason| reason.at(file))?;
+    let after = edit::rewrite(&before, &own, &all).ok_or_else(|| {
+        let reason = "its comments would be lost; merge into another file, and add that to KUBECONFIG";
+        ClusterError::file("merge into", file)(io::Error::other(reason))
+    })?;
     let replace = || {
         // Use an unpredictable temporary name.
         let mut temp = tempfile::Builder::new().prefix(".stead-").tempfile_in(&pinned.path)?;
-        temp.write_all(to_yaml(&all).map_err(io::Error::other)?.as_bytes())?;
+        temp.write_all(after.as_bytes())?;
         fchown(temp.as_file(), Some(owner.uid()), Some(owner.gid()))?;
         temp.as_file().sync_all()?;
         temp.persist(&at).map_err(|e| e.error)
@@ -263,6 +271,43 @@ mod tests {
     }
 
     #[test]
+    fn merge_keeps_comments_and_formatting() {
+        let dir = tempfile::tempdir().unwrap();
+        let file = dir.path().join("config");
+        let by_hand = "# Büro\nkind: Config # one\nclusters:\n  # two\n  - name: work # three\n    cluster:\n      \
+            server: 'https://work/#x' # four\n\n# five\nusers:\n- name: stead-demo # six\n  user:\n    # seven\n    \
+            token: old\n- {name: work, user: {token: '0123'}} # eight\ncontexts: # nine\ncurrent-context: work # ten\n# end";
+        for before in [
+            by_hand,
+            &by_hand.replace('\n', "\r\n"),
+            "# only a comment\n",
+            "---\n# one\nclusters: [] # two\nusers: null\ncontexts: [{name: work}] # three\ncurrent-context: ''\n...\n",
+            "# one\nusers: [{name: stead-demo}, # two\n  {name: work}]\nclusters:\n- name: work\n  note: |\n    text\n",
+            "# one\nclusters:\n- name: work\n  cluster:\nusers:\n- name: stead-demo\n  user:\npreferences:\n",
+            "{\"kind\": \"Config\", \"users\": [{\"name\": \"work\"}]}",
+        ] {
+            fs::write(&file, before).unwrap();
+            merge(&demo(), &file).unwrap_or_else(|e| panic!("{before}: {e}"));
+            let after = fs::read_to_string(&file).unwrap();
+            let [old, new] = [before, &after].map(|it| text::from_yaml::<Value>("config", it).unwrap());
+            assert_eq!(new, merged(old, &demo()).unwrap());
+            for comment in before.lines().filter_map(|line| Some(&line[line.find("# ")?..])) {
+                assert!(after.contains(comment), "{comment}: {after}");
+            }
+            assert!(
+                !before.contains("four") || after.contains("      server: 'https://work/#x' # four"),
+                "{after}"
+            );
+            merge(&demo(), &file).unwrap();
+            assert_eq!(fs::read_to_string(&file).unwrap(), after);
+        }
+        let in_flow_style = "{kind: Config, # one\n users: []}\n";
+        fs::write(&file, in_flow_style).unwrap();
+        assert!(merge(&demo(), &file).is_err());
+        assert_eq!(fs::read_to_string(&file).unwrap(), in_flow_style);
+    }
+
+    #[test]
     fn merge_keeps_existing_entries() {
         let dir = tempfile::tempdir().unwrap();
         let file = dir.path().join(".kube/config");
@@ -283,7 +328,7 @@ mod tests {
         for kept in ["/extensions", "/preferences", "/clusters/0", "/contexts/0"] {
             assert_eq!(after.pointer(kept), before.pointer(kept), "{kept}");
         }
-        assert_eq!((&after["users"][0], &after["users"][1]), (&before["users"][1], &demo()["users"][0]));
+        assert_eq!((&after["users"][1], &after["users"][0]), (&before["users"][1], &demo()["users"][0]));
         assert_eq!(after["current-context"], "stead-demo");
         // A file that is not a kubeconfig is left unchanged.
         for other in ["- a\n", "clusters: 5\n", "a: b: c\n", "name: demo\nnodes: 3\n", "kind: Pod\n"] {

@@ -5,6 +5,7 @@
 //! machine, so that upgrading the `stead` binary restarts nothing. Protocol versions are handled in `stead-agent`, and
 //! file versions in `stead_model::format`.
 
+use super::kubernetes::network_policy;
 use crate::{
     ClusterError, Events, Host, Layout,
     blocking::blocking,
@@ -39,6 +40,7 @@ pub(crate) fn adapt<'a>(
             );
         }
     }
+    let may_add_policies = !desired.nodes.iter().any(network_policy::has_booted_without_key);
     for node in &mut desired.nodes {
         if supervise::observe(&node.machine.dir).is_some()
             && let Ok(Some(running)) = state::read_json(&node.machine.spec_dir.join("node.json"))
@@ -46,6 +48,9 @@ pub(crate) fn adapt<'a>(
             crate::domain::keep_names(&mut node.spec, &running);
         }
         let Some(image) = images.get(&node.machine.stead_node) else { continue };
+        if let Some(kubernetes) = node.spec.engine.as_mut().and_then(|engine| engine.kubernetes.as_mut()) {
+            network_policy::adapt(kubernetes, image.revision, may_add_policies);
+        }
         image.check(&node.spec, node.machine.backend, node.machine.templates.is_some())?;
         if image.revision == NodeRevision::FIRST && supervise::observe(&node.machine.dir).is_some() {
             let machine = state::read_json(&node.machine.dir.join("machine.json")).unwrap_or_default();

@@ -1,8 +1,8 @@
 //! Checks whether an instance's configuration and devices allow it to be moved.
 
-use super::{MoveBlocker, MoveRules, OPENNEBULA_REASON};
+use super::{MoveBlocker, MoveRules, OPENNEBULA_REASON, TERRAFORM_REASON};
 use crate::types::{Config, Instance};
-use stead_model::instance::{EVACUATE, Evacuation, PIN, is_true, protects};
+use stead_model::instance::{CLUSTER_GROUP, EVACUATE, Evacuation, PIN, TERRAFORM, is_true, protects};
 
 /// The configuration key in which OpenNebula's drivers store the VM document.
 const OPENNEBULA_DOCUMENT: &str = "user.xml";
@@ -62,8 +62,16 @@ impl Instance {
             }
             _ if self.has_host_devices() => Some("one of its devices depends on its member"),
             _ if protects(self.setting(PIN)) => Some("it is pinned by user.stead.pin"),
+            _ if self.is_held_for_terraform() => Some(TERRAFORM_REASON),
             _ => None,
         }
+    }
+
+    /// Returns whether Terraform manages the instance and may have asked for its member by name. The engines do not
+    /// record that, so only a target group or an explicit [`PIN`] rules it out.
+    pub(super) fn is_held_for_terraform(&self) -> bool {
+        let has = |key| self.setting(key).is_some_and(|value| !value.is_empty());
+        has(TERRAFORM) && !has(PIN) && !has(CLUSTER_GROUP)
     }
 
     /// Returns the effective value of a configuration key, including values inherited from profiles.

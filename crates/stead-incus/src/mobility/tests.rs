@@ -155,3 +155,13 @@ fn no_setting_makes_an_opennebula_vm_movable() {
         assert_eq!(rules().blocker(&other), None, "{}", other.name);
     }
 }
+
+#[test]
+fn a_terraform_instance_moves_only_if_it_cannot_have_a_target_member() {
+    let managed = |more: &str| instance(ROOT, &format!("user.access_interface=eth0 {more}"));
+    assert_eq!(rules().blocker(&managed("")), Some(MoveBlocker::Terraform));
+    assert_eq!(managed("").unmovable(false), Some(TERRAFORM_REASON));
+    for allowed in ["user.stead.pin=false", "volatile.cluster.group=fast"].map(managed) {
+        assert_eq!((rules().blocker(&allowed), allowed.unmovable(false)), (None, None));
+    }
+}

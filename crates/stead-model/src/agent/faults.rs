@@ -46,6 +46,7 @@ pub enum FaultRequest {
         pod: Process,
     },
     /// Sets the rules that have this name, on those of their pods that this node has. An empty list removes them.
+    /// Two rules that drop addresses are a partition: every node then stops forwarding between those addresses.
     PodTraffic {
         name: String,
         rules: Vec<PodRule>,
@@ -86,6 +87,9 @@ pub enum FaultRequest {
 pub struct PodRule {
     pub pod: Process,
     pub effect: TrafficEffect,
+    /// With [`TrafficEffect::DropAddresses`], the peer's [`FaultOutcome::masqueraded_as`].
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub peer_masqueraded_as: Vec<IpAddr>,
 }
 
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
@@ -110,6 +114,10 @@ pub struct FaultOutcome {
     /// For [`FaultRequest::PodAddresses`].
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub addresses: Vec<IpAddr>,
+    /// For [`FaultRequest::PodAddresses`]: the addresses of this node that the pod's packets may have when they reach
+    /// another node's NodePort or host port.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub masqueraded_as: Vec<IpAddr>,
 }
 
 /// The moment of a trigger has come.

@@ -116,9 +116,10 @@ pub struct Kubernetes {
     /// The kube-proxy mode. Defaults to `nftables`.
     #[serde(default)]
     pub proxy: ProxyMode,
-    /// Whether the built-in pod network enforces NetworkPolicies, for IPv4 and IPv6. Defaults to false.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub network_policy: bool,
+    /// Whether Stead enforces NetworkPolicies. By default, the built-in pod network enforces them, and they are refused
+    /// with a CNI plugin that is not known to. With `false`, they are accepted and left to the software that you install.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub network_policy: Option<bool>,
     /// Feature gates for all Kubernetes components, such as `{MutatingAdmissionPolicy: true}`. A gate in a component's
     /// own arguments or configuration takes precedence.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
@@ -446,8 +447,8 @@ fn check_control_planes(options: &Kubernetes, nodes: usize) -> Result<(), KeyErr
 }
 
 fn check_network_policy(options: &Kubernetes) -> Result<(), KeyError> {
-    if options.network_policy && options.cni.pod_network() != PodNetwork::Bridge {
-        let reason = "this key requires `cni: bridge`; another CNI plugin must enforce policies itself";
+    if options.network_policy == Some(true) && options.cni.pod_network() != PodNetwork::Bridge {
+        let reason = "`true` requires `cni: bridge`; another CNI plugin must enforce policies itself";
         return fail("network_policy", reason.to_owned());
     }
     Ok(())

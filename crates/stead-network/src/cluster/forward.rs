@@ -2,7 +2,10 @@
 //!
 //! A port can have several targets, with failover between them. The network's spec decides which ports are published.
 
-use super::api_health::{self, ApiHealth};
+use super::{
+    api_health::{self, ApiHealth},
+    local_user,
+};
 use crate::{cluster::PublishTarget, netns};
 use rustix::net::sockopt;
 use std::{
@@ -45,6 +48,10 @@ const KEEPALIVE_PROBES: u32 = 3;
 /// The connection limit across all published ports. Each connection uses two of the supervisor's descriptors.
 const MAX_CONNECTIONS: usize = 400;
 
+/// The answer to another user's client. The only target with an identity is the cluster's registry.
+const FORBIDDEN: &str = "HTTP/1.1 403 Forbidden\r\nContent-Type: application/json\r\nConnection: close\r\n\r\n\
+    {\"errors\":[{\"code\":\"DENIED\",\"message\":\"only the user who runs this Stead cluster can use its registry\"}]}";
+
 struct Accepted {
     client: StdStream,
     targets: Arc<Targets>,
@@ -70,7 +77,8 @@ struct Targets {
     addresses: Vec<SocketAddr>,
     /// The index of the target to try first, which is the target that responded most recently.
     preferred: AtomicUsize,
-    /// The file with the client certificate, for targets that require mutual TLS.
+    /// The file with the client certificate, for targets that require mutual TLS. Only the users who can read it may
+    /// connect.
     identity: Option<PathBuf>,
     health: Option<ApiHealth>,
 }
@@ -318,17 +326,35 @@ impl Drop for Forwarder {
     }
 }
 
+/// Returns whether root or this process's user has opened the connection, on this host.
+async fn is_own_user(client: &TcpStream) -> bool {
+    let (Ok(from), Ok(to)) = (client.peer_addr(), client.local_addr()) else { return false };
+    let owner = tokio::task::spawn_blocking(move || local_user::owner(from, to)).await;
+    owner.ok().flatten().is_some_and(|uid| uid == 0 || uid == rustix::process::geteuid().as_raw())
+}
+
+async fn refuse(mut client: TcpStream) -> io::Result<()> {
+    // A client discards an answer that precedes its request, and a close with unread data resets the connection.
+    client.readable().await?;
+    client.write_all(FORBIDDEN.as_bytes()).await?;
+    client.shutdown().await?;
+    tokio::io::copy(&mut client, &mut tokio::io::sink()).await.map(drop)
+}
+
 /// Accepts clients and hands them over to the connector's thread, so that their connections stay open when this
 /// listener closes.
 async fn accept(listener: TcpListener, targets: watch::Receiver<Arc<Targets>>, connector: Connector) {
     let hand_over = |client: TcpStream, _| {
         let (targets, connector) = (targets.clone(), connector.clone());
         async move {
+            let targets = Arc::clone(&targets.borrow());
+            if targets.identity.is_some() && !is_own_user(&client).await {
+                return drop(tokio::spawn(tokio::time::timeout(FAILOVER_TIMEOUT, refuse(client))));
+            }
             let (Ok(client), Ok(permit)) = (client.into_std(), connector.permits.acquire_owned().await)
             else {
                 return;
             };
-            let targets = Arc::clone(&targets.borrow());
             let _ = connector.accepted.send(Accepted { client, targets, _permit: permit });
         }
     };

@@ -15,6 +15,7 @@ pub mod forward;
 pub mod host_routes;
 mod host_services;
 mod inspect;
+mod local_user;
 mod nat;
 mod pasta;
 pub mod pcapng;

@@ -15,7 +15,7 @@ use crate::{
     },
     sys::blocking::blocking,
 };
-use pod_traffic::{PodTraffic, TrafficError};
+use pod_traffic::{PodTraffic, Separations, TrafficError};
 use rustix::process::Signal;
 use std::{collections::BTreeMap, io, net::IpAddr, path::Path, sync::Arc, time::Duration};
 use stead_model::{
@@ -50,6 +50,8 @@ pub enum FaultError {
     Network(#[from] NetworkError),
     #[error("cannot change the traffic of {0}")]
     Traffic(Process, #[source] TrafficError),
+    #[error("cannot stop or resume forwarding between the pods")]
+    Separation(#[source] stead_os::CommandError),
 }
 
 /// The node's active faults. Clones share them.
@@ -68,6 +70,7 @@ struct Active {
     full: BTreeMap<String, Task>,
     silenced: Vec<Neighbour>,
     pod_traffic: PodTraffic,
+    separations: Separations,
     /// The service of each trap that keeps it dead after a kill.
     killing_traps: BTreeMap<u64, String>,
 }
@@ -166,10 +169,12 @@ impl Faults {
             FaultRequest::PodAddresses { pod } => {
                 let addresses = pod_traffic::addresses(&handle, &pod).await;
                 let addresses = addresses.map_err(|e| FaultError::Traffic(pod, e))?;
-                return Ok(FaultOutcome { found: !addresses.is_empty(), addresses, ..found });
+                let masqueraded_as = pod_traffic::masquerade_addresses(handle.spec());
+                return Ok(FaultOutcome { found: !addresses.is_empty(), addresses, masqueraded_as, ..found });
             }
             FaultRequest::PodTraffic { name, rules } => {
-                let has_pod = active.pod_traffic.set(&handle, &name, rules).await?;
+                let has_pod = active.pod_traffic.set(&handle, &name, rules.clone()).await?;
+                active.separations.set(&handle, &name, &rules).await.map_err(FaultError::Separation)?;
                 return Ok(FaultOutcome { found: has_pod, ..found });
             }
             FaultRequest::WriteBack { percent } => {

@@ -8,7 +8,7 @@ use std::{
     path::{Path, PathBuf},
     process::{Command, Stdio},
 };
-use stead_model::{PodFile, text};
+use stead_model::{PodFile, pod::LAN_PORT, text};
 use stead_testkit::stead_test;
 
 const RELEASE: &str = "lab";
@@ -105,6 +105,31 @@ fn values_become_objects() {
     let security = &root_group["StatefulSet lab"]["spec"]["template"]["spec"]["securityContext"];
     assert_eq!(security["supplementalGroups"], serde_json::json!([0]));
     assert!(objects(&helm, &["--set", "fullnameOverride=incus"]).contains_key("StatefulSet incus"));
+}
+
+#[stead_test(files, inputs("helm"))]
+fn the_network_policy_admits_the_lan_of_every_mode_only_from_members() {
+    let helm = helm();
+    for mode in ["auto", "vm", "vm-tap", "nested", "emulate", "emulate-tap"] {
+        let rendered = objects(&helm, &["--set", &format!("mode={mode},kvm.resource=devic.es/kvm")]);
+        let policy = &rendered["NetworkPolicy lab"]["spec"];
+        let declared =
+            rendered["StatefulSet lab"]["spec"]["template"]["spec"]["containers"][0]["ports"].clone();
+        let sources = |protocol: &str| -> Vec<&Value> {
+            let is_lan = |port: &Value| {
+                let named = declared.as_array().unwrap().iter().find(|own| own["name"] == port["port"]);
+                let number = named.map_or(&port["port"], |own| &own["containerPort"]);
+                *number == LAN_PORT && port["protocol"].as_str().unwrap_or("TCP") == protocol
+            };
+            let rules = policy["ingress"].as_array().unwrap().iter();
+            rules
+                .filter(|rule| rule["ports"].as_array().unwrap().iter().any(is_lan))
+                .map(|r| &r["from"])
+                .collect()
+        };
+        let members = serde_json::json!([{ "podSelector": policy["podSelector"] }]);
+        assert_eq!([sources("TCP"), sources("UDP")], [[&members], [&members]], "{mode}");
+    }
 }
 
 #[stead_test(files, inputs("helm"))]

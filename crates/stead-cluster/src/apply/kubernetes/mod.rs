@@ -4,6 +4,7 @@
 //! Agents of older images lack the routes for this. Their nodes count as ready once they are online.
 
 mod crash_loop;
+pub(crate) mod network_policy;
 mod readiness;
 
 pub(crate) use crash_loop::watch as watch_crash_loops;
@@ -60,6 +61,7 @@ pub(crate) async fn finish(
     events: &Events,
 ) -> Result<Vec<String>, ClusterError> {
     let Some(first) = members.first() else { return Ok(Vec::new()) };
+    network_policy::warn_if_ignored(first, cluster, events).await?;
     let request = request(first, members);
     let mut applied = Vec::new();
     // The manifests may contain the network plugin, so they come first. Some of them may in turn need running pods.

@@ -62,9 +62,9 @@ pub struct KubernetesSpec {
     /// The kube-proxy mode.
     #[serde(default)]
     pub proxy: ProxyMode,
-    /// Whether the node enforces NetworkPolicies on the built-in pod network.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub network_policy: bool,
+    /// With `false`, the node neither enforces NetworkPolicies nor refuses them. Defaults to true.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub network_policy: Option<bool>,
     /// The CPU and memory that the node offers to pods.
     #[serde(default, skip_serializing_if = "NodeResources::is_host")]
     pub node_resources: NodeResources,
@@ -90,6 +90,11 @@ pub struct KubernetesSpec {
 }
 
 impl KubernetesSpec {
+    /// Returns whether the node filters its pods' traffic. Only the built-in pod network does.
+    pub fn enforces_network_policies(&self) -> bool {
+        self.pod_network == PodNetwork::Bridge && self.network_policy != Some(false)
+    }
+
     /// Returns the addresses that the Service `kubernetes` can have: the first one of each service CIDR.
     pub fn api_service_addresses(&self) -> Vec<IpAddr> {
         // For IPv6, the hosts include the network's own address.
@@ -105,7 +110,7 @@ impl KubernetesSpec {
         let authenticates = (has("oidc-") || has("anonymous-auth")) && !has("authentication-config");
         let authorizes = has("authorization-config") && !has("authorization-mode");
         let settings = [
-            (self.network_policy, "`kubernetes.network_policy`"),
+            (self.network_policy.is_some(), "`kubernetes.network_policy`"),
             (!self.node_resources.is_host(), "`kubernetes.node_resources`"),
             (authenticates, "the API server's `oidc-*` and `anonymous-auth` arguments"),
             (authorizes, "the API server's `authorization-config` argument"),

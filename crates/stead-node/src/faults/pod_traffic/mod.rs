@@ -1,5 +1,5 @@
-//! Drops or impairs the traffic of pods. Everything happens inside a pod's network namespace, so it works with any
-//! network plugin, and disappears with the pod.
+//! Drops or impairs the traffic of pods. This happens inside a pod's network namespace, so it works with any
+//! network plugin, and disappears with the pod. A partition also needs rules on the nodes ([`separation`]).
 //!
 //! ```text
 //! pod's sockets ── stead-pod ══ userspace netem ══ stead-net ── eth0 ── node
@@ -9,6 +9,9 @@
 
 mod ruleset;
 mod sandbox;
+mod separation;
+
+pub(super) use separation::{Separations, masquerade_addresses};
 
 use super::{FaultError, Task};
 use crate::{chain, handle::Handle};
@@ -66,7 +69,7 @@ impl PodTraffic {
         self.0.retain(|_, watched| !watched.follower.0.is_finished());
         let mut ended: Vec<Process> = self.0.keys().cloned().collect();
         let mut has_pod = false;
-        for PodRule { pod, effect } in rules {
+        for PodRule { pod, effect, .. } in rules {
             let failed = |error| FaultError::Traffic(pod.clone(), error);
             ended.retain(|other| *other != pod);
             let is_running = Sandbox::find(&pod).await.map_err(failed)?.is_some();

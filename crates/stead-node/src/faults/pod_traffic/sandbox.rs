@@ -36,7 +36,7 @@ use stead_os::{Program, tap};
 use stead_switch::netem::UserspaceNetem;
 
 /// `ip` and `nft` normally take only milliseconds.
-const TIMEOUT: Duration = Duration::from_secs(20);
+pub(super) const TIMEOUT: Duration = Duration::from_secs(20);
 /// The reverse path filter drops everything on an interface without an address. Programs ignore a loopback address.
 const TAP_ADDRESS: &str = "127.255.255.254/32";
 

@@ -8,6 +8,7 @@ use std::{
     collections::{BTreeMap, BTreeSet},
     fs,
     net::{IpAddr, TcpListener},
+    os::unix::process::CommandExt as _,
     process::Command,
     sync::atomic::{AtomicBool, Ordering},
     thread,
@@ -18,6 +19,7 @@ use stead_testkit::{needs::repetitions, parts::Parts, random::Random, stead_test
 
 /// The services that run on a worker.
 const WORKERS: [&str; 3] = ["containerd", "kube-proxy", "kubelet"];
+const NOBODY: u32 = 65534;
 /// Longer than any certificate is valid.
 const TWO_YEARS: Duration = Duration::from_secs(2 * 365 * 24 * 3600);
 
@@ -92,6 +94,16 @@ fn a_cluster_under_faults() {
         kube.ok(&[&pod[..], &[&format!("--image={image}")]].concat());
         kube.ok(&["wait", "--for=condition=Ready", "pod/pushed", "--timeout=120s"]);
         kube.ok(&["delete", "pod", "pushed", "--now"]);
+    });
+    parts.run("another user cannot use the registry", || {
+        let script =
+            format!("exec 3<>/dev/tcp/127.0.0.1/{port}; printf 'GET /v2/ HTTP/1.0\\r\\n\\r\\n' >&3; cat <&3");
+        for (uid, status) in [(0, " 200 OK"), (NOBODY, " 403 Forbidden")] {
+            let mut client = Command::new("bash");
+            let answer =
+                decode_output(client.args(["-c", &script]).uid(uid).current_dir("/").output().unwrap());
+            assert!(answer.stdout.contains(status), "{uid}: {answer:?}");
+        }
     });
     parts.run("DNS runs on two nodes", || {
         eventually("the DNS replicas are on different nodes", || {

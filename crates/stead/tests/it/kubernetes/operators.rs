@@ -73,6 +73,27 @@ fn pods_have_faults_and_return_after_resets_and_losses() {
         heal();
         assert!(works("a", reach_service));
     });
+    parts.run("a partition holds through the NodePort of every node and through a load balancer", || {
+        kube.ok(&["expose", "pod", "b", "--name", "outside", "--type", "LoadBalancer", "--port", "8080"]);
+        eventually("the load balancer's address", || !kube.addresses("outside").is_empty());
+        let get =
+            |object: &str, path: &str| kube.ok(&["get", object, "--output", &format!("jsonpath={{{path}}}")]);
+        let port = get("service/outside", ".spec.ports[0].nodePort");
+        let nodes = get("nodes", ".items[*].status.addresses[0].address");
+        let servers = nodes.split(' ').map(|node| format!("{node}:{port}"));
+        let servers = Vec::from_iter(servers.chain([format!("{}:8080", kube.addresses("outside")[0])]));
+        let reached =
+            |pod| servers.iter().filter(|server| works(pod, &format!("wget -T 2 -q -O - {server}"))).count();
+        eventually("all four ways work", || reached("a") == 4);
+        fault("--pod a --down --peer-pod b");
+        assert_eq!(reached("a"), 0);
+        eventually("another pod is not affected", || reached("c") == 4);
+        // node3 has neither pod, and misses the end of the fault.
+        fault("node3 --pause");
+        w.ok(&["heal", CLUSTER, "--pod", "a"]);
+        heal();
+        eventually("all four ways work again", || reached("a") == 4);
+    });
     parts.run("a partition follows pods to their new addresses", || {
         let address = |pod| {
             in_pod(pod, "ip -4 -o address show eth0").stdout.split_whitespace().nth(3).map(str::to_owned)
@@ -112,6 +133,14 @@ fn pods_have_faults_and_return_after_resets_and_losses() {
     parts.run("a missing peer is refused, and leaves no fault", || {
         assert_eq!(w.stead(&["fault", CLUSTER, "--pod", "a", "--down", "--peer-pod", "none"]).code, 2);
         assert!(!w.ok(&["status", CLUSTER, "--json"]).contains("pod-traffic"));
+    });
+    parts.run("a partition ends on all nodes when the node of one pod boots", || {
+        fault("--pod a --down --peer-pod b");
+        w.ok(&["node", "reset", CLUSTER, "node2"]);
+        let has_rules =
+            |node| w.exec(CLUSTER, node, &["nft", "list", "tables"]).contains("stead-separations");
+        eventually("no node separates the pods", || !has_rules("node1") && !has_rules("node3"));
+        eventually("the Service", || works("a", reach_service));
     });
     kube.ok(&["delete", "pods", "--all"]);
 

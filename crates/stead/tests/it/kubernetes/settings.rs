@@ -1,6 +1,6 @@
 //! Observes the effect of the settings under `kubernetes`, and what a cluster has in common with one from kubeadm.
 
-use super::{IMAGE, client::Kube};
+use super::{DATA, IMAGE, client::Kube};
 use crate::common::{World, eventually};
 use serde_json::{Value, json};
 use std::{fs, net::IpAddr};
@@ -22,7 +22,6 @@ kubernetes:
   load_balancer_cidrs: [10.88.0.100/32, 'fd88::100/128']
   api_names: [api.example.test]
   manifests: [pods.yaml]
-  network_policy: true
   feature_gates: {ContextualLogging: false}
   labels: {site: lab}
   nodes:
@@ -245,6 +244,8 @@ fn network_policies(w: &World, kube: &Kube) {
     };
     apply(&[ingress("far", json!("http"))]);
     eventually("only the pod on the other node is allowed", || counts() == [0, 2]);
+    let through_service = ["http://web.default.svc.cluster.local/".to_owned()];
+    assert_eq!(["near", "far"].map(|from| reachable(kube, from, &through_service)), [0, 1]);
     apply(&[ingress("near", json!(8080))]);
     eventually("only the pod on the same node is allowed", || counts() == [2, 0]);
     // The usual egress policy allows DNS by its port, and a Service by its pods.
@@ -256,7 +257,7 @@ fn network_policies(w: &World, kube: &Kube) {
     )]);
     let far = urls(kube, "far", 8080);
     eventually("other destinations are blocked", || reachable(kube, "near", &far) == 0);
-    assert_eq!(reachable(kube, "near", &["http://web.default.svc.cluster.local/".to_owned()]), 1);
+    assert_eq!(reachable(kube, "near", &through_service), 1);
     // A new pod is isolated from its first packet, and has its permitted connections before its address is published.
     let mut new = pod("new", "node2");
     new["metadata"]["labels"] = json!({ "app": "near", "new": "yes" });
@@ -277,7 +278,7 @@ fn with_services(w: &World, name: &'static str, settings: &str, more: impl FnOnc
         "pods.yaml",
         &[pod("web", "node2"), pod("near", "node2"), pod("far", "node1"), service("web")],
     );
-    let section = format!("kubernetes: {{manifests: [pods.yaml], network_policy: true, {settings}}}");
+    let section = format!("kubernetes: {{manifests: [pods.yaml], {settings}}}");
     let yaml = format!(
         "name: {name}\nimage: {IMAGE}\nnodes: 2\nmachine: {{backend: namespace}}\noverlays: [./overlay]\n"
     );
@@ -315,6 +316,36 @@ fn iptables_mode_with_structured_authorization() {
         let status = &kube.json(&["get", "node", "node2"])["status"];
         assert_eq!(status["allocatable"]["cpu"], status["capacity"]["cpu"]);
     });
+}
+
+#[stead_test(engine, uses(Kubernetes), long)]
+fn policies_that_a_plugin_would_ignore_are_refused() {
+    const NAME: &str = "t-kignored";
+    let w = World::new(&[IMAGE]);
+    let up = |settings: &str| {
+        let yaml = format!(
+            "name: {NAME}\nimage: {IMAGE}\nnodes: 1\n{DATA}\nkubernetes: {{cni: none, {settings}}}\n"
+        );
+        w.ok(&["up", &w.file(NAME, &yaml)]);
+    };
+    up("");
+    let kube = Kube::new(&w, NAME);
+    let deny_all =
+        |name: &str| write_objects(&w, "policy.yaml", &[policy(name, json!({ "podSelector": {} }))]);
+    let try_another = || kube.run(&["create", "--dry-run=server", "-f", &deny_all("late")]);
+    let is_reported =
+        || w.stead(&["status", NAME, "--json"]).stdout.contains("the cluster has NetworkPolicies");
+    kube.ok(&["create", "-f", &deny_all("early")]);
+    let ipam = json!({ "type": "host-local", "subnet": "10.244.0.0/24" });
+    let plugin =
+        json!({ "cniVersion": "1.0.0", "name": "own", "plugins": [{ "type": "ptp", "ipam": ipam }] });
+    let install = "mkdir -p /etc/cni/net.d && echo \"$0\" >/etc/cni/net.d/10-own.conflist";
+    w.exec(NAME, "node1", &["sh", "-c", install, &plugin.to_string()]);
+    eventually("a new policy is refused", || try_another().stderr.contains("network_policy: false"));
+    eventually("the earlier policy is reported", is_reported);
+    up("network_policy: false");
+    eventually("policies are accepted on request", || try_another().code == 0 && !is_reported());
+    w.down(NAME);
 }
 
 #[stead_test(engine, uses(Kubernetes), long)]

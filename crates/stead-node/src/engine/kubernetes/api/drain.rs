@@ -5,7 +5,7 @@ use super::{
     objects::{Lease, LeaseSpec, NodeSelectorTerm, PersistentVolume, Pod},
 };
 use serde_json::{Value, json};
-use std::{collections::BTreeSet, time::Duration};
+use std::{collections::BTreeSet, path::Path, time::Duration};
 use stead_model::NodeName;
 use stead_os::poll::Poller;
 use tokio::time::{Instant, sleep};
@@ -22,6 +22,21 @@ const LEADER_SETTLE_TIME: Duration = Duration::from_secs(3);
 
 /// The longest termination grace period that a drain waits for. Clients allow for it in their timeout.
 const MAX_GRACE_PERIOD: Duration = Duration::from_secs(3600);
+
+/// Host paths through which pods use the node itself. They hold no data of a workload.
+const SYSTEM_PATHS: [&str; 11] = [
+    "/dev",
+    "/etc",
+    "/lib",
+    "/opt/cni",
+    "/proc",
+    "/run",
+    "/sys",
+    "/usr",
+    "/var/lib/kubelet",
+    "/var/log",
+    "/var/run",
+];
 
 /// A node could not be drained.
 #[derive(Debug, thiserror::Error)]
@@ -67,8 +82,8 @@ pub async fn pods_on(api: &ApiClient, node: &NodeName) -> Result<Vec<Pod>, ApiEr
     api.list(&format!("/api/v1/pods?fieldSelector=spec.nodeName={node}")).await
 }
 
-/// Lists what would be lost if a node were removed: PersistentVolumeClaims whose volume exists only on that node, and
-/// pods without a controller.
+/// Lists what would be lost if a node were removed: PersistentVolumeClaims whose volume exists only on that node, the
+/// host paths of pods that would continue elsewhere, and pods without a controller.
 pub async fn node_local_data(api: &ApiClient, node: &NodeName) -> Result<Vec<String>, ApiError> {
     let volumes = api.list("/api/v1/persistentvolumes").await?;
     let pods = pods_on(api, node).await?;
@@ -101,7 +116,14 @@ fn lost_with(node: &NodeName, volumes: &[PersistentVolume], pods: &[Pod]) -> Vec
         (is_local || is_used_here).then(|| format!("volume of {}/{}", claim.namespace, claim.name))
     });
     let unmanaged = pods.iter().filter(|pod| should_evict(pod, false) && !should_evict(pod, true));
+    let host_paths = pods.iter().filter(|pod| should_evict(pod, true)).flat_map(|pod| {
+        let paths = pod.spec.volumes.iter().filter_map(|volume| Some(&volume.host_path.as_ref()?.path));
+        let data = paths
+            .filter(|path| *path != "/" && !SYSTEM_PATHS.iter().any(|it| Path::new(path).starts_with(it)));
+        data.map(|path| format!("hostPath {path} of pod {}/{}", pod.metadata.namespace, pod.metadata.name))
+    });
     claims
+        .chain(host_paths)
         .chain(unmanaged.map(|pod| format!("pod {}/{}", pod.metadata.namespace, pod.metadata.name)))
         .collect()
 }
@@ -258,6 +280,19 @@ mod tests {
         assert!(!deletes_empty_dir(&decode(&user)));
         user["spec"]["volumes"] = json!([{ "emptyDir": {} }]);
         assert!(deletes_empty_dir(&decode(&user)));
+    }
+
+    #[test]
+    fn host_paths_with_data_are_listed() {
+        let lost = |owner: &str| {
+            let volumes =
+                ["/", "/dev/net/tun", "/library"].map(|path| json!({ "hostPath": { "path": path } }));
+            let metadata = json!({ "namespace": "a", "name": "db", "ownerReferences": [{ "kind": owner }] });
+            let pod = decode(&json!({ "metadata": metadata, "spec": { "volumes": volumes } }));
+            lost_with(&NodeName::new("node3").unwrap(), &[], &[pod])
+        };
+        assert_eq!(lost("StatefulSet"), ["hostPath /library of pod a/db"]);
+        assert!(lost("DaemonSet").is_empty());
     }
 
     #[test]

@@ -19,6 +19,7 @@ use crate::{
         },
         config::{components, credentials},
         error::{KubernetesError, api as failed},
+        network::policies_are_hidden,
         paths,
     },
     handle::Handle,
@@ -221,7 +222,7 @@ pub async fn serve(handle: Handle, services: Supervisor) {
         api_address: None,
         pod_network: PodNetwork::Bridge,
         proxy: ProxyMode::Nftables,
-        network_policy: false,
+        network_policy: None,
         node_resources: Default::default(),
         labels: Default::default(),
         taints: Vec::new(),
@@ -425,7 +426,10 @@ impl Member {
             return Err((config.into(), io::ErrorKind::NotFound.into()).into());
         }
         // A host name implies an external load balancer, so this is not a Stead-style cluster.
-        let Some(server) = server(&self.kubeconfig("kubelet.conf").await?) else { return Ok(()) };
+        let Some(server) = server(&self.kubeconfig("kubelet.conf").await?) else {
+            self.release_all_pods().await;
+            return Ok(());
+        };
         self.control_planes.send_replace(vec![server]);
         let api = ApiClient::new(server, credentials::kubelet);
         let stored = api.get("/api/v1/namespaces/kube-system/configmaps/kubeadm-config").await;
@@ -433,6 +437,7 @@ impl Member {
         let stored = stored.data.get("ClusterConfiguration").map_or("", String::as_str);
         let learned = cluster_settings(self.read_yaml(stored).await?.first().unwrap_or(&Value::Null));
         if !learned.own_proxy {
+            self.release_all_pods().await;
             return Ok(());
         }
         let settings = KubernetesSpec {
@@ -441,16 +446,25 @@ impl Member {
             ..self.spec.clone()
         };
         let me = Arc::new(Self { spec: settings, ..Self::clone(self) });
-        if Path::new(&format!("{}/kube-apiserver.yaml", paths::STATIC_PODS)).exists() {
+        let is_control_plane = Path::new(&format!("{}/kube-apiserver.yaml", paths::STATIC_PODS)).exists();
+        if is_control_plane {
             // On a control plane, run the CSR approver, because nothing else approves the nodes' certificate requests.
             let administrator = self.kubeconfig("admin.conf").await?;
             self.write_files(credentials::admin_from_kubeconfig(&administrator)).await?;
             let (me, api) = (Arc::clone(&me), ApiClient::new(server, credentials::admin));
+            me.sync_network_policy_access(&api).await;
             self.spawn_task(async move { me.run_csr_approver(api).await });
         }
         me.renew_proxy().await?;
         me.write_files(vec![credentials::proxy_config(), me.context(false).proxy_file()]).await?;
         me.add_services(me.context(false).proxy().into_iter().collect());
+        // A cluster that does not enforce NetworkPolicies does not let its nodes read them.
+        let viewer = ApiClient::new(server, credentials::viewer);
+        if me.spec.enforces_network_policies() && (is_control_plane || !policies_are_hidden(&viewer).await) {
+            me.isolate_all_pods().await;
+        } else {
+            me.release_all_pods().await;
+        }
         me.start_node_controllers();
         self.handle.event(EventKind::Engine, "kubernetes: joined the pod network");
         Ok(())

@@ -6,3 +6,5 @@ mod dns_port;
 pub mod load_balancer;
 mod network_policy;
 pub mod pod_network;
+
+pub use network_policy::policies_are_hidden;

@@ -186,8 +186,12 @@ pub async fn load_rules(path: &str, text: &str, reaper: &Reaper) -> Result<(), P
 /// NotReady and only checks again after ten seconds. [`PodNetworkState::apply`] updates the file if the CIDRs have
 /// changed.
 pub fn previous_cni_file(context: &Context<'_>) -> Option<ConfigFile> {
-    let ranges: Vec<IpNet> = serde_json::from_slice(&fs::read(paths::POD_RANGES).ok()?).ok()?;
-    context.pod_network_file(&ranges, host_setup::has_br_netfilter())
+    context.pod_network_file(&previous_ranges()?, host_setup::has_br_netfilter())
+}
+
+/// Returns the pod CIDRs that this node last had.
+pub fn previous_ranges() -> Option<Vec<IpNet>> {
+    serde_json::from_slice(&fs::read(paths::POD_RANGES).ok()?).ok()
 }
 
 /// Adds or removes the firewall rule that rejects remote connections to this node's API server.

@@ -58,7 +58,7 @@ impl Member {
         if self.spec.node_resources == NodeResources::Machine {
             self.limit_resources().await;
         }
-        if self.spec.network_policy {
+        if self.spec.enforces_network_policies() {
             self.isolate_all_pods().await;
         }
     }
@@ -137,14 +137,15 @@ impl Member {
             let me = Arc::clone(self);
             self.spawn_task(async move { me.report_unknown_settings(component).await });
         }
-        if self.spec.network_policy {
+        if self.spec.enforces_network_policies() {
             let me = Arc::clone(self);
             self.spawn_task(async move { me.enforce_network_policies(nodes).await });
         }
         if self.spec.control_plane {
             let me = Arc::clone(self);
             self.spawn_task(async move {
-                tokio::join!(me.sync_network_policy_access(), me.migrate_dns_port());
+                let access = me.sync_network_policy_access(&me.administrator);
+                tokio::join!(access, me.refuse_ignored_policies(), me.migrate_dns_port());
             });
         }
     }

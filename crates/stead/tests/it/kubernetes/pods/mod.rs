@@ -3,6 +3,7 @@
 
 mod block;
 mod faults;
+mod policy;
 
 use super::{DATA, IMAGE, client::Kube};
 use crate::common::{CommandOutput, World, decode_output, helm};

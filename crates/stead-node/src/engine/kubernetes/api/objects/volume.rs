@@ -7,7 +7,13 @@ use serde::{Deserialize, de::IgnoredAny};
 #[serde(rename_all = "camelCase")]
 pub struct Volume {
     pub empty_dir: Option<IgnoredAny>,
+    pub host_path: Option<HostPathVolumeSource>,
     pub persistent_volume_claim: Option<PersistentVolumeClaimVolumeSource>,
+}
+
+#[derive(Debug, Clone, Default, PartialEq, Deserialize)]
+pub struct HostPathVolumeSource {
+    pub path: String,
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Deserialize)]

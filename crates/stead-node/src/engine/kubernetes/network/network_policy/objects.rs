@@ -170,6 +170,10 @@ pub struct Policy {
 }
 
 impl Policy {
+    pub fn selects(&self, pod: &Pod) -> bool {
+        pod.namespace == self.namespace && self.pods.matches(&pod.labels)
+    }
+
     /// Reads a policy from the API server, which always fills in `policyTypes`.
     pub fn new(object: &NetworkPolicy) -> Self {
         let NetworkPolicy { metadata, spec } = object;

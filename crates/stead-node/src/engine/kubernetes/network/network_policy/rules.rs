@@ -24,7 +24,11 @@ const PREAMBLE: [&str; 4] = [
 /// Marks the node's own packets. A `fib` match would need modules that some kernels lack. The kernel clears the mark of a
 /// packet that enters or leaves a pod, and neither kube-proxy nor portmap uses this bit.
 const MARK_OWN_PACKETS: [&str; 2] =
-    ["type filter hook output priority filter;", "meta mark set meta mark | 0x1000"];
+    ["type filter hook output priority filter;", "meta mark & 0x800 == 0 meta mark set meta mark | 0x1000"];
+/// IPVS takes a Service's packets from the input hook and passes them to the output hook, although they are not the
+/// node's own.
+const MARK_RECEIVED_PACKETS: [&str; 2] =
+    ["type filter hook input priority filter;", "meta mark set meta mark | 0x800"];
 const FAMILIES: [&str; 2] = ["ip", "ip6"];
 
 fn family(address: &IpAddr) -> &'static str {
@@ -67,9 +71,31 @@ fn chain(name: &str, rules: impl IntoIterator<Item = String>) -> String {
 
 /// Returns a script that atomically replaces the table with one that has these chains.
 fn table(chains: &str) -> String {
-    let own =
-        if chains.is_empty() { String::new() } else { chain("own", MARK_OWN_PACKETS.map(str::to_owned)) };
-    format!("table {TABLE}\ndelete table {TABLE}\ntable {TABLE} {{\n{own}{chains}}}\n")
+    format!("table {TABLE}\ndelete table {TABLE}\ntable {TABLE} {{\n{chains}}}\n")
+}
+
+/// Like [`table`], with the chains that set the marks for [`PREAMBLE`].
+fn marking_table(chains: &str) -> String {
+    let received = chain("received", MARK_RECEIVED_PACKETS.map(str::to_owned));
+    table(&(received + &chain("own", MARK_OWN_PACKETS.map(str::to_owned)) + chains))
+}
+
+pub fn allow_all() -> String {
+    table("")
+}
+
+/// Returns rules that drop all forwarded packets of the pods in `ranges`, except those of `free`. They need no connection
+/// tracking, so they load on a kernel that rejects the others.
+pub fn block_except(ranges: &[IpNet], free: &[&Pod]) -> String {
+    let drops = ranges.iter().flat_map(|range| {
+        let of = family(&range.addr());
+        ["saddr", "daddr"].map(|field| {
+            let except = address_match(of, &format!("{field} !="), free.iter().copied()).unwrap_or_default();
+            format!("{of} {field} {range} {except}drop")
+        })
+    });
+    let hook = "type filter hook forward priority filter;".to_owned();
+    table(&chain("blocked", [hook].into_iter().chain(drops)))
 }
 
 /// Returns the expression that matches the pods' addresses of one family, or `None` if they have none.
@@ -85,7 +111,9 @@ fn drop_ranges(direction: Direction, ranges: &[IpNet]) -> impl Iterator<Item = S
 
 /// Returns the rules that block new connections from and to all pods in `ranges`.
 pub fn deny_all(ranges: &[IpNet]) -> String {
-    table(&Direction::ALL.map(|direction| direction.base_chain(drop_ranges(direction, ranges))).concat())
+    marking_table(
+        &Direction::ALL.map(|direction| direction.base_chain(drop_ranges(direction, ranges))).concat(),
+    )
 }
 
 /// The objects that the rules depend on.
@@ -99,11 +127,15 @@ pub struct Cluster<'a> {
 impl Cluster<'_> {
     /// Returns the rules for `node`, whose pod CIDRs are `own`.
     pub fn rules(&self, node: &str, own: &[IpNet]) -> String {
-        if self.policies.is_empty() {
-            return table("");
-        }
         let local: Vec<&Pod> = self.pods.iter().filter(|pod| pod.node == node).collect();
-        table(&Direction::ALL.map(|direction| self.chains(direction, &local, own)).concat())
+        marking_table(&Direction::ALL.map(|direction| self.chains(direction, &local, own)).concat())
+    }
+
+    /// Returns the fallback for [`Self::rules`], which cuts off every pod that a policy selects.
+    pub fn block_selected(&self, node: &str, own: &[IpNet]) -> String {
+        let is_free =
+            |pod: &&Pod| pod.node == node && !self.policies.iter().any(|policy| policy.selects(pod));
+        block_except(own, &Vec::from_iter(self.pods.iter().filter(is_free)))
     }
 
     fn chains(&self, direction: Direction, local: &[&Pod], own: &[IpNet]) -> String {
@@ -113,8 +145,7 @@ impl Cluster<'_> {
         let mut jumps: BTreeMap<usize, Vec<String>> = BTreeMap::new();
         for (n, policy) in self.policies.iter().enumerate() {
             let Some(rules) = direction.rules(policy) else { continue };
-            let selects = |pod: &Pod| pod.namespace == policy.namespace && policy.pods.matches(&pod.labels);
-            let selected: Vec<usize> = (0..local.len()).filter(|at| selects(local[*at])).collect();
+            let selected: Vec<usize> = (0..local.len()).filter(|at| policy.selects(local[*at])).collect();
             if selected.is_empty() {
                 continue;
             }
@@ -241,7 +272,8 @@ mod tests {
         ["10.244.1.0/24", "fd00:1::/64"].map(|range| range.parse().unwrap()).into()
     }
 
-    fn rules(specs: &[Value]) -> String {
+    /// Returns the rules and their fallback.
+    fn rules(specs: &[Value]) -> [String; 2] {
         let pod = |namespace: &str, app: &str, node: u32, n: u32, port: u16| {
             Pod::new(&decode(&json!({
                 "metadata": { "namespace": namespace, "name": format!("{app}{n}"), "labels": { "app": app } },
@@ -262,15 +294,16 @@ mod tests {
             Policy::new(&decode(&json!({ "metadata": { "namespace": "a", "name": "p" }, "spec": spec })))
         };
         let policies: Vec<Policy> = specs.iter().map(policy).collect();
-        Cluster { policies: &policies, pods: &pods.map(Option::unwrap), namespaces: &namespaces }
-            .rules("node1", &ranges())
+        let cluster =
+            Cluster { policies: &policies, pods: &pods.map(Option::unwrap), namespaces: &namespaces };
+        [cluster.rules("node1", &ranges()), cluster.block_selected("node1", &ranges())]
     }
 
     /// Policies that use every kind of peer and port.
     fn example() -> String {
         let [web, db] = ["web", "db"].map(|app| json!({ "matchLabels": { "app": app } }));
         let team = json!({ "matchLabels": { "team": "b" } });
-        rules(&[
+        let [rules, _] = rules(&[
             json!({ "podSelector": web, "policyTypes": ["Ingress"], "ingress": [
                 { "from": [{ "podSelector": db }], "ports": [{ "port": "http" }] },
                 { "from": [{ "ipBlock": { "cidr": "0.0.0.0/0", "except": ["10.0.0.0/8", "10.1.0.0/16"] } }] },
@@ -280,20 +313,35 @@ mod tests {
                 { "ports": [{ "protocol": "UDP", "port": 53 }, { "protocol": "SCTP" }, { "port": 100, "endPort": 200 }] },
                 { "to": [{ "namespaceSelector": team, "podSelector": web }], "ports": [{ "port": "http" }] },
             ] }),
-        ])
+        ]);
+        rules
+    }
+
+    fn fallback_for_web() -> String {
+        let [_, fallback] = rules(&[
+            json!({ "podSelector": { "matchLabels": { "app": "web" } }, "policyTypes": ["Ingress"] }),
+        ]);
+        fallback
+    }
+
+    #[test]
+    fn the_fallback_spares_only_pods_without_a_policy() {
+        let text = fallback_for_web();
+        assert!(text.contains("ip daddr 10.244.1.0/24 ip daddr != { 10.244.1.4 } drop"), "{text}");
+        assert!(text.contains("ip6 saddr fd00:1::/64 ip6 saddr != { fd00:1::4 } drop"), "{text}");
     }
 
     #[test]
     fn policies_become_chains() {
         insta::assert_snapshot!(example());
-        assert!(!rules(&[]).contains("chain"), "without policies, nothing is filtered");
     }
 
     #[stead_test(files, programs("nft", "unshare"))]
     fn nft_accepts_the_rules() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("rules.nft");
-        std::fs::write(&path, [deny_all(&ranges()), example(), rules(&[])].concat()).unwrap();
+        std::fs::write(&path, [deny_all(&ranges()), example(), fallback_for_web(), allow_all()].concat())
+            .unwrap();
         let mut nft = Command::new("unshare");
         let done = nft.args(["--user", "--map-root-user", "--net", "nft", "-f"]).arg(&path).output().unwrap();
         let stderr = String::from_utf8_lossy(&done.stderr);
