@@ -72,7 +72,9 @@ pub fn compose_file(data: &[u8]) {
     let image =
         compose::NodeImage { name: "image".parse().expect("a valid name"), settings: Default::default() };
     let images = project.services.iter().map(|service| (service.name.clone(), image.clone())).collect();
-    if let Ok(spec) = project.cluster(&images) {
+    for purpose in [compose::Purpose::Up, compose::Purpose::Test] {
+        let storage = compose::Storage { purpose, volumes: "/volumes".as_ref() };
+        let Ok(spec) = project.cluster(&images, storage) else { continue };
         spec.check().expect("the converted file is valid");
         assert!(project.probes(&images).iter().all(|probe| spec.entry(&probe.node).is_some()));
     }

@@ -20,12 +20,15 @@ mod machines;
 pub mod node;
 pub mod parameters;
 mod recipe_file;
+pub mod redaction;
 pub mod text;
 mod unused;
 mod values;
 
 pub use engines::{container_runtime, engine, instance, kubeadm, kubernetes, preseed, pressure, sysctl};
-pub use images::{drivers, go, kernel_source, linuxkit, manifest, oci, program, programs, recipe};
+pub use images::{
+    drivers, go, kernel_source, linuxkit, manifest, oci, privileges, program, programs, recipe,
+};
 pub use machines::{apparmor, machine, metal, pod};
 pub use values::{http_proxy, mounts, names, rate_limit};
 

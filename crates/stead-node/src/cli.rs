@@ -26,7 +26,8 @@ use stead_model::{
 
 const USAGE: &str =
     "usage: stead-node check FILE | namespace FILE | run | connect ADDRESS:PORT | --version | --revision
-       stead-node as|main USER DIRECTORY [--group=GROUP]... [--limit=RESOURCE:SOFT:HARD]... -- PROGRAM [ARGUMENT]...
+       stead-node as|main USER DIRECTORY [--group=GROUP]... [--limit=RESOURCE:SOFT:HARD]...
+                  [--capabilities=HEX] [--seccomp] [--no-new-privileges] -- PROGRAM [ARGUMENT]...
        stead-node slots | install BYTES DIGEST < IMAGE
 Run as PID 1 without a command, it is the init process of a VM or a system container.";
 

@@ -23,6 +23,7 @@ pub mod qcow2;
 #[cfg(feature = "qmp")]
 pub mod qmp;
 pub mod route;
+pub mod separate_opens;
 mod tail;
 pub mod tap;
 pub mod tcp_table;

@@ -21,6 +21,12 @@ pub(crate) const BUNDLE: &str = "support.tar.gz";
 
 const RUN_FILES: [&str; 4] = [HISTORY, EDN, LOG, BUNDLE];
 const TRIAL_PREFIX: &str = "trial-";
+/// The files of a whole test. The verdict comes last.
+const TEST_FILES: [&str; 4] = [PAGE, SMALLEST, JUNIT, JSON];
+/// The results of an earlier test that did not pass are in a directory with this name and a number.
+const EARLIER_PREFIX: &str = "earlier-";
+/// That directory while it is being filled.
+const EARLIER_PARTIAL: &str = ".earlier";
 
 /// The directory with the files of one run.
 #[derive(Debug, Clone, Copy)]
@@ -61,14 +67,54 @@ impl OutputDir {
         Ok(Self { path: path.canonicalize().map_err(unusable)?, _lock: lock })
     }
 
-    /// Removes the files that an earlier test wrote, and no others.
-    pub(crate) fn clear(&self) -> Result<(), ScenarioError> {
-        remove_files(&self.path, [PAGE, SMALLEST, JSON, JUNIT]).map_err(|source| self.failed(source))?;
-        self.remove_runs(|name| {
-            name.starts_with("seed-")
-                || name.starts_with(TRIAL_PREFIX)
-                || ["smallest", "setup", "survey"].contains(&name)
-        })
+    /// Makes room for a new test. Removes the files of the last one if it has passed, and otherwise moves them to the
+    /// directory that this returns.
+    pub(crate) fn clear(&self) -> Result<Option<PathBuf>, ScenarioError> {
+        self.remove_trials()?;
+        if self.has_evidence().map_err(|source| self.failed(source))? {
+            return self.set_aside().map(Some).map_err(|source| self.failed(source));
+        }
+        // Without the verdict, the runs of a test that has passed would be kept.
+        self.remove_runs(is_run)?;
+        remove_files(&self.path, TEST_FILES).map_err(|source| self.failed(source))?;
+        Ok(None)
+    }
+
+    /// A test without a readable report was killed, and its runs may have failed.
+    fn has_evidence(&self) -> io::Result<bool> {
+        let report = fs::read(self.path.join(JSON)).unwrap_or_default();
+        let report: serde_json::Value = serde_json::from_slice(&report).unwrap_or_default();
+        let has_files = |run: &PathBuf| RUN_FILES.iter().any(|name| run.join(name).exists());
+        Ok(self.path.join(EARLIER_PARTIAL).exists()
+            || report["verdict"] == "failed"
+            || (report["verdict"] != "passed" && self.runs()?.iter().any(has_files)))
+    }
+
+    fn runs(&self) -> io::Result<Vec<PathBuf>> {
+        let entries = fs::read_dir(&self.path)?.collect::<io::Result<Vec<_>>>()?;
+        let runs = entries.iter().filter(|entry| is_run(&entry.file_name().to_string_lossy()));
+        Ok(runs.map(fs::DirEntry::path).filter(|path| path.is_dir()).collect())
+    }
+
+    /// A kill at any point leaves every file in one of the two places, and the next test continues.
+    fn set_aside(&self) -> io::Result<PathBuf> {
+        let partial = self.path.join(EARLIER_PARTIAL);
+        fs::create_dir_all(&partial)?;
+        if let Some(text) =
+            fs::read_to_string(self.path.join(SMALLEST)).ok().as_deref().and_then(one_level_down)
+        {
+            replace_file(&partial.join(SMALLEST), &text)?;
+            fs::remove_file(self.path.join(SMALLEST))?;
+        }
+        for path in self.runs()?.into_iter().chain(TEST_FILES.map(|name| self.path.join(name))) {
+            stead_os::ignore_missing(fs::rename(&path, partial.join(path.file_name().unwrap_or_default())))?;
+        }
+        let names =
+            fs::read_dir(&self.path)?.flatten().filter_map(|entry| entry.file_name().into_string().ok());
+        let last = names.filter_map(|name| name.strip_prefix(EARLIER_PREFIX)?.parse::<u32>().ok()).max();
+        let kept = self.path.join(format!("{EARLIER_PREFIX}{}", u64::from(last.unwrap_or(0)) + 1));
+        fs::rename(partial, &kept)?;
+        Ok(kept)
     }
 
     pub(crate) fn remove_trials(&self) -> Result<(), ScenarioError> {
@@ -150,6 +196,18 @@ impl OutputDir {
     }
 }
 
+fn is_run(name: &str) -> bool {
+    name.starts_with("seed-") || ["smallest", "setup", "survey"].contains(&name)
+}
+
+/// Returns the text of a smallest scenario for a subdirectory, where it needs a longer path to its files.
+fn one_level_down(scenario: &str) -> Option<String> {
+    let (_, path) =
+        scenario.split_once("\ndirectory: ").or_else(|| scenario.split_once("\"directory\": "))?;
+    let at = scenario.len() - path.trim_start_matches(['"', '\'']).len();
+    (!scenario[at..].starts_with('/')).then(|| format!("{}../{}", &scenario[..at], &scenario[at..]))
+}
+
 fn remove_files(directory: &Path, names: [&str; 4]) -> io::Result<()> {
     for name in names {
         stead_os::ignore_missing(fs::remove_file(directory.join(name)))?;
@@ -192,8 +250,30 @@ mod tests {
         assert!(matches!(OutputDir::open(dir.path()), Err(ScenarioError::ForeignDirectory(_))));
         let files = [PAGE, "seed-1/history.jsonl", "seed-2/notes", "notes"];
         files.iter().for_each(|name| output.write(name, "").unwrap());
-        output.clear().unwrap();
+        output.write(JSON, r#"{"verdict": "passed"}"#).unwrap();
+        assert_eq!(output.clear().unwrap(), None);
         assert_eq!(files.map(|name| path.join(name).exists()), [false, false, true, true]);
         assert_eq!(output.route_to(dir.path()), Path::new("../.."));
+    }
+
+    #[test]
+    fn the_results_of_each_test_that_did_not_pass_are_kept() {
+        let dir = tempfile::tempdir().unwrap();
+        let output = OutputDir::open(dir.path()).unwrap();
+        let reports = [r#"{"verdict": "failed"}"#, r#"{"verdict": "inconclusive"}"#, "{"];
+        for report in reports {
+            output.write(JSON, report).unwrap();
+            output.write_run(RunDir::Seed(1), HISTORY, report).unwrap();
+            output.write(SMALLEST, "# A comment.\ndirectory: ..\n").unwrap();
+            output.clear().unwrap();
+            assert_eq!(output.clear().unwrap(), None);
+        }
+        for (number, report) in (1..).zip(reports) {
+            let read =
+                |name| fs::read_to_string(dir.path().join(format!("earlier-{number}/{name}"))).unwrap();
+            assert_eq!([read(JSON), read("seed-1/history.jsonl")], [report; 2]);
+            assert!(read(SMALLEST).contains("directory: ../..\n"));
+        }
+        assert!(!dir.path().join("seed-1").exists());
     }
 }

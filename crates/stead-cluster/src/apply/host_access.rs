@@ -1,16 +1,21 @@
 //! Checks a cluster's mounts and host routes against this host, before anything is changed.
 
-use crate::{ClusterError, Host, Record, blocking::blocking, error::RequestError, plan::desired::Desired};
-use std::{fs, path::Path};
+use super::machines::volumes::unmoved;
+use crate::{
+    ClusterError, Host, Record, blocking::blocking, error::RequestError, plan::desired::Desired,
+    state::volumes,
+};
+use std::{fs, io, path::Path};
+use stead_model::node::Sharing;
 use stead_network::{NetworkError, host_routes};
 
 /// Checks the mounts and host routes, and replaces each mount's source with its real path.
 pub(crate) async fn resolve(host: &Host, record: &Record, desired: &mut Desired) -> Result<(), ClusterError> {
     check_mounts(host, record)?;
+    keep_unmoved_volumes(host, record)?;
     // Another spelling of the same path must not restart a node.
     for mount in desired.nodes.iter_mut().flat_map(|node| &mut node.machine.mounts) {
-        mount.source =
-            fs::canonicalize(&mount.source).map_err(ClusterError::file("resolve", &mount.source))?;
+        mount.source = stead_os::resolved(&mount.source);
     }
     let network = desired.network.clone();
     match blocking("inspect the host's routes", move || host_routes::check(&network)).await? {
@@ -23,23 +28,47 @@ pub(crate) async fn resolve(host: &Host, record: &Record, desired: &mut Desired)
     }
 }
 
+/// Fails if the cluster would lose a node whose disk has the only copy of a volume.
+fn keep_unmoved_volumes(host: &Host, record: &Record) -> Result<(), RequestError> {
+    let nodes = record.spec.node_names();
+    match unmoved(&host.layout(&record.spec.name)).into_iter().find(|node| !nodes.contains(node)) {
+        None => Ok(()),
+        Some(node) => Err(RequestError::Key {
+            key: "services".to_owned(),
+            reason: format!(
+                "an earlier release kept the volumes of {node} on its disk; apply the compose file once with that \
+                 service, which moves them, and remove the service afterwards"
+            ),
+        }),
+    }
+}
+
 pub fn check_mounts(host: &Host, record: &Record) -> Result<(), RequestError> {
-    for (key, source) in record.spec.mount_sources() {
-        check_source(host, &record.base_dir.join(source))
+    for ((key, source), mount) in record.spec.mount_sources().zip(&record.spec.mounts) {
+        let is_created = matches!(record.spec.sharing_of(mount), Some(Sharing::Bind | Sharing::Named));
+        check_source(host, &record.base_dir.join(source), is_created)
             .map_err(|reason| RequestError::Key { key, reason })?;
     }
     Ok(())
 }
 
-/// Returns the reason if `source` cannot be mounted.
-fn check_source(host: &Host, source: &Path) -> Result<(), String> {
+/// Returns the reason if `source` cannot be mounted. `is_created` says whether it may be missing until the node starts.
+fn check_source(host: &Host, source: &Path, is_created: bool) -> Result<(), String> {
     let shown = source.display();
-    let real = fs::canonicalize(source).map_err(|e| format!("cannot access {shown}: {e}"))?;
-    if !real.is_dir() && !real.is_file() {
+    let is_pending =
+        is_created && source.symlink_metadata().is_err_and(|e| e.kind() == io::ErrorKind::NotFound);
+    let real = match is_pending {
+        true => stead_os::resolved(source),
+        false => fs::canonicalize(source).map_err(|e| format!("cannot access {shown}: {e}"))?,
+    };
+    if !is_pending && !real.is_dir() && !real.is_file() {
         return Err(format!("{shown} is neither a directory nor a regular file"));
     }
     if real.to_str().is_none() {
         return Err(format!("the real path of {shown} is not valid UTF-8"));
+    }
+    if real.starts_with(stead_os::resolved(&volumes::root(&host.user_dir))) {
+        return Ok(());
     }
     // These two subdirectories are often symlinks to another disk.
     let dirs =

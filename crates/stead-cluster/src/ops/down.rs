@@ -68,6 +68,12 @@ pub fn check_mode(cluster: &Cluster, mode: DownMode) -> Result<(), ClusterError>
     Ok(())
 }
 
+/// Ends the faults that would keep nodes from stopping, and shuts all nodes down cleanly. The network stays.
+pub async fn shut_down(cluster: &LockedCluster, events: &Events) -> Result<(), ClusterError> {
+    cluster.host.faults.end_for_shutdown(&cluster.layout, true, events).await;
+    power::reach(cluster, cluster.layout.existing_nodes()?.into_iter().collect(), Power::Off, events).await
+}
+
 /// Returns the plan that shuts down all nodes.
 pub async fn shutdown_plan(cluster: &Cluster) -> Result<Plan, ClusterError> {
     power::plan(cluster, cluster.layout.existing_nodes()?.into_iter().collect(), Power::Off).await

@@ -8,3 +8,4 @@ pub(crate) mod layout;
 pub mod lock;
 pub mod previous_logs;
 pub(crate) mod record;
+pub mod volumes;

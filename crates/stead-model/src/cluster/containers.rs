@@ -1,8 +1,9 @@
 //! The keys of a cluster file that a compose file needs: `container`, and a node's `hostname`, `aliases` and `after`.
 
-use super::{BackendChoice, ClusterSpec, EngineKind, NodeEntry, Nodes};
+use super::{BackendChoice, ClusterSpec, EngineKind, NodeEntry, Nodes, mounts::Mount};
 use crate::{
     KeyError, NodeName,
+    node::Sharing,
     text::{MAX_ENTRIES, check_count, is_host_name},
 };
 use std::{collections::BTreeMap, net::IpAddr};
@@ -30,6 +31,19 @@ impl ClusterSpec {
         }
         names.values_mut().for_each(Vec::dedup);
         names
+    }
+
+    /// Returns the kind of the container's volume that an entry of `mounts` provides, unless the node copies it.
+    pub fn sharing_of(&self, mount: &Mount) -> Option<Sharing> {
+        let roles =
+            self.roles.iter().filter(|(name, _)| mount.nodes.as_ref().is_none_or(|it| it.contains(name)));
+        let mut volumes = roles.filter_map(|(_, role)| role.container.as_ref()).flat_map(|it| &it.volumes);
+        volumes.find(|volume| volume.source.as_ref() == Some(&mount.target))?.sharing
+    }
+
+    /// Returns whether a container writes to files of this host.
+    pub fn has_volumes_on_host(&self) -> bool {
+        self.mounts.iter().any(|mount| !mount.read_only && self.sharing_of(mount).is_some())
     }
 
     fn listed_nodes(&self) -> &[NodeEntry] {

@@ -1,14 +1,15 @@
 //! Converts a project and its images to a cluster file, and derives the probes of a test.
 
-use super::{Condition, MountSource, Project, Service, service::label};
+use super::{Condition, Project, Purpose, Service, Storage, service::label};
 use crate::{
     Bytes, ClusterSpec, ImageName, KeyError, NodeName,
     node::{Container, Volume},
+    privileges::{Capabilities, Privileges},
     program::{ImageSettings, Program},
     recipe::{self, Readiness, Restart},
 };
 use ipnet::Ipv4Net;
-use serde_json::{Value, json};
+use serde_json::json;
 use std::{
     collections::{BTreeMap, BTreeSet},
     net::{Ipv4Addr, SocketAddr},
@@ -18,8 +19,8 @@ use std::{
 /// The disk is a sparse file, which takes only the space that the node uses.
 const DISK_SIZE: Bytes = Bytes::gib(8);
 const DEFAULT_SUBNET: Ipv4Net = Ipv4Net::new_assert(Ipv4Addr::new(10, 88, 0, 0), 20);
-/// Where a node sees the host's files, from which its volumes are mounted or copied.
-const HOST_FILES: &str = "/.stead-host";
+/// Docker sets this, so that a service needs no capability to listen on any port.
+const LOWEST_PORT: &str = "net.ipv4.ip_unprivileged_port_start";
 const MAX_PROGRAM_NAME_BYTES: usize = 48;
 
 /// The node image that was built from a service's container image.
@@ -70,6 +71,7 @@ impl Service {
             stop_signal: self.stop_signal.clone().or(program.stop_signal),
             groups: self.group_add.clone(),
             limits: self.ulimits.clone(),
+            privileges: Some(self.privileges),
             ..program
         }
     }
@@ -105,7 +107,10 @@ impl Service {
             ..recipe::Service::new(&self.program_name(), [])
         }];
         for (index, hook) in self.post_start.iter().enumerate() {
+            let capabilities =
+                if hook.is_privileged { Capabilities::ALL } else { self.privileges.capabilities };
             let hook_program = Program {
+                privileges: Some(Privileges { capabilities, ..self.privileges }),
                 command: hook.command.clone(),
                 user: hook.user.clone().unwrap_or_else(|| program.user.clone()),
                 directory: hook.working_dir.clone().unwrap_or_else(|| program.directory.clone()),
@@ -129,29 +134,24 @@ impl Service {
         Ok(services)
     }
 
-    /// Adds the host's files that the volumes need to `mounts`. Nodes never write to them, so runs do not affect each other.
-    fn container(&self, image: &ImageSettings, mounts: &mut Vec<Value>) -> Container {
-        let mut volumes = Vec::new();
-        for mount in &self.mounts {
-            let mut volume =
-                Volume { target: mount.target.clone(), read_only: mount.read_only, ..Volume::default() };
-            match &mount.source {
-                MountSource::Volume(_) => {}
-                MountSource::Tmpfs => volume.tmpfs = true,
-                MountSource::Host(source) => {
-                    let target = format!("{HOST_FILES}/{}", volumes.len());
-                    mounts.push(json!({ "source": source, "target": target, "read_only": true, "nodes": [self.role] }));
-                    volume.source = Some(target);
-                }
-            }
-            volumes.push(volume);
-        }
+    /// Adds the image's volumes to those of the file.
+    fn container(
+        &self,
+        image: &ImageSettings,
+        mut volumes: Vec<Volume>,
+        secrets: &BTreeSet<String>,
+    ) -> Container {
         for target in image.volumes.iter().filter(|target| Volume::check_target(target).is_ok()) {
             if volumes.iter().all(|volume| Path::new(&volume.target) != Path::new(target)) {
                 volumes.push(Volume { target: target.clone(), ..Volume::default() });
             }
         }
-        Container { volumes }
+        let commands = self.entrypoint.iter().chain(&self.command).chain([&self.health.test]);
+        let hooks =
+            self.post_start.iter().flat_map(|hook| hook.command.iter().chain(hook.environment.values()));
+        let words = Vec::from_iter(commands.flatten().chain(hooks).chain(self.environment.values()));
+        let is_used = |secret: &&String| words.iter().any(|word| word.contains(*secret));
+        Container { volumes, secrets: secrets.iter().filter(is_used).cloned().collect() }
     }
 
     fn error(&self, key: &str, reason: impl ToString) -> KeyError {
@@ -161,7 +161,10 @@ impl Service {
 
 impl Project {
     /// `images` must have an entry for each service. An error has a key of the compose file.
-    pub fn cluster(&self, images: &Images) -> Result<ClusterSpec, KeyError> {
+    pub fn cluster(&self, images: &Images, storage: Storage<'_>) -> Result<ClusterSpec, KeyError> {
+        if let Some(error) = self.only_in_tests.first().filter(|_| storage.purpose == Purpose::Up) {
+            return Err(error.clone());
+        }
         let subnet = self.subnet.unwrap_or(DEFAULT_SUBNET);
         let fixed: BTreeSet<Ipv4Addr> = self.services.iter().filter_map(|service| service.address).collect();
         // The first address is the host's.
@@ -172,11 +175,14 @@ impl Project {
 
         for (service, image) in self.running(images) {
             let is_job = self.is_job(service);
+            let volumes = self.node_volumes(service, storage, &mut mounts);
+            let mut sysctls = service.sysctls.clone();
+            sysctls.entry(LOWEST_PORT.to_owned()).or_insert_with(|| "0".to_owned());
             let role = json!({
                 "image": image.name,
-                "container": service.container(&image.settings, &mut mounts),
+                "container": service.container(&image.settings, volumes, &self.secrets),
                 "services": service.node_services(&image.settings, is_job)?,
-                "sysctl": service.sysctls,
+                "sysctl": sysctls,
                 "machine": { "memory": service.memory, "cpus": service.cpus },
                 // Random faults leave a job alone. A role that is named `router` must not become one.
                 "engine": !is_job,

@@ -7,6 +7,7 @@ use super::{
 };
 use crate::{
     KeyError,
+    redaction::is_secret_variable,
     text::{MAX_ENTRIES, MAX_TEXT_BYTES, check_count},
 };
 use serde_json::Value;
@@ -28,6 +29,9 @@ pub(super) struct Reader<'a> {
     pub defaults: RefCell<BTreeMap<String, String>>,
     pub unset: RefCell<BTreeSet<String>>,
     pub warnings: RefCell<Vec<KeyError>>,
+    pub test_warnings: RefCell<Vec<KeyError>>,
+    pub only_in_tests: RefCell<Vec<KeyError>>,
+    pub secrets: RefCell<BTreeSet<String>>,
     /// The keys that have been looked up. Any other has no effect.
     seen: RefCell<BTreeSet<String>>,
     bytes: Cell<usize>,
@@ -48,6 +52,9 @@ impl<'a> Reader<'a> {
             defaults: RefCell::default(),
             unset: RefCell::default(),
             warnings: RefCell::default(),
+            test_warnings: RefCell::default(),
+            only_in_tests: RefCell::default(),
+            secrets: RefCell::default(),
             seen: RefCell::default(),
             bytes: Cell::new(0),
         }
@@ -60,7 +67,11 @@ impl<'a> Reader<'a> {
 
 impl Variables for Reader<'_> {
     fn get(&self, name: &str) -> Option<String> {
-        self.host.variable(name).or_else(|| self.defaults.borrow().get(name).cloned())
+        let value = self.host.variable(name).or_else(|| self.defaults.borrow().get(name).cloned())?;
+        if is_secret_variable(name) && !value.is_empty() {
+            self.secrets.borrow_mut().insert(value.clone());
+        }
+        Some(value)
     }
 
     fn report_unset(&self, name: &str) {
@@ -75,6 +86,12 @@ impl<'a> Entry<'a> {
 
     pub fn warn(&self, reason: impl ToString) {
         self.reader.warnings.borrow_mut().push(self.error(reason));
+    }
+
+    /// Refuses this key for `stead up`. A test has only copies, so there it is a warning.
+    pub fn only_in_tests(&self, reason: &str) {
+        self.reader.only_in_tests.borrow_mut().push(self.error(reason));
+        self.reader.test_warnings.borrow_mut().push(self.error(reason));
     }
 
     pub fn is_mapping(&self) -> bool {

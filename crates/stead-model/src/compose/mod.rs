@@ -9,20 +9,23 @@ mod entry;
 mod interpolation;
 mod mounts;
 mod ports;
+mod privileges;
 mod read;
 mod service;
 #[cfg(test)]
 mod tests;
 mod values;
+mod volumes;
 
 pub use convert::{NodeImage, Probe};
 pub use read::is_compose_file;
+pub use volumes::{Definition, Purpose, Storage};
 
-use crate::{Bytes, ClusterName, KeyError, NodeName, program::Limit};
+use crate::{Bytes, ClusterName, KeyError, NodeName, privileges::Privileges, program::Limit};
 use ipnet::Ipv4Net;
 use serde::Serialize;
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     io,
     net::{IpAddr, Ipv4Addr},
     path::Path,
@@ -54,9 +57,20 @@ pub struct Project {
     pub services: Vec<Service>,
     /// The subnet of the services' fixed addresses.
     pub subnet: Option<Ipv4Net>,
+    /// The definitions of the named volumes in use, by their keys. A volume need not have one.
+    pub volumes: BTreeMap<String, Definition>,
+    /// The values of the variables in use whose names suggest a secret.
+    #[serde(skip)]
+    pub secrets: BTreeSet<String>,
     /// The keys that have no effect, or another one than with Docker.
     #[serde(skip)]
     pub warnings: Vec<KeyError>,
+    /// Further warnings for [`Purpose::Test`].
+    #[serde(skip)]
+    pub test_warnings: Vec<KeyError>,
+    /// The keys that [`Purpose::Up`] refuses, because the data would not be where the file puts it.
+    #[serde(skip)]
+    pub only_in_tests: Vec<KeyError>,
 }
 
 /// `None` leaves a setting to the image.
@@ -74,6 +88,7 @@ pub struct Service {
     pub working_dir: Option<String>,
     pub group_add: Vec<String>,
     pub ulimits: BTreeMap<String, Limit>,
+    pub privileges: Privileges,
     pub sysctls: BTreeMap<String, String>,
     pub stop_signal: Option<String>,
     pub stop_seconds: u32,
@@ -104,6 +119,7 @@ pub enum PullPolicy {
 #[derive(Debug, Clone, PartialEq, Serialize)]
 pub struct Hook {
     pub command: Vec<String>,
+    pub is_privileged: bool,
     pub user: Option<String>,
     pub working_dir: Option<String>,
     pub environment: BTreeMap<String, String>,
@@ -146,5 +162,11 @@ pub enum MountSource {
     Volume(Option<String>),
     /// An existing path on this host.
     Host(String),
+    /// A path on this host that does not exist yet.
+    Missing(String),
+    /// The file of an entry of `configs`.
+    Config(String),
+    /// The file of an entry of `secrets`.
+    Secret(String),
     Tmpfs,
 }

@@ -3,6 +3,7 @@
 use super::{
     Mount, MountSource, PathKind,
     entry::{Entry, Result},
+    volumes,
 };
 use crate::node::Volume;
 use std::path::{Path, PathBuf};
@@ -26,9 +27,10 @@ pub(super) fn read(service: &Entry<'_>, top: &Entry<'_>) -> Result<Vec<Mount>> {
         found
             .push((entry, Mount { target: target.to_owned(), source: MountSource::Tmpfs, read_only: false }));
     }
-    for (key, directory) in [("configs", "/"), ("secrets", "/run/secrets")] {
+    let configs = ("configs", "/", MountSource::Config as fn(String) -> MountSource);
+    for (key, directory, kind) in [configs, ("secrets", "/run/secrets", MountSource::Secret)] {
         for entry in service.items(key)? {
-            let mount = granted_file(&entry, top.get(key), directory)?;
+            let mount = granted_file(&entry, top.get(key), directory, kind)?;
             found.push((entry, mount));
         }
     }
@@ -70,7 +72,7 @@ fn long_form(entry: &Entry<'_>) -> Result<Mount> {
     let kind = entry.require("type")?;
     let source = match kind.text()?.as_str() {
         "bind" => MountSource::Host(entry.require("source")?.text()?),
-        "volume" => MountSource::Volume(entry.read("source", Entry::text)?),
+        "volume" => MountSource::Volume(entry.read("source", Entry::text)?.filter(|name| !name.is_empty())),
         "tmpfs" => MountSource::Tmpfs,
         other => return Err(kind.error(format!("{other:?} is not supported; use bind, volume or tmpfs"))),
     };
@@ -79,6 +81,9 @@ fn long_form(entry: &Entry<'_>) -> Result<Mount> {
     for options in ["bind", "volume"].into_iter().filter_map(|name| entry.get(name)) {
         // A missing source always becomes an empty directory.
         options.get("create_host_path");
+        if let Some(subpath) = options.get("subpath") {
+            subpath.only_in_tests("`subpath` is not supported; use a separate volume");
+        }
         options.warn_of_other_keys();
     }
     entry.warn_of_other_keys();
@@ -86,7 +91,12 @@ fn long_form(entry: &Entry<'_>) -> Result<Mount> {
 }
 
 /// Reads an entry of `configs` or `secrets`. A relative target starts at `directory`.
-fn granted_file(entry: &Entry<'_>, definitions: Option<Entry<'_>>, directory: &str) -> Result<Mount> {
+fn granted_file(
+    entry: &Entry<'_>,
+    definitions: Option<Entry<'_>>,
+    directory: &str,
+    kind: fn(String) -> MountSource,
+) -> Result<Mount> {
     let name = if entry.is_mapping() { entry.require("source")?.text()? } else { entry.text()? };
     let target = entry.read("target", Entry::text)?.unwrap_or_else(|| name.clone());
     entry.warn_of_other_keys();
@@ -97,7 +107,7 @@ fn granted_file(entry: &Entry<'_>, definitions: Option<Entry<'_>>, directory: &s
     if !source.starts_with('~') && entry.reader.host.kind(Path::new(&source)) == PathKind::Missing {
         return Err(file.error(format!("{source} does not exist")));
     }
-    Ok(Mount { target, source: MountSource::Host(source), read_only: true })
+    Ok(Mount { target, source: kind(source), read_only: true })
 }
 
 /// Checks a mount against the host. Returns `None`, with a warning, if it is left out.
@@ -109,7 +119,12 @@ fn resolve(entry: &Entry<'_>, mut mount: Mount) -> Result<Option<Mount>> {
     if is_in_memory && mount.source == MountSource::Tmpfs {
         return Ok(None);
     }
-    if let MountSource::Host(source) = &mut mount.source {
+    if let MountSource::Volume(Some(name)) = &mount.source {
+        volumes::check_name(entry, name)?;
+    }
+    if let MountSource::Host(source) | MountSource::Config(source) | MountSource::Secret(source) =
+        &mut mount.source
+    {
         if let Some((rest, home)) = source.strip_prefix('~').zip(entry.reader.host.variable("HOME")) {
             *source = format!("{home}{rest}");
         }
@@ -125,8 +140,14 @@ fn resolve(entry: &Entry<'_>, mut mount: Mount) -> Result<Option<Mount>> {
                 return Ok(None);
             }
             PathKind::Missing => {
-                entry.warn(format!("{source} does not exist, so a new volume takes its place"));
-                mount.source = MountSource::Volume(None);
+                let source = source.clone();
+                if !matches!(mount.source, MountSource::Host(_)) {
+                    return Err(entry.error(format!("{source} does not exist")));
+                }
+                let warning =
+                    entry.error(format!("{source} does not exist, so a new volume takes its place"));
+                entry.reader.test_warnings.borrow_mut().push(warning);
+                mount.source = MountSource::Missing(source);
             }
         }
     }

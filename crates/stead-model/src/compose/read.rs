@@ -1,10 +1,11 @@
 //! Reads the file as a whole: its variables, its active services and their order, and what the services share.
 
 use super::{
-    MountSource, Project, Service, Surroundings, dotenv,
+    Project, Service, Surroundings, dotenv,
     entry::{Entry, Reader, Result},
     interpolation::Variables,
     service::{self, FLATTEN},
+    volumes,
 };
 use crate::{ClusterName, KeyError, SpecError, cluster::MAX_NODES, text};
 use ipnet::Ipv4Net;
@@ -60,7 +61,7 @@ fn read_project(top: &Entry<'_>) -> Result<Project> {
     check_nodes(&section, &services)?;
     check_published_ports(&services)?;
     warn_of_separate_networks(top, &networks);
-    warn_of_shared_volumes(top, &services)?;
+    let volumes = volumes::read(top, &services)?;
     let subnet = subnet(top, &services)?;
     for key in ["version", "configs", "secrets"] {
         top.get(key);
@@ -75,7 +76,16 @@ fn read_project(top: &Entry<'_>) -> Result<Project> {
     let label = service::label(&name, MAX_CLUSTER_NAME_BYTES);
     let name = ClusterName::new(label).or_else(|_| ClusterName::new("compose"));
     let name = name.map_err(|error| KeyError::new("name", error.to_string()))?;
-    Ok(Project { name, services: in_start_order(services)?, subnet, warnings })
+    Ok(Project {
+        name,
+        services: in_start_order(services)?,
+        subnet,
+        volumes,
+        secrets: reader.secrets.take(),
+        warnings,
+        test_warnings: reader.test_warnings.take(),
+        only_in_tests: reader.only_in_tests.take(),
+    })
 }
 
 fn load_dotenv(reader: &Reader<'_>) -> Result<()> {
@@ -176,36 +186,6 @@ fn warn_of_separate_networks(top: &Entry<'_>, networks: &[BTreeSet<String>]) {
     if let Some(section) = top.get("networks").filter(|_| are_separate) {
         section.warn("all nodes share one network, so services on different networks can reach each other");
     }
-}
-
-fn warn_of_shared_volumes(top: &Entry<'_>, services: &[Service]) -> Result<()> {
-    let mut users: BTreeMap<&str, BTreeSet<&str>> = BTreeMap::new();
-    let mut written = BTreeSet::new();
-    for service in services {
-        for mount in &service.mounts {
-            let (MountSource::Volume(Some(source)) | MountSource::Host(source)) = &mount.source else {
-                continue;
-            };
-            users.entry(source).or_default().insert(&service.name);
-            written.extend((!mount.read_only).then_some(source.as_str()));
-        }
-    }
-    for (source, users) in
-        users.into_iter().filter(|(source, users)| users.len() > 1 && written.contains(source))
-    {
-        let key = format!("services.{}.volumes", users.first().copied().unwrap_or_default());
-        let users = Vec::from_iter(users).join(", ");
-        let reason =
-            format!("{users} each get their own copy of {source}, and do not see each other's changes");
-        top.reader.warnings.borrow_mut().push(KeyError::new(key, reason));
-    }
-    for (_, volume) in top.read("volumes", Entry::fields)?.unwrap_or_default() {
-        // Neither changes what a new volume contains.
-        volume.get("name");
-        volume.get("driver");
-        volume.warn_of_other_keys();
-    }
-    Ok(())
 }
 
 /// Returns the subnet that has all fixed addresses, if there are any.

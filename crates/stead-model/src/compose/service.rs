@@ -3,7 +3,7 @@
 use super::{
     Condition, HealthCheck, Hook, PullPolicy, Service, dotenv,
     entry::{Entry, Result},
-    mounts, ports, values,
+    mounts, ports, privileges, values,
 };
 use crate::{
     Bytes, NodeName,
@@ -41,6 +41,7 @@ pub(super) fn read(name: &str, entry: &Entry<'_>, top: &Entry<'_>, project: &str
         working_dir: entry.read("working_dir", absolute_path)?,
         group_add: entry.texts("group_add")?,
         ulimits: entry.read("ulimits", ulimits)?.unwrap_or_default(),
+        privileges: privileges::read(entry)?,
         sysctls: sysctls(entry)?,
         stop_signal: entry.read("stop_signal", signal)?,
         stop_seconds: stop_us.map_or(DEFAULT_STOP_SECONDS, |time| time.div_ceil(1_000_000) as u32),
@@ -190,6 +191,7 @@ fn hook(entry: &Entry<'_>) -> Result<Hook> {
     let environment = entry.assignments("environment")?.into_iter();
     let hook = Hook {
         command: command.ok_or_else(|| entry.error("the key `command` is missing"))?,
+        is_privileged: entry.read("privileged", Entry::flag)?.unwrap_or(false),
         user: entry.read("user", Entry::text)?,
         working_dir: entry.read("working_dir", absolute_path)?,
         environment: environment.filter_map(|(name, value)| Some((name, value?))).collect(),

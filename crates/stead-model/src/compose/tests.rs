@@ -49,8 +49,14 @@ fn images(project: &Project) -> BTreeMap<String, NodeImage> {
 }
 
 fn convert(yaml: &str) -> Result<ClusterSpec, String> {
+    convert_for(Purpose::Up, yaml)
+}
+
+fn convert_for(purpose: Purpose, yaml: &str) -> Result<ClusterSpec, String> {
     let project = Project::read("compose.yaml", yaml, &HOST).map_err(|error| error.to_string())?;
-    project.cluster(&images(&project)).map_err(|error| error.to_string())
+    project
+        .cluster(&images(&project), Storage { purpose, volumes: Path::new("/volumes") })
+        .map_err(|error| error.to_string())
 }
 
 const FILE: &str = r#"
@@ -133,6 +139,10 @@ fn mistakes_are_named_with_their_lines() {
         ("working_dir: data", "absolute path"),
         ("ulimits: {nofile: {soft: 9, hard: 3}}", "soft limit"),
         ("image: b", "duplicate"),
+        ("cap_drop: [NET_ADMN]", "a capability"),
+        ("security_opt: ['seccomp:profile.json']", "not supported"),
+        ("security_opt: ['apparmor=strict']", "not supported"),
+        ("volumes: [{type: volume, source: ../a, target: /a}]", "valid volume name"),
     ] {
         let yaml = format!("services:\n  a:\n    image: a\n    {keys}\n");
         assert!(is_compose_file(&yaml), "{keys}");
@@ -148,6 +158,51 @@ fn mistakes_are_named_with_their_lines() {
     assert!(
         convert("services: {a_b: {image: a}, a-b: {image: b}}").unwrap_err().contains("both become node a-b")
     );
+}
+
+#[test]
+fn privileges_follow_dockers_rules() {
+    for (keys, expected) in [
+        ("", "--capabilities=a80425fb --seccomp"),
+        ("cap_drop: [ALL]", "--capabilities=0 --seccomp"),
+        ("cap_drop: [all], cap_add: [CAP_CHOWN, kill]", "--capabilities=21 --seccomp"),
+        ("cap_drop: [CHOWN], cap_add: [NET_ADMIN]", "--capabilities=a80435fa --seccomp"),
+        ("cap_drop: [CHOWN], cap_add: [ALL]", "--capabilities=fffffffffffffffe --seccomp"),
+        ("privileged: true, cap_drop: [ALL]", "--capabilities=ffffffffffffffff"),
+        (
+            "security_opt: [no-new-privileges, 'seccomp:unconfined']",
+            "--capabilities=a80425fb --no-new-privileges",
+        ),
+    ] {
+        let spec = convert(&format!("services: {{a: {{image: a, {keys}}}}}")).unwrap();
+        let command = spec.roles.values().next().unwrap().services[0].command.join(" ");
+        assert_eq!(command, format!("/proc/1/exe as db / {expected} -- entry default"), "{keys}");
+    }
+}
+
+#[test]
+fn only_up_writes_to_the_files_of_the_host() {
+    let yaml = "services: {a: {image: a, volumes: ['own:/a', 'named:/b', 'outside:/c', './db.conf:/d', './new:/e', /f]}}\n\
+                volumes: {named: {name: other}, outside: {external: true}}";
+    let mounts = |purpose| {
+        let spec = convert_for(purpose, yaml).unwrap();
+        Vec::from_iter(
+            spec.mounts.iter().map(|it| format!("{} {} {:?}", it.source, it.read_only, spec.sharing_of(it))),
+        )
+    };
+    let of_up = [
+        "/volumes/my-app_own false Some(Named)",
+        "/volumes/other false Some(Named)",
+        "/volumes/outside false Some(External)",
+        "./db.conf false Some(Bind)",
+        "./new false Some(Bind)",
+    ];
+    assert_eq!(mounts(Purpose::Up), of_up);
+    assert_eq!(mounts(Purpose::Test), ["/volumes/outside/data true None", "./db.conf true None"]);
+
+    let elsewhere = "services: {a: {image: a, volumes: ['v:/a']}}\nvolumes: {v: {driver_opts: {type: nfs}}}";
+    assert!(convert(elsewhere).unwrap_err().contains("volumes.v.driver_opts"));
+    convert_for(Purpose::Test, elsewhere).unwrap();
 }
 
 #[test]

@@ -6,6 +6,7 @@ pub mod kernel_source;
 pub mod linuxkit;
 pub mod manifest;
 pub mod oci;
+pub mod privileges;
 pub mod program;
 pub mod programs;
 pub mod recipe;

@@ -1,6 +1,6 @@
 //! The program of a container image, and the command line with which a node starts it.
 
-use crate::recipe::ContainerConfig;
+use crate::{privileges::Privileges, recipe::ContainerConfig};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
@@ -42,6 +42,9 @@ pub struct Program {
     /// By the names in [`RESOURCES`].
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub limits: BTreeMap<String, Limit>,
+    /// `None` leaves the program all privileges of the node.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub privileges: Option<Privileges>,
 }
 
 /// A resource limit. A negative value means unlimited.
@@ -65,6 +68,9 @@ pub struct ImageSettings {
 }
 
 impl Program {
+    /// The path of `stead-node` on a node whose image has no files of Stead.
+    pub const LAUNCHER: &str = "/proc/1/exe";
+
     /// Returns an image's program. An `entrypoint` also discards the image's arguments, and `arguments` replace them.
     pub fn of_image(
         config: &ContainerConfig,
@@ -90,11 +96,12 @@ impl Program {
     /// Returns the command line that starts the program inside a node. `mode` is the `stead-node` subcommand, `as` or
     /// `main`.
     pub fn launch_command(&self, mode: &str) -> Vec<String> {
-        let mut words = ["/proc/1/exe", mode, &self.user, &self.directory].map(str::to_owned).to_vec();
+        let mut words = [Self::LAUNCHER, mode, &self.user, &self.directory].map(str::to_owned).to_vec();
         words.extend(self.groups.iter().map(|group| format!("--group={group}")));
         words.extend(
             self.limits.iter().map(|(name, limit)| format!("--limit={name}:{}:{}", limit.soft, limit.hard)),
         );
+        words.extend(self.privileges.into_iter().flat_map(Privileges::options));
         words.push("--".to_owned());
         words.extend_from_slice(&self.command);
         words

@@ -9,7 +9,7 @@ mod revision;
 
 use crate::KeyError;
 pub use crate::engine::ENGINE_PORT;
-pub use container::{Container, Volume};
+pub use container::{Container, HOST_FILES, SECRET_FILES, Sharing, Volume};
 pub use revision::NodeRevision;
 
 use crate::{

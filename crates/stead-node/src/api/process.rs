@@ -1,5 +1,6 @@
 //! Starts a command in a new session, attached to pipes or a pseudo-terminal, and performs its I/O.
 
+use crate::init::services::assertions::protect_assertions;
 use crate::sys::{
     async_fd::register,
     reaper::{Exit, Reaper},
@@ -23,7 +24,10 @@ use std::{
     sync::{Mutex, PoisonError},
     time::Duration,
 };
-use stead_model::agent::{ExecExit, ExecRequest, TerminalSize};
+use stead_model::{
+    agent::{ExecExit, ExecRequest, TerminalSize},
+    faults::Watch,
+};
 use tokio::{
     io::{Interest, unix::AsyncFd},
     sync::oneshot,
@@ -93,6 +97,9 @@ pub fn start(request: &ExecRequest, reaper: &Reaper) -> Result<Started, ExecExit
         command.env("TERM", "xterm-256color");
     }
     command.envs(&request.environment);
+    if let Some(file) = request.environment.get(Watch::ASSERTIONS_VARIABLE) {
+        protect_assertions(Path::new(file)).map_err(|e| failure(format!("cannot create {file}: {e}")))?;
+    }
     run(command, request.tty, reaper).map_err(|e| match e.kind() {
         io::ErrorKind::NotFound => ExecExit { code: 127, error: Some(format!("{program:?} not found")) },
         _ => failure(format!("cannot run {program:?}: {e}")),

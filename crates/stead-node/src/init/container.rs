@@ -6,14 +6,17 @@ use crate::{
     init::boot::VOLUMES_PATH,
     sys::{files::sync_filesystem, mounts::mount_filesystem},
 };
-use rustix::mount::{MountFlags, UnmountFlags, mount_bind, mount_bind_recursive, mount_remount, unmount};
+use rustix::{
+    fs::statvfs,
+    mount::{MountFlags, UnmountFlags, mount_bind, mount_bind_recursive, mount_remount, unmount},
+};
 use std::{
     fs::{self, File},
     io,
     os::unix::fs::{MetadataExt, PermissionsExt, lchown, symlink},
-    path::Path,
+    path::{Path, PathBuf},
 };
-use stead_model::node::{Container, Volume};
+use stead_model::node::{Container, Sharing, Volume};
 use stead_os::{PathContext, PathError};
 
 /// The root filesystem without the mounts that hide parts of it.
@@ -47,6 +50,12 @@ pub(crate) fn set_up(container: &Container) -> Result<(), PathError> {
     volumes.sort_by_key(|volume| Path::new(&volume.target).components().count());
     for volume in volumes {
         mount_volume(volume, image).at("mount a volume on", &volume.target)?;
+    }
+    // A volume's target must be the only path to the host's files, because it may be read-only.
+    let shared = container.volumes.iter().filter(|volume| volume.sharing.is_some());
+    for source in shared.filter_map(|volume| volume.source.as_ref()) {
+        // A cluster file can also name a path that is not a mount point.
+        let _ = unmount(source, UnmountFlags::DETACH);
     }
     // The mount points must survive a power cut, as the directories of an image do.
     sync_filesystem(Path::new(VOLUMES_PATH)).at("sync", VOLUMES_PATH)?;
@@ -82,23 +91,72 @@ fn mount_volume(volume: &Volume, image: &Path) -> io::Result<()> {
     if volume.tmpfs {
         return mount_filesystem("tmpfs", target, "tmpfs", &[], "mode=1777");
     }
-    if let Some(source) = source.filter(|_| volume.read_only) {
-        mount_bind_recursive(source, target)?;
-    } else {
-        let stored = Path::new(VOLUMES_PATH).join(volume.target.replace('%', "%25").replace('/', "%"));
-        if !stored.exists() {
-            let in_image = image.join(target.canonicalize()?.strip_prefix("/").map_err(io::Error::other)?);
-            populate(&stored, source.unwrap_or(&in_image))?;
+    let in_image = || -> io::Result<PathBuf> {
+        Ok(image.join(target.canonicalize()?.strip_prefix("/").map_err(io::Error::other)?))
+    };
+    match (source, volume.sharing) {
+        (Some(source), Some(Sharing::Named | Sharing::External)) => {
+            fill_shared(source, &in_image()?)?;
+            mount_bind(source.join(Sharing::DATA), target)?;
         }
-        mount_bind(&stored, target)?;
+        (Some(source), sharing) if sharing.is_some() || volume.read_only => {
+            mount_bind_recursive(source, target)?
+        }
+        _ => {
+            let stored = Path::new(VOLUMES_PATH).join(volume.file_name());
+            if !stored.exists() {
+                populate(&stored, source.unwrap_or(&in_image()?))?;
+            }
+            mount_bind(&stored, target)?;
+        }
     }
-    if volume.read_only {
-        let flags = MountFlags::BIND | MountFlags::RDONLY;
-        // A mount that the host has made read-only may be locked against any change.
-        mount_remount(target, flags, c"")
-            .or_else(|error| if source.is_some() { Ok(()) } else { Err(error) })?;
+    // The host may have locked these flags against any change. They have the same values in statvfs(2) and mount(2).
+    let lockable = MountFlags::RDONLY | MountFlags::NOSUID | MountFlags::NODEV | MountFlags::NOEXEC;
+    let flags = MountFlags::from_bits_retain(statvfs(target)?.f_flag.bits() as u32) & lockable;
+    if volume.read_only && !flags.contains(MountFlags::RDONLY) {
+        mount_remount(target, flags | MountFlags::BIND | MountFlags::RDONLY, c"")?;
     }
     Ok(())
+}
+
+/// Fills a volume on the host from the image, if it is empty and has never been filled.
+///
+/// Other nodes may do the same at this moment, or have the empty directory mounted. The first complete copy becomes
+/// `initial`, and every node then helps to move its entries, which also finishes the work of a node that has crashed.
+fn fill_shared(volume: &Path, in_image: &Path) -> io::Result<()> {
+    let (data, initial) = (volume.join(Sharing::DATA), volume.join("initial"));
+    let has_entries = |path: &Path| fs::read_dir(path).is_ok_and(|mut entries| entries.next().is_some());
+    if !initial.exists() && !has_entries(&data) && in_image.is_dir() {
+        let model = in_image.metadata()?;
+        // A mount point that the image lacks must not undo the owner that another image has set.
+        if (model.uid(), model.gid(), model.mode() & 0o7777) != (0, 0, 0o755) {
+            copy_owner_and_mode(&model, &data)?;
+        }
+        if has_entries(in_image) {
+            let copy = volume.join(format!("new-{}", stead_os::hex(&stead_os::random::<8>()?)));
+            // The second directory stays, because a rename would replace an empty `initial`.
+            fs::create_dir_all(copy.join("taken"))?;
+            copy_tree(in_image, &copy.join("files"))?;
+            sync_filesystem(volume)?;
+            match fs::rename(&copy, &initial) {
+                Err(_) if initial.exists() => fs::remove_dir_all(&copy)?,
+                result => result?,
+            }
+        }
+    }
+    let files = initial.join("files");
+    if has_entries(&files) {
+        for entry in fs::read_dir(&files)?.collect::<io::Result<Vec<_>>>()? {
+            stead_os::ignore_missing(fs::rename(entry.path(), data.join(entry.file_name())))?;
+        }
+        sync_filesystem(volume)?;
+    }
+    Ok(())
+}
+
+fn copy_owner_and_mode(model: &fs::Metadata, to: &Path) -> io::Result<()> {
+    lchown(to, Some(model.uid()), Some(model.gid()))?;
+    if model.is_symlink() { Ok(()) } else { fs::set_permissions(to, model.permissions()) }
 }
 
 fn create_mount_point(target: &Path, is_directory: bool) -> io::Result<()> {
@@ -142,10 +200,7 @@ fn copy_tree(from: &Path, to: &Path) -> io::Result<()> {
         } else {
             continue;
         }
-        lchown(&to, Some(metadata.uid()), Some(metadata.gid()))?;
-        if !metadata.is_symlink() {
-            fs::set_permissions(&to, metadata.permissions())?;
-        }
+        copy_owner_and_mode(&metadata, &to)?;
     }
     Ok(())
 }

@@ -3,6 +3,7 @@
 //! `stead-node as USER DIR -- PROGRAM…` executes the program. `stead-node main …` runs it on the serial console and
 //! powers the machine off when it exits. Both are started through `/proc/1/exe`, so the image needs no Stead files.
 
+use super::privileges::restrict;
 use rustix::{
     fs::{fchown, fstat, makedev},
     process::{Pid, Resource, Rlimit, Signal, getrlimit, ioctl_tiocsctty, kill_process, setrlimit, setsid},
@@ -18,7 +19,7 @@ use std::{
     path::{Path, PathBuf},
     process::{Command, ExitCode},
 };
-use stead_model::program::RESOURCES;
+use stead_model::{privileges::Privileges, program::RESOURCES};
 
 /// The serial console of a VM.
 const CONSOLE: &str = if cfg!(target_arch = "aarch64") { "/dev/ttyAMA0" } else { "/dev/ttyS0" };
@@ -136,7 +137,9 @@ pub fn exec_as(user: &str, directory: &str, rest: &[&str]) -> ExitCode {
         Ok(user) => user,
         Err(e) => return fail(e.to_string()),
     };
-    if let Err(reason) = options.iter().try_for_each(|option| apply_option(option, &mut user, &groups)) {
+    let mut privileges = Privileges::UNRESTRICTED;
+    let mut others = options.iter().filter(|option| !privileges.apply_option(option));
+    if let Err(reason) = others.try_for_each(|option| apply_option(option, &mut user, &groups)) {
         return fail(reason);
     }
     // Container runtimes also create a missing working directory.
@@ -152,6 +155,9 @@ pub fn exec_as(user: &str, directory: &str, rest: &[&str]) -> ExitCode {
         if user.uid != 0 && !is_null {
             let _ = fchown(stream, Some(uid), None);
         }
+    }
+    if let Err(e) = restrict(privileges) {
+        return fail(format!("cannot restrict the program's privileges: {e}"));
     }
     let groups: Vec<Gid> = user.groups.iter().copied().map(Gid::from_raw).collect();
     let switched = set_thread_groups(&groups)

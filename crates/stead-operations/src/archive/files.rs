@@ -31,6 +31,14 @@ impl Files {
     /// Fails if a file no longer exists. Of the files outside the cluster file's directory, only manifests and CA
     /// certificates are accepted, because overlays and source trees may depend on their surroundings.
     pub(crate) fn plan(original: &Record) -> Result<Self, ClusterError> {
+        if original.spec.has_volumes_on_host() {
+            let reason = format!(
+                "the volumes and bind mounts of cluster {0} are outside its disks, so a copy would lack them and write \
+                 to the original's; to back them up, run `stead down {0}` and copy their directories",
+                original.spec.name
+            );
+            return Err(RequestError::Key { key: "volumes".to_owned(), reason }.into());
+        }
         let base = &original.base_dir;
         for (key, file) in original.spec.files() {
             let path = base.join(file);

@@ -1,6 +1,5 @@
 //! The contents of a support bundle, and its archive. Every file is redacted as it is added.
 
-use super::redact::Redactor;
 use flate2::{Compression, write::GzEncoder};
 use serde::Serialize;
 use std::{
@@ -11,7 +10,10 @@ use std::{
     time::{SystemTime, UNIX_EPOCH},
 };
 use stead_cluster::{ClusterError, error::FileProblem};
-use stead_model::text::{excerpt, one_line};
+use stead_model::{
+    redaction::Redactor,
+    text::{excerpt, one_line},
+};
 
 /// The size limit for one log. Longer logs lose their beginning.
 pub(super) const MAX_LOG_BYTES: usize = 2 << 20;
@@ -45,6 +47,10 @@ impl Bundle {
             self.originals.insert(safe_path(name), text.to_owned());
         }
         self.insert(name, redacted);
+    }
+
+    pub fn redactor(&self) -> &Redactor {
+        &self.redactor
     }
 
     pub fn redact(&self, text: &str) -> String {

@@ -5,9 +5,10 @@
 
 mod bundle;
 mod node;
-mod redact;
+mod secrets;
 
 pub use bundle::{Bundle, Missing};
+pub use secrets::learn_secrets;
 
 use crate::status;
 use base64::{Engine as _, prelude::BASE64_STANDARD};
@@ -19,7 +20,7 @@ use std::{collections::BTreeSet, fs, io, path::Path, time::Duration};
 use stead_cluster::{
     Events, Host, Layout, Record, access::remote, create, downloads, error::chain, state::previous_logs, up,
 };
-use stead_model::{ClusterName, NodeName};
+use stead_model::{ClusterName, NodeName, redaction::Redactor};
 use stead_os::Program;
 use tokio::time::Instant;
 
@@ -41,7 +42,18 @@ const KUBERNETES_TABLES: [&str; 4] = ["nodes", "pods", "services", "events"];
 
 /// Collects the host's logs and, if a cluster is given, everything about that cluster.
 pub async fn collect(host: &Host, cluster: Option<&ClusterName>, events: &Events) -> Bundle {
+    Box::pin(collect_with(Redactor::default(), host, cluster, events)).await
+}
+
+/// Like [`collect`], with a redactor that knows further secrets.
+pub async fn collect_with(
+    redactor: Redactor,
+    host: &Host,
+    cluster: Option<&ClusterName>,
+    events: &Events,
+) -> Bundle {
     let mut bundle = Bundle::default();
+    bundle.redactor = redactor;
     if let Some(cluster) = cluster {
         collect_cluster(&mut bundle, host, cluster, events).await;
     }
@@ -62,6 +74,9 @@ async fn collect_cluster(bundle: &mut Bundle, host: &Host, cluster: &ClusterName
 
     // Learn all secrets before adding any file.
     events.step("settings");
+    if let Ok(record) = &record {
+        learn_secrets(&mut bundle.redactor, &record.spec, &record.base_dir);
+    }
     learn_stored_secrets(bundle, &layout, &nodes);
     match &record {
         Ok(record) => {
@@ -192,10 +207,11 @@ fn learn_kubernetes_secrets(bundle: &mut Bundle, list: &Value) {
             if let Some(encoded) =
                 value.as_str().filter(|_| !is_public && !key.starts_with("usage-bootstrap-"))
             {
-                bundle.redactor.learn(encoded);
-                bundle
-                    .redactor
-                    .learn(&String::from_utf8_lossy(&BASE64_STANDARD.decode(encoded).unwrap_or_default()));
+                let decoded = BASE64_STANDARD.decode(encoded).unwrap_or_default();
+                let decoded = String::from_utf8_lossy(&decoded);
+                bundle.redactor.learn_setting(encoded);
+                bundle.redactor.learn_setting(&decoded);
+                bundle.redactor.learn_variable(key, &decoded);
             }
         }
     }

@@ -15,6 +15,7 @@ use stead_model::{
     faults::{Fault, Process},
     text,
 };
+use stead_operations::support::Bundle;
 
 const MAX_LINE_BYTES: usize = 500;
 /// A log with this many lines or bytes has reached the limit of a support bundle or of a power cut.
@@ -33,6 +34,8 @@ pub(crate) struct Line {
     /// Orders the lines of one source that have the same time.
     sequence: usize,
     text: String,
+    /// Set if `text` has a secret.
+    redacted: Option<String>,
 }
 
 #[derive(Debug, Default)]
@@ -48,11 +51,31 @@ pub(crate) struct Logs {
 impl Line {
     /// Returns the text, shortened for a report.
     pub fn shown(&self) -> String {
-        text::excerpt(&self.text, MAX_LINE_BYTES)
+        text::excerpt(self.redacted.as_ref().unwrap_or(&self.text), MAX_LINE_BYTES)
     }
 }
 
 impl Logs {
+    /// Reads the logs as they were written, because a secret may equal a word that a check depends on. Only the lines that
+    /// are shown are redacted.
+    pub fn of_bundle(history: &History, bundle: &Bundle) -> Self {
+        let mut logs = Self::parse(history, bundle.unredacted_files());
+        let mut by_source: BTreeMap<(&str, String), Vec<&mut Line>> = BTreeMap::new();
+        for (node, lines) in &mut logs.nodes {
+            lines
+                .iter_mut()
+                .for_each(|line| by_source.entry((node, line.source.clone())).or_default().push(line));
+        }
+        // A key spans several lines.
+        for lines in by_source.into_values() {
+            let redacted = bundle.redact(&Vec::from_iter(lines.iter().map(|line| &*line.text)).join("\n"));
+            for (line, text) in lines.into_iter().zip(redacted.split('\n')) {
+                line.redacted = (text != line.text).then(|| text.to_owned());
+            }
+        }
+        logs
+    }
+
     /// `files` has the names and texts of a support bundle.
     pub fn parse<'a>(history: &History, files: impl IntoIterator<Item = (&'a str, &'a str)>) -> Self {
         let mut logs = Self::default();
@@ -127,7 +150,7 @@ fn parse_file(history: &History, node: &str, source: &str, text: &str) -> Vec<Li
             Some(last) if last.time_us == time_us => last.sequence + 1,
             _ => 0,
         };
-        lines.push(Line { time_us, source, sequence, text });
+        lines.push(Line { time_us, source, sequence, text, redacted: None });
     }
     lines
 }

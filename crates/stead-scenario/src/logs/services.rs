@@ -66,8 +66,7 @@ impl Logs {
         Some(format!("{node} does not record the exits of pods or instances; rebuild its image"))
     }
 
-    /// `redact` removes the secrets from the line that is kept.
-    pub fn search(&self, pattern: &Regex, redact: impl Fn(&str) -> String) -> LogSearch {
+    pub fn search(&self, pattern: &Regex) -> LogSearch {
         let lines = self.nodes.iter().flat_map(|(node, lines)| lines.iter().map(move |line| (node, line)));
         let matches: Vec<_> =
             lines.filter(|(_, line)| line.time_us >= 0 && pattern.is_match(&line.text)).collect();
@@ -75,7 +74,7 @@ impl Logs {
             node: (*node).clone(),
             source: line.source.clone(),
             time_us: line.time_us as u64,
-            line: Line { text: redact(&line.text), ..(*line).clone() }.shown(),
+            line: line.shown(),
         });
         LogSearch { pattern: pattern.as_str().to_owned(), count: matches.len(), first }
     }
@@ -198,8 +197,8 @@ mod tests {
         assert_eq!(first.lines, ["panic: oops", "goroutine 1"]);
         assert_eq!((second.signal(), &second.panic, second.lines.len()), (Some(9), &None, 0));
         assert_eq!(found.starts.len(), 1);
-        let [before, during] = patterns.map(|pattern| logs.search(&pattern, str::to_uppercase));
-        assert_eq!((before.count, during.count, during.first.unwrap().line.as_str()), (0, 1, "PANIC: OOPS"));
+        let [before, during] = patterns.map(|pattern| logs.search(&pattern));
+        assert_eq!((before.count, during.count, during.first.unwrap().line.as_str()), (0, 1, "panic: oops"));
         assert_eq!(found.unwatched, ["the logs of b could not be read"]);
     }
 

@@ -7,7 +7,7 @@ use super::{
 };
 use crate::{Experiment, file::Command};
 use std::{
-    cell::Cell,
+    cell::{Cell, OnceCell},
     collections::BTreeMap,
     ffi::OsString,
     fmt, fs, io,
@@ -26,7 +26,7 @@ use stead_http::{
 };
 use stead_model::{ClusterName, agent::ExecRequest, faults::Watch};
 use stead_network::netns;
-use stead_os::Tail;
+use stead_os::{Tail, separate_opens::SeparateOpens};
 use tokio::{
     net::{TcpListener, TcpStream},
     task::JoinSet,
@@ -53,6 +53,8 @@ pub(crate) struct Shell<'a> {
     history: Option<PathBuf>,
     /// How many commands have started, which numbers their files of assertions.
     started: Cell<usize>,
+    /// The SDKs truncate their file of assertions when they start.
+    opens: OnceCell<io::Result<SeparateOpens>>,
     api: Option<SocketAddr>,
     /// The cluster's network namespace, once commands on this host run there.
     network: Option<OwnedFd>,
@@ -107,6 +109,7 @@ impl<'a> Shell<'a> {
             client_variables,
             history: None,
             started: Cell::new(0),
+            opens: OnceCell::new(),
             api,
             network: None,
             relay: JoinSet::new(),
@@ -180,6 +183,7 @@ impl<'a> Shell<'a> {
         command.envs(self.history.as_ref().map(|path| ("STEAD_HISTORY", path)));
         if let Some(file) = self.assertions_file(&self.assertions_directory()) {
             fs::create_dir_all(self.assertions_directory())?;
+            self.opens.get_or_init(SeparateOpens::start).as_ref().map_err(io::Error::kind)?.protect(&file);
             command.env(Watch::ASSERTIONS_VARIABLE, file);
         }
         command.env("PATH", self.search_path());

@@ -3,6 +3,7 @@
 use crate::history::AssertionLog;
 use std::{collections::BTreeMap, fs, path::Path};
 use stead_operations::support::Bundle;
+use stead_os::separate_opens::may_have_lost_data;
 
 /// A file of this size may have lost its start, because no more of it is saved at a power cut.
 const FULL_BYTES: usize = 250 << 10;
@@ -15,9 +16,9 @@ pub(super) fn gather(bundle: &Bundle, host_directory: Option<&Path>) -> Assertio
     let mut counts: BTreeMap<&str, usize> = BTreeMap::new();
     for (name, text) in bundle.unredacted_files() {
         let Some((directory, file)) = name.split_once("/assertions/") else { continue };
-        // The name is `nodes/NODE/…/assertions/PROGRAM.NUMBER.log`.
+        // The name is `nodes/NODE/…/assertions/PROGRAM.NUMBER.PROCESS.log`.
         let node = directory.split('/').nth(1).unwrap_or(directory);
-        let program = file.rsplitn(3, '.').last().unwrap_or(file);
+        let program = file.rsplitn(4, '.').last().unwrap_or(file);
         let source = format!("{program} on {node}");
         if directory.contains("/before-") && text.len() >= FULL_BYTES {
             log.add_gap(format!("the file of {source} is too long"));
@@ -27,7 +28,7 @@ pub(super) fn gather(bundle: &Bundle, host_directory: Option<&Path>) -> Assertio
         if *count >= FULL_FILES {
             log.add_gap(format!("{node} has too many files of assertions"));
         }
-        log.add_file(&source, text, |text| bundle.redact(text));
+        add_file(&mut log, &source, file, text, bundle);
     }
     if let Some(missing) = bundle.missing().iter().find(|missing| missing.item.contains("/assertions/")) {
         log.add_gap(format!("{} could not be read", missing.item));
@@ -43,6 +44,10 @@ fn add_host_files(log: &mut AssertionLog, directory: &Path, bundle: &Bundle) {
     // The directory exists only if a command has run on this host.
     let Ok(entries) = fs::read_dir(directory) else { return };
     for entry in entries.flatten() {
+        // Opening a file that no process has opened yet would replace it.
+        if entry.metadata().is_ok_and(|file| file.is_file() && file.len() == 0) {
+            continue;
+        }
         // Opening a FIFO would block.
         if !entry.path().is_file() {
             log.add_gap("a command on this host has replaced its file of assertions".to_owned());
@@ -52,6 +57,16 @@ fn add_host_files(log: &mut AssertionLog, directory: &Path, bundle: &Bundle) {
         if text.len() as u64 >= MAX_HOST_FILE_BYTES {
             log.add_gap("the file of a command on this host is too long".to_owned());
         }
-        log.add_file("a command on this host", &text, |text| bundle.redact(text));
+        add_file(log, "a command on this host", &entry.file_name().to_string_lossy(), &text, bundle);
     }
+}
+
+fn add_file(log: &mut AssertionLog, source: &str, name: &str, text: &str, bundle: &Bundle) {
+    if may_have_lost_data(name, text) {
+        log.add_gap(format!(
+            "several processes of {source} may have overwritten each other's assertions; give each its own file, by \
+             appending a suffix such as `.2.log` to the variable"
+        ));
+    }
+    log.add_file(source, text, |text| bundle.redact(text));
 }

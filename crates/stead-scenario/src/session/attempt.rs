@@ -1,11 +1,11 @@
 //! One schedule on a cluster of its own: record, save, and only then judge.
 
-use super::{Session, assertions, jobs::Permit};
+use super::{Session, assertions, jobs::Permit, secrets};
 use crate::{
     Scenario, ScenarioError,
     checks::{self, Finding, Verdict},
     file::{Command, Workload},
-    history::{History, LogSearch, Services},
+    history::{History, Services},
     logs::Logs,
     output::{self, RunDir},
     report::RunReport,
@@ -17,7 +17,7 @@ use crate::{
 };
 use std::{sync::atomic::Ordering, time::Instant};
 use stead_cluster::{Events, Record};
-use stead_model::ClusterName;
+use stead_model::{ClusterName, redaction::Redactor};
 use stead_operations::support::{self, Bundle};
 use stead_os::chain;
 
@@ -131,30 +131,38 @@ impl Session<'_> {
         // 2. Save. Reading the logs takes a while, so the operations are saved before that too.
         let overloads = self.jobs.overloads_since(journal.began());
         let mut history = History { overloads, ..journal.history().clone() };
-        self.save(directory, &history, journal)?;
+        let mut early = history.clone();
+        self.save(directory, &mut early, journal, &self.secrets)?;
+        drop(early);
         journal.step("collecting the logs");
         let bundle = self.collect_logs(name, journal).await;
-        let logs = Logs::parse(&history, bundle.files());
-        let searches = search_logs(scenario, &history, &bundle);
+        let logs = Logs::of_bundle(&history, &bundle);
+        // The scenario has been checked, so every pattern is valid.
+        let searches =
+            scenario.checks.log_patterns().flatten().map(|pattern| logs.search(&pattern)).collect();
         let on_host = shell.as_ref().map(Shell::assertions_directory);
         let assertions = scenario.checks.assertions.map(|_| assertions::gather(&bundle, on_host.as_deref()));
         history.services =
             Some(Services { stuck, searches, assertions, ..self.services(name, &history, &logs) });
-        self.save(directory, &history, journal)?;
+        self.save(directory, &mut history, journal, bundle.redactor())?;
 
         // 3. Judge.
         journal.step("checking");
-        let of_commands = match shell.filter(|_| history.start_us.is_some()) {
+        let mut of_commands = match shell.filter(|_| history.start_us.is_some()) {
             Some(mut shell) => {
                 shell.set_history(&self.output.file(directory, output::HISTORY));
                 run_commands(&shell, &history, journal).await
             }
             None => Vec::new(),
         };
+        for finding in &mut of_commands {
+            finding.check = self.secrets.message(&finding.check);
+            finding.summary = bundle.redact(&finding.summary);
+        }
         let findings = [judge(scenario, &history).await, of_commands].concat();
 
         // 4. Report.
-        self.save_output(directory, journal)?;
+        self.save_output(directory, journal, bundle.redactor())?;
         let mut report = RunReport::new(&history, findings);
         if report.verdict != Verdict::Passed || report.exits > 0 {
             report.logs = logs.excerpts(&history, &report.findings);
@@ -188,7 +196,13 @@ impl Session<'_> {
     }
 
     pub(super) async fn collect_logs(&self, name: &ClusterName, journal: &Journal<'_>) -> Bundle {
-        let mut bundle = Box::pin(support::collect(self.clusters.host, Some(name), &Events::none())).await;
+        let mut bundle = Box::pin(support::collect_with(
+            self.secrets.clone(),
+            self.clusters.host,
+            Some(name),
+            &Events::none(),
+        ))
+        .await;
         for (name, text) in journal.saved_logs.borrow().iter() {
             bundle.add(name, text);
         }
@@ -208,18 +222,28 @@ impl Session<'_> {
         services
     }
 
-    fn save(&self, directory: RunDir, history: &History, journal: &Journal<'_>) -> Result<(), ScenarioError> {
+    /// Redacts the history first.
+    fn save(
+        &self,
+        directory: RunDir,
+        history: &mut History,
+        journal: &Journal<'_>,
+        redactor: &Redactor,
+    ) -> Result<(), ScenarioError> {
+        secrets::redact_history(redactor, history);
         self.output.write_run(directory, output::HISTORY, &history.to_lines())?;
-        // The second save only adds the services, which these files do not have.
-        if history.services.is_none() {
-            self.output.write_run(directory, output::EDN, &history.to_edn())?;
-            self.save_output(directory, journal)?;
-        }
-        Ok(())
+        self.output.write_run(directory, output::EDN, &history.to_edn())?;
+        self.save_output(directory, journal, redactor)
     }
 
-    pub(super) fn save_output(&self, directory: RunDir, journal: &Journal<'_>) -> Result<(), ScenarioError> {
-        self.output.write_run(directory, output::LOG, &String::from_utf8_lossy(&journal.log.borrow()))
+    pub(super) fn save_output(
+        &self,
+        directory: RunDir,
+        journal: &Journal<'_>,
+        redactor: &Redactor,
+    ) -> Result<(), ScenarioError> {
+        let text = redactor.text(&String::from_utf8_lossy(&journal.log.borrow()));
+        self.output.write_run(directory, output::LOG, &text)
     }
 
     /// The verdict does not depend on the bundle, so an error is only a warning.
@@ -228,17 +252,6 @@ impl Session<'_> {
             (self.progress)(&format!("warning: {}", chain(&error)));
         }
     }
-}
-
-/// Searches the logs as they were written, because a pattern may match text that the bundle hides.
-fn search_logs(scenario: &Scenario, history: &History, bundle: &Bundle) -> Vec<LogSearch> {
-    if scenario.checks.fail_on_log.is_empty() {
-        return Vec::new();
-    }
-    let logs = Logs::parse(history, bundle.unredacted_files());
-    // The scenario has been checked, so every pattern is valid.
-    let patterns = scenario.checks.log_patterns().flatten();
-    patterns.map(|pattern| logs.search(&pattern, |line| bundle.redact(line))).collect()
 }
 
 async fn run_commands(shell: &Shell<'_>, history: &History, journal: &Journal<'_>) -> Vec<Finding> {

@@ -6,6 +6,7 @@ use crate::{Experiment, file::Command, output::MARKER};
 use serde::{Deserialize, Serialize};
 use std::{
     collections::{BTreeMap, BTreeSet},
+    ffi::OsString,
     fs,
     os::unix::fs::MetadataExt,
     path::{Path, PathBuf},
@@ -17,6 +18,9 @@ use stead_image::digest;
 const MAX_FILES: usize = 100_000;
 /// Tools write these while they run.
 const IGNORED_NAMES: [&str; 5] = [".git", "__pycache__", ".mypy_cache", ".pytest_cache", ".ruff_cache"];
+
+/// A shell or sudo changes these between two commands.
+const IGNORED_VARIABLES: [&str; 7] = ["_", "COLUMNS", "LINES", "OLDPWD", "PWD", "SHLVL", "SUDO_COMMAND"];
 
 /// A fingerprint of each input, by its description.
 #[derive(Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -68,6 +72,11 @@ impl Inputs {
         // Without commands on this host, only what the cluster file names can matter.
         if !scenario.setup.is_empty() || !of_runs.is_empty() {
             roots.insert(directory.canonicalize().ok()?);
+            // One fingerprint for all, because that of a single variable would reveal a short secret.
+            let is_relevant =
+                |(name, _): &(OsString, _)| IGNORED_VARIABLES.iter().all(|ignored| name != ignored);
+            let variables = BTreeSet::from_iter(std::env::vars_os().filter(is_relevant));
+            inputs.add_value("an environment variable", &variables);
         }
         let of_cluster = cluster.spec.files().into_iter().chain(cluster.spec.mount_sources());
         roots.extend(of_cluster.filter_map(|(_, path)| cluster.base_dir.join(path).canonicalize().ok()));

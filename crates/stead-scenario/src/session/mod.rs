@@ -7,6 +7,7 @@ mod jobs;
 mod load;
 mod reuse;
 mod search;
+mod secrets;
 mod stages;
 mod threads;
 
@@ -28,7 +29,7 @@ use std::{
     sync::{Arc, OnceLock, atomic::AtomicUsize},
 };
 use stead_cluster::Host;
-use stead_model::{Bytes, ClusterName, cluster::Backend};
+use stead_model::{Bytes, ClusterName, cluster::Backend, redaction::Redactor};
 use stead_operations::snapshot::SnapshotName;
 use stead_os::chain;
 use threads::block_on;
@@ -58,7 +59,8 @@ pub struct Session<'a> {
     clusters: Clusters<'a>,
     options: &'a Options,
     output: &'a OutputDir,
-    progress: &'a (dyn Fn(&str) + Sync),
+    progress: Box<dyn Fn(&str) + Sync + 'a>,
+    secrets: Redactor,
     interrupted: watch::Receiver<bool>,
     jobs: Arc<Jobs>,
     /// With `prepares_next`, a run holds a permit from the start of its workload until its checks have ended.
@@ -94,11 +96,14 @@ impl<'a> Session<'a> {
         let memory = experiment.reserved_memory(Bytes(load::available_memory()), options.auto_backend);
         // A cluster that waits for its turn would distort the measurement.
         let fixed_jobs = options.jobs.or(options.prepares_next.then_some(1));
+        let secrets = secrets::of(experiment);
+        let of_progress = secrets.clone();
         Self {
             clusters,
             options,
             output,
-            progress,
+            progress: Box::new(move |line| progress(&of_progress.message(line))),
+            secrets,
             interrupted,
             jobs: Arc::new(Jobs::new(fixed_jobs, memory.0)),
             turns: Semaphore::new(fixed_jobs.unwrap_or(jobs::MAX_JOBS)),
@@ -111,11 +116,24 @@ impl<'a> Session<'a> {
     /// Runs the test, and writes its report. After an interruption or an error, the report has the runs that had ended.
     pub fn run(&self) -> Report {
         let mut report = Report::new(&self.options.name);
+        match self.output.clear() {
+            Ok(None) => {}
+            Ok(Some(kept)) => (self.progress)(&format!(
+                "the last test did not pass; its results are now in {}",
+                kept.display()
+            )),
+            Err(error) => {
+                // Writing the report would replace the earlier one.
+                report.problems.push(chain(&error));
+                return report;
+            }
+        }
         if let Err(error) = self.test(&mut report) {
             report.is_interrupted = matches!(error, TestError::Aborted(ScenarioError::Interrupted));
             report.problems.push(error.to_string());
         }
         self.clean_up(&mut report);
+        secrets::redact_report(&self.secrets, &mut report);
         report.conclude();
         if let Err(error) = self.output.write_report(&report) {
             // A test whose results are missing must not pass.
@@ -127,7 +145,6 @@ impl<'a> Session<'a> {
 
     fn test(&self, report: &mut Report) -> Result<(), TestError> {
         // An earlier test in this directory may have been killed, or have kept a cluster.
-        self.output.clear()?;
         self.remove_clusters(None).map_err(TestError::SetUp)?;
 
         self.set_up(report)?;

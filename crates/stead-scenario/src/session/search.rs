@@ -1,6 +1,6 @@
 //! Tries the shorter schedules that [`shrink`] proposes, and writes and confirms the smallest one.
 
-use super::{Purpose, Session, attempt::Attempt};
+use super::{Purpose, Session, attempt::Attempt, secrets};
 use crate::{
     Scenario, ScenarioError,
     checks::Verdict,
@@ -148,7 +148,7 @@ impl Session<'_> {
         };
         let comment =
             format!("# The smallest scenario that failed as seed {seed} did. Run it with --seed {seed}.\n");
-        self.output.write(output::SMALLEST, &(comment + &scenario.to_yaml()))
+        self.output.write(output::SMALLEST, &(comment + &secrets::scenario_file(scenario)))
     }
 }
 

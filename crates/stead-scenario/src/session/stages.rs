@@ -30,10 +30,10 @@ impl Session<'_> {
         let progress = |text: &str| (self.progress)(&format!("setup: {text}"));
         let journal = Journal::new(History::new(0, Vec::new()), &progress);
         // The bundle is written later, into the directory that this creates.
-        self.save_output(RunDir::Setup, &journal)?;
+        self.save_output(RunDir::Setup, &journal, &self.secrets)?;
         let finished = self.unless_interrupted(self.capture(&snapshot, &journal, report));
         // The output is also saved after an interruption.
-        self.save_output(RunDir::Setup, &journal)?;
+        self.save_output(RunDir::Setup, &journal, &self.secrets)?;
         finished?.map_err(TestError::SetUp)?;
 
         if self.remember(Stage::Setup, self.describe(&snapshot))? {
@@ -82,9 +82,9 @@ impl Session<'_> {
         let progress = |text: &str| (self.progress)(&format!("survey: {text}"));
         let workloads = self.clusters.experiment.scenario.workload.iter().map(Workload::name).collect();
         let journal = Journal::new(History::new(0, workloads), &progress);
-        self.save_output(RunDir::Survey, &journal)?;
+        self.save_output(RunDir::Survey, &journal, &self.secrets)?;
         let finished = self.unless_interrupted(self.survey_cluster(random, &journal, report));
-        self.save_output(RunDir::Survey, &journal)?;
+        self.save_output(RunDir::Survey, &journal, &self.secrets)?;
         let survey = finished?.map_err(TestError::Survey)?;
         self.remember(Stage::Survey, &survey)?;
         Ok(survey)
@@ -118,7 +118,7 @@ impl Session<'_> {
     ) {
         journal.step("collecting the logs");
         let bundle = self.collect_logs(name, journal).await;
-        report.setup_logs = Logs::parse(&journal.history(), bundle.files()).ends();
+        report.setup_logs = Logs::of_bundle(&journal.history(), &bundle).ends();
         self.save_bundle(directory, &bundle);
     }
 }

@@ -15,12 +15,16 @@ use std::{
     path::{Path, PathBuf},
     time::Instant,
 };
-use stead_cluster::{access::containers::ContainerEngine, up::UpRequest};
+use stead_cluster::{
+    access::containers::ContainerEngine,
+    state::volumes::{self, StoredVolume},
+    up::UpRequest,
+};
 use stead_image::build::container_node::{self, Kernel, Origin};
 use stead_machine::backend;
 use stead_model::{
     ImageName, KeyError, SpecError,
-    compose::{NodeImage, Probe, PullPolicy, Service},
+    compose::{NodeImage, Probe, Project, PullPolicy, Purpose, Service, Storage},
     oci::Reference,
 };
 use stead_os::chain;
@@ -37,10 +41,14 @@ pub struct Converted {
 }
 
 impl ComposeFile<'_> {
-    /// Prints the warnings. One that many keys have is printed once.
     pub fn warn(&self, app: &App) {
+        self.print_warnings(app, &self.project.warnings);
+    }
+
+    /// A warning that many keys have is printed once.
+    fn print_warnings(&self, app: &App, warnings: &[KeyError]) {
         let mut groups: Vec<(&KeyError, usize)> = Vec::new();
-        for warning in &self.project.warnings {
+        for warning in warnings {
             match groups.iter().position(|(first, _)| first.reason == warning.reason) {
                 Some(index) => groups[index].1 += 1,
                 None => groups.push((warning, 0)),
@@ -54,7 +62,14 @@ impl ComposeFile<'_> {
         }
     }
 
+    /// Converts the file for `stead up`.
     pub fn convert(&self, app: &App) -> Result<Converted> {
+        self.convert_for(app, Purpose::Up)
+    }
+
+    pub fn convert_for(&self, app: &App, purpose: Purpose) -> Result<Converted> {
+        let storage = Storage { purpose, volumes: &volumes::root(&app.context.absolute(&app.host.user_dir)) };
+        let project = self.with_existing_volumes(app, storage)?;
         let mut by_reference: BTreeMap<&str, NodeImage> = BTreeMap::new();
         let mut images = BTreeMap::new();
         for service in self.project.services.iter().filter(|service| service.replicas > 0) {
@@ -63,11 +78,38 @@ impl ComposeFile<'_> {
             }
             images.insert(service.name.clone(), by_reference[service.image.as_str()].clone());
         }
-        let spec = self.project.cluster(&images).map_err(|error| self.error(&error.key, error.reason))?;
+        let spec = project.cluster(&images, storage).map_err(|error| self.error(&error.key, error.reason))?;
         Ok(Converted {
             request: UpRequest { spec, base_dir: self.directory.clone() },
             probes: self.project.probes(&images),
         })
+    }
+
+    /// Refuses a missing external volume. A test replaces it with a new one.
+    fn with_existing_volumes(&self, app: &App, storage: Storage<'_>) -> Result<Project> {
+        let mut project = self.project.clone();
+        for (name, volume) in project.volumes.iter_mut().filter(|(_, volume)| volume.is_external) {
+            let data = StoredVolume(self.project.volume_directory(name, storage)).data();
+            if data.is_dir() {
+                continue;
+            }
+            let key = format!("volumes.{name}.external");
+            let reason = format!("{} does not exist", data.display());
+            if storage.purpose == Purpose::Up {
+                return Err(Error::bad_input_hint(
+                    self.error(&key, reason).message(),
+                    "create that directory, and copy the volume's files into it; Stead does not use Docker's volumes",
+                ));
+            }
+            volume.is_external = false;
+            project
+                .test_warnings
+                .push(KeyError { key, reason: format!("{reason}, so a new volume takes its place") });
+        }
+        if storage.purpose == Purpose::Test {
+            self.print_warnings(app, &project.test_warnings);
+        }
+        Ok(project)
     }
 
     fn error(&self, key: &str, reason: String) -> Error {

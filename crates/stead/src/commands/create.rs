@@ -10,6 +10,7 @@ use super::{
 use crate::{
     cli::{App, Exit, Run},
     error::{Error, Result},
+    naming::default_cluster,
     progress,
 };
 use clap::Args;
@@ -47,9 +48,8 @@ const INSTANCE_IMAGE: &str = "debian-12";
 #[derive(Debug, Args)]
 #[command(verbatim_doc_comment)]
 pub struct Create {
-    /// Cluster name.
-    #[arg(default_value = DEFAULT_NAME)]
-    name: ClusterName,
+    /// Cluster name [default: dev]
+    name: Option<ClusterName>,
     #[command(flatten)]
     options: ClusterOptions,
     /// Also start a Debian 12 container with this name (Incus and LXD only); can be repeated.
@@ -91,7 +91,7 @@ impl Run for Create {
     const NEEDS_SESSION: bool = false;
 
     fn run(self, app: &App) -> Result<Exit> {
-        let cluster = &self.name;
+        let cluster = &self.cluster()?;
         if let Some(snapshot) = &self.from_snapshot {
             app.join_session()?;
             return app.block_on(async {
@@ -133,9 +133,13 @@ impl Run for Create {
             let locked = up::lock(app, &spec).await?;
             // Check again under the lock, because another command may have created the cluster meanwhile.
             refuse_changes()?;
+            let is_unnamed = self.name.is_none() && stead_cluster::up::is_new(&locked)?;
             let Some(mut report) = up::apply(app, &locked, request).await? else {
                 return Ok(up::INTERRUPTED);
             };
+            if is_unnamed {
+                default_cluster::mark_unnamed(&app.host, cluster)?;
+            }
             if !self.launch.is_empty() {
                 launch_instances(app, cluster, &image, &self.launch).await?;
                 report.seconds = began.elapsed().as_secs_f64();
@@ -146,8 +150,12 @@ impl Run for Create {
 }
 
 impl Create {
+    fn cluster(&self) -> Result<ClusterName> {
+        Ok(self.name.clone().map_or_else(|| DEFAULT_NAME.parse(), Ok)?)
+    }
+
     async fn finish(&self, app: &App, report: &UpReport, engine: EngineKind) -> Result<Exit> {
-        let cluster = &self.name;
+        let cluster = &self.cluster()?;
         if self.json {
             app.output.json(&Created { cluster, report, launch: &self.launch })?;
             return Ok(Exit::SUCCESS);
@@ -155,7 +163,12 @@ impl Create {
         up::show(app, cluster, report).await?;
         let is_only = app.host.all_clusters()?.len() == 1;
         let name = if is_only { String::new() } else { format!(" {cluster}") };
-        app.output.print(next_commands(app, &name, engine, self.launch.first()))?;
+        let to_delete = if default_cluster::is_unnamed(&app.host, cluster) {
+            name.clone()
+        } else {
+            format!(" {cluster}")
+        };
+        app.output.print(next_commands(app, &name, &to_delete, engine, self.launch.first()))?;
         Ok(Exit::SUCCESS)
     }
 }
@@ -179,8 +192,14 @@ async fn launch_instances(
     result
 }
 
-/// Suggests commands to run next. `name` is empty, or a space and the cluster's name.
-fn next_commands(app: &App, name: &str, engine: EngineKind, instance: Option<&String>) -> String {
+/// Suggests commands to run next. `name` and `to_delete` are empty, or a space and the cluster's name.
+fn next_commands(
+    app: &App,
+    name: &str,
+    to_delete: &str,
+    engine: EngineKind,
+    instance: Option<&String>,
+) -> String {
     let is_sudo = app.context.sudo_user.is_some();
     let stead = if is_sudo { "sudo stead" } else { "stead" };
     let mut rows = vec![
@@ -200,7 +219,7 @@ fn next_commands(app: &App, name: &str, engine: EngineKind, instance: Option<&St
             true => (format!("eval \"$({stead} env{name} --dir \"$(mktemp -d)\")\""), connect),
         });
     }
-    rows.push((format!("{stead} down{name}"), "Delete the cluster and its data".to_owned()));
+    rows.push((format!("{stead} down{to_delete}"), "Delete the cluster and its data".to_owned()));
     let width = rows.iter().map(|(command, _)| command.len()).max().unwrap_or_default();
     let lines: String =
         rows.iter().map(|(command, what)| format!("  {command:<width$}  # {what}\n")).collect();

@@ -2,21 +2,34 @@
 
 use crate::{
     cli::{App, Exit, Run},
-    error::Result,
+    error::{Error, Result},
     naming::default_cluster,
     progress,
 };
 use clap::Args;
 use std::time::Instant;
-use stead_cluster::Capability;
-use stead_cluster::{Cluster, ClusterError, down, down::DownMode, plan::Deletion};
+use stead_cluster::{
+    Capability, Cluster, ClusterError, LockedCluster,
+    apply::machines::volumes::unmoved,
+    down,
+    down::DownMode,
+    plan::Deletion,
+    state::volumes::{self, StoredVolume},
+};
 use stead_model::ClusterName;
 
-/// Stop a cluster and delete all of its data.
+/// Stop a cluster and delete its disks. A compose project's volumes are kept.
+///
+/// Without a name, the command deletes the only cluster if `stead create` made it without a name, or if its file is in
+/// the current directory. Otherwise it asks on a terminal, and refuses in a script.
 #[derive(Debug, Args)]
 pub struct Down {
     /// Cluster name or cluster file [default: the only cluster]
     cluster: Option<ClusterName>,
+    /// Also delete the named volumes that the compose project has created, even if it is already down. External volumes
+    /// and bind mounts are never deleted.
+    #[arg(long, conflicts_with = "keep_disks")]
+    volumes: bool,
     /// Shut the nodes down cleanly and keep their disks, so that `up` can restart the cluster.
     #[arg(long)]
     keep_disks: bool,
@@ -45,7 +58,8 @@ impl Run for Down {
             Some(cluster) => cluster.clone(),
             None if self.all => return self.all(app),
             None if self.if_exists && app.host.all_clusters()?.is_empty() => return Ok(Exit::SUCCESS),
-            None => default_cluster::only(&app.host)?,
+            None if self.keep_disks || self.dry_run => default_cluster::only(&app.host)?,
+            None => default_cluster::to_delete(app)?,
         };
         let began = Instant::now();
         let mode = match (self.keep_disks, self.until_boot) {
@@ -72,18 +86,73 @@ impl Run for Down {
 impl Down {
     fn down(&self, app: &App, name: &ClusterName, mode: DownMode) -> Result<()> {
         app.block_on(async {
+            let cluster = match Cluster::existing(&app.host, name) {
+                Err(ClusterError::NoCluster(_))
+                    if self.volumes && !StoredVolume::owned_by(&app.host, name)?.is_empty() =>
+                {
+                    Cluster::inspect(&app.host, name)?
+                }
+                cluster => cluster?,
+            };
             if self.dry_run {
-                return print_plan(app, &Cluster::existing(&app.host, name)?, mode).await;
+                self.check(&cluster, mode)?;
+                print_plan(app, &cluster, mode).await?;
+                return self.handle_volumes(app, name, mode);
             }
-            let cluster = super::up::open(app, name).await?;
-            down::check_mode(&cluster, mode)?;
+            let cluster = progress::show(app, async |events| cluster.lock(events).await).await?;
+            self.check(&cluster, mode)?;
             if mode == DownMode::Delete {
                 for line in Deletion::by_node(&down::deletions(&cluster).await) {
                     app.output.print_err(format_args!("deleting {line}"));
                 }
+                stop_writers(app, &cluster).await;
             }
-            Ok(progress::show(app, async |events| down::down(&cluster, mode, events).await).await?)
+            progress::show(app, async |events| down::down(&cluster, mode, events).await).await?;
+            self.handle_volumes(app, name, mode)
         })
+    }
+
+    fn check(&self, cluster: &Cluster, mode: DownMode) -> Result<()> {
+        down::check_mode(cluster, mode)?;
+        let nodes = Vec::from_iter(unmoved(&cluster.layout).iter().map(ToString::to_string));
+        if mode != DownMode::Delete || self.volumes || nodes.is_empty() {
+            return Ok(());
+        }
+        let name = cluster.name();
+        Err(Error::bad_input_hint(
+            format!(
+                "an earlier release kept the volumes of cluster {name} on the disks of {}",
+                nodes.join(", ")
+            ),
+            "run `stead up` with the compose file first, which moves them; to delete them instead, pass --volumes",
+        ))
+    }
+
+    /// Deletes the project's volumes, or reports that they are kept.
+    fn handle_volumes(&self, app: &App, name: &ClusterName, mode: DownMode) -> Result<()> {
+        let owned =
+            if mode == DownMode::Delete { StoredVolume::owned_by(&app.host, name)? } else { Vec::new() };
+        if !self.volumes && !owned.is_empty() {
+            app.output.print_err(format_args!(
+                "keeping the volumes {} in {}; `stead down {name} --volumes` deletes them",
+                Vec::from_iter(owned.iter().map(StoredVolume::name)).join(", "),
+                volumes::root(&app.host.user_dir).display()
+            ));
+            return Ok(());
+        }
+        for volume in owned {
+            let shown = volume.name();
+            if let Some(other) = volume.other_user(&app.host, name)? {
+                app.output
+                    .print_err(format_args!("keeping volume {shown}, because cluster {other} may use it"));
+            } else if self.dry_run {
+                app.output.print(format!("would delete volume {shown}\n"))?;
+            } else {
+                app.output.print_err(format_args!("deleting volume {shown}"));
+                volume.remove()?;
+            }
+        }
+        Ok(())
     }
 
     /// Stops every running cluster, continuing after failures.
@@ -103,8 +172,17 @@ impl Down {
     }
 }
 
+/// Lets services save their data to the files that outlive the cluster. A damaged cluster can still be deleted.
+async fn stop_writers(app: &App, cluster: &LockedCluster) {
+    if cluster.record().is_ok_and(|record| record.spec.has_volumes_on_host())
+        && let Err(e) = progress::show(app, async |events| down::shut_down(cluster, events).await).await
+    {
+        app.output
+            .print_err(format_args!("warning: the services did not stop cleanly: {}", stead_os::chain(&e)));
+    }
+}
+
 async fn print_plan(app: &App, cluster: &Cluster, mode: DownMode) -> Result<()> {
-    down::check_mode(cluster, mode)?;
     if mode != DownMode::Delete {
         return app.output.print(down::shutdown_plan(cluster).await?.to_string());
     }

@@ -7,19 +7,70 @@
 //! The first word is always read as a cluster name unless it is certainly something else. A mistyped name therefore
 //! stays an error, and never becomes a node, a command or a file.
 
-use super::{Parsed, Resolver};
+use super::{Parsed, Resolver, cluster_file};
 use crate::{
     catalogue::Operand,
+    cli::App,
     error::{Error, Result},
-    syntax::{CLUSTER, line::Line},
+    syntax::{CLUSTER, has_file_extension, line::Line},
 };
 use clap::{Arg, Command, error::ErrorKind};
-use stead_cluster::{Host, access::remote};
+use std::{fs, io};
+use stead_cluster::{ClusterError, Host, Record, access::remote};
+use stead_files::state;
 use stead_model::{ClusterName, text::excerpt};
 use stead_operations::lab::Lab;
 
 /// Takes the place of a cluster name that is not known, so that the rest of the line can be checked.
 const PLACEHOLDER: &str = "cluster";
+
+/// An empty file in the directory of a cluster that `stead create` has made without a name.
+const UNNAMED_FILE: &str = "unnamed";
+
+pub fn mark_unnamed(host: &Host, cluster: &ClusterName) -> Result<()> {
+    state::write(&host.layout(cluster).dir().join(UNNAMED_FILE), b"").map_err(ClusterError::from)?;
+    Ok(())
+}
+
+pub fn is_unnamed(host: &Host, cluster: &ClusterName) -> bool {
+    host.any_layout(cluster).dir().join(UNNAMED_FILE).exists()
+}
+
+/// Returns the only cluster, if there is evidence that the user means it.
+pub fn to_delete(app: &App) -> Result<ClusterName> {
+    let name = only(&app.host)?;
+    if is_unnamed(&app.host, &name) || has_file_here(app, &name) {
+        return Ok(name);
+    }
+    let terminals = app.context.terminals;
+    if terminals.stdin && terminals.stderr {
+        app.output.print_err(format_args!("Delete cluster {name} and its disks? [y/N]"));
+        let mut answer = String::new();
+        let _ = io::stdin().read_line(&mut answer);
+        if ["y", "yes"].contains(&answer.trim().to_lowercase().as_str()) {
+            return Ok(name);
+        }
+    }
+    Err(Error::bad_input_hint(
+        format!("cluster {name} was not deleted, because the command does not name it"),
+        format!("`stead down {name}` deletes the cluster and its disks"),
+    ))
+}
+
+/// Returns whether a cluster was brought up from the current directory, and a file there names it.
+fn has_file_here(app: &App, name: &ClusterName) -> bool {
+    let (here, layout) = (&app.context.directory, app.host.any_layout(name));
+    let Ok(Some(record)) = Record::load(&layout) else { return false };
+    if !cluster_file::file_directory(&record, &layout)
+        .is_some_and(|it| cluster_file::is_same_directory(it, here))
+    {
+        return false;
+    }
+    let files = fs::read_dir(here).into_iter().flatten().flatten().map(|entry| entry.path());
+    files
+        .filter(|file| has_file_extension(file) && file.is_file())
+        .any(|file| cluster_file::resolve(&app.context, &app.host, &file, false).is_ok_and(|it| it == *name))
+}
 
 /// Returns the only cluster. Fails if there is none, or lists the clusters if there are several.
 pub fn only(host: &Host) -> Result<ClusterName> {
@@ -174,7 +225,6 @@ mod tests {
     use crate::commands::{Cli, Subcommand};
     use clap::CommandFactory;
     use std::ffi::OsString;
-    use stead_cluster::Record;
     use stead_model::ClusterSpec;
 
     /// Returns the completed command line or the error, on a host with these clusters.

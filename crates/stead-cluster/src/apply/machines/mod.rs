@@ -4,6 +4,7 @@
 
 pub mod power_cut;
 pub(crate) mod save_state;
+pub mod volumes;
 
 use crate::{ClusterError, Layout, blocking::blocking, plan::state_disk, state::lock::try_lock};
 use futures_util::future::join_all;
@@ -40,6 +41,10 @@ pub(crate) async fn start(exe: PathBuf, spec: NodeMachine, node: &NodeSpec) -> R
     state::private_dir(&spec.spec_dir)?;
     if !spec.disks.is_empty() {
         state::private_dir(&spec.dir.join("disks"))?;
+    }
+    if node.container.is_some() {
+        let (machine, node) = (spec.clone(), node.clone());
+        blocking("prepare the volumes", move || volumes::prepare(&machine, &node)).await??;
     }
     state::write_json(&spec.spec_dir.join("node.json"), node)?;
     let name = spec.name.clone();

@@ -12,7 +12,7 @@
 //! Each service has its own task. It starts once every service in its `after` list has been ready, and stops after all
 //! services that depend on it. A failing service never stops the node.
 
-mod assertions;
+pub(crate) mod assertions;
 mod ready;
 
 use crate::{

@@ -5,11 +5,17 @@ use crate::{
     sys::command::{base_command, check},
 };
 use std::{
+    fs,
     net::{Ipv4Addr, Ipv6Addr},
     path::Path,
+    sync::OnceLock,
     time::{Duration, Instant},
 };
-use stead_model::recipe::{Readiness, Service};
+use stead_model::{
+    node::SECRET_FILES,
+    recipe::{Readiness, Service},
+    redaction::Redactor,
+};
 use stead_os::poll::backoff;
 use tokio::net::{TcpStream, UnixStream};
 
@@ -23,14 +29,31 @@ const COMMAND_TIMEOUT: Duration = Duration::from_secs(10);
 /// Resolves once the service is ready. The caller drops the future if the service exits.
 pub async fn wait(service: &Service, readiness: &Readiness, handle: &Handle) {
     let began = Instant::now();
-    while !is_ready(service, readiness, handle).await {
+    let secrets = OnceLock::new();
+    while !is_ready(service, readiness, handle, &secrets).await {
         let pause =
             if matches!(readiness, Readiness::Command(_)) { COMMAND_POLL_INTERVAL } else { POLL_INTERVAL };
         tokio::time::sleep(backoff(pause, began.elapsed()).min(COMMAND_POLL_INTERVAL)).await;
     }
 }
 
-async fn is_ready(service: &Service, readiness: &Readiness, handle: &Handle) -> bool {
+/// A check's last line reaches the output of `stead up` and `stead status`.
+fn secrets_of(service: &Service, handle: &Handle) -> Redactor {
+    let mut redactor = Redactor::default();
+    service.environment.iter().for_each(|(name, value)| redactor.learn_variable(name, value));
+    handle.spec().container.iter().flat_map(|it| &it.secrets).for_each(|secret| redactor.learn(secret));
+    for file in fs::read_dir(SECRET_FILES).into_iter().flatten().flatten() {
+        redactor.learn_file(&fs::read_to_string(file.path()).unwrap_or_default(), Redactor::learn);
+    }
+    redactor
+}
+
+async fn is_ready(
+    service: &Service,
+    readiness: &Readiness,
+    handle: &Handle,
+    secrets: &OnceLock<Redactor>,
+) -> bool {
     match readiness {
         Readiness::UnixSocket(path) => UnixStream::connect(path).await.is_ok(),
         Readiness::TcpPort(port) => {
@@ -44,7 +67,7 @@ async fn is_ready(service: &Service, readiness: &Readiness, handle: &Handle) -> 
             let Err(reason) = check(command, COMMAND_TIMEOUT, handle.reaper()).await else { return true };
             // The service's next change of state removes this.
             if let Some(mut status) = handle.service(&service.name) {
-                status.check_error = Some(reason);
+                status.check_error = Some(secrets.get_or_init(|| secrets_of(service, handle)).text(&reason));
                 handle.set_service(status);
             }
             false

@@ -11,7 +11,7 @@ use std::path::Path;
 use stead_cluster::up::UpRequest;
 use stead_model::{
     KeyError, SpecError,
-    compose::is_compose_file,
+    compose::{Purpose, is_compose_file},
     faults::Time,
     parameters::{Assignment, Parameters},
 };
@@ -94,7 +94,7 @@ impl TestFile {
         let compose = ComposeFile::read(&app.context, name, text, parameters)?;
         self.refuse_unused(parameters)?;
         compose.warn(app);
-        let mut converted = compose.convert(app)?;
+        let mut converted = compose.convert_for(app, Purpose::Test)?;
         converted.request.spec.publish.clear();
         if scenario.workload.is_empty() {
             if converted.probes.is_empty() {

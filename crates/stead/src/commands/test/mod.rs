@@ -73,8 +73,8 @@ pub struct Test {
     /// Do not search for a smaller scenario after a failure.
     #[arg(long)]
     no_shrink: bool,
-    /// The directory for the reports and histories. They replace those of the last test [default: FILE with the
-    /// extension .results]
+    /// The directory for the reports and histories. If the last test there did not pass, its results move to the
+    /// subdirectory earlier-N [default: FILE with the extension .results]
     #[arg(long, short, value_name = "DIR", value_hint = ValueHint::DirPath)]
     output: Option<PathBuf>,
     /// Print each seed's faults without running anything.

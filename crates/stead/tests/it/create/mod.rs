@@ -36,7 +36,7 @@ fn clusters_without_a_file() {
         assert!(bundle::collect(&w, "t-create").contains_key("cluster.yaml"));
     });
     let output = w.ok(&create);
-    assert!(output.contains("  stead down  "), "{output}");
+    assert!(output.contains("  stead down t-create  "), "{output}");
     assert_eq!(instance_states(&w, "t-create"), ["web Running"]);
 
     parts.run("the images and the container survive an immediate power cut, and heal waits for the engine", || {

@@ -3,20 +3,43 @@
 use super::{EXAMPLES, report};
 use crate::common::{CommandOutput, World, decode_output};
 use serde_json::Value;
-use std::fs;
+use std::{fs, process::Command};
 use stead_testkit::{host::run, parts::Parts, stead_test};
 use tempfile::TempDir;
 
 /// `serve` counts its starts in /data/starts, and refuses to start if that file is empty. Only with SYNC=1 is it durable.
 const PROGRAM: &str = r#"
+#define _GNU_SOURCE
 #include <netinet/in.h>
+#include <errno.h>
+#include <sched.h>
+#include <signal.h>
 #include <fcntl.h>
 #include <stdio.h>
 #include <stdlib.h>
 #include <string.h>
 #include <sys/resource.h>
 #include <unistd.h>
+void stop(int signal) { _exit(creat("/data/stopped", 0644) < 0); }
 int main(int count, char **words) {
+    if (getenv("PRINT")) {
+        char line[999];
+        printf("printed %s %s", getenv("ORDINARY_NAME"), strrchr(getenv("URL"), ':'));
+        for (int i = 2; i < count; i++) {
+            FILE *file = fopen(words[i], "r");
+            printf(" %s", words[i]);
+            while (file && fscanf(file, "%998s", line) == 1) printf(" %s", line);
+        }
+        puts(""), fflush(stdout);
+    }
+    if (!strcmp(words[1], "idle")) return pause();
+    if (!strcmp(words[1], "status")) {
+        FILE *from = fopen("/proc/self/status", "r"), *to = fopen("/tmp/status.new", "w");
+        for (int byte; (byte = getc(from)) != EOF;) putc(byte, to);
+        fprintf(to, "Unshare:\t%d\n", unshare(CLONE_NEWUSER) ? errno : 0), fclose(to);
+        return rename("/tmp/status.new", "/tmp/status") || pause();
+    }
+    signal(SIGTERM, stop);
     struct sockaddr_in address = {AF_INET, htons(7000), {htonl(INADDR_LOOPBACK)}};
     int server = socket(AF_INET, SOCK_STREAM, 0), yes = 1, byte;
     if (!strcmp(words[1], "check")) return words[2][0] == '$' || connect(server, (void *)&address, sizeof address);
@@ -72,15 +95,19 @@ volumes: {data: }
 "#;
 
 /// Keeps a container engine of this host out of the test.
-fn stead(w: &World, args: &[&str]) -> CommandOutput {
+pub(super) fn command(w: &World, args: &[&str]) -> Command {
     let socket = format!("unix://{}/none.sock", w.state.display());
-    decode_output(
-        w.command(args).env("DOCKER_HOST", &socket).env("CONTAINER_HOST", &socket).output().unwrap(),
-    )
+    let mut command = w.command(args);
+    command.env("DOCKER_HOST", &socket).env("CONTAINER_HOST", &socket);
+    command
+}
+
+pub(super) fn stead(w: &World, args: &[&str]) -> CommandOutput {
+    decode_output(command(w, args).output().unwrap())
 }
 
 /// Returns the compose file's directory too, because nodes may not mount anything of the state directory.
-fn project() -> (World, String, TempDir) {
+pub(super) fn project() -> (World, String, TempDir) {
     let w = World::new(&[]);
     let directory = tempfile::tempdir().unwrap();
     let path = |name: &str| directory.path().join(name).display().to_string();
@@ -119,7 +146,7 @@ fn a_compose_file_becomes_a_cluster() {
         let hosts = w.exec("app", "prepare", &["/app", "cat", "/etc/hosts"]);
         assert!(hosts.contains(" primary ") && hosts.contains(" db_main "), "{hosts}");
     });
-    parts.run("the_hosts_files_stay_unchanged", || {
+    parts.run("only_a_writable_bind_mount_can_be_changed", || {
         assert_eq!([cat("/etc/settings"), cat("/copy")], ["from the host"; 2]);
         let write = |path: &str| w.stead(&["exec", "app", "db-main", "--", "/app", "write", path]).code;
         assert_eq!([write("/etc/settings"), write("/copy")], [1, 0]);
@@ -131,8 +158,40 @@ fn a_compose_file_becomes_a_cluster() {
         assert_eq!([cat("/data/starts"), cat("/tmp/own")], ["xx", ""]);
         assert!(stead(&w, &["up", &compose]).stdout.contains("nothing to do"));
     });
-    w.down("app");
+    w.ok(&["down", "app", "--volumes"]);
+    w.assert_nothing_left("app");
     parts.end();
+}
+
+#[stead_test(host, programs("gcc"))]
+fn services_have_the_privileges_that_docker_gives_them() {
+    let (w, compose, _directory) = project();
+    let cases = [
+        ("plain", "", "a80425fb 0 2 1"),
+        ("dropped", "cap_drop: [ALL], cap_add: [KILL], security_opt: ['no-new-privileges:true']", "20 1 2 1"),
+        ("admin", "cap_add: [SYS_ADMIN]", "a82425fb 0 2 0"),
+        ("user", "user: '1000'", "0 0 2 1"),
+        ("unconfined", "security_opt: ['seccomp=unconfined']", "a80425fb 0 0 0"),
+    ];
+    let common =
+        "image: 'localhost/app:1', command: status, healthcheck: {test: [CMD, /app, cat, /tmp/status]}";
+    let services = cases.map(|(name, keys, _)| format!("  {name}: {{{common}, {keys}}}\n"));
+    fs::write(&compose, format!("name: confined\nservices:\n{}", services.concat())).unwrap();
+    let up = stead(&w, &["up", &compose]);
+    assert_eq!(up.code, 0, "{}", up.stderr);
+    for (name, _, expected) in cases {
+        let status = w.exec("confined", name, &["/app", "cat", "/tmp/status"]);
+        let field = |key: &str| {
+            let value = status.lines().find_map(|line| line.strip_prefix(key)).unwrap();
+            format!("{:x}", u64::from_str_radix(value.trim(), 16).unwrap())
+        };
+        assert_eq!(
+            ["CapEff:", "NoNewPrivs:", "Seccomp:", "Unshare:"].map(field).join(" "),
+            expected,
+            "{name}"
+        );
+    }
+    w.down("confined");
 }
 
 #[stead_test(host, programs("gcc"))]
@@ -149,6 +208,10 @@ fn a_service_of_a_compose_file_loses_what_it_has_not_synced() {
         failed_checks(&found).contains(&"restarts") && found.to_string().contains("the file is empty"),
         "{found:#}"
     );
+    assert!(!w.state.join("volumes").exists());
+    let rerun = stead(&w, &["test", &scenario, "--json"]);
+    assert!(rerun.stderr.contains("earlier-1"), "{}", rerun.stderr);
+    assert!(w.state.join("test.results/earlier-1/seed-1/history.jsonl").exists());
 }
 
 #[stead_test(host, programs("gcc"))]

@@ -4,6 +4,8 @@ mod compose;
 mod exits;
 mod reruns;
 mod search;
+mod secrets;
+mod volumes;
 mod zoo;
 
 use crate::common::{CommandOutput, World, eventually};

@@ -43,6 +43,11 @@ fn a_set_up_is_repeated_only_if_an_input_has_changed() {
     parts.run("so_is_a_parameter_of_the_cluster", || {
         test(&["--set", "expected=other", "--set", "count=2"], "the cluster has changed");
     });
+    parts.run("so_is_a_variable_of_the_environment", || {
+        let mut command = bench.w.command(&["test", &file, "--set", "expected=other", "--set", "count=2"]);
+        let stderr = String::from_utf8(command.env("APP_VERSION", "2").output().unwrap().stderr).unwrap();
+        assert!(stderr.contains("an environment variable has changed"), "{stderr}");
+    });
     parts.run("a_parameter_without_an_effect_is_refused", || {
         let output = bench.w.stead(&["test", &file, "--set", "cuont=2"]);
         assert!(output.code == 2 && output.stderr.contains("cuont is not used"), "{}", output.stderr);

@@ -131,6 +131,12 @@ fn scenarios_run_commands_change_images_and_read_assertions() {
         assert!(bench.test(&sometimes, &[], 3)["problems"][0].as_str().unwrap().contains("\"rare\""));
         bench.test(&sometimes, &["--seeds", "2", "--jobs", "2"], 0);
 
+        let twice = format!("{}; {}", report("first", "always", "false"), report("second", "always", "true"));
+        for command in [json!({"run": twice}), json!({"run": twice, "node": "node1"})] {
+            let found = bench.test(&scenario(json!([command])), &["--no-shrink"], 1);
+            assert!(found["runs"][0]["findings"].to_string().contains("first"), "{found:#}");
+        }
+
         let asserts = format!("test -e /srv/once || {{ {}; touch /srv/once; sync /srv/once /srv; }}; exec sleep 1d", report("safe", "always", "false"));
         let cluster = fs::read_to_string(bench.w.state.join("cluster.yaml")).unwrap();
         let service = json!({"name": "checker", "command": ["sh", "-c", asserts]});

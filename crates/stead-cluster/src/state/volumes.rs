@@ -1,0 +1,107 @@
+//! The named volumes of compose projects. They are outside all clusters, and so outlive them.
+//!
+//! ```text
+//! <state>/volumes/<name>/
+//!   data/               the files that the services see
+//!   initial/            exists once a node has filled the volume from its image
+//!   project-<cluster>   an empty file, if `stead down <cluster> --volumes` deletes the volume
+//! ```
+
+use crate::{ClusterError, Host, Record};
+use std::{
+    fs, io,
+    path::{Path, PathBuf},
+};
+use stead_files::state;
+use stead_model::{ClusterName, node::Sharing};
+
+const OWNER_PREFIX: &str = "project-";
+
+/// Returns the directory that has a directory for each volume.
+pub fn root(user_dir: &Path) -> PathBuf {
+    user_dir.join("volumes")
+}
+
+/// The directory of one volume.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub struct StoredVolume(pub PathBuf);
+
+impl StoredVolume {
+    /// Returns the volumes that a cluster has created, sorted. The cluster need not exist any more.
+    pub fn owned_by(host: &Host, cluster: &ClusterName) -> Result<Vec<Self>, ClusterError> {
+        let root = root(&host.user_dir);
+        let entries = match fs::read_dir(&root) {
+            Err(e) if e.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
+            entries => entries.map_err(ClusterError::file("read", &root))?,
+        };
+        let all = entries.flatten().map(|entry| Self(entry.path()));
+        let mut owned = Vec::from_iter(all.filter(|volume| volume.owner_file(cluster).exists()));
+        owned.sort();
+        Ok(owned)
+    }
+
+    pub fn name(&self) -> String {
+        self.0.file_name().unwrap_or_default().to_string_lossy().into_owned()
+    }
+
+    pub fn data(&self) -> PathBuf {
+        self.0.join(Sharing::DATA)
+    }
+
+    fn owner_file(&self, cluster: &ClusterName) -> PathBuf {
+        self.0.join(format!("{OWNER_PREFIX}{cluster}"))
+    }
+
+    /// Creates the volume without its `data`, unless it has that already. An existing volume keeps its owner.
+    pub(crate) fn reserve(&self, owner: &ClusterName) -> Result<(), ClusterError> {
+        if self.data().exists() {
+            return Ok(());
+        }
+        // The parent is private too, which hides the set-user-ID files of services from other users.
+        state::private_dir(&self.0)?;
+        let file = self.owner_file(owner);
+        let create = || {
+            fs::write(&file, "")?;
+            file.ancestors().skip(1).take(3).try_for_each(stead_files::sync_dir)
+        };
+        create().map_err(ClusterError::file("create", &file))
+    }
+
+    /// Makes sure that `stead down --volumes` of this cluster keeps the volume.
+    pub(crate) fn disown(&self, cluster: &ClusterName) -> Result<(), ClusterError> {
+        let file = self.owner_file(cluster);
+        stead_os::ignore_missing(fs::remove_file(&file)).map_err(ClusterError::file("remove", &file))
+    }
+
+    /// Returns a cluster other than `owner` that mounts the volume, or whose record cannot be read.
+    pub fn other_user(&self, host: &Host, owner: &ClusterName) -> Result<Option<ClusterName>, ClusterError> {
+        let own = stead_os::resolved(&self.0);
+        let mounts_it = |record: Record| {
+            let mut sources = record.spec.mounts.iter().map(|mount| record.base_dir.join(&mount.source));
+            sources.any(|source| stead_os::resolved(&source).starts_with(&own))
+        };
+        let mut others = host.clusters()?.into_iter().filter(|name| name != owner);
+        Ok(others.find(|name| Record::load(&host.layout(name)).map_or(true, |it| it.is_some_and(mounts_it))))
+    }
+
+    /// Deletes the volume. An interrupted deletion leaves no half of it under its name, and is still listed.
+    pub fn remove(&self) -> Result<(), ClusterError> {
+        let name = self.name();
+        let trash = Self(self.0.with_file_name(format!(".removed-{}", name.trim_start_matches(".removed-"))));
+        state::check_unmounted(&self.0)?;
+        if trash != *self && self.0.exists() {
+            if trash.0.exists() {
+                state::remove_tree(&trash.0)?;
+            }
+            fs::rename(&self.0, &trash.0).map_err(ClusterError::file("remove", &self.0))?;
+        }
+        // The owner's file goes last.
+        if trash.data().is_dir() {
+            state::remove_tree(&trash.data())?;
+        }
+        if trash.0.exists() {
+            state::remove_tree(&trash.0)?;
+        }
+        Ok(())
+    }
+}

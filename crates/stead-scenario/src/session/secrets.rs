@@ -1,0 +1,107 @@
+//! Keeps secrets out of a test's results and progress. docs/guides/testing.md lists what counts as one.
+
+use crate::{Experiment, Scenario, history::History, report::Report};
+use serde::{Serialize, de::DeserializeOwned};
+use std::mem;
+use stead_model::{
+    redaction::{MIN_SECRET_BYTES, Redactor, is_secret_variable},
+    text::Scalar,
+};
+use stead_operations::support;
+
+/// Returns a redactor with the secrets that are known before a cluster exists.
+pub(super) fn of(experiment: &Experiment) -> Redactor {
+    let mut redactor = Redactor::default();
+    support::learn_secrets(&mut redactor, &experiment.cluster.spec, &experiment.cluster.base_dir);
+    redactor.settings(&mut serde_json::json!(experiment.scenario));
+    for (name, Scalar(value)) in &experiment.scenario.parameters {
+        redactor.learn_variable(name, value);
+    }
+    // The commands on this host inherit these.
+    for (name, value) in std::env::vars_os() {
+        redactor.learn_variable(&name.to_string_lossy(), &value.to_string_lossy());
+    }
+    redactor
+}
+
+/// Keys and values that differ still differ afterwards, so the checks give the same verdict.
+pub(super) fn redact_history(redactor: &Redactor, history: &mut History) {
+    for operation in &mut history.operations {
+        redactor.data(&mut operation.key);
+        redactor.data(&mut operation.value);
+        operation.extra.values_mut().for_each(|value| redactor.data(value));
+        operation.error = operation.error.as_deref().map(|error| redactor.text(error));
+    }
+    let descriptions = history.faults.iter_mut().map(|fault| &mut fault.description);
+    for text in history.workloads.iter_mut().chain(descriptions).chain(&mut history.missed) {
+        *text = redactor.message(text);
+    }
+    let stuck = history.services.iter_mut().flat_map(|services| &mut services.stuck);
+    for text in history.problems.iter_mut().chain(stuck.map(|stuck| &mut stuck.reason)) {
+        *text = redactor.text(text);
+    }
+}
+
+/// Redacts the parts of a report that come from no history.
+pub(super) fn redact_report(redactor: &Redactor, report: &mut Report) {
+    report.problems.iter_mut().for_each(|problem| *problem = redactor.text(problem));
+    if let Some(smallest) = &mut report.smallest {
+        redact_items(redactor, &mut smallest.schedule.faults);
+    }
+}
+
+/// An item that is invalid without its secret is left out.
+fn redact_items<T: Serialize + DeserializeOwned>(redactor: &Redactor, items: &mut Vec<T>) {
+    let redact = |item: T| {
+        let original = serde_json::json!(item);
+        let mut value = original.clone();
+        redactor.messages(&mut value);
+        if value == original { Some(item) } else { serde_json::from_value(value).ok() }
+    };
+    *items = mem::take(items).into_iter().filter_map(redact).collect();
+}
+
+/// Returns a scenario's file in which the secret parameters are references again. A comment says how to set them.
+pub(super) fn scenario_file(mut scenario: Scenario) -> String {
+    let secrets = scenario
+        .parameters
+        .extract_if(.., |name, Scalar(value)| is_secret_variable(name) && value.len() >= MIN_SECRET_BYTES);
+    let mut secrets = Vec::from_iter(secrets);
+    secrets.sort_by_key(|(_, Scalar(value))| std::cmp::Reverse(value.len()));
+    let (mut comment, mut text) = (String::new(), scenario.to_yaml());
+    for (name, Scalar(value)) in secrets {
+        comment += &format!("# A secret is left out, so also pass --set {name}=VALUE.\n");
+        text = text.replace(&value, &format!("$({name})"));
+    }
+    comment + &text
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::fixtures::{experiment, history};
+    use stead_model::parameters::Parameters;
+
+    const SCENARIO: &str = "parameters: {db_password: marker-1, api_token: marker-2, mode: ordinary}\n\
+                            workload: [{run: client marker-1 ordinary}]\nchecks: {linearizable: true}";
+
+    #[test]
+    fn different_secrets_stay_different_values() {
+        let mut history = history("0 invoke write 1; 0 ok; 0 invoke read; 0 ok read 1");
+        for (operation, value) in history.operations.iter_mut().zip(["a marker-1", "a marker-2"]) {
+            (operation.value, operation.error) = (value.into(), Some(value.to_owned()));
+        }
+        redact_history(&of(&experiment(SCENARIO)), &mut history);
+        assert!(!history.to_lines().contains("marker"));
+        assert_ne!(history.operations[0].value, history.operations[1].value);
+    }
+
+    #[test]
+    fn the_smallest_scenario_has_no_secret_and_runs_with_it() {
+        let scenario = experiment(SCENARIO).scenario;
+        let text = scenario_file(scenario.clone());
+        assert!(!text.contains("marker") && text.contains("--set db_password=VALUE"), "{text}");
+        let text = Parameters::new(&["db_password=marker-1".parse().unwrap()]).substitute("", &text).unwrap();
+        assert_eq!(Scenario::from_yaml("", &text).unwrap().workload, scenario.workload);
+    }
+}
