@@ -3,20 +3,22 @@
 //! Each failed check suggests a fix. The checks never modify the host.
 
 use crate::{
+    audit,
     context::Context,
-    engine::{DEFAULT_POOL, Engine, EngineError, is_usable},
+    engine::{DEFAULT_POOL, Engine, EngineError, PROJECT, Status, is_usable},
     install::NETWORK_PLUGIN,
     lxdrc::Lxdrc,
 };
 use serde::Serialize;
 use std::{fs, path::Path};
+use stead_incus::{Scope, requests::instances::Detail};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "snake_case")]
 pub enum CheckStatus {
     /// The requirement is met.
     Good,
-    /// Some VMs cannot run on this host.
+    /// Some VMs cannot run on this host, or a running VM has more than it should.
     Limited,
     /// No VM can run on this host.
     Bad,
@@ -82,6 +84,12 @@ pub async fn check(context: &Context, rc: &Lxdrc) -> Vec<CheckResult> {
                 "the engine does not support idmapped mounts: root in an unprivileged instance will not \
                  own the files on its data disks",
             ));
+            match check_vms(&engine, rc).await {
+                Ok(found) => results.extend(found),
+                Err(error) => {
+                    results.push(CheckResult { name: VMS, verdict: Bad, text: stead_os::chain(&error) })
+                }
+            }
         }
         Err(_) if !rustix::process::geteuid().is_root() => {
             let text = "skipped: run this command as root to check the engine".to_owned();
@@ -122,6 +130,13 @@ pub async fn check(context: &Context, rc: &Lxdrc) -> Vec<CheckResult> {
             &fail_text,
         ));
     }
+    results.push(check_result(
+        "partitions",
+        installed(&["sfdisk"]),
+        Limited,
+        "sfdisk is installed",
+        "a partitioned disk that was resized requires sfdisk (Debian: fdisk)",
+    ));
     let nbd = Path::new("/sys/block/nbd0").exists() && installed(&["qemu-nbd"]);
     let export = Path::new("/dev/fuse").exists() && installed(&["qemu-storage-daemon"]);
     results.push(check_result(
@@ -178,6 +193,34 @@ pub async fn check(context: &Context, rc: &Lxdrc) -> Vec<CheckResult> {
     }
     results.push(check_sudo(context));
     results
+}
+
+/// The name of the results of [`check_vms`].
+const VMS: &str = "running VMs";
+
+/// Returns one result for each running VM that has more than a deploy would give it, or a single good result.
+async fn check_vms(engine: &Engine, rc: &Lxdrc) -> Result<Vec<CheckResult>, EngineError> {
+    let profiles = engine.client.profiles(PROJECT).await?;
+    let mut instances = engine.client.list_instances(Scope::Project(PROJECT), Detail::Settings, None).await?;
+    instances.retain(|i| i.is_opennebula_vm() && engine.is_local(i) && Status::of(i) != Status::Stopped);
+    let mut results = Vec::new();
+    for instance in &instances {
+        let findings = audit::findings(instance, &profiles, &rc.allow);
+        if !findings.is_empty() {
+            let id = instance.name.trim_start_matches("one-");
+            let text = format!(
+                "{}: {}. Change its template or lxdrc if necessary, then run `onevm poweroff {id}` and `onevm resume {id}`",
+                instance.name,
+                findings.join("; ")
+            );
+            results.push(CheckResult { name: VMS, verdict: CheckStatus::Limited, text });
+        }
+    }
+    if results.is_empty() {
+        let text = "no VM has more than OpenNebula assigned and lxdrc allows".to_owned();
+        results.push(CheckResult { name: VMS, verdict: CheckStatus::Good, text });
+    }
+    Ok(results)
 }
 
 /// Checks the sudo rule. OpenNebula runs the scripts as oneadmin, but mounting disks requires root.

@@ -47,6 +47,11 @@ impl Context {
         self.driver() == Driver::Lxd
             && self.release().is_none_or(|release| ((5, 10)..=(6, 8)).contains(&release))
     }
+    /// Returns true if every user can create a VM from an existing instance. Before 5.12, oned.conf does not restrict the
+    /// attribute IMPORT_VM_ID.
+    pub fn lets_users_import(&self) -> bool {
+        self.release().is_some_and(|release| release < (5, 12))
+    }
     /// Returns the format for this release of OpenNebula. An unknown release gets the markers, which all releases show.
     pub fn failure_format(&self) -> FailureFormat {
         match self.release() {

@@ -4,6 +4,7 @@
 //! Unknown keys are reported but otherwise ignored, because other releases of the driver had other keys. An invalid
 //! value for a known key is an error.
 
+use crate::policy::Allowed;
 use serde_json::{Map, Value};
 use std::{
     collections::BTreeMap,
@@ -33,6 +34,7 @@ pub struct Lxdrc {
     /// How long an instance may take to shut down, in seconds.
     pub shutdown_timeout_s: u32,
     pub mappers: Mappers,
+    pub allow: Allowed,
 }
 
 /// The executables that map further image formats, by the format's name in lower case.
@@ -69,6 +71,7 @@ impl Default for Lxdrc {
             socket: None,
             shutdown_timeout_s: SHUTDOWN_TIMEOUT_S,
             mappers: Mappers::new(),
+            allow: Allowed::default(),
         }
     }
 }
@@ -150,6 +153,7 @@ pub fn parse(file: &str, text: &str) -> Result<(Lxdrc, Vec<String>), LxdrcError>
                 rc.shutdown_timeout_s = reader.number(&key, value, 1, 3600, "1 to 3600 seconds")?;
             }
             "mappers" => rc.mappers = reader.mappers(value)?,
+            "allow" => reader.allow(&mut rc.allow, value)?,
             "socket" => rc.socket = Some(reader.path(&key, value)?),
             _ => reader.unknown.push(key),
         }
@@ -189,6 +193,18 @@ impl Reader<'_> {
             other => Err(self.error(key, &other, "a non-empty string")),
         }
     }
+    fn flag(&self, key: &str, value: Value) -> Result<bool, LxdrcError> {
+        value.as_bool().ok_or_else(|| self.error(key, &value, "true or false"))
+    }
+    fn names(&self, key: &str, value: Value) -> Result<Vec<String>, LxdrcError> {
+        let is_valid =
+            |name: &String| !name.is_empty() && !name.strip_suffix('*').unwrap_or(name).contains('*');
+        let names =
+            serde_json::from_value::<Option<Vec<String>>>(value.clone()).ok().map(Option::unwrap_or_default);
+        names
+            .filter(|names| names.iter().all(is_valid))
+            .ok_or_else(|| self.error(key, &value, "a list of names, each of which may end with *"))
+    }
     fn path(&self, key: &str, value: Value) -> Result<PathBuf, LxdrcError> {
         let text = self.text(key, value)?;
         crate::ids::path("", &text)
@@ -225,6 +241,23 @@ impl Reader<'_> {
         self.map("mappers", value)?.into_iter().map(mapper).collect()
     }
 
+    fn allow(&mut self, allowed: &mut Allowed, value: Value) -> Result<(), LxdrcError> {
+        for (key, value) in self.map("allow", value)? {
+            let path = format!("allow.{key}");
+            match key.as_str() {
+                "privileged" => allowed.privileged = self.flag(&path, value)?,
+                "nesting" => allowed.nesting = self.flag(&path, value)?,
+                "profiles" => allowed.profiles = self.names(&path, value)?,
+                "raw" => allowed.raw = self.names(&path, value)?,
+                "pci" => allowed.pci = self.names(&path, value)?,
+                "nic_targets" => allowed.nic_targets = self.names(&path, value)?,
+                "imports" => allowed.imports = self.names(&path, value)?,
+                _ => self.unknown.push(path),
+            }
+        }
+        Ok(())
+    }
+
     fn vnc(&mut self, vnc: &mut Vnc, value: Value) -> Result<(), LxdrcError> {
         for (key, value) in self.map("vnc", value)? {
             let path = format!("vnc.{key}");
@@ -237,10 +270,7 @@ impl Reader<'_> {
                     vnc.timeout_s =
                         self.number(&path, value, 0, u64::from(u32::MAX), "a number of seconds")?;
                 }
-                "allow_no_password" => match value {
-                    Value::Bool(flag) => vnc.allow_no_password = flag,
-                    other => return Err(self.error(&path, &other, "true or false")),
-                },
+                "allow_no_password" => vnc.allow_no_password = self.flag(&path, value)?,
                 _ => self.unknown.push(path),
             }
         }
@@ -279,6 +309,13 @@ mod tests {
         insta::assert_snapshot!(error("- a\n"), @r#"lxdrc: invalid value ["a"] for :: (expected a mapping)"#);
         insta::assert_snapshot!(error(":mappers:\n  :raw: /bin/x\n"), @r#"lxdrc: invalid value "raw" for :mappers: (expected a format of letters and digits, other than raw and qcow2)"#);
         assert!(error(":mappers:\n  :vmdk: x\n").contains(":mappers.vmdk: (expected an absolute path"));
+        for list in ["big", "['a*b']", "[[a]]"] {
+            assert!(
+                error(&format!(":allow:\n  :profiles: {list}\n"))
+                    .contains(":allow.profiles: (expected a list")
+            );
+        }
+        assert!(error(":allow:\n  :privileged: [7]\n").contains("(expected true or false)"));
         assert!(error(":vnc: [\n").starts_with("lxdrc is not valid YAML"));
     }
 }

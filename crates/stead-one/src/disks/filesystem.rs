@@ -1,6 +1,6 @@
 //! Runs filesystem tools to format a device, assign a new UUID, and grow a filesystem to fill its device.
 
-use super::{DiskError, mounts, program};
+use super::{DiskError, growth, mounts, program};
 use rustix::thread::{CapabilitySet, capabilities};
 use std::path::Path;
 
@@ -16,10 +16,22 @@ pub(super) fn create(filesystem: &str, device: &Path) -> Result<(), DiskError> {
     Ok(())
 }
 
-/// Assigns a new UUID to an unmounted filesystem, so that two clones of an image can be mounted on one host. If `grow`
-/// is set and the filesystem supports offline resizing, it is also grown. Returns a warning if the UUID could not be
-/// changed.
-pub(super) fn prepare(filesystem: &str, device: &Path, grow: bool) -> Result<Option<String>, DiskError> {
+/// Checks an unmounted ext filesystem, and makes the repairs that are safe.
+pub(super) fn check_ext(device: &Path) -> Result<(), DiskError> {
+    // e2fsck exits with 1 if it corrected errors.
+    program("e2fsck").args(["-f", "-p"]).arg(device).accept(1).run()?;
+    Ok(())
+}
+
+/// Grows an ext filesystem to fill its device.
+pub(super) fn grow_ext(device: &Path) -> Result<(), DiskError> {
+    program("resize2fs").arg(device).run()?;
+    Ok(())
+}
+
+/// Assigns a new UUID to an unmounted filesystem, so that two clones of an image can be mounted on one host. Returns a
+/// warning if the UUID could not be changed.
+pub(super) fn change_uuid(filesystem: &str, device: &Path) -> Result<Option<String>, DiskError> {
     match filesystem {
         "xfs" => {
             // xfs_admin fails if the log is dirty. That is harmless, because XFS is mounted with nouuid.
@@ -31,12 +43,7 @@ pub(super) fn prepare(filesystem: &str, device: &Path, grow: bool) -> Result<Opt
             program("btrfstune").args(["-f", "-m"]).arg(device).run()?;
         }
         _ => {
-            // e2fsck exits with 1 if it corrected errors.
-            program("e2fsck").args(["-f", "-p"]).arg(device).accept(1).run()?;
             program("tune2fs").args(["-U", "random"]).arg(device).run()?;
-            if grow {
-                program("resize2fs").arg(device).run()?;
-            }
         }
     }
     Ok(None)
@@ -45,6 +52,9 @@ pub(super) fn prepare(filesystem: &str, device: &Path, grow: bool) -> Result<Opt
 /// Returns the reason a mounted filesystem cannot be grown, if any. The kernel requires CAP_SYS_RESOURCE for online
 /// ext4 resizing (`ext4_resize_begin`).
 pub(super) fn online_resize_blocker(filesystem: &str) -> Option<&'static str> {
+    if !growth::is_growable(filesystem) {
+        return Some("only ext, XFS and btrfs filesystems can grow");
+    }
     let may = || capabilities(None).is_ok_and(|sets| sets.effective.contains(CapabilitySet::SYS_RESOURCE));
     (filesystem.starts_with("ext") && !may()).then_some(
         "growing a mounted ext4 filesystem requires CAP_SYS_RESOURCE, which the driver lacks on this host: \
@@ -59,7 +69,7 @@ pub(super) fn grow(filesystem: &str, at: &Path) -> Result<(), DiskError> {
         "btrfs" => program("btrfs").args(["filesystem", "resize", "max"]).arg(at).run()?,
         _ => {
             let mount = mounts::topmost(at)?.ok_or_else(|| DiskError::NotAMountPoint(at.to_owned()))?;
-            program("resize2fs").arg(mount.source).run()?
+            return grow_ext(&mount.source);
         }
     };
     Ok(())

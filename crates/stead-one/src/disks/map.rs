@@ -4,6 +4,7 @@
 
 use super::{
     DiskError, custom, export, filesystem, fstab,
+    growth::Growth,
     image_lock::LockedImage,
     journal::Journal,
     mounts,
@@ -14,7 +15,7 @@ use super::{
     plan::{HostSupport, MountPlan, PlanError},
     probe,
     probe::{Extent, Partition},
-    qcow2,
+    qcow2, resize,
     step::{Step, Undo},
 };
 use crate::{
@@ -149,13 +150,16 @@ impl<'a> Mapper<'a> {
         drop(lock);
         let kind = fs::metadata(&bytes).at("stat", &bytes)?.file_type();
         let layout = probe::layout(&bytes)?;
-        match plan::mount(disk, &bytes, kind.is_block_device(), &layout, self.filesystem, at)? {
+        let size_bytes = probe::size(&bytes)?;
+        match plan::mount(disk, &bytes, kind.is_block_device(), size_bytes, &layout, self.filesystem, at)? {
             MountPlan::Steps(steps) => {
                 let device = kind.is_block_device().then(|| bytes.clone());
                 self.perform_all(disk.id, &steps, device)?;
                 Ok(Mapped { at: at.to_owned(), filesystem: filesystem_type(&steps), submounts: Vec::new() })
             }
-            MountPlan::FindRoot(partitions) => self.map_partitions(disk, &bytes, &partitions, at),
+            MountPlan::FindRoot(partitions, growth) => {
+                self.map_partitions(disk, &bytes, &partitions, growth.as_ref(), at)
+            }
         }
     }
 
@@ -195,6 +199,7 @@ impl<'a> Mapper<'a> {
         disk: &Disk,
         bytes: &Path,
         partitions: &[Partition],
+        growth: Option<&Growth>,
         at: &Path,
     ) -> Result<Mapped, DiskError> {
         let read_fstab = || mounts::read_in_root(at, Path::new("/etc/fstab"), fstab::MAX_BYTES);
@@ -213,7 +218,7 @@ impl<'a> Mapper<'a> {
             if !found {
                 continue;
             }
-            self.perform_all(disk.id, &plan::partition(bytes, root, at, disk.readonly), None)?;
+            self.perform_all(disk.id, &plan::partition(bytes, root, at, disk.readonly, growth), None)?;
             let mut kinds = Vec::new();
             let mut mounted = vec![(root, at.to_owned())];
             // Read the file again, because replaying the filesystem's journal may have changed it.
@@ -228,7 +233,7 @@ impl<'a> Mapper<'a> {
                     ));
                     continue;
                 };
-                let mut steps = plan::partition(bytes, partition, &inside, disk.readonly);
+                let mut steps = plan::partition(bytes, partition, &inside, disk.readonly, growth);
                 let mut device = None;
                 if let Some((_, first)) = mounted.iter().find(|(p, _)| *p == partition) {
                     // The partition is listed twice. Reuse its loop device, because a second device would mount a
@@ -239,6 +244,12 @@ impl<'a> Mapper<'a> {
                 self.perform_all(disk.id, &steps, device)?;
                 mounted.push((partition, inside));
                 kinds.extend(partition.filesystem.as_ref().map(|f| f.kind.clone()));
+            }
+            if let Some(Growth { number, length_bytes: Some(_) }) = growth
+                && !mounted.iter().any(|(partition, _)| partition.number == *number)
+            {
+                let reason = format!("its fstab does not mount its last partition, number {number}");
+                return Err(PlanError::CannotGrow { disk: disk.id, reason }.into());
             }
             return Ok(Mapped { at: at.to_owned(), filesystem: root.kind().to_owned(), submounts: kinds });
         }
@@ -366,8 +377,16 @@ impl<'a> Mapper<'a> {
                 filesystem::create(filesystem, need()?)?;
                 Ok(None)
             }
-            Step::Prepare { filesystem, grow } => {
-                let note = filesystem::prepare(filesystem, need()?, *grow)?;
+            Step::ExtendPartition { bytes, number, length_bytes } => {
+                resize::extend_partition(bytes, *number, *length_bytes).map_err(|error| {
+                    DiskError::ExtendPartition { disk, number: *number, source: Box::new(error) }
+                })?;
+                Ok(None)
+            }
+            Step::CheckExt => filesystem::check_ext(need()?).map(|()| None),
+            Step::GrowExt => filesystem::grow_ext(need()?).map(|()| None),
+            Step::NewUuid { filesystem } => {
+                let note = filesystem::change_uuid(filesystem, need()?)?;
                 self.warnings.extend(note.map(|note| format!("disk {disk} {note}")));
                 Ok(None)
             }

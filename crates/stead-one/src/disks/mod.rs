@@ -12,6 +12,7 @@ mod custom;
 mod export;
 mod filesystem;
 pub mod fstab;
+mod growth;
 pub(crate) mod idmap;
 mod image_lock;
 pub mod journal;
@@ -145,6 +146,15 @@ pub enum DiskError {
     NoDevice(DiskId),
     #[error("cannot grow disk {disk}: {reason}")]
     OnlineResizeUnsupported { disk: DiskId, reason: &'static str },
+    #[error("cannot extend partition {number} of disk {disk} to the disk's new size")]
+    ExtendPartition {
+        disk: DiskId,
+        number: u32,
+        #[source]
+        source: Box<DiskError>,
+    },
+    #[error("sfdisk did not write the requested size")]
+    PartitionSize,
     #[error("invalid control socket path {0}: QEMU does not accept a comma in it")]
     ControlSocketPath(String),
     #[error("timed out waiting for {} to report the size of its image", .0.display())]

@@ -157,6 +157,8 @@ mod tests {
         for invalid in [2, 3, 4, 5, 6, 7, 9] {
             assert!(paths.source(&own, &disk(invalid, "")).is_err(), "disk {invalid}");
         }
+        // Any user can set SOURCE in a volatile disk.
+        assert!(paths.source(&own, &disk(1, "<TYPE>fs</TYPE>")).is_err());
         // A loop device substitutes for an LVM volume here. It is accepted only if the document declares a block disk.
         if Path::new("/dev/loop0").exists() {
             symlink("/dev/loop0", own.join("disk.8")).unwrap();

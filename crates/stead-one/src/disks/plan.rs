@@ -2,6 +2,8 @@
 
 use super::{
     fstab::{Entry, Tag},
+    growth,
+    growth::Growth,
     nbd,
     paths::HostPaths,
     probe::{Extent, Filesystem, Layout, Partition},
@@ -38,6 +40,11 @@ pub enum PlanError {
     NoRoot(DiskId),
     #[error("cannot grow disk {0} while it is in use because it is partitioned")]
     Partitioned(DiskId),
+    #[error(
+        "cannot give the new space of disk {disk} to the guest because {reason}: grow its filesystem by hand while the VM \
+         is powered off, or detach the disk"
+    )]
+    CannotGrow { disk: DiskId, reason: String },
     #[error(
         "cannot attach qcow2 disk {0}: this host needs either qemu-nbd and a free nbd device, or \
          qemu-storage-daemon and FUSE"
@@ -132,7 +139,7 @@ pub enum MountPlan {
     /// The disk has a single filesystem, which these steps mount.
     Steps(Vec<Step>),
     /// The disk has several filesystems. The first partition that contains /etc/fstab is the root.
-    FindRoot(Vec<Partition>),
+    FindRoot(Vec<Partition>, Option<Growth>),
 }
 
 /// Plans how to mount a disk at `at`.
@@ -140,6 +147,7 @@ pub fn mount(
     disk: &Disk,
     bytes: &Path,
     is_device: bool,
+    size_bytes: u64,
     layout: &Layout,
     filesystem: &str,
     at: &Path,
@@ -165,34 +173,71 @@ pub fn mount(
             if !is_device {
                 steps.push(Step::Loop { window: whole, readonly: disk.readonly });
             }
-            if !disk.readonly && matches!(kind, "ext2" | "ext3" | "ext4" | "xfs" | "btrfs") {
-                steps.push(Step::Prepare { filesystem: kind.to_owned(), grow: disk.grow });
-            }
-            steps.push(mount_step(kind, at, disk.readonly));
-            if disk.grow && !disk.readonly && matches!(kind, "xfs" | "btrfs") {
-                steps.push(Step::Grow { filesystem: kind.to_owned(), at: at.to_owned() });
+            growth::require_filled(disk, found, size_bytes)?;
+            // Grow even if the document shows no resize. OpenNebula updates the size of a persistent image, so the next
+            // VM has the same SIZE and ORIGINAL_SIZE.
+            if !disk.readonly && growth::is_growable(kind) {
+                steps.extend(growth::is_ext(kind).then_some(Step::CheckExt));
+                steps.push(Step::NewUuid { filesystem: kind.to_owned() });
+                steps.extend(mount_and_grow(kind, at));
+            } else {
+                steps.push(mount_step(kind, at, disk.readonly));
             }
             Ok(MountPlan::Steps(steps))
         }
         Layout::Partitions(all) => {
             let usable: Vec<&Partition> =
                 all.iter().filter(|p| p.filesystem.as_ref().is_some_and(is_mountable)).collect();
+            let growth = || growth::last_partition(disk, all, size_bytes);
             match usable[..] {
                 [] => Err(PlanError::Unmountable {
                     disk: disk.id,
                     found: "a partition table without filesystems".to_owned(),
                 }),
-                [one] => Ok(MountPlan::Steps(partition(bytes, one, at, disk.readonly))),
-                _ => Ok(MountPlan::FindRoot(all.clone())),
+                [one] => Ok(MountPlan::Steps(partition(bytes, one, at, disk.readonly, growth()?.as_ref()))),
+                _ => Ok(MountPlan::FindRoot(all.clone(), growth()?)),
             }
         }
         Layout::Other(kind) => Err(PlanError::Unmountable { disk: disk.id, found: kind.clone() }),
     }
 }
 
-/// Returns the steps that mount one partition.
-pub fn partition(bytes: &Path, partition: &Partition, at: &Path, readonly: bool) -> Vec<Step> {
-    vec![Step::Loop { window: partition.extent(bytes), readonly }, mount_step(partition.kind(), at, readonly)]
+/// Returns the steps that mount one partition, and that grow it if `growth` names it. A partition keeps its UUID, because
+/// the guest's fstab may refer to that.
+pub fn partition(
+    bytes: &Path,
+    partition: &Partition,
+    at: &Path,
+    readonly: bool,
+    growth: Option<&Growth>,
+) -> Vec<Step> {
+    let kind = partition.kind();
+    let Some(growth) = growth.filter(|growth| growth.number == partition.number) else {
+        return vec![
+            Step::Loop { window: partition.extent(bytes), readonly },
+            mount_step(kind, at, readonly),
+        ];
+    };
+    let mut steps = Vec::new();
+    let mut grown = partition.clone();
+    if let Some(length_bytes) = growth.length_bytes {
+        steps.push(Step::ExtendPartition { bytes: bytes.to_owned(), number: growth.number, length_bytes });
+        grown.length_bytes = length_bytes;
+    }
+    steps.push(Step::Loop { window: grown.extent(bytes), readonly: false });
+    steps.extend(growth::is_ext(kind).then_some(Step::CheckExt));
+    steps.extend(mount_and_grow(kind, at));
+    steps
+}
+
+/// Returns the steps that mount a filesystem and make it fill its device. XFS and btrfs grow only while mounted.
+fn mount_and_grow(kind: &str, at: &Path) -> [Step; 2] {
+    let mount = mount_step(kind, at, false);
+    if growth::is_ext(kind) {
+        [Step::GrowExt, mount]
+    } else {
+        [mount, Step::Grow { filesystem: kind.to_owned(), at: at.to_owned() }]
+    }
 }
 
 /// Returns the steps that show the files of a partition without writing to it, even after an unclean shutdown.

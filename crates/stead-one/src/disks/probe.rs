@@ -5,7 +5,8 @@ use super::{DiskError, program};
 use serde::Serialize;
 use std::{
     fs::File,
-    io::Read,
+    io::{Read, Seek, SeekFrom},
+    os::unix::fs::FileExt,
     path::{Path, PathBuf},
 };
 use stead_os::PathContext;
@@ -22,6 +23,8 @@ pub struct Filesystem {
     pub kind: String,
     pub label: Option<String>,
     pub uuid: Option<String>,
+    /// The size of an unpartitioned, writable filesystem that the driver cannot grow.
+    pub fixed_size_bytes: Option<u64>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
@@ -59,11 +62,41 @@ pub fn layout(bytes: &Path) -> Result<Layout, DiskError> {
         return Ok(Layout::Partitions(partitions));
     }
     match found.filesystem.take() {
-        Some(filesystem) if found.is_filesystem => Ok(Layout::Filesystem(filesystem)),
+        Some(filesystem) if found.is_filesystem => {
+            let fixed_size_bytes = fixed_size(bytes, &filesystem.kind).at("read", bytes)?;
+            Ok(Layout::Filesystem(Filesystem { fixed_size_bytes, ..filesystem }))
+        }
         Some(other) => Ok(Layout::Other(other.kind)),
         None if is_zero(bytes)? => Ok(Layout::Blank),
         None => Ok(Layout::Other("data".to_owned())),
     }
+}
+
+/// Returns the size of a file or device.
+pub(super) fn size(bytes: &Path) -> Result<u64, DiskError> {
+    Ok(File::open(bytes).and_then(|mut file| file.seek(SeekFrom::End(0))).at("read", bytes)?)
+}
+
+/// Reads the size of a FAT or f2fs filesystem from its superblock. blkid reports it only from util-linux 2.39 on.
+fn fixed_size(bytes: &Path, kind: &str) -> std::io::Result<Option<u64>> {
+    let file = File::open(bytes)?;
+    let field = |offset: u64, length: usize| {
+        let mut value = [0; 8];
+        file.read_exact_at(&mut value[..length], offset).map(|()| u64::from_le_bytes(value))
+    };
+    Ok(match kind {
+        "vfat" => {
+            // These are BPB_TotSec16, BPB_TotSec32 and BPB_BytsPerSec.
+            let sectors = match field(19, 2)? {
+                0 => field(32, 4)?,
+                sectors => sectors,
+            };
+            Some(sectors * field(11, 2)?)
+        }
+        // These are block_count and log_blocksize of `struct f2fs_super_block`, which starts at byte 1024.
+        "f2fs" => Some(field(1024 + 36, 8)?.saturating_mul(1 << field(1024 + 16, 4)?.min(16))),
+        _ => None,
+    })
 }
 
 #[derive(Default)]
@@ -97,11 +130,11 @@ fn parse_blkid(text: &str) -> BlkidOutput {
             _ => {}
         }
     }
-    found.filesystem = kind.map(|kind| Filesystem { kind, label, uuid });
+    found.filesystem = kind.map(|kind| Filesystem { kind, label, uuid, fixed_size_bytes: None });
     found
 }
 
-fn partitions(bytes: &Path) -> Result<Vec<Partition>, DiskError> {
+pub(super) fn partitions(bytes: &Path) -> Result<Vec<Partition>, DiskError> {
     let path = bytes.display().to_string();
     let arguments = ["--raw", "--noheadings", "--output", "NR,START,SECTORS,UUID", path.as_str()];
     Ok(parse_partx(&program("partx").args(arguments).run()?.text()))
@@ -178,7 +211,12 @@ mod tests {
         assert!(found.is_filesystem && !found.table);
         assert_eq!(
             found.filesystem,
-            Some(Filesystem { kind: "ext4".into(), label: Some("my disk".into()), uuid: Some("aa".into()) })
+            Some(Filesystem {
+                kind: "ext4".into(),
+                label: Some("my disk".into()),
+                uuid: Some("aa".into()),
+                fixed_size_bytes: None
+            })
         );
         assert!(parse_blkid("PTUUID=0d9c\nPTTYPE=dos\n").table);
         let parts = parse_partx("1 2048 20480 0d9c31f2-01\n2 22528 1000 \nbroken\n");

@@ -61,12 +61,20 @@ pub enum Step {
     Format {
         filesystem: String,
     },
-    /// Assigns a new UUID to the filesystem. If `grow` is set and the filesystem supports offline resizing, it is also
-    /// grown.
-    Prepare {
-        filesystem: String,
-        grow: bool,
+    /// Moves the end of a partition.
+    ExtendPartition {
+        /// The file or device of the whole disk.
+        bytes: PathBuf,
+        number: u32,
+        length_bytes: u64,
     },
+    /// Checks an ext filesystem, which its tools require before they change it.
+    CheckExt,
+    NewUuid {
+        filesystem: String,
+    },
+    /// Grows an unmounted ext filesystem to fill its device.
+    GrowExt,
     Mount {
         filesystem: String,
         at: PathBuf,

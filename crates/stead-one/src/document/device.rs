@@ -79,12 +79,14 @@ pub struct Disk {
     pub cache: Option<String>,
     /// The filesystem type for a volatile disk, from FS.
     pub filesystem: Option<String>,
-    /// True if SIZE exceeds ORIGINAL_SIZE, in which case the filesystem is grown to fill the disk.
+    /// True if the disk may have been resized: SIZE exceeds ORIGINAL_SIZE, or the disk is volatile and so has no
+    /// ORIGINAL_SIZE.
     pub grow: bool,
     pub size_mib: Option<u64>,
     /// The image datastore, from DATASTORE_ID.
     pub datastore: Option<DatastoreId>,
-    /// The image's file name in that datastore, which is the last component of SOURCE.
+    /// The image's file name in that datastore, which is the last component of SOURCE. It is `None` for other
+    /// disks, whose SOURCE any user can set.
     pub image: Option<String>,
     pub limits: DiskLimits,
     /// True if ATTACH=YES, which marks the disk that `attach_disk` or `detach_disk` operates on.
@@ -118,10 +120,14 @@ impl Disk {
             readonly: disk.is_yes("READONLY") || disk.text("DISK_TYPE").is_some_and(|t| t.ends_with("CDROM")),
             cache: alphanumeric(disk, "CACHE")?,
             filesystem: alphanumeric(disk, "FS")?,
-            grow: matches!((size, original), (Some(size), Some(original)) if size > original),
+            grow: role == Role::Volatile
+                || matches!((size, original), (Some(size), Some(original)) if size > original),
             size_mib: size,
             datastore: disk.value("DATASTORE_ID")?,
-            image: disk.text("SOURCE").and_then(|s| Some(PathBuf::from(s).file_name()?.to_str()?.to_owned())),
+            image: disk
+                .text("SOURCE")
+                .filter(|_| role == Role::Image)
+                .and_then(|s| Some(PathBuf::from(s).file_name()?.to_str()?.to_owned())),
             limits: DiskLimits {
                 total_bytes: disk.number("TOTAL_BYTES_SEC")?,
                 total_iops: disk.number("TOTAL_IOPS_SEC")?,

@@ -14,11 +14,11 @@ use crate::{
     document,
     document::{DocumentError, Vm},
     ids::InstanceName,
-    instance::{DOCUMENT_KEY, Facts, InstanceSpec, STATUS_KEY, Visibility},
+    instance::{DEFAULT_PROFILE, DOCUMENT_KEY, Facts, InstanceSpec, STATUS_KEY, Visibility},
     lxdrc::Lxdrc,
 };
 use base64::Engine as _;
-use serde_json::Value;
+use serde_json::{Value, json};
 use std::{
     path::{Path, PathBuf},
     time::Duration,
@@ -27,7 +27,7 @@ use stead_incus::{
     Client, Dialect, Endpoint, Error, Request, Scope, Tagged,
     quorum::{KnownMember, MemberList, NoQuorum, with_quorum_check},
     requests,
-    requests::instances::{Detail, InstanceSource, NewInstance, StateAction, list},
+    requests::instances::{Detail, StateAction, list},
     types::{Config, Devices, Instance, OperationStatus},
 };
 use stead_os::poll::Poller;
@@ -42,6 +42,8 @@ const READY_TIMEOUT: Duration = Duration::from_secs(90);
 /// How often to check whether an instance's cluster member has gone offline, while a request for that instance is
 /// pending.
 const MEMBER_CHECK_INTERVAL: Duration = Duration::from_secs(2);
+/// How long the engine may take to create an empty instance on a busy host.
+const CREATE_TIMEOUT: Duration = Duration::from_secs(600);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Maximum number of bytes to read from an instance's log. The log covers only one start of the instance.
 const MAX_LOG_BYTES: u64 = 1 << 20;
@@ -270,7 +272,8 @@ impl Engine {
     pub async fn facts(&self, rc: &Lxdrc, vm: &Vm) -> Result<Facts, EngineError> {
         let profiles = self.with_quorum(self.client.profiles(PROJECT)).await??;
         let pools = self.with_quorum(self.client.storage_pools()).await??;
-        let profile_name = vm.profile.as_deref().unwrap_or("default");
+        let profile_name = vm.profile.as_deref().unwrap_or(DEFAULT_PROFILE);
+        let profile = profiles.into_iter().find(|p| p.name == profile_name);
         let pool = match &rc.storage_pool {
             Some(name) => {
                 let pool = pools.iter().find(|p| p.name == *name);
@@ -283,9 +286,8 @@ impl Engine {
             }
             None => {
                 let is_dir = |name: &&String| pools.iter().any(|p| p.name == **name && is_usable(p));
-                let profile_pool = profiles
+                let profile_pool = profile
                     .iter()
-                    .filter(|p| p.name == profile_name)
                     .flat_map(|p| p.devices.values())
                     .filter(|d| d.get("path").is_some_and(|p| p == "/"))
                     .filter_map(|d| d.get("pool"))
@@ -298,7 +300,8 @@ impl Engine {
             }
         };
         Ok(Facts {
-            profiles: profiles.into_iter().map(|p| p.name).collect(),
+            dialect: Some(self.client.dialect()),
+            profile,
             pool,
             member: self.member.clone(),
             ..Facts::default()
@@ -321,17 +324,17 @@ impl Engine {
         Ok(DEFAULT_POOL.to_owned())
     }
 
-    /// Creates an empty, stopped instance on the local member.
+    /// Creates an empty, stopped instance without profiles on the local member.
     pub async fn create(&self, spec: &InstanceSpec) -> Result<(), EngineError> {
-        let new = NewInstance {
-            name: spec.name.clone(),
-            source: InstanceSource::Empty,
-            config: spec.config.clone(),
-            devices: spec.devices.clone(),
-            profiles: spec.profiles.clone(),
-            ..NewInstance::default()
-        };
-        self.with_quorum(self.client.create_instance(PROJECT, self.member.as_deref(), &new)).await??;
+        // `NewInstance` cannot express an empty list of profiles.
+        let body = json!({
+            "name": spec.name, "source": {"type": "none"}, "config": spec.config, "devices": spec.devices, "profiles": [],
+        });
+        let mut request = Request::post("/1.0/instances", &body).query("project", PROJECT);
+        if let Some(member) = &self.member {
+            request = request.query("target", member);
+        }
+        self.with_quorum(self.client.run(&request, CREATE_TIMEOUT)).await??;
         Ok(())
     }
     /// Starts, stops or otherwise changes the state of an instance, and waits for the change to finish.

@@ -3,14 +3,15 @@
 //! The result depends only on the document and on the observed host and server state ([`Facts`]). Mounting the disks is
 //! left to [`crate::disks`].
 //!
-//! RAW takes precedence over the template, and the template takes precedence over the profile. Template values become
-//! instance-level settings, which override the profile's settings. Values from RAW then overwrite the instance-level
-//! settings.
+//! RAW takes precedence over the template, and the template takes precedence over the profile. [`crate::policy`] decides
+//! whether the template may make its requests.
 
 mod pci;
+mod profile;
 pub mod raw;
 
 pub use pci::{HostPci, PciError};
+pub use profile::is_nic;
 
 use crate::{
     disks::{Mapped, plan},
@@ -23,7 +24,10 @@ use std::{
     collections::{BTreeMap, BTreeSet},
     path::PathBuf,
 };
-use stead_incus::types::{Config, Devices};
+use stead_incus::{
+    Dialect,
+    types::{Config, Devices, Profile},
+};
 use stead_model::instance::{EVACUATE, is_true};
 
 /// The configuration key that stores an instance's [`Visibility`].
@@ -70,7 +74,13 @@ const FIRST_SHIFTED: u64 = 65536;
 /// The default size of an instance's ID range in both engines.
 const SHIFTED_IDS: u64 = 1_000_000_000;
 /// The configuration key that makes the engine start an instance at boot.
-const AUTOSTART_KEY: &str = "boot.autostart";
+pub const AUTOSTART_KEY: &str = "boot.autostart";
+/// The configuration key that makes root in an instance the host's root.
+pub const PRIVILEGED_KEY: &str = "security.privileged";
+/// The configuration key that lets an instance mount the host's /proc and /sys, which nested containers need.
+pub const NESTING_KEY: &str = "security.nesting";
+/// The setting that masks the CD drive. OpenNebula's context service would wait 90 s for it. Only systemd reads this.
+const NO_CD_DRIVE: (&str, &str) = ("environment.SYSTEMD_PROC_CMDLINE", "systemd.mask=dev-sr0.device");
 /// The configuration key that makes the engine refuse to delete an instance.
 pub const DELETE_PROTECTION_KEY: &str = "security.protection.delete";
 /// The settings that keep the engine from deleting an instance, and from moving it in an evacuation. Both would empty the
@@ -78,14 +88,34 @@ pub const DELETE_PROTECTION_KEY: &str = "security.protection.delete";
 pub const PROTECTION: [(&str, &str); 2] = [(DELETE_PROTECTION_KEY, "true"), (EVACUATE, "stop")];
 /// The ID map of a filesystem whose owners are not shifted.
 const UNSHIFTED: &str = "[]";
-/// The fallback profile, which always exists in both engines.
-const DEFAULT_PROFILE: &str = "default";
+/// The profile of a VM without LXD_PROFILE. It always exists in both engines.
+pub const DEFAULT_PROFILE: &str = "default";
+
+/// Returns the configuration key that enables the engine's guest API. Through that API, root in an instance can read
+/// [`DOCUMENT_KEY`], which has the console password and details of the host and the datastores.
+pub fn guest_api_key(dialect: Dialect) -> &'static str {
+    match dialect {
+        Dialect::Incus => "security.guestapi",
+        Dialect::Lxd => "security.devlxd",
+    }
+}
+
+/// Returns true if the driver or the engine gives instances this setting, without a request in RAW.
+pub fn is_driver_setting(key: &str, value: &str) -> bool {
+    ["limits.cpu", "limits.cpu.allowance", "limits.memory", "migration.stateful"].contains(&key)
+        || key.starts_with("volatile.")
+        || key.starts_with("image.")
+        || (key, value) == NO_CD_DRIVE
+        || (value == "false" && [Dialect::Incus, Dialect::Lxd].map(guest_api_key).contains(&key))
+}
 
 /// The host and server state that the translation depends on.
 #[derive(Debug, Clone, Default)]
 pub struct Facts {
-    /// The names of the server's profiles.
-    pub profiles: BTreeSet<String>,
+    /// The engine on this host, which determines the name of some settings.
+    pub dialect: Option<Dialect>,
+    /// The profile that the VM names, or `None` if the server does not have it.
+    pub profile: Option<Profile>,
     /// The storage pool in which to create the instance.
     pub pool: String,
     /// The local cluster member, or `None` if the engine is not clustered.
@@ -121,10 +151,7 @@ impl Facts {
 #[derive(Debug, Clone, PartialEq, Serialize)]
 pub struct InstanceSpec {
     pub name: String,
-    pub profiles: Vec<String>,
-    /// Instance-level settings, which override those of the profiles.
     pub config: Config,
-    /// Instance-level devices, which override those of the profiles.
     pub devices: Devices,
 }
 
@@ -135,6 +162,8 @@ pub enum InstanceError {
     Raw(#[from] RawError),
     #[error(transparent)]
     Pci(#[from] PciError),
+    #[error("profile {0:?} (set in LXD_PROFILE) not found on this host")]
+    NoProfile(String),
     #[error("NIC {0} has no BRIDGE attribute")]
     NoBridge(String),
     #[error("VM {0} has no disk that can be used as its root filesystem")]
@@ -152,17 +181,12 @@ pub fn build_spec(
     let mut warnings = Vec::new();
     let mut config = Config::new();
     apply_limits(vm, &mut config);
-    config.insert("security.privileged".into(), vm.privileged.unwrap_or(false).to_string());
-    config.insert("security.nesting".into(), vm.nesting.unwrap_or(false).to_string());
     // Without this key, LXD assumes that the files mounted into an empty instance are already shifted.
     config.insert(IDMAP_KEY.into(), facts.idmap.clone().unwrap_or_else(|| UNSHIFTED.to_owned()));
     if vm.context.is_some() {
-        // OpenNebula's context service waits 90 s for a CD drive, which a container never gets. Only systemd reads this.
-        config.insert("environment.SYSTEMD_PROC_CMDLINE".into(), "systemd.mask=dev-sr0.device".into());
+        config.insert(NO_CD_DRIVE.0.into(), NO_CD_DRIVE.1.into());
     }
-    if let Some(raw) = &vm.raw {
-        config.extend(raw::parse(raw)?);
-    }
+    config.extend(template_settings(vm)?);
     // Disable autostart. After a host reboot the disks are not mounted until OpenNebula deploys the VM again.
     if config
         .insert(AUTOSTART_KEY.into(), "false".into())
@@ -185,7 +209,7 @@ pub fn build_spec(
         config.insert(DATASTORE_KEY.into(), mount.display().to_string());
     }
 
-    let privileged = is_true(config.get("security.privileged").map(String::as_str));
+    let privileged = is_true(config.get(PRIVILEGED_KEY).map(String::as_str));
     let mut devices = Devices::new();
     for nic in &vm.nics {
         devices.insert(nic.name(), nic_device(nic)?);
@@ -209,15 +233,26 @@ pub fn build_spec(
         devices.extend(pci::devices(device, facts.pci.get(&device.address))?);
     }
 
-    let profile = match &vm.profile {
-        Some(name) if facts.profiles.contains(name) => name.clone(),
-        Some(name) => {
-            warnings.push(format!("profile {name:?} not found; using {DEFAULT_PROFILE} instead"));
-            DEFAULT_PROFILE.to_owned()
-        }
-        None => DEFAULT_PROFILE.to_owned(),
-    };
-    Ok((InstanceSpec { name: vm.name.to_string(), profiles: vec![profile], config, devices }, warnings))
+    match (&facts.profile, &vm.profile) {
+        (Some(profile), _) => profile::inherit(profile, &mut config, &mut devices),
+        (None, Some(name)) => return Err(InstanceError::NoProfile(name.clone())),
+        (None, None) => {}
+    }
+    if let Some(dialect) = facts.dialect {
+        config.entry(guest_api_key(dialect).into()).or_insert_with(|| "false".into());
+    }
+    Ok((InstanceSpec { name: vm.name.to_string(), config, devices }, warnings))
+}
+
+/// Returns the settings that the `LXD_SECURITY_` attributes and RAW choose.
+pub fn template_settings(vm: &Vm) -> Result<Config, InstanceError> {
+    let flags = [(PRIVILEGED_KEY, vm.privileged), (NESTING_KEY, vm.nesting)];
+    let mut config =
+        Config::from(flags.map(|(key, flag)| (key.to_owned(), flag.unwrap_or(false).to_string())));
+    if let Some(raw) = &vm.raw {
+        config.extend(raw::parse(raw)?);
+    }
+    Ok(config)
 }
 
 /// Encodes a VM document for storage in [`DOCUMENT_KEY`].
@@ -287,11 +322,9 @@ pub fn apply_limits(vm: &Vm, config: &mut Config) {
         // Round, because 0.29 * 100 is 28.99… in floating point. Use at least 1%, because 0% means unlimited.
         config.insert("limits.cpu.allowance".into(), format!("{}%", ((cpu * 100.0).round() as u64).max(1)));
     }
-    if let Some(cpus) = pinned(&vm.pinned_cpus) {
-        config.insert("limits.cpu".into(), cpus);
-    } else if let Some(vcpu) = vm.vcpu {
-        config.insert("limits.cpu".into(), vcpu.to_string());
-    }
+    // Without VCPU, OpenNebula's other drivers give a guest one CPU. The engine would give it all of the host's.
+    let cpus = pinned(&vm.pinned_cpus).unwrap_or_else(|| vm.vcpu.unwrap_or(1).to_string());
+    config.insert("limits.cpu".into(), cpus);
 }
 
 /// Formats pinned CPUs for `limits.cpu`. The engines read a single number as a count, so one CPU is written as a range.

@@ -14,6 +14,8 @@ use crate::{
     log::Log,
     lxdrc,
     lxdrc::Lxdrc,
+    policy,
+    policy::Permission,
     processes::Init,
 };
 use std::{
@@ -75,6 +77,7 @@ impl<'l> Call<'_, 'l> {
         {
             return Err(ScriptError::VmMismatch { called: name.to_string(), document: vm.name.to_string() });
         }
+        self.require_may_control(&rc, &name)?;
         let paths = HostPaths { run: self.context.run.clone(), datastores: rc.datastore_location.clone() };
         let _lock = lock(&paths.run, &name, self.lock_timeout)?;
         let engine = Engine::connect(self.context, &rc).await?;
@@ -93,11 +96,20 @@ impl<'l> Call<'_, 'l> {
 }
 
 impl Call<'_, '_> {
+    /// Fails for an imported instance that any user could have imported, unless lxdrc names it.
+    fn require_may_control(&self, rc: &Lxdrc, name: &InstanceName) -> Result<(), ScriptError> {
+        let is_unvetted = name.vm().is_none() && self.context.lets_users_import();
+        Ok(rc.allow.require(is_unvetted.then(|| Permission::Import(name.to_string())))?)
+    }
+
     /// Kills a running local instance without taking its lock. A shutdown or start can hold the lock for minutes, and
     /// `cancel` must be able to interrupt it. Errors are ignored, because the script repeats the kill once it has the
     /// lock.
     pub(super) async fn kill_without_lock(&self, name: &InstanceName) {
         let Ok((rc, _)) = lxdrc::load(&self.context.lxdrc()) else { return };
+        if self.require_may_control(&rc, name).is_err() {
+            return;
+        }
         let Ok(engine) = Engine::connect(self.context, &rc).await else { return };
         let Ok(Some(found)) = engine.instance(name).await else { return };
         if !engine.is_local(&found.value) {
@@ -128,6 +140,10 @@ impl<'a> Job<'a, '_> {
     /// Takes the VM document and its XML out of the job. A second call fails.
     pub(super) fn document(&mut self) -> Result<(Vm, String), ScriptError> {
         Ok(self.document.take().ok_or(DocumentError::Missing("VM"))?)
+    }
+    /// Fails if the VM's template requests anything that lxdrc does not allow.
+    pub(super) fn require_allowed(&self, vm: &Vm) -> Result<(), ScriptError> {
+        Ok(self.rc.allow.require(policy::needed_by(vm)?)?)
     }
     /// Fetches the instance from any cluster member. Returns `None` if it does not exist.
     pub(super) async fn find(&self) -> Result<Option<Instance>, ScriptError> {

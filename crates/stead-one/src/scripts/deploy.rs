@@ -70,6 +70,16 @@ impl Job<'_, '_> {
             Some(instance) if self.engine.is_local(&instance) => Some(self.wake(instance).await?),
             other => other,
         };
+        if !vm.is_imported()
+            && existing.as_ref().is_some_and(|i| self.engine.is_local(i) && self.is_deployed(vm, i))
+        {
+            self.log.info(
+                "the instance is already running with this document: an earlier deploy succeeded, but \
+                 OpenNebula did not receive its result",
+            );
+            return Ok(self.name.to_string());
+        }
+        self.require_allowed(vm)?;
         if vm.is_imported() {
             let Some(instance) = existing else { return Err(ScriptError::NotFound(self.name.clone())) };
             if !self.engine.is_local(&instance) {
@@ -85,13 +95,6 @@ impl Job<'_, '_> {
             return Ok(self.name.to_string());
         }
         if let Some(mut instance) = existing {
-            if self.engine.is_local(&instance) && self.is_deployed(vm, &instance) {
-                self.log.info(
-                    "the instance is already running with this document: an earlier deploy succeeded, but \
-                     OpenNebula did not receive its result",
-                );
-                return Ok(self.name.to_string());
-            }
             self.deployed_vm(&instance)?;
             let is_unresponsive = self.engine.is_local(&instance) && Status::of(&instance) == Status::Error;
             if instance.status == "Stopped" || is_unresponsive {

@@ -5,10 +5,11 @@ use crate::{
     disks::DiskError,
     document::DocumentError,
     engine::EngineError,
-    ids::{IdError, InstanceName, SnapshotName},
+    ids::{DiskId, IdError, InstanceName, SnapshotName},
     instance::InstanceError,
     lxdrc::LxdrcError,
     payload::PayloadError,
+    policy::NotAllowed,
 };
 use std::{io, path::PathBuf};
 use stead_os::PathError;
@@ -31,6 +32,15 @@ pub enum ScriptError {
     Disk(#[from] DiskError),
     #[error(transparent)]
     Engine(#[from] EngineError),
+    #[error(transparent)]
+    NotAllowed(#[from] NotAllowed),
+    /// The VM runs with permissions that it would not get again.
+    #[error("cannot save or migrate instance {name}, because this host would not start it again")]
+    NotRestorable {
+        name: InstanceName,
+        #[source]
+        source: NotAllowed,
+    },
     /// The arguments and the document refer to different VMs.
     #[error("the script was called for {called}, but its document describes {document}")]
     VmMismatch {
@@ -154,6 +164,26 @@ pub enum ScriptError {
     WrongMember { expected: String, actual: Option<String> },
     #[error("instance {name} has no snapshot {snapshot}")]
     NoSnapshot { name: InstanceName, snapshot: SnapshotName },
+    #[error(
+        "snapshots of instance {name} cover only its root filesystem, and not {uncovered}: power the VM off and use \
+         `onevm disk-snapshot-create` for each disk"
+    )]
+    PartialSnapshot { name: InstanceName, uncovered: String },
+    #[error(
+        "cannot revert instance {name}, because its snapshot does not cover {uncovered}: detach the writable data \
+         disks first, which deletes those that are not persistent"
+    )]
+    PartialRevert { name: InstanceName, uncovered: String },
+    #[error(
+        "a snapshot of instance {name} needs {needed_mib} MiB, but the host's storage pool can spare only {spare_mib} MiB: \
+         delete other snapshots first"
+    )]
+    PoolFull { name: InstanceName, needed_mib: u64, spare_mib: u64 },
+    #[error(
+        "cannot hotplug disk {0}, because the guest would see only one of its partitions: attach it while the VM is \
+         powered off"
+    )]
+    PartitionedHotplug(DiskId),
     #[error(transparent)]
     Console(#[from] crate::console::ConsoleError),
 }

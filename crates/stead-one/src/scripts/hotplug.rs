@@ -7,7 +7,8 @@ use crate::{
     engine::{EngineError, Status, stored_document},
     ids::DiskId,
     instance,
-    instance::{DOCUMENT_KEY, Facts},
+    instance::{DOCUMENT_KEY, Facts, PRIVILEGED_KEY, is_nic},
+    policy,
 };
 use stead_incus::{Dialect, types::Config};
 use stead_model::instance::is_true;
@@ -28,7 +29,8 @@ pub(super) fn detach_disk(args: &ScriptArgs<'_>) -> ParseResult {
     })
 }
 
-/// Parses the arguments of `attach_nic`, which attaches the NIC with the given MAC address.
+/// Parses the arguments of `attach_nic`, which attaches the NIC with the given MAC address. If the NIC is
+/// already attached, the script updates its rate limits.
 pub(super) fn attach_nic(args: &ScriptArgs<'_>) -> ParseResult {
     hotplug_action(args.instance(0)?, args.text(1).to_owned(), async |job, mac| {
         let (vm, document) = job.document()?;
@@ -66,9 +68,14 @@ impl Job<'_, '_> {
             self.log.info(format_args!("disk {} is already attached", disk.id));
             return Ok(());
         }
-        let privileged = is_true(instance.setting("security.privileged"));
+        let privileged = is_true(instance.setting(PRIVILEGED_KEY));
         let mut mapper = self.mapper()?;
         let mapped = mapper.map(vm, disk, &at)?;
+        // The guest would write the files of the other partitions to the root partition, where the next start hides them.
+        if !mapped.submounts.is_empty() && !disk.readonly {
+            mapper.unmap(disk.id)?;
+            return Err(ScriptError::PartitionedHotplug(disk.id));
+        }
         let mut facts = Facts::default();
         facts.mountpoints.insert(disk.id, at);
         facts.record_mapped(disk.id, &mapped, self.engine.supports_shift);
@@ -145,7 +152,14 @@ impl Job<'_, '_> {
     pub(super) async fn attach_nic(&mut self, vm: &Vm, document: &str, mac: &str) -> Result<(), ScriptError> {
         let nic = find_nic(vm, mac)?;
         let device = instance::nic_device(nic)?;
-        if !self.instance().await?.devices.contains_key(&nic.name()) {
+        let instance = self.instance().await?;
+        let attached = instance.devices.get(&nic.name()).filter(|attached| is_nic(attached));
+        if attached.is_some_and(|attached| attached.get("hwaddr") == device.get("hwaddr")) {
+            self.update_rate_limits(nic, &device).await?;
+            return self.add_ovs_port(nic);
+        }
+        self.rc.allow.require(policy::needed_by_nic(vm.id, nic))?;
+        if attached.is_none() {
             self.remove_stale_interfaces(vm, [nic]);
         }
         // Update the stored document, which determines the ports to remove when the instance stops.
@@ -159,19 +173,43 @@ impl Job<'_, '_> {
         self.add_ovs_port(nic)
     }
 
+    /// Copies the rate limits of `wanted` to an attached NIC. For any other change, the engine would recreate the interface
+    /// without OpenNebula's VLANs.
+    async fn update_rate_limits(&self, nic: &Nic, wanted: &Config) -> Result<(), EngineError> {
+        let is_limit = |key: &String| key.starts_with("limits.");
+        self.engine
+            .change(&self.name, |_, devices| {
+                if let Some(device) = devices.get_mut(&nic.name()) {
+                    device.retain(|key, _| !is_limit(key));
+                    device.extend(wanted.clone().into_iter().filter(|(key, _)| is_limit(key)));
+                }
+            })
+            .await
+    }
+
     pub(super) async fn detach_nic(&mut self, vm: &Vm, mac: &str) -> Result<(), ScriptError> {
         let mac = crate::document::parse_mac_address(mac)?;
-        let nic = find_nic(vm, &mac).ok();
         let instance = self.instance().await?;
+        // The TARGET of a NIC that was never attached may name a port of the host or of another VM.
+        let is_own = |nic: &&Nic| {
+            policy::needed_by_nic(vm.id, nic).is_none()
+                || instance.devices.values().any(|device| device.get("host_name") == nic.target.as_ref())
+        };
+        let nic = find_nic(vm, &mac).ok().filter(is_own);
         let without = stored_document(&instance, &self.name)?
             .zip(nic)
             .and_then(|((_, text), nic)| remove_device(&text, "NIC", "NIC_ID", &nic.id.to_string()));
+        let is_detached = |device: &Config| {
+            is_nic(device) && device.get("hwaddr").is_some_and(|m| m.eq_ignore_ascii_case(&mac))
+        };
+        // If the instance is attached to a profile, the profile's NIC of that name would take over.
+        let must_mask = !vm.is_imported() && !instance.profiles.is_empty();
         self.engine
             .change(&self.name, |config, devices| {
-                devices.retain(|_, d| {
-                    d.get("type").is_none_or(|t| t != "nic")
-                        || d.get("hwaddr").is_none_or(|m| !m.eq_ignore_ascii_case(&mac))
-                });
+                for device in devices.values_mut().filter(|device| must_mask && is_detached(device)) {
+                    *device = Config::from([("type".to_owned(), "none".to_owned())]);
+                }
+                devices.retain(|_, device| !is_detached(device));
                 if let Some(text) = &without {
                     config.insert(DOCUMENT_KEY.to_owned(), instance::encode(text));
                 }
@@ -179,6 +217,9 @@ impl Job<'_, '_> {
             .await?;
         if let Some(nic) = nic {
             self.remove_ovs_port(nic);
+            if let Some(port) = &nic.target {
+                let _ = std::fs::remove_file(self.vlan_records().join(port));
+            }
         }
         Ok(())
     }

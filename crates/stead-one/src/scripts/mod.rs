@@ -24,6 +24,7 @@ mod snapshot;
 mod stop;
 mod unresponsive;
 mod upkeep;
+mod vlans;
 
 pub use args::{CallError, ScriptArgs};
 pub use error::ScriptError;

@@ -166,6 +166,7 @@ impl Job<'_, '_> {
         if !directory.exists() {
             return Err(ScriptError::NotShared(directory));
         }
+        self.require_allowed(vm)?;
         self.check_deployable(vm, document).await?;
         let missing = |bridge: &&String| !self.context.sys.join("class/net").join(bridge).exists();
         match vm.nics.iter().filter_map(|n| n.bridge.as_ref()).find(missing) {

@@ -8,7 +8,7 @@ use crate::{
     disks::{is_mounted, marker_of},
     engine::{Engine, Status, root_pool, stored_document},
     ids::InstanceName,
-    instance::PROTECTION,
+    instance::{PROTECTION, guest_api_key},
 };
 use std::path::PathBuf;
 use stead_incus::types::{Config, Instance};
@@ -18,12 +18,19 @@ pub(super) fn is_due(engine: &Engine, instance: &Instance, name: &InstanceName) 
     // Every request for an instance in the Error state waits for a timeout in the engine.
     instance.is_opennebula_vm()
         && Status::of(instance) != Status::Error
-        && (!missing_settings(instance).is_empty() || unmarked_rootfs(engine, instance, name).is_some())
+        && (!missing_settings(instance).is_empty()
+            || has_guest_api_by_default(engine, instance)
+            || unmarked_rootfs(engine, instance, name).is_some())
 }
 
 fn missing_settings(instance: &Instance) -> Config {
     let is_missing = |(key, value): &(&str, &str)| instance.config.get(*key).is_none_or(|set| set != value);
     PROTECTION.into_iter().filter(is_missing).map(|(key, value)| (key.to_owned(), value.to_owned())).collect()
+}
+
+/// Returns true if the guest API is enabled although neither RAW nor a profile asks for it.
+fn has_guest_api_by_default(engine: &Engine, instance: &Instance) -> bool {
+    instance.setting(guest_api_key(engine.client.dialect())).is_none()
 }
 
 /// Returns the root filesystem's path if a disk is mounted there without a marker.
@@ -38,6 +45,15 @@ impl Job<'_, '_> {
         let settings = missing_settings(&instance);
         if !settings.is_empty() {
             self.engine.patch(&self.name, &settings).await?;
+        }
+        if has_guest_api_by_default(self.engine, &instance) {
+            let key = guest_api_key(self.engine.client.dialect()).to_owned();
+            // A failure must not delay the protection of the disks.
+            if let Err(error) =
+                self.engine.patch(&self.name, &Config::from([(key, "false".to_owned())])).await
+            {
+                self.log.error(format_args!("{}: {}", self.name, stead_os::chain(&error)));
+            }
         }
         let Some(rootfs) = unmarked_rootfs(self.engine, &instance, &self.name) else { return Ok(()) };
         let Some((vm, _)) = stored_document(&instance, &self.name)? else { return Ok(()) };

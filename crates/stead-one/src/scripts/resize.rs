@@ -5,8 +5,7 @@ use crate::{
     document::Vm,
     engine::{root_pool, stored_document},
     ids::{DiskId, IdError},
-    instance,
-    instance::raw,
+    instance, policy,
 };
 use stead_incus::types::Config;
 
@@ -36,13 +35,10 @@ impl Job<'_, '_> {
         let mut config = Config::new();
         instance::apply_limits(vm, &mut config);
         // RAW overrides the template here too, as it does at deploy time.
-        if let Some(raw) = &vm.raw {
-            for (key, value) in raw::parse(raw).map_err(instance::InstanceError::from)? {
-                if let Some(limit) = config.get_mut(&key) {
-                    *limit = value;
-                }
-            }
-        }
+        let mut overrides = instance::template_settings(vm)?;
+        overrides.retain(|key, _| config.contains_key(key));
+        self.rc.allow.require(policy::needed_by_settings(&overrides))?;
+        config.extend(overrides);
         self.engine.patch(&self.name, &config).await?;
         Ok(())
     }

@@ -88,6 +88,6 @@ impl Job<'_, '_> {
         if let Some(vm) = vm {
             self.after_start(vm)?;
         }
-        Ok(())
+        self.keep_vlans(&self.instance().await?)
     }
 }

@@ -85,6 +85,9 @@ impl Job<'_, '_> {
         else {
             return Err(ScriptError::Imported { action: "saving", name: self.name.clone() });
         };
+        if let Err(ScriptError::NotAllowed(source)) = self.require_allowed(&vm) {
+            return Err(ScriptError::NotRestorable { name: self.name.clone(), source });
+        }
         let stateful = self.suspend(&instance, purpose).await?;
         console::stop(self.paths, &self.name);
         let saved = self.finish_save(&vm, &path, stateful, purpose).await;
@@ -165,12 +168,14 @@ impl Job<'_, '_> {
         let checkpoint = read(&path)?;
         let existing = self.find().await?;
         if let Some(instance) = existing.filter(|i| i.status == "Stopped" && self.engine.is_local(i))
-            && stored_document(&instance, &self.name)?.is_some()
+            // An instance with more than lxdrc allows is recreated from the current template.
+            && stored_document(&instance, &self.name)?.is_some_and(|(saved, _)| self.require_allowed(&saved).is_ok())
             // A visible instance was not saved. Its guest powered itself off, and the VM has since run elsewhere.
             && Visibility::from_config(&instance.config) != Visibility::Visible
             // With another document, the instance is from an earlier save. Its devices and process state are stale.
             && instance.config.get(DOCUMENT_KEY) == Some(&checkpoint.document)
         {
+            self.require_allowed(&vm)?;
             // The instance was kept because it has process state or snapshots. Stop marking it as saved before mounting
             // the disks.
             self.engine.set_visibility(&self.name, Visibility::Busy).await?;

@@ -88,6 +88,9 @@ impl Job<'_, '_> {
     /// The script's lock keeps monitoring from reporting the stop as a crash. A configuration key cannot serve that
     /// purpose, because the engine rejects configuration updates while a stop is hanging.
     pub(super) async fn halt(&mut self, instance: &Instance, force: bool) -> Result<(), ScriptError> {
+        if let Err(error) = self.keep_vlans(instance) {
+            self.log.error(stead_os::chain(&error));
+        }
         match Status::of(instance) {
             Status::Stopped => Ok(()),
             Status::Error => {
@@ -183,6 +186,7 @@ impl Job<'_, '_> {
 
     pub(super) fn remove_directory(&self) {
         let _ = fs::remove_file(self.restart_marker());
+        let _ = fs::remove_dir_all(self.vlan_records());
         // If the journal still has entries that could not be undone, the removal fails and the directory is
         // deliberately kept.
         let _ = fs::remove_dir(self.paths.runtime_dir(&self.name));

@@ -1,8 +1,9 @@
 //! The work that precedes every status report, because OpenNebula calls no script for it.
 //!
-//! This module finds the instances that need work and locks them. [`super::protect`] and [`super::poweroff`] do the work.
+//! This module finds the instances that need work and locks them. [`super::protect`], [`super::vlans`] and
+//! [`super::poweroff`] do the work.
 
-use super::{Job, ScriptError, protect};
+use super::{Job, ScriptError, protect, vlans};
 use crate::{
     context::Context,
     disks::HostPaths,
@@ -35,6 +36,9 @@ pub(super) async fn run_and_report(
     for instance in &states.idle {
         if instance.name.parse().is_ok_and(|name| protect::is_due(engine, instance, &name)) {
             upkeep.attempt(&instance.name, async |job| job.protect().await).await;
+        }
+        if !vlans::filtered_ports(&context.sys, instance).is_empty() {
+            upkeep.attempt(&instance.name, async |job| job.keep_vlans(instance)).await;
         }
     }
     if states.unreleased.is_empty() && states.orphans.is_empty() {

@@ -24,13 +24,13 @@ fn block_on<T>(future: impl Future<Output = T>) -> T {
 }
 
 /// A temporary datastore and runtime directory.
-struct Datastores {
-    dir: Scratch,
+pub struct Datastores {
+    pub dir: Scratch,
     paths: HostPaths,
 }
 
 impl Datastores {
-    fn new(programs: &[&str]) -> Self {
+    pub fn new(programs: &[&str]) -> Self {
         require_programs(programs);
         require_device("/dev/loop-control");
         // FUSE and loop devices need files on a real filesystem.
@@ -40,18 +40,18 @@ impl Datastores {
         let paths = HostPaths { run: dir.join("run"), datastores: dir.join("ds") };
         Self { dir, paths }
     }
-    fn disk(&self, id: u32) -> PathBuf {
+    pub fn disk(&self, id: u32) -> PathBuf {
         self.dir.join(format!("ds/0/7/disk.{id}"))
     }
-    fn at(&self, id: u32) -> PathBuf {
+    pub fn at(&self, id: u32) -> PathBuf {
         self.dir.join(format!("run/one-7/disk.{id}"))
     }
-    fn mapper(&self, vm: &Vm) -> Mapper<'_> {
+    pub fn mapper(&self, vm: &Vm) -> Mapper<'_> {
         Mapper::open(&self.paths, &vm.name, "ext4").unwrap()
     }
     /// Asserts that no mount, loop device or process still refers to the temporary directory.
     #[track_caller]
-    fn assert_clean(&self) {
+    pub fn assert_clean(&self) {
         assert_no_traces(self.dir.to_str().unwrap());
     }
 }
@@ -63,7 +63,7 @@ impl Drop for Datastores {
     }
 }
 
-fn vm(disks: &str) -> Vm {
+pub fn vm(disks: &str) -> Vm {
     let text = format!(
         "<VM><ID>7</ID><TEMPLATE>{disks}</TEMPLATE><HISTORY_RECORDS><HISTORY><SEQ>0</SEQ><DS_ID>0</DS_ID></HISTORY></HISTORY_RECORDS></VM>"
     );
@@ -78,7 +78,7 @@ fn has_cap_sys_resource() -> bool {
 }
 
 /// Creates a filesystem image that contains one file, `inside`.
-fn image(w: &Datastores, path: &Path, filesystem: &str, size_mib: u64) {
+pub fn image(w: &Datastores, path: &Path, filesystem: &str, size_mib: u64) {
     fs::File::create(path).unwrap().set_len(size_mib << 20).unwrap();
     let path = path.to_str().unwrap();
     let quiet = if filesystem.starts_with("ext") { "-qF" } else { "-q" };
@@ -286,7 +286,7 @@ fn read_only_disks_are_not_written() {
 }
 
 /// Creates a DOS or GPT disk with swap, data and root partitions. Its fstab has entries by LABEL, UUID and PARTUUID.
-fn partitioned(w: &Datastores, path: &Path, table: &str) {
+pub fn partitioned(w: &Datastores, path: &Path, table: &str) {
     fs::File::create(path).unwrap().set_len(128 << 20).unwrap();
     let script = format!(
         "label: {table}\nstart=1MiB, size=8MiB, type=swap\nstart=10MiB, size=20MiB\nstart=32MiB, size=50MiB\nstart=84MiB, size=20MiB\n"

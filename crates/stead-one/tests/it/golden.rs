@@ -2,10 +2,24 @@
 
 use serde_json::json;
 use std::{collections::BTreeMap, fs, path::Path};
+use stead_incus::{Dialect, types::Profile};
 use stead_one::{
     document, instance,
     instance::{DOCUMENT_KEY, Facts, HostPci},
 };
+
+fn big_profile() -> Profile {
+    let profile = json!({
+        "name": "big",
+        "config": {"limits.cpu": "64", "limits.processes": "9000", "security.privileged": "true"},
+        "devices": {
+            "eth0": {"type": "nic", "network": "incusbr0"},
+            "rootfs": {"type": "disk", "path": "/", "pool": "other"},
+            "shared": {"type": "disk", "path": "/shared", "source": "/srv/shared"},
+        },
+    });
+    serde_json::from_value(profile).unwrap()
+}
 
 /// Describes a host with a profile named `big`, a GPU, an accelerator and a network card.
 fn facts(vm: &document::Vm) -> Facts {
@@ -18,7 +32,8 @@ fn facts(vm: &document::Vm) -> Facts {
     let mountpoints: BTreeMap<_, _> =
         others.map(|id| (id, format!("/run/stead-one/{}/disk.{id}", vm.name).into())).collect();
     Facts {
-        profiles: ["default", "big"].map(str::to_owned).into(),
+        dialect: Some(Dialect::Incus),
+        profile: (vm.profile.as_deref() == Some("big")).then(big_profile),
         pool: "default".into(),
         shiftable: vm.disks.iter().map(|d| d.id).collect(),
         mountpoints,

@@ -4,6 +4,7 @@
 
 mod disks;
 mod golden;
+mod growth;
 mod host;
 mod hostile;
 mod monitor;

@@ -51,6 +51,17 @@ pub struct CommandOutput {
     pub stderr: String,
 }
 
+impl CommandOutput {
+    #[track_caller]
+    pub fn assert_ok(&self) {
+        assert_eq!(self.code, 0, "{}", self.stderr);
+    }
+    #[track_caller]
+    pub fn assert_refused(&self, reason: &str) {
+        assert!(self.code == 1 && self.stderr.contains(reason), "exit {}: {}", self.code, self.stderr);
+    }
+}
+
 impl Host<'_> {
     /// A command that lists the files in OpenNebula's remotes directory. Before the driver is installed, the output is
     /// saved in /var/lib/one/remotes.
@@ -123,6 +134,11 @@ impl Host<'_> {
             output.stderr
         );
         output.stdout
+    }
+    /// Sets `:allow:` in lxdrc to a YAML mapping on one line. The mapping `{}` restores the default file.
+    pub fn allow(&self, permissions: &str) {
+        let script = r#"sed -i '/^:allow:/d' "$0"; [ "$1" = '{}' ] || echo ":allow: $1" >>"$0""#;
+        self.ok(&["sh", "-ec", script, &format!("/var/tmp/one/etc/vmm/{}/lxdrc", self.driver), permissions]);
     }
     /// Deploys a VM that has only a root disk.
     #[track_caller]

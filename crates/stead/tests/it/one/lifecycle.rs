@@ -26,20 +26,23 @@ const DETACH_NIC: [&str; 4] = ["one-7", "02:00:c0:a8:00:02", "7", "host"];
 /// Runs every action in lifecycle order. Each part deploys a fresh VM, so one failure does not mask another.
 pub fn lifecycle<'w>(host: &Host<'w>, parts: &mut Parts) {
     let place = if host.local { " called on the frontend" } else { "" };
-    let more = format!(
-        "{VOLATILE}{SWAP}{NIC}{CONTEXT}<RAW><TYPE>lxd</TYPE><DATA><![CDATA[\"user.mine\": \"kept\"]]></DATA></RAW>"
-    );
-    let life = TestVm {
-        host: *host,
-        new: vm(7, "", &more, ""),
-        running: action("one-7", &vm(7, "one-7", &more, "")),
-        more,
+    let with_disks = |disks: &str| {
+        let more = format!(
+            "{disks}{SWAP}{NIC}{CONTEXT}<RAW><TYPE>lxd</TYPE><DATA><![CDATA[\"user.mine\": \"kept\"]]></DATA></RAW>"
+        );
+        TestVm {
+            host: *host,
+            new: vm(7, "", &more, ""),
+            running: action("one-7", &vm(7, "one-7", &more, "")),
+            more,
+        }
     };
     type Part<'w> = fn(&TestVm<'w>);
-    let all: [(&str, Part<'w>); 7] = [
+    let all: [(&str, Part<'w>); 8] = [
         ("deploy", TestVm::deployed),
         ("hotplug and resize", TestVm::changed),
         ("snapshots and restarts", TestVm::snapshots),
+        ("snapshots of a saved VM", TestVm::saved_snapshots),
         ("save and restore", TestVm::saved),
         ("unresponsive guest", TestVm::unresponsive_guest),
         ("guest that stops by itself", TestVm::stopped_guest),
@@ -48,6 +51,8 @@ pub fn lifecycle<'w>(host: &Host<'w>, parts: &mut Parts) {
     // Monitoring is the same wherever the scripts are called.
     for (name, part) in all.into_iter().filter(|(name, _)| !host.local || !name.starts_with("guest")) {
         parts.run(&format!("{name}{place}"), || {
+            // A VM with a writable data disk cannot have snapshots.
+            let life = with_disks(if name.starts_with("snapshots") { "" } else { VOLATILE });
             life.begin();
             part(&life);
         });
@@ -187,7 +192,7 @@ impl TestVm<'_> {
     /// Tests snapshots across a reboot. A revert must keep devices and limits that changed after the snapshot.
     fn snapshots(&self) {
         let host = &self.host;
-        host.inside("one-7", "touch /data/written; echo before >/state");
+        host.inside("one-7", "echo before >/state");
         assert_eq!(host.call_ok("snapshot_create", &["one-7", "0", "7", "host"], None), "snap-0\n");
         host.inside("one-7", "echo after >/state");
         restart(host, "reboot");
@@ -205,7 +210,7 @@ impl TestVm<'_> {
         assert_eq!(host.inside("one-7", "cat /state"), "before\n");
         assert_eq!(host.setting("one-7", "limits.memory"), "128MiB");
         assert!(host.inside("one-7", "cat /sys/class/net/eth1/address").contains("02:00:c0:a8:00:02"));
-        host.inside("one-7", "touch /root/again && ls -ln /root/again /data/written | grep -q ' 0  *0 '");
+        host.inside("one-7", "touch /root/again && ls -ln /root/again | grep -q ' 0  *0 '");
         // The Open vSwitch port is removed only if OpenNebula configures the network again.
         ports_dropped(host);
         restart(host, "reset");
@@ -223,9 +228,9 @@ impl TestVm<'_> {
         assert_eq!(host.setting("one-7", "user.one_status"), "1");
     }
 
-    fn saved(&self) {
+    fn saved_snapshots(&self) {
         let Self { host, running, .. } = self;
-        host.inside("one-7", "touch /data/written; echo before >/state");
+        host.inside("one-7", "echo before >/state");
         assert_eq!(host.call_ok("snapshot_create", &["one-7", "0", "7", "host"], None), "snap-0\n");
         // When a VM with snapshots is saved, its stopped instance stays on this host. The status probe omits that
         // instance, but still prints SYNC_STATE.
@@ -242,7 +247,11 @@ impl TestVm<'_> {
         assert_eq!(host.inside("one-7", "cat /state"), "before\n");
         host.call_ok("snapshot_delete", &["one-7", "snap-0", "7", "host"], None);
         host.call_ok("snapshot_delete", &["one-7", "snap-0", "7", "host"], None);
+    }
 
+    fn saved(&self) {
+        let Self { host, running, .. } = self;
+        host.inside("one-7", "touch /data/written; echo before >/state");
         // If the save fails, the VM keeps running.
         let taken = "/var/lib/one//datastores/0/7/taken";
         host.ok(&["mkdir", "-p", &format!("{taken}/x")]);
@@ -448,6 +457,7 @@ pub fn devices(host: &Host<'_>) {
         (present, "its host driver provides no GPU or character device"),
         (Some("0000:ff:1f.7".to_owned()), "not found on this host"),
     ];
+    host.allow("{pci: ['*']}");
     for (address, message) in cases {
         let Some(address) = address else { continue };
         let pci = format!("<PCI><ADDRESS>{address}</ADDRESS></PCI>");
@@ -455,6 +465,7 @@ pub fn devices(host: &Host<'_>) {
         assert!(refused.code == 1 && refused.stderr.contains(message), "{address}: {}", refused.stderr);
         assert_eq!(host.status("one-8"), "absent");
     }
+    host.allow("{}");
     host.assert_clean();
     host.ok(&["rm", "-r", "/var/lib/one/datastores/0/8"]);
 }

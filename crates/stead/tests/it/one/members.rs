@@ -12,8 +12,9 @@ pub fn another_members_instance(hosts: &[Host<'_>; 2]) {
     let [one, two] = hosts;
     let [a, b] = NAMES;
     one.prepare(8);
-    let document = vm(8, "", NIC, "");
-    let running = action("one-8", &vm(8, "one-8", NIC, ""));
+    let nic = NIC.replace("one-7-", "one-8-");
+    let document = vm(8, "", &nic, "");
+    let running = action("one-8", &vm(8, "one-8", &nic, ""));
     let down = "/var/lib/one/datastores/ssh/down";
     one.call_ok("deploy", &["/x", a, "8", a], Some(&document));
     assert_eq!(one.setting("one-8", "boot.autostart"), "false");

@@ -11,7 +11,10 @@ mod networks;
 mod new_host;
 mod protection;
 pub mod quorum;
+mod snapshots;
 mod states;
+mod tenants;
+mod vlans;
 
 use crate::common::World;
 use host::*;
@@ -34,6 +37,13 @@ fn every_script(host: &Host<'_>) {
     parts.run("the engine's client", || protection::from_the_client(host));
     parts.run("frozen guest", || states::frozen(host));
     parts.run("stopped monitor", || states::stopped_monitor(host));
+    parts.run("permissions", || tenants::permissions(host));
+    parts.run("saved with privileges", || tenants::saved_with_privileges(host));
+    parts.run("NICs and CPUs", || tenants::nics_and_cpus(host));
+    parts.run("guest API", || tenants::guest_api(host));
+    parts.run("snapshots with data disks", || snapshots::data_disks(host));
+    parts.run("snapshots of partitions", || snapshots::partitions(host));
+    parts.run("snapshots in a full pool", || snapshots::full_pool(host));
     lifecycle::lifecycle(host, &mut parts);
     lifecycle::lifecycle(&Host { local: true, ..*host }, &mut parts);
     parts.end();
@@ -238,14 +248,21 @@ fn imported(host: &Host<'_>) {
         system.contains("VM = [ ID=-1, DEPLOY_ID=one-9-copy, VM_NAME=one-9-copy, IMPORT_TEMPLATE=\""),
         "{system}"
     );
-    let imported = vm(42, "one-9-copy", NIC, "");
+    let imported = vm(42, "one-9-copy", &NIC.replace("one-7-", "one-42-"), "");
     let document = action("one-9-copy", &imported);
     let of_it = ["one-9-copy", "host", "42", "host"];
+    // Before 5.12, every user can name an instance in IMPORT_VM_ID.
+    host.ok(&["sh", "-c", "echo 5.10.0 >/var/tmp/one/VERSION"]);
+    host.call("cancel", &of_it, None).assert_refused(":imports:");
+    assert_eq!(host.status("one-9-copy"), "RUNNING");
+    host.allow("{imports: [one-9-copy]}");
     host.call_ok("shutdown", &of_it, None);
+    host.allow("{}");
+    host.ok(&["sh", "-c", "echo 6.6.0 >/var/tmp/one/VERSION"]);
     assert_eq!(host.status("one-9-copy"), "STOPPED");
     let deployed = host.call_ok("deploy", &["/x", "host", "42", "host"], Some(&imported));
     assert_eq!((deployed.as_str(), host.status("one-9-copy").as_str()), ("one-9-copy\n", "RUNNING"));
-    let nic = ["one-9-copy", "02:00:c0:a8:00:01", "onebr0", "-", "bridge", "one-7-0", "42", "host"];
+    let nic = ["one-9-copy", "02:00:c0:a8:00:01", "onebr0", "-", "bridge", "one-42-0", "42", "host"];
     host.call_ok("attach_nic", &nic, Some(&document));
     host.call_ok("detach_nic", &["one-9-copy", "02:00:c0:a8:00:01", "42", "host"], Some(&document));
     host.call_ok("reboot", &of_it, None);

@@ -25,6 +25,8 @@ pub fn resume(world: &World, cluster: &'static str) -> Result<(), String> {
     if status.stdout.contains("DEPLOY_ID=\"one-7\", STATE=\"RUNNING\"") {
         return Ok(());
     }
+    let lxdrc = "mkdir -p /var/tmp/one/etc/vmm/lxd; echo ':allow: {raw: [environment.*]}' >/var/tmp/one/etc/vmm/lxd/lxdrc";
+    host.ok(&["sh", "-ec", lxdrc]);
     let raw = format!("<RAW><TYPE>incus</TYPE><DATA>\"environment.{MARK}\": \"{cluster}\"</DATA></RAW>");
     let deploy = [PROGRAM, "one", "run", "deploy", "/x", "node1", "7", "node1"];
     let deployed = host.run(&deploy, &vm(7, "", &raw, ""));

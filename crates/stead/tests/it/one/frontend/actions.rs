@@ -64,12 +64,25 @@ pub fn hotplug(cloud: &Cloud<'_>) {
 
     vm.act("nic-attach --network lan", "runn");
     assert_eq!(vm.inside("cat /sys/class/net/eth1/address").trim(), vm.attribute("/TEMPLATE/NIC/1/MAC"));
+    vm.act("nic-update 1 --append <<<'NIC = [ INBOUND_AVG_BW = 2000 ]'", "runn");
+    let class = vm.host().ok(&["tc", "class", "show", "dev", &format!("{}-1", vm.instance())]);
+    assert!(class.contains("rate 16Mbit"), "{class}");
     vm.act("nic-detach 1", "runn");
     vm.inside("! ip link show eth1");
 
     vm.act("resize --memory 128", "runn");
     assert_eq!(vm.host().setting(&vm.instance(), "limits.memory"), "128MiB");
     vm.await_boots(1);
+
+    vm.act("poweroff", "poff");
+    vm.act("disk-resize 2 128", "poff");
+    vm.act("resume", "runn");
+    vm.inside("/bin/busybox dd if=/dev/zero of=/data/large bs=1M count=64");
+    cloud.sh(&format!("onevm snapshot-create {}", vm.id));
+    within(TIMEOUT, "the snapshot is refused", || {
+        vm.attribute("/USER_TEMPLATE/ERROR").contains("not disk 2")
+    });
+    vm.await_status("runn");
 }
 
 pub fn security_groups(cloud: &Cloud<'_>) {

@@ -6,6 +6,7 @@ mod guest;
 mod monitoring;
 mod moves;
 mod outside;
+mod tenant;
 mod vm;
 
 use crate::common::World;
@@ -52,6 +53,7 @@ fn the_guide_works_with_a_real_frontend() {
     parts.run("snapshots", || actions::snapshots(cloud));
     parts.run("hotplug", || actions::hotplug(cloud));
     parts.run("security groups", || actions::security_groups(cloud));
+    parts.run("an ordinary user", || tenant::privileges(cloud));
     parts.run("cold migration", || moves::cold(cloud));
     parts.run("live migration", || moves::live(cloud));
     parts.run("guest poweroff on local storage", || moves::after_poweroff(cloud, Storage::Local));
