@@ -6,29 +6,26 @@
 //! | [`plan`] | computes verified plans for existing and new instances |
 //! | [`rebalance`] | executes moves, with a journal that survives crashes |
 //! | [`maintenance`] | evacuates, fails over and restores members, and repairs interrupted moves |
-//! | [`volumes`], [`deletion`] | keeps an instance's data until there is evidence that it is not needed |
 //! | [`upgrade`] | upgrades the hosts or the engine |
 //! | [`health`] | evaluates the quorum, members, storage and instances |
 //! | [`database`], [`recovery`] | backs up and restores the database, and recovers from quorum loss |
 //! | [`audit`] | records who has changed what |
-//! | [`hold`] | lets a test hold a command at a named step |
 //! | [`liveness`] | looks for signs that a supposedly dead host still runs |
 //! | [`sysctl`] | applies the kernel parameters and modules that instances require |
 //! | [`channel`] | versions image aliases and rebuilds instances from them |
 //! | [`scriptlet`], [`frontend`] | sets up server-side placement and a virtual IP |
 //! | [`remote`], [`shell`], [`access`], [`lock`] | API access, verified shell access and the cluster lock |
 //!
-//! `stead-placement` decides where instances belong. Access to the nodes of a Stead cluster is in `stead-cluster`.
+//! `stead-placement` decides where instances belong, and `stead-instance` moves them.
+//! Access to the nodes of a Stead cluster is in `stead-cluster`.
 
 pub mod access;
 pub mod audit;
 pub mod channel;
 mod daemon;
 pub mod database;
-pub mod deletion;
 pub mod frontend;
 pub mod health;
-pub mod hold;
 pub mod image_sync;
 pub mod instance;
 pub mod liveness;
@@ -36,17 +33,16 @@ pub mod lock;
 pub mod maintenance;
 pub mod observe;
 pub mod plan;
-mod query;
 pub mod rebalance;
 pub mod recovery;
 mod request;
 pub mod scriptlet;
 mod settings;
-pub mod shell;
 pub mod sysctl;
 pub mod upgrade;
-pub mod volumes;
 
 pub use query::QueryError;
 pub use request::{RequestError, request_failed};
 pub use stead_incus::remote;
+use stead_instance::query;
+pub use stead_instance::{deletion, hold, shell, volumes};

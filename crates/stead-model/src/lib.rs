@@ -25,7 +25,9 @@ pub mod text;
 mod unused;
 mod values;
 
-pub use engines::{container_runtime, engine, instance, kubeadm, kubernetes, preseed, pressure, sysctl};
+pub use engines::{
+    container_runtime, engine, engine_names, instance, kubeadm, kubernetes, preseed, pressure, sysctl,
+};
 pub use images::{
     drivers, go, kernel_source, linuxkit, manifest, oci, privileges, program, programs, recipe,
 };

@@ -8,6 +8,7 @@ use std::{
     collections::{BTreeMap, BTreeSet},
     fmt,
 };
+pub use stead_model::engine_names::{InstanceId, MemberName, PoolName};
 pub use stead_model::instance::Evacuation;
 use stead_model::{Failure, FailureKind, SpecError, text};
 
@@ -23,52 +24,6 @@ pub const MAX_INSTANCES: usize = 1_000_000;
 const MAX_JSON_BYTES: usize = 128 << 20;
 /// The maximum length of a name, in bytes. The engines allow 63 for instances and members.
 const MAX_NAME_BYTES: usize = 255;
-
-/// The engine's name for a cluster member.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-#[serde(transparent)]
-pub struct MemberName(pub String);
-
-/// The engine's name for a storage pool.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-#[serde(transparent)]
-pub struct PoolName(pub String);
-
-macro_rules! plain_name {
-    ($ty:ident) => {
-        impl fmt::Display for $ty {
-            fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-                f.pad(&self.0)
-            }
-        }
-        impl From<&str> for $ty {
-            fn from(name: &str) -> Self {
-                Self(name.to_owned())
-            }
-        }
-    };
-}
-plain_name!(MemberName);
-plain_name!(PoolName);
-
-/// Identifies an instance. It is displayed as `name` in the default project and as `project/name` otherwise.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub struct InstanceId {
-    /// The project that contains the instance.
-    pub project: String,
-    /// The instance name, which is unique within the project.
-    pub name: String,
-}
-
-impl fmt::Display for InstanceId {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self.project.as_str() {
-            "default" => f.pad(&self.name),
-            project => f.pad(&format!("{project}/{}", self.name)),
-        }
-    }
-}
 
 /// A member's availability.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]

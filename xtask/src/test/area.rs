@@ -3,7 +3,10 @@
 /// The code that a module of `stead`'s integration tests or of the host tests mainly exercises, as prefixes of paths below
 /// crates/. The first matching row applies, and the last row matches every module.
 const AREAS: [(&[&str], &[&str]); 14] = [
-    (&["fleet"], &["stead-fleet/", "stead-placement/", "stead-incus/", "stead/src/commands/fleet/"]),
+    (
+        &["fleet"],
+        &["stead-fleet/", "stead-instance/", "stead-placement/", "stead-incus/", "stead/src/commands/fleet/"],
+    ),
     (
         &["soak"],
         &[

@@ -148,7 +148,7 @@ fn names_are_resolved_in_one_place() {
 /// The files that may have an engine delete an instance, a snapshot or a volume. docs/concepts/data-safety.md gives the
 /// evidence that each of them has.
 const DELETE_ON_ENGINES: [&str; 4] = [
-    "stead-fleet/src/deletion.rs",
+    "stead-instance/src/deletion.rs",
     "stead-incus/src/",
     "stead-machine/src/backend/incus/remote.rs",
     "stead-one/src/",

@@ -1,5 +1,6 @@
 //! Connections to a cluster's agents and engine, and client configuration for users.
 
+pub mod agent_shell;
 pub mod backup_file;
 pub mod bare_metal;
 pub mod client_env;

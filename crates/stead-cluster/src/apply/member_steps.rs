@@ -7,7 +7,7 @@ use crate::{
     apply::{
         execute::StepError,
         kubernetes, members,
-        members::{JoinOptions, Peer, Removal, dropped},
+        members::{JoinOptions, Peer, Removal, dropped, moves::Moves},
         node_steps::NodeSteps,
         wait::Watch,
     },
@@ -146,9 +146,25 @@ impl MemberSteps {
                 // An evacuation checks the member again.
                 Ok(None) | Err(_) => {}
             }
+            if !is_forced && let Ok(Some(moves)) = self.moves_of(node, through.agent).await {
+                moves.check().await?;
+            }
         }
         unchecked.clear();
         Ok(())
+    }
+
+    /// Returns `None` unless the node has instances of Incus or LXD.
+    async fn moves_of<'a>(
+        &'a self,
+        node: &'a NodeName,
+        through: &stead_agent::Client,
+    ) -> Result<Option<Moves<'a>>, ClusterError> {
+        let NodeSteps { cluster, desired, .. } = &self.nodes;
+        match desired.engine.facts().filter(|_| state_disk::has_pools(desired.engine)) {
+            Some(engine) => Box::pin(Moves::if_occupied(cluster, node, through, engine)).await,
+            None => Ok(None),
+        }
     }
 
     async fn remove(&self, node: &NodeName, through: &NodeName, how: Removal) -> Result<(), StepError> {
@@ -170,6 +186,15 @@ impl MemberSteps {
         }
         if how != Removal::Force && desired.engine.has_control_planes() {
             agent = kubernetes::prepare_drain(&agent, node, events).await;
+        }
+        if how != Removal::Force {
+            match self.moves_of(node, &agent).await {
+                Ok(Some(moves)) => moves.drain(events).await?,
+                Ok(None) => {}
+                Err(error) => {
+                    return Err(members::classify_error(node, Peer { machine, agent: &agent }, error).await);
+                }
+            }
         }
         let spec_dir = cluster.layout.node_spec_dir(node);
         if how == Removal::Evacuate
@@ -211,6 +236,12 @@ impl MemberSteps {
                 let (member_agent, machine) =
                     (self.nodes.agent(through).await?, &self.nodes.desired(through)?.machine);
                 let through = Peer { machine, agent: &member_agent };
+                // The agents repeat this without shell access, and report what is still wrong.
+                if state_disk::has_pools(self.nodes.desired.engine)
+                    && let Ok(Some(moves)) = Box::pin(Moves::connect(&self.nodes.cluster, node)).await
+                {
+                    let _ = moves.restore().await;
+                }
                 members::readmit(&watch, through).await?;
             }
             Action::Join { through, rejoin, worker, .. } => {

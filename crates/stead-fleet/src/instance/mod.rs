@@ -1,44 +1,16 @@
-//! Helpers for single instances that the rest of this crate shares: identity, limits, power state, running operations,
-//! and the temporary instances of moves.
+//! Helpers for single instances that the rest of this crate shares: their limits, and those of `stead-instance`.
 
-pub(crate) mod operations;
 pub(crate) mod own;
-pub mod power;
-mod start;
-pub(crate) mod temporary;
 pub(crate) mod units;
 
-pub use start::start;
-pub(crate) use start::{settled_status, start_and_observe};
-pub use temporary::name_of_original;
+pub(crate) use stead_instance::{
+    id_from_host_name, id_of, operations, project_of, project_or_default, start_and_observe, temporary,
+    uuid_of,
+};
+pub use stead_instance::{power, start, temporary::name_of_original};
 
-use stead_incus::types::{Config, Devices, Instance};
-use stead_placement::snapshot::{Amounts, InstanceId, MAX_AMOUNT};
-
-pub(crate) fn id_of(instance: &Instance) -> InstanceId {
-    InstanceId { project: project_of(instance).to_owned(), name: instance.name.clone() }
-}
-
-pub(crate) fn uuid_of(instance: &Instance) -> Option<String> {
-    instance.config.get("volatile.uuid").cloned()
-}
-
-/// Parses the name that the engines use on a host: `NAME` in the default project, and otherwise `PROJECT_NAME`. Only
-/// a project's name can contain an underscore.
-pub(crate) fn id_from_host_name(name: &str) -> InstanceId {
-    let (project, name) = name.rsplit_once('_').unwrap_or(("default", name));
-    InstanceId { project: project.to_owned(), name: name.to_owned() }
-}
-
-/// Returns an instance's project, which old servers omit for the default project.
-pub(crate) fn project_of(instance: &Instance) -> &str {
-    project_or_default(&instance.project)
-}
-
-/// Returns `project`, or the default project if it is empty. Old servers omit the project of a volume.
-pub(crate) fn project_or_default(project: &str) -> &str {
-    if project.is_empty() { "default" } else { project }
-}
+use stead_incus::types::{Config, Devices};
+use stead_placement::snapshot::{Amounts, MAX_AMOUNT};
 
 /// Parses an instance's CPU and memory limits.
 pub(crate) fn limits(config: &Config, member_mib: u64) -> Amounts {

@@ -11,7 +11,8 @@ use stead_incus::{
     requests,
     types::{Devices, Instance, Member, Network, Project, StoragePool, Volume},
 };
-use stead_model::instance::EVACUATE;
+use stead_instance::protection::Storage;
+use stead_model::instance::{EVACUATE, UNPROTECTED_MOVE, is_true};
 use stead_placement::snapshot::{Constraint, MemberName, PoolName};
 
 /// Number of requests in flight.
@@ -117,12 +118,25 @@ impl ClusterResources {
         self.rules.is_shared(pool)
     }
 
+    /// Returns the parts that decide how a move is protected.
+    pub fn storage(&self) -> Storage {
+        let shared = self.pools.iter().map(|pool| pool.name.clone()).filter(|pool| self.is_shared(pool));
+        Storage {
+            pools: self.pools.clone(),
+            shared: shared.collect(),
+            networks: self.networks.clone(),
+            projects: self.projects.clone(),
+        }
+    }
+
     /// Returns whether an instance asks for the engine's refresh migration, and its pools support it.
     ///
     /// As in the engine's own evacuation, it is never the default. It kills a container that is slow to shut down, and
     /// deletes the original before the copy has started (`migrateInstanceNearLive` in Incus).
     pub fn uses_refresh(&self, instance: &Instance) -> bool {
         instance.setting(EVACUATE) == Some("refresh-migrate")
+            && (is_true(instance.setting(UNPROTECTED_MOVE))
+                || instance.root_pool().is_some_and(|pool| self.is_shared(pool)))
             && self.rules.pool_supports_refresh(instance, &self.pools)
     }
 

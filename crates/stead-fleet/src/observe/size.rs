@@ -10,6 +10,7 @@ use crate::{
 };
 use std::collections::BTreeMap;
 use stead_incus::{Client, Error, Feature, types::Instance};
+use stead_instance::volume_path;
 use stead_placement::snapshot::InstanceId;
 
 /// The size of a root disk, as far as it is known.
@@ -92,22 +93,6 @@ async fn du_usage(client: &Client, shell: &dyn Shell, pool: &str, instance: &Ins
     let output = shell.run(&instance.location, &argv).await.ok().filter(|output| output.code == 0)?;
     let kib = output.stdout.lines().map(|line| line.split_whitespace().next()?.parse::<u64>().ok());
     Some(kib.sum::<Option<u64>>()?.div_ceil(1 << 10))
-}
-
-/// Returns the path of an instance's volume on its member: `<directory>/storage-pools/POOL/containers/NAME`. Outside
-/// the default project, the name is prefixed with the project. Returns `None` if a name is not a safe path component.
-pub fn volume_path(directory: &str, pool: &str, instance: &Instance) -> Option<String> {
-    let project = project_of(instance);
-    let plain = |name: &str| !name.is_empty() && !name.contains('/') && !name.starts_with('.');
-    if ![pool, project, &instance.name].into_iter().all(plain) {
-        return None;
-    }
-    let kind = if instance.kind == "virtual-machine" { "virtual-machines" } else { "containers" };
-    let name = match project {
-        "default" => instance.name.clone(),
-        project => format!("{project}_{}", instance.name),
-    };
-    Some(format!("{directory}/storage-pools/{pool}/{kind}/{name}"))
 }
 
 /// Returns the directory that holds the snapshots of the volume at `path`.

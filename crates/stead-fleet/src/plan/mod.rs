@@ -24,6 +24,7 @@ use crate::{
 };
 use std::collections::{BTreeSet, HashMap};
 use stead_incus::{Client, Error};
+use stead_instance::protection::Access;
 use stead_model::{Failure, FailureKind};
 use stead_placement::{
     Objective, Plan, Policy, Snapshot, check_for,
@@ -148,11 +149,13 @@ pub async fn for_cluster(
     unfit.take_from(&mut rejections);
     let mut vetoes = Vetoes::new(client, scriptlet.as_ref(), &facts);
     let (mut sizes, mut images) = (Sizes::new(), ImageSizes::new());
+    let unprotected = unprotected(&facts, options.shell, scriptlet.as_ref());
     let mut rounds = 0;
     let GoalPlan { snapshot, policy, mut plan } = loop {
         let mut snapshot = snapshot_with(&facts, &sizes, &rejections);
         for i in &mut snapshot.instances {
             i.pinned |= own.contains(&i.workload.id) && i.migration != Migration::Live;
+            i.pinned |= unprotected.contains_key(&i.workload.id);
             vetoes.apply(&mut i.workload);
             unfit.apply(&mut i.workload, Some(&i.member));
         }
@@ -180,10 +183,25 @@ pub async fn for_cluster(
         }
     };
     verify(&snapshot, &policy, goal.objective(), &plan)?;
-    explain_ties(&mut plan, &facts, &own);
+    explain_ties(&mut plan, &facts, &own, unprotected);
     let vms = facts.instances.iter().filter(|i| i.is_opennebula_vm() && crate::instance::power::may_run(i));
     let opennebula = vms.map(id_of).collect();
     Ok(ClusterPlan { fingerprint: facts.fingerprint, snapshot, plan, own, opennebula })
+}
+
+/// Returns the instances that could not survive a power cut during their move, each with the reason.
+fn unprotected(
+    facts: &Facts,
+    shell: &dyn Shell,
+    scriptlet: Option<&Installed>,
+) -> HashMap<InstanceId, String> {
+    let storage = facts.resources.storage();
+    let access = Access {
+        has_shell: facts.responding().iter().all(|member| shell.reaches(member)),
+        scriptlet_checks_moves: scriptlet.is_some_and(Installed::checks_moves),
+    };
+    let refusal = |i| Some((id_of(i), storage.protection(i, access).err()?.to_string()));
+    facts.instances.iter().filter_map(refusal).collect()
 }
 
 /// Omits the rejections by a scriptlet that has since been changed or removed.
@@ -199,9 +217,14 @@ fn current_rejections(all: &Rejections, scriptlet: Option<&Installed>) -> Reject
 
 /// Adds the cause to each plan entry that reports a pinned instance as unmovable. The snapshot records only that the
 /// instance is pinned, not why.
-fn explain_ties(plan: &mut Plan, facts: &Facts, own: &BTreeSet<InstanceId>) {
+fn explain_ties(
+    plan: &mut Plan,
+    facts: &Facts,
+    own: &BTreeSet<InstanceId>,
+    mut ties: HashMap<InstanceId, String>,
+) {
     let blocker = |i| Some((id_of(i), facts.resources.rules.blocker(i)?.to_string()));
-    let mut ties: HashMap<_, _> = facts.instances.iter().filter_map(blocker).collect();
+    ties.extend(facts.instances.iter().filter_map(blocker));
     ties.extend(own.iter().map(|id| (id.clone(), own::REASON.to_owned())));
     for refusal in &mut plan.report.refusals {
         if let Violation::Misplaced { instance, .. } = &refusal.violation

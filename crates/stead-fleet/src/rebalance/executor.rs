@@ -1,29 +1,23 @@
 //! Executes the moves of one plan in dependency order, within the concurrency and bandwidth limits.
 
-use super::{
-    Clock, Event, Limits, Outcome, Summary,
-    mover::{Mover, RestartOutcome, now_s},
-};
+use super::{Clock, Event, Limits, Outcome, Summary, journaled::JournaledMover, now_s};
 use crate::{
-    instance::{
-        id_of,
-        power::{Power, is_running},
-        temporary::{is_abandoned, moved_name, name_of_original},
-    },
     observe::snapshot::Rejections,
     rebalance::journal::{
         Entry, Journal, JournalError, JournalState, PendingRestart, Rejection, UnfinishedMove,
     },
-    shell::{NoShell, Shell},
+    shell::Shell,
 };
 use futures_util::{StreamExt, stream::FuturesUnordered};
 use jiff::Timestamp;
 use std::{
     cell::RefCell,
     collections::{BTreeMap, BTreeSet},
+    rc::Rc,
     time::{Duration, Instant},
 };
-use stead_incus::{Client, Scope, requests::instances::Detail, should_run::ShouldRun};
+use stead_incus::Client;
+use stead_instance::mover::{Mover, RestartOutcome, Timeouts};
 use stead_placement::{
     plan::{Move, Plan},
     snapshot::{Constraint, InstanceId, MemberName},
@@ -43,7 +37,10 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Executes moves and records them in the journal.
 pub struct Executor<'a, F> {
-    mover: Mover<'a, F>,
+    mover: JournaledMover<'a>,
+    limits: Limits,
+    clock: Clock<'a>,
+    emit: Rc<F>,
     stop: watch::Receiver<bool>,
     /// Unix time at which this run started.
     started_s: u64,
@@ -51,7 +48,7 @@ pub struct Executor<'a, F> {
     refusals: RefCell<BTreeMap<MemberName, Constraint>>,
 }
 
-impl<'a, F: Fn(Event)> Executor<'a, F> {
+impl<'a, F: Fn(Event) + 'a> Executor<'a, F> {
     /// Creates an executor that continues from the journal's `state`. Once `stop` is true, running moves finish and no
     /// new ones start. Progress is reported to `emit`.
     pub fn new(
@@ -63,30 +60,27 @@ impl<'a, F: Fn(Event)> Executor<'a, F> {
         stop: watch::Receiver<bool>,
         emit: F,
     ) -> Self {
-        let pending = state
-            .pending_restarts
-            .iter()
-            .map(|restart| (restart.instance.clone(), restart.clone()))
-            .collect();
-        let mover = Mover {
-            client,
-            journal: RefCell::new(journal),
-            limits,
-            clock,
-            emit,
-            pending_restarts: RefCell::new(pending),
-            rejections: RefCell::new(state.rejections.clone()),
-            rejected: RefCell::default(),
-            shell: &NoShell,
-            member_update: tokio::sync::Mutex::default(),
+        let emit = Rc::new(emit);
+        let mut mover = Mover::new(client);
+        mover.timeouts = Timeouts {
+            stop: limits.stop_timeout,
+            kills: false,
+            server: limits.server_timeout,
+            address: limits.address_timeout,
         };
-        Self { mover, stop, started_s: now_s(clock), refusals: RefCell::default() }
+        mover.now_s = Box::new(move || now_s(clock));
+        mover.emit = Box::new({
+            let emit = emit.clone();
+            move |event| emit(event.into())
+        });
+        let mover = JournaledMover::new(mover, journal, state);
+        Self { mover, limits, clock, emit, stop, started_s: now_s(clock), refusals: RefCell::default() }
     }
 
-    /// Enables shell access, which lets the preflight check inspect the target's disk.
+    /// Enables shell access, which allows safety copies and lets the preflight check inspect the target's disk.
     #[must_use]
     pub fn with_shell(mut self, shell: &'a dyn Shell) -> Self {
-        self.mover.shell = shell;
+        self.mover.mover.shell = shell;
         self
     }
 
@@ -101,13 +95,13 @@ impl<'a, F: Fn(Event)> Executor<'a, F> {
         let mut summary = Summary::default();
         let mut journal_error = None;
         for left in unfinished {
-            (mover.emit)(Event::Started { planned: left.planned.clone(), resumed: true });
+            (self.emit)(Event::Started { planned: left.planned.clone(), resumed: true });
             match mover.execute(left.number, &left.planned, Some(&left)).await {
                 Ok(outcome) => {
                     if let Outcome::Unfinished(reason) = &outcome {
                         journal_error = journal_error.or(mover.defer(&left, reason).await.err());
                     }
-                    mover.report_finished(&left.planned, &outcome);
+                    self.report_finished(&left.planned, &outcome);
                     summary.moves.push((left.planned, outcome));
                 }
                 Err(e) => journal_error = journal_error.or(Some(e)),
@@ -128,69 +122,19 @@ impl<'a, F: Fn(Event)> Executor<'a, F> {
     /// Cleans up after abandoned moves, including those of other operators, and starts the instances that those moves
     /// stopped. Anything that cannot be removed yet is left for the next run.
     pub async fn clean_up(&self) -> Result<(), JournalError> {
-        let all = self.mover.client.list_instances(Scope::AllProjects, Detail::Settings, None).await;
-        let all = all.unwrap_or_default();
-        let of = |i| Some((InstanceId { name: moved_name(i)?.to_owned(), ..id_of(i) }, i));
-        let touched: Vec<_> = all.iter().filter_map(of).collect();
-        for instance in touched.iter().map(|(id, _)| id).collect::<BTreeSet<_>>() {
-            let parts = touched.iter().filter(|(id, _)| id == instance).map(|(_, i)| *i);
-            let home = parts
-                .clone()
-                .min_by_key(|i| (i.name != name_of_original(&instance.name), i.name != instance.name));
-            let home = home.filter(|_| is_abandoned(&instance.name, parts));
-            if let Some(home) = home.filter(|_| !self.mover.pending_restarts.borrow().contains_key(instance))
-            {
-                let restart = PendingRestart {
-                    instance: instance.clone(),
-                    home: home.location.as_str().into(),
-                    power: Power::Running,
-                    uuid: None,
-                    reason: "its move was interrupted".to_owned(),
-                    shutting_down: false,
-                    at_s: now_s(self.mover.clock),
-                };
+        for (instance, traces) in self.mover.mover.abandoned().await.unwrap_or_default() {
+            let is_known = self.mover.pending_restarts.borrow().contains_key(&instance);
+            if let Some(restart) = traces.restart.filter(|_| !is_known) {
                 self.mover.record(restart.clone())?;
                 self.restart_one(restart).await?;
             }
-            let _ = self.mover.clean_up(instance).await;
-        }
-        for member in self.mover.client.members().await.unwrap_or_default() {
-            for record in ShouldRun::of_member(&member) {
-                self.adopt(record, &member.server_name).await?;
-            }
+            self.mover.mover.tidy(&instance).await;
         }
         Ok(())
     }
 
-    /// Starts an instance that the cluster's record lists but this journal does not. `home` has the record.
-    async fn adopt(&self, record: ShouldRun, home: &str) -> Result<(), JournalError> {
-        let mover = &self.mover;
-        let instance = InstanceId { project: record.project.clone(), name: record.name.clone() };
-        if mover.pending_restarts.borrow().contains_key(&instance) {
-            return Ok(());
-        }
-        let uuid = match mover.client.instance(&record.project, &record.name).await.map(|found| found.value) {
-            Ok(now) if is_running(&now) || !record.is_about(&now, mover.client.dialect()) => {
-                mover.forget_should_run(&instance).await;
-                return Ok(());
-            }
-            Ok(_) => None,
-            // LXD may have left the instance under a temporary name, which has the UUID.
-            Err(e) if e.is_not_found() => record.uuid,
-            // Its member is offline. A failover or a later run uses the record.
-            Err(_) => return Ok(()),
-        };
-        let restart = PendingRestart {
-            instance,
-            home: home.into(),
-            power: if record.frozen { Power::Frozen } else { Power::Running },
-            uuid,
-            reason: "its move was interrupted".to_owned(),
-            shutting_down: false,
-            at_s: now_s(mover.clock),
-        };
-        mover.record(restart.clone())?;
-        self.restart_one(restart).await
+    fn report_finished(&self, planned: &Move, outcome: &Outcome) {
+        (self.emit)(Event::Finished { planned: planned.clone(), outcome: outcome.clone() });
     }
 
     async fn restart_one(&self, restart: PendingRestart) -> Result<(), JournalError> {
@@ -205,7 +149,7 @@ impl<'a, F: Fn(Event)> Executor<'a, F> {
             pending.reason.clone_from(reason);
             pending.shutting_down = false;
         }
-        (self.mover.emit)(Event::Restarted { instance: restart.instance, error });
+        (self.emit)(Event::Restarted { instance: restart.instance, error });
         Ok(())
     }
 
@@ -215,7 +159,7 @@ impl<'a, F: Fn(Event)> Executor<'a, F> {
         let mover = &self.mover;
         let mut announced = false;
         loop {
-            let since = now_s(mover.clock).saturating_sub(mover.limits.stop_timeout.as_secs());
+            let since = now_s(self.clock).saturating_sub(self.limits.stop_timeout.as_secs());
             let is_late = |d: &&PendingRestart| d.shutting_down && d.at_s >= since.max(self.started_s);
             let late: Vec<PendingRestart> =
                 mover.pending_restarts.borrow().values().filter(is_late).cloned().collect();
@@ -226,7 +170,7 @@ impl<'a, F: Fn(Event)> Executor<'a, F> {
                 let names: Vec<String> = late.iter().map(|d| d.instance.to_string()).collect();
                 let text =
                     format!("waiting in case {} still shuts down and has to be restarted", names.join(", "));
-                (mover.emit)(Event::Waiting(text));
+                (self.emit)(Event::Waiting(text));
             }
             for restart in late {
                 self.restart_one(restart).await?;
@@ -251,7 +195,7 @@ impl<'a, F: Fn(Event)> Executor<'a, F> {
     pub fn rejections(&self) -> Rejections {
         let rejections: Vec<Rejection> = self.mover.rejections.borrow().clone();
         let state = JournalState { rejections, ..JournalState::default() };
-        let mut active = state.active_rejections(now_s(self.mover.clock));
+        let mut active = state.active_rejections(now_s(self.clock));
         // A plan may try a member again as a last resort, but not in the run in which it has refused.
         for ((_, member), constraint) in &mut active {
             if matches!(constraint, Constraint::Refused(_)) && self.has_refused(member) {
@@ -306,7 +250,7 @@ impl<'a, F: Fn(Event)> Executor<'a, F> {
         let mover = &self.mover;
         let pending = mover.pending_restarts.borrow().values().cloned().collect();
         let rejections = mover.rejections.borrow().clone();
-        mover.journal.borrow_mut().begin(cluster, plan, pending, rejections, now_s(mover.clock))?;
+        mover.journal.borrow_mut().begin(cluster, plan, pending, rejections, now_s(self.clock))?;
         let began = Instant::now();
         let mut outcomes: Vec<Option<Outcome>> = vec![None; plan.moves.len()];
         let mut begun = vec![false; plan.moves.len()];
@@ -342,13 +286,11 @@ impl<'a, F: Fn(Event)> Executor<'a, F> {
             let due = self.due(copied_mib + ready.map_or(0, size));
             match ready {
                 Some(n)
-                    if !stopping
-                        && running.len() < mover.limits.parallel.max(1)
-                        && began.elapsed() >= due =>
+                    if !stopping && running.len() < self.limits.parallel.max(1) && began.elapsed() >= due =>
                 {
                     begun[n] = true;
                     copied_mib += size(n);
-                    (mover.emit)(Event::Started { planned: plan.moves[n].clone(), resumed: false });
+                    (self.emit)(Event::Started { planned: plan.moves[n].clone(), resumed: false });
                     running.push(async move {
                         match self.fail_if_refused(&plan.moves[n]) {
                             Some(outcome) => (n, Ok(outcome)),
@@ -361,17 +303,17 @@ impl<'a, F: Fn(Event)> Executor<'a, F> {
                 _ => {
                     let mut stop = self.stop.clone();
                     let waits_for_rate =
-                        ready.is_some() && !stopping && running.len() < mover.limits.parallel.max(1);
+                        ready.is_some() && !stopping && running.len() < self.limits.parallel.max(1);
                     let wait = due.saturating_sub(began.elapsed());
                     if let Some(n) = ready.filter(|n| waits_for_rate && announced_throttle != Some(*n)) {
                         announced_throttle = Some(n);
-                        (mover.emit)(Event::Throttled { planned: plan.moves[n].clone(), wait });
+                        (self.emit)(Event::Throttled { planned: plan.moves[n].clone(), wait });
                     }
                     tokio::select! {
                         Some((n, outcome)) = running.next() => match outcome {
                             Ok(outcome) => {
                                 self.note_refusal(&plan.moves[n]);
-                                mover.report_finished(&plan.moves[n], &outcome);
+                                self.report_finished(&plan.moves[n], &outcome);
                                 outcomes[n] = Some(outcome);
                             }
                             Err(e) => journal_error = journal_error.or(Some(e)),
@@ -385,7 +327,7 @@ impl<'a, F: Fn(Event)> Executor<'a, F> {
         if let Some(e) = journal_error {
             return Err(e);
         }
-        mover.journal.borrow_mut().write(&Entry::Ended { at_s: now_s(mover.clock) })?;
+        mover.journal.borrow_mut().write(&Entry::Ended { at_s: now_s(self.clock) })?;
         let outcomes = outcomes.into_iter().map(|o| o.unwrap_or(Outcome::Skipped));
         Ok(Summary {
             moves: plan.moves.iter().cloned().zip(outcomes).collect(),
@@ -397,7 +339,7 @@ impl<'a, F: Fn(Event)> Executor<'a, F> {
     pub(super) fn is_closed(&self, window: StartWindow) -> bool {
         match window {
             StartWindow::Always => false,
-            StartWindow::Until(moment) => (self.mover.clock)().timestamp() >= moment,
+            StartWindow::Until(moment) => (self.clock)().timestamp() >= moment,
             StartWindow::Closed => true,
         }
     }
@@ -405,7 +347,7 @@ impl<'a, F: Fn(Event)> Executor<'a, F> {
     /// Returns how long after the start of the run the bandwidth limit allows a total of `copied_mib` to have been
     /// copied.
     fn due(&self, copied_mib: u64) -> Duration {
-        let rate = self.mover.limits.mib_per_s;
+        let rate = self.limits.mib_per_s;
         rate.map_or(Duration::ZERO, |rate| Duration::from_secs_f64(copied_mib as f64 / rate.get() as f64))
     }
 }

@@ -17,6 +17,7 @@ use std::{
     os::unix::fs::OpenOptionsExt,
     path::{Path, PathBuf},
 };
+pub use stead_instance::mover::PendingRestart;
 use stead_model::{
     Failure, format,
     format::{Format, FormatError, Stored},
@@ -99,28 +100,6 @@ fn migrate_running_to_power(entry: &mut Map<String, Value>) {
     if let Some(Value::Bool(running)) = entry.shift_remove("running") {
         entry.insert("power".to_owned(), if running { "running" } else { "stopped" }.into());
     }
-}
-
-/// An instance that a move left stopped and that must be started again.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub struct PendingRestart {
-    pub instance: InstanceId,
-    /// The member on which the instance was running.
-    pub home: MemberName,
-    /// The power state to restore.
-    pub power: Power,
-    /// The instance's `volatile.uuid`. On LXD, the instance may still have a temporary name that contains this UUID.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub uuid: Option<String>,
-    /// The reason why the instance could not be started.
-    #[serde(rename = "why")]
-    pub reason: String,
-    /// The instance was still running when its shutdown timed out, and may stop later.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub shutting_down: bool,
-    /// Unix time.
-    pub at_s: u64,
 }
 
 /// A member's refusal to accept an instance.

@@ -2,30 +2,36 @@
 //! its original power state.
 //!
 //! [`rebalance`] runs the whole process: it finishes interrupted moves, waits for a maintenance window, plans and
-//! executes. [`Executor`] executes one plan, and the `mover` module performs a single move. This module does not choose
+//! executes. [`Executor`] executes one plan, and `stead-instance` performs a single move. This module does not choose
 //! placements or print anything. The caller supplies the clock and receives progress as [`Event`]s.
 
 mod executor;
 pub mod journal;
-mod method;
-mod mover;
+mod journaled;
 mod preflight;
+mod rejection;
 mod run;
 pub mod window;
 
 pub use crate::instance::temporary::temporary_instances;
 pub use executor::{Executor, StartWindow};
-pub use method::{MoveMethod, move_method};
-pub(crate) use mover::now_s;
 pub use run::{OutsideWindow, RebalanceError, Report, Request, rebalance};
 pub(crate) use run::{check_records, wait_for_window};
 
+pub use stead_instance::mover::{MoveMethod, Outcome, move_method};
+
 use jiff::Zoned;
 use std::{collections::BTreeMap, num::NonZeroU64, time::Duration};
+use stead_instance::mover;
 use stead_placement::{plan::Move, snapshot::InstanceId};
 
 /// Returns the current time in the time zone of the maintenance windows.
 pub type Clock<'a> = &'a dyn Fn() -> Zoned;
+
+/// Returns the current Unix time.
+pub(crate) fn now_s(clock: Clock<'_>) -> u64 {
+    clock().timestamp().as_second().try_into().unwrap_or(0)
+}
 
 /// Limits and timeouts for moves.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -70,22 +76,17 @@ pub enum Event {
     },
     /// A running container must be stopped before it is copied, which increases its downtime.
     StopsBeforeCopy {
-        planned: Move,
-        reason: String,
-    },
-    /// A move goes ahead although Stead cannot protect it from a power cut of the target.
-    NoSafetyCopy {
-        instance: InstanceId,
+        planned: mover::Move,
         reason: String,
     },
     /// An instance failed to start on its target and is being moved back.
     MovingBack {
-        planned: Move,
+        planned: mover::Move,
         reason: String,
     },
     /// A moved instance is running but did not get an IPv4 address in time.
     AddressTimeout {
-        planned: Move,
+        planned: mover::Move,
         after: Duration,
     },
     /// The result of trying to start an instance that had been left stopped.
@@ -123,25 +124,16 @@ pub enum Event {
     WindowClosed,
 }
 
-/// The outcome of a move.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Outcome {
-    Moved {
-        /// Time from the start of the shutdown until the instance was running again. If the instance had an IPv4
-        /// address, this includes the time until it had an address again.
-        downtime: Duration,
-    },
-    /// The instance was already on its target.
-    AlreadyThere,
-    /// The move failed. The instance is on its source, in its original power state.
-    Failed(String),
-    /// The instance was running before the move, but now fails to start on both the target and the source. The next run
-    /// tries to start it again.
-    Stranded(String),
-    /// A server became unavailable during the move, so the instance's state is unknown. The next run resumes the move.
-    Unfinished(String),
-    /// The move never started, because the run was interrupted, the window closed, or a prerequisite move failed.
-    Skipped,
+impl From<mover::Event> for Event {
+    fn from(event: mover::Event) -> Self {
+        match event {
+            mover::Event::StopsBeforeCopy { planned, reason } => Self::StopsBeforeCopy { planned, reason },
+            mover::Event::MovingBack { planned, reason } => Self::MovingBack { planned, reason },
+            mover::Event::AddressTimeout { planned, after } => Self::AddressTimeout { planned, after },
+            mover::Event::Waiting(message) => Self::Waiting(message),
+            mover::Event::ServerUnavailable(message) => Self::ServerUnavailable(message),
+        }
+    }
 }
 
 /// The outcomes of a plan's moves.

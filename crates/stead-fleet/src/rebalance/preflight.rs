@@ -5,21 +5,18 @@
 
 use crate::{
     instance::{disks, own, power, project_of},
-    observe::{
-        resources::ClusterResources,
-        size,
-        size::{Size, volume_path},
-    },
+    observe::{resources::ClusterResources, size, size::Size},
     scriptlet::installed::{Candidate, Installed},
     shell::{NoShell, Shell},
     sysctl::{Kernels, requirements::Requirements},
 };
 use std::{collections::BTreeMap, fmt};
 use stead_incus::{
-    Client, Error, Feature,
+    Client, Error,
     mobility::MoveBlocker,
     types::{Instance, Member},
 };
+use stead_instance::volume_path;
 use stead_placement::{
     plan::Move,
     snapshot::{Constraint, PoolName},
@@ -166,16 +163,4 @@ async fn check_space(
     let free_mib = space.total.saturating_sub(space.used) >> 20;
     let lacks = space.total > 0 && free_mib < needs_mib;
     Ok(lacks.then(|| Obstacle::NoSpace { pool: pool.to_owned(), free_mib, needs_mib }))
-}
-
-/// Returns whether a running instance moves by live migration and by refresh migration, in that order. With neither,
-/// the instance must be stopped for the move.
-pub async fn online_methods(client: &Client, instance: &Instance) -> Result<(bool, bool), Error> {
-    if !power::may_run(instance) {
-        return Ok((false, false));
-    }
-    let refresh = instance.kind != "virtual-machine"
-        && client.has(Feature::RefreshMigration).await?
-        && ClusterResources::gather(client, &[], &[]).await?.uses_refresh(instance);
-    Ok((instance.moves_live(), refresh))
 }

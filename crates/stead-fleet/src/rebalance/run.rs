@@ -1,7 +1,7 @@
 //! Runs a complete rebalance: finishes interrupted moves, then plans and executes moves within the maintenance windows
 //! until none are left.
 
-use super::{Clock, Event, Executor, Limits, Outcome, StartWindow, Summary, mover::saved_settings};
+use super::{Clock, Event, Executor, Limits, Outcome, StartWindow, Summary};
 use crate::{
     instance::id_of,
     observe::GatherOptions,
@@ -18,6 +18,7 @@ use crate::{
 use jiff::Zoned;
 use std::{path::Path, time::Duration};
 use stead_incus::{Client, Error, Scope, requests::instances::Detail};
+use stead_instance::mover::saved_settings;
 use stead_model::{
     Failure, FailureKind,
     format::{FormatError, NewerFormat},
@@ -96,10 +97,6 @@ pub enum RebalanceError {
         instances.join(", ")
     )]
     UnknownSizes { instances: Vec<String>, mib_per_s: u64 },
-    /// This error is no longer returned. An unfinished move is reported in [`Summary::pending_restarts`] instead, and
-    /// the other moves continue.
-    #[error("cannot start new moves until these interrupted moves are finished: {}", .0.join(", "))]
-    Unfinished(Vec<String>),
 }
 
 impl Failure for RebalanceError {
@@ -109,7 +106,7 @@ impl Failure for RebalanceError {
             Self::Plan(source) => source.failure_kind(),
             Self::Journal(source) => source.failure_kind(),
             Self::UnknownSizes { .. } => FailureKind::BadInput,
-            Self::Unfinished(_) | Self::Record { .. } => FailureKind::Failed,
+            Self::Record { .. } => FailureKind::Failed,
         }
     }
     fn hint(&self) -> Option<String> {
@@ -123,7 +120,6 @@ impl Failure for RebalanceError {
                     .into(),
             ),
             Self::Record { .. } => None,
-            Self::Unfinished(_) => Some("rerun the command when all members are responding".into()),
         }
     }
 }

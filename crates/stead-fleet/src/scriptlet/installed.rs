@@ -90,6 +90,11 @@ impl Installed {
         code.any(|line| forms.iter().any(|form| line.contains(form.as_str())))
     }
 
+    /// Returns whether the server runs the scriptlet for a move, and may get another answer than for a new instance.
+    pub(crate) fn checks_moves(&self) -> bool {
+        self.can_be_asked() && self.tells_moves_apart()
+    }
+
     /// Returns whether the scriptlet may decide differently for a move than for a new instance.
     pub fn tells_moves_apart(&self) -> bool {
         self.reads("reason")

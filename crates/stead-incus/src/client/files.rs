@@ -10,6 +10,12 @@ use crate::{
     },
 };
 use bytes::Bytes;
+use std::time::Duration;
+
+/// Long enough to sync a filesystem with few changes.
+const SHORT_SYNC: Duration = Duration::from_millis(50);
+/// The errors of `newMigrationSink` for a request without secrets: that of LXD 5.0, and that of later engines.
+const LACKS_SECRET: [&str; 2] = ["Missing control secret", "connection secret missing from migration sink"];
 
 /// A file, symlink or directory read from an instance.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -77,6 +83,27 @@ impl Client {
             return Ok(());
         }
         self.raw(&files::get(project, name, "/")).await.map(drop)
+    }
+    /// Like [`Self::sync_container`] for a stopped container, but returns only when the sync has ended.
+    ///
+    /// The engines wait for their file helper before they lock a container for a refresh (`LockExclusive` in
+    /// driver_lxc.go). This requests a refresh without secrets, which they refuse right after that wait.
+    pub async fn sync_stopped_container(&self, project: &str, name: &str) -> Result<(), Error> {
+        let instance = self.instance(project, name).await?.value;
+        self.raw(&files::get(project, name, "/")).await?;
+        // The engine checks only once a second for a helper that is still syncing.
+        tokio::time::sleep(SHORT_SYNC).await;
+        let request = instances::empty_refresh(project, &instance).with_timeout(super::TRANSFER_TIMEOUT);
+        match self.send(&request).await {
+            Err(Error::Api { message, .. }) if LACKS_SECRET.iter().any(|text| message.contains(text)) => {
+                Ok(())
+            }
+            Err(error) => Err(error),
+            Ok(_) => Err(Error::Refused {
+                subject: name.to_owned(),
+                why: "cannot be synced through this server's API",
+            }),
+        }
     }
     /// Writes a file, directory or symlink in an instance. An existing file keeps its owner and permissions.
     pub async fn write_file(

@@ -190,6 +190,13 @@ pub fn create(project: &str, target: Option<&str>, instance: &NewInstance) -> Re
         .needs_if(instance.start, Feature::CreateStart);
     instance.source.needs(request)
 }
+/// Asks a stopped instance's member to refresh it from nowhere. The member refuses, and changes nothing.
+pub fn empty_refresh(project: &str, instance: &crate::types::Instance) -> Request {
+    let source = json!({ "type": "migration", "mode": "pull", "refresh": true });
+    Request::post("/1.0/instances", &NewInstance::from_instance(instance).body(source))
+        .query("project", project)
+        .query("target", &instance.location)
+}
 /// Recreates a stopped instance's root disk.
 pub fn rebuild(project: &str, name: &str, source: &InstanceSource) -> Request {
     Request::post(path(name, "/rebuild"), &json!({ "source": source.body() }))

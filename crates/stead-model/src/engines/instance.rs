@@ -46,6 +46,12 @@ pub const STOPPED: &str = "user.stead.stopped";
 /// Written by Stead while it moves an instance by copying it. Stead changes some settings so that the copy and the
 /// original do not conflict. This key holds their original values as JSON, to be restored after the move.
 pub const IDENTITY: &str = "user.stead.identity";
+/// Written by Stead while it has disabled autostart, because a move has not proven the instance's volume yet.
+pub const UNPROVEN: &str = "user.stead.unproven";
+/// Set to `true` to ask for the engine's own move, which loses the instance's data if the target loses power.
+pub const UNPROTECTED_MOVE: &str = "user.stead.unprotected-move";
+/// Written by Stead to record the drained member to which the instance returns.
+pub const RETURNS_TO: &str = "user.stead.returns-to";
 
 /// Parses a boolean as Incus and LXD do (`IsTrue`, `IsFalse`). True and false each have four spellings, which are
 /// case-insensitive.

@@ -2,6 +2,7 @@
 
 pub mod container_runtime;
 pub mod engine;
+pub mod engine_names;
 pub mod instance;
 pub mod kubeadm;
 pub mod kubernetes;

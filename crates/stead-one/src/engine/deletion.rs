@@ -11,9 +11,9 @@ use crate::{
 use std::{fs, time::Duration};
 use stead_incus::{
     Error,
-    requests::instances::Move,
     types::{Config, Instance},
 };
+use stead_instance::mover::{Move, Mover};
 use stead_os::{PathContext, ignore_missing, mountinfo, poll::Poller};
 
 /// How long to retry a delete while the engine still reports the stopped instance as running.
@@ -24,7 +24,7 @@ const DELETE_TIMEOUT: Duration = Duration::from_secs(10);
 pub enum Deletion<'a> {
     /// A stopped instance and its snapshots. The VM's files are on its disks.
     Instance(Unmounted),
-    /// The source of a move, which the engine deletes once it has copied the instance.
+    /// The source of a move, which the mover deletes once the copy is durable.
     SourceOfMove(InPool, &'a Move),
     /// The root disk's changes since a snapshot that the user named.
     ChangesSince(&'a SnapshotName),
@@ -79,9 +79,8 @@ impl Engine {
         match deletion {
             Deletion::Instance(unmounted) => self.delete_instance(name, unmounted).await?,
             Deletion::SourceOfMove(InPool(()), to) => {
-                client.move_instance(PROJECT, name.as_str(), to).await?;
-                // The engine has deleted the source without syncing the copy. The move has succeeded in any case.
-                let _ = client.sync_container(PROJECT, name.as_str()).await;
+                let moved = Box::pin(Mover::new(client).perform(to)).await;
+                moved.map_err(|reason| EngineError::Move { name: name.clone(), reason })?;
             }
             Deletion::ChangesSince(snapshot) => {
                 client.restore_snapshot(PROJECT, name.as_str(), snapshot.as_str(), false).await?;

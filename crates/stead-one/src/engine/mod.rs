@@ -87,6 +87,8 @@ pub enum EngineError {
     /// An imported VM names an instance that the driver deployed for another VM.
     #[error("cannot move instance {0} as an imported instance: its root filesystem is an OpenNebula disk")]
     NotImported(InstanceName),
+    #[error("cannot move instance {name}: {reason}")]
+    Move { name: InstanceName, reason: String },
     #[error("the engine is unavailable")]
     NoQuorum(#[from] NoQuorum),
     /// The engine does not serve requests because it is starting or its cluster has lost quorum.

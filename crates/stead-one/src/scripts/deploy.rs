@@ -16,9 +16,10 @@ use std::{
     path::{Path, PathBuf},
 };
 use stead_incus::{
-    requests::instances::{Move, StateAction},
+    requests::instances::StateAction,
     types::{Config, Instance},
 };
+use stead_instance::{id_of, mover::Move};
 use stead_os::PathContext;
 
 /// The `deploy` action. The instance name comes from the document, not from the arguments.
@@ -165,15 +166,15 @@ impl Job<'_, '_> {
         self.release_on_member(vm, member).await
     }
 
-    /// Moves a stopped, imported instance to the local member. The engine can move it because its root filesystem is in
-    /// a storage pool.
+    /// Moves a stopped, imported instance to the local member. Its root filesystem is in a storage pool.
     async fn fetch_imported(&mut self, instance: &Instance) -> Result<(), ScriptError> {
         self.wait_until_stopped().await?;
         let here = self.engine.member.clone().unwrap_or_default();
         self.log
             .info(format_args!("moving instance {} from member {} to {here}", self.name, instance.location));
         let in_pool = self.engine.prove_in_pool(instance, &self.name)?;
-        Ok(self.engine.destroy(&self.name, Deletion::SourceOfMove(in_pool, &Move::to(here))).await?)
+        let planned = Move::new(id_of(instance), &instance.location, &here);
+        Ok(self.engine.destroy(&self.name, Deletion::SourceOfMove(in_pool, &planned)).await?)
     }
 
     /// Mounts all non-root disks and creates the instance. Returns its storage pool.

@@ -2,7 +2,7 @@
 //!
 //! Both hosts share OpenNebula's datastores, so disks are not copied. The instance is saved on this host, and the
 //! destination's `restore` script is then run over SSH. An imported instance has its root filesystem in a storage pool,
-//! so the engine moves it instead. That works only within a cluster.
+//! so `stead-instance` moves it instead. That works only within a cluster.
 
 use super::{
     Action, Call, Job, ParseResult, ScriptArgs, ScriptError, ScriptFuture, local_action, no_output,
@@ -12,15 +12,11 @@ use super::{
 use crate::{
     console,
     document::Vm,
-    engine::{Deletion, EngineError, PROJECT, Status},
+    engine::{Deletion, EngineError, PROJECT},
     ids::{HostName, InstanceName},
 };
 use std::{path::Path, time::Duration};
-use stead_incus::{
-    Feature,
-    mobility::MoveRules,
-    requests::instances::{Move, StateAction},
-};
+use stead_instance::{id_of, mover::Move};
 
 /// How many times to try `restore` on the destination if the SSH connection fails.
 const RESTORE_ATTEMPTS: u32 = 3;
@@ -161,27 +157,9 @@ impl Job<'_, '_> {
         let instance = self.instance().await?;
         self.require_persistent(&instance, "migrating")?;
         let in_pool = self.engine.prove_in_pool(&instance, &self.name)?;
-        let running = Status::of(&instance) != Status::Stopped;
-        let can_refresh = async {
-            if !client.has(Feature::RefreshMigration).await? {
-                return Ok::<_, stead_incus::Error>(false);
-            }
-            let pools = client.storage_pools().await?;
-            Ok(MoveRules::fetch(client, &pools, &[]).await?.pool_supports_refresh(&instance, &pools))
-        };
-        let incremental =
-            Status::of(&instance) == Status::Running && can_refresh.await.map_err(EngineError::from)?;
-        if running && !incremental {
-            self.halt(&instance, false).await?;
-        }
+        let planned = Move::new(id_of(&instance), &instance.location, &member);
+        self.engine.destroy(&self.name, Deletion::SourceOfMove(in_pool, &planned)).await?;
         console::stop(self.paths, &self.name);
-        let to = Move { refresh: incremental, ..Move::to(member) };
-        let moved = self.engine.destroy(&self.name, Deletion::SourceOfMove(in_pool, &to)).await;
-        let started = match running && !incremental {
-            true => self.engine.set_state(&self.name, StateAction::Start).await,
-            false => Ok(()),
-        };
-        moved?;
-        Ok(started?)
+        Ok(())
     }
 }

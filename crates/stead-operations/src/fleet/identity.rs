@@ -1,13 +1,13 @@
 //! Identifies a cluster by its certificate, also while its API is unavailable.
 
-use super::{FleetError, Selector, Target, fingerprint_of, shell::AgentTransport};
+use super::{FleetError, Selector, Target, fingerprint_of};
 use futures_util::{StreamExt, stream::FuturesUnordered};
 use std::{
     fs,
     path::{Path, PathBuf},
     time::Duration,
 };
-use stead_cluster::{Record, state::identities::operator};
+use stead_cluster::{Record, access::agent_shell::AgentTransport, state::identities::operator};
 use stead_fleet::{access::engines, database::certificate_fingerprint};
 use stead_model::{ClusterName, EngineFacts};
 use tokio::time::timeout;

@@ -1,8 +1,10 @@
 //! Runs one command on a temporary cluster of one node, to try an image before the members get it.
 
-use super::{FleetError, shell::AgentTransport};
+use super::FleetError;
 use std::fs::File;
-use stead_cluster::{Cluster, ClusterError, Events, Host, Record, error::RequestError, up};
+use stead_cluster::{
+    Cluster, ClusterError, Events, Host, Record, access::agent_shell::AgentTransport, error::RequestError, up,
+};
 use stead_fleet::{
     access::{Redirect, Transport},
     shell::{CommandOutput, ShellError},

@@ -11,6 +11,7 @@ use anyhow::{Context, Result};
 use serde_json::Value;
 use std::{
     cell::Cell,
+    env,
     fs::{self, File},
     process::Command,
 };
@@ -18,12 +19,14 @@ use stead_testkit::image;
 
 /// The ratio of the downtime in a rebalance to that of the manual move. Stead copies most of the data while the container
 /// is still running.
-const DOWNTIME: Bounds = Bounds::limit(0.45).goal(0.35);
+const DOWNTIME: Bounds = Bounds::limit(0.4).goal(0.35);
+/// The same in a `dir` pool, without shell access. Stead stops the container first, and also syncs the copy.
+const DIR_DOWNTIME: Bounds = Bounds::limit(1.1);
 /// The ratio of measured to reported downtime. `stead` polls for the container's address every 100 ms.
 const REPORTED: Bounds = Bounds::limit(1.3).goal(1.1);
 const NAME: &str = "bench-moves";
 const CLUSTER: &str = "image: incus-node\nnodes: 2\nmachine:\n  backend: namespace\n  \
-                       disks: [{ name: pool, size: 4GiB, role: storage }]\nengine: incus\noverlays: [overlay]\n";
+                       disks: [{ name: pool, size: 4GiB, role: storage }, { name: data, size: 4GiB, role: data }]\nengine: incus\noverlays: [overlay]\n";
 /// Fills the container with 300 MB in about as many files as a small Debian system has.
 const DATA: &str = "for i in $(seq 10000); do head -c 30000 /dev/urandom >/root/data$i; done";
 /// Writes 5 MB of changes before each move.
@@ -43,7 +46,46 @@ pub fn run(bench: &Bench) -> Result<Vec<Row>> {
     let on_node =
         |command: &str| output(&mut bench.stead(["exec", "-T", NAME, "node1", "--", "sh", "-ec", command]));
     on_node("incus image import /srv/moves-metadata.tar /srv/moves-rootfs.tar --alias moves")?;
-    on_node("incus launch moves c1 --target node1")?;
+    on_node(
+        "for n in 1 2; do incus storage create plain dir --target node$n; done; incus storage create plain dir",
+    )?;
+    let btrfs = measure(bench, &cluster, "default", &["--cluster", NAME])?;
+    let state_dir = env::var("STEAD_STATE_DIR").unwrap_or_else(|_| "/var/lib/stead".to_owned());
+    let state = fs::read(format!("{state_dir}/clusters/{NAME}/nodes/node1/state.json"));
+    let state: Value = serde_json::from_slice(&state.context("cannot read the node's state")?)?;
+    let socket = format!("/proc/{}/root/var/lib/incus/unix.socket", state["machine_pid"]);
+    let dir = measure(bench, &cluster, "plain", &["--socket", &socket])?;
+    Ok(vec![
+        Row::against(
+            "downtime of a moved 300 MB container, by ping",
+            "s",
+            btrfs.seen,
+            btrfs.by_hand,
+            DOWNTIME,
+        ),
+        Row::against("measured against reported downtime", "s", btrfs.seen, btrfs.reported, REPORTED),
+        Row::against(
+            "the same downtime on dir, without shell access",
+            "s",
+            dir.seen,
+            dir.by_hand,
+            DIR_DOWNTIME,
+        ),
+    ])
+}
+
+/// Median downtimes, in seconds.
+struct Downtimes {
+    seen: f64,
+    reported: f64,
+    by_hand: f64,
+}
+
+/// Moves a new container in `pool` back and forth. `access` has the options with which `stead fleet` reaches the cluster.
+fn measure(bench: &Bench, cluster: &Cluster<'_>, pool: &str, access: &[&str]) -> Result<Downtimes> {
+    let on_node =
+        |command: &str| output(&mut bench.stead(["exec", "-T", NAME, "node1", "--", "sh", "-ec", command]));
+    on_node(&format!("incus launch moves c1 --target node1 --storage {pool}"))?;
     let write = |command: &str| on_node(&format!("incus exec c1 -- sh -c '{command}'; sync"));
     write(DATA)?;
     let find = "until incus list c1 -c 4 -f csv | grep .; do sleep 0.1; done";
@@ -52,7 +94,7 @@ pub fn run(bench: &Bench) -> Result<Vec<Row>> {
     let (at, mut reported) = (Cell::new(0), Vec::new());
     let rebalanced = || {
         write(CHANGES)?;
-        let (report, seen) = while_pinging(&cluster, address, || downtime(bench, &cluster, at.get()))?;
+        let (report, seen) = while_pinging(cluster, address, || downtime(bench, cluster, access, at.get()))?;
         at.set(1 - at.get());
         reported.push(report);
         Ok(seen)
@@ -61,13 +103,11 @@ pub fn run(bench: &Bench) -> Result<Vec<Row>> {
         write(CHANGES)?;
         at.set(1 - at.get());
         let lines = format!("incus stop c1; incus move c1 --target {}; incus start c1", node(at.get()));
-        Ok(while_pinging(&cluster, address, || on_node(&lines))?.1)
+        Ok(while_pinging(cluster, address, || on_node(&lines))?.1)
     };
     let (seen, by_hand) = interleaved(bench.runs, rebalanced, by_hand)?;
-    Ok(vec![
-        Row::against("downtime of a moved 300 MB container, by ping", "s", seen, by_hand, DOWNTIME),
-        Row::against("measured against reported downtime", "s", seen, median(reported), REPORTED),
-    ])
+    on_node("incus delete --force c1")?;
+    Ok(Downtimes { seen, reported: median(reported), by_hand })
 }
 
 /// Runs `work` while pinging `address`. Returns its result and the longest gap between replies, in seconds.
@@ -109,10 +149,10 @@ fn node(number: usize) -> String {
 }
 
 /// Drains the container's member and returns the reported downtime, in seconds.
-fn downtime(bench: &Bench, cluster: &Cluster<'_>, from: usize) -> Result<f64> {
+fn downtime(bench: &Bench, cluster: &Cluster<'_>, access: &[&str], from: usize) -> Result<f64> {
     let policy = cluster.dir().join(node(from));
-    let mut rebalance = bench.stead(["fleet", "rebalance", "--json", "--cluster", NAME, "--policy"]);
-    let report: Value = serde_json::from_str(&output(rebalance.arg(policy))?)
+    let mut rebalance = bench.stead(["fleet", "rebalance", "--json", "--policy"]);
+    let report: Value = serde_json::from_str(&output(rebalance.arg(policy).args(access))?)
         .context("stead fleet rebalance printed invalid JSON")?;
     let ms = report["moves"][0]["downtime_ms"].as_f64();
     Ok(ms.with_context(|| format!("the container was not moved: {report}"))? / 1000.0)

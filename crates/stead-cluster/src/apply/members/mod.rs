@@ -5,6 +5,7 @@
 //! [`StepError::Stale`] and the cluster is replanned.
 
 pub(crate) mod dropped;
+pub(crate) mod moves;
 pub(crate) mod records;
 
 use crate::{

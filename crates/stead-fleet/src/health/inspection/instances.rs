@@ -19,6 +19,7 @@ use crate::{
 use futures_util::{StreamExt, stream};
 use std::collections::{BTreeMap, BTreeSet};
 use stead_incus::{Dialect, Scope, requests::instances::Detail, should_run::ShouldRun, types::Instance};
+use stead_model::instance::{IDENTITY, UNPROVEN};
 use stead_placement::snapshot::{InstanceId, MemberName};
 
 /// The instances that have processes, by member. Members without shell access are missing.
@@ -97,6 +98,10 @@ fn stopped(instance: &Instance, records: &[ShouldRun], dialect: Dialect) -> Opti
     } else if !power::may_run(instance) && records.iter().any(|record| record.is_about(instance, dialect)) {
         let text = format!("should run {id}, which was stopped for a move");
         let next = "if no command is still moving it, run `stead fleet rebalance`, which finishes the move and starts it; if the instance also has a leftover, settle that first";
+        Problem::new(Warning, Kind::InterruptedMove, text, next)
+    } else if [IDENTITY, UNPROVEN].iter().any(|key| instance.config.contains_key(*key)) {
+        let text = format!("has {id}, whose autostart a move has disabled");
+        let next = "if no command is still moving it, run `stead fleet rebalance`, which finishes the move; if the instance also has a leftover, settle that first";
         Problem::new(Warning, Kind::InterruptedMove, text, next)
     } else if power::is_due(instance) {
         let text = format!("should run {id}, but its status is {}", instance.status);

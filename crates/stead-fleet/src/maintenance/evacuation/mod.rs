@@ -218,9 +218,6 @@ pub enum EvacuationError {
         #[source]
         source: Box<Error>,
     },
-    /// The engine's restore would stop ephemeral instances in order to move them back.
-    #[error("restoring {member} would stop, and therefore delete, these ephemeral instances: {}", instances.join(", "))]
-    RestoreDeletes { member: MemberName, instances: Vec<String> },
     #[error("{0} is being restored by another command")]
     BeingRestored(MemberName),
     /// The engine has no request that ends this status. `command` resets it in the database.
@@ -258,8 +255,7 @@ impl Failure for EvacuationError {
             | Self::Record { .. }
             | Self::Mark { .. }
             | Self::BeingRestored(_)
-            | Self::Stuck { .. }
-            | Self::RestoreDeletes { .. } => FailureKind::Failed,
+            | Self::Stuck { .. } => FailureKind::Failed,
         }
     }
     fn hint(&self) -> Option<String> {
@@ -272,7 +268,7 @@ impl Failure for EvacuationError {
                 "fix the causes above, or pass --stop to stop these instances until the member is restored"
                     .into(),
             ),
-            Self::Blocked { .. } | Self::RestoreDeletes { .. } => Some(
+            Self::Blocked { .. } => Some(
                 "stopping an ephemeral instance deletes it; wait until it exits, or set `ephemeral: false` \
                  with `incus config edit` or `lxc config edit`"
                     .into(),

@@ -10,7 +10,7 @@
 use super::{Evacuation, EvacuationError, get_member, mark, request_failed, update_member};
 use crate::{
     hold,
-    instance::{id_of, own, power, start_and_observe},
+    instance::{id_of, power, start_and_observe},
     maintenance::{record, record::EvacuationRecord},
 };
 use std::{collections::BTreeSet, time::Duration};
@@ -23,13 +23,10 @@ use stead_incus::{
     },
     types::{Config, Devices, Instance},
 };
+use stead_instance::drain::{self, ORIGIN};
 use stead_model::instance::EVACUATE;
 use stead_os::chain;
 use stead_placement::snapshot::{InstanceId, MemberName};
-
-/// The key that the engine sets on each instance that it moves during its own evacuation. The engine's restore moves
-/// these instances back.
-const ORIGIN: &str = "volatile.evacuate.origin";
 
 /// The final step of an evacuation, which stops the remaining instances and marks the member as evacuated.
 pub(super) struct Shutdown {
@@ -108,19 +105,16 @@ impl Shutdown {
 pub(super) async fn restore_member(client: &Client, member: &MemberName) -> Result<(), EvacuationError> {
     let all = instances(client).await?;
     let returns = |i: &&Instance| i.location != member.0 && i.config.get(ORIGIN) == Some(&member.0);
-    let returning: Vec<&Instance> = all.iter().filter(returns).collect();
-    if let Some(instance) = own::find(client, returning).await.pop_first() {
-        return Err(EvacuationError::StopsOwnInstance {
-            action: "restore",
-            member: member.clone(),
-            instance,
-        });
-    }
-    let is_deleted = |i: &&Instance| returns(i) && i.ephemeral && power::may_run(i);
-    let ephemeral: Vec<String> = all.iter().filter(is_deleted).map(|i| id_of(i).to_string()).collect();
-    if !ephemeral.is_empty() {
-        return Err(EvacuationError::RestoreDeletes { member: member.clone(), instances: ephemeral });
-    }
+    // The engine's restore would move these instances back without protection.
+    let taken = all.iter().filter(returns).map(id_of);
+    update_member(client, member, |now| {
+        let recorded = EvacuationRecord::of(now).unwrap_or_default().instances;
+        record::with_instances(now, &recorded.into_iter().chain(taken.clone()).collect())
+    })
+    .await?;
+    drain::forget(client, &member.0, &[ORIGIN])
+        .await
+        .map_err(request_failed("take over the engine's evacuation"))?;
     // A failed start can clear the engine's own record that the instance was running.
     let waiting = started_by_engine(&all, member);
     update_member(client, member, |now| {

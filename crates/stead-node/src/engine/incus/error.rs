@@ -70,31 +70,8 @@ pub enum IncusError {
         /// A description of one of the member's instances.
         holds: String,
     },
-    /// Removing the member would delete its custom volumes.
-    #[error(
-        "{member} has custom volumes that would be lost ({volumes}): move them to another member or delete them first"
-    )]
-    HoldsVolumes {
-        member: String,
-        /// A list of `pool/volume` names.
-        volumes: String,
-    },
-    /// Some instances can only run on this member.
-    #[error(
-        "cannot remove {member} ({reasons}): fix these causes, or list devices that exist on every member \
-         in user.stead.portable-devices"
-    )]
-    Tied {
-        member: String,
-        /// Each affected instance, with the reason why it cannot be moved.
-        reasons: String,
-    },
-    /// Stopping the instances for a move would delete them.
-    #[error(
-        "{member} runs ephemeral instances, which a move would delete ({instances}): stop them, or make \
-         them persistent (`ephemeral: false` in `config edit`)"
-    )]
-    Ephemeral { member: String, instances: String },
+    #[error(transparent)]
+    Drain(#[from] stead_instance::drain::DrainError),
     /// The member is down, so its instances cannot be moved.
     #[error(
         "{member} is not running, and removing it would lose its instances ({instances}): scale back to \
@@ -106,26 +83,6 @@ pub enum IncusError {
          rerun the command when both members are online"
     )]
     NoSuccessor { member: String },
-    /// Instances failed to start on their new member and were moved back.
-    #[error(
-        "{instances} failed to start on another member and was moved back to {member}{}: configure it with \
-         resources that other members also have, or delete it",
-        if *.back { ", where it is running again" } else { ", where it also failed to start" }
-    )]
-    Returned {
-        instances: String,
-        member: String,
-        /// Whether the instances run on the original member again.
-        back: bool,
-        #[source]
-        source: Error,
-    },
-    /// The instance's project excludes every other member.
-    #[error(
-        "instance {instance} cannot be moved off {member}: project {project} is restricted to cluster \
-         groups with no other online member"
-    )]
-    NoEligibleMember { instance: String, project: String, member: String },
     #[error("timed out waiting for {what} after {} s", after.as_secs())]
     Timeout { what: &'static str, after: Duration },
     /// The daemon was killed during the operation and has not recovered.

@@ -1,16 +1,10 @@
 //! Manages other cluster members: removes them, restores them, and cleans up before one rejoins.
 
-use super::{IncusError, chain, engine, evacuation, retry::retry_transient, succession};
+use super::{IncusError, chain, engine, moves::with_mover, retry::retry_transient, succession};
 use std::{net::SocketAddr, time::Duration};
-use stead_incus::{
-    Client, Error, requests,
-    requests::{
-        cluster::MemberAction,
-        instances::{Move, StateAction},
-    },
-    tls,
-    types::{Config, Devices, Instance, Member},
-};
+use stead_incus::{Client, Error, requests, tls, types::Member};
+use stead_instance::drain;
+use stead_model::instance::RETURNS_TO;
 use stead_os::poll::{Poller, poll_until};
 
 /// Timeout for probing a member. A running member completes the TLS handshake in milliseconds.
@@ -18,9 +12,6 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 /// The `nodes.state` value, in both engines, of a member that was accepted but has not finished joining.
 pub(super) const PENDING: u8 = 1;
 
-/// Config key that marks an instance as running while its original member is restored, so that the instance is started
-/// again after it moves back.
-const RETURNING_KEY: &str = "user.stead.returns";
 /// A member is considered up if its last heartbeat is more recent than this, in milliseconds. Its next heartbeat is
 /// then due before the engine's 20 s offline threshold.
 const FRESH_MS: u64 = 10_000;
@@ -87,9 +78,7 @@ pub async fn remove_stale(client: &Client, target: MemberRef<'_>, is_lost: bool)
         return Err(IncusError::StaleMember { member: name.to_owned(), holds });
     }
     remove_now(client, name, true).await?;
-    // Ignore errors. The member has been removed, even if an instance on an offline member still has it as its
-    // evacuation origin.
-    let _ = evacuation::clear_origin(client, name).await;
+    forget_origin(client, name).await;
     Ok(())
 }
 
@@ -97,34 +86,41 @@ pub async fn remove_stale(client: &Client, target: MemberRef<'_>, is_lost: bool)
 ///
 /// Anything that cannot be moved is reported before any instance is stopped.
 pub async fn drain(client: &Client, target: MemberRef<'_>) -> Result<(), IncusError> {
-    let members = members(client).await?;
-    match target.find_in(members.clone()) {
-        Some(member) => evacuation::drain(client, &member, &members).await,
-        None => Ok(()),
-    }
+    let Some(Member { server_name: name, .. }) = target.find_in(members(client).await?) else {
+        return Ok(());
+    };
+    let drained = with_mover(client, async move |mover| {
+        drain::drain(mover, &name).await?;
+        drain::mark_evacuated(mover.client, &name).await
+    });
+    Ok(drained.await?)
 }
 
-/// Returns the reasons why [`drain`] would refuse the member.
+/// Keeps a new member of the same name from receiving the instances of a removed one. This is best effort, because an
+/// instance on an offline member cannot be changed.
+async fn forget_origin(client: &Client, name: &str) {
+    let _ = drain::forget(client, name, &[drain::ORIGIN, RETURNS_TO]).await;
+}
+
+/// Returns the reasons why the member cannot be drained, even by a caller with shell access.
 pub async fn obstacles(client: &Client, target: MemberRef<'_>) -> Result<Vec<String>, IncusError> {
-    use IncusError::{Ephemeral, HoldsVolumes, NoEligibleMember, Tied};
-    let members = members(client).await?;
-    let Some(member) = target.find_in(members.clone()) else { return Ok(Vec::new()) };
-    match evacuation::plan_drain(client, &member, &members).await {
-        Err(e @ (Ephemeral { .. } | HoldsVolumes { .. } | NoEligibleMember { .. } | Tied { .. })) => {
-            Ok(vec![e.to_string()])
-        }
-        planned => planned.map(|_| Vec::new()),
+    let Some(member) = target.find_in(members(client).await?) else { return Ok(Vec::new()) };
+    let checked = async {
+        drain::check_protection(client, |_| true, &drain::plan(client, &member.server_name).await?).await
+    };
+    match checked.await {
+        Err(e) if e.is_refusal() => Ok(vec![e.to_string()]),
+        checked => Ok(checked.map(|()| Vec::new())?),
     }
 }
 
 /// Removes a member. Succeeds if it does not exist.
 pub async fn remove(client: &Client, target: MemberRef<'_>, removal: Removal) -> Result<(), IncusError> {
     remove_pending(client, target.name).await?;
-    let members = members(client).await?;
-    let Some(member) = target.find_in(members.clone()) else { return Ok(()) };
+    let Some(member) = target.find_in(members(client).await?) else { return Ok(()) };
     let name = member.server_name.as_str();
     match removal {
-        Removal::Evacuate => evacuation::drain(client, &member, &members).await?,
+        Removal::Evacuate => drain(client, target).await?,
         Removal::IfUnused => {
             let lost = instances_on(client, name).await?;
             if !lost.is_empty() {
@@ -135,9 +131,7 @@ pub async fn remove(client: &Client, target: MemberRef<'_>, removal: Removal) ->
     }
     succession::prepare(client, name).await?;
     remove_now(client, name, removal != Removal::Evacuate).await?;
-    // Ignore errors. The member has been removed, even if an instance on an offline member still has it as its
-    // evacuation origin.
-    let _ = evacuation::clear_origin(client, name).await;
+    forget_origin(client, name).await;
     Ok(())
 }
 
@@ -161,55 +155,13 @@ async fn instances_on(client: &Client, member: &str) -> Result<Vec<String>, Incu
 /// interruption.
 pub async fn restore(client: &Client, target: MemberRef<'_>) -> Result<(), IncusError> {
     let Some(member) = target.find_in(members(client).await?) else { return Ok(()) };
-    let name = member.server_name.as_str();
-    let comes_from_here =
-        |i: &Instance| i.config.get(evacuation::ORIGIN).is_some_and(|origin| origin == name);
-    if member.status == "Evacuated" {
-        // The engine may stop an instance and then fail to move it, so record first that it was running.
-        for instance in instances(client).await? {
-            if comes_from_here(&instance) && instance.status == "Running" {
-                mark(client, &instance, "true").await?;
-            }
-        }
-        wait_for_heartbeat(client, name).await;
-        client.set_member_state(name, MemberAction::Restore).await.map_err(engine("restore the member"))?;
-    } else if member.status == "Online" {
-        // After a failed evacuation the engine reports the member as online, and restores nothing.
-        let is_away =
-            |i: &Instance| comes_from_here(i) && i.location != name && i.status == "Running" && !i.ephemeral;
-        for instance in instances(client).await?.into_iter().filter(is_away) {
-            wait_for_heartbeat(client, name).await;
-            mark(client, &instance, "true").await?;
-            evacuation::stop(client, &instance.project, &instance.name).await;
-        }
+    let name = member.server_name;
+    let instances = client.instances().await.map_err(engine("list instances"))?;
+    let has_left = |key: &str| instances.iter().any(|instance| instance.config.get(key) == Some(&name));
+    if member.status == "Evacuated" || has_left(RETURNS_TO) || has_left(drain::ORIGIN) {
+        wait_for_heartbeat(client, &name).await;
     }
-    let returning =
-        |i: &Instance| i.config.contains_key(RETURNING_KEY) && (i.location == name || comes_from_here(i));
-    for instance in instances(client).await?.into_iter().filter(returning) {
-        if instance.status == "Stopped" {
-            if instance.location != name {
-                // The instance was stopped but not moved. If this move fails too, start it where it is.
-                let _ = client.move_within_group(&instance.project, &instance.name, &Move::to(name)).await;
-            }
-            let started = client.set_instance_state(
-                &instance.project,
-                &instance.name,
-                StateAction::Start,
-                Duration::ZERO,
-            );
-            started.await.map_err(engine("start a restored instance"))?;
-        }
-        mark(client, &instance, "").await?;
-    }
-    Ok(())
-}
-
-/// Sets [`RETURNING_KEY`] on an instance. An empty value removes the key.
-async fn mark(client: &Client, instance: &Instance, value: &str) -> Result<(), IncusError> {
-    let config = Config::from([(RETURNING_KEY.to_owned(), value.to_owned())]);
-    let devices = Devices::new();
-    let marked = client.patch_instance(&instance.project, &instance.name, &config, &devices);
-    marked.await.map_err(engine("mark an instance for restore"))
+    Ok(with_mover(client, async move |mover| drain::restore(mover, &name).await).await?)
 }
 
 /// Waits for a fresh heartbeat from a member that may have just started. Until then, nothing can be moved to it.
@@ -222,10 +174,6 @@ async fn wait_for_heartbeat(client: &Client, name: &str) {
         }
     };
     poll_until(HEARTBEAT_TIMEOUT, HEARTBEAT_POLL_INTERVAL, is_fresh).await;
-}
-
-async fn instances(client: &Client) -> Result<Vec<Instance>, IncusError> {
-    client.instances().await.map_err(engine("list instances"))
 }
 
 pub(super) async fn remove_now(client: &Client, name: &str, force: bool) -> Result<(), IncusError> {
@@ -300,22 +248,6 @@ async fn first_instance(client: &Client, name: &str) -> Result<Option<String>, I
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[tokio::test]
-    async fn instances_return_after_a_failed_evacuation() {
-        use stead_incus::{Dialect, requests::instances::NewInstance};
-        use stead_testkit::fake::{Fake, Usage};
-        let fake = Fake::cluster(Dialect::Incus, 3).start();
-        for (name, origin) in [("moved", "node1"), ("other", "node3")] {
-            let config = Config::from([(evacuation::ORIGIN.to_owned(), origin.to_owned())]);
-            let new = NewInstance { name: name.into(), config, ..NewInstance::default() };
-            fake.put_instance("default", "node2", &new, true, Usage::default());
-        }
-        restore(&fake.client(), MemberRef { name: "node1", address: None }).await.unwrap();
-        let place = |name: &str| fake.location_and_status("default", name).unwrap();
-        assert_eq!(place("moved"), ("node1".into(), "Running".into()));
-        assert_eq!(place("other"), ("node2".into(), "Running".into()));
-    }
 
     #[test]
     fn a_renamed_member_is_found_by_its_address() {

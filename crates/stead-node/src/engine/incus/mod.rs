@@ -14,12 +14,13 @@ mod containers;
 mod daemon;
 mod disk;
 mod error;
-mod evacuation;
 mod event_hubs;
 mod exits;
+mod failed_copies;
 mod half_join;
 mod journal;
 mod members;
+mod moves;
 mod plan;
 mod pool_disks;
 mod preseed;
@@ -301,14 +302,14 @@ impl Incus {
     /// Deletes the leftovers of failed copies from this member's pools. The member must be empty.
     async fn sweep_pools(&self) {
         let directory = self.directory.clone();
-        let found = blocking(move || evacuation::copy_leftovers(&directory)).await;
+        let found = blocking(move || failed_copies::copy_leftovers(&directory)).await;
         let leftovers = found.unwrap_or_else(|e| {
             self.handle
                 .warn(format!("engine: cannot scan the storage pools for leftovers of failed copies: {e}"));
             Vec::new()
         });
         for leftover in leftovers {
-            for program in evacuation::removal_commands(&leftover) {
+            for program in failed_copies::removal_commands(&leftover) {
                 if let Err(e) = command::run(&program, CLEANUP_TIMEOUT, self.handle.reaper()).await {
                     self.handle
                         .warn(format!("engine: cannot delete the leftovers of a failed copy: {}", chain(&e)));

@@ -131,6 +131,12 @@ fn create(shared: &Arc<Shared>, request: &ParsedRequest, project: &str) -> Reply
             let Some(original) = original.filter(has_snapshot) else { return refuse(404, MISSING) };
             copied = Some((original.clone(), source["instance_only"] == true || snapshot.is_some()));
         }
+        "migration" if source["secrets"].is_null() => {
+            return refuse(
+                500,
+                r#"Expected "control" connection secret missing from migration sink target request"#,
+            );
+        }
         other => return refuse(400, format!("Unknown source type {other:?}")),
     }
     let refresh = source["refresh"] == true;

@@ -21,6 +21,7 @@ use stead_fleet::{
     rebalance,
     rebalance::{Event, Limits, Outcome, OutsideWindow, Report, window::Window},
 };
+use stead_instance::mover;
 use stead_model::text::one_line;
 use stead_placement::plan::Move;
 
@@ -145,19 +146,16 @@ fn describe(event: Event) -> String {
             }
             Outcome::Skipped => format!("{instance} was not moved"),
         },
-        Event::StopsBeforeCopy { planned: Move { instance, .. }, reason } => {
+        Event::StopsBeforeCopy { planned: mover::Move { instance, .. }, reason } => {
             format!("{instance} must be stopped before it is copied: {reason}")
         }
-        Event::AddressTimeout { planned: Move { instance, to, .. }, after } => {
+        Event::AddressTimeout { planned: mover::Move { instance, to, .. }, after } => {
             format!(
                 "warning: {instance} is running on {to} but has no IPv4 address after {} s",
                 after.as_secs()
             )
         }
-        Event::NoSafetyCopy { instance, reason } => {
-            format!("warning: moving {instance} without a safety copy: {reason}")
-        }
-        Event::MovingBack { planned: Move { instance, from, .. }, reason } => {
+        Event::MovingBack { planned: mover::Move { instance, from, .. }, reason } => {
             format!("moving {instance} back to {from}: {reason}")
         }
         Event::Restarted { instance, error: None } => {

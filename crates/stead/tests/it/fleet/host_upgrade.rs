@@ -32,7 +32,8 @@ impl Fleet {
     /// Runs `stead fleet` with `--cluster`.
     pub fn run_fleet(&self, args: &[&str]) -> CommandOutput {
         let began = Instant::now();
-        let output = self.w.stead(&[&["fleet"], args, &["--cluster", self.name]].concat());
+        let cluster: &[&str] = if args.contains(&"--socket") { &[] } else { &["--cluster", self.name] };
+        let output = self.w.stead(&[&["fleet"], args, cluster].concat());
         println!(
             "fleet {args:?}: exit {} in {:?}\n{}{}",
             output.code,

@@ -1,20 +1,21 @@
 //! Carries out the steps that relieve memory pressure. They are chosen in `plan`.
 
-use super::{gauge::value_of, plan::Id};
+use super::{super::moves::with_mover, gauge::value_of, plan::Id};
+use crate::chain;
 use std::{fs, io, path::Path, time::Duration};
 use stead_incus::{
     Client, Error,
-    requests::instances::{Move, StateAction},
+    requests::instances::StateAction,
+    should_run::ShouldRun,
     types::{Config, Devices},
 };
+use stead_instance::{id_of, mover::Move};
 use stead_model::instance::STOPPED;
 use time::{OffsetDateTime, format_description::well_known::Rfc3339};
 
 /// Grace period before a stopping instance is killed. It is short because the node stays low on memory until the
 /// instance has stopped.
 const GRACE: Duration = Duration::from_secs(5);
-/// Timeout for starting an instance.
-const START_TIMEOUT: Duration = Duration::from_secs(30);
 /// Prefix of a container's cgroup in both engines. Monitor processes are in separate cgroups.
 const CONTAINER_CGROUP_PREFIX: &str = "lxc.payload.";
 
@@ -61,21 +62,37 @@ pub async fn mark(client: &Client, id: &Id, now: OffsetDateTime) -> Result<(), E
 }
 
 /// Live-migrates an instance. On failure it keeps running on this member.
-pub async fn move_live(client: &Client, id: &Id, to: &str) -> Result<(), Error> {
-    let live = Move { live: true, ..Move::to(to) };
-    client.move_within_group(&id.project, &id.name, &live).await.map(drop)
+pub async fn move_live(client: &Client, id: &Id, to: &str) -> Result<(), String> {
+    let planned = route(client, id, to).await?;
+    with_mover(client, async move |mover| mover.perform(&planned).await).await
 }
 
 /// Moves a stopped instance and starts it on `to`. If it does not start, it is moved back and stays stopped.
-pub async fn move_stopped(client: &Client, id: &Id, to: &str) -> Result<(), Error> {
-    let Id { project, name } = id;
-    let from = client.instance(project, name).await?.value.location;
-    client.move_within_group(project, name, &Move::to(to)).await?;
-    let started = client.set_instance_state(project, name, StateAction::Start, START_TIMEOUT).await;
-    if started.is_err() {
-        let _ = client.move_within_group(project, name, &Move::to(from)).await;
-    }
-    started
+pub async fn move_stopped(client: &Client, id: &Id, to: &str) -> Result<(), String> {
+    let planned = route(client, id, to).await?;
+    with_mover(client, async move |mover| {
+        let Move { instance, from, to, .. } = &planned;
+        // Should the node fail meanwhile, this record has `stead fleet` start the instance.
+        let record = ShouldRun {
+            project: instance.project.clone(),
+            name: instance.name.clone(),
+            ..ShouldRun::default()
+        };
+        mover.client.record_should_run(&from.0, &record).await.map_err(|error| chain(&error))?;
+        let moved = mover.perform(&planned).await;
+        // After a failure, the mover starts the instance on its source, which has no memory for it.
+        let now = mover.client.instance(&instance.project, &instance.name).await;
+        if moved.is_err() && now.is_ok_and(|now| now.value.location != to.0) {
+            let _ = stop(mover.client, &Id { project: record.project, name: record.name }).await;
+        }
+        moved
+    })
+    .await
+}
+
+async fn route(client: &Client, id: &Id, to: &str) -> Result<Move, String> {
+    let instance = client.instance(&id.project, &id.name).await.map_err(|error| chain(&error))?.value;
+    Ok(Move::new(id_of(&instance), &instance.location, to))
 }
 
 #[cfg(test)]

@@ -27,6 +27,7 @@ use stead_incus::{
     requests::instances::Detail,
     types::{Instance, Member, Resources, Server},
 };
+use stead_instance::protection::{Access, Storage};
 use stead_model::{Bytes, agent::EventKind, pressure::Pressure};
 use time::OffsetDateTime;
 use tokio::time::{Instant, sleep, timeout};
@@ -110,7 +111,21 @@ impl Incus {
             }
         }
         let others: Vec<&Member> = members.iter().collect();
-        Ok((candidates::candidates(&member, &all, &others, &projects, &move_rules), capacity))
+        let mut found = candidates::candidates(&member, &all, &others, &projects, &move_rules);
+        let mut storage = BTreeMap::new();
+        for candidate in found.iter_mut().filter(|candidate| !candidate.targets.is_empty()) {
+            let Id { project, name } = &candidate.id;
+            if !storage.contains_key(project) {
+                let fetched =
+                    Storage::fetch(&self.client, project).await.map_err(engine("list storage pools"))?;
+                storage.insert(project.clone(), fetched);
+            }
+            let instance = all.iter().find(|i| i.project == *project && i.name == *name);
+            if instance.is_none_or(|i| storage[project].protection(i, Access::default()).is_err()) {
+                candidate.targets.clear();
+            }
+        }
+        Ok((found, capacity))
     }
 }
 
@@ -208,7 +223,7 @@ impl Controller<'_> {
             }
             Step::Move { id, to, live: true } => match apply::move_live(client, id, to).await {
                 Ok(()) => format!("moved {id} to {to}"),
-                Err(e) => format!("cannot move {id} to {to}: {}", chain(&e)),
+                Err(e) => format!("cannot move {id} to {to}: {e}"),
             },
             Step::Move { id, to, live: false } => match apply::stop(client, id).await {
                 Ok(_) => {
@@ -243,7 +258,7 @@ impl Controller<'_> {
                 Ok(()) => format!("{id} is now running on {to}"),
                 Err(e) => {
                     let _ = apply::mark(&client, &id, OffsetDateTime::now_utc()).await;
-                    format!("cannot start {id} on {to}, so it stays stopped: {}", chain(&e))
+                    format!("cannot start {id} on {to}, so it stays stopped: {e}")
                 }
             };
             handle.event(EventKind::Pressure, format!("memory pressure: {outcome}"));

@@ -2,7 +2,12 @@
 
 use super::{Lab, SOURCE};
 use crate::fleet::PROJECT;
-use std::{cell::RefCell, collections::BTreeSet, fs};
+use std::{
+    cell::RefCell,
+    collections::BTreeSet,
+    fs,
+    path::{Path, PathBuf},
+};
 use stead_incus::{
     requests::{
         exec::Command,
@@ -19,10 +24,11 @@ pub struct Guest<'a> {
     lab: &'a Lab,
     pub name: String,
     pub pool: &'static str,
-    /// Each has the first file. Without shell access, the engine's move can lose them, and the test then clears this.
+    /// Each has the first file.
     pub snapshots: Vec<String>,
     /// The output of `md5sum` for each synced file, relative to the guest's root.
     sums: RefCell<Vec<String>>,
+    is_stopped: bool,
 }
 
 impl<'a> Guest<'a> {
@@ -43,7 +49,7 @@ impl<'a> Guest<'a> {
         });
         lab.f.runtime.block_on(client.set_instance_state(PROJECT, &name, StateAction::Start, SOON)).unwrap();
         let snapshots = (0..snapshots).map(|n| format!("s{n}")).collect();
-        let guest = Self { lab, name, pool, snapshots, sums: RefCell::default() };
+        let guest = Self { lab, name, pool, snapshots, sums: RefCell::default(), is_stopped: false };
         guest.write();
         for snapshot in &guest.snapshots {
             lab.f.runtime.block_on(client.create_snapshot(PROJECT, &guest.name, snapshot, false)).unwrap();
@@ -56,12 +62,45 @@ impl<'a> Guest<'a> {
 
     /// Writes and syncs one more file, if the guest runs. This syncs nothing else.
     pub fn write(&self) {
+        self.write_bytes(300_000);
+    }
+
+    /// Writes 200 MiB, which a member takes a while to sync after a move.
+    pub fn write_large(&self) {
+        self.write_bytes(200 << 20);
+    }
+
+    /// Stops the guest. It must then stay stopped.
+    pub fn stopped(mut self) -> Self {
+        let stop = self.lab.f.client.set_instance_state(PROJECT, &self.name, StateAction::Stop, SOON);
+        self.lab.f.runtime.block_on(stop).unwrap();
+        self.lab.sync(SOURCE);
+        self.is_stopped = true;
+        self
+    }
+
+    /// Returns whether the source has a directory with the guest's files, under any name.
+    pub fn is_on_source(&self, pool_dir: &Path) -> bool {
+        let entries = |directory: PathBuf| {
+            fs::read_dir(directory).into_iter().flatten().flatten().map(|entry| entry.path())
+        };
+        let has_files = |volume: PathBuf| {
+            volume.to_string_lossy().ends_with(&self.name) && volume.join("rootfs/root/data0").exists()
+        };
+        let kept = entries(pool_dir.join("stead-kept"));
+        let search =
+            || [pool_dir.to_owned()].into_iter().chain(kept).flat_map(|dir| entries(dir.join("containers")));
+        // The second look finds a volume that was renamed during the first.
+        search().any(has_files) || entries(pool_dir.join("containers")).any(has_files)
+    }
+
+    fn write_bytes(&self, bytes: usize) {
         if self.copies_running() == 0 {
             return;
         }
         let file = format!("root/data{}", self.sums.borrow().len());
         let script = format!(
-            "cd /; head -c 300000 /dev/urandom >{file}; busybox sync {file} root; busybox md5sum {file}"
+            "cd /; head -c {bytes} /dev/urandom >{file}; busybox sync {file} root; busybox md5sum {file}"
         );
         let command = Command::new(["sh", "-ec", &script]);
         let exec = self.lab.f.client.exec_to_end(PROJECT, &self.name, &command, b"", 1 << 16, SOON);
@@ -120,7 +159,7 @@ impl<'a> Guest<'a> {
 
     #[track_caller]
     pub fn assert_sound(&self, when: &str) {
-        let expected = usize::from(!self.waits_for_restore());
+        let expected = usize::from(!self.is_stopped && !self.waits_for_restore());
         assert_eq!(self.copies_running(), expected, "{when}: copies of {} that run", self.name);
         assert!(self.is_intact(), "{when}: {} lacks synced data", self.name);
         let listed = self.lab.f.runtime.block_on(self.lab.f.client.snapshots(PROJECT, &self.name)).unwrap();

@@ -62,6 +62,12 @@ impl Lab {
         format!("/proc/{}/root{path}", self.f.machine_pid(member).as_raw_nonzero()).into()
     }
 
+    /// Returns the socket of node1, until that member restarts. Through it, Stead has the API but no shell access.
+    pub fn socket(&self) -> String {
+        let path = self.path_on("node1", &self.f.client.dialect().facts().node_socket());
+        path.into_os_string().into_string().unwrap()
+    }
+
     /// Returns the ID that a member's daemon has on this host.
     pub fn daemon(&self, member: &str) -> Pid {
         let server = self.f.runtime.block_on(self.f.client.member_server(member)).unwrap();

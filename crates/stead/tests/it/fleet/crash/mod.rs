@@ -5,6 +5,7 @@
 //! Each test is one part of the matrix. `STEAD_TEST_CELLS=TEXT` runs only the cells whose names contain the text.
 
 mod advice;
+mod callers;
 mod command;
 mod detours;
 mod failover;
@@ -13,6 +14,7 @@ mod lab;
 mod maintenance;
 mod moves;
 mod repair;
+mod without_shell;
 
 use lab::Lab;
 use std::{collections::BTreeSet, fs, path::Path};
@@ -83,7 +85,7 @@ fn sources(directory: &Path) -> String {
 #[test]
 fn every_named_step_is_in_the_matrix() {
     let crates = Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap();
-    let product = sources(&crates.join("stead-fleet/src"));
+    let product = sources(&crates.join("stead-fleet/src")) + &sources(&crates.join("stead-instance/src"));
     let tests = sources(&crates.join("stead/tests/it/fleet"));
     let steps: BTreeSet<&str> =
         product.split("hold::at(\"").skip(1).filter_map(|rest| rest.split('"').next()).collect();

@@ -1,7 +1,7 @@
 //! The steps of the engine's move, with Stead's steps around it, and of copy and refresh.
 
 use super::{
-    Fault, Lab, Matrix, SOURCE, TARGET, advice,
+    Fault, Lab, Matrix, TARGET, advice,
     command::{ENGINE_STEPS, EngineStep, Running},
     guest::Guest,
     lab::{BTRFS, DIR},
@@ -17,8 +17,8 @@ const AROUND_THE_ENGINE: [&str; 7] = [
     "move-source-given-up",
     "move-started",
 ];
-const BEFORE_THE_SWAP: [&str; 4] = ["copy-made", "move-stopped", "copy-refreshed", "copy-synced"];
-const AFTER_THE_SWAP: [&str; 6] = [
+pub const BEFORE_THE_SWAP: [&str; 4] = ["copy-made", "move-stopped", "copy-refreshed", "copy-synced"];
+pub const AFTER_THE_SWAP: [&str; 6] = [
     "copy-original-renamed",
     "copy-renamed",
     "copy-identified",
@@ -78,25 +78,6 @@ fn copy_rows(name: &'static str, steps: &[&str]) {
     matrix.end();
 }
 
-/// Returns the socket of node1. Through it, Stead has the API but no shell access.
-fn socket(lab: &Lab) -> String {
-    lab.path_on("node1", "/var/lib/incus/unix.socket").into_os_string().into_string().unwrap()
-}
-
-/// Without a safety copy, what the engine has not deleted yet is the only good copy.
-fn last_copy_is_kept(lab: &Lab, fault: Fault, pool: &'static str) {
-    let mut guest = Guest::start(lab, pool, 2 * SNAPSHOTS, &[]);
-    let arguments = ["rebalance", "--policy", &drain(lab), "--socket", &socket(lab)];
-    let running = Running::held_in_engine(lab, &arguments, &guest, EngineStep::Deleting);
-    guest.snapshots.clear();
-    let is_on_source = || guest.is_intact_at(SOURCE, &guest.volume());
-    assert!(is_on_source(), "the engine was suspended too late");
-    running.inject(fault, &[]);
-    lab.f.run_fleet(&["repair"]);
-    assert!(guest.is_intact() || is_on_source(), "repair has deleted the last good copy");
-    recover(lab, &[guest]);
-}
-
 #[stead_test(engine)]
 fn a_power_cut_after_the_engine_has_deleted_the_source_loses_nothing() {
     let lab = Lab::up("cr-gap", "incus-node");
@@ -105,6 +86,24 @@ fn a_power_cut_after_the_engine_has_deleted_the_source_loses_nothing() {
         Running::held_in_engine(&lab, &["rebalance", "--policy", &drain(&lab)], &guest, EngineStep::Done);
     assert!(guest.is_intact_at(TARGET, &guest.volume()));
     interrupt(&lab, running, Fault::CutAll, &[guest]);
+    lab.f.w.down(lab.f.name);
+}
+
+/// The target boots with a damaged volume, and no command runs.
+#[stead_test(engine, long)]
+fn an_unproven_volume_does_not_start_by_itself() {
+    let lab = Lab::up("cr-auto", "incus-node");
+    let guest = Guest::start(&lab, DIR, 0, &[("boot.autostart", "true")]);
+    guest.write_large();
+    let command = ["rebalance", "--policy", &drain(&lab)];
+    Running::held_in_engine(&lab, &command, &guest, EngineStep::Done).inject(Fault::CutAll, &[]);
+    lab.sh(TARGET, "incus admin waitready");
+    assert_eq!(guest.instance().unwrap().setting("boot.autostart"), Some("false"));
+    assert_eq!(guest.copies_running(), 0);
+    let guests = [guest];
+    advice::recover(&lab, &command, &guests);
+    assert_eq!(guests[0].instance().unwrap().setting("boot.autostart"), Some("true"));
+    advice::finish(&lab, &guests);
     lab.f.w.down(lab.f.name);
 }
 
@@ -155,23 +154,4 @@ fn steps_of_a_copy_before_the_swap() {
 #[stead_test(engine, long)]
 fn steps_of_a_copy_after_the_swap() {
     copy_rows("cr-swap", &AFTER_THE_SWAP);
-}
-
-/// The interrupted command has only the API. The operator has shell access afterwards.
-#[stead_test(engine, long)]
-fn steps_without_shell_access() {
-    let mut matrix = Matrix::new(|| Lab::up("cr-api", "incus-node"));
-    for pool in [BTRFS, DIR] {
-        matrix.cell(&format!("Deleting in pool {pool}, CutAll"), |lab| {
-            last_copy_is_kept(lab, Fault::CutAll, pool)
-        });
-    }
-    for step in ["copy-refreshed", "copy-renamed", "copy-identified"] {
-        matrix.cell(&format!("{step}, CutAll"), |lab| {
-            let guest = Guest::start(lab, BTRFS, 0, &[]);
-            let arguments = ["rebalance", "--policy", &drain(lab), "--socket", &socket(lab)];
-            interrupt(lab, Running::held_at(lab, &arguments, step, 1), Fault::CutAll, &[guest]);
-        });
-    }
-    matrix.end();
 }

@@ -1,0 +1,64 @@
+//! Keeps the engine from starting an instance by itself until a move has proven its volume.
+
+use super::{Mover, RetryReason, identity::AUTOSTART};
+use serde::{Deserialize, Serialize};
+use stead_incus::types::Instance;
+use stead_model::{
+    engine_names::InstanceId,
+    format::{self, Format, Stored},
+    instance::{UNPROVEN, parse_bool},
+};
+
+/// The value of [`UNPROVEN`].
+#[derive(Debug, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(super) struct Unproven {
+    /// The member that has the safety copy.
+    pub source: String,
+    /// The instance's own `boot.autostart`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    autostart: Option<String>,
+}
+
+impl Stored for Unproven {
+    const FORMAT: Format = Format::new("autostart record");
+}
+
+impl Unproven {
+    pub(super) fn of(instance: &Instance) -> Option<Self> {
+        format::decode(instance.config.get(UNPROVEN)?).ok()
+    }
+}
+
+impl Mover<'_> {
+    /// Disables autostart if the engine would start this stopped instance when its member boots.
+    pub(super) async fn hold_back(&self, id: &InstanceId, instance: &Instance) -> Result<(), RetryReason> {
+        if !instance.setting(AUTOSTART).and_then(parse_bool).unwrap_or_else(|| instance.was_running()) {
+            return Ok(());
+        }
+        let held = |now: &Instance| {
+            let mut config = now.config.clone();
+            let autostart = config.insert(AUTOSTART.to_owned(), "false".to_owned());
+            let record = format::encode(&Unproven { source: now.location.clone(), autostart });
+            config
+                .entry(UNPROVEN.to_owned())
+                .or_insert(record.expect("strings always serialize").to_string());
+            Some(config)
+        };
+        Ok(self.rewrite(&id.project, &id.name, held).await?)
+    }
+
+    /// Undoes [`Self::hold_back`].
+    pub(super) async fn let_go(&self, id: &InstanceId, instance: &Instance) -> Result<(), RetryReason> {
+        if !instance.config.contains_key(UNPROVEN) {
+            return Ok(());
+        }
+        let released = |now: &Instance| {
+            let mut config = now.config.clone();
+            config.retain(|key, _| key != AUTOSTART && key != UNPROVEN);
+            config.extend(Unproven::of(now)?.autostart.map(|value| (AUTOSTART.to_owned(), value)));
+            Some(config)
+        };
+        Ok(self.rewrite(&id.project, &id.name, released).await?)
+    }
+}
