@@ -45,7 +45,7 @@ pub struct Repair {
     /// Take over the cluster lock from a command that exited without releasing it.
     #[arg(long)]
     take_over: bool,
-    /// List the leftovers and the commands to remove them, without changing anything.
+    /// List the leftovers, without changing anything.
     #[arg(long)]
     dry_run: bool,
 }
@@ -113,10 +113,7 @@ fn describe(finding: &Finding, task: Task<'_>, flags: &str) -> String {
         Outcome::Listed if matches!(task, Task::Discard(_)) => {
             lines.push("it would be deleted permanently".to_owned())
         }
-        Outcome::Listed => {
-            lines.push(format!("its name is {}", finding.name));
-            lines.extend(manual_removal(finding));
-        }
+        Outcome::Listed => lines.push(format!("its name is {}", finding.name)),
         Outcome::Kept(VolumeError::MayBeNeeded(_)) if matches!(task, Task::PutBack(_)) => {
             lines.push("kept: this is the replaced volume or another copy, and it differs from the one that was put back".to_owned());
             lines.push(choices(&finding.name, false, flags));
@@ -136,7 +133,13 @@ fn describe(finding: &Finding, task: Task<'_>, flags: &str) -> String {
                 VolumeError::MayBeNeeded(_) => {
                     lines.push(choices(&finding.name, finding.can_be_put_back, flags))
                 }
-                VolumeError::NoShell(_) | VolumeError::Driver { .. } => lines.extend(manual_removal(finding)),
+                VolumeError::NoShell(_) | VolumeError::Driver { .. } => match task {
+                    Task::Discard(_) => lines.extend(manual_removal(finding)),
+                    _ => lines.push(format!(
+                        "it was not checked, and may be the only good copy; {}",
+                        choices(&finding.name, false, flags)
+                    )),
+                },
                 // After a failed check, the commands could delete live data.
                 _ => {}
             }
@@ -145,13 +148,11 @@ fn describe(finding: &Finding, task: Task<'_>, flags: &str) -> String {
     lines.iter().map(|line| one_line(line) + "\n").collect()
 }
 
+/// Lists the commands for a leftover that the user has named, but that Stead cannot delete.
 fn manual_removal(Finding { member, commands, .. }: &Finding) -> Vec<String> {
     if commands.is_empty() {
         return Vec::new();
     }
-    let warning = format!(
-        "these commands delete it permanently when run on {member}, even if it is the only good copy; `repair` checks \
-         that first:"
-    );
+    let warning = format!("these commands delete it permanently when run on {member}:");
     std::iter::once(warning).chain(commands.iter().map(|command| format!("  {command}"))).collect()
 }

@@ -341,7 +341,8 @@ fn leftover_volumes(f: &Fleet, pool: &str, make: &[&str]) {
     assert_eq!(f.instance("torn").state.unwrap().pid, pid, "the instance was stopped needlessly");
 
     let output = f.fleet_local(&["repair", "--dry-run"]);
-    assert!(output.code == 0 && output.stdout.contains("DELETE FROM storage_volumes"), "{}", output.stdout);
+    assert!(output.code == 0 && output.stdout.contains("its name is node2:"), "{}", output.stdout);
+    assert!(!output.stdout.contains("DELETE FROM") && !output.stdout.contains("rm -rf"), "{}", output.stdout);
     let output = f.fleet_local(&["repair", "torn"]);
     assert!(
         output.code == 0
