@@ -6,9 +6,9 @@
 use crate::{
     document::Vm,
     engine::stored_document,
-    instance::{DEFAULT_PROFILE, NESTING_KEY, PRIVILEGED_KEY, is_driver_setting, is_nic},
+    instance::{DEFAULT_PROFILE, NESTING_KEY, PRIVILEGED_KEY, is_driver_setting, is_nic, template_settings},
     policy,
-    policy::{Allowed, Permission},
+    policy::{Allowed, Permission, STEAD_PREFIX},
 };
 use stead_incus::types::{Config, Instance, Profile};
 
@@ -29,10 +29,17 @@ pub(crate) fn findings(instance: &Instance, profiles: &[Profile], allowed: &Allo
             Some(_) => {}
         }
     }
-    if !instance.config.contains_key("limits.cpu") {
+    if !has_assigned_cpus(instance, &vm) {
         found.push("its number of CPUs is not limited to VCPU".to_owned());
     }
     found
+}
+
+/// The number is not compared with VCPU, because a resize does not update the stored document.
+fn has_assigned_cpus(instance: &Instance, vm: &Vm) -> bool {
+    let may_list =
+        !vm.pinned_cpus.is_empty() || template_settings(vm).is_ok_and(|raw| raw.contains_key("limits.cpu"));
+    instance.config.get("limits.cpu").is_some_and(|cpus| may_list || cpus.parse::<u64>().is_ok())
 }
 
 /// Returns the permissions that the instance uses, and those that its document requests.
@@ -41,7 +48,8 @@ fn permissions(instance: &Instance, vm: &Vm, profiles: &[Profile]) -> Vec<Permis
     let profile = profiles.iter().find(|profile| profile.name == name);
     let is_from_template = |key: &str, value: &String| {
         let is_from_profile = profile.is_some_and(|profile| profile.config.get(key) == Some(value));
-        [PRIVILEGED_KEY, NESTING_KEY].contains(&key) || !(is_from_profile || is_driver_setting(key, value))
+        let is_from_stead = is_driver_setting(key, value) || key.starts_with(STEAD_PREFIX);
+        [PRIVILEGED_KEY, NESTING_KEY].contains(&key) || !(is_from_profile || is_from_stead)
     };
     let mut settings: Config = instance.config.clone();
     settings.retain(|key, value| is_from_template(key, value));

@@ -18,9 +18,12 @@ use stead_model::instance::{EVACUATE, is_true};
 
 /// The settings that RAW may always set. The driver overrides the last three.
 ///
-/// `environment.*` is not among them, because LXC passes those variables to hooks that see the host's files.
-const HARMLESS_SETTINGS: [&str; 6] =
-    ["user.*", "cloud-init.*", "limits.processes", AUTOSTART_KEY, DELETE_PROTECTION_KEY, EVACUATE];
+/// `environment.*` is not among them, because LXC passes those variables to hooks that see the host's files. Nor is
+/// `limits.*`, because RAW would lift the limits of the profile.
+const HARMLESS_SETTINGS: [&str; 5] =
+    ["user.*", "cloud-init.*", AUTOSTART_KEY, DELETE_PROTECTION_KEY, EVACUATE];
+/// The prefix of the `user.*` settings that Stead's commands act on, such as the marks of an unfinished move.
+pub(crate) const STEAD_PREFIX: &str = "user.stead";
 /// Only root can listen on lower ports, so clients trust them to belong to the host's own services.
 const FIRST_UNPRIVILEGED_PORT: u16 = 1024;
 
@@ -102,13 +105,17 @@ impl Allowed {
             Permission::Privileged => self.privileged,
             Permission::Nesting => self.nesting,
             Permission::Profile(name) => name == DEFAULT_PROFILE || matches(&self.profiles, name),
-            Permission::Setting(key) => matches(&HARMLESS_SETTINGS, key) || matches(&self.raw, key),
+            Permission::Setting(key) => is_harmless(key) || matches(&self.raw, key),
             Permission::Pci(address) => matches(&self.pci, address),
             Permission::NicTarget(name) => matches(&self.nic_targets, name),
             Permission::Import(name) => matches(&self.imports, name),
             Permission::ConsolePort(_) => false,
         }
     }
+}
+
+fn is_harmless(key: &str) -> bool {
+    matches(&HARMLESS_SETTINGS, key) && !key.starts_with(STEAD_PREFIX)
 }
 
 fn matches(patterns: &[impl AsRef<str>], name: &str) -> bool {
@@ -175,6 +182,8 @@ mod tests {
             (":profiles: [big]", String::new(), "<LXD_PROFILE>big</LXD_PROFILE>"),
             (":raw: [raw.lxc]", raw(r#""raw.lxc": "lxc.cap.drop=""#), ""),
             (":raw: ['limits.*']", raw(r#""limits.cpu": 64"#), ""),
+            (":raw: ['limits.*']", raw(r#""limits.processes": 1000000"#), ""),
+            (":raw: ['user.stead.*']", raw(r#""user.stead.copy-of": "db""#), ""),
             (":raw: ['environment.*']", raw(r#""environment.BASH_ENV": "/x""#), ""),
             (":pci: ['0000:01:00.0']", "<PCI><ADDRESS>0000:01:00:0</ADDRESS></PCI>".to_owned(), ""),
             (":nic_targets: [eth0]", nic("eth0"), ""),
@@ -191,7 +200,7 @@ mod tests {
 
     #[test]
     fn an_ordinary_template_needs_no_permission() {
-        let settings = raw(r#""user.a": "b", "limits.processes": 500, "security.privileged": "false""#);
+        let settings = raw(r#""user.a": "b", "security.privileged": "false""#);
         let template = format!(
             "{settings}<NIC><NIC_ID>0</NIC_ID><TARGET>one-7-0</TARGET></NIC>\
              <GRAPHICS><TYPE>vnc</TYPE><PORT>5907</PORT></GRAPHICS>"

@@ -145,7 +145,8 @@ impl Disk {
 }
 
 fn kind(vm: VmId, id: DiskId, role: Role, disk: Element<'_>) -> Result<DiskKind, DocumentError> {
-    let text = disk.text("DISK_TYPE").unwrap_or_default();
+    // A swap disk is never opened, and has no SOURCE on Ceph.
+    let text = disk.text("DISK_TYPE").filter(|_| role != Role::Swap).unwrap_or_default();
     match text.to_ascii_uppercase().as_str() {
         "" | "FILE" | "CDROM" => Ok(DiskKind::File),
         "BLOCK" => Ok(DiskKind::Block),

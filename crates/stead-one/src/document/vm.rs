@@ -196,6 +196,12 @@ fn profile(name: String) -> Result<String, DocumentError> {
 
 /// Collects the pinned CPUs of all NUMA_NODE sections. Each CPUS value is a list such as `0,4` or `0-3`.
 fn pinned_cpus(template: Element<'_>) -> Result<Vec<u32>, DocumentError> {
+    // Any user can set TOPOLOGY/NODE_AFFINITY. CPUS then lists every CPU of the host's NUMA node
+    // (`HostShareNUMA::make_affined_topology`), and the guest would get all of them.
+    if template.child("TOPOLOGY").text("PIN_POLICY").is_some_and(|policy| policy.eq_ignore_ascii_case("none"))
+    {
+        return Ok(Vec::new());
+    }
     let mut ranges = Vec::new();
     for node in template.children("NUMA_NODE") {
         let Some(text) = node.text("CPUS") else { continue };
@@ -252,6 +258,21 @@ mod tests {
         assert_eq!(pinned("7,2-4,0,3,3-5"), [0, 2, 3, 4, 5, 7]);
         // Expanding each of these ranges would take 26 GB.
         assert_eq!(pinned(&["0-65535"].repeat(100_000).join(",")).len(), 65_536);
+    }
+
+    #[test]
+    fn affinity_to_a_numa_node_pins_no_cpus() {
+        let pinned = |policy: &str| {
+            let topology = format!("<TOPOLOGY><PIN_POLICY>{policy}</PIN_POLICY></TOPOLOGY>");
+            with_template(&(topology + "<NUMA_NODE><CPUS>0,1</CPUS></NUMA_NODE>")).unwrap().pinned_cpus
+        };
+        assert_eq!([pinned("NONE"), pinned("THREAD")], [vec![], vec![0, 1]]);
+    }
+
+    #[test]
+    fn a_swap_disk_on_ceph_needs_no_source() {
+        let swap = "<DISK><DISK_ID>1</DISK_ID><TYPE>swap</TYPE><DISK_TYPE>RBD</DISK_TYPE></DISK>";
+        assert!(with_template(swap).unwrap().disks[0].is_swap());
     }
 
     #[test]

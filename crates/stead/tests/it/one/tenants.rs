@@ -151,6 +151,11 @@ pub fn nics_and_cpus(host: &Host<'_>) {
     detach();
     assert_eq!(interfaces(), "");
 
+    // An earlier release gave a VM with TOPOLOGY/NODE_AFFINITY all CPUs of the NUMA node.
+    assert!(!report(host).contains("CPUs"), "{}", report(host));
+    client(host, "$0 config set one-7 limits.cpu=0-1");
+    assert!(report(host).contains("CPUs"), "{}", report(host));
+
     // OpenNebula's own driver attaches an instance to its profile, and may set no limit.
     attach(&with_nic);
     client(host, "$0 profile add one-7 default; $0 config unset one-7 limits.cpu");
