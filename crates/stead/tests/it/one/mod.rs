@@ -43,6 +43,7 @@ fn every_script(host: &Host<'_>) {
     parts.run("guest API", || tenants::guest_api(host));
     parts.run("snapshots with data disks", || snapshots::data_disks(host));
     parts.run("snapshots of partitions", || snapshots::partitions(host));
+    parts.run("saved with unused space", || snapshots::saved_with_unused_space(host));
     parts.run("snapshots in a full pool", || snapshots::full_pool(host));
     lifecycle::lifecycle(host, &mut parts);
     lifecycle::lifecycle(&Host { local: true, ..*host }, &mut parts);

@@ -88,3 +88,27 @@ pub fn partitions(host: &Host<'_>) {
     }
     remove(host);
 }
+
+/// The root disk has space after a partition that cannot grow, as an earlier release could leave it. The snapshot makes
+/// `save` keep the instance.
+pub fn saved_with_unused_space(host: &Host<'_>) {
+    require_programs(&["sfdisk"]);
+    let disk = host.world.state.join("unused-space");
+    let script = r#"truncate -s 28M "$1"; printf ',24M\n,2M\n' | sfdisk -q "$1"
+        mkfs.ext4 -qF -d "$0/root" -E offset=1048576 "$1" 24M"#;
+    succeed(Command::new("sh").args(["-ec", script]).arg(&host.world.state).arg(&disk));
+    host.prepare(7);
+    let (root, checkpoint) = (format!("{DIRECTORY}/disk.0"), format!("{DIRECTORY}/checkpoint"));
+    host.put(&disk, &root);
+    fs::remove_file(disk).unwrap();
+    host.deploy(7);
+    create(host).assert_ok();
+    host.call_ok("save", &["one-7", &checkpoint, "host", "7", "host"], None);
+    host.ok(&["truncate", "-s", "64M", &root]);
+    let sizes = "<DISK><SIZE>64</SIZE><ORIGINAL_SIZE>28</ORIGINAL_SIZE>";
+    let resized = vm(7, "one-7", "", "").replacen("<DISK>", sizes, 1);
+    host.call_ok("restore", &[&checkpoint, "host", "one-7", "7", "host"], Some(&resized));
+    host.act("cancel", 7);
+    host.call("deploy", &["/x", "host", "7", "host"], Some(&resized)).assert_refused("its last partition");
+    remove(host);
+}
