@@ -147,13 +147,39 @@ fn responsive_nodes(layout: &Layout) -> Result<Vec<NodeName>, ClusterError> {
 async fn pod_addresses(layout: &Layout, pod: &Process) -> Result<FaultOutcome, ClusterError> {
     let nodes = responsive_nodes(layout)?;
     let question = FaultRequest::PodAddresses { pod: pod.clone() };
+    choose_answer(pod, join_all(nodes.iter().map(|node| request(layout, node, &question, None))).await)
+}
+
+/// Returns the answer of the node that has the pod. Fails if that node cannot keep a partition.
+fn choose_answer(
+    pod: &Process,
+    answers: Vec<Result<FaultOutcome, ClusterError>>,
+) -> Result<FaultOutcome, ClusterError> {
     let mut error = FaultProblem::NotRunning(pod.to_string()).into();
-    for answer in join_all(nodes.iter().map(|node| request(layout, node, &question, None))).await {
+    for answer in answers {
         match answer {
+            Ok(outcome) if outcome.found && !outcome.separates_pods => {
+                return Err(FaultProblem::LeakyPartition(pod.to_string()).into());
+            }
             Ok(outcome) if outcome.found => return Ok(outcome),
             Ok(_) => {}
             Err(failure) => error = failure,
         }
     }
     Err(error)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_partition_is_refused_if_node_ports_would_pass_it() {
+        let choose = |separates_pods| {
+            let answer = FaultOutcome { found: true, separates_pods, ..FaultOutcome::default() };
+            choose_answer(&Process::Pod("default/a".into()), vec![Ok(FaultOutcome::default()), Ok(answer)])
+        };
+        assert!(choose(true).unwrap().found);
+        assert!(matches!(choose(false), Err(ClusterError::Fault(FaultProblem::LeakyPartition(_)))));
+    }
 }

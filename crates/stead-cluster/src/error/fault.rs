@@ -18,6 +18,11 @@ pub enum FaultProblem {
     /// Contains the description of the fault.
     #[error("cannot inject \"{0}\": no file with data on the node's disks matches")]
     NoFile(String),
+    /// Contains the description of the pod.
+    #[error(
+        "cannot partition {0}: its node has an image from an older Stead, which lets NodePort traffic through"
+    )]
+    LeakyPartition(String),
     #[error("cannot change the fault \"{fault}\"")]
     Backend {
         fault: String,
@@ -50,9 +55,11 @@ impl FaultProblem {
 impl Failure for FaultProblem {
     fn failure_kind(&self) -> FailureKind {
         match self {
-            Self::Invalid(_) | Self::NotRunning(_) | Self::NotMounted(_) | Self::NoFile(_) => {
-                FailureKind::BadInput
-            }
+            Self::Invalid(_)
+            | Self::NotRunning(_)
+            | Self::NotMounted(_)
+            | Self::NoFile(_)
+            | Self::LeakyPartition(_) => FailureKind::BadInput,
             Self::Backend { source, .. } => source.failure_kind(),
             _ => FailureKind::Failed,
         }
@@ -63,6 +70,10 @@ impl Failure for FaultProblem {
             Self::NotMounted(_) => {
                 Some("create a filesystem on the disk and mount it on the node first".into())
             }
+            Self::LeakyPartition(_) => Some(
+                "rebuild the image with `stead image build`, and run `stead up`, which restarts the nodes"
+                    .into(),
+            ),
             Self::Deferred(_) => Some("run `stead up CLUSTER` to run all nodes".into()),
             Self::Unresponsive { cluster, .. } => Some(format!(
                 "run `stead heal {cluster}` to end all faults, or `stead up {cluster}` to run all nodes"

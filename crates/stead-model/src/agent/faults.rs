@@ -118,6 +118,10 @@ pub struct FaultOutcome {
     /// another node's NodePort or host port.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub masqueraded_as: Vec<IpAddr>,
+    /// For [`FaultRequest::PodAddresses`]: whether the node stops forwarding between partitioned pods. Nodes before
+    /// revision 10 do not.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub separates_pods: bool,
 }
 
 /// The moment of a trigger has come.

@@ -170,7 +170,13 @@ impl Faults {
                 let addresses = pod_traffic::addresses(&handle, &pod).await;
                 let addresses = addresses.map_err(|e| FaultError::Traffic(pod, e))?;
                 let masqueraded_as = pod_traffic::masquerade_addresses(handle.spec());
-                return Ok(FaultOutcome { found: !addresses.is_empty(), addresses, masqueraded_as, ..found });
+                return Ok(FaultOutcome {
+                    found: !addresses.is_empty(),
+                    addresses,
+                    masqueraded_as,
+                    separates_pods: true,
+                    ..found
+                });
             }
             FaultRequest::PodTraffic { name, rules } => {
                 let has_pod = active.pod_traffic.set(&handle, &name, rules.clone()).await?;
