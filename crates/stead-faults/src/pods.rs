@@ -180,6 +180,6 @@ mod tests {
             choose_answer(&Process::Pod("default/a".into()), vec![Ok(FaultOutcome::default()), Ok(answer)])
         };
         assert!(choose(true).unwrap().found);
-        assert!(matches!(choose(false), Err(ClusterError::Fault(FaultProblem::LeakyPartition(_)))));
+        assert!(choose(false).unwrap_err().to_string().contains("lets NodePort traffic through"));
     }
 }
