@@ -181,6 +181,14 @@ impl Inventory {
         let reissue = std::mem::take(&mut self.reissue);
         self.delivered.given.retain(|mac, _| !reissue.contains(mac));
         self.delivered.verifiers.retain(|mac, _| !reissue.contains(mac));
+        // Earlier releases recorded no verifiers. The machine needs one as soon as a renewal changes its key.
+        for machine in
+            self.machines.values().filter(|machine| self.delivered.given.contains_key(&machine.mac))
+        {
+            if let Some(verifier) = machine.verifier() {
+                self.delivered.verifiers.entry(machine.mac).or_insert(verifier);
+            }
+        }
         self.save()
     }
 
@@ -473,6 +481,22 @@ mod tests {
         }
         assert_eq!(claim_as(&with_key("new", "c").0, &[&old]), Err(Refusal::NoProof));
         assert_eq!(claim_as(&with_key("new", "c").0, &[&new]), Ok(()));
+    }
+
+    #[test]
+    fn a_spec_that_an_earlier_release_delivered_can_be_renewed() {
+        let (dir, now) = (tempfile::tempdir().unwrap(), Instant::now());
+        let file = dir.path().join("g");
+        let ((first, proof), (renewed, _)) = (with_key("old", "a"), with_key("new", "a"));
+        let earlier = Delivered { given: [(MAC, first.digest())].into(), ..Delivered::default() };
+        stead_files::write_json(&file, &earlier, Durability::Durable).unwrap();
+        Inventory::open(vec![first], &file, &[], false).unwrap().commit().unwrap();
+
+        let mut inventory = Inventory::open(vec![renewed.clone()], &file, &[], false).unwrap();
+        inventory.commit().unwrap();
+        inventory.issue(MAC, "a", now);
+        assert_eq!(inventory.claim(&claim("a"), None, &[], now).unwrap(), Err(Refusal::NoProof));
+        assert_eq!(inventory.claim(&claim("a"), None, &[&proof], now).unwrap(), Ok(renewed));
     }
 
     #[test]
