@@ -1,6 +1,6 @@
-//! Prepares a node image for network boot: an iPXE script, a kernel, and an initrd that contains all layers.
+//! Prepares a node image for network boot: an iPXE script, a kernel, and an initrd with its layers.
 //!
-//! Once the initrd is loaded, the node needs neither a disk nor the network for its root filesystem.
+//! An initrd travels over plain HTTP, so it never contains overlays.
 
 use super::{ARGUMENTS, BootImage, disk, initrd_part};
 use crate::{
@@ -109,9 +109,17 @@ pub struct Options {
     pub arguments: String,
 }
 
-/// Writes `boot.ipxe`, `kernel` and `initrd` to a new directory that any web server can serve. Fails if `to` exists.
+/// Writes `boot.ipxe`, `kernel` and `initrd` to a new directory that any web server can serve. Fails if `to` exists, or
+/// if the image has overlays.
 pub fn write(image: &BootImage, options: &Options, to: &Path) -> Result<()> {
     disk::ensure_absent(to)?;
+    if image.overlays > 0 {
+        return Err(ImageError::input(
+            format!("image {}", image.contents.name),
+            "its overlays may contain secrets, which a web server would send to anyone; boot it with `stead cluster \
+             serve`, or move the overlays' public files to the recipe's `files`",
+        ));
+    }
     cmdline::check(&options.arguments).map_err(|e| ImageError::input("boot.ipxe", e.to_string()))?;
     let mut chunks = initrd(image, image.layers().count())?;
     if let Some(spec) = &options.spec {

@@ -12,7 +12,7 @@ use stead_image::boot_media::pxe;
 ///
 /// Serve the directory with any web server and have machines load `boot.ipxe`. A spec passed with --spec is embedded in
 /// the initrd, where anyone who can reach the server can read it. Use `stead cluster serve` to give each machine its own spec
-/// privately.
+/// privately, and for an image with overlays, which this command refuses.
 #[derive(Debug, Args)]
 pub struct Pxe {
     #[command(flatten)]

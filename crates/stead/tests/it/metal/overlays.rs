@@ -65,3 +65,17 @@ fn overlays_are_sent_only_to_the_node_and_over_tls() {
         assert!(boot().contains("node spec received"));
     }
 }
+
+#[stead_test(host)]
+fn files_for_a_web_server_never_contain_overlays() {
+    let w = World::new(&["base"]);
+    fs::create_dir(w.state.join("keys")).unwrap();
+    fs::write(w.state.join("keys/keyring"), SECRET).unwrap();
+    let recipe = format!("name: t-keys\nextends: base\noverlays: [{}]\n", w.state.join("keys").display());
+    w.ok(&["image", "build", &w.file("recipe", &recipe)]);
+    let to = w.state.join("pxe");
+    let refused = w.stead(&["image", "pxe", "t-keys", "--output", to.to_str().unwrap()]);
+    w.ok(&["image", "rm", "t-keys"]);
+    assert!(refused.code == 2 && refused.stderr.contains("overlays may contain secrets"), "{refused:?}");
+    assert!(!to.exists());
+}
