@@ -5,7 +5,11 @@
 
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
-use std::collections::BTreeSet;
+use std::{
+    collections::{BTreeSet, VecDeque},
+    fs,
+    time::Duration,
+};
 use stead_agent::Client;
 use stead_cluster::{
     ClusterError, Events, Layout,
@@ -13,8 +17,14 @@ use stead_cluster::{
 };
 use stead_files::state;
 use stead_model::format::{Format, Stored};
+use stead_os::{ignore_missing, poll::Poller};
 
+/// Exists from the start of a restore until its revocations have been made.
 const FILE: &str = "access-before-restore.json";
+/// How long the pods of admission webhooks may take to start.
+const WEBHOOK_TIMEOUT: Duration = Duration::from_secs(180);
+const RETRY_INTERVAL: Duration = Duration::from_secs(2);
+const DELETE: &[&str] = &["delete", "--ignore-not-found"];
 const TOKEN_TYPES: [&str; 2] = ["kubernetes.io/service-account-token", "bootstrap.kubernetes.io/token"];
 
 /// Who can use a cluster. It contains no secrets.
@@ -39,12 +49,43 @@ struct Revocation {
     /// The kubectl command, which reads `object` from its stdin.
     verb: &'static [&'static str],
     object: Value,
-    description: String,
+    warning: Option<String>,
+}
+
+/// The changes that remain to be made, in order.
+#[derive(Debug, Default)]
+pub(super) struct Revocations(VecDeque<Revocation>);
+
+impl Revocations {
+    /// Stops at the first change that fails, and keeps it for the next call.
+    pub(super) async fn apply(&mut self, agent: &Client, events: &Events) -> Result<(), ClusterError> {
+        while let Some(Revocation { verb, object, warning }) = self.0.front() {
+            remote::run(agent, &[&KUBECTL[..], verb, &["--filename=-"]].concat(), &object.to_string())
+                .await?;
+            warning.iter().for_each(|warning| events.warning(warning.clone()));
+            self.0.pop_front();
+        }
+        Ok(())
+    }
+
+    /// Retries the remaining changes while the restored workloads start.
+    pub(super) async fn finish(mut self, agent: &Client, events: &Events) -> Result<(), ClusterError> {
+        let poller = Poller::new(WEBHOOK_TIMEOUT, RETRY_INTERVAL);
+        while let Err(error) = self.apply(agent, events).await {
+            if !poller.wait().await {
+                events.warning(
+                    "users and tokens that were revoked after the backup may have access; rerun the restore",
+                );
+                return Err(error);
+            }
+        }
+        Ok(())
+    }
 }
 
 impl Access {
     /// Reads the current access and stores it. If a restore `is_unfinished`, the cluster may already have the backup's
-    /// access, so the stored one is used.
+    /// access, so the stored one is used. If only its revocations are unfinished, the stored access limits the current one.
     pub(super) async fn before_restore(
         layout: &Layout,
         agent: &Client,
@@ -52,16 +93,35 @@ impl Access {
         events: &Events,
     ) -> Result<Self, ClusterError> {
         let path = layout.dir().join(FILE);
-        if is_unfinished && let Some(stored) = state::read_json(&path)? {
-            return Ok(stored);
-        }
-        let access = objects(agent).await.map(|objects| Self::of(&objects)).unwrap_or_else(|error| {
+        let stored = match state::read_json::<Self>(&path)? {
+            Some(stored) if is_unfinished => return Ok(stored),
+            stored => stored,
+        };
+        let mut access = objects(agent).await.map(|objects| Self::of(&objects)).unwrap_or_else(|error| {
             events
                 .warning(format!("cannot read the current bindings and tokens: {}", stead_os::chain(&error)));
             Self::default()
         });
+        stored.iter().for_each(|stored| access.limit_to(stored));
         state::write_json(&path, &access)?;
         Ok(access)
+    }
+
+    /// Returns whether an earlier restore has left revocations to be made.
+    pub(super) fn is_stored(layout: &Layout) -> bool {
+        layout.dir().join(FILE).exists()
+    }
+
+    pub(super) fn forget(layout: &Layout) -> Result<(), ClusterError> {
+        let path = layout.dir().join(FILE);
+        ignore_missing(fs::remove_file(&path)).map_err(ClusterError::file("remove", &path))
+    }
+
+    fn limit_to(&mut self, earlier: &Self) {
+        if self.cluster == earlier.cluster {
+            self.uids.retain(|uid| earlier.uids.contains(uid));
+            self.grants.retain(|grant| earlier.grants.contains(grant));
+        }
     }
 
     fn of(objects: &[Value]) -> Self {
@@ -77,21 +137,21 @@ impl Access {
         access
     }
 
-    pub(super) async fn revoke_again(&self, agent: &Client, events: &Events) -> Result<(), ClusterError> {
+    /// Compares the restored cluster with this access.
+    pub(super) async fn revocations(
+        &self,
+        agent: &Client,
+        events: &Events,
+    ) -> Result<Revocations, ClusterError> {
         let restored = objects(agent).await?;
         if Self::of(&restored).cluster != self.cluster {
             events.warning(
                 "the users and tokens in the backup have access, because this cluster has no record of which were \
                  revoked; check them with `kubectl get clusterrolebindings,rolebindings,serviceaccounts -A`",
             );
-            return Ok(());
+            return Ok(Revocations::default());
         }
-        for Revocation { verb, object, description } in self.plan(&restored) {
-            remote::run(agent, &[&KUBECTL[..], verb, &["--filename=-"]].concat(), &object.to_string())
-                .await?;
-            events.warning(description);
-        }
-        Ok(())
+        Ok(Revocations(self.plan(&restored).into()))
     }
 
     fn plan(&self, restored: &[Value]) -> Vec<Revocation> {
@@ -108,18 +168,23 @@ impl Access {
         let mut plan = Vec::new();
         for object in restored {
             let (mut changed, own) = (object.clone(), name(object));
-            let (verb, description): (&[&str], _) = match text(&object["kind"]) {
+            // A controller may have changed the object by the time that it is written.
+            if let Some(fields) = changed["metadata"].as_object_mut() {
+                fields.retain(|key, _| {
+                    !["uid", "resourceVersion", "creationTimestamp"].contains(&key.as_str())
+                });
+            }
+            let (verb, warning): (&[&str], _) = match text(&object["kind"]) {
                 "Secret" if was_deleted(object) => (
-                    &["delete", "--ignore-not-found"],
+                    DELETE,
                     format!("{own} is not restored, because it is a token that was deleted after the backup"),
                 ),
                 // Tokens name the account's UID, which changes when the account is created again.
                 "ServiceAccount" if was_deleted(object) => {
-                    if let Some(fields) = changed["metadata"].as_object_mut() {
-                        fields.retain(|key, _| !["uid", "resourceVersion"].contains(&key.as_str()));
-                    }
+                    plan.push(Revocation { verb: DELETE, object: changed.clone(), warning: None });
                     (
-                        &["replace", "--force"],
+                        // `create` would fail for the account `default`, which a controller creates again at once.
+                        &["apply", "--server-side", "--force-conflicts"],
                         format!("{own} was deleted after the backup, so its old tokens stay invalid"),
                     )
                 }
@@ -141,7 +206,7 @@ impl Access {
                     )
                 }
             };
-            plan.push(Revocation { verb, object: changed, description });
+            plan.push(Revocation { verb, object: changed, warning: Some(warning) });
         }
         plan
     }
@@ -237,9 +302,19 @@ mod tests {
         let plan = Access::of(&[object("ServiceAccount", "ci"), binding(&[ann])]).plan(&restored);
         assert_eq!(
             Vec::from_iter(plan.iter().map(|it| it.verb.join(" "))),
-            ["delete --ignore-not-found", "replace --force", "replace"]
+            [
+                "delete --ignore-not-found",
+                "delete --ignore-not-found",
+                "apply --server-side --force-conflicts",
+                "replace"
+            ]
         );
-        assert_eq!(plan[1].object["metadata"], json!({ "name": "app", "namespace": "shop" }));
-        assert_eq!(plan[2].object, binding(&[ann, app]));
+        assert_eq!(plan[2].object["metadata"], json!({ "name": "app", "namespace": "shop" }));
+        assert_eq!(plan[3].object["subjects"], binding(&[ann, app])["subjects"]);
+
+        // An earlier restore has brought everything back, and has failed to revoke it.
+        let mut current = Access::of(&restored);
+        current.limit_to(&Access::of(&[object("ServiceAccount", "ci"), binding(&[ann])]));
+        assert_eq!(current.plan(&restored), plan);
     }
 }

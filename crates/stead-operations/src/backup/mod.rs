@@ -67,7 +67,7 @@ pub async fn check_restore(
 ///
 /// # Errors
 /// Nothing is changed if the file is not a backup, a node is unreachable, or the control plane rejects the backup.
-/// Later failures come from `up`, which can be rerun.
+/// After a later failure, rerun `up`, or the restore if a revocation has failed.
 pub async fn restore(
     cluster: &LockedCluster,
     file: &Path,
@@ -76,10 +76,11 @@ pub async fn restore(
     let layout = &cluster.layout;
     let (mut record, agent, others) = check_restore(cluster, file).await?;
     let first = agent.node().clone();
-    let before = Access::before_restore(layout, &agent, record.restoring.is_some(), events).await?;
     events.node(&first, "engine", "restoring from the backup");
     let mut from = File::open(file).await.map_err(ClusterError::file("read", file))?;
     agent.put_files(backup_file::ENGINE_DIR, &mut from).await?;
+    let had_revocations = Access::is_stored(layout);
+    let before = Access::before_restore(layout, &agent, record.restoring.is_some(), events).await?;
     // Until all other nodes have been reset, the nodes may belong to two different clusters.
     let unfinished = record.restoring.replace(file.to_owned());
     record.save(layout)?;
@@ -95,14 +96,26 @@ pub async fn restore(
         {
             record.restoring = unfinished;
             record.save(layout)?;
+            if !had_revocations {
+                Access::forget(layout)?;
+            }
         }
         return Err(e.into());
     }
-    before.revoke_again(&agent, events).await?;
+    let mut revocations = before.revocations(&agent, events).await?;
+    // An admission webhook can reject changes until its pods run, which may need the other nodes.
+    let is_revoked = revocations.apply(&agent, events).await.is_ok();
     reset_others(layout, &mut record, first, &others).await?;
     record.restoring = None;
     record.save(layout)?;
-    up::resume(cluster, events).await
+    if is_revoked {
+        Access::forget(layout)?;
+        return up::resume(cluster, events).await;
+    }
+    let report = up::resume(cluster, events).await;
+    revocations.finish(&agent, events).await?;
+    Access::forget(layout)?;
+    report
 }
 
 /// Connects to every member except `first`, and fails unless they all respond. Nodes without an engine are left out.

@@ -38,6 +38,8 @@ fn a_restore_readmits_no_revoked_user_or_token() {
     let kube = Kube::new(&w, NAME);
     let run = |line: &str| kube.ok(&Vec::from_iter(line.split(' ')));
     run("create serviceaccount ci");
+    // A controller creates this account again as soon as the restore deletes it.
+    eventually("the default account exists", || kube.run(&["get", "serviceaccount", "default"]).code == 0);
     run("create rolebinding ci --clusterrole=view --serviceaccount=default:ci");
     run("create rolebinding ann --clusterrole=view --user=ann");
     run("create rolebinding bob --clusterrole=view --user=bob");
@@ -53,7 +55,7 @@ fn a_restore_readmits_no_revoked_user_or_token() {
     assert!(is_valid(&token));
     let backup = w.state.join("backup").display().to_string();
     w.ok(&["kubernetes", "backup", NAME, &backup]);
-    run("delete serviceaccount/ci rolebinding/ci rolebinding/bob");
+    run("delete serviceaccount/default serviceaccount/ci rolebinding/ci rolebinding/bob");
     run("delete secret -n kube-system bootstrap-token-abcdef");
 
     let restored = w.stead(&["kubernetes", "restore", NAME, &backup]);
