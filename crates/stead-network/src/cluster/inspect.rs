@@ -16,7 +16,7 @@ pub enum Drift {
     Bridge(String),
     /// An end of the veth pair is missing or down, or lacks an address or a route.
     Uplink(String),
-    /// One of Stead's tables on the host is missing or has different rules.
+    /// A table that Stead has created on the host is missing or has different rules.
     HostTable(String),
     /// The NAT table in the cluster's namespace is missing or has different rules.
     InnerTable,
