@@ -60,7 +60,7 @@ impl Revocations {
     /// Stops at the first change that fails, and keeps it for the next call.
     pub(super) async fn apply(&mut self, agent: &Client, events: &Events) -> Result<(), ClusterError> {
         while let Some(Revocation { verb, object, warning }) = self.0.front() {
-            remote::run(agent, &[&KUBECTL[..], verb, &["--filename=-"]].concat(), &object.to_string())
+            remote::run(agent, &[&KUBECTL[..], *verb, &["--filename=-"]].concat(), &object.to_string())
                 .await?;
             warning.iter().for_each(|warning| events.warning(warning.clone()));
             self.0.pop_front();
