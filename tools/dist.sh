@@ -108,12 +108,12 @@ stage_common() {
   put packaging/apparmor/stead "$prefix/share/stead/apparmor/stead"
   put packaging/apparmor/abstractions/base.d/stead "$prefix/share/stead/apparmor/abstractions/base.d/stead"
   put packaging/stead-node.1 "$prefix/share/man/man1/stead-node.1"
-  "${stead[@]}" man "$prefix/share/man/man1"
+  "${stead[@]}" tool man "$prefix/share/man/man1"
   chmod -R u=rwX,go=rX "$prefix/share/man"
   compress "$prefix"/share/man/man1/*.1
-  "${stead[@]}" completions bash | put_stdin "$prefix/share/bash-completion/completions/stead"
-  "${stead[@]}" completions fish | put_stdin "$prefix/share/fish/vendor_completions.d/stead.fish"
-  "${stead[@]}" completions zsh | put_stdin "$prefix/share/zsh/site-functions/_stead"
+  "${stead[@]}" tool completions bash | put_stdin "$prefix/share/bash-completion/completions/stead"
+  "${stead[@]}" tool completions fish | put_stdin "$prefix/share/fish/vendor_completions.d/stead.fish"
+  "${stead[@]}" tool completions zsh | put_stdin "$prefix/share/zsh/site-functions/_stead"
   install -D -m 644 -t "$prefix/share/doc/stead" README.md CHANGELOG.md
   install -D -m 644 -t "$prefix/share/licenses/stead" LICENSE-APACHE LICENSE-MIT
   tools/licences.sh "$architecture" >"$prefix/share/licenses/stead/THIRD-PARTY-LICENSES"

@@ -191,7 +191,7 @@ fn options_without_effect_cause_a_warning() {
     sandbox.file("m.json", "{}");
     sandbox.file("m.yaml", "image: nosuch\n");
     let machine = "machine run --spec m.yaml --dry-run";
-    let provision = "provision a --remote nosuch";
+    let provision = "fleet provision a --remote nosuch";
     for (command, options, warning) in [
         ("image build r.yaml --dry-run", "--unified", "--unified"),
         ("up r.yaml", "--unit", "the file"),

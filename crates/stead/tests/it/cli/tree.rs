@@ -92,7 +92,7 @@ fn a_typo_never_suggests_a_hidden_or_destructive_command() {
         }
     }
     assert_eq!(suggested, [""; 0], "set IS_DESTRUCTIVE for these");
-    for typo in ["dwon", "rest", "help dwon", "image rmm"] {
+    for typo in ["dwon", "node rest", "help dwon", "image rmm"] {
         assert_eq!(tips(typo), "", "{typo}");
     }
     for (typo, command) in
