@@ -7,7 +7,7 @@ use super::{
     preflight::Obstacle,
 };
 use crate::{
-    instance::temporary::LXD_MOVE_PREFIX,
+    instance::temporary::{COPY_PREFIX, LXD_MOVE_PREFIX},
     scriptlet::installed::{Installed, is_rejection},
 };
 use stead_model::text::excerpt;
@@ -23,6 +23,9 @@ const LEFTOVER_ERRORS: [&str; 3] = [
     "exists in database but not on storage",
     "already exists on migration target storage",
 ];
+
+/// The errors of directories, ZFS and LVM when a leftover has the name that a copy should get.
+const RENAME_ERRORS: [&str; 3] = ["file exists", "dataset already exists", "already exists in volume group"];
 
 /// The engines wrap an error of the receiving member in one of these (cmd/incusd/instance_post.go and migrate_instance.go,
 /// and their LXD equivalents).
@@ -46,8 +49,8 @@ fn is_refusal(cause: &str) -> bool {
 
 /// Returns whether an engine error is caused by a leftover from an earlier move.
 fn is_leftover_error(cause: &str) -> bool {
-    LEFTOVER_ERRORS.iter().any(|l| cause.contains(l))
-        || cause.contains(LXD_MOVE_PREFIX) && cause.ends_with("file exists")
+    let mentions = |fragments: &[&str]| fragments.iter().any(|fragment| cause.contains(fragment));
+    mentions(&LEFTOVER_ERRORS) || mentions(&[LXD_MOVE_PREFIX, COPY_PREFIX]) && mentions(&RENAME_ERRORS)
 }
 
 impl JournaledMover<'_> {

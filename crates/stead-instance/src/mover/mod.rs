@@ -27,8 +27,8 @@ mod unproven;
 pub use abandoned::Abandoned;
 pub use identity::saved_settings;
 pub use method::{MoveMethod, move_method};
-pub use restart::{PendingRestart, RestartOutcome};
-pub use types::{Begun, Caller, Ended, Event, Move, Outcome, Timeouts};
+pub use restart::RestartOutcome;
+pub use types::{Begun, Caller, Ended, Event, Move, Outcome, PendingRestart, Timeouts};
 
 use crate::{
     hold, power,

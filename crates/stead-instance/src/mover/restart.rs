@@ -1,35 +1,14 @@
 //! Records the instances that a move has left stopped, and starts them in this run or a later one.
 
-use super::{Begun, LXD_MOVE_PREFIX, Move, MoveError, MoveState, Mover, RetryReason, id, uuid_of};
+use super::{
+    Begun, LXD_MOVE_PREFIX, Move, MoveError, MoveState, Mover, PendingRestart, RetryReason, id, uuid_of,
+};
 use crate::{power, power::Power};
-use serde::{Deserialize, Serialize};
 use stead_incus::{Dialect, should_run::ShouldRun};
-use stead_model::engine_names::{InstanceId, MemberName};
+use stead_model::engine_names::InstanceId;
 
 /// Seconds for which a guest may still shut down after its stop has timed out.
 const LATE_STOP_S: u64 = 600;
-
-/// An instance that a move left stopped and that must be started again.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub struct PendingRestart {
-    pub instance: InstanceId,
-    /// The member on which the instance was running.
-    pub home: MemberName,
-    /// The power state to restore.
-    pub power: Power,
-    /// The instance's `volatile.uuid`. On LXD, the instance may still have a temporary name that contains this UUID.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub uuid: Option<String>,
-    /// The reason why the instance could not be started.
-    #[serde(rename = "why")]
-    pub reason: String,
-    /// The instance was still running when its shutdown timed out, and may stop later.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub shutting_down: bool,
-    /// Unix time.
-    pub at_s: u64,
-}
 
 /// The result of an attempt to resolve a pending restart.
 #[derive(Debug, PartialEq, Eq)]

@@ -1,7 +1,7 @@
 //! What a caller gives the mover, and what it gets back.
 
-use super::PendingRestart;
 use crate::power::Power;
+use serde::{Deserialize, Serialize};
 use std::{convert::Infallible, time::Duration};
 use stead_incus::{
     Error,
@@ -131,6 +131,28 @@ pub enum Outcome {
     Unfinished(String),
     /// The move never started, because the run was interrupted, the window closed, or a prerequisite move failed.
     Skipped,
+}
+
+/// An instance that a move left stopped and that must be started again.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct PendingRestart {
+    pub instance: InstanceId,
+    /// The member on which the instance was running.
+    pub home: MemberName,
+    /// The power state to restore.
+    pub power: Power,
+    /// The instance's `volatile.uuid`. On LXD, the instance may still have a temporary name that contains this UUID.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub uuid: Option<String>,
+    /// The reason why the instance could not be started.
+    #[serde(rename = "why")]
+    pub reason: String,
+    /// The instance was still running when its shutdown timed out, and may stop later.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub shutting_down: bool,
+    /// Unix time.
+    pub at_s: u64,
 }
 
 /// The end of a move.

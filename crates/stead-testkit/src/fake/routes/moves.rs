@@ -3,7 +3,7 @@
 use super::{ParsedRequest, Reply, begin, on_instance, refuse};
 use crate::fake::{
     Shared, config_of, devices_of,
-    model::{VolumeKind, World},
+    model::{Volume, VolumeKind, World},
     texts,
 };
 use serde_json::{Value, json};
@@ -98,6 +98,14 @@ pub(super) fn relocate(shared: &Arc<Shared>, request: &ParsedRequest, project: &
                 && world.projects[&new_project].instances.contains_key(&new_name)
             {
                 return Err(format!("Instance {new_name:?} already exists"));
+            }
+            let has_new_name = |v: &Volume| {
+                Some(&v.member) == location.as_ref() && (&v.project, &v.name) == (&project, &new_name)
+            };
+            if target.is_none()
+                && world.volumes.iter().any(|v| v.kind == VolumeKind::Hidden && has_new_name(v))
+            {
+                return Err(format!("Rename instance: rename {name} {new_name}: file exists"));
             }
             let left = world
                 .volumes
