@@ -129,10 +129,8 @@ async fn failed_move_leaves_its_instance_running_and_others_continue() {
     let (fake, dir) = (unbalanced_cluster(), tempfile::tempdir().unwrap());
     let client = fake.client();
     let first = planned(&client).await.moves[0].clone();
-    // Fail both the copy and the fallback move.
-    for operation in ["Creating", "Migrating"] {
-        fake.inject(Fault::Fail { operation: operation.into(), message: "no space left".into() }, 1);
-    }
+    // Fail both the copy of the running container and that of the stopped one.
+    fake.inject(Fault::Fail { operation: "Creating".into(), message: "no space left".into() }, 2);
     let [_, summary] = rebalance(&client, dir.path(), Limits::default(), |_| {}).await;
     assert!(
         matches!(&summary.moves[0], (m, Outcome::Failed(reason)) if *m == first && reason.contains("no space left")),

@@ -7,7 +7,7 @@ use std::{path::Path, time::Duration};
 use stead_fleet::rebalance::{Event, Limits, MoveMethod, Outcome, move_method};
 use stead_incus::{
     requests::instances::{NewInstance, StateAction},
-    types::{Config, Instance, InstancePut, Network, Snapshot, StoragePool},
+    types::{Config, Instance, Network, Snapshot, StoragePool},
 };
 use stead_placement::Policy;
 use stead_testkit::fake::{Fake, Fault, Usage};
@@ -80,6 +80,7 @@ fn copy_is_used_only_for_covered_instances() {
         let root = device(&format!("type=disk path=/ pool={root}"));
         let mut i = Instance {
             name: "c0".into(),
+            profiles: vec!["default".into()],
             expanded_devices: [("root".into(), root)].into(),
             ..Instance::default()
         };
@@ -89,14 +90,12 @@ fn copy_is_used_only_for_covered_instances() {
     assert_eq!(with("fast", |_| {}), MoveMethod::CopyAndRefresh);
     assert!(matches!(with("plain", |_| {}), MoveMethod::Stopped(reason) if reason.contains("freeze")));
     assert_eq!(with("far", |_| {}), MoveMethod::SharedStorage);
-    let losing: [fn(&mut Instance); 11] = [
+    let losing: [fn(&mut Instance); 9] = [
         |i| drop(i.expanded_config.insert("snapshots.schedule".into(), "@hourly".into())),
         |i| drop(i.expanded_config.insert("future.setting".into(), "1".into())),
         |i| drop(i.expanded_devices.get_mut("root").unwrap().insert("size".into(), "1GiB".into())),
         |i| i.snapshots = Some(vec![Snapshot::default()]),
         |i| i.kind = "virtual-machine".into(),
-        |i| i.name = "c".repeat(46),
-        |i| i.stateful = true,
         |i| i.snapshots = Some(vec![Snapshot { stateful: true, ..Snapshot::default() }]),
         |i| drop(i.expanded_config.insert("security.protection.delete".into(), "true".into())),
         |i| drop(i.expanded_devices.insert("eth0".into(), [("network".into(), "over".into())].into())),
@@ -247,12 +246,18 @@ async fn a_copy_that_has_run_is_kept_even_if_it_fails_to_start_again() {
     for action in [StateAction::Start, StateAction::Stop] {
         fake.client().set_instance_state("default", "c0", action, Duration::ZERO).await.unwrap();
     }
-    let written = |now: &Instance| InstancePut { description: "written".into(), ..now.writable() };
-    fake.client().change_instance("default", "c0", written).await.unwrap();
+    // The fake has no files. A snapshot is the only part of a copy that its original's identity does not replace.
+    fake.client().create_snapshot("default", "c0", "written", false).await.unwrap();
     fake.inject(Fault::Fail { operation: "Starting".into(), message: "no such device".into() }, 1);
     Box::pin(rebalanced(&fake, &drain("node1"), dir.path())).await;
     let now = c0(&fake).await;
-    assert_eq!((&*now.description, &*now.status), ("written", "Running"));
+    let snapshots = Vec::from_iter(now.snapshots.iter().flatten().map(|snapshot| snapshot.name.as_str()));
+    assert_eq!((snapshots, &*now.status), (vec!["written"], "Running"));
+    let requests = fake.requests();
+    assert!(
+        !requests.iter().any(|r| r.starts_with("POST /1.0/instances/stead-original-of-c0")),
+        "{requests:?}"
+    );
     assert_eq!(fake.names("default"), ["c0"]);
 }
 

@@ -21,6 +21,7 @@ use stead_fleet::{
     },
 };
 use stead_incus::Client;
+use stead_model::instance::UNPROTECTED_MOVE;
 use stead_placement::{Policy, snapshot::MemberName};
 use stead_testkit::{
     fake::{Fake, Fault},
@@ -142,6 +143,11 @@ async fn killed_at_any_moment_no_host_reboots_twice() {
     }
 }
 
+/// Returns a cluster whose instances move without a safety copy, which [`FailingShell`] could not make.
+fn cluster(instances: usize) -> Fake {
+    unbalanced_cluster(instances, |_, new| drop(new.config.insert(UNPROTECTED_MOVE.into(), "true".into())))
+}
+
 /// A shell on which every command fails, except that the kernel query reports a newer kernel on node3.
 struct FailingShell;
 
@@ -234,7 +240,7 @@ fn reboot() -> UpgradeOptions {
 
 #[tokio::test]
 async fn planning_waits_for_a_late_heartbeat() {
-    let fake = unbalanced_cluster(3, |_, _| {});
+    let fake = cluster(3);
     fake.set_online("node3", false);
     let heartbeat = |event| {
         if matches!(event, Event::Waiting(member, reason) if member.0 == "node3" && reason.contains("is late"))
@@ -247,7 +253,7 @@ async fn planning_waits_for_a_late_heartbeat() {
 
 #[tokio::test]
 async fn member_needed_for_quorum_is_not_taken_down() {
-    let fake = unbalanced_cluster(1, |_, _| {});
+    let fake = cluster(1);
     let ann = Operator::new(&fake);
     ann.hosts.silent.borrow_mut().insert("node3");
     let reason = "without node2, only 1 of 3 voters would be available, but the quorum is 2";
@@ -271,7 +277,7 @@ async fn member_needed_for_quorum_is_not_taken_down() {
 
 #[tokio::test]
 async fn member_that_does_not_return_aborts_the_upgrade() {
-    let fake = unbalanced_cluster(1, |_, _| {});
+    let fake = cluster(1);
     let ann = Operator::new(&fake);
     let stays_away = |event| {
         if matches!(event, Event::StepStarted(_, Step::Reboot)) {
@@ -290,7 +296,7 @@ async fn member_that_does_not_return_aborts_the_upgrade() {
 
 #[tokio::test]
 async fn failed_step_aborts_the_upgrade() {
-    let fake = unbalanced_cluster(1, |_, _| {});
+    let fake = cluster(1);
     let ann = Operator::new(&fake);
     let some = |text: &str| Some(text.to_owned());
     for (options, reason) in [
@@ -315,7 +321,7 @@ async fn failed_step_aborts_the_upgrade() {
 
 #[tokio::test]
 async fn a_member_that_was_restored_meanwhile_is_evacuated_again() {
-    let fake = unbalanced_cluster(1, |_, _| {});
+    let fake = cluster(1);
     let (ann, node1) = (Operator::new(&fake), MemberName::from("node1"));
     let options = UpgradeOptions { members: vec![node1.clone()], ..reboot() };
     let dies = |event| {
@@ -342,7 +348,7 @@ async fn a_member_that_was_restored_meanwhile_is_evacuated_again() {
 
 #[tokio::test]
 async fn a_cancelled_upgrade_finishes_its_turn_and_skips_its_pause() {
-    let fake = unbalanced_cluster(1, |_, _| {});
+    let fake = cluster(1);
     let ann = Operator::new(&fake);
     let log = ann.dir.path().join("hooks");
     let hook = |when: &str| Some(format!("echo {when} {{member}} >>{}", log.display()));
@@ -360,7 +366,7 @@ async fn a_cancelled_upgrade_finishes_its_turn_and_skips_its_pause() {
 
 #[tokio::test]
 async fn only_needed_and_windows_limit_the_upgrade() {
-    let fake = unbalanced_cluster(1, |_, _| {});
+    let fake = cluster(1);
     let mut ann = Operator::new(&fake);
     let options = UpgradeOptions { only_needed: true, ..reboot() };
     ann.windows = vec!["22:00-06:00".parse().unwrap()];
@@ -372,7 +378,7 @@ async fn only_needed_and_windows_limit_the_upgrade() {
 
 #[tokio::test]
 async fn previously_evacuated_member_stays_evacuated() {
-    let fake = unbalanced_cluster(1, |_, _| {});
+    let fake = cluster(1);
     let (ann, node1) = (Operator::new(&fake), MemberName::from("node1"));
     let evacuated = evacuation::evacuate(ann.request(), &node1, false, &noon, ann.stop.subscribe(), &drop);
     Box::pin(evacuated).await.unwrap();
@@ -399,7 +405,7 @@ impl Shell for UpgradingShell {
 
 #[tokio::test]
 async fn a_command_that_upgrades_the_engine_stops_the_upgrade_before_the_reboot() {
-    let fake = unbalanced_cluster(1, |_, _| {});
+    let fake = cluster(1);
     let (ann, shell) = (Operator::new(&fake), UpgradingShell(AtomicBool::new(false)));
     let (world, request) = (&ann.hosts, Request { shell: &shell, ..ann.request() });
     let context =
@@ -412,7 +418,7 @@ async fn a_command_that_upgrades_the_engine_stops_the_upgrade_before_the_reboot(
 
 #[tokio::test]
 async fn the_upgrade_ends_at_a_member_that_cannot_take_its_instances_back() {
-    let fake = unbalanced_cluster(1, |_, _| {});
+    let fake = cluster(1);
     let ann = Operator::new(&fake);
     let options = UpgradeOptions { members: vec!["node1".into()], ..reboot() };
     let breaks = |event| {
@@ -432,7 +438,7 @@ async fn the_upgrade_ends_at_a_member_that_cannot_take_its_instances_back() {
 
 #[tokio::test]
 async fn a_broken_member_without_instances_ends_the_upgrade_at_the_next_evacuation() {
-    let fake = unbalanced_cluster(1, |_, _| {});
+    let fake = cluster(1);
     let ann = Operator::new(&fake);
     let breaks = |event| {
         if matches!(event, Event::StepStarted(member, Step::Evacuate) if member.0 == "node1") {
@@ -443,4 +449,16 @@ async fn a_broken_member_without_instances_ends_the_upgrade_at_the_next_evacuati
     assert!(error.contains("cannot run instances after its upgrade: c0 did not start"), "{error}");
     assert_eq!(ann.hosts.booted(), ["node2", "node3"]);
     assert_eq!(placement_of(&fake, "c0"), ("node1".into(), "Running".into()));
+}
+
+#[tokio::test]
+async fn a_safety_copy_that_fails_stops_the_move() {
+    let fake =
+        unbalanced_cluster(1, |_, new| drop(new.config.insert("security.nesting".into(), "true".into())));
+    let ann = Operator::new(&fake);
+    let error = ann.fails(&UpgradeOptions { members: vec!["node1".into()], ..reboot() }, drop).await;
+    assert!(error.starts_with("node1: cannot evacuate"), "{error}");
+    assert_eq!(placement_of(&fake, "c0"), ("node1".into(), "Running".into()));
+    assert!(!fake.requests().iter().any(|request| request.starts_with("POST /1.0/instances/c0?")));
+    assert!(ann.hosts.booted().is_empty());
 }

@@ -118,7 +118,7 @@ async fn records_of_a_newer_release_are_refused_and_kept() {
 #[tokio::test]
 async fn stop_also_applies_to_an_instance_whose_move_fails() {
     let (fake, dir) = (with_settings(&[("security.nesting", "true")]), tempfile::tempdir().unwrap());
-    fake.inject(Fault::Fail { operation: "Migrating".into(), message: "no space left".into() }, 2);
+    fake.inject(Fault::Fail { operation: "Creating".into(), message: "no space left".into() }, 2);
     assert!(!on_node1(&fake, dir.path(), Command::Evacuate { stop: false }).await.unwrap().is_done);
     assert_eq!(placement_of(&fake, "c0"), ("node1".into(), "Running".into()));
     let report = on_node1(&fake, dir.path(), Command::Evacuate { stop: true }).await.unwrap();

@@ -35,6 +35,7 @@ use stead_incus::{
     },
     types::Config,
 };
+use stead_model::instance::UNPROTECTED_MOVE;
 use stead_placement::{
     Policy,
     snapshot::{InstanceId, MemberName},
@@ -101,14 +102,17 @@ pub async fn rebalanced(fake: &Fake, policy: &Policy, dir: &Path) -> (Summary, V
 #[tokio::test]
 async fn an_instance_on_lxd_keeps_its_cluster_group() {
     // The saved key is what a crash in the middle of an earlier move leaves behind.
-    for (key, fails) in [
-        ("volatile.cluster.group", false),
-        ("volatile.cluster.group", true),
-        ("user.stead.cluster-group", false),
+    for (key, fails, is_engines_move) in [
+        ("volatile.cluster.group", false, false),
+        ("volatile.cluster.group", false, true),
+        ("volatile.cluster.group", true, true),
+        ("user.stead.cluster-group", false, true),
     ] {
         let (fake, dir) = (Fake::cluster(Dialect::Lxd, 3).start(), tempfile::tempdir().unwrap());
-        let config =
-            Config::from([(key.into(), "default".into()), ("security.nesting".into(), "true".into())]);
+        let config = Config::from([
+            (key.into(), "default".into()),
+            (UNPROTECTED_MOVE.into(), is_engines_move.to_string()),
+        ]);
         let new = NewInstance { name: "c0".into(), config, ..NewInstance::default() };
         fake.put_instance("default", "node1", &new, true, Usage::default());
         if fails {
@@ -318,7 +322,8 @@ async fn member_with_a_leftover_volume_is_avoided() {
 #[tokio::test]
 async fn interrupted_lxd_move_restores_the_instance_name() {
     let (fake, dir) = (Fake::cluster(Dialect::Lxd, 3).start(), tempfile::tempdir().unwrap());
-    let config = Config::from([("volatile.uuid".into(), "5eed".into())]);
+    let config =
+        Config::from([("volatile.uuid".into(), "5eed".into()), (UNPROTECTED_MOVE.into(), "true".into())]);
     let new = NewInstance { name: "c0".into(), config, ..NewInstance::default() };
     fake.put_instance("default", "node1", &new, true, Usage::default());
     let first = planned_target(&fake).await;

@@ -7,7 +7,8 @@ use super::{
 };
 use std::fs;
 use stead_fleet::maintenance::evacuation::EvacuationError;
-use stead_incus::types::Config;
+use stead_incus::{requests::instances::NewInstance, types::Config};
+use stead_model::instance::UNPROTECTED_MOVE;
 use stead_testkit::fake::{Fake, Fault};
 
 fn stops(fake: &Fake) -> usize {
@@ -71,7 +72,9 @@ async fn nothing_is_stopped_for_a_member_that_the_scriptlet_rejects() {
 
 #[tokio::test]
 async fn a_rejected_move_is_not_repeated_until_the_scriptlet_changes() {
-    let (fake, dir) = (unbalanced_cluster(1, |_, _| {}), tempfile::tempdir().unwrap());
+    // A copy cannot replace the instance under such a scriptlet, and there is no shell for a safety copy.
+    let waive = |_, new: &mut NewInstance| drop(new.config.insert(UNPROTECTED_MOVE.into(), "true".into()));
+    let (fake, dir) = (unbalanced_cluster(1, waive), tempfile::tempdir().unwrap());
     install(&fake, "request.reason").await;
     reject(&fake, "POST /1.0/instances/c0?");
     rebalanced(&fake, &drain("node1"), dir.path()).await;

@@ -96,7 +96,7 @@ impl Twin<'_> {
             "init",
             &format!(
                 "--vm --empty --target node1 -s {pool} -d root,size=2MiB -d root,size.state=256MiB \
-                 -c limits.memory=64MiB -c security.secureboot=false -c migration.stateful={stateful} \
+                 -c limits.memory=64MiB -c security.secureboot=false -c migration.stateful={stateful} -c user.stead.unprotected-move={stateful} \
                  -c raw.qemu='{BIOS}'{settings}"
             ),
         );

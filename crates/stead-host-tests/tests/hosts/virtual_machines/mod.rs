@@ -94,6 +94,9 @@ fn check_moves(host: &Host, client: &str, qemu: &str, downtime: &str) {
     parts.run("a running VM keeps its memory, its disk and its address", || {
         node.run(&format!("{client} start vm"));
         let before = report();
+        let refusal = root.fails(1, "stead fleet evacuate node1 --cluster vms");
+        assert!(refusal.contains("user.stead.unprotected-move"), "{refusal}");
+        node.run(&format!("{client} config set vm user.stead.unprotected-move=true"));
         evacuate(downtime);
         assert_eq!((place("vm"), report()), ("node2,RUNNING".into(), before.clone()));
         restore();

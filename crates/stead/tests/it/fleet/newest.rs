@@ -81,6 +81,7 @@ fn move_methods(f: &Fleet) {
             f,
             &format!("launch stead-tiny {name} -s {root} -c cluster.evacuate=refresh-migrate --target node1"),
         );
+        run(f, &format!("config set {name} user.stead.unprotected-move=true"));
         if let Some(pool) = volume {
             run(f, &format!("storage volume create {pool} {name} --target node1"));
             run(

@@ -14,13 +14,23 @@ use std::{
     thread,
 };
 use stead_incus::Request;
+use stead_model::instance::UNPROTECTED_MOVE;
 use stead_testkit::binaries;
 
 #[test]
 fn incus_7_5_is_understood() {
     let recorded: BTreeMap<String, Value> =
         serde_json::from_str(include_str!("recorded/incus-7.5.json")).unwrap();
-    check_plan(|path| recorded.get(path).cloned());
+    check_plan(|path| recorded.get(path).cloned().map(with_unprotected_moves));
+}
+
+/// Lets the instances of a list use the engine's refresh migration between local pools.
+fn with_unprotected_moves(mut response: Value) -> Value {
+    let instances = response.as_array_mut().into_iter().flatten();
+    for config in instances.filter_map(|instance| instance.get_mut("expanded_config")) {
+        config[UNPROTECTED_MOVE] = "true".into();
+    }
+    response
 }
 
 /// Runs the same check against a live cluster.

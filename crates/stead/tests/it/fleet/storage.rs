@@ -156,6 +156,10 @@ fn instances_move_on_zfs_lvm_and_ceph_with_ovn() {
     }
     parts.run("evacuate and restore", || {
         f.wait_for_heartbeats();
+        // A copy cannot share an OVN port with its original, and these pools have no safety copies.
+        let refused = f.run_fleet(&["evacuate", "node1", "--dry-run"]);
+        assert!(refused.code == 1 && refused.stdout.contains("unprotected-move"), "{refused:?}");
+        f.incus("profile set default user.stead.unprotected-move=true");
         let plan = f.fleet_succeeds(&["evacuate", "node1", "--dry-run", "--json"]);
         let plan: serde_json::Value = serde_json::from_str(&plan).unwrap();
         let copies_nothing = super::moves(&plan).iter().filter(|m| m["size_mib"] == 0);

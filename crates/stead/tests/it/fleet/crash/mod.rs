@@ -8,6 +8,7 @@ mod advice;
 mod callers;
 mod command;
 mod detours;
+mod drivers;
 mod failover;
 mod guest;
 mod lab;
