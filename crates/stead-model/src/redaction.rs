@@ -13,7 +13,7 @@ const CUT: &str = "[…]";
 /// A shorter secret is replaced only where it is a whole word, and a shorter setting not at all.
 const MIN_KNOWN_BYTES: usize = 6;
 /// Shorter secrets are not searched for, because they would match ordinary words and numbers.
-pub const MIN_SECRET_BYTES: usize = 4;
+const MIN_SECRET_BYTES: usize = 4;
 /// The shortest run of base64 characters that is treated as a key.
 const MIN_BASE64_BYTES: usize = 40;
 /// A setting whose name ends in one of these has a secret value.
@@ -59,6 +59,11 @@ pub fn is_secret_variable(name: &str) -> bool {
     is_secret_name(&name)
         || (is_about_secret && !["file", "path", "dir", "name"].contains(&last))
         || (!start.is_empty() && ["pass", "pwd", "pw", "salt"].contains(&last))
+}
+
+/// Returns whether a parameter's value is a secret by its name, or contains one by its form, as a URL with a password does.
+pub fn is_secret_parameter(name: &str, value: &str) -> bool {
+    value.len() >= MIN_SECRET_BYTES && (is_secret_variable(name) || !suspicious(value).is_empty())
 }
 
 impl Redactor {

@@ -4,7 +4,7 @@ use crate::{Experiment, Scenario, history::History, report::Report};
 use serde::{Serialize, de::DeserializeOwned};
 use std::mem;
 use stead_model::{
-    redaction::{MIN_SECRET_BYTES, Redactor, is_secret_variable},
+    redaction::{Redactor, is_secret_parameter},
     text::Scalar,
 };
 use stead_operations::support;
@@ -63,9 +63,7 @@ fn redact_items<T: Serialize + DeserializeOwned>(redactor: &Redactor, items: &mu
 
 /// Returns a scenario's file in which the secret parameters are references again. A comment says how to set them.
 pub(super) fn scenario_file(mut scenario: Scenario) -> String {
-    let secrets = scenario
-        .parameters
-        .extract_if(.., |name, Scalar(value)| is_secret_variable(name) && value.len() >= MIN_SECRET_BYTES);
+    let secrets = scenario.parameters.extract_if(.., |name, Scalar(value)| is_secret_parameter(name, value));
     let mut secrets = Vec::from_iter(secrets);
     secrets.sort_by_key(|(_, Scalar(value))| std::cmp::Reverse(value.len()));
     let (mut comment, mut text) = (String::new(), scenario.to_yaml());
@@ -94,6 +92,12 @@ mod tests {
         redact_history(&of(&experiment(SCENARIO)), &mut history);
         assert!(!history.to_lines().contains("marker"));
         assert_ne!(history.operations[0].value, history.operations[1].value);
+    }
+
+    #[test]
+    fn the_smallest_scenario_has_no_url_with_a_password() {
+        let text = scenario_file(experiment("parameters: {url: 'db://app:marker@db'}").scenario);
+        assert!(!text.contains("marker") && text.contains("--set url=VALUE"), "{text}");
     }
 
     #[test]

@@ -14,6 +14,7 @@ use stead_model::{
     compose::{Purpose, is_compose_file},
     faults::Time,
     parameters::{Assignment, Parameters},
+    redaction::is_secret_parameter,
 };
 use stead_scenario::{Experiment, Scenario, file::Workload};
 
@@ -70,6 +71,9 @@ impl TestFile {
         self.refuse_unused(&parameters)?;
         // The scenario's own references are replaced, so a copy of it needs only the values for its cluster.
         scenario.parameters = parameters.used();
+        // The session must also know the secrets among the others, to redact them.
+        let own = self.parameters.used().into_iter();
+        scenario.parameters.extend(own.filter(|(name, value)| is_secret_parameter(name, &value.0)));
         let experiment =
             Experiment::new(scenario, request, directory).map_err(|error| self.invalid(error))?;
         for key in experiment.ignored_keys().into_iter().filter(|_| !is_compose) {
