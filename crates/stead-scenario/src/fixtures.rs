@@ -20,7 +20,7 @@ pub fn try_experiment(text: &str) -> Result<Experiment, KeyError> {
     on_cluster(text, CLUSTER)
 }
 
-fn on_cluster(text: &str, cluster: &str) -> Result<Experiment, KeyError> {
+pub fn on_cluster(text: &str, cluster: &str) -> Result<Experiment, KeyError> {
     let required = ["cluster: c.yaml", "workload: [{tcp: 'node1:1'}]", "checks: {recovers_within: 5s}"];
     let is_missing = |line: &&str| !text.lines().any(|own| own.split(':').next() == line.split(':').next());
     let text = Vec::from_iter(required.into_iter().filter(is_missing).chain([text])).join("\n");

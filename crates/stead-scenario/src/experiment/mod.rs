@@ -192,8 +192,17 @@ fn memory_of(node: &ResolvedNode, total: Bytes, auto: Backend) -> Bytes {
 
 #[cfg(test)]
 mod tests {
-    use crate::fixtures::{experiment, names};
+    use crate::fixtures::{experiment, names, on_cluster};
     use stead_model::cluster::Targets;
+
+    #[test]
+    fn the_default_disks_of_an_engine_can_keep_a_set_up() {
+        let accepts = |keys: &str| {
+            on_cluster("setup: [{run: x}]", &format!("{{name: c, image: i, nodes: 1, {keys}}}")).is_ok()
+        };
+        assert!(accepts("engine: incus"));
+        assert!(!accepts("engine: incus, machine: {disks: []}") && !accepts("engine: none"));
+    }
 
     #[test]
     fn targets_are_replaced_and_clients_see_both_sides() {

@@ -115,9 +115,17 @@ fn check_command(experiment: &Experiment, key: &str, Command { run, node }: &Com
 
 fn check_setup(experiment: &Experiment) -> Checked {
     let spec = &experiment.cluster.spec;
-    let has_disks = spec.resolve().iter().any(|node| !node.disks.is_empty());
+    let has_disks = spec.resolve().iter().any(|node| {
+        let has_default = experiment.has_engine() && node.is_member && spec.machine_of(node).disks.is_none();
+        has_default || !node.disks.is_empty()
+    });
     let is_kept = experiment.scenario.setup.is_empty() || spec.machine.remote.is_some() || has_disks;
-    require(is_kept, "setup", "its result is kept in a snapshot of the disks; give the nodes a data disk")
+    require(
+        is_kept,
+        "setup",
+        "its result is kept in a snapshot of the disks; give the nodes a data disk, or set `engine` in the cluster file \
+         if the image has one",
+    )
 }
 
 fn check_workloads(experiment: &Experiment) -> Checked {
