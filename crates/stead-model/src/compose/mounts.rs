@@ -79,8 +79,13 @@ fn long_form(entry: &Entry<'_>) -> Result<Mount> {
     let target = entry.require("target")?.text()?;
     let read_only = entry.read("read_only", Entry::flag)?.unwrap_or(false);
     for options in ["bind", "volume"].into_iter().filter_map(|name| entry.get(name)) {
-        // A missing source always becomes an empty directory.
-        options.get("create_host_path");
+        if let Some(creates) = options.get("create_host_path")
+            && !creates.flag()?
+            && let MountSource::Host(path) = &source
+            && entry.reader.host.kind(Path::new(&with_home(entry, path))) == PathKind::Missing
+        {
+            creates.only_in_tests(&format!("{path} does not exist"));
+        }
         if let Some(subpath) = options.get("subpath") {
             subpath.only_in_tests("`subpath` is not supported; use a separate volume");
         }
@@ -110,6 +115,14 @@ fn granted_file(
     Ok(Mount { target, source: kind(source), read_only: true })
 }
 
+/// Replaces a leading `~`.
+fn with_home(entry: &Entry<'_>, path: &str) -> String {
+    match path.strip_prefix('~').zip(entry.reader.host.variable("HOME")) {
+        Some((rest, home)) => format!("{home}{rest}"),
+        None => path.to_owned(),
+    }
+}
+
 /// Checks a mount against the host. Returns `None`, with a warning, if it is left out.
 fn resolve(entry: &Entry<'_>, mut mount: Mount) -> Result<Option<Mount>> {
     // Docker resolves a relative target against the root.
@@ -125,9 +138,7 @@ fn resolve(entry: &Entry<'_>, mut mount: Mount) -> Result<Option<Mount>> {
     if let MountSource::Host(source) | MountSource::Config(source) | MountSource::Secret(source) =
         &mut mount.source
     {
-        if let Some((rest, home)) = source.strip_prefix('~').zip(entry.reader.host.variable("HOME")) {
-            *source = format!("{home}{rest}");
-        }
+        *source = with_home(entry, source);
         let path = Path::new(source);
         let is_of_host = path == Path::new("/") || HOST_DIRECTORIES.iter().any(|top| path.starts_with(top));
         let kind = if is_of_host { PathKind::Special } else { entry.reader.host.kind(path) };

@@ -206,6 +206,19 @@ fn only_up_writes_to_the_files_of_the_host() {
 }
 
 #[test]
+fn up_creates_no_directory_that_the_file_forbids() {
+    let yaml = |source: &str, creates: bool| {
+        let mount =
+            format!("{{type: bind, source: {source}, target: /a, bind: {{create_host_path: {creates}}}}}");
+        format!("services: {{a: {{image: a, volumes: [{mount}]}}}}")
+    };
+    assert!(convert(&yaml("./new", false)).unwrap_err().contains("./new does not exist"));
+    convert(&yaml("./new", true)).unwrap();
+    convert(&yaml("./db.conf", false)).unwrap();
+    convert_for(Purpose::Test, &yaml("./new", false)).unwrap();
+}
+
+#[test]
 fn variables_are_replaced_as_the_specification_says() {
     for (text, expected) in [
         ("$SET-${SET}$NONE.", "1-1."),
