@@ -31,6 +31,8 @@ impl NodeRevision {
     pub const NEW_KEYS: Self = Self(8);
     /// Adds `watch`, `container`, `ready: exit`, triggers, graceful restarts and the faults of files.
     pub const TRIGGERS: Self = Self(9);
+    /// Adds `container.secrets`, and a volume's `sharing`.
+    pub const SHARED_VOLUMES: Self = Self(10);
     /// The revision of this build.
     pub const CURRENT: Self = Self(10);
 
@@ -90,6 +92,13 @@ impl NodeRevision {
             (Self::TRIGGERS, "watching system calls or assertions", !spec.watch.is_empty()),
             (Self::TRIGGERS, "`container`", spec.container.is_some()),
             (
+                Self::SHARED_VOLUMES,
+                "`container.secrets` and a volume's `sharing`",
+                spec.container.as_ref().is_some_and(|container| {
+                    !container.secrets.is_empty() || container.volumes.iter().any(|it| it.sharing.is_some())
+                }),
+            ),
+            (
                 Self::TRIGGERS,
                 "`ready: exit`",
                 services().any(|service| service.ready == Some(Readiness::Exit)),
@@ -132,6 +141,15 @@ mod tests {
         assert_eq!(of(&format!("{second}{}", NodeRevision::MARKER)), NodeRevision::CURRENT);
         assert_eq!(of(&format!("{second}stead-node-revision=..stead-node-revision=41\n")), NodeRevision(41));
         assert_eq!(of("#!/bin/sh"), NodeRevision::CURRENT);
+    }
+
+    #[test]
+    fn a_shared_volume_needs_a_newer_node_than_a_container() {
+        let mut spec = NodeSpec::from_json("spec", r#"{"schema":1,"cluster":"c","name":"n"}"#).unwrap();
+        let volumes = r#"{"volumes":[{"target":"/a","source":"/b","sharing":"bind"}]}"#;
+        spec.container = Some(serde_json::from_str(volumes).unwrap());
+        assert!(NodeRevision::TRIGGERS.missing_feature(&spec).is_some());
+        assert_eq!(NodeRevision::CURRENT.missing_feature(&spec), None);
     }
 
     #[test]
