@@ -134,12 +134,12 @@ impl Run for Create {
             // Check again under the lock, because another command may have created the cluster meanwhile.
             refuse_changes()?;
             let is_unnamed = self.name.is_none() && stead_cluster::up::is_new(&locked)?;
-            let Some(mut report) = up::apply(app, &locked, request).await? else {
-                return Ok(up::INTERRUPTED);
-            };
-            if is_unnamed {
+            let applied = up::apply(app, &locked, request).await;
+            // A failure may leave the cluster, which is then no longer new to a rerun.
+            if is_unnamed && !stead_cluster::up::is_new(&locked)? {
                 default_cluster::mark_unnamed(&app.host, cluster)?;
             }
+            let Some(mut report) = applied? else { return Ok(up::INTERRUPTED) };
             if !self.launch.is_empty() {
                 launch_instances(app, cluster, &image, &self.launch).await?;
                 report.seconds = began.elapsed().as_secs_f64();

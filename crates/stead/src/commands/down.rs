@@ -59,7 +59,7 @@ impl Run for Down {
             None if self.all => return self.all(app),
             None if self.if_exists && app.host.all_clusters()?.is_empty() => return Ok(Exit::SUCCESS),
             None if self.keep_disks || self.dry_run => default_cluster::only(&app.host)?,
-            None => default_cluster::to_delete(app)?,
+            None => default_cluster::to_delete(app, self.volumes)?,
         };
         let began = Instant::now();
         let mode = match (self.keep_disks, self.until_boot) {

@@ -37,14 +37,15 @@ pub fn is_unnamed(host: &Host, cluster: &ClusterName) -> bool {
 }
 
 /// Returns the only cluster, if there is evidence that the user means it.
-pub fn to_delete(app: &App) -> Result<ClusterName> {
+pub fn to_delete(app: &App, with_volumes: bool) -> Result<ClusterName> {
     let name = only(&app.host)?;
     if is_unnamed(&app.host, &name) || has_file_here(app, &name) {
         return Ok(name);
     }
+    let (data, option) = if with_volumes { ("disks and volumes", " --volumes") } else { ("disks", "") };
     let terminals = app.context.terminals;
     if terminals.stdin && terminals.stderr {
-        app.output.print_err(format_args!("Delete cluster {name} and its disks? [y/N]"));
+        app.output.print_err(format_args!("Delete cluster {name} and its {data}? [y/N]"));
         let mut answer = String::new();
         let _ = io::stdin().read_line(&mut answer);
         if ["y", "yes"].contains(&answer.trim().to_lowercase().as_str()) {
@@ -53,7 +54,7 @@ pub fn to_delete(app: &App) -> Result<ClusterName> {
     }
     Err(Error::bad_input_hint(
         format!("cluster {name} was not deleted, because the command does not name it"),
-        format!("`stead down {name}` deletes the cluster and its disks"),
+        format!("`stead down {name}{option}` deletes the cluster and its {data}"),
     ))
 }
 
