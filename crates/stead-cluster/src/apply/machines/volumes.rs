@@ -61,7 +61,14 @@ pub(super) fn prepare(machine: &NodeMachine, spec: &NodeSpec) -> Result<(), Clus
             Sharing::External => stored.disown(&machine.cluster)?,
         }
     }
-    match last_spec(&machine.spec_dir).filter(|_| spec.unmoved_volumes().is_empty()) {
+    let unmoved = spec.unmoved_volumes();
+    if !unmoved.is_empty() {
+        // The service is about to change the files on its disk, so an earlier copy of them becomes outdated.
+        return (0..unmoved.len())
+            .flat_map(|index| progress_files(machine, index))
+            .try_for_each(|file| unmark(&file));
+    }
+    match last_spec(&machine.spec_dir) {
         Some(last) => move_out(machine, spec, &last.unmoved_volumes()),
         None => Ok(()),
     }
@@ -102,9 +109,7 @@ fn move_out(machine: &NodeMachine, spec: &NodeSpec, copies: &[&Volume]) -> Resul
             (path, Sharing::Named | Sharing::External) => path.join(Sharing::DATA),
         });
         let stays_on_disk = new.is_some() && destination.is_none();
-        // These files record the progress of an interrupted or refused start.
-        let [is_copying, is_saved] =
-            ["copying", "saved"].map(|step| machine.dir.join(format!("volume-{index}.{step}")));
+        let [is_copying, is_saved] = progress_files(machine, index);
         if stays_on_disk || !copy.exists() || is_empty(&copy) || is_saved.exists() {
             continue;
         }
@@ -112,19 +117,18 @@ fn move_out(machine: &NodeMachine, spec: &NodeSpec, copies: &[&Volume]) -> Resul
             Some(path) if is_copying.exists() || (is_empty(&path) && copy.is_dir()) => {
                 mark(&is_copying)?;
                 copy_durably(&copy, &path)?;
+                // A rerun must not overwrite what the user or another service has changed since.
+                mark(&is_saved)?;
             }
             Some(path) if are_equal(&copy, &path) => {}
             destination => {
                 let saved = save(machine, &copy)?;
                 mark(&is_saved)?;
-                conflicts.extend(destination.map(|path| {
-                    format!(
-                        "{} differs from {}, and was saved as {}",
-                        old.target,
-                        path.display(),
-                        saved.display()
-                    )
-                }));
+                let problem = match destination {
+                    Some(path) => format!("differs from {}", path.display()),
+                    None => "is no longer a volume".to_owned(),
+                };
+                conflicts.push(format!("{} {problem}, and was saved as {}", old.target, saved.display()));
             }
         }
     }
@@ -148,6 +152,16 @@ fn save(machine: &NodeMachine, copy: &Path) -> Result<PathBuf, ClusterError> {
     volume.reserve(&machine.cluster)?;
     copy_durably(copy, &volume.data())?;
     Ok(volume.data())
+}
+
+/// Returns the files that record how far an interrupted or refused start has moved a volume.
+fn progress_files(machine: &NodeMachine, index: usize) -> [PathBuf; 2] {
+    ["copying", "saved"].map(|step| machine.dir.join(format!("volume-{index}.{step}")))
+}
+
+fn unmark(file: &Path) -> Result<(), ClusterError> {
+    let removed = fs::remove_file(file).and_then(|()| file.parent().map_or(Ok(()), stead_files::sync_dir));
+    stead_os::ignore_missing(removed).map_err(ClusterError::file("remove", file))
 }
 
 fn mark(file: &Path) -> Result<(), ClusterError> {

@@ -56,6 +56,9 @@ fn volumes_and_bind_mounts_outlive_down() {
         let down = |at: &Path| decode_output(w.command(&["down"]).current_dir(at).output().unwrap());
         let refused = down(&w.state);
         assert!(refused.code == 2 && refused.stderr.contains("`stead down kept`"), "{refused:?}");
+        let refused =
+            decode_output(w.command(&["down", "--volumes"]).current_dir(&w.state).output().unwrap());
+        assert!(refused.code == 2 && refused.stderr.contains("its disks and volumes"), "{refused:?}");
         assert_eq!(cat("db", "/data/starts"), "x");
         let done = down(directory.path());
         assert!(done.code == 0 && done.stderr.contains("keeping the volumes kept_data"), "{done:?}");
@@ -78,7 +81,7 @@ fn volumes_and_bind_mounts_outlive_down() {
     w.assert_nothing_left("kept");
 }
 
-/// The cluster that release 0.4.0 made of a service with a named volume and two bind mounts.
+/// The cluster that release 0.4.0 made of a service with two named volumes and two bind mounts.
 const EARLIER: &str = r#"
 name: moved
 image: IMAGE
@@ -89,7 +92,7 @@ nodes: [{name: db, role: db, addresses: [10.88.0.2]}]
 mounts: [{source: ./source, target: /.stead-host/2, read_only: true, nodes: [db]}]
 roles:
   db:
-    container: {volumes: [{target: /data}, {target: /uploads}, {target: /source, source: /.stead-host/2}]}
+    container: {volumes: [{target: /data}, {target: /uploads}, {target: /source, source: /.stead-host/2}, {target: /dropped}]}
     services:
       - {name: app, command: [/proc/1/exe, as, "", /, --, /app, serve], environment: {SYNC: "1"}, ready: {tcp_port: 7000}}
 "#;
@@ -107,7 +110,7 @@ fn volumes_of_an_earlier_release_move_off_the_nodes_disk() {
     let earlier = directory.path().join("earlier.yaml");
     fs::write(&earlier, EARLIER.replace("IMAGE", image)).unwrap();
     up(&w, earlier.to_str().unwrap());
-    for path in ["/uploads/new", "/source/new"] {
+    for path in ["/uploads/new", "/source/new", "/dropped/new"] {
         w.exec("moved", "db", &["/app", "write", path]);
     }
 
@@ -119,12 +122,22 @@ fn volumes_of_an_earlier_release_move_off_the_nodes_disk() {
     refused(&["up", &compose], "kept the volumes of db on its disk");
     fs::write(&compose, format!("name: moved\nservices: {{db: {service}}}")).unwrap();
     refused(&["up", &compose], "/source differs from");
+
+    // The node starts with its earlier settings, and so writes to its disk again.
+    w.ok(&["node", "start", "moved", "db"]);
+    w.exec("moved", "db", &["/app", "write", "/dropped/later"]);
+    fs::remove_dir_all(w.state.join("volumes/moved_data/data")).unwrap();
+    refused(&["up", &compose], "/dropped is no longer a volume");
+
+    // The rerun keeps a change to a volume that has already moved.
+    fs::write(w.state.join("volumes/moved_data/data/starts"), "edited-").unwrap();
     up(&w, &compose);
-    assert_eq!(w.exec("moved", "db", &["/app", "cat", "/data/starts"]), "xx");
+    assert_eq!(w.exec("moved", "db", &["/app", "cat", "/data/starts"]), "edited-x");
 
     w.ok(&["down", "moved"]);
     let volumes = w.state.join("volumes");
-    assert!(volumes.join("moved_data/data/starts").exists());
+    assert!(volumes.join("moved_data/data/seed").exists());
+    assert!(volumes.join("moved_db.earlier-4/data/later").exists());
     assert!(volumes.join("moved_db.earlier-1/data/new").exists());
     assert!(directory.path().join("uploads/new").exists() && !directory.path().join("source/new").exists());
 }
