@@ -1,12 +1,10 @@
 //! The error type for cluster operations, with its exit code classification and hints.
 
-mod erase;
 mod fault;
 mod request;
 mod runtime;
 mod unhealthy;
 
-pub use erase::WouldErase;
 pub use fault::FaultProblem;
 pub use request::{FileProblem, ManifestProblem, MemoryProblem, NodeProblem, RequestError, SnapshotProblem};
 pub use runtime::{ClientConfigError, NotUp, RebootError};
@@ -170,8 +168,9 @@ pub enum ClusterError {
     /// Removing a member would lose data. The reason names the node.
     #[error("{reason}")]
     HoldsData { cluster: ClusterName, node: NodeName, reason: String, is_running: bool },
-    #[error(transparent)]
-    WouldErase(Box<WouldErase>),
+    /// `list` has one line for each node.
+    #[error("refusing to erase data of cluster {cluster}:{list}")]
+    WouldErase { cluster: ClusterName, list: String, hint: String },
     /// A command on a node failed.
     #[error("node {node}: {reason}")]
     Program {
@@ -238,8 +237,7 @@ from_boxed!(
     Fault(FaultProblem),
     Reboot(RebootError),
     Unhealthy(Unhealthy),
-    Serve(ServeError),
-    WouldErase(WouldErase)
+    Serve(ServeError)
 );
 
 impl From<StateError> for ClusterError {
@@ -263,7 +261,7 @@ impl ClusterError {
     pub(crate) fn is_refused_removal(&self) -> bool {
         match self {
             Self::Several(errors) => errors.iter().all(Self::is_refused_removal),
-            _ => matches!(self, Self::HoldsData { .. } | Self::WouldErase(_)),
+            _ => matches!(self, Self::HoldsData { .. } | Self::WouldErase { .. }),
         }
     }
 
@@ -366,7 +364,7 @@ impl Failure for ClusterError {
             Self::Reboot(source) => source.hint(),
             Self::Unhealthy(source) => source.hint(),
             Self::Serve(source) => source.hint(),
-            Self::WouldErase(source) => Some(source.hint()),
+            Self::WouldErase { hint, .. } => Some(hint.clone()),
             Self::Several(errors) => errors.iter().find_map(Failure::hint),
             _ => None,
         }

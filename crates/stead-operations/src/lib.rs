@@ -7,6 +7,7 @@ pub mod fleet;
 pub mod lab;
 pub mod launch;
 pub mod ready;
+mod rotate;
 pub mod snapshot;
 pub mod status;
 pub mod support;

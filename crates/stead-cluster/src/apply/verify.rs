@@ -3,7 +3,7 @@
 use super::placement;
 use crate::{
     ClusterError, Plan,
-    error::{RequestError, WouldErase},
+    error::RequestError,
     plan::{check, check::Flaw, desired::Desired, erasure, observed::Observed, supported_changes},
 };
 use stead_machine::NodeMachine;
@@ -39,7 +39,7 @@ pub(crate) async fn verified(
     if desired.power.is_none() {
         let erasures = erasure::unnamed(&plan, observed, &desired.unlisted, &desired.consent);
         if !erasures.is_empty() {
-            return Err(WouldErase { cluster: plan.cluster, engine: plan.engine, erasures }.into());
+            return Err(super::erase_refusal::refuse(&plan, &erasures));
         }
     }
     check::check(&plan, desired, observed).map_err(|flaw| invalid(&plan, flaw))?;

@@ -16,7 +16,8 @@ use stead_model::{
 
 pub use crate::{
     cluster::{UpReport, UpRequest},
-    plan::erasure::{Consent, Origin},
+    plan::erasure::Consent,
+    state::record::Origin,
 };
 
 /// How many times [`roll_back`] is retried, so that it also removes machines that were still starting.

@@ -1,19 +1,9 @@
 //! Finds the nodes whose data a plan of `up` would erase although the user has not asked for that.
 
 use super::{Action, Deletion, Plan, observed::Observed, state_disk};
+use crate::state::record::Origin;
 use std::{collections::BTreeSet, fmt};
 use stead_model::{NodeName, agent::EngineState};
-
-/// Where the list of nodes in a request comes from.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub enum Origin {
-    /// The settings that the cluster last had.
-    #[default]
-    Record,
-    File,
-    /// `stead cluster scale`, whose count names the nodes that it removes.
-    Scale,
-}
 
 /// What the user's command says about the nodes. The default permits no erasure.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]

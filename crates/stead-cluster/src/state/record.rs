@@ -2,7 +2,7 @@
 
 mod default_disks;
 
-use crate::{ClusterError, Layout, error::RequestError, plan::erasure::Origin};
+use crate::{ClusterError, Layout, error::RequestError};
 use serde::{Deserialize, Serialize};
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -15,6 +15,17 @@ use stead_model::{
     cluster::Nodes,
     format::{Format, Stored},
 };
+
+/// Where the list of nodes in a request comes from.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub enum Origin {
+    /// The settings that the cluster last had.
+    #[default]
+    Record,
+    File,
+    /// `stead cluster scale`, whose count names the nodes that it removes.
+    Scale,
+}
 
 /// A cluster's record, stored as `cluster.json` before anything else is created.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]

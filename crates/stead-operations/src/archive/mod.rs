@@ -14,7 +14,7 @@ mod scan;
 
 pub use contents::resolve_shared_paths;
 
-use crate::snapshot::{Keys, rotate};
+use crate::rotate::{self, Keys};
 use contents::{COPY_TIMEOUT, FILES, command};
 use files::Files;
 use std::{

@@ -20,11 +20,10 @@ mod copy;
 mod leases;
 mod memory;
 mod restore;
-pub(crate) mod rotate;
 
+pub use crate::rotate::{Keys, is_rotating, rotate_keys};
 pub use capture::{Captured, Contents, capture};
 pub use restore::{Action, Existing, Restoration, rename};
-pub use rotate::{Keys, is_rotating, rotate_keys};
 pub use stead_model::names::SnapshotName;
 
 use serde::{Deserialize, Serialize};

@@ -1,10 +1,10 @@
 //! Creates a cluster from a snapshot, or resets one to it.
 
-use super::{
-    DESCRIPTION, Snapshot, SnapshotName, added_files, checks, copy, leases, memory, refuse, rotate,
-    rotate::Keys,
+use super::{DESCRIPTION, Snapshot, SnapshotName, added_files, checks, copy, leases, memory, refuse};
+use crate::{
+    archive::contents,
+    rotate::{self, Keys},
 };
-use crate::archive::contents;
 use rustix::fs::RenameFlags;
 use serde::Serialize;
 use std::{

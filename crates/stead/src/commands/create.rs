@@ -96,7 +96,7 @@ impl Run for Create {
             app.join_session()?;
             return app.block_on(async {
                 let locked = restore::lock(app, cluster).await?;
-                let keys = restore::keys(self.rotate_keys, self.keep_keys);
+                let keys = stead_operations::snapshot::Keys::select(self.rotate_keys, self.keep_keys);
                 match restore::start(app, snapshot, &locked, Existing::Keep, keys).await? {
                     Some(report) => self.finish(app, &report, locked.record()?.engine).await,
                     None => Ok(up::INTERRUPTED),

@@ -1,6 +1,6 @@
 //! `stead up`, and the code that it shares with `stead create` and `stead cluster scale`.
 
-use super::{image::missing, preflight, snapshot::restore, status};
+use super::{image::missing, preflight, status};
 use crate::{
     cli::{App, Exit, Run},
     compose_file::ComposeFile,
@@ -105,7 +105,7 @@ impl Run for Up {
             let file = app.context.absolute(file);
             file.metadata().input_context(shown)?;
             app.join_session()?;
-            let keys = restore::keys(false, self.keep_keys);
+            let keys = snapshot::Keys::select(false, self.keep_keys);
             let (cluster, warning) =
                 app.block_on(async { Ok(archive::unpack(&app.host, &file, keys).await?) })?;
             warning.iter().for_each(|warning| app.output.print_err(format_args!("warning: {warning}")));

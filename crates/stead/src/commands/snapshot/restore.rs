@@ -62,18 +62,9 @@ impl Run for Restore {
     }
 }
 
-/// Returns the keys that `--rotate-keys` and `--keep-keys` select.
-pub fn keys(rotate: bool, keep: bool) -> Keys {
-    match (rotate, keep) {
-        (true, _) => Keys::Own,
-        (_, true) => Keys::Shared,
-        _ => Keys::Default,
-    }
-}
-
 impl Restore {
     fn keys(&self) -> Keys {
-        keys(self.rotate_keys, self.keep_keys)
+        Keys::select(self.rotate_keys, self.keep_keys)
     }
 
     async fn print_plan(&self, app: &App) -> Result<Exit> {

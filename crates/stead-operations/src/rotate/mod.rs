@@ -29,6 +29,17 @@ pub enum Keys {
     Own,
 }
 
+impl Keys {
+    /// Returns the keys that `--rotate-keys` and `--keep-keys` select.
+    pub fn select(rotate: bool, keep: bool) -> Self {
+        match (rotate, keep) {
+            (true, _) => Self::Own,
+            (_, true) => Self::Shared,
+            _ => Self::Default,
+        }
+    }
+}
+
 /// Returns the warning for a copy that keeps its keys.
 pub(crate) fn sharing_warning(record: &Record, reason: &str) -> String {
     format!(
