@@ -4,12 +4,9 @@
 //! Unknown keys are reported but otherwise ignored, because other releases of the driver had other keys. An invalid
 //! value for a known key is an error.
 
-use crate::policy::Allowed;
+use crate::{disks::Mappers, policy::Allowed};
 use serde_json::{Map, Value};
-use std::{
-    collections::BTreeMap,
-    path::{Path, PathBuf},
-};
+use std::path::{Path, PathBuf};
 use stead_model::{Failure, FailureKind};
 
 const MAX_BYTES: usize = 1 << 20;
@@ -36,9 +33,6 @@ pub struct Lxdrc {
     pub mappers: Mappers,
     pub allow: Allowed,
 }
-
-/// The executables that map further image formats, by the format's name in lower case.
-pub type Mappers = BTreeMap<String, PathBuf>;
 
 /// The console settings under `:vnc:`.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -3,16 +3,24 @@
 //! The guest has no block device, so it cannot grow a partition or a filesystem itself. If the driver cannot do so either, the
 //! disk is refused.
 
-use super::{
-    plan::PlanError,
-    probe::{Filesystem, Partition},
-};
-use crate::document::Disk;
+use super::probe::{Filesystem, Partition};
+use crate::{document::Disk, ids::DiskId};
 
 /// The alignment of a partition's end. Less free space than this is not worth growing into.
 const MIB: u64 = 1 << 20;
 /// The space that the backup of a GPT takes at the end of a disk.
 const GPT_BACKUP_BYTES: u64 = 33 * 512;
+
+/// A disk has new space that the guest would not get.
+#[derive(Debug, thiserror::Error)]
+#[error(
+    "cannot give the new space of disk {disk} to the guest because {reason}: grow its filesystem by hand while the VM \
+     is powered off, or detach the disk"
+)]
+pub struct CannotGrow {
+    pub disk: DiskId,
+    pub reason: String,
+}
 
 /// Returns true if the driver can grow this type of filesystem.
 pub(super) fn is_growable(kind: &str) -> bool {
@@ -40,7 +48,7 @@ pub(super) fn last_partition(
     disk: &Disk,
     partitions: &[Partition],
     size_bytes: u64,
-) -> Result<Option<Growth>, PlanError> {
+) -> Result<Option<Growth>, CannotGrow> {
     let last = partitions.iter().max_by_key(|partition| partition.offset_bytes);
     let Some(last) = last.filter(|_| disk.grow && !disk.readonly) else { return Ok(None) };
     let end = size_bytes.saturating_sub(GPT_BACKUP_BYTES) / MIB * MIB;
@@ -53,15 +61,19 @@ pub(super) fn last_partition(
         return Ok(None);
     }
     let reason = format!("its last partition, number {}, has no ext, XFS or btrfs filesystem", last.number);
-    Err(PlanError::CannotGrow { disk: disk.id, reason })
+    Err(CannotGrow { disk: disk.id, reason })
 }
 
 /// Fails if an unpartitioned disk has new space that its filesystem cannot grow into.
-pub(super) fn require_filled(disk: &Disk, filesystem: &Filesystem, size_bytes: u64) -> Result<(), PlanError> {
+pub(super) fn require_filled(
+    disk: &Disk,
+    filesystem: &Filesystem,
+    size_bytes: u64,
+) -> Result<(), CannotGrow> {
     let has_space = filesystem.fixed_size_bytes.is_some_and(|size| size.saturating_add(MIB) <= size_bytes);
     if has_space && disk.grow && !disk.readonly {
         let reason = format!("the driver cannot grow {}", filesystem.kind);
-        return Err(PlanError::CannotGrow { disk: disk.id, reason });
+        return Err(CannotGrow { disk: disk.id, reason });
     }
     Ok(())
 }

@@ -3,25 +3,24 @@
 //! The steps themselves are chosen by [`super::plan`].
 
 use super::{
-    DiskError, custom, export, filesystem, fstab,
-    growth::Growth,
+    DiskError, Mappers, custom, export, filesystem, fstab,
+    growth::{CannotGrow, Growth},
     image_lock::LockedImage,
     journal::Journal,
     mounts,
     mounts::Access,
-    nbd,
+    nbd, partition_table,
     paths::HostPaths,
     plan,
     plan::{HostSupport, MountPlan, PlanError},
     probe,
     probe::{Extent, Partition},
-    qcow2, resize,
+    qcow2,
     step::{Step, Undo},
 };
 use crate::{
     document::{Disk, DiskKind, ImageFormat, Vm},
     ids::{DiskId, InstanceName},
-    lxdrc::Mappers,
 };
 use std::{
     collections::BTreeSet,
@@ -249,7 +248,7 @@ impl<'a> Mapper<'a> {
                 && !mounted.iter().any(|(partition, _)| partition.number == *number)
             {
                 let reason = format!("its fstab does not mount its last partition, number {number}");
-                return Err(PlanError::CannotGrow { disk: disk.id, reason }.into());
+                return Err(PlanError::from(CannotGrow { disk: disk.id, reason }).into());
             }
             return Ok(Mapped { at: at.to_owned(), filesystem: root.kind().to_owned(), submounts: kinds });
         }
@@ -378,7 +377,7 @@ impl<'a> Mapper<'a> {
                 Ok(None)
             }
             Step::ExtendPartition { bytes, number, length_bytes } => {
-                resize::extend_partition(bytes, *number, *length_bytes).map_err(|error| {
+                partition_table::extend(bytes, *number, *length_bytes).map_err(|error| {
                     DiskError::ExtendPartition { disk, number: *number, source: Box::new(error) }
                 })?;
                 Ok(None)

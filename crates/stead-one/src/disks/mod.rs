@@ -19,6 +19,7 @@ pub mod journal;
 mod map;
 mod mounts;
 mod nbd;
+mod partition_table;
 pub(crate) mod paths;
 pub(crate) mod plan;
 mod probe;
@@ -32,7 +33,7 @@ pub use map::{Mapped, Mapper};
 pub(crate) use mounts::add_guard_mount;
 pub use paths::HostPaths;
 pub(crate) use protection::marker_of;
-use std::{io, path::PathBuf, time::Duration};
+use std::{collections::BTreeMap, io, path::PathBuf, time::Duration};
 use stead_os::{CommandError, PathError, Program, poll::Poller};
 
 /// Timeout for disk tools. It is generous because checking or growing a filesystem takes longer on large disks, and
@@ -42,6 +43,9 @@ const TOOL_TIMEOUT: Duration = Duration::from_secs(2 * 3600);
 /// How long to wait for a process that was just stopped to close its files.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(3);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
+
+/// The executables that map further image formats, by the format's name in lower case.
+pub type Mappers = BTreeMap<String, PathBuf>;
 
 /// Prepares a command for a disk tool, with [`TOOL_TIMEOUT`] applied.
 pub(crate) fn program(name: &str) -> Program {

@@ -1,9 +1,10 @@
 //! Chooses the steps that mount a disk, based on the disk's contents. This module does no I/O.
 
 use super::{
+    Mappers,
     fstab::{Entry, Tag},
     growth,
-    growth::Growth,
+    growth::{CannotGrow, Growth},
     nbd,
     paths::HostPaths,
     probe::{Extent, Filesystem, Layout, Partition},
@@ -12,7 +13,6 @@ use super::{
 use crate::{
     document::{Disk, DiskKind, ImageFormat, Role},
     ids::{DiskId, InstanceName},
-    lxdrc::Mappers,
 };
 use std::path::Path;
 
@@ -40,11 +40,8 @@ pub enum PlanError {
     NoRoot(DiskId),
     #[error("cannot grow disk {0} while it is in use because it is partitioned")]
     Partitioned(DiskId),
-    #[error(
-        "cannot give the new space of disk {disk} to the guest because {reason}: grow its filesystem by hand while the VM \
-         is powered off, or detach the disk"
-    )]
-    CannotGrow { disk: DiskId, reason: String },
+    #[error(transparent)]
+    CannotGrow(#[from] CannotGrow),
     #[error(
         "cannot attach qcow2 disk {0}: this host needs either qemu-nbd and a free nbd device, or \
          qemu-storage-daemon and FUSE"

@@ -1,10 +1,8 @@
-//! Grows a disk while it is mounted, and extends partitions.
+//! Grows a disk while it is mounted.
 
-use super::{
-    DiskError, Mapper, export, filesystem, mounts, nbd, plan::PlanError, probe, program, step::Undo,
-};
+use super::{DiskError, Mapper, export, filesystem, mounts, nbd, plan::PlanError, step::Undo};
 use crate::document::{Disk, DiskKind};
-use std::{fs, io::Write, path::Path};
+use std::{fs, path::Path};
 use stead_os::{PathContext, loop_device};
 
 impl Mapper<'_> {
@@ -61,28 +59,6 @@ impl Mapper<'_> {
         }
         filesystem::grow(&mount.filesystem, at)
     }
-}
-
-/// Sets the length of a partition in the table of the file or device `bytes`. Its start, type and UUID stay the same.
-pub(super) fn extend_partition(bytes: &Path, number: u32, length_bytes: u64) -> Result<(), DiskError> {
-    // The other partitions may be mounted, but only through loop devices.
-    let sfdisk = program("sfdisk")
-        .package("fdisk")
-        .args(["--quiet", "--no-reread", "--no-tell-kernel", "--wipe=never", "--wipe-partitions=never"])
-        .arg(format!("--partno={number}"))
-        .arg(bytes);
-    let script = std::io::pipe().and_then(|(reader, mut writer)| {
-        writeln!(writer, "size={}", length_bytes / 512)?;
-        Ok(reader)
-    });
-    let script = script.map_err(|error| sfdisk.io_error("start", error))?;
-    sfdisk.run_with(|command| {
-        command.stdin(script);
-    })?;
-    // A filesystem that outgrew its partition would be corrupt.
-    let is_written =
-        probe::partitions(bytes)?.iter().any(|p| p.number == number && p.length_bytes == length_bytes);
-    if is_written { Ok(()) } else { Err(DiskError::PartitionSize) }
 }
 
 /// Extends a regular file to `size_bytes`. Larger files and devices are left unchanged.
