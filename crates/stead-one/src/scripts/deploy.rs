@@ -1,6 +1,6 @@
 //! Implements `deploy`, and the steps that other scripts share for starting an instance.
 
-use super::{Action, Call, Job, ParseResult, ScriptArgs, ScriptError, ScriptFuture, save};
+use super::{Action, Call, Job, ParseResult, ScriptArgs, ScriptError, ScriptFuture, save, vlans};
 use crate::{
     console,
     disks::{Mapper, idmap, program},
@@ -209,7 +209,8 @@ impl Job<'_, '_> {
         if let Some(context) = &vm.context {
             self.map_context(vm, context.disk, mapper)?;
         }
-        let (spec, warnings) = instance::build_spec(vm, document, &facts)?;
+        let (mut spec, warnings) = instance::build_spec(vm, document, &facts)?;
+        spec.devices.values_mut().for_each(|device| vlans::exclude_default_vlan(&self.context.sys, device));
         for warning in warnings {
             self.log.info(warning);
         }
@@ -223,6 +224,7 @@ impl Job<'_, '_> {
         self.correct_idmap(pool).await?;
         self.remove_stale_interfaces(vm, &vm.nics);
         self.first_start(vm).await?;
+        vm.nics.iter().try_for_each(|nic| self.join_default_vlan(nic))?;
         self.after_start(vm)?;
         self.engine.set_visibility(&self.name, Visibility::Visible).await?;
         Ok(())

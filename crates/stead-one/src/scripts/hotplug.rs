@@ -1,6 +1,6 @@
 //! Implements hotplug of disks and NICs.
 
-use super::{Job, ParseResult, ScriptArgs, ScriptError, hotplug_action, no_output};
+use super::{Job, ParseResult, ScriptArgs, ScriptError, hotplug_action, no_output, vlans};
 use crate::{
     disks::{is_mounted, require_idle},
     document::{Disk, Nic, Vm},
@@ -151,7 +151,7 @@ impl Job<'_, '_> {
 
     pub(super) async fn attach_nic(&mut self, vm: &Vm, document: &str, mac: &str) -> Result<(), ScriptError> {
         let nic = find_nic(vm, mac)?;
-        let device = instance::nic_device(nic)?;
+        let mut device = instance::nic_device(nic)?;
         let instance = self.instance().await?;
         let attached = instance.devices.get(&nic.name()).filter(|attached| is_nic(attached));
         if attached.is_some_and(|attached| attached.get("hwaddr") == device.get("hwaddr")) {
@@ -162,6 +162,10 @@ impl Job<'_, '_> {
         if attached.is_none() {
             self.remove_stale_interfaces(vm, [nic]);
         }
+        // The driver does not restore the VLANs of an imported instance.
+        if !vm.is_imported() {
+            vlans::exclude_default_vlan(&self.context.sys, &mut device);
+        }
         // Update the stored document, which determines the ports to remove when the instance stops.
         let encoded = (!vm.is_imported()).then(|| instance::encode(document));
         self.engine
@@ -170,6 +174,9 @@ impl Job<'_, '_> {
                 config.extend(encoded.iter().map(|encoded| (DOCUMENT_KEY.to_owned(), encoded.clone())));
             })
             .await?;
+        if Status::of(&instance) != Status::Stopped {
+            self.join_default_vlan(nic)?;
+        }
         self.add_ovs_port(nic)
     }
 

@@ -74,6 +74,7 @@ impl Job<'_, '_> {
             self.remount_disks(vm, &instance)?;
             if instance.status == "Stopped" {
                 self.remove_stale_interfaces(vm, &vm.nics);
+                self.exclude_default_vlans(&instance).await?;
             }
         }
         match self.engine.set_state(&self.name, StateAction::Start).await {

@@ -185,6 +185,7 @@ impl Job<'_, '_> {
             config.extend(mount.map(|mount| (DATASTORE_KEY.to_owned(), mount.display().to_string())));
             let started = async {
                 mapped?;
+                self.exclude_default_vlans(&instance).await?;
                 Ok::<_, ScriptError>(self.engine.set_state(&self.name, StateAction::Start).await?)
             };
             if let Err(error) = started.await {
@@ -194,6 +195,7 @@ impl Job<'_, '_> {
             }
             // Replace the document only now, so that it still matches the checkpoint after a failed start.
             self.engine.patch(&self.name, &config).await?;
+            vm.nics.iter().try_for_each(|nic| self.join_default_vlan(nic))?;
             self.after_start(&vm)?;
             self.engine.set_visibility(&self.name, Visibility::Visible).await?;
             if let Err(error) = self.delete_unlisted_snapshots(&document).await {

@@ -3,15 +3,22 @@
 //! OpenNebula sets them once, after a deploy or hotplug, but the engine recreates a port whenever the instance starts. The
 //! driver therefore records each port's VLANs, and applies them to the port that replaces it. They are read from the port
 //! and not from the document, because OpenNebula can change them without calling the driver.
+//!
+//! The kernel puts a new port into the bridge's default VLAN, and the driver is not called when a guest reboots itself. The
+//! NIC's device therefore has `vlan=none`, for which the engine removes that VLAN before it starts the guest. The driver adds
+//! it only to a port that OpenNebula is about to configure.
 
 use super::{Job, ScriptError};
-use crate::disks::{DiskError, program};
+use crate::{
+    disks::{DiskError, program},
+    document::Nic,
+};
 use serde::Deserialize;
 use std::{
     fs,
     path::{Path, PathBuf},
 };
-use stead_incus::types::Instance;
+use stead_incus::types::{Config, Instance};
 use stead_os::PathContext;
 
 /// A port in the output of `bridge -json vlan show`.
@@ -61,7 +68,46 @@ pub(super) fn filtered_ports<'i>(sys: &Path, instance: &'i Instance) -> Vec<&'i 
     ports.map(String::as_str).filter(is_filtered).collect()
 }
 
+/// Returns the VLAN that the kernel gives a new port, if `bridge` filters VLANs and has a default one.
+fn default_vlan(sys: &Path, bridge: &str) -> Option<u16> {
+    let settings = sys.join("class/net").join(bridge).join("bridge");
+    let read = |name: &str| fs::read_to_string(settings.join(name)).ok()?.trim().parse::<u16>().ok();
+    read("default_pvid").filter(|vlan| *vlan != 0 && read("vlan_filtering") == Some(1))
+}
+
+/// Makes the engine create a NIC's port without the default VLAN. Leaves other devices unchanged.
+///
+/// The setting is removed if the bridge has no default VLAN, because the engine would then fail to create the port.
+pub(super) fn exclude_default_vlan(sys: &Path, device: &mut Config) {
+    let Some(bridge) = device.get("parent").filter(|_| device.contains_key("host_name")) else { return };
+    if default_vlan(sys, bridge).is_some() {
+        device.entry("vlan".to_owned()).or_insert_with(|| "none".to_owned());
+    } else if device.get("vlan").is_some_and(|vlan| vlan == "none") {
+        device.remove("vlan");
+    }
+}
+
 impl Job<'_, '_> {
+    /// Applies [`exclude_default_vlan`] to a stopped instance. In a running one, the engine would recreate the interfaces.
+    pub(super) async fn exclude_default_vlans(&self, instance: &Instance) -> Result<(), ScriptError> {
+        let exclude = |device: &mut Config| exclude_default_vlan(&self.context.sys, device);
+        let mut wanted = instance.devices.clone();
+        wanted.values_mut().for_each(exclude);
+        if wanted != instance.devices {
+            self.engine.change(&self.name, |_, devices| devices.values_mut().for_each(exclude)).await?;
+        }
+        Ok(())
+    }
+
+    /// Adds a new port to the bridge's default VLAN. OpenNebula's network drivers expect it there.
+    pub(super) fn join_default_vlan(&self, nic: &Nic) -> Result<(), ScriptError> {
+        let vlan = nic.bridge.as_deref().and_then(|bridge| default_vlan(&self.context.sys, bridge));
+        let Some((port, vlan)) = nic.target.as_deref().zip(vlan) else { return Ok(()) };
+        let add = ["vlan", "add", "dev", port, "vid", &vlan.to_string(), "pvid", "untagged"];
+        program("bridge").args(add).run().map_err(DiskError::from)?;
+        Ok(())
+    }
+
     /// Returns the directory with one record for each port: its interface index, and then the output of `bridge`.
     pub(super) fn vlan_records(&self) -> PathBuf {
         self.paths.runtime_dir(&self.name).join("vlans")
@@ -90,7 +136,7 @@ impl Job<'_, '_> {
             }
         }
         let vlans = show()?;
-        // If the guest has just rebooted, these are the default VLANs of a new port.
+        // If the guest has just rebooted, these are the VLANs of a port that was not restored yet.
         if read_index()? == index {
             fs::create_dir_all(&directory).at("create", &directory)?;
             fs::write(&path, index + &vlans).at("write", &path)?;
@@ -113,5 +159,22 @@ mod tests {
             commands.iter().map(|arguments| arguments.join(" ")).collect::<Vec<_>>(),
             ["vlan del dev p vid 1", "vlan add dev p vid 100 pvid untagged", "vlan add dev p vid 200"]
         );
+    }
+
+    #[test]
+    fn the_default_vlan_is_excluded_only_while_the_bridge_has_one() {
+        let sys = tempfile::tempdir().unwrap();
+        let settings = sys.path().join("class/net/onebr0/bridge");
+        fs::create_dir_all(&settings).unwrap();
+        let mut nic =
+            Config::from([("parent".into(), "onebr0".into()), ("host_name".into(), "one-7-0".into())]);
+        for (filtering, default, expected) in
+            [(1, 1, Some("none")), (0, 1, None), (1, 20, Some("none")), (1, 0, None)]
+        {
+            fs::write(settings.join("vlan_filtering"), format!("{filtering}\n")).unwrap();
+            fs::write(settings.join("default_pvid"), format!("{default}\n")).unwrap();
+            exclude_default_vlan(sys.path(), &mut nic);
+            assert_eq!(nic.get("vlan").map(String::as_str), expected, "{filtering}, {default}");
+        }
     }
 }
