@@ -241,6 +241,7 @@ impl Reader<'_> {
             match key.as_str() {
                 "privileged" => allowed.privileged = self.flag(&path, value)?,
                 "nesting" => allowed.nesting = self.flag(&path, value)?,
+                "unlocked_disks" => allowed.unlocked_disks = self.flag(&path, value)?,
                 "profiles" => allowed.profiles = self.names(&path, value)?,
                 "raw" => allowed.raw = self.names(&path, value)?,
                 "pci" => allowed.pci = self.names(&path, value)?,

@@ -42,6 +42,8 @@ pub struct Allowed {
     pub nic_targets: Vec<String>,
     /// The instances that can be imported under a release that lets every user import.
     pub imports: Vec<String>,
+    /// Allows writable raw files on a filesystem without locks.
+    pub unlocked_disks: bool,
 }
 
 /// A request that reaches beyond the VM's own resources.

@@ -5,6 +5,7 @@
 //! long as the disk is mounted in any mount namespace, without a process. QEMU's tools lock qcow2 images themselves.
 
 use super::DiskError;
+use crate::document::{Disk, ImageFormat};
 use std::{
     fs::File,
     io,
@@ -68,6 +69,19 @@ impl LockedImage {
 /// Returns true if any host has locked the image for writing.
 pub(super) fn has_writer(path: &Path) -> bool {
     File::open(path).and_then(|file| file_lock::is_locked(&file, WRITES)).unwrap_or(false)
+}
+
+/// Fails if `source` is the writable raw file of `disk`, and its filesystem has no locks. Takes no lock, so the disk may be
+/// in use.
+pub(crate) fn require_lockable(disk: &Disk, source: &Path) -> Result<(), DiskError> {
+    let needs_lock =
+        !disk.readonly && matches!(disk.format, None | Some(ImageFormat::Raw)) && source.is_file();
+    let lacks_locks =
+        |file: File| file_lock::is_locked(&file, WRITES).is_err_and(|error| is_unsupported(&error));
+    if needs_lock && File::open(source).is_ok_and(lacks_locks) {
+        return Err(DiskError::NoLocks(disk.id));
+    }
+    Ok(())
 }
 
 /// Takes the locks before it looks for conflicting ones, so that two hosts can never both succeed.

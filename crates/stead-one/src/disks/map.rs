@@ -57,6 +57,7 @@ pub struct Mapper<'a> {
     name: InstanceName,
     filesystem: &'a str,
     mappers: Mappers,
+    allows_unlocked: bool,
     journal: Journal,
     observer: Observer<'a>,
     /// The raw image that is being mapped. Afterwards, its loop devices hold the lock.
@@ -73,6 +74,7 @@ impl<'a> Mapper<'a> {
             name: name.clone(),
             filesystem,
             mappers: Mappers::new(),
+            allows_unlocked: false,
             journal: Journal::open(&paths.runtime_dir(name))?,
             observer: Box::new(|_, _| {}),
             image: None,
@@ -83,6 +85,12 @@ impl<'a> Mapper<'a> {
     #[must_use]
     pub fn with_mappers(mut self, mappers: Mappers) -> Self {
         self.mappers = mappers;
+        self
+    }
+    /// Sets whether a writable raw file may be mounted from a filesystem without locks. By default it is refused.
+    #[must_use]
+    pub fn with_unlocked_disks(mut self, allowed: bool) -> Self {
+        self.allows_unlocked = allowed;
         self
     }
     /// Registers a callback that receives each step before it runs.
@@ -172,12 +180,18 @@ impl<'a> Mapper<'a> {
                 (error, _) => error,
             }
         })?;
-        if self.image.is_none() {
-            self.warnings.push(format!(
-                "disk {}: the datastore does not support locks, so another host could mount the disk too",
-                disk.id
-            ));
+        if self.image.is_none() { self.accept_unlocked(disk) } else { Ok(()) }
+    }
+
+    /// Decides whether a disk can be mounted although its filesystem has no locks. Two writers would corrupt it.
+    fn accept_unlocked(&mut self, disk: &Disk) -> Result<(), DiskError> {
+        if !disk.readonly && !self.allows_unlocked {
+            return Err(DiskError::NoLocks(disk.id));
         }
+        self.warnings.push(format!(
+            "disk {}: the datastore does not support locks, so another host could mount the disk too",
+            disk.id
+        ));
         Ok(())
     }
 
@@ -534,5 +548,21 @@ mod tests {
         for step in undos {
             assert!(undo(&step).is_ok(), "{step:?}");
         }
+    }
+
+    #[test]
+    fn a_writable_disk_without_locks_needs_the_permission() {
+        let dir = tempfile::tempdir().unwrap();
+        let paths = HostPaths { run: dir.path().to_owned(), datastores: dir.path().to_owned() };
+        let text = "<VM><ID>7</ID><TEMPLATE><DISK><DISK_ID>0</DISK_ID></DISK></TEMPLATE></VM>";
+        let vm = crate::document::read(text).unwrap().0;
+        let accept = |lxdrc: &str, readonly: bool| {
+            let allowed = crate::lxdrc::parse("lxdrc", lxdrc).unwrap().0.allow.unlocked_disks;
+            let mut mapper = Mapper::open(&paths, &vm.name, "ext4").unwrap().with_unlocked_disks(allowed);
+            mapper.accept_unlocked(&Disk { readonly, ..vm.disks[0].clone() }).map(|()| mapper.warnings.len())
+        };
+        assert!(matches!(accept("", false), Err(DiskError::NoLocks(_))));
+        assert_eq!(accept("", true).unwrap(), 1);
+        assert_eq!(accept(":allow:\n  :unlocked_disks: true\n", false).unwrap(), 1);
     }
 }

@@ -29,6 +29,7 @@ mod resize;
 mod step;
 
 use crate::ids::DiskId;
+pub(crate) use image_lock::require_lockable;
 pub use map::{Mapped, Mapper};
 pub(crate) use mounts::add_guard_mount;
 pub use paths::HostPaths;
@@ -140,6 +141,11 @@ pub enum DiskError {
          again", .0.display()
     )]
     Locked(PathBuf),
+    #[error(
+        "cannot lock disk {0}, so another host could mount it too: mount its datastore with support for locks, or set \
+         :unlocked_disks: under :allow: in lxdrc"
+    )]
+    NoLocks(DiskId),
     #[error("mapper {} printed {output:?} instead of the path of a file or device", .mapper.display())]
     MapperOutput { mapper: PathBuf, output: String },
     #[error("disk {0} is not mounted on this host")]

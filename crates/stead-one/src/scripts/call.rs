@@ -150,7 +150,8 @@ impl<'a> Job<'a, '_> {
         Ok(self.engine.instance(&self.name).await?.map(|t| t.value))
     }
     pub(super) fn mapper(&self) -> Result<Mapper<'a>, ScriptError> {
-        Ok(Mapper::open(self.paths, &self.name, &self.rc.filesystem)?.with_mappers(self.rc.mappers.clone()))
+        let mapper = Mapper::open(self.paths, &self.name, &self.rc.filesystem)?;
+        Ok(mapper.with_mappers(self.rc.mappers.clone()).with_unlocked_disks(self.rc.allow.unlocked_disks))
     }
     /// Fetches the instance and fails if it does not exist.
     pub(super) async fn instance(&self) -> Result<Instance, ScriptError> {

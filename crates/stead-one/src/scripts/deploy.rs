@@ -352,7 +352,8 @@ impl Job<'_, '_> {
 
     /// Mounts any disks of an existing instance that are not mounted, for example after a host reboot.
     pub(super) fn remount_disks(&mut self, vm: &Vm, instance: &Instance) -> Result<(), ScriptError> {
-        let mut mapper = self.mapper()?;
+        // A VM that was deployed without locks must still be able to reboot.
+        let mut mapper = self.mapper()?.with_unlocked_disks(true);
         let mounted = |path: &Path| crate::disks::is_mounted(path);
         let pool = root_pool(instance).unwrap_or("default").to_owned();
         let result = (|| {

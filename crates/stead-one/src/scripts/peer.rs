@@ -6,7 +6,7 @@
 use super::{Job, ParseResult, ScriptArgs, ScriptError, cluster_action, local_action, no_output};
 use crate::{
     context::Context,
-    disks::{DiskError, plan},
+    disks::{DiskError, plan, require_lockable},
     document::{DiskKind, Vm},
     ids::{HostName, VmId},
     instance,
@@ -154,7 +154,10 @@ impl Job<'_, '_> {
         for disk in
             vm.disks.iter().filter(|d| !d.is_swap() && matches!(d.kind, DiskKind::File | DiskKind::Block))
         {
-            self.paths.source(&directory, disk)?;
+            let (source, _) = self.paths.source(&directory, disk)?;
+            if !self.rc.allow.unlocked_disks {
+                require_lockable(disk, &source)?;
+            }
             plan::custom_mapper(disk, &self.rc.mappers).map_err(DiskError::from)?;
         }
         Ok(())
