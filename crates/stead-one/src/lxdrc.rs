@@ -246,6 +246,8 @@ impl Reader<'_> {
                 "raw" => allowed.raw = self.names(&path, value)?,
                 "pci" => allowed.pci = self.names(&path, value)?,
                 "nic_targets" => allowed.nic_targets = self.names(&path, value)?,
+                "ceph_confs" => allowed.ceph_confs = self.names(&path, value)?,
+                "ceph_pools" => allowed.ceph_pools = self.names(&path, value)?,
                 "imports" => allowed.imports = self.names(&path, value)?,
                 _ => self.unknown.push(path),
             }

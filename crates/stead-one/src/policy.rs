@@ -5,7 +5,7 @@
 //! (`Template::check_restricted`).
 
 use crate::{
-    document::{Nic, Vm},
+    document::{Disk, DiskKind, Nic, Role, Vm},
     ids::VmId,
     instance::{
         AUTOSTART_KEY, DEFAULT_PROFILE, DELETE_PROTECTION_KEY, InstanceError, NESTING_KEY, PRIVILEGED_KEY,
@@ -24,6 +24,8 @@ const HARMLESS_SETTINGS: [&str; 5] =
     ["user.*", "cloud-init.*", AUTOSTART_KEY, DELETE_PROTECTION_KEY, EVACUATE];
 /// The prefix of the `user.*` settings that Stead's commands act on, such as the marks of an unfinished move.
 pub(crate) const STEAD_PREFIX: &str = "user.stead";
+/// The configuration that Ceph reads without CEPH_CONF.
+const DEFAULT_CEPH_CONF: &str = "/etc/ceph/ceph.conf";
 /// Only root can listen on lower ports, so clients trust them to belong to the host's own services.
 const FIRST_UNPRIVILEGED_PORT: u16 = 1024;
 
@@ -40,6 +42,10 @@ pub struct Allowed {
     pub pci: Vec<String>,
     /// The host interface names that NIC/TARGET may choose instead of OpenNebula's default.
     pub nic_targets: Vec<String>,
+    /// The paths other than the default one that DISK/CEPH_CONF may name.
+    pub ceph_confs: Vec<String>,
+    /// The pools that a volatile disk may use although none of the VM's images is in them.
+    pub ceph_pools: Vec<String>,
     /// The instances that can be imported under a release that lets every user import.
     pub imports: Vec<String>,
     /// Allows writable raw files on a filesystem without locks.
@@ -55,6 +61,8 @@ pub enum Permission {
     Setting(String),
     Pci(String),
     NicTarget(String),
+    CephConf(String),
+    CephPool(String),
     Import(String),
     /// A console on a port below 1024, which cannot be allowed.
     ConsolePort(u16),
@@ -69,6 +77,8 @@ impl fmt::Display for Permission {
             Self::Setting(key) => write!(f, "the setting {key:?} (:raw:)"),
             Self::Pci(address) => write!(f, "the PCI device {address} (:pci:)"),
             Self::NicTarget(name) => write!(f, "the host interface name {name} (:nic_targets:)"),
+            Self::CephConf(path) => write!(f, "the Ceph configuration {path:?} (:ceph_confs:)"),
+            Self::CephPool(name) => write!(f, "a volatile disk in the Ceph pool {name} (:ceph_pools:)"),
             Self::Import(name) => write!(f, "importing the instance {name} (:imports:)"),
             Self::ConsolePort(port) => {
                 write!(
@@ -110,6 +120,8 @@ impl Allowed {
             Permission::Setting(key) => is_harmless(key) || matches(&self.raw, key),
             Permission::Pci(address) => matches(&self.pci, address),
             Permission::NicTarget(name) => matches(&self.nic_targets, name),
+            Permission::CephConf(path) => path == DEFAULT_CEPH_CONF || matches(&self.ceph_confs, path),
+            Permission::CephPool(name) => matches(&self.ceph_pools, name),
             Permission::Import(name) => matches(&self.imports, name),
             Permission::ConsolePort(_) => false,
         }
@@ -136,9 +148,27 @@ pub fn needed_by(vm: &Vm) -> Result<Vec<Permission>, InstanceError> {
     if !vm.is_imported() {
         needed.extend(needed_by_settings(&template_settings(vm)?));
         needed.extend(vm.profile.clone().map(Permission::Profile));
+        needed.extend(vm.disks.iter().flat_map(|disk| needed_by_disk(vm, disk)));
         needed.extend(vm.pci.iter().map(|device| Permission::Pci(device.address.clone())));
     }
     Ok(needed)
+}
+
+/// Returns the permissions for the cluster and the pool of a Ceph disk. Another cloud's images there can have the same names.
+///
+/// oned copies CEPH_CONF and POOL_NAME from the datastore only if the template does not set them
+/// (`Datastore::disk_attribute`). It always replaces the SOURCE of an image, so the pools of images are trusted.
+pub fn needed_by_disk(vm: &Vm, disk: &Disk) -> Vec<Permission> {
+    let DiskKind::Rbd { conf, .. } = &disk.kind else { return Vec::new() };
+    let has_image = |name: &str| vm.disks.iter().any(|d| d.role == Role::Image && ceph_pool(d) == Some(name));
+    let pool =
+        ceph_pool(disk).filter(|name| !has_image(name)).map(|name| Permission::CephPool(name.to_owned()));
+    conf.iter().map(|path| Permission::CephConf(path.display().to_string())).chain(pool).collect()
+}
+
+fn ceph_pool(disk: &Disk) -> Option<&str> {
+    let DiskKind::Rbd { image, .. } = &disk.kind else { return None };
+    image.rsplit_once('/').map(|(pool, _)| pool)
 }
 
 /// Returns the permission for a host interface name other than OpenNebula's default. With such a name, a VM could take over
@@ -173,6 +203,16 @@ mod tests {
         format!("<RAW><TYPE>lxd</TYPE><DATA>{data}</DATA></RAW>")
     }
 
+    /// Returns an image in the pool `one`, and a volatile disk in `pool`.
+    fn ceph(conf: &str, pool: &str) -> String {
+        let both =
+            format!("<DISK_TYPE>RBD</DISK_TYPE><CEPH_CONF>{conf}</CEPH_CONF><POOL_NAME>{pool}</POOL_NAME>");
+        format!(
+            "<DISK><DISK_ID>0</DISK_ID><SOURCE>one/one-5</SOURCE>{both}</DISK>\
+             <DISK><DISK_ID>1</DISK_ID><TYPE>fs</TYPE><SOURCE>{pool}/one-5</SOURCE>{both}</DISK>"
+        )
+    }
+
     #[test]
     fn each_request_needs_its_own_permission() {
         let nic = |target| format!("<NIC><NIC_ID>0</NIC_ID><TARGET>{target}</TARGET></NIC>");
@@ -188,6 +228,8 @@ mod tests {
             (":raw: ['user.stead.*']", raw(r#""user.stead.copy-of": "db""#), ""),
             (":raw: ['environment.*']", raw(r#""environment.BASH_ENV": "/x""#), ""),
             (":pci: ['0000:01:00.0']", "<PCI><ADDRESS>0000:01:00:0</ADDRESS></PCI>".to_owned(), ""),
+            (":ceph_confs: [/etc/ceph/second.conf]", ceph("/etc/ceph/second.conf", "one"), ""),
+            (":ceph_pools: [other]", ceph("", "other"), ""),
             (":nic_targets: [eth0]", nic("eth0"), ""),
             (":nic_targets: ['one-7*']", nic("one-70-0"), ""),
         ];
@@ -209,6 +251,9 @@ mod tests {
         );
         let user = "<LXD_PROFILE>default</LXD_PROFILE><LXD_SECURITY_NESTING>no</LXD_SECURITY_NESTING>";
         assert_eq!(check("", &template, user), Ok(()));
+        for conf in ["", "/etc/ceph/ceph.conf"] {
+            assert_eq!(check("", &ceph(conf, "one"), ""), Ok(()));
+        }
     }
 
     #[test]

@@ -68,6 +68,7 @@ impl Job<'_, '_> {
             self.log.info(format_args!("disk {} is already attached", disk.id));
             return Ok(());
         }
+        self.rc.allow.require(policy::needed_by_disk(vm, disk))?;
         let privileged = is_true(instance.setting(PRIVILEGED_KEY));
         let mut mapper = self.mapper()?;
         let mapped = mapper.map(vm, disk, &at)?;

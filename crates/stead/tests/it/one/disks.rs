@@ -257,6 +257,9 @@ fn ceph(host: &Host<'_>) {
     };
     let deploy = ["/x", "host", "8", "host"];
 
+    host.call("deploy", &deploy, Some(&document("", "one"))).assert_refused(":ceph_confs:");
+    host.allow("{ceph_confs: [/etc/ceph/second.conf]}");
+
     // The deploy fails if the Ceph user has no key, or if rbd-nbd is missing. In both cases the error is clear and
     // nothing is left behind.
     let refused = host.call("deploy", &deploy, Some(&document("", "nobody")));
@@ -304,6 +307,7 @@ fn ceph(host: &Host<'_>) {
         for image in one-sys-8-2 image-8-0 kept; do rbd rm one/$image; done
         rbd ls one";
     assert_eq!(host.ok(&["sh", "-c", remove]), "1\nimage\n");
+    host.allow("{}");
 }
 
 /// Returns the command line of the server behind each connected nbd device.

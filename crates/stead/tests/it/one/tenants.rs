@@ -70,6 +70,11 @@ pub fn permissions(host: &Host<'_>) {
         .assert_refused("would not start it again");
     assert_eq!(host.inside("one-7", "wc -l </var/boots").trim(), "1");
 
+    let volatile = "<DISK><DISK_ID>2</DISK_ID><TYPE>fs</TYPE><DISK_TYPE>RBD</DISK_TYPE><POOL_NAME>other</POOL_NAME>\
+                    <ATTACH>YES</ATTACH></DISK>";
+    let attach = ["one-7", "/var/lib/one/datastores/0/7/disk.2", "vdb", "1", "x", "7", "host"];
+    host.call("attach_disk", &attach, Some(&vm(7, "one-7", volatile, ""))).assert_refused(":ceph_pools:");
+
     // A hotplug stores the current template, which no longer shows what the instance has.
     let attach = ["one-7", "02:00:c0:a8:00:01", "onebr0", "-", "bridge", "one-7-0", "7", "host"];
     let foreign = vm(7, "one-7", &NIC.replace("one-7-0", "uplink"), "");
