@@ -4,7 +4,10 @@
 //! disk is refused.
 
 use super::probe::{Filesystem, Partition};
-use crate::{document::Disk, ids::DiskId};
+use crate::{
+    document::{Disk, Grow},
+    ids::DiskId,
+};
 
 /// The alignment of a partition's end. Less free space than this is not worth growing into.
 const MIB: u64 = 1 << 20;
@@ -43,25 +46,49 @@ pub struct Growth {
 /// Plans the growth of a partitioned disk whose size is `size_bytes`.
 ///
 /// # Errors
-/// Fails if the disk has new space, and its last partition has no filesystem that can grow.
+/// Fails if the disk was resized, and its last partition cannot grow into the new space.
 pub(super) fn last_partition(
     disk: &Disk,
     partitions: &[Partition],
     size_bytes: u64,
 ) -> Result<Option<Growth>, CannotGrow> {
     let last = partitions.iter().max_by_key(|partition| partition.offset_bytes);
-    let Some(last) = last.filter(|_| disk.grow && !disk.readonly) else { return Ok(None) };
+    let Some(last) = last.filter(|_| disk.grow != Grow::No && !disk.readonly) else { return Ok(None) };
     let end = size_bytes.saturating_sub(GPT_BACKUP_BYTES) / MIB * MIB;
     let length = end.saturating_sub(last.offset_bytes);
     let length_bytes = (length >= last.length_bytes.saturating_add(MIB)).then_some(length);
-    if is_growable(last.kind()) {
-        return Ok(Some(Growth { number: last.number, length_bytes }));
-    }
-    if length_bytes.is_none() {
+    if length_bytes.is_none() && disk.grow != Grow::Required {
         return Ok(None);
     }
-    let reason = format!("its last partition, number {}, has no ext, XFS or btrfs filesystem", last.number);
-    Err(CannotGrow { disk: disk.id, reason })
+    // A logical partition lies within the extended one, which would have to grow too.
+    let contains_last = |p: &Partition| {
+        p.number != last.number && p.offset_bytes.saturating_add(p.length_bytes) > last.offset_bytes
+    };
+    let obstacle = if !is_growable(last.kind()) {
+        "has no ext, XFS or btrfs filesystem"
+    } else if length_bytes.is_some() && partitions.iter().any(contains_last) {
+        "is a logical partition"
+    } else {
+        return Ok(Some(Growth { number: last.number, length_bytes }));
+    };
+    if length_bytes.is_none() || disk.grow != Grow::Required {
+        return Ok(None);
+    }
+    Err(CannotGrow {
+        disk: disk.id,
+        reason: format!("its last partition, number {}, {obstacle}", last.number),
+    })
+}
+
+impl Growth {
+    /// Fails if the partition must be extended, but is not mounted and so is of no use to the guest.
+    pub(super) fn require_mounted(&self, disk: &Disk, is_mounted: bool) -> Result<(), CannotGrow> {
+        if is_mounted || self.length_bytes.is_none() || disk.grow != Grow::Required {
+            return Ok(());
+        }
+        let reason = format!("its fstab does not mount its last partition, number {}", self.number);
+        Err(CannotGrow { disk: disk.id, reason })
+    }
 }
 
 /// Fails if an unpartitioned disk has new space that its filesystem cannot grow into.
@@ -71,7 +98,7 @@ pub(super) fn require_filled(
     size_bytes: u64,
 ) -> Result<(), CannotGrow> {
     let has_space = filesystem.fixed_size_bytes.is_some_and(|size| size.saturating_add(MIB) <= size_bytes);
-    if has_space && disk.grow && !disk.readonly {
+    if has_space && disk.grow == Grow::Required && !disk.readonly {
         let reason = format!("the driver cannot grow {}", filesystem.kind);
         return Err(CannotGrow { disk: disk.id, reason });
     }

@@ -4,7 +4,7 @@
 
 use super::{
     DiskError, Mappers, custom, export, filesystem, fstab,
-    growth::{CannotGrow, Growth},
+    growth::Growth,
     image_lock::LockedImage,
     journal::Journal,
     mounts,
@@ -258,11 +258,9 @@ impl<'a> Mapper<'a> {
                 mounted.push((partition, inside));
                 kinds.extend(partition.filesystem.as_ref().map(|f| f.kind.clone()));
             }
-            if let Some(Growth { number, length_bytes: Some(_) }) = growth
-                && !mounted.iter().any(|(partition, _)| partition.number == *number)
-            {
-                let reason = format!("its fstab does not mount its last partition, number {number}");
-                return Err(PlanError::from(CannotGrow { disk: disk.id, reason }).into());
+            if let Some(growth) = growth {
+                let is_mounted = mounted.iter().any(|(partition, _)| partition.number == growth.number);
+                growth.require_mounted(disk, is_mounted).map_err(PlanError::from)?;
             }
             return Ok(Mapped { at: at.to_owned(), filesystem: root.kind().to_owned(), submounts: kinds });
         }

@@ -52,6 +52,18 @@ pub enum Role {
     Image,
 }
 
+/// Whether the guest must get the space after a disk's last partition, or after its filesystem.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Grow {
+    No,
+    /// The image is persistent, so another VM may have resized it. OpenNebula then updates the image's size, and this VM's
+    /// document shows no resize.
+    IfPossible,
+    /// SIZE exceeds ORIGINAL_SIZE, or the disk is volatile and so has no ORIGINAL_SIZE.
+    Required,
+}
+
 /// Per-second I/O limits of a disk, from attributes such as TOTAL_BYTES_SEC and READ_IOPS_SEC. `None` means unlimited.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize)]
 pub struct DiskLimits {
@@ -79,9 +91,7 @@ pub struct Disk {
     pub cache: Option<String>,
     /// The filesystem type for a volatile disk, from FS.
     pub filesystem: Option<String>,
-    /// True if the disk may have been resized: SIZE exceeds ORIGINAL_SIZE, or the disk is volatile and so has no
-    /// ORIGINAL_SIZE.
-    pub grow: bool,
+    pub grow: Grow,
     pub size_mib: Option<u64>,
     /// The image datastore, from DATASTORE_ID.
     pub datastore: Option<DatastoreId>,
@@ -111,6 +121,14 @@ impl Disk {
                 },
             };
         let (size, original) = (disk.number("SIZE")?, disk.number("ORIGINAL_SIZE")?);
+        let grow =
+            if role == Role::Volatile || size.zip(original).is_some_and(|(size, original)| size > original) {
+                Grow::Required
+            } else if disk.is_yes("PERSISTENT") {
+                Grow::IfPossible
+            } else {
+                Grow::No
+            };
         Ok(Self {
             id,
             kind: kind(vm, id, role, disk)?,
@@ -120,8 +138,7 @@ impl Disk {
             readonly: disk.is_yes("READONLY") || disk.text("DISK_TYPE").is_some_and(|t| t.ends_with("CDROM")),
             cache: alphanumeric(disk, "CACHE")?,
             filesystem: alphanumeric(disk, "FS")?,
-            grow: role == Role::Volatile
-                || matches!((size, original), (Some(size), Some(original)) if size > original),
+            grow,
             size_mib: size,
             datastore: disk.value("DATASTORE_ID")?,
             image: disk

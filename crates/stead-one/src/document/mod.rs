@@ -8,7 +8,7 @@ mod device;
 mod vm;
 mod xml;
 
-pub use device::{Context, Disk, DiskKind, DiskLimits, Graphics, ImageFormat, Nic, Pci, Role};
+pub use device::{Context, Disk, DiskKind, DiskLimits, Graphics, Grow, ImageFormat, Nic, Pci, Role};
 pub use vm::{Vm, read};
 
 /// Validates a MAC address and converts it to the lower-case form that the engines accept.

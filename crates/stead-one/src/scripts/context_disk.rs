@@ -4,7 +4,7 @@
 use super::{Job, ParseResult, ScriptArgs, ScriptError, hotplug_action, no_output};
 use crate::{
     disks::Mapper,
-    document::{Disk, DiskKind, DiskLimits, Role, Vm},
+    document::{Disk, DiskKind, DiskLimits, Grow, Role, Vm},
     engine::{PROJECT, stored_document},
     ids::DiskId,
     instance,
@@ -49,7 +49,7 @@ impl Job<'_, '_> {
             readonly: true,
             cache: None,
             filesystem: None,
-            grow: false,
+            grow: Grow::No,
             size_mib: None,
             datastore: None,
             image: None,

@@ -4,7 +4,7 @@ use super::{Action, Call, Job, ParseResult, ScriptArgs, ScriptError, ScriptFutur
 use crate::{
     console,
     disks::{Mapper, idmap, program},
-    document::{Disk, DocumentError, Nic, Vm},
+    document::{Disk, DocumentError, Grow, Nic, Vm},
     engine,
     engine::{Deletion, EngineError, Status, root_pool},
     ids::{DiskId, VmId},
@@ -362,7 +362,7 @@ impl Job<'_, '_> {
                 if !mounted(&at) {
                     // Only a deploy follows an offline resize. An earlier release may have started the VM with space
                     // that a deploy would refuse, and that must not keep it from rebooting or resuming.
-                    mapper.map(vm, &Disk { grow: false, ..disk.clone() }, &at)?;
+                    mapper.map(vm, &Disk { grow: Grow::No, ..disk.clone() }, &at)?;
                 }
             }
             if let Some(context) = vm.context.as_ref().filter(|_| instance.devices.contains_key("context"))

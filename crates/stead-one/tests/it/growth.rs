@@ -7,6 +7,9 @@ use stead_testkit::{host::run, stead_test};
 /// A disk whose SIZE exceeds its ORIGINAL_SIZE.
 const RESIZED: &str = "<SIZE>512</SIZE><ORIGINAL_SIZE>32</ORIGINAL_SIZE>";
 
+/// A persistent image, whose document shows no resize by an earlier VM.
+const PERSISTENT: &str = "<SIZE>512</SIZE><ORIGINAL_SIZE>512</ORIGINAL_SIZE><PERSISTENT>YES</PERSISTENT>";
+
 /// Mounts disk 0 with these attributes. Returns the size in MiB of the filesystem at `inside`, or the error.
 fn mount(w: &Datastores, attributes: &str, inside: &str) -> Result<u64, String> {
     let vm = vm(&format!("<DISK><DISK_ID>0</DISK_ID>{attributes}</DISK>"));
@@ -82,6 +85,30 @@ fn the_last_of_several_partitions_grows() {
 }
 
 #[stead_test(host)]
+fn a_partitioned_image_that_another_vm_resized_grows() {
+    let w = Datastores::new(&["sfdisk", "mkfs.ext4"]);
+    for table in ["dos", "gpt"] {
+        partitioned(&w, &w.disk(0), table);
+        resize(&w, 512);
+        for _ in 0..2 {
+            assert!(mount(&w, PERSISTENT, "real/of-fourth").unwrap() > 350, "{table}");
+        }
+    }
+}
+
+#[stead_test(host)]
+fn a_logical_partition_does_not_grow() {
+    let w = Datastores::new(&["sfdisk", "mkfs.ext4"]);
+    let create = "truncate -s 512M $0
+                  printf 'label: dos\\nstart=1MiB, size=30MiB, type=5\\nstart=2MiB, size=16MiB\\n' | sfdisk -q $0
+                  mkfs.ext4 -qF -E offset=2097152 $0 16M";
+    sh(create, &w.disk(0));
+    let error = mount(&w, RESIZED, "").unwrap_err();
+    assert!(error.contains("number 5, is a logical partition"), "{error}");
+    assert!(mount(&w, PERSISTENT, "").unwrap() <= 16);
+}
+
+#[stead_test(host)]
 fn space_that_cannot_reach_the_guest_is_refused() {
     let w = Datastores::new(&["sfdisk", "mkfs.ext4", "mkfs.vfat", "mkfs.f2fs"]);
     let table = || sh("partx --raw $0", &w.disk(0));
@@ -95,6 +122,8 @@ fn space_that_cannot_reach_the_guest_is_refused() {
         let before = table();
         let error = mount(&w, RESIZED, "").unwrap_err();
         assert!(error.contains(reason), "{error}");
+        // Nothing shows that this disk was resized, so it is not refused.
+        mount(&w, PERSISTENT, "").unwrap();
         assert_eq!(table(), before);
     }
     for filesystem in ["vfat", "f2fs"] {
