@@ -53,11 +53,11 @@ pub type Observer<'a> = Box<dyn FnMut(DiskId, &Step) + 'a>;
 
 /// Maps and unmaps the disks of one VM. The caller must hold the VM's lock.
 pub struct Mapper<'a> {
-    paths: &'a HostPaths,
+    pub(super) paths: &'a HostPaths,
     name: InstanceName,
     filesystem: &'a str,
     mappers: Mappers,
-    allows_unlocked: bool,
+    pub(super) allows_unlocked: bool,
     journal: Journal,
     observer: Observer<'a>,
     /// The raw image that is being mapped. Afterwards, its loop devices hold the lock.

@@ -22,6 +22,7 @@ mod nbd;
 mod partition_table;
 pub(crate) mod paths;
 pub(crate) mod plan;
+mod preflight;
 mod probe;
 mod protection;
 pub mod qcow2;

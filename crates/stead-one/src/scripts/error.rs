@@ -34,12 +34,12 @@ pub enum ScriptError {
     Engine(#[from] EngineError),
     #[error(transparent)]
     NotAllowed(#[from] NotAllowed),
-    /// The VM runs with permissions that it would not get again.
+    /// The VM runs with permissions or disks that a deploy would refuse.
     #[error("cannot save or migrate instance {name}, because this host would not start it again")]
     NotRestorable {
         name: InstanceName,
         #[source]
-        source: NotAllowed,
+        source: Box<ScriptError>,
     },
     /// The arguments and the document refer to different VMs.
     #[error("the script was called for {called}, but its document describes {document}")]

@@ -74,6 +74,8 @@ impl Job<'_, '_> {
         }
         let checkpoint = self.paths.vm_dir(vm.id, vm.datastore)?.join(CHECKPOINT);
         self.check_destination(destination, vm, document)?;
+        // `save` checks only the stored document, which lacks later resizes.
+        self.require_restorable(vm, &self.instance().await?)?;
         self.save(&checkpoint, Purpose::Migrate(destination)).await?;
         let result = self.restore_on_destination(vm, document, destination, &checkpoint).await;
         if result.is_err() {

@@ -7,7 +7,7 @@ use super::{Job, ParseResult, ScriptArgs, ScriptError, cluster_action, local_act
 use crate::{
     console,
     document::Vm,
-    engine::{EngineError, PROJECT, Status, stored_document},
+    engine::{EngineError, PROJECT, Status, root_pool, stored_document},
     ids::HostName,
     instance,
     instance::{DATASTORE_KEY, DOCUMENT_KEY, IDMAP_KEY, Visibility},
@@ -85,9 +85,7 @@ impl Job<'_, '_> {
         else {
             return Err(ScriptError::Imported { action: "saving", name: self.name.clone() });
         };
-        if let Err(ScriptError::NotAllowed(source)) = self.require_allowed(&vm) {
-            return Err(ScriptError::NotRestorable { name: self.name.clone(), source });
-        }
+        self.require_restorable(&vm, &instance)?;
         let stateful = self.suspend(&instance, purpose).await?;
         console::stop(self.paths, &self.name);
         let saved = self.finish_save(&vm, &path, stateful, purpose).await;
@@ -98,6 +96,22 @@ impl Job<'_, '_> {
             }
         }
         saved
+    }
+
+    /// Fails if a deploy would refuse the VM's permissions or disks.
+    pub(super) fn require_restorable(&self, vm: &Vm, instance: &Instance) -> Result<(), ScriptError> {
+        let refused =
+            |source| ScriptError::NotRestorable { name: self.name.clone(), source: Box::new(source) };
+        if let Err(error @ ScriptError::NotAllowed(_)) = self.require_allowed(vm) {
+            return Err(refused(error));
+        }
+        let pool = root_pool(instance).unwrap_or("default");
+        let mapper = self.mapper()?;
+        for disk in vm.disks.iter().filter(|disk| !disk.is_swap()) {
+            let at = self.mountpoint(vm, disk.id, pool);
+            mapper.require_mappable(vm, disk, &at).map_err(|error| refused(error.into()))?;
+        }
+        Ok(())
     }
 
     /// Writes the checkpoint for a stopped instance and frees its host resources.

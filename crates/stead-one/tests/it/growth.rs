@@ -96,6 +96,27 @@ fn a_partitioned_image_that_another_vm_resized_grows() {
     }
 }
 
+/// An earlier release mounted a resized disk without growing it.
+#[stead_test(host)]
+fn the_refusal_of_a_mounted_disk_is_predicted() {
+    let w = Datastores::new(&["sfdisk", "mkfs.ext4"]);
+    let earlier = vm("<DISK><DISK_ID>0</DISK_ID></DISK>");
+    let resized = vm(&format!("<DISK><DISK_ID>0</DISK_ID>{RESIZED}</DISK>"));
+    let append = "echo 'start=105MiB, size=8MiB' | sfdisk -q --append $0";
+    let unlisted = format!("{append}; mkfs.ext4 -qF -E offset=110100480 $0 8M");
+    for (prepare, is_refused) in [("true", false), (append, true), (unlisted.as_str(), true)] {
+        partitioned(&w, &w.disk(0), "gpt");
+        sh(prepare, &w.disk(0));
+        resize(&w, 512);
+        let mut mapper = w.mapper(&earlier);
+        mapper.map(&earlier, &earlier.disks[0], &w.at(0)).unwrap();
+        let predicted = mapper.require_mappable(&resized, &resized.disks[0], &w.at(0));
+        mapper.unmap_all().unwrap();
+        assert_eq!(predicted.is_err(), is_refused, "{prepare}");
+        assert_eq!(predicted.err().map(|error| stead_os::chain(&error)), mount(&w, RESIZED, "").err());
+    }
+}
+
 #[stead_test(host)]
 fn a_logical_partition_does_not_grow() {
     let w = Datastores::new(&["sfdisk", "mkfs.ext4"]);

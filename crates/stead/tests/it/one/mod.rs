@@ -39,6 +39,7 @@ fn every_script(host: &Host<'_>) {
     parts.run("stopped monitor", || states::stopped_monitor(host));
     parts.run("permissions", || tenants::permissions(host));
     parts.run("saved with privileges", || tenants::saved_with_privileges(host));
+    parts.run("disk that cannot grow", || tenants::disk_that_cannot_grow(host));
     parts.run("NICs and CPUs", || tenants::nics_and_cpus(host));
     parts.run("guest API", || tenants::guest_api(host));
     parts.run("snapshots with data disks", || snapshots::data_disks(host));

@@ -111,6 +111,25 @@ pub fn saved_with_privileges(host: &Host<'_>) {
     remove(host);
 }
 
+/// The disk has space after a partition without a filesystem, as if an earlier release had deployed it after a resize.
+pub fn disk_that_cannot_grow(host: &Host<'_>) {
+    let disk = "/var/lib/one/datastores/0/7/disk.2";
+    // Write the partition table by hand: 8 MiB at 1 MiB, and the remaining 15 MiB of swap.
+    let create = r"truncate -s 24M $0; mkfs.ext4 -qF -E offset=1048576 $0 8M
+        printf '\0\0\0\0\203\0\0\0\0\10\0\0\0\100\0\0\0\0\0\0\202\0\0\0\0\110\0\0\0\170\0\0' |
+            dd of=$0 bs=1 seek=446 conv=notrunc
+        printf '\125\252' | dd of=$0 bs=1 seek=510 conv=notrunc";
+    host.prepare(7);
+    host.ok(&["sh", "-ec", create, disk]);
+    deploy(host, VOLATILE, "").assert_ok();
+    host.ok(&["truncate", "-s", "48M", disk]);
+    let refused = host.call("save", &["one-7", CHECKPOINT, "host", "7", "host"], None);
+    refused.assert_refused("would not start it again");
+    refused.assert_refused("new space of disk 2");
+    assert_eq!(host.inside("one-7", "wc -l </var/boots").trim(), "1");
+    remove(host);
+}
+
 pub fn nics_and_cpus(host: &Host<'_>) {
     let add_nic = |name: &str| {
         client(
