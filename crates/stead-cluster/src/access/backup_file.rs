@@ -17,11 +17,30 @@ pub const ENGINE_DIR: &str = EngineFacts::KUBERNETES.directory;
 /// The files that a complete backup contains.
 const BACKUP_PARTS: [&str; 2] = ["keys.json", "snapshot.db"];
 
-/// Saves a backup in the cluster's state directory, replacing the previous one. Returns its path.
+/// Saves a backup in the cluster's state directory, and returns its path. The previous one gets a number, because it may
+/// be the only one from before a failed upgrade.
 pub(crate) async fn save_automatic(layout: &Layout, agent: &Client) -> Result<PathBuf, ClusterError> {
     let file = layout.backup();
+    keep_previous(&file).map_err(ClusterError::file("keep", &file))?;
     fetch(layout, agent, &file).await?;
     Ok(file)
+}
+
+/// Gives `file` a second, numbered name, if it exists.
+fn keep_previous(file: &Path) -> io::Result<()> {
+    let kept = next_numbered(file.parent().unwrap_or(file), "backup")?;
+    stead_os::ignore_missing(fs::hard_link(file, &kept))?;
+    stead_files::sync_entry(&kept)
+}
+
+/// Returns `dir/STEM-N.tar`, with a higher number than any such file in `dir` has.
+fn next_numbered(dir: &Path, stem: &str) -> io::Result<PathBuf> {
+    let number = |name: &str| name.strip_prefix(stem)?.strip_prefix('-')?.strip_suffix(".tar")?.parse().ok();
+    let mut last: u32 = 0;
+    for entry in fs::read_dir(dir)? {
+        last = last.max(entry?.file_name().to_str().and_then(number).unwrap_or(0));
+    }
+    Ok(dir.join(format!("{stem}-{}.tar", u64::from(last) + 1)))
 }
 
 pub async fn fetch(layout: &Layout, agent: &Client, file: &Path) -> Result<u64, ClusterError> {
@@ -85,6 +104,24 @@ fn check_content(file: &Path, name: &Path) -> Result<(), ClusterError> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_new_backup_keeps_the_earlier_ones_in_order() {
+        let dir = tempfile::tempdir().unwrap();
+        let at = |name: &str| dir.path().join(name);
+        let save = |text: &str| {
+            keep_previous(&at("backup.tar")).unwrap();
+            let part = PartialFile::next_to(&at("backup.tar"), 0o600).unwrap();
+            fs::write(part.path(), text).unwrap();
+            part.replace(&at("backup.tar")).unwrap();
+        };
+        let read = |name| fs::read_to_string(at(name)).unwrap();
+        ["a", "b", "c"].into_iter().for_each(save);
+        assert_eq!(["backup-1.tar", "backup-2.tar", "backup.tar"].map(read), ["a", "b", "c"]);
+        fs::remove_file(at("backup-1.tar")).unwrap();
+        save("d");
+        assert_eq!(["backup-2.tar", "backup-3.tar", "backup.tar"].map(read), ["b", "c", "d"]);
+    }
 
     #[test]
     fn other_files_are_refused() {

@@ -10,7 +10,7 @@
 //!   network/        host network: network.json, state.json, dnsmasq's files
 //!   nodes/<node>/   machine: machine.json, lock, state.json, console.log, spec/node.json, disks/*.raw, previous-logs/
 //!   client/         configuration for the engine's standard client
-//!   backup.tar      the backup saved before a rolling restart of the control planes
+//!   backup.tar      the backup saved before a rolling restart of the control planes; earlier ones are backup-<n>.tar
 //!   loaded-images/  the archives of `stead image load`
 //!   snapshot.json   the snapshot that the cluster was created from
 //!   keys-rotating   an empty file that is renamed to keys-rotated once the engine no longer has a snapshot's keys
