@@ -1,6 +1,6 @@
 //! Downloads a Kubernetes backup from a control plane, and checks that a backup file is complete.
 
-use crate::{ClusterError, Layout, blocking::blocking, error::FileProblem};
+use crate::{ClusterError, Events, Layout, blocking::blocking, error::FileProblem};
 use std::{
     collections::BTreeMap,
     fs, io,
@@ -8,7 +8,10 @@ use std::{
 };
 use stead_agent::Client;
 use stead_files::partial::PartialFile;
-use stead_model::{EngineFacts, agent::BACKUP};
+use stead_model::{
+    EngineFacts,
+    agent::{BACKUP, EngineState},
+};
 use tokio::fs::File;
 
 /// Kubernetes' state directory on a node.
@@ -24,6 +27,39 @@ pub(crate) async fn save_automatic(layout: &Layout, agent: &Client) -> Result<Pa
     keep_previous(&file).map_err(ClusterError::file("keep", &file))?;
     fetch(layout, agent, &file).await?;
     Ok(file)
+}
+
+/// Copies the database that a restore is about to replace to a new file in the cluster's state directory. If the control
+/// plane cannot create a backup, the file has etcd's data directory instead. If it cannot send that either, this only
+/// warns, so that a broken cluster can still be restored.
+pub async fn save_before_restore(
+    layout: &Layout,
+    agent: &Client,
+    events: &Events,
+) -> Result<(), ClusterError> {
+    let (dir, node) = (layout.dir(), agent.node());
+    let new_file = |stem| next_numbered(&dir, stem).map_err(ClusterError::file("read", &dir));
+    // etcdctl would wait for a stopped etcd until its timeout.
+    let is_serving = agent.engine().await.is_ok_and(|engine| {
+        matches!(engine.state, EngineState::Online | EngineState::Evacuated | EngineState::Serving)
+    });
+    let file = new_file("before-restore")?;
+    if is_serving && fetch(layout, agent, &file).await.is_ok() {
+        events.node(node, "engine", format!("saved the current database to {}", file.display()));
+        return Ok(());
+    }
+    let file = new_file("etcd-before-restore")?;
+    let part = PartialFile::next_to(&file, 0o600).map_err(ClusterError::file("create", &file))?;
+    let mut to = File::from_std(part.file.try_clone().map_err(ClusterError::file("create", &file))?);
+    if let Err(e) = agent.get_files(&format!("{ENGINE_DIR}/etcd"), &mut to).await {
+        events.warning(format!("cannot save the current database: {}", stead_os::chain(&e)));
+        return Ok(());
+    }
+    let failed = || ClusterError::file("write", &file);
+    to.sync_all().await.map_err(failed())?;
+    part.persist(&file).and_then(|()| stead_files::sync_entry(&file)).map_err(failed())?;
+    events.warning(format!("{node} cannot create a backup; saved etcd's files to {}", file.display()));
+    Ok(())
 }
 
 /// Gives `file` a second, numbered name, if it exists.

@@ -11,6 +11,7 @@
 //!   nodes/<node>/   machine: machine.json, lock, state.json, console.log, spec/node.json, disks/*.raw, previous-logs/
 //!   client/         configuration for the engine's standard client
 //!   backup.tar      the backup saved before a rolling restart of the control planes; earlier ones are backup-<n>.tar
+//!   [etcd-]before-restore-<n>.tar   the database that a restore replaced
 //!   loaded-images/  the archives of `stead image load`
 //!   snapshot.json   the snapshot that the cluster was created from
 //!   keys-rotating   an empty file that is renamed to keys-rotated once the engine no longer has a snapshot's keys

@@ -61,9 +61,8 @@ pub async fn check_restore(
 
 /// Restores a locked cluster from a backup, which may come from another cluster.
 ///
-/// One control plane is reset to the backup, then all other nodes rejoin it. Until the next restore, that control plane
-/// keeps its previous data in a directory named `replaced`, next to the backup. Access that has been revoked since the
-/// backup is revoked again.
+/// The current database is first saved in the cluster's state directory. One control plane is reset to the backup, then
+/// all other nodes rejoin it. Access that has been revoked since the backup is revoked again.
 ///
 /// # Errors
 /// Nothing is changed if the file is not a backup, a node is unreachable, or the control plane rejects the backup.
@@ -76,6 +75,10 @@ pub async fn restore(
     let layout = &cluster.layout;
     let (mut record, agent, others) = check_restore(cluster, file).await?;
     let first = agent.node().clone();
+    // A rerun would save a half-restored database. This must precede the upload, which uses the same directory on the node.
+    if record.restoring.is_none() {
+        backup_file::save_before_restore(layout, &agent, events).await?;
+    }
     events.node(&first, "engine", "restoring from the backup");
     let mut from = File::open(file).await.map_err(ClusterError::file("read", file))?;
     agent.put_files(backup_file::ENGINE_DIR, &mut from).await?;

@@ -31,6 +31,25 @@ pub(super) fn interrupt_and_retry_with_a_damaged_backup(w: &World, cluster: &str
 }
 
 #[stead_test(engine, uses(Kubernetes), long)]
+fn a_repeated_restore_can_be_undone() {
+    const NAME: &str = "t-kundo";
+    let w = World::new(&[IMAGE]);
+    w.ok(&["create", NAME, "--engine", "kubernetes", "--nodes", "1", "--no-internet"]);
+    let kube = Kube::new(&w, NAME);
+    let backup = w.state.join("backup").display().to_string();
+    w.ok(&["kubernetes", "backup", NAME, &backup]);
+    kube.ok(&["create", "configmap", "later", "--from-literal=a=b"]);
+    for _ in 0..2 {
+        w.ok(&["kubernetes", "restore", NAME, &backup]);
+    }
+    assert_ne!(kube.run(&["get", "configmap", "later"]).code, 0);
+    let original = w.state.join("clusters").join(NAME).join("before-restore-1.tar");
+    w.ok(&["kubernetes", "restore", NAME, original.to_str().unwrap()]);
+    kube.ok(&["get", "configmap", "later"]);
+    w.down(NAME);
+}
+
+#[stead_test(engine, uses(Kubernetes), long)]
 fn a_restore_readmits_no_revoked_user_or_token() {
     const NAME: &str = "t-krevoked";
     let w = World::new(&[IMAGE]);
