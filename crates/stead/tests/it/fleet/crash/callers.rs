@@ -6,7 +6,11 @@ use super::{
     guest::Guest,
     lab::{BTRFS, DIR, RECOVERY_TIMEOUT},
 };
-use crate::{common::World, fleet::Fleet};
+use crate::{
+    common::World,
+    fleet::Fleet,
+    one::host::{Host, action, image, vm},
+};
 use serde_json::Value;
 use std::{
     fs,
@@ -145,6 +149,20 @@ fn memory_pressure() {
     let fill = ["exec", "-T", lab.f.name, SOURCE, "--", "sh", "-c", fill];
     cut_after_deletion(&lab, &guest, TARGET, &[], || lab.f.w.command(&fill).spawn().unwrap());
     lab.sh(SOURCE, "umount /run/full");
+    finish(&lab, guest);
+    lab.f.w.down(lab.f.name);
+}
+
+#[stead_test(engine, long)]
+fn the_migration_of_an_imported_opennebula_vm() {
+    let lab = Lab::up("cr-one", "incus-node");
+    let host = Host { world: &lab.f.w, cluster: lab.f.name, node: SOURCE, driver: "incus", local: false };
+    host.install(&image(&lab.f.w), "7.0.0");
+    let guest = large_guest(&lab, BTRFS);
+    let script = r#"echo "$1" | /var/tmp/one/vmm/incus/migrate "$0" node3 node2 42 node2"#;
+    let document = action(&guest.name, &vm(42, &guest.name, "", ""));
+    let migrate = ["exec", "-T", lab.f.name, SOURCE, "--", "sh", "-c", script, &guest.name, &document];
+    cut_after_deletion(&lab, &guest, TARGET, &[], || lab.f.w.command(&migrate).spawn().unwrap());
     finish(&lab, guest);
     lab.f.w.down(lab.f.name);
 }
