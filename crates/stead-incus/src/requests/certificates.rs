@@ -33,7 +33,15 @@ pub fn own_identity() -> Request {
 }
 /// Deletes a fine-grained LXD identity. An identity can always delete itself.
 pub fn delete_identity(fingerprint: &str) -> Request {
-    Request::delete(format!("/1.0/auth/identities/tls/{}", encode(fingerprint)))
+    delete_identity_of("tls", fingerprint)
+}
+/// Like [`delete_identity`], for any authentication method, such as `oidc` or `bearer`.
+pub fn delete_identity_of(method: &str, id: &str) -> Request {
+    Request::delete(format!("/1.0/auth/identities/{}/{}", encode(method), encode(id)))
+}
+/// Lists all of LXD's identities, including the entries of the trust store.
+pub fn identities() -> Request {
+    Request::get("/1.0/auth/identities?recursion=1")
 }
 /// Gets a trusted certificate. A client can always read its own certificate.
 pub fn get(fingerprint: &str) -> Request {
@@ -52,6 +60,11 @@ fn add_as(kind: &str, name: &str, der: &[u8]) -> Request {
     use base64::Engine as _;
     let certificate = base64::engine::general_purpose::STANDARD.encode(der);
     Request::post("/1.0/certificates", &json!({ "name": name, "type": kind, "certificate": certificate }))
+}
+/// Gives an entry of the trust store another name and another PEM certificate.
+pub fn replace(fingerprint: &str, name: &str, pem: &str) -> Request {
+    let path = format!("/1.0/certificates/{}", encode(fingerprint));
+    Request::patch(path, &json!({ "name": name, "certificate": pem }))
 }
 /// Removes a certificate from the trust store.
 pub fn delete(fingerprint: &str) -> Request {
@@ -76,6 +89,10 @@ mod tests {
         assert_eq!(
             format_request(&add_own("me", "T")),
             r#"POST /1.0/certificates {"name":"me","type":"client","trust_token":"T","password":"T"}"#
+        );
+        assert_eq!(
+            format_request(&replace("ab", "old", "PEM")),
+            r#"PATCH /1.0/certificates/ab {"name":"old","certificate":"PEM"}"#
         );
     }
 }

@@ -16,26 +16,29 @@ use stead_cluster::{
 use stead_incus::{
     requests::{certificates, server},
     tls,
+    types::Certificate,
 };
 use stead_model::ClusterName;
 
 /// The LXD setting with which any client can add its own certificate.
 const TRUST_PASSWORD: &str = "core.trust_password";
 
-/// Installs the certificates for the next start. Returns the fingerprints to [`revoke`] after it.
-pub(super) async fn install_keys(host: &Host, record: &Record) -> Result<Vec<String>, ClusterError> {
+fn generate(cluster: &ClusterName, name: &str) -> Result<Identity, ClusterError> {
+    engine_identity(name).map_err(|e| ClusterError::Pki { cluster: cluster.clone(), source: Box::new(e) })
+}
+
+/// Installs the certificates for the next start. Returns those to [`revoke`] after it.
+pub(super) async fn install_keys(host: &Host, record: &Record) -> Result<Vec<Certificate>, ClusterError> {
     let cluster = &record.spec.name;
     let failed = || engine_error(cluster, "replace the members' certificates");
-    let generate = |name: &str| {
-        engine_identity(name).map_err(|e| ClusterError::Pki { cluster: cluster.clone(), source: Box::new(e) })
-    };
     let der = |identity: &Identity| tls::certificate_from_pem(&identity.certificate_pem).map_err(failed());
 
     let client = engine_client(host, cluster).await?;
     let trusted = client.certificates().await.map_err(failed())?;
-    let (facts, shared) = (client.dialect().facts(), generate(cluster.as_str())?);
+    let (facts, shared) = (client.dialect().facts(), generate(cluster, cluster.as_str())?);
     for node in &record.members {
-        let (agent, own) = (remote::connect(host, cluster, node.as_str())?, generate(node.as_str())?);
+        let (agent, own) =
+            (remote::connect(host, cluster, node.as_str())?, generate(cluster, node.as_str())?);
         // The engine finds a member's certificate by the member's name, which a user may have changed.
         let old = remote::run(&agent, &["cat", &format!("{}/server.crt", facts.directory)], "").await?;
         let old = tls::fingerprint(&tls::certificate_from_pem(&old).map_err(failed())?);
@@ -59,19 +62,30 @@ pub(super) async fn install_keys(host: &Host, record: &Record) -> Result<Vec<Str
         let unset = [(TRUST_PASSWORD.to_owned(), String::new())].into();
         client.send(&server::patch_config(&unset)).await.map_err(failed())?;
     }
-    Ok(trusted.into_iter().map(|entry| entry.fingerprint).filter(|known| *known != operator).collect())
+    Ok(trusted.into_iter().filter(|entry| entry.fingerprint != operator).collect())
 }
 
-/// Removes certificates from the trust store.
+/// Removes certificates from the trust store, and all of LXD's other identities.
 pub(super) async fn revoke(
     host: &Host,
     cluster: &ClusterName,
-    fingerprints: &[String],
+    inherited: &[Certificate],
 ) -> Result<(), ClusterError> {
+    let failed = || engine_error(cluster, "remove the inherited credentials");
     let client = engine_client(host, cluster).await?;
-    for fingerprint in fingerprints {
-        let removed = client.send(&certificates::delete(fingerprint)).await;
-        removed.map_err(engine_error(cluster, "remove the inherited certificates"))?;
+    client.delete_fine_grained_identities().await.map_err(failed())?;
+    for Certificate { fingerprint, kind, .. } in inherited {
+        let removed = match client.send(&certificates::delete(fingerprint)).await {
+            // Recent releases of LXD delete a member's certificate only with the member, so the entry gets one whose
+            // key is discarded. It also gets another name, because LXD 6 cannot remove a member that has two entries.
+            Err(e) if kind == "server" && e.code() == Some(400) => {
+                let name = format!("revoked-{fingerprint:.12}");
+                let unusable = generate(cluster, &name)?;
+                client.send(&certificates::replace(fingerprint, &name, &unusable.certificate_pem)).await
+            }
+            removed => removed,
+        };
+        removed.map_err(failed())?;
     }
     Ok(())
 }
