@@ -279,7 +279,9 @@ fn stage(
     // A copy of a snapshot with memory has the original's CA, which it gives up with the other keys.
     let has_original_ca = snapshot.cluster != *layout.cluster()
         && super::cluster_id(layout).is_some_and(|id| id == snapshot.cluster_id);
-    let is_kept = |name: &&str| !(rotates_keys && has_original_ca && CREDENTIALS.contains(name));
+    // Without an engine there is nothing to rotate, and the CA is the only credential.
+    let gets_own_keys = rotates_keys || (record.engine.is_none() && snapshot.memory.is_empty());
+    let is_kept = |name: &&str| !(gets_own_keys && has_original_ca && CREDENTIALS.contains(name));
     for name in KEPT.into_iter().filter(is_kept).filter(|name| !staged.join(name).exists()) {
         copy::if_present(&layout.dir(), &staged, name)?;
     }
