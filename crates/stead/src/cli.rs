@@ -132,6 +132,8 @@ pub struct App {
     pub context: Context,
     pub output: Output,
     pub host: Host,
+    /// The file by which the user has selected the cluster.
+    pub cluster_file: Option<PathBuf>,
     /// Set once a fleet command has begun to change a cluster.
     pub audit: OnceLock<AuditLog>,
 }

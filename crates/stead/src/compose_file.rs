@@ -7,7 +7,7 @@ use std::{
     path::{Path, PathBuf},
 };
 use stead_model::{
-    compose::{PathKind, Project, Surroundings},
+    compose::{PathKind, Project, Surroundings, is_compose_file},
     parameters::Parameters,
     text::MAX_TEXT_BYTES,
 };
@@ -41,6 +41,14 @@ impl<'a> ComposeFile<'a> {
         )?;
         Ok(Self { name, text, directory, project })
     }
+}
+
+/// Returns `None` unless the file is a valid compose file.
+pub fn project_in(context: &Context, file: &Path) -> Option<Project> {
+    let text = stead_files::input::read_text(&context.absolute(file), MAX_TEXT_BYTES as u64).ok();
+    let text = text.filter(|text| is_compose_file(text))?;
+    let name = file.display().to_string();
+    ComposeFile::read(context, &name, &text, &mut Parameters::default()).ok().map(|file| file.project)
 }
 
 /// The file's directory, and the variables of the command line and the environment.

@@ -25,6 +25,7 @@ pub fn run(link: &Path, arguments: &[OsString], context: Context, output: Output
         host: host(state_dir.clone(), &state_dir, &context),
         context,
         output,
+        cluster_file: None,
         audit: std::sync::OnceLock::new(),
     };
     if let Err(e) = app.join_session_of_clusters() {

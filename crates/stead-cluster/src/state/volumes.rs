@@ -4,7 +4,8 @@
 //! <state>/volumes/<name>/
 //!   data/               the files that the services see
 //!   initial/            exists once a node has filled the volume from its image
-//!   project-<cluster>   an empty file, if `stead down <cluster> --volumes` deletes the volume
+//!   project-<cluster>   the volume's name, if that cluster has created it. A copy or a renamed volume thus has no owner
+//!   external            exists once any project has mounted the volume as an external one
 //! ```
 
 use crate::{ClusterError, Host, Record};
@@ -16,6 +17,8 @@ use stead_files::state;
 use stead_model::{ClusterName, node::Sharing};
 
 const OWNER_PREFIX: &str = "project-";
+const EXTERNAL: &str = "external";
+const TRASH_PREFIX: &str = ".removed-";
 
 /// Returns the directory that has a directory for each volume.
 pub fn root(user_dir: &Path) -> PathBuf {
@@ -35,7 +38,7 @@ impl StoredVolume {
             entries => entries.map_err(ClusterError::file("read", &root))?,
         };
         let all = entries.flatten().map(|entry| Self(entry.path()));
-        let mut owned = Vec::from_iter(all.filter(|volume| volume.owner_file(cluster).exists()));
+        let mut owned = Vec::from_iter(all.filter(|volume| volume.is_owned_by(cluster)));
         owned.sort();
         Ok(owned)
     }
@@ -52,6 +55,16 @@ impl StoredVolume {
         self.0.join(format!("{OWNER_PREFIX}{cluster}"))
     }
 
+    fn is_owned_by(&self, cluster: &ClusterName) -> bool {
+        let created_as = fs::read_to_string(self.owner_file(cluster));
+        created_as.is_ok_and(|name| name == self.name().trim_start_matches(TRASH_PREFIX))
+    }
+
+    /// Returns whether a project has ever mounted the volume as an external one. That project may be down.
+    pub fn is_external(&self) -> bool {
+        self.0.join(EXTERNAL).exists()
+    }
+
     /// Creates the volume without its `data`, unless it has that already. An existing volume keeps its owner.
     pub(crate) fn reserve(&self, owner: &ClusterName) -> Result<(), ClusterError> {
         if self.data().exists() {
@@ -60,17 +73,14 @@ impl StoredVolume {
         // The parent is private too, which hides the set-user-ID files of services from other users.
         state::private_dir(&self.0)?;
         let file = self.owner_file(owner);
-        let create = || {
-            fs::write(&file, "")?;
-            file.ancestors().skip(1).take(3).try_for_each(stead_files::sync_dir)
-        };
-        create().map_err(ClusterError::file("create", &file))
+        state::write(&file, self.name().as_bytes())?;
+        let synced = self.0.ancestors().take(3).try_for_each(stead_files::sync_dir);
+        synced.map_err(ClusterError::file("create", &file))
     }
 
-    /// Makes sure that `stead down --volumes` of this cluster keeps the volume.
-    pub(crate) fn disown(&self, cluster: &ClusterName) -> Result<(), ClusterError> {
-        let file = self.owner_file(cluster);
-        stead_os::ignore_missing(fs::remove_file(&file)).map_err(ClusterError::file("remove", &file))
+    pub(crate) fn mark_external(&self) -> Result<(), ClusterError> {
+        state::write(&self.0.join(EXTERNAL), b"")?;
+        Ok(())
     }
 
     /// Returns a cluster other than `owner` that mounts the volume, or whose record cannot be read.
@@ -87,7 +97,8 @@ impl StoredVolume {
     /// Deletes the volume. An interrupted deletion leaves no half of it under its name, and is still listed.
     pub fn remove(&self) -> Result<(), ClusterError> {
         let name = self.name();
-        let trash = Self(self.0.with_file_name(format!(".removed-{}", name.trim_start_matches(".removed-"))));
+        let trash =
+            Self(self.0.with_file_name(format!("{TRASH_PREFIX}{}", name.trim_start_matches(TRASH_PREFIX))));
         state::check_unmounted(&self.0)?;
         if trash != *self && self.0.exists() {
             if trash.0.exists() {
@@ -103,5 +114,22 @@ impl StoredVolume {
             state::remove_tree(&trash.0)?;
         }
         Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_volume_has_an_owner_only_under_the_name_that_it_was_created_with() {
+        let (state, owner) = (tempfile::tempdir().unwrap(), "app".parse().unwrap());
+        let at = |name: &str| StoredVolume(root(state.path()).join(name));
+        at("app_data").reserve(&owner).unwrap();
+        assert!(at("app_data").is_owned_by(&owner));
+        fs::rename(at("app_data").0, at("backup").0).unwrap();
+        assert!(!at("backup").is_owned_by(&owner));
+        fs::rename(at("backup").0, at(".removed-app_data").0).unwrap();
+        assert!(at(".removed-app_data").is_owned_by(&owner));
     }
 }

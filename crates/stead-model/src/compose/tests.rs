@@ -200,6 +200,11 @@ fn only_up_writes_to_the_files_of_the_host() {
     assert_eq!(mounts(Purpose::Up), of_up);
     assert_eq!(mounts(Purpose::Test), ["/volumes/outside/data true None", "./db.conf true None"]);
 
+    let project = Project::read("compose.yaml", yaml, &HOST).unwrap();
+    let names = ["my-app_own", "other", "outside", "my-app_outside", "my-app_named"];
+    assert_eq!(names.map(|name| project.mounts_volume(name)), [true, true, true, false, false]);
+    assert_eq!(names.map(|name| project.has_external_volume(name)), [false, false, true, true, false]);
+
     let elsewhere = "services: {a: {image: a, volumes: ['v:/a']}}\nvolumes: {v: {driver_opts: {type: nfs}}}";
     assert!(convert(elsewhere).unwrap_err().contains("volumes.v.driver_opts"));
     convert_for(Purpose::Test, elsewhere).unwrap();

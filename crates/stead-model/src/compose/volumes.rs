@@ -122,8 +122,25 @@ fn warn_of_copies(top: &Entry<'_>, services: &[Service]) {
 impl Project {
     /// Returns the directory of the volume with this key.
     pub fn volume_directory(&self, key: &str, storage: Storage<'_>) -> PathBuf {
+        storage.volumes.join(self.volume_name(key))
+    }
+
+    fn volume_name(&self, key: &str) -> String {
         let name = self.volumes.get(key).and_then(|definition| definition.name.clone());
-        storage.volumes.join(name.unwrap_or_else(|| format!("{}_{key}", self.name)))
+        name.unwrap_or_else(|| format!("{}_{key}", self.name))
+    }
+
+    /// Returns whether an active service mounts the volume that has this name on the host.
+    pub fn mounts_volume(&self, name: &str) -> bool {
+        let mut mounts = self.services.iter().flat_map(|service| &service.mounts);
+        mounts.any(|it| matches!(&it.source, MountSource::Volume(Some(key)) if self.volume_name(key) == name))
+    }
+
+    /// Like [`Self::mounts_volume`], for a volume with `external: true`. That key changes a volume's default name, so the
+    /// name that the volume had without it counts too.
+    pub fn has_external_volume(&self, name: &str) -> bool {
+        let mut keys = self.volumes.iter().filter(|(_, volume)| volume.is_external).map(|(key, _)| key);
+        keys.any(|key| self.volume_name(key) == name || format!("{}_{key}", self.name) == name)
     }
 
     /// Converts a service's mounts, and adds the host's files that they need to the cluster's `mounts`.

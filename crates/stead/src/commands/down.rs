@@ -2,12 +2,13 @@
 
 use crate::{
     cli::{App, Exit, Run},
+    compose_file::project_in,
     error::{Error, Result},
     naming::default_cluster,
     progress,
 };
 use clap::Args;
-use std::time::Instant;
+use std::{path::Path, time::Instant};
 use stead_cluster::{
     Capability, Cluster, ClusterError, LockedCluster,
     apply::machines::volumes::unmoved,
@@ -130,8 +131,9 @@ impl Down {
 
     /// Deletes the project's volumes, or reports that they are kept.
     fn handle_volumes(&self, app: &App, name: &ClusterName, mode: DownMode) -> Result<()> {
-        let owned =
+        let mut owned =
             if mode == DownMode::Delete { StoredVolume::owned_by(&app.host, name)? } else { Vec::new() };
+        owned.retain(|volume| self.volumes || !volume.is_external());
         if !self.volumes && !owned.is_empty() {
             app.output.print_err(format_args!(
                 "keeping the volumes {} in {}; `stead down {name} --volumes` deletes them",
@@ -142,9 +144,8 @@ impl Down {
         }
         for volume in owned {
             let shown = volume.name();
-            if let Some(other) = volume.other_user(&app.host, name)? {
-                app.output
-                    .print_err(format_args!("keeping volume {shown}, because cluster {other} may use it"));
+            if let Some(reason) = reason_to_keep(app, name, &volume)? {
+                app.output.print_err(format_args!("keeping volume {shown}, because {reason}"));
             } else if self.dry_run {
                 app.output.print(format!("would delete volume {shown}\n"))?;
             } else {
@@ -170,6 +171,32 @@ impl Down {
         }
         failed.map_or(Ok(Exit::SUCCESS), Err)
     }
+}
+
+/// Returns why `--volumes` must not delete a volume that the project has created.
+fn reason_to_keep(app: &App, name: &ClusterName, volume: &StoredVolume) -> Result<Option<String>> {
+    if let Some(other) = volume.other_user(&app.host, name)? {
+        return Ok(Some(format!("cluster {other} may use it")));
+    }
+    if volume.is_external() {
+        let path = volume.0.display();
+        return Ok(Some(format!("a project has used it as an external volume; to delete it, remove {path}")));
+    }
+    // The files may have changed since the last `up`.
+    let project = |file: &Path| project_in(&app.context, file);
+    let here = default_cluster::files_here(app);
+    let mut files = app.cluster_file.iter().chain(&here);
+    if let Some(file) =
+        files.find(|file| project(file).is_some_and(|it| it.has_external_volume(&volume.name())))
+    {
+        return Ok(Some(format!("it is external in {}", file.display())));
+    }
+    // The volume may belong to another directory's project with the same name.
+    let given = app.cluster_file.as_ref();
+    let unrelated = given.filter(|file| !project(file).is_some_and(|it| it.mounts_volume(&volume.name())));
+    Ok(unrelated.map(|file| {
+        format!("no service of {} mounts it; `stead down {name} --volumes` deletes it", file.display())
+    }))
 }
 
 /// Lets services save their data to the files that outlive the cluster. A damaged cluster can still be deleted.

@@ -129,7 +129,7 @@ pub fn run(
         definition: &command,
         host_of: &|state_dir| select_host(state_dir, &context),
     };
-    let Parsed { arguments, matches } = match resolver.parse(arguments) {
+    let Parsed { arguments, matches, cluster_file } = match resolver.parse(arguments) {
         Ok(parsed) => parsed,
         Err(e) => {
             return error::report(&e, &output.with_hints(hints(arguments)), json_flag::is_among(arguments));
@@ -161,7 +161,7 @@ pub fn run(
         return error::report(&e, &output, json);
     }
     let host = select_host(cli.state_dir.as_deref(), &context);
-    let app = App { host, context, output, audit: std::sync::OnceLock::new() };
+    let app = App { host, context, output, cluster_file, audit: std::sync::OnceLock::new() };
     if entry.needs_session
         && let Err(e) = app.join_session_of_clusters()
     {

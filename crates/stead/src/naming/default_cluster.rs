@@ -15,7 +15,7 @@ use crate::{
     syntax::{CLUSTER, has_file_extension, line::Line},
 };
 use clap::{Arg, Command, error::ErrorKind};
-use std::{fs, io};
+use std::{fs, io, path::PathBuf};
 use stead_cluster::{ClusterError, Host, Record, access::remote};
 use stead_files::state;
 use stead_model::{ClusterName, text::excerpt};
@@ -67,10 +67,16 @@ fn has_file_here(app: &App, name: &ClusterName) -> bool {
     {
         return false;
     }
-    let files = fs::read_dir(here).into_iter().flatten().flatten().map(|entry| entry.path());
-    files
-        .filter(|file| has_file_extension(file) && file.is_file())
-        .any(|file| cluster_file::resolve(&app.context, &app.host, &file, false).is_ok_and(|it| it == *name))
+    files_here(app)
+        .iter()
+        .any(|file| cluster_file::resolve(&app.context, &app.host, file, false).is_ok_and(|it| it == *name))
+}
+
+/// Returns the YAML files in the current directory.
+pub fn files_here(app: &App) -> Vec<PathBuf> {
+    let files =
+        fs::read_dir(&app.context.directory).into_iter().flatten().flatten().map(|entry| entry.path());
+    files.filter(|file| has_file_extension(file) && file.is_file()).collect()
 }
 
 /// Returns the only cluster. Fails if there is none, or lists the clusters if there are several.

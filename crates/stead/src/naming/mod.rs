@@ -28,7 +28,7 @@ use std::{
     any::TypeId,
     ffi::{OsStr, OsString},
     os::unix::ffi::OsStrExt,
-    path::Path,
+    path::{Path, PathBuf},
 };
 use stead_cluster::Host;
 use stead_model::ClusterName;
@@ -48,6 +48,8 @@ pub struct Resolver<'a> {
 pub struct Parsed {
     pub arguments: Vec<OsString>,
     pub matches: Result<ArgMatches, clap::Error>,
+    /// The file that the user gave as the first operand or with `--cluster`, in place of the name.
+    pub cluster_file: Option<PathBuf>,
 }
 
 impl Resolver<'_> {
@@ -86,6 +88,7 @@ impl Resolver<'_> {
             }
             if let Some(name) = name_in_file(positional, &cluster)? {
                 line.replace_first_operand(&name);
+                return Ok(Parsed { cluster_file: Some(cluster.into()), ..self.parse_line(&line) });
             }
             return Ok(self.parse_line(&line));
         }
@@ -94,8 +97,9 @@ impl Resolver<'_> {
         if let Some(word) = possible_cluster_file(&line, entry.after_cluster)
             && let Some(name) = name_in_file(positional, word)?
         {
+            let cluster_file = Some(PathBuf::from(word));
             line.replace_first_operand(&name);
-            return Ok(self.parse_line(&line));
+            return Ok(Parsed { cluster_file, ..self.parse_line(&line) });
         }
 
         // The first operand is the cluster's name, or the cluster is omitted.
@@ -127,7 +131,7 @@ impl Resolver<'_> {
 
     fn parse_arguments(&self, arguments: Vec<OsString>) -> Parsed {
         let matches = (self.definition)().try_get_matches_from(&arguments);
-        Parsed { arguments, matches }
+        Parsed { arguments, matches, cluster_file: None }
     }
 }
 

@@ -58,7 +58,7 @@ pub(super) fn prepare(machine: &NodeMachine, spec: &NodeSpec) -> Result<(), Clus
             Sharing::Named => {
                 stored.reserve(&machine.cluster).and_then(|()| create_directory(&stored.data()))?
             }
-            Sharing::External => stored.disown(&machine.cluster)?,
+            Sharing::External => stored.mark_external()?,
         }
     }
     let unmoved = spec.unmoved_volumes();

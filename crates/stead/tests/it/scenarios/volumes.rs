@@ -81,6 +81,32 @@ fn volumes_and_bind_mounts_outlive_down() {
     w.assert_nothing_left("kept");
 }
 
+#[stead_test(host, programs("gcc"))]
+fn down_keeps_the_volumes_that_any_project_has_as_external() {
+    let (w, compose, directory) = project();
+    let write = |file: &Path, name: &str, mounts: &str, volumes: &str| {
+        let service = format!("{{image: 'localhost/app:1', command: idle, volumes: [{mounts}]}}");
+        fs::write(file, format!("name: {name}\nservices: {{db: {service}}}\nvolumes: {{{volumes}}}"))
+            .unwrap();
+    };
+    let exists = |name: &str| w.state.join("volumes").join(name).join("data").exists();
+    write(Path::new(&compose), "lender", "'lent:/a', 'edited:/b', 'dropped:/c', 'own:/d'", "");
+    up(&w, &compose);
+    w.ok(&["down", "lender"]);
+    let other = directory.path().join("other.yaml");
+    write(&other, "borrower", "'lender_lent:/a'", "lender_lent: {external: true}");
+    up(&w, other.to_str().unwrap());
+    w.ok(&["down", "borrower", "--volumes"]);
+
+    write(Path::new(&compose), "lender", "'lent:/a', 'edited:/b', 'own:/d'", "edited: {external: true}");
+    w.ok(&["down", &compose, "--volumes"]);
+    let names = ["lender_lent", "lender_edited", "lender_dropped", "lender_own"];
+    assert_eq!(names.map(exists), [true, true, true, false]);
+    w.ok(&["down", "lender", "--volumes"]);
+    assert_eq!(names.map(exists), [true, false, false, false]);
+    w.assert_nothing_left("lender");
+}
+
 /// The cluster that release 0.4.0 made of a service with two named volumes and two bind mounts.
 const EARLIER: &str = r#"
 name: moved
