@@ -250,6 +250,19 @@ impl Project {
         probes
     }
 
+    /// Returns why the project lacks a node of its earlier cluster although the file still has that container.
+    pub fn reason_for_missing(&self, node: &NodeName, role: &NodeName) -> Option<&'static str> {
+        let Some(service) = self.services.iter().find(|service| service.role == *role) else {
+            return self.inactive.contains(role.as_str()).then_some("its service's profile is not selected");
+        };
+        let is_renamed = match service.replicas {
+            0 => false,
+            1 => node.as_str() == format!("{role}-1"),
+            _ => node == role,
+        };
+        is_renamed.then_some("the new number of replicas changes its name")
+    }
+
     /// Returns the longest time that a health check allows for a start.
     pub fn start_period_us(&self) -> u64 {
         self.services.iter().map(|service| service.health.start_period_us).max().unwrap_or(0)

@@ -55,6 +55,9 @@ pub struct Project {
     pub name: ClusterName,
     /// Each service comes after those that it depends on.
     pub services: Vec<Service>,
+    /// The roles of the services whose profiles are not selected.
+    #[serde(skip)]
+    pub inactive: BTreeSet<String>,
     /// The subnet of the services' fixed addresses.
     pub subnet: Option<Ipv4Net>,
     /// The definitions of the named volumes in use, by their keys. A volume need not have one.

@@ -4,7 +4,7 @@ use super::{
     Project, Service, Surroundings, dotenv,
     entry::{Entry, Reader, Result},
     interpolation::Variables,
-    service::{self, FLATTEN},
+    service::{self, FLATTEN, MAX_ROLE_BYTES},
     volumes,
 };
 use crate::{ClusterName, KeyError, SpecError, cluster::MAX_NODES, text};
@@ -52,10 +52,13 @@ fn read_project(top: &Entry<'_>) -> Result<Project> {
     let section = top.require("services")?;
     let mut services = Vec::new();
     let mut networks = Vec::new();
+    let mut inactive = BTreeSet::new();
     for (service, entry) in section.fields()? {
         if service::is_active(&entry)? {
             services.push(service::read(service, &entry, top, &name)?);
             networks.push(network_names(&entry)?);
+        } else {
+            inactive.insert(service::label(service, MAX_ROLE_BYTES));
         }
     }
     check_nodes(&section, &services)?;
@@ -79,6 +82,7 @@ fn read_project(top: &Entry<'_>) -> Result<Project> {
     Ok(Project {
         name,
         services: in_start_order(services)?,
+        inactive,
         subnet,
         volumes,
         secrets: reader.secrets.take(),

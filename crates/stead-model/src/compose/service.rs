@@ -17,7 +17,7 @@ use std::{collections::BTreeMap, io, net::Ipv4Addr, path::Path};
 /// How long Docker waits between the stop signal and SIGKILL.
 const DEFAULT_STOP_SECONDS: u32 = 10;
 /// Leaves room for the number of a replica.
-const MAX_ROLE_BYTES: usize = 43;
+pub(super) const MAX_ROLE_BYTES: usize = 43;
 pub(super) const FLATTEN: &str =
     "is not supported; write the merged file with `docker compose config`, and use that";
 

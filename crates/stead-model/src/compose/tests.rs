@@ -181,6 +181,21 @@ fn privileges_follow_dockers_rules() {
 }
 
 #[test]
+fn only_a_removed_service_or_replica_may_lose_its_node() {
+    let yaml =
+        "services: {one: {image: a}, two: {image: a, scale: 2}, debug_db: {image: a, profiles: [debug]}}";
+    let project = Project::read("compose.yaml", yaml, &HOST).unwrap();
+    let has_reason = |(node, role): (&str, &str)| {
+        project.reason_for_missing(&node.parse().unwrap(), &role.parse().unwrap()).is_some()
+    };
+    assert_eq!([("debug-db", "debug-db"), ("one-1", "one"), ("two", "two")].map(has_reason), [true; 3]);
+    assert_eq!(
+        [("gone", "gone"), ("one", "one"), ("one-2", "one"), ("two-1", "two")].map(has_reason),
+        [false; 4]
+    );
+}
+
+#[test]
 fn only_up_writes_to_the_files_of_the_host() {
     let yaml = "services: {a: {image: a, volumes: ['own:/a', 'named:/b', 'outside:/c', './db.conf:/d', './new:/e', /f]}}\n\
                 volumes: {named: {name: other}, outside: {external: true}}";

@@ -16,6 +16,7 @@ use std::{
     time::Instant,
 };
 use stead_cluster::{
+    Record,
     access::containers::ContainerEngine,
     state::volumes::{self, StoredVolume},
     up::UpRequest,
@@ -23,7 +24,7 @@ use stead_cluster::{
 use stead_image::build::container_node::{self, Kernel, Origin};
 use stead_machine::backend;
 use stead_model::{
-    ImageName, KeyError, SpecError,
+    ImageName, KeyError, NodeName, SpecError,
     compose::{NodeImage, Probe, Project, PullPolicy, Purpose, Service, Storage},
     oci::Reference,
 };
@@ -60,6 +61,29 @@ impl ComposeFile<'_> {
             let more = if others > 0 { format!(" (and {others} more like it)") } else { String::new() };
             app.output.print_err(format_args!("warning: {warning}{more}"));
         }
+    }
+
+    /// Fails if `stead up` would delete the disk of a container that the file still has, unless `erase` names its node.
+    pub fn refuse_erasure(&self, app: &App, erase: &[NodeName]) -> Result<()> {
+        let Some(record) = Record::load(&app.host.layout(&self.project.name))? else { return Ok(()) };
+        let (mut names, mut list) = (Vec::new(), String::new());
+        for node in record.spec.resolve().into_iter().filter(|node| !erase.contains(&node.name)) {
+            if let Some(reason) = self.project.reason_for_missing(&node.name, &node.role) {
+                list += &format!("\n- {}, because {reason}", node.name);
+                names.push(node.name.to_string());
+            }
+        }
+        if names.is_empty() {
+            return Ok(());
+        }
+        Err(Error::bad_input_hint(
+            format!("these nodes would be deleted with their disks and anonymous volumes:{list}"),
+            format!(
+                "to keep the data, use the earlier COMPOSE_PROFILES and number of replicas. To delete it, run `stead up` \
+                 with `--erase {}`",
+                names.join(",")
+            ),
+        ))
     }
 
     /// Converts the file for `stead up`.

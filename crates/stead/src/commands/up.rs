@@ -158,6 +158,7 @@ impl Up {
             input::refuse_unused(parameters.unused())?;
             compose.project.name = self.name.clone().unwrap_or(compose.project.name);
             compose.warn(app);
+            compose.refuse_erasure(app, &self.erase)?;
             compose.convert(app)?.request
         } else {
             let request = parse_request(app, &name, &text, self.name.as_ref(), &mut parameters)?;
