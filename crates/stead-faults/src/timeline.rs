@@ -4,7 +4,11 @@ use crate::store;
 use stead_cluster::{
     Cluster, ClusterError, Layout, Record, access::remote, error::RequestError, state::faults::now_us,
 };
-use stead_model::{KeyError, Topology, cluster::Targets, faults::Fault};
+use stead_model::{
+    KeyError, Topology,
+    cluster::Targets,
+    faults::{Fault, Reaction},
+};
 use stead_network::faults::WiresState;
 
 /// Why a timeline starts.
@@ -12,8 +16,8 @@ use stead_network::faults::WiresState;
 pub(crate) enum Cause {
     /// `stead net play`.
     Request,
-    /// `up` has changed the cluster. A timeline that has run before then loses no node again, because the user has not
-    /// asked to lose its disks twice.
+    /// `up` has changed the cluster. A timeline that has run before then repeats no fault that destroys data, because
+    /// the user has not asked to lose it twice.
     Change,
 }
 
@@ -42,7 +46,7 @@ pub(crate) async fn start(
         let began_us = now_us();
         let may_lose = cause == Cause::Request || list.played != rules;
         for (fault, timing) in timeline {
-            if may_lose || !matches!(fault, Fault::Lose { .. }) {
+            if may_lose || !destroys_data(&fault) {
                 list.add(fault, timing.after(began_us), true);
             }
         }
@@ -53,4 +57,32 @@ pub(crate) async fn start(
     .await?;
     store::wake_supervisor(layout);
     Ok(edited.wires)
+}
+
+fn destroys_data(fault: &Fault) -> bool {
+    match fault {
+        Fault::Triggered { reaction: Reaction::Inject(fault), .. } => destroys_data(fault),
+        fault => matches!(fault, Fault::Lose { .. } | Fault::Damage { .. }),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use stead_model::ClusterSpec;
+
+    #[test]
+    fn losses_and_damage_destroy_data_also_after_a_trigger() {
+        let yaml = "name: lab\nimage: base\nnodes: 1\nmachine: {disks: [{name: data, size: 1GiB, role: data}]}\n\
+                    faults:\n\
+                    - {node: node1, lose: true}\n\
+                    - {node: node1, file: '*.wal', flip_bits: 1}\n\
+                    - {node: node1, lose: true, when: {service: db, log: ready}}\n\
+                    - {node: node1, pause: true, when: {service: db, log: ready}}";
+        let spec = ClusterSpec::from_yaml("", yaml).unwrap();
+        let topology = store::topology(&spec).unwrap();
+        let timeline = Targets::new(&spec, &topology).timeline(&spec.faults).unwrap();
+        let destructive = Vec::from_iter(timeline.iter().map(|(fault, _)| destroys_data(fault)));
+        assert_eq!(destructive, [true, true, true, false]);
+    }
 }
