@@ -210,6 +210,7 @@ fn a_timeline_is_seen_on_the_page_and_in_captures() {
     let seen = ["net", "capture", lab, "first", "icmp6 and ip6[40] == 128", "--count", "2", "--write", file];
     let mut capture = w.command(&seen).stderr(Stdio::null()).spawn().unwrap();
     eventually("two echo requests are captured", || answers() && capture.try_wait().unwrap().is_some());
+    assert_eq!(run("stat", &["--format=%a", file]).trim(), "600");
     let read = run("tcpdump", &["-n", "-Z", "root", "-r", file]);
     assert_eq!((read.lines().count(), read.matches("echo request").count()), (2, 2), "{read}");
 

@@ -15,8 +15,8 @@ use std::{
     fs::File,
     io,
     io::{BufWriter, Write},
-    os::fd::AsFd,
-    path::PathBuf,
+    os::{fd::AsFd, unix::fs::OpenOptionsExt},
+    path::{Path, PathBuf},
     sync::Arc,
 };
 use stead_model::ClusterName;
@@ -45,6 +45,16 @@ pub struct Capture {
     count: Option<u64>,
 }
 
+/// Packets contain passwords and data, so only the caller can read a new file. An existing file or pipe keeps its mode.
+fn create_private(app: &App, path: &Path) -> io::Result<File> {
+    let is_new = path.symlink_metadata().is_err();
+    let file = File::options().write(true).create(true).truncate(true).mode(0o600).open(path)?;
+    if let Some(caller) = app.context.sudo_caller.filter(|_| is_new) {
+        caller.adopt(path)?;
+    }
+    Ok(file)
+}
+
 impl Run for Capture {
     const IS_DESTRUCTIVE: bool = false;
     const STREAMS: bool = true;
@@ -71,7 +81,7 @@ impl Run for Capture {
         let mut out = if to_stdout {
             Out::Stream(app.output.out())
         } else {
-            let file = output_file::path(app, &self.write).and_then(|path| Ok(File::create(path)?));
+            let file = output_file::path(app, &self.write).and_then(|path| Ok(create_private(app, &path)?));
             Out::File(BufWriter::new(file.input_context(format!("cannot write {}", self.write.display()))?))
         };
         let stop = Arc::new(eventfd(0, EventfdFlags::CLOEXEC).map_err(io::Error::from)?);
