@@ -96,7 +96,7 @@ func (s *Suite) prepare(ctx context.Context, file string, setup func(*Cluster) e
 	if err := s.remove(ctx); err != nil {
 		return err
 	}
-	if _, err := cluster.Command(ctx, "up", file, "--name", cluster.Name); err != nil {
+	if _, err := cluster.Command(ctx, "up", file, "--name", cluster.Name, "--for-test"); err != nil {
 		return err
 	}
 	if setup != nil {

@@ -229,7 +229,7 @@ def _stead_session(request: pytest.FixtureRequest) -> Iterator[_Suite]:
         suite.remove()
         try:
             try:
-                _stead("up", str(file), "--name", name)
+                _stead("up", str(file), "--name", name, "--for-test")
                 request.config.hook.pytest_stead_setup(cluster=cluster)
                 cluster.wait()
                 option = "--memory" if request.config.getini("stead_memory") else "--no-restart"

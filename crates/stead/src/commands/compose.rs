@@ -86,12 +86,7 @@ impl ComposeFile<'_> {
         ))
     }
 
-    /// Converts the file for `stead up`.
-    pub fn convert(&self, app: &App) -> Result<Converted> {
-        self.convert_for(app, Purpose::Up)
-    }
-
-    pub fn convert_for(&self, app: &App, purpose: Purpose) -> Result<Converted> {
+    pub fn convert(&self, app: &App, purpose: Purpose) -> Result<Converted> {
         let storage = Storage { purpose, volumes: &volumes::root(&app.context.absolute(&app.host.user_dir)) };
         let project = self.with_existing_volumes(app, storage)?;
         let mut by_reference: BTreeMap<&str, NodeImage> = BTreeMap::new();

@@ -24,7 +24,7 @@ use stead_machine::{doctor, doctor::Verdict, host};
 use stead_model::{
     ClusterName, ClusterSpec, Failure as _, FailureKind, ImageName, NodeName, SpecError, Topology,
     cluster::BackendChoice,
-    compose::is_compose_file,
+    compose::{Purpose, is_compose_file},
     parameters::{Assignment, Parameters},
 };
 use stead_operations::{
@@ -65,6 +65,9 @@ pub struct Up {
     /// delete a node that `stead cluster scale` added.
     #[arg(long, value_name = "NODE", value_delimiter = ',', conflicts_with_all = ["all", "from"])]
     erase: Vec<NodeName>,
+    /// Give a compose project copies of the host's files, as `stead test` does. The suites' libraries pass this.
+    #[arg(long, hide = true, requires = "cluster")]
+    for_test: bool,
     /// Print the plan without applying it.
     #[arg(long)]
     dry_run: bool,
@@ -159,7 +162,7 @@ impl Up {
             compose.project.name = self.name.clone().unwrap_or(compose.project.name);
             compose.warn(app);
             compose.refuse_erasure(app, &self.erase)?;
-            compose.convert(app)?.request
+            compose.convert(app, if self.for_test { Purpose::Test } else { Purpose::Up })?.request
         } else {
             let request = parse_request(app, &name, &text, self.name.as_ref(), &mut parameters)?;
             input::refuse_unused(parameters.unused())?;

@@ -98,7 +98,7 @@ impl TestFile {
         let compose = ComposeFile::read(&app.context, name, text, parameters)?;
         self.refuse_unused(parameters)?;
         compose.warn(app);
-        let mut converted = compose.convert_for(app, Purpose::Test)?;
+        let mut converted = compose.convert(app, Purpose::Test)?;
         converted.request.spec.publish.clear();
         if scenario.workload.is_empty() {
             if converted.probes.is_empty() {

@@ -35,6 +35,15 @@ fn volumes_and_bind_mounts_outlive_down() {
         assert_eq!(stead(&w, &["up", &compose, "--dry-run"]).code, 0);
         assert!(!volume("kept_data").exists() && !directory.path().join("uploads").exists());
     });
+    parts.run("a_suite_has_copies_and_can_take_a_snapshot", || {
+        let started = stead(&w, &["up", &compose, "--name", "suite", "--for-test"]);
+        assert_eq!(started.code, 0, "{}", started.stderr);
+        w.exec("suite", "db", &["/app", "write", "/outside/set-up"]);
+        assert!(!volume("outside").join("set-up").exists() && !volume("suite_data").exists());
+        w.ok(&["snapshot", "create", "suite", "suite", "--no-restart"]);
+        w.ok(&["down", "suite"]);
+        w.ok(&["snapshot", "rm", "suite"]);
+    });
     up(&w, &compose);
     parts.run("a_volume_is_filled_from_the_image_and_bind_mounts_are_the_hosts_files", || {
         assert_eq!([cat("reader", "/data/seed"), cat("reader", "/data/starts")], ["seed", "x"]);
