@@ -245,7 +245,13 @@ fn give_up_keys(host: &Host, record: &Record, unpacked: &Path) -> Result<Option<
     }
     match rotate::obstacle(host, record, &record.image)? {
         Some(reason) => Ok(Some(rotate::sharing_warning(record, reason))),
-        None => rotate::mark(unpacked).map(|()| None),
+        None => {
+            // Restoring this backup would bring the original's keys back. The archive still has it.
+            let backup = unpacked.join("backup.tar");
+            stead_os::ignore_missing(fs::remove_file(&backup))
+                .map_err(ClusterError::file("remove", &backup))?;
+            rotate::mark(unpacked).map(|()| None)
+        }
     }
 }
 
