@@ -149,9 +149,23 @@ impl MemberSteps {
             if !is_forced && let Ok(Some(moves)) = self.moves_of(node, through.agent).await {
                 moves.check().await?;
             }
+            self.check_kept(node, *how).await?;
         }
         unchecked.clear();
         Ok(())
+    }
+
+    /// Fails if removing a running member of Incus or LXD would delete a safety copy that may be needed.
+    async fn check_kept(&self, node: &NodeName, how: Removal) -> Result<(), ClusterError> {
+        let NodeSteps { cluster, desired, .. } = &self.nodes;
+        match desired
+            .engine
+            .facts()
+            .filter(|_| how == Removal::Evacuate && state_disk::has_pools(desired.engine))
+        {
+            Some(engine) => Box::pin(Moves::check_kept(cluster, node, engine)).await,
+            None => Ok(()),
+        }
     }
 
     /// Returns `None` unless the node has instances of Incus or LXD.
@@ -196,6 +210,7 @@ impl MemberSteps {
                 }
             }
         }
+        self.check_kept(node, how).await?;
         let spec_dir = cluster.layout.node_spec_dir(node);
         if how == Removal::Evacuate
             && !desired.engine.has_control_planes()

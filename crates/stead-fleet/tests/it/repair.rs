@@ -14,9 +14,10 @@ use stead_fleet::{
     observe,
     observe::GatherOptions,
     shell::{CommandOutput, Shell, ShellError},
-    volumes::{VolumeError, Volumes},
+    volumes::{VolumeError, Volumes, find_kept},
 };
 use stead_incus::{Dialect, requests::instances::NewInstance};
+use stead_instance::drain::{DrainError, check_leftovers};
 use stead_testkit::fake::{Fake, Usage, Volume, VolumeKind};
 
 const ENGINE_DIR: &str = "/var/lib/incus";
@@ -322,4 +323,26 @@ async fn volume_is_restored_if_the_instance_arrives_during_repair() {
     let error = repaired(&fake, &members).await.unwrap_err();
     assert!(matches!(error, VolumeError::Moving(_)), "{error}");
     assert!(members.read("node2").is_some());
+}
+
+#[tokio::test]
+async fn a_member_cannot_leave_with_the_only_good_copy_of_an_instance() {
+    let fake = Fake::cluster(Dialect::Incus, 2).pool_driver("dir").start();
+    let new = NewInstance { name: "c0".into(), ..NewInstance::default() };
+    fake.put_instance("default", "node1", &new, false, Usage::default());
+    let (client, members) = (fake.client(), Members::new());
+    let has_kept = || !members.execute("node2", &find_kept(ENGINE_DIR)).stdout.is_empty();
+    assert!(!has_kept());
+
+    // A power cut on node1 has emptied the file that it had just received.
+    members.write("node1", DATA, "");
+    members.write("node2", &format!("stead-kept/1-before-move-c0/{DATA}"), "orders");
+    assert!(has_kept());
+    let volumes = Volumes { client: &client, shell: &members };
+    let error = check_leftovers(volumes, "node2", "").await.unwrap_err();
+    assert!(matches!(error, DrainError::HoldsLeftover { .. }) && error.is_refusal(), "{error}");
+    assert!(error.to_string().contains("stead fleet repair --put-back"), "{error}");
+
+    members.write("node1", DATA, "orders");
+    check_leftovers(volumes, "node2", "").await.unwrap();
 }

@@ -3,8 +3,10 @@
 //! The engine's evacuation and restore move instances without protection, so they are used only to set the member's
 //! status. Both functions can be repeated after an interruption.
 
+mod leftovers;
 mod plan;
 
+pub use leftovers::check_leftovers;
 pub use plan::{check_protection, plan};
 
 use crate::{
@@ -13,6 +15,7 @@ use crate::{
     power, project_of,
     temporary::belongs_to,
     uuid_of,
+    volumes::VolumeError,
 };
 use stead_incus::{
     Client, Error,
@@ -45,6 +48,15 @@ pub enum DrainError {
         member: String,
         /// A list of `pool/volume` names.
         volumes: String,
+    },
+    /// Removing the member could delete the only good copy of an instance.
+    #[error("{member} has {leftover}, which may be needed: {reason}; {choices}")]
+    HoldsLeftover { member: String, leftover: String, reason: String, choices: String },
+    #[error("cannot check the leftover volumes on {member}")]
+    Volumes {
+        member: String,
+        #[source]
+        source: Box<VolumeError>,
     },
     /// Some instances can only run on this member.
     #[error(
@@ -85,7 +97,11 @@ impl DrainError {
     pub fn is_refusal(&self) -> bool {
         !matches!(
             self,
-            Self::Engine { .. } | Self::Move { .. } | Self::Stopped { .. } | Self::NotEmpty { .. }
+            Self::Engine { .. }
+                | Self::Volumes { .. }
+                | Self::Move { .. }
+                | Self::Stopped { .. }
+                | Self::NotEmpty { .. }
         )
     }
 }

@@ -28,8 +28,8 @@ pub use error::VolumeError;
 pub use host::Command;
 pub use host::Host;
 pub use leftover::{Leftover, Survey, choices};
-pub use path::VolumePath;
 pub(crate) use path::has_directories;
+pub use path::{VolumePath, find_kept};
 pub(crate) use transfer::Transfer;
 
 use crate::{deletion::Evidence, shell::Shell, temporary::BASE_SNAPSHOT};

@@ -4,6 +4,7 @@
 
 use crate::{
     id_from_host_name,
+    shell::to_argv,
     temporary::{COPY_PREFIX, ORIGINAL_PREFIX},
     volume_path,
 };
@@ -111,6 +112,12 @@ impl fmt::Display for VolumePath {
 
 pub(super) fn pool_dir(engine_dir: &str, pool: &str) -> String {
     format!("{engine_dir}/storage-pools/{pool}")
+}
+
+/// Returns a command that prints something if any pool below `engine_dir` has a kept volume. It needs no running engine.
+pub fn find_kept(engine_dir: &str) -> Vec<String> {
+    let script = r#"for path in "$1"/storage-pools/*/"$2"/*; do [ ! -e "$path" ] || echo "$path"; done"#;
+    to_argv(&["sh", "-c", script, "sh", engine_dir, KEPT])
 }
 
 /// Returns whether a storage driver stores volumes as directories.

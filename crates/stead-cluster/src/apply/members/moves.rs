@@ -8,11 +8,15 @@ use crate::{
     Cluster, ClusterError, Events,
     access::{agent_shell::AgentTransport, client_env},
 };
-use stead_fleet::{access::VerifiedShell, shell::Shell};
+use stead_fleet::{
+    access::{Redirect, Transport, VerifiedShell},
+    shell::Shell,
+};
 use stead_incus::Client;
 use stead_instance::{
     drain::{self, DrainError},
     mover::Mover,
+    volumes::{Volumes, find_kept},
 };
 use stead_model::{EngineFacts, NodeName};
 use stead_os::chain;
@@ -63,6 +67,24 @@ impl<'a> Moves<'a> {
         let transport = AgentTransport::new(cluster.host.clone(), cluster.name().clone());
         let shell = VerifiedShell::new(Box::new(transport), fingerprint);
         Ok(Some(Self { cluster, node, member: member.server_name.clone(), client, shell }))
+    }
+
+    /// Fails if the node has a safety copy that may be needed. The database does not list those, so the node may look empty.
+    pub(crate) async fn check_kept(
+        cluster: &'a Cluster,
+        node: &'a NodeName,
+        engine: &EngineFacts,
+    ) -> Result<(), ClusterError> {
+        let transport = AgentTransport::new(cluster.host.clone(), cluster.name().clone());
+        let found = transport.exec(node.as_str(), &find_kept(engine.directory), Redirect::None).await;
+        if found.is_ok_and(|output| output.code == 0 && output.stdout.is_empty()) {
+            return Ok(());
+        }
+        let Some(moves) = Self::connect(cluster, node).await? else { return Ok(()) };
+        let volumes = Volumes { client: &moves.client, shell: &moves.shell };
+        let flags = format!(" --cluster {}", cluster.name());
+        let checked = Box::pin(drain::check_leftovers(volumes, &moves.member, &flags)).await;
+        checked.map_err(|error| moves.failed(&error))
     }
 
     /// Fails if [`Self::drain`] would refuse.
