@@ -164,7 +164,9 @@ pub async fn restore(mover: &Mover<'_>, member: &str) -> Result<(), DrainError> 
     finish_interrupted(mover, member).await?;
     for instance in instances(client).await? {
         let is_away = is_from(&instance, RETURNS_TO) && instance.location != member;
-        if is_away && !instance.ephemeral && belongs_to(&instance).is_none() {
+        let may_return = is_away && !instance.ephemeral && belongs_to(&instance).is_none();
+        // It may have been given a volume or a host directory of its current member.
+        if may_return && plan::ties(client, &[&instance]).await?.is_empty() {
             let id = id_of(&instance);
             let moved = perform(mover, &Move::new(id.clone(), &instance.location, member)).await;
             let is_as_before = |now: &Instance| {

@@ -13,7 +13,7 @@ use stead_incus::{
     mobility::MoveRules,
     types::{Instance, Member, Project},
 };
-use stead_model::instance::GROUP;
+use stead_model::instance::{GROUP, PIN, protects};
 
 /// Returns the moves that empty `member`. This does not check that they can be protected; see [`check_protection`].
 pub async fn plan(client: &Client, member: &str) -> Result<Vec<Move>, DrainError> {
@@ -33,7 +33,10 @@ pub async fn plan(client: &Client, member: &str) -> Result<Vec<Move>, DrainError
     if !ephemeral.is_empty() {
         return Err(DrainError::Ephemeral { member: member.to_owned(), instances: ephemeral.join(", ") });
     }
-    check_movable(client, member, &own).await?;
+    let reasons = ties(client, &own).await?;
+    if !reasons.is_empty() {
+        return Err(DrainError::Tied { member: member.to_owned(), reasons: reasons.join("; ") });
+    }
     let members = client.members().await.map_err(failed("list members"))?;
     choose_targets(member, &members, &instances, &projects)
 }
@@ -60,8 +63,9 @@ pub async fn check_protection(
     }
 }
 
-/// Fails if a move would change or lose part of an instance, such as a host directory or its backups.
-async fn check_movable(client: &Client, member: &str, own: &[&Instance]) -> Result<(), DrainError> {
+/// Returns why a move would change or lose part of an instance, such as a host directory or its backups, for each one that
+/// must stay. A pin counts too, because it may be what keeps Terraform from destroying the instance.
+pub(super) async fn ties(client: &Client, own: &[&Instance]) -> Result<Vec<String>, DrainError> {
     let pools = client.storage_pools().await.map_err(failed("list storage pools"))?;
     let networks = client.networks("default").await.map_err(failed("list networks"))?;
     let rules = MoveRules::fetch(client, &pools, &networks).await;
@@ -72,12 +76,11 @@ async fn check_movable(client: &Client, member: &str, own: &[&Instance]) -> Resu
         // Only the full representation includes backups and addresses.
         let full =
             client.instance_full(project_of(instance), name).await.map_err(failed("read an instance"))?;
-        reasons.extend(rules.blocker(&full).map(|tie| format!("{name} cannot run on another member: {tie}")));
+        let pin = || protects(full.setting(PIN)).then(|| format!("it is pinned by {PIN}"));
+        let tie = rules.blocker(&full).map(|blocker| blocker.to_string()).or_else(pin);
+        reasons.extend(tie.map(|tie| format!("{name} cannot run on another member: {tie}")));
     }
-    if reasons.is_empty() {
-        return Ok(());
-    }
-    Err(DrainError::Tied { member: member.to_owned(), reasons: reasons.join("; ") })
+    Ok(reasons)
 }
 
 /// Lists the custom volumes that exist only on this member. The engine refuses to remove a member that has any.

@@ -230,6 +230,9 @@ impl<'a> Mover<'a> {
         };
         let protection = match Box::pin(caller.obstacle(&instance, &members)).await? {
             Ok(Some(obstacle)) => Err(obstacle),
+            Ok(None) if instance.ephemeral && power::may_run(&instance) => {
+                Err("it is ephemeral, so stopping it for a move would delete it".to_owned())
+            }
             Ok(None) => {
                 storage.protection(&instance, self.access(planned)).map_err(|refusal| refusal.to_string())
             }

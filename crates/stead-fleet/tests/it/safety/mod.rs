@@ -1,6 +1,7 @@
 //! Tests that moves never harm an instance: destructive moves are refused, failed moves are undone, and pending
 //! restarts are never forgotten.
 
+mod drain;
 mod evacuation;
 mod failover;
 mod site;
