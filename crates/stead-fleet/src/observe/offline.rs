@@ -44,7 +44,7 @@ const DEVICE_TYPES: [&str; 12] = [
 ];
 /// Skips settings that can be large or secret, and that do not affect placement.
 const KEY_FILTER: &str = "key NOT LIKE 'cloud-init.%' AND key NOT LIKE 'environment.%' AND key NOT LIKE 'raw.%' \
-    AND key NOT LIKE 'systemd.%' AND (key NOT LIKE 'user.%' OR key LIKE 'user.stead.%')";
+    AND key NOT LIKE 'systemd.%' AND (key NOT LIKE 'user.%' OR key LIKE 'user.stead.%' OR key = 'user.access_interface')";
 
 /// The configuration and devices of instances or profiles, by row ID.
 type Settings = BTreeMap<String, (Config, Devices)>;
@@ -119,4 +119,12 @@ async fn settings(
 /// An unknown code is returned as it is. It then matches no member and no known device, so the instance stays.
 fn name_of(code: &str, names: &[&str]) -> String {
     code.parse().ok().and_then(|index: usize| names.get(index).copied()).unwrap_or(code).to_owned()
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn the_sign_of_terraform_is_read() {
+        assert!(super::KEY_FILTER.contains(&format!("OR key = '{}'", stead_model::instance::TERRAFORM)));
+    }
 }
