@@ -385,6 +385,9 @@ pub struct Follower {
     pub lag: Lag,
     /// Whether the instance has opted in to rebuilds with `user.stead.rebuild`.
     pub may_be_rebuilt: bool,
+    /// The channels that the instance may follow. If there are several, `channel` is a guess.
+    #[serde(skip)]
+    candidates: Vec<ChannelName>,
 }
 
 /// A project's channels and the instances that follow them.
@@ -443,13 +446,15 @@ fn follower(
         let lag = records.get(&channel.name)?.lag(channel.image.as_deref()?, image);
         (named.is_some() || lag != Lag::Unrelated).then_some((lag, &channel.name))
     });
-    let (lag, channel) = lags.min()?;
+    let lags: Vec<_> = lags.collect();
+    let (lag, channel) = *lags.iter().min()?;
     Some(Follower {
         instance: id_of(instance),
         channel: channel.clone(),
         image: image.clone(),
         lag,
         may_be_rebuilt: may_be_rebuilt(instance),
+        candidates: lags.into_iter().map(|(_, name)| name.clone()).collect(),
     })
 }
 

@@ -271,3 +271,21 @@ async fn records_of_a_newer_release_are_refused_and_left_unchanged() {
     assert_eq!(client.server().await.unwrap().value.config[key], newer(key)[key]);
     assert_eq!(channels.target(&stable()).await.unwrap(), current);
 }
+
+#[tokio::test]
+async fn an_instance_whose_channel_is_a_guess_is_rebuilt_only_by_name() {
+    let (fake, dir) = (Fake::cluster(Dialect::Incus, 2).start(), tempfile::tempdir().unwrap());
+    let client = fake.client();
+    outdated(&client, dir.path()).await;
+    let channels = Channels::open(&client, PROJECT).await.unwrap();
+    // The instances come from the stable channel, but this one has had their image as recently.
+    let canary: ChannelName = "tiny/canary".parse().unwrap();
+    for content in ["old", "untested"] {
+        channels.set(&canary, &image(&client, dir.path(), content).await, NOW).await.unwrap();
+    }
+    for channel in [&canary, &stable()] {
+        let plan = channels.plan_rebuild(channel, &[]).await.unwrap();
+        assert!(plan.instances.is_empty() && plan.skipped[0].1.contains("user.stead.channel"), "{plan:?}");
+    }
+    assert_eq!(channels.plan_rebuild(&stable(), &["a".into()]).await.unwrap().instances.len(), 1);
+}

@@ -7,20 +7,22 @@
 mod copy;
 
 use super::{
-    ChannelError, ChannelName, Channels, encode, may_be_rebuilt, read_setting, record::Lag, request_failed,
-    short,
+    ChannelError, ChannelName, Channels, encode, may_be_rebuilt, read_setting, request_failed, short,
 };
 use crate::deletion::{self, Evidence};
 use crate::instance::{id_of, operations::is_busy, own, power};
 use copy::name_of_probe;
 use serde::{Deserialize, Serialize};
-use std::{collections::BTreeSet, time::Duration};
+use std::time::Duration;
 use stead_incus::{
     Client, Error, Feature,
     requests::instances::{InstanceSource, StateAction},
     types::{Image, Instance},
 };
-use stead_model::format::{Format, Stored};
+use stead_model::{
+    format::{Format, Stored},
+    instance::CHANNEL,
+};
 use stead_os::{chain, poll::Poller};
 use stead_placement::snapshot::InstanceId;
 use tokio::sync::watch;
@@ -171,8 +173,6 @@ impl Channels<'_> {
     pub async fn plan_rebuild(&self, channel: &ChannelName, names: &[String]) -> Result<Plan, ChannelError> {
         let image = self.find(&self.target(channel).await?).await?;
         let followers = self.status().await?.followers;
-        let is_old = |f: &&super::Follower| f.channel == *channel && f.lag != Lag::None;
-        let old: BTreeSet<InstanceId> = followers.iter().filter(is_old).map(|f| f.instance.clone()).collect();
         let mut plan = Plan {
             channel: channel.clone(),
             image: image.fingerprint.clone(),
@@ -211,7 +211,8 @@ impl Channels<'_> {
             let in_channel = record.is_some_and(|record| record.channel == channel.to_string());
             let base = i.config.get("volatile.base_image");
             let is_current = base == Some(&image.fingerprint);
-            if !(is_named || names.is_empty() && (old.contains(&id) || in_channel))
+            let follower = followers.iter().find(|f| f.instance == id && f.candidates.contains(channel));
+            if !(is_named || names.is_empty() && (follower.is_some() || in_channel))
                 || is_current && !in_progress
             {
                 continue;
@@ -229,6 +230,14 @@ impl Channels<'_> {
                 Some(format!(
                     "the rebuild needs the name {other}, which another instance uses; rename that instance"
                 ))
+            });
+            let reason = reason.or_else(|| {
+                let other = follower?.candidates.iter().find(|other| *other != channel)?;
+                (!is_named && !in_channel).then(|| {
+                    format!(
+                        "it may follow {other}, which has had the same image; set {CHANNEL} on it, or name it"
+                    )
+                })
             });
             let can_roll_back = images.iter().any(|image| Some(&image.fingerprint) == base);
             let reason = reason.or_else(|| {
