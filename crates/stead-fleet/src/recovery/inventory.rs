@@ -35,8 +35,11 @@ const GROUP_KEYS: [&str; 3] = [
     "restricted.cluster.groups",
 ];
 
-/// The columns to read. Tables with a `key` column are filtered by [`GROUP_KEYS`].
-const TABLES: [(&str, &[&str]); 12] = [
+/// The option of a disk device that names its volume or host path.
+const SOURCE: &str = "source";
+
+/// The columns to read. Tables with a `key` column are filtered by [`wanted_keys`].
+const TABLES: [(&str, &[&str]); 17] = [
     ("nodes", &["id", "name", "arch", "state"]),
     ("projects", &["id", "name"]),
     ("instances", &["id", "name", "node_id", "project_id", "architecture", "ephemeral"]),
@@ -49,9 +52,18 @@ const TABLES: [(&str, &[&str]); 12] = [
     ("nodes_cluster_groups", &["node_id", "group_id"]),
     ("instances_config", &["instance_id", "key", "value"]),
     ("projects_config", &["project_id", "key", "value"]),
+    ("instances_devices", &["id", "instance_id"]),
+    ("instances_devices_config", &["instance_device_id", "key", "value"]),
+    ("instances_profiles", &["instance_id", "profile_id"]),
+    ("profiles_devices", &["id", "profile_id"]),
+    ("profiles_devices_config", &["profile_device_id", "key", "value"]),
 ];
 /// LXD 5.0 does not have this table.
 const OPTIONAL_TABLE: &str = "storage_buckets";
+
+fn wanted_keys() -> impl Iterator<Item = &'static str> {
+    GROUP_KEYS.into_iter().chain([SOURCE])
+}
 
 /// Values by column name. NULL is the empty string.
 type Row = BTreeMap<&'static str, String>;
@@ -82,6 +94,8 @@ pub enum Disposition {
     Deleted,
     /// The data may be intact, but the record cannot be moved. While such a record exists, no lost member is removed.
     Undecided,
+    /// Like `Undecided`, for an instance that would get another member's host path or volume in place of its own.
+    Tied,
 }
 
 /// A record that belongs to a lost member.
@@ -126,6 +140,12 @@ impl fmt::Display for Item {
                 write!(f, "deleted; its data is in the lost member's {pool}")
             }
             (Disposition::Deleted, None) => write!(f, "deleted; no surviving member has a copy"),
+            (Disposition::Tied, _) => {
+                write!(
+                    f,
+                    "blocks the removal; on any survivor, it would use that member's volume or host path"
+                )
+            }
             (Disposition::Undecided, Some(pool)) => {
                 write!(f, "blocks the removal; {pool} may still hold its data")
             }
@@ -151,7 +171,7 @@ impl Inventory {
         let database = Connection { shell, member: &member.0, dialect: daemon.dialect };
         for (table, columns) in TABLES {
             let filter = match columns.contains(&"key") {
-                true => format!("WHERE key IN ({})", sql_list(GROUP_KEYS)),
+                true => format!("WHERE key IN ({})", sql_list(wanted_keys())),
                 false => String::new(),
             };
             match database.select(columns, table, &filter).await {
@@ -165,7 +185,9 @@ impl Inventory {
 
     fn add(&mut self, table: &'static str, columns: &[&'static str], rows: Vec<Vec<String>>) {
         let rows = rows.into_iter().map(|row| columns.iter().copied().zip(row).collect::<Row>());
-        let wanted = rows.filter(|row| row.get("key").is_none_or(|key| GROUP_KEYS.contains(&key.as_str())));
+        let wanted = rows.filter(|row| {
+            row.get("key").is_none_or(|key| wanted_keys().any(|wanted| wanted == key.as_str()))
+        });
         self.0.insert(table, wanted.collect());
     }
 
@@ -211,12 +233,18 @@ impl Inventory {
             let survivors = self.rows("nodes").filter(|node| !lost.iter().any(|m| m.0 == node["name"]));
             let rank =
                 |node: &&Row| (self.mismatches(instance, node), load.get(node["id"].as_str()).copied());
-            if item.disposition == Disposition::Undecided
-                && item.pool.is_some()
-                && let Some(target) = survivors.min_by_key(rank)
-            {
-                *load.entry(&target["id"]).or_default() += 1;
-                item.disposition = Disposition::Moved(MemberName(target["name"].clone()));
+            if item.disposition == Disposition::Undecided && item.pool.is_some() {
+                let sources = self.sources(instance);
+                let is_safe =
+                    |node: &&Row| !sources.iter().any(|source| self.has_other_data(node, instance, source));
+                let target = survivors.filter(is_safe).min_by_key(rank);
+                item.disposition = match target {
+                    Some(target) => {
+                        *load.entry(&target["id"]).or_default() += 1;
+                        Disposition::Moved(MemberName(target["name"].clone()))
+                    }
+                    None => Disposition::Tied,
+                };
             }
             items.push(item);
         }
@@ -241,6 +269,35 @@ impl Inventory {
         }
         items.sort_by_key(|item| (item.kind, item.project.clone(), item.name.clone()));
         items
+    }
+
+    /// Returns the `source` of each device of an instance and of its profiles.
+    fn sources(&self, instance: &Row) -> Vec<&str> {
+        let profiles = self.rows("instances_profiles").filter(|row| row["instance_id"] == instance["id"]);
+        let profiles: Vec<&String> = profiles.map(|row| &row["profile_id"]).collect();
+        let own = self.rows("instances_devices_config").filter(|option| {
+            let device = self.find("instances_devices", "id", &option["instance_device_id"]);
+            device.is_some_and(|device| device["instance_id"] == instance["id"])
+        });
+        let inherited = self.rows("profiles_devices_config").filter(|option| {
+            let device = self.find("profiles_devices", "id", &option["profile_device_id"]);
+            device.is_some_and(|device| profiles.contains(&&device["profile_id"]))
+        });
+        own.chain(inherited).map(|option| option["value"].as_str()).collect()
+    }
+
+    /// Returns whether `source` may name other data on `node` than on the instance's member. The engine starts the
+    /// instance with its daemon, and would attach that data.
+    fn has_other_data(&self, node: &Row, instance: &Row, source: &str) -> bool {
+        // A source may continue with a path inside the volume.
+        let name = source.split('/').next().unwrap_or_default();
+        let named =
+            || self.rows("storage_volumes").filter(|v| v["type"] == CUSTOM_VOLUME && v["name"] == name);
+        let has_twin = |own: &Row| {
+            let is_twin = |other: &Row| ["project_id", "storage_pool_id"].iter().all(|c| other[c] == own[c]);
+            named().any(|other| other["node_id"] == node["id"] && is_twin(other))
+        };
+        source.starts_with('/') || named().any(|own| own["node_id"] == instance["node_id"] && has_twin(own))
     }
 
     /// Returns one flag for each reason not to move `instance` to `node`, most important reason first. The flags only
@@ -347,5 +404,20 @@ pub(super) mod tests {
         let groups =
             "cluster_groups 1 g\nnodes_cluster_groups 1 1\nprojects_config 2 restricted.cluster.groups f,g";
         assert!(describe_items(groups)[2].starts_with("instance db on b (project shop): moved to a "));
+    }
+
+    #[test]
+    fn an_instance_is_not_moved_to_another_members_data() {
+        let shop_db =
+            |more: &str| describe_items(more).into_iter().find(|item| item.contains("shop")).unwrap();
+        let volume = "instances_devices 1 2\ninstances_devices_config 1 source data";
+        // The members a and b have volumes of this name, and d has more instances than a.
+        let busy = "instances 7 x 4 1 2 0\ninstances 8 y 4 1 2 0";
+        assert!(shop_db(busy).contains("moved to a "));
+        assert!(shop_db(&format!("{busy}\n{volume}")).contains("moved to d "));
+        let host_path = "instances_profiles 2 5\nprofiles_devices 3 5\nprofiles_devices_config 3 source /srv";
+        for tied in [&format!("{volume}\nstorage_volumes data 4 1 1 2"), host_path] {
+            assert!(shop_db(tied).contains("blocks the removal; on any survivor"), "{tied}");
+        }
     }
 }

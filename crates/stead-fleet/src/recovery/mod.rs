@@ -202,6 +202,11 @@ impl Failure for RecoveryError {
                  move`, then rerun the command"
                     .into(),
             ),
+            Self::WouldDelete(items) if items.iter().any(|item| item.disposition == Disposition::Tied) => Some(
+                "the quorum is restored; move each instance that blocks the removal with `incus move` or `lxc move`, \
+                 correct its disk devices, and then rerun the command"
+                    .into(),
+            ),
             Self::WouldDelete(items)
                 if items.iter().any(|item| item.disposition == Disposition::Undecided) =>
             {
