@@ -2,10 +2,10 @@
 //! before a daemon may start from it. This module does no I/O.
 //!
 //! Settings come from the backup. The records that describe processes and disks stay current: each instance's member,
-//! power state and snapshots, the volumes, and the members' evacuation state. So do the trusted clients.
+//! power state and snapshots, the volumes and buckets, and the members' evacuation state. So do the trusted clients.
 
 use super::{
-    records::{Changes, INSTANCES, MEMBERS, Record, Tables, VOLUMES, integer, text},
+    records::{BUCKET_KEYS, BUCKETS, Changes, INSTANCES, MEMBERS, Record, Tables, VOLUMES, integer, text},
     trust::Trust,
 };
 use crate::database::hosts::Host;
@@ -21,6 +21,7 @@ use std::{
 };
 use stead_incus::should_run;
 use stead_incus::types::Instance;
+use stead_model::instance::{IDENTITY, UNPROVEN};
 use stead_model::text::one_line;
 use stead_placement::snapshot::{InstanceId, MemberName};
 
@@ -47,7 +48,8 @@ pub(super) struct Observed<'a> {
 pub enum Action {
     /// The instance gets its settings from the backup.
     RestoreSettings,
-    /// The instance was created, renamed or moved to another pool after the backup, and keeps its current record.
+    /// The instance was created, renamed or moved to another pool after the backup, and keeps its current record. So does
+    /// one with an unfinished move in either database.
     Keep,
     /// The cluster has lost the instance's record, and gets it from the backup.
     RestoreRecord,
@@ -183,12 +185,14 @@ impl Plan {
             }
         }
         planner.add_custom_volumes();
+        planner.add_buckets();
 
         let Planner { backup, mut plan, records, .. } = planner;
         let mut old = observed.backup.records(&MEMBERS);
         old.extend(
             backup.instances.into_values().chain(backup.roots.into_values().flatten()).chain(backup.custom),
         );
+        old.extend(observed.backup.records(&BUCKETS));
         let mut changes = Changes::new(observed.backup);
         changes.replace(&old, &records);
         plan.statements = changes.into_statements();
@@ -339,7 +343,10 @@ impl Planner<'_> {
             uuids.is_none_or(|(old, now)| old == now)
                 && (pools.is_empty() || pools == self.backup.root_pools(id))
         };
-        let Some(old) = old.filter(is_same) else {
+        // A move turns autostart off, and records how to finish it. Neither may be undone or brought back.
+        let is_moving =
+            |record: &Record| [IDENTITY, UNPROVEN].iter().any(|key| record.setting(key).is_some());
+        let Some(old) = old.filter(is_same).filter(|old| !is_moving(old) && !is_moving(&now)) else {
             let is_missing = |name: &String| {
                 !self.backup.tables.rows("networks").iter().any(|row| text(row, "name") == *name)
             };
@@ -414,6 +421,28 @@ impl Planner<'_> {
                 ));
             }
             self.records.push(volume.clone());
+        }
+        self.records.extend(now);
+    }
+
+    /// Keeps all current buckets with their keys. A bucket that only the backup has gets its record back, but no key that
+    /// may have been revoked.
+    fn add_buckets(&mut self) {
+        let mut now = Vec::new();
+        let has_buckets = self.backup.tables.has(BUCKETS.table);
+        for bucket in self.current.tables.records(&BUCKETS).into_iter().filter(|_| has_buckets) {
+            match self.import(&format!("bucket {}", self.current.id(&bucket)), bucket) {
+                Ok(bucket) => now.push(bucket),
+                Err(obstacle) => self.plan.obstacles.push(obstacle),
+            }
+        }
+        for mut bucket in self.backup.tables.records(&BUCKETS) {
+            if !now.iter().any(|kept| kept.key() == bucket.key()) {
+                let id = self.backup.id(&bucket);
+                self.plan.warnings.push(format!("bucket {id} gets its record back, but needs new keys"));
+                bucket.children.retain(|child| child.kind.table != BUCKET_KEYS);
+                self.records.push(bucket);
+            }
         }
         self.records.extend(now);
     }
@@ -575,5 +604,30 @@ mod tests {
             let plan = plan("", Some(current), hosts);
             assert!(matches!(&plan.obstacles[..], [only] if only.starts_with(obstacle)), "{plan}");
         }
+    }
+
+    #[test]
+    fn an_unproven_copy_keeps_autostart_off() {
+        let with = |more: &str| format!("{}{more}", db(1, "1GiB"));
+        let backup = with("instances_config id=3 instance_id=1 key=boot.autostart value=true");
+        let current = with(
+            "instances_config id=3 instance_id=1 key=boot.autostart value=false
+             instances_config id=4 instance_id=1 key=user.stead.unproven value=b",
+        );
+        let plan = plan(&backup, Some(&current), ["db", ""]);
+        assert_eq!(plan.statements[0], r#"UPDATE instances_config SET "value" = 'false' WHERE id = 3"#);
+    }
+
+    #[test]
+    fn newer_buckets_are_kept_and_revoked_keys_stay_revoked() {
+        let bucket =
+            |name: &str| format!("storage_buckets id=1 name={name} project_id=1 storage_pool_id=1\n");
+        let backup = bucket("logs") + "storage_buckets_keys id=7 storage_bucket_id=1 name=leaked";
+        for current in [Some(bucket("logs")), Some(bucket("newer")), None] {
+            let plan = plan(&backup, current.as_deref(), ["", ""]);
+            assert_eq!(plan.statements[0], "DELETE FROM storage_buckets_keys WHERE id = 7");
+        }
+        let plan = plan("", Some(&bucket("newer")), ["", ""]);
+        assert!(plan.statements[0].starts_with("INSERT INTO storage_buckets "), "{plan:?}");
     }
 }

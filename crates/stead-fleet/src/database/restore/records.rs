@@ -71,6 +71,19 @@ pub static VOLUMES: Kind = Kind {
     ],
 };
 
+/// LXD 5.0 has no buckets, and only Incus has backups of them.
+pub static BUCKETS: Kind = Kind {
+    table: "storage_buckets",
+    parent: "",
+    key: &["storage_pool_id", "node_id", "project_id", "name"],
+    children: &[
+        config("storage_buckets_config", "storage_bucket_id"),
+        named("storage_buckets_backups", "storage_bucket_id", &[]),
+        named(BUCKET_KEYS, "storage_bucket_id", &[]),
+    ],
+};
+pub const BUCKET_KEYS: &str = "storage_buckets_keys";
+
 pub static MEMBERS: Kind = named("nodes", "", &[config("nodes_config", "node_id")]);
 
 /// Volume snapshots take their IDs from the sequence of volumes.
@@ -349,7 +362,8 @@ fn table_names() -> BTreeSet<&'static str> {
     let grants = TRUST_STORES.iter().flat_map(|store| store.grants).map(|(table, _)| *table);
     let trust =
         TRUST_STORES.iter().map(|store| store.table).chain(grants).chain(GROUP_RIGHTS).chain([SPLIT_CLIENTS]);
-    required.chain(trust).chain(REFERENCES.map(|(_, table, _)| table)).collect()
+    let buckets = BUCKETS.children.iter().chain([&BUCKETS]).map(|kind| kind.table);
+    required.chain(trust).chain(buckets).chain(REFERENCES.map(|(_, table, _)| table)).collect()
 }
 
 /// The changes to one copy of the database. Each statement ends in a `WHERE` clause, to which a condition can be added.
