@@ -2,6 +2,7 @@
 
 use crate::{
     health::{ApiState, Health, Level, MemberHealth, Problem, Role},
+    instance::power,
     shell::check_substitution,
     upgrade::host::kernel::compare_versions,
 };
@@ -264,7 +265,7 @@ pub(super) fn obstacles(observed: &Observed, plan: &Plan, ahead: &[MemberName]) 
         }
     }
     if plan.reboots() {
-        let deleted = observed.instances.iter().filter(|i| i.ephemeral && i.status == "Running");
+        let deleted = observed.instances.iter().filter(|i| i.ephemeral && power::is_running(i));
         found.extend(deleted.map(|i| format!("{} is ephemeral, so stopping it would delete it", i.name)));
     }
     found
@@ -369,6 +370,7 @@ pub(super) mod tests {
         let mut observed = observed();
         observed.health.members[3].api = Some(ApiState::Silent);
         observed.instances[0].ephemeral = true;
+        observed.instances[0].status = "Frozen".into();
         let back = UpgradeOptions {
             method: InstallMethod::Image { name: "old".into() },
             version: Some("5.21".into()),
