@@ -37,7 +37,7 @@ use stead_fleet::{
 };
 use stead_incus::{
     Client, Error, ExecChunk, Source,
-    client::{FileKind, FileStat},
+    client::{FileKind, FileStat, image_fingerprint},
     requests::{
         exec::Command,
         files::{Attributes, NewFile},
@@ -202,6 +202,12 @@ pub enum ProvisionError {
     NoInstance(InstanceId),
     #[error("image {0} not found in the cluster")]
     NoImage(String),
+    #[error("the cluster's image {name} differs from the local image of that name")]
+    TwoImages {
+        name: String,
+        /// The fingerprint of the cluster's image.
+        in_cluster: String,
+    },
     #[error("cannot place {instance}: {reason}")]
     NoMember { instance: InstanceId, reason: String },
     /// The instance is running but does not execute commands.
@@ -232,7 +238,7 @@ pub enum ProvisionError {
 impl Failure for ProvisionError {
     fn failure_kind(&self) -> FailureKind {
         match self {
-            Self::NoInstance(_) | Self::NoImage(_) => FailureKind::BadInput,
+            Self::NoInstance(_) | Self::NoImage(_) | Self::TwoImages { .. } => FailureKind::BadInput,
             Self::Facts(source) => source.failure_kind(),
             Self::NewInstance(source) => source.failure_kind(),
             Self::Plan(source) => source.failure_kind(),
@@ -254,6 +260,10 @@ impl Failure for ProvisionError {
                  with `stead image ls`"
                     .into(),
             ),
+            Self::TwoImages { name, in_cluster } => Some(format!(
+                "to use the cluster's image, pass --create {in_cluster}; to upload the local one, first run `incus \
+                 image alias delete {name}` or `lxc image alias delete {name}`"
+            )),
             Self::MoveInProgress(_) => {
                 Some("if the move was interrupted, run `stead fleet rebalance` to finish it".into())
             }
@@ -443,7 +453,10 @@ impl Task<'_> {
     async fn source(&self, image: &str) -> Result<InstanceSource, ProvisionError> {
         let project = &self.instance.project;
         match self.client.image_alias(project, image).await {
-            Ok(_) => return Ok(InstanceSource::Alias(image.to_owned())),
+            Ok(alias) => {
+                self.check_same_image(image, alias.value.target).await?;
+                return Ok(InstanceSource::Alias(image.to_owned()));
+            }
             Err(e) if e.is_not_found() => {}
             Err(e) => return Err(request_failed("get the image")(e).into()),
         }
@@ -455,6 +468,16 @@ impl Task<'_> {
         let fingerprint = self.client.upload_image(project, metadata, Some(root)).await.map_err(&failed)?;
         self.client.set_image_alias(project, image, &fingerprint).await.map_err(&failed)?;
         Ok(InstanceSource::Alias(image.to_owned()))
+    }
+
+    /// Fails if this host has another image than the cluster under the name `image`.
+    async fn check_same_image(&self, image: &str, in_cluster: String) -> Result<(), ProvisionError> {
+        let Some((metadata, root)) = self.files else { return Ok(()) };
+        let local = image_fingerprint([metadata.as_path(), root.as_path()].into_iter()).await;
+        match local.map_err(request_failed("read the local image"))? == in_cluster {
+            true => Ok(()),
+            false => Err(ProvisionError::TwoImages { name: image.to_owned(), in_cluster }),
+        }
     }
 
     /// Moves the instance with a single-instance rebalance.

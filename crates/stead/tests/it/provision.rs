@@ -145,6 +145,17 @@ fn provisioned(f: &Fleet) {
     let places = f.places(&REGISTRIES);
     assert_ne!(places[0], places[1], "members of a strictly spread group share a host");
 
+    // The cluster's image of this name is no longer the local one.
+    let own = f.runtime.block_on(f.client.image_alias(PROJECT, NAME)).unwrap().value.target;
+    let files = stead_testkit::image::tiny(&f.w.state, "other").unwrap();
+    let upload = f.client.upload_image(PROJECT, &files.metadata, Some(&files.rootfs));
+    let other = f.runtime.block_on(upload).unwrap();
+    f.runtime.block_on(f.client.set_image_alias(PROJECT, NAME, &other)).unwrap();
+    let refused = provision(f, "outdated", &["--create", NAME]);
+    assert!(refused.code == 2 && refused.stderr.contains("differs from the local image"), "{refused:?}");
+    f.runtime.block_on(f.client.set_image_alias(PROJECT, NAME, &own)).unwrap();
+    f.runtime.block_on(f.client.delete_image(PROJECT, &other)).unwrap();
+
     // A failed script is not recorded as done, so it runs again.
     let fails = f.w.file("fails", "echo so it goes; exit 7\n");
     for _ in 0..2 {
