@@ -18,7 +18,7 @@ use stead_incus::{
     types::{Instance, Member},
 };
 use stead_model::engine_names::InstanceId;
-use stead_model::instance::{EVACUATE, IDENTITY};
+use stead_model::instance::{EVACUATE, IDENTITY, UNPROVEN};
 
 /// The current location of an instance that is being moved.
 pub(super) enum Location {
@@ -60,7 +60,8 @@ impl<'a> Mover<'a> {
         if is_replaced && !state.copied {
             return Err(MoveError::Replaced.into());
         }
-        if let Some(power) = state.power {
+        // A new move would end by turning autostart on again, although an earlier one may have damaged the volume.
+        if let Some(power) = state.power.or(now.config.contains_key(UNPROVEN).then_some(Power::Stopped)) {
             self.confirm_or_give_up(planned, power).await?;
         }
         if now.location == planned.to.0 {

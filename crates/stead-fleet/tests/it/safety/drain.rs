@@ -1,13 +1,14 @@
 //! Tests the moves of `scale` and of pods, which have neither fleet's planner nor its preflight check.
 
 use super::{placement_of, unbalanced_cluster};
-use stead_incus::types::Config;
+use stead_incus::{Dialect, requests::instances::NewInstance, types::Config};
 use stead_instance::{
     drain::{self, DrainError},
     mover::{Move, Mover},
 };
-use stead_model::instance::{PIN, RETURNS_TO};
+use stead_model::instance::{PIN, RETURNS_TO, UNPROVEN};
 use stead_placement::snapshot::InstanceId;
+use stead_testkit::fake::{Fake, Usage};
 
 #[tokio::test]
 async fn a_pinned_instance_blocks_a_drain() {
@@ -36,4 +37,17 @@ async fn the_mover_never_stops_an_ephemeral_instance() {
     let error = Box::pin(Mover::new(&client).perform(&planned)).await.unwrap_err();
     assert!(error.contains("ephemeral"), "{error}");
     assert_eq!(placement_of(&fake, "c0"), ("node1".into(), "Running".into()));
+}
+
+#[tokio::test]
+async fn an_unproven_volume_is_not_moved_on() {
+    let fake = Fake::cluster(Dialect::Incus, 3).pool_driver("dir").start();
+    let config = Config::from([(UNPROVEN.into(), r#"{"schema":1,"source":"node3"}"#.into())]);
+    let new = NewInstance { name: "c0".into(), config, ..NewInstance::default() };
+    fake.put_instance("default", "node1", &new, false, Usage::default());
+    let client = fake.client();
+    let planned = Move::new(InstanceId { project: "default".into(), name: "c0".into() }, "node1", "node2");
+    let error = Box::pin(Mover::new(&client).perform(&planned)).await.unwrap_err();
+    assert!(error.contains("node3 may have a better copy"), "{error}");
+    assert_eq!(placement_of(&fake, "c0"), ("node1".into(), "Stopped".into()));
 }
