@@ -335,12 +335,14 @@ impl NodeFiles {
     }
 
     /// Writes the spec drive. `fork` carries the identity of a machine that is restored from a template.
-    pub(crate) fn write_drive(&self, machine: &Path, fork: Option<Fork>) -> Result<(), MachineError> {
+    pub(crate) fn write_drive(&self, machine: &Machine, fork: Option<Fork>) -> Result<(), MachineError> {
         let size = if fork.is_some() { VmBoot::FORK_DRIVE as usize } else { 0 };
         let boot = VmBoot { layers: self.layers, fork };
-        let mut tar = spec_drive::tar(&self.dir, &boot).at("read", &self.dir)?;
+        // The VMM reports a layer that cannot be read.
+        let keys: Vec<String> = machine.layers().filter_map(|layer| crate::layers::key(layer).ok()).collect();
+        let mut tar = spec_drive::tar(&self.dir, &boot, &keys).at("read", &self.dir)?;
         tar.resize(tar.len().max(size), 0);
-        let path = Self::drive(machine);
+        let path = Self::drive(&machine.dir);
         Ok(files::write(&path, &tar, Durability::Volatile).at("write", &path)?)
     }
 

@@ -1,13 +1,14 @@
 //! Builds the drive from which a VM reads its node spec. The drive is a plain tar archive.
 
 use std::{fs, fs::File, io, io::Write, path::Path};
-use stead_model::node::VmBoot;
+use stead_model::node::{LAYER_KEYS, VmBoot};
 
 /// The sector size in bytes. A block device's size must be a multiple of it.
 const SECTOR: usize = 512;
 
-/// Returns a reproducible tar archive of `boot` and the regular files in `spec_dir`. Only root can read the entries.
-pub(crate) fn tar(spec_dir: &Path, boot: &VmBoot) -> io::Result<Vec<u8>> {
+/// Returns a reproducible tar archive of `boot`, `layer_keys` and the regular files in `spec_dir`. Only root can read
+/// the entries.
+pub(crate) fn tar(spec_dir: &Path, boot: &VmBoot, layer_keys: &[String]) -> io::Result<Vec<u8>> {
     let mut tar = tar::Builder::new(Vec::new());
     let mut files: Vec<_> = fs::read_dir(spec_dir)?
         .filter_map(Result::ok)
@@ -22,6 +23,7 @@ pub(crate) fn tar(spec_dir: &Path, boot: &VmBoot) -> io::Result<Vec<u8>> {
         add(&mut tar, Path::new(&name), &content)?;
     }
     add(&mut tar, Path::new(VmBoot::FILE), &serde_json::to_vec(boot)?)?;
+    add(&mut tar, Path::new(LAYER_KEYS), layer_keys.join("\n").as_bytes())?;
     let mut out = tar.into_inner()?;
     let padding = out.len().next_multiple_of(SECTOR) - out.len();
     out.write_all(&vec![0; padding])?;
@@ -46,9 +48,10 @@ mod tests {
         fs::write(dir.path().join("node.json"), "{}").unwrap();
         fs::create_dir(dir.path().join("sub")).unwrap();
         let boot = VmBoot { layers: 3, fork: None };
-        let bytes = tar(dir.path(), &boot).unwrap();
+        let keys = ["a", "b", "c"].map(str::to_owned);
+        let bytes = tar(dir.path(), &boot, &keys).unwrap();
         assert_eq!(bytes.len() % SECTOR, 0);
-        assert_eq!(bytes, tar(dir.path(), &boot).unwrap());
+        assert_eq!(bytes, tar(dir.path(), &boot, &keys).unwrap());
         let mut seen = Vec::new();
         for entry in tar::Archive::new(bytes.as_slice()).entries().unwrap() {
             let mut entry = entry.unwrap();
@@ -61,6 +64,7 @@ mod tests {
             [
                 ("node.json".to_owned(), 0o600, "{}".to_owned()),
                 ("boot.json".to_owned(), 0o600, serde_json::to_string(&boot).unwrap()),
+                ("layer-keys".to_owned(), 0o600, "a\nb\nc".to_owned()),
             ]
         );
     }

@@ -35,7 +35,7 @@ use stead_model::{
     Digest, ImageName, Manifest,
     manifest::Artifact,
     metal::{ImageContents, check, cmdline},
-    node::{NodeRevision, NodeSpec, VmBoot},
+    node::{LAYER_KEY_LENGTH, LAYER_KEYS, NodeRevision, NodeSpec, VmBoot},
 };
 
 /// The only architecture with boot loader support.
@@ -141,9 +141,16 @@ impl BootImage {
     }
 
     /// Returns the generated text files that accompany the image in a slot or on an ISO.
-    fn texts(&self) -> [(&'static str, String); 2] {
+    fn texts(&self) -> [(&'static str, String); 3] {
         let contents = serde_json::to_string(&self.contents).expect("plain data");
-        [("boot.cfg", BOOT_SCRIPT.to_owned()), (ImageContents::FILE, contents + "\n")]
+        let keys = self.layer_keys(usize::MAX);
+        [("boot.cfg", BOOT_SCRIPT.to_owned()), (ImageContents::FILE, contents + "\n"), (LAYER_KEYS, keys)]
+    }
+
+    /// Returns the text of [`LAYER_KEYS`] for the lowest `layers`.
+    fn layer_keys(&self, layers: usize) -> String {
+        let digests = self.layers().take(layers).filter_map(|(_, blob)| blob.file_name()?.to_str());
+        Vec::from_iter(digests.filter_map(|hex| hex.get(..LAYER_KEY_LENGTH))).join("\n")
     }
 
     /// Packs all files into the squashfs that is written to an A/B slot. The result is cached.

@@ -16,7 +16,10 @@ use std::{
     path::Path,
 };
 use stead_files::partial::PartialFile;
-use stead_model::metal::{ImageContents, ImageLocation, Lease, cmdline};
+use stead_model::{
+    metal::{ImageContents, ImageLocation, Lease, cmdline},
+    node::LAYER_KEYS,
+};
 
 /// A chunk of an initrd that is streamed rather than built in memory.
 #[derive(Debug)]
@@ -68,7 +71,10 @@ fn initrd(image: &BootImage, layers: usize) -> Result<Vec<Chunk>> {
     chunks.push(padding(chunks[0].size()));
     let contents = ImageContents { layers: layers.try_into().unwrap_or(u32::MAX), ..image.contents.clone() };
     let json = serde_json::to_string(&contents).expect("plain data") + "\n";
-    chunks.push(Chunk::Bytes(initrd_part(vec![(ImageContents::FILE.to_owned(), json.into_bytes())])));
+    chunks.push(Chunk::Bytes(initrd_part(vec![
+        (ImageContents::FILE.to_owned(), json.into_bytes()),
+        (LAYER_KEYS.to_owned(), image.layer_keys(layers).into_bytes()),
+    ])));
     for (name, path) in image.layers().take(layers) {
         let layer = Chunk::open(path)?;
         let size = u32::try_from(layer.size()).map_err(|_| {

@@ -17,6 +17,7 @@ use std::{
     os::unix::fs::MetadataExt,
     path::{Path, PathBuf},
 };
+use stead_model::node::LAYER_KEY_LENGTH;
 use stead_os::{LoopDevice, PathError, loop_device::Options, mountinfo};
 use stead_supervisor::{files, files::Lock, teardown::Failures};
 
@@ -200,12 +201,12 @@ pub(crate) fn digest_of(layer: &Path) -> Option<&str> {
     (hex.len() == 64 && hex.bytes().all(|b| b.is_ascii_hexdigit())).then_some(hex)
 }
 
-/// Returns the name of a layer's mount point.
-fn key(layer: &Path) -> io::Result<String> {
+/// Returns the name of a layer's mount point, by which a persistent root also recognises the layer.
+pub(crate) fn key(layer: &Path) -> io::Result<String> {
     if let Some(hex) = digest_of(layer) {
         // Half of a SHA-256 digest is enough to avoid collisions. The shorter name keeps the overlay mount options
         // within their limit of one memory page, even with many layers.
-        return Ok(hex[..32].to_ascii_lowercase());
+        return Ok(hex[..LAYER_KEY_LENGTH].to_ascii_lowercase());
     }
     let meta = fs::metadata(layer)?;
     let identity = (

@@ -292,6 +292,12 @@ impl NamespaceBoot {
 /// The path of `stead-node` inside a node that has no kernel of its own.
 pub const NODE_PROGRAM: &str = "/run/stead/stead-node";
 
+/// The file that identifies a machine's layers, on its spec drive or next to the `image.json` of its boot medium. It has
+/// one line for each layer, lowest first, with the first [`LAYER_KEY_LENGTH`] hexadecimal digits of its digest. A
+/// namespace machine has the same keys as the names of its layers' directories.
+pub const LAYER_KEYS: &str = "layer-keys";
+pub const LAYER_KEY_LENGTH: usize = 32;
+
 /// The boot parameters for a node in a VM. They are stored as [`VmBoot::FILE`] next to `node.json` on the spec drive.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]

@@ -85,6 +85,9 @@ pub struct BootState {
     pub warnings: Vec<String>,
     /// `None` until the root is mounted.
     pub upper: Option<Upper>,
+    /// The contents of [`stead_model::node::LAYER_KEYS`], if the machine has that file.
+    #[serde(skip)]
+    pub layer_keys: Option<String>,
     /// For a machine restored from a boot snapshot: each interface's current MAC address and its replacement.
     #[serde(skip)]
     pub macs: Vec<(MacAddress, MacAddress)>,
@@ -119,6 +122,7 @@ impl BootState {
             timeline: Vec::new(),
             warnings: Vec::new(),
             upper: None,
+            layer_keys: None,
             macs: Vec::new(),
             neighbours: Vec::new(),
             deferred_modules: Vec::new(),

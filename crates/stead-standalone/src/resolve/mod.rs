@@ -215,12 +215,6 @@ impl ResolvedMachine {
         Ok(())
     }
 
-    /// Returns whether the root disk was created for a different image, or a different build of this image.
-    pub fn root_disk_has_other_image(&self) -> bool {
-        let mut root_disks = self.spec.drives.iter().filter(|drive| drive.serial == ROOT_DISK_SERIAL);
-        root_disks.any(|drive| disks::filesystem_id(&drive.path).is_some_and(|id| id != self.image))
-    }
-
     pub(crate) fn root_disk(&self) -> Option<&Path> {
         self.spec
             .drives

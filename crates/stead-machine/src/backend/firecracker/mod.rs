@@ -291,7 +291,7 @@ impl PreparedVm {
         let vm = &self.vm;
         let mut requests = api::boot(vm, self.version)?;
         requests.push(Request::start());
-        vm.node.iter().try_for_each(|node| node.write_drive(&vm.dir, None))?;
+        vm.node.iter().try_for_each(|node| node.write_drive(vm, None))?;
         let mut running = self.start(false).await?;
         live::record_drive_sizes(vm)?;
         running.process.configure(&requests).await?;
@@ -306,7 +306,7 @@ impl PreparedVm {
         let mut running = self.start(true).await?;
         let identity = templates::identity(vm).at("generate a random seed for", &vm.dir)?;
         if let Some(node) = &vm.node {
-            node.write_drive(&vm.dir, Some(identity))?;
+            node.write_drive(vm, Some(identity))?;
         }
         live::record_drive_sizes(vm)?;
         running.process.configure(&requests).await.inspect_err(|_| template.remove())?;
@@ -317,7 +317,7 @@ impl PreparedVm {
     async fn resume(&self) -> Result<Running, MachineError> {
         let vm = &self.vm;
         // The node does not read its spec drive again, but Firecracker opens it.
-        vm.node.iter().try_for_each(|node| node.write_drive(&vm.dir, None))?;
+        vm.node.iter().try_for_each(|node| node.write_drive(vm, None))?;
         // Advancing kvm-clock also advances the monotonic clock, which would expire the timeouts between a cluster's nodes.
         let mut advances_clock =
             vm.cluster.is_none() && self.version >= Version::CLOCK && cfg!(target_arch = "x86_64");

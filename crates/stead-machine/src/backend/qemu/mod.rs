@@ -260,7 +260,7 @@ impl Prepared for PreparedVm {
                 }
             }
             if let Some(node) = &self.vm.node {
-                node.write_drive(&self.vm.dir, None)?;
+                node.write_drive(&self.vm, None)?;
             }
             let (process, mut network) = self.start(StartMode::Kernel, Vec::new()).await?;
             let monitor = Monitor::start(&self.vm.dir, extras::memory_left(&self.vm), network.take_ports());
@@ -308,7 +308,7 @@ impl PreparedVm {
             // The node does not read its spec drive again. Write it anyway, because the drive must have the same size
             // as when the machine was suspended.
             let fork = vm.templates.is_some().then(|| Template::fork(vm)).transpose();
-            node.write_drive(&vm.dir, fork.at("generate a random seed for", &vm.dir)?)?;
+            node.write_drive(vm, fork.at("generate a random seed for", &vm.dir)?)?;
         }
         let state = template::open(&path)?;
         let number = state.as_raw_fd();

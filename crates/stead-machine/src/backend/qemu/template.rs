@@ -162,7 +162,7 @@ pub(super) async fn restore(qmp: &Qmp, state: i32, vm: &Machine) -> Result<(), T
 pub(super) fn write_spec_drive(vm: &Machine) -> Result<(), TemplateError> {
     let Some(node) = &vm.node else { return Ok(()) };
     let fork = Template::fork(vm).at("generate a random seed for", &vm.dir)?;
-    Ok(node.write_drive(&vm.dir, Some(fork)).map_err(Box::new)?)
+    Ok(node.write_drive(vm, Some(fork)).map_err(Box::new)?)
 }
 
 /// Updates the time on the spec drive of a paused fork. Its clock would otherwise stay behind by the time that QEMU took

@@ -1,6 +1,6 @@
 //! Executes the steps of a boot plan in order. All decisions are made by the planner.
 
-use super::{BootPlan, Device, Step};
+use super::{BootPlan, Device, Step, layer_change};
 use crate::{
     init::{disks, modules},
     sys::{mounts::mount_filesystem, sysctl},
@@ -74,6 +74,7 @@ fn step(step: &Step, warn: &mut dyn FnMut(String)) -> Result<(), StepError> {
         Step::DataDisk { device, target, tools } => {
             return disks::prepare_root_disk(device, target, tools, warn).map_err(StepError::Disk);
         }
+        Step::AdoptLayers { data, layers, keys } => layer_change::adopt(data, layers, keys, warn),
         Step::Unmount { path } => unmount(path, UnmountFlags::DETACH).map_err(Into::into),
         Step::InstallSelf { path } => install_self(path),
         Step::FreeInitrd => free_initrd(),
@@ -101,6 +102,7 @@ fn describe(step: &Step) -> String {
         Step::Node { dir, device } => format!("create device node {}/{}", dir.display(), device.name),
         Step::Symlink { path, .. } => format!("create symlink {}", path.display()),
         Step::DataDisk { device, .. } => format!("prepare data disk {}", device.display()),
+        Step::AdoptLayers { .. } => "check the persistent root for files that hide those of the image".into(),
         Step::Unmount { path } => format!("unmount {}", path.display()),
         Step::InstallSelf { path } => format!("install stead-node at {}", path.display()),
         Step::FreeInitrd => "free the initrd".into(),

@@ -4,7 +4,7 @@ use super::{
     BootError, BootPlan, Device, Facts, SELF_PATH, Step, apparmor,
     apply::{StepError, apply},
     fork, metal, plan,
-    spec_archive::read_spec_tar,
+    spec_archive::{SpecFiles, read_spec_tar},
 };
 use crate::{
     handle::print_console,
@@ -122,7 +122,8 @@ fn vm_root(state: &mut BootState) -> Result<(), BootError> {
 /// Reads the node spec and the number of layers from the spec drive.
 fn read_vm_spec(state: &mut BootState, spec_drive: &Path) -> Result<(NodeSpec, u32), BootError> {
     let drive = fs::File::open(spec_drive).at("open spec drive", spec_drive)?;
-    let (node, boot) = read_spec_tar(io::BufReader::new(drive))?;
+    let SpecFiles { node, boot, layer_keys } = read_spec_tar(io::BufReader::new(drive))?;
+    state.layer_keys = layer_keys;
     let boot = boot.map(|text| text::from_json::<VmBoot>(VmBoot::FILE, &text));
     if let Some(Ok(VmBoot { fork: Some(fork), .. })) = &boot {
         fork::reset_clock_and_rng(fork).map_err(BootError::ForkIdentity)?;
@@ -192,6 +193,7 @@ fn vm_facts(state: &BootState, layers: Vec<PathBuf>, disks: BTreeMap<String, Dev
     Facts {
         mode: Mode::Vm,
         layers,
+        layer_keys: state.layer_keys.iter().flat_map(|text| text.lines()).map(str::to_owned).collect(),
         staging: staging("/stead"),
         upper,
         cgroups: Layout::unified(),
@@ -218,6 +220,7 @@ fn metal_root(state: &mut BootState, location: &ImageLocation, command_line: &st
     state.metal = Some(machine.clone());
     let found = found?;
     state.event("image found");
+    state.layer_keys.clone_from(&found.layer_keys);
     let spec = found.spec.as_deref().map(read_spec).transpose()?;
     state.spec.clone_from(&spec);
     let is_from_disk = matches!(location, ImageLocation::Disk { .. });
@@ -277,6 +280,7 @@ fn enter_rescue(state: &mut BootState, directory: &Path, error: &BootError) {
     let facts = Facts {
         mode: state.mode,
         layers: Vec::new(),
+        layer_keys: Vec::new(),
         staging: directory.to_owned(),
         upper: Upper::Tmpfs(None),
         cgroups: Layout::default(),
@@ -413,6 +417,11 @@ fn namespace_root(state: &mut BootState, file: &Path, staging: &mut PathBuf) -> 
     let facts = Facts {
         mode: Mode::Namespace,
         shadowed_sysctls: sysctl::to_shadow(spec.system.sysctl.keys(), has_kubelet),
+        layer_keys: boot
+            .layers
+            .iter()
+            .filter_map(|dir| Some(dir.file_name()?.to_str()?.to_owned()))
+            .collect(),
         layers: boot.layers,
         staging: spec_dir,
         upper: upper.clone(),

@@ -19,7 +19,7 @@ use std::{
 };
 use stead_model::{
     metal::{ImageContents, ImageLocation, Lease, Partition, Slot, Ticket},
-    node::VmBoot,
+    node::{LAYER_KEYS, VmBoot},
     text::MAX_TEXT_BYTES,
 };
 use stead_os::{
@@ -43,6 +43,8 @@ const SYS_BLOCK: &str = "/sys/block";
 pub(super) struct BootSource {
     /// The layers' block devices, lowest first.
     pub layers: Vec<PathBuf>,
+    /// The contents of [`LAYER_KEYS`], which media of earlier releases lack.
+    pub layer_keys: Option<String>,
     /// The contents of `node.json`, if present.
     pub spec: Option<String>,
     /// Keeps the loop devices attached until the layers are mounted.
@@ -50,8 +52,15 @@ pub(super) struct BootSource {
 }
 
 impl BootSource {
-    fn new(layers: Vec<LoopDevice>, spec: Option<String>) -> Self {
-        Self { layers: layers.iter().map(|layer| layer.path().to_owned()).collect(), spec, _layers: layers }
+    /// `dir` contains the files of `layers`.
+    fn new(dir: &Path, layers: Vec<LoopDevice>, spec: Option<String>) -> Self {
+        let layer_keys = fs::read_to_string(dir.join(LAYER_KEYS)).ok();
+        Self {
+            layers: layers.iter().map(|layer| layer.path().to_owned()).collect(),
+            layer_keys,
+            spec,
+            _layers: layers,
+        }
     }
 }
 
@@ -112,10 +121,10 @@ fn on_disk(
     slots.contents = Some(contents);
     let spec = File::open(part(Partition::Spec)?).map_err(BootError::SpecDrive).and_then(read_spec_tar);
     let spec = match spec {
-        Ok((node, _)) => Some(node),
+        Ok(files) => Some(files.node),
         Err(_) => in_user_data(loader, warn)?,
     };
-    Ok(BootSource::new(layers, spec))
+    Ok(BootSource::new(Path::new(IMAGE), layers, spec))
 }
 
 /// Waits for a cloud's configuration drive, and returns its user data.
@@ -180,7 +189,7 @@ fn find_in_dir(
         loader.load().into_iter().for_each(&mut *warn);
         thread::sleep(POLL_INTERVAL);
     }
-    Ok(BootSource::new(layers, spec.map(|(node, _)| node)))
+    Ok(BootSource::new(dir, layers, spec.map(|files| files.node)))
 }
 
 /// Polls `probe` until it finds something, loading drivers for newly detected devices in between. Returns `None` after

@@ -10,6 +10,7 @@ mod data_partition;
 mod error;
 pub mod first_stage;
 mod fork;
+mod layer_change;
 mod metal;
 mod spec_archive;
 mod uptime;
@@ -57,6 +58,8 @@ pub struct Facts {
     /// The layers, lowest first: squashfs block devices in a VM, directories in a namespace. An empty list selects an
     /// in-memory rescue root.
     pub layers: Vec<PathBuf>,
+    /// Identifies the content of each layer; see [`stead_model::node::LAYER_KEYS`]. Empty if the host sent no keys.
+    pub layer_keys: Vec<String>,
     /// An existing directory in which the root is assembled.
     pub staging: PathBuf,
     /// Backing store of the overlay's writable layer.
@@ -153,6 +156,15 @@ pub enum Step {
         target: PathBuf,
         /// A root filesystem that contains the mkfs tools.
         tools: PathBuf,
+    },
+    /// If the layers differ from those of the previous boot, moves aside the files of a persistent root that would hide
+    /// the new layers' files.
+    AdoptLayers {
+        /// The mounted data disk.
+        data: PathBuf,
+        /// The mounted layers, lowest first.
+        layers: Vec<PathBuf>,
+        keys: Vec<String>,
     },
     Unmount {
         path: PathBuf,
@@ -318,6 +330,11 @@ fn plan_root(facts: &Facts, plan: &mut BootPlan) {
     }
     plan.required(Step::Directory { path: data.join("upper") });
     plan.required(Step::Directory { path: data.join("work") });
+    if matches!(facts.upper, Upper::Disk(_)) && facts.layer_keys.len() == facts.layers.len() {
+        let layers = (0..facts.layers.len()).map(|n| staging.join(format!("layer/{n}"))).collect();
+        // A node with a full disk must still boot. The next boot then repeats the step.
+        plan.optional(Step::AdoptLayers { data, layers, keys: facts.layer_keys.clone() });
+    }
     plan.required(mount(
         "stead-root",
         root,

@@ -2,28 +2,39 @@
 
 use super::BootError;
 use std::io::Read;
-use stead_model::{node::VmBoot, text};
+use stead_model::{
+    node::{LAYER_KEYS, VmBoot},
+    text,
+};
 
 /// Maximum size of a file in the archive, in bytes. Protects against a corrupt drive.
 const MAX_SPEC_BYTES: u64 = text::MAX_TEXT_BYTES as u64;
 
-/// Reads `node.json` and, if present, `boot.json` from a tar archive.
-pub(super) fn read_spec_tar(tar: impl Read) -> Result<(String, Option<String>), BootError> {
+/// The texts of the files in the archive. Only a VM's spec drive has more than `node.json`.
+#[derive(Debug)]
+pub(super) struct SpecFiles {
+    pub node: String,
+    pub boot: Option<String>,
+    pub layer_keys: Option<String>,
+}
+
+pub(super) fn read_spec_tar(tar: impl Read) -> Result<SpecFiles, BootError> {
     let bad = BootError::SpecDrive;
-    let (mut node, mut boot) = (None, None);
+    let (mut node, mut boot, mut layer_keys) = (None, None, None);
     for entry in tar::Archive::new(tar).entries().map_err(bad)? {
         let entry = entry.map_err(bad)?;
         let path = entry.path().map_err(bad)?.into_owned();
         let slot = match path.strip_prefix("./").unwrap_or(&path).to_str() {
             Some("node.json") => &mut node,
             Some(VmBoot::FILE) => &mut boot,
+            Some(LAYER_KEYS) => &mut layer_keys,
             _ => continue,
         };
         let mut text = String::new();
         entry.take(MAX_SPEC_BYTES).read_to_string(&mut text).map_err(bad)?;
         *slot = Some(text);
     }
-    Ok((node.ok_or(BootError::SpecFileMissing("node.json"))?, boot))
+    Ok(SpecFiles { node: node.ok_or(BootError::SpecFileMissing("node.json"))?, boot, layer_keys })
 }
 
 #[cfg(test)]
@@ -43,11 +54,17 @@ mod tests {
 
     #[test]
     fn the_spec_drive_is_read_with_trailing_data() {
-        let mut drive = tar_of(&[("boot.json", r#"{"layers":2}"#), ("./node.json", "{}"), ("x", "y")]);
+        let mut drive = tar_of(&[
+            ("boot.json", r#"{"layers":2}"#),
+            ("./node.json", "{}"),
+            ("x", "y"),
+            (LAYER_KEYS, "a\nb"),
+        ]);
         // A drive is longer than the tar on it.
         drive.resize(drive.len() + 1_000_000, 0);
-        let (node, boot) = read_spec_tar(std::io::Cursor::new(drive)).unwrap();
+        let SpecFiles { node, boot, layer_keys } = read_spec_tar(std::io::Cursor::new(drive)).unwrap();
         assert_eq!(node, "{}");
+        assert_eq!(layer_keys.unwrap(), "a\nb");
         assert_eq!(
             text::from_json::<VmBoot>(VmBoot::FILE, &boot.unwrap()).unwrap(),
             VmBoot { layers: 2, fork: None }

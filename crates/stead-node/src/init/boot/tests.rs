@@ -15,6 +15,7 @@ fn facts(mode: Mode, layers: usize, disk: bool, v1: bool, serials: &[String]) ->
     Facts {
         mode,
         layers: (0..layers).map(|n| PathBuf::from(format!("/source/{n}"))).collect(),
+        layer_keys: (0..layers).map(|n| n.to_string()).collect(),
         staging: "/stage".into(),
         upper: if disk { Upper::Disk("/dev/vdz".into()) } else { Upper::Tmpfs(Some(1 << 20)) },
         cgroups: if v1 {
@@ -70,6 +71,10 @@ fn check(facts: &Facts, plan: &BootPlan) -> Result<(), String> {
             Step::DataDisk { target, tools, .. } => {
                 has(&existing, target)?;
                 has(&existing, tools)?;
+            }
+            Step::AdoptLayers { data, layers, .. } => {
+                has(&existing, &data.join("upper"))?;
+                layers.iter().try_for_each(|layer| has(&existing, layer))?;
             }
             // Paths inside proc and sysfs either exist or are skipped.
             Step::Bind { target: path, .. }
@@ -182,7 +187,9 @@ fn the_disk_is_prepared_between_layers_and_overlay() {
     let at = |wanted: fn(&Step) -> bool| plan.0.iter().position(|p| wanted(&p.step)).unwrap();
     let disk = at(|s| matches!(s, Step::DataDisk { .. }));
     assert!(at(|s| matches!(s, Step::Mount { source, .. } if source == "stead-tools")) < disk);
-    assert!(disk < at(|s| matches!(s, Step::Mount { source, .. } if source == "stead-root")));
+    let adopt = at(|s| matches!(s, Step::AdoptLayers { .. }));
+    assert!(disk < adopt);
+    assert!(adopt < at(|s| matches!(s, Step::Mount { source, .. } if source == "stead-root")));
 }
 
 #[test]

@@ -284,12 +284,6 @@ impl Run for Start {
         }
         machine.check_host(&facts)?;
         let console = Console::open(app, &machine, console.as_deref())?;
-        if machine.root_disk_has_other_image() {
-            app.output.print_err(
-                "warning: the root disk was created from a different build of the image; files that were \
-                 modified on the root disk hide their newer versions in the image",
-            );
-        }
         machine.write()?;
         match run(app, &machine, &console) {
             Err(MachineError::Panicked { name }) => Ok(report_panic(app, &name)),

@@ -274,6 +274,35 @@ fn disks_outlive_a_reboot_and_down_with_keep_disks() {
 }
 
 #[stead_test(host)]
+fn a_persistent_root_does_not_hide_a_changed_overlay() {
+    const NAME: &str = "t-hidden";
+    let w = World::new(&["base"]);
+    let machine =
+        "{backend: namespace, persistent_root: true, disks: [{name: data, size: 256MiB, role: data}]}";
+    let file = w.file(
+        NAME,
+        &format!("name: {NAME}\nimage: base\nnodes: 1\nmachine: {machine}\noverlays: [hidden]\n"),
+    );
+    let overlay = std::path::Path::new(&file).with_file_name("hidden");
+    let up_with = |text: &str| {
+        fs::create_dir_all(overlay.join("app/recreated")).unwrap();
+        for name in ["edited", "deleted", "recreated/file"] {
+            fs::write(overlay.join("app").join(name), text).unwrap();
+        }
+        w.ok(&["up", &file]);
+    };
+    let sh = |script: &str| w.exec(NAME, "node1", &["sh", "-ec", script]);
+    up_with("old ");
+    sh("cd /app; printf edit >edited; printf 'own ' >own; rm -r deleted recreated; mkdir recreated; sync");
+    up_with("new ");
+    assert_eq!(
+        sh("cd /app; cat edited deleted recreated/file own /stead-replaced/1/app/edited"),
+        "new new new own edit"
+    );
+    w.down(NAME);
+}
+
+#[stead_test(host)]
 fn two_clusters_with_the_same_addresses_run_side_by_side() {
     let w = World::new(&["base"]);
     let a = w.file("t-side-a", &yaml("t-side-a", 1, "publish: ['127.0.0.1:0:node1:8484']\n"));
