@@ -73,6 +73,7 @@ async fn run_command(engine: &dyn Engine, line: &str) -> Result<Value, Failure> 
             force,
             if_unused: false,
             drain_only: false,
+            shared_paths: Vec::new(),
         })
     };
     Ok(match command {

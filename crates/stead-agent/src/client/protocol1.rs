@@ -308,7 +308,14 @@ mod tests {
         let rejection = |cells: &[&str], force, if_unused| {
             let rows: String = cells.iter().map(|cell| format!("| {cell} |\n")).collect();
             let member = "n2".parse().unwrap();
-            let request = RemoveMemberRequest { member, address: None, force, if_unused, drain_only: false };
+            let request = RemoveMemberRequest {
+                member,
+                address: None,
+                force,
+                if_unused,
+                drain_only: false,
+                shared_paths: Vec::new(),
+            };
             MemberRows::parse(&format!("+---+\n| found |\n+---+\n{rows}+---+\n")).rejection_reason(&request)
         };
         let used = ["member:n2", "persistent:web"];

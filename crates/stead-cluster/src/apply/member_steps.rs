@@ -134,7 +134,7 @@ impl MemberSteps {
         for (node, how) in unchecked.iter().filter(|(node, _)| members.contains(node)) {
             let seen = ObservedNode::from_files(&cluster.layout, node);
             let is_forced = *how == Removal::Force;
-            match members::obstacle(node, &seen, through.agent, desired.engine, is_forced).await {
+            match members::obstacle(node, &seen, through.agent, desired, is_forced).await {
                 Ok(Some(reason)) => {
                     let cluster = cluster.name().clone();
                     let is_running = seen.is_up();
@@ -218,7 +218,7 @@ impl MemberSteps {
         {
             members::vacate(node, &spec_dir, &own).await?;
         }
-        members::remove(node, &spec_dir, Peer { machine, agent: &agent }, how).await?;
+        members::remove(node, &spec_dir, Peer { machine, agent: &agent }, desired, how).await?;
         if how == Removal::Drain {
             // A drained member stays in `leaving` until it is back online.
             return Ok(());

@@ -192,13 +192,19 @@ pub(crate) async fn losses(observed: &mut Observed, agents: &Agents, desired: &D
         observed.ephemeral = found.unwrap_or_default();
     }
     for node in plan.deleted() {
-        let found = obstacle(node, &plan, observed, agents).await;
+        let found = obstacle(node, &plan, desired, observed, agents).await;
         observed.nodes.entry(node.clone()).and_modify(|seen| seen.obstacle = found);
     }
 }
 
 /// Returns why the plan's deletion of a node would lose data. If no member can answer yet, the removal step asks again.
-async fn obstacle(node: &NodeName, plan: &Plan, observed: &Observed, agents: &Agents) -> Option<String> {
+async fn obstacle(
+    node: &NodeName,
+    plan: &Plan,
+    desired: &Desired,
+    observed: &Observed,
+    agents: &Agents,
+) -> Option<String> {
     let seen = observed.nodes.get(node).filter(|_| observed.members.contains(node))?;
     let can_answer = |name: &&NodeName| {
         let member =
@@ -210,7 +216,7 @@ async fn obstacle(node: &NodeName, plan: &Plan, observed: &Observed, agents: &Ag
     let force = !plan.steps.iter().any(|step| is_evacuated(&step.action));
     if let Some(agent) = through.and_then(|name| agents.get(name))
         && let Ok(Ok(answer)) =
-            tokio::time::timeout(LIST_TIMEOUT, members::obstacle(node, seen, agent, plan.engine, force)).await
+            tokio::time::timeout(LIST_TIMEOUT, members::obstacle(node, seen, agent, desired, force)).await
     {
         return answer;
     }

@@ -172,8 +172,9 @@ fn loss_warning(
 pub(super) fn host_path_warning(spec: &NodeSpec) -> Option<String> {
     let is_kubernetes = spec.engine.as_ref().is_some_and(|engine| engine.kind.has_control_planes());
     (is_kubernetes && spec.root == RootUpper::Tmpfs).then(|| {
+        let mounts = if spec.mounts.is_empty() { "" } else { " and its mounts" };
         format!(
-            "{} has no persistent root and will lose the hostPath volumes outside /var/lib/kubernetes",
+            "{} has no persistent root and will lose the hostPath volumes outside /var/lib/kubernetes{mounts}",
             spec.name
         )
     })

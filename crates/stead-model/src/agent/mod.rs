@@ -569,6 +569,10 @@ pub struct RemoveMemberRequest {
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     #[serde(rename = "stays")]
     pub drain_only: bool,
+    /// The paths at which all members see the same files of the host. A `hostPath` volume there does not tie its pod
+    /// to the member. Kubernetes only.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub shared_paths: Vec<PathBuf>,
 }
 
 /// Cancels the interrupted removal of a member. The node first waits for any removal steps that it is still running. It

@@ -400,6 +400,7 @@ pub async fn leave(own: &Client, engine: SocketAddr, peers: &Peers, mode: LeaveM
             force: false,
             if_unused: false,
             drain_only: mode == LeaveMode::Evacuate,
+            shared_paths: Vec::new(),
         };
         match through.remove_member(&request).await {
             Ok(()) => return Ok(()),

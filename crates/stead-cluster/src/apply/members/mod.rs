@@ -7,6 +7,7 @@
 pub(crate) mod dropped;
 pub(crate) mod moves;
 pub(crate) mod records;
+mod shared_paths;
 
 use crate::{
     ClusterError, Events,
@@ -16,7 +17,9 @@ use crate::{
         wait::{Watch, node_error},
     },
     plan::{
-        Deletion, DeletionKind, health,
+        Deletion, DeletionKind,
+        desired::Desired,
+        health,
         health::{is_online, serde_name, serves},
         observed::ObservedNode,
         state_disk,
@@ -285,6 +288,7 @@ async fn join_once(
                     force: true,
                     if_unused: false,
                     drain_only: false,
+                    shared_paths: Vec::new(),
                 };
                 through.agent.remove_member(&request).await?;
             }
@@ -338,9 +342,10 @@ pub(crate) async fn obstacle(
     node: &NodeName,
     seen: &ObservedNode,
     through: &Client,
-    engine: EngineKind,
+    desired: &Desired,
     force: bool,
 ) -> Result<Option<String>, ClusterError> {
+    let engine = desired.engine;
     let address = seen.spec.as_ref().and_then(|spec| Some(spec.engine.as_ref()?.address));
     if let Some(facts) = engine.facts().filter(|_| force && state_disk::has_pools(engine)) {
         let held = Records::read(through, facts).await?.for_node(node, address);
@@ -350,8 +355,14 @@ pub(crate) async fn obstacle(
             format!("cannot remove {node}: {cause}, and its instances and volumes would be lost ({names})");
         return Ok((!held.is_empty()).then_some(reason));
     }
-    let request =
-        RemoveMemberRequest { member: node.clone(), address, force, if_unused: true, drain_only: false };
+    let request = RemoveMemberRequest {
+        member: node.clone(),
+        address,
+        force,
+        if_unused: true,
+        drain_only: false,
+        shared_paths: shared_paths::of(seen.spec.as_ref(), desired),
+    };
     match through.check_removal(&request).await {
         // An older agent checks a member only when it evacuates it.
         Err(e) if kubernetes::is_unsupported(&e) => Ok((force && seen.has_data_disk()).then(|| {
@@ -407,6 +418,7 @@ pub(crate) async fn vacate(node: &NodeName, spec_dir: &Path, agent: &Client) -> 
         force: false,
         if_unused: false,
         drain_only: true,
+        shared_paths: Vec::new(),
     };
     match agent.remove_member(&request).await {
         Err(e) if !e.is_unreachable() => Err(e.into()),
@@ -419,8 +431,10 @@ pub(crate) async fn remove(
     node: &NodeName,
     spec_dir: &Path,
     through: Peer<'_>,
+    desired: &Desired,
     options: Removal,
 ) -> Result<(), StepError> {
+    let spec: Option<NodeSpec> = state::read_json(&spec_dir.join("node.json")).unwrap_or_default();
     let request = RemoveMemberRequest {
         member: node.clone(),
         address: engine_address(spec_dir),
@@ -428,6 +442,7 @@ pub(crate) async fn remove(
         // Refuse a forced removal if the member still has instances, because a stopped member may still have its state.
         if_unused: true,
         drain_only: options == Removal::Drain,
+        shared_paths: shared_paths::of(spec.as_ref(), desired),
     };
     match through.agent.remove_member(&request).await {
         Ok(()) => Ok(()),

@@ -89,8 +89,14 @@ async fn remove(rows: &str, force: bool, stays: bool) -> (Result<(), ClientError
     }
     let engine = ok(r#"{"kind":"incus","state":"online"}"#);
     let (agent, received) = scripted_agent(vec![ok(FIRST_STATUS), engine, exec.to_vec(), ok("")]).await;
-    let request =
-        RemoveMemberRequest { member: name("n2"), address: None, force, if_unused: true, drain_only: stays };
+    let request = RemoveMemberRequest {
+        member: name("n2"),
+        address: None,
+        force,
+        if_unused: true,
+        drain_only: stays,
+        shared_paths: Vec::new(),
+    };
     let result = agent.remove_member(&request).await;
     let received = received.lock().unwrap();
     (result, received.iter().filter_map(|r| r.strip_prefix("/v1/engine/remove")).map(str::to_owned).collect())

@@ -312,7 +312,7 @@ impl Engine for Kubernetes {
         request: &'a RemoveMemberRequest,
     ) -> EngineFuture<'a, Result<Vec<String>, EngineError>> {
         Box::pin(async {
-            match self.0.require_no_local_data(&request.member).await {
+            match self.0.require_no_local_data(request).await {
                 Err(e @ KubernetesError::NodeLocalData { .. }) => Ok(vec![e.to_string()]),
                 checked => checked.map(|()| Vec::new()).map_err(EngineError::new),
             }

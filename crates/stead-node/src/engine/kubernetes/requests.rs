@@ -25,7 +25,6 @@ use super::{
 use crate::{chain, sys::blocking::blocking};
 use std::{net::SocketAddr, sync::PoisonError, time::Duration};
 use stead_model::{
-    NodeName,
     agent::{
         Access, AccessRequest, EngineState, EngineStatus, InstanceStatus, JoinTokenRequest,
         RemoveMemberRequest, Token,
@@ -138,8 +137,12 @@ impl Member {
     }
 
     /// Fails if the node has local volumes or pods without a controller. The node need not be running.
-    pub(super) async fn require_no_local_data(&self, node: &NodeName) -> Result<(), KubernetesError> {
-        let local = drain::node_local_data(&self.admin()?, node).await;
+    pub(super) async fn require_no_local_data(
+        &self,
+        request: &RemoveMemberRequest,
+    ) -> Result<(), KubernetesError> {
+        let node = &request.member;
+        let local = drain::node_local_data(&self.admin()?, node, &request.shared_paths).await;
         let local = local.map_err(failed("list the node's local volumes and pods"))?;
         match local.is_empty() {
             true => Ok(()),
@@ -152,7 +155,7 @@ impl Member {
         let api = self.admin()?;
         let node = &request.member;
         if !request.drain_only && (request.if_unused || !request.force) {
-            self.require_no_local_data(node).await?;
+            self.require_no_local_data(request).await?;
         }
         if request.force {
             // The machine is gone, so no kubelet will confirm that its pods have terminated.
@@ -165,7 +168,7 @@ impl Member {
             if !self.load_membership().await?.single_control_plane {
                 drain::await_controllers(&api).await;
             }
-            drain::drain(&api, node, request.drain_only, DRAIN_TIMEOUT).await?;
+            drain::drain(&api, node, request.drain_only, &request.shared_paths, DRAIN_TIMEOUT).await?;
         }
         if request.drain_only {
             return Ok(());

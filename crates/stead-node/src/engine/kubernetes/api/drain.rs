@@ -5,12 +5,17 @@ use super::{
     objects::{Lease, LeaseSpec, NodeSelectorTerm, PersistentVolume, Pod},
 };
 use serde_json::{Value, json};
-use std::{collections::BTreeSet, path::Path, time::Duration};
+use std::{
+    collections::BTreeSet,
+    path::{Path, PathBuf},
+    time::Duration,
+};
 use stead_model::NodeName;
 use stead_os::poll::Poller;
 use tokio::time::{Instant, sleep};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
+const VOLUMES: &str = "/api/v1/persistentvolumes";
 
 /// The controller manager's leader lease, which is renewed every two seconds.
 const CONTROLLER_LEASE: &str =
@@ -83,49 +88,70 @@ pub async fn pods_on(api: &ApiClient, node: &NodeName) -> Result<Vec<Pod>, ApiEr
 }
 
 /// Lists what would be lost if a node were removed: PersistentVolumeClaims whose volume exists only on that node, the
-/// host paths of pods that would continue elsewhere, and pods without a controller.
-pub async fn node_local_data(api: &ApiClient, node: &NodeName) -> Result<Vec<String>, ApiError> {
-    let volumes = api.list("/api/v1/persistentvolumes").await?;
+/// host paths of pods that would continue elsewhere, and pods without a controller. All nodes have the same files below
+/// the paths in `shared`.
+pub async fn node_local_data(
+    api: &ApiClient,
+    node: &NodeName,
+    shared: &[PathBuf],
+) -> Result<Vec<String>, ApiError> {
+    let volumes = api.list(VOLUMES).await?;
     let pods = pods_on(api, node).await?;
-    Ok(lost_with(node, &volumes, &pods))
+    Ok(lost_with(node, &volumes, &pods, shared))
 }
 
-fn lost_with(node: &NodeName, volumes: &[PersistentVolume], pods: &[Pod]) -> Vec<String> {
+fn lost_with(node: &NodeName, volumes: &[PersistentVolume], pods: &[Pod], shared: &[PathBuf]) -> Vec<String> {
     // Selector terms are ORed and their conditions ANDed. A volume is node-local if every term has a condition that
     // matches only this node.
     let only_here = |term: &NodeSelectorTerm| {
         let mut conditions = term.match_expressions.iter().chain(&term.match_fields);
         conditions.any(|c| c.operator == "In" && c.values == [node.as_str()])
     };
-    let mounted: BTreeSet<(&String, &String)> = pods
-        .iter()
-        .flat_map(|pod| {
-            let claims = pod.spec.volumes.iter().filter_map(|v| v.persistent_volume_claim.as_ref());
-            claims.map(|claim| (&pod.metadata.namespace, &claim.claim_name))
-        })
-        .collect();
-    let claims = volumes.iter().filter_map(|PersistentVolume { spec }| {
-        let claim = spec.claim_ref.as_ref()?;
-        let terms = &spec.node_affinity.required.node_selector_terms;
+    let claims = volumes.iter().filter_map(|volume| {
+        let claim = volume.spec.claim_ref.as_ref()?;
+        let terms = &volume.spec.node_affinity.required.node_selector_terms;
         let is_local = !terms.is_empty() && terms.iter().all(only_here);
-        // A host path has no affinity, and its data is wherever its pods run. ReadWriteMany declares that all nodes
-        // share it.
-        let is_used_here = spec.host_path.is_some()
-            && !spec.access_modes.iter().any(|mode| mode == "ReadWriteMany" || mode == "ReadOnlyMany")
-            && mounted.contains(&(&claim.namespace, &claim.name));
+        let is_used_here = pods.iter().any(|pod| claims_host_path(pod, volume, shared));
         (is_local || is_used_here).then(|| format!("volume of {}/{}", claim.namespace, claim.name))
     });
     let unmanaged = pods.iter().filter(|pod| should_evict(pod, false) && !should_evict(pod, true));
     let host_paths = pods.iter().filter(|pod| should_evict(pod, true)).flat_map(|pod| {
-        let paths = pod.spec.volumes.iter().filter_map(|volume| Some(&volume.host_path.as_ref()?.path));
-        let data = paths
-            .filter(|path| *path != "/" && !SYSTEM_PATHS.iter().any(|it| Path::new(path).starts_with(it)));
+        let data = host_data(pod, shared);
         data.map(|path| format!("hostPath {path} of pod {}/{}", pod.metadata.namespace, pod.metadata.name))
     });
     claims
         .chain(host_paths)
         .chain(unmanaged.map(|pod| format!("pod {}/{}", pod.metadata.namespace, pod.metadata.name)))
         .collect()
+}
+
+fn is_below(path: &str, dirs: &[impl AsRef<Path>]) -> bool {
+    dirs.iter().any(|dir| Path::new(path).starts_with(dir))
+}
+
+/// Returns the pod's own `hostPath` volumes that may hold data which no other node has.
+fn host_data<'a>(pod: &'a Pod, shared: &'a [PathBuf]) -> impl Iterator<Item = &'a String> {
+    let paths = pod.spec.volumes.iter().filter_map(|volume| Some(&volume.host_path.as_ref()?.path));
+    paths.filter(move |path| *path != "/" && !is_below(path, &SYSTEM_PATHS) && !is_below(path, shared))
+}
+
+/// Returns whether the pod claims this volume, and it is a host path whose data is only where the pod runs.
+/// ReadWriteMany declares that all nodes share it.
+fn claims_host_path(pod: &Pod, volume: &PersistentVolume, shared: &[PathBuf]) -> bool {
+    let spec = &volume.spec;
+    let (Some(source), Some(claim)) = (&spec.host_path, &spec.claim_ref) else { return false };
+    let mut claims = pod.spec.volumes.iter().filter_map(|volume| volume.persistent_volume_claim.as_ref());
+    !is_below(&source.path, shared)
+        && !spec.access_modes.iter().any(|mode| mode == "ReadWriteMany" || mode == "ReadOnlyMany")
+        && claim.namespace == pod.metadata.namespace
+        && claims.any(|own| own.claim_name == claim.name)
+}
+
+/// Returns whether the pod's replacement could start on another node, and would find an empty host path there.
+fn needs_its_node(pod: &Pod, volumes: &[PersistentVolume], shared: &[PathBuf]) -> bool {
+    let mut unpinned =
+        volumes.iter().filter(|it| it.spec.node_affinity.required.node_selector_terms.is_empty());
+    host_data(pod, shared).next().is_some() || unpinned.any(|volume| claims_host_path(pod, volume, shared))
 }
 
 /// Returns whether a pod must be evicted. DaemonSet pods, static pods and finished pods stay. A pod without a
@@ -171,10 +197,20 @@ impl Deadline {
 
 /// Requests a pod's eviction. Fails with status 429 while a disruption budget forbids it.
 pub async fn evict(api: &ApiClient, pod: &Pod) -> Result<(), ApiError> {
+    post_eviction(api, pod, json!({})).await
+}
+
+/// Fails like [`evict`], but leaves the pod running.
+async fn check_eviction(api: &ApiClient, pod: &Pod) -> Result<(), ApiError> {
+    post_eviction(api, pod, json!({ "dryRun": ["All"] })).await
+}
+
+async fn post_eviction(api: &ApiClient, pod: &Pod, options: Value) -> Result<(), ApiError> {
     let namespace = &pod.metadata.namespace;
     let name = &pod.metadata.name;
     let eviction = json!({
         "apiVersion": "policy/v1", "kind": "Eviction", "metadata": { "namespace": namespace, "name": name },
+        "deleteOptions": options,
     });
     api.post(&format!("/api/v1/namespaces/{namespace}/pods/{name}/eviction"), &eviction).await
 }
@@ -204,25 +240,36 @@ pub async fn await_controllers(api: &ApiClient) {
 
 /// Cordons a node and evicts its pods. `comes_back` means that the node is only being restarted. `timeout` starts again
 /// at the end of each pod's grace period. On failure the node stays cordoned.
+///
+/// If the node comes back, a pod with a host path outside `shared` stays and restarts with it. The drain still waits
+/// until the pod's disruption budget allows that.
 pub async fn drain(
     api: &ApiClient,
     node: &NodeName,
     comes_back: bool,
+    shared: &[PathBuf],
     timeout: Duration,
 ) -> Result<(), DrainError> {
     let failed = |source| DrainError::Api { node: node.clone(), source };
+    let volumes: Vec<PersistentVolume> = api.list(VOLUMES).await.map_err(failed)?;
     set_schedulable(api, node, false).await.map_err(failed)?;
     let began = Instant::now();
     let mut deadline = Deadline { at: began + timeout, timeout, terminating: BTreeSet::new() };
     loop {
-        let mut pods = pods_on(api, node).await.map_err(failed)?;
-        pods.retain(|pod| should_evict(pod, comes_back));
-        if pods.is_empty() {
-            return Ok(());
-        }
+        let mut pods = Vec::new();
         let mut reason = None;
-        for pod in pods.iter().filter(|p| p.metadata.deletion_timestamp.is_none()) {
-            match evict(api, pod).await {
+        for pod in pods_on(api, node).await.map_err(failed)? {
+            let stays = comes_back && needs_its_node(&pod, &volumes, shared);
+            let answer = match pod.metadata.deletion_timestamp {
+                _ if !should_evict(&pod, comes_back) => continue,
+                Some(_) => Ok(()),
+                None if stays => match check_eviction(api, &pod).await {
+                    Ok(()) => continue,
+                    refused => refused,
+                },
+                None => evict(api, &pod).await,
+            };
+            match answer {
                 Ok(()) => {}
                 Err(e) if e.is_not_found() => {}
                 Err(ApiError::Status { code, message, .. }) if is_postponed(code, &message) => {
@@ -230,6 +277,10 @@ pub async fn drain(
                 }
                 Err(e) => return Err(failed(e)),
             }
+            pods.push(pod);
+        }
+        if pods.is_empty() {
+            return Ok(());
         }
         pods.iter().for_each(|pod| deadline.extend_for(pod, Instant::now()));
         if Instant::now() > deadline.at {
@@ -265,7 +316,7 @@ mod tests {
         let volumes = [volume("here", "node3"), volume("there", "node2"), shared, either];
         let pods = [pod("lone", Value::Null), pod("replica", json!([{ "kind": "ReplicaSet" }]))];
         let node = NodeName::new("node3").unwrap();
-        let lost = lost_with(&node, &volumes.each_ref().map(decode), &pods.each_ref().map(decode));
+        let lost = lost_with(&node, &volumes.each_ref().map(decode), &pods.each_ref().map(decode), &[]);
         assert_eq!(lost, ["volume of default/here", "pod a/lone"]);
 
         let host_path = |claim: &str, mode: &str| json!({ "spec": { "claimRef": { "namespace": "a", "name": claim }, "hostPath": {}, "accessModes": [mode] } });
@@ -276,7 +327,7 @@ mod tests {
             .map(|claim| json!({ "persistentVolumeClaim": { "claimName": claim } }))
             .collect();
         let volumes = volumes.map(|(claim, mode)| decode(&host_path(claim, mode)));
-        assert_eq!(lost_with(&node, &volumes, &[decode(&user)]), ["volume of a/db"]);
+        assert_eq!(lost_with(&node, &volumes, &[decode(&user)], &[]), ["volume of a/db"]);
         assert!(!deletes_empty_dir(&decode(&user)));
         user["spec"]["volumes"] = json!([{ "emptyDir": {} }]);
         assert!(deletes_empty_dir(&decode(&user)));
@@ -289,10 +340,42 @@ mod tests {
                 ["/", "/dev/net/tun", "/library"].map(|path| json!({ "hostPath": { "path": path } }));
             let metadata = json!({ "namespace": "a", "name": "db", "ownerReferences": [{ "kind": owner }] });
             let pod = decode(&json!({ "metadata": metadata, "spec": { "volumes": volumes } }));
-            lost_with(&NodeName::new("node3").unwrap(), &[], &[pod])
+            lost_with(&NodeName::new("node3").unwrap(), &[], &[pod], &[])
         };
         assert_eq!(lost("StatefulSet"), ["hostPath /library of pod a/db"]);
         assert!(lost("DaemonSet").is_empty());
+    }
+
+    #[test]
+    fn a_host_path_ties_a_pod_to_its_node_unless_all_nodes_mount_it() {
+        let node = NodeName::new("node3").unwrap();
+        let metadata =
+            json!({ "namespace": "a", "name": "db", "ownerReferences": [{ "kind": "ReplicaSet" }] });
+        let pod_with = |volume: Value| -> Pod {
+            decode(&json!({ "metadata": metadata, "spec": { "volumes": [volume] } }))
+        };
+        let source = json!({ "path": "/srv/db" });
+        let claimant = pod_with(json!({ "persistentVolumeClaim": { "claimName": "db" } }));
+        let mut volume =
+            json!({ "spec": { "claimRef": { "namespace": "a", "name": "db" }, "hostPath": source } });
+        let volumes: [PersistentVolume; 1] = [decode(&volume)];
+        for pods in [[pod_with(json!({ "hostPath": source }))], [claimant.clone()]] {
+            for (mount, is_tied) in
+                [("/srv", false), ("/srv/db", false), ("/srv/d", true), ("/srv/db/a", true)]
+            {
+                let shared = [PathBuf::from(mount)];
+                assert_eq!(needs_its_node(&pods[0], &volumes, &shared), is_tied, "{mount}");
+                assert_eq!(lost_with(&node, &volumes, &pods, &shared).len(), usize::from(is_tied), "{mount}");
+            }
+        }
+
+        // The scheduler returns the pod to the node of a local volume, and to no other even if that is a mount.
+        let term =
+            json!({ "matchFields": [{ "key": "metadata.name", "operator": "In", "values": ["node3"] }] });
+        volume["spec"]["nodeAffinity"] = json!({ "required": { "nodeSelectorTerms": [term] } });
+        let volumes = [decode(&volume)];
+        assert!(!needs_its_node(&claimant, &volumes, &[]));
+        assert_eq!(lost_with(&node, &volumes, &[claimant], &["/srv".into()]), ["volume of a/db"]);
     }
 
     #[test]

@@ -32,7 +32,7 @@ pub struct PersistentVolume {
 pub struct PersistentVolumeSpec {
     pub access_modes: Vec<String>,
     pub claim_ref: Option<ObjectReference>,
-    pub host_path: Option<IgnoredAny>,
+    pub host_path: Option<HostPathVolumeSource>,
     pub node_affinity: VolumeNodeAffinity,
 }
 
