@@ -73,7 +73,7 @@ pub fn cache_dir(host: &Host) -> PathBuf {
     host.user_dir.join("image-cache")
 }
 
-/// Returns the file of [`Remembered`]. It is in `pki`, which is private and is saved with the cluster.
+/// Returns the file of [`Remembered`]. It is in `pki`, which is private.
 pub fn file(layout: &Layout) -> PathBuf {
     layout.pki().join("downloads.json")
 }

@@ -10,6 +10,7 @@
 
 pub(crate) mod contents;
 pub(crate) mod files;
+mod logins;
 mod scan;
 
 pub use contents::resolve_shared_paths;
@@ -106,20 +107,26 @@ fn write(
     blobs.dedup();
     // The archive contains the cluster's keys.
     let part = PartialFile::next_to(file, 0o600).map_err(ClusterError::file("create", file))?;
-    let of_nodes = layout
-        .existing_nodes()?
-        .into_iter()
-        .flat_map(|node| ["spec", "disks"].map(|dir| Path::new("nodes").join(node.as_str()).join(dir)));
-    let more = of_nodes.chain(["backup.tar", Layout::LOADED_IMAGES].map(PathBuf::from));
+    let (mut specs, mut disks) = (Vec::new(), Vec::new());
+    for node in layout.existing_nodes()? {
+        let dir = Path::new("nodes").join(node.as_str());
+        if layout.node_spec_dir(&node).exists() {
+            logins::copy_spec(&layout.node_spec_dir(&node), &scratch.path().join(&dir).join("spec"))?;
+            specs.push(dir.join("spec"));
+        }
+        disks.push(dir.join("disks"));
+    }
+    let more = disks.into_iter().chain(["backup.tar", Layout::LOADED_IMAGES].map(PathBuf::from));
+    logins::copy_pki(layout, &scratch.path().join("pki"))?;
     let tar = tar("write", file)?
         .args(["--create", "--sparse", "--file"])
         .arg(part.path())
         .arg("--directory")
         .arg(scratch.path())
-        .arg("cluster.json")
+        .args(["cluster.json", "pki"])
+        .args(specs)
         .arg("--directory")
         .arg(layout.dir())
-        .arg("pki")
         .args(more.filter(|path| layout.dir().join(path).exists()))
         .arg("--directory")
         .arg(scratch.path())
