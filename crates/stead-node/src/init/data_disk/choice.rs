@@ -140,9 +140,21 @@ pub enum Refusal {
     OtherNode(Disk),
     #[error(
         "the cluster file specifies a data disk, but this machine has no blank disk: attach or erase one, or remove the \
-         data disk from the file to keep the node's state in memory"
+         data disk from the file and add the kernel argument stead.disk_wait=0 to keep the node's state in memory"
     )]
     NoBlankDisk,
+    #[error(
+        "the engine has no data disk, so a reboot would delete its workloads' data: attach or erase a disk or, on a boot \
+         disk, zero the space after its partitions. To keep the state in memory instead, list no data disk and add the \
+         kernel argument stead.disk_wait=0"
+    )]
+    EngineInMemory,
+}
+
+/// Returns whether an engine may run on a machine that has no data disk. `wait` is `stead.disk_wait`, which is zero on a
+/// machine that is meant to be diskless. A storage disk keeps the instances without a data disk.
+pub fn allows_diskless_engine(required: &Requirements, wait: std::time::Duration) -> bool {
+    !required.needs_data && (wait.is_zero() || required.pool.is_some())
 }
 
 /// Chooses the data disk. Ties go to the first candidate.
@@ -365,5 +377,16 @@ mod tests {
             disks.insert(turn.min(disks.len()), formatted.clone());
             prop_assert_eq!(choose(&disks, &later, Detection::TimedOut), Choice::Use(formatted));
         }
+    }
+
+    #[test]
+    fn an_engine_is_diskless_only_on_request() {
+        let allows = |needs_data, pool: Option<&str>, wait| {
+            let pool = pool.map(str::to_owned);
+            let required = Requirements { needs_data, pool, ..required(InstallState::New, None, None) };
+            allows_diskless_engine(&required, std::time::Duration::from_secs(wait))
+        };
+        assert!(allows(false, None, 0) && allows(false, Some("POOL"), 60));
+        assert!(!allows(false, None, 60) && !allows(true, None, 0));
     }
 }

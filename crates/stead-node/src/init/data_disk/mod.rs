@@ -18,7 +18,7 @@ use crate::{
     },
     sys::{blocking::blocking, files, reaper::Reaper},
 };
-use choice::{Choice, Disk, Refusal, Requirements, choose};
+use choice::{Choice, Disk, Refusal, Requirements, allows_diskless_engine, choose};
 use std::{
     fs, io,
     os::unix::fs::symlink,
@@ -198,6 +198,12 @@ pub async fn select(state: &mut BootState, mut scanner: Scanner, reaper: &Reaper
         if choice != Choice::Wait {
             break (disks, required, choice);
         }
+    };
+    let lacks_disk = metal.data.is_none() && (rule.is_some() || metal.slots.is_some());
+    let needs_disk = spec.engine.is_some() && !allows_diskless_engine(&required, arguments.wait);
+    let choice = match choice {
+        Choice::Diskless if lacks_disk && needs_disk => Choice::Refuse(Refusal::EngineInMemory),
+        choice => choice,
     };
     let (chosen, refusal): (Option<&Disk>, Option<&Refusal>) = match &choice {
         Choice::Use(disk) | Choice::Format(disk) => (Some(disk), None),
