@@ -51,16 +51,16 @@ impl Boot {
 
     /// Returns why a reboot cannot take the node from `published` to `desired`.
     pub(super) fn obstacle(&self, published: &NodeConfig, desired: &NodeConfig) -> Option<&'static str> {
-        let (old, new) = (published.label(), desired.label());
+        let has_new_spec = published.label().spec != desired.label().spec;
+        let has_new_image = published.boot.image.digest != desired.boot.image.digest;
         match self {
-            Self::Disk(_)
-                if old.spec != new.spec || published.boot.image.overlays != desired.boot.image.overlays =>
-            {
+            Self::Disk(_) | Self::Medium if !desired.boot.image.overlays.is_empty() => Some(
+                "boots from a medium, which lacks the file's `overlays` until you move them to the image's recipe",
+            ),
+            Self::Disk(_) if has_new_spec => {
                 Some("boots from its own disk, where Stead can replace only the image")
             }
-            Self::Medium if (old.image, old.spec) != (new.image, new.spec) => {
-                Some("boots from a read-only medium")
-            }
+            Self::Medium if has_new_spec || has_new_image => Some("boots from a read-only medium"),
             _ => None,
         }
     }

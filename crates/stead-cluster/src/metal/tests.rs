@@ -158,4 +158,10 @@ fn a_label_changes_only_with_what_needs_a_reboot() {
         |boot: Boot| [&renewed, &image, &arguments].map(|desired| boot.obstacle(&config, desired).is_some());
     assert_eq!(refuses(Boot::Disk(None)), [false, false, true]);
     assert_eq!(refuses(Boot::Medium), [false, true, true]);
+
+    let overlaid = changed(|config| config.boot.image.overlays.push(Digest::from_bytes(&[3; 32])));
+    let plain = changed(|config| config.boot.image.overlays.clear());
+    for boot in [Boot::Disk(None), Boot::Medium] {
+        assert!(boot.obstacle(&overlaid, &overlaid).is_some() && boot.obstacle(&overlaid, &plain).is_none());
+    }
 }
