@@ -71,6 +71,8 @@ pub struct BootImage {
     pub files: Vec<(String, PathBuf)>,
     /// How many of the topmost layers are overlays, of the recipe or of the cluster file.
     overlays: usize,
+    /// The layer with the recipe's `files`.
+    recipe_files: Option<PathBuf>,
     stead_node: PathBuf,
     /// Whether other users can read all layers, and may therefore read a medium that contains them.
     is_shared: bool,
@@ -118,7 +120,9 @@ impl BootImage {
         let of_recipe = manifest.layers.iter().rev().take_while(|layer| layer.name.starts_with("overlay:"));
         let overlays = of_recipe.count() + overlays.len();
         let stead_node = store.blob(&boot.stead_node.digest);
-        Ok(Self { contents, files, overlays, stead_node, is_shared, _shared: shared })
+        let recipe_files = manifest.layers.iter().find(|layer| layer.name == "files");
+        let recipe_files = recipe_files.map(|layer| store.blob(&layer.artifact.digest));
+        Ok(Self { contents, files, overlays, recipe_files, stead_node, is_shared, _shared: shared })
     }
 
     /// Returns the path of the named file. Every name that Stead requests exists, so an error indicates a bug.

@@ -1,11 +1,12 @@
 //! Prepares a node image for network boot: an iPXE script, a kernel, and an initrd with its layers.
 //!
-//! An initrd travels over plain HTTP, so it never contains overlays.
+//! An initrd travels over plain HTTP, so it never contains overlays or a recipe's private files.
 
 use super::{ARGUMENTS, BootImage, disk, initrd_part};
 use crate::{
     archive::cpio,
     error::{ImageError, IoContext, Result},
+    tools::{self, UNSQUASHFS},
 };
 use std::{
     fs,
@@ -57,15 +58,39 @@ pub struct Split {
 /// Opens an image's files.
 ///
 /// # Errors
-/// Fails if a file cannot be opened or a layer exceeds the 4 GiB limit of cpio.
+/// Fails if a file cannot be opened, a layer exceeds the 4 GiB limit of cpio, or the recipe has private files.
 pub fn split(image: &BootImage) -> Result<Split> {
     let public = image.layers().count() - image.overlays;
     let overlays = image.layers().skip(public).map(|(_, path)| Chunk::open(path));
     Ok(Split { initrd: initrd(image, public)?, overlays: overlays.collect::<Result<_>>()? })
 }
 
+fn refuse_private_files(image: &BootImage) -> Result<()> {
+    let Some(layer) = &image.recipe_files else { return Ok(()) };
+    let list = UNSQUASHFS.program().args(["-no-progress", "-d", "root", "-lln"]).arg(layer);
+    let private = private_files(&tools::output(&list)?.text());
+    if private.is_empty() {
+        return Ok(());
+    }
+    let reason = format!(
+        "a network boot would send the recipe's private files to anyone ({}); move them to an overlay, or give them a \
+         `mode` that lets all users read them, such as 0644",
+        private.join(", ")
+    );
+    Err(ImageError::input(format!("image {}", image.contents.name), reason))
+}
+
+/// Returns the regular files in the output of `unsquashfs -lln` that other users cannot read. SSH's `authorized_keys`
+/// usually has such a mode, but contains only public keys.
+fn private_files(listing: &str) -> Vec<String> {
+    let private = listing.lines().filter(|line| line.starts_with('-') && line.get(7..8) == Some("-"));
+    let paths = private.filter_map(|line| Some(format!("/{}", line.split_once(" root/")?.1)));
+    paths.filter(|path| !path.ends_with("/authorized_keys")).collect()
+}
+
 /// Returns the chunks of an initrd that contains the image's lowest `layers`.
 fn initrd(image: &BootImage, layers: usize) -> Result<Vec<Chunk>> {
+    refuse_private_files(image)?;
     let mut chunks = vec![Chunk::open(image.file("initrd")?)?];
     let padding = |size: u64| Chunk::Bytes(vec![0; (size.next_multiple_of(4) - size) as usize]);
     chunks.push(padding(chunks[0].size()));
@@ -171,6 +196,16 @@ pub fn write(image: &BootImage, options: &Options, to: &Path) -> Result<()> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn files_that_others_cannot_read_are_private() {
+        let listing = "drwx------ 0/0  3 1970-01-01 00:00 root/root\n\
+                       -rw-r--r-- 0/0  9 1970-01-01 00:00 root/etc/motd\n\
+                       -rw-r----- 0/7  9 1970-01-01 00:00 root/etc/my key\n\
+                       -rw------- 0/0  9 1970-01-01 00:00 root/root/.ssh/authorized_keys\n\
+                       -rw------- 0/0  9 1970-01-01 00:00 root/root/.ssh/id_rsa\n";
+        assert_eq!(private_files(listing), ["/etc/my key", "/root/.ssh/id_rsa"]);
+    }
 
     #[test]
     fn ipxe_script() {
