@@ -3,7 +3,7 @@
 use super::{Cluster, LockedCluster, WhenBusy};
 use crate::{
     ClusterError, Events, Host, Layout, Plan, Record,
-    plan::{Power, PowerGoal, erasure::Consent, observed::Observed},
+    plan::{Power, PowerGoal, desired::Consent, observed::Observed},
 };
 use futures_util::future::LocalBoxFuture;
 use serde::Serialize;

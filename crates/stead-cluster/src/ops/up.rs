@@ -16,7 +16,7 @@ use stead_model::{
 
 pub use crate::{
     cluster::{UpReport, UpRequest},
-    plan::erasure::Consent,
+    plan::desired::Consent,
     state::record::Origin,
 };
 

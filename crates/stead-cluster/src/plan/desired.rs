@@ -4,7 +4,7 @@
 use crate::{
     ClusterError, Layout, Record,
     error::{NodeProblem, RequestError},
-    plan::erasure::Consent,
+    state::record::Origin,
 };
 use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
@@ -35,6 +35,14 @@ use stead_model::{
     recipe::SystemSpec,
 };
 use stead_network::{ApiProbe, BridgeSpec, HostEntry, HostNetworkSpec, PublishTarget};
+
+/// What the user's command says about the nodes. The default permits no erasure.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Consent {
+    pub origin: Origin,
+    /// The nodes whose data may be erased.
+    pub erase: BTreeSet<NodeName>,
+}
 
 /// How many ARP targets a bond monitors. With several targets, one node being down does not look like a link failure.
 const MAX_ARP_TARGETS: usize = 4;

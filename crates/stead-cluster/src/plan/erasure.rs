@@ -1,17 +1,9 @@
 //! Finds the nodes whose data a plan of `up` would erase although the user has not asked for that.
 
-use super::{Action, Deletion, Plan, observed::Observed, state_disk};
+use super::{Action, Deletion, Plan, desired::Consent, observed::Observed, state_disk};
 use crate::state::record::Origin;
 use std::{collections::BTreeSet, fmt};
 use stead_model::{NodeName, agent::EngineState};
-
-/// What the user's command says about the nodes. The default permits no erasure.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Consent {
-    pub origin: Origin,
-    /// The nodes whose data may be erased.
-    pub erase: BTreeSet<NodeName>,
-}
 
 /// A node whose data a plan would erase.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -6,7 +6,7 @@ use crate::{
     apply::execute,
     cluster::{Agents, Capability, Outcome, Site, UpGoal, UpReport, UpRequest, WhenBusy},
     metal::{self, MetalCluster},
-    plan::{Power, erasure::Consent, observed::Observed},
+    plan::{Power, desired::Consent, observed::Observed},
 };
 use std::{net::SocketAddr, sync::Arc, time::Instant};
 use stead_agent::{Client, Dial};

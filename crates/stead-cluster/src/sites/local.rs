@@ -6,7 +6,7 @@ use crate::{
     apply::{execute, local::LocalCluster, machines, observe, prepare},
     cluster::{Agents, Capability, Outcome, Site, UpGoal, UpReport, UpRequest, WhenBusy},
     ops::{refusal, repair},
-    plan::{Power, erasure::Consent, observed::Observed},
+    plan::{Power, desired::Consent, observed::Observed},
     state::{faults::stopping_fault, identities},
 };
 use std::collections::BTreeSet;

@@ -15,8 +15,7 @@ use crate::{
     error::{NodeProblem, RequestError},
     plan::{
         desired,
-        desired::{Desired, Inputs},
-        erasure::Consent,
+        desired::{Consent, Desired, Inputs},
         state_disk,
     },
     state::{claim, identities::Pki},
