@@ -26,10 +26,7 @@ use stead_image::boot_media::{self, BootImage};
 use stead_machine::{NodeMachine, backend::BARE_METAL, node::compat::ImageNode};
 use stead_metal::ImageFiles;
 use stead_model::{
-    ClusterSpec, EngineKind, NodeName, NodeSpec,
-    cluster::DATA_SERIAL,
-    metal::cmdline,
-    node::{NetworkSpec, RootUpper},
+    ClusterSpec, EngineKind, NodeName, NodeSpec, cluster::DATA_SERIAL, metal::cmdline, node::NetworkSpec,
 };
 
 pub(super) struct Prepared {
@@ -186,12 +183,6 @@ impl Prepared {
                  `gateway`",
                 network.name
             ));
-        }
-        if specs().any(|spec| spec.root != RootUpper::Tmpfs) {
-            warnings.push(
-                "persistent_root only applies to nodes that boot from a disk or CD built with their node spec"
-                    .to_owned(),
-            );
         }
         warnings
     }

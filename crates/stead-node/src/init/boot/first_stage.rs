@@ -171,14 +171,20 @@ fn mount_root_from_devices(
     Ok(())
 }
 
-/// Replaces the in-memory root of a netbooted machine with one that has these squashfs files on top. All changes to the
-/// root are lost, so no program may be running.
+/// Replaces the in-memory root of a netbooted machine with one that has these squashfs files on top.
 pub(crate) fn add_layers(state: &mut BootState, files: &[PathBuf]) -> Result<(), BootError> {
     let added = files.iter().map(|file| metal::attach_layer(file)).collect::<Result<Vec<_>, _>>()?;
-    let own = state.metal.iter().flat_map(|metal| metal.layers.iter().map(PathBuf::as_path));
-    let layers = own.chain(added.iter().map(LoopDevice::path)).map(Path::to_owned).collect();
+    if let Some(metal) = &mut state.metal {
+        metal.layers.extend(added.iter().map(|device| device.path().to_owned()));
+    }
+    replace_root(state, Upper::Tmpfs(None))
+}
+
+/// Replaces the in-memory root of a netbooted machine. All changes to it are lost, so no program may be running.
+pub(crate) fn replace_root(state: &mut BootState, upper: Upper) -> Result<(), BootError> {
+    let layers = state.metal.iter().flat_map(|metal| metal.layers.clone()).collect();
     // The links to the disks are in devtmpfs, which both roots share.
-    let mut plan = plan(&vm_facts(state, layers, BTreeMap::new(), Upper::Tmpfs(None)))?;
+    let mut plan = plan(&vm_facts(state, layers, BTreeMap::new(), upper.clone()))?;
     // Unlike the initramfs, the old root can be unmounted.
     plan.0.retain(|planned| planned.step != Step::FreeInitrd);
     for planned in &mut plan.0 {
@@ -186,7 +192,9 @@ pub(crate) fn add_layers(state: &mut BootState, files: &[PathBuf]) -> Result<(),
             planned.step = Step::PivotRoot { root: root.clone() };
         }
     }
-    apply_plan(state, &plan)
+    apply_plan(state, &plan)?;
+    state.upper = Some(upper);
+    Ok(())
 }
 
 fn vm_facts(state: &BootState, layers: Vec<PathBuf>, disks: BTreeMap<String, Device>, upper: Upper) -> Facts {

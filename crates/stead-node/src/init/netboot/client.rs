@@ -56,8 +56,8 @@ pub(super) enum FetchError {
 /// The outer error is a network failure, which is retried.
 type Attempt<T> = Result<Result<T, FetchError>, Box<dyn Error + Send + Sync>>;
 
-pub(super) fn digest(text: &str) -> Digest {
-    Digest::from_bytes(&Sha256::digest(text).into())
+pub(super) fn digest(contents: impl AsRef<[u8]>) -> Digest {
+    Digest::from_bytes(&Sha256::digest(contents).into())
 }
 
 pub(super) struct Client<'a> {

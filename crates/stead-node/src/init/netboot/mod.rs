@@ -13,8 +13,9 @@ use crate::{
         boot::first_stage,
         data_disk,
         data_disk::{Detection, STORED_SPEC, Scanner},
+        disks::RESERVED,
         hardware,
-        state::{BootState, SpecText},
+        state::{BootState, SpecText, Upper},
     },
     sys::{blocking::blocking, files, mounts, reaper::Reaper},
 };
@@ -24,7 +25,7 @@ use stead_model::{
     metal::Ticket,
     node::{NodeSpec, RootUpper},
 };
-use stead_os::mountinfo::Mount;
+use stead_os::{PathContext, mountinfo::Mount};
 
 /// A directory in memory, which is no longer reachable once the root has been replaced.
 const OVERLAY_DIR: &str = "/run/stead";
@@ -52,6 +53,7 @@ pub async fn acquire_spec_and_disk(state: &mut BootState, reaper: &Reaper) {
         }
     }
     data_disk::select(state, scanner, reaper).await;
+    persist_root(state);
     let interfaces = state.spec.iter().flat_map(|spec| &spec.network.interfaces);
     let macs: Vec<_> = interfaces.filter_map(|interface| interface.mac).collect();
     hardware::await_nics(&macs, state, reaper).await;
@@ -101,12 +103,6 @@ async fn obtain(
 fn adopt(state: &mut BootState, text: String) {
     match NodeSpec::from_json("node.json", &text) {
         Ok(spec) => {
-            if let RootUpper::Disk(_) = spec.root {
-                state.warn(
-                    "changes to the root filesystem will not persist: the root was mounted before the node spec arrived"
-                        .to_owned(),
-                );
-            }
             state.spec = Some(spec);
             state.fetched_spec = Some(SpecText(text));
         }
@@ -130,6 +126,9 @@ async fn add_overlays(
     for index in 0..ticket.overlays {
         let path = Path::new(OVERLAY_DIR).join(format!("overlay{index}"));
         client.overlay(index, spec, &path).await?;
+        if let Some(keys) = &mut state.layer_keys {
+            *keys += &format!("\n{}", digest(fs::read(&path).at("read", &path)?));
+        }
         overlays.push(path);
     }
     state.event("overlays received");
@@ -137,6 +136,24 @@ async fn add_overlays(
         state.rescue = Some(format!("cannot apply the overlays: {}", crate::chain(&e)));
     }
     Ok(())
+}
+
+/// Switches to a root on the data disk, if the fetched spec asks for one. Nothing has been started yet.
+fn persist_root(state: &mut BootState) {
+    let is_wanted = state.spec.as_ref().is_some_and(|spec| spec.root != RootUpper::Tmpfs);
+    if !is_wanted || state.fetched_spec.is_none() || state.rescue.is_some() {
+        return;
+    }
+    let Some(device) = state.metal.as_ref().and_then(|metal| metal.data.clone()) else {
+        return state.rescue = Some("`persistent_root` needs a data disk, but none was found".to_owned());
+    };
+    let reserved = fs::read(RESERVED).unwrap_or_default();
+    // This blocks the reaper's thread, so it can wait for its own mkfs.
+    if let Err(e) = first_stage::replace_root(state, Upper::Disk(device)) {
+        state.rescue = Some(format!("cannot mount the persistent root: {}", crate::chain(&e)));
+    } else if let Err(e) = files::replace(Path::new(RESERVED), &reserved) {
+        state.rescue = Some(format!("cannot publish the list of disks: {e}"));
+    }
 }
 
 /// Stores a fetched spec on the mounted data disk, so that later boots do not need to fetch it.

@@ -7,7 +7,8 @@ use stead_testkit::{needs::is_long_run, stead_test};
 
 const SECRET: &str = "made-up-key";
 
-/// The long run also reboots the node with a changed spec, which it must claim with its key.
+/// The long run also reboots the node, which has a persistent root, and changes its overlay. The node must claim the new
+/// spec with its key.
 #[stead_test(vm, programs(QEMU, "ip", "dnsmasq", "curl"), extended)]
 fn overlays_are_sent_only_to_the_node_and_over_tls() {
     let w = World::new(&["base"]);
@@ -20,7 +21,7 @@ fn overlays_are_sent_only_to_the_node_and_over_tls() {
     }
     let serve = |more: &str| {
         let yaml = format!(
-            "name: t-overlay\n{RACK}machine: {{backend: metal, disks: [{{name: data, size: 1GiB, role: data}}]}}\n\
+            "name: t-overlay\n{RACK}machine: {{backend: metal, persistent_root: true, disks: [{{name: data, size: 1GiB, role: data}}]}}\n\
              overlays: [./lower, ./upper]\nnetworks: [{{name: lan, ipv4: 10.99.0.0/24}}]\n{more}"
         );
         let file = w.file("t-overlay", &yaml);
@@ -47,22 +48,27 @@ fn overlays_are_sent_only_to_the_node_and_over_tls() {
 
     let disk = w.state.join("disk.raw");
     File::create(&disk).unwrap().set_len(1 << 30).unwrap();
-    let boot = || {
+    let boot = |other: &str, boots: &str| {
         let machine = lan.machine(&w, 1, &disk, &["-boot", "n"]);
         machine.expect_output("] running");
-        let script =
-            "cat /etc/keyring /etc/other && unshare --user true && grep -c ' /proc ' /proc/mounts && sync";
+        let script = "cat /etc/keyring /etc/other && unshare --user true && grep -c ' /proc ' /proc/mounts && \
+                      echo -n , >>/etc/other && echo -n x >>/boots && cat /boots && sync";
         let output = stead(&w, &lan, &["exec", "-T", "t-overlay", "one", "--", "sh", "-c", script]);
-        assert_eq!((output.code, output.stdout.as_str()), (0, &*format!("{SECRET}kept1\n")), "{output:?}");
-        assert!(!machine.text().contains("warning: "), "{}", machine.text());
+        assert_eq!(
+            (output.code, output.stdout.as_str()),
+            (0, &*format!("{SECRET}{other}1\n{boots}")),
+            "{output:?}"
+        );
         machine.text()
     };
-    boot();
+    boot("kept", "x");
     if is_long_run() {
-        assert!(boot().contains("node spec found on the disk"));
+        let text = boot("kept,", "xx");
+        assert!(text.contains("node spec found on the disk") && !text.contains("warning: "), "{text}");
         drop(server);
+        fs::write(w.state.join("lower/etc/other"), "changed").unwrap();
         let _server = serve("sysctl: {net.ipv4.ip_forward: 1}\n");
-        assert!(boot().contains("node spec received"));
+        assert!(boot("changed", "xxx").contains("node spec received"));
     }
 }
 
