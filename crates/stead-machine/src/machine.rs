@@ -214,6 +214,11 @@ impl Machine {
         self.memory.unwrap_or(DEFAULT_MEMORY)
     }
 
+    /// Returns the lines of [`stead_model::node::LAYER_KEYS`]. The backend reports a layer that cannot be read.
+    pub(crate) fn layer_keys(&self) -> Vec<String> {
+        self.layers().filter_map(|layer| crate::layers::key(layer).ok()).collect()
+    }
+
     /// Returns the layers of the root filesystem, lowest first.
     pub(crate) fn layers(&self) -> impl Iterator<Item = &PathBuf> {
         self.drives
@@ -338,9 +343,7 @@ impl NodeFiles {
     pub(crate) fn write_drive(&self, machine: &Machine, fork: Option<Fork>) -> Result<(), MachineError> {
         let size = if fork.is_some() { VmBoot::FORK_DRIVE as usize } else { 0 };
         let boot = VmBoot { layers: self.layers, fork };
-        // The VMM reports a layer that cannot be read.
-        let keys: Vec<String> = machine.layers().filter_map(|layer| crate::layers::key(layer).ok()).collect();
-        let mut tar = spec_drive::tar(&self.dir, &boot, &keys).at("read", &self.dir)?;
+        let mut tar = spec_drive::tar(&self.dir, &boot, &machine.layer_keys()).at("read", &self.dir)?;
         tar.resize(tar.len().max(size), 0);
         let path = Self::drive(&machine.dir);
         Ok(files::write(&path, &tar, Durability::Volatile).at("write", &path)?)

@@ -3,7 +3,9 @@
 use std::{fs, io, path::PathBuf};
 use stead_files::state::StateError;
 use stead_model::{
-    Digest, Failure, FailureKind, ImageName, Manifest, NodeSpec, cluster::Backend, node::NodeRevision,
+    Digest, Failure, FailureKind, ImageName, Manifest, NodeSpec,
+    cluster::Backend,
+    node::{NodeRevision, RootUpper},
 };
 
 /// An image is too old for a feature, too new for this release, or unreadable.
@@ -62,6 +64,9 @@ impl ImageNode {
     pub fn check(&self, spec: &NodeSpec, backend: Backend, forks: bool) -> Result<(), CompatError> {
         if let Some(feature) = self.revision.missing_feature(spec) {
             return Err(CompatError::Older { image: self.image.clone(), feature });
+        }
+        if backend.is_remote() && spec.root != RootUpper::Tmpfs {
+            self.require(NodeRevision::ROOT_IN_DIRECTORY, "`persistent_root` on a remote")?;
         }
         if forks {
             self.require(NodeRevision::SECOND, "`fork`")?;

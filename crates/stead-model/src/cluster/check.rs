@@ -179,10 +179,9 @@ fn check_remote(
         (false, None) if machine.privileged.is_some() => {
             Err(KeyError::new("privileged", "this key requires `backend: incus`"))
         }
-        (true, _) if machine.persistent_root == Some(true) => Err(KeyError::new(
-            "persistent_root",
-            "disks on a remote are directories, which cannot store a persistent root",
-        )),
+        (true, _) if machine.persistent_root == Some(true) && machine.privileged != Some(true) => {
+            Err(KeyError::new("persistent_root", "on a remote, this key requires `privileged: true`"))
+        }
         (true, _) if has_pool => Err(KeyError::new(
             "disks",
             "disks on a remote are directories, which cannot be used as a storage pool",

@@ -33,6 +33,8 @@ impl NodeRevision {
     pub const TRIGGERS: Self = Self(9);
     /// Adds `container.secrets`, and a volume's `sharing`.
     pub const SHARED_VOLUMES: Self = Self(10);
+    /// Stores a persistent root in a directory, such as a volume on a remote.
+    pub const ROOT_IN_DIRECTORY: Self = Self(10);
     /// The revision of this build.
     pub const CURRENT: Self = Self(10);
 

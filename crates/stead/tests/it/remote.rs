@@ -308,6 +308,11 @@ fn kubernetes_survives_losing_a_remote_member() {
         kube.replicas("hello").iter().filter(|replica| output.contains(*replica)).count() == 2
     });
 
+    // A `hostPath` volume can be anywhere in the root filesystem, and a restart recreates the instance.
+    w.exec("t-awayk", "node3", &["sh", "-c", "mkdir -p /mnt/data && echo kept >/mnt/data/file"]);
+    w.ok(&["node", "reboot", "t-awayk", "node3"]);
+    assert_eq!(w.exec("t-awayk", "node3", &["cat", "/mnt/data/file"]), "kept\n");
+
     // Clients try one node first. Power off the member that hosts this node.
     let lost = f.places(&["t-awayk-node1"]).remove(0);
     f.cut_power(&lost);

@@ -31,9 +31,8 @@ impl Record {
         if lacks_disk {
             node.disks.push(Disk { name: DATA_SERIAL.to_owned(), size: SIZE, role: DiskRole::Data });
         }
-        // A `hostPath` volume can be anywhere in the root filesystem. A volume on a remote cannot store that.
-        let can_store_root =
-            self.spec.machine.remote.is_none() && node.disks.iter().any(|disk| disk.role == DiskRole::Data);
+        // A `hostPath` volume can be anywhere in the root filesystem.
+        let can_store_root = node.disks.iter().any(|disk| disk.role == DiskRole::Data);
         node.persistent_root = machine.persistent_root.unwrap_or(is_kubernetes && can_store_root);
     }
 }
@@ -72,7 +71,7 @@ mod tests {
             ("disks: [{name: raw, size: 1GiB}]", "raw data /"),
             ("persistent_root: false", "data"),
             ("disks: []", ""),
-            ("backend: incus, remote: home", "data"),
+            ("backend: incus, remote: home", "data /"),
         ] {
             assert_eq!(disks("kubernetes", &format!("nodes: 1, machine: {{{machine}}}"), true), [expected]);
         }

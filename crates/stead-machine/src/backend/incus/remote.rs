@@ -34,7 +34,7 @@ use stead_incus::{
 use stead_model::{
     Bytes, RemoteName,
     format::Plain,
-    node::{NamespaceBoot, Neighbour},
+    node::{LAYER_KEYS, NamespaceBoot, Neighbour},
 };
 use stead_network::HostNetworkSpec;
 use stead_os::{PathContext, PathError, chain, note, poll::poll_until};
@@ -455,6 +455,7 @@ impl<'a> RemoteClient<'a> {
         let spec_dir = spec.node.as_ref().map_or(&spec.dir, |node| &node.dir);
         for (path, source) in [
             (format!("{SPEC_DIR}/node.json"), Source::File(spec_dir.join("node.json"))),
+            (format!("{SPEC_DIR}/{LAYER_KEYS}"), Source::Bytes(spec.layer_keys().join("\n").into())),
             (NamespaceBoot::IN_INSTANCE.to_owned(), Source::Bytes(boot.into())),
         ] {
             let private = Attributes { uid: Some(0), gid: Some(0), mode: Some(0o600) };

@@ -30,7 +30,7 @@ use std::{
 use stead_model::{
     cluster::DATA_SERIAL,
     metal::ImageLocation,
-    node::{NamespaceBoot, NodeSpec, RootUpper, VmBoot},
+    node::{LAYER_KEYS, NamespaceBoot, NodeSpec, RootUpper, VmBoot},
     text,
 };
 use stead_os::{LoopDevice, PathContext, chain, poll::Poller};
@@ -422,14 +422,15 @@ fn namespace_root(state: &mut BootState, file: &Path, staging: &mut PathBuf) -> 
         .layers
         .iter()
         .any(|layer| KUBELETS.iter().any(|path| layer.join(path).symlink_metadata().is_ok()));
+    // On the host itself, each layer is mounted at its key.
+    let layer_keys = match fs::read_to_string(spec_dir.join(LAYER_KEYS)) {
+        Ok(text) => text.lines().map(str::to_owned).collect(),
+        Err(_) => boot.layers.iter().filter_map(|dir| Some(dir.file_name()?.to_str()?.to_owned())).collect(),
+    };
     let facts = Facts {
         mode: Mode::Namespace,
         shadowed_sysctls: sysctl::to_shadow(spec.system.sysctl.keys(), has_kubelet),
-        layer_keys: boot
-            .layers
-            .iter()
-            .filter_map(|dir| Some(dir.file_name()?.to_str()?.to_owned()))
-            .collect(),
+        layer_keys,
         layers: boot.layers,
         staging: spec_dir,
         upper: upper.clone(),

@@ -308,7 +308,11 @@ fn plan_root(facts: &Facts, plan: &mut BootPlan) {
     let lower = lower_dirs(facts.layers.len());
     let data = staging.join("data");
     plan.required(Step::Directory { path: data.clone() });
-    if let Upper::Disk(device) = &facts.upper {
+    if let Upper::Disk(volume) = &facts.upper
+        && facts.volumes.values().any(|known| known == volume)
+    {
+        plan.required(Step::Bind { source: volume.clone(), target: data.clone() });
+    } else if let Upper::Disk(device) = &facts.upper {
         let tools = staging.join("tools");
         plan.required(Step::Directory { path: tools.clone() });
         // An overlay without an upper directory needs two lower layers, so add the empty `data` directory.
