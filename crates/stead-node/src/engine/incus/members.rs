@@ -135,12 +135,16 @@ pub async fn remove(client: &Client, target: MemberRef<'_>, removal: Removal) ->
     Ok(())
 }
 
-/// Lists a member's instances from the cluster database. The API would contact the member, which may be offline.
+/// Lists a member's instances from the cluster database, with those of a drain that has not finished, because the member
+/// may have their only good copy. The API would contact the member, which may be offline.
 async fn instances_on(client: &Client, member: &str) -> Result<Vec<String>, IncusError> {
+    const EVACUATED: u8 = 2;
     let query = requests::server::sql(
         "global",
         &format!(
-            "SELECT instances.name FROM instances JOIN nodes ON nodes.id=instances.node_id WHERE nodes.name='{}'",
+            "SELECT instances.name FROM instances JOIN nodes ON nodes.name='{}' WHERE nodes.id=instances.node_id OR \
+             (nodes.state!={EVACUATED} AND instances.id IN \
+             (SELECT instance_id FROM instances_config WHERE key='{RETURNS_TO}' AND value=nodes.name))",
             quoted(member)
         ),
     );
