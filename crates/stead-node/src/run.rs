@@ -459,9 +459,7 @@ fn mount_engine_dir(dir: &Path, upper: Option<&Upper>) -> io::Result<()> {
 }
 
 fn bind_from_data_disk(device: &Path, dir: &Path) -> io::Result<()> {
-    let disk = Path::new("/run/stead/data");
-    fs::create_dir_all(disk)?;
-    mount_filesystem(&device.to_string_lossy(), disk, disks::probe::name(Filesystem::Ext4), &[], "")?;
+    let disk = disks::mount_root_disk(device)?;
     let name = dir.file_name().map(PathBuf::from).unwrap_or_default();
     let source = disk.join("engine").join(name);
     fs::create_dir_all(&source)?;

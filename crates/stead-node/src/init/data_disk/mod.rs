@@ -29,7 +29,7 @@ use stead_model::{
     NodeSpec,
     cluster::{DATA_SERIAL, DiskRole},
     metal::cmdline::{CmdlineError, DiskArguments},
-    node::{RootUpper, SYSTEM_SPEC_PATH},
+    node::{DATA_LABEL, RootUpper, SYSTEM_SPEC_PATH},
     recipe::{DiskMatch, DiskRule, SystemSpec},
     text,
 };
@@ -179,16 +179,18 @@ pub async fn select(state: &mut BootState, mut scanner: Scanner, reaper: &Reaper
     };
     let rules = rules(Some(&spec));
     // A node that booted from a disk keeps its state on that disk.
-    let rule = data_rule(&rules).filter(|_| metal.slots.is_none() && metal.data.is_none());
-    if let Some(rule) = rule {
-        scanner.set_label(&rule.label);
+    let label = data_rule(&rules).map(|rule| rule.label.as_str());
+    let label = label.or((spec.root != RootUpper::Tmpfs).then_some(DATA_LABEL));
+    let label = label.filter(|_| metal.slots.is_none() && metal.data.is_none());
+    if let Some(label) = label {
+        scanner.set_label(label);
         state.event(&format!("waiting up to {} s for the data disk", arguments.wait.as_secs()));
     }
     let (disks, required, choice) = loop {
         rescan(&mut scanner, reaper).await;
         let (disks, detection) = (scanner.disks(&spec), scanner.detection(arguments.wait));
         let required = requirements(&spec, &rules, &arguments, &disks);
-        let choice = match rule {
+        let choice = match label {
             Some(_) => choose(&disks, &required, detection),
             None if detection != Detection::TimedOut && required.absent(&disks).next().is_some() => {
                 Choice::Wait
@@ -199,7 +201,7 @@ pub async fn select(state: &mut BootState, mut scanner: Scanner, reaper: &Reaper
             break (disks, required, choice);
         }
     };
-    let lacks_disk = metal.data.is_none() && (rule.is_some() || metal.slots.is_some());
+    let lacks_disk = metal.data.is_none() && (label.is_some() || metal.slots.is_some());
     let needs_disk = spec.engine.is_some() && !allows_diskless_engine(&required, arguments.wait);
     let choice = match choice {
         Choice::Diskless if lacks_disk && needs_disk => Choice::Refuse(Refusal::EngineInMemory),

@@ -259,6 +259,14 @@ pub fn prepare_root_disk(
     Ok(())
 }
 
+/// Mounts the disk of a persistent root again, because its first mount is outside that root. Returns the mount point.
+pub fn mount_root_disk(device: &Path) -> io::Result<&'static Path> {
+    let target = Path::new("/run/stead/data");
+    fs::create_dir_all(target)?;
+    mount_filesystem(&device.to_string_lossy(), target, name(Filesystem::Ext4), &[], "")?;
+    Ok(target)
+}
+
 /// Returns whether the filesystem's driver is built in or loaded.
 fn kernel_supports(filesystem: &str) -> bool {
     fs::read_to_string("/proc/filesystems")

@@ -13,6 +13,7 @@ use crate::{
         boot::first_stage,
         data_disk,
         data_disk::{Detection, STORED_SPEC, Scanner},
+        disks,
         disks::RESERVED,
         hardware,
         state::{BootState, SpecText, Upper},
@@ -160,7 +161,8 @@ fn persist_root(state: &mut BootState) {
 pub async fn store(state: &BootState, handle: &Handle) {
     let Some(SpecText(text)) = state.fetched_spec.clone() else { return };
     let disk = state.metal.as_ref().and_then(|metal| metal.data.clone());
-    match blocking(move || disk.map_or(Ok(false), |disk| write_spec(&disk, &text))).await {
+    let holds_root = matches!(state.upper, Some(Upper::Disk(_)));
+    match blocking(move || disk.map_or(Ok(false), |disk| write_spec(&disk, holds_root, &text))).await {
         Ok(true) => {}
         Ok(false) => handle.warn(
             "no data disk to store the node spec on: the next boot must fetch it again, but the server \
@@ -171,14 +173,18 @@ pub async fn store(state: &BootState, handle: &Handle) {
 }
 
 /// Writes the spec to the disk's filesystem. Returns `false` if the disk is not mounted.
-fn write_spec(disk: &Path, text: &str) -> io::Result<bool> {
+fn write_spec(disk: &Path, holds_root: bool, text: &str) -> io::Result<bool> {
     let disk = fs::canonicalize(disk)?;
     // Skip bind mounts of its subdirectories.
     let is_disk_root = |mount: &Mount| {
         mount.root == Path::new("/") && fs::canonicalize(&mount.source).is_ok_and(|source| source == disk)
     };
     let mounted = mounts::current().into_iter().find(is_disk_root).map(|mount| mount.at);
-    let Some(at) = mounted else { return Ok(false) };
+    let at = match mounted {
+        Some(at) => at,
+        None if holds_root => disks::mount_root_disk(&disk)?.to_owned(),
+        None => return Ok(false),
+    };
     files::replace(&at.join(STORED_SPEC), text.as_bytes())?;
     Ok(true)
 }
