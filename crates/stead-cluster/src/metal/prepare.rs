@@ -71,8 +71,7 @@ pub(super) async fn prepare(
         leaving: old.as_ref().map(|old| old.leaving.clone()).unwrap_or_default(),
         restoring: old.as_ref().and_then(|old| old.restoring.clone()),
         stopped: false,
-        // A bare-metal node finds its own data disk.
-        default_disks: false,
+        default_disks: old.as_ref().is_none_or(|old| old.default_disks),
         // Stead never deletes the disks of a bare-metal node.
         unlisted: None,
         image: digest.clone(),

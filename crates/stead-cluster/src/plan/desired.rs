@@ -24,7 +24,9 @@ use stead_machine::{
 };
 use stead_model::{
     ClusterSpec, Digest, EngineKind, ImageName, Manifest, NodeName, Topology,
-    cluster::{Backend, DiskRole, NicKind, Publish, ResolvedNic, ResolvedNode, topology::TopologyNode},
+    cluster::{
+        Backend, DATA_SERIAL, DiskRole, NicKind, Publish, ResolvedNic, ResolvedNode, topology::TopologyNode,
+    },
     kubernetes::{KubernetesSpec, REGISTRY_PACKAGE},
     manifest::Artifact,
     mounts::{HostMount, NodeMount},
@@ -508,9 +510,9 @@ fn node_spec(
             .mounts_of(node)
             .map(|m| NodeMount { target: m.target.clone().into(), read_only: m.read_only })
             .collect(),
-        root: match disk_of(DiskRole::Data) {
-            Some(serial) if node.persistent_root => RootUpper::Disk(serial),
-            _ => RootUpper::Tmpfs,
+        root: match node.persistent_root {
+            true => RootUpper::Disk(disk_of(DiskRole::Data).unwrap_or_else(|| DATA_SERIAL.to_owned())),
+            false => RootUpper::Tmpfs,
         },
         engine: facts.map(|facts| EngineSpec {
             kind: facts.kind,

@@ -346,7 +346,7 @@ pub struct MachineDefaults {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub disks: Option<Vec<Disk>>,
     /// Whether to store changes to the root filesystem on the `data` disk instead of in memory. Defaults to
-    /// true for Kubernetes nodes with such a disk, which then keep their `hostPath` volumes, except on bare metal or a remote.
+    /// true for Kubernetes nodes with such a disk, which then keep their `hostPath` volumes.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub persistent_root: Option<bool>,
     /// Whether to restore machines from a boot snapshot instead of booting the kernel. The snapshot is

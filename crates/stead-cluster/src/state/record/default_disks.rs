@@ -28,11 +28,13 @@ impl Record {
             // Next to other disks, Incus and LXD get the automatic disk of `plan::state_disk`.
             Some(disks) => is_kubernetes && !disks.iter().any(Disk::stores_state),
         };
-        if lacks_disk {
+        // A server finds its own data disk.
+        let finds_disk = lacks_disk && node.backend.is_bare_metal();
+        if lacks_disk && !finds_disk {
             node.disks.push(Disk { name: DATA_SERIAL.to_owned(), size: SIZE, role: DiskRole::Data });
         }
         // A `hostPath` volume can be anywhere in the root filesystem.
-        let can_store_root = node.disks.iter().any(|disk| disk.role == DiskRole::Data);
+        let can_store_root = finds_disk || node.disks.iter().any(|disk| disk.role == DiskRole::Data);
         node.persistent_root = machine.persistent_root.unwrap_or(is_kubernetes && can_store_root);
     }
 }
@@ -74,6 +76,13 @@ mod tests {
             ("backend: incus, remote: home", "data /"),
         ] {
             assert_eq!(disks("kubernetes", &format!("nodes: 1, machine: {{{machine}}}"), true), [expected]);
+        }
+        for (more, expected) in [("", "/"), (", disks: []", "")] {
+            let keys = format!(
+                "nodes: [{{name: a, mac: '52:54:00:00:00:01'}}], machine: {{backend: metal{more}}}, \
+                 networks: [{{name: lan, ipv4: 10.9.0.0/24}}]"
+            );
+            assert_eq!(disks("kubernetes", &keys, true), [expected]);
         }
     }
 
