@@ -33,7 +33,7 @@ use stead_model::{
     node::{LAYER_KEYS, NamespaceBoot, NodeSpec, RootUpper, VmBoot},
     text,
 };
-use stead_os::{LoopDevice, PathContext, chain, poll::Poller};
+use stead_os::{PathContext, chain, poll::Poller};
 
 /// How long to wait for drives. Virtio drives normally appear within milliseconds, but can take seconds under emulation
 /// or on a slow host.
