@@ -52,6 +52,8 @@ fn cut_after_deletion(
     });
     assert!(guest.is_intact(), "the synced files of {} are lost", guest.name);
     lab.await_members(off);
+    // The move may have ended before the cut. The engine then starts the guest, and is ready once it has.
+    lab.sh(target, "if command -v lxd; then lxd waitready; else incus admin waitready; fi");
 }
 
 /// Lets fleet finish whatever a caller has left, and deletes the guest.
