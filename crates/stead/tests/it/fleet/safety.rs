@@ -378,7 +378,11 @@ fn stale_transfer_directory(f: &Fleet) {
     }
     f.on("node3", &["touch", "-d", "1 hour ago", &left]);
     let output = f.fleet_local(&["repair", "--dry-run"]);
-    assert!(output.code == 0 && output.stdout.contains("-inum 256"), "{}", output.stdout);
+    assert!(
+        output.code == 0 && output.stdout.contains(&format!("its name is node3:{left}")),
+        "{}",
+        output.stdout
+    );
     let output = f.fleet_local(&["repair"]);
     assert!(output.code == 0 && output.stdout.ends_with("removed from node3\n"), "{}", output.stdout);
     assert_eq!(f.on("node3", &["sh", "-c", &format!("ls -d {dir}/migration.*")]).trim(), busy);

@@ -129,8 +129,7 @@ fn agent_request(lab: &Lab, route: &str, body: &str) -> Command {
 fn the_drain_of_a_pod() {
     let lab = Lab::up("cr-pod", "incus-node");
     let guest = large_guest(&lab, DIR);
-    let mut drain =
-        agent_request(&lab, "remove", r#"{"member": "node2", "force": false, "drain_only": true}"#);
+    let mut drain = agent_request(&lab, "remove", r#"{"member": "node2", "force": false, "stays": true}"#);
     cut_after_deletion(&lab, &guest, TARGET, &[], || drain.spawn().unwrap());
     within(RECOVERY_TIMEOUT / 3, "the drain is repeated", || drain.status().unwrap().success());
     assert_eq!(lab.f.member_status(SOURCE), "Evacuated");
