@@ -489,7 +489,11 @@ fn egress() {
     }
     let forwarding = || sh(&host, &["cat", "/proc/sys/net/ipv4/conf/eth0/forwarding"]);
     assert_eq!(forwarding().trim(), "1");
-    assert_eq!(sh(&host, &["nft", "list", "tables"]).lines().count(), 2);
+    assert_eq!(
+        sh(&host, &["nft", "list", "tables"]).lines().count(),
+        3,
+        "one for each cluster, and one that restricts forwarding"
+    );
 
     // External names are resolved by the host's name server, even if they end with the cluster's name.
     sh(&host, &["ip", "link", "set", "lo", "up"]);
