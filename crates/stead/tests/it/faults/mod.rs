@@ -42,7 +42,7 @@ impl<'a> Lab<'a> {
     /// Runs `stead COMMAND CLUSTER REST…`, given as words without the cluster's name.
     fn run(self, line: &str) -> CommandOutput {
         let mut words: Vec<&str> = line.split_whitespace().collect();
-        words.insert(1, self.name);
+        words.insert(if ["cluster", "net", "node"].contains(&words[0]) { 2 } else { 1 }, self.name);
         self.w.stead(&words)
     }
 
