@@ -274,9 +274,9 @@ fn no_process_runs_again_during_a_power_cut() {
         let earlier = count();
         eventually("the nodes run", || count() > earlier + 50);
         // A power cut begins by freezing the node too.
-        lab.ok("fault --node --pause");
+        lab.ok("fault --node node --pause");
         let frozen = count();
-        lab.ok("fault --node --power-cut");
+        lab.ok("fault --node node --power-cut");
         assert_eq!(count(), frozen);
         lab.heal();
     }

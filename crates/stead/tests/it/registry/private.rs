@@ -73,8 +73,10 @@ fn other_users_can_read_only_roots_built_in_images() {
     let assert_private = || {
         assert_eq!(readable(&fixture, "state"), built_in);
         assert_eq!(visible_images(&fixture), ["base"]);
-        let verified = stead_as_nobody(&fixture, &["image", "verify", "base"]);
-        assert_eq!(verified.code, 0, "{verified:?}");
+        let copy = fixture.path("nobody/base.tar");
+        let saved = stead_as_nobody(&fixture, &["image", "save", "base", "-o", copy.to_str().unwrap()]);
+        assert_eq!(saved.code, 0, "{saved:?}");
+        fs::remove_file(copy).unwrap();
     };
     let mut parts = Parts::new();
     parts.run("new store", assert_private);
