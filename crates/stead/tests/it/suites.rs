@@ -128,7 +128,7 @@ fn commands_print_one_json_value() {
         |options: &[&str]| w.ok(&[&["node", "cp", "t-json/node1:/etc/hostname", "-"], options].concat());
     assert_eq!(archive(&["--json"]), archive(&[]));
     assert!(json("tool schema cluster")["properties"].is_object());
-    assert!(json("down")["text"].as_str().unwrap().starts_with("cluster t-json is down"));
+    assert!(json("down t-json")["text"].as_str().unwrap().starts_with("cluster t-json is down"));
     let error: Value = serde_json::from_str(&w.stead(&["snapshot", "rm", "none", "--json"]).stderr).unwrap();
     assert_eq!(error["error"]["exit_code"], 2);
 }

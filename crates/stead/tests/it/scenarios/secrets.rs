@@ -93,12 +93,13 @@ fn the_secrets_of_a_scenario_and_its_cluster_reach_no_result() {
     bench.w.file("cluster", &format!("{cluster}{service}\noverlays: [overlay]"));
     let client = r#"echo printed $CI_TOKEN $1 >&2
 echo '{"type":"invoke","f":"write","value":"printed '$1'"}'; echo '{"type":"ok"}'
-echo '{"type":"invoke","f":"read"}'; echo '{"type":"fail","error":"printed '$CI_TOKEN'"}'; exec sleep 1d"#;
+echo '{"type":"invoke","f":"read"}'; echo '{"type":"fail","error":"printed '$CI_TOKEN'"}'
+while sleep 0.1; do echo '{"type":"invoke","f":"read"}'; echo '{"type":"ok"}'; done"#;
     fs::write(bench.w.state.join("client.sh"), client).unwrap();
     let scenario = bench.scenario(
         "workload: [{run: sh client.sh $(db_password)}]\nduration: 100ms\n\
          faults: [{run: echo $(db_password)}]\n\
-         checks: {recovers_within: 1s, commands: [{node: node1, run: 'echo printed $(db_password); cat /etc/keyring; false'}]}",
+         checks: {commands: [{node: node1, run: 'echo printed $(db_password); cat /etc/keyring; false'}]}",
     );
     let mut test =
         bench.w.command(&["test", &scenario, "--no-shrink", "--set", "db_password=marker-parameter"]);
