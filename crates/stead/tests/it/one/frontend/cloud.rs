@@ -98,6 +98,7 @@ impl<'w> Cloud<'w> {
     pub fn add_image(&self, datastore: &str, name: &str, file: &Path) {
         let path = format!("/var/tmp/{name}.raw");
         self.frontend.put(file, &path);
+        self.frontend.ok(&["chown", "oneadmin", &path]);
         within(TIMEOUT, "the datastore is monitored", || {
             self.show("onedatastore", datastore)["FREE_MB"] != "0"
         });
