@@ -211,6 +211,20 @@ impl<'a> Mover<'a> {
         let _ = self.volumes().sync(instance).await;
     }
 
+    /// Makes the new name of the original durable through the API. LXD can never delete a btrfs volume whose rename was
+    /// lost, but it can rename it back.
+    async fn sync_original(&self, planned: &Move, name: &str, renamed: Instant) -> Result<(), RetryReason> {
+        // After a lost rename, the sync would create an empty directory in the volume's place.
+        if renamed.elapsed() >= SHORTEST_RESTART {
+            return Err(RetryReason::Unavailable(format!(
+                "{} may have restarted during the move",
+                planned.from
+            )));
+        }
+        let synced = Box::pin(self.client.sync_stopped_container(&planned.instance.project, name));
+        self.run_request(&ends(planned), synced).await
+    }
+
     /// Creates or refreshes the copy. Settings that the engine does not copy are applied later by [`identity`].
     async fn copy(&self, planned: &Move, instance: &Instance, with_snapshots: bool) -> Result<(), Error> {
         let (project, name) = id(planned);
@@ -262,8 +276,12 @@ impl<'a> Mover<'a> {
         // Read the settings before the rename, which changes some of them.
         let original = self.still_copyable(before, project, name).await?;
         self.run_request(&ends(planned), self.client.rename_instance(project, name, &replaced)).await?;
+        let renamed = Instant::now();
         hold::at("copy-original-renamed").await;
         self.sync_name(&original).await;
+        if self.client.dialect() == Dialect::Lxd && arrival.transfer.is_none() {
+            self.sync_original(planned, &replaced, renamed).await?;
+        }
         // Under its new name, the original gets no more snapshots that would be deleted with it.
         self.still_copyable(before, project, &replaced).await?;
         self.run_request(&ends(planned), self.client.rename_instance(project, &temporary, name)).await?;
