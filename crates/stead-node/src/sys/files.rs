@@ -20,7 +20,7 @@ pub fn replace(path: &Path, content: &[u8]) -> io::Result<()> {
 
 /// Like [`replace`], but lets `write` produce the content.
 pub fn replace_with(path: &Path, write: impl FnOnce(&mut File) -> io::Result<()>) -> io::Result<()> {
-    fs::rename(stage(path, write)?, path)?;
+    fs::rename(stage(temporary_name(path), write)?, path)?;
     File::open(directory(path))?.sync_all()
 }
 
@@ -34,7 +34,7 @@ pub fn replace_all(all: &BTreeMap<&Path, (&[u8], u32)>) -> Result<(), (PathBuf, 
             let write = move |file: &mut File| {
                 file.write_all(content).and_then(|()| file.set_permissions(fs::Permissions::from_mode(mode)))
             };
-            let work = move || stage(path, write).map_err(|e| failed(path, e));
+            let work = move || stage(staged_name(path), write).map_err(|e| failed(path, e));
             threads.push(thread::Builder::new().spawn_scoped(scope, work).map_err(|e| failed(path, e))?);
         }
         threads
@@ -42,7 +42,7 @@ pub fn replace_all(all: &BTreeMap<&Path, (&[u8], u32)>) -> Result<(), (PathBuf, 
             .map(|thread| thread.join().unwrap_or_else(|panic| resume_unwind(panic)))
             .collect::<Result<_, _>>()
     })
-    .inspect_err(|_| all.keys().for_each(|path| drop(fs::remove_file(temporary_name(path)))))?;
+    .inspect_err(|_| all.keys().for_each(|path| drop(fs::remove_file(staged_name(path)))))?;
     for (temporary, path) in staged.iter().zip(all.keys()) {
         fs::rename(temporary, path).map_err(|e| failed(path, e))?;
     }
@@ -55,14 +55,18 @@ fn directory(path: &Path) -> &Path {
     path.parent().unwrap_or(Path::new("/"))
 }
 
+/// Differs from [`temporary_name`], because [`replace`] may write one of the same files meanwhile.
+fn staged_name(path: &Path) -> PathBuf {
+    path.with_added_extension("all.new")
+}
+
 fn temporary_name(path: &Path) -> PathBuf {
     path.with_added_extension("new")
 }
 
 /// Writes and syncs a temporary file next to `path`, and returns its name.
-fn stage(path: &Path, write: impl FnOnce(&mut File) -> io::Result<()>) -> io::Result<PathBuf> {
-    DirBuilder::new().recursive(true).mode(0o755).create(directory(path))?;
-    let temporary = temporary_name(path);
+fn stage(temporary: PathBuf, write: impl FnOnce(&mut File) -> io::Result<()>) -> io::Result<PathBuf> {
+    DirBuilder::new().recursive(true).mode(0o755).create(directory(&temporary))?;
     // A temporary file left by a power loss may have different permissions.
     stead_os::ignore_missing(fs::remove_file(&temporary))?;
     let mut file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(&temporary)?;
@@ -103,7 +107,7 @@ mod tests {
         let both = [&*key, &*below_a_file].map(|path| (path, (&b"new"[..], 0o600)));
         assert_eq!(replace_all(&both.into()).unwrap_err().0, below_a_file);
         assert_eq!(fs::read(&key).unwrap(), b"old");
-        assert!(!temporary_name(&key).exists());
+        assert!(!staged_name(&key).exists());
         assert_eq!(key.metadata().unwrap().permissions().mode() & 0o777, 0o640);
     }
 
