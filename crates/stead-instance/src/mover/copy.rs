@@ -184,18 +184,16 @@ impl<'a> Mover<'a> {
                 transfer.sync_target(&self.client.instance(project, name).await?.value).await?.is_some()
             }
             None => {
-                let is_prompt = changed.elapsed() < SHORTEST_RESTART;
-                self.run_request(&ends, Box::pin(self.client.sync_stopped_container(project, name))).await?;
+                let has_uptime = self.client.has(Feature::MemberState).await?;
+                // After a lost rename, LXD's sync would create an empty directory in the volume's place.
+                let may_sync = self.client.dialect() != Dialect::Lxd
+                    || self.has_stayed_up(&ends, arrival, has_uptime).await?;
                 // A host that boots in the same way each time can give its daemon the same PID again.
-                let has_stayed_up = match self.client.has(Feature::MemberState).await? {
-                    true => {
-                        let elapsed_s = arrival.began.elapsed().as_secs();
-                        let uptime_s = self.client.member_state(ends[0]).await?.sysinfo.uptime_s;
-                        u64::try_from(uptime_s).is_ok_and(|uptime_s| uptime_s >= elapsed_s)
-                    }
-                    false => is_prompt,
-                };
-                has_stayed_up && self.daemon_pids(&ends).await?[0] == arrival.daemon_pid
+                may_sync && (has_uptime || changed.elapsed() < SHORTEST_RESTART) && {
+                    let synced = Box::pin(self.client.sync_stopped_container(project, name));
+                    self.run_request(&ends, synced).await?;
+                    self.has_stayed_up(&ends, arrival, has_uptime).await?
+                }
             }
         };
         if !is_complete {
@@ -205,24 +203,26 @@ impl<'a> Mover<'a> {
         Ok(())
     }
 
+    async fn has_stayed_up(
+        &self,
+        ends: &[&str; 2],
+        arrival: &Arrival<'_>,
+        has_uptime: bool,
+    ) -> Result<bool, RetryReason> {
+        if has_uptime {
+            let elapsed_s = arrival.began.elapsed().as_secs();
+            let uptime_s = self.client.member_state(ends[0]).await?.sysinfo.uptime_s;
+            if !u64::try_from(uptime_s).is_ok_and(|uptime_s| uptime_s >= elapsed_s) {
+                return Ok(false);
+            }
+        }
+        Ok(self.daemon_pids(ends).await?[0] == arrival.daemon_pid)
+    }
+
     /// Makes a rename or deletion of `instance` durable, if there is shell access. After a power cut, the volume would
     /// otherwise have its old name, and be a leftover.
     pub(super) async fn sync_name(&self, instance: &Instance) {
         let _ = self.volumes().sync(instance).await;
-    }
-
-    /// Makes the new name of the original durable through the API. LXD can never delete a btrfs volume whose rename was
-    /// lost, but it can rename it back.
-    async fn sync_original(&self, planned: &Move, name: &str, renamed: Instant) -> Result<(), RetryReason> {
-        // After a lost rename, the sync would create an empty directory in the volume's place.
-        if renamed.elapsed() >= SHORTEST_RESTART {
-            return Err(RetryReason::Unavailable(format!(
-                "{} may have restarted during the move",
-                planned.from
-            )));
-        }
-        let synced = Box::pin(self.client.sync_stopped_container(&planned.instance.project, name));
-        self.run_request(&ends(planned), synced).await
     }
 
     /// Creates or refreshes the copy. Settings that the engine does not copy are applied later by [`identity`].
@@ -276,11 +276,11 @@ impl<'a> Mover<'a> {
         // Read the settings before the rename, which changes some of them.
         let original = self.still_copyable(before, project, name).await?;
         self.run_request(&ends(planned), self.client.rename_instance(project, name, &replaced)).await?;
-        let renamed = Instant::now();
         hold::at("copy-original-renamed").await;
         self.sync_name(&original).await;
         if self.client.dialect() == Dialect::Lxd && arrival.transfer.is_none() {
-            self.sync_original(planned, &replaced, renamed).await?;
+            // LXD cannot delete a btrfs volume whose rename was lost. The copy is durable, so a failure stops nothing.
+            let _ = Box::pin(self.client.sync_stopped_container(project, &replaced)).await;
         }
         // Under its new name, the original gets no more snapshots that would be deleted with it.
         self.still_copyable(before, project, &replaced).await?;

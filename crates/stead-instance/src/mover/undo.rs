@@ -17,7 +17,7 @@ use crate::{
 };
 use std::time::Duration;
 use stead_incus::{
-    Error, Feature,
+    Dialect, Error, Feature,
     requests::instances,
     types::{Config, Instance, InstancePut},
 };
@@ -27,6 +27,8 @@ use stead_model::{
 };
 
 pub(super) const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(60);
+/// A part of LXD's error for a plain directory in the place of a btrfs volume.
+const NO_SUBVOLUME: &str = "Could not get subvolume flags";
 const DELETE_PROTECTION: &str = "security.protection.delete";
 
 /// Returns whether `copy` has replaced `original` for good, although it does not run.
@@ -82,7 +84,7 @@ impl Mover<'_> {
                 }
                 Some(now) if is_final(&now, replaced) => return self.commit(instance).await.map(|_| false),
                 Some(now) if power::may_run(&now) || !is_unused(&now, replaced) => return Ok(false),
-                Some(_) => self.client.rename_instance(project, name, &copy).await?,
+                Some(now) => self.set_copy_aside(project, &now, &copy, &original).await?,
                 None => {}
             }
             self.repeat_snapshots(project, &copy, &original).await?;
@@ -98,6 +100,24 @@ impl Mover<'_> {
             self.release(instance).await?;
         }
         Ok(replaced.is_some())
+    }
+
+    /// Frees the instance's name, which its unused copy has.
+    async fn set_copy_aside(
+        &self,
+        project: &str,
+        now: &Instance,
+        copy: &str,
+        original: &str,
+    ) -> Result<(), RetryReason> {
+        match self.client.rename_instance(project, &now.name, copy).await {
+            // A power cut has undone the volume's rename, and the engine has put an empty directory in its place.
+            Err(Error::Operation { message, .. }) if message.ends_with("file exists") => {
+                self.repeat_snapshots(project, &now.name, original).await?;
+                Ok(self.delete_temporary(project, now, Evidence::Unused).await?)
+            }
+            renamed => Ok(renamed?),
+        }
     }
 
     /// Gives the original the snapshots that were taken of its copy while the copy had the instance's name. The copy has
@@ -163,7 +183,11 @@ impl Mover<'_> {
         concluded.await.map_err(|reason| match reason {
             // The instance has moved, so leave the cleanup to a retry or to the next run.
             RetryReason::Failed(cause) => {
-                RetryReason::Busy(format!("it has moved, but {original} could not be removed: {cause}"))
+                let problem = format!("it has moved, but {original} could not be removed: {cause}");
+                match problem.contains(NO_SUBVOLUME) && !self.shell.reaches(&now.location) {
+                    true => RetryReason::Occupied(format!("{problem}; that needs shell access")),
+                    false => RetryReason::Busy(problem),
+                }
             }
             other => other,
         })
@@ -200,6 +224,10 @@ impl Mover<'_> {
         if is_true(temporary.setting(DELETE_PROTECTION)) {
             let lifted = Config::from([(DELETE_PROTECTION.to_owned(), "false".to_owned())]);
             self.client.patch_instance(project, &temporary.name, &lifted, &Default::default()).await?;
+        }
+        if self.client.dialect() == Dialect::Lxd {
+            // The deletion reports what this could not remove.
+            let _ = self.volumes().prepare_deletion(temporary, &evidence).await;
         }
         deletion::instance(self.client, project, &temporary.name, evidence).await
     }
