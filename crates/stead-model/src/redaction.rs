@@ -208,7 +208,7 @@ impl Redactor {
         self.replace(text, |_| true)
     }
 
-    /// Redacts a text of Stead's own, such as the description of a command. Settings that are not certain to be secrets stay.
+    /// Redacts a text that Stead has written, such as the description of a command. Settings that are not certain to be secrets stay.
     pub fn message(&self, text: &str) -> String {
         self.replace(text, |known| known.is_certain)
     }

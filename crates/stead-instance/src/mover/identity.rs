@@ -1,4 +1,4 @@
-//! The settings that tell an original and its copy apart during a move, and that give the copy its identity.
+//! The settings that distinguish an original from its copy during a move, and that give the copy its identity.
 
 use super::{MoveError, RetryReason};
 use crate::power;

@@ -31,7 +31,7 @@ pub(super) const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(60);
 const NO_SUBVOLUME: &str = "Could not get subvolume flags";
 const DELETE_PROTECTION: &str = "security.protection.delete";
 
-/// Returns whether `copy` has replaced `original` for good, although it does not run.
+/// Returns whether `copy` has permanently replaced `original`, although it does not run.
 fn is_final(copy: &Instance, original: &Instance) -> bool {
     stays_stopped(original) && uuid_of(copy) == uuid_of(original)
 }

@@ -105,7 +105,7 @@ fn no_resize_moves_blocks_without_the_journal() {
     // Small groups need more descriptors, and no blocks are reserved for them.
     let disk = Disk::new(&["-g", "1024", "-O", "^resize_inode,^64bit"]);
     File::options().write(true).open(&disk.path).unwrap().set_len(4 * NEW_SIZE).unwrap();
-    // Its one block of descriptors has room for 32 groups of 1 MiB.
+    // Its one block of descriptors can describe 32 groups of 1 MiB.
     let steps = disk.plan();
     assert_eq!(steps[2..], [Step::Mark, Step::Resize(NEW_SIZE), Step::Unmark]);
     disk.apply(&steps);
