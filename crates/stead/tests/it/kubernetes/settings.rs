@@ -336,7 +336,7 @@ fn policies_that_a_plugin_would_ignore_are_refused() {
     let is_reported =
         || w.stead(&["status", NAME, "--json"]).stdout.contains("the cluster has NetworkPolicies");
     kube.ok(&["create", "-f", &deny_all("early")]);
-    let ipam = json!({ "type": "host-local", "subnet": "10.244.0.0/24" });
+    let ipam = json!({ "type": "host-local", "subnet": "10.244.0.0/24", "routes": [{ "dst": "0.0.0.0/0" }] });
     let plugin =
         json!({ "cniVersion": "1.0.0", "name": "own", "plugins": [{ "type": "ptp", "ipam": ipam }] });
     let install = "mkdir -p /etc/cni/net.d && echo \"$0\" >/etc/cni/net.d/10-own.conflist";
