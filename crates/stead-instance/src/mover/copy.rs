@@ -178,29 +178,41 @@ impl<'a> Mover<'a> {
         arrival: &Arrival<'_>,
         changed: Instant,
     ) -> Result<(), RetryReason> {
-        let (project, ends) = (&planned.instance.project, ends(planned));
+        let project = &planned.instance.project;
         let is_complete = match &arrival.transfer {
             Some(transfer) => {
                 transfer.sync_target(&self.client.instance(project, name).await?.value).await?.is_some()
             }
-            None => {
-                let has_uptime = self.client.has(Feature::MemberState).await?;
-                // After a lost rename, LXD's sync would create an empty directory in the volume's place.
-                let may_sync = self.client.dialect() != Dialect::Lxd
-                    || self.has_stayed_up(&ends, arrival, has_uptime).await?;
-                // A host that boots in the same way each time can give its daemon the same PID again.
-                may_sync && (has_uptime || changed.elapsed() < SHORTEST_RESTART) && {
-                    let synced = Box::pin(self.client.sync_stopped_container(project, name));
-                    self.run_request(&ends, synced).await?;
-                    self.has_stayed_up(&ends, arrival, has_uptime).await?
-                }
-            }
+            None => self.sync_through_api(planned, name, arrival, changed).await?,
         };
         if !is_complete {
             let reason = format!("{} may have restarted before it had synced the copy", planned.to);
             return Err(RetryReason::Unavailable(reason));
         }
         Ok(())
+    }
+
+    /// Like [`Self::sync_copy`], without shell access. Returns false if the target may have restarted.
+    async fn sync_through_api(
+        &self,
+        planned: &Move,
+        name: &str,
+        arrival: &Arrival<'_>,
+        changed: Instant,
+    ) -> Result<bool, RetryReason> {
+        let ends = ends(planned);
+        let has_uptime = self.client.has(Feature::MemberState).await?;
+        // After a lost rename, LXD's sync would create an empty directory in the volume's place.
+        if self.client.dialect() == Dialect::Lxd && !self.has_stayed_up(&ends, arrival, has_uptime).await? {
+            return Ok(false);
+        }
+        // A host that boots in the same way each time can give its daemon the same PID again.
+        if !has_uptime && changed.elapsed() >= SHORTEST_RESTART {
+            return Ok(false);
+        }
+        let synced = Box::pin(self.client.sync_stopped_container(&planned.instance.project, name));
+        self.run_request(&ends, synced).await?;
+        self.has_stayed_up(&ends, arrival, has_uptime).await
     }
 
     async fn has_stayed_up(
