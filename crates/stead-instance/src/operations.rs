@@ -12,11 +12,17 @@ pub async fn is_busy(client: &Client, project: &str, name: &str) -> Result<bool,
 
 pub async fn operations(client: &Client, project: &str, name: &str) -> Result<Vec<OperationStatus>, Error> {
     let mut all = client.operations(Scope::Project(project)).await?;
-    all.retain(|o| {
-        o.is_in_progress()
-            && o.class != "token"
-            && !SESSIONS.contains(&o.description.as_str())
-            && o.affects_instance(name)
-    });
+    all.retain(|operation| is_work(operation) && operation.affects_instance(name));
     Ok(all)
+}
+
+/// Returns whether nothing but exec and console sessions is running in the whole cluster.
+pub async fn is_cluster_idle(client: &Client) -> Result<bool, Error> {
+    Ok(!client.operations(Scope::AllProjects).await?.iter().any(is_work))
+}
+
+fn is_work(operation: &OperationStatus) -> bool {
+    operation.is_in_progress()
+        && operation.class != "token"
+        && !SESSIONS.contains(&operation.description.as_str())
 }

@@ -1,4 +1,4 @@
-//! Finds the temporary directories that a daemon leaves in a btrfs pool when it is killed during a transfer.
+//! Finds the temporary directories that a daemon leaves in a btrfs pool when a transfer fails or is killed.
 
 use crate::volumes::{Command, VolumeError, Volumes};
 use std::fmt;
@@ -29,9 +29,9 @@ impl fmt::Display for TransferDir {
     }
 }
 
-/// Returns the command that lists transfer directories older than the running daemon. The modification time of the
-/// guest API socket serves as the daemon's start time.
-fn find_command(dialect: Dialect, directory: &str, pools: &[&str]) -> Command {
+/// Returns the command that lists transfer directories, or only those older than the running daemon. The modification time
+/// of the guest API socket serves as the daemon's start time.
+fn find_command(dialect: Dialect, directory: &str, pools: &[&str], only_older: bool) -> Command {
     let socket = match dialect {
         Dialect::Incus => "guestapi/sock",
         Dialect::Lxd => "devlxd/sock",
@@ -43,8 +43,10 @@ fn find_command(dialect: Dialect, directory: &str, pools: &[&str]) -> Command {
     let mut argv = vec!["find"];
     argv.extend(dirs.iter().map(String::as_str));
     let socket = format!("{directory}/{socket}");
-    argv.extend(["-mindepth", "1", "-maxdepth", "1", "-type", "d", "-name", "migration.*", "!", "-newer"]);
-    argv.push(&socket);
+    argv.extend(["-mindepth", "1", "-maxdepth", "1", "-type", "d", "-name", "migration.*"]);
+    if only_older {
+        argv.extend(["!", "-newer", &socket]);
+    }
     Command::new(&argv)
 }
 
@@ -55,9 +57,16 @@ pub(super) async fn find(
     pools: &[&str],
 ) -> Result<Vec<TransferDir>, VolumeError> {
     let host = volumes.host(member).await?;
-    let command = find_command(volumes.client.dialect(), host.engine_dir, pools);
     // The exit status is ignored, because some of the directories may not exist.
-    let listed = host.output("list the transfer directories", &command).await?.stdout;
+    let list = async |only_older| {
+        let command = find_command(volumes.client.dialect(), host.engine_dir, pools, only_older);
+        host.output("list the transfer directories", &command).await.map(|output| output.stdout)
+    };
+    let mut listed = list(false).await?;
+    // A directory that was there before the cluster was idle belongs to no transfer.
+    if !listed.is_empty() && !stead_instance::operations::is_cluster_idle(volumes.client).await? {
+        listed = list(true).await?;
+    }
     let paths = listed.lines().filter(|path| migration_dirs::is_migration_dir(path));
     Ok(paths.map(|path| TransferDir { member: member.into(), path: path.to_owned() }).collect())
 }
@@ -68,7 +77,7 @@ mod tests {
 
     #[test]
     fn stale_transfer_dir_commands() {
-        let find = find_command(Dialect::Lxd, "/var/lib/lxd", &["one"]).to_string();
+        let find = find_command(Dialect::Lxd, "/var/lib/lxd", &["one"], true).to_string();
         assert!(find.starts_with("find /var/lib/lxd/storage-pools/one/containers "), "{find}");
         assert!(find.ends_with("-name 'migration.*' '!' -newer /var/lib/lxd/devlxd/sock"), "{find}");
         let stale = TransferDir { member: MemberName("a".into()), path: "/p/migration.1".into() };

@@ -60,8 +60,8 @@ pub enum DrainError {
     },
     /// Some instances can only run on this member.
     #[error(
-        "cannot remove {member} ({reasons}): fix these causes, or list devices that exist on every member \
-         in user.stead.portable-devices"
+        "cannot remove {member} ({reasons}): fix these causes; unset user.stead.pin to release a pin, and \
+         list devices that exist on every member in user.stead.portable-devices"
     )]
     Tied {
         member: String,

@@ -57,6 +57,15 @@ impl<'a> Mover<'a> {
         }
     }
 
+    /// Fails if the shell does not work on both members. Call this before stopping an instance for a safety copy.
+    pub(super) async fn check_shell(&self, planned: &Move) -> Result<(), RetryReason> {
+        let [first, second] = ends(planned).map(|member| self.volumes().check_shell(member));
+        match tokio::try_join!(first, second) {
+            Err(error) => Err(self.without_safety_copy(planned, chain(&error)).await),
+            Ok(_) => Ok(()),
+        }
+    }
+
     /// Ends the move, unless a member's outage explains `cause`.
     async fn without_safety_copy(&self, planned: &Move, cause: String) -> RetryReason {
         self.daemon_pids(&ends(planned)).await.err().unwrap_or_else(|| MoveError::NoSafetyCopy(cause).into())
@@ -90,6 +99,9 @@ impl<'a> Mover<'a> {
             }
             return Ok(SpareCopy::default());
         };
+        let restored = transfer.restore_metadata(&received).await;
+        // A restart of either member explains an error, and a rerun restores the rest.
+        restored.map_err(|error| RetryReason::Unavailable(chain(&error)))?;
         let Some(evidence) = transfer.sync_target(&received).await? else {
             return Err(RetryReason::Unavailable(format!(
                 "{to} restarted before it had synced {}",

@@ -111,6 +111,9 @@ impl<'a> Mover<'a> {
             return Ok(state.moved());
         }
         if power::may_run(instance) && !live && !refresh {
+            if protection == Protection::SafetyCopy {
+                Box::pin(self.check_shell(planned)).await?;
+            }
             self.shut_down(planned, state).await?;
         }
         if live && self.client.server_info().await?.suspends_to_migrate() {

@@ -1,8 +1,11 @@
 //! Keeps the engine from starting an instance by itself until a move has proven its volume.
 
-use super::{Mover, RetryReason, identity::AUTOSTART};
+use super::{
+    Mover, RetryReason,
+    identity::{AUTOSTART, CLOUD_INIT_ID},
+};
 use serde::{Deserialize, Serialize};
-use stead_incus::types::Instance;
+use stead_incus::{Dialect, types::Instance};
 use stead_model::{
     engine_names::InstanceId,
     format::{self, Format, Stored},
@@ -18,6 +21,9 @@ pub(super) struct Unproven {
     /// The instance's own `boot.autostart`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     autostart: Option<String>,
+    /// LXD's move assigns a new ID, after which cloud-init would treat the next boot as the first.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    cloud_init_id: Option<String>,
 }
 
 impl Stored for Unproven {
@@ -31,15 +37,20 @@ impl Unproven {
 }
 
 impl Mover<'_> {
-    /// Disables autostart if the engine would start this stopped instance when its member boots.
+    /// Disables autostart, and saves the settings that the move would change.
     pub(super) async fn hold_back(&self, id: &InstanceId, instance: &Instance) -> Result<(), RetryReason> {
-        if !instance.setting(AUTOSTART).and_then(parse_bool).unwrap_or_else(|| instance.was_running()) {
+        let is_lxd = self.client.dialect() == Dialect::Lxd;
+        let cloud_init_id = instance.config.get(CLOUD_INIT_ID).filter(|_| is_lxd);
+        let starts =
+            instance.setting(AUTOSTART).and_then(parse_bool).unwrap_or_else(|| instance.was_running());
+        if !starts && cloud_init_id.is_none() {
             return Ok(());
         }
         let held = |now: &Instance| {
             let mut config = now.config.clone();
             let autostart = config.insert(AUTOSTART.to_owned(), "false".to_owned());
-            let record = format::encode(&Unproven { source: now.location.clone(), autostart });
+            let cloud_init_id = cloud_init_id.cloned();
+            let record = format::encode(&Unproven { source: now.location.clone(), autostart, cloud_init_id });
             config
                 .entry(UNPROVEN.to_owned())
                 .or_insert(record.expect("strings always serialize").to_string());
@@ -56,7 +67,9 @@ impl Mover<'_> {
         let released = |now: &Instance| {
             let mut config = now.config.clone();
             config.retain(|key, _| key != AUTOSTART && key != UNPROVEN);
-            config.extend(Unproven::of(now)?.autostart.map(|value| (AUTOSTART.to_owned(), value)));
+            let Unproven { autostart, cloud_init_id, .. } = Unproven::of(now)?;
+            config.extend(autostart.map(|value| (AUTOSTART.to_owned(), value)));
+            config.extend(cloud_init_id.map(|value| (CLOUD_INIT_ID.to_owned(), value)));
             Some(config)
         };
         Ok(self.rewrite(&id.project, &id.name, released).await?)

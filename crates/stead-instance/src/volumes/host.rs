@@ -91,7 +91,7 @@ impl fmt::Display for Command {
 pub struct Host<'a> {
     shell: &'a dyn Shell,
     pub member: MemberName,
-    dialect: Dialect,
+    pub(super) dialect: Dialect,
     /// The directory below which the pools are mounted.
     pub engine_dir: &'static str,
 }
@@ -135,7 +135,7 @@ impl<'a> Host<'a> {
         }
     }
 
-    fn failed(&self, action: &'static str, reason: String) -> VolumeError {
+    pub(super) fn failed(&self, action: &'static str, reason: String) -> VolumeError {
         VolumeError::Command { member: self.member.clone(), action, reason }
     }
 

@@ -8,6 +8,7 @@
 //! | `path` | names volumes, and the directories in which Stead keeps them |
 //! | `host` | runs one script for each change on a member's disk |
 //! | `transfer` | keeps a safety copy on the source of a move until the target is synced |
+//! | `metadata` | restores the hard links and ACLs that a transfer between `dir` pools drops |
 //! | `leftover` | finds the volumes that no instance uses |
 //! | `damage` | finds the volumes in use whose records and files do not agree |
 //! | `proof` | gathers the evidence that such a volume is not needed |
@@ -17,6 +18,7 @@ mod damage;
 mod error;
 mod host;
 mod leftover;
+mod metadata;
 mod path;
 mod proof;
 mod put_back;
@@ -46,6 +48,11 @@ pub struct Volumes<'a> {
 impl<'a> Volumes<'a> {
     pub async fn host(self, member: &str) -> Result<Host<'a>, VolumeError> {
         Host::connect(self.shell, MemberName::from(member), self.client.dialect()).await
+    }
+
+    /// Fails unless the shell can run a command on `member`.
+    pub async fn check_shell(self, member: &str) -> Result<(), VolumeError> {
+        self.host(member).await?.script("run a command", "true", &[]).await.map(drop)
     }
 
     /// Returns the driver of an instance's root pool, if it stores volumes as directories.

@@ -4,8 +4,8 @@
 //! directory must not be shared with the instance's member. The volume is renamed first, and is deleted only after the
 //! instance's location has been checked again.
 
-use super::{Host, Leftover, VolumeError, VolumePath, Volumes, path::has_directories};
-use crate::{deletion::Evidence, hold, operations::is_busy};
+use super::{Host, Leftover, VolumeError, VolumePath, Volumes, metadata, path::has_directories};
+use crate::{deletion::Evidence, hold, operations::is_busy, power};
 
 impl<'a> Volumes<'a> {
     /// Deletes a leftover. An interrupted removal can be repeated.
@@ -13,6 +13,9 @@ impl<'a> Volumes<'a> {
         let host = self.host_of(leftover).await?;
         self.check_idle(leftover).await?;
         hold::at("repair-proven").await;
+        if matches!(evidence, Evidence::Compared { .. }) {
+            self.hand_over_metadata(&host, leftover).await?;
+        }
         let kept = match leftover.path.is_in_place() {
             true => self.set_aside(&host, leftover).await?,
             false => {
@@ -31,6 +34,21 @@ impl<'a> Volumes<'a> {
             host.sql(&leftover.delete_record()).await?;
         }
         Ok(())
+    }
+
+    /// Finishes the transfer that a safety copy belongs to, because a comparison covers no hard links and ACLs.
+    async fn hand_over_metadata(self, host: &Host<'_>, leftover: &Leftover) -> Result<(), VolumeError> {
+        if leftover.driver != "dir" || !leftover.path.is_safety_copy() {
+            return Ok(());
+        }
+        let instance = self.instance(&leftover.instance).await?;
+        let has_arrived =
+            |now: &stead_incus::types::Instance| !power::may_run(now) && now.location != leftover.member.0;
+        let Some(instance) = instance.filter(has_arrived) else { return Ok(()) };
+        let home = self.host(&instance.location).await?;
+        let Some(volume) = home.place_of(&instance) else { return Ok(()) };
+        metadata::restore((host, &leftover.path), (&home, &volume)).await?;
+        home.sync(&volume).await
     }
 
     /// Moves a leftover out of the engine's directories. Returns `None` if it is not on disk.

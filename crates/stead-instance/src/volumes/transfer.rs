@@ -1,10 +1,10 @@
 //! Makes the transfer of a volume between two members safe from power cuts.
 //!
-//! The order is: [`Transfer::prepare`], [`Transfer::keep_source`], the engine's move, [`Transfer::sync_target`],
-//! [`Transfer::give_up_source`] and [`Transfer::purge_source`]. After an interruption, the safety copy is a leftover
+//! The order is: [`Transfer::prepare`], [`Transfer::keep_source`], the engine's move,
+//! [`Transfer::restore_metadata`], [`Transfer::sync_target`], [`Transfer::give_up_source`] and [`Transfer::purge_source`]. After an interruption, the safety copy is a leftover
 //! like any other.
 
-use super::{Host, VolumeError, VolumePath, Volumes, path::BEFORE_MOVE};
+use super::{Host, VolumeError, VolumePath, Volumes, metadata, path::BEFORE_MOVE};
 use crate::deletion::Evidence;
 use stead_incus::types::Instance;
 
@@ -44,6 +44,16 @@ impl<'a> Transfer<'a> {
             let _ = self.purge_source().await;
         }
         kept
+    }
+
+    /// Gives the volume of `received` what only the safety copy still has.
+    pub async fn restore_metadata(&self, received: &Instance) -> Result<(), VolumeError> {
+        match self.target.place_of(received).filter(|_| self.driver == "dir") {
+            Some(volume) => {
+                metadata::restore((&self.source, &self.safety_copy), (&self.target, &volume)).await
+            }
+            None => Ok(()),
+        }
     }
 
     /// Syncs the volume of `received`, which the engine has copied to the target. Returns `None` if the target may have

@@ -13,6 +13,7 @@ mod failover;
 mod guest;
 mod lab;
 mod maintenance;
+mod metadata;
 mod moves;
 mod repair;
 mod without_shell;
