@@ -1,6 +1,6 @@
 //! Compares the instances that should run with the processes that do.
 
-use super::{CONCURRENCY, CONFIRMATION_DELAY, Inspector};
+use super::{CONCURRENCY, CONFIRMATION_DELAY, Inspector, confirmed_by};
 use crate::{
     daemon::detect_all,
     database::hosts::Host,
@@ -34,7 +34,7 @@ impl Inspector<'_> {
         }
         tokio::time::sleep(CONFIRMATION_DELAY).await;
         let mut confirmed = Vec::new();
-        for (id, problem) in self.compare().await.into_iter().filter(|found| first.contains(found)) {
+        for (id, problem) in confirmed_by(&first, self.compare().await) {
             // During a live migration, both members have a process.
             let is_moving = problem.level == Critical
                 && self.attempt("operations", is_busy(self.options.client, &id.project, &id.name)).await
@@ -150,6 +150,15 @@ fn misplaced(instances: &[Instance], running: &Running<'_>, dialect: Dialect) ->
 mod tests {
     use super::*;
     use crate::instance::id_from_host_name;
+
+    #[test]
+    fn a_problem_that_follows_its_instance_to_another_member_is_confirmed() {
+        let stopped = |name: &str, member: &str| {
+            (id_from_host_name(name), Problem::new(Warning, Kind::InterruptedMove, "stopped", "").on(member))
+        };
+        let second = vec![stopped("web", "b"), stopped("db", "a")];
+        assert_eq!(confirmed_by(&[stopped("web", "a")], second), [stopped("web", "b")]);
+    }
 
     #[test]
     fn processes_are_compared_with_the_records() {

@@ -1,6 +1,6 @@
 //! Reports the volumes that interrupted moves have left, and the instances whose volumes are missing or damaged.
 
-use super::{CONFIRMATION_DELAY, Inspector, NEEDS_SHELL};
+use super::{CONFIRMATION_DELAY, Inspector, NEEDS_SHELL, confirmed_by};
 use crate::{
     health::{
         Kind,
@@ -28,7 +28,7 @@ impl Inspector<'_> {
         }
         tokio::time::sleep(CONFIRMATION_DELAY).await;
         let mut confirmed = Vec::new();
-        for (id, problem) in self.search_volumes().await.into_iter().filter(|found| first.contains(found)) {
+        for (id, problem) in confirmed_by(&first, self.search_volumes().await) {
             // While the engine creates or moves an instance, its volumes come and go.
             let busy = is_busy(self.options.client, &id.project, &id.name);
             if self.attempt("operations", busy).await != Some(true) {

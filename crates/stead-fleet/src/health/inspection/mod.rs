@@ -13,7 +13,7 @@ mod warnings;
 
 pub use losses::MemberLoss;
 
-use super::{ApiState, Health, MemberHealth};
+use super::{ApiState, Health, MemberHealth, Problem};
 use crate::{
     daemon::DetectError,
     observe::storage::{Disk, Pool},
@@ -23,12 +23,23 @@ use serde::Serialize;
 use std::{cell::RefCell, collections::BTreeSet, error::Error, time::Duration};
 use stead_incus::Client;
 use stead_os::chain;
-use stead_placement::Policy;
+use stead_placement::{Policy, snapshot::InstanceId};
 
 /// Time allowed for one check. Listing thousands of instances takes a good part of it.
 const TIMEOUT: Duration = Duration::from_secs(45);
 /// The records and the members are not read at the same moment, so a difference must still exist after this time.
 const CONFIRMATION_DELAY: Duration = Duration::from_secs(2);
+
+/// Returns the problems of a second look whose instances also had one at the first. The two need not be the same, because
+/// the engine may have continued an interrupted move in between.
+fn confirmed_by(
+    first: &[(InstanceId, Problem)],
+    mut second: Vec<(InstanceId, Problem)>,
+) -> Vec<(InstanceId, Problem)> {
+    let suspects = BTreeSet::from_iter(first.iter().map(|(id, _)| id));
+    second.retain(|(id, _)| suspects.contains(id));
+    second
+}
 /// How many members are asked at once.
 const CONCURRENCY: usize = 16;
 const RESTRICTED: &str = "this host's certificate is restricted";
