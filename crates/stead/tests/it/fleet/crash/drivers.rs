@@ -53,13 +53,16 @@ impl Container {
     fn check_and_delete(&self, lab: &Lab) {
         let status = run(&lab.f, &format!("list ^{}$ -c s -f csv", self.name));
         assert_eq!(status.trim(), if self.runs { "RUNNING" } else { "STOPPED" }, "{}", self.name);
+        if !self.runs {
+            run(&lab.f, &format!("start {}", self.name));
+        }
         assert_eq!(checksum(lab, &self.name), self.sum, "{} lacks synced data", self.name);
         run(&lab.f, &format!("delete --force {}", self.name));
     }
 }
 
 fn checksum(lab: &Lab, name: &str) -> String {
-    lab.sh("node1", &format!("incus file pull {name}/root/data /run/data; md5sum </run/data; rm /run/data"))
+    lab.sh("node1", &format!("incus exec {name} -- busybox md5sum /root/data"))
 }
 
 fn cut_target_at(lab: &Lab, step: &str, containers: &[Container]) {
