@@ -4,18 +4,19 @@ use crate::{
     ClusterError,
     plan::{
         Plan,
+        desired::Consent,
         erasure::{Cause, Erasure},
         state_disk,
     },
 };
 
-pub(super) fn refuse(plan: &Plan, erasures: &[Erasure]) -> ClusterError {
+pub(super) fn refuse(plan: &Plan, erasures: &[Erasure], consent: &Consent) -> ClusterError {
     let list = erasures.iter().map(|erasure| format!("\n- {erasure}")).collect();
-    ClusterError::WouldErase { cluster: plan.cluster.clone(), list, hint: hint(plan, erasures) }
+    ClusterError::WouldErase { cluster: plan.cluster.clone(), list, hint: hint(plan, erasures, consent) }
 }
 
 /// Returns how to keep the data, and then how to erase it.
-fn hint(Plan { cluster, engine, .. }: &Plan, erasures: &[Erasure]) -> String {
+fn hint(Plan { cluster, engine, .. }: &Plan, erasures: &[Erasure], consent: &Consent) -> String {
     let has = |cause| erasures.iter().any(|erasure| erasure.cause == cause);
     let keep = if !has(Cause::NewCluster) && !has(Cause::Restart) {
         format!("add the nodes to the cluster file, or keep the current settings with `stead up {cluster}`")
@@ -27,6 +28,7 @@ fn hint(Plan { cluster, engine, .. }: &Plan, erasures: &[Erasure]) -> String {
                  recover --cluster {cluster} --lost NODE` with the crashed members"
         )
     };
-    let nodes = Vec::from_iter(erasures.iter().map(|erasure| erasure.node.as_str())).join(",");
+    let nodes = consent.erase.iter().chain(erasures.iter().map(|erasure| &erasure.node));
+    let nodes = Vec::from_iter(nodes.map(|node| node.as_str())).join(",");
     format!("to keep the data, {keep}. To delete it, run `stead up` with `--erase {nodes}`")
 }

@@ -39,7 +39,7 @@ pub(crate) async fn verified(
     if desired.power.is_none() {
         let erasures = erasure::unnamed(&plan, observed, &desired.unlisted, &desired.consent);
         if !erasures.is_empty() {
-            return Err(super::erase_refusal::refuse(&plan, &erasures));
+            return Err(super::erase_refusal::refuse(&plan, &erasures, &desired.consent));
         }
     }
     check::check(&plan, desired, observed).map_err(|flaw| invalid(&plan, flaw))?;

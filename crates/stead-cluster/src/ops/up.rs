@@ -8,7 +8,7 @@ use crate::{
     error::RequestError,
     plan::{Power, PowerGoal},
 };
-use std::{collections::BTreeSet, time::Duration};
+use std::time::Duration;
 use stead_model::{
     ClusterName, ImageName, NodeName,
     cluster::{Nodes, RoleCounts},
@@ -36,20 +36,7 @@ pub async fn dry_run_with(
     consent: &Consent,
     events: &Events,
 ) -> Result<Plan, ClusterError> {
-    check_names(cluster, &request, consent)?;
     cluster.site.plan_up(cluster, request, consent, events).await
-}
-
-/// Fails if `consent` names a node that neither exists nor is requested.
-fn check_names(cluster: &Cluster, request: &UpRequest, consent: &Consent) -> Result<(), ClusterError> {
-    if consent.erase.is_empty() {
-        return Ok(());
-    }
-    let mut nodes = BTreeSet::from_iter(request.spec.node_names());
-    nodes.extend(cluster.layout.existing_nodes()?);
-    let Some(unknown) = consent.erase.iter().find(|node| !nodes.contains(*node)) else { return Ok(()) };
-    let have = nodes.iter().map(ToString::to_string).collect();
-    Err(ClusterError::NoNode { cluster: cluster.name().clone(), node: unknown.to_string(), have })
 }
 
 /// Brings a cluster from any state to the requested one.
@@ -71,7 +58,6 @@ pub async fn up_with(
     consent: Consent,
     events: &Events,
 ) -> Result<UpReport, ClusterError> {
-    check_names(cluster, &request, &consent)?;
     let goal = UpGoal { request, consent, only: None, power: None };
     let report = damage::report_around(cluster, events, up_on_site(cluster, goal, events)).await?;
     start_timeline(cluster, report).await

@@ -128,19 +128,32 @@ mod tests {
     #[test]
     fn a_restart_needs_the_names_of_the_diskless_members_with_data() {
         let restarted = |yaml: &str, engine, records: Option<Vec<Deletion>>| {
-            let mut observed = as_applied(&desired_state(yaml, 1, engine), EngineState::Online, &BOTH);
+            let members = ["node1", "node2", "node3"];
+            let mut observed = as_applied(&desired_state(yaml, 1, engine), EngineState::Online, &members);
             observed.records = records;
             let plan = plan(&desired_state(yaml, 2, engine), &observed);
             causes(&plan, &observed, &[], &Consent::default()).len()
         };
         let volume = Deletion { node: name("node2"), kind: DeletionKind::Volume, name: "default/a".into() };
-        assert_eq!(restarted("nodes: 2", EngineKind::Incus, None), 2);
-        assert_eq!(restarted("nodes: 2", EngineKind::Incus, Some(vec![volume])), 1);
-        assert_eq!(restarted("nodes: 2", EngineKind::Incus, Some(Vec::new())), 0);
-        assert_eq!(restarted("nodes: 2", EngineKind::Kubernetes, None), 2);
+        assert_eq!(restarted("nodes: 3", EngineKind::Incus, None), 3);
+        assert_eq!(restarted("nodes: 3", EngineKind::Incus, Some(vec![volume])), 1);
+        assert_eq!(restarted("nodes: 3", EngineKind::Incus, Some(Vec::new())), 0);
+        assert_eq!(restarted("nodes: 3", EngineKind::Kubernetes, None), 3);
         for engine in [EngineKind::Incus, EngineKind::Kubernetes] {
-            assert_eq!(restarted(&format!("nodes: 2\n{DATA}"), engine, None), 0);
+            assert_eq!(restarted(&format!("nodes: 3\n{DATA}"), engine, None), 0);
         }
+    }
+
+    #[test]
+    fn a_restart_of_the_only_voter_without_a_disk_makes_a_new_cluster() {
+        let with_image = |layer| desired_state("nodes: 2", layer, EngineKind::Incus);
+        let mut observed = as_applied(&with_image(1), EngineState::Online, &BOTH);
+        observed.records = Some(Vec::new());
+        let plan = plan(&with_image(2), &observed);
+        assert_eq!(
+            causes(&plan, &observed, &[], &Consent::default()),
+            BOTH.map(|node| (node.to_owned(), Cause::NewCluster))
+        );
     }
 
     #[test]

@@ -83,7 +83,7 @@ fn plan_part(desired: &Desired, observed: &Observed) -> Plan {
     planner.replace_binaries();
     if desired.engine.is_none() {
         planner.without_engine();
-    } else if planner.views.iter().any(|v| v.survives(with_state)) {
+    } else if planner.views.iter().any(|v| v.survives(with_state)) && !planner.erases_only_voter() {
         planner.existing_cluster();
         planner.warn_of_state_in_memory();
     } else {
@@ -169,6 +169,16 @@ impl<'a> Planner<'a> {
             .then(|| self.push(Action::Stop { node: node.clone(), mode, reasons }, after));
         let after = stop.map_or(after.to_vec(), |s| vec![s]);
         self.push(Action::Start { node, initialises }, &after)
+    }
+    /// Returns whether the restarts would erase the database of two diskless members. Incus and LXD then have one voter,
+    /// which cannot hand over its role.
+    fn erases_only_voter(&self) -> bool {
+        let views = &self.views;
+        state_disk::has_pools(self.plan.engine)
+            && views.len() == 2
+            && self.observed.members.len() == 2
+            && views.iter().all(|view| view.membership == Membership::Online && !view.keeps_state)
+            && (views.iter().all(View::is_changed) || views.iter().any(|v| v.is_changed() && v.leads()))
     }
     /// Adds a warning if restarting the node loses its engine state or its `hostPath` volumes.
     fn warn_of_loss(&mut self, at: usize) {

@@ -36,9 +36,11 @@ fn a_node_that_scale_added_is_deleted_only_by_name() {
     assert_refused(&w, NAME, &file(1), "node2");
     assert_eq!(w.stead(&["up", &file(1), "--dry-run"]).code, 1);
     assert_eq!(w.stead(&["up", &file(1), "--erase", "node1"]).code, 1);
-    assert_eq!(w.stead(&["up", &file(1), "--erase", "node3"]).code, 2);
+    assert_eq!(w.stead(&["up", &file(1), "--erase", "node3"]).code, 1);
     assert!(disk.exists());
-    w.ok(&["up", &file(1), "--erase", "node2"]);
+    for _ in 0..2 {
+        w.ok(&["up", &file(1), "--erase", "node2"]);
+    }
     assert!(!disk.exists());
 
     // Removing a node from the file that listed it is a request to delete it.
