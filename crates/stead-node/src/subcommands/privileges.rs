@@ -96,12 +96,27 @@ const NEW_NAMESPACES: i32 = libc::CLONE_NEWNS
     | libc::CLONE_NEWPID
     | libc::CLONE_NEWNET;
 
+/// The calls that create devices, each with the index of its mode argument. Docker lets a container create any device, and
+/// has a cgroup refuse to open it.
+const MKNOD_CALLS: &[(c_long, usize)] = &[
+    (libc::SYS_mknodat, 2),
+    #[cfg(target_arch = "x86_64")]
+    (libc::SYS_mknod, 1),
+];
+/// The character devices that a container may create: a whiteout, null, zero, full, random, urandom, tty, ptmx and tun.
+const HARMLESS_DEVICES: [(u32, u32); 9] =
+    [(0, 0), (1, 3), (1, 5), (1, 7), (1, 8), (1, 9), (5, 0), (5, 2), (10, 200)];
+
 /// Call this as root, before switching to the program's user.
 pub(super) fn restrict(privileges: Privileges) -> io::Result<()> {
     if privileges == Privileges::UNRESTRICTED {
         return Ok(());
     }
-    let allowed = CapabilitySet::from_bits_retain(privileges.capabilities.0);
+    let mut allowed = CapabilitySet::from_bits_retain(privileges.capabilities.0);
+    if !privileges.has_seccomp_filter && !allowed.contains(CapabilitySet::SYS_ADMIN) {
+        // Only the filter keeps this capability from reaching the host's disks.
+        allowed.remove(CapabilitySet::MKNOD);
+    }
     if privileges.no_new_privileges {
         set_no_new_privs(true)?;
     }
@@ -151,14 +166,45 @@ fn filter(allowed: CapabilitySet) -> Vec<BpfInstruction> {
         program.extend([
             load_syscall(),
             when(Condition::Equal, call as u32, 3),
-            // Both architectures are little-endian, so this is the lower half.
-            load_input(Size::Word, offset_of!(seccomp_data, args) as u32),
+            load_argument(0),
             when(condition, value as u32, 1),
             fail(libc::EPERM),
         ]);
     }
+    for (call, mode) in MKNOD_CALLS {
+        let checks = check_device(*mode);
+        program.extend([load_syscall(), when(Condition::Equal, *call as u32, checks.len() as u8)]);
+        program.extend(checks);
+    }
     program.push(return_action(FilterAction::Allow));
     program.into_iter().map(BpfInstruction::from).collect()
+}
+
+/// Decides on a call that creates a file. The argument `mode` has its type, and the next one its device number.
+fn check_device(mode: usize) -> Vec<Instruction> {
+    let (allow, refuse) = (
+        || return_action(FilterAction::Allow),
+        || return_action(FilterAction::Errno { errno: libc::EPERM as u16 }),
+    );
+    let mut checks = vec![
+        load_argument(mode),
+        // Both types of device have this bit.
+        jump(Condition::BitSet, libc::S_IFCHR, 1, 0),
+        allow(),
+        jump(Condition::BitSet, libc::S_IFBLK & !libc::S_IFCHR, 0, 1),
+        refuse(),
+        load_argument(mode + 1),
+    ];
+    for (major, minor) in HARMLESS_DEVICES {
+        checks.extend([jump(Condition::Equal, libc::makedev(major, minor) as u32, 0, 1), allow()]);
+    }
+    checks.push(refuse());
+    checks
+}
+
+/// Both architectures are little-endian, so this loads the lower half.
+fn load_argument(index: usize) -> Instruction {
+    load_input(Size::Word, (offset_of!(seccomp_data, args) + index * size_of::<u64>()) as u32)
 }
 
 fn jump(condition: Condition, data: u32, jump_offset_if_true: u8, jump_offset_if_false: u8) -> Instruction {

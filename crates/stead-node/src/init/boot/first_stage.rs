@@ -439,6 +439,7 @@ fn namespace_root(state: &mut BootState, file: &Path, staging: &mut PathBuf) -> 
         volumes,
         devices: OPTIONAL_DEVICES
             .iter()
+            .filter(|_| spec.container.is_none())
             .filter_map(|name| device_at(&Path::new("/dev").join(name)))
             .collect(),
         console: console(),
@@ -453,7 +454,7 @@ fn namespace_root(state: &mut BootState, file: &Path, staging: &mut PathBuf) -> 
 const KUBELETS: [&str; 2] = ["usr/bin/kubelet", "usr/local/bin/kubelet"];
 
 /// Devices passed through to a namespace node if the host has them. Engines need them for VM instances and file-backed
-/// pools.
+/// pools. A container gets none.
 const OPTIONAL_DEVICES: [&str; 6] =
     ["kvm", "vhost-net", "vhost-vsock", "loop-control", "btrfs-control", "vsock"];
 

@@ -16,6 +16,7 @@ const PROGRAM: &str = r#"
 #include <signal.h>
 #include <fcntl.h>
 #include <stdio.h>
+#include <sys/stat.h>
 #include <stdlib.h>
 #include <string.h>
 #include <sys/resource.h>
@@ -36,6 +37,9 @@ int main(int count, char **words) {
     if (!strcmp(words[1], "status")) {
         FILE *from = fopen("/proc/self/status", "r"), *to = fopen("/tmp/status.new", "w");
         for (int byte; (byte = getc(from)) != EOF;) putc(byte, to);
+        // Bits for /dev/null, a pipe, a disk, /dev/mem, and a device of the host that is already there.
+        fprintf(to, "Devices:\t%x\n", !mknod("/null", S_IFCHR, 0x103) | !mknod("/tmp/pipe", S_IFIFO, 0) << 1 |
+            !mknod("/disk", S_IFBLK, 0x103) << 2 | !mknod("/mem", S_IFCHR, 0x101) << 3 | !access("/dev/loop-control", F_OK) << 4);
         fprintf(to, "Unshare:\t%d\n", unshare(CLONE_NEWUSER) ? errno : 0), fclose(to);
         return rename("/tmp/status.new", "/tmp/status") || pause();
     }
@@ -167,11 +171,15 @@ fn a_compose_file_becomes_a_cluster() {
 fn services_have_the_privileges_that_docker_gives_them() {
     let (w, compose, _directory) = project();
     let cases = [
-        ("plain", "", "a80425fb 0 2 1"),
-        ("dropped", "cap_drop: [ALL], cap_add: [KILL], security_opt: ['no-new-privileges:true']", "20 1 2 1"),
-        ("admin", "cap_add: [SYS_ADMIN]", "a82425fb 0 2 0"),
-        ("user", "user: '1000'", "0 0 2 1"),
-        ("unconfined", "security_opt: ['seccomp=unconfined']", "a80425fb 0 0 0"),
+        ("plain", "", "a80425fb 0 2 1 3"),
+        (
+            "dropped",
+            "cap_drop: [ALL], cap_add: [KILL], security_opt: ['no-new-privileges:true']",
+            "20 1 2 1 2",
+        ),
+        ("admin", "cap_add: [SYS_ADMIN]", "a82425fb 0 2 0 3"),
+        ("user", "user: '1000'", "0 0 2 1 2"),
+        ("unconfined", "security_opt: ['seccomp=unconfined']", "a00425fb 0 0 0 2"),
     ];
     let common =
         "image: 'localhost/app:1', command: status, healthcheck: {test: [CMD, /app, cat, /tmp/status]}";
@@ -186,7 +194,7 @@ fn services_have_the_privileges_that_docker_gives_them() {
             format!("{:x}", u64::from_str_radix(value.trim(), 16).unwrap())
         };
         assert_eq!(
-            ["CapEff:", "NoNewPrivs:", "Seccomp:", "Unshare:"].map(field).join(" "),
+            ["CapEff:", "NoNewPrivs:", "Seccomp:", "Unshare:", "Devices:"].map(field).join(" "),
             expected,
             "{name}"
         );
