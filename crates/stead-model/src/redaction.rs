@@ -101,9 +101,19 @@ impl Redactor {
         }
     }
 
-    /// Registers a file's lines with `learn`, and the value of each line that has the form `NAME=VALUE` or `NAME: VALUE`.
+    /// Registers a file's lines with `learn`, the value of each line that has the form `NAME=VALUE` or `NAME: VALUE`, and
+    /// the strings of a JSON file.
     pub fn learn_file(&mut self, text: &str, learn: fn(&mut Self, &str)) {
         learn(self, text);
+        let mut pending = Vec::from_iter(serde_json::from_str::<Value>(text));
+        while let Some(value) = pending.pop() {
+            match value {
+                Value::String(text) => self.learn_setting(&text),
+                Value::Array(items) => pending.extend(items),
+                Value::Object(fields) => pending.extend(fields.into_values()),
+                _ => {}
+            }
+        }
         for (_, value) in text.lines().filter_map(|line| line.split_once(['=', ':'])) {
             self.learn_setting(value.trim_matches([' ', '\t', '"', '\'', ',', ';']));
         }

@@ -8,7 +8,7 @@ mod node;
 mod secrets;
 
 pub use bundle::{Bundle, Missing};
-pub use secrets::learn_secrets;
+pub use secrets::{learn_secrets, remember_secrets};
 
 use crate::status;
 use base64::{Engine as _, prelude::BASE64_STANDARD};
@@ -77,6 +77,7 @@ async fn collect_cluster(bundle: &mut Bundle, host: &Host, cluster: &ClusterName
     if let Ok(record) = &record {
         learn_secrets(&mut bundle.redactor, &record.spec, &record.base_dir);
     }
+    secrets::learn_earlier_secrets(&mut bundle.redactor, &layout);
     learn_stored_secrets(bundle, &layout, &nodes);
     match &record {
         Ok(record) => {

@@ -47,12 +47,12 @@ fn the_secrets_of_a_compose_file_reach_no_result() {
     for (name, text) in [
         (".env", "API_TOKEN=marker-dotenv"),
         ("db.env", "ORDINARY_NAME=marker-env-file"),
-        ("first", "marker-secret"),
         ("second", "user = marker-secret-value\n"),
         ("config", "password: marker-config"),
     ] {
         fs::write(directory.path().join(name), text).unwrap();
     }
+    fs::write(directory.path().join("first"), b"marker-secret\xe9\n").unwrap();
     let words = "'${API_TOKEN}', '${SET_PASS}', '${HOST_SECRET}', /run/secrets/first, /etc/second, /config";
     let text = format!(
         "services:
@@ -78,6 +78,17 @@ configs: {{config: {{file: config}}}}"
     let public =
         ["report.html printed", "history.jsonl printed", "support.tar.gz printed", "history.jsonl signal 9"];
     assert_no_marker(test.env("HOST_SECRET", "marker-host"), &w.state.join("test.results"), &public);
+
+    let mut up = command(&w, &["up", &compose, "--name", "rotated", "--set", "SET_PASS=marker-set"]);
+    assert!(up.env("HOST_SECRET", "marker-host").status().unwrap().success());
+    fs::write(directory.path().join("first"), "another").unwrap();
+    fs::remove_file(directory.path().join("second")).unwrap();
+    let bundle = w.state.join("bundle.tar.gz");
+    w.ok(&["cluster", "support-bundle", "rotated", "-o", bundle.to_str().unwrap()]);
+    let text = decode_output(Command::new("gzip").arg("-dc").arg(bundle).output().unwrap()).stdout;
+    assert!(text.contains("printed"));
+    assert_eq!(text.lines().find(|line| line.contains("marker-")), None);
+    w.ok(&["down", "rotated", "--volumes"]);
 }
 
 #[stead_test(host, programs("perl"))]
