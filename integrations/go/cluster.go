@@ -139,7 +139,7 @@ func (c *Cluster) Wait(ctx context.Context, options ...string) error {
 
 // Delete deletes the cluster and its data, if it exists.
 func (c *Cluster) Delete(ctx context.Context) error {
-	if err := c.Stead(ctx, nil, "down", "--if-exists"); err != nil {
+	if err := c.Stead(ctx, nil, "down", "--if-exists", "--volumes"); err != nil {
 		return err
 	}
 	return clientFiles.remove(c.Name)

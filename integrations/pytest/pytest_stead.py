@@ -78,7 +78,7 @@ class Cluster:
         return dict(self.stead("env", "--dir", self._client_files.name)["environment"])
 
     def _delete(self) -> None:
-        self.stead("down", "--if-exists")
+        self.stead("down", "--if-exists", "--volumes")
         if self._client_files:
             self._client_files.cleanup()
             self._client_files = None

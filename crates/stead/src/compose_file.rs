@@ -6,6 +6,7 @@ use std::{
     io,
     path::{Path, PathBuf},
 };
+use stead_cluster::state::origin::Origin;
 use stead_model::{
     compose::{PathKind, Project, Surroundings, is_compose_file},
     parameters::Parameters,
@@ -41,14 +42,35 @@ impl<'a> ComposeFile<'a> {
         )?;
         Ok(Self { name, text, directory, project })
     }
+
+    pub fn origin(&self) -> Origin {
+        Origin { project: self.project.full_name.clone(), directory: self.directory.clone() }
+    }
 }
 
 /// Returns `None` unless the file is a valid compose file.
 pub fn project_in(context: &Context, file: &Path) -> Option<Project> {
+    project_with_origin(context, file).map(|(project, _)| project)
+}
+
+pub fn project_with_origin(context: &Context, file: &Path) -> Option<(Project, Origin)> {
+    let (name, text) = (file.display().to_string(), compose_text(context, file)?);
+    let file = ComposeFile::read(context, &name, &text, &mut Parameters::default()).ok()?;
+    let origin = file.origin();
+    Some((file.project, origin))
+}
+
+/// Returns the error of a compose file that may declare external volumes, and cannot be loaded.
+pub fn hides_external_volumes(context: &Context, file: &Path) -> Option<String> {
+    let text = compose_text(context, file).filter(|text| text.contains("external"))?;
+    let error =
+        ComposeFile::read(context, &file.display().to_string(), &text, &mut Parameters::default()).err()?;
+    Some(error.message())
+}
+
+fn compose_text(context: &Context, file: &Path) -> Option<String> {
     let text = stead_files::input::read_text(&context.absolute(file), MAX_TEXT_BYTES as u64).ok();
-    let text = text.filter(|text| is_compose_file(text))?;
-    let name = file.display().to_string();
-    ComposeFile::read(context, &name, &text, &mut Parameters::default()).ok().map(|file| file.project)
+    text.filter(|text| is_compose_file(text))
 }
 
 /// The file's directory, and the variables of the command line and the environment.

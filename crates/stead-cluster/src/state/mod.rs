@@ -6,6 +6,7 @@ pub mod formats;
 pub mod identities;
 pub(crate) mod layout;
 pub mod lock;
+pub mod origin;
 pub mod previous_logs;
 pub(crate) mod record;
 pub mod volumes;

@@ -5,6 +5,7 @@
 //!   data/               the files that the services see
 //!   initial/            exists once a node has filled the volume from its image
 //!   project-<cluster>   the volume's name, if that cluster has created it. A copy or a renamed volume thus has no owner
+//!   origin.json         the compose project that has created it
 //!   external            exists once any project has mounted the volume as an external one
 //! ```
 

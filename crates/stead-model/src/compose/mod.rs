@@ -53,6 +53,12 @@ pub enum PathKind {
 #[derive(Debug, Clone, PartialEq, Serialize)]
 pub struct Project {
     pub name: ClusterName,
+    /// The name before it was made a cluster's name.
+    #[serde(skip)]
+    pub full_name: String,
+    /// False if the name is that of the file's directory.
+    #[serde(skip)]
+    pub is_named: bool,
     /// Each service comes after those that it depends on.
     pub services: Vec<Service>,
     /// The roles of the services whose profiles are not selected.

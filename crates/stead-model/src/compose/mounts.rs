@@ -45,6 +45,22 @@ pub(super) fn read(service: &Entry<'_>, top: &Entry<'_>) -> Result<Vec<Mount>> {
     Ok(mounts)
 }
 
+const IGNORED_OPTIONS: [&str; 11] = [
+    "nocopy",
+    "cached",
+    "delegated",
+    "consistent",
+    "private",
+    "rprivate",
+    "shared",
+    "rshared",
+    "slave",
+    "rslave",
+    "U",
+];
+const KEYS: [&str; 9] =
+    ["type", "source", "target", "read_only", "bind", "volume", "tmpfs", "image", "consistency"];
+
 /// Parses `[SOURCE:]TARGET[:OPTIONS]`.
 fn short_form(entry: &Entry<'_>) -> Result<Mount> {
     let text = entry.text()?;
@@ -55,6 +71,10 @@ fn short_form(entry: &Entry<'_>) -> Result<Mount> {
         _ => return Err(entry.error(format!("{text:?} is not [SOURCE:]TARGET[:OPTIONS]"))),
     };
     for option in options.split(',').filter(|option| !["", "ro", "rw", "z", "Z"].contains(option)) {
+        // A misspelt `ro` would leave the host's files writable.
+        if !IGNORED_OPTIONS.contains(&option) {
+            return Err(entry.error(format!("{option:?} is not an option; for a read-only mount, use `ro`")));
+        }
         entry.warn(format!("the option {option:?} has no effect"));
     }
     let source = match source {
@@ -69,6 +89,12 @@ fn short_form(entry: &Entry<'_>) -> Result<Mount> {
 }
 
 fn long_form(entry: &Entry<'_>) -> Result<Mount> {
+    let is_known = |key: &str| KEYS.contains(&key) || key.starts_with("x-");
+    if let Some((key, unknown)) = entry.fields()?.into_iter().find(|(key, _)| !is_known(key)) {
+        return Err(
+            unknown.error(format!("`{key}` is not a key of a mount; for a read-only one, use `read_only`"))
+        );
+    }
     let kind = entry.require("type")?;
     let source = match kind.text()?.as_str() {
         "bind" => MountSource::Host(entry.require("source")?.text()?),

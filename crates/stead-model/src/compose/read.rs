@@ -46,7 +46,9 @@ fn read_project(top: &Entry<'_>) -> Result<Project> {
         return Err(include.error(format!("`include` {FLATTEN}")));
     }
     load_dotenv(reader)?;
-    let name = project_name(top)?;
+    let given_name = given_name(top)?;
+    let is_named = given_name.is_some();
+    let name = project_name(given_name.unwrap_or_else(|| reader.host.directory_name()));
     reader.defaults.borrow_mut().insert("COMPOSE_PROJECT_NAME".to_owned(), name.clone());
 
     let section = top.require("services")?;
@@ -77,10 +79,13 @@ fn read_project(top: &Entry<'_>) -> Result<Project> {
         unset.map(|name| KeyError::new("", format!("the variable {name} is not set, and counts as empty"))),
     );
     let label = service::label(&name, MAX_CLUSTER_NAME_BYTES);
+    let full_name = name;
     let name = ClusterName::new(label).or_else(|_| ClusterName::new("compose"));
     let name = name.map_err(|error| KeyError::new("name", error.to_string()))?;
     Ok(Project {
         name,
+        full_name,
+        is_named,
         services: in_start_order(services)?,
         inactive,
         subnet,
@@ -106,11 +111,13 @@ fn load_dotenv(reader: &Reader<'_>) -> Result<()> {
     Ok(())
 }
 
-fn project_name(top: &Entry<'_>) -> Result<String> {
+fn given_name(top: &Entry<'_>) -> Result<Option<String>> {
     let in_file = top.read("name", Entry::text)?;
-    let name = top.reader.get("COMPOSE_PROJECT_NAME").filter(|name| !name.is_empty()).or(in_file);
-    let name = name.unwrap_or_else(|| top.reader.host.directory_name()).to_lowercase();
-    Ok(name.replace(|char: char| !char.is_ascii_alphanumeric() && !"_-".contains(char), ""))
+    Ok(top.reader.get("COMPOSE_PROJECT_NAME").filter(|name| !name.is_empty()).or(in_file))
+}
+
+fn project_name(name: String) -> String {
+    name.to_lowercase().replace(|char: char| !char.is_ascii_alphanumeric() && !"_-".contains(char), "")
 }
 
 fn check_nodes(section: &Entry<'_>, services: &[Service]) -> Result<()> {

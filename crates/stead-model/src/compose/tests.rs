@@ -273,3 +273,15 @@ proptest! {
         let _ = (interpolation::interpolate(&text, &HOST), dotenv::parse(&text, &HOST), values::duration_us(&text));
     }
 }
+
+#[test]
+fn a_misspelt_read_only_mount_is_refused() {
+    let with = |mount: &str| convert(&format!("services: {{db: {{image: db, volumes: [{mount}]}}}}"));
+    assert!(with("'./db.conf:/a:ro,cached'").is_ok());
+    assert!(with("'./db.conf:/a:readonly'").unwrap_err().contains("use `ro`"));
+    assert!(
+        with("{type: bind, source: ./db.conf, target: /a, readonly: true}")
+            .unwrap_err()
+            .contains("`read_only`")
+    );
+}

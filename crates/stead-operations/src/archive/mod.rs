@@ -63,6 +63,7 @@ pub async fn pack(handle: &LockedCluster, file: &Path) -> Result<u64, ClusterErr
             RequestError::SaveOnRemote { cluster: cluster.clone(), remote: remote.to_string() }.into()
         );
     }
+    let files = Files::plan(&record)?;
     let nodes = layout.existing_nodes()?;
     if nodes.iter().any(|node| supervise::observe(&layout.node(node)).is_some()) {
         return Err(RequestError::SaveWhileRunning(cluster.clone()).into());
@@ -72,7 +73,6 @@ pub async fn pack(handle: &LockedCluster, file: &Path) -> Result<u64, ClusterErr
     }
     damage::check(handle).await?;
     let (store, images) = (host.store()?, contents::images(host, &record)?);
-    let files = Files::plan(&record)?;
     let (layout, file) = (layout.clone(), file.to_owned());
     blocking("pack the cluster", move || write(&layout, &files, &store, &images, &file)).await?
 }

@@ -63,6 +63,23 @@ impl ComposeFile<'_> {
         }
     }
 
+    /// Fails if the cluster or its volumes belong to another project.
+    pub fn refuse_other_owner(&self, app: &App) -> Result<()> {
+        let Project { name, is_named, .. } = &self.project;
+        let Some(other) = self.origin().other_owner(&app.host, name, *is_named)? else { return Ok(()) };
+        Err(Error::bad_input_hint(
+            format!(
+                "cluster {name} or its volumes belong to the project {} in {}",
+                other.project,
+                other.directory.display()
+            ),
+            format!(
+                "give this project another `name` in its file; to take over the other one, set `name: {}`",
+                other.project
+            ),
+        ))
+    }
+
     /// Fails if `stead up` would delete the disk of a container that the file still has, unless `erase` names its node.
     pub fn refuse_erasure(&self, app: &App, erase: &[NodeName]) -> Result<()> {
         let Some(record) = Record::load(&app.host.layout(&self.project.name))? else { return Ok(()) };
@@ -81,7 +98,7 @@ impl ComposeFile<'_> {
             format!(
                 "to keep the data, use the earlier COMPOSE_PROFILES and number of replicas. To delete it, run `stead up` \
                  with `--erase {}`",
-                names.join(",")
+                erase.iter().map(ToString::to_string).chain(names).collect::<Vec<_>>().join(",")
             ),
         ))
     }

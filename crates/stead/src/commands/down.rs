@@ -2,7 +2,7 @@
 
 use crate::{
     cli::{App, Exit, Run},
-    compose_file::project_in,
+    compose_file::{hides_external_volumes, project_in, project_with_origin},
     error::{Error, Result},
     naming::default_cluster,
     progress,
@@ -11,7 +11,7 @@ use clap::Args;
 use std::{path::Path, time::Instant};
 use stead_cluster::{
     Capability, Cluster, ClusterError, LockedCluster,
-    apply::machines::volumes::unmoved,
+    apply::machines::volumes::{keep_anonymous, unmoved, with_anonymous},
     down,
     down::DownMode,
     plan::Deletion,
@@ -27,7 +27,7 @@ use stead_model::ClusterName;
 pub struct Down {
     /// Cluster name or cluster file [default: the only cluster]
     cluster: Option<ClusterName>,
-    /// Also delete the named volumes that the compose project has created, even if it is already down. External volumes
+    /// Also delete the named and anonymous volumes of the compose project, even if it is already down. External volumes
     /// and bind mounts are never deleted.
     #[arg(long, conflicts_with = "keep_disks")]
     volumes: bool,
@@ -107,6 +107,14 @@ impl Down {
                     app.output.print_err(format_args!("deleting {line}"));
                 }
                 stop_writers(app, &cluster).await;
+                if !self.volumes {
+                    for (node, disk) in keep_anonymous(&cluster)? {
+                        let disk = disk.display();
+                        app.output.print_err(format_args!(
+                            "keeping the anonymous volumes of {node} in the disk image {disk}"
+                        ));
+                    }
+                }
             }
             progress::show(app, async |events| down::down(&cluster, mode, events).await).await?;
             self.handle_volumes(app, name, mode)
@@ -186,14 +194,27 @@ fn reason_to_keep(app: &App, name: &ClusterName, volume: &StoredVolume) -> Resul
     let project = |file: &Path| project_in(&app.context, file);
     let here = default_cluster::files_here(app);
     let mut files = app.cluster_file.iter().chain(&here);
+    if let Some(error) = files.clone().find_map(|file| hides_external_volumes(&app.context, file)) {
+        return Ok(Some(format!("it may be external in a file that cannot be loaded: {error}")));
+    }
     if let Some(file) =
         files.find(|file| project(file).is_some_and(|it| it.has_external_volume(&volume.name())))
     {
         return Ok(Some(format!("it is external in {}", file.display())));
     }
-    // The volume may belong to another directory's project with the same name.
     let given = app.cluster_file.as_ref();
-    let unrelated = given.filter(|file| !project(file).is_some_and(|it| it.mounts_volume(&volume.name())));
+    if let Some((own, origin)) = given.and_then(|file| project_with_origin(&app.context, file))
+        && let Some(other) = origin.other_owner(&app.host, name, own.is_named)?
+    {
+        return Ok(Some(format!(
+            "it belongs to the project {} in {}",
+            other.project,
+            other.directory.display()
+        )));
+    }
+    let is_anonymous = volume.name().contains(".anonymous-");
+    let unrelated = given
+        .filter(|file| !project(file).is_some_and(|it| is_anonymous || it.mounts_volume(&volume.name())));
     Ok(unrelated.map(|file| {
         format!("no service of {} mounts it; `stead down {name} --volumes` deletes it", file.display())
     }))
@@ -201,7 +222,8 @@ fn reason_to_keep(app: &App, name: &ClusterName, volume: &StoredVolume) -> Resul
 
 /// Lets services save their data to the files that outlive the cluster. A damaged cluster can still be deleted.
 async fn stop_writers(app: &App, cluster: &LockedCluster) {
-    if cluster.record().is_ok_and(|record| record.spec.has_volumes_on_host())
+    let has_volumes = cluster.record().is_ok_and(|record| record.spec.has_volumes_on_host());
+    if (has_volumes || !with_anonymous(&cluster.layout).is_empty())
         && let Err(e) = progress::show(app, async |events| down::shut_down(cluster, events).await).await
     {
         app.output

@@ -44,7 +44,7 @@ pub struct Up {
     #[arg(id = "cluster", value_name = "FILE|CLUSTER", value_hint = ValueHint::FilePath)]
     file: Option<PathBuf>,
     /// Use this name instead of the one in the cluster file, to run several clusters from one file.
-    #[arg(long, value_name = "NAME", requires = "cluster", conflicts_with = "all")]
+    #[arg(long, value_name = "NAME", requires = "cluster", conflicts_with_all = ["all", "from"])]
     name: Option<ClusterName>,
     /// Set a parameter of the cluster file, or a variable of the compose file.
     #[arg(long, value_name = "NAME=VALUE", requires = "cluster", conflicts_with_all = ["all", "from"])]
@@ -156,10 +156,17 @@ impl Up {
     fn apply_file(&self, app: &App, file: &Path) -> Result<Exit> {
         let (name, text) = read_file(app, file)?;
         let mut parameters = Parameters::new(&self.set);
+        let mut origin = None;
         let request = if is_compose_file(&text) {
             let mut compose = ComposeFile::read(&app.context, &name, &text, &mut parameters)?;
             input::refuse_unused(parameters.unused())?;
-            compose.project.name = self.name.clone().unwrap_or(compose.project.name);
+            match &self.name {
+                Some(name) => compose.project.name = name.clone(),
+                None => {
+                    compose.refuse_other_owner(app)?;
+                    origin = Some((compose.origin(), compose.project.name.clone()));
+                }
+            }
             compose.warn(app);
             compose.refuse_erasure(app, &self.erase)?;
             compose.convert(app, if self.for_test { Purpose::Test } else { Purpose::Up })?.request
@@ -169,11 +176,14 @@ impl Up {
             request
         };
         let is_implicit = self.name.is_none() && file != "-";
-        self.apply(app, request, is_implicit).map_err(|e| {
-            match e.source_as::<ClusterError>().and_then(ClusterError::key) {
-                Some((key, reason)) => SpecError::for_key(&name, &text, key, reason).into(),
-                None => e,
-            }
+        let applied = self.apply(app, request, is_implicit);
+        // A failed start may have created volumes too.
+        if let Some((origin, cluster)) = origin.filter(|_| !self.dry_run) {
+            origin.save(&app.host, &cluster)?;
+        }
+        applied.map_err(|e| match e.source_as::<ClusterError>().and_then(ClusterError::key) {
+            Some((key, reason)) => SpecError::for_key(&name, &text, key, reason).into(),
+            None => e,
         })
     }
 
@@ -406,8 +416,14 @@ async fn apply_with(
         interrupted = progress::interrupted() => { interrupted?; None }
     };
     display.end(events).await;
+    let remembered = stead_operations::support::remember_secrets(&cluster.layout);
     match result {
-        Some(result) => Ok(Some(result.inspect(|_| logout_note::print_once(app))?)),
+        Some(result) => {
+            let report = result?;
+            remembered?;
+            logout_note::print_once(app);
+            Ok(Some(report))
+        }
         None if is_new => {
             app.output.print_err("\ninterrupted; removing the partially created cluster");
             progress::show(app, async |events| cluster::roll_back(cluster, events).await).await?;

@@ -4,7 +4,7 @@
 //! current settings copies them out. The disk is left unchanged, and the node's stored spec shows whether that is still due.
 
 use crate::{
-    ClusterError, Layout,
+    ClusterError, Layout, LockedCluster,
     error::RequestError,
     plan::state_disk,
     state::volumes::{self, StoredVolume},
@@ -41,6 +41,37 @@ pub fn unmoved(layout: &Layout) -> Vec<NodeName> {
         last_spec(&layout.node_spec_dir(node)).is_some_and(|it| !it.unmoved_volumes().is_empty())
     });
     nodes
+}
+
+/// Returns the nodes whose disks have a container's anonymous volumes.
+pub fn with_anonymous(layout: &Layout) -> Vec<NodeName> {
+    let is_anonymous = |volume: &Volume| volume.source.is_none() && !volume.tmpfs && !volume.read_only;
+    let mut nodes = layout.existing_nodes().unwrap_or_default();
+    nodes.retain(|node| {
+        let container = last_spec(&layout.node_spec_dir(node)).and_then(|spec| spec.container);
+        container.is_some_and(|container| container.volumes.iter().any(is_anonymous))
+    });
+    nodes
+}
+
+/// Gives the disk of each of those nodes a second name in a new volume, which no service uses. Returns those names.
+pub fn keep_anonymous(cluster: &LockedCluster) -> Result<Vec<(NodeName, PathBuf)>, ClusterError> {
+    let mut kept = Vec::new();
+    for node in with_anonymous(&cluster.layout) {
+        let machine: Option<NodeMachine> =
+            state::read_json(&cluster.layout.node(&node).join("machine.json"))?;
+        let Some(machine) = machine else { continue };
+        let Some(disk) = state_disk::data_disk(&machine).filter(|disk| disk.path.exists()) else { continue };
+        let directory = new_volume(&machine, "anonymous")?.data();
+        let name = directory.join("disk.img");
+        create_directory(&directory)?;
+        match fs::hard_link(&disk.path, &name) {
+            Ok(()) => stead_files::sync_entry(&name).map_err(ClusterError::file("create", &name))?,
+            Err(_) => copy_durably(&disk.path, &name)?,
+        }
+        kept.push((node, name));
+    }
+    Ok(kept)
 }
 
 fn last_spec(spec_dir: &Path) -> Option<NodeSpec> {
@@ -145,13 +176,18 @@ fn move_out(machine: &NodeMachine, spec: &NodeSpec, copies: &[&Volume]) -> Resul
 
 /// Copies files to a new volume of the cluster, and returns their path.
 fn save(machine: &NodeMachine, copy: &Path) -> Result<PathBuf, ClusterError> {
-    // The machine's directory is `<state>/clusters/<cluster>/nodes/<node>`.
-    let root = volumes::root(machine.dir.ancestors().nth(4).unwrap_or(&machine.dir));
-    let named = |number: u32| root.join(format!("{}_{}.earlier-{number}", machine.cluster, machine.name));
-    let volume = StoredVolume((1..).map(named).find(|path| !path.exists()).unwrap_or_default());
-    volume.reserve(&machine.cluster)?;
+    let volume = new_volume(machine, "earlier")?;
     copy_durably(copy, &volume.data())?;
     Ok(volume.data())
+}
+
+fn new_volume(machine: &NodeMachine, kind: &str) -> Result<StoredVolume, ClusterError> {
+    // The machine's directory is `<state>/clusters/<cluster>/nodes/<node>`.
+    let root = volumes::root(machine.dir.ancestors().nth(4).unwrap_or(&machine.dir));
+    let named = |number: u32| root.join(format!("{}_{}.{kind}-{number}", machine.cluster, machine.name));
+    let volume = StoredVolume((1..).map(named).find(|path| !path.exists()).unwrap_or_default());
+    volume.reserve(&machine.cluster)?;
+    Ok(volume)
 }
 
 /// Returns the files that record how far an interrupted or refused start has moved a volume.

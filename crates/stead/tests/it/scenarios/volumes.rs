@@ -111,9 +111,44 @@ fn down_keeps_the_volumes_that_any_project_has_as_external() {
     w.ok(&["down", &compose, "--volumes"]);
     let names = ["lender_lent", "lender_edited", "lender_dropped", "lender_own"];
     assert_eq!(names.map(exists), [true, true, true, false]);
+    write(Path::new(&compose), "lender", "'${UNSET:?}:/b'", "edited: {external: true}");
+    let mut down = w.command(&["down", "lender", "--volumes"]);
+    assert!(down.current_dir(directory.path()).status().unwrap().success());
+    assert_eq!(names.map(exists), [true, true, true, false]);
     w.ok(&["down", "lender", "--volumes"]);
     assert_eq!(names.map(exists), [true, false, false, false]);
     w.assert_nothing_left("lender");
+}
+
+#[stead_test(host, programs("gcc"))]
+fn a_project_with_the_same_name_gets_no_volumes_and_anonymous_ones_are_kept() {
+    let (w, _, directory) = project();
+    let [own, other, similar] = ["a/my_app", "b/my_app", "c/my-app"].map(|path| {
+        let file = directory.path().join(path).join("compose.yaml");
+        fs::create_dir_all(file.parent().unwrap()).unwrap();
+        let service = "{image: 'localhost/app:1', command: idle, volumes: ['data:/named', /anonymous]}";
+        fs::write(&file, format!("services: {{db: {service}}}")).unwrap();
+        file.display().to_string()
+    });
+    let refused = |file: &str| {
+        let output = stead(&w, &["up", file]);
+        assert!(output.code == 2 && output.stderr.contains("a/my_app"), "{output:?}");
+    };
+    up(&w, &own);
+    w.exec("my-app", "db", &["/app", "write", "/anonymous/rows"]);
+    refused(&other);
+    w.ok(&["down", &own]);
+    let disk = w.state.join("volumes/my-app_db.anonymous-1/data/disk.img");
+    let listed = stead_testkit::host::run("debugfs", &["-R", "ls /volumes", disk.to_str().unwrap()]);
+    assert!(format!("{listed:?}").contains("anonymous"), "{listed:?}");
+
+    for file in [&other, &similar] {
+        refused(file);
+        w.ok(&["down", file, "--volumes"]);
+        assert!(disk.exists() && w.state.join("volumes/my-app_data/data").exists());
+    }
+    w.ok(&["down", &own, "--volumes"]);
+    assert_eq!(fs::read_dir(w.state.join("volumes")).unwrap().count(), 0);
 }
 
 /// The cluster that release 0.4.0 made of a service with two named volumes and two bind mounts.
