@@ -179,6 +179,10 @@ impl<'a> Mover<'a> {
             };
             return Err(MoveError::Unconfirmed { other: leftover.member.clone(), reason }.into());
         }
+        if is_stopped && now.location == source && self.shell.reaches(source) {
+            // The start and `health` report a record that is still missing.
+            let _ = self.volumes().restore_snapshot_records(&now).await;
+        }
         self.let_go(instance, &now).await
     }
 

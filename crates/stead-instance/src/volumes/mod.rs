@@ -23,6 +23,7 @@ mod path;
 mod proof;
 mod put_back;
 mod removal;
+mod snapshot_records;
 mod transfer;
 
 pub use damage::{Damage, Damaged};

@@ -40,6 +40,8 @@ impl Volumes<'_> {
         }
         host.link(&place).await?;
         host.sync(&place).await?;
+        self.restore_snapshot_records(&Instance { location: leftover.member.0.clone(), ..instance.clone() })
+            .await?;
 
         let mut missing = Vec::new();
         for snapshot in self.client.snapshots(&leftover.instance.project, &instance.name).await? {

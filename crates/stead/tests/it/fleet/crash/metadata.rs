@@ -33,6 +33,15 @@ fn metadata_is_kept(name: &'static str, image: &str) {
             super::advice::finish(lab, &guests);
         });
     }
+    matrix.cell("a snapshot has lost the record of its volume", |lab| {
+        let guests = [Guest::start(lab, DIR, 2, &[])];
+        let command = ["rebalance", "--policy", &drain(lab)];
+        Running::held_at(lab, &command, "move-kept", 1).inject(Fault::KillCommand, &[]);
+        let sql = if image == "lxd-node" { "lxd sql" } else { "incus admin sql" };
+        lab.sh(SOURCE, &format!("{sql} global \"DELETE FROM storage_volumes_snapshots WHERE name='s1'\""));
+        super::advice::recover(lab, &command, &guests);
+        super::advice::finish(lab, &guests);
+    });
     matrix.end();
 }
 
