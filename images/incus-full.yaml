@@ -24,6 +24,10 @@ files:
   # Stead and the engine configure the network interfaces, so udev must not change their names or MAC addresses.
   - {path: /etc/udev/rules.d/80-net-setup-link.rules, symlink: /dev/null}
   - {path: /etc/udev/rules.d/75-net-description.rules, symlink: /dev/null}
+  # A power cut can leak blocks of a thin pool. Without this option, the check refuses the pool instead of freeing them.
+  - path: /etc/lvm/lvmlocal.conf
+    contents: |
+      global { thin_check_options = ["-q", "--clear-needs-check-flag"] }
   - path: /usr/local/sbin/stead-ovsdb
     mode: "0755"
     contents: |
