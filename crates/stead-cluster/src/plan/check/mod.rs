@@ -355,10 +355,28 @@ impl<'a> Check<'a> {
                     _ => unchanged(),
                 }
         };
-        match self.desired.nodes.iter().find(has_state) {
+        match self.desired.nodes.iter().find(has_state).filter(|_| !self.loses_only_voter()) {
             Some(want) => Err(Flaw::ForgetsState { step: step.id, node: want.machine.name.clone() }),
             None => Ok(()),
         }
+    }
+
+    /// Returns whether the voter of two diskless Incus or LXD members must restart. The other cannot take over.
+    fn loses_only_voter(&self) -> bool {
+        let [first, second] = &self.desired.nodes[..] else { return false };
+        let seen = |want: &DesiredNode| self.observed_node(&want.machine.name);
+        let restarts = |want: &DesiredNode| seen(want).is_some_and(|seen| !is_as_desired(want, seen));
+        let leads = |want: &DesiredNode| {
+            seen(want)
+                .and_then(|seen| seen.status.as_ref()?.engine.as_ref())
+                .is_some_and(|engine| engine.is_leader)
+        };
+        state_disk::has_pools(self.desired.engine)
+            && self.observed.members.len() == 2
+            && !(self.keeps_state(first) || self.keeps_state(second))
+            && [(first, second), (second, first)]
+                .iter()
+                .any(|(one, other)| restarts(one) && (leads(one) || restarts(other)))
     }
 
     /// Checks that a node in the cluster file ends up as a member. The required steps depend on whether the node has
