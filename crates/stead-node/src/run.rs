@@ -6,7 +6,8 @@ use crate::{
     handle::{Handle, Stop, print_console},
     init::{
         boot::BootError,
-        boot_clock, clock, container, data_disk, disks, identity, instance_sysctls, lxcfs, modules,
+        boot_clock, clock, container, data_disk, disks, identity, instance_sysctls, lxcfs, memory_logs,
+        modules,
         modules::Module,
         netboot,
         network::{dhcp, files, netlink::Netlink},
@@ -109,14 +110,18 @@ async fn run_until_stopped(mut state: BootState) -> io::Result<()> {
     Ok(())
 }
 
+fn has_logs_in_memory(spec: &NodeSpec) -> bool {
+    spec.container.is_some() || spec.watch.logs
+}
+
 fn new_handle(state: &BootState, reaper: Reaper) -> io::Result<Handle> {
     let spec =
         state.spec.clone().or_else(rescue::placeholder_spec).ok_or_else(|| io::Error::other("no spec"))?;
     let log_dir = PathBuf::from(LOG_DIR);
     let _ = fs::DirBuilder::new().recursive(true).mode(0o750).create(&log_dir);
-    if spec.container.is_some() {
+    if has_logs_in_memory(&spec) {
         // The boot repeats this after the volumes, and reports an error.
-        let _ = container::mount_logs(&log_dir);
+        let _ = memory_logs::mount();
     }
     let handle = Handle::new(spec, state.started(), state.boot_id.clone(), log_dir, reaper);
     for event in &state.timeline {
@@ -237,11 +242,11 @@ async fn boot(state: &BootState, handle: &Handle) -> Booted {
     if let Err(e) = crate::init::host_mounts::set_up(handle, in_namespace).await {
         return Booted { failed: Some(crate::chain(&e)), ..Booted::default() };
     }
-    if let Some(settings) = spec.container.clone() {
-        let log_dir = handle.log_dir().to_owned();
+    if has_logs_in_memory(&spec) {
+        let settings = spec.container.clone();
         let set_up = move || {
-            container::set_up(&settings)?;
-            container::mount_logs(&log_dir).map_err(PathError::new("mount", &log_dir))
+            settings.iter().try_for_each(container::set_up)?;
+            memory_logs::mount().map_err(PathError::new("mount", Path::new(LOG_DIR)))
         };
         if let Err(e) = blocking(set_up).await {
             return Booted { failed: Some(crate::chain(&e)), ..Booted::default() };

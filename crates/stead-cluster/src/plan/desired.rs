@@ -492,7 +492,10 @@ fn node_spec(
         cluster: spec.name.clone(),
         name: node.name.clone(),
         shutdown_timeout_s: None,
-        watch: spec.watch.clone(),
+        watch: stead_model::faults::Watch {
+            logs: spec.watch.logs && node.persistent_root,
+            ..spec.watch.clone()
+        },
         network: NetworkSpec {
             interfaces,
             nameservers,

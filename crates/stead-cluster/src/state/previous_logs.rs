@@ -7,10 +7,8 @@ use std::{
     fs, io,
     path::{Component, Path, PathBuf},
 };
-use stead_model::NodeName;
+use stead_model::{NodeName, agent::LOG_DIRECTORIES};
 
-/// The directories below `/var/log` that have the logs and assertions of services, and the logs of engines, instances and pods.
-pub(crate) const DIRECTORIES: [&str; 5] = [SERVICES, "assertions", "incus", "lxd", "pods"];
 const SERVICES: &str = "stead";
 /// The most files of one node, and the bytes that are kept of each.
 pub(crate) const MAX_FILES: usize = 200;
@@ -21,9 +19,10 @@ fn dir(layout: &Layout, node: &NodeName) -> PathBuf {
     layout.node(node).join("previous-logs")
 }
 
-/// Returns the non-empty `.log` files below the [`DIRECTORIES`] of `top`, relative to `top`. Follows no links.
+/// Returns the non-empty `.log` files below the [`LOG_DIRECTORIES`] of `top`, relative to `top`. Follows no links.
 pub(crate) fn find(top: &Path) -> Vec<PathBuf> {
-    let (mut found, mut pending) = (Vec::new(), Vec::from_iter(DIRECTORIES.iter().rev().map(PathBuf::from)));
+    let (mut found, mut pending) =
+        (Vec::new(), Vec::from_iter(LOG_DIRECTORIES.iter().rev().map(PathBuf::from)));
     while let Some(path) = pending.pop().filter(|_| found.len() < MAX_FILES) {
         let Ok(metadata) = top.join(&path).symlink_metadata() else { continue };
         if metadata.is_dir() && path.components().count() < MAX_DEPTH {

@@ -111,6 +111,9 @@ pub struct FaultOutcome {
     /// For [`FaultRequest::Survey`]: each crash point, and how often it was passed.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub crash_points: Vec<(CrashPoint, u64)>,
+    /// For [`FaultRequest::Survey`]: the files of those points whose filesystem cannot fail a single write.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub without_failed_writes: Vec<FilePattern>,
     /// For [`FaultRequest::PodAddresses`].
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub addresses: Vec<IpAddr>,

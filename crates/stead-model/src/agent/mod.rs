@@ -255,6 +255,10 @@ pub struct ServiceStatus {
 
 /// The start of [`ServiceStatus::last_exit`] if the service's program could not be executed.
 pub const CANNOT_START: &str = "cannot start";
+/// The end of an exit status if the kernel has killed the program for lack of memory.
+pub const OUT_OF_MEMORY: &str = " (out of memory)";
+/// The directories below `/var/log` that have the logs and assertions of services, and the logs of engines, instances and pods.
+pub const LOG_DIRECTORIES: [&str; 5] = ["stead", "assertions", "incus", "lxd", "pods"];
 
 /// A disk whose filesystem has failed.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

@@ -86,6 +86,9 @@ pub struct Watch {
     /// Whether services write the assertions of Antithesis's SDKs to `/var/log/assertions`.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub assertions: bool,
+    /// Whether a node with a persistent root keeps its logs in memory, where disk faults do not harm them.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub logs: bool,
 }
 
 impl Watch {
@@ -95,6 +98,8 @@ impl Watch {
     pub const ASSERTIONS_DIRECTORY: &str = "/var/log/assertions";
     /// The variable from which the SDKs take their file.
     pub const ASSERTIONS_VARIABLE: &str = "ANTITHESIS_SDK_LOCAL_OUTPUT";
+    /// The start of a node's warning that a service runs without being watched.
+    pub const FAILURE: &str = "cannot watch the calls of service";
 
     pub fn is_empty(&self) -> bool {
         *self == Self::default()

@@ -35,11 +35,13 @@ impl NodeRevision {
     pub const SHARED_VOLUMES: Self = Self(10);
     /// Stores a persistent root in a directory, such as a volume on a remote.
     pub const ROOT_IN_DIRECTORY: Self = Self(10);
+    /// Adds `watch.logs`, and reports which programs ran out of memory.
+    pub const LOGS_IN_MEMORY: Self = Self(11);
     /// The revision of this build.
-    pub const CURRENT: Self = Self(10);
+    pub const CURRENT: Self = Self(11);
 
     /// The line that `stead-node --revision` prints. The host searches the binary for it instead of running the binary.
-    pub const MARKER: &str = "stead-node-revision=10\n";
+    pub const MARKER: &str = "stead-node-revision=11\n";
 
     /// Detects the revision of a `stead-node` binary.
     ///
@@ -91,6 +93,7 @@ impl NodeRevision {
                 "`kubernetes.api_address`",
                 engine.and_then(|e| e.kubernetes.as_ref()?.api_address).is_some(),
             ),
+            (Self::LOGS_IN_MEMORY, "testing disk faults below a persistent root", spec.watch.logs),
             (Self::TRIGGERS, "watching system calls or assertions", !spec.watch.is_empty()),
             (Self::TRIGGERS, "`container`", spec.container.is_some()),
             (

@@ -224,7 +224,11 @@ impl Faults {
                 let storage = Storage::observe(&handle.spec().root);
                 let mut points = handle.traps().take_crash_points();
                 points.retain(|point, _| storage.mount_of(Path::new(point.file.as_str())).is_some());
-                return Ok(FaultOutcome { crash_points: points.into_iter().collect(), ..found });
+                let files = points.keys().map(|point| point.file.clone());
+                let without_failed_writes =
+                    files.filter(|file| !storage.can_fail_writes(Path::new(file.as_str()))).collect();
+                let crash_points = points.into_iter().collect();
+                return Ok(FaultOutcome { crash_points, without_failed_writes, ..found });
             }
         }
         Ok(found)

@@ -21,22 +21,7 @@ use stead_os::{PathContext, PathError};
 
 /// The root filesystem without the mounts that hide parts of it.
 const IMAGE: &str = "/run/stead/image";
-/// The node's logs, which stay in memory so that faults of the disk do not harm them.
-const LOGS: &str = "/run/stead/log";
 const TMP: &str = "/tmp";
-
-/// Mounts the directory of the node's logs at `path`. Call this again after a volume may have hidden it.
-pub(crate) fn mount_logs(path: &Path) -> io::Result<()> {
-    if !Path::new(LOGS).exists() {
-        fs::create_dir_all(LOGS)?;
-        mount_filesystem("log", Path::new(LOGS), "tmpfs", &[], "mode=0750")?;
-    }
-    fs::create_dir_all(path)?;
-    if fs::metadata(path)?.dev() != fs::metadata(LOGS)?.dev() {
-        mount_bind(LOGS, path)?;
-    }
-    Ok(())
-}
 
 /// Call this after the host's files have been mounted. Blocks.
 pub(crate) fn set_up(container: &Container) -> Result<(), PathError> {

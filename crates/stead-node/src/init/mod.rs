@@ -13,6 +13,7 @@ pub(crate) mod host_mounts;
 pub(crate) mod identity;
 pub(crate) mod instance_sysctls;
 pub(crate) mod lxcfs;
+pub(crate) mod memory_logs;
 pub(crate) mod modules;
 pub(crate) mod netboot;
 pub(crate) mod network;

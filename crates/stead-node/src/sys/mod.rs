@@ -7,5 +7,6 @@ pub(crate) mod command;
 pub(crate) mod files;
 pub(crate) mod log;
 pub mod mounts;
+pub(crate) mod oom;
 pub mod reaper;
 pub(crate) mod sysctl;

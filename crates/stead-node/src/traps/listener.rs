@@ -1,7 +1,7 @@
 //! Intercepts the calls of one run of a service, with seccomp's user notification. See seccomp_unotify(2).
 //!
-//! A thread that waits for its answer stays interruptible. Otherwise the node's cgroup could not be frozen while a call
-//! is held. The kernel or the program repeats an interrupted call, so a call can arrive again, and is then not counted again.
+//! Once a call has been received, only a fatal signal ends its wait, as on a slow disk. Before Linux 5.19, any signal does.
+//! The kernel or the program then repeats the call, so a call can arrive again, and is not counted again.
 
 use super::{Answer, FileCall, Traps, calls};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
@@ -86,7 +86,10 @@ fn install_filter() -> io::Result<OwnedFd> {
     let program = filter.compile().map_err(io::Error::other)?;
     // The filter is not a sandbox, so it must not switch on the CPU's slow mitigations.
     let flags = FilterWithListenerFlags { spec_allow: true, ..FilterWithListenerFlags::default() };
-    seccompy::set_filter_with_listener(flags, &program).map_err(io::Error::other)
+    let uninterruptible = FilterWithListenerFlags { ignore_non_fatal_signals: true, ..flags };
+    seccompy::set_filter_with_listener(uninterruptible, &program)
+        .or_else(|_| seccompy::set_filter_with_listener(flags, &program))
+        .map_err(io::Error::other)
 }
 
 impl Listener {

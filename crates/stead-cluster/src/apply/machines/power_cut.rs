@@ -4,14 +4,17 @@ use crate::{
     ClusterError, Events, Layout,
     access::remote,
     blocking::blocking,
-    state::previous_logs::{self, DIRECTORIES, MAX_FILE_BYTES},
+    state::previous_logs::{self, MAX_FILE_BYTES},
 };
 use std::{
     path::{Path, PathBuf},
     time::Duration,
 };
 use stead_machine::{MachinePhase, backend, backend::faults::Brake, stored, supervise};
-use stead_model::{NodeName, agent::ExecRequest};
+use stead_model::{
+    NodeName,
+    agent::{ExecRequest, LOG_DIRECTORIES},
+};
 
 /// How long the logs of a VM or a remote instance may delay its power cut.
 const LOGS_TIMEOUT: Duration = Duration::from_secs(3);
@@ -37,7 +40,7 @@ async fn save_logs(layout: &Layout, node: &NodeName) {
     }
     let Some(agent) = remote::running_agent(layout, node) else { return };
     let (directories, limit) =
-        (DIRECTORIES.map(|name| format!("/var/log/{name}")), MAX_FILE_BYTES.to_string());
+        (LOG_DIRECTORIES.map(|name| format!("/var/log/{name}")), MAX_FILE_BYTES.to_string());
     let rest =
         ["-type", "f", "-name", "*.log", "-size", "+0", "-exec", "tail", "-v", "-c", &limit, "{}", "+"];
     let command =

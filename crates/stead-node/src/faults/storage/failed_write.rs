@@ -24,7 +24,7 @@ pub fn check_kernel() -> io::Result<()> {
 /// Returns the offset of the page whose write has failed, or `None` if these bytes have no dirty page. Blocks.
 pub fn fail_one_write(storage: &Storage, path: &Path, bytes: &Range<u64>) -> io::Result<Option<u64>> {
     let Some(mount) = storage.mount_of(path).filter(|_| path.is_file()) else { return Ok(None) };
-    if mount.filesystem != "ext4" {
+    if !storage.can_fail_writes(path) {
         return Err(io::Error::other(format!(
             "it needs ext4, but {} is on {}",
             path.display(),

@@ -46,6 +46,11 @@ impl Storage {
         mountinfo::containing(&self.mounts, path).filter(|mount| self.tops.contains(&mount.at))
     }
 
+    /// Returns whether a single write to this path can be made to fail. A directory has no pages of its own.
+    pub fn can_fail_writes(&self, path: &Path) -> bool {
+        !path.is_dir() && self.mount_of(path).is_some_and(|mount| mount.filesystem == "ext4")
+    }
+
     /// Returns the regular files that are not empty. Follows no links, and enters no other filesystem.
     fn files(&self) -> Vec<(PathBuf, fs::Metadata)> {
         let mut files = Vec::new();

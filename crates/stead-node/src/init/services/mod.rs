@@ -21,6 +21,7 @@ use crate::{
         cgroups::{Group, Tree},
         command::{KILL_GRACE, base_command, wait_with_timeout},
         log::Log,
+        oom,
         reaper::{Exit, Running},
     },
 };
@@ -34,7 +35,7 @@ use std::{
     time::{Duration, Instant},
 };
 use stead_model::{
-    agent::{CANNOT_START, EventKind, NodePhase, ServiceState, ServiceStatus},
+    agent::{CANNOT_START, EventKind, NodePhase, OUT_OF_MEMORY, ServiceState, ServiceStatus},
     faults::Watch,
     recipe::{Onboot, Restart, Service},
 };
@@ -421,14 +422,20 @@ impl Task {
         let mut backoff = None;
         loop {
             let (start, started_ms) = (Instant::now(), self.shared.handle.uptime_ms());
-            let (exit, reason) = match self.run_once().await {
+            let oom_kills = oom::kills();
+            let (exit, mut reason) = match self.run_once().await {
                 RunOutcome::Stopping(running, group, deadline) => {
                     return self.shut_down(running, group, deadline).await;
                 }
                 RunOutcome::Exited(exit, reason) => (exit, reason),
             };
-            self.status.last_exit = Some(reason.clone());
             let interruption = self.shared.handle.take_interruption(&self.service.name);
+            // A shell reports the SIGKILL of its child as 137.
+            let is_killed = matches!(reason.as_str(), "signal 9" | "exit 137");
+            if is_killed && interruption.is_none() && oom::kills() > oom_kills {
+                reason += OUT_OF_MEMORY;
+            }
+            self.status.last_exit = Some(reason.clone());
             if interruption != Some(Interruption::Restart) && !should_restart(self.service.restart, exit) {
                 let succeeded = exit.is_some_and(Exit::success);
                 self.event(EventKind::ServiceEnded, &format!("exited: {reason}"));
@@ -509,7 +516,7 @@ impl Task {
         if handle.spec().watch.has_calls_of(name) {
             match handle.traps().watch(name, || handle.reaper().spawn(&mut command)) {
                 Ok(running) => return Ok((running?, group)),
-                Err(e) => handle.warn_unmet(format!("cannot watch the calls of service {name}: {e}")),
+                Err(e) => handle.warn_unmet(format!("{} {name}: {e}", Watch::FAILURE)),
             }
         }
         Ok((handle.reaper().spawn(&mut command)?, group))

@@ -33,10 +33,11 @@ pub async fn record(handle: Handle, runtime: Cri) {
             if ago(exit.started) <= Duration::from_millis(handle.uptime_ms()) {
                 let label = |key: &str| container.labels.get(key).map_or("", String::as_str);
                 let pod = [label("io.kubernetes.pod.namespace"), label("io.kubernetes.pod.name")].join("/");
+                let cause = if exit.is_out_of_memory { stead_model::agent::OUT_OF_MEMORY } else { "" };
                 let line = ExitLine::Exited {
                     process: Process::Pod(pod),
                     ago_ms: ago(exit.finished).as_millis().try_into().unwrap_or(0),
-                    status: format!("exit {}", exit.code),
+                    status: format!("exit {}{cause}", exit.code),
                 };
                 handle.log(&line.to_string());
             }

@@ -30,6 +30,7 @@ pub struct Exit {
     pub finished: Duration,
     /// For a signal, 128 plus its number.
     pub code: i32,
+    pub is_out_of_memory: bool,
 }
 
 /// A client for the runtime at this socket.
@@ -57,6 +58,7 @@ impl Cri {
             started: Duration::from_nanos(status.integer(5)),
             finished: Duration::from_nanos(status.integer(6)),
             code: status.integer(7) as i32,
+            is_out_of_memory: status.string(10) == "OOMKilled",
         })
     }
 
