@@ -53,11 +53,13 @@ pub struct Host {
     /// The proxy variables, and the locations of the user's registry logins.
     pub registry: stead_image::transfer::Access,
     pub faults: &'static dyn FaultHooks,
+    /// The builds that image names stand for during a test.
+    pub pins: stead_image::store::Pins,
 }
 
 impl Host {
     pub fn stores(&self) -> Stores {
-        Stores::new(&self.state_dir, &self.user_dir)
+        Stores::new(&self.state_dir, &self.user_dir).with_pins(&self.pins)
     }
     /// Returns the directory of keys, journals and backups for `stead fleet`. An ordinary user has their own, unless
     /// they have been given write access to the host's.

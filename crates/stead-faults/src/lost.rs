@@ -49,6 +49,7 @@ mod tests {
             exe: "stead".into(),
             registry: Default::default(),
             faults: &crate::Hooks,
+            pins: Default::default(),
         };
         let cluster = Cluster::inspect(&host, &"lab".parse().unwrap()).unwrap();
         let cluster = cluster.try_lock().unwrap().unwrap();

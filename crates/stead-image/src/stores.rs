@@ -3,7 +3,7 @@
 //! Root has one store, whose built-in images every user of the host can read. A rootless user also has a store of their own, which
 //! receives the images that they build, pull or import. A name in the user's store hides the same name in the shared one.
 
-use crate::{ImageError, ImageSummary, Result, Store, build::sharing};
+use crate::{ImageError, ImageSummary, Result, Store, build::sharing, store::Pins};
 use std::{
     collections::BTreeMap,
     path::{Path, PathBuf},
@@ -15,25 +15,30 @@ use stead_model::{Digest, ImageName};
 pub struct Stores {
     shared: PathBuf,
     own: PathBuf,
+    pins: Pins,
 }
 
 impl Stores {
     /// Returns the stores in the host's state directory and in the user's state directory.
     pub fn new(state_dir: &Path, user_dir: &Path) -> Self {
-        Self { shared: state_dir.join("images"), own: user_dir.join("images") }
+        Self { shared: state_dir.join("images"), own: user_dir.join("images"), pins: Pins::default() }
+    }
+
+    pub fn with_pins(self, pins: &Pins) -> Self {
+        Self { pins: Pins::clone(pins), ..self }
     }
 
     /// Opens the store that this user writes to, creating it if necessary.
     pub fn own(&self) -> Result<Store> {
         let store = Store::open(&self.own)?;
         sharing::migrate(&store)?;
-        Ok(store)
+        Ok(store.with_pins(&self.pins))
     }
 
     /// Opens the shared store, unless it is the user's own store or root has not created it.
     pub fn shared(&self) -> Result<Option<Store>> {
         let exists = self.shared != self.own && self.shared.join("locks").is_dir();
-        exists.then(|| Store::open(&self.shared)).transpose()
+        exists.then(|| Ok(Store::open(&self.shared)?.with_pins(&self.pins))).transpose()
     }
 
     /// Opens the store that has the image `name`. If neither has it, opens the user's own.

@@ -48,10 +48,14 @@ const MAX_JSON_BYTES: u64 = 16 << 20;
 /// milliseconds.
 const STALE_FILE: std::time::Duration = std::time::Duration::from_secs(3600);
 
+/// Names that stand for these builds, even after they have been rebuilt.
+pub type Pins = std::sync::Arc<std::collections::BTreeMap<ImageName, Digest>>;
+
 /// A handle to an image store.
 #[derive(Debug, Clone)]
 pub struct Store {
     dir: PathBuf,
+    pins: Pins,
 }
 
 /// An image in the output of [`Store::list`].
@@ -97,13 +101,17 @@ impl Store {
     /// Opens the store in `dir`, creating it if necessary. Also removes scratch directories left by killed builds.
     pub fn open(dir: &Path) -> Result<Self> {
         let dir = std::path::absolute(dir).at("resolve", dir)?;
-        let store = Self { dir };
+        let store = Self { dir, pins: Pins::default() };
         // `locks` is created last, so all subdirectories exist if it does.
         if !store.dir.join("locks").is_dir() {
             store.create_dirs()?;
         }
         store.sweep()?;
         Ok(store)
+    }
+
+    pub(crate) fn with_pins(self, pins: &Pins) -> Self {
+        Self { pins: Pins::clone(pins), ..self }
     }
 
     /// Returns the blob directory. Each file in it is named by its hexadecimal digest.
@@ -138,6 +146,9 @@ impl Store {
             }
             other => other?,
         };
+        if let Some(digest) = self.pins.get(name) {
+            return Ok((digest.clone(), self.manifest_of(digest)?));
+        }
         let digest: Digest = text.trim().parse().map_err(|reason| ImageError::Corrupt {
             detail: format!("{}: {reason}; build the image again", path.display()),
         })?;
