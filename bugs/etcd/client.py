@@ -9,15 +9,19 @@ import sys
 import threading
 import time
 from collections.abc import Callable
+from functools import partial
 from http.client import HTTPConnection, HTTPException, HTTPResponse
 from typing import Any
 
-from history import ADDRESSES, TIMEOUT, Reply, always, emit, perform, stopped, until_stopped
+import history
+from history import ADDRESSES, TIMEOUT, always, emit, insist, perform, stopped, until_stopped
 
 LEASE_TTL = 3
 # The number of revisions that etcd deletes in one transaction of a compaction.
 COMPACTION_BATCH = 1000
 MAX_CONDITIONS = 128
+# How long the watchers may take to catch up after the run, in seconds.
+CATCH_UP_TIME = 25
 
 
 def encode(value: object) -> str:
@@ -57,69 +61,72 @@ def read(address: str, key: str) -> int | None:
     return found[0][1] if found else None
 
 
-def write(address: str, key: str, value: int, lease: str = "0") -> Reply:
-    reply = call(address, "kv/put", key=encode(key), value=encode(value), lease=lease)
-    return Reply(None, {"offset": revision_of(reply)})
+def write(address: str, key: str, value: int, lease: str = "0") -> int:
+    return revision_of(call(address, "kv/put", key=encode(key), value=encode(value), lease=lease))
 
 
-def write_if(address: str, key: str, value: int) -> Reply:
+def write_if(address: str, key: str, value: int) -> int:
     """Writes under conditions that always hold, but are slow to evaluate."""
     conditions = [{**EVENTS, "target": "VERSION", "result": "LESS", "version": 100}] * MAX_CONDITIONS
     put = {"request_put": {"key": encode(key), "value": encode(value)}}
-    return Reply(None, {"offset": revision_of(call(address, "kv/txn", compare=conditions, success=[put]))})
+    return revision_of(call(address, "kv/txn", compare=conditions, success=[put]))
 
 
-def watch(process: int, address: str) -> None:
+class Watcher(threading.Thread):
     """Follows the events on one member. After an error, it continues where it stopped, as etcd's own clients do."""
-    position = 1
-    while not stopped.wait(0.2):
-        with contextlib.suppress(OSError, HTTPException, ValueError):
-            start: dict[str, object] = {"from": position}
-            for line in request(address, "watch", {"create_request": {**EVENTS, "start_revision": position}}, 20):
-                result = json.loads(line).get("result", {"canceled": True})
-                if result.get("canceled") or stopped.is_set():
-                    position = max(position, int(result.get("compact_revision", 0)))
-                    break
-                if found := [entries([event["kv"]])[0] for event in result.get("events", [])]:
-                    emit(type="invoke", process=process, f="poll", key="events", node=address, **start)
-                    emit(type="ok", process=process, value=found)
-                    position, start = found[-1][0] + 1, {}
+
+    def __init__(self, process: int, address: str) -> None:
+        super().__init__(daemon=True)
+        self.process, self.address, self.position = process, address, 1
+
+    def run(self) -> None:
+        while True:
+            with contextlib.suppress(OSError, HTTPException, ValueError):
+                self.follow()
+            time.sleep(0.2)
+
+    def follow(self) -> None:
+        start: dict[str, object] = {"from": self.position}
+        for line in request(self.address, "watch", {"create_request": {**EVENTS, "start_revision": self.position}}, 20):
+            result = json.loads(line).get("result", {"canceled": True})
+            if result.get("canceled"):
+                self.position = max(self.position, int(result.get("compact_revision", 0)))
+                return
+            if found := [entries([event["kv"]])[0] for event in result.get("events", [])]:
+                emit(
+                    type="invoke",
+                    process=self.process,
+                    f="poll",
+                    key="events",
+                    node=self.address,
+                    may_lag=True,
+                    **start,
+                )
+                emit(type="ok", process=self.process, value=found)
+                self.position, start = found[-1][0] + 1, {}
 
 
 def registers() -> None:
-    """Reads, writes and deletes a few keys on each member."""
-
-    def step(process: int, number: int) -> None:
-        address, key, dice = ADDRESSES[process % len(ADDRESSES)], random.choice("abcde"), random.random()
-        if dice < 0.6:
-            perform(process, "read", lambda: read(address, key), key, node=address)
-        elif dice < 0.9:
-            perform(process, "write", lambda: write(address, key, number), key, number, node=address)
-        else:
-            perform(process, "delete", lambda: call(address, "kv/deleterange", key=encode(key)), key, node=address)
-
-    until_stopped(step, len(ADDRESSES))
+    history.registers(read, write, lambda address, key: call(address, "kv/deleterange", key=encode(key)))
 
 
-def send_and_watch(put: Callable[[str, str, int], Reply]) -> None:
+def send_and_watch(put: Callable[[str, str, int], int]) -> None:
     """Creates keys and watches them on each member. A revision is an offset."""
-    for index, address in enumerate(ADDRESSES):
-        threading.Thread(target=watch, args=(100 + index, address), daemon=True).start()
+    watchers = [Watcher(100 + index, address) for index, address in enumerate(ADDRESSES)]
+    for watcher in watchers:
+        watcher.start()
+    revisions = [0]
 
-    def step(process: int, number: int) -> None:
-        address = ADDRESSES[process % len(ADDRESSES)]
-        perform(process, "send", lambda: put(address, f"event/{number}", number), "events", number, node=address)
+    def append(address: str, number: int) -> int:
+        revisions.append(revision := put(address, f"event/{number}", number))
+        return revision
 
-    until_stopped(step, 3)
-    for address in ADDRESSES:
-
-        def read_all(address: str = address) -> list[list[int]]:
-            return entries(call(address, "kv/range", 5, **EVENTS).get("kvs", []))
-
-        for _ in range(5):
-            if perform(0, "poll", read_all, "events", None, **{"from": 0, "node": address}):
-                break
-            time.sleep(1)
+    history.log(append, lambda address: entries(call(address, "kv/range", 5, **EVENTS).get("kvs", [])), "events")
+    deadline = time.monotonic() + CATCH_UP_TIME
+    while time.monotonic() < deadline and any(watcher.position <= max(revisions) for watcher in watchers):
+        time.sleep(0.1)
+    # The interpreter must not exit while a watcher prints.
+    history.output.acquire()
 
 
 def events() -> None:
@@ -154,7 +161,11 @@ def leases() -> None:
                 if value is None:
                     return
 
+    # A key without a lease shows that data has survived the faults.
+    insist("write", partial(write, ADDRESSES[0], "lease/none", 0), "lease/none", 0)
     until_stopped(hold, len(ADDRESSES))
+    for address in ADDRESSES:
+        insist("read", partial(read, address, "lease/none"), "lease/none", node=address)
 
 
 def revision() -> None:

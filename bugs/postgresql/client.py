@@ -2,17 +2,11 @@
 """Workloads for PostgreSQL: `rows` inserts rows, and `transactions` appends to lists. Any other argument is SQL."""
 
 import contextlib
-import random
 import socket
 import struct
 import sys
 
-from history import ADDRESSES, TIMEOUT, Aborted, grow_set, perform, stopped, until_stopped
-
-# The states of a serialization failure, a deadlock and a duplicate key.
-CONFLICTS = {"40001", "40P01", "23505"}
-# A transaction chooses among this many keys, which move on after every few transactions.
-ACTIVE_KEYS = 4
+from history import ADDRESSES, SQL_CONFLICTS, TIMEOUT, Aborted, grow_set, stopped, transactions
 
 
 class Connection:
@@ -34,7 +28,7 @@ class Connection:
             elif kind == b"Z" and not fields:
                 return rows
             elif kind == b"Z":
-                raise (Aborted if fields["C"] in CONFLICTS else OSError)(fields["M"])
+                raise (Aborted if fields["C"] in SQL_CONFLICTS else OSError)(fields["M"])
         raise ConnectionResetError(fields.get("M", "the server closed the connection"))
 
     def query(self, sql: str) -> list[str]:
@@ -67,10 +61,9 @@ def run_step(connection: Connection, step: list[object]) -> list[object]:
     return step
 
 
-def transactions() -> None:
+def lists() -> None:
     create("lists (key int PRIMARY KEY, elements text)")
     connections: dict[int, Connection] = {}
-    started = 0
 
     def run(process: int, steps: list[list[object]]) -> list[list[object]]:
         # A connection that has had another error than a conflict is not put back.
@@ -86,22 +79,12 @@ def transactions() -> None:
         connections[process] = connection
         return results
 
-    def step(process: int, number: int) -> None:
-        nonlocal started
-        started += 1
-        steps: list[list[object]] = []
-        for index in range(random.randint(2, 4)):
-            key = started // 4 + random.randrange(ACTIVE_KEYS)
-            steps.append(["r", key, None] if random.random() < 0.5 else ["append", key, number * 4 + index])
-        if not perform(process, "txn", lambda: run(process, steps), value=steps) and process not in connections:
-            stopped.wait(0.2)
-
-    until_stopped(step, 8, pause=0.02)
+    transactions(run)
 
 
 if sys.argv[1] == "rows":
     rows()
 elif sys.argv[1] == "transactions":
-    transactions()
+    lists()
 else:
     Connection(10).query(sys.argv[1])

@@ -3,12 +3,13 @@
 
 import socket
 import struct
-import time
+from functools import partial
 
-from history import ADDRESSES, TIMEOUT, perform, until_stopped
+from history import ADDRESSES, TIMEOUT, grow_set
 
 CREATE, GET_CHILDREN, SYNC = 1, 8, 9
 SESSION_TIMEOUT_MS = 4000
+PROCESSES = 3
 
 
 def text(value: str) -> bytes:
@@ -38,7 +39,8 @@ class Session:
 sessions: dict[int, Session] = {}
 
 
-def add(process: int, number: int) -> None:
+def add(number: int) -> None:
+    process = number % PROCESSES
     # A session that has had an error is not put back.
     session = sessions.pop(process, None) or Session(ADDRESSES[process % len(ADDRESSES)])
     open_to_all = struct.pack("!ii", 1, 31) + text("world") + text("anyone")
@@ -57,13 +59,4 @@ def read(address: str) -> list[int]:
     return [int(name) for name in names if name.isdigit()]
 
 
-def read_finally(address: str) -> None:
-    for _ in range(5):
-        if perform(0, "read", lambda: read(address), node=address):
-            return
-        time.sleep(1)
-
-
-until_stopped(lambda process, number: perform(process, "add", lambda: add(process, number), value=number), 3)
-for server in ADDRESSES:
-    read_finally(server)
+grow_set(add, {address: partial(read, address) for address in ADDRESSES}, PROCESSES)

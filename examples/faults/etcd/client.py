@@ -4,11 +4,10 @@
 import argparse
 import base64
 import json
-import random
 from http.client import HTTPConnection, HTTPException
 from typing import Any
 
-from history import ADDRESSES, TIMEOUT, perform, until_stopped
+from history import TIMEOUT, registers
 
 parser = argparse.ArgumentParser(description=__doc__)
 parser.add_argument("--port", type=int, default=2379)
@@ -38,12 +37,4 @@ def read(address: str, key: str) -> int | None:
     return int(base64.b64decode(found[0]["value"])) if found else None
 
 
-def step(process: int, number: int) -> None:
-    address, key = ADDRESSES[process], random.choice("abc")
-    if random.random() < 0.7:
-        perform(process, "read", lambda: read(address, key), key)
-    else:
-        perform(process, "write", lambda: call(address, "put", key=encode(key), value=encode(number)), key, number)
-
-
-until_stopped(step, len(ADDRESSES))
+registers(read, lambda address, key, value: call(address, "put", key=encode(key), value=encode(value)))

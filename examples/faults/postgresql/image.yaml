@@ -1,0 +1,3 @@
+name: postgresql
+extends: base
+base: { debian: { packages: [postgresql] } }
