@@ -4,7 +4,7 @@ workload:
   - { run: ./client.py events, checks: { delivery: ordered } }
   - { run: ./client.py leases, checks: { linearizable: true } }
 random:
-  kinds: [mix]
+  kinds: [mix, bit-flip, truncate]
   commands:
     - run: ./client.py compact
     - run: ./client.py defragment

@@ -1,7 +1,7 @@
 cluster: cluster-3.yaml
 workload: [{ run: ./client.py }]
 random:
-  kinds: [mix]
+  kinds: [mix, bit-flip, truncate]
   commands:
     - node: node
       run: psql -w -U postgres 'host=node1,node2,node3 target_session_attrs=primary' -c CHECKPOINT

@@ -48,6 +48,7 @@ pub fn surveyed(text: &str) -> Experiment {
             CrashPoint { service: "db".into(), file: file.to_owned().try_into().unwrap(), call, after },
             cause,
             40,
+            "node".parse().unwrap(),
         );
     }
     experiment.survey.set(survey).unwrap();

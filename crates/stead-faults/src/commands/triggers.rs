@@ -3,7 +3,11 @@
 use crate::{ListedFault, controller::Controller, request::request, store};
 use std::time::Duration;
 use stead_cluster::{ClusterError, Host, access::remote, state::faults::now_us};
-use stead_model::{ClusterName, NodeName, agent::FaultRequest, cluster::Backend, faults::CrashPoint};
+use stead_model::{
+    ClusterName, NodeName,
+    agent::{FaultOutcome, FaultRequest},
+    cluster::Backend,
+};
 
 /// The moment that a triggered fault has waited for.
 #[derive(Debug, Clone)]
@@ -46,8 +50,8 @@ pub async fn take_crash_points(
     host: &Host,
     name: &ClusterName,
     node: &NodeName,
-) -> Result<Vec<(CrashPoint, u64)>, ClusterError> {
-    Ok(request(&host.layout(name), node, &FaultRequest::Survey, None).await?.crash_points)
+) -> Result<FaultOutcome, ClusterError> {
+    request(&host.layout(name), node, &FaultRequest::Survey, None).await
 }
 
 /// Returns the backend that a node runs on, which decides the faults that it can have.

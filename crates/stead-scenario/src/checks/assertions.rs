@@ -2,6 +2,7 @@
 
 use super::{
     Check, Subject, Topic, counted,
+    evidence::{Evidence, missing},
     finding::{Judgement, MAX_EVIDENCE, QUOTE},
 };
 use crate::{
@@ -26,35 +27,43 @@ impl Check for Assertions {
         Topic::Services
     }
 
-    fn judge(&self, Subject { history, .. }: &Subject<'_>) -> Judgement {
-        let recorded =
-            history.services.as_ref().and_then(|services| Some((services, services.assertions.as_ref()?)));
-        let Some((services, log)) = recorded else {
-            return Judgement::inconclusive("the recorded run did not collect assertions");
-        };
+    fn violation(&self, Subject { history, .. }: &Subject<'_>) -> Option<Judgement> {
+        let log = history.services.as_ref()?.assertions.as_ref()?;
         let violations: Vec<String> = log.assertions.iter().filter_map(describe_violation).collect();
-        if !violations.is_empty() {
-            let shown = violations[..violations.len().min(MAX_EVIDENCE)].concat();
-            // The SDKs record no times.
-            return Judgement::failed(
-                format!("{} failed{shown}", counted(violations.len(), "assertion")),
-                history.stopped_us,
-            );
+        if violations.is_empty() {
+            return None;
         }
+        let shown = violations[..violations.len().min(MAX_EVIDENCE)].concat();
+        // The SDKs record no times.
+        Some(Judgement::failed(
+            format!("{} failed{shown}", counted(violations.len(), "assertion")),
+            history.stopped_us,
+        ))
+    }
+
+    fn evidence(&self, subject: &Subject<'_>) -> Evidence {
+        let services = subject.services()?;
+        let Some(log) = &services.assertions else {
+            return missing("the recorded run did not collect assertions", "run the test again");
+        };
         if let Some(gap) = log.gaps.iter().chain(&services.unwatched).next() {
-            return Judgement::inconclusive(format!("not all assertions are known: {gap}"));
+            return missing(
+                format!("not all assertions are known: {gap}"),
+                "report fewer, or shorten the run",
+            );
         }
         if log.assertions.is_empty() {
-            return Judgement::inconclusive(
-                "no program reported an assertion; build it with the SDK enabled",
-            );
+            return missing("no program reported an assertion", "build it with the SDK enabled");
         }
         let satisfied = log.assertions.iter().filter(|assertion| assertion.is_satisfied).count();
         if satisfied == 0 && log.assertions.iter().any(|assertion| assertion.kind == AssertionKind::Always) {
-            return Judgement::inconclusive("the programs declared assertions, but reached none of them");
+            return missing(
+                "the programs declared assertions, but reached none of them",
+                "make the workload run that code",
+            );
         }
         let total = log.assertions.len();
-        Judgement::passed(format!("no assertion is violated, and this run satisfied {satisfied} of {total}"))
+        Ok(format!("no assertion is violated, and this run satisfied {satisfied} of {total}"))
     }
 }
 

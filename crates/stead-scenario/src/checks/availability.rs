@@ -1,7 +1,10 @@
 //! Measures outages and the time to recover. The checks, the report and the run itself use these measures.
 
-use super::finding::Judgement;
-use crate::history::{History, Operation};
+use super::{
+    evidence::{Missing, missing, silent_node},
+    finding::Judgement,
+};
+use crate::history::{History, Operation, covered_us};
 use std::{collections::BTreeMap, ops::Range};
 
 /// How long a workload must succeed without an error to count as recovered.
@@ -30,21 +33,39 @@ impl Recovery<'_> {
     }
 }
 
-/// Returns the longest time without an answer between the start of the schedule and the workload's stop.
-pub fn longest_outage(history: &History, workload: usize) -> Range<u64> {
+/// A time without an answer.
+pub struct Outage {
+    pub times: Range<u64>,
+    /// Without the time in which the workload was suspended.
+    pub length_us: u64,
+}
+
+impl Outage {
+    /// Returns the length, without the time in which the host was overloaded.
+    pub fn unexplained_us(&self, history: &History) -> u64 {
+        let excused = history.overloads.iter().chain(&history.idle);
+        self.times.end - self.times.start - covered_us(excused, &self.times)
+    }
+}
+
+/// Returns the times between the answers of a workload, from the start of the schedule to the workload's stop.
+pub fn outages(history: &History, workload: usize) -> Vec<Outage> {
     let start_us = history.start_us.unwrap_or_default();
     let answers = history.operations_of(workload).filter_map(Operation::answered_us);
     let mut times: Vec<u64> = answers.filter(|time| (start_us..history.stopped_us).contains(time)).collect();
     times.extend([start_us, history.stopped_us.max(start_us)]);
     times.sort_unstable();
     let gaps = times.windows(2).map(|pair| pair[0]..pair[1]);
-    gaps.max_by_key(|gap| gap.end - gap.start).unwrap_or_default()
+    gaps.map(|times| Outage { length_us: times.end - times.start - covered_us(&history.idle, &times), times })
+        .collect()
 }
 
 /// Groups the operations of a workload that started before `until_us` by their `f`.
 pub fn kinds(history: &History, workload: usize, until_us: u64) -> BTreeMap<&str, Vec<&Operation>> {
     let mut kinds: BTreeMap<&str, Vec<&Operation>> = BTreeMap::new();
-    for operation in history.operations_of(workload).take_while(|operation| operation.start_us < until_us) {
+    for operation in
+        history.served_operations_of(workload).take_while(|operation| operation.start_us < until_us)
+    {
         kinds.entry(&operation.f).or_default().push(operation);
     }
     kinds
@@ -79,7 +100,8 @@ fn longest_latency_us(operations: &[&Operation], before_us: u64) -> u64 {
 
 impl<'a> Kind<'a> {
     fn all(history: &'a History, workload: usize, until_us: u64) -> impl Iterator<Item = Self> {
-        let faults_us = history.faults.first().map_or(u64::MAX, |fault| fault.start_us).min(until_us);
+        let starts_us = history.faults.iter().map(|fault| fault.start_us);
+        let faults_us = starts_us.chain(history.idle.iter().map(|idle| idle.start)).fold(until_us, u64::min);
         kinds(history, workload, until_us).into_values().map(move |operations| {
             // A kind that is slow even without faults gets more time.
             let usual_us = longest_latency_us(&operations, faults_us);
@@ -135,7 +157,7 @@ impl<'a> Kind<'a> {
     }
 }
 
-/// Judges a workload as if it had been stopped at `until_us`. Leaves out the kinds for which there is a [`doubt`].
+/// Judges a workload as if it had been stopped at `until_us`. Leaves out the kinds that [`require_retries`] objects to.
 pub fn recovery(history: &History, workload: usize, until_us: u64) -> Recovery<'_> {
     let healed_us = history.healed_us;
     let answers =
@@ -156,24 +178,31 @@ pub fn recovery(history: &History, workload: usize, until_us: u64) -> Recovery<'
     if is_steady { Recovery::After(since_us - healed_us) } else { Recovery::Pending(None) }
 }
 
-/// Describes a kind of operation whose recovery the history neither shows nor refutes.
-pub fn doubt(history: &History, workload: usize, until_us: u64) -> Option<String> {
-    Kind::all(history, workload, until_us).find_map(|kind| {
-        let reason = kind.doubt(history.healed_us)?;
-        Some(format!("`{}` of {} {reason}", kind.operations[0].f, history.workloads[workload]))
-    })
-}
-
-/// Returns the nodes whose last result in a workload, before the end of the run, was an error.
-pub(super) fn failing_nodes(history: &History, workload: usize) -> impl Iterator<Item = &str> {
-    let mut last: BTreeMap<&str, &Operation> = BTreeMap::new();
-    for operation in history.operations_of(workload) {
-        let has_ended = operation.end_us.is_some_and(|end_us| end_us < history.stopped_us);
-        if has_ended && let Some(node) = &operation.node {
-            last.insert(node, operation);
+/// Fails for a kind of operation, or a node, whose recovery the history neither shows nor refutes.
+pub fn require_retries(history: &History, workload: usize, until_us: u64) -> Result<(), Missing> {
+    let mut last_setbacks_us: BTreeMap<&str, u64> = BTreeMap::new();
+    let mut last_answers_us: BTreeMap<&str, u64> = BTreeMap::new();
+    for kind in Kind::all(history, workload, until_us) {
+        if let Some(reason) = kind.doubt(history.healed_us) {
+            let observation =
+                format!("`{}` of {} {reason}", kind.operations[0].f, history.workloads[workload]);
+            return missing(observation, "keep trying each kind of operation until SIGTERM");
+        }
+        for operation in &kind.operations {
+            let Some(node) = &operation.node else { continue };
+            let (times, time_us) = match kind.setback(operation) {
+                Some(setback) => (&mut last_setbacks_us, Some(setback.time_us)),
+                None => (&mut last_answers_us, operation.answered_us().filter(|time| *time < until_us)),
+            };
+            let last_us = times.entry(node).or_default();
+            *last_us = time_us.unwrap_or(0).max(*last_us);
         }
     }
-    last.into_iter().filter(|(_, operation)| operation.error_us().is_some()).map(|(node, _)| node)
+    let mut nodes = last_setbacks_us.into_iter();
+    match nodes.find(|(node, setback_us)| last_answers_us.get(node) <= Some(setback_us)) {
+        Some((node, _)) => silent_node(node),
+        None => Ok(()),
+    }
 }
 
 /// Returns the operations of a workload that ended with an error within `times`.

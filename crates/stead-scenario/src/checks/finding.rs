@@ -1,8 +1,9 @@
 //! The result of a check.
 
+use super::evidence::{Evidence, Missing};
 use crate::history::{History, Operation, Stuck};
 use serde::Serialize;
-use std::{fmt, ops::Range};
+use std::fmt;
 use stead_model::text::one_line;
 
 /// The most operations that a finding shows.
@@ -69,9 +70,8 @@ impl Judgement {
         })
     }
 
-    /// `summary` says what was proved.
-    pub fn passed(summary: impl Into<String>) -> Self {
-        Self::new(Verdict::Passed, summary)
+    pub fn verdict(&self) -> Verdict {
+        self.0.verdict
     }
 
     pub fn inconclusive(reason: impl Into<String>) -> Self {
@@ -108,17 +108,17 @@ impl Judgement {
         judgement
     }
 
-    /// Withdraws the blame if a problem of the run may have made a correct system unavailable.
+    /// Withdraws the blame if a correct system may have been unavailable too.
     pub fn unless_disturbed(mut self, history: &History) -> Self {
-        if history.is_disturbed() {
+        if history.may_be_unavailable() {
             self.0.verdict = self.0.verdict.min(Verdict::Inconclusive);
         }
         self
     }
 
-    /// Withdraws the blame for slowness if the host was overloaded during these times.
-    pub fn unless_overloaded(mut self, history: &History, times: Range<u64>) -> Self {
-        if history.is_overloaded(&times) {
+    /// Withdraws the blame for slowness if the limit holds without the time in which the host was overloaded.
+    pub fn unless_overloaded(mut self, holds_without_overload: bool) -> Self {
+        if holds_without_overload {
             self.0.verdict = self.0.verdict.min(Verdict::Inconclusive);
             self.0.summary += OVERLOADED;
         }
@@ -126,16 +126,33 @@ impl Judgement {
     }
 
     /// Like [`Self::unless_overloaded`], but load does not explain a service that exits at each start.
-    pub fn unless_slow_to_start(self, history: &History, times: Range<u64>) -> Self {
+    pub fn unless_slow_to_start(self, history: &History, holds_without_overload: bool) -> Self {
         let mut stuck = history.services.iter().flat_map(|services| &services.stuck);
-        if stuck.any(Stuck::has_exited) {
-            return self;
+        self.unless_overloaded(holds_without_overload && !stuck.any(Stuck::has_exited))
+    }
+
+    /// Withdraws a failure that was not seen before [`History::void_since_us`].
+    pub(super) fn unless_void(mut self, history: &History) -> Self {
+        let of_operations =
+            self.0.operations.iter().map(|operation| operation.end_us.unwrap_or(operation.start_us));
+        let seen_us = of_operations.chain(self.0.moment_us).max().unwrap_or(history.stopped_us);
+        if history.void_since_us().is_some_and(|since_us| since_us <= seen_us) {
+            self.0.verdict = self.0.verdict.min(Verdict::Inconclusive);
         }
-        self.unless_overloaded(history, times)
+        self
     }
 
     pub fn of(self, check: &str) -> Finding {
         Finding { check: check.to_owned(), ..self.0 }
+    }
+}
+
+impl From<Evidence> for Judgement {
+    fn from(evidence: Evidence) -> Self {
+        match evidence {
+            Ok(summary) => Self::new(Verdict::Passed, summary),
+            Err(Missing { observation, step }) => Self::inconclusive(format!("{observation}; {step}")),
+        }
     }
 }
 

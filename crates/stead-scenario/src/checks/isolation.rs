@@ -2,7 +2,11 @@
 //!
 //! The crate `adya` infers the dependencies between the transactions, and searches them for cycles, as Elle does.
 
-use super::{Check, Subject, Topic, counted, finding::Judgement};
+use super::{
+    Check, Subject, Topic, counted,
+    evidence::{self, Evidence, Survival, missing},
+    finding::Judgement,
+};
 use crate::{
     file::{Checks, Isolation},
     history::{History, Operation, Outcome, shown},
@@ -46,14 +50,14 @@ impl Check for IsolationCheck {
         true
     }
 
-    fn judge(&self, subject: &Subject<'_>) -> Judgement {
+    fn violation(&self, subject: &Subject<'_>) -> Option<Judgement> {
         let mut names = Interner::default();
         let transactions = match transactions(subject, &mut names) {
             Ok(transactions) => transactions,
-            Err(reason) => return Judgement::inconclusive(reason),
+            Err(reason) => return Some(Judgement::inconclusive(reason)),
         };
         if let Some(failure) = phantom(&transactions, &names) {
-            return failure;
+            return Some(failure);
         }
         let model = model_name(self.level);
         let options =
@@ -68,28 +72,46 @@ impl Check for IsolationCheck {
             let forbidden = adya::model::prohibited_by(&[model]);
             let violations: Vec<&Anomaly> =
                 anomalies.filter(|anomaly| forbidden.contains(&anomaly.kind)).collect();
-            return match clearest(&violations) {
+            return Some(match clearest(&violations) {
                 Some(anomaly) => explain(subject.history, &transactions, anomaly, violations.len()),
                 None => {
                     Judgement::failed(format!("the transactions are not {model}"), subject.history.stopped_us)
                 }
-            };
+            });
         }
-        if let Some(failure) = missing_append(&transactions) {
-            return failure;
-        }
-
-        // Transactions without any dependency are no proof.
-        let committed = transactions.iter().filter(|transaction| transaction.is_committed());
-        if !committed.clone().any(Transaction::reads_from_another) {
-            return Judgement::inconclusive("no committed `txn` read an element of another one");
-        }
-        if report.valid == Valid::Unknown {
-            return Judgement::inconclusive(anomalies.next().map_or("", |anomaly| &anomaly.explanation));
-        }
-        let committed = counted(committed.count(), "committed transaction");
-        Judgement::passed(format!("{committed} show no anomaly that {model} forbids"))
+        // `adya` also has no verdict for transactions without any dependency, which lack evidence.
+        let is_undecided =
+            report.valid == Valid::Unknown && transactions.iter().any(Transaction::reads_from_another);
+        missing_append(&transactions).or(is_undecided
+            .then(|| Judgement::inconclusive(anomalies.next().map_or("", |anomaly| &anomaly.explanation))))
     }
+
+    fn evidence(&self, subject: &Subject<'_>) -> Evidence {
+        let mut committed = transactions(subject, &mut Interner::default()).unwrap_or_default();
+        committed.retain(Transaction::is_committed);
+        if !committed.iter().any(Transaction::reads_from_another) {
+            return missing(
+                "no committed `txn` read an element of another one",
+                "make transactions share keys",
+            );
+        }
+        let step = "after SIGTERM, read the lists that earlier transactions have appended to";
+        evidence::require_data(subject, &survivals(&committed), step)?;
+        let committed = counted(committed.len(), "committed transaction");
+        Ok(format!("{committed} show no anomaly that {} forbids", model_name(self.level)))
+    }
+}
+
+/// Returns the longest survival that each of these committed transactions shows.
+fn survivals(committed: &[Transaction<'_>]) -> Vec<Survival> {
+    let appends =
+        committed.iter().flat_map(|writer| writer.appends().map(|append| (append, writer.operation.end_us)));
+    let committed_us: HashMap<(Id, Id), Option<u64>> = appends.collect();
+    let survival = |reader: &Transaction<'_>| {
+        let written_us = reader.elements_read().filter_map(|read| *committed_us.get(&read)?).min()?;
+        Some(Survival { written_us, read_us: reader.operation.start_us })
+    };
+    committed.iter().filter_map(survival).collect()
 }
 
 /// Returns `adya`'s name for a level.
@@ -191,6 +213,7 @@ fn parse_step(step: &Value, outcome: Outcome, names: &mut Interner) -> Option<Mo
 fn intern(value: &Value, names: &mut Interner) -> Option<Id> {
     let scalar = match value {
         Value::String(text) => Scalar::Str(text.clone()),
+        Value::Number(number) if number.is_u64() && !number.is_i64() => Scalar::Str(format!("\0{number}")),
         _ => Scalar::Int(value.as_i64()?),
     };
     Some(names.intern(scalar))

@@ -2,6 +2,7 @@
 
 use super::{
     Check, Subject, Topic, counted,
+    evidence::{Evidence, missing},
     finding::{Judgement, QUOTE},
 };
 use crate::{
@@ -29,31 +30,36 @@ impl Check for LogPatterns {
         Topic::Services
     }
 
-    fn judge(&self, Subject { history, .. }: &Subject<'_>) -> Judgement {
-        let Some(services) = &history.services else {
-            return Judgement::inconclusive("the history has no record of the services");
-        };
-        let searches = services.searches.iter().filter(|search| self.patterns.contains(&search.pattern));
+    fn violation(&self, Subject { history, .. }: &Subject<'_>) -> Option<Judgement> {
+        let searches = history.services.as_ref()?.searches.iter();
+        let searches = searches.filter(|search| self.patterns.contains(&search.pattern));
         let matches = searches.filter_map(|search| Some((search, search.first.as_ref()?)));
-        if let Some((search, first)) = matches.min_by_key(|(_, first)| first.time_us) {
-            let LogSearch { pattern, count, .. } = search;
-            let LogMatch { node, source, time_us, line } = first;
-            let summary = format!(
-                "`{pattern}` matches {}, first at {:.1} s in {source} on {node}\n{QUOTE}{line}",
-                counted(*count, "line"),
-                history.seconds(*time_us)
-            );
-            return Judgement::failed(summary, *time_us);
-        }
+        let (LogSearch { pattern, count, .. }, first) = matches.min_by_key(|(_, first)| first.time_us)?;
+        let LogMatch { node, source, time_us, line } = first;
+        let summary = format!(
+            "`{pattern}` matches {}, first at {:.1} s in {source} on {node}\n{QUOTE}{line}",
+            counted(*count, "line"),
+            history.seconds(*time_us)
+        );
+        Some(Judgement::failed(summary, *time_us))
+    }
+
+    fn evidence(&self, subject: &Subject<'_>) -> Evidence {
+        let services = subject.services()?;
         for pattern in &self.patterns {
             // A saved history can be judged with another scenario than the one that recorded it.
             if !services.searches.iter().any(|search| search.pattern == *pattern) {
-                return Judgement::inconclusive(format!("the recorded run did not search for `{pattern}`"));
+                return missing(
+                    format!("the recorded run did not search for `{pattern}`"),
+                    "run the test again",
+                );
             }
         }
         match services.unwatched.iter().chain(&services.partial_logs).next() {
-            Some(reason) => Judgement::inconclusive(format!("not all lines were searched: {reason}")),
-            None => Judgement::passed("no log line matches"),
+            Some(reason) => {
+                missing(format!("not all lines were searched: {reason}"), "log less, or shorten the run")
+            }
+            None => Ok("no log line matches".to_owned()),
         }
     }
 }

@@ -3,18 +3,15 @@
 use super::{
     Check, Subject, Topic, counted,
     data::{Key, Keys, Loss, Shape, elements},
+    evidence::{Evidence, missing},
     finding::{Judgement, MAX_EVIDENCE},
 };
 use crate::{
     file::Checks,
-    history::{History, InjectedFault, Operation, Outcome, shown},
+    history::{History, Operation, Outcome, shown},
 };
 use serde_json::Value;
-use std::{
-    collections::HashSet,
-    mem::{Discriminant, discriminant},
-};
-use stead_model::faults::Fault;
+use std::collections::HashSet;
 
 struct NoLostWrites;
 
@@ -35,47 +32,42 @@ impl Check for NoLostWrites {
         true
     }
 
-    fn judge(&self, subject: &Subject<'_>) -> Judgement {
+    fn violation(&self, subject: &Subject<'_>) -> Option<Judgement> {
         let history = subject.history;
-        let keys = Keys::of(subject);
-        if let Some(failure) = keys.phantom(history) {
-            return failure;
-        }
-        let total: usize = keys.judged.iter().map(|key| key.acknowledged().count()).sum();
-        let mut losses: Vec<Loss<'_>> = keys.judged.iter().flat_map(Key::losses).collect();
-        losses.sort_by_key(|loss| loss.change.start_us);
-        if let Some(failure) = report(history, &losses, total) {
-            return failure;
-        }
-        if let Some(failure) = keys.judged.iter().find_map(|key| inconsistency(history, key)) {
-            return failure;
-        }
-        if let Some(objection) = keys.objection() {
-            return objection;
-        }
+        let keys = subject.keys();
+        keys.phantom(history)
+            .or_else(|| {
+                let mut losses: Vec<Loss<'_>> = keys.judged.iter().flat_map(Key::losses).collect();
+                losses.sort_by_key(|loss| loss.change.start_us);
+                report(history, &losses, acknowledged(keys))
+            })
+            .or_else(|| keys.judged.iter().find_map(|key| inconsistency(history, key)))
+            .or_else(|| keys.objection())
+    }
+
+    fn evidence(&self, subject: &Subject<'_>) -> Evidence {
+        let history = subject.history;
+        let keys = subject.keys();
+        let total = acknowledged(keys);
         if total == 0 {
-            return Judgement::inconclusive("no `add` or `write` was acknowledged");
+            return missing("no `add` or `write` was acknowledged", "make the workload change data");
         }
         let unread: usize = keys.judged.iter().map(|key| unread(history, key)).sum();
         if unread > 0 {
-            return Judgement::inconclusive(format!(
-                "{unread} of {total} acknowledged writes were not read at the end; read every key after SIGTERM, without `may_lag`"
-            ));
+            return missing(
+                format!("{unread} of {total} acknowledged writes were not read at the end"),
+                "read every key after SIGTERM, without `may_lag`",
+            );
         }
         if let Some(node) = keys.judged.iter().find_map(|key| unread_node(history, key)) {
-            return Judgement::inconclusive(format!(
-                "every read of {} at the end failed, so its data is not known; retry them, or omit `node` if any node's answer is enough",
-                shown(&node.into())
-            ));
+            return missing(
+                format!("every read of {} at the end failed, so its data is not known", shown(&node.into())),
+                "retry them, or omit `node` if any node's answer is enough",
+            );
         }
-        if let Some(fault) = untested_fault(history, &keys) {
-            return Judgement::inconclusive(format!(
-                "no read shows that a write survived `{}`; use `add`, or read each key before overwriting it",
-                fault.description
-            ));
-        }
+        keys.require_evidence(subject)?;
         let overwritten: usize = keys.judged.iter().map(overwritten_unread).sum();
-        Judgement::passed(match overwritten {
+        Ok(match overwritten {
             0 if total == 1 => "the acknowledged write was found".to_owned(),
             0 => format!("all {total} acknowledged writes were found"),
             _ => format!(
@@ -84,6 +76,10 @@ impl Check for NoLostWrites {
             ),
         })
     }
+}
+
+fn acknowledged(keys: &Keys<'_>) -> usize {
+    keys.judged.iter().map(|key| key.acknowledged().count()).sum()
 }
 
 fn is_final(history: &History, read: &Operation) -> bool {
@@ -176,6 +172,7 @@ fn unread_node<'a>(history: &History, key: &Key<'a>) -> Option<&'a str> {
     let final_reads = key.reads().filter(|read| is_final(history, read));
     let answered: HashSet<&str> = final_reads.filter_map(|read| read.node.as_deref()).collect();
     let attempts = key.operations.iter().filter(|read| is_final(history, read));
+    let attempts = attempts.filter(|read| !history.is_refused(read));
     attempts.filter_map(|read| read.node.as_deref()).find(|node| !answered.contains(node))
 }
 
@@ -186,58 +183,4 @@ fn overwritten_unread(key: &Key<'_>) -> usize {
     }
     let seen: HashSet<&Value> = key.reads().map(|read| &read.value).collect();
     key.acknowledged().filter_map(Operation::written).filter(|value| !seen.contains(value)).count()
-}
-
-/// Returns a fault that erases memory, if no fault of its kind has a write that was seen to survive it. A store without a
-/// disk would otherwise pass whenever the workload overwrites its keys first.
-fn untested_fault<'a>(history: &'a History, keys: &Keys<'_>) -> Option<&'a InjectedFault> {
-    let spans: Vec<Survival> = keys.judged.iter().flat_map(survivals).collect();
-    let survived = history.faults.iter().filter(|fault| spans.iter().any(|span| span.covers(fault)));
-    let tested: Vec<_> = survived.filter_map(erasing_kind).collect();
-    history.faults.iter().find(|fault| erasing_kind(fault).is_some_and(|kind| !tested.contains(&kind)))
-}
-
-/// Returns the kind of a fault, if it erases memory.
-fn erasing_kind(fault: &InjectedFault) -> Option<Discriminant<Fault>> {
-    let part = fault.parts.first()?;
-    let erases_memory = part.is_outage() || matches!(part, Fault::KillProcess { .. });
-    erases_memory.then(|| discriminant(part))
-}
-
-/// A time during which the system demonstrably kept a value.
-struct Survival {
-    /// When every change that can explain the read had been acknowledged.
-    written_us: u64,
-    /// When the read started.
-    read_us: u64,
-}
-
-impl Survival {
-    /// `changes` are those that may have stored the value that `read` found, sorted by their start.
-    fn of(changes: &[&Operation], read: &Operation) -> Option<Self> {
-        let started = changes.iter().take_while(|change| Some(change.start_us) <= read.end_us);
-        let written_us = started.map(|change| change.acknowledged_us().unwrap_or(u64::MAX)).max()?;
-        Some(Self { written_us, read_us: read.start_us })
-    }
-
-    fn covers(&self, fault: &InjectedFault) -> bool {
-        self.written_us < fault.in_effect_us() && fault.in_effect_us() < self.read_us
-    }
-}
-
-/// Returns the longest survival that each read shows.
-fn survivals(key: &Key<'_>) -> Vec<Survival> {
-    let sources = key.sources();
-    let mut survivals = Vec::new();
-    for read in key.reads() {
-        let values = match key.shape {
-            // An empty store also returns null.
-            Shape::Register if read.value.is_null() => continue,
-            Shape::Register => std::slice::from_ref(&read.value),
-            Shape::Set => elements(read),
-        };
-        let spans = values.iter().filter_map(|value| Survival::of(sources.get(value)?, read));
-        survivals.extend(spans.min_by_key(|span| span.written_us));
-    }
-    survivals
 }

@@ -7,6 +7,7 @@ pub(crate) mod assertions;
 pub(crate) mod availability;
 mod data;
 mod delivery;
+pub(crate) mod evidence;
 pub(crate) mod exits;
 mod finding;
 mod isolation;
@@ -16,14 +17,21 @@ mod lost_writes;
 mod outage;
 pub(crate) mod proof;
 mod recovery;
-mod restarts;
+pub(crate) mod restarts;
 #[cfg(test)]
 mod tests;
 
 pub use finding::{Finding, Verdict};
 
-use crate::{Scenario, file::Checks, history::History};
+use crate::{
+    Scenario,
+    file::Checks,
+    history::{History, Services},
+};
+use data::Keys;
+use evidence::{Evidence, Missing, missing};
 use finding::Judgement;
+use std::cell::OnceCell;
 
 /// Returns a check if its key is set, or if it needs none.
 type Configure = fn(&Checks) -> Option<Box<dyn Check>>;
@@ -58,8 +66,17 @@ pub(crate) trait Check {
         false
     }
 
-    /// Must not pass if it has left out any part of its subject.
-    fn judge(&self, subject: &Subject<'_>) -> Judgement;
+    /// Returns a failure, or the reason why a part of the subject cannot be judged.
+    fn violation(&self, subject: &Subject<'_>) -> Option<Judgement>;
+
+    /// Returns what the run has observed that would have shown a violation. This is the only way to pass, and is called only
+    /// if there is no violation.
+    fn evidence(&self, subject: &Subject<'_>) -> Evidence;
+}
+
+fn judge_subject(check: &dyn Check, subject: &Subject<'_>) -> Judgement {
+    let judgement = check.violation(subject).unwrap_or_else(|| check.evidence(subject).into());
+    judgement.unless_void(subject.history)
 }
 
 /// The part of a history that a check judges.
@@ -79,6 +96,24 @@ pub(crate) struct Subject<'a> {
     pub history: &'a History,
     /// Indexes of [`History::workloads`].
     pub workloads: Vec<usize>,
+    keys: OnceCell<Keys<'a>>,
+}
+
+impl<'a> Subject<'a> {
+    fn new(scenario: &'a Scenario, history: &'a History, workloads: Vec<usize>) -> Self {
+        Self { scenario, history, workloads, keys: OnceCell::new() }
+    }
+
+    fn keys(&self) -> &Keys<'a> {
+        self.keys.get_or_init(|| Keys::of(self))
+    }
+
+    fn services(&self) -> Result<&'a Services, Missing> {
+        match &self.history.services {
+            Some(services) => Ok(services),
+            None => missing("the history has no record of the services", "run the test again"),
+        }
+    }
 }
 
 pub(crate) fn configured(checks: &Checks) -> impl Iterator<Item = Box<dyn Check>> {
@@ -90,12 +125,6 @@ pub fn judge(scenario: &Scenario, history: &History) -> Vec<Finding> {
     let mut findings = proof::objections(history);
     if history.start_us.is_some() {
         findings.extend(run_checks(scenario, history, |_| true));
-    }
-    // A system need not survive a node that has forgotten everything.
-    if !history.lost_disks.is_empty() {
-        for finding in &mut findings {
-            finding.verdict = finding.verdict.min(Verdict::Inconclusive);
-        }
     }
     findings
 }
@@ -118,7 +147,7 @@ fn run_checks(scenario: &Scenario, history: &History, is_selected: fn(&dyn Check
         if check.topic() == Topic::Data {
             workloads.retain(|index| !scenario.is_probe(*index));
         }
-        let judgement = check.judge(&Subject { scenario, history, workloads });
+        let judgement = judge_subject(&*check, &Subject::new(scenario, history, workloads));
         findings.push(judgement.of(check.name()));
     }
     for (index, workload) in scenario.workload.iter().enumerate() {
@@ -127,7 +156,7 @@ fn run_checks(scenario: &Scenario, history: &History, is_selected: fn(&dyn Check
                 continue;
             }
             let judgement = if index < history.workloads.len() {
-                check.judge(&Subject { scenario, history, workloads: vec![index] })
+                judge_subject(&*check, &Subject::new(scenario, history, vec![index]))
             } else {
                 Judgement::inconclusive("the history does not have this workload")
             };

@@ -1,6 +1,12 @@
 //! `longest_outage`: no workload goes without an answer for longer than the limit.
 
-use super::{Check, Subject, Topic, availability, finding::Judgement, seconds};
+use super::{
+    Check, Subject, Topic,
+    availability::{self, Outage},
+    evidence::{Evidence, missing},
+    finding::Judgement,
+    seconds,
+};
 use crate::file::Checks;
 use stead_model::faults::Time;
 
@@ -10,6 +16,13 @@ struct LongestOutage {
 
 pub(super) fn configure(checks: &Checks) -> Option<Box<dyn Check>> {
     Some(Box::new(LongestOutage { limit: checks.longest_outage? }))
+}
+
+/// Returns each outage with the index of its workload.
+fn outages<'a>(subject: &'a Subject<'_>) -> impl Iterator<Item = (usize, Outage)> + 'a {
+    subject.workloads.iter().flat_map(|&workload| {
+        availability::outages(subject.history, workload).into_iter().map(move |outage| (workload, outage))
+    })
 }
 
 impl Check for LongestOutage {
@@ -25,33 +38,33 @@ impl Check for LongestOutage {
         true
     }
 
-    fn judge(&self, Subject { history, workloads, .. }: &Subject<'_>) -> Judgement {
-        let outages =
-            workloads.iter().map(|workload| (*workload, availability::longest_outage(history, *workload)));
-        let Some((workload, outage)) = outages.max_by_key(|(_, outage)| outage.end - outage.start) else {
-            return Judgement::inconclusive("the history has no workload");
-        };
-        let length_us = outage.end - outage.start;
-        if length_us <= self.limit.0 {
-            return Judgement::passed(format!("the longest outage took {}", seconds(length_us)));
-        }
+    fn violation(&self, subject: &Subject<'_>) -> Option<Judgement> {
+        let history = subject.history;
+        let too_long = outages(subject).filter(|(_, outage)| outage.length_us > self.limit.0);
+        let (workload, outage) = too_long.max_by_key(|(_, outage)| outage.unexplained_us(history))?;
         if let Some(objection) = availability::buffered_output(history, workload) {
-            return objection;
+            return Some(objection);
         }
         let mut summary = format!(
             "{} had no success for {}, from {:.1} s; the limit is {}",
             history.workloads[workload],
-            seconds(length_us),
-            history.seconds(outage.start),
+            seconds(outage.length_us),
+            history.seconds(outage.times.start),
             self.limit
         );
-        let mut errors = availability::errors(history, workload, outage.clone()).peekable();
+        let mut errors = availability::errors(history, workload, outage.times.clone()).peekable();
         if errors.peek().is_none() {
             summary += "; no operation failed meanwhile, so one hung, or the client paused or did not flush its output";
         }
-        Judgement::failed(summary, outage.start)
-            .showing(errors)
-            .unless_disturbed(history)
-            .unless_overloaded(history, outage.clone())
+        let failure =
+            Judgement::failed(summary, outage.times.start).showing(errors).unless_disturbed(history);
+        Some(failure.unless_overloaded(outage.unexplained_us(history) <= self.limit.0))
+    }
+
+    fn evidence(&self, subject: &Subject<'_>) -> Evidence {
+        match outages(subject).map(|(_, outage)| outage.length_us).max() {
+            Some(length_us) => Ok(format!("the longest outage took {}", seconds(length_us))),
+            None => missing("the history has no workload", "add one to the scenario"),
+        }
     }
 }

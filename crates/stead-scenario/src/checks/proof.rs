@@ -11,6 +11,9 @@ const FAULTS_PER_HIT: usize = 5;
 /// Returns the reasons why the run cannot pass.
 pub(super) fn objections(history: &History) -> Vec<Finding> {
     let mut reasons = history.problems.clone();
+    if history.full_host_disk_us.is_some() {
+        reasons.push("the host's disk was full; free some space in the state directory".to_owned());
+    }
     if history.start_us.is_some() {
         for node in &history.lost_disks {
             reasons.push(format!("a fault damaged a filesystem of {node}, which then booted without it"));

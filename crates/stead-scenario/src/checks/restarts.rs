@@ -1,7 +1,10 @@
 //! `restarts`: every service that ran before the faults runs again after them.
 
-use super::{Check, Subject, Topic, finding::Judgement};
+use super::{Check, Subject, Topic, evidence::Evidence, finding::Judgement};
 use crate::{file::Checks, history::Stuck};
+
+/// Services get at least this long, because a node waits up to 30 s before it restarts one.
+pub(crate) const MIN_TIME_US: u64 = 40_000_000;
 
 struct Restarts;
 
@@ -22,17 +25,29 @@ impl Check for Restarts {
         false
     }
 
-    fn judge(&self, Subject { history, .. }: &Subject<'_>) -> Judgement {
-        let Some(services) = &history.services else {
-            return Judgement::inconclusive("the history has no record of the services");
-        };
-        if services.stuck.is_empty() {
-            return Judgement::passed("no service failed to start again");
+    fn violation(&self, Subject { history, .. }: &Subject<'_>) -> Option<Judgement> {
+        let lines: Vec<String> = history.services.as_ref()?.stuck.iter().map(describe).collect();
+        if lines.is_empty() {
+            return None;
         }
-        let lines: Vec<String> = services.stuck.iter().map(describe).collect();
-        Judgement::failed(lines.join("\n"), history.healed_us)
-            .unless_disturbed(history)
-            .unless_slow_to_start(history, history.healed_us..history.stopped_us)
+        let waited_us = history.stopped_us.saturating_sub(history.healed_us);
+        let overloaded_us = history.overloaded_us(&(history.healed_us..history.stopped_us));
+        let failure = Judgement::failed(lines.join("\n"), history.healed_us).unless_disturbed(history);
+        Some(
+            failure
+                .unless_slow_to_start(history, overloaded_us > 0 && waited_us - overloaded_us < MIN_TIME_US),
+        )
+    }
+
+    /// A node that does not answer before or after the faults is a problem of the run.
+    fn evidence(&self, subject: &Subject<'_>) -> Evidence {
+        subject.services()?;
+        Ok(match subject.history.refusing.first() {
+            Some(node) => {
+                format!("no service failed to start again, except with the damaged files of {node}")
+            }
+            None => "no service failed to start again".to_owned(),
+        })
     }
 }
 

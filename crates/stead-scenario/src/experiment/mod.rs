@@ -12,7 +12,10 @@ pub use survey::{Cause, KnownPoint};
 pub(crate) use survey::{DOWNTIME, Survey};
 pub(crate) use targets::{Located, Location};
 
-use crate::file::{Endpoint, Scenario, Workload};
+use crate::{
+    file::{Endpoint, Scenario, Workload},
+    history::{History, WritableMount},
+};
 use std::{collections::BTreeMap, net::IpAddr, path::PathBuf, sync::OnceLock};
 use stead_cluster::{
     Cluster, ClusterError, Events, Host,
@@ -37,6 +40,8 @@ pub struct Experiment {
     /// The absolute directory in which commands run on this host.
     pub directory: PathBuf,
     pub(crate) topology: Topology,
+    /// The role of each node.
+    roles: BTreeMap<NodeName, NodeName>,
     /// Set before the first seed runs, if the random faults need it.
     pub(crate) survey: OnceLock<Survey>,
 }
@@ -47,7 +52,8 @@ impl Experiment {
     pub fn new(scenario: Scenario, cluster: UpRequest, directory: PathBuf) -> Result<Self, KeyError> {
         let topology = Topology::from_spec(&cluster.spec)
             .map_err(|error| KeyError { key: "cluster".to_owned(), reason: error.to_string() })?;
-        let mut experiment = Self { scenario, cluster, directory, topology, survey: OnceLock::new() };
+        let roles = cluster.spec.resolve().into_iter().map(|node| (node.name, node.role)).collect();
+        let mut experiment = Self { scenario, cluster, directory, topology, roles, survey: OnceLock::new() };
         experiment.cluster.spec.watch = experiment.watch();
         validate::validate(&experiment)?;
         Ok(experiment)
@@ -57,7 +63,10 @@ impl Experiment {
     fn watch(&self) -> Watch {
         let mut watch = self.cluster.spec.watch.clone();
         watch.assertions |= self.scenario.checks.assertions.is_some();
+        let mut random_kinds = self.scenario.random.iter().flat_map(|random| &random.kinds);
+        watch.logs |= random_kinds.any(|kind| kind.fails_writes());
         for rule in &self.scenario.faults {
+            watch.logs |= rule.full || rule.errors;
             if let Some(when) = &rule.when
                 && when.call.is_some()
             {
@@ -82,6 +91,31 @@ impl Experiment {
     /// Returns whether the cluster file names an engine. Its containers would inherit the watching of all services.
     pub(crate) fn has_engine(&self) -> bool {
         self.cluster.spec.engine_kind().is_some_and(|engine| !engine.is_none())
+    }
+
+    /// Returns the history of a run that has not started.
+    pub(crate) fn new_history(&self, seed: u64) -> History {
+        let spec = &self.cluster.spec;
+        let mut writable_mounts = Vec::new();
+        for node in spec.resolve() {
+            let writable = spec.mounts_of(&node).filter(|mount| !mount.read_only);
+            writable_mounts.extend(
+                writable
+                    .map(|mount| WritableMount { node: node.name.to_string(), target: mount.target.clone() }),
+            );
+        }
+        let workloads = self.scenario.workload.iter().map(Workload::name).collect();
+        History {
+            writable_mounts,
+            watches_calls: !spec.watch.calls.is_empty(),
+            ..History::new(seed, workloads)
+        }
+    }
+
+    /// Returns the images of the nodes, and the [`Self::other_images`].
+    pub(crate) fn images(&self) -> Vec<ImageName> {
+        let of_roles = self.cluster.spec.roles.values().filter_map(|role| role.image.clone());
+        of_roles.chain([self.cluster.spec.image.clone()]).chain(self.other_images()).collect()
     }
 
     /// Returns the images that faults restart nodes into.

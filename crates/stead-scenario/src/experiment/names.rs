@@ -20,6 +20,10 @@ impl Experiment {
         self.topology.select(name).into_iter().flatten().cloned().collect()
     }
 
+    pub(crate) fn role_of(&self, node: &NodeName) -> NodeName {
+        self.roles.get(node).unwrap_or(node).clone()
+    }
+
     /// Returns the nodes that join the engine, or would if there were one.
     pub(crate) fn members(&self) -> Vec<NodeName> {
         self.cluster.spec.resolve().into_iter().filter(|node| node.is_member).map(|node| node.name).collect()

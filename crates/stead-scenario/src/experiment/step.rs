@@ -1,4 +1,4 @@
-//! The three things that an entry of a schedule can be. Clusters know only the first.
+//! The four things that an entry of a schedule can be. Clusters know only the first.
 
 use std::mem::take;
 use stead_model::{
@@ -16,6 +16,8 @@ pub(crate) enum Step {
         nodes: Vec<NodeName>,
         image: ImageName,
     },
+    /// The workloads that are programs are suspended.
+    Idle,
 }
 
 #[derive(Debug, Clone, PartialEq)]
@@ -42,6 +44,14 @@ impl Step {
         if keys.undo.is_some() {
             return invalid("undo", "`undo` requires `run`");
         }
+        if take(&mut keys.idle) {
+            let has_nodes = !take_nodes(keys, "idle")?.is_empty();
+            return if has_nodes {
+                invalid("node", "`node` cannot be combined with `idle`")
+            } else {
+                Ok(Self::Idle)
+            };
+        }
         let Some(image) = keys.image.take() else {
             let typed = keys.typed()?;
             return Ok(Self::Fault(Box::new(typed)));
@@ -58,6 +68,7 @@ impl Step {
             Self::Fault(rule) => rule.may_be_momentary(),
             Self::Command(command) => command.undo.is_none(),
             Self::Image { .. } => true,
+            Self::Idle => false,
         }
     }
 }

@@ -1,11 +1,11 @@
 //! What a first run has shown about the system, from which random faults choose.
 
 use serde::{Deserialize, Serialize};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use stead_model::{
     NodeName,
     cluster::Backend,
-    faults::{Call, CrashPoint, Previous, Time},
+    faults::{Call, CrashPoint, FilePattern, Previous, Time},
 };
 
 /// How long a service stays dead to reach the points of [`Cause::Crash`].
@@ -19,6 +19,8 @@ pub(crate) struct Survey {
     pub jobs: Vec<NodeName>,
     pub backends: BTreeMap<NodeName, Backend>,
     pub points: Vec<KnownPoint>,
+    /// The files of points whose filesystem cannot fail a single write.
+    pub without_failed_writes: BTreeSet<FilePattern>,
     /// Whether a node's kernel is too old to fail a single write.
     pub has_old_kernel: bool,
 }
@@ -31,6 +33,8 @@ pub struct KnownPoint {
     pub cause: Cause,
     /// How often one node passed it for that cause, at most.
     pub count: u64,
+    /// The roles of the nodes that passed it.
+    pub roles: BTreeSet<NodeName>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -64,11 +68,30 @@ impl Survey {
     }
 
     /// A point keeps its first cause, because the workload also runs during the others.
-    pub fn add(&mut self, point: CrashPoint, cause: Cause, count: u64) {
-        match self.points.iter_mut().find(|known| known.point == point) {
-            Some(known) if known.cause == cause => known.count = known.count.max(count),
-            Some(_) => {}
-            None => self.points.push(KnownPoint { point, cause, count }),
+    pub fn add(&mut self, point: CrashPoint, cause: Cause, count: u64, role: NodeName) {
+        let Some(known) = self.points.iter_mut().find(|known| known.point == point) else {
+            return self.points.push(KnownPoint { point, cause, count, roles: [role].into() });
+        };
+        if known.cause == cause {
+            known.count = known.count.max(count);
+            known.roles.insert(role);
         }
+    }
+}
+
+impl super::Experiment {
+    /// Returns whether a node's services can reach a point. A target may be any node.
+    pub(crate) fn can_pass(&self, node: &NodeName, known: &KnownPoint) -> bool {
+        let Some(survey) = self.survey.get().filter(|survey| survey.services.contains_key(node)) else {
+            return true;
+        };
+        survey.has_service(node, &known.point.service) && known.roles.contains(&self.role_of(node))
+    }
+
+    /// Returns false if the survey has found no file of the node on a disk.
+    pub(crate) fn may_write_to_disk(&self, node: &NodeName) -> bool {
+        let needs_points = self.scenario.random.as_ref().is_some_and(|random| random.needs_crash_points());
+        let survey = self.survey.get().filter(|_| needs_points);
+        survey.is_none_or(|survey| survey.points.iter().any(|known| self.can_pass(node, known)))
     }
 }

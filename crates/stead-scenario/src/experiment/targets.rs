@@ -23,6 +23,7 @@ impl Experiment {
     pub(crate) fn targets_of(&self, step: &Step) -> Vec<&NodeName> {
         let used: Vec<&NodeName> = match step {
             Step::Command(CommandStep { nodes, .. }) | Step::Image { nodes, .. } => nodes.iter().collect(),
+            Step::Idle => Vec::new(),
             Step::Fault(rule) => {
                 let Rule { action, trigger, .. } = &**rule;
                 let mut used: Vec<&NodeName> = match action {

@@ -29,7 +29,7 @@ pub struct Checks {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub recovers_within: Option<Time>,
     /// Which exits of a service, pod or instance fail the run, unless a fault caused them. By default, a crash does,
-    /// except for an abort or panic after a fault has given the program an I/O error or a damaged file.
+    /// unless it reports the very error that a fault has injected.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub fail_on_exit: Option<FailOnExit>,
     /// Regular expressions that fail the run if they match a log line of a service or pod.
@@ -46,7 +46,7 @@ pub struct Checks {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "kebab-case")]
 pub enum FailOnExit {
-    /// An abort, a segmentation fault or a panic.
+    /// A fatal signal, a panic, an uncaught exception or a kill for lack of memory, whatever it reports.
     Crash,
     /// Every exit, even with code 0.
     Any,

@@ -56,7 +56,7 @@ pub struct RandomCommand {
     pub node: Option<NodeName>,
 }
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "kebab-case")]
 pub enum Kind {
     /// Sets `harsh`, and adds all kinds that the cluster supports, except `lose`, `clock`, `upgrade`, `failed-call`,
@@ -104,9 +104,9 @@ pub enum Kind {
     FailedCall,
     /// Fail one block write when a service syncs, and later cut the power, which shows what the disk really has.
     FailedWrite,
-    /// Kill a service, and flip a bit in a file that it writes. A run damages only one node.
+    /// Stop a service, and flip a bit in a file that it writes. A run damages only a minority of the nodes, or one.
     BitFlip,
-    /// Kill a service, and truncate a file that it writes by up to 4 KiB. A run damages only one node.
+    /// Like `bit-flip`, but truncate the file by up to 4 KiB.
     Truncate,
     /// Kill the pods of one of `pods`, once.
     PodKill,
@@ -207,6 +207,11 @@ impl Kind {
             self,
             Self::PodKill | Self::PodPause | Self::PodPartition | Self::ApiPartition | Self::PodDelay
         )
+    }
+
+    /// Returns whether the fault can make a node's writes fail.
+    pub(crate) fn fails_writes(self) -> bool {
+        matches!(self, Self::Mix | Self::FullDisk | Self::DiskErrors)
     }
 
     pub(crate) fn damages(self) -> bool {

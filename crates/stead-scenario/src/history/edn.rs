@@ -64,7 +64,7 @@ impl History {
             let time_ns = time_us * 1000;
             text += &format!("{{:index {index}, :time {time_ns}, {entries}}}\n");
         }
-        text
+        super::numbers::restore(text)
     }
 }
 

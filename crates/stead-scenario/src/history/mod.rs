@@ -4,6 +4,7 @@
 
 mod assertions;
 mod edn;
+mod numbers;
 mod operation;
 mod recorder;
 mod services;
@@ -16,6 +17,7 @@ pub(crate) use recorder::RecordError;
 pub use recorder::{Line, MAX_LINE_BYTES, Recorder};
 pub(crate) use services::StuckCause;
 pub use services::{Exit, LogMatch, LogSearch, Services, Start, Stuck};
+pub(crate) use stored::MAX_TIME_US;
 
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
@@ -57,12 +59,34 @@ pub struct History {
     /// The nodes that have booted without a disk, because a fault had damaged its filesystem.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub lost_disks: Vec<String>,
+    /// From when on the host's disk was full, which makes the nodes' disks fail.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub full_host_disk_us: Option<u64>,
+    /// When the schedule had suspended the workloads that are programs.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub idle: Vec<Range<u64>>,
+    /// The names and addresses of the nodes on which a service has refused to run after a fault damaged a file.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub refusing: Vec<String>,
+    /// The host's directories that nodes can write to. A power cut loses nothing there.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub writable_mounts: Vec<WritableMount>,
+    /// Whether the nodes intercepted the system calls of services.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub watches_calls: bool,
     /// `None` until the nodes' logs have been read, and in the histories of releases up to 0.3.0.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub services: Option<Services>,
     /// Sorted by their start.
     #[serde(skip)]
     pub operations: Vec<Operation>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct WritableMount {
+    pub node: String,
+    pub target: String,
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
@@ -109,6 +133,11 @@ impl History {
             late_problems: 0,
             overloads: Vec::new(),
             lost_disks: Vec::new(),
+            full_host_disk_us: None,
+            idle: Vec::new(),
+            refusing: Vec::new(),
+            writable_mounts: Vec::new(),
+            watches_calls: false,
             services: None,
             operations: Vec::new(),
         }
@@ -124,6 +153,25 @@ impl History {
         self.operations.iter().filter(move |operation| operation.workload == workload)
     }
 
+    /// Like [`Self::operations_of`], without those for the [`Self::refusing`] nodes, which need not answer.
+    pub fn served_operations_of(
+        &self,
+        workload: usize,
+    ) -> impl DoubleEndedIterator<Item = &Operation> + Clone {
+        self.operations_of(workload).filter(|operation| !self.is_refused(operation))
+    }
+
+    pub fn is_refused(&self, operation: &Operation) -> bool {
+        operation.node.as_ref().is_some_and(|node| self.refusing.contains(node))
+    }
+
+    /// Returns the faults that cut the power of a node.
+    pub fn outages_of<'a>(&'a self, name: &'a str) -> impl Iterator<Item = &'a InjectedFault> {
+        let is_outage =
+            move |part: &Fault| part.is_outage() && part.node().is_some_and(|node| node.as_str() == name);
+        self.faults.iter().filter(move |fault| fault.parts.iter().any(is_outage))
+    }
+
     /// Returns the operations of all workloads that started at or after a time.
     pub(crate) fn started_since(&self, since_us: u64) -> &[Operation] {
         let first = self.operations.partition_point(|operation| operation.start_us < since_us);
@@ -135,11 +183,30 @@ impl History {
         self.problems.len() > self.late_problems
     }
 
-    /// Returns whether the host was overloaded for at least a third of these times.
-    pub fn is_overloaded(&self, times: &Range<u64>) -> bool {
-        let overlaps_us = self.overloads.iter().map(|overload| overlap_us(overload, times));
-        let overloaded_us = overlaps_us.fold(0, u64::saturating_add);
-        overloaded_us > 0 && overloaded_us.saturating_mul(3) >= times.end - times.start
+    /// Like [`Self::is_disturbed`], and also counts the other causes of outages that are not the system's fault.
+    pub fn may_be_unavailable(&self) -> bool {
+        self.is_disturbed() || !self.refusing.is_empty() || self.void_since_us().is_some()
+    }
+
+    /// Returns for how much of these times the host was overloaded.
+    pub fn overloaded_us(&self, times: &Range<u64>) -> u64 {
+        covered_us(&self.overloads, times)
+    }
+
+    /// Returns from when on the system may have failed without being at fault: because the host's disk was full, or because a
+    /// node had forgotten everything.
+    pub fn void_since_us(&self) -> Option<u64> {
+        let first_outage_us = |node: &String| self.outages_of(node).next().map_or(0, |fault| fault.start_us);
+        self.lost_disks.iter().map(first_outage_us).chain(self.full_host_disk_us).min()
+    }
+
+    pub fn damaged_nodes(&self) -> Vec<String> {
+        let damage = self
+            .faults
+            .iter()
+            .flat_map(|fault| &fault.parts)
+            .filter(|part| matches!(part, Fault::Damage { .. }));
+        damage.filter_map(|part| Some(part.node()?.to_string())).collect()
     }
 
     /// Returns when a fault first damaged a file of a node.
@@ -149,10 +216,18 @@ impl History {
     }
 }
 
-fn overlap_us(left: &Range<u64>, right: &Range<u64>) -> u64 {
-    let start_us = left.start.max(right.start);
-    let end_us = left.end.min(right.end);
-    end_us.saturating_sub(start_us)
+/// Returns how much of `times` lies in at least one of the `spans`.
+pub(crate) fn covered_us<'a>(spans: impl IntoIterator<Item = &'a Range<u64>>, times: &Range<u64>) -> u64 {
+    let mut spans: Vec<&Range<u64>> = spans.into_iter().collect();
+    spans.sort_unstable_by_key(|span| span.start);
+    let mut counted_until_us = times.start;
+    let mut total_us = 0;
+    for span in spans {
+        let end_us = span.end.min(times.end);
+        total_us += end_us.saturating_sub(span.start.max(counted_until_us));
+        counted_until_us = counted_until_us.max(end_us);
+    }
+    total_us
 }
 
 #[cfg(test)]

@@ -159,32 +159,11 @@ impl Operation {
         }
         words.join(" ")
     }
-
-    /// Turns `7.0` into `7`, because languages differ in how they print a whole number.
-    pub(super) fn normalise(&mut self) {
-        normalise(&mut self.key);
-        normalise(&mut self.value);
-    }
 }
 
 /// Returns a value as JSON, shortened for a message.
 pub(crate) fn shown(value: &Value) -> String {
-    excerpt(&value.to_string(), MAX_SHOWN_BYTES)
-}
-
-pub(super) fn normalise(value: &mut Value) {
-    /// Larger floating-point numbers are not exact.
-    const MAX_EXACT: f64 = (1u64 << 53) as f64;
-    match value {
-        Value::Array(items) => items.iter_mut().for_each(normalise),
-        Value::Object(entries) => entries.values_mut().for_each(normalise),
-        Value::Number(number) if number.is_f64() => {
-            if let Some(whole) = number.as_f64().filter(|n| n.fract() == 0.0 && n.abs() <= MAX_EXACT) {
-                *value = (whole as i64).into();
-            }
-        }
-        _ => {}
-    }
+    excerpt(&super::numbers::restore(value.to_string()), MAX_SHOWN_BYTES)
 }
 
 /// Formats as `process 2 on node1: write "a" 7: ok`.

@@ -1,6 +1,6 @@
 //! Pairs the lines that workloads print into operations.
 
-use super::{Action, History, MAX_BYTES, Operation, Outcome, operation::normalise};
+use super::{Action, History, MAX_BYTES, Operation, Outcome, numbers};
 use serde::Deserialize;
 use serde_json::{Map, Value};
 use std::collections::HashMap;
@@ -45,6 +45,8 @@ pub(crate) enum RecordError {
     NotInvoked(u64),
     #[error("`f` or `key` differs from that of the process's `invoke`")]
     Mismatch,
+    #[error("the value of `{0}` must be in `invoke`, because an operation that times out may store it too")]
+    LateValue(String),
 }
 
 #[derive(Debug, Deserialize)]
@@ -101,9 +103,7 @@ impl Recorder {
             _ => return Ok(Line::Output),
         };
         check_spelling(&object)?;
-        let mut event: Event = serde_json::from_value(object.into())?;
-        normalise(&mut event.key);
-        normalise(&mut event.value);
+        let event: Event = serde_json::from_value(object.into())?;
         self.bytes += text.len();
         if self.bytes > MAX_RECORDED_BYTES || self.history.operations.len() >= MAX_OPERATIONS {
             return Err(RecordError::TooLarge);
@@ -152,9 +152,13 @@ impl Recorder {
         // What was written is known from the start, and what was read only now.
         let has_result = match operation.action() {
             Action::Read(_) => true,
-            Action::Other => !event.value.is_null(),
+            Action::Other => !event.value.is_null() && operation.f != "send",
             Action::Write(_) | Action::Cas { .. } | Action::Add(_) | Action::MalformedCas => false,
         };
+        let is_change = matches!(operation.f.as_str(), "write" | "add" | "cas" | "send");
+        if is_change && operation.value.is_null() && !event.value.is_null() {
+            return Err(RecordError::LateValue(operation.f.clone()));
+        }
         if has_result && outcome == Outcome::Ok {
             operation.value = event.value;
         }
@@ -177,7 +181,7 @@ fn parse_object(text: &[u8]) -> Result<Option<Map<String, Value>>, RecordError> 
     if !text.starts_with(b"{") {
         return Ok(None);
     }
-    Ok(serde_json::from_slice(text)?)
+    Ok(serde_json::from_slice(&numbers::protect(text))?)
 }
 
 /// Refuses a key such as `val` in a line without `value`. As an extra key, it would make a correct system look wrong.
@@ -226,6 +230,7 @@ mod tests {
             (&[r#"{"type":"start","f":"read"}"#], "`type` must be"),
             (&[invoke, r#"{"type":"ok","val":1}"#], "`val` but not `value`"),
             (&[r#"{"type":"invoke","f":"read","Keys":1}"#], "`Keys` but not `key`"),
+            (&[r#"{"type":"invoke","f":"add"}"#, r#"{"type":"ok","value":1}"#], "must be in `invoke`"),
             (&["{\0\"\0"], "UTF-16"),
         ] {
             let result = record(lines);

@@ -3,7 +3,19 @@
 use super::AssertionLog;
 use serde::{Deserialize, Serialize};
 use std::fmt;
-use stead_model::faults::Process;
+use stead_model::{agent::OUT_OF_MEMORY, faults::Process};
+
+const SIGKILL: u8 = 9;
+/// The signals that a program gets for its own faults, by their numbers on Linux.
+const CRASH_SIGNALS: [(u8, &str); 7] = [
+    (4, "an illegal instruction"),
+    (5, "a trap"),
+    (6, "an abort"),
+    (7, "a bus error"),
+    (8, "an arithmetic error"),
+    (11, "a segmentation fault"),
+    (31, "a bad system call"),
+];
 
 /// Times are those of the history, by the nodes' clocks.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -43,10 +55,10 @@ pub struct Exit {
     pub time_us: u64,
     /// As the node reports it: `exit 1`, `signal 6`, or `cannot start: …`.
     pub status: String,
-    /// The service's line that reports a panic, if there is one.
+    /// The message of a panic, an uncaught exception or another report of a crash.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub panic: Option<String>,
-    /// The service's last lines. Only the first exits of each service have them.
+    /// The frames of that report, or else the last lines. Of the exits without a crash, only the first ones have them.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub lines: Vec<String>,
     /// Whether the log was too long to keep all lines before the exit, so that a panic may be unknown.
@@ -101,10 +113,30 @@ impl Exit {
 
     /// Returns the signal that ended the service. A shell reports its child's signal as 128 plus the number.
     pub fn signal(&self) -> Option<u8> {
-        match self.status.split_once(' ')? {
+        match self.status.trim_end_matches(OUT_OF_MEMORY).split_once(' ')? {
             ("signal", number) => number.parse().ok(),
             ("exit", code) => code.parse::<u8>().ok()?.checked_sub(128),
             _ => None,
+        }
+    }
+
+    pub fn is_killed(&self) -> bool {
+        self.signal() == Some(SIGKILL)
+    }
+
+    pub fn is_out_of_memory(&self) -> bool {
+        self.status.ends_with(OUT_OF_MEMORY)
+    }
+
+    /// Returns the kind of crash, if the exit is one whatever the faults were.
+    pub fn crash(&self) -> Option<&'static str> {
+        let by_signal = CRASH_SIGNALS.iter().find(|(signal, _)| self.signal() == Some(*signal));
+        match (by_signal, &self.panic) {
+            (Some((_, name)), _) => Some(name),
+            _ if self.is_out_of_memory() => Some("a kill"),
+            (None, Some(message)) if message.contains("panic") => Some("a panic"),
+            (None, Some(_)) => Some("an uncaught error"),
+            (None, None) => None,
         }
     }
 }

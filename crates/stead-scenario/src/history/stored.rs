@@ -1,12 +1,12 @@
 //! Writes and reads a history as JSON lines: a header with the [`History`] except its operations, and then each
 //! [`Operation`].
 
-use super::{History, Operation, Outcome, SCHEMA, Services};
+use super::{History, Operation, Outcome, SCHEMA, Services, numbers};
 use serde_json::{Map, Value};
 use stead_model::SpecError;
 
 /// A stored time is less than this, about 35 years, so that sums of times cannot overflow.
-const MAX_TIME_US: u64 = 1 << 50;
+pub(crate) const MAX_TIME_US: u64 = 1 << 50;
 /// The header's key for the number of operations, which shows that a file is complete.
 const COUNT_KEY: &str = "operations";
 
@@ -42,7 +42,7 @@ impl History {
             text += &serde_json::to_string(operation).unwrap_or_default();
             text.push('\n');
         }
-        text
+        numbers::restore(text)
     }
 
     /// Parses the result of [`Self::to_lines`]. `file` is its name in errors.
@@ -100,11 +100,13 @@ fn header_times(history: &History) -> impl Iterator<Item = u64> {
         history.faults.iter().flat_map(|fault| [fault.start_us, fault.in_effect_us(), fault.end_us]);
     let of_services = history.services.iter().flat_map(Services::times);
     let of_run = [history.start_us.unwrap_or_default(), history.healed_us, history.stopped_us];
-    of_faults.chain(of_services).chain(of_run)
+    let of_spans = history.overloads.iter().chain(&history.idle).flat_map(|span| [span.start, span.end]);
+    of_faults.chain(of_services).chain(of_run).chain(of_spans)
 }
 
 fn parse_operation(line: &str, workloads: usize) -> Result<Operation, FormatError> {
-    let mut operation: Operation = serde_json::from_str(line).map_err(FormatError::InvalidOperation)?;
+    let operation: Operation =
+        serde_json::from_slice(&numbers::protect(line.as_bytes())).map_err(FormatError::InvalidOperation)?;
     let has_valid_times = match operation.end_us {
         Some(end_us) => (operation.start_us..MAX_TIME_US).contains(&end_us),
         None => operation.outcome == Outcome::Info && operation.start_us < MAX_TIME_US,
@@ -112,6 +114,5 @@ fn parse_operation(line: &str, workloads: usize) -> Result<Operation, FormatErro
     if !has_valid_times || operation.workload >= workloads {
         return Err(FormatError::OperationOutOfRange);
     }
-    operation.normalise();
     Ok(operation)
 }

@@ -1,11 +1,12 @@
 //! Reads the nodes' logs from a support bundle, with times on the clock of the history.
 
+mod crashes;
 mod excerpt;
 mod services;
 
 pub(crate) use excerpt::{Excerpts, Row};
 #[cfg(test)]
-pub(crate) use services::is_panic;
+pub(crate) use services::exit_with_output;
 
 use crate::history::History;
 use jiff::Timestamp;

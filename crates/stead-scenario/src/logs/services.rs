@@ -1,6 +1,9 @@
 //! Finds the starts and exits of services, pods and instances in the nodes' logs, and the lines that match a scenario's patterns.
 
-use super::{Line, Logs};
+use super::{
+    Line, Logs,
+    crashes::{self, Ending},
+};
 use crate::history::{Exit, History, LogMatch, LogSearch, Services, Start};
 use regex::Regex;
 use std::collections::HashMap;
@@ -18,6 +21,9 @@ const LATE_OUTPUT_US: i64 = 90_000;
 /// A panic this long before an exit is taken to be its cause.
 const PANIC_WINDOW_US: i64 = 5_000_000;
 const LAST_LINES: usize = 5;
+const MAX_SIGNAL: u8 = 64;
+/// How far a node's clock may be ahead of the host's.
+const CLOCK_TOLERANCE_US: i64 = 2_000_000;
 /// The exits of a service with one status that keep their last lines.
 const DETAILED_EXITS: usize = 20;
 
@@ -39,6 +45,8 @@ impl Logs {
         for node in nodes {
             if !self.files.contains(&format!("nodes/{node}/services/{NODE_LOG}.log")) {
                 services.unwatched.push(format!("the logs of {node} could not be read"));
+            } else if self.starts_late(node) {
+                services.unwatched.push(format!("{node} lost its logs in a reboot"));
             }
         }
         for fault in &history.faults {
@@ -54,6 +62,12 @@ impl Logs {
             list.push(format!("the log of {source} on {node} is too long"));
         }
         services
+    }
+
+    /// Returns whether a node's own log lacks the boot during which the workload started.
+    fn starts_late(&self, node: &str) -> bool {
+        let first = self.nodes.get(node).and_then(|lines| lines.iter().find(|line| line.source == NODE_LOG));
+        first.is_some_and(|line| line.time_us > CLOCK_TOLERANCE_US)
     }
 
     /// Returns why the exits of pods or instances on a member of the engine are not known, although it has a log.
@@ -95,30 +109,57 @@ fn add_events(services: &mut Services, node: &str, lines: &[Line]) {
             services.starts.push(Start { node: node.to_owned(), service: name, time_us: run_time_us });
             continue;
         };
-        let output = output_of(lines, &name, began_us.unwrap_or(i64::MIN), time_us + LATE_OUTPUT_US);
-        let panic = if may_panic { first_panic(output.clone(), time_us) } else { None };
+        let since_us = began_us.unwrap_or(i64::MIN);
+        let output = output_of(lines, &name, since_us, time_us + LATE_OUTPUT_US);
         let count = counts.entry((name.clone(), status.clone())).or_default();
         *count += 1;
-        let kept = if *count <= DETAILED_EXITS { LAST_LINES } else { 0 };
-        let mut lines: Vec<String> = output.take(kept).map(Line::shown).collect();
-        lines.reverse();
-        let node = node.to_owned();
-        services.exits.push(Exit {
-            node,
-            service: name,
+        let mut exit = Exit {
+            node: node.to_owned(),
+            service: name.clone(),
             time_us: run_time_us,
             status,
-            panic,
-            lines,
+            panic: None,
+            lines: Vec::new(),
             lacks_output: false,
-        });
+        };
+        let mut recent: Vec<&Line> = output
+            .clone()
+            .take_while(|line| may_panic && line.time_us + PANIC_WINDOW_US >= time_us)
+            .collect();
+        recent.reverse();
+        add_report(&mut exit, &recent);
+        if exit.lines.is_empty() && (*count <= DETAILED_EXITS || exit.crash().is_some()) {
+            exit.lines = output.take(LAST_LINES).map(Line::shown).collect();
+            exit.lines.reverse();
+        }
+        services.exits.push(exit);
     }
 }
 
-/// Returns the earliest panic shortly before an exit. `output` has the latest line first.
-fn first_panic<'a>(output: impl Iterator<Item = &'a Line>, exit_us: i64) -> Option<String> {
-    let recent = output.take_while(|line| line.time_us + PANIC_WINDOW_US >= exit_us);
-    recent.filter(|line| is_panic(&line.text)).last().map(Line::shown)
+/// Gives an exit the report of a crash in its last output, if there is one.
+fn add_report(exit: &mut Exit, output: &[&Line]) {
+    let ending = match exit.signal() {
+        Some(_) if exit.crash().is_some() && !exit.is_killed() => Ending::Abort,
+        // The exit codes above the signals, such as 255, are ordinary errors.
+        Some(..=MAX_SIGNAL) => Ending::Orderly,
+        _ if exit.status == "exit 0" => Ending::Orderly,
+        _ => Ending::Error,
+    };
+    let texts: Vec<&str> = output.iter().map(|line| line.text.as_str()).collect();
+    let Some(report) = crashes::find(&texts, ending) else { return };
+    let message: Vec<String> = report.message.iter().map(|index| output[*index].shown()).collect();
+    exit.panic = Some(message.join("\n"));
+    exit.lines = output[report.frames].iter().map(|line| line.shown()).collect();
+}
+
+/// Returns the exit that a node reports for a service with this output.
+#[cfg(test)]
+pub(crate) fn exit_with_output(status: &str, output: &str) -> Exit {
+    use super::tests::{history, log};
+    let node = log(&[(1000, &format!("service db exited: {status}"))]);
+    let db = log(&Vec::from_iter(output.lines().map(|line| (900, line))));
+    let files = [("nodes/node1/services/node.log", &*node), ("nodes/node1/services/db.log", &*db)];
+    Logs::parse(&history(), files).services(&history(), []).exits.remove(0)
 }
 
 /// A start or an exit in a node's own log.
@@ -159,11 +200,6 @@ fn output_of<'a>(
     let earlier = lines[..lines.partition_point(|line| line.time_us <= until_us)].iter().rev();
     let within = earlier.take_while(move |line| line.time_us >= since_us);
     within.filter(move |line| line.source == service && !line.text.starts_with(NODE_PREFIX))
-}
-
-/// Recognises the messages of Go's and Rust's runtimes.
-pub(crate) fn is_panic(line: &str) -> bool {
-    line.starts_with("panic: ") || line.starts_with("fatal error: ") || line.contains(" panicked at ")
 }
 
 #[cfg(test)]

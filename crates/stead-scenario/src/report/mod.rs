@@ -1,6 +1,8 @@
 //! The result of a test. This value is its JSON form; the submodules render it for the terminal, JUnit and browsers.
 
+mod coverage;
 mod errors;
+mod impact;
 mod junit;
 mod lanes;
 mod page;
@@ -9,15 +11,16 @@ mod timeline;
 
 use crate::{
     KnownPoint, Scenario,
-    checks::{Finding, Verdict, assertions, availability, counted, exits, proof, seconds},
+    checks::{Finding, Verdict, assertions, availability, counted, exits, seconds},
     file::Assertions,
-    history::{Assertion, History, Operation, Outcome},
+    history::{Assertion, History, Outcome},
     logs::Excerpts,
-    schedule::Schedule,
+    schedule::{Coverage, Schedule},
 };
 use errors::ErrorCount;
+pub use impact::FaultReport;
 use serde::Serialize;
-use std::path::PathBuf;
+use std::{collections::BTreeMap, path::PathBuf};
 use stead_model::ClusterName;
 
 #[derive(Debug, Serialize)]
@@ -27,7 +30,13 @@ pub struct Report {
     pub verdict: Verdict,
     /// What went wrong outside the runs.
     pub problems: Vec<String>,
+    /// The digests of the images and files that were tested.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub inputs: BTreeMap<String, String>,
     pub runs: Vec<RunReport>,
+    /// The faults that have occurred in any run, if some were random.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub coverage: Option<Coverage>,
     /// The places at which the services changed files in the survey, if the random faults needed them.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub crash_points: Vec<KnownPoint>,
@@ -54,6 +63,10 @@ pub struct RunReport {
     pub missed: Vec<String>,
     #[serde(skip)]
     assertions: Vec<Assertion>,
+    #[serde(skip)]
+    planned: Coverage,
+    #[serde(skip)]
+    occurred: Coverage,
     /// When the schedule started.
     pub start_us: u64,
     /// When Stead began to stop the workload.
@@ -81,22 +94,6 @@ pub struct WorkloadReport {
     pub errors: Vec<ErrorCount>,
 }
 
-/// A fault, and the operations that started between it and the next one.
-#[derive(Debug, Serialize)]
-pub struct FaultReport {
-    #[serde(skip)]
-    index: usize,
-    pub description: String,
-    pub start_us: u64,
-    pub end_us: u64,
-    pub operations: usize,
-    pub errors: usize,
-    /// The time from the start of the first error to the end of the last.
-    pub errors_for_us: u64,
-    /// Whether the system was answering when the fault began.
-    pub hit_working_system: bool,
-}
-
 /// The result of shrinking.
 #[derive(Debug, Serialize)]
 pub struct Smallest {
@@ -120,7 +117,9 @@ impl Report {
             scenario: scenario.to_owned(),
             verdict: Verdict::Inconclusive,
             problems: Vec::new(),
+            inputs: BTreeMap::new(),
             runs: Vec::new(),
+            coverage: None,
             crash_points: Vec::new(),
             smallest: None,
             kept: None,
@@ -180,16 +179,16 @@ impl Report {
 impl RunReport {
     pub fn new(history: &History, findings: Vec<Finding>) -> Self {
         let workloads = (0..history.workloads.len()).map(|index| WorkloadReport::new(history, index));
-        let hits = proof::hits(history).into_iter().enumerate();
-        let faults = hits.map(|(position, is_hit)| FaultReport::new(history, position, is_hit));
         let assertion_log = history.services.as_ref().and_then(|services| services.assertions.as_ref());
         Self {
             seed: history.seed,
             verdict: findings.iter().map(|finding| finding.verdict).max().unwrap_or(Verdict::Inconclusive),
             workloads: workloads.collect(),
-            faults: faults.collect(),
+            faults: FaultReport::all(history),
             missed: history.missed.clone(),
             assertions: assertion_log.map(|log| log.assertions.clone()).unwrap_or_default(),
+            planned: Coverage::default(),
+            occurred: Coverage::default(),
             start_us: history.start_us.unwrap_or_default(),
             stopped_us: history.stopped_us,
             exits: exits::unexplained(history).count(),
@@ -223,67 +222,19 @@ impl RunReport {
     }
 }
 
-impl FaultReport {
-    /// `position` is an index of [`History::faults`].
-    fn new(history: &History, position: usize, hit_working_system: bool) -> Self {
-        let fault = &history.faults[position];
-        // Faults that overlap share their errors.
-        let next = history.faults[position + 1..].iter().find(|next| next.start_us >= fault.end_us);
-        let until_us = next.map_or(history.stopped_us, |next| next.start_us);
-        let operations = history.started_since(fault.start_us);
-        let operations = &operations[..operations.partition_point(|operation| operation.start_us < until_us)];
-        let errors: Vec<&Operation> =
-            operations.iter().filter(|operation| operation.error_us().is_some()).collect();
-        Self {
-            index: fault.index,
-            description: fault.description.clone(),
-            start_us: fault.start_us,
-            end_us: fault.end_us,
-            operations: operations.len(),
-            errors: errors.len(),
-            errors_for_us: span_us(&errors).unwrap_or(0),
-            hit_working_system,
-        }
-    }
-
-    /// Returns 0 for a time during the fault.
-    fn distance_us(&self, time_us: u64) -> u64 {
-        self.start_us.saturating_sub(time_us) + time_us.saturating_sub(self.end_us)
-    }
-
-    fn impact(&self) -> String {
-        let impact = match self.errors {
-            0 => format!("none of {} operations failed", self.operations),
-            errors => format!(
-                "{errors} of {} operations failed, for {}",
-                self.operations,
-                seconds(self.errors_for_us)
-            ),
-        };
-        if self.hit_working_system { impact } else { impact + "; the system was not working before it" }
-    }
-}
-
-/// Returns the time from the first start to the last end of operations that are sorted by their start.
-fn span_us(operations: &[&Operation]) -> Option<u64> {
-    let start_us = operations.first()?.start_us;
-    let end_us = operations.iter().filter_map(|operation| operation.end_us).max()?;
-    Some(end_us - start_us)
-}
-
 fn count_outcome(history: &History, workload: usize, outcome: Outcome) -> usize {
     history.operations_of(workload).filter(|operation| operation.outcome == outcome).count()
 }
 
 impl WorkloadReport {
     fn new(history: &History, workload: usize) -> Self {
-        let outage = availability::longest_outage(history, workload);
+        let outages = availability::outages(history, workload).into_iter();
         Self {
             name: history.workloads[workload].clone(),
             ok: count_outcome(history, workload, Outcome::Ok),
             fail: count_outcome(history, workload, Outcome::Fail),
             info: count_outcome(history, workload, Outcome::Info),
-            longest_outage_us: outage.end - outage.start,
+            longest_outage_us: outages.map(|outage| outage.length_us).max().unwrap_or(0),
             recovery_us: availability::recovery(history, workload, history.stopped_us).time_us(),
             errors: errors::count(history.operations_of(workload)),
         }
@@ -370,12 +321,24 @@ pub(super) mod tests {
     }
 
     #[test]
+    fn an_error_belongs_to_the_fault_that_was_active_when_it_occurred() {
+        let mut history = history("0 invoke add 1; 0 ok; 0 invoke add 2; 0 info");
+        let fault =
+            |index, start_us, end_us| InjectedFault { index, start_us, end_us, ..InjectedFault::default() };
+        history.faults = vec![fault(0, 500_000, 600_000), fault(1, 3_900_000, 4_500_000)];
+        history.stopped_us = 4_900_000;
+        let errors = RunReport::new(&history, Vec::new()).faults.into_iter().map(|fault| fault.errors);
+        assert_eq!(Vec::from_iter(errors), [0, 1]);
+    }
+
+    #[test]
     fn a_short_fault_does_not_take_the_errors_of_a_longer_one() {
         let mut history = history("0 invoke add 1; 0 ok; 0 invoke add 2; 0 info");
         let fault =
             |index, start_us, end_us| InjectedFault { index, start_us, end_us, ..InjectedFault::default() };
         history.faults = vec![fault(0, 2_100_000, 4_500_000), fault(1, 2_200_000, 2_300_000)];
         history.stopped_us = 4_900_000;
-        assert_eq!(RunReport::new(&history, Vec::new()).faults[0].errors, 1);
+        let errors = RunReport::new(&history, Vec::new()).faults.into_iter().map(|fault| fault.errors);
+        assert_eq!(Vec::from_iter(errors), [1, 0]);
     }
 }

@@ -29,6 +29,7 @@ impl Report {
                 body {
                     h1.(self.verdict.to_string()) { (one_line(self.headline())) }
                     @if let Some(hits) = self.hits() { p { (hits) "." } }
+                    @if let Some(coverage) = self.coverage_summary() { p { "The test " (coverage) "." } }
                     @for problem in &self.problems { pre { (printable(problem)) } }
                     (logs("The last log lines of the set-up", &self.setup_logs, 0))
                     @if self.runs.len() > 1 { (overview(&self.runs, &shown)) }
@@ -41,6 +42,10 @@ impl Report {
                     @for run in shown {
                         h2 id={ "seed-" (run.seed) } { "Seed " (run.seed) ": " (verdict(run.verdict)) }
                         (section(run))
+                    }
+                    @if !self.inputs.is_empty() {
+                        h2 { "Inputs" }
+                        table.lines { @for (name, digest) in &self.inputs { tr { td { (one_line(name)) } td { (digest) } } } }
                     }
                 }
             }

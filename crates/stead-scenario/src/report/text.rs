@@ -42,6 +42,9 @@ impl fmt::Display for Report {
         if let Some(hits) = self.hits() {
             writeln!(f, "{hits}")?;
         }
+        if let Some(coverage) = self.coverage_summary() {
+            writeln!(f, "{coverage}")?;
+        }
         writeln!(f, "{}", one_line(self.headline()))
     }
 }

@@ -1,12 +1,14 @@
 //! Collects everything about one run while it happens: its history, the output of its commands, and its progress.
 
-use crate::history::{History, Line, RecordError, Recorder};
+use crate::history::{History, Line, MAX_TIME_US, RecordError, Recorder};
 use jiff::Timestamp;
 use std::{
     cell::{Cell, Ref, RefCell},
+    ops::Range,
     time::Instant,
 };
 use stead_cluster::{Event, Events};
+use tokio::sync::watch;
 
 /// The size limit for the output of a run's commands. Later output is dropped.
 const MAX_LOG_BYTES: usize = 16 << 20;
@@ -21,11 +23,21 @@ pub(crate) struct Journal<'a> {
     pub log: RefCell<Vec<u8>>,
     /// The logs that power cuts have taken from the nodes, by their names in a support bundle.
     pub saved_logs: RefCell<Vec<(String, String)>>,
+    is_idle: watch::Sender<bool>,
     progress: &'a dyn Fn(&str),
+    host: &'a dyn HostMonitor,
+}
+
+/// What is known about this host since a moment. The results are in microseconds from then.
+pub(crate) trait HostMonitor {
+    fn overloads_since(&self, began: Instant) -> Vec<Range<u64>>;
+
+    /// Returns when the disk of the state directory may first have been full.
+    fn full_disk_since(&self, began: Instant) -> Option<u64>;
 }
 
 impl<'a> Journal<'a> {
-    pub fn new(history: History, progress: &'a dyn Fn(&str)) -> Self {
+    pub fn new(history: History, progress: &'a dyn Fn(&str), host: &'a dyn HostMonitor) -> Self {
         Self {
             recorder: RefCell::new(Recorder::new(history)),
             began: Cell::new(Instant::now()),
@@ -34,7 +46,9 @@ impl<'a> Journal<'a> {
             is_system_dead: Cell::new(false),
             log: RefCell::default(),
             saved_logs: RefCell::default(),
+            is_idle: watch::Sender::new(false),
             progress,
+            host,
         }
     }
 
@@ -43,9 +57,26 @@ impl<'a> Journal<'a> {
         self.recorder.borrow_mut().history.began = Timestamp::now();
     }
 
-    /// Returns the moment that is time 0 in the history.
-    pub fn began(&self) -> Instant {
-        self.began.get()
+    /// Adds what has been measured of the host to the history.
+    pub fn observe_host(&self) {
+        let history = &mut self.recorder.borrow_mut().history;
+        history.overloads = self.host.overloads_since(self.began.get());
+        history.full_host_disk_us = self.host.full_disk_since(self.began.get());
+    }
+
+    /// Suspends or resumes the workloads that are programs.
+    pub fn set_idle(&self, is_idle: bool) {
+        if self.is_idle.send_replace(is_idle) == is_idle {
+            return;
+        }
+        self.mark(|history, now_us| match history.idle.last_mut() {
+            Some(idle) if !is_idle => idle.end = now_us,
+            _ => history.idle.push(now_us..MAX_TIME_US - 1),
+        });
+    }
+
+    pub fn idleness(&self) -> watch::Receiver<bool> {
+        self.is_idle.subscribe()
     }
 
     pub fn now_us(&self) -> u64 {
@@ -85,6 +116,8 @@ impl<'a> Journal<'a> {
 
     fn add_problem(&self, text: String, is_late: bool) {
         self.output(format!("stead: {text}\n").as_bytes());
+        // A problem cannot explain a failure that came before it.
+        let is_late = is_late || self.certain_failure.borrow().is_some();
         self.mark(|history, _| {
             let has_room = history.problems.len() < MAX_PROBLEMS;
             // Even a full list must show that the run was disturbed.

@@ -17,7 +17,7 @@ mod targets;
 mod workload;
 
 pub(crate) use command::Shell;
-pub(crate) use journal::Journal;
+pub(crate) use journal::{HostMonitor, Journal};
 pub(crate) use survey::SurveyError;
 
 use crate::{
@@ -43,13 +43,14 @@ pub(crate) async fn record(shell: &Shell<'_>, schedule: &Schedule, journal: &Jou
 }
 
 async fn disturb_and_recover(shell: &Shell<'_>, schedule: &Schedule, journal: &Journal<'_>) -> Vec<Stuck> {
-    let baseline = Baseline::observe(shell).await;
+    let baseline = Baseline::observe(shell, journal).await;
 
     journal.mark(|history, now_us| history.start_us = Some(now_us));
     let course = tokio::select! {
         course = Box::pin(faults::follow(shell, schedule, journal)) => course,
         never = early_failure::watch(shell, journal) => match never {},
     };
+    journal.set_idle(false);
     journal.mark(|history, now_us| history.healed_us = course.abandoned_us.unwrap_or(now_us));
 
     journal.step("waiting for the system to recover");

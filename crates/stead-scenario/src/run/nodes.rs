@@ -1,6 +1,6 @@
 //! Asks the nodes whether the services that ran before the faults run again.
 
-use super::{POLL_INTERVAL, Shell};
+use super::{Journal, POLL_INTERVAL, Shell};
 use crate::{
     checks::availability::STEADY_US,
     history::{Stuck, StuckCause},
@@ -11,6 +11,7 @@ use stead_cluster::access::remote;
 use stead_model::{
     NodeName,
     agent::{DiskOutcome, NodePhase, NodeStatus, ServiceState, ServiceStatus},
+    faults::Watch,
 };
 use stead_os::poll::Poller;
 
@@ -28,11 +29,17 @@ pub(super) struct Unsettled {
 }
 
 impl Baseline {
-    pub async fn observe(shell: &Shell<'_>) -> Self {
+    /// Records a problem for a node that does not answer, or that cannot watch its services.
+    pub async fn observe(shell: &Shell<'_>, journal: &Journal<'_>) -> Self {
         let nodes = all_nodes(shell);
         let statuses = statuses(shell, &nodes).await;
         let mut baseline = BTreeMap::new();
         for (node, status) in nodes.into_iter().zip(statuses) {
+            match status.as_ref().map(watch_failure) {
+                None => journal.problem(format!("{node} did not answer before the faults")),
+                Some(Some(failure)) => journal.shortfall(format!("{node} {failure}")),
+                Some(None) => {}
+            }
             let services = status.into_iter().flat_map(|status| status.services);
             let ready = services.filter(|service| service.state == ServiceState::Ready);
             baseline.insert(node, ready.map(|service| service.name).collect());
@@ -62,6 +69,10 @@ impl Unsettled {
     pub fn is_empty(&self) -> bool {
         self.stuck.is_empty() && self.silent_nodes.is_empty()
     }
+}
+
+pub(super) fn watch_failure(status: &NodeStatus) -> Option<&String> {
+    status.unmet.iter().find(|warning| warning.starts_with(Watch::FAILURE))
 }
 
 /// Returns the nodes that have refused to mount a damaged filesystem at their boot.
@@ -142,7 +153,7 @@ fn has_started_services(status: NodeStatus) -> bool {
     }
 }
 
-fn all_nodes(shell: &Shell<'_>) -> Vec<String> {
+pub(super) fn all_nodes(shell: &Shell<'_>) -> Vec<String> {
     shell.experiment.topology.nodes.iter().map(|node| node.name.to_string()).collect()
 }
 

@@ -16,7 +16,7 @@ use tokio::{
 const DRAIN_TIMEOUT: Duration = Duration::from_millis(500);
 /// Runs the script `$0`, and kills its process group when standard input closes, as it does if this process is killed.
 const WATCHDOG: &str = r#"exec 3<&0 </dev/null
-( (trap '' TERM; read -r _ <&3; kill -KILL 0) >/dev/null 2>&1 & )
+( (trap '' TERM HUP; read -r _ <&3; kill -KILL 0) >/dev/null 2>&1 & )
 exec sh -c "$0" 3<&-"#;
 
 /// Why a command did not start, or why its result is unknown.
@@ -122,15 +122,19 @@ impl Process {
         }
     }
 
-    /// Sends SIGTERM to the command's process group.
-    pub async fn terminate(&mut self) {
+    /// Sends a signal to the command's process group.
+    pub async fn signal(&mut self, signal: Signal) {
         match self {
             // A lost connection is reported by `next`.
-            Self::OnNode(session) => drop(session.input().signal(Signal::TERM.as_raw() as u8).await),
-            Self::Here { group, is_stopping, .. } => {
-                *is_stopping = true;
-                group.signal(Signal::TERM);
-            }
+            Self::OnNode(session) => drop(session.input().signal(signal.as_raw() as u8).await),
+            Self::Here { group, .. } => group.signal(signal),
         }
+    }
+
+    pub async fn terminate(&mut self) {
+        if let Self::Here { is_stopping, .. } = self {
+            *is_stopping = true;
+        }
+        self.signal(Signal::TERM).await;
     }
 }

@@ -6,7 +6,10 @@ use super::{
 };
 use crate::{
     Scenario,
-    checks::availability::{self, STEADY_US},
+    checks::{
+        availability::{self, STEADY_US},
+        restarts::MIN_TIME_US,
+    },
     history::{History, Operation, Stuck},
 };
 use std::time::Duration;
@@ -15,8 +18,6 @@ use stead_os::chain;
 
 /// How long the system may take to recover, if no check says so.
 const DEFAULT_RECOVERY_US: u64 = 60_000_000;
-/// Services get at least this long, because a node waits up to 30 s before it restarts one.
-const MIN_SERVICES_US: u64 = 40_000_000;
 /// Lets a workload that recovers just within its limit show that.
 const MARGIN_US: u64 = 1_000_000;
 /// Between faults, the workloads should have had no error for this long.
@@ -94,7 +95,11 @@ pub(super) async fn await_end(
     let (refusing, stuck): (Vec<Stuck>, Vec<Stuck>) =
         stuck.into_iter().partition(|stuck| journal.history().damaged_us(&stuck.node).is_some());
     for Stuck { node, reason, .. } in refusing {
-        journal.disturbance(format!("a service on {node} does not run after a file was damaged: {reason}"));
+        journal.step(&format!("a service on {node} does not run after a file was damaged: {reason}"));
+        let address = node.parse().ok().and_then(|name| shell.experiment.address_of(&name));
+        journal.mark(|history, _| {
+            history.refusing.extend([node].into_iter().chain(address.map(|it| it.to_string())))
+        });
     }
     stuck
 }
@@ -130,17 +135,21 @@ async fn await_steady_state(
 ) -> Unsettled {
     let limit_us = recovery_limit_us(&shell.experiment.scenario);
     let workloads_due_us = journal.history().healed_us + limit_us + STEADY_US + MARGIN_US;
-    let services_due_us = workloads_due_us.max(journal.now_us() + MIN_SERVICES_US);
+    let services_due_us = workloads_due_us.max(journal.now_us() + MIN_TIME_US);
     // The workloads must also see what a node does to the system when it returns.
     let earliest_us = journal.now_us() + if has_booted { STEADY_US } else { 0 };
-    let window = StopWindow { earliest_us, due_us: workloads_due_us };
     while !journal.has_lost_workload() {
+        // The time in which the host is overloaded does not count, up to the limit itself.
+        journal.observe_host();
+        let extension_us =
+            journal.mark(|history, now_us| history.overloaded_us(&(history.healed_us..now_us))).min(limit_us);
+        let window = StopWindow { earliest_us, due_us: workloads_due_us + extension_us };
         if journal.mark(|history, now_us| window.may_stop(history, now_us)) {
             let unsettled = baseline.compare(shell).await;
             // Asking the nodes took time, in which a workload may have had another error.
             let has_stopped = journal.mark(|history, now_us| {
-                let is_over =
-                    (unsettled.is_empty() || now_us >= services_due_us) && window.may_stop(history, now_us);
+                let is_over = (unsettled.is_empty() || now_us >= services_due_us + extension_us)
+                    && window.may_stop(history, now_us);
                 if is_over {
                     history.stopped_us = now_us;
                 }
@@ -175,7 +184,7 @@ impl StopWindow {
 
 fn has_recovered(history: &History, workload: usize, now_us: u64) -> bool {
     availability::recovery(history, workload, now_us).time_us().is_some()
-        && availability::doubt(history, workload, now_us).is_none()
+        && availability::require_retries(history, workload, now_us).is_ok()
 }
 
 /// Returns the longest time that any workload has to recover.

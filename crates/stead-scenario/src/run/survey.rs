@@ -35,6 +35,8 @@ pub(crate) enum SurveyError {
     Problems(Vec<String>),
     #[error("{0} does not answer")]
     SilentNode(NodeName),
+    #[error("{0} {1}; a container manager may be intercepting them already")]
+    Unwatched(NodeName, String),
     #[error("no node runs the service {0}")]
     MissingService(String),
     #[error("a command failed although the system had no fault: {0}")]
@@ -89,6 +91,9 @@ async fn inspect_nodes(
         let Some(status) = nodes::status(shell, node.as_str()).await else {
             return Err(SurveyError::SilentNode(node.clone()));
         };
+        if let Some(failure) = nodes::watch_failure(&status) {
+            return Err(SurveyError::Unwatched(node.clone(), failure.clone()));
+        }
         survey.services.insert(node.clone(), eligible_services(&status, random));
         if is_finished_job(&status) {
             survey.jobs.push(node.clone());
@@ -151,13 +156,15 @@ async fn survey_starts(
     journal: &Journal<'_>,
     survey: &mut Survey,
 ) -> Result<(), SurveyError> {
-    // One node for each set of services is enough, and the others keep the system running.
-    let examples: BTreeMap<Vec<String>, &NodeName> =
-        nodes.iter().map(|node| (survey.services[node].clone(), node)).collect();
+    // One node of each role is enough, and the others keep the system running.
+    let examples: BTreeMap<_, &NodeName> = nodes
+        .iter()
+        .map(|node| ((shell.experiment.role_of(node), survey.services[node].clone()), node))
+        .collect();
     let restart = FaultRule { restart: true, ..FaultRule::default() };
     let kill = FaultRule { kill: true, lasts: Some(DOWNTIME), ..FaultRule::default() };
     for (cause, effect) in [(Cause::Restart, restart), (Cause::Crash, kill)] {
-        for (services, node) in &examples {
+        for ((_, services), node) in &examples {
             let rules = services.iter().map(|service| FaultRule {
                 node: vec![node.to_string()],
                 service: Some(service.clone()),
@@ -196,10 +203,11 @@ async fn collect(
     survey: &mut Survey,
 ) -> Result<(), SurveyError> {
     for node in nodes {
-        let points = stead_faults::take_crash_points(shell.host, &shell.cluster, node).await?;
-        for (point, count) in points {
+        let passed = stead_faults::take_crash_points(shell.host, &shell.cluster, node).await?;
+        survey.without_failed_writes.extend(passed.without_failed_writes);
+        for (point, count) in passed.crash_points {
             if survey.has_service(node, &point.service) {
-                survey.add(point, cause, count);
+                survey.add(point, cause, count, shell.experiment.role_of(node));
             }
         }
     }

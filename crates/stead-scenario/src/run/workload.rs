@@ -10,6 +10,7 @@ use crate::{
     file::Command,
     history::{Line, MAX_LINE_BYTES, RecordError},
 };
+use rustix::process::Signal;
 use std::{future::pending, pin::pin, time::Duration};
 use stead_agent::Event;
 use stead_model::text::excerpt;
@@ -79,10 +80,16 @@ async fn run_program(
     let mut process = shell.start(command).await?;
     let mut output = ProgramOutput { journal, workload: index, line: Vec::new(), other: quote::buffer() };
     let mut is_stopping = false;
+    let mut idleness = journal.idleness();
     let mut overdue = pin!(await_exit_timeout(shell, journal, stop.clone()));
     let code = loop {
         let event = tokio::select! {
             event = process.next() => event?,
+            Ok(()) = idleness.changed() => {
+                let signal = if *idleness.borrow_and_update() { Signal::STOP } else { Signal::CONT };
+                process.signal(signal).await;
+                continue;
+            }
             _ = stop.changed(), if !is_stopping => {
                 is_stopping = true;
                 process.terminate().await;

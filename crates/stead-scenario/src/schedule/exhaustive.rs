@@ -4,6 +4,7 @@ use super::{
     TICK_US,
     generator::Generator,
     kinds::{Choice, DOWNTIME_TICKS, Window},
+    tried::Tried,
 };
 use crate::{
     Experiment,
@@ -25,7 +26,7 @@ pub(super) fn choose(experiment: &Experiment, random: &Random, seed: u64) -> Vec
     for known in &survey.points {
         window.length = if known.cause == Cause::Crash { DOWNTIME_TICKS + wait } else { wait };
         let service = &known.point.service;
-        let with_service = nodes.iter().filter(|node| survey.has_service(node, service));
+        let with_service = nodes.iter().filter(|node| experiment.can_pass(node, known));
         let victims = with_service.chain(&targets);
         let kill = FaultRule { service: Some(service.clone()), kill: true, ..FaultRule::default() };
         let power_cut = FaultRule { power_cut: true, ..FaultRule::default() };
@@ -38,6 +39,8 @@ pub(super) fn choose(experiment: &Experiment, random: &Random, seed: u64) -> Vec
                 victims: std::slice::from_ref(victim),
                 window,
                 number: generator.next(),
+                tried: &Tried::default(),
+                is_idle: false,
             };
             faults.extend(choice.at_point(known, 1, FaultRule { after_recovery: true, ..effect }, window));
             window.start = window.end() + REST_TICKS;

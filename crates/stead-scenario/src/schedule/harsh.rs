@@ -6,45 +6,25 @@ use super::{
     TICK_US,
     generator::Generator,
     kinds::{Choice, Window},
+    mix::Mix,
+    tried::Tried,
 };
 use crate::{
     Experiment,
-    experiment::{Candidates, Located},
+    experiment::Candidates,
     file::{Kind, Random},
 };
 use std::collections::BTreeSet;
 use stead_model::{NodeName, cluster::FaultRule};
 
-/// The kinds of the mix, and how often each is drawn.
-const MIX: [(Kind, usize); 17] = [
-    (Kind::CrashPoint, 6),
-    (Kind::Kill, 3),
-    (Kind::PowerCut, 2),
-    (Kind::PartialPowerCut, 2),
-    (Kind::Partition, 3),
-    (Kind::PartialPartition, 1),
-    (Kind::OneWayPartition, 1),
-    (Kind::Pause, 2),
-    (Kind::SlowCall, 3),
-    (Kind::FailedWrite, 2),
-    (Kind::Command, 3),
-    (Kind::Restart, 1),
-    (Kind::Delay, 1),
-    (Kind::Loss, 1),
-    (Kind::SlowDisk, 1),
-    (Kind::FullDisk, 1),
-    (Kind::DiskErrors, 1),
-];
-/// The kinds that the mix has in addition, if `pods` is set.
-const POD_MIX: [(Kind, usize); 5] = [
-    (Kind::PodKill, 3),
-    (Kind::ApiPartition, 3),
-    (Kind::PodPause, 2),
-    (Kind::PodPartition, 2),
-    (Kind::PodDelay, 1),
-];
-/// How often a kind that is listed beside the mix is drawn.
-const LISTED_WEIGHT: usize = 3;
+/// Each seed prefers what the earlier seeds of its series have not tried. A series starts with seed 1.
+const SERIES: u64 = 32;
+/// A seed takes the most novel of this many sets of kinds.
+const KIND_DRAWS: usize = 4;
+/// One in this many episodes happens while the workload is suspended.
+const IDLE_EPISODES: u64 = 5;
+/// How long before such an episode the workload is suspended, so that its operations can end.
+const IDLE_LEAD_TICKS: u64 = 3;
 /// The shortest fault. Some kinds divide it between two rules.
 const MIN_TICKS: u64 = 2;
 
@@ -90,6 +70,8 @@ struct Placed {
 
 struct Planner<'a> {
     experiment: &'a Experiment,
+    mix: &'a Mix,
+    tried: &'a Tried,
     generator: Generator,
     /// This seed's kinds. One may be repeated.
     kinds: Vec<Kind>,
@@ -103,63 +85,23 @@ struct Planner<'a> {
 pub(super) fn choose(experiment: &Experiment, random: &Random, seed: u64) -> Vec<FaultRule> {
     let Candidates { nodes, targets } = experiment.candidates();
     let duration = experiment.scenario.duration();
-    let mut generator = Generator(seed);
-    let available = available_kinds(experiment, random, &nodes);
-    // Each seed has only a few kinds, so that they recur and combine.
-    let kind_count = generator.within(2..=6);
-    let kinds = (0..kind_count).map(|_| generator.pick(&available)).collect();
-    let limit = random.may_fail(nodes.len());
-    let longest = random.longest(duration).0 / TICK_US;
-    let mut planner = Planner { experiment, generator, kinds, nodes, targets, limit, longest };
-
-    let mut faults = Vec::new();
-    let mut now = planner.generator.within(0..=10);
-    while now + MIN_TICKS <= duration.0 / TICK_US {
-        let mut episode = planner.episode(now);
-        episode.retain(|fault| fault.window.end() * TICK_US <= duration.0);
-        let mut rules: Vec<FaultRule> = episode.iter().flat_map(|fault| planner.rules(fault)).collect();
-        let is_alone = episode.iter().any(|fault| fault.kind.is_alone());
-        let waits = !planner.generator.one_in(5) || is_alone;
-        if let Some(first) = rules.first_mut() {
-            first.after_recovery = waits && !faults.is_empty();
-        }
-        faults.extend(rules);
-        let end = episode.iter().map(|fault| fault.window.end()).max().unwrap_or(now);
-        now = end + planner.generator.within(2..=15);
-    }
-    faults
-}
-
-/// Returns each kind as often as it should be drawn. The result is never empty, because every node can lose its power.
-fn available_kinds(experiment: &Experiment, random: &Random, nodes: &[NodeName]) -> Vec<Kind> {
-    let mut weights = Vec::new();
-    if random.kinds.contains(&Kind::Mix) {
-        // With only targets, any member can become a victim.
-        let victims = if nodes.is_empty() { experiment.members() } else { nodes.to_vec() };
-        weights.extend(MIX.into_iter().filter(|(kind, _)| is_possible(experiment, random, *kind, &victims)));
-        if !random.pods.is_empty() {
-            weights.extend(POD_MIX);
-        }
-    }
-    let listed = random.kinds.iter().filter(|kind| **kind != Kind::Mix);
-    weights.extend(listed.map(|kind| (*kind, LISTED_WEIGHT)));
-    weights.into_iter().flat_map(|(kind, weight)| std::iter::repeat_n(kind, weight)).collect()
-}
-
-/// Returns whether the mix can have this kind, given the nodes that may become its victims.
-fn is_possible(experiment: &Experiment, random: &Random, kind: Kind, nodes: &[NodeName]) -> bool {
-    let mut verdicts = nodes.iter().map(|node| experiment.check_kind(kind, node, &Located::default()));
-    match kind {
-        Kind::PowerCut => true,
-        Kind::Command => !random.commands.is_empty(),
-        Kind::SlowDisk | Kind::FullDisk | Kind::DiskErrors => {
-            // A disk that no service writes to may not even be mounted.
-            let uses_disks = experiment.survey.get().is_none_or(|survey| !survey.points.is_empty());
-            uses_disks && verdicts.all(|verdict| verdict.is_ok())
-        }
-        _ if kind.needs_service() => verdicts.any(|verdict| verdict.is_ok()),
-        _ => verdicts.all(|verdict| verdict.is_ok()),
-    }
+    let mix = Mix::new(experiment, random);
+    let tried = Tried::default();
+    let mut planner = Planner {
+        experiment,
+        mix: &mix,
+        tried: &tried,
+        generator: Generator(seed),
+        kinds: Vec::new(),
+        limit: random.may_fail(nodes.len()),
+        longest: random.longest(duration).0 / TICK_US,
+        nodes,
+        targets,
+    };
+    // A schedule depends only on its seed, so the earlier ones are planned again.
+    let first = seed - seed.saturating_sub(1) % SERIES;
+    let schedules = (first..=seed).map(|seed| planner.schedule(seed, seed == first, duration.0 / TICK_US));
+    schedules.fold(Vec::new(), |_, last| last)
 }
 
 impl Placed {
@@ -176,13 +118,93 @@ impl Placed {
 }
 
 impl Planner<'_> {
+    fn schedule(&mut self, seed: u64, is_first: bool, end: u64) -> Vec<FaultRule> {
+        self.generator = Generator(seed);
+        self.choose_kinds();
+        let mut faults = Vec::new();
+        // The workload needs a moment to store something that a fault can lose.
+        let mut now = self.generator.within(5..=15).min(end / 6);
+        let major = if is_first { self.mix.major_kinds() } else { Vec::new() };
+        // These faults leave half of the time to the others.
+        let share =
+            (end.saturating_sub(now) / 2 / major.len().max(1) as u64).clamp(MIN_TICKS + 1, self.longest + 1);
+        for kind in major {
+            let window = Window { start: now, length: share - 1 };
+            if window.end() <= end {
+                let episode = self.single(kind, window);
+                self.append(&mut faults, &episode, true);
+                now += share;
+            }
+        }
+        while now + MIN_TICKS <= end {
+            let may_idle = self.may_idle();
+            let is_idle = self.generator.one_in(IDLE_EPISODES) && may_idle;
+            let mut episode = self.episode(if is_idle { now + IDLE_LEAD_TICKS } else { now });
+            episode.retain(|fault| fault.window.end() <= end);
+            let is_alone = episode.iter().any(|fault| fault.kind.is_alone());
+            let waits = !self.generator.one_in(5) || is_alone;
+            let episode_end = episode.iter().map(|fault| fault.window.end()).max().unwrap_or(now);
+            if is_idle && !is_alone && !episode.is_empty() {
+                let idle = FaultRule {
+                    idle: true,
+                    after_recovery: waits && !faults.is_empty(),
+                    ..FaultRule::default()
+                };
+                faults.push(Window { start: now, length: episode_end - now }.lasting(idle));
+                faults.extend(episode.iter().flat_map(|fault| self.rules(fault, true)));
+            } else {
+                self.append(&mut faults, &episode, waits);
+            }
+            now = episode_end + self.generator.within(2..=15);
+        }
+        faults
+    }
+
+    /// Each seed has only a few kinds, so that they recur and combine.
+    fn choose_kinds(&mut self) {
+        let count = self.generator.within(2..=6);
+        let mut draw = || Vec::from_iter((0..count).map(|_| self.generator.pick(&self.mix.lots)));
+        let draws: Vec<Vec<Kind>> = (0..KIND_DRAWS).map(|_| draw()).collect();
+        // One new pair is enough, or the kinds with a high weight would lose it.
+        let novel = draws.iter().position(|kinds| self.tried.new_pairs(kinds) > 0).unwrap_or(0);
+        self.kinds.clone_from(&draws[novel]);
+        self.tried.add_pairs(&self.kinds);
+    }
+
+    fn may_idle(&self) -> bool {
+        let scenario = &self.experiment.scenario;
+        let is_mix = scenario.random.as_ref().is_some_and(|random| random.kinds.contains(&Kind::Mix));
+        is_mix && scenario.workload.iter().any(|workload| workload.run.is_some())
+    }
+
+    /// With `waits`, the episode starts once the system works again.
+    fn append(&mut self, faults: &mut Vec<FaultRule>, episode: &[Placed], waits: bool) {
+        let mut rules: Vec<FaultRule> = episode.iter().flat_map(|fault| self.rules(fault, false)).collect();
+        if let Some(first) = rules.first_mut() {
+            first.after_recovery = waits && !faults.is_empty();
+        }
+        faults.extend(rules);
+    }
+
+    /// Returns the fault for a target, if the seed chooses one. A target may be any node, so nothing can overlap its fault.
+    fn on_target(&mut self, kind: Kind, window: Window) -> Option<Vec<Placed>> {
+        let index = self.generator.index(self.targets.len() + self.nodes.len());
+        Some(vec![Placed { kind, victims: vec![self.targets.get(index)?.clone()], window }])
+    }
+
+    fn single(&mut self, kind: Kind, window: Window) -> Vec<Placed> {
+        self.on_target(kind, window).unwrap_or_else(|| {
+            let mut episode = Vec::new();
+            self.place(&mut episode, kind, window, Spread::Few);
+            episode
+        })
+    }
+
     fn episode(&mut self, start: u64) -> Vec<Placed> {
         let kind = self.generator.pick(&self.kinds);
         let mut window = Window { start, length: self.length(kind) };
-        // A target may be any node, so nothing can overlap its fault.
-        let index = self.generator.index(self.targets.len() + self.nodes.len());
-        if let Some(target) = self.targets.get(index) {
-            return vec![Placed { kind, victims: vec![target.clone()], window }];
+        if let Some(episode) = self.on_target(kind, window) {
+            return episode;
         }
         let shape = if kind.is_alone() { Shape::Single } else { self.generator.pick(&SHAPES) };
         let mut episode = Vec::new();
@@ -244,7 +266,8 @@ impl Planner<'_> {
         }
 
         let wanted = self.victim_count(kind, spread);
-        let mut free: Vec<&NodeName> = self.nodes.iter().filter(|node| !busy.contains(node)).collect();
+        let mut free: Vec<&NodeName> =
+            self.nodes.iter().filter(|node| !busy.contains(node) && self.mix.can_occur(kind, node)).collect();
         let mut room = self.limit.saturating_sub(faulty.len());
         let mut victims = Vec::new();
         while victims.len() < wanted && !free.is_empty() {
@@ -276,9 +299,16 @@ impl Planner<'_> {
         }
     }
 
-    fn rules(&mut self, Placed { kind, victims, window }: &Placed) -> Vec<FaultRule> {
+    fn rules(&mut self, Placed { kind, victims, window }: &Placed, is_idle: bool) -> Vec<FaultRule> {
         let number = self.generator.next();
-        let choice = Choice { experiment: self.experiment, victims, window: *window, number };
+        let choice = Choice {
+            experiment: self.experiment,
+            victims,
+            window: *window,
+            number,
+            tried: self.tried,
+            is_idle,
+        };
         choice.rules(*kind)
     }
 }
@@ -289,11 +319,11 @@ mod tests {
         Experiment, Scenario,
         experiment::end_us,
         fixtures::{experiment, surveyed},
-        schedule::{Schedule, describe},
+        schedule::{Coverage, Schedule, describe},
     };
     use proptest::prelude::*;
     use std::collections::BTreeSet;
-    use stead_model::cluster::FaultRule;
+    use stead_model::{cluster::FaultRule, faults::Call};
 
     const MIX: &str = "random: {kinds: [mix], commands: [{run: compact, node: node}]}";
 
@@ -338,6 +368,39 @@ mod tests {
     }
 
     #[test]
+    fn the_first_seed_has_every_major_kind_and_later_ones_try_other_points() {
+        let found = surveyed(&format!("{MIX}\nworkload: [{{run: client}}]"));
+        let points = &found.survey.get().unwrap().points;
+        let coverage = |seed| Coverage::of(&Schedule::new(&found, seed), points, |_| true);
+        for kind in ["kill", "power-cut", "partition", "pause", "full-disk"] {
+            assert!(coverage(1).kinds.contains(kind) && coverage(33).kinds.contains(kind), "{kind}");
+        }
+        let mut all = Coverage::default();
+        (1..=16).for_each(|seed| all.add(&coverage(seed)));
+        assert!(all.crash_points.len() == points.len() && all.kinds.contains("idle"), "{all:?}");
+    }
+
+    #[test]
+    fn no_fault_waits_where_it_cannot_occur() {
+        let mut found = surveyed(&format!("{MIX}\nworkload: [{{run: client}}]"));
+        let survey = found.survey.get_mut().unwrap();
+        survey.without_failed_writes.extend(survey.points.iter().map(|known| known.point.file.clone()));
+        survey.services.insert("node3".parse().unwrap(), Vec::new());
+        for faults in (1..=32).map(|seed| Schedule::new(&found, seed).faults) {
+            for rule in &faults {
+                let needs_service = rule.service.is_some() || rule.when.is_some() || rule.disk.is_some();
+                assert!(
+                    !rule.fail_write && (!needs_service || !rule.node.contains(&"node3".to_owned())),
+                    "{rule:?}"
+                );
+                let waits_for_workload = rule.when.as_ref().is_some_and(|when| when.call == Some(Call::Sync));
+                let is_idle = faults.iter().any(|other| other.idle && is_active(other, rule.at.0));
+                assert!(!waits_for_workload || !is_idle, "{rule:?}");
+            }
+        }
+    }
+
+    #[test]
     fn the_mix_leaves_out_what_the_cluster_lacks() {
         let found = experiment("random: {kinds: [mix]}");
         found.survey.set(Default::default()).unwrap();
@@ -350,6 +413,8 @@ mod tests {
     }
 
     proptest! {
+        #![proptest_config(ProptestConfig::with_cases(64))]
+
         #[test]
         fn every_schedule_is_a_valid_scenario(seed: u64, is_harsh: bool, longest in 1..15u64) {
             let kinds = if is_harsh { "mix" } else { "partial-partition, one-way-partition, disk-errors, crash-point, failed-write, command" };

@@ -1,10 +1,15 @@
 //! The faults of one run, and when each starts and ends.
 
+mod coverage;
 mod exhaustive;
 pub(crate) mod generator;
 mod harsh;
 mod kinds;
+mod mix;
 mod random;
+mod tried;
+
+pub use coverage::Coverage;
 
 use crate::{
     Experiment, Scenario,
@@ -113,17 +118,23 @@ fn choose_random(experiment: &Experiment, seed: u64) -> Vec<FaultRule> {
         Some(random) if random.is_harsh() => harsh::choose(experiment, random, seed),
         Some(random) => random::choose(experiment, random, seed),
     };
-    damage_one_node(&mut faults);
+    damage_a_minority(&mut faults, experiment.members().len());
     upgrade_each_node_once(&mut faults, experiment.candidates());
     faults
 }
 
-/// Keeps only the damage of the first damaged node. Damage does not end, and no system survives it on all its replicas.
-fn damage_one_node(faults: &mut Vec<FaultRule>) {
-    let Some(first) = faults.iter().find(|rule| rule.file.is_some()) else { return };
-    let damaged = first.node[0].clone();
+/// Keeps only the damage of the first damaged nodes: fewer than half of the members, or else one. Damage does not end, and
+/// no system survives it on most of its replicas.
+fn damage_a_minority(faults: &mut Vec<FaultRule>, members: usize) {
+    let limit = (members.saturating_sub(1) / 2).max(1);
+    let mut damaged: Vec<String> = Vec::new();
     for rule in faults.iter_mut().filter(|rule| rule.file.is_some()) {
-        rule.node.retain(|node| *node == damaged);
+        for node in &rule.node {
+            if damaged.len() < limit && !damaged.contains(node) {
+                damaged.push(node.clone());
+            }
+        }
+        rule.node.retain(|node| damaged.contains(node));
     }
     faults.retain(|rule| rule.file.is_none() || !rule.node.is_empty());
 }

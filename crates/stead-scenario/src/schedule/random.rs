@@ -4,6 +4,7 @@ use super::{
     TICK_US,
     generator::Generator,
     kinds::{Choice, Window},
+    tried::Tried,
 };
 use crate::{
     Experiment,
@@ -30,6 +31,7 @@ pub(super) fn choose(experiment: &Experiment, random: &Random, seed: u64) -> Vec
     let mut rota = Rota { rested_at: vec![0; nodes.len()], limit: random.may_fail(nodes.len()), nodes };
 
     let mut generator = Generator(seed);
+    let tried = Tried::default();
     let mut faults = Vec::new();
     let mut now = generator.within(longest / 5..=longest / 2);
     loop {
@@ -51,7 +53,14 @@ pub(super) fn choose(experiment: &Experiment, random: &Random, seed: u64) -> Vec
             Some(target) => vec![target.clone()],
             None => rota.take_victims(&mut generator, kind, now, window.end() + rest),
         };
-        let choice = Choice { experiment, victims: &victims, window, number: generator.next() };
+        let choice = Choice {
+            experiment,
+            victims: &victims,
+            window,
+            number: generator.next(),
+            tried: &tried,
+            is_idle: false,
+        };
         faults.extend(choice.rules(kind));
         now += if is_alone { length + rest } else { generator.within(longest / 2..=longest * 2) };
     }

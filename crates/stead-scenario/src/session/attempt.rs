@@ -4,13 +4,13 @@ use super::{Session, assertions, jobs::Permit, secrets};
 use crate::{
     Scenario, ScenarioError,
     checks::{self, Finding, Verdict},
-    file::{Command, Workload},
+    file::Command,
     history::{History, Services},
     logs::Logs,
     output::{self, RunDir},
     report::RunReport,
     run::{
-        self, Journal, Shell,
+        self, HostMonitor, Journal, Shell,
         clusters::{Clusters, LifecycleError},
     },
     schedule::Schedule,
@@ -80,8 +80,7 @@ impl Session<'_> {
                 (self.progress)(&format!("seed {seed}: {text}"));
             }
         };
-        let workloads = self.clusters.experiment.scenario.workload.iter().map(Workload::name);
-        let journal = Journal::new(History::new(seed, workloads.collect()), &progress);
+        let journal = Journal::new(self.clusters.experiment.new_history(seed), &progress, &*self.jobs);
         self.unless_interrupted(async {
             let report = Box::pin(self.test_cluster(&name, schedule, directory, &journal, permit)).await?;
             let concurrent = permit.most_concurrent();
@@ -104,7 +103,6 @@ impl Session<'_> {
         }
         let overloads = self.jobs.overloads_since(began);
         let overloaded_us: u64 = overloads.iter().map(|times| times.end - times.start).sum();
-        // The same share as in `History::is_overloaded`, but including the cluster's start.
         let was_overloaded = u128::from(overloaded_us) * 3 >= began.elapsed().as_micros();
         was_overloaded || report.findings.iter().any(Finding::blames_host)
     }
@@ -129,8 +127,8 @@ impl Session<'_> {
         };
 
         // 2. Save. Reading the logs takes a while, so the operations are saved before that too.
-        let overloads = self.jobs.overloads_since(journal.began());
-        let mut history = History { overloads, ..journal.history().clone() };
+        journal.observe_host();
+        let mut history = journal.history().clone();
         let mut early = history.clone();
         self.save(directory, &mut early, journal, &self.secrets)?;
         drop(early);
@@ -164,6 +162,7 @@ impl Session<'_> {
         // 4. Report.
         self.save_output(directory, journal, bundle.redactor())?;
         let mut report = RunReport::new(&history, findings);
+        report.cover(schedule, self.clusters.experiment, &history);
         if report.verdict != Verdict::Passed || report.exits > 0 {
             report.logs = logs.excerpts(&history, &report.findings);
             self.save_bundle(directory, &bundle);
@@ -275,7 +274,7 @@ async fn run_command(
     let Err(failure) = shell.run(command, journal).await else {
         return Finding::new(check, Verdict::Passed, "the command succeeded");
     };
-    let blames_system = failure.has_run && !history.is_disturbed();
+    let blames_system = failure.has_run && !history.may_be_unavailable();
     let verdict = if blames_system { Verdict::Failed } else { Verdict::Inconclusive };
     Finding::new(check, verdict, failure.reason)
 }

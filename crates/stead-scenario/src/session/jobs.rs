@@ -1,8 +1,10 @@
 //! Decides how many runs happen at once, from the load that the first ones cause.
 
 use super::load::{self, Window};
+use crate::run::HostMonitor;
 use std::{
     ops::Range,
+    path::PathBuf,
     sync::{Condvar, Mutex, MutexGuard, PoisonError},
     time::Instant,
 };
@@ -22,6 +24,8 @@ pub(super) const MAX_JOBS: usize = 64;
 pub(super) struct Jobs {
     state: Mutex<State>,
     changed: Condvar,
+    /// The directory that has the nodes' disks.
+    state_dir: PathBuf,
 }
 
 /// The right to run one cluster.
@@ -42,6 +46,8 @@ struct State {
     /// The value of `running` after each admission.
     admissions: Vec<usize>,
     overloads: Vec<Range<Instant>>,
+    /// The windows at whose end the disk was full.
+    full_disk: Vec<Range<Instant>>,
 }
 
 /// The decisions, without clocks or threads.
@@ -121,7 +127,7 @@ impl Policy {
 
 impl Jobs {
     /// `fixed` is the user's number of runs. `reserved_memory` is what one run may take at any time, in bytes.
-    pub fn new(fixed: Option<usize>, reserved_memory: u64) -> Self {
+    pub fn new(fixed: Option<usize>, reserved_memory: u64, state_dir: PathBuf) -> Self {
         let policy = Policy::new(fixed, reserved_memory, load::available_memory());
         let state = State {
             policy,
@@ -130,8 +136,9 @@ impl Jobs {
             changes: 0,
             admissions: Vec::new(),
             overloads: Vec::new(),
+            full_disk: Vec::new(),
         };
-        Self { state: Mutex::new(state), changed: Condvar::new() }
+        Self { state: Mutex::new(state), changed: Condvar::new(), state_dir }
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
@@ -146,6 +153,9 @@ impl Jobs {
         let mut state = self.state();
         if window.is_overloaded {
             state.overloads.push(began..Instant::now());
+        }
+        if load::is_full(&self.state_dir) {
+            state.full_disk.push(began..Instant::now());
         }
         let running = state.running;
         let is_steady = changes_before == Some(state.changes);
@@ -177,13 +187,24 @@ impl Jobs {
         state.policy.back_off(concurrent);
         state.policy.limit
     }
+}
 
-    /// Returns the overloads since `began`, in microseconds from that moment.
-    pub fn overloads_since(&self, began: Instant) -> Vec<Range<u64>> {
-        let since_us = |time: Instant| time.saturating_duration_since(began).as_micros() as u64;
-        let state = self.state();
-        let recent = state.overloads.iter().filter(|overload| overload.end > began);
-        recent.map(|overload| since_us(overload.start)..since_us(overload.end)).collect()
+fn spans_since(spans: &[Range<Instant>], began: Instant) -> Vec<Range<u64>> {
+    let since_us = |time: Instant| time.saturating_duration_since(began).as_micros() as u64;
+    let recent = &spans[spans.partition_point(|span| span.end <= began)..];
+    recent.iter().map(|span| since_us(span.start)..since_us(span.end)).collect()
+}
+
+impl HostMonitor for Jobs {
+    fn overloads_since(&self, began: Instant) -> Vec<Range<u64>> {
+        spans_since(&self.state().overloads, began)
+    }
+
+    fn full_disk_since(&self, began: Instant) -> Option<u64> {
+        let measured_us = spans_since(&self.state().full_disk, began).first().map(|span| span.start);
+        // The current window has not been measured yet.
+        let current_us = began.elapsed().saturating_sub(load::MAX_WINDOW).as_micros() as u64;
+        measured_us.or(load::is_full(&self.state_dir).then_some(current_us))
     }
 }
 

@@ -1,4 +1,4 @@
-//! Measures how busy this host is, from /proc.
+//! Measures how busy this host is, from /proc, and whether its disk is full.
 
 use std::{
     fs, thread,
@@ -13,6 +13,11 @@ const MAX_MEMORY_STALL: f64 = 0.25;
 const MAX_STRETCH: u32 = 3;
 const SAMPLES_PER_WINDOW: u32 = 10;
 const SAMPLE_INTERVAL: Duration = Duration::from_millis(100);
+
+/// The longest window on a host that is not overloaded.
+pub(super) const MAX_WINDOW: Duration = SAMPLE_INTERVAL.saturating_mul(SAMPLES_PER_WINDOW * MAX_STRETCH);
+/// With less free space, a write to a node's sparse disk may already have failed.
+const MIN_FREE_BYTES: u64 = 8 << 20;
 
 /// The load during about one second.
 #[derive(Debug, Clone, Copy)]
@@ -53,7 +58,7 @@ pub(super) fn measure() -> Window {
     let usable_cpus = thread::available_parallelism().map_or(1, usize::from);
     let threads_per_cpu = runnable as f64 / f64::from(SAMPLES_PER_WINDOW) / last.cpus.max(1) as f64;
     let stall_share = memory_stall().saturating_sub(stalled_before).as_secs_f64() / length.as_secs_f64();
-    let is_stretched = length > SAMPLE_INTERVAL * SAMPLES_PER_WINDOW * MAX_STRETCH;
+    let is_stretched = length > MAX_WINDOW;
     Window {
         cpu_share: (busy_share * last.cpus as f64 / usable_cpus as f64).clamp(0.0, 1.0),
         is_overloaded: threads_per_cpu >= MAX_THREADS_PER_CPU
@@ -61,6 +66,11 @@ pub(super) fn measure() -> Window {
             || is_stretched,
         available_memory: available_memory(),
     }
+}
+
+pub(super) fn is_full(directory: &std::path::Path) -> bool {
+    rustix::fs::statvfs(directory)
+        .is_ok_and(|space| space.f_bavail.saturating_mul(space.f_frsize) < MIN_FREE_BYTES)
 }
 
 pub(super) fn available_memory() -> u64 {

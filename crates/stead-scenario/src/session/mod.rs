@@ -5,16 +5,19 @@ mod attempt;
 mod inputs;
 mod jobs;
 mod load;
+mod opaque;
 mod reuse;
 mod search;
 mod secrets;
 mod stages;
 mod threads;
 
+pub use inputs::pin_images;
 pub use threads::STACK_BYTES;
 
 use crate::{
     Experiment, OutputDir, ScenarioError,
+    checks::Verdict,
     report::{Report, RunReport},
     run::{
         SurveyError,
@@ -23,10 +26,15 @@ use crate::{
     schedule::Schedule,
 };
 use attempt::Purpose;
+use inputs::{Inputs, Stage};
 use jobs::{Jobs, Permit};
 use std::{
     path::PathBuf,
-    sync::{Arc, OnceLock, atomic::AtomicUsize},
+    sync::{
+        Arc, OnceLock,
+        atomic::{AtomicBool, AtomicUsize, Ordering},
+    },
+    time::Instant,
 };
 use stead_cluster::Host;
 use stead_model::{Bytes, ClusterName, cluster::Backend, redaction::Redactor};
@@ -42,6 +50,8 @@ pub struct Options {
     /// Its absolute path, without links.
     pub file: PathBuf,
     pub seeds: Vec<u64>,
+    /// If this is set, no further seed starts after it, or after a failure.
+    pub deadline: Option<Instant>,
     /// How many runs happen at once. `None` leaves that to the measured load.
     pub jobs: Option<usize>,
     /// The backend that `auto` stands for on this host.
@@ -61,6 +71,8 @@ pub struct Session<'a> {
     output: &'a OutputDir,
     progress: Box<dyn Fn(&str) + Sync + 'a>,
     secrets: Redactor,
+    setup_inputs: Result<Inputs, String>,
+    survey_inputs: Result<Inputs, String>,
     interrupted: watch::Receiver<bool>,
     jobs: Arc<Jobs>,
     /// With `prepares_next`, a run holds a permit from the start of its workload until its checks have ended.
@@ -83,7 +95,7 @@ enum TestError {
 }
 
 impl<'a> Session<'a> {
-    /// `progress` gets lines for the user. Setting `interrupted` ends the session, which still cleans up.
+    /// `host` comes from [`pin_images`]. `progress` gets lines for the user. Setting `interrupted` ends the session, which still cleans up.
     pub fn new(
         host: &'a Host,
         experiment: &'a Experiment,
@@ -104,8 +116,10 @@ impl<'a> Session<'a> {
             output,
             progress: Box::new(move |line| progress(&of_progress.message(line))),
             secrets,
+            setup_inputs: Inputs::observe(host, experiment, &options.file, Stage::Setup),
+            survey_inputs: Inputs::observe(host, experiment, &options.file, Stage::Survey),
             interrupted,
-            jobs: Arc::new(Jobs::new(fixed_jobs, memory.0)),
+            jobs: Arc::new(Jobs::new(fixed_jobs, memory.0, host.user_dir.clone())),
             turns: Semaphore::new(fixed_jobs.unwrap_or(jobs::MAX_JOBS)),
             kept_snapshot: OnceLock::new(),
             kept: OnceLock::new(),
@@ -147,9 +161,17 @@ impl<'a> Session<'a> {
         // An earlier test in this directory may have been killed, or have kept a cluster.
         self.remove_clusters(None).map_err(TestError::SetUp)?;
 
+        let Clusters { host, experiment, .. } = self.clusters;
+        report.inputs = inputs::digests(host, experiment);
         self.set_up(report)?;
+        let of_runs = Inputs::of_runs(experiment);
         self.survey(report)?;
         self.run_seeds(report)?;
+        if let Some(change) = Inputs::of_runs(experiment).change_since(&of_runs) {
+            report
+                .problems
+                .push(format!("{change} during the test, so its runs may have tested different things"));
+        }
         if self.options.shrinks
             && let Some(failed) = search::most_typical(&report.runs)
         {
@@ -161,15 +183,26 @@ impl<'a> Session<'a> {
     /// Adds each run that has ended to the report, and then returns the first error of the others.
     fn run_seeds(&self, report: &mut Report) -> Result<(), ScenarioError> {
         self.start_measuring();
-        let results = self.in_parallel(&self.options.seeds, |seed, permit| self.run_seed(*seed, permit));
+        let has_failed = AtomicBool::new(false);
+        let is_over = |deadline| has_failed.load(Ordering::Relaxed) || Instant::now() >= deadline;
+        let results = self.in_parallel(&self.options.seeds, |seed, permit| {
+            if self.options.deadline.is_some_and(is_over) && *seed != self.options.seeds[0] {
+                return None;
+            }
+            let run = self.run_seed(*seed, permit);
+            has_failed
+                .fetch_or(!run.as_ref().is_ok_and(|run| run.verdict != Verdict::Failed), Ordering::Relaxed);
+            Some(run)
+        });
         let mut first_error = None;
-        for result in results {
+        for result in results.into_iter().flatten() {
             match result {
                 Ok(run) => report.runs.push(run),
                 Err(error) => first_error = first_error.or(Some(error)),
             }
         }
         report.require_assertions(&self.clusters.experiment.scenario);
+        report.add_coverage(&self.clusters.experiment.scenario);
         match first_error {
             Some(error) => Err(error),
             None => Ok(()),

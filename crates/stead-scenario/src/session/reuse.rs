@@ -29,8 +29,11 @@ impl Stage {
 }
 
 impl Session<'_> {
-    fn inputs(&self, stage: Stage) -> Option<Inputs> {
-        Inputs::observe(self.clusters.host, self.clusters.experiment, &self.options.file, stage)
+    fn inputs(&self, stage: Stage) -> &Result<Inputs, String> {
+        match stage {
+            Stage::Setup => &self.setup_inputs,
+            Stage::Survey => &self.survey_inputs,
+        }
     }
 
     /// Returns the last test's result if no input has changed and `exists` accepts it. Otherwise discards it.
@@ -62,8 +65,9 @@ impl Session<'_> {
         if self.options.is_fresh {
             return Some("of --fresh".to_owned());
         }
-        let Some(inputs) = self.inputs(stage) else {
-            return Some("the scenario's directory has too many files to compare".to_owned());
+        let inputs = match self.inputs(stage) {
+            Ok(inputs) => inputs,
+            Err(reason) => return Some(reason.clone()),
         };
         if !exists(&stored.result) {
             return Some("its snapshot is gone".to_owned());
@@ -71,14 +75,15 @@ impl Session<'_> {
         inputs.change_since(&stored.inputs)
     }
 
-    /// Returns whether the result has been stored. The inputs are observed now, because a stage may itself write files.
+    /// Returns whether the result has been stored. Its inputs are those from before the set-up, so a file that has changed
+    /// since repeats the stage.
     pub(super) fn remember(&self, stage: Stage, result: impl Serialize) -> Result<bool, ScenarioError> {
-        let Some(inputs) = self.inputs(stage) else {
-            (self.progress)(&format!(
-                "{}: not kept, because the scenario's directory has too many files",
-                stage.name()
-            ));
-            return Ok(false);
+        let inputs = match self.inputs(stage) {
+            Ok(inputs) => inputs.clone(),
+            Err(reason) => {
+                (self.progress)(&format!("{}: not kept for the next test, because {reason}", stage.name()));
+                return Ok(false);
+            }
         };
         self.output.write(stage.file(), &serde_json::json!(Stored { inputs, result }).to_string())?;
         Ok(true)

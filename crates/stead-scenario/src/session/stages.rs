@@ -6,7 +6,7 @@ use crate::{
     Experiment,
     checks::counted,
     experiment::{Located, Survey},
-    file::{Kind, Random, Workload},
+    file::{Kind, Random},
     history::History,
     logs::Logs,
     output::RunDir,
@@ -28,7 +28,7 @@ impl Session<'_> {
         self.clusters.remove_snapshot().map_err(TestError::SetUp)?;
 
         let progress = |text: &str| (self.progress)(&format!("setup: {text}"));
-        let journal = Journal::new(History::new(0, Vec::new()), &progress);
+        let journal = Journal::new(History::new(0, Vec::new()), &progress, &*self.jobs);
         // The bundle is written later, into the directory that this creates.
         self.save_output(RunDir::Setup, &journal, &self.secrets)?;
         let finished = self.unless_interrupted(self.capture(&snapshot, &journal, report));
@@ -80,8 +80,7 @@ impl Session<'_> {
 
     fn run_survey(&self, random: &Random, report: &mut Report) -> Result<Survey, TestError> {
         let progress = |text: &str| (self.progress)(&format!("survey: {text}"));
-        let workloads = self.clusters.experiment.scenario.workload.iter().map(Workload::name).collect();
-        let journal = Journal::new(History::new(0, workloads), &progress);
+        let journal = Journal::new(self.clusters.experiment.new_history(0), &progress, &*self.jobs);
         self.save_output(RunDir::Survey, &journal, &self.secrets)?;
         let finished = self.unless_interrupted(self.survey_cluster(random, &journal, report));
         self.save_output(RunDir::Survey, &journal, &self.secrets)?;

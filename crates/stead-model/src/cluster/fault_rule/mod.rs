@@ -162,6 +162,9 @@ pub struct FaultRule {
     /// Scenarios only: restart `node` gracefully into this image and, with `for`, back again after that long.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub image: Option<ImageName>,
+    /// Scenarios only: suspend the workloads that are programs, so that the system is idle.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub idle: bool,
 }
 
 fn fail<T>(key: &str, reason: impl Into<String>) -> Result<T, KeyError> {

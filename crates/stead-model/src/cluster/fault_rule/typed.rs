@@ -188,6 +188,7 @@ fn refuse_scenario_keys(keys: &FaultRule) -> Result<(), KeyError> {
         ("run", keys.run.is_some()),
         ("undo", keys.undo.is_some()),
         ("image", keys.image.is_some()),
+        ("idle", keys.idle),
         ("after_recovery", keys.after_recovery),
     ];
     match set.into_iter().find(|(_, is_set)| *is_set) {

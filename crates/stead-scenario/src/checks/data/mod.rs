@@ -6,7 +6,11 @@ mod set;
 
 pub(super) use set::elements;
 
-use super::{Subject, counted, finding::Judgement};
+use super::{
+    Subject, counted,
+    evidence::{self, Missing, Survival},
+    finding::Judgement,
+};
 use crate::history::{Action, History, Operation, Outcome, shown};
 use serde_json::Value;
 use std::collections::HashMap;
@@ -49,7 +53,7 @@ pub(super) struct Phantom<'a> {
 }
 
 impl<'a> Keys<'a> {
-    pub fn of(Subject { scenario, history, workloads }: &Subject<'a>) -> Self {
+    pub fn of(Subject { scenario, history, workloads, .. }: &Subject<'a>) -> Self {
         let mut by_key: HashMap<&Value, Vec<&Operation>> = HashMap::new();
         for operation in history.operations.iter().filter(|operation| !scenario.is_probe(operation.workload))
         {
@@ -85,6 +89,12 @@ impl<'a> Keys<'a> {
             0 => first.clone(),
             more => format!("{first}; {} cannot be judged either", counted(more, "more key")),
         }))
+    }
+
+    /// Requires the evidence that both checks of keys need.
+    pub fn require_evidence(&self, subject: &Subject<'_>) -> Result<(), Missing> {
+        let survivals: Vec<Survival> = self.judged.iter().flat_map(Key::survivals).collect();
+        evidence::require_data(subject, &survivals, "use `add`, or read each key before overwriting it")
     }
 
     /// Reports the earliest phantom.
@@ -145,6 +155,24 @@ impl<'a> Key<'a> {
         phantoms.min_by_key(|phantom| phantom.read.end_us)
     }
 
+    /// Returns the longest survival that each read or successful `cas` shows.
+    fn survivals(&self) -> Vec<Survival> {
+        let sources = self.sources();
+        let mut survivals = Vec::new();
+        for read in self.observations() {
+            let values = match (self.shape, read.observed()) {
+                (Shape::Set, _) => elements(read),
+                (Shape::Register, Some(value)) if !value.is_null() => std::slice::from_ref(value),
+                // An empty store also returns null.
+                (Shape::Register, _) => continue,
+            };
+            let times_us = values.iter().filter_map(|value| stored_us(sources.get(value)?, read));
+            survivals
+                .extend(times_us.min().map(|written_us| Survival { written_us, read_us: read.start_us }));
+        }
+        survivals
+    }
+
     /// Returns the changes that may have stored each value, sorted by their start.
     pub fn sources(&self) -> HashMap<&'a Value, Vec<&'a Operation>> {
         let mut sources: HashMap<&Value, Vec<&Operation>> = HashMap::new();
@@ -155,6 +183,12 @@ impl<'a> Key<'a> {
         }
         sources
     }
+}
+
+/// Returns when all the `changes` that can explain a read had been acknowledged. They are sorted by their start.
+fn stored_us(changes: &[&Operation], read: &Operation) -> Option<u64> {
+    let started = changes.iter().take_while(|change| Some(change.start_us) <= read.end_us);
+    started.map(|change| change.acknowledged_us().unwrap_or(u64::MAX)).max()
 }
 
 /// Unlike [`Operation::written`], this includes operations that have failed.

@@ -1,6 +1,6 @@
 //! Finds the ways in which the views of a log contradict each other.
 
-use super::{Topic, failure, whole};
+use super::{Topic, failure, number};
 use crate::{
     checks::{counted, finding::Judgement},
     history::{Operation, Outcome, shown},
@@ -31,10 +31,6 @@ pub(super) fn violation(topic: &Topic<'_>) -> Option<Judgement> {
         .or_else(|| broken_sequence(topic, &log))
         .or_else(|| overtaking_send(topic, &log))
         .or_else(|| loss_at_end(topic, &log))
-}
-
-fn number(operation: &Operation, key: &str) -> Option<i64> {
-    whole(operation.extra.get(key)?)
 }
 
 /// Sorted by the time at which they were made.

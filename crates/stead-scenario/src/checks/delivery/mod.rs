@@ -1,9 +1,14 @@
 //! `delivery`: the consumers of a log, watch or queue get the messages that were sent.
 
+mod completeness;
 mod log;
 mod queue;
 
-use super::{Check, Subject, counted, finding::Judgement};
+use super::{
+    Check, Subject, counted,
+    evidence::{self, Evidence, Survival, missing},
+    finding::Judgement,
+};
 use crate::{
     file::{Checks, Delivery},
     history::{History, Operation, Outcome, shown},
@@ -50,13 +55,10 @@ impl Check for DeliveryCheck {
         super::Topic::Data
     }
 
-    fn judge(&self, subject: &Subject<'_>) -> Judgement {
+    fn violation(&self, subject: &Subject<'_>) -> Option<Judgement> {
         let mut objection = None;
-        let mut acknowledged = 0;
-        let mut undelivered = 0;
-        let mut read_at_end = 0;
-        for operations in operations_by_key(subject) {
-            let topic = match Topic::new(subject.history, &operations, self.guarantee) {
+        for topic in self.topics(subject) {
+            let topic = match topic {
                 Ok(topic) => topic,
                 Err(reason) => {
                     objection.get_or_insert(reason);
@@ -68,31 +70,50 @@ impl Check for DeliveryCheck {
                 Delivery::ExactlyOnce => queue::repetition(&topic).or_else(|| queue::loss(&topic)),
                 Delivery::AtLeastOnce => queue::loss(&topic),
             });
-            if let Some(failure) = violation {
-                return failure;
+            if violation.is_some() {
+                return violation;
             }
-            let total = topic.acknowledged().count();
-            acknowledged += total;
-            undelivered += topic.undelivered(|_| true).len();
-            read_at_end += total - topic.undelivered(|poll| topic.is_final(poll)).len();
         }
+        objection.map(Judgement::inconclusive)
+    }
+
+    fn evidence(&self, subject: &Subject<'_>) -> Evidence {
+        let topics: Vec<Topic<'_>> = self.topics(subject).flatten().collect();
+        let acknowledged: usize = topics.iter().map(|topic| topic.acknowledged().count()).sum();
+        if acknowledged == 0 {
+            return missing("no `send` was acknowledged", "make the workload send messages");
+        }
+        topics.iter().try_for_each(completeness::require_deliveries)?;
         let total = counted(acknowledged, "acknowledged message");
-        match objection {
-            Some(reason) => Judgement::inconclusive(reason),
-            None if acknowledged == 0 => Judgement::inconclusive("no `send` was acknowledged"),
-            None if undelivered > 0 => Judgement::inconclusive(format!(
-                "no poll returned {undelivered} of {total}, and none shows that they are lost; poll to the end after SIGTERM"
-            )),
-            None if self.guarantee == Delivery::Ordered => Judgement::passed(format!(
-                "polls returned all of {total} in one order, and {read_at_end} of them after the run"
-            )),
-            None => Judgement::passed(format!("polls returned all of {total}")),
+        let survivals: Vec<Survival> = topics.iter().flat_map(Topic::survivals).collect();
+        if self.guarantee != Delivery::Ordered {
+            evidence::require_data(
+                subject,
+                &survivals,
+                "poll less often, so that messages wait in the queue",
+            )?;
+            return Ok(format!("polls returned all of {total}"));
         }
+        topics.iter().try_for_each(completeness::require_final_polls)?;
+        topics.iter().try_for_each(completeness::require_finished_consumers)?;
+        evidence::require_data(subject, &survivals, "poll with `from: 0` after SIGTERM")?;
+        Ok(format!("polls returned all of {total} in one order, and each consumer reached the end"))
+    }
+}
+
+impl DeliveryCheck {
+    fn topics<'a>(&self, subject: &Subject<'a>) -> impl Iterator<Item = Result<Topic<'a>, String>> {
+        let (history, guarantee) = (subject.history, self.guarantee);
+        operations_by_key(subject)
+            .into_iter()
+            .map(move |operations| Topic::new(history, &operations, guarantee))
     }
 }
 
 /// Returns all operations of each key on which the judged workloads send or poll.
-fn operations_by_key<'a>(Subject { scenario, history, workloads }: &Subject<'a>) -> Vec<Vec<&'a Operation>> {
+fn operations_by_key<'a>(
+    Subject { scenario, history, workloads, .. }: &Subject<'a>,
+) -> Vec<Vec<&'a Operation>> {
     let mut by_key: HashMap<&Value, Vec<&Operation>> = HashMap::new();
     for operation in history.operations.iter().filter(|operation| !scenario.is_probe(operation.workload)) {
         by_key.entry(&operation.key).or_default().push(operation);
@@ -112,14 +133,13 @@ fn is_send_or_poll(operation: &Operation) -> bool {
     matches!(operation.f.as_str(), "send" | "poll")
 }
 
-/// Returns a whole number, also if it is written as `7.0`.
 /// Returns `None` for an offset that is too large to have a successor.
 fn whole(value: &Value) -> Option<i64> {
-    let number = match value.as_i64() {
-        Some(integer) => integer,
-        None => value.as_f64().filter(|float| float.fract() == 0.0)? as i64,
-    };
-    (number < i64::MAX).then_some(number)
+    value.as_i64().filter(|number| *number < i64::MAX)
+}
+
+fn number(operation: &Operation, key: &str) -> Option<i64> {
+    whole(operation.extra.get(key)?)
 }
 
 fn has_invalid_offset(operation: &Operation) -> bool {
@@ -172,6 +192,14 @@ impl<'a> Topic<'a> {
             .map(|(_, message)| message.value)
             .collect();
         self.acknowledged().filter(|send| !delivered.contains(&send.value)).collect()
+    }
+
+    fn survivals(&self) -> impl Iterator<Item = Survival> {
+        self.polls.iter().filter_map(|poll| {
+            let sends = poll.messages.iter().filter_map(|message| self.send_of.get(message.value));
+            let written_us = sends.filter_map(|send| send.acknowledged_us()).min()?;
+            Some(Survival { written_us, read_us: poll.operation.start_us })
+        })
     }
 
     fn is_final(&self, poll: &Operation) -> bool {

@@ -10,6 +10,7 @@ mod visited;
 use super::{
     Check, Subject, Topic, counted,
     data::{Key, Keys, Loss, Shape, elements},
+    evidence::{Evidence, missing},
     finding::Judgement,
 };
 use crate::{
@@ -52,30 +53,38 @@ impl Check for Linearizable {
         true
     }
 
-    fn judge(&self, subject: &Subject<'_>) -> Judgement {
+    fn violation(&self, subject: &Subject<'_>) -> Option<Judgement> {
         let deadline = Instant::now() + subject.scenario.timeout();
         let history = subject.history;
-        let keys = Keys::of(subject);
+        let keys = subject.keys();
         if let Some(failure) = keys.phantom(history) {
-            return failure;
+            return Some(failure);
         }
         if let Some(violation) = earliest(keys.judged.iter().filter_map(certain_violation)) {
-            return violation.explain(history);
+            return Some(violation.explain(history));
         }
-        let undecided = match search_registers(&keys, deadline) {
+        let undecided = match search_registers(keys, deadline) {
             Ok(undecided) => undecided,
-            Err(violation) => return violation.explain(history),
+            Err(violation) => return Some(violation.explain(history)),
         };
-        if let Some(objection) = keys.objection() {
-            return objection;
-        }
-        if undecided > 0 {
-            return Judgement::inconclusive(format!(
+        keys.objection().or((undecided > 0).then(|| {
+            Judgement::inconclusive(format!(
                 "{undecided} of {} keys need too much time or memory to check; use more keys and unique values",
                 keys.judged.len()
-            ));
+            ))
+        }))
+    }
+
+    fn evidence(&self, subject: &Subject<'_>) -> Evidence {
+        let keys = subject.keys();
+        if !keys.judged.iter().any(has_data) {
+            return missing(
+                "no key has both a successful write and a read without `may_lag` that found data",
+                "read the keys that the workload writes",
+            );
         }
-        summarise(&keys)
+        keys.require_evidence(subject)?;
+        Ok(summarise(keys))
     }
 }
 
@@ -139,16 +148,11 @@ fn has_data(key: &Key<'_>) -> bool {
         })
 }
 
-fn summarise(keys: &Keys<'_>) -> Judgement {
+fn summarise(keys: &Keys<'_>) -> String {
     let reads = keys.judged.iter().flat_map(Key::reads);
     let lagging = reads.clone().filter(|read| read.may_lag).count();
     let current = reads.clone().count() - lagging;
     let changes = keys.judged.iter().flat_map(Key::acknowledged).count();
-    if !keys.judged.iter().any(has_data) {
-        return Judgement::inconclusive(
-            "no key has both a successful write and a read without `may_lag` that found data",
-        );
-    }
     let mut summary = format!(
         "{} and {} of {} have a valid order",
         counted(current, "read"),
@@ -158,7 +162,7 @@ fn summarise(keys: &Keys<'_>) -> Judgement {
     if lagging > 0 {
         summary += &format!("; the order of {} with `may_lag` was not checked", counted(lagging, "read"));
     }
-    Judgement::passed(summary)
+    summary
 }
 
 impl Violation<'_, '_> {

@@ -151,8 +151,8 @@ impl<'a> Key<'a> {
     }
 
     fn has_survived(&self, time_us: u64) -> bool {
-        self.reads().iter().filter(|read| read.start_us > time_us).any(|read| {
-            let values = if self.is_set() { list(&read.value) } else { vec![&read.value] };
+        self.observations().iter().filter(|read| read.start_us > time_us).any(|read| {
+            let values = if self.is_set() { list(&read.value) } else { vec![found(read)] };
             values.into_iter().filter(|value| self.is_set() || !value.is_null()).any(|value| {
                 self.sources(value, read).iter().all(|source| is_ok(source) && source.end_us < Some(time_us))
             })
@@ -220,6 +220,31 @@ fn verdict(has_failed: bool, is_proven: bool) -> Verdict {
     }
 }
 
+/// Returns whether a run has what every check of data needs.
+fn has_evidence(history: &History, workloads: &[usize], keys: &[Key<'_>]) -> bool {
+    let kinds: [fn(&Fault) -> bool; 4] = [
+        |fault| matches!(fault, Fault::PowerCut { .. }),
+        |fault| matches!(fault, Fault::Lose { .. }),
+        |fault| matches!(fault, Fault::KillProcess { .. }),
+        |fault| matches!(fault, Fault::RestartProcess { .. }),
+    ];
+    let is_tested = |is_of_kind: &fn(&Fault) -> bool| {
+        let faults: Vec<_> =
+            history.faults.iter().filter(|fault| fault.parts.iter().any(is_of_kind)).collect();
+        faults.is_empty()
+            || faults.iter().any(|fault| keys.iter().any(|key| key.has_survived(fault.applied_us.unwrap())))
+    };
+    let own = history.operations.iter().filter(|operation| workloads.contains(&operation.workload));
+    let mut errors =
+        own.clone().filter(|error| error.node.is_some() && error.end_us.is_some() && !is_answered(error));
+    let answers_again = |error: &Operation| {
+        own.clone().any(|other| {
+            other.node == error.node && is_answered(other) && other.end_us >= Some(history.healed_us)
+        })
+    };
+    kinds.iter().all(is_tested) && errors.all(answers_again)
+}
+
 pub fn no_lost_writes(history: &History, workloads: &[usize]) -> Verdict {
     let (keys, is_complete) = keys(history, workloads);
     let is_read_at_the_end = |key: &Key<'_>| {
@@ -232,24 +257,13 @@ pub fn no_lost_writes(history: &History, workloads: &[usize]) -> Verdict {
         let is_answered = |node| attempts.iter().any(|read| is_ok(read) && read.node.as_ref() == Some(node));
         attempts.iter().all(|read| read.node.as_ref().is_none_or(is_answered))
     };
-    let kinds: [fn(&Fault) -> bool; 3] = [
-        |fault| matches!(fault, Fault::PowerCut { .. }),
-        |fault| matches!(fault, Fault::Lose { .. }),
-        |fault| matches!(fault, Fault::KillProcess { .. }),
-    ];
-    let is_tested = |is_of_kind: &fn(&Fault) -> bool| {
-        let faults: Vec<_> =
-            history.faults.iter().filter(|fault| fault.parts.iter().any(is_of_kind)).collect();
-        faults.is_empty()
-            || faults.iter().any(|fault| keys.iter().any(|key| key.has_survived(fault.applied_us.unwrap())))
-    };
     verdict(
         keys.iter().any(|key| key.has_phantom() || key.has_loss() || key.has_disagreement(history)),
         is_complete
             && keys.iter().any(|key| !key.acknowledged().is_empty())
             && keys.iter().all(is_read_at_the_end)
             && keys.iter().all(is_read_on_each_node)
-            && kinds.iter().all(is_tested),
+            && has_evidence(history, workloads, &keys),
     )
 }
 
@@ -260,7 +274,9 @@ pub fn linearizable(history: &History, workloads: &[usize]) -> Verdict {
     };
     verdict(
         keys.iter().any(|key| key.has_phantom() || !key.has_sequence(&key.matching(is_ordered), &[])),
-        is_complete && keys.iter().any(|key| !key.acknowledged().is_empty() && key.has_read_data()),
+        is_complete
+            && keys.iter().any(|key| !key.acknowledged().is_empty() && key.has_read_data())
+            && has_evidence(history, workloads, &keys),
     )
 }
 
@@ -339,8 +355,16 @@ impl<'a> Workload<'a> {
     fn recovers_within(&self, limit_us: u64) -> Verdict {
         let History { healed_us, stopped_us, .. } = *self.history;
         let is_left_out = |operation: &&Operation| self.is_left_out(&operation.f);
+        let stays_silent = |operation: &&Operation| {
+            let answers =
+                self.operations.iter().filter(|other| other.node == operation.node && is_answered(other));
+            let last_us = answers.filter_map(|answer| self.end(answer)).max();
+            operation.node.is_some() && self.error(operation).is_some_and(|error| last_us <= Some(error))
+        };
+        let is_proven =
+            !self.operations.iter().any(|operation| is_left_out(operation) || stays_silent(operation));
         match self.answers(None).into_iter().filter(|time| self.has_recovered_at(*time)).min() {
-            Some(time) => verdict(time > healed_us + limit_us, !self.operations.iter().any(is_left_out)),
+            Some(time) => verdict(time > healed_us + limit_us, is_proven),
             None => verdict(stopped_us >= healed_us + limit_us + STEADY_US, false),
         }
     }

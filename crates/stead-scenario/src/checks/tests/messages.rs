@@ -135,9 +135,33 @@ impl<'a> Key<'a> {
             .filter(|poll| poll.value == json!([]))
             .max_by_key(|poll| poll.start_us)
             .is_some_and(|empty| {
-                self.undelivered().any(|send| precedes(send, empty))
-                    && self.polls.iter().all(|poll| poll.outcome != Outcome::Info || precedes(empty, poll))
+                let unknown =
+                    self.polls.iter().filter(|poll| poll.outcome == Outcome::Info && !precedes(empty, poll));
+                let sizes = self
+                    .polls
+                    .iter()
+                    .filter(|poll| is_ok(poll))
+                    .map(|poll| poll.value.as_array().unwrap().len());
+                self.undelivered().filter(|send| precedes(send, empty)).count()
+                    > unknown.count() * sizes.fold(1, usize::max)
             })
+    }
+
+    fn has_unfinished_consumer(&self) -> bool {
+        let delivered = self.delivered();
+        let is_of_run = |value: &Value| {
+            self.sends
+                .iter()
+                .any(|send| send.value == *value && is_ok(send) && send.end_us < Some(STOP * 1_000_000))
+        };
+        let has_passed = |process: u64, offset: i64| {
+            delivered.iter().any(|(poll, other, _)| poll.process == process && *other >= offset)
+                || self
+                    .final_polls()
+                    .any(|poll| poll.process == process && number(poll, "from") > Some(offset))
+        };
+        let mut of_run = delivered.iter().filter(|(.., value)| is_of_run(value));
+        of_run.any(|(_, offset, _)| self.polls.iter().any(|poll| !has_passed(poll.process, *offset)))
     }
 }
 
@@ -154,7 +178,10 @@ fn definition(history: &History, guarantee: &str) -> Verdict {
     };
     if is_broken || key.has_phantom() {
         Verdict::Failed
-    } else if key.undelivered().next().is_some() || !key.sends.iter().any(|send| is_ok(send)) {
+    } else if key.undelivered().next().is_some()
+        || !key.sends.iter().any(|send| is_ok(send))
+        || key.is_log && key.has_unfinished_consumer()
+    {
         Verdict::Inconclusive
     } else {
         Verdict::Passed

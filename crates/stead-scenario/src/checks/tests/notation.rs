@@ -2,8 +2,11 @@
 
 use crate::{
     Scenario,
-    history::{AssertionLog, Exit, History, InjectedFault, LogMatch, LogSearch, Operation, Services, Stuck},
-    logs::is_panic,
+    history::{
+        AssertionLog, Exit, History, InjectedFault, LogMatch, LogSearch, Operation, Services, Stuck,
+        WritableMount,
+    },
+    logs::exit_with_output,
 };
 use serde_json::{Value, json};
 
@@ -38,14 +41,12 @@ pub fn parse<'a>(lines: impl IntoIterator<Item = &'a str>) -> Example {
             ["fault", times, kind, node, ref service @ ..] => {
                 add_fault(&mut history, times, kind, node, service)
             }
-            ["exit", time, node, service, how, number] => services.exits.push(Exit {
+            ["exit", time, node, service, ref status @ ..] => services.exits.push(Exit {
                 node: node.into(),
                 service: service.replace(':', " "),
                 time_us: us(time),
-                status: format!("{how} {number}"),
-                panic: is_panic(text).then(|| text.into()),
-                lines: vec![text.into()],
                 lacks_output: text.starts_with("..."),
+                ..exit_with_output(&status.join(" "), &text.replace(" // ", "\n"))
             }),
             ["stuck", node, service] => {
                 services.stuck.push(Stuck {
@@ -79,6 +80,12 @@ pub fn parse<'a>(lines: impl IntoIterator<Item = &'a str>) -> Example {
                 );
             }
             ["overloaded", from, to] => history.overloads.push(us(from)..us(to)),
+            ["idle", from, to] => history.idle.push(us(from)..us(to)),
+            ["host-full", time] => history.full_host_disk_us = Some(us(time)),
+            ["refusing", node] => history.refusing.push(node.into()),
+            ["mount", node, target] => {
+                history.writable_mounts.push(WritableMount { node: node.into(), target: target.into() });
+            }
             ["diskless", node] => history.lost_disks.push(node.into()),
             ["missed"] => history.missed.push(text.into()),
             ["every", step, times, ref words @ ..] => {
@@ -135,7 +142,7 @@ fn add_fault(history: &mut History, times: &str, kind: &str, node: &str, service
         ("restart", [service]) => {
             json!({ "kind": "restart-process", "node": node, "process": { "service": service } })
         }
-        ("failing-disk", []) => json!({ "kind": kind, "node": node, "disk": "data" }),
+        ("failing-disk" | "full-disk", []) => json!({ "kind": kind, "node": node, "disk": "data" }),
         ("damage", []) => json!({ "kind": kind, "node": node, "file": "*", "damage": { "flip-bits": 1 } }),
         ("kill", [kind, name]) => json!({ "kind": "kill-process", "process": { *kind: name } }),
         ("partition", []) => json!({ "kind": kind, "groups": [[node]], "one_way": false }),

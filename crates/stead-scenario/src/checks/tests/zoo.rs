@@ -71,15 +71,3 @@ fn every_broken_system_is_caught_for_the_right_reason_and_its_twin_passes() {
         entries.iter().filter_map(|entry| Some(format!("{}: {}", entry.name, entry.problem()?))).collect();
     assert!(problems.is_empty(), "{}", problems.join("\n\n"));
 }
-
-#[test]
-fn a_recovery_names_the_node_that_the_client_has_given_up_on() {
-    let summary = |retry: &str| {
-        let lines = ["every 0.5 0-9 0 get null null ok @node1", "fault 1-2 pause node2", "stop 9.2"];
-        let example = parse(lines.into_iter().chain(["2.1-2.2 1 get null null fail @node2", retry]));
-        let findings = judge(&scenario("{recovers_within: 5s}", "[{run: client}]"), &example.history);
-        findings.into_iter().find(|finding| finding.check == "recovers_within").unwrap().summary
-    };
-    assert!(summary("").ends_with(r#"; not seen to recover: "node2""#), "{}", summary(""));
-    assert!(summary("3-3.1 1 get null null ok @node2").ends_with("after the faults"));
-}

@@ -29,6 +29,10 @@ impl Experiment {
                 require(can_repeat, "every", "with `undo`, `every` requires `for`")?;
                 self.check_names("node", &command.nodes, located)
             }
+            Step::Idle => {
+                let has_program = self.scenario.workload.iter().any(|workload| workload.run.is_some());
+                require(has_program, "idle", "only a workload with `run` can be suspended")
+            }
             Step::Image { nodes, .. } => {
                 self.check_names("node", nodes, located)?;
                 self.check_restartable(nodes)?;

@@ -7,7 +7,7 @@ use stead_cluster::{ClusterError, state::previous_logs};
 use stead_faults::{FaultState, Firing, ListedFault};
 use stead_model::{
     Failure, NodeName,
-    cluster::fault_rule::{Action, NodeEffect, Rule},
+    cluster::fault_rule::{Action, Rule},
     faults::{Fault, Process, Reaction},
 };
 use stead_os::chain;
@@ -197,14 +197,10 @@ fn hits_pod(action: &Action) -> bool {
     matches!(action, Action::PodTraffic { .. } | Action::Process { process: Process::Pod(_), .. })
 }
 
-/// Returns the nodes or roles whose services must have started for a rule. A plain power cut may also hit a boot.
+/// Returns the nodes or roles whose services must have started for a rule. Before that, a node has no logs that would show
+/// that a power cut has hidden nothing.
 fn running_nodes(rule: &Rule) -> impl Iterator<Item = &NodeName> {
-    let is_outage = matches!(
-        rule.action,
-        Action::Nodes { effect: NodeEffect::PowerCut { kept_percent: None } | NodeEffect::Lose, .. }
-    );
-    let nodes = if is_outage && rule.trigger.is_none() { &[] } else { rule.action.nodes() };
-    nodes.iter().chain(rule.trigger.as_ref().and_then(|trigger| trigger.node.as_ref()))
+    rule.action.nodes().iter().chain(rule.trigger.as_ref().and_then(|trigger| trigger.node.as_ref()))
 }
 
 /// Returns the plain fault that a triggered one amounts to, if there is one.

@@ -5,6 +5,7 @@
 
 mod cluster;
 mod commands;
+mod idle;
 mod image;
 
 use super::{
@@ -59,6 +60,7 @@ enum Active {
     /// Dropping this ends the command.
     Command(#[expect(dead_code, reason = "it is only dropped")] oneshot::Sender<()>),
     Image(Vec<NodeName>),
+    Idle,
 }
 
 struct Runner<'a> {
@@ -183,6 +185,7 @@ impl Runner<'_> {
                     }
                     rules.extend(expanded.into_iter().map(|rule| (index, rule)));
                 }
+                Step::Idle => self.start_idling(index),
                 Step::Command(command) => commands.push((index, command)),
                 Step::Image { nodes, image } => {
                     self.start_image(index, shell.experiment.nodes_named(&nodes, &located), &image).await
@@ -212,7 +215,7 @@ impl Runner<'_> {
             match active {
                 Active::Faults(listed) => drop(faults.insert(index, listed)),
                 Active::Image(nodes) => images.push((index, nodes)),
-                Active::Command(_) => {}
+                Active::Command(_) | Active::Idle => {}
             }
         }
         if !faults.is_empty() {
@@ -221,6 +224,7 @@ impl Runner<'_> {
         for (index, nodes) in images {
             self.end_image(index, &nodes).await;
         }
+        self.end_idling();
         self.last_change_us = self.context.journal.now_us();
     }
 }

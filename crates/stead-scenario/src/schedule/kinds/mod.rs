@@ -4,11 +4,11 @@ mod points;
 
 pub(super) use points::DOWNTIME_TICKS;
 
-use super::{TICK_US, generator::Generator};
+use super::{TICK_US, generator::Generator, tried::Tried};
 use crate::{Experiment, experiment::Located, file::Kind};
 use stead_model::{
     KeyError, NodeName,
-    cluster::FaultRule,
+    cluster::{FaultRule, ResolvedNode},
     faults::{Offset, Share, Time},
 };
 
@@ -29,6 +29,9 @@ pub(super) struct Choice<'a> {
     pub window: Window,
     /// Decides the details, such as the strength.
     pub number: u64,
+    pub tried: &'a Tried,
+    /// Whether the workload is suspended meanwhile.
+    pub is_idle: bool,
 }
 
 impl Window {
@@ -36,7 +39,7 @@ impl Window {
         self.start + self.length
     }
 
-    fn lasting(self, rule: FaultRule) -> FaultRule {
+    pub fn lasting(self, rule: FaultRule) -> FaultRule {
         FaultRule { lasts: Some(Time(self.length * TICK_US)), ..self.starting(rule) }
     }
 
@@ -69,7 +72,9 @@ impl Experiment {
         located: &Located,
     ) -> Result<(), KeyError> {
         let victims = std::slice::from_ref(victim);
-        let choice = Choice { experiment: self, victims, window: Window { start: 0, length: 10 }, number: 0 };
+        let window = Window { start: 0, length: 10 };
+        let choice =
+            Choice { experiment: self, victims, window, number: 0, tried: &Tried::default(), is_idle: false };
         let rules = choice.rules(kind);
         let problem = match kind {
             Kind::SlowDisk | Kind::FullDisk | Kind::DiskErrors
@@ -219,7 +224,14 @@ impl Choice<'_> {
 
     fn of_disk(&self) -> FaultRule {
         let disk = self.disk().unwrap_or_else(|| "data".to_owned());
-        FaultRule { disk: Some(disk), ..self.nodes() }
+        // The victims may have different disks.
+        let lacks_disk =
+            |node: &ResolvedNode| !node.disks.is_empty() && node.disks.iter().all(|own| own.name != disk);
+        let others: Vec<ResolvedNode> =
+            self.experiment.cluster.spec.resolve().into_iter().filter(lacks_disk).collect();
+        let mut rule = self.nodes();
+        rule.node.retain(|name| others.iter().all(|other| other.name.as_str() != name));
+        FaultRule { disk: Some(disk), ..rule }
     }
 
     fn links(&self, rule: FaultRule) -> Vec<FaultRule> {

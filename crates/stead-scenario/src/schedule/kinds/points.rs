@@ -22,6 +22,8 @@ const CALL_NUMBERS: [u64; 8] = [1, 1, 1, 2, 3, 5, 8, 21];
 /// A disk fails where it is written most. This limit leaves a chance for files that are written less.
 const MAX_WEIGHT: u64 = 30;
 
+type Filter<'a> = &'a dyn Fn(&KnownPoint) -> bool;
+
 /// One chance of a point to be drawn.
 struct Lot<'a> {
     known: &'a KnownPoint,
@@ -29,7 +31,6 @@ struct Lot<'a> {
 }
 
 impl Lot<'_> {
-    /// The draw hashes this name, so a change to it changes the schedules.
     fn name(&self) -> String {
         let CrashPoint { service, file, call, after } = &self.known.point;
         format!("{service} {file} {call} {after}{}", "+".repeat(self.number))
@@ -54,10 +55,16 @@ impl Choice<'_> {
             nth: (nth > 1).then_some(nth as u32),
             ..When::default()
         };
-        let trap = FaultRule { node: self.of_service(service).node, when: Some(when), ..effect };
+        let trap = FaultRule { node: self.passing(known), when: Some(when), ..effect };
         let mut rules = vec![window.lasting(trap)];
         rules.extend(self.cause(known, window.after(STEP_TICKS)));
         rules
+    }
+
+    /// Returns the victims that can pass a point.
+    fn passing(&self, known: &KnownPoint) -> Vec<String> {
+        let victims = self.victims.iter().filter(|victim| self.experiment.can_pass(victim, known));
+        victims.map(ToString::to_string).collect()
     }
 
     /// Returns the rule that makes the service pass the point, unless the workload does that.
@@ -78,10 +85,12 @@ impl Choice<'_> {
     pub(super) fn at_call(&self, kind: Kind, generator: &mut Generator) -> Option<Vec<FaultRule>> {
         // A slow call shows more in a service that its clients and peers rely on, than in one that is starting.
         let while_serving = match kind {
-            Kind::SlowCall => self.point(generator, |known| !known.cause.is_start()),
+            Kind::SlowCall => {
+                self.point(kind, generator, &|known| self.can_await(known) && !known.cause.is_start())
+            }
             _ => None,
         };
-        let known = while_serving.or_else(|| self.point(generator, |_| true))?;
+        let known = while_serving.or_else(|| self.point(kind, generator, &|known| self.can_await(known)))?;
         let service = self.of_service(&known.point.service);
         let nth = call_number(&known, generator);
         let effect = match kind {
@@ -109,9 +118,20 @@ impl Choice<'_> {
     /// Fails a write, leaves time for a retry, and then cuts the power, so that only the disk's data remains.
     pub(super) fn failed_write(&self, generator: &mut Generator) -> Option<Vec<FaultRule>> {
         // The files of a start or a shutdown are many, and seldom have the users' data.
-        let while_serving =
-            self.weighted_point(generator, |known| known.flushes() && !known.cause.is_start(), MAX_WEIGHT);
-        let known = while_serving.or_else(|| self.point(generator, KnownPoint::flushes))?;
+        let kind = Kind::FailedWrite;
+        let survey = self.experiment.survey.get();
+        let can_fail = |known: &KnownPoint| {
+            let is_excluded =
+                survey.is_some_and(|survey| survey.without_failed_writes.contains(&known.point.file));
+            known.flushes() && !is_excluded && self.can_await(known)
+        };
+        let while_serving = self.weighted_point(
+            kind,
+            generator,
+            &|known| can_fail(known) && !known.cause.is_start(),
+            MAX_WEIGHT,
+        );
+        let known = while_serving.or_else(|| self.point(kind, generator, &can_fail))?;
         let nth = call_number(&known, generator);
         let effect = FaultRule { fail_write: true, ..self.of_service(&known.point.service) };
 
@@ -126,12 +146,18 @@ impl Choice<'_> {
         Some(rules)
     }
 
-    /// Kills a service, and damages one of its files while it is down.
+    /// Stops a service, and damages one of its files while it is down. After a kill, many services restore their files from
+    /// a log, so half of the stops are graceful.
     pub(super) fn damage(&self, kind: Kind, generator: &mut Generator) -> Option<Vec<FaultRule>> {
-        let known = self.point(generator, |known| known.point.call == Call::Write)?;
-        let kill = FaultRule { kill: true, ..self.of_service(&known.point.service) };
+        let is_written = |known: &KnownPoint| known.point.call == Call::Write;
+        let while_serving =
+            self.point(kind, generator, &|known| is_written(known) && !known.cause.is_start());
+        let known = while_serving.or_else(|| self.point(kind, generator, &is_written))?;
+        let is_graceful = generator.one_in(2);
+        let service = FaultRule { node: self.passing(&known), ..self.of_service(&known.point.service) };
+        let stop = FaultRule { kill: !is_graceful, restart: is_graceful, ..service };
         let mut damage = FaultRule {
-            node: kill.node.clone(),
+            node: stop.node.clone(),
             file: Some(known.point.file.to_string()),
             ..FaultRule::default()
         };
@@ -140,19 +166,30 @@ impl Choice<'_> {
         } else {
             damage.truncate = Some(Bytes(generator.pick(&[1, 64, 512, 4096])));
         }
-        Some(vec![self.window.lasting(kill), self.window.after(1).starting(damage)])
+        Some(vec![self.window.lasting(stop), self.window.after(self.window.length * 3 / 4).starting(damage)])
     }
 
-    fn point(&self, generator: &mut Generator, is_suitable: fn(&KnownPoint) -> bool) -> Option<KnownPoint> {
-        self.weighted_point(generator, is_suitable, 1)
+    /// Returns whether something will lead the service to a point during this fault.
+    fn can_await(&self, known: &KnownPoint) -> bool {
+        match known.cause {
+            Cause::Workload => !self.is_idle,
+            Cause::Crash => self.window.length >= STEP_TICKS + DOWNTIME_TICKS + START_TICKS,
+            Cause::Command(_) | Cause::Restart => true,
+        }
     }
 
-    /// Chooses the cause first, because most points belong to a restart, and would crowd out the others. A point then has
-    /// one lot for each time that the survey passed it, up to `max_weight`.
+    fn point(&self, kind: Kind, generator: &mut Generator, is_suitable: Filter<'_>) -> Option<KnownPoint> {
+        self.weighted_point(kind, generator, is_suitable, 1)
+    }
+
+    /// Chooses the cause first, because most points belong to a restart, and would crowd out the others. Of its points,
+    /// those that have not had this kind of fault come first. A point then has one lot for each time that the survey passed
+    /// it, up to `max_weight`.
     fn weighted_point(
         &self,
+        kind: Kind,
         generator: &mut Generator,
-        is_suitable: fn(&KnownPoint) -> bool,
+        is_suitable: Filter<'_>,
         max_weight: u64,
     ) -> Option<KnownPoint> {
         let services = self.services();
@@ -160,22 +197,25 @@ impl Choice<'_> {
             return placeholder_point(services.first()?);
         };
         let points = survey.points.iter().filter(|known| {
-            services.contains(&known.point.service) && is_suitable(known) && self.has_time_for(known.cause)
+            services.contains(&known.point.service)
+                && is_suitable(known)
+                && self.victims.iter().any(|victim| self.experiment.can_pass(victim, known))
         });
         let causes = points.clone().map(|known| cause_name(known.cause));
         let cause = generator.pick_by_name(causes, ToString::to_string)?;
 
+        let mut points: Vec<&KnownPoint> = points.filter(|known| cause_name(known.cause) == cause).collect();
+        if points.iter().any(|known| !self.tried.has_point(kind, &known.point)) {
+            points.retain(|known| !self.tried.has_point(kind, &known.point));
+        }
         let mut lots = Vec::new();
-        for known in points.filter(|known| cause_name(known.cause) == cause) {
+        for known in points {
             let weight = known.count.clamp(1, max_weight) as usize;
             lots.extend((0..weight).map(|number| Lot { known, number }));
         }
         let lot = generator.pick_by_name(lots, Lot::name)?;
+        self.tried.add_point(kind, &lot.known.point);
         Some(lot.known.clone())
-    }
-
-    fn has_time_for(&self, cause: Cause) -> bool {
-        cause != Cause::Crash || self.window.length >= STEP_TICKS + DOWNTIME_TICKS + START_TICKS
     }
 }
 
@@ -183,7 +223,7 @@ impl Choice<'_> {
 fn placeholder_point(service: &str) -> Option<KnownPoint> {
     let file = "*".to_owned().try_into().ok()?;
     let point = CrashPoint { service: service.to_owned(), file, call: Call::Sync, after: Previous::Write };
-    Some(KnownPoint { point, cause: Cause::Workload, count: 1 })
+    Some(KnownPoint { point, cause: Cause::Workload, count: 1, roles: Default::default() })
 }
 
 /// The draw hashes this name. All commands share one.

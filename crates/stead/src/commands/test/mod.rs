@@ -14,9 +14,10 @@ use std::{
     path::{Path, PathBuf},
     str::FromStr,
     thread,
+    time::{Duration, Instant},
 };
 use stead_machine::backend;
-use stead_model::{FailureKind, parameters::Assignment};
+use stead_model::{FailureKind, faults::Time, parameters::Assignment};
 use stead_scenario::{
     Experiment, OutputDir, Scenario,
     checks::{self, Verdict},
@@ -24,13 +25,15 @@ use stead_scenario::{
     history::{self, History},
     report::{Report, RunReport},
     schedule::Schedule,
-    session::{Options, STACK_BYTES, Session},
+    session::{Options, STACK_BYTES, Session, pin_images},
 };
 use tokio::sync::{oneshot, watch};
 
 const INCONCLUSIVE: Exit = Exit(3);
+const MAX_SEEDS: u32 = 10_000;
 /// The options of a run on a cluster.
-const RUN_OPTIONS: [&str; 6] = ["jobs", "fresh", "prepare_next", "keep", "no_shrink", "output"];
+const RUN_OPTIONS: [&str; 7] =
+    ["search_time", "jobs", "fresh", "prepare_next", "keep", "no_shrink", "output"];
 
 /// Run a workload through faults, and check whether the system survived
 ///
@@ -51,11 +54,14 @@ pub struct Test {
     /// The first seed. A seed decides the random faults.
     #[arg(long, value_name = "N", default_value_t = 1)]
     seed: u32,
-    /// Run this many consecutive seeds.
-    #[arg(long, value_name = "COUNT", default_value_t = 1, value_parser = value_parser!(u32).range(1..=10_000))]
-    seeds: u32,
+    /// Run this many consecutive seeds [default: 1]
+    #[arg(long, value_name = "COUNT", group = "series", value_parser = value_parser!(u32).range(1..=i64::from(MAX_SEEDS)))]
+    seeds: Option<u32>,
+    /// Start new seeds for this long, such as 10m, or until one fails. The seeds that have started then run to their end.
+    #[arg(long = "for", value_name = "DURATION", group = "series", value_parser = parse_search_time)]
+    search_time: Option<Duration>,
     /// Run only one part of the seeds, such as 2/5, to divide them between machines.
-    #[arg(long, value_name = "PART/PARTS", requires = "seeds")]
+    #[arg(long, value_name = "PART/PARTS", requires = "series")]
     shard: Option<Shard>,
     /// Run at most this many clusters at once [default: as many as the measured load of the first runs allows]
     #[arg(long, short, value_name = "COUNT", value_parser = value_parser!(u32).range(1..=256))]
@@ -107,6 +113,14 @@ impl FromStr for Shard {
     }
 }
 
+/// Unlike the duration of a fault, this is never given in milliseconds, so `m` can stand for minutes.
+fn parse_search_time(text: &str) -> Result<Duration, String> {
+    let text = text.strip_suffix('m').map_or(text.to_owned(), |minutes| format!("{minutes}min"));
+    let Time(time_us) =
+        text.parse().map_err(|_| "expected a duration with a unit, such as 90s, 10m or 2h")?;
+    Ok(Duration::from_micros(time_us))
+}
+
 impl Run for Test {
     const IS_DESTRUCTIVE: bool = false;
     const STREAMS: bool = false;
@@ -114,6 +128,7 @@ impl Run for Test {
     const NEEDS_SESSION: bool = false;
 
     fn run(self, app: &App) -> Result<Exit> {
+        let deadline = self.search_time.map(|time| Instant::now() + time);
         let file = TestFile::read(app, &self.file, &self.set)?;
         if let Some(path) = &self.check {
             return self.check_again(app, &file.name, &file.scenario, path);
@@ -152,6 +167,7 @@ impl Run for Test {
                     name,
                     file: app.context.absolute(&self.file).canonicalize().unwrap_or_default(),
                     seeds,
+                    deadline,
                     jobs: self.jobs.map(|jobs| jobs as usize),
                     auto_backend: backend::choose(&preflight::facts(app)).backend,
                     is_fresh: self.fresh,
@@ -170,13 +186,11 @@ impl Run for Test {
 impl Test {
     fn seeds(&self) -> Result<Vec<u64>> {
         let Shard { part, parts } = self.shard.unwrap_or(Shard { part: 1, parts: 1 });
-        if parts > self.seeds {
-            return Err(Error::bad_input(format!(
-                "{} seeds cannot be divided into {parts} parts",
-                self.seeds
-            )));
+        let count = self.seeds.unwrap_or(if self.search_time.is_some() { MAX_SEEDS } else { 1 });
+        if parts > count {
+            return Err(Error::bad_input(format!("{count} seeds cannot be divided into {parts} parts")));
         }
-        let all = (0..self.seeds).map(|number| u64::from(self.seed) + u64::from(number));
+        let all = (0..count).map(|number| u64::from(self.seed) + u64::from(number));
         Ok(all.skip(part as usize - 1).step_by(parts as usize).collect())
     }
 
@@ -237,6 +251,7 @@ impl Test {
 
 /// Runs the session on another thread, while this one waits for Ctrl-C.
 fn run_session(app: &App, experiment: &Experiment, options: &Options, output: &OutputDir) -> Result<Report> {
+    let host = pin_images(&app.host, experiment);
     let (interrupt, interrupted) = watch::channel(false);
     let (has_ended, ended) = oneshot::channel::<()>();
     let progress = |line: &str| app.output.print_err(stead_model::text::one_line(line));
@@ -247,7 +262,7 @@ fn run_session(app: &App, experiment: &Experiment, options: &Options, output: &O
             let run = async {
                 let work = || {
                     let _has_ended = has_ended;
-                    Session::new(&app.host, experiment, options, output, &progress, interrupted).run()
+                    Session::new(&host, experiment, options, output, &progress, interrupted).run()
                 };
                 session = Some(thread::Builder::new().stack_size(STACK_BYTES).spawn_scoped(scope, work)?);
                 let _ = ended.await;

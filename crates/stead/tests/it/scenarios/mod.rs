@@ -2,6 +2,7 @@
 
 mod compose;
 mod exits;
+mod own_part;
 mod reruns;
 mod search;
 mod secrets;
@@ -392,11 +393,21 @@ fn the_controllers_example_has_at_most_twenty_lines() {
 }
 
 #[test]
+fn the_transactions_example_has_at_most_twenty_five_lines() {
+    let lines = |name| fs::read_to_string(format!("{EXAMPLES}/postgresql/{name}")).unwrap().lines().count();
+    assert!(["image.yaml", "cluster.yaml", "test.yaml", "client.py"].map(lines).iter().sum::<usize>() <= 25);
+}
+
+#[test]
 fn the_examples_are_short_and_valid() {
     let scenarios = ["etcd/kubernetes", "etcd/safe", "etcd/unsafe", "nats/safe", "nats/unsafe"];
-    for name in
-        scenarios.into_iter().chain(["patroni/safe", "patroni/unsafe", "valkey/unsafe", "../outage/test"])
-    {
+    for name in scenarios.into_iter().chain([
+        "patroni/safe",
+        "patroni/unsafe",
+        "postgresql/test",
+        "valkey/unsafe",
+        "../outage/test",
+    ]) {
         let file = format!("{EXAMPLES}/{name}.yaml");
         assert!(fs::read_to_string(&file).unwrap().lines().count() <= 30, "{name}");
         let output = std::process::Command::new(stead_testkit::binaries::stead())

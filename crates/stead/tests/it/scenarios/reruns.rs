@@ -63,15 +63,14 @@ fn a_set_up_is_repeated_only_if_an_input_has_changed() {
 #[stead_test(host, programs("perl"))]
 fn a_run_ends_once_its_failure_is_certain() {
     let text = "
-workload: [{tcp: 'node1:7000'}]
-faults: [{at: 1s, for: 1h, node: node1, service: store, kill: true}, {at: 2h, for: 1s, node: node2, pause: true}]
-checks: {longest_outage: 2s}";
+workload: [{run: perl client.pl}]
+faults: [{at: 1s, for: 1s, node: node1, service: store, kill: true}, {at: 2h, for: 1s, node: node2, pause: true}]
+checks: {no_lost_writes: true}";
     let bench = Bench::new();
-    let output = bench.w.stead(&["test", &bench.scenario(text), "--json", "--no-shrink"]);
-    let found = summaries(&serde_json::from_str(&output.stdout).unwrap());
-    assert!(found.contains("skipped 1 fault, because longest_outage had failed"), "{found}");
-    // Other tests may overload the host.
-    assert!(output.code == 1 || found.contains("the host was overloaded"), "{found}");
+    let reading = super::CLIENT.replace("++$number)", r#"++$number), perform("read", "null")"#);
+    fs::write(bench.w.state.join("client.pl"), reading).unwrap();
+    let found = summaries(&bench.test(text, &["--no-shrink"], 1));
+    assert!(found.contains("skipped 1 fault, because no_lost_writes had failed"), "{found}");
 }
 
 struct Spinner(Child);
