@@ -422,7 +422,7 @@ impl Task {
         let mut backoff = None;
         loop {
             let (start, started_ms) = (Instant::now(), self.shared.handle.uptime_ms());
-            let oom_kills = oom::kills();
+            let oom_kills = oom::kills(&self.cgroup());
             let (exit, mut reason) = match self.run_once().await {
                 RunOutcome::Stopping(running, group, deadline) => {
                     return self.shut_down(running, group, deadline).await;
@@ -432,7 +432,7 @@ impl Task {
             let interruption = self.shared.handle.take_interruption(&self.service.name);
             // A shell reports the SIGKILL of its child as 137.
             let is_killed = matches!(reason.as_str(), "signal 9" | "exit 137");
-            if is_killed && interruption.is_none() && oom::kills() > oom_kills {
+            if is_killed && interruption.is_none() && oom::kills(&self.cgroup()) > oom_kills {
                 reason += OUT_OF_MEMORY;
             }
             self.status.last_exit = Some(reason.clone());
@@ -497,7 +497,7 @@ impl Task {
     }
 
     fn spawn(&self) -> io::Result<(Running, Group)> {
-        let name = self.service.cgroup.clone().unwrap_or_else(|| format!("services/{}", self.service.name));
+        let name = self.cgroup();
         let group = match self.shared.tree.group(&name) {
             Ok(group) => group,
             Err(e) => {
@@ -557,6 +557,10 @@ impl Task {
             deadline = stop_requested(&mut self.stop) => RunOutcome::Stopping(Some(running), group, deadline),
             () = self.shared.handle.restart_requested(&self.service.name) => self.restart(running, &group).await,
         }
+    }
+
+    fn cgroup(&self) -> String {
+        self.service.cgroup.clone().unwrap_or_else(|| format!("services/{}", self.service.name))
     }
 
     async fn restart(&self, running: Running, group: &Group) -> RunOutcome {

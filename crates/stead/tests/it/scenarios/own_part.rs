@@ -78,7 +78,7 @@ fn a_timed_search_tests_one_build_until_a_seed_fails() {
     let [_, second] = &found["runs"].as_array().unwrap()[..] else { panic!("{found:#}") };
     let failed =
         second["findings"].as_array().unwrap().iter().filter(|finding| finding["verdict"] != "passed");
-    assert_eq!(Vec::from_iter(failed.map(|finding| &finding["check"])), ["commands[1]"]);
+    assert_eq!(Vec::from_iter(failed.map(|finding| &finding["check"])), [&commands[1]["run"]]);
     assert!(found["inputs"]["image base-pinned"].is_string(), "{found:#}");
     assert_eq!(bench.test(&text, &["--for", "1s", "--jobs", "1"], 1)["runs"].as_array().unwrap().len(), 1);
     bench.w.ok(&["image", "rm", "base-pinned"]);
