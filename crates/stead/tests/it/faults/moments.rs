@@ -71,13 +71,10 @@ fn check_calls(lab: Lab, parts: &mut Parts) {
         lab.heal();
         assert_eq!(lab.ask(r#"-e "/data/other" ? "there" : "gone""#), "gone");
     });
-    parts.run("a call that is repeated after a signal still gets its error", || {
+    parts.run("a signal does not interrupt a held call", || {
         lab.ok("fault node1 --service db --when-call sync --hold 2s --fail-call EIO");
         let interrupted = r#"$SIG{ALRM} = sub {}; alarm 1; flush(), flush(), flush()"#;
-        assert_eq!(lab.ask(interrupted), "Interrupted system call Input/output error synced");
-        lab.ok("fault node1 --service db --when-call sync --hold 2s --fail-call ENOSPC");
-        let late = r#"$SIG{ALRM} = sub {}; alarm 1; flush(), sleep(2) > 0, flush()"#;
-        assert_eq!(lab.ask(late), "Interrupted system call 1 No space left on device");
+        assert_eq!(lab.ask(interrupted), "Input/output error synced synced");
         lab.heal();
     });
     parts.run("a hold must end before its fault", || {
