@@ -367,11 +367,11 @@ fn leftover_volumes(f: &Fleet, pool: &str, make: &[&str]) {
     f.delete("torn");
 }
 
-/// `repair` removes the transfer directory of a killed daemon, but not one that the running daemon created.
+/// In an idle cluster, `repair` removes the transfer directories of a killed daemon and of the running one.
 fn stale_transfer_directory(f: &Fleet) {
     let dir = "/var/lib/incus/storage-pools/default/containers";
-    let (left, busy) = (format!("{dir}/migration.4711"), format!("{dir}/migration.4712"));
-    for copy in [&left, &busy] {
+    let (left, failed) = (format!("{dir}/migration.4711"), format!("{dir}/migration.4712"));
+    for copy in [&left, &failed] {
         f.on("node3", &["mkdir", "-m", "0100", copy]);
         f.on("node3", &["btrfs", "subvolume", "create", &format!("{copy}/.migration-send")]);
         f.on("node3", &["btrfs", "subvolume", "create", &format!("{copy}/.migration-send/inner")]);
@@ -385,12 +385,8 @@ fn stale_transfer_directory(f: &Fleet) {
     );
     let output = f.fleet_local(&["repair"]);
     assert!(output.code == 0 && output.stdout.ends_with("removed from node3\n"), "{}", output.stdout);
-    assert_eq!(f.on("node3", &["sh", "-c", &format!("ls -d {dir}/migration.*")]).trim(), busy);
+    assert_eq!(f.on("node3", &["sh", "-c", &format!("find {dir} -maxdepth 1 -name 'migration.*'")]), "");
     assert!(f.fleet_local(&["repair"]).stdout.contains("no leftovers found"));
-    for subvolume in ["/.migration-send/inner", "/.migration-send"] {
-        f.on("node3", &["btrfs", "subvolume", "delete", &format!("{busy}{subvolume}")]);
-    }
-    f.on("node3", &["rmdir", &busy]);
 }
 
 /// With one dead member, the plan avoids that member and names it. With two dead members, the error explains that the

@@ -41,7 +41,7 @@ fn volumes_and_bind_mounts_outlive_down() {
         w.exec("suite", "db", &["/app", "write", "/outside/set-up"]);
         assert!(!volume("outside").join("set-up").exists() && !volume("suite_data").exists());
         w.ok(&["snapshot", "create", "suite", "suite", "--no-restart"]);
-        w.ok(&["down", "suite"]);
+        w.ok(&["down", "suite", "--volumes"]);
         w.ok(&["snapshot", "rm", "suite"]);
     });
     up(&w, &compose);
