@@ -164,24 +164,10 @@ fn attach(tree: BorrowedFd<'_>, at: &CStr) -> Result<(), Errno> {
     move_mount(tree, c"", CWD, at, MoveMountFlags::MOVE_MOUNT_F_EMPTY_PATH)
 }
 
-/// Covers `at` and the mounts under it with copies, which can be unmounted without propagating to the originals.
-///
-/// # Errors
-/// Fails without `CAP_SYS_ADMIN`, or on a kernel before 5.12.
-pub fn cover(at: &Path) -> io::Result<()> {
-    let at = CString::new(at.as_os_str().as_bytes())?;
-    let tree = copy_tree(&at)?;
-    let private = [0, 0, MountPropagationFlags::PRIVATE.bits().into(), 0];
-    set_attributes(tree.as_fd(), OpenTreeFlags::AT_RECURSIVE.bits(), private)?;
-    Ok(attach(tree.as_fd(), &at)?)
-}
-
+/// Calls mount_setattr(2), which rustix does not wrap.
 fn set_read_only(tree: BorrowedFd<'_>, flags: u32) -> Result<(), Errno> {
-    set_attributes(tree, flags, [READ_ONLY, 0, 0, 0])
-}
-
-/// Calls mount_setattr(2), which rustix does not wrap. `attr` is attr_set, attr_clr, propagation and userns_fd.
-fn set_attributes(tree: BorrowedFd<'_>, flags: u32, attr: [u64; 4]) -> Result<(), Errno> {
+    // `struct mount_attr`: attr_set, attr_clr, propagation and userns_fd.
+    let attr = [READ_ONLY, 0, 0, 0];
     let (fd, flags) = (tree.as_raw_fd(), flags | OpenTreeFlags::AT_EMPTY_PATH.bits());
     // SAFETY: the kernel reads the path up to its terminator, and `attr` up to the given size.
     let result = unsafe {

@@ -60,25 +60,18 @@ pub(super) fn attach(device: &Path, filesystem: &str, at: &Path, access: Access)
 /// Bind-mounts a root filesystem onto itself, unless that has already been done. LXD 5.0 unmounts an instance's root
 /// once during start, and then removes this extra mount instead of the real one. Undoing the original mount removes both.
 pub(crate) fn add_guard_mount(at: &Path) -> Result<(), DiskError> {
-    let mounts = mountinfo::read()?;
-    if mounts.iter().filter(|m| m.at == at).count() != 1 {
+    if mountinfo::read()?.iter().filter(|m| m.at == at).count() != 1 {
         return Ok(());
     }
-    // LXD shifts the file owners before it unmounts, so the other partitions must be visible through the extra mount.
-    let covered = if mounts.iter().any(|m| m.at != at && m.at.starts_with(at)) {
-        stead_os::mount_tree::cover(at)
-    } else {
-        rustix::mount::mount_bind(at, at).map_err(Into::into)
-    };
-    covered.map_err(|source| DiskError::Mount {
+    rustix::mount::mount_bind(at, at).map_err(|e| DiskError::Mount {
         device: at.to_owned(),
         filesystem: "bind".to_owned(),
         at: at.to_owned(),
-        source,
+        source: e.into(),
     })
 }
 
-/// Removes the bind mount created by [`add_guard_mount`], with its copies of the submounts.
+/// Removes the bind mount created by [`add_guard_mount`], which may be hiding submounts.
 pub(super) fn remove_guard_mount(at: &Path) -> Result<(), DiskError> {
     while mountinfo::read()?.iter().filter(|m| m.at == at).count() > 1 {
         unmount(at, UnmountFlags::NOFOLLOW | UnmountFlags::DETACH).map_err(|e| DiskError::Unmount {
