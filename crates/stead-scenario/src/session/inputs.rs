@@ -98,7 +98,7 @@ impl Inputs {
             .ok_or_else(|| "the scenario's directory has too many files to compare".to_owned())
     }
 
-    /// Observes the files that each run reads anew: those of the cluster, and the programs of the workloads.
+    /// Observes the files that each run reads again: those of the cluster, and the programs of the workloads.
     pub fn of_runs(experiment: &Experiment) -> Self {
         let mut inputs = Self::default();
         inputs.add_files(files_of_runs(experiment), &BTreeSet::new());
