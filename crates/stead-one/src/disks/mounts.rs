@@ -59,6 +59,9 @@ pub(super) fn attach(device: &Path, filesystem: &str, at: &Path, access: Access)
 
 /// Bind-mounts a root filesystem onto itself, unless that has already been done. LXD 5.0 unmounts an instance's root
 /// once during start, and then removes this extra mount instead of the real one. Undoing the original mount removes both.
+///
+/// The extra mount hides the other partitions while LXD shifts the owners. LXD would shift only some of their files,
+/// because it recognises hard links by their inode numbers alone.
 pub(crate) fn add_guard_mount(at: &Path) -> Result<(), DiskError> {
     if mountinfo::read()?.iter().filter(|m| m.at == at).count() != 1 {
         return Ok(());

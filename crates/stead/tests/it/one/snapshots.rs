@@ -77,10 +77,11 @@ pub fn partitions(host: &Host<'_>) {
     host.deploy(7);
     hotplug(host, "attach_disk", "<DISK><DISK_ID>2</DISK_ID></DISK>")
         .assert_refused("only one of its partitions");
-    host.inside("one-7", "grep ' /var ' /proc/mounts && echo old >/var/state");
+    host.inside("one-7", "grep ' /var ' /proc/mounts");
     if host.driver == "lxd" {
         create(host).assert_refused("the other partitions");
     } else {
+        host.inside("one-7", "echo old >/var/state");
         create(host).assert_ok();
         host.inside("one-7", "echo new >/var/state");
         revert(host).assert_ok();
