@@ -120,13 +120,20 @@ fn fill_shared(volume: &Path, in_image: &Path) -> io::Result<()> {
         if has_entries(in_image) {
             let copy = volume.join(format!("new-{}", stead_os::hex(&stead_os::random::<8>()?)));
             // The second directory stays, because a rename would replace an empty `initial`.
-            fs::create_dir_all(copy.join("taken"))?;
-            copy_tree(in_image, &copy.join("files"))?;
-            sync_filesystem(volume)?;
-            match fs::rename(&copy, &initial) {
-                Err(_) if initial.exists() => fs::remove_dir_all(&copy)?,
-                result => result?,
+            let filled = fs::create_dir_all(copy.join("taken"))
+                .and_then(|()| copy_tree(in_image, &copy.join("files")))
+                .and_then(|()| sync_filesystem(volume))
+                .and_then(|()| fs::rename(&copy, &initial));
+            if !initial.exists() {
+                filled?;
             }
+        }
+    }
+    if initial.exists() {
+        // No other copy can take its place. A node that is still writing one removes the rest itself.
+        let entries = fs::read_dir(volume)?.flatten();
+        for copy in entries.filter(|entry| entry.file_name().as_encoded_bytes().starts_with(b"new-")) {
+            let _ = fs::remove_dir_all(copy.path());
         }
     }
     let files = initial.join("files");
@@ -188,4 +195,22 @@ fn copy_tree(from: &Path, to: &Path) -> io::Result<()> {
         copy_owner_and_mode(&metadata, &to)?;
     }
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_volume_is_filled_after_an_interrupted_copy_which_is_then_removed() {
+        let dir = tempfile::tempdir().unwrap();
+        let [volume, image] = ["volume", "image"].map(|name| dir.path().join(name));
+        for path in [volume.join(Sharing::DATA), volume.join("new-00/files"), image.clone()] {
+            fs::create_dir_all(path).unwrap();
+        }
+        fs::write(image.join("seed"), "x").unwrap();
+        fill_shared(&volume, &image).unwrap();
+        assert_eq!(fs::read(volume.join(Sharing::DATA).join("seed")).unwrap(), b"x");
+        assert!(!volume.join("new-00").exists());
+    }
 }
