@@ -59,8 +59,8 @@ impl Run for Down {
             Some(cluster) => cluster.clone(),
             None if self.all => return self.all(app),
             None if self.if_exists && app.host.all_clusters()?.is_empty() => return Ok(Exit::SUCCESS),
-            None if self.keep_disks || self.dry_run => default_cluster::only(&app.host)?,
-            None => default_cluster::to_delete(app, self.volumes)?,
+            None if self.keep_disks => default_cluster::only(&app.host)?,
+            None => default_cluster::to_delete(app, self.volumes, self.dry_run)?,
         };
         let began = Instant::now();
         let mode = match (self.keep_disks, self.until_boot) {

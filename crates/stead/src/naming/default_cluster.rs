@@ -36,8 +36,8 @@ pub fn is_unnamed(host: &Host, cluster: &ClusterName) -> bool {
     host.any_layout(cluster).dir().join(UNNAMED_FILE).exists()
 }
 
-/// Returns the only cluster, if there is evidence that the user means it.
-pub fn to_delete(app: &App, with_volumes: bool) -> Result<ClusterName> {
+/// Returns the only cluster, if there is evidence that the user means it. A dry run does not ask for a confirmation.
+pub fn to_delete(app: &App, with_volumes: bool, is_dry_run: bool) -> Result<ClusterName> {
     let name = only(&app.host)?;
     if is_unnamed(&app.host, &name) || has_file_here(app, &name) {
         return Ok(name);
@@ -45,6 +45,9 @@ pub fn to_delete(app: &App, with_volumes: bool) -> Result<ClusterName> {
     let (data, option) = if with_volumes { ("disks and volumes", " --volumes") } else { ("disks", "") };
     let terminals = app.context.terminals;
     if terminals.stdin && terminals.stderr {
+        if is_dry_run {
+            return Ok(name);
+        }
         app.output.print_err(format_args!("Delete cluster {name} and its {data}? [y/N]"));
         let mut answer = String::new();
         let _ = io::stdin().read_line(&mut answer);

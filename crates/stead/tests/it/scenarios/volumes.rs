@@ -68,6 +68,9 @@ fn volumes_and_bind_mounts_outlive_down() {
         let refused =
             decode_output(w.command(&["down", "--volumes"]).current_dir(&w.state).output().unwrap());
         assert!(refused.code == 2 && refused.stderr.contains("its disks and volumes"), "{refused:?}");
+        let refused =
+            decode_output(w.command(&["down", "--dry-run"]).current_dir(&w.state).output().unwrap());
+        assert!(refused.code == 2 && refused.stderr.contains("`stead down kept`"), "{refused:?}");
         assert_eq!(cat("db", "/data/starts"), "x");
         let done = down(directory.path());
         assert!(done.code == 0 && done.stderr.contains("keeping the volumes kept_data"), "{done:?}");
