@@ -20,6 +20,7 @@ use std::{
 
 /// The mutants of each defect in each workload.
 const SEEDS: u64 = 10;
+const CHECKS: [&str; 5] = ["no_lost_writes", "linearizable", "isolation", "delivery", "fail_on_exit"];
 
 /// Changes the operations of one workload. Returns `None` if it finds no place for the defect.
 type Plant = fn(&mut Mutant<'_>) -> Option<()>;
@@ -304,13 +305,15 @@ fn load(file: &Path) -> (Scenario, History) {
 fn no_mutant_of_a_passing_history_passes() {
     let mut counts: BTreeMap<&str, usize> = BTreeMap::new();
     let mut survivors = Vec::new();
+    // The checks that are alone in catching some mutant, and whether some mutant is caught only for a lack of evidence.
+    let (mut needed, mut needs_evidence) = (HashSet::<&str>::new(), false);
     for entry in fs::read_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/src/checks/tests/histories")).unwrap() {
         let file = entry.unwrap().path();
         let (scenario, history) = load(&file);
-        let objection = |history: &History| {
-            judge(&scenario, history).into_iter().find(|one| one.verdict != Verdict::Passed)
+        let objections = |history: &History| {
+            Vec::from_iter(judge(&scenario, history).into_iter().filter(|one| one.verdict != Verdict::Passed))
         };
-        assert_eq!(objection(&history).map(|finding| finding.summary), None, "{}", file.display());
+        assert_eq!(objections(&history).first().map(|finding| &finding.summary), None, "{}", file.display());
         for (workload, own) in scenario.workload.iter().enumerate() {
             let promised =
                 DEFECTS.iter().filter(|(.., promise)| promise(&scenario.checks) || promise(&own.checks));
@@ -322,10 +325,13 @@ fn no_mutant_of_a_passing_history_passes() {
                         continue;
                     }
                     *counts.entry(defect).or_default() += 1;
-                    if objection(&mutant.history).is_none() {
+                    let found = objections(&mutant.history);
+                    if found.is_empty() {
                         survivors
                             .push(format!("{}: workload {workload}, {defect}, seed {seed}", file.display()));
                     }
+                    needed.extend(CHECKS.iter().filter(|check| found.iter().all(|one| one.check == **check)));
+                    needs_evidence |= found.iter().all(|one| one.verdict == Verdict::Inconclusive);
                 }
             }
         }
@@ -333,4 +339,6 @@ fn no_mutant_of_a_passing_history_passes() {
     println!("{counts:#?}");
     assert!(survivors.is_empty(), "{survivors:#?}");
     assert_eq!(counts.len(), DEFECTS.len(), "each defect has a history");
+    assert_eq!(needed, CHECKS.into(), "the mutants reveal each check that is broken");
+    assert!(needs_evidence, "the mutants reveal checks that pass without evidence");
 }

@@ -12,7 +12,12 @@ mod zoo;
 use crate::common::{CommandOutput, World, eventually};
 use serde_json::Value;
 use std::{fs, path::PathBuf, process::Stdio};
-use stead_testkit::{needs::repetitions, parts::Parts, stead_test};
+use stead_testkit::{
+    needs::repetitions,
+    parts::Parts,
+    skip::{Skip, skip},
+    stead_test,
+};
 
 const EXAMPLES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../examples/faults");
 
@@ -390,6 +395,24 @@ fn the_controllers_example_has_at_most_twenty_lines() {
     let lines =
         |name| fs::read_to_string(format!("{EXAMPLES}/controller/{name}.yaml")).unwrap().lines().count();
     assert!(lines("test") + lines("cluster") <= 20);
+}
+
+#[stead_test(engine, programs("python3", "mmdebstrap"), long, soak)]
+fn postgresql_is_strictly_serializable() {
+    if !std::process::Command::new("python3")
+        .args(["-c", "import psycopg2"])
+        .output()
+        .unwrap()
+        .status
+        .success()
+    {
+        skip(Skip::MissingProgram("python3-psycopg2".into()));
+    }
+    let w = World::new(&["base"]);
+    w.ok(&["image", "build", &format!("{EXAMPLES}/postgresql/image.yaml")]);
+    let options = ["--seeds", &repetitions(4, 10).to_string(), "--jobs", "2", "--no-shrink"];
+    let (failed, found) = run_example(&w, "postgresql/test.yaml", &options);
+    assert_eq!(failed, 0, "{found:#}");
 }
 
 #[test]
