@@ -9,11 +9,14 @@ use stead_incus::{
     mobility::is_dependent,
     types::{Config, Instance, Network, Project, StoragePool},
 };
-use stead_model::instance::{EVACUATE, UNPROTECTED_MOVE, is_true};
+use stead_model::instance::{DROP_LINKS_AND_ACLS, EVACUATE, UNPROTECTED_MOVE, is_true};
 
 const MAX_NAME_BYTES: usize = 63;
 /// The local drivers whose containers the engine syncs after a file request.
 const COPYABLE_DRIVERS: [&str; 4] = ["btrfs", "dir", "lvm", "zfs"];
+/// The drivers that the engines copy with rsync, which splits hard links and, in Debian's Incus, drops ACLs. The API can
+/// neither show nor set ACLs, so only a safety copy restores them.
+const RSYNC_DRIVERS: [&str; 2] = ["dir", "lvm"];
 /// The types of managed network that keep no state about a NIC outside its member.
 const LOCAL_NETWORKS: [&str; 4] = ["bridge", "macvlan", "physical", "sriov"];
 /// Prefixes of the project settings that do not affect a copy. `limits.*` and `restricted` are not listed. In a project
@@ -44,12 +47,13 @@ impl Protection {
 /// Why Stead cannot protect a move, and what would allow it.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "a power cut during its move could destroy its data, because {cause}; {}set {UNPROTECTED_MOVE}=true on it to accept that risk",
+    "{risk}; {}set {waiver}=true on it to accept that risk",
     remedy.as_ref().map(|remedy| format!("{remedy}, or ")).unwrap_or_default()
 )]
 pub struct Unprotected {
-    cause: String,
+    risk: String,
     remedy: Option<String>,
+    waiver: &'static str,
 }
 
 /// The parts of a cluster that decide the protection.
@@ -84,7 +88,10 @@ impl Storage {
     }
 
     pub fn protection(&self, instance: &Instance, access: Access) -> Result<Protection, Unprotected> {
-        let refuse = |cause: String, remedy: Option<String>| Err(Unprotected { cause, remedy });
+        let refuse = |cause: String, remedy: Option<String>| {
+            let risk = format!("a power cut during its move could destroy its data, because {cause}");
+            Err(Unprotected { risk, remedy, waiver: UNPROTECTED_MOVE })
+        };
         if is_true(instance.setting(UNPROTECTED_MOVE)) {
             return Ok(Protection::Waived);
         }
@@ -114,13 +121,18 @@ impl Storage {
         if can_keep && access.has_shell {
             return Ok(Protection::SafetyCopy);
         }
-        match self.copy_obstacle(instance, &pool.driver, access) {
-            None => Ok(Protection::Replacement),
-            Some(cause) => refuse(
-                cause,
-                can_keep.then(|| "move it with `stead fleet` and shell access (--shell)".into()),
-            ),
+        let remedy = can_keep.then(|| "move it with `stead fleet` and shell access (--shell)".into());
+        if let Some(cause) = self.copy_obstacle(instance, &pool.driver, access) {
+            return refuse(cause, remedy);
         }
+        if RSYNC_DRIVERS.contains(&pool.driver.as_str()) && !is_true(instance.setting(DROP_LINKS_AND_ACLS)) {
+            let risk = format!(
+                "the engine's copy from a {} pool turns hard links into separate files, and may drop ACLs",
+                pool.driver
+            );
+            return Err(Unprotected { risk, remedy, waiver: DROP_LINKS_AND_ACLS });
+        }
+        Ok(Protection::Replacement)
     }
 
     /// Returns why a copy could not be synced, or could not take the instance's place.
@@ -218,10 +230,25 @@ mod tests {
             ("zfs", Replacement, Replacement),
             ("ceph", SharedStorage, SharedStorage),
         ] {
-            assert_eq!(storage().protection(&container(pool), SHELL), Ok(with_shell), "{pool}");
-            assert_eq!(storage().protection(&container(pool), Access::default()), Ok(without), "{pool}");
+            let instance =
+                Instance { expanded_config: config(&[(DROP_LINKS_AND_ACLS, "true")]), ..container(pool) };
+            assert_eq!(storage().protection(&instance, SHELL), Ok(with_shell), "{pool}");
+            assert_eq!(storage().protection(&instance, Access::default()), Ok(without), "{pool}");
         }
         assert!(storage().protection(&container("future"), SHELL).is_err());
+    }
+
+    #[test]
+    fn a_move_that_would_drop_links_or_acls_is_refused_by_default() {
+        let refusal =
+            |pool, access| storage().protection(&container(pool), access).err().map(|e| e.to_string());
+        for (pool, access) in [("btrfs", Access::default()), ("zfs", Access::default()), ("dir", SHELL)] {
+            assert_eq!(refusal(pool, access), None, "{pool}");
+        }
+        let on_dir = refusal("dir", Access::default()).unwrap();
+        assert!(on_dir.contains("--shell") && on_dir.contains(DROP_LINKS_AND_ACLS), "{on_dir}");
+        let on_lvm = refusal("lvm", SHELL).unwrap();
+        assert!(!on_lvm.contains("--shell") && on_lvm.contains(DROP_LINKS_AND_ACLS), "{on_lvm}");
     }
 
     #[test]

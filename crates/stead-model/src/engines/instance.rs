@@ -50,6 +50,8 @@ pub const IDENTITY: &str = "user.stead.identity";
 pub const UNPROVEN: &str = "user.stead.unproven";
 /// Set to `true` to ask for the engine's own move, which loses the instance's data if the target loses power.
 pub const UNPROTECTED_MOVE: &str = "user.stead.unprotected-move";
+/// Set to `true` to accept a move that turns hard links into separate files and may drop ACLs.
+pub const DROP_LINKS_AND_ACLS: &str = "user.stead.drop-links-and-acls";
 /// Written by Stead to record the drained member to which the instance returns.
 pub const RETURNS_TO: &str = "user.stead.returns-to";
 

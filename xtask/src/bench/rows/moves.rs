@@ -20,7 +20,8 @@ use stead_testkit::image;
 /// The ratio of the downtime in a rebalance to that of the manual move. Stead copies most of the data while the container
 /// is still running.
 const DOWNTIME: Bounds = Bounds::limit(0.4).goal(0.35);
-/// The same in a `dir` pool, without shell access. Stead stops the container first, and also syncs the copy.
+/// The same in a `dir` pool, without shell access, if the user accepts the loss of hard links and ACLs. Stead stops
+/// the container first, and also syncs the copy.
 const DIR_DOWNTIME: Bounds = Bounds::limit(1.1);
 /// The ratio of measured to reported downtime. `stead` polls for the container's address every 100 ms.
 const REPORTED: Bounds = Bounds::limit(1.3).goal(1.1);
@@ -49,6 +50,7 @@ pub fn run(bench: &Bench) -> Result<Vec<Row>> {
     on_node(
         "for n in 1 2; do incus storage create plain dir --target node$n; done; incus storage create plain dir",
     )?;
+    on_node("incus profile set default user.stead.drop-links-and-acls=true")?;
     let btrfs = measure(bench, &cluster, "default", &["--cluster", NAME])?;
     let state_dir = env::var("STEAD_STATE_DIR").unwrap_or_else(|_| "/var/lib/stead".to_owned());
     let state = fs::read(format!("{state_dir}/clusters/{NAME}/nodes/node1/state.json"));

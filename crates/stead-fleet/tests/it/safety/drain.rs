@@ -6,7 +6,7 @@ use stead_instance::{
     drain::{self, DrainError},
     mover::{Move, Mover},
 };
-use stead_model::instance::{PIN, RETURNS_TO, UNPROVEN};
+use stead_model::instance::{DROP_LINKS_AND_ACLS, PIN, RETURNS_TO, UNPROVEN};
 use stead_placement::snapshot::InstanceId;
 use stead_testkit::fake::{Fake, Usage};
 
@@ -42,7 +42,10 @@ async fn the_mover_never_stops_an_ephemeral_instance() {
 #[tokio::test]
 async fn an_unproven_volume_is_not_moved_on() {
     let fake = Fake::cluster(Dialect::Incus, 3).pool_driver("dir").start();
-    let config = Config::from([(UNPROVEN.into(), r#"{"schema":1,"source":"node3"}"#.into())]);
+    let config = Config::from([
+        (UNPROVEN.into(), r#"{"schema":1,"source":"node3"}"#.into()),
+        (DROP_LINKS_AND_ACLS.into(), "true".into()),
+    ]);
     let new = NewInstance { name: "c0".into(), config, ..NewInstance::default() };
     fake.put_instance("default", "node1", &new, false, Usage::default());
     let client = fake.client();

@@ -238,7 +238,16 @@ fn moves(hosts: &[Host<'_>; 2]) {
 /// Imported instances are stored in the engine's pool, so the engine migrates them.
 fn migrate_imported_instance(hosts: &[Host<'_>; 2]) {
     let [one, two] = hosts;
-    one.ok(&["incus", "init", "--empty", "web", "--target", "node1"]);
+    one.ok(&[
+        "incus",
+        "init",
+        "--empty",
+        "web",
+        "--target",
+        "node1",
+        "-c",
+        "user.stead.drop-links-and-acls=true",
+    ]);
     let root = "/var/lib/incus/storage-pools/default/containers/web/rootfs";
     let fill = format!(
         "mkdir -p {root} /mnt && mount -o loop /var/lib/one/image /mnt && cp -a /mnt/. {root}/ && umount /mnt"

@@ -92,6 +92,7 @@ fn containers_on_zfs_and_lvm_keep_their_data() {
         }
         run(&lab.f, &format!("storage create {driver} {driver}{settings}"));
     }
+    run(&lab.f, "profile set default user.stead.drop-links-and-acls=true");
     lab.sh("node2", "sync");
     let mut parts = Parts::new();
     for (driver, runs) in [("zfs", false), ("lvm", false), ("lvm", true)] {

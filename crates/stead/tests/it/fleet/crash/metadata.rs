@@ -1,7 +1,9 @@
-//! A move between `dir` pools keeps what the engine's own move drops, also if it is interrupted.
+//! A move between `dir` pools keeps what the engine's own move drops, also if it is interrupted. Without shell access,
+//! it is refused.
 
 use super::{Fault, Lab, Matrix, SOURCE, TARGET, command::Running, guest::Guest, lab::DIR, moves::drain};
 use crate::fleet::client::run;
+use stead_model::instance::DROP_LINKS_AND_ACLS;
 use stead_testkit::stead_test;
 
 /// `user:1234:rw, group::---, mask::rw`
@@ -23,6 +25,11 @@ fn metadata_is_kept(name: &'static str, image: &str) {
             };
             let before = observe(SOURCE);
             assert!(before.0 == "2\n1\n" && before.1.len() > 30, "{before:?}");
+
+            run(&lab.f, &format!("config set {} {DROP_LINKS_AND_ACLS}=false", guests[0].name));
+            let refused = lab.f.w.stead(&["fleet", "evacuate", SOURCE, "--socket", &lab.socket()]);
+            assert!(refused.code != 0 && (refused.stdout.clone() + &refused.stderr).contains(DROP_LINKS_AND_ACLS), "{refused:?}");
+            assert_eq!(observe(SOURCE), before);
 
             let command = ["rebalance", "--policy", &drain(lab)];
             if is_interrupted {
