@@ -56,8 +56,8 @@ def entries(pairs: list[Any]) -> list[list[int]]:
     return sorted([int(pair["mod_revision"]), int(base64.b64decode(pair["value"]))] for pair in pairs)
 
 
-def read(address: str, key: str) -> int | None:
-    found = entries(call(address, "kv/range", key=encode(key)).get("kvs", []))
+def read(address: str, key: str, timeout: float = TIMEOUT) -> int | None:
+    found = entries(call(address, "kv/range", timeout, key=encode(key)).get("kvs", []))
     return found[0][1] if found else None
 
 
@@ -185,6 +185,39 @@ def status(address: str) -> Any:
     return call(address, "maintenance/status")
 
 
+def leads(address: str, member: int) -> bool:
+    """Returns whether the member at `address` takes the one with this ID for the leader."""
+    return int(status(address).get("leader", 0)) == member
+
+
+def old_leader() -> None:
+    """Reads from the other members, and from the first only after another leader has accepted a write."""
+    insist("write", partial(write, ADDRESSES[0], "a", -1), "a", -1)
+    first = int(status(ADDRESSES[0])["header"]["member_id"])
+
+    def step(process: int, number: int) -> None:
+        address = ADDRESSES[process]
+        if process > 0:
+            perform(process, "read", partial(read, address, "a"), "a", node=address)
+            return
+        with contextlib.suppress(OSError):
+            put = partial(write, ADDRESSES[1], "a", number)
+            if not leads(ADDRESSES[1], first) and perform(process, "write", put, "a", number, node=ADDRESSES[1]):
+                perform(process, "read", partial(read, address, "a", 5), "a", node=address)
+
+    until_stopped(step, len(ADDRESSES), pause=0.02)
+    for address in ADDRESSES:
+        insist("read", partial(read, address, "a"), "a", node=address)
+
+
+def elect_first() -> None:
+    first = int(status(ADDRESSES[0])["header"]["member_id"])
+    while not all(leads(address, first) for address in ADDRESSES):
+        with contextlib.suppress(OSError):
+            call(random.choice(ADDRESSES[1:]), "maintenance/transfer-leadership", targetID=first)
+        time.sleep(0.1)
+
+
 def leader() -> None:
     states = [(address, status(address)) for address in ADDRESSES]
     print(next(address for address, state in states if state["leader"] == state["header"]["member_id"]))
@@ -215,5 +248,6 @@ def fill() -> None:
     call(ADDRESSES[0], "kv/deleterange", key=encode("filler"))
 
 
-COMMANDS = [registers, events, conditional_events, leases, revision, leader, compact, defragment, move_leader, fill]
-{command.__name__: command for command in COMMANDS}[sys.argv[1]]()
+WORKLOADS = [registers, events, conditional_events, leases, revision, old_leader]
+COMMANDS = [leader, elect_first, compact, defragment, move_leader, fill]
+{command.__name__: command for command in WORKLOADS + COMMANDS}[sys.argv[1]]()

@@ -7,6 +7,8 @@ files:
     contents: |
       #!/bin/sh -e
       name=$(hostname)
+      # The members talk on the first network, unless PEERS has the first three numbers of another one's addresses.
+      peer() { if [ "$PEERS" ]; then echo "http://$PEERS.$(($1 + 1)):2380"; else echo "http://node$1:2380"; fi; }
       # Snapshots are frequent, so that a member falls behind one within seconds. Releases spell the second key differently.
       cat >/run/etcd.yaml <<END
       name: $name
@@ -14,8 +16,8 @@ files:
       listen-client-urls: http://0.0.0.0:2379
       advertise-client-urls: http://$name:2379
       listen-peer-urls: http://0.0.0.0:2380
-      initial-advertise-peer-urls: http://$name:2380
-      initial-cluster: $(seq "$MEMBERS" | sed 's|.*|node&=http://node&:2380|' | paste -sd ,)
+      initial-advertise-peer-urls: $(peer "${name#node}")
+      initial-cluster: $(for n in $(seq "$MEMBERS"); do echo "node$n=$(peer "$n")"; done | paste -sd ,)
       enable-grpc-gateway: true
       snapshot-count: 50
       SnapshotCatchUpEntries: 50

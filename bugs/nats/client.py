@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
-"""Creates a stream with three replicas, publishes to it, and reads each replica at the end.
+"""Creates a stream with a replica on each node, publishes to it, and reads each replica at the end.
 
-With the argument `step-down`, makes the stream elect another leader instead.
+With arguments, runs an operator's command instead: `step-down`, `elect NODE` or `remove NODE...`.
 """
 
 import contextlib
@@ -17,13 +17,14 @@ from history import ADDRESSES, TIMEOUT, Reply, always, perform, stopped, until_s
 
 # How long the replicas may take to catch up after the run, in seconds.
 CATCH_UP_TIME = 15
+OPERATOR = {"user": "operator", "pass": "operator"}
 
 
 class Connection:
-    def __init__(self, address: str) -> None:
+    def __init__(self, address: str, **login: str) -> None:
         self.stream = socket.create_connection((address, 4222), TIMEOUT).makefile("rwb")
         self.inbox = secrets.token_hex(8)
-        self.stream.write(f'CONNECT {{"verbose":false}}\r\nSUB {self.inbox} 1\r\n'.encode())
+        self.stream.write(f"CONNECT {json.dumps({'verbose': False, **login})}\r\nSUB {self.inbox} 1\r\n".encode())
 
     def publish(self, subject: str, body: object) -> None:
         text = "" if body is None else json.dumps(body)
@@ -96,15 +97,31 @@ def step(process: int, number: int) -> None:
 def create_stream() -> None:
     while not stopped.wait(0.2):
         try:
-            Connection(ADDRESSES[0]).request("$JS.API.STREAM.CREATE.s", {"name": "s", "num_replicas": 3})
+            Connection(ADDRESSES[0]).request("$JS.API.STREAM.CREATE.s", {"name": "s", "num_replicas": len(ADDRESSES)})
         except OSError as error:
             print(f"cannot create the stream yet: {error}", file=sys.stderr)
         else:
             return
 
 
+def elect(node: str) -> None:
+    """Makes a server the leader of the cluster and of the stream."""
+    for login, subject in [(OPERATOR, "$JS.API.META.LEADER.STEPDOWN"), ({}, "$JS.API.STREAM.LEADER.STEPDOWN.s")]:
+        try:
+            Connection(ADDRESSES[0], **login).request(subject, {"placement": {"preferred": node}})
+        except OSError as error:
+            if "already leader" not in str(error):
+                raise
+        time.sleep(1)
+
+
 if sys.argv[1:] == ["step-down"]:
     Connection(random.choice(ADDRESSES)).request("$JS.API.STREAM.LEADER.STEPDOWN.s")
+elif sys.argv[1:2] == ["elect"]:
+    elect(sys.argv[2])
+elif sys.argv[1:2] == ["remove"]:
+    for server in sys.argv[2:]:
+        Connection(ADDRESSES[0], **OPERATOR).request("$JS.API.SERVER.REMOVE", {"peer": server})
 else:
     create_stream()
     until_stopped(step, len(ADDRESSES))

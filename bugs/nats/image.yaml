@@ -6,4 +6,5 @@ files:
     contents: |
       server_name: $NAME
       jetstream { store_dir: /data, sync_interval: $SYNC }
+      accounts { $SYS { users: [{ user: operator, password: operator }] } }
       cluster { name: nats, port: 6222, routes: [nats://node1:6222, nats://node2:6222, nats://node3:6222] }

@@ -68,6 +68,8 @@ def perform(
 
 def always(condition: bool, claim: str, **details: object) -> None:
     """Reports an assertion of the client, for the check `assertions`."""
+    if "ANTITHESIS_SDK_LOCAL_OUTPUT" not in os.environ:
+        raise RuntimeError("always() needs the check `assertions` in the scenario")
     report = {"id": claim, "assert_type": "always", "must_hit": True, "hit": True, "condition": condition}
     with output, open(os.environ["ANTITHESIS_SDK_LOCAL_OUTPUT"], "a") as file:
         print(json.dumps({"antithesis_assert": {**report, "details": details}}), file=file)
