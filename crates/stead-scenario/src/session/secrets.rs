@@ -1,4 +1,4 @@
-//! Keeps secrets out of a test's results and progress. docs/guides/testing.md lists what counts as one.
+//! Keeps secrets out of a test's results and progress. docs/guides/test-results.md lists what counts as one.
 
 use crate::{Experiment, Scenario, history::History, report::Report};
 use serde::{Serialize, de::DeserializeOwned};
