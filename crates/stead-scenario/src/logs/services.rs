@@ -21,6 +21,9 @@ const LATE_OUTPUT_US: i64 = 90_000;
 /// A panic this long before an exit is taken to be its cause.
 const PANIC_WINDOW_US: i64 = 5_000_000;
 const LAST_LINES: usize = 5;
+/// The message of an abort without a report has this many last lines, if they are at most this old.
+const LAST_WORDS: usize = 2;
+const LAST_WORDS_US: i64 = 1_000_000;
 const MAX_SIGNAL: u8 = 64;
 /// How far a node's clock may be ahead of the host's.
 const CLOCK_TOLERANCE_US: i64 = 2_000_000;
@@ -146,7 +149,13 @@ fn add_report(exit: &mut Exit, output: &[&Line]) {
         _ => Ending::Error,
     };
     let texts: Vec<&str> = output.iter().map(|line| line.text.as_str()).collect();
-    let Some(report) = crashes::find(&texts, ending) else { return };
+    let Some(report) = crashes::find(&texts, ending) else {
+        let is_fresh = |line: &&&Line| line.time_us + LAST_WORDS_US >= exit.time_us as i64;
+        let last_words = output[output.len().saturating_sub(LAST_WORDS)..].iter().filter(is_fresh);
+        let message = Vec::from_iter(last_words.map(|line| line.shown())).join("\n");
+        exit.panic = (ending == Ending::Abort && !message.is_empty()).then_some(message);
+        return;
+    };
     let message: Vec<String> = report.message.iter().map(|index| output[*index].shown()).collect();
     exit.panic = Some(message.join("\n"));
     exit.lines = output[report.frames].iter().map(|line| line.shown()).collect();

@@ -12,15 +12,15 @@ const SIGBUS: u8 = 7;
 const LATE_ERROR_US: u64 = 5_000_000;
 /// The same for a lost connection, which includes its timeout and the start of the peer.
 const LATE_DISCONNECTION_US: u64 = 30_000_000;
-/// An abort without a report is explained by this many of its last lines.
-const LAST_WORDS: usize = 2;
 
 fn pattern(text: &str) -> Regex {
     Regex::new(&format!("(?i){text}")).expect("the patterns are valid")
 }
 
 static NO_SPACE: LazyLock<Regex> = LazyLock::new(|| {
-    pattern(r"no space left|\bENOSPC\b|disk (is )?full|(errno|error|error number|returned)[:= ]+28\b")
+    pattern(
+        r"no space left|out of (disk )?space|(not enough|insufficient) (disk )?space|\bENOSPC\b|disk (is )?full|(errno|error|error number|returned)[:= ]+28\b",
+    )
 });
 static IO_ERROR: LazyLock<Regex> = LazyLock::new(|| {
     pattern(
@@ -34,13 +34,13 @@ static DAMAGE: LazyLock<Regex> = LazyLock::new(|| {
 });
 static DISCONNECTION: LazyLock<Regex> = LazyLock::new(|| {
     pattern(
-        r"connection ?(refused|reset|closed|lost|aborted|terminated)|(lost|closed) (the )?connection|broken ?pipe|timed ?out|timeout|deadline exceeded|is unreachable|no route to host|\bE(CONN\w+|PIPE|TIMEDOUT|HOSTUNREACH|NETUNREACH)\b",
+        r"connection ?(refused|reset|closed|lost|aborted|terminated)|(lost|closed) (the )?connection|socket (closed|hang ?up)|broken ?pipe|timed ?out|Timeout(Error|Exception)\b|(i/o|read|write|connect|connection|request|socket) timeout|timeout (expired|exceeded|waiting|while|after)|deadline exceeded|is unreachable|no route to host|\bE(CONN\w+|PIPE|TIMEDOUT|HOSTUNREACH|NETUNREACH)\b",
     )
 });
 /// No fault injects these, whatever else the message has.
 static BUG: LazyLock<Regex> = LazyLock::new(|| {
     pattern(
-        r"runtime error: |\bSIGSEGV\b|NullPointer|OutOfBounds|out of bounds|Assertion .* failed|\b(Attribute|Index|Key|Name|Reference)Error\b|Cannot read properties|Option::unwrap",
+        r"runtime error: |\bSIGSEGV\b|signal:? 11\b|Segmentation fault|NullPointer|OutOfBounds|index out of bounds|Assertion .* failed|\b(Assertion|Attribute|Index|Key|Name|Reference|Type)Error\b|interface conversion|deadlock|double free|\b(malloc|free|realloc)\(\): |corrupted (size vs|double-linked)|stack smashing|Cannot read propert|Option::unwrap",
     )
 });
 static INTERRUPTION: LazyLock<Regex> = LazyLock::new(|| pattern(r"interrupted system call|\bEINTR\b"));
@@ -63,7 +63,10 @@ pub(super) fn injected_error(history: &History, exit: &Exit) -> Option<&'static 
             && reports(&IO_ERROR)
         {
             Some("the I/O error")
-        } else if is_during(fault, exit, LATE_DISCONNECTION_US) && reports(&DISCONNECTION) {
+        } else if may_disconnect(fault)
+            && is_during(fault, exit, LATE_DISCONNECTION_US)
+            && reports(&DISCONNECTION)
+        {
             Some("a lost connection")
         } else {
             None
@@ -78,14 +81,19 @@ pub(super) fn may_be_due_to_watch(history: &History, exit: &Exit) -> bool {
 
 /// Returns the reason that a program gives for its crash, unless the crash cannot be deliberate.
 fn message(exit: &Exit) -> Option<String> {
-    let last_words = || exit.lines[exit.lines.len().saturating_sub(LAST_WORDS)..].join("\n");
     let message = match exit.signal() {
         // A failing disk or a truncated file turns an access to a mapped file into a bus error.
         Some(SIGBUS) => "SIGBUS".to_owned(),
-        None | Some(SIGABRT) => exit.panic.clone().unwrap_or_else(last_words),
+        None | Some(SIGABRT) => exit.panic.clone()?,
         Some(_) => return None,
     };
-    (!BUG.is_match(&message)).then_some(message)
+    // Node.js reports a lost connection with this type.
+    (!BUG.is_match(&message.replace("TypeError: fetch failed", ""))).then_some(message)
+}
+
+/// A peer can stop because of almost any fault. A fault without parts is a command, which may do anything.
+fn may_disconnect(fault: &InjectedFault) -> bool {
+    !matches!(fault.parts.first(), Some(Fault::Damage { .. }))
 }
 
 /// Returns whether a fault gives this error to the node of an exit.
