@@ -1,9 +1,10 @@
 //! Decides whether Stead knows all inputs of the set-up, by reading its commands and the shell scripts that they run.
 
 use crate::file::Command;
-use regex::Regex;
+use regex::{Captures, Regex};
 use std::{
     collections::BTreeSet,
+    env,
     path::{Path, PathBuf},
     sync::LazyLock,
 };
@@ -26,6 +27,13 @@ static DOWNLOAD: LazyLock<Regex> = LazyLock::new(|| {
     Regex::new(&patterns.join("|")).expect("the patterns are valid")
 });
 
+static VARIABLE: LazyLock<Regex> =
+    LazyLock::new(|| Regex::new(r"\$\{?(\w+)\}?|\B~").expect("the pattern is valid"));
+/// A path that a command computes, or a pattern that reaches outside the scenario's directory.
+static COMPUTED_PATH: LazyLock<Regex> = LazyLock::new(|| {
+    Regex::new(r#"[)`]"?/\S*|(^|[\s"'<=])(/|\S*\.\./)\S*[*?\[]\S*"#).expect("the pattern is valid")
+});
+
 /// Returns the paths on this host that the commands and their scripts name, and what else they may read.
 pub(super) fn inspect(directory: &Path, commands: &[Command]) -> (BTreeSet<PathBuf>, Option<String>) {
     let mut paths = BTreeSet::new();
@@ -40,7 +48,8 @@ pub(super) fn inspect(directory: &Path, commands: &[Command]) -> (BTreeSet<PathB
         if !is_on_host {
             continue;
         }
-        for path in named_paths(directory, &script) {
+        let expanded = expand(&script);
+        for path in named_paths(directory, expanded.as_ref().unwrap_or(&script)) {
             if paths.insert(path.clone()) {
                 pending.extend(shell_script(&path).map(|text| (text, true)));
             }
@@ -53,11 +62,34 @@ pub(super) fn inspect(directory: &Path, commands: &[Command]) -> (BTreeSet<PathB
         if let Some(program) = programs(&script).find(|program| !is_known(program)) {
             unknown.get_or_insert(format!("Stead does not know what `{program}` reads"));
         }
+        if let Err(word) = expanded {
+            unknown.get_or_insert(format!("Stead does not know which file `{word}` names"));
+        }
         if script.lines().any(|line| has_remote_chart(directory, line)) {
             unknown.get_or_insert("`helm` may download a chart".to_owned());
         }
     }
     (paths, unknown)
+}
+
+/// Replaces `~` and the variables of the environment. The error is a word that may expand to any path.
+fn expand(script: &str) -> Result<String, String> {
+    let mut unknown = None;
+    let expanded = VARIABLE.replace_all(script, |found: &Captures<'_>| {
+        let name = found.get(1).map_or("HOME", |name| name.as_str());
+        // The words of a loop are in the script.
+        let is_harmless = name.starts_with("STEAD") || script.contains(&format!("for {name} in "));
+        match env::var(name) {
+            _ if is_harmless => found[0].to_owned(),
+            Ok(value) if !script.contains(&format!("{name}=")) => value,
+            _ => unknown.insert(found[0].to_owned()).clone(),
+        }
+    });
+    let computed = || COMPUTED_PATH.find(&expanded).map(|word| word.as_str().trim().to_owned());
+    match unknown.or_else(computed) {
+        Some(word) => Err(word),
+        None => Ok(expanded.into_owned()),
+    }
 }
 
 /// Returns the existing paths that a script names, also as in `--values=FILE`.
@@ -126,7 +158,12 @@ mod tests {
         let (paths, unknown) = inspect("A=1 sh local.sh | \"$STEAD\" exec x", None);
         assert!(unknown.is_none() && paths.iter().any(|path| path.ends_with("value")), "{unknown:?}");
         assert_eq!(inspect("until curl http://node1:80; do sleep 1; done", Some("node1")).1, None);
+        let (paths, unknown) = inspect("cat $CARGO_MANIFEST_DIR/Cargo.toml val*", None);
+        assert!(unknown.is_none() && paths.iter().any(|path| path.ends_with("Cargo.toml")), "{unknown:?}");
         for (run, node, reason) in [
+            ("cat ../build/ver*", None, "`../build/ver*`"),
+            ("here=$(dirname \"$0\"); cat $here/version", None, "`$here`"),
+            ("cat $(pwd)/../version", None, "/../version"),
             ("sh remote.sh", None, "`wget`"),
             ("make install", None, "`make`"),
             ("helm install db charts/db", None, "a chart"),
