@@ -1,9 +1,10 @@
 //! Pairs the lines that workloads print into operations.
 
 use super::{Action, History, MAX_BYTES, Operation, Outcome, numbers};
+use regex::bytes::Regex;
 use serde::Deserialize;
 use serde_json::{Map, Value};
-use std::collections::HashMap;
+use std::{collections::HashMap, sync::LazyLock};
 
 /// The longest line of a workload. The final read of a large set is one line.
 pub const MAX_LINE_BYTES: usize = 16 << 20;
@@ -33,6 +34,10 @@ pub(crate) enum RecordError {
     Json(#[from] serde_json::Error),
     #[error("`type` must be `invoke`, `ok`, `fail` or `info`")]
     UnknownType,
+    #[error("the JSON object of an operation must be alone on its line")]
+    Embedded,
+    #[error("`ok` has an `error`; end that operation with `fail` or `info`")]
+    OkWithError,
     #[error("it has the key `{key}` but not `{known}`")]
     MisspeltKey { key: String, known: &'static str },
     #[error("a run has at most {MAX_OPERATIONS} operations and {} MiB", MAX_RECORDED_BYTES >> 20)]
@@ -93,17 +98,20 @@ impl Recorder {
 
     /// Like [`Self::record_line`], with a typed error.
     pub(crate) fn record(&mut self, workload: usize, now_us: u64, text: &[u8]) -> Result<Line, RecordError> {
-        let Some(mut object) = parse_object(text)? else { return Ok(Line::Output) };
+        let Some(mut object) = parse_object(text)? else { return check_embedded(text) };
         let outcome = match object.remove("type").as_ref().and_then(Value::as_str) {
             Some("invoke") => None,
             Some("ok") => Some(Outcome::Ok),
             Some("fail") => Some(Outcome::Fail),
             Some("info") => Some(Outcome::Info),
             _ if object.contains_key("f") => return Err(RecordError::UnknownType),
-            _ => return Ok(Line::Output),
+            _ => return check_embedded(text),
         };
         check_spelling(&object)?;
         let event: Event = serde_json::from_value(object.into())?;
+        if outcome == Some(Outcome::Ok) && event.error.as_ref().is_some_and(|error| !error.is_empty()) {
+            return Err(RecordError::OkWithError);
+        }
         self.bytes += text.len();
         if self.bytes > MAX_RECORDED_BYTES || self.history.operations.len() >= MAX_OPERATIONS {
             return Err(RecordError::TooLarge);
@@ -184,6 +192,17 @@ fn parse_object(text: &[u8]) -> Result<Option<Map<String, Value>>, RecordError> 
     Ok(serde_json::from_slice(&numbers::protect(text))?)
 }
 
+/// Refuses other output that contains an operation's line, because the checks would not see that operation.
+fn check_embedded(text: &[u8]) -> Result<Line, RecordError> {
+    static EVENT: LazyLock<Regex> =
+        LazyLock::new(|| Regex::new(r#""((?i)type)"\s*:\s*"(invoke|ok)""#).expect("the pattern is valid"));
+    match EVENT.captures(text).map(|found| String::from_utf8_lossy(&found[1]).into_owned()) {
+        None => Ok(Line::Output),
+        Some(key) if key == "type" => Err(RecordError::Embedded),
+        Some(key) => Err(RecordError::MisspeltKey { key, known: "type" }),
+    }
+}
+
 /// Refuses a key such as `val` in a line without `value`. As an extra key, it would make a correct system look wrong.
 fn check_spelling(object: &Map<String, Value>) -> Result<(), RecordError> {
     for known in OPTIONAL_KEYS.into_iter().filter(|known| !object.contains_key(*known)) {
@@ -231,6 +250,9 @@ mod tests {
             (&[invoke, r#"{"type":"ok","val":1}"#], "`val` but not `value`"),
             (&[r#"{"type":"invoke","f":"read","Keys":1}"#], "`Keys` but not `key`"),
             (&[r#"{"type":"invoke","f":"add"}"#, r#"{"type":"ok","value":1}"#], "must be in `invoke`"),
+            (&[invoke, r#"retrying... {"type":"ok","value":1}"#], "alone on its line"),
+            (&[r#"{"Type":"invoke","F":"read"}"#], "`Type` but not `type`"),
+            (&[invoke, r#"{"type":"ok","error":"timeout"}"#], "`ok` has an `error`"),
             (&["{\0\"\0"], "UTF-16"),
         ] {
             let result = record(lines);
