@@ -53,7 +53,7 @@ class Search:
     found: dict[str, tuple[int, int]] = field(default_factory=dict)
 
     def verdicts(self) -> str:
-        return ", ".join(f"{len(seeds)} {verdict}" for verdict, seeds in sorted(self.seeds.items()))
+        return ", ".join(f"{len(seeds)} {verdict}" for verdict, seeds in sorted(self.seeds.items())) or "no seed"
 
 
 def prepare(system: str, version: str) -> Path:
@@ -113,7 +113,7 @@ def search(scenario: Path, mode: str, bugs: Sequence[Bug], seeds: int, jobs: int
                     test.terminate()
         timer.cancel()
     if not result.seeds:
-        sys.exit(f"no seed of {scenario} ran; see {result.directory}: {last_line}")
+        print(f"no seed of {scenario} ran; see {result.directory}: {last_line}", file=sys.stderr)
     return result
 
 

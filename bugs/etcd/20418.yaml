@@ -4,7 +4,7 @@ cluster: cluster-peers.yaml
 workload: [{ run: ./client.py old_leader }]
 duration: 96s
 faults:
-  - { at: 1s, every: 16s, for: 4s, run: timeout 3 ./client.py elect_first || true }
+  - { at: 1s, every: 16s, for: 4s, run: timeout -s KILL 3 ./client.py elect_first || true }
   # Followers repeat a request after 500 ms.
   - { at: 5s, every: 16s, for: 10s, link: "node1:peers", delay: 290ms }
   - { at: 9s, every: 16s, for: 3s, node: node1, service: etcd, pause: true }

@@ -107,6 +107,8 @@ def registers(
 ) -> None:
     """For `linearizable`: reads and changes keys on each node. Each function gets an address and a key."""
     written_once: list[str] = []
+    # Deletions are rare, so a failed one is repeated. Otherwise the recovery would seem to take longer.
+    failed_deletions: set[int] = set()
 
     def step(process: int, number: int) -> None:
         address, key, dice = ADDRESSES[process], random.choice("abc"), random.random()
@@ -115,8 +117,10 @@ def registers(
             written_once.append(key := f"once-{number}")
         if key not in "abc" or dice < 0.3:
             perform(process, "write", partial(write, address, key, number), key, number, node=address)
-        elif delete and dice < 0.4:
-            perform(process, "delete", partial(delete, address, key), key, node=address)
+        elif delete and dice < (0.7 if process in failed_deletions else 0.4):
+            failed_deletions.discard(process)
+            if not perform(process, "delete", partial(delete, address, key), key, node=address):
+                failed_deletions.add(process)
         else:
             perform(process, "read", partial(read, address, key), key, node=address)
 
@@ -136,15 +140,22 @@ def grow_set(
         insist("read", action, node=node)
 
 
-def queue(send: Callable[[int], object], receive: Callable[[], int | None]) -> None:
+def queue(
+    send: Callable[[int], object], receive: Callable[[], int | None], acknowledge: Callable[[int], object] | None = None
+) -> None:
     """For `delivery: exactly-once` and `at-least-once`. `receive` takes one message, or returns None."""
     waiting = 0
+    recorded: list[int] = []
 
     def poll() -> list[int]:
         nonlocal waiting
+        # The previous poll has printed this message.
+        if acknowledge and recorded:
+            acknowledge(recorded.pop())
         message = receive()
         waiting = 0 if message is None else max(waiting - 1, 1)
-        return [] if message is None else [message]
+        recorded[:] = [] if message is None else [message]
+        return recorded
 
     def step(process: int, number: int) -> None:
         nonlocal waiting

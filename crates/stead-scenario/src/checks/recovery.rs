@@ -8,7 +8,11 @@ use super::{
     finding::{Judgement, MAX_EVIDENCE},
     seconds,
 };
-use crate::{file::Checks, history::History};
+use crate::{
+    file::Checks,
+    history::{History, Operation},
+};
+use std::ops::RangeInclusive;
 use stead_model::faults::Time;
 
 struct RecoversWithin {
@@ -58,6 +62,25 @@ impl Check for RecoversWithin {
 }
 
 impl RecoversWithin {
+    /// Returns the kind of operation that ended a late recovery, if everything that the client did try worked in time.
+    fn rare_kind<'a>(&self, history: &'a History, workload: usize, taken_us: u64) -> Option<&'a str> {
+        let deadline_us = history.healed_us + self.limit.0;
+        let recovered_us = history.healed_us + taken_us;
+        let ending_in = |times: RangeInclusive<u64>| {
+            let operations = history.operations_of(workload);
+            operations.filter(move |operation| operation.end_us.is_some_and(|end_us| times.contains(&end_us)))
+        };
+        let is_prompt = |operation: &Operation| {
+            operation.answered_us().is_some_and(|time_us| time_us - operation.start_us <= STEADY_US)
+        };
+        let mut last = ending_in(recovered_us..=recovered_us);
+        let is_untried = ending_in(history.healed_us..=deadline_us)
+            .any(|operation| operation.answered_us().is_some())
+            && ending_in(deadline_us + 1..=recovered_us).all(is_prompt)
+            && ending_in(recovered_us..=recovered_us).all(|operation| operation.start_us > deadline_us);
+        last.next().filter(|_| is_untried).map(|operation| operation.f.as_str())
+    }
+
     fn late_recovery(&self, history: &History, workload: usize) -> Option<Judgement> {
         let name = &history.workloads[workload];
         let observed_us = history.stopped_us.saturating_sub(history.healed_us);
@@ -69,6 +92,13 @@ impl RecoversWithin {
         }
         if let Some(objection) = availability::buffered_output(history, workload) {
             return Some(objection);
+        }
+        if let Some(kind) = recovery.time_us().and_then(|time_us| self.rare_kind(history, workload, time_us))
+        {
+            return Some(Judgement::inconclusive(format!(
+                "`{kind}` of {name} failed, and was not tried again within {}; repeat each kind of operation that fails",
+                self.limit
+            )));
         }
         let (summary, last_setback) = match recovery {
             Recovery::After(time_us) => (format!("{name} recovered after {}", seconds(time_us)), None),

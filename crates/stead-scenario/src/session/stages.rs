@@ -73,6 +73,11 @@ impl Session<'_> {
             None => self.run_survey(random, report)?,
         };
         (self.progress)(&format!("survey: found {}", counted(survey.points.len(), "crash point")));
+        if random.kinds.contains(&Kind::Mix) && !survey.without_failed_writes.is_empty() {
+            (self.progress)(
+                "survey: the mix cannot fail writes to some files, which are not directly on an ext4 disk, as with `persistent_root`",
+            );
+        }
         report.crash_points.clone_from(&survey.points);
         let _ = experiment.survey.set(survey);
         check_kinds(experiment, random).map_err(TestError::Survey)

@@ -13,7 +13,7 @@ use super::{
 };
 use crate::history::{Action, History, Operation, Outcome, shown};
 use serde_json::Value;
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Shape {
@@ -94,7 +94,17 @@ impl<'a> Keys<'a> {
     /// Requires the evidence that both checks of keys need.
     pub fn require_evidence(&self, subject: &Subject<'_>) -> Result<(), Missing> {
         let survivals: Vec<Survival> = self.judged.iter().flat_map(Key::survivals).collect();
-        evidence::require_data(subject, &survivals, "use `add`, or read each key before overwriting it")
+        evidence::require_data(subject, &survivals, "use `add`, or read each key before overwriting it")?;
+        match self.judged.iter().find_map(|key| key.failed_final_read(subject.history)) {
+            Some(read) => evidence::missing(
+                format!(
+                    "every read of {} at the end failed on some node, so its value is not known",
+                    shown(&read.key)
+                ),
+                "retry them; if they still fail, the system may have lost that key",
+            ),
+            None => Ok(()),
+        }
     }
 
     /// Reports the earliest phantom.
@@ -116,6 +126,18 @@ impl<'a> Key<'a> {
     pub fn reads(&self) -> impl DoubleEndedIterator<Item = &'a Operation> + Clone {
         let operations = self.operations.iter().copied();
         operations.filter(|operation| operation.is_read() && operation.outcome == Outcome::Ok)
+    }
+
+    /// Returns a read after the end of the run that has failed, and that no other read on its node makes up for.
+    fn failed_final_read(&self, history: &History) -> Option<&'a Operation> {
+        let is_final =
+            |read: &&Operation| read.is_read() && !read.may_lag && read.start_us >= history.stopped_us;
+        let answered: HashSet<&Option<String>> =
+            self.reads().filter(is_final).map(|read| &read.node).collect();
+        let is_answered =
+            |read: &Operation| answered.contains(&read.node) || (read.node.is_none() && !answered.is_empty());
+        let mut attempts = self.operations.iter().copied().filter(is_final);
+        attempts.find(|read| read.end_us.is_some() && !history.is_refused(read) && !is_answered(read))
     }
 
     /// Returns the changes that have not failed, sorted by their start.

@@ -242,7 +242,14 @@ fn has_evidence(history: &History, workloads: &[usize], keys: &[Key<'_>]) -> boo
             other.node == error.node && is_answered(other) && other.end_us >= Some(history.healed_us)
         })
     };
-    kinds.iter().all(is_tested) && errors.all(answers_again)
+    let is_readable = |key: &Key<'_>| {
+        let attempts = key.matching(|read| read.f == "read" && is_final(read, history));
+        let is_made_up_for = |read: &Operation| {
+            attempts.iter().any(|other| is_ok(other) && (read.node.is_none() || other.node == read.node))
+        };
+        attempts.iter().copied().filter(|read| read.end_us.is_some()).all(is_made_up_for)
+    };
+    kinds.iter().all(is_tested) && errors.all(answers_again) && keys.iter().all(is_readable)
 }
 
 pub fn no_lost_writes(history: &History, workloads: &[usize]) -> Verdict {
@@ -352,6 +359,19 @@ impl<'a> Workload<'a> {
             && self.answers(None).iter().any(|answer| *answer >= time + STEADY_US)
     }
 
+    /// Returns whether the recovery at `time` was late only because its operation started late.
+    fn waited_for_client(&self, deadline: u64, time: u64) -> bool {
+        let is_fine = |operation: &&Operation| match operation.end_us {
+            Some(end) if end == time && operation.start_us <= deadline => false,
+            Some(end) if deadline < end && end <= time => {
+                is_answered(operation) && end <= operation.start_us + STEADY_US
+            }
+            _ => true,
+        };
+        self.operations.iter().all(is_fine)
+            && self.answers(None).iter().any(|answer| (self.history.healed_us..=deadline).contains(answer))
+    }
+
     fn recovers_within(&self, limit_us: u64) -> Verdict {
         let History { healed_us, stopped_us, .. } = *self.history;
         let is_left_out = |operation: &&Operation| self.is_left_out(&operation.f);
@@ -364,6 +384,11 @@ impl<'a> Workload<'a> {
         let is_proven =
             !self.operations.iter().any(|operation| is_left_out(operation) || stays_silent(operation));
         match self.answers(None).into_iter().filter(|time| self.has_recovered_at(*time)).min() {
+            Some(time)
+                if time > healed_us + limit_us && self.waited_for_client(healed_us + limit_us, time) =>
+            {
+                Verdict::Inconclusive
+            }
             Some(time) => verdict(time > healed_us + limit_us, is_proven),
             None => verdict(stopped_us >= healed_us + limit_us + STEADY_US, false),
         }

@@ -330,7 +330,9 @@ fn no_mutant_of_a_passing_history_passes() {
                         survivors
                             .push(format!("{}: workload {workload}, {defect}, seed {seed}", file.display()));
                     }
-                    needed.extend(CHECKS.iter().filter(|check| found.iter().all(|one| one.check == **check)));
+                    needed.extend(
+                        CHECKS.iter().filter(|check| found.iter().all(|one| one.check.ends_with(**check))),
+                    );
                     needs_evidence |= found.iter().all(|one| one.verdict == Verdict::Inconclusive);
                 }
             }

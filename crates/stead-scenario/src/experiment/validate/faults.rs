@@ -165,7 +165,11 @@ pub(super) fn check_random(experiment: &Experiment, random: &Random, located: &L
 
     let Candidates { nodes, targets } = experiment.candidates();
     let can_fail = random.may_fail(nodes.len()) > 0 || (nodes.is_empty() && !targets.is_empty());
-    require(can_fail, "random.keep", format!("none of the {} nodes could fail; lower `keep`", nodes.len()))?;
+    require(
+        can_fail,
+        "random.keep",
+        format!("none of the {} nodes could fail; lower `keep`, for example to `none`", nodes.len()),
+    )?;
     for kind in required_kinds(random) {
         for name in nodes.iter().chain(&targets) {
             experiment.check_kind(kind, name, located).map_err(|error| KeyError {

@@ -85,6 +85,12 @@ impl Experiment {
             Kind::FailedWrite if self.survey.get().is_some_and(|survey| survey.has_old_kernel) => {
                 "needs Linux 6.5 or later"
             }
+            Kind::FailedWrite
+                if rules.is_empty()
+                    && self.survey.get().is_some_and(|survey| !survey.without_failed_writes.is_empty()) =>
+            {
+                "cannot fail a write to its files, which must be on a mounted ext4 disk and not below `persistent_root`"
+            }
             Kind::PartialPartition if self.members().len() < 3 => {
                 "needs two other nodes for a partial partition"
             }
