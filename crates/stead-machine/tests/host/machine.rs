@@ -258,7 +258,8 @@ fn killed_supervisor() {
         let init = init_of(&s.dir);
         kill_process(Pid::from_raw(pid).unwrap(), Signal::KILL).unwrap();
         eventually("init to exit with its supervisor", || !alive(init));
-        assert!(supervise::observe(&s.dir).is_none());
+        // Init gets its signal when one thread of the supervisor exits, which can be before the lock is released.
+        eventually("the supervisor to release its lock", || supervise::observe(&s.dir).is_none());
     }
     supervise::cleanup(&[s.to_machine()]).expect("cleanup");
     supervise::cleanup(&[s.to_machine()]).expect("cleanup again");
