@@ -11,6 +11,7 @@ use bytes::Bytes;
 use futures_util::{StreamExt, stream};
 use http_body_util::{BodyExt, Full, StreamBody, combinators::BoxBody};
 use hyper::body::Frame;
+use hyper_util::rt::TokioIo;
 use std::{
     fmt, io,
     path::{Path, PathBuf},
@@ -333,6 +334,15 @@ impl Transport {
             }
         })
         .await
+    }
+
+    /// Sends a request that upgrades its connection, writes `message`, and waits until the server closes the connection.
+    pub(crate) async fn await_close(&self, request: &Request, message: &[u8]) -> io::Result<()> {
+        let (_connection, response) = self.send_head(request).await.map_err(io::Error::other)?;
+        let mut stream = TokioIo::new(hyper::upgrade::on(response).await.map_err(io::Error::other)?);
+        stream.write_all(message).await?;
+        stream.flush().await?;
+        tokio::io::copy(&mut stream, &mut tokio::io::sink()).await.map(drop)
     }
 
     /// Opens a new connection that is not part of the pool.

@@ -2,7 +2,7 @@
 
 use super::{Client, decode, into_metadata, parse_envelope};
 use crate::{
-    Error,
+    Dialect, Error, Feature,
     dialect::Header,
     requests::{
         files::{self, Attributes, NewFile},
@@ -14,6 +14,8 @@ use std::time::Duration;
 
 /// Long enough to sync a filesystem with few changes.
 const SHORT_SYNC: Duration = Duration::from_millis(50);
+/// After this long, the second that a flush can save no longer matters.
+const FLUSH_TIMEOUT: Duration = Duration::from_secs(10);
 /// The errors of `newMigrationSink` for a request without secrets: that of LXD 5.0, and that of later engines.
 const LACKS_SECRET: [&str; 2] = ["Missing control secret", "connection secret missing from migration sink"];
 
@@ -90,6 +92,10 @@ impl Client {
     /// driver_lxc.go). This requests a refresh without secrets, which they refuse right after that wait.
     pub async fn sync_stopped_container(&self, project: &str, name: &str) -> Result<(), Error> {
         let instance = self.instance(project, name).await?.value;
+        // This delay is safe only if the caller can ask for the member's uptime, and so notices a restart meanwhile.
+        if self.dialect() == Dialect::Incus && self.has(Feature::MemberState).await? {
+            self.flush(project, name).await;
+        }
         self.raw(&files::get(project, name, "/")).await?;
         // The engine checks only once a second for a helper that is still syncing.
         tokio::time::sleep(SHORT_SYNC).await;
@@ -104,6 +110,13 @@ impl Client {
                 why: "cannot be synced through this server's API",
             }),
         }
+    }
+    /// Writes most of a container's unsynced data, so that the next sync is short. This proves nothing.
+    ///
+    /// The file helper ends an SFTP session at an invalid packet, syncs, and only then closes the connection.
+    async fn flush(&self, project: &str, name: &str) {
+        let request = files::sftp(project, name);
+        let _ = tokio::time::timeout(FLUSH_TIMEOUT, self.transport().await_close(&request, &[0xff; 4])).await;
     }
     /// Writes a file, directory or symlink in an instance. An existing file keeps its owner and permissions.
     pub async fn write_file(

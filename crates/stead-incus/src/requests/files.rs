@@ -33,6 +33,11 @@ pub enum NewFile {
 pub fn get(project: &str, name: &str, path: &str) -> Request {
     file(Request::get(instance(name, "/files")), project, path)
 }
+/// Upgrades the connection to an SFTP session.
+pub(crate) fn sftp(project: &str, name: &str) -> Request {
+    let request = Request::get(instance(name, "/sftp")).query("project", project);
+    request.header("Connection", "Upgrade").header("Upgrade", "sftp")
+}
 /// Writes a file, directory or symlink.
 pub fn put(
     dialect: Dialect,
