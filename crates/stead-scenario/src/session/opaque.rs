@@ -85,8 +85,10 @@ fn expand(script: &str) -> Result<String, String> {
             _ => unknown.insert(found[0].to_owned()).clone(),
         }
     });
-    let computed = || COMPUTED_PATH.find(&expanded).map(|word| word.as_str().trim().to_owned());
-    match unknown.or_else(computed) {
+    // The expanded text may contain a secret, so the error quotes the script.
+    let word = COMPUTED_PATH.find(script).or_else(|| VARIABLE.find(script));
+    let computed = word.filter(|_| COMPUTED_PATH.is_match(&expanded));
+    match unknown.or(computed.map(|word| word.as_str().trim().to_owned())) {
         Some(word) => Err(word),
         None => Ok(expanded.into_owned()),
     }
