@@ -4,7 +4,7 @@ use super::{
     evidence::{Missing, missing, silent_node},
     finding::Judgement,
 };
-use crate::history::{History, Operation, covered_us};
+use crate::history::{History, Operation, Outcome, covered_us};
 use std::{collections::BTreeMap, ops::Range};
 
 /// How long a workload must succeed without an error to count as recovered.
@@ -14,6 +14,8 @@ const BLOCK_GAP_US: u64 = 50_000;
 /// A block of buffered output has at least this many lines, and follows a pause this many times its own duration.
 const BLOCK_LINES: usize = 40;
 const BLOCK_PAUSE_FACTOR: u64 = 5;
+/// If even nine in ten transactions abort, this many in a row do so in only one of 200 runs.
+const MAX_FINAL_ABORTS: usize = 50;
 
 /// The state of a workload at the end of a run.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -38,14 +40,8 @@ pub struct Outage {
     pub times: Range<u64>,
     /// Without the time in which the workload was suspended.
     pub length_us: u64,
-}
-
-impl Outage {
-    /// Returns the length, without the time in which the host was overloaded.
-    pub fn unexplained_us(&self, history: &History) -> u64 {
-        let excused = history.overloads.iter().chain(&history.idle);
-        self.times.end - self.times.start - covered_us(excused, &self.times)
-    }
+    /// Also without the time in which the host was overloaded.
+    pub unexplained_us: u64,
 }
 
 /// Returns the times between the answers of a workload, from the start of the schedule to the workload's stop.
@@ -55,9 +51,34 @@ pub fn outages(history: &History, workload: usize) -> Vec<Outage> {
     let mut times: Vec<u64> = answers.filter(|time| (start_us..history.stopped_us).contains(time)).collect();
     times.extend([start_us, history.stopped_us.max(start_us)]);
     times.sort_unstable();
-    let gaps = times.windows(2).map(|pair| pair[0]..pair[1]);
-    gaps.map(|times| Outage { length_us: times.end - times.start - covered_us(&history.idle, &times), times })
-        .collect()
+    let suspensions = history.suspensions_of(workload);
+    let outage = |times: Range<u64>| {
+        let total_us = times.end - times.start;
+        Outage {
+            length_us: total_us - covered_us(&suspensions, &times),
+            unexplained_us: total_us - covered_us(history.overloads.iter().chain(&suspensions), &times),
+            times,
+        }
+    };
+    times.windows(2).map(|pair| outage(pair[0]..pair[1])).collect()
+}
+
+/// Fails for a kind of operation that only aborts in the end. An abort is an answer, but a system that commits nothing does not work.
+pub(super) fn require_commits(history: &History, workload: usize) -> Result<(), Missing> {
+    for (kind, operations) in kinds(history, workload, history.stopped_us) {
+        let since_success = operations.iter().rev().take_while(|operation| operation.outcome != Outcome::Ok);
+        let aborts = since_success.filter(|operation| operation.is_aborted()).count();
+        if aborts >= MAX_FINAL_ABORTS {
+            return missing(
+                format!(
+                    "the last {aborts} answers to `{kind}` of {} were aborts",
+                    history.workloads[workload]
+                ),
+                "make the operations conflict less; if they still abort, the system may be stuck",
+            );
+        }
+    }
+    Ok(())
 }
 
 /// Groups the operations of a workload that started before `until_us` by their `f`.

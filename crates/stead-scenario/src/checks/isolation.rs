@@ -9,7 +9,7 @@ use super::{
 };
 use crate::{
     file::{Checks, Isolation},
-    history::{History, Operation, Outcome, shown},
+    history::{History, Operation, Outcome, restore_numbers, shown},
 };
 use adya::{
     Anomaly, Opts, Valid, Workload,
@@ -213,7 +213,7 @@ fn parse_step(step: &Value, outcome: Outcome, names: &mut Interner) -> Option<Mo
 fn intern(value: &Value, names: &mut Interner) -> Option<Id> {
     let scalar = match value {
         Value::String(text) => Scalar::Str(text.clone()),
-        Value::Number(number) if number.is_u64() && !number.is_i64() => Scalar::Str(format!("\0{number}")),
+        Value::Number(number) if number.is_u64() && !number.is_i64() => Scalar::Str(format!("\0#{number}")),
         _ => Scalar::Int(value.as_i64()?),
     };
     Some(names.intern(scalar))
@@ -235,7 +235,7 @@ fn phantom(transactions: &[Transaction<'_>], names: &Interner) -> Option<Judgeme
             names.get(element),
             names.get(key)
         );
-        Some(Judgement::failed(excerpt(&summary, MAX_REASON_BYTES), reader.start_us).blaming(reader, []))
+        Some(Judgement::failed(quote(&summary), reader.start_us).blaming(reader, []))
     })
 }
 
@@ -342,7 +342,7 @@ fn explain(
         .take(MAX_STEPS)
         .collect();
     let mut summary = match anomaly.detail["steps"].as_array() {
-        None => format!("{}: {}", anomaly.kind, excerpt(&anomaly.explanation, MAX_REASON_BYTES)),
+        None => format!("{}: {}", anomaly.kind, quote(&anomaly.explanation)),
         Some(steps) => {
             let lines: String = steps.iter().take(MAX_STEPS).map(describe_dependency).collect();
             format!("{}: {} form a cycle{lines}", anomaly.kind, counted(steps.len(), "transaction"))
@@ -363,12 +363,17 @@ fn explain(
     Judgement::failed(summary, moment_us).showing(involved.into_iter().map(|(_, operation)| operation))
 }
 
+/// Shortens a text that has interned values, and shows the large integers among them as numbers.
+fn quote(text: &str) -> String {
+    excerpt(&restore_numbers(text.to_owned()), MAX_REASON_BYTES)
+}
+
 /// Describes one step of a cycle, from the JSON in which `adya` reports it.
 fn describe_dependency(step: &Value) -> String {
     let reason = match step["rel"].as_str() {
         Some("realtime") => "it ended before the other started",
         _ => step["why"].as_str().unwrap_or_default(),
     };
-    let reason = excerpt(reason, MAX_REASON_BYTES);
+    let reason = quote(reason);
     format!("\nT{} comes before T{}, because {reason}", step["from"], step["to"])
 }

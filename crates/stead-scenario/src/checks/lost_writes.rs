@@ -2,7 +2,7 @@
 
 use super::{
     Check, Subject, Topic, counted,
-    data::{Key, Keys, Loss, Shape, elements},
+    data::{Key, Keys, Loss, Shape, elements, is_final},
     evidence::{Evidence, missing},
     finding::{Judgement, MAX_EVIDENCE},
 };
@@ -59,12 +59,6 @@ impl Check for NoLostWrites {
                 "read every key after SIGTERM, without `may_lag`",
             );
         }
-        if let Some(node) = keys.judged.iter().find_map(|key| unread_node(history, key)) {
-            return missing(
-                format!("every read of {} at the end failed, so its data is not known", shown(&node.into())),
-                "retry them, or omit `node` if any node's answer is enough",
-            );
-        }
         keys.require_evidence(subject)?;
         let overwritten: usize = keys.judged.iter().map(overwritten_unread).sum();
         Ok(match overwritten {
@@ -80,10 +74,6 @@ impl Check for NoLostWrites {
 
 fn acknowledged(keys: &Keys<'_>) -> usize {
     keys.judged.iter().map(|key| key.acknowledged().count()).sum()
-}
-
-fn is_final(history: &History, read: &Operation) -> bool {
-    read.is_read() && !read.may_lag && read.start_us >= history.stopped_us
 }
 
 /// Finds reads that contradict each other, although no acknowledged change is missing from them.
@@ -165,15 +155,6 @@ fn unread(history: &History, key: &Key<'_>) -> usize {
     let last_read = key.reads().rfind(|read| is_final(history, read));
     let read_us = last_read.map(|read| read.start_us);
     key.acknowledged().filter(|change| change.end_us >= read_us).count()
-}
-
-/// Finds a node that was asked for the key after the end of the run, and has no final read of it.
-fn unread_node<'a>(history: &History, key: &Key<'a>) -> Option<&'a str> {
-    let final_reads = key.reads().filter(|read| is_final(history, read));
-    let answered: HashSet<&str> = final_reads.filter_map(|read| read.node.as_deref()).collect();
-    let attempts = key.operations.iter().filter(|read| is_final(history, read));
-    let attempts = attempts.filter(|read| !history.is_refused(read));
-    attempts.filter_map(|read| read.node.as_deref()).find(|node| !answered.contains(node))
 }
 
 /// Counts the acknowledged changes of a register whose value no read returned.

@@ -122,7 +122,7 @@ pub(crate) fn configured(checks: &Checks) -> impl Iterator<Item = Box<dyn Check>
 
 /// Runs the scenario's checks, except its commands.
 pub fn judge(scenario: &Scenario, history: &History) -> Vec<Finding> {
-    let mut findings = proof::objections(history);
+    let mut findings = proof::objections(scenario, history);
     if history.start_us.is_some() {
         findings.extend(run_checks(scenario, history, |_| true));
     }

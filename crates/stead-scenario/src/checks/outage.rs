@@ -41,7 +41,7 @@ impl Check for LongestOutage {
     fn violation(&self, subject: &Subject<'_>) -> Option<Judgement> {
         let history = subject.history;
         let too_long = outages(subject).filter(|(_, outage)| outage.length_us > self.limit.0);
-        let (workload, outage) = too_long.max_by_key(|(_, outage)| outage.unexplained_us(history))?;
+        let (workload, outage) = too_long.max_by_key(|(_, outage)| outage.unexplained_us)?;
         if let Some(objection) = availability::buffered_output(history, workload) {
             return Some(objection);
         }
@@ -58,10 +58,13 @@ impl Check for LongestOutage {
         }
         let failure =
             Judgement::failed(summary, outage.times.start).showing(errors).unless_disturbed(history);
-        Some(failure.unless_overloaded(outage.unexplained_us(history) <= self.limit.0))
+        Some(failure.unless_overloaded(outage.unexplained_us <= self.limit.0))
     }
 
     fn evidence(&self, subject: &Subject<'_>) -> Evidence {
+        for workload in &subject.workloads {
+            availability::require_commits(subject.history, *workload)?;
+        }
         match outages(subject).map(|(_, outage)| outage.length_us).max() {
             Some(length_us) => Ok(format!("the longest outage took {}", seconds(length_us))),
             None => missing("the history has no workload", "add one to the scenario"),

@@ -1,7 +1,10 @@
 //! Decides whether a run could prove anything, whatever its checks are.
 
 use super::{Finding, Verdict, availability::STEADY_US};
-use crate::history::{History, InjectedFault, Operation, Outcome};
+use crate::{
+    Scenario,
+    history::{History, InjectedFault, Operation, Outcome},
+};
 
 /// Faults that take effect within this time of each other count as simultaneous.
 const SIMULTANEOUS_US: u64 = 1_000_000;
@@ -9,7 +12,7 @@ const SIMULTANEOUS_US: u64 = 1_000_000;
 const FAULTS_PER_HIT: usize = 5;
 
 /// Returns the reasons why the run cannot pass.
-pub(super) fn objections(history: &History) -> Vec<Finding> {
+pub(super) fn objections(scenario: &Scenario, history: &History) -> Vec<Finding> {
     let mut reasons = history.problems.clone();
     if history.full_host_disk_us.is_some() {
         reasons.push("the host's disk was full; free some space in the state directory".to_owned());
@@ -19,6 +22,7 @@ pub(super) fn objections(history: &History) -> Vec<Finding> {
             reasons.push(format!("a fault damaged a filesystem of {node}, which then booted without it"));
         }
         reasons.extend(silent_workloads(history));
+        reasons.extend(unsuspended_workloads(scenario, history));
         reasons.extend(too_few_hits(history));
     } else if reasons.is_empty() {
         reasons.push("no operation succeeded".to_owned());
@@ -36,6 +40,18 @@ fn silent_workloads(history: &History) -> Vec<String> {
         }
     }
     reasons
+}
+
+fn unsuspended_workloads(scenario: &Scenario, history: &History) -> Vec<String> {
+    let programs = history.workloads.iter().enumerate().filter(|(index, _)| !scenario.is_probe(*index));
+    programs
+        .filter(|(index, _)| history.suspensions_of(*index) != history.idle)
+        .map(|(_, name)| {
+            format!(
+                "`idle` did not suspend {name}; keep it in its process group, as `timeout --foreground` does"
+            )
+        })
+        .collect()
 }
 
 fn too_few_hits(history: &History) -> Option<String> {

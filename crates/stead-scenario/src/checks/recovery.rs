@@ -49,6 +49,7 @@ impl Check for RecoversWithin {
                 return missing(observation, "let it run until SIGTERM");
             };
             availability::require_retries(history, workload, history.stopped_us)?;
+            availability::require_commits(history, workload)?;
             slowest_us = slowest_us.max(Some(time_us));
         }
         let Some(time_us) = slowest_us else {
@@ -73,12 +74,11 @@ impl RecoversWithin {
         let is_prompt = |operation: &Operation| {
             operation.answered_us().is_some_and(|time_us| time_us - operation.start_us <= STEADY_US)
         };
-        let mut last = ending_in(recovered_us..=recovered_us);
-        let is_untried = ending_in(history.healed_us..=deadline_us)
-            .any(|operation| operation.answered_us().is_some())
-            && ending_in(deadline_us + 1..=recovered_us).all(is_prompt)
-            && ending_in(recovered_us..=recovered_us).all(|operation| operation.start_us > deadline_us);
-        last.next().filter(|_| is_untried).map(|operation| operation.f.as_str())
+        let last = ending_in(recovered_us..=recovered_us).next()?;
+        let worked_in_time = ending_in(history.healed_us..=deadline_us).any(Operation::is_answered);
+        let kept_working = ending_in(deadline_us + 1..=recovered_us).all(is_prompt);
+        let was_tried_late = last.start_us > deadline_us;
+        (worked_in_time && kept_working && was_tried_late).then_some(last.f.as_str())
     }
 
     fn late_recovery(&self, history: &History, workload: usize) -> Option<Judgement> {

@@ -11,6 +11,7 @@ mod services;
 mod stored;
 
 pub use assertions::{Assertion, AssertionKind, AssertionLog};
+pub(crate) use numbers::restore as restore_numbers;
 pub(crate) use operation::shown;
 pub use operation::{Action, Operation, Outcome};
 pub(crate) use recorder::RecordError;
@@ -27,6 +28,8 @@ use stead_model::faults::Fault;
 const SCHEMA: u32 = 1;
 /// The size limit for a stored history. A recorder stays below it.
 pub const MAX_BYTES: u64 = 512 << 20;
+/// How long after its suspension the lines of a workload may still arrive.
+const SUSPENSION_DELAY_US: u64 = 1_000_000;
 
 /// All times are in microseconds since `began`.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
@@ -163,6 +166,16 @@ impl History {
 
     pub fn is_refused(&self, operation: &Operation) -> bool {
         operation.node.as_ref().is_some_and(|node| self.refusing.contains(node))
+    }
+
+    /// Returns the times of `idle` faults in which a workload did stand still. Probes go on, and a program can evade the signal.
+    pub fn suspensions_of(&self, workload: usize) -> Vec<Range<u64>> {
+        let is_active = |idle: &Range<u64>| {
+            let times = idle.start + SUSPENSION_DELAY_US..idle.end;
+            let mut lines = self.operations_of(workload).flat_map(|one| [Some(one.start_us), one.end_us]);
+            lines.any(|time_us| time_us.is_some_and(|time_us| times.contains(&time_us)))
+        };
+        self.idle.iter().filter(|idle| !is_active(idle)).cloned().collect()
     }
 
     /// Returns the faults that cut the power of a node.

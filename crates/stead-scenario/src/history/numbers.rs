@@ -16,7 +16,7 @@ const DOUBLE_EXPONENT: i64 = 22;
 const MAX_PLAIN_DIGITS: i64 = 100;
 
 static MARKED: LazyLock<Regex> =
-    LazyLock::new(|| Regex::new(r#""\\u0000#(-?[0-9]+(e-?[0-9]+)?)""#).expect("the pattern is valid"));
+    LazyLock::new(|| Regex::new(r#""\\(?:u000)?0#(-?[0-9]+(e-?[0-9]+)?)""#).expect("the pattern is valid"));
 
 /// Gives equal numbers the same form, so that `7.0` becomes `7`, and marks those that would be rounded.
 pub(super) fn protect(json: &[u8]) -> Cow<'_, [u8]> {
@@ -44,12 +44,22 @@ pub(super) fn protect(json: &[u8]) -> Cow<'_, [u8]> {
     Cow::Owned(result)
 }
 
-/// Turns the marked strings in a JSON or EDN text back into numbers.
+/// Turns the marked strings in JSON, EDN or Rust's debug format back into numbers.
 pub(crate) fn restore(text: String) -> String {
     match MARKED.replace_all(&text, "$1") {
         Cow::Borrowed(_) => text,
         Cow::Owned(restored) => restored,
     }
+}
+
+/// Counts the colons outside of strings. Valid JSON has one for each key.
+pub(super) fn count_colons(json: &[u8]) -> usize {
+    let (mut colons, mut at) = (0, 0);
+    while let Some(byte) = json.get(at) {
+        colons += usize::from(*byte == b':');
+        at += if *byte == b'"' { string_length(&json[at..]) } else { 1 };
+    }
+    colons
 }
 
 /// Includes both quotes.

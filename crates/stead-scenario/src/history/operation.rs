@@ -128,7 +128,7 @@ impl Operation {
         self.outcome == Outcome::Ok || self.is_refused_cas() || self.is_aborted()
     }
 
-    fn is_aborted(&self) -> bool {
+    pub(crate) fn is_aborted(&self) -> bool {
         self.outcome == Outcome::Fail && self.extra.get("aborted") == Some(&Value::Bool(true))
     }
 

@@ -38,6 +38,8 @@ pub(crate) enum RecordError {
     Embedded,
     #[error("`ok` has an `error`; end that operation with `fail` or `info`")]
     OkWithError,
+    #[error("an object has the same key twice")]
+    RepeatedKey,
     #[error("it has the key `{key}` but not `{known}`")]
     MisspeltKey { key: String, known: &'static str },
     #[error("a run has at most {MAX_OPERATIONS} operations and {} MiB", MAX_RECORDED_BYTES >> 20)]
@@ -99,6 +101,7 @@ impl Recorder {
     /// Like [`Self::record_line`], with a typed error.
     pub(crate) fn record(&mut self, workload: usize, now_us: u64, text: &[u8]) -> Result<Line, RecordError> {
         let Some(mut object) = parse_object(text)? else { return check_embedded(text) };
+        let keys = object.len() + object.values().map(count_keys).sum::<usize>();
         let outcome = match object.remove("type").as_ref().and_then(Value::as_str) {
             Some("invoke") => None,
             Some("ok") => Some(Outcome::Ok),
@@ -107,6 +110,10 @@ impl Recorder {
             _ if object.contains_key("f") => return Err(RecordError::UnknownType),
             _ => return check_embedded(text),
         };
+        // The parser keeps only the last value of a key.
+        if numbers::count_colons(text) != keys {
+            return Err(RecordError::RepeatedKey);
+        }
         check_spelling(&object)?;
         let event: Event = serde_json::from_value(object.into())?;
         if outcome == Some(Outcome::Ok) && event.error.as_ref().is_some_and(|error| !error.is_empty()) {
@@ -192,6 +199,14 @@ fn parse_object(text: &[u8]) -> Result<Option<Map<String, Value>>, RecordError> 
     Ok(serde_json::from_slice(&numbers::protect(text))?)
 }
 
+fn count_keys(value: &Value) -> usize {
+    match value {
+        Value::Object(object) => object.len() + object.values().map(count_keys).sum::<usize>(),
+        Value::Array(elements) => elements.iter().map(count_keys).sum(),
+        _ => 0,
+    }
+}
+
 /// Refuses other output that contains an operation's line, because the checks would not see that operation.
 fn check_embedded(text: &[u8]) -> Result<Line, RecordError> {
     static EVENT: LazyLock<Regex> =
@@ -253,6 +268,7 @@ mod tests {
             (&[invoke, r#"retrying... {"type":"ok","value":1}"#], "alone on its line"),
             (&[r#"{"Type":"invoke","F":"read"}"#], "`Type` but not `type`"),
             (&[invoke, r#"{"type":"ok","error":"timeout"}"#], "`ok` has an `error`"),
+            (&[invoke, r#"{"type":"ok","value":[{"a:":9,"a:":1}]}"#], "same key twice"),
             (&["{\0\"\0"], "UTF-16"),
         ] {
             let result = record(lines);
@@ -264,7 +280,7 @@ mod tests {
     fn a_byte_order_mark_log_lines_and_extra_keys_do_no_harm() {
         let lines = [
             "\u{feff}{\"type\":\"invoke\",\"f\":\"read\",\"may_lag\":true,\"attempt\":2}\r\n",
-            r#"{"level":"info","msg":"connected"}"#,
+            r#"{"level":"info","msg":"connected","msg":"again"}"#,
             "connected",
             r#"{"type":"ok","value":7.0,"node":"node2","revision":9}"#,
         ];

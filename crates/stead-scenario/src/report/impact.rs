@@ -57,6 +57,7 @@ impl FaultReport {
     pub(super) fn impact(&self) -> String {
         let Self { errors, operations, .. } = self;
         let impact = match errors {
+            _ if *operations == 0 => "no operation ran".to_owned(),
             0 => format!("none of {operations} operations failed"),
             _ => format!("{errors} of {operations} operations failed, for {}", seconds(self.errors_for_us)),
         };

@@ -23,7 +23,7 @@ impl fmt::Display for Report {
                 writeln!(f, "seed {seed}: {verdict}: {}", finding.headline())?;
             } else if run.exits > 0 {
                 let exits = counted(run.exits, "exit");
-                writeln!(f, "seed {seed}: {verdict}, with {exits} that no fault caused")?;
+                writeln!(f, "seed {seed}: {verdict}, with {exits} that no fault forced")?;
             }
         }
         if let Some(smallest) = &self.smallest {
@@ -95,8 +95,13 @@ impl RunReport {
     }
 
     pub(super) fn finding(&self, finding: &Finding) -> String {
-        let mut text =
-            format!("  {} {}: {}\n", one_line(&finding.check), finding.verdict, indented(&finding.summary));
+        // A problem of a run that has failed anyway is not a second verdict.
+        let is_remark = finding.check == "run" && self.verdict == Verdict::Failed;
+        let label = match is_remark {
+            true => "note".to_owned(),
+            false => format!("{} {}", one_line(&finding.check), finding.verdict),
+        };
+        let mut text = format!("  {label}: {}\n", indented(&finding.summary));
         for operation in &finding.operations {
             text += &format!("    {:>9}  {}\n", self.time(operation.start_us), one_line(operation));
         }

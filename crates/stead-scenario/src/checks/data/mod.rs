@@ -98,10 +98,11 @@ impl<'a> Keys<'a> {
         match self.judged.iter().find_map(|key| key.failed_final_read(subject.history)) {
             Some(read) => evidence::missing(
                 format!(
-                    "every read of {} at the end failed on some node, so its value is not known",
-                    shown(&read.key)
+                    "every read of {} at the end failed{}, so its value is not known",
+                    shown(&read.key),
+                    read.node.as_deref().map_or(String::new(), |node| format!(" on {}", shown(&node.into())))
                 ),
-                "retry them; if they still fail, the system may have lost that key",
+                "retry them, or omit `node` if any node's answer is enough",
             ),
             None => Ok(()),
         }
@@ -121,6 +122,11 @@ impl<'a> Keys<'a> {
     }
 }
 
+/// Returns whether an operation is an attempt at a final read.
+pub(super) fn is_final(history: &History, read: &Operation) -> bool {
+    read.is_read() && !read.may_lag && read.start_us >= history.stopped_us
+}
+
 impl<'a> Key<'a> {
     /// Returns the successful reads, sorted by their start.
     pub fn reads(&self) -> impl DoubleEndedIterator<Item = &'a Operation> + Clone {
@@ -130,14 +136,13 @@ impl<'a> Key<'a> {
 
     /// Returns a read after the end of the run that has failed, and that no other read on its node makes up for.
     fn failed_final_read(&self, history: &History) -> Option<&'a Operation> {
-        let is_final =
-            |read: &&Operation| read.is_read() && !read.may_lag && read.start_us >= history.stopped_us;
+        let is_final = |read: &&Operation| is_final(history, read);
         let answered: HashSet<&Option<String>> =
             self.reads().filter(is_final).map(|read| &read.node).collect();
         let is_answered =
             |read: &Operation| answered.contains(&read.node) || (read.node.is_none() && !answered.is_empty());
         let mut attempts = self.operations.iter().copied().filter(is_final);
-        attempts.find(|read| read.end_us.is_some() && !history.is_refused(read) && !is_answered(read))
+        attempts.find(|read| !history.is_refused(read) && !is_answered(read))
     }
 
     /// Returns the changes that have not failed, sorted by their start.

@@ -44,7 +44,7 @@ impl Exits {
         if exits.is_empty() {
             return "nothing exited by itself".to_owned();
         }
-        let headline = format!("{} that no fault caused", counted(exits.len(), "exit"));
+        let headline = format!("{} that no fault forced", counted(exits.len(), "exit"));
         headline + &describe(history, &exits, |exit| self.is_failure(history, exit))
     }
 }

@@ -39,7 +39,7 @@ fn instances(image: &str, client: &str) {
     });
     let keys = scenario.as_object().unwrap().iter().map(|(key, value)| format!("{key}: {value}\n"));
     let summary = summary(&bench, &keys.collect::<String>());
-    assert!(summary.starts_with("1 exit that no fault caused"), "{summary}");
+    assert!(summary.starts_with("1 exit that no fault forced"), "{summary}");
     assert!(summary.contains("instance crashes on node1 ended with a segmentation fault"), "{summary}");
     assert!(summary.contains("last words"), "{summary}");
 }
